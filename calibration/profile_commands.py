@@ -104,7 +104,9 @@ def calibrate_links(
     Raises:
         PlanError: a log is unreadable, or contradicts the links.
     """
-    paths = [Path(log) for log in ([logs] if isinstance(logs, str | os.PathLike) else logs)]
+    if isinstance(logs, str | os.PathLike):
+        logs = [logs]
+    paths = [Path(log) for log in logs]
     changes = _to_assignments(overrides)
     values = {override.key: override.value for override in to_overrides(changes)}
     base_profile = Path(str(values.get("cluster.profile")))

@@ -195,7 +195,7 @@ class Model:
     def even_partition(self, num_stages: int) -> tuple[int, ...]:
         """Return the number of blocks per pipeline stage; the first stages get the remainder."""
         blocks_per_stage, remainder = divmod(self.num_blocks, num_stages)
-        return tuple(blocks_per_stage + (stage < remainder) for stage in range(num_stages))
+        return (blocks_per_stage + 1,) * remainder + (blocks_per_stage,) * (num_stages - remainder)
 
     @property
     def supports_tensor_parallel(self) -> bool:

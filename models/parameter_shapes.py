@@ -47,7 +47,8 @@ def operator_parameter_shapes(operator: Operator) -> tuple[ParameterShape, ...]:
         case ExpertLinear():
             shape = operator.num_experts, operator.in_features, operator.out_features
             bias = ParameterShape("bias", (operator.num_experts, operator.out_features))
-            return (ParameterShape("weight", shape), *(bias,) * operator.has_bias)
+            weight = ParameterShape("weight", shape)
+            return (weight, bias) if operator.has_bias else (weight,)
         case Embedding() | EmbeddingBag():
             return (ParameterShape("weight", (operator.num_embeddings, operator.embedding_dim)),)
         case Convolution():
@@ -66,7 +67,8 @@ def operator_parameter_shapes(operator: Operator) -> tuple[ParameterShape, ...]:
 def _linear_parameters(operator: Linear) -> tuple[ParameterShape, ...]:
     weight = ParameterShape("weight", (operator.out_features, operator.in_features))
     bias = ParameterShape("bias", (operator.out_features,))
-    return (weight,) * operator.owns_weight + (bias,) * operator.bias
+    owned = (weight,) if operator.owns_weight else ()
+    return (*owned, bias) if operator.bias else owned
 
 
 def _convolution_parameters(operator: Convolution) -> tuple[ParameterShape, ...]:
@@ -74,7 +76,8 @@ def _convolution_parameters(operator: Convolution) -> tuple[ParameterShape, ...]
     weight = ParameterShape(
         "weight", (operator.channels_out, channels_per_group, *operator.kernel_size)
     )
-    return (weight, *(ParameterShape("bias", (operator.channels_out,)),) * operator.bias)
+    bias = ParameterShape("bias", (operator.channels_out,))
+    return (weight, bias) if operator.bias else (weight,)
 
 
 def _lstm_parameters(operator: Lstm) -> tuple[ParameterShape, ...]:

@@ -107,9 +107,10 @@ class ClusterGraph:
     def describe(self) -> str:
         """Return a two-line description of the nodes and of the network between them."""
         node = self.node
-        plural = "s" * (node.num_nics != 1)
-        node_text = f"{node.network.name} devices, {node.num_nics} NIC{plural}"
-        nodes_text = f"{self.num_nodes} node{'s' * (self.num_nodes != 1)} of a {node_text}"
+        nic_noun = "NIC" if node.num_nics == 1 else "NICs"
+        node_noun = "node" if self.num_nodes == 1 else "nodes"
+        node_text = f"{node.network.name} devices, {node.num_nics} {nic_noun}"
+        nodes_text = f"{self.num_nodes} {node_noun} of a {node_text}"
         return f"{nodes_text}\n{self.inter_node.describe()}"
 
     def routes(self, pairs: ArrayLike, *, bundled: bool = False) -> Routes:

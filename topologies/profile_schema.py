@@ -174,7 +174,9 @@ class KernelsTable(Section):
     @field_validator("slowdowns")
     @classmethod
     def _check_slowdowns(cls, slowdowns: dict[str, list[float]], info: ValidationInfo) -> Any:
-        for function, values in slowdowns.items() if "points" in info.data else ():
+        if "points" not in info.data:  # that field has failed its own validation
+            return slowdowns
+        for function, values in slowdowns.items():
             if not values or len(values) != len(info.data["points"].get(function, ())):
                 raise InvalidValueError(
                     f"'{function}' needs one value for each of its points",
@@ -251,12 +253,11 @@ class ProfileKeys(Section):
             return links
         flat_links = {}
         for link, link_section in links.items():
-            flat_links[link] = (
-                dict(link_section) if isinstance(link_section, dict) else link_section
-            )
-            for key, protocol_section in (
-                link_section.items() if isinstance(link_section, dict) else ()
-            ):
+            if not isinstance(link_section, dict):
+                flat_links[link] = link_section
+                continue
+            flat_links[link] = dict(link_section)
+            for key, protocol_section in link_section.items():
                 if isinstance(protocol_section, dict) and key != "bus_bandwidth":
                     flat_links[f"{link}.{key}"] = {**flat_links[link].pop(key), "protocol": key}
         return flat_links

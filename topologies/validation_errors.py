@@ -56,7 +56,8 @@ class KeyIssue(NamedTuple):
 
     def text(self) -> str:
         """Format the issue as `key: problem; hint`."""
-        return f"{self.key}: {self.problem}" + f"; {self.hint}" * bool(self.hint)
+        text = f"{self.key}: {self.problem}"
+        return f"{text}; {self.hint}" if self.hint else text
 
 
 class InvalidKeysError(ValueError):

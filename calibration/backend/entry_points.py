@@ -204,7 +204,7 @@ def validate(  # noqa: PLR0913 - public API
     needs_kernels = device == "cuda" or backend == "nccl" or module or data or profile or trace
     for is_invalid, name, problem in (
         (
-            dry_run + library + shrink > 1,
+            sum((dry_run, library, shrink)) > 1,
             "dry_run",
             "excludes library and shrink, as they do each other",
         ),

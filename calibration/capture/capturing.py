@@ -135,7 +135,7 @@ def _check_arguments(batch_size: Any, sequence_length: Any, precisions: Any, dev
 
 
 def _iter_summary_lines(model: Model) -> Iterator[str]:
-    frozen = f", {model.frozen_parameters:,} frozen" * bool(model.frozen_parameters)
+    frozen = f", {model.frozen_parameters:,} frozen" if model.frozen_parameters else ""
     yield f"{model.name}: {model.parameters:,} trained parameters{frozen}"
     flop = format_quantity(model.forward_flop() + model.backward_flop(), "FLOP")
     tokens = model.tokens_per_sample

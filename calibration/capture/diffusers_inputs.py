@@ -73,11 +73,10 @@ class Denoiser:
         ]
         if missing := [name for name in required if name not in inputs]:
             raise CaptureError(f"{self._class.__name__} needs {', '.join(missing)}; {_BUILD_HINT}")
-        text_note = f" and {self._text_tokens} text tokens"
-        self.notes[:] = [
-            f"each sample is a latent of {' x '.join(map(str, shape))}"
-            + text_note * ("encoder_hidden_states" in inputs)
-        ]
+        note = f"each sample is a latent of {' x '.join(map(str, shape))}"
+        if "encoder_hidden_states" in inputs:
+            note += f" and {self._text_tokens} text tokens"
+        self.notes[:] = [note]
         return self._module, {"sample": torch.randn(batch_size, *shape), **inputs}
 
     def _build_conditioning(self, config: Any, batch_size: int) -> dict[str, Any]:

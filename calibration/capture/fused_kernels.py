@@ -103,7 +103,8 @@ class _Attention(torch.autograd.Function):
     def backward(ctx: Any, gradient: Tensor) -> Any:
         num_gradients = 4 if ctx.needs_input_grad[3] else 3
         gradients = _attention_backward(gradient, ctx.saved_tensors[:num_gradients], ctx.is_causal)
-        return *gradients, *(None,) * (5 - num_gradients)
+        no_gradients = (None,) * (5 - num_gradients)  # autograd expects one value per input
+        return *gradients, *no_gradients
 
 
 class _RmsNorm(torch.autograd.Function):
@@ -117,7 +118,8 @@ class _RmsNorm(torch.autograd.Function):
     def backward(ctx: Any, gradient: Tensor) -> Any:
         num_gradients = 2 if ctx.needs_input_grad[1] else 1
         gradients = _rms_norm_backward(gradient, ctx.saved_tensors[:num_gradients])
-        return *gradients, *(None,) * (3 - num_gradients)
+        no_gradients = (None,) * (3 - num_gradients)
+        return *gradients, *no_gradients
 
 
 class _Recurrence(torch.autograd.Function):
@@ -178,7 +180,7 @@ def rnn(x: Tensor, states: Any, weights: Any, *options: Any) -> Any:
     has_bias, num_layers, p, training, is_bidirectional, is_batch_first = options
     is_lstm = not isinstance(states, Tensor)
     initial_hidden = states[0] if is_lstm else states
-    num_directions = 1 + is_bidirectional
+    num_directions = 2 if is_bidirectional else 1
     weights_per_cell = len(weights) // (num_layers * num_directions)
     x = x.transpose(0, 1) if is_batch_first else x
     final_states = []

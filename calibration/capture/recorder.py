@@ -239,16 +239,18 @@ class _TraceRecorder(ShapeOnlyMode):
     def _on_module_enter(self, path: str, is_block: bool, module: nn.Module, _: Any) -> None:
         if self._current_forward_call is None:
             self._module_stack.append((path, type(module).__name__))
-            if is_block and not self._block_depth:
-                self.trace.segments.append(TraceSegment(path))
-            self._block_depth += is_block
+            if is_block:
+                if not self._block_depth:
+                    self.trace.segments.append(TraceSegment(path))
+                self._block_depth += 1
 
     def _on_module_exit(self, is_block: bool, *_: Any) -> None:
         if self._current_forward_call is None:
             self._module_stack.pop()
-            self._block_depth -= is_block
-            if is_block and not self._block_depth:
-                self.trace.segments.append(TraceSegment(""))
+            if is_block:
+                self._block_depth -= 1
+                if not self._block_depth:
+                    self.trace.segments.append(TraceSegment(""))
 
     def _on_gradient_ready(self, name: str, parameter: nn.Parameter) -> None:
         self.trace.gradient_ready_at[name] = len(self.trace.calls)

@@ -191,8 +191,9 @@ class TraceSerializer:
                     is_earlier = producer_layer.get(storage, -1) < layer.index
                     if layer.path and is_earlier and not is_state:
                         first_reading_block.setdefault(storage, layer.index)
-                for operand in () if call.kind == "view" else call.outputs:
-                    producer_layer.setdefault(operand.storage, layer.index)
+                if call.kind != "view":  # a view creates no storage
+                    for operand in call.outputs:
+                        producer_layer.setdefault(operand.storage, layer.index)
         input_bytes = [SymbolicSize()] * len(self.layers)
         output_bytes = [SymbolicSize()] * len(self.layers)
         for storage, index in first_reading_block.items():

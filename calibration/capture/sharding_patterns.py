@@ -101,7 +101,9 @@ class ShardingPatternMatcher:
             self._find_experts(layer)
             self._find_core_attention(layer)
             # A module's own recomputation is in backward, where nothing is sharded.
-            for call in () if self._trace.recomputes else layer.forward_calls:
+            if self._trace.recomputes:
+                continue
+            for call in layer.forward_calls:
                 if call in patterns.linears and call not in patterns.splits:
                     self._find_column_row_pair(call, layer)
         if patterns.splits:
@@ -123,7 +125,8 @@ class ShardingPatternMatcher:
             return False
         shape = self._scaling.operand_shapes(call)[call.inputs.index(inputs)]
         num_rows = self._scaling.call_count(call)
-        for dimension in shape if call.op == "embedding" else shape[:1]:
+        row_dimensions = shape if call.op == "embedding" else shape[:1]
+        for dimension in row_dimensions:
             num_rows = num_rows * dimension
         return num_rows.is_per_sample and prod(parameter.shape) == prod(weight.shape) > 0
 

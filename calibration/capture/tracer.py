@@ -188,5 +188,7 @@ def _iter_notes(
 
 def _format_names(names: Iterable[str]) -> str:
     names = list(names)
-    suffix = f" and {len(names) - _MAX_LISTED_NAMES} more" * (len(names) > _MAX_LISTED_NAMES)
-    return ", ".join(names[:_MAX_LISTED_NAMES]) + suffix
+    text = ", ".join(names[:_MAX_LISTED_NAMES])
+    if len(names) > _MAX_LISTED_NAMES:
+        text += f" and {len(names) - _MAX_LISTED_NAMES} more"
+    return text

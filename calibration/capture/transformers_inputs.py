@@ -103,10 +103,11 @@ class Recipe:
         height, width = size if isinstance(size, list | tuple) else (size, size)
         self._add_note(f"each sample has one image of {height} x {width} pixels")
         frames = [vision_config.num_frames] if getattr(vision_config, "num_frames", None) else []
-        frames += [1] * (
+        if (
             "pixel_attention_mask" in self._forward_arguments
             and "image_sizes" not in self._forward_arguments
-        )
+        ):
+            frames.append(1)  # such models have a dimension for the images of a sample
         images = {"pixel_values": torch.randn(batch_size, *frames, channels, height, width)}
         if "image_sizes" in self._forward_arguments and vision_config.model_type == "pixtral":
             images["image_sizes"] = torch.tensor([[height, width]] * batch_size)

@@ -119,7 +119,7 @@ def calibrate(  # noqa: PLR0913 - public API
         _check_rl_measurement(plan, measurement, str(source))
         # The profiler names its files after the host, which a shared profile must not reveal.
         is_named = measurement.origin != "given" and not measurement.origin.startswith("trace of")
-        name = f"{Path(str(source)).name}: " * is_named
+        name = f"{Path(str(source)).name}: " if is_named else ""
         for run in (measurement, *measurement.companions):
             named = replace(run, origin=name + run.origin)
             new_runs.append(make_measured_run(plan, named, is_trusted=trust_runs))

@@ -125,10 +125,15 @@ def visible_site_causes(posterior: Posterior, responses: Sequence[Response]) -> 
     is_network &= np.outer(
         [not draw.placement.fault for draw in posterior.draws], posterior.observations.is_step
     )
-    return [
-        draw.site_cause if effect > _MIN_VISIBLE_EFFECT else NETWORK if any(flags) else NO_CAUSE
-        for draw, effect, flags in zip(posterior.draws, effects, is_network, strict=True)
-    ]
+    causes = []
+    for draw, effect, network_flags in zip(posterior.draws, effects, is_network, strict=True):
+        if effect > _MIN_VISIBLE_EFFECT:
+            causes.append(draw.site_cause)
+        elif any(network_flags):
+            causes.append(NETWORK)
+        else:
+            causes.append(NO_CAUSE)
+    return causes
 
 
 def iter_observed_faults(responses: Sequence[Response]) -> Iterator[tuple[Ratio, RunFault]]:

@@ -150,7 +150,9 @@ def _iter_setting_faults(
     candidates = {}
     for response in responses:
         # A one-rank job is generated from its plan, so it has the plan's settings.
-        for candidate in () if response.run and response.run.is_one_rank else response.candidates:
+        if response.run and response.run.is_one_rank:
+            continue
+        for candidate in response.candidates:
             library = response.plan.training.library if candidate.kind == "software" else None
             # The rate of a slower network is solved for, but a guessed one may also be too slow.
             is_slow = response.measured[0] > response.times[0]

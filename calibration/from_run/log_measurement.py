@@ -144,9 +144,10 @@ def _select_run(runs: Sequence[tuple[int, RunMeasurement]], plan: ResolvedPlan) 
             f"{format_quantity(run.step_time, 's')} from line {line_number}"
             for line_number, run in matching[:_MAX_LISTED_JOBS]
         )
+        if len(matching) > _MAX_LISTED_JOBS:
+            listed += ", …"
         raise UnusableMeasurementError(
-            f"has {len(matching)} runs that may be the plan's, with different step times:"
-            f" {listed}{', …' * (len(matching) > _MAX_LISTED_JOBS)}",
+            f"has {len(matching)} runs that may be the plan's, with different step times: {listed}",
             "pass only the lines of the measured run, or give its step time, such as '4.1 s'",
         )
     line_number, run = matching[-1]

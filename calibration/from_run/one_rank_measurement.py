@@ -93,8 +93,10 @@ def read_one_rank_measurement(content: bytes, plan: ResolvedPlan, source: str) -
     # The host and the GPU work in parallel. Each is linear in the depth, but the step may not be.
     probe_time = _extrapolate(probes, num_layers, _step_time) if probes else 0.0
     step_time = max(_extrapolate(runs, num_layers, _step_time), sum(kernels.values()), probe_time)
-    depths = " and ".join(str(run.layers) for run in runs)
-    origin = "one rank" + f", {num_layers} layers from {depths}" * (len(runs) > 1)
+    origin = "one rank"
+    if len(runs) > 1:
+        depths = " and ".join(str(run.layers) for run in runs)
+        origin += f", {num_layers} layers from {depths}"
     companions = []
     if probes and (probe_plan := build_host_probe(stage_plan)):
         companions.append(

@@ -74,4 +74,5 @@ def describe_differences(measured: Traffic, planned: Traffic) -> Iterator[str]:
 def _format_volume(volume: Volume) -> str:
     calls = round(volume.calls)
     size = format_quantity(volume.bytes, "B")
-    return f"{calls:,} call{'s' * (calls != 1)} ({size})" if calls else "none"
+    noun = "call" if calls == 1 else "calls"
+    return f"{calls:,} {noun} ({size})" if calls else "none"

@@ -142,7 +142,7 @@ def fit_parameters(posterior: Posterior, max_noise: Ratio = np.inf) -> Parameter
     is_faulty = is_blamed | (probabilities > _MAX_FAULT_PROBABILITY)
     is_included = ~(is_faulty | observations.is_upper_bound)
     full = cautious = solver.fit(errors, is_included)
-    trust = compute_trust(probabilities) * is_included
+    trust = np.where(is_included, compute_trust(probabilities), 0.0)
     share = _compute_correction_fraction(posterior, trust)
     if share < 1 or (trust != is_included).any():
         without_faults = solver.approximate(solver.fit(errors, trust == 1, is_exact=False))
@@ -157,8 +157,8 @@ def fit_parameters(posterior: Posterior, max_noise: Ratio = np.inf) -> Parameter
         elif cautious is not full:
             cautious = _add_common_factor(posterior, cautious)
     is_stored, notes = _check_bounds(posterior, full)
-    full = full * is_stored
-    cautious = cautious * is_stored
+    full = np.where(is_stored, full, 0.0)
+    cautious = np.where(is_stored, cautious, 0.0)
     faults = _explain_exclusions(posterior, is_included)
     included_runs = [
         r.run for r, fault in zip(responses, faults, strict=True) if r.run and not fault
@@ -171,9 +171,9 @@ def fit_parameters(posterior: Posterior, max_noise: Ratio = np.inf) -> Parameter
         position = cautious + weight * (full - cautious)
         times.append(response.simulate(parameter_values_at(position, response.prior_values)))
     residuals = np.log(np.concatenate([run.measured for run in responses]) / np.concatenate(times))
-    is_fitted_step = is_included * observations.is_step
+    is_fitted_step = is_included & observations.is_step
     misfit = float(is_fitted_step @ residuals**2 / max(is_fitted_step.sum(), 1)) ** 0.5
-    slopes = stack_slopes(responses, full) * is_included[:, None] * prior_stds()
+    slopes = np.where(is_included[:, None], stack_slopes(responses, full), 0.0) * prior_stds()
     relevant = np.flatnonzero(slopes.any(axis=0) | (cautious != 0))
     scaled = slopes[:, relevant] / observations.noise(_COVARIANCE_NOISE)[:, None]
     covariance = np.linalg.inv(np.eye(len(relevant)) + scaled.T @ scaled)
@@ -238,7 +238,8 @@ def _add_common_factor(posterior: Posterior, position: FloatArray) -> FloatArray
     change = _COMMON_SHARE * (1 - probability) * np.log(response.measured[0] / time)
     is_scaled = np.isin(calibrated_parameter_names(), _COMMON_PARAMETERS)
     is_scaled &= response.slopes(position)[0] != 0
-    return np.asarray(position + is_scaled * change.clip(-_MAX_COMMON_CHANGE, _MAX_COMMON_CHANGE))
+    change = change.clip(-_MAX_COMMON_CHANGE, _MAX_COMMON_CHANGE)
+    return np.where(is_scaled, position + change, position)
 
 
 def _compute_correction_fraction(posterior: Posterior, trust: FloatArray) -> float:
@@ -294,9 +295,10 @@ def _explain_exclusions(posterior: Posterior, is_included: BoolArray) -> list[st
     names = []
     for run, index in enumerate(np.flatnonzero(observations.is_step)):
         weights: dict[str, float] = defaultdict(float)
-        for draw in () if is_included[index] else posterior.draws:
-            if draw.placement.fault and draw.is_faulty[index]:
-                weights[draw.placement.fault.cause] += draw.weight
+        if not is_included[index]:
+            for draw in posterior.draws:
+                if draw.placement.fault and draw.is_faulty[index]:
+                    weights[draw.placement.fault.cause] += draw.weight
         if observations.is_upper_bound[index]:
             weights["profiler"] = 1 - sum(weights.values())
         names.append(observed_causes.get(run) or max(weights, key=weights.__getitem__, default=""))

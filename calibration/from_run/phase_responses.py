@@ -74,7 +74,8 @@ class PhaseResponse(Response):
         for phase, (name, *_) in PHASE_PARAMETERS.items():
             yield index(name), self._build_curve({phase: 1.0})
         names = ["site.compute", "site.host", *sorted(link_parameters(self.plan.built_cluster))]
-        names += WAN_PARAMETERS * (count_sites(self.plan.cluster) > 1)
+        if count_sites(self.plan.cluster) > 1:
+            names += WAN_PARAMETERS
         usual = self._predict_site({})
         for name in names:
             slow = self._predict_site({name: _SIMULATED_FACTOR * self.prior_values[name]})

@@ -55,7 +55,8 @@ _LOG_FACTORS = np.arange(-1.2, 2.4, _FACTOR_STEP) + _FACTOR_STEP / 2
 _NEGLIGIBLE_LOG_WEIGHT = 12.0  # log weight below the best, from which grid points are dropped
 _SEVERAL_RUNS_PRIOR = 0.1  # of a fault in several runs, relative to one in one run or all
 _PROFILER_PRIOR = 0.8  # that the profiler slowed the profiled runs
-_PROFILER_SHIFT, _PROFILER_JITTER = 0.3, 0.5  # in log time
+_PROFILER_SHIFT = 0.3  # mean of that slowdown, in log time
+_PROFILER_JITTER = 0.5  # its standard deviation
 _BOUND_TOLERANCE: Ratio = 0.15  # by which the curves may put a step above its profiled time
 # A component's slowdown varies between jobs, because latency and small shapes matter differently.
 _SLOWDOWN_VARIATION: Ratio = 0.08  # of an observation's log error
@@ -329,26 +330,29 @@ def _iter_blocks(
         fault = placement.fault
         is_inflated = is_bound & has_overhead
         is_affected = _is_affected(placement.shifts).any(axis=0)
-        jitters = is_affected * (fault.jitter if fault else 0.0)
+        jitters = np.where(is_affected, fault.jitter if fault else 0.0, 0.0)
         noise = observations.noise(background.noise) ** 2 + jitters**2
-        noise += (_SLOWDOWN_VARIATION * observations.errors * ~is_affected) ** 2
+        noise += np.where(is_affected, 0.0, _SLOWDOWN_VARIATION * observations.errors) ** 2
         prior_covariance = np.diag(background.scale**2 * variances)
         covariance = slopes @ prior_covariance @ slopes.T
-        covariance += np.diag(noise + is_inflated * _PROFILER_JITTER**2)
+        covariance += np.diag(noise + np.where(is_inflated, _PROFILER_JITTER**2, 0.0))
         whitening = np.linalg.inv(np.linalg.cholesky(covariance))
         log_scale = np.log(
             placement.prior * overhead_priors[has_overhead] * np.diag(whitening).prod()
         )
         if log_scale < max_log_weight - _NEGLIGIBLE_LOG_WEIGHT:
             continue
-        errors = observations.errors - placement.shifts - is_inflated * _PROFILER_SHIFT
+        errors = (
+            observations.errors - placement.shifts - np.where(is_inflated, _PROFILER_SHIFT, 0.0)
+        )
         whitened_errors = errors @ whitening.T
         whitened_shifts = site_shifts @ whitening.T
         # Expand the squared distance between them, so that all pairs take one matrix product.
         log_size_priors = np.log(fault.size_priors if fault else 1.0)
         by_size = log_size_priors - 0.5 * (whitened_errors**2).sum(axis=1)
         by_site = log_site_priors - 0.5 * (whitened_shifts**2).sum(axis=1)
-        by_site -= has_overhead * bound_penalties
+        if has_overhead:
+            by_site -= bound_penalties
         by_site += np.log(np.where(has_cause, background.prior_with_cause, background.prior))
         cross_terms = whitened_errors @ whitened_shifts.T
         log_weights = (cross_terms + (by_size + log_scale)[:, None] + by_site).ravel()

@@ -83,7 +83,8 @@ def _iter_smaller_jobs(plan: ResolvedPlan, max_nodes: int) -> Iterator[Probe]:
         short = _make_probe(plan, changes, "few micro-batches expose communication")
         yield from filter(None, (whole, short))
         nodes = 2 * nodes
-        num_sizes = num_sizes + bool(whole or short)
+        if whole or short:
+            num_sizes += 1
 
 
 def _iter_stress_tests(plan: ResolvedPlan, max_nodes: int) -> Iterator[Probe]:

@@ -193,7 +193,7 @@ class Calibration:
                 extent = "only in part" if is_unexplained else "as it is"
                 yield f"{opening} The profile follows it {extent}; check that it is the plan's job."
             elif is_unexplained and not run.fault:
-                effect = ", so intervals are wider" * (not run.is_rl)
+                effect = "" if run.is_rl else ", so intervals are wider"
                 yield (
                     f"Warning: the parameters cannot explain run {run_number} ({error:+.0%}"
                     f" after calibration){effect}."
@@ -202,7 +202,10 @@ class Calibration:
     def _format_parameters(self) -> list[str]:
         columns = [self.usual, self.parameters]
         heading: tuple[str, ...] = ("parameter", "before", "after")
-        if self.cautious_parameters and self.cautious_parameters != self.parameters:
+        has_cautious_values = (
+            self.cautious_parameters and self.cautious_parameters != self.parameters
+        )
+        if has_cautious_values:
             columns.append(self.cautious_parameters)
             heading += ("other workloads",)
         rows = [
@@ -218,14 +221,18 @@ class Calibration:
         ]
         if not rows:
             return ["No parameter changes."]
-        caveat = "The cause is open, so other models and settings get more cautious values."
-        return align_columns([heading, *rows], num_left=1) + [caveat] * bool(columns[2:])
+        lines = align_columns([heading, *rows], num_left=1)
+        if has_cautious_values:
+            lines.append(
+                "The cause is open, so other models and settings get more cautious values."
+            )
+        return lines
 
     def _format_unknown(self) -> Iterator[str]:
         if self.unknown:
             yield f"Still unknown for the job on {_format_gpus(self.target_gpus)}:"
         for name in self.unknown:
-            reason = "; no measured run shows it" * (name not in self.parameters)
+            reason = "" if name in self.parameters else "; no measured run shows it"
             yield f"  - {name} ({layer_parameters()[name].meaning}){reason}"
 
 
@@ -318,4 +325,5 @@ def _format_times(*times: Seconds) -> Iterator[str]:
 
 
 def _format_gpus(count: int) -> str:
-    return f"{count:,} GPU{'s' * (count > 1)}"
+    noun = "GPUs" if count > 1 else "GPU"
+    return f"{count:,} {noun}"

@@ -38,7 +38,11 @@ _PHASE_SPREAD = 0.3
 _NOISE = 0.005
 _MIN_WAN_SHARE: Ratio = 0.5  # of the step
 _WAN_SPREAD = 2.0  # wide, so that the link takes the error of whatever time it dominates
-_MAX_MOVE, _MAX_STEP, _SLOPE_STEP, _TOLERANCE = 3.0, 1.0, 0.1, 0.003  # in log factor
+# The next four are logs of factors.
+_MAX_MOVE = 3.0  # of a parameter from its prior value
+_MAX_STEP = 1.0  # of a parameter in one iteration
+_SLOPE_STEP = 0.1  # of the finite differences
+_TOLERANCE = 0.003  # on the times, below which the fit stops
 _MAX_ITERATIONS = 8
 _MIN_WAIT_SHARE: Ratio = 0.05  # of the step; above it, generation is the bottleneck
 _MAX_PLAUSIBLE_RATIO: Ratio = 2.0
@@ -91,7 +95,8 @@ def fit_rl_phases(
                 {phase: ratio * times[phase] for phase in PHASE_PARAMETERS if times[phase]}
             )
     # A run is fitted with the plan keys of its fault, so that the parameters do not learn it.
-    plans, faults = [run.plan.source for run in runs], [""] * len(runs)
+    plans = [run.plan.source for run in runs]
+    faults = [""] * len(runs)
     if has_phases and (fault := find_certain_fault(list_explanations(inference.posterior))):
         for number in fault.runs:
             plans[number - 1] = Variant(fault.plan_changes).apply(plans[number - 1])

@@ -105,7 +105,9 @@ def _compare_log(plan: Plan, path: str, engine: Engine, trace_error: PlanError) 
 
 def _to_step(log: RunMeasurement, issues: Sequence[PlanIssue]) -> TracedStep:
     """Return a log's step time and phases as a step, with its issues as notes."""
-    notes = [*log.notes, *[_ONE_RANK_NOTE] * log.is_one_rank]
+    notes = list(log.notes)
+    if log.is_one_rank:
+        notes.append(_ONE_RANK_NOTE)
     notes += [
         f"the log {issue.problem}" if issue.key == "measurement" else issue.problem
         for issue in issues

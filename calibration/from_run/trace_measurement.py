@@ -32,10 +32,10 @@ def measure_trace(trace: TracedStep, plan: ResolvedPlan, source: str) -> RunMeas
             "has neither step markers nor optimizer annotations",
             "give the number of optimizer steps in the trace with --steps",
         )
-    steps_text = f"{trace.num_steps} step{'s' * (trace.num_steps > 1)}"
+    noun = "steps" if trace.num_steps > 1 else "step"
     return RunMeasurement(
         step_time=trace.step_time_s,
-        origin=f"trace of {trace.source}, mean of {steps_text}",
+        origin=f"trace of {trace.source}, mean of {trace.num_steps} {noun}",
         components=_measure_components(trace, plan) if trace.is_profiled else {},
         phases=trace.phases_s,
         input_wait=trace.input_wait_s,

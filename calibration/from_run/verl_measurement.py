@@ -38,9 +38,10 @@ def measure_verl_log(text: str, plan: ResolvedPlan) -> RunMeasurement:
     phases = {name: median(p[name] for p in by_step if name in p) for name in by_step[0]}
     step_time = median(map(verl.find_step_time, steps))
     lengths = _list_length_changes(log, plan)
+    noun = "steps" if len(steps) > 1 else "step"
     return RunMeasurement(
         step_time=step_time,
-        origin=f"verl log, median of {len(steps)} step{'s' * (len(steps) > 1)}",
+        origin=f"verl log, median of {len(steps)} {noun}",
         phases={name: time for name, time in phases.items() if time > 0},
         plan=resolve_plan(plan.source.replace(lengths)) if lengths else None,
         settings=log.settings,

@@ -25,7 +25,8 @@ def benchmark_copies(device: str) -> Iterator[dict[str, Any]]:
     A CPU has only the last kind.
     """
     timer = BenchmarkTimer(device)
-    for size_text in _COPY_SIZES if device == "cuda" else _TOY_COPY_SIZES:
+    sizes = _COPY_SIZES if device == "cuda" else _TOY_COPY_SIZES
+    for size_text in sizes:
         size = int(parse_quantity(size_text, "B"))
         for kind, (source, target) in _allocate_copy_buffers(device, size).items():
             (timing,) = timer.measure([partial(target.copy_, source, non_blocking=True)])

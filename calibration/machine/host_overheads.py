@@ -115,9 +115,10 @@ def measure_overheads(
     Raises:
         RankError: A rank failed.
     """
+    runnable_probes = PROBES if num_ranks > 1 else PROBES[:1]
     probes = [
         probe._replace(overrides={**probe.overrides, "training.precision": dtype_name})
-        for probe in (PROBES if num_ranks > 1 else PROBES[:1])
+        for probe in runnable_probes
     ]
     with TemporaryDirectory(prefix="rehearsal-") as folder:
         path = Path(folder, "machine.toml")

@@ -85,7 +85,9 @@ def iter_operator_calls(replay: OperatorReplay, dtype_bytes: float) -> Iterator[
     if kernels := replay.operator.forward(shard):
         yield OperatorCall(kernels, replay.forward, is_backward=False)
     outputs = [tensor for tensor in flatten_tensors(replay.forward()) if tensor.requires_grad]
-    for kernels, grad_targets in _iter_backward_kernels(replay, shard) if outputs else ():
+    if not outputs:
+        return
+    for kernels, grad_targets in _iter_backward_kernels(replay, shard):
         if kernels and grad_targets:
             grad_outputs = [torch.ones_like(tensor) for tensor in outputs]
             call = partial(_compute_gradients, outputs, grad_targets, grad_outputs)

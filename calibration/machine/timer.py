@@ -94,7 +94,8 @@ def _correct_for_drift(time_once: _TimeOnce, core_speed: CoreSpeed) -> _TimeOnce
     def time_corrected(fn: BenchmarkFn, outputs: list[object]) -> tuple[Seconds, Seconds]:
         nonlocal slowdown, next_sample
         if time.monotonic() >= next_sample:
-            slowdown, next_sample = core_speed.sample(), time.monotonic() + _SPEED_SAMPLE_INTERVAL
+            slowdown = core_speed.sample()
+            next_sample = time.monotonic() + _SPEED_SAMPLE_INTERVAL
         device_time, host_time = time_once(fn, outputs)
         return device_time / slowdown, host_time / slowdown
 

@@ -143,7 +143,8 @@ def build_link_profile(
     report_networks(written, report)
     for name, fit in links.items():
         if fit.nics < math.inf:
-            report(f"{name}: {fit.nics:g} effective NIC{'s' * (fit.nics > 1)} per node")
+            noun = "NICs" if fit.nics > 1 else "NIC"
+            report(f"{name}: {fit.nics:g} effective {noun} per node")
         if fit.ring_step:
             report(f"{name}: a ring step takes at least {format_quantity(fit.ring_step, 's')}")
         for num_nodes, bandwidth in fit.bus_bandwidth:
@@ -213,8 +214,10 @@ def _check_samples(
     """Return a run's samples, and check that the assumed links can be that fast."""
     cluster = infer_cluster(run, overrides, str(path))
     samples = _build_samples(run, path, cluster)
-    groups = f", as {run.groups_per_node} groups that ran at once" * (run.groups_per_node > 1)
-    report(f"{path.name}:{run.line}: {run.pattern} on {describe_cluster(cluster)}{groups}")
+    description = f"{path.name}:{run.line}: {run.pattern} on {describe_cluster(cluster)}"
+    if run.groups_per_node > 1:
+        description += f", as {run.groups_per_node} groups that ran at once"
+    report(description)
     largest = max(samples, key=lambda sample: sample.plan.collective.size)
     (largest,) = with_enough_nics([largest], overrides)
     link = bottleneck_link(largest.plan)

@@ -200,8 +200,10 @@ def _is_consistent(size: Bytes, time: Seconds, algbw: float) -> bool:
 
 def _infer_test_name(row: NcclTestRow) -> str:
     """Return the only test that prints such a row, or ""; releases before mid-2025 name none."""
-    if row.has_root:  # a gather and a scatter print the same
-        return "reduce" if row.is_reduction else "broadcast" if row.bus_factor == 1 else ""
+    if row.has_root:
+        if row.is_reduction:
+            return "reduce"
+        return "broadcast" if row.bus_factor == 1 else ""  # a gather and a scatter print the same
     is_unchecked = [check in {"N/A", "1e+00"} for check in row.checks]  # the latter until 2020
     if is_unchecked == [False, True]:  # only these two cannot run in place
         return "sendrecv" if row.is_reduction else "alltoall"

@@ -69,10 +69,14 @@ class JobRunner:
     def measure(self, num_steps: int, *, is_sequential: bool) -> None:
         """Measure the programs. With `is_sequential`, only one at a time uses the device."""
         for runs in self._job["groups"]:
-            for run in runs if is_sequential else self._measure_together(runs, num_steps):
-                if not is_sequential:
+            if is_sequential:
+                for run in runs:
+                    self._measure_together([run], num_steps)
+            else:
+                failed_runs = self._measure_together(runs, num_steps)
+                for run in failed_runs:
                     click.echo(f"{run['program']} failed; running it again alone.", err=True)
-                self._measure_together([run], num_steps)
+                    self._measure_together([run], num_steps)
             if any(self._loops[run["program"]].depth.find_defect() for run in runs):
                 return
 

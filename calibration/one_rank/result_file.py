@@ -101,7 +101,7 @@ class MeasuredDepth(Section):
     def label(self) -> str:
         """The run's name in a message."""
         name = "the host probe" if self.is_host_probe else "the run"
-        return name + f" of {self.layers} layers" * bool(self.layers)
+        return f"{name} of {self.layers} layers" if self.layers else name
 
     def find_defect(self) -> str | None:
         """Return why this run makes the whole result unusable, or None."""
@@ -117,7 +117,7 @@ class MeasuredDepth(Section):
     def describe_failure(self, observation: Observation) -> str:
         """Return why an observation is missing or incomplete, and where its log is."""
         reason = self.failures.get(observation, "it has no step times")
-        log = f" (see {self.log})" * bool(self.log)
+        log = f" (see {self.log})" if self.log else ""
         return f"measuring the {observation} of {self.label} failed: {reason}{log}"
 
     @classmethod

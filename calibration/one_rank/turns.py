@@ -88,8 +88,9 @@ class Loop:
     def _step(self, request: Observation | None) -> list[Any]:
         """Run one step, and return each process's findings. After a failure there are none."""
         try:
-            for connection in self.connections if request else ():
-                connection.send(request)
+            if request:
+                for connection in self.connections:
+                    connection.send(request)
             replies = [connection.recv() for connection in self.connections]
         except (EOFError, OSError):
             replies = [Reply(error=self.describe_exit(), has_ended=True)]

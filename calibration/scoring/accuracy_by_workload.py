@@ -98,7 +98,9 @@ def format_accuracy_rows(accuracies: Mapping[str, RegimeAccuracy]) -> list[tuple
 
 def _iter_run_accuracies(file_score: FileScore) -> Iterator[tuple[str, RunAccuracy]]:
     file = file_score.file
-    for row in () if file.composed else file_score.rows:
+    if file.composed:
+        return
+    for row in file_score.rows:
         predicted = row.prediction
         interval = row.interval
         time_error = row.time_error

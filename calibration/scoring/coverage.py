@@ -37,7 +37,8 @@ def covered_by_kind(files: Iterable[FileScore]) -> Mapping[IntervalKind, Interva
         for row in file.rows:
             if row.interval and row.time_error is not None and not row.row.is_fit:
                 num_rows[row.interval.kind] += 1
-                num_inside[row.interval.kind] += row.interval.contains(row.time_error)
+                if row.interval.contains(row.time_error):
+                    num_inside[row.interval.kind] += 1
     return {
         kind: IntervalCoverage(num_inside[kind], num_rows[kind]) for kind in WORDS if num_rows[kind]
     }
@@ -81,7 +82,9 @@ def pooled_errors(
 ) -> ErrorsBySource:
     """Return all transformer errors by organisation, or {} if `kind` is not in `REGIMES`."""
     pool: dict[str, list[float]] = defaultdict(list)
-    for regime in REGIMES if kind in REGIMES else ():
+    if kind not in REGIMES:
+        return pool
+    for regime in REGIMES:
         for source, source_errors in errors.get(regime, {}).items():
             pool[source] += source_errors
     return pool

@@ -93,7 +93,9 @@ class FileScore:
         """Return held-out error statistics for each measured quantity other than the main one."""
         errors_by_quantity: dict[str, list[tuple[str, float]]] = {}
         for score in self.rows:
-            for comparison in score.others if not score.row.is_fit else ():
+            if score.row.is_fit:
+                continue
+            for comparison in score.others:
                 errors_by_quantity.setdefault(comparison.quantity, []).append(
                     (score.row.id, comparison.error)
                 )

@@ -302,9 +302,14 @@ def _baseline_score_to_json(score: BaselineScore) -> dict[str, Any]:
 
 def _row_score_to_json(score: RowScore) -> dict[str, Any]:
     primary = score.main
-    status = "scored" if primary else "not compared" if score.prediction else "invalid"
     if score.row.is_oom and score.prediction:
         status = "out of memory"
+    elif primary:
+        status = "scored"
+    elif score.prediction:
+        status = "not compared"
+    else:
+        status = "invalid"
     content: dict[str, Any] = {
         "id": score.row.id,
         "measured": primary.measured if primary else None,

@@ -70,7 +70,8 @@ def build_attention(shape: TransformerShape) -> tuple[Operator, ...]:
     qkv_features = (shape.heads * shape.head_dim, key_features, value_features)
     split_sizes = qkv_features[: 1 + shape.kv_products]
     gates_per_head = {"none": 0, "head": 1, "feature": shape.v_head_dim}[traits.output_gate]
-    split_sizes += (shape.heads * gates_per_head,) * (gates_per_head > 0)
+    if gates_per_head > 0:
+        split_sizes += (shape.heads * gates_per_head,)
     # The softmax kernel adds the relative position bias.
     position_bias = build_parameter("distance scores", shape.buckets * shape.heads, Split.INNER)
     return (
@@ -126,7 +127,7 @@ def build_output_projection(shape: TransformerShape, in_features: int) -> tuple[
             "context layout",
             forward_bytes=0.0 if is_view else 4.0 * seq_len * in_features,
             backward_bytes=0.0 if is_view else 4.0 * seq_len * in_features,
-            activation_bytes=2.0 * seq_len * in_features * is_saved_twice,
+            activation_bytes=2.0 * seq_len * in_features if is_saved_twice else 0.0,
             split=Split.INNER,
             launches=(0, 0) if is_view else (1, 1),
             function=JoinedHeads(),
@@ -153,15 +154,15 @@ def _build_qk_norms(shape: TransformerShape) -> tuple[Operator, ...]:
     if not (shape.traits.has_head_norms or shape.traits.has_wide_norms):
         return ()
     has_keys = shape.kv_products > 0
-    heads = shape.heads + shape.kv_heads * has_keys
+    heads = shape.heads + shape.kv_heads if has_keys else shape.heads
     elements = shape.sequence_length * heads * shape.head_dim
     cost = inner_norm_cost(shape)
     if shape.hf_implementation and has_keys:  # one module for queries, one for keys
         cost = cost._replace(launches=cost.followed_by(cost).launches)
     if shape.traits.has_wide_norms or not shape.traits.has_norm_weight:
-        num_weights = heads * shape.head_dim * shape.traits.has_norm_weight
+        num_weights = heads * shape.head_dim if shape.traits.has_norm_weight else 0
         return (build_norm("head norms", elements, num_weights, None, Split.INNER, cost=cost),)
-    num_weights = (1 + has_keys) * shape.head_dim
+    num_weights = 2 * shape.head_dim if has_keys else shape.head_dim
     group_dims = (shape.heads // shape.kv_heads, shape.head_dim)
     return (
         build_norm("head norms", elements, 0, HeadNorm(*group_dims), Split.INNER, cost=cost),
@@ -274,21 +275,24 @@ def _apply_hf_layout(
         saved_elements = query_elements + key_elements + seq_len * shape.kv_heads * shape.v_head_dim
         copied_elements = saved_elements if hf_impl.fuses_qkv else 0
         is_view = hf_impl.fuses_qkv and not hf_impl.copies_values
-        saved_elements += (query_elements + key_elements) * (is_rotary and is_view)
-        launches = (launches[0], launches[1] + hf_impl.fuses_qkv)
+        if is_rotary and is_view:
+            saved_elements += query_elements + key_elements
+        if hf_impl.fuses_qkv:
+            launches = (launches[0], launches[1] + 1)
     else:
         copied_elements = 2 * query_elements + seq_len * shape.heads * shape.v_head_dim
-        saved_elements = copied_elements + 2 * query_elements * (hf_impl.softmax == "fp32-scores")
+        saved_elements = copied_elements
+        if hf_impl.softmax == "fp32-scores":
+            saved_elements += 2 * query_elements
         forward_bytes += 4.0 * copied_elements
         launches = (launches[0] + 3, launches[1] + 3)
     forward_passes, backward_passes = rope.passes(query_elements + key_elements)
     copies = STRIDED_COPY.passes(copied_elements)[0]
+    if not shape.has_fused_attention:
+        forward_passes += copies
     return replace(
         layout,
-        passes=(
-            forward_passes + copies * (not shape.has_fused_attention),
-            backward_passes + copies,
-        ),
+        passes=(forward_passes, backward_passes + copies),
         forward_bytes=forward_bytes,
         backward_bytes=backward_bytes + 4.0 * copied_elements,
         activation_bytes=2.0 * saved_elements,
@@ -357,12 +361,17 @@ def _build_softmax(shape: TransformerShape) -> MaskedSoftmax:
     )
     if hf_impl is None:
         return softmax
-    sinks = LOGSUMEXP if hf_impl.softmax == "fp32-logsumexp" else SINKS
+    if hf_impl.caps_scores:
+        extra_cost = SOFTCAP
+    elif traits.has_sinks:
+        extra_cost = LOGSUMEXP if hf_impl.softmax == "fp32-logsumexp" else SINKS
+    else:
+        extra_cost = ZERO_COST
     return replace(
         softmax,
         eager_min_dtype_bytes=0,
         is_autocast=softmax.is_autocast or hf_impl.softmax != "native",
-        extra_cost=SOFTCAP if hf_impl.caps_scores else sinks if traits.has_sinks else ZERO_COST,
+        extra_cost=extra_cost,
     )
 
 

@@ -103,21 +103,26 @@ class MaskedSoftmax(ParameterFree):
     ) -> KernelWork:
         num_matrices = self._num_score_matrices(shard)
         fits_fused_kernel = self.seq_len <= _MAX_FUSED_SEQ_LEN and shard.dtype_bytes <= _FP16_BYTES
-        # Arithmetic instead of a branch, so that the shard's fields may be arrays.
-        is_fused = (num_matrices % _ROWS_PER_BLOCK == 0) * fits_fused_kernel
-        bytes_per_score = is_fused * fused_bytes + (1 - is_fused) * _UNFUSED_BYTES[direction]
-        launches = is_fused + (1 - is_fused) * _UNFUSED_LAUNCHES[direction]
+        is_fused = fits_fused_kernel and num_matrices % _ROWS_PER_BLOCK == 0
+        is_forward = direction == "forward"
         if self._is_upcast(shard):
             bytes_per_score = _AUTOCAST_BYTES[direction]
             launches = _AUTOCAST_LAUNCHES[direction]
         elif shard.dtype_bytes >= self.eager_min_dtype_bytes:
-            is_unmasked = direction == "forward" and not self.has_mask
-            bytes_per_score = _EAGER_BYTES[direction] - is_unmasked * _MASK_KERNEL_BYTES
-            launches = _EAGER_LAUNCHES[direction] - is_unmasked
+            bytes_per_score = _EAGER_BYTES[direction]
+            launches = _EAGER_LAUNCHES[direction]
+            if is_forward and not self.has_mask:
+                bytes_per_score -= _MASK_KERNEL_BYTES
+                launches -= 1
         elif shard.dtype_bytes > _FP16_BYTES:
             bytes_per_score = _IN_PLACE_BYTES[direction]
             launches = _IN_PLACE_LAUNCHES[direction]
-        is_forward = direction == "forward"
+        elif is_fused:
+            bytes_per_score = fused_bytes
+            launches = 1
+        else:  # Megatron-LM's fallback for shapes that its fused kernel does not support
+            bytes_per_score = _UNFUSED_BYTES[direction]
+            launches = _UNFUSED_LAUNCHES[direction]
         bytes_per_score += (
             self.extra_cost.forward_bytes if is_forward else self.extra_cost.backward_bytes
         )
@@ -127,7 +132,7 @@ class MaskedSoftmax(ParameterFree):
         bytes_accessed = bytes_per_score * num_scores
         function = f"softmax {direction}"
         passes = scale_passes(
-            self._passes(shard, is_fused, is_forward=is_forward),
+            self._passes(shard, is_fused=is_fused, is_forward=is_forward),
             num_matrices * self.seq_len * self.seq_len,
             shard.dtype_bytes / _FP16_BYTES,
         )
@@ -135,25 +140,29 @@ class MaskedSoftmax(ParameterFree):
             name, bytes_accessed, launches=launches, kind=kind, function=function, passes=passes
         )
 
-    def _passes(self, shard: ShardSpec, is_fused: float, *, is_forward: bool) -> MemoryPasses:
+    def _passes(self, shard: ShardSpec, *, is_fused: bool, is_forward: bool) -> MemoryPasses:
         """Return the kernels that do not stream, per score: the mask, casts and the softmax."""
         is_eager = shard.dtype_bytes >= self.eager_min_dtype_bytes
         is_upcast = self._is_upcast(shard)
-        is_fused = is_fused * (not is_eager and not is_upcast)
+        is_fused = is_fused and not is_eager and not is_upcast
         # Megatron-LM's fallback for 16-bit scores upcasts them too.
-        casts = is_upcast or (1 - is_fused) * (not is_eager and shard.dtype_bytes <= _FP16_BYTES)
-        upcast = scale_passes(build_passes("strided", 6), casts)
+        is_fallback = not is_fused and not is_eager and shard.dtype_bytes <= _FP16_BYTES
+        num_casts = 1 if is_upcast or is_fallback else 0
+        upcast = scale_passes(build_passes("strided", 6), num_casts)
         if not is_forward:
-            fused = scale_passes(build_passes("fused", _FUSED_BYTES["backward"]), is_fused)
+            num_fused = 1 if is_fused else 0
+            fused = scale_passes(build_passes("fused", _FUSED_BYTES["backward"]), num_fused)
             return *upcast, *fused, *self.extra_cost.backward_passes
         has_mask = self.has_mask and not is_upcast  # under autocast, the mask is the upcast
-        mask = scale_passes(build_passes("strided", _MASK_KERNEL_BYTES), has_mask * (1 - is_fused))
+        num_masks = 1 if has_mask and not is_fused else 0
+        mask = scale_passes(build_passes("strided", _MASK_KERNEL_BYTES), num_masks)
         passes = *upcast, *mask, *self.extra_cost.forward_passes
         if scores_kernel_kind(self.seq_len) == "memory":
             return passes
-        # The fused causal kernel skips masked scores, but writes their zeros.
-        share = 1 - is_fused * self.is_causal * (1 - _FUSED_BYTES["causal"] / _FUSED_BYTES["full"])
-        return *passes, MemoryPass("softmax", 4.0 * (1 + casts) * share, share)
+        share = 1.0
+        if is_fused and self.is_causal:  # the kernel skips masked scores, but writes their zeros
+            share = _FUSED_BYTES["causal"] / _FUSED_BYTES["full"]
+        return *passes, MemoryPass("softmax", 4.0 * (1 + num_casts) * share, share)
 
     def forward(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
         """Return the forward softmax: one fused kernel, or up to six unfused ones."""
@@ -174,7 +183,9 @@ class MaskedSoftmax(ParameterFree):
         """Return the bytes of the attention probabilities that are saved for backward."""
         bytes_per_score = shard.dtype_bytes
         if self._is_upcast(shard):
-            bytes_per_score = _FP32_BYTES + self.saves_downcast * shard.dtype_bytes
+            bytes_per_score = _FP32_BYTES
+            if self.saves_downcast:
+                bytes_per_score += shard.dtype_bytes
         bytes_per_score = (
             bytes_per_score + self.extra_cost.saved_bytes * shard.dtype_bytes / _FP16_BYTES
         )

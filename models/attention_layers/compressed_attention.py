@@ -238,10 +238,12 @@ class IndexerScores(ParameterFree):
 
     def score_bytes(self, shard: ShardSpec) -> float:
         """Return the peak bytes of the scores, which only the eager code materializes."""
+        if not self.is_eager:
+            return 0.0
         num_pairs = shard.samples * self.seq_len**2 / self.compression_ratio
         # `matmul` copies the keys for each query. Scaling and ReLU then copy the scores twice.
         elements_per_pair = self.heads + max(self.head_dim, 2 * self.heads)
-        return self.is_eager * _FP32_BYTES * elements_per_pair * num_pairs
+        return _FP32_BYTES * elements_per_pair * num_pairs
 
     def saved_bytes(self, shard: ShardSpec) -> float:
         """Return the bytes of the top-k key indices that are saved for backward."""
@@ -264,7 +266,7 @@ def build_indexer(shape: TransformerShape, indexer: IndexerShape) -> tuple[Opera
     query_rank = shape.latent.query_rank if shape.latent else hidden
     heads, head_dim, has_weights = indexer
     query_projection = Linear("index queries", seq_len, query_rank, heads * head_dim, bias=False)
-    out_features = head_dim + heads * has_weights
+    out_features = head_dim + heads if has_weights else head_dim
     key_projection = Linear(
         "index keys", seq_len, hidden, out_features, bias=False, saves_input=False
     )

@@ -192,9 +192,7 @@ class FlashAttention(ParameterFree):
 
         If there are more TP ranks than KV heads, each rank holds one head.
         """
-        heads = (self.kv_heads or self.heads) / shard.tp_size
-        # max(heads, 1), written so that it also works on arrays.
-        heads = (heads >= 1) * heads + (heads < 1)
+        heads = max((self.kv_heads or self.heads) / shard.tp_size, 1.0)
         kv_features = self.head_dim + (self.v_head_dim or self.head_dim)
         return shard.dtype_bytes * shard.samples * self.seq_len * heads * kv_features
 
@@ -206,7 +204,7 @@ class FlashAttention(ParameterFree):
 
 def _upcast_bytes(shard: ShardSpec) -> float:
     """Return the bytes per element of a cast to fp32, or 0 if already fp32."""
-    return (shard.dtype_bytes + _FP32_BYTES) * (shard.dtype_bytes < _FP32_BYTES)
+    return shard.dtype_bytes + _FP32_BYTES if shard.dtype_bytes < _FP32_BYTES else 0.0
 
 
 def _mean_balanced_step_bytes(bytes_per_element: float) -> float:

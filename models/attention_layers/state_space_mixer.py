@@ -50,10 +50,10 @@ def build_state_space_mixer(
     out_features = conv_features + inner_dim + gates_per_head * heads
     num_gate_parameters = (4 - gates_per_head) * heads
     if recurrence.decay_rank:
-        out_features = conv_features + inner_dim * (not recurrence.gate_rank)
-        num_gate_parameters = inner_dim
-        out_features = out_features + heads
-        num_gate_parameters = num_gate_parameters + heads
+        out_features = conv_features + heads
+        if not recurrence.gate_rank:
+            out_features += inner_dim
+        num_gate_parameters = inner_dim + heads
     norm = Elementwise(
         "state norm",
         # Reads and saves the scan's output and its gate, and writes once.
@@ -149,12 +149,13 @@ def _build_input_projection(
 
 def _build_causal_conv(seq_len: int, features: int, mixer: MixerShape) -> Elementwise:
     """Build the depthwise convolution and activation, as one memory-bound kernel."""
+    num_biases = features if mixer.has_conv_bias else 0
     return Elementwise(
         "state convolution",
         forward_bytes=4.0 * seq_len * features,
         backward_bytes=6.0 * seq_len * features,
         activation_bytes=2.0 * seq_len * features,
-        parameters=features * (mixer.conv_kernel + mixer.has_conv_bias),
+        parameters=features * mixer.conv_kernel + num_biases,
         split=Split.INNER,
     )
 

@@ -57,10 +57,14 @@ def parse_capture(text: str) -> dict[str, Any]:
     return dict(content)
 
 
+def _replace_unprintable(character: str) -> str:
+    return " " if character.isspace() else "?"
+
+
 def _make_printable(value: Any) -> Any:
     """Replace the control characters in all strings, since reports print names and notes."""
     if isinstance(value, str):
-        return "".join(c if c.isprintable() else " " if c.isspace() else "?" for c in value)
+        return "".join(c if c.isprintable() else _replace_unprintable(c) for c in value)
     if isinstance(value, dict):
         return {_make_printable(key): _make_printable(item) for key, item in value.items()}
     return [*map(_make_printable, value)] if isinstance(value, list) else value

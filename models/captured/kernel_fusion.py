@@ -85,8 +85,12 @@ class KernelFuser:
         for record in records:
             record[direction] = []
         for is_fusible, run in groupby(calls, lambda call: _is_fusible(call.parsed)):
-            for call in [self._build_kernel(list(run))] if is_fusible else run:
-                call.record[direction].append(call.json)
+            if is_fusible:
+                kernel = self._build_kernel(list(run))
+                kernel.record[direction].append(kernel.json)
+            else:
+                for call in run:
+                    call.record[direction].append(call.json)
 
     def _build_kernel(self, run: Sequence[_Call]) -> _Call:
         """Return the widest call of a run as the one kernel that stands for all of them."""

@@ -6,7 +6,7 @@ from collections.abc import Container, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import groupby
 from math import prod
-from typing import Any, get_args
+from typing import Any, Literal, get_args
 
 from rehearsal.models.attention_layers.flash_attention import FlashAttention
 from rehearsal.models.captured.file_format import MAX_LAYERS, MAX_STEPS, Precision, parse_capture
@@ -83,6 +83,12 @@ def load_captured_model(
     return model
 
 
+def _classify_attention(operators: Sequence[Operator]) -> Literal["causal", "full", "none"]:
+    if any(isinstance(op, FlashAttention) and op.is_causal for op in operators):
+        return "causal"
+    return "full" if any(op.is_core_attention for op in operators) else "none"
+
+
 def _build_model(
     content: Json, precision: Precision, seq_len: int, compiled_roles: Container[str]
 ) -> Model:
@@ -113,13 +119,12 @@ def _build_model(
     if any(record.get("reused", 0) >= len(layers) for record in trace["layers"]):
         raise ValueError("a layer reuses one that does not exist")
     operators = [operator for layer in distinct_layers for operator in layer.operators]
-    is_causal = any(isinstance(op, FlashAttention) and op.is_causal for op in operators)
-    has_attention = any(operator.is_core_attention for operator in operators)
+
     return Model(
         str(content["name"])[:80],
         layers,
         seq_len,
-        "causal" if is_causal else "full" if has_attention else "none",
+        _classify_attention(operators),
         "captured",
         tuple(notes),
         unsupported_parallelism={str(key): str(text) for key, text in trace["refusals"].items()},

@@ -255,7 +255,8 @@ class RecordedCall:
         samples = input_shape[0] * scale
         kernel_size: Any = prod(weight_shape[2:-1]), weight_shape[-1]
         output_size: Any = prod(output_shape[2:-1]), output_shape[-1]
-        rows, columns = samples * prod(output_size), weight_shape[0] / groups
+        rows = samples * prod(output_size)
+        columns = weight_shape[0] / groups
         inner = prod(weight_shape[1:])
         dims = {
             "forward": (rows, columns, inner),
@@ -264,7 +265,11 @@ class RecordedCall:
         }
         elements = samples * (prod(input_shape[1:]) + prod(output_shape[1:])) + prod(weight_shape)
         conv_shape = ConvShape(
-            *("forward", samples, groups, weight_shape[1], columns),
+            "forward",
+            samples,
+            groups,
+            weight_shape[1],
+            columns,
             kernel_size=(round(kernel_size[0]), round(kernel_size[1])),
             stride=max(self.options["stride"]),
             output_size=output_size,
@@ -298,7 +303,8 @@ class RecordedCall:
         cell_bytes = 3 * shard.dtype_bytes * steps * batch * (gate_features + hidden)
         cell_kernel = memory_kernel(f"{name} cells", cell_bytes, launches=steps)
         if self.op == "recurrence":
-            return (*(gemm(batch, gate_features, hidden),) * round(steps), cell_kernel)
+            step_gemms = (gemm(batch, gate_features, hidden),) * round(steps)
+            return (*step_gemms, cell_kernel)
         dgrad_gemms = (gemm(batch, hidden, gate_features),) * round(steps)
         return (*dgrad_gemms, cell_kernel, gemm(gate_features, hidden, steps * batch))
 
@@ -306,7 +312,7 @@ class RecordedCall:
 def _evaluate_dim(dimension: SymbolicSize, shard: ShardSpec) -> float:
     """Return a symbolic tensor dimension's value on one GPU, or 1 if it is not positive."""
     value = dimension.evaluate(shard)
-    return value * (value > 0) + (value <= 0)
+    return value if value > 0 else 1.0
 
 
 def _grouped_gemm_kernel(

@@ -138,7 +138,7 @@ class Genotype(NamedTuple):
     def num_readers(self, state: int) -> int:
         """Return the number of operations in the cell that read the hidden state `state`."""
         num_steps = sum(input_state == state for input_state, _ in self.steps)
-        return num_steps + (state in self.concatenated)
+        return num_steps + 1 if state in self.concatenated else num_steps
 
     def is_first_pool_of_state(self, step: int) -> bool:
         """Return whether no earlier pooling in the cell reads the input of operation `step`."""

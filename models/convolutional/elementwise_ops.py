@@ -62,7 +62,7 @@ class FeatureMapShape:
         output = (input + 2 padding - kernel_size) // stride + 1, rounded up in `ceil_mode`.
         """
         height, width = (
-            (size + 2 * pad - window + (step - 1) * ceil_mode) // step + 1
+            (size + 2 * pad - window + (step - 1 if ceil_mode else 0)) // step + 1
             for size, pad, window, step in zip(
                 (self.height, self.width),
                 to_pair(padding),

@@ -235,7 +235,8 @@ def function_label(function: ElementwiseFunction | None, direction: str) -> str:
     """
     if function is None:
         return ""
-    kind = getattr(function, "kind", "rotary" * getattr(function, "is_rotary", False))
+    default_kind = "rotary" if getattr(function, "is_rotary", False) else ""
+    kind = getattr(function, "kind", default_kind)
     if isinstance(function, Addition) and function.has_dropout:
         kind = "dropout"  # on a CPU, the random mask takes ten times as long as the add
     return f"{kind} {type(function).__name__.lower()} {direction}".strip()

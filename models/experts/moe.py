@@ -61,12 +61,14 @@ class ExpertLinear:
         """Number of trainable weights and biases of all experts."""
         if self.is_frozen:
             return 0
-        return self.num_experts * (self.in_features + self.has_bias) * self.out_features
+        rows = self.in_features + 1 if self.has_bias else self.in_features
+        return self.num_experts * rows * self.out_features
 
     @property
     def active_parameters(self) -> int:
         """Number of parameters used per token."""
-        return self.top_k * (self.in_features + self.has_bias) * self.out_features
+        rows = self.in_features + 1 if self.has_bias else self.in_features
+        return self.top_k * rows * self.out_features
 
     def _local_gemm_dims(self, shard: ShardSpec) -> tuple[float, float, float]:
         """Return `(rows, columns, inner)` of one expert's GEMM."""

@@ -167,7 +167,7 @@ def apply_lora(model: Model, rank: int, target_modules: LoraTargets, options: Lo
     )
     if not lora.matched_targets or not lora_model.parameters:
         raise ValueError(f"adapter_matrices: {error_message}")
-    notes = [error_message] * bool(unmatched_targets)
+    notes = [error_message] if unmatched_targets else []
     has_expert_adapters = any(layer.expert_parameters for layer in lora_model.layer_counts)
     if _EXPERTS in lora.seen_modules and not has_expert_adapters and target_modules == "all":
         notes.append(
@@ -201,7 +201,8 @@ class _LoraInjector:
             return layer
         operators: list[Operator] = []
         keeps_inputs = self._has_fused_layers(layer)
-        for op in layer.operators if keeps_inputs else _with_saved_output(layer.operators):
+        base_operators = layer.operators if keeps_inputs else _with_saved_output(layer.operators)
+        for op in base_operators:
             if op.name == "classifier":  # PEFT trains the new head in full
                 operators.append(op)
                 continue
@@ -253,7 +254,11 @@ class _LoraInjector:
         groups = set(ALL_LINEAR_GROUPS)
         if layer.is_block:
             groups.add("mlp" if kind in FEED_FORWARD_KINDS else "attention")
-        fused_names = {MEGATRON_MODULE_NAMES.get(kind, ""), "qkv" * (linear.name == "qkv")} - {""}
+        fused_names = set()
+        if megatron_name := MEGATRON_MODULE_NAMES.get(kind):
+            fused_names.add(megatron_name)
+        if linear.name == "qkv":
+            fused_names.add("qkv")
         # Evaluated even if the fused module wins, because matching also records the names.
         unfused_modules = [
             module for module in modules if self._record_and_match_module(module.name, *groups)

@@ -85,7 +85,7 @@ class Dequantize(ParameterFree):
 
     def _dequantize_kernel(self, pass_letter: str, shard: ShardSpec) -> KernelWork:
         bytes_per_weight = self.stored_bytes + shard.dtype_bytes
-        launches = 1 + 2 * self.is_double_quantized
+        launches = 3 if self.is_double_quantized else 1
         if self.format == "int8":  # a cast, then a multiplication in place
             bytes_per_weight = bytes_per_weight + 2 * shard.dtype_bytes
             launches = 3
@@ -110,7 +110,7 @@ class Dequantize(ParameterFree):
 
     def saved_bytes(self, shard: ShardSpec) -> float:
         """Return 0 if the backward pass dequantizes the weight again."""
-        return self.is_saved * self.buffer_bytes(shard)
+        return self.buffer_bytes(shard) if self.is_saved else 0.0
 
 
 class QuantizationOptions(NamedTuple):

@@ -99,12 +99,12 @@ def parse_t5(config: HfConfig) -> ParsedConfig:
         is_tied=True,
     )
     buckets = config.get_int("relative_attention_num_buckets", 32)
-    bias_owners = (
-        range(encoder_layers + decoder_layers) if model_type == "umt5" else (0, encoder_layers)
-    )
+    blocks = range(encoder_layers + decoder_layers)
+    # The first block of the encoder and of the decoder owns the bias table that the others share.
+    bias_owners = blocks if model_type == "umt5" else (0, encoder_layers)
     block_overrides: list[list[BlockOverrides]] = [
         _encoder_decoder_overrides(encoder_layers, decoder_layers, traits),
-        [{"buckets": buckets * (i in bias_owners)} for i in range(encoder_layers + decoder_layers)],
+        [{"buckets": buckets if block in bias_owners else 0} for block in blocks],
     ]
     shape = replace(parsed.shape, attention="materialized")
     if model_type == "switch_transformers":

@@ -98,7 +98,8 @@ def apply_block_overrides(
     # If only leading blocks are dense, use `dense_layers`, which plans can override.
     num_dense = next((i for i, overrides in enumerate(merged) if not overrides), 0)
     dense_prefix = (tuple(_DENSE_OVERRIDES.items()),) * num_dense
-    if shape.experts and merged == [*dense_prefix, *[()] * (shape.layers - num_dense)]:
+    unchanged_rest = ((),) * (shape.layers - num_dense)
+    if shape.experts and merged == [*dense_prefix, *unchanged_rest]:
         experts: MoeShape = replace(shape.experts, dense_layers=num_dense)
         return replace(shape, experts=experts)
     return replace(
@@ -111,4 +112,6 @@ def _block_name(overrides: tuple[tuple[str, Any], ...]) -> str:
     words = [_NAME_BY_FIELD[name] for name in _NAME_BY_FIELD if name in fields]
     if side := dict(overrides).get("side"):
         words = [_NAME_BY_SIDE[side], *words]
-    return " ".join([*(words or ["other"] * bool(fields)), "block"])
+    if fields and not words:
+        words = ["other"]
+    return " ".join([*words, "block"])

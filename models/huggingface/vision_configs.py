@@ -58,7 +58,8 @@ def parse_vision_config(root: HfConfig) -> VisionShape | None:
         return parse(config, root)
     except ConfigError as error:
         is_nested = str(error).partition(":")[0] in config.content
-        raise ConfigError("vision_config." * is_nested + str(error)) from None
+        prefix = "vision_config." if is_nested else ""
+        raise ConfigError(f"{prefix}{error}") from None
 
 
 def _get_side(config: HfConfig, key: str, default: int) -> int:
@@ -127,6 +128,7 @@ def _parse_vit(config: HfConfig, *, has_class_token: bool) -> VisionShape:
     if patch_size > tile_size:
         raise ConfigError(f"patch_size: {patch_size} exceeds the image_size of {tile_size}")
     is_quick_gelu = config.get_str("hidden_act") == "quick_gelu"
+    num_patches = (tile_size // patch_size) ** 2
     return VisionShape(
         layers=config.get_int("num_hidden_layers", 12, maximum=_MAX_LAYERS),
         hidden=config.get_int("hidden_size", 768),
@@ -138,7 +140,7 @@ def _parse_vit(config: HfConfig, *, has_class_token: bool) -> VisionShape:
         patch_size=patch_size,
         channels=config.get_int("num_channels", 3),
         tile_size=tile_size,
-        positions=(tile_size // patch_size) ** 2 + has_class_token,
+        positions=num_patches + 1 if has_class_token else num_patches,
         has_class_token=has_class_token,
     )
 

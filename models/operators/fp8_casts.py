@@ -48,8 +48,9 @@ def backward_cast_kernels(linear: Linear, shard: ShardSpec) -> tuple[KernelWork,
     if not shard.has_fused_casts or not linear.casts_gradient:
         return ()
     rows, columns, _ = linear.local_gemm_dims(shard)
-    is_gathered = _is_gathered(linear, shard)
-    bytes_per_element = shard.dtype_bytes + (2 - is_gathered) * shard.gemm_input_dtype_bytes
+    # A gathered gradient gets its transposed copy later, in `transpose_kernels`.
+    num_copies = 1.0 if _is_gathered(linear, shard) else 2.0
+    bytes_per_element = shard.dtype_bytes + num_copies * shard.gemm_input_dtype_bytes
     num_shards = shard.sp_size if linear.split is Split.ROW else 1
     bytes_accessed = bytes_per_element * (rows * columns) / num_shards
     return (_fused_kernel(f"{linear.name} cast I", bytes_accessed),)
@@ -68,13 +69,14 @@ def transpose_kernels(linear: Linear, shard: ShardSpec) -> tuple[KernelWork, ...
     if not linear.casts_input:
         num_elements = rows * inner
         launches = 1.0
-    is_gathered = _is_gathered(linear, shard)
-    num_elements = num_elements + is_gathered * (rows * columns)
+    if _is_gathered(linear, shard):
+        num_elements += rows * columns
+        launches += 1.0
     bytes_accessed = 2 * shard.gemm_input_dtype_bytes * num_elements
     name = f"{linear.name} transpose W"
-    return (_fused_kernel(name, bytes_accessed, launches=launches + is_gathered),)
+    return (_fused_kernel(name, bytes_accessed, launches=launches),)
 
 
-def _is_gathered(linear: Linear, shard: ShardSpec) -> float:
-    """Return 1 if the output gradient is all-gathered, else 0."""
-    return 1.0 * (shard.sp_size > 1) if linear.split is Split.ROW else 0.0
+def _is_gathered(linear: Linear, shard: ShardSpec) -> bool:
+    """Return whether the output gradient is all-gathered."""
+    return linear.split is Split.ROW and shard.sp_size > 1

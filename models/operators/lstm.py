@@ -141,7 +141,7 @@ class Lstm:
         batch_size = shard.samples
         gate_features = _NUM_GATES * self.hidden_size
         is_concatenated = self.needs_input_gradient and not self.is_fused
-        columns = self.hidden_size + self.input_size * is_concatenated
+        columns = self.hidden_size + self.input_size if is_concatenated else self.hidden_size
 
         def step_kernels(num_concurrent: int) -> tuple[KernelWork, ...]:
             hidden_gemm = self._gemm_kernel(

@@ -70,10 +70,11 @@ def build_block(shape: TransformerShape) -> tuple[Operator, ...]:
     mlp_linears = (
         2 if shape.traits.is_gated and shape.has_unfused_gate_up and not has_experts else 1
     )
+    num_norm_readers = mixer_linears
+    if num_norms == 1:  # the MLP reads the attention norm too
+        num_norm_readers += mlp_linears
     attention_half = (
-        build_hidden_norm(
-            "attention norm", shape, num_readers=mixer_linears + mlp_linears * (num_norms == 1)
-        ),
+        build_hidden_norm("attention norm", shape, num_readers=num_norm_readers),
         *_build_token_mixer(shape),
         *(_build_output_norm("attention output norm", shape) if num_norms == 4 else ()),
         build_residual("attention residual", shape),
@@ -170,7 +171,12 @@ def block_operator_inputs(shape: TransformerShape) -> OperatorInputs:
     """Map each block operator that reads more than the previous output to its inputs."""
     mlp_input = "mlp norm" if shape.traits.norms > 1 else "attention norm"
     has_experts = shape.experts is not None
-    first_mlp_operator = "router" if has_experts else "gate up" if shape.traits.is_gated else "fc1"
+    if has_experts:
+        first_mlp_operator = "router"
+    elif shape.traits.is_gated:
+        first_mlp_operator = "gate up"
+    else:
+        first_mlp_operator = "fc1"
     # Entries for operators that this block lacks are never looked up.
     inputs: dict[str, tuple[str, ...]] = {
         "context": (PREVIOUS_OUTPUT, "qkv layout"),

@@ -50,7 +50,7 @@ def build_hidden_norm(
     """
     elements = shape.sequence_length * shape.hidden
     is_biased = shape.traits.norm == "layer" and shape.traits.has_norm_bias
-    num_parameter_vectors = shape.traits.has_norm_weight + is_biased
+    num_parameter_vectors = int(shape.traits.has_norm_weight) + int(is_biased)
     norm_function = Normalisation(shape.traits.norm, shape.hidden)
     is_weighted_rms = shape.traits.norm == "rms" and shape.traits.has_norm_weight
     function = norm_function if is_biased or is_weighted_rms else None
@@ -63,8 +63,9 @@ def build_hidden_norm(
     if not saves_input:
         cost = cost._replace(saved_bytes=0.0, wgrad_saved_bytes=0.0)
     # The autocast norm cost already includes the cast for its first reader.
-    for _ in range((num_readers - 1) * is_autocast):
-        cost = cost.followed_by(INPUT_CAST)
+    if is_autocast:
+        for _ in range(num_readers - 1):
+            cost = cost.followed_by(INPUT_CAST)
     return build_norm(
         name,
         elements,

@@ -109,6 +109,7 @@ def skip_frozen_backward(model: Model, *, has_input_grads: bool = False) -> Mode
 def _build_encoder_shape(language: TransformerShape, vision: VisionInput) -> TransformerShape:
     """Return the encoder as a transformer whose sequence holds all tiles of a sample."""
     encoder = vision.encoder
+    num_class_tokens = vision.tiles if encoder.has_class_token else 0
     return TransformerShape(
         family="bert",
         layers=encoder.layers,
@@ -116,7 +117,7 @@ def _build_encoder_shape(language: TransformerShape, vision: VisionInput) -> Tra
         heads=encoder.heads,
         kv_heads=encoder.heads,
         feed_forward=encoder.feed_forward,
-        sequence_length=vision.patches + vision.tiles * encoder.has_class_token,
+        sequence_length=vision.patches + num_class_tokens,
         vocabulary=1,
         positions=0,
         tied=False,
@@ -145,7 +146,10 @@ def _iter_patch_operators(shape: TransformerShape, vision: VisionInput) -> Itera
         bias=encoder.has_patch_bias,
         needs_input_gradient=False,
     )
-    if num_vectors := encoder.positions + encoder.has_class_token:
+    num_vectors = encoder.positions
+    if encoder.has_class_token:
+        num_vectors += 1
+    if num_vectors:
         elements = shape.sequence_length * shape.hidden
         yield _ADD.to_operator("positions", elements, parameters=num_vectors * shape.hidden)
     if shape.traits.is_rotary:

@@ -142,7 +142,9 @@ class VisionInput:
         """Image tokens in the language model's sequence."""
         encoder = self.encoder
         tile_tokens = max(encoder.count_tile_patches(self.pixels) // encoder.merged_patches, 1)
-        return self.tiles * (tile_tokens + encoder.keeps_class_token)
+        if encoder.keeps_class_token:
+            tile_tokens += 1
+        return self.tiles * tile_tokens
 
     @property
     def tiles(self) -> int:

@@ -103,7 +103,9 @@ class ClosRouting:
     def hops(self, sender: IntArray, receiver: IntArray) -> IntArray:
         """Return the shortest-path hop count. The arguments broadcast."""
         subtree_sizes = (1, self.hosts_per_leaf, self.hosts_per_leaf * self.leaves)
-        return np.asarray(sum(2 * (sender // n != receiver // n) for n in subtree_sizes))
+        # A route leaves each subtree that lacks the receiver by one hop up, and later one down.
+        num_tiers = sum(sender // size != receiver // size for size in subtree_sizes)
+        return np.asarray(2 * num_tiers)
 
     def representatives(self, faulty: IntArray) -> IntArray:
         """Return, for each link, the one link that stands for all equally loaded parallel links."""
@@ -196,7 +198,7 @@ class RailRouting:
         """Return the shortest-path hop count. The arguments broadcast."""
         shares_switch = sender // self.rails == receiver // self.rails
         shares_switch |= self._leaf(sender) == self._leaf(receiver)
-        return np.where(shares_switch, 2 * (sender != receiver), 4)
+        return np.where(sender == receiver, 0, np.where(shares_switch, 2, 4))
 
     def representatives(self, faulty: IntArray) -> IntArray:
         """Return, for each link, the one link that stands for all equally loaded parallel links."""
@@ -209,8 +211,10 @@ class RailRouting:
         sender, receiver = request.sender, request.receiver
         route_kind, spine = self._classify_routes(request)
         # These comparisons determine the order of a route's links.
-        order_key = 2 * (sender < receiver) + (sender % self.rails < receiver % self.rails)
-        order_key += 4 * (self._leaf(sender) < self._leaf(receiver))
+        rail_bit = np.where(sender % self.rails < receiver % self.rails, 1, 0)
+        host_bit = np.where(sender < receiver, 2, 0)
+        leaf_bit = np.where(self._leaf(sender) < self._leaf(receiver), 4, 0)
+        order_key = leaf_bit + host_bit + rail_bit
         spines = np.arange(self.spines)
         if request.faulty is not None:
             spines = _unique_representatives(self._spine_representatives(request.faulty))

@@ -199,7 +199,9 @@ def compute_link_loads(
     batch_size = search_batch_size(graph)
     for start in range(0, len(receivers), batch_size):
         in_batch = (receiver_index >= start) & (receiver_index < start + batch_size)
-        destinations = receivers[start : start + batch_size] + is_up_down * network.num_nodes
+        destinations = receivers[start : start + batch_size]
+        if is_up_down:  # a path ends in the receiver's descending vertex
+            destinations = destinations + network.num_nodes
         flow_id = (receiver_index[in_batch] - start) * graph.num_states + endpoints[in_batch, 0]
         is_remote = endpoints[in_batch, 0] != endpoints[in_batch, 1]
         loads += _propagate_flows(

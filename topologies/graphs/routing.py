@@ -322,7 +322,9 @@ def _routes_from_search(  # noqa: PLR0913 - as in `compute_routes`
     )
     remote = np.flatnonzero(endpoints[:, 0] != endpoints[:, 1])
     sender, receiver = endpoints[remote].T
-    start, end = state[sender], state[receiver + up_down * network.num_nodes]
+    # An up/down path ends in the receiver's descending vertex.
+    end_vertex = receiver + network.num_nodes if up_down else receiver
+    start, end = state[sender], state[end_vertex]
     if spread == "hashed":
         # The hash depends on the hosts, so no two pairs can share a route.
         unique_index = inverse = np.arange(len(remote))
@@ -465,7 +467,8 @@ def format_failed_links(failed: Iterable[int]) -> str:
     '1 failed link'
     """
     num_cables = len({link // 2 for link in failed})
-    return f"{num_cables} failed link{'s' * (num_cables != 1)}"
+    noun = "link" if num_cables == 1 else "links"
+    return f"{num_cables} failed {noun}"
 
 
 def _iter_dimension_order_steps(network: Network, selection: PathSelection) -> Iterator[RouteStep]:

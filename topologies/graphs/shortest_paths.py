@@ -121,7 +121,8 @@ def build_state_graph(
         levels = np.array(network.levels)
         is_uplink = levels[target] > levels[source]
         is_downlink = ~is_uplink
-        down_source, down_target = source[is_downlink], target[is_downlink] + num_states
+        down_source = source[is_downlink]
+        down_target = target[is_downlink] + num_states
         source = np.concatenate([source[is_uplink], down_source, down_source + num_states])
         target = np.concatenate([target[is_uplink], down_target, down_target])
         link = np.concatenate([link[is_uplink], link[is_downlink], link[is_downlink]])
@@ -259,10 +260,9 @@ def compute_distances(
         else:  # in a dense graph the last frontier is the costliest
             num_unreached -= np.bincount(destination_index, minlength=len(num_unreached))
             is_active = num_unreached > 0
-        destination_index, state = (
-            destination_index[is_active[destination_index]],
-            state[is_active[destination_index]],
-        )
+        stays_in_frontier = is_active[destination_index]
+        destination_index = destination_index[stays_in_frontier]
+        state = state[stays_in_frontier]
     return PathDistances(hops, latency, num_paths)
 
 

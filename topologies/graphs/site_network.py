@@ -111,7 +111,7 @@ class SiteNetwork(RoutedNetwork):
             leg = np.repeat(legs, np.diff(routes.offsets))[is_used]
             link = routes.link[is_used] + self.first_links[leg_site[leg]]
             hops.append((leg_pair[leg], link, routes.fraction[is_used]))
-            latency[leg_pair[legs]] = routes.latency * (direction[legs] == 0)
+            latency[leg_pair[legs]] = np.where(direction[legs] == 0, routes.latency, 0.0)
         pair, link, fraction = map(np.concatenate, zip(*hops, strict=True))
         is_wide_area = is_remote[pair]
         hop_latency = self.network.latency[link[is_wide_area]] * fraction[is_wide_area]
@@ -132,7 +132,8 @@ class SiteNetwork(RoutedNetwork):
         num_hosts = site.num_endpoints
         half = num_hosts // self.hosts_per_node // 2 * self.hosts_per_node
         is_far_end = np.stack([direction < 0, direction > 0], 1)
-        routes = site.routes((ends + half * is_far_end) % num_hosts, bundled=bundled)
+        pairs = np.where(is_far_end, ends + half, ends) % num_hosts
+        routes = site.routes(pairs, bundled=bundled)
         host, direction = np.repeat([ends[:, 0], direction], np.diff(routes.offsets), axis=1)
         source, target = network.source[routes.link], network.target[routes.link]
         if network.levels:
@@ -236,7 +237,7 @@ def _list_labels(networks: Sequence[Network], hosts_per_node: int) -> list[str]:
     hosts = (divmod(host, hosts_per_node) for host in range(num_hosts))
     sites = {f"site {index}": network for index, network in enumerate(networks)}
     return [
-        *(f"host {node}" + f".{gpu}" * (hosts_per_node > 1) for node, gpu in hosts),
+        *(f"host {node}.{gpu}" if hosts_per_node > 1 else f"host {node}" for node, gpu in hosts),
         *(f"{site} {name}" for site, net in sites.items() for name in net.labels[net.num_hosts :]),
         *sites,
     ]

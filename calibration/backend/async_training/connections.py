@@ -146,10 +146,10 @@ def create_connection(
 
     With `is_duplex`, each direction has its own data group, for the reason given in `ServerGroups`.
     """
+    num_data_groups = 2 if is_duplex else 1
     # `new_group` is collective, so ranks outside the pair must call it before they return.
-    control_group, *data_groups = (
-        new_group(rank_pair, backend="gloo") for _ in range(2 + is_duplex)
-    )
+    control_group = new_group(rank_pair, backend="gloo")
+    data_groups = [new_group(rank_pair, backend="gloo") for _ in range(num_data_groups)]
     if groups.rank not in rank_pair:
         return None
     groups.transport_group_names.add(control_group.group_name)

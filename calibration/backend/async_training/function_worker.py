@@ -82,7 +82,8 @@ class FunctionWorker(AsyncWorker):
             work_start = time.monotonic()  # decoding counts towards the next batch's kernels
             _hand_over(arrived)
             del arrived  # frees the buffers before the function goes on
-            num_rounds -= batch.ends_round
+            if batch.ends_round:
+                num_rounds -= 1
 
     @override
     def _finalize_gradients(self) -> None:

@@ -71,8 +71,9 @@ class GossipExchange:
             dist.P2POp(op, data, group=group, group_peer=peer) for op, peer, data in transfers
         ]
         # One batch: under NCCL, ranks that all receive first would wait for each other.
-        for work in dist.batch_isend_irecv(p2p_ops) if p2p_ops else ():
-            work.wait()
+        if p2p_ops:
+            for work in dist.batch_isend_irecv(p2p_ops):
+                work.wait()
         shares = [
             0.5 if self._is_push_sum else metropolis_weight(senders, rank, k) for k in received
         ]

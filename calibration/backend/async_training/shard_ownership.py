@@ -115,7 +115,8 @@ def _parameter_offsets(model: Model) -> dict[str, int]:
     end = 0
     for name, parameter in named_parameters:
         if id(parameter) not in offset_by_id:
-            offset_by_id[id(parameter)], end = end, end + parameter.numel()
+            offset_by_id[id(parameter)] = end
+            end += parameter.numel()
         offsets[name] = offset_by_id[id(parameter)]
     return offsets
 

@@ -343,7 +343,9 @@ def _select_backend(
         algorithm and pattern in {"all-to-all", "neighbour-exchange"}
         for pattern, algorithm, *_ in task.operations
     )
-    num_buffers = _BUFFERS_PER_RANK + 2 * num_ranks * has_pairwise_blocks
+    num_buffers = _BUFFERS_PER_RANK
+    if has_pairwise_blocks:
+        num_buffers += 2 * num_ranks
     required_bytes = ranks_per_device * num_buffers * DTYPE_BYTES * task.num_elements
     if required_bytes > free_bytes:
         raise Infeasible(

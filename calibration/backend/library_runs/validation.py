@@ -259,14 +259,14 @@ def _export_for_mock(resolved: ResolvedPlan) -> _ExportedJob:
         changes.append(KeyChange("batch.global", *sizes, reason))
     mock_job = build_full_depth_job(short_plan)
     check_requirements(mock_job.description["requirements"])
-    notes = ("all samples have the full length.",) * bool(resolved.batch.mean_length)
+    notes = ("all samples have the full length.",) if resolved.batch.mean_length else ()
     return _ExportedJob(short_plan, tuple(changes), mock_job, notes)
 
 
 def _export_for_fake_tensors(plan: Plan, resolved: ResolvedPlan, hint: str = "") -> _ExportedJob:
     runner = select_runner(resolved, hint)
     # Fake tensors have no scores to route by, and the recorded step must not evaluate.
-    router_keys = ("parallelism.expert_imbalance",) * (resolved.parallelism.expert > 1)
+    router_keys = ("parallelism.expert_imbalance",) if resolved.parallelism.expert > 1 else ()
     if changes := tuple(iter_key_overrides(plan, (*router_keys, "batch.evaluation"))):
         overrides = {change.key: change.used for change in changes}
         resolved = resolve_plan(plan.replace({**automatic_values(resolved), **overrides}))

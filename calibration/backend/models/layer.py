@@ -119,10 +119,11 @@ class LayerModule(nn.Module):
             module = self.get_submodule(step.module_name)
             arguments = [_resolve_input(values | outputs, name) for name in step.input_names]
             output = self._call_module(module, *arguments)
-            for adapter in step.adapters if self.uses_adapters else ():
-                low_rank = self._call_module(self.get_submodule(adapter.down), arguments[0])
-                update = self._call_module(self.get_submodule(adapter.up), low_rank)
-                output = adapter.add(output, update)
+            if self.uses_adapters:
+                for adapter in step.adapters:
+                    low_rank = self._call_module(self.get_submodule(adapter.down), arguments[0])
+                    update = self._call_module(self.get_submodule(adapter.up), low_rank)
+                    output = adapter.add(output, update)
             outputs[PREVIOUS_OUTPUT] = output
             if step.operator.name in self._named_outputs:
                 outputs[step.operator.name] = outputs[PREVIOUS_OUTPUT]

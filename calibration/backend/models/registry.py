@@ -72,7 +72,7 @@ _FUNCTION_FACTORIES: Mapping[type, ModuleFactory] = {
         spec, options.tensor_options
     ),
     elementwise_functions.Addition: lambda spec, options: pointwise.AdditionModule(
-        options.dropout * spec.has_dropout
+        options.dropout if spec.has_dropout else 0.0
     ),
     elementwise_functions.Dropout: lambda spec, options: pointwise.DropoutModule(
         options.dropout, is_channelwise=spec.is_channelwise

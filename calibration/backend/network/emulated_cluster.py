@@ -59,8 +59,10 @@ def _list_unemulated_ties(plan: Plan) -> tuple[KeyChange, ...]:
     sites = list_site_clusters(plan.cluster)
     sides = (side for site in sites for side in resolve_topology_parameters(site, network)["shape"])
     has_ties = network.multipath != "one" and any(side > 2 and side % 2 == 0 for side in sides)
+    if not has_ties:
+        return ()
     reason = "emulated hosts have one route to each other host"
-    return (KeyChange("cluster.network.multipath", network.multipath, "one", reason),) * has_ties
+    return (KeyChange("cluster.network.multipath", network.multipath, "one", reason),)
 
 
 def with_switch_as_star(plan: ResolvedPlan) -> ResolvedPlan:

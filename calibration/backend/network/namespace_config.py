@@ -30,7 +30,8 @@ _NODES_PER_SUBNET = 250  # per /24, avoiding the addresses .0 and .255
 _OWN_TABLE = 100  # the routing table of the packets that a node itself sends
 MIN_DELAY: Seconds = 1e-4  # a hop through this machine takes about as long by itself
 _BUFFER_PER_WINDOW = 2  # Linux keeps up to half of a buffer for its own structures
-_RECEIVE_BUFFER_RATIO, _MAX_WINDOW = 32, 60_000_000  # their product must fit a C int
+_RECEIVE_BUFFER_RATIO = 32
+_MAX_WINDOW = 60_000_000  # times `_RECEIVE_BUFFER_RATIO`, it must fit a C int
 
 
 class CableConfig(NamedTuple):

@@ -75,12 +75,14 @@ def apply_fsdp(chunk: StageModule, config: FsdpConfig) -> nn.Module:
         and resolve_layer_settings(parallelism, layer.layer).zero_stage
     ]
     last_layer = next((layer for layer in reversed(layers) if _parameter_ids(layer)), None)
-    for unit in () if parallelism.gather == "model" else units:
-        stays_gathered = unit is last_layer and parallelism.pipeline == 1
-        reshards = resolve_layer_settings(parallelism, unit.layer).reshard and not stays_gathered
-        if config.experts is not None:
-            _shard_experts(unit, config.experts, policy, reshards=reshards)
-        fully_shard(unit, mesh=mesh, reshard_after_forward=reshards, mp_policy=policy)
+    if parallelism.gather != "model":
+        for unit in units:
+            stays_gathered = unit is last_layer and parallelism.pipeline == 1
+            settings = resolve_layer_settings(parallelism, unit.layer)
+            reshards = settings.reshard and not stays_gathered
+            if config.experts is not None:
+                _shard_experts(unit, config.experts, policy, reshards=reshards)
+            fully_shard(unit, mesh=mesh, reshard_after_forward=reshards, mp_policy=policy)
     # The root never reshards between forward and backward.
     fully_shard(
         chunk,

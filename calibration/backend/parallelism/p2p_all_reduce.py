@@ -47,7 +47,8 @@ class GradientTransport:
     def __init__(self, message_layouts: Iterable[MessageLayout], groups: ProcessGroups) -> None:
         """Create the process group; all ranks must call this together."""
         self._specs: dict[tuple[str, frozenset[int]], list[tuple[MessageLayout, DeviceGroup]]] = {}
-        self._rank, self._groups = dist.get_rank(), groups  # a worker's `groups` count from 0
+        self._rank = dist.get_rank()  # not `groups.rank`, which counts from 0 in each worker
+        self._groups = groups
         for message_layout in message_layouts:
             for group in (group for group in message_layout.groups if self._rank in group):
                 specs = self._specs.setdefault((message_layout.pattern, frozenset(group)), [])

@@ -70,7 +70,9 @@ def iter_sharded_parameters(
     for layer in layers:
         for module in layer.children():
             placements = _get_placements(module, is_sequence_parallel=is_sequence_parallel)
-            for name, placement in placements.parameters.items() if placements else ():
+            if not placements:
+                continue
+            for name, placement in placements.parameters.items():
                 if isinstance(placement, Shard):
                     yield getattr(module, name), placement
 

@@ -128,8 +128,9 @@ class Zero2Optimizer:
         self._is_reduction_due: dict[Zero2Bucket, Iterator[bool]] = {}
         self._hooked_stages: set[int] = set()
         self._schedule_reductions(local_model, task.schedule[groups.pp_rank])
-        for gathered_bucket in self.buckets if sharding.gathers_in_forward else ():
-            gathered_bucket.layers[0].register_forward_pre_hook(self._wait_for_parameters)
+        if sharding.gathers_in_forward:
+            for bucket in self.buckets:
+                bucket.layers[0].register_forward_pre_hook(self._wait_for_parameters)
 
     @property
     def gradients_for_norm(self) -> Iterator[Tensor]:
@@ -157,9 +158,10 @@ class Zero2Optimizer:
             if any(parameter.grad is not None for parameter in bucket.parameters):
                 self._start_reduce_scatter(bucket)
         self._wait_for_reduction()
-        for bucket in self.buckets if self._sharding.defers_all_reduce else ():
-            if bucket.grad_shard is not None:
-                self._sum_across_replicas(bucket.grad_shard)
+        if self._sharding.defers_all_reduce:
+            for bucket in self.buckets:
+                if bucket.grad_shard is not None:
+                    self._sum_across_replicas(bucket.grad_shard)
         self._sum_across_stages()
         for bucket in self.buckets:
             bucket.assign_gradients()

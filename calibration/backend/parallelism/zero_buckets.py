@@ -117,8 +117,10 @@ class Zero2Bucket:
     def iter_norm_gradients(self) -> Iterator[Tensor]:
         """Yield views of the assigned gradients that this rank counts in the global norm."""
         for part, elements in self.optimizer_parts:
+            if part.grad is None:
+                continue
             offset, stop, _ = elements.indices(len(self.shard))
-            for start, end in self._norm_ranges if part.grad is not None else ():
+            for start, end in self._norm_ranges:
                 if max(start, offset) < min(end, stop):
                     yield part.grad[max(start - offset, 0) : end - offset]
 

@@ -480,9 +480,9 @@ def iter_gloo_changes(plan: Plan, backend: str | None) -> Iterator[KeyChange]:
         used = format_quantity(rate, "B/s")
         yield KeyChange("synchronization.bandwidth", sync.bandwidth, used, _GLOO_RATE)
     if not keeps_link:
-        reason = (
-            "Gloo uses TCP on one NIC" + "; NCCL between nodes is predicted so too" * spans_nodes
-        )
+        reason = "Gloo uses TCP on one NIC"
+        if spans_nodes:
+            reason += "; NCCL between nodes is predicted so too"
         unset = dict.fromkeys(("sockets", "window", "bus_bandwidth", "ring_step"))
         nic = {"link": tcp.name, "adapters_per_node": 1, **unset}
         yield from _iter_changes(plan, "cluster.network", nic, reason)

@@ -89,11 +89,13 @@ class _StageOfTorch211(_StageBeforeTorch213):
     def _prepare_forward_infra(self, *args: Any) -> Any:
         self.has_backward = False  # or every receive buffer would require a gradient
         outputs = super()._prepare_forward_infra(*args)
-        self.has_backward, needs_gradient = True, [meta.requires_grad for meta in self.inputs_meta]
+        self.has_backward = True
+        needs_gradient = [meta.requires_grad for meta in self.inputs_meta]
         self.grad_send_info = [self.stage_index - 1 if needs else None for needs in needs_gradient]
-        for infos in () if self.is_first else self.args_recv_info.values():
-            for info, needs in zip(infos, needs_gradient, strict=True):
-                info.buffer.requires_grad_(needs)
+        if not self.is_first:
+            for infos in self.args_recv_info.values():
+                for info, needs in zip(infos, needs_gradient, strict=True):
+                    info.buffer.requires_grad_(needs)
         return outputs
 
     @override

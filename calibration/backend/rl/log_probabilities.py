@@ -38,7 +38,8 @@ class _LogProbabilities(torch.autograd.Function):
         columns = targets - num_columns * (group.rank() if group else 0)
         is_local = (columns >= 0) & (columns < num_columns)
         columns = columns.clamp(0, num_columns - 1)
-        selected = all_reduce(logits.gather(1, columns).float() * is_local)
+        # Only the rank whose vocabulary shard holds the target contributes its logit.
+        selected = all_reduce(logits.gather(1, columns).float().masked_fill(~is_local, 0.0))
         maximum = all_reduce(logits.amax(1, keepdim=True).float(), dist.ReduceOp.MAX)
         chunks = zip(logits.split(_ROWS_PER_CHUNK), maximum.split(_ROWS_PER_CHUNK), strict=True)
         sums = torch.cat([(chunk - shift).exp_().sum(1, keepdim=True) for chunk, shift in chunks])

@@ -70,7 +70,8 @@ class Policy:
         self._has_reference = bool(task.reference_layer_ranges)
         tp_group = groups.group("tensor") if groups.has_group("tensor") else None
         self._logprob_fn = partial(compute_log_probabilities, tp_group)
-        loss_fn = partial(compute_grpo_loss, self._logprob_fn, _KL_WEIGHT * self._has_reference)
+        kl_weight = _KL_WEIGHT if self._has_reference else 0.0
+        loss_fn = partial(compute_grpo_loss, self._logprob_fn, kl_weight)
         self.trainer = Trainer(task.update, groups, None, progress, loss_fn)
         reference_task = build_reference_task(
             replace(task.update, reference_layer_ranges=task.reference_layer_ranges)

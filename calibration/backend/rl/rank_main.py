@@ -131,8 +131,9 @@ class _Rank:
             self._logprob_gaps.append(policy.measure_logprob_gap(batch[1]))
         with self._time("update"):
             if is_last:
-                for _ in range(_NUM_DDP_WARMUP_STEPS * is_timed):
-                    policy.update(*batch)
+                if is_timed:  # no earlier step has run an update, so DDP is not warmed up
+                    for _ in range(_NUM_DDP_WARMUP_STEPS):
+                        policy.update(*batch)
                 self._recorder.track_tensors(policy.trainer.model_state_tensors())
                 self._device.reset_peak_memory()
                 with self._recorder, self._recorder.track_resizes():

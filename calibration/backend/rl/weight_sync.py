@@ -152,9 +152,14 @@ class WeightGatherer:
 
     def _gather_experts(self, values: Tensor) -> Tensor:
         """Return the dense weights among `values`, followed by the experts of all EP ranks."""
-        dense, experts = [values[:0]], [values[:0]]  # LoRA may train only one kind
+        # Both lists start with an empty tensor, because LoRA may train only one kind of weight.
+        dense = [values[:0]]
+        experts = [values[:0]]
         for shard, part in _split_by_shard(values, self._stage_shards):
-            (experts if shard.is_expert else dense).append(part)
+            if shard.is_expert:
+                experts.append(part)
+            else:
+                dense.append(part)
         return torch.cat([*dense, self._all_gather(torch.cat(experts), "expert")])
 
     def _all_gather(self, local: Tensor, axis: Axis) -> Tensor:

@@ -62,12 +62,14 @@ _MIN_RATE, _USUAL_RATE, _MAX_RATE = (parse_quantity(f"{n} Mbit/s", "B/s") for n 
 # A layer is a gradient bucket. More buckets overlap better, but each message takes CPU time.
 _MAX_LAYERS = 8
 _LAYERS_OF_ALL_HOSTS = 24
-_MIN_WIDTH, _MAX_TRAINED_WIDTH = 16, 400  # relaxed schemes compute real gradients while they wait
+_MIN_WIDTH = 16
+_MAX_TRAINED_WIDTH = 400  # relaxed schemes compute real gradients while they wait
 _MAX_PERIOD = 4
 _MAX_PORTIONS = 16
 _MAX_MICROBATCHES = 4
 _MAX_PIPELINE_MICROBATCHES = 16
-_BLOCK_MATRICES, _ATTENTION_MATRICES = 12, 4  # in units of hidden² parameters
+_BLOCK_MATRICES = 12  # a block's parameters, in units of hidden²
+_ATTENTION_MATRICES = 4  # those of its attention
 _IDEAL_SITES = {"cluster.sites.bandwidth": "1000 TB/s", "cluster.sites.latency": "0 s"}
 _REPLICA_AXES = ("data", "replicate")
 _CABLES_OF_RINGS = {"ring": 1, "bidirectional-ring": 2}

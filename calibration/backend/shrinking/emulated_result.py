@@ -115,7 +115,9 @@ def _find_reason(key: str, planned: Any, used: Any) -> str:
     is_listed = table in {"parallelism", "synchronization"} and not name.startswith(_MINOR_KEYS)
     if is_listed and (name == "grace" or (used and type(used) in {int, float})):
         return "in proportion to the hosts, bytes or period"
-    return _NOT_EMULATED * (is_listed or name in {"background", "failed", "degraded", "file"})
+    if is_listed or name in {"background", "failed", "degraded", "file"}:
+        return _NOT_EMULATED
+    return ""
 
 
 def _dump(plan: Plan | None, *, is_written: bool = False) -> dict[str, Any]:
@@ -310,14 +312,16 @@ class EmulatedComparison:
         if not pairs:
             return f"{text}, because a single point has none."
         if self.verdict == "not checked":
-            share = f" for {len(unchecked)} of {len(pairs)} pairs, and confirmed for the others"
-            return f"{text}{share * (len(unchecked) < len(pairs))}: {self._describe_unchecked()}."
+            if len(unchecked) < len(pairs):
+                text += f" for {len(unchecked)} of {len(pairs)} pairs, and confirmed for the others"
+            return f"{text}: {self._describe_unchecked()}."
         # The pair that is furthest apart stands for the others.
         pair = max(self.contradicted_pairs or pairs, key=lambda pair: self._ratios[pair].full)
         full, *_, measured = self._ratios[pair]
+        tie_note = ", a tie" if full < _TIE_RATIO else ""
         return (
             f"{text}: row {pair[1] + 1} takes {full:.2f} times as long as row {pair[0] + 1} at full"
-            f" size{', a tie' * (full < _TIE_RATIO)}, and took {measured:.2f} times in the runs."
+            f" size{tie_note}, and took {measured:.2f} times in the runs."
         )
 
     def _describe_unchecked(self) -> str:
@@ -336,7 +340,7 @@ class EmulatedComparison:
             yield f"Interrupted after {num_done} of {len(self.points)} points."
         if self.median_error is not None:
             subject = f"Median error of {num_done} runs" if num_done > 1 else "Error of the run"
-            ledgers = "; ledgers equal" * self.is_comm_as_predicted
+            ledgers = "; ledgers equal" if self.is_comm_as_predicted else ""
             yield f"{subject}: {100 * self.median_error:.1f} %{ledgers}."
 
     def _describe_reduction(self) -> Iterator[str]:
@@ -346,10 +350,13 @@ class EmulatedComparison:
             changes.setdefault(change.reason, {}).setdefault(change.key, []).append(change)
         transfers = sorted(point.factors.transfer for point in self.points if point.reduced)
         fitted = " to ".join(dict.fromkeys(f"{transfers[n]:.2g}" for n in (0, -1)))
-        yield (
+        summary = (
             f"Reduced: times × {self.factors.time:g}, with a small model, slow links and timed"
-            " compute." + f" Bytes × {fitted}, fitted for fewer hosts." * (fitted != "1")
+            " compute."
         )
+        if fitted != "1":
+            summary += f" Bytes × {fitted}, fitted for fewer hosts."
+        yield summary
         if any(point.stretch > 1 for point in self.points):
             yield "Short steps ran `stretch` times slower, and their times are divided by it."
         for reason, changes_by_key in changes.items():
@@ -378,5 +385,7 @@ def _format_value(value: Any) -> str:
 def _format_pairs(pairs: Sequence[Pair]) -> str:
     """Name pairs by their rows, as in `3 < 5` if row 3 should have been faster."""
     listed = [f"{fast + 1} < {slow + 1}" for fast, slow in pairs[:_MAX_LISTED]]
-    rest = f" and {len(pairs) - _MAX_LISTED} more" * (len(pairs) > _MAX_LISTED)
-    return f"rows {', '.join(listed)}{rest}"
+    text = f"rows {', '.join(listed)}"
+    if len(pairs) > _MAX_LISTED:
+        text += f" and {len(pairs) - _MAX_LISTED} more"
+    return text

@@ -121,7 +121,7 @@ def shrink_layout(plan: ResolvedPlan, full: HostLayout) -> HostLayout:
     site_axis = find_site_axis(plan, full)
 
     def rank(small: HostLayout) -> tuple[bool, int, bool, int, int]:
-        num_dedicated = count_servers(plan, small) * plan.synchronization.dedicated_servers
+        num_dedicated = count_servers(plan, small) if plan.synchronization.dedicated_servers else 0
         excess = max(
             small.num_hosts - MAX_HOSTS, small.num_hosts + num_dedicated - _MAX_HOSTS_WITH_SERVERS
         )

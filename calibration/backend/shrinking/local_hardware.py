@@ -32,7 +32,9 @@ class Hardware(NamedTuple):
     def __str__(self) -> str:
         """Describe the hardware, such as `2 CPU cores`."""
         unit = "GPU" if self.device == "cuda" else "CPU core"
-        return f"{self.num_units} {unit}{'s' * (self.num_units > 1)}"
+        if self.num_units > 1:
+            unit += "s"
+        return f"{self.num_units} {unit}"
 
 
 def detect_cpus() -> Hardware:

@@ -221,8 +221,12 @@ def _format_calibration_hint(shrunk: ShrunkPlan) -> str:
     if isinstance(plan, SimilaritySearchPlan):
         return "To predict this machine, set similarity_search.scan_rate as measured."
     precision = plan.training.precision if isinstance(plan, Plan) else "fp32"
-    flags = " --format fp32" * (precision != "fp32") + f" --format {precision}"
-    flags = " --device cuda" if shrunk.hardware.device == "cuda" else flags
+    if shrunk.hardware.device == "cuda":
+        flags = " --device cuda"
+    elif precision == "fp32":
+        flags = " --format fp32"
+    else:
+        flags = f" --format fp32 --format {precision}"
     return (
         f"Times are not compared: there is no {precision} profile of this machine. Run"
         f" `simulate calibrate{flags}`, which writes {DEFAULT_PROFILE}."

@@ -79,7 +79,8 @@ _MAX_SYNCHRONIZATION_VALUES = {
     **dict.fromkeys(("prefetch", "overlap_steps", "backups", "backup_portions"), 1),
 }
 _WORK_ITEMS_PER_WORKER = 4
-_MAX_CPU_RANKS, _MAX_RANKS_PER_CORE = 36, 6  # with degrees above 2: TP 2, PP 3, CP 3, DP 2
+_MAX_CPU_RANKS = 36  # with degrees above 2: TP 2, PP 3, CP 3, DP 2
+_MAX_RANKS_PER_CORE = 6
 
 
 def _iter_layouts(plan: ResolvedPlan, hardware: Hardware) -> Iterator[KeyOverrides]:
@@ -479,7 +480,8 @@ def _rules_for_first_block(plan: ResolvedPlan) -> list[KeyOverrides]:
 def _relative_cost(plan: Plan, hardware: Hardware) -> float:
     """Return a plan's step FLOPs or parameters over the hardware's budget, whichever is more."""
     model = plan.build_model()
-    forward_flop = (1 + runs_reference_in_step(plan.training)) * model.forward_flop()
+    num_forward_passes = 2 if runs_reference_in_step(plan.training) else 1
+    forward_flop = num_forward_passes * model.forward_flop()
     flop = (forward_flop + model.backward_flop()) * plan.batch.global_
     flop *= sequences_per_sample(plan.training)
     if plan.rollout:  # generation and two scoring passes cost as much as the update
@@ -545,7 +547,9 @@ def _effective_value(plan: PlanFile, key: str) -> Any:
     value = getattr(plan, section).model_dump(by_alias=True, exclude_none=True).get(name)
     if value is None and section == "model" and isinstance(plan, Plan):
         shape = plan.build_model().shape
-        for subshape in (shape.experts, shape.latent, shape) if shape else ():
+        if not shape:
+            return None
+        for subshape in (shape.experts, shape.latent, shape):
             if isinstance(dimension := getattr(subshape, name, None), int):
                 return dimension
     return value

@@ -140,8 +140,10 @@ def _wire_bytes(message_layout: MessageLayout) -> Bytes:
 
 def count_participants(layout: MessageLayout) -> int:
     """Return the participants of a collective, without dedicated servers."""
-    has_dedicated = layout.pattern in SERVER_PATTERNS and not layout.options.is_colocated
-    return len(layout.groups[0]) - has_dedicated * (layout.options.num_servers or 0)
+    num_ranks = len(layout.groups[0])
+    if layout.pattern in SERVER_PATTERNS and not layout.options.is_colocated:
+        return num_ranks - (layout.options.num_servers or 0)
+    return num_ranks
 
 
 def _get_message_layout(job: Job, op: Op) -> MessageLayout | None:

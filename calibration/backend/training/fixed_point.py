@@ -68,7 +68,8 @@ class FixedPointFormat:
             noise = torch.empty_like(scaled).uniform_(generator=self.generator)
             rounded = scaled.floor()
             # Round up with a probability equal to the remainder, which is unbiased.
-            rounded += noise < scaled - rounded
+            round_up_mask = noise < scaled - rounded
+            rounded += round_up_mask
         limits = torch.iinfo(self.int_dtype)
         return rounded.clamp_(limits.min, limits.max)
 

@@ -271,8 +271,9 @@ def attach_reference(
     """Make each stage also run the plan's reference model; return that model's own weights."""
     reference_task = build_reference_task(task)
     if reference_task is None:
-        for stage in policy.stages if task.reference_layer_ranges else ():
-            ReferenceHooks(stage.chunk, None)
+        if task.reference_layer_ranges:
+            for stage in policy.stages:
+                ReferenceHooks(stage.chunk, None)
         return []
     reference = build_local_model(reference_task, groups, None, progress, is_frozen=True)
     for stage, frozen_stage in zip(policy.stages, reference.stages, strict=True):

@@ -122,8 +122,11 @@ class ModuleTrainer:
                 scalar.data = scalar.data.view(1)  # FSDP2 shards dimension 0
             root_parameters = _register_shared_on_root(traced)
             reshards = plan.parallelism.reshard
-            for block in () if plan.parallelism.gather == "model" else blocks:
-                apply_fsdp(block, reshard_after_forward=reshards, ignored_params=root_parameters)
+            if plan.parallelism.gather != "model":
+                for block in blocks:
+                    apply_fsdp(
+                        block, reshard_after_forward=reshards, ignored_params=root_parameters
+                    )
             return apply_fsdp(module, reshard_after_forward=False)
         if plan.world_size == 1:
             return module

@@ -33,7 +33,7 @@ def has_objective_loss(plan: ResolvedPlan) -> bool:
 
 def reference_seed(plan: ResolvedPlan, seed: int) -> int:
     """Return the seed of the reference's weights: DPO starts from them, and a teacher differs."""
-    return seed + (plan.training.objective == "distillation")
+    return seed + 1 if plan.training.objective == "distillation" else seed
 
 
 class ReferenceHooks:

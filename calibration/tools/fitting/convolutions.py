@@ -72,7 +72,8 @@ def get_current_constants(
 
 def fit_constants(config: Mapping[str, Any], devices: Sequence[DeviceConvolutions]) -> FloatArray:
     """Fit the convolution constants, in the order of `get_current_constants`."""
-    bounds = [*config["shared"].values(), *[*config["each"].values()] * len(devices)]
+    device_bounds = list(config["each"].values())
+    bounds = list(config["shared"].values()) + device_bounds * len(devices)
     solution = least_squares(
         lambda log_values: np.concatenate(residuals(config, devices, np.exp(log_values))),
         np.log(get_current_constants(config, devices)),

@@ -58,7 +58,8 @@ def linearize_observations(
     priors = {name: layer_parameters()[name].prior for name in fitted_parameter_names()}
     # Without a tangent in the launch-bound regime, the fit could not discover it.
     slow_host_values = {
-        name: prior * _SLOW_HOST_FACTOR ** (".host_" in name) for name, prior in priors.items()
+        name: prior * _SLOW_HOST_FACTOR if ".host_" in name else prior
+        for name, prior in priors.items()
     }
     steps = []
     with Progress("linearising", len(observations)) as progress:

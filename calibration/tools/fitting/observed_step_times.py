@@ -57,7 +57,9 @@ class Observation(NamedTuple):
 
 def iter_observations(file: ScoreFile) -> Iterator[Observation]:
     """Yield a score file's valid, timed training runs whose profile has fitted parameters."""
-    for row in () if file.composed else file.rows:
+    if file.composed:
+        return
+    for row in file.rows:
         if timed_quantity(file, row) is None:
             continue
         try:

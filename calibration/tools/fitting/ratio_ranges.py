@@ -101,7 +101,7 @@ def fit_weights(ratios: Sequence[MeasuredRatio]) -> Differences:
     bounds = [bound for ratio in ratios for bound in (ratio.slower, ratio.faster)]
     errors = np.outer([ratio.error for ratio in ratios], (1, -1)).ravel()
     # The weight of more GPUs need not cover what a shared fabric or a slow host explains.
-    explained = [bound.independent * bool(bound.differences.more_gpus) for bound in bounds]
+    explained = [bound.independent if bound.differences.more_gpus else 0.0 for bound in bounds]
     errors = np.minimum(errors, np.sqrt((errors**2 - np.square(explained)).clip(0)))
     shares = np.repeat(_list_shares(ratios), 2)
     num_sources = len({r.source for r in ratios})
@@ -138,7 +138,8 @@ def score_held_out(ratios: Sequence[MeasuredRatio]) -> dict[RatioKind, RangeScor
         for ratio, share in zip(of_kind, _list_shares(of_kind), strict=True):
             weights = weights_without[ratio.source]
             low, high = -ratio.faster.evaluate(weights), ratio.slower.evaluate(weights)
-            inside += share * (low <= ratio.error <= high)
+            if low <= ratio.error <= high:
+                inside += share
             widths.append(exp(high - low))
         scores[kind] = RangeScore(inside, median(widths))
     return scores

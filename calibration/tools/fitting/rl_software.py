@@ -32,7 +32,8 @@ from rehearsal.topologies.layers import ParameterValues, layer_parameters
 
 STEP = "step_time_s"
 
-_FACTOR_SPREAD, _TIME_SPREAD = 0.2, 0.7  # log standard deviations of the priors
+_FACTOR_SPREAD = 0.2  # log standard deviation of the prior of a factor
+_TIME_SPREAD = 0.7  # that of a parameter in seconds
 _ERROR_SCALE = 0.15  # of the Cauchy loss on log errors
 _SLOPE_STEP = 0.2
 _NUM_ITERATIONS = 100

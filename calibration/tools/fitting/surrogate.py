@@ -135,9 +135,8 @@ class Surrogate:
         prior_std = np.array([parameter.spread for parameter in definitions])[is_free]
         with np.errstate(divide="ignore"):  # a lower bound of 0 is none
             log_bounds = np.log([parameter.bounds for parameter in definitions])[is_free].T
-        scale = (
-            np.sqrt(self._weights * (self.sources != held_out_source)) * _CAUCHY_SCALE / _NOISE_STD
-        )
+        weights = np.where(self.sources == held_out_source, 0.0, self._weights)
+        scale = np.sqrt(weights) * _CAUCHY_SCALE / _NOISE_STD
 
         def scaled_errors(log_values: FloatArray) -> tuple[FloatArray, FloatArray]:
             values[is_free] = np.exp(log_values)

@@ -111,8 +111,9 @@ def build_stack(stack: Stack) -> tuple[torch.nn.Module, list[Any], Any]:
     """Return a stack's unsharded model, its blocks and its inputs."""
     num_tensors = stack.num_trained + stack.num_frozen
     linears = [torch.nn.Linear(_HEAD_DIM, _HEAD_DIM) for _ in range(num_tensors // 2)]
-    for linear in linears[1::2] if stack.num_frozen else ():
-        linear.requires_grad_(False)
+    if stack.num_frozen:
+        for linear in linears[1::2]:
+            linear.requires_grad_(False)
     blocks = [torch.nn.Sequential(*linears[i :: stack.num_blocks]) for i in range(stack.num_blocks)]
     return torch.nn.Sequential(*(blocks or linears)), blocks, (torch.ones(_NUM_TOKENS, _HEAD_DIM),)
 

@@ -37,7 +37,8 @@ def sample_network(
     rng: Random, topology: str, num_hosts: int, max_total_mbps: int
 ) -> SampledNetwork:
     """Sample a network with a log-uniform link rate."""
-    low, high = _RATE_RANGE_MBPS[0], min(_RATE_RANGE_MBPS[1], max_total_mbps // num_hosts)
+    low, high = _RATE_RANGE_MBPS
+    high = min(high, max_total_mbps // num_hosts)
     rate_mbps = round(low * (high / low) ** rng.random() / 10) * 10
     config: PlanTable = {
         "topology": topology,

@@ -45,10 +45,10 @@ def _fit_command(folder: Path, only: Sequence[str], *, write: bool) -> None:
         ) from None
     click.echo(f"{'':52}{'rows':>5}" + "".join(f"{title:>10}" for title in _COLUMN_TITLES))
     click.echo("\n".join(map(_format_score, scores)))
-    for component, component_rates in rates.items() if write else ():
-        (KERNEL_RATES_DIR / f"{component}.toml").write_text(
-            format_rates_file(component_rates), "utf-8"
-        )
+    if write:
+        for component, component_rates in rates.items():
+            path = KERNEL_RATES_DIR / f"{component}.toml"
+            path.write_text(format_rates_file(component_rates), "utf-8")
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
