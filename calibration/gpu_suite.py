@@ -144,7 +144,10 @@ def run_suite(
     is_toy = grid == "toy"
     deadline = time.monotonic() + phase_budgets["splits"]
     default_plans = list(built_in_plans(device, is_toy=is_toy))
-    for name, plan in plans or default_plans[: _NUM_TOY_PLANS if is_toy else None]:
+    if is_toy:
+        default_plans = default_plans[:_NUM_TOY_PLANS]
+    # The user's plans always run; the built-in ones only while the budget lasts.
+    for name, plan in plans or default_plans:
         if plans or time.monotonic() < deadline:
             suite.run_task(name, partial(suite.validate, name, plan))
         else:
@@ -154,12 +157,14 @@ def run_suite(
         results["copies"] = list(benchmark_copies(device))
         results["copies"] += benchmark_fp8_gemms(device)
         if get_device(device).is_mock():
+            # Times on the mock GPU mean nothing, so only the list of benchmarks is kept.
             results["copies"] = [
                 {key: row[key] for key in ("kind", "size")} for row in results["copies"]
             ]
 
     def run_step_benchmarks() -> None:
         deadline = time.monotonic() + phase_budgets["steps"]
+        # Rows are appended one by one, so that a failure keeps the finished ones.
         results["steps"] = []
         for comparison in iter_step_comparisons(
             profile_path, device, grid, deadline, results["skipped"]
@@ -226,6 +231,8 @@ def _suite_command(
         results = run_suite(folder, device, grid, budget, named_plans)
     except OSError as error:
         raise click.UsageError(f"{folder}: {error.strerror}") from None
+
+    # Print a summary; the results file has the details.
     for row in results.get("splits", []):
         click.echo(_format_layout_line(row))
     for row in results["summary"]:
@@ -234,6 +241,7 @@ def _suite_command(
         click.echo(MOCK_NOTE)
     for line in results["failed"]:
         click.echo(f"FAILED {line}")
+    # A release of torch outside the tested range may be the cause.
     if results["failed"] and (note := describe_untested("torch")):
         click.echo(note)
     click.echo(f"details and {len(results['skipped'])} skipped items: {folder / RESULTS_FILE}")

@@ -170,15 +170,19 @@ def _routes_via_nics(
     device, nic = np.nonzero(nic_fractions)
     nic_fraction = nic_fractions[device, nic]
     nic_endpoint = num_devices + nic
-    pair_index = (
-        device * num_endpoints + nic_endpoint if outbound else nic_endpoint * num_endpoints + device
-    )
+
+    # `intra_routes` has one route per ordered pair of endpoints, sender-major.
+    sender, receiver = (device, nic_endpoint) if outbound else (nic_endpoint, device)
+    pair_index = sender * num_endpoints + receiver
     route_index, position = expand_groups(intra_routes.offsets, pair_index)
     if graph.from_host_memory:
+        # Drop the links that touch a device. Devices have the lowest vertex numbers.
         lower_end = np.minimum(node.network.source, node.network.target)
         is_crossed = lower_end[intra_routes.link[position]] >= num_devices
         route_index = route_index[is_crossed]
         position = position[is_crossed]
+
+    # Merge each device's routes to its NICs into one, weighted by each NIC's share of its traffic.
     num_links = max(node.network.num_links, 1)
     device_link_ids = device[route_index] * num_links + intra_routes.link[position]
     unique_ids, inverse = np.unique(device_link_ids, return_inverse=True)

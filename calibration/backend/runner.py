@@ -366,6 +366,8 @@ def _run_training(plan: ResolvedPlan, options: RunOptions) -> RunMeasurement:
     plan = threads_as_processes(plan)
     recording = record_scheme(plan, options.seed) if plan.synchronization.is_function else None
     ranks = PlanRanks(plan, options)
+
+    # The ranks run and time whole periods of the scheme, so the step counts are rounded up.
     period = count_period_steps(plan, options.seed)
     steps, warm_up = (-(-count // period) for count in (options.steps, options.warm_up))
     checkpoint = load_checkpoint(options.resume, plan) if options.resume else None
@@ -404,33 +406,44 @@ def _run_training(plan: ResolvedPlan, options: RunOptions) -> RunMeasurement:
         task = replace(task, push_buckets=tuple(list_push_buckets(job)))
     check_device_support(task, plan, options.backend)
     backend = ranks.select_backend(job)
-    if options.module:
-        module_target = resolve_module_target(options.module)
-        train_fn = partial(
-            call_on_rank, "training.module_trainer", "train_module", task, module_target
-        )
-    elif is_async:
-        train_fn = partial(call_on_rank, "async_training.rank_main", "train_async", task, plan)
-    else:
-        train_fn = partial(call_on_rank, "training.trainer", "train", task)
-    reports = ranks.run(train_fn, backend)
+    reports = ranks.run(_select_train_fn(task, plan, options), backend)
+
     result = aggregate_reports(plan, period * warm_up, reports) if reports else None
     if result:  # with servers, the world's backend is not the workers'
         result = replace(result, environment={**result.environment, "backend": backend})
         result = replace(result, num_nodes=count_nodes(ranks.launched_world, options))
         result = replace(result, period=period, is_periodic=not recording or recording.is_periodic)
-        if names := sorted({name for each in reports or () if each for name in each.python_sends}):
-            reason = f"Python sends run {' and '.join(names)} in place of NCCL's all-reduce"
-            algorithm = plan.synchronization.algorithm
-            result = replace(
-                result, changes=(KeyChange(ALGORITHM_KEY, algorithm, algorithm, reason),)
-            )
+        result = _note_python_sends(result, plan, reports or ())
     if ranks.launched_world is None:
         assert result is not None, "local ranks return their reports"
         return result
+
+    # Under torchrun or srun, only rank 0 has the result. The others get it without its spans.
     rank0_result = ranks.launched_world.all_gather(result and replace(result, spans=()))[0]
     assert rank0_result is not None, "rank 0 has the reports"
     return result or rank0_result
+
+
+def _select_train_fn(task: TrainingTask, plan: ResolvedPlan, options: RunOptions) -> RankFn:
+    """Return the function that each rank runs."""
+    if options.module:
+        module_target = resolve_module_target(options.module)
+        return partial(call_on_rank, "training.module_trainer", "train_module", task, module_target)
+    if plan.synchronization.spec.has_independent_workers:
+        return partial(call_on_rank, "async_training.rank_main", "train_async", task, plan)
+    return partial(call_on_rank, "training.trainer", "train", task)
+
+
+def _note_python_sends(
+    result: RunMeasurement, plan: ResolvedPlan, reports: Sequence[Any]
+) -> RunMeasurement:
+    """Record in the result which algorithms replaced NCCL's all-reduce, if any did."""
+    names = sorted({name for report in reports if report for name in report.python_sends})
+    if not names:
+        return result
+    reason = f"Python sends run {' and '.join(names)} in place of NCCL's all-reduce"
+    algorithm = plan.synchronization.algorithm
+    return replace(result, changes=(KeyChange(ALGORITHM_KEY, algorithm, algorithm, reason),))
 
 
 class PlanRanks:

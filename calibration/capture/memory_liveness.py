@@ -46,6 +46,9 @@ class MemoryLiveness:
     ) -> None:
         self._trace = trace
         self._sizes = sizes
+
+        # A size is a row of coefficients, one per monomial. `_grid` holds the value of each
+        # monomial at each grid point, so that one matmul evaluates many sizes.
         terms = {powers for size in sizes.values() for powers, _ in size.terms}
         self._column_by_term = {powers: column for column, powers in enumerate(sorted(terms))}
         grid = product(_GRID_BATCH_SIZES, _GRID_LENGTH_FACTORS, _GRID_PARALLEL_SIZES)
@@ -53,6 +56,8 @@ class MemoryLiveness:
             [(b, seq_len * factor, 1 / tp, 1 / sp, 1 / ep) for b, factor, (tp, sp, ep) in grid]
         )
         self._grid = (points ** np.array(sorted(terms))[:, None]).prod(axis=2)
+
+        # Each array below has the live bytes during every call, for one kind of peak.
         self._gradients = [storage for storage in sizes if storage.origin == "gradient"]
         non_gradients = [storage for storage in sizes if storage.origin != "gradient"]
         new_gradients = {storage for storage in non_gradients if is_weight_gradient(storage)}
@@ -62,6 +67,8 @@ class MemoryLiveness:
         transient = self._activations + self._live_bytes(
             (storage, storage.freed_at) for storage in new_gradients
         )
+        # When gradients accumulate, a new one lives until it is added to `.grad`. Otherwise it
+        # becomes `.grad`, and stays.
         gradient_lifetimes = (
             (storage, trace.gradient_ready_at[storage.name]) for storage in self._gradients
         )
@@ -90,6 +97,7 @@ class MemoryLiveness:
     ) -> list[dict[PeakKind, list[SymbolicSize]]]:
         """Return for each layer and phase the symbolic sizes whose maximum is its peak memory."""
         trace = self._trace
+        # The key is a layer's index, and whether the calls are of its forward pass.
         calls_by_pass: dict[tuple[int, bool], list[int]] = defaultdict(list)
         for index, call in enumerate(trace.calls):
             layer_index = layer_by_segment[call.segment].index
@@ -98,6 +106,9 @@ class MemoryLiveness:
         for storage in filter(trace.is_saved, trace.storages):
             saved[layer_by_segment[trace.saving_call(storage).segment]].append(storage)
         gradients = {storage.name: storage for storage in self._gradients}
+
+        # A layer's peak excludes the saved activations, and the gradients of later layers, whose
+        # backward passes have already run. The memory model counts both separately.
         saved_before = self._total_bytes(())
         later_gradients = self._total_bytes(self._gradients)
         peaks: list[dict[PeakKind, list[SymbolicSize]]] = []
@@ -108,13 +119,12 @@ class MemoryLiveness:
             later_gradients -= self._total_bytes(
                 gradients[name] for name in layer.parameters if name in gradients
             )
+            allocating = self._allocating[backward_calls] - saved_through_layer - later_gradients
             rows: dict[PeakKind, _Coefficients] = {
                 "forward": self._activations[forward_calls] - saved_before,
                 "backward": self._activations[backward_calls] - saved_through_layer,
                 "accumulating": self._accumulating[backward_calls] - saved_through_layer,
-                "allocating": self._allocating[backward_calls]
-                - saved_through_layer
-                - later_gradients,
+                "allocating": allocating,
             }
             peaks.append({kind: self._peak_candidates(rows[kind]) for kind in rows})
             saved_before = saved_through_layer

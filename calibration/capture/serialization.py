@@ -180,6 +180,7 @@ class TraceSerializer:
         An input that several blocks read counts only for the first of them. The output includes
         skip connections and encoder outputs that only pass through.
         """
+        # Find the layers that write and read each storage.
         producer_layer: dict[TracedStorage, int] = {}
         last_reader: dict[TracedStorage, int] = {}
         first_reading_block: dict[TracedStorage, int] = {}
@@ -194,6 +195,8 @@ class TraceSerializer:
                 if call.kind != "view":  # a view creates no storage
                     for operand in call.outputs:
                         producer_layer.setdefault(operand.storage, layer.index)
+
+        # An activation crosses every boundary from its producer to its last reader.
         input_bytes = [SymbolicSize()] * len(self.layers)
         output_bytes = [SymbolicSize()] * len(self.layers)
         for storage, index in first_reading_block.items():
@@ -296,29 +299,37 @@ class TraceSerializer:
         is_square = query[2] == key[2] and query[2].is_constant
         return is_square and (query[0] * self._scaling.call_count(call)).is_per_sample
 
+    def _attention_record(self, call: TracedCall) -> Json:
+        """Return the JSON dimensions of a self-attention call."""
+        # The inputs are q, k and v, of shape (batch, heads, tokens, dim), and an optional mask.
+        query, key = self._scaling.operand_shapes(call)[:2]
+        num_sequences = query[0] * self._scaling.call_count(call)
+        backward_ops = {backward_call.op for backward_call in self._backward_calls[call]}
+        record = {
+            "kind": "attention",
+            "rows": _size_to_json(query[2]),
+            "heads": _size_to_json(num_sequences * query[1]),
+            "kv_heads": _size_to_json(num_sequences * key[1]),
+            "width": call.inputs[0].shape[3],
+            "value_width": call.inputs[2].shape[3],
+            "is_causal": bool(call.options.get("is_causal")),
+        }
+        if len(call.inputs) > 3:
+            record["has_mask"] = True
+        record["input_gradient"] = not backward_ops.isdisjoint(ATTENTION_BACKWARD_OPS)
+        return record
+
     def _parallel_operator_record(self, call: TracedCall, layer: TracedLayer) -> Json | None:
         """Return the JSON dimensions of a linear, expert, embedding or attention call, or None."""
         patterns = self._patterns
         if self._is_self_attention(call) and (call in patterns.splits or not patterns.splits):
-            query, key = self._scaling.operand_shapes(call)[:2]
-            num_sequences = query[0] * self._scaling.call_count(call)
-            backward_ops = {other.op for other in self._backward_calls[call]}
-            return {
-                "kind": "attention",
-                "rows": _size_to_json(query[2]),
-                "heads": _size_to_json(num_sequences * query[1]),
-                "kv_heads": _size_to_json(num_sequences * key[1]),
-                "width": call.inputs[0].shape[3],
-                "value_width": call.inputs[2].shape[3],
-                "is_causal": bool(call.options.get("is_causal")),
-                **({"has_mask": True} if call.inputs[3:] else {}),
-                "input_gradient": not backward_ops.isdisjoint(ATTENTION_BACKWARD_OPS),
-            }
+            return self._attention_record(call)
         is_embedding = call.op == "embedding" and self._dataflow.uses_full_parameter(call)
         if not (is_embedding or call in patterns.linears or call in patterns.experts):
             return None
         inputs, weight = get_input_and_weight(call)
         shape = self._scaling.operand_shapes(call)[call.inputs.index(inputs)]
+        # GEMMs that read the same input, such as Q, K and V, form one operator.
         gemms = (call, *patterns.same_input_gemms.get(call, ()))
         weights = [get_input_and_weight(gemm)[1] for gemm in gemms]
         rows = size_product(shape if is_embedding else shape[:1]) * self._scaling.call_count(call)

@@ -235,7 +235,9 @@ def _result_layouts(op: Any, args: Any, kwargs: dict[str, Any], inputs: list[tor
 
 
 def _run_meta_kernel(op: Any, args: Any, kwargs: dict[str, Any], inputs: list[torch.Tensor]) -> Any:
+    """Run an operator on meta tensors, and return its results with layouts in place of tensors."""
     positions = {id(tensor): position for position, tensor in enumerate(inputs)}
+    # An in-place operator returns one of its meta arguments, which its id gives away.
     in_place_results: dict[int, _InPlaceResult] = {}
 
     def to_meta(tensor: torch.Tensor) -> torch.Tensor:
@@ -254,10 +256,12 @@ def _run_meta_kernel(op: Any, args: Any, kwargs: dict[str, Any], inputs: list[to
         return tuple(map(to_layouts, result)) if isinstance(result, tuple) else result
 
     args, kwargs = tree_map_only(torch.Tensor, to_meta, (args, kwargs))
+    # An operator that takes a device must create its result on the meta device too.
     if any(argument.name == "device" for argument in get_schema(op).arguments):
         kwargs = {**kwargs, "device": torch.device("meta")}
     if op is GROUPED_MM_OP:
-        return to_layouts(_grouped_mm_meta(*args[:2], *args[2:3] or [kwargs.get("offs")]))
+        offsets = args[2] if len(args) > 2 else kwargs.get("offs")
+        return to_layouts(_grouped_mm_meta(args[0], args[1], offsets))
     return to_layouts(op(*args, **kwargs))
 
 

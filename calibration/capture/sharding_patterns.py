@@ -205,6 +205,7 @@ class ShardingPatternMatcher:
     def _find_experts(self, layer: TracedLayer) -> None:
         patterns = self._patterns
         calls = layer.forward_calls
+        # An expert GEMM multiplies a matrix of tokens by a 3-D stack of weights.
         grouped_gemms = [
             call
             for call in calls
@@ -214,13 +215,16 @@ class ShardingPatternMatcher:
         ]
         for _, module_gemms in groupby(grouped_gemms, attrgetter("module")):
             gemms = list(module_gemms)
-            if len(gemms) < 2:
+            if len(gemms) < 2:  # an expert needs an up and a down projection
                 continue
             first_index, last_index = calls.index(gemms[0]), calls.index(gemms[-1])
+            # The last `topk` before the experts is the router's choice.
             top_k_values = [
                 call.outputs[0].shape[-1] for call in calls[:first_index] if call.op == "topk"
             ]
             top_k = top_k_values[-1] if top_k_values else 1
+            # As in an MLP, the last GEMM is row-parallel and the others column-parallel. The calls
+            # between them work on the shards.
             patterns.splits.update(dict.fromkeys(calls[first_index:last_index], Split.INNER))
             patterns.splits.update(dict.fromkeys(gemms, Split.COLUMN))
             patterns.splits[gemms[-1]] = Split.ROW

@@ -92,9 +92,10 @@ class Recipe:
         vision_config = getattr(self._config, "encoder", None) or self._vision_config
         channels = _first_attribute(vision_config, "num_channels", "in_channels") or 3
         if "image_grid_thw" in self._forward_arguments:
+            # Models such as Qwen2-VL take flattened patches, and the grid of each image.
             side = _PATCHES_PER_SIDE * vision_config.patch_size
-            frames = getattr(vision_config, "temporal_patch_size", 1)
-            width = channels * frames * vision_config.patch_size**2
+            frames_per_patch = getattr(vision_config, "temporal_patch_size", 1)
+            width = channels * frames_per_patch * vision_config.patch_size**2
             self._add_note(f"each sample has one image of {side} x {side} pixels")
             pixels = torch.randn(batch_size * _PATCHES_PER_SIDE**2, width)
             grid = torch.tensor([[1, _PATCHES_PER_SIDE, _PATCHES_PER_SIDE]] * batch_size)
@@ -102,7 +103,9 @@ class Recipe:
         size = getattr(vision_config, "image_size", None) or _DEFAULT_IMAGE_SIZE
         height, width = size if isinstance(size, list | tuple) else (size, size)
         self._add_note(f"each sample has one image of {height} x {width} pixels")
-        frames = [vision_config.num_frames] if getattr(vision_config, "num_frames", None) else []
+        frames = []
+        if num_frames := getattr(vision_config, "num_frames", None):  # a video model
+            frames.append(num_frames)
         if (
             "pixel_attention_mask" in self._forward_arguments
             and "image_sizes" not in self._forward_arguments

@@ -233,9 +233,12 @@ def _fit_runs(loaded: LoadedRuns, target: ResolvedPlan | None, notes: list[str])
 
 
 def _fit_rl(loaded: LoadedRuns, site: _SiteFit | None, prior_means: ParameterValues) -> Calibration:
+    """Fit the phases of the RL runs, on top of the site's fit to the other runs if there is one."""
     runs = list(filter(_is_rl, loaded.runs))
     plan = loaded.runs[0].plan
     base, stored, constants = site or _unchanged_site_fit(loaded, prior_means)
+
+    # The phase parameters start from their usual values, even if the profile has fitted ones.
     usual = {**default_parameter_values(), **prior_means}
     usual_phases = {name: usual[name] for names in PHASE_PARAMETERS.values() for name in names}
     inference = infer_settings(runs, {**usual, **plan.profile.parameters, **usual_phases})

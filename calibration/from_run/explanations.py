@@ -171,6 +171,7 @@ def _find_faults(posterior: Posterior) -> list[RunFault | None]:
     faults: list[RunFault | None] = []
     for draw, residuals in zip(posterior.draws, unexplained[:, is_step], strict=True):
         fault = draw.placement.fault
+        # An assumed fault counts only for the runs in whose step or phase times it shows.
         runs = tuple(dict.fromkeys(observations.runs[draw.is_faulty & is_wall_time].tolist()))
         if fault and runs:
             changes = fault.changes(responses[runs[0]], draw.size_index)
@@ -178,6 +179,8 @@ def _find_faults(posterior: Posterior) -> list[RunFault | None]:
                 RunFault(fault.cause, runs, changes, fault.description, bool(fault.setting))
             )
             continue
+
+        # Otherwise, the observed faults and the profiler's overhead compete by share of the step.
         candidates = list(observed)
         runs = tuple(np.flatnonzero(is_profiled & (residuals > MIN_EFFECT)).tolist())
         if draw.has_profiler_overhead and runs:
@@ -190,6 +193,7 @@ def _find_faults(posterior: Posterior) -> list[RunFault | None]:
 def _explain(
     posterior: Posterior, site_cause: str, indices: list[int], faults: Sequence[RunFault | None]
 ) -> Explanation:
+    """Summarize the draws at `indices` as one explanation, with their median sizes."""
     draws = [posterior.draws[index] for index in indices]
     weight = round(float(sum(draw.weight for draw in draws)), 3)
     sentences = []
@@ -198,6 +202,8 @@ def _explain(
     cause, changes = (fault.cause, fault.changes) if fault else (site_cause, {})
     position = np.array([_weighted_median(draws, x) for x in posterior.positions[indices].T])
     prior_values = posterior.responses[0].prior_values
+
+    # A slow network is stated as the bus bandwidth that reproduces a run, in place of a factor.
     run = find_network_run(posterior.responses) if cause == NETWORK else None
     if run and (rate := _solve_bus_bandwidth(run, position)):
         gbits = rate / _GBIT_PER_S
@@ -215,6 +221,7 @@ def _explain(
         sentences.append(f"{subject} take {factor:.2g} times their usual time")
         parameters = {name: float(f"{factor * prior_values[name]:.3g}") for name in names}
     elif not fault:
+        # Without a fault or an anomalous component, only the small background changes remain.
         values = parameter_values_at(position, prior_values)
         parameters = {name: x for name, x in values.items() if x != prior_values[name]}
     return Explanation(

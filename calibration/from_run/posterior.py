@@ -274,15 +274,16 @@ def _iter_placements(
     yield FaultPlacement(None, 1.0, affects_all_runs=False, shifts=no_shifts)
     step_errors = observations.errors[observations.is_step]
     for fault in faults:
-        shifts = [
-            None
-            if response.run and response.run.is_trusted and not fault.setting
-            else fault.shifts(response)
-            for response in responses
-        ]
+        # None marks a run that cannot have the fault. A trusted run can differ only by a setting.
+        shifts: list[FloatArray | None] = []
+        for response in responses:
+            is_ruled_out = response.run and response.run.is_trusted and not fault.setting
+            shifts.append(None if is_ruled_out else fault.shifts(response))
         susceptible = [int(k) for k in np.argsort(-step_errors) if shifts[k] is not None]
         if not susceptible:
             continue
+
+        # `susceptible` is sorted by error, so a prefix of it holds the slowest runs.
         if fault.is_persistent or len(susceptible) == 1:
             subsets = [(susceptible, 1.0)]
         else:
@@ -290,6 +291,7 @@ def _iter_placements(
             subsets += [([run], 0.5) for run in susceptible]
             subsets.append((susceptible, 0.5))
         for runs, prior in subsets:
+            # The shifts have one row per size of the fault, and are 0 outside the chosen runs.
             columns = [
                 run_shifts
                 if run_shifts is not None and k in runs

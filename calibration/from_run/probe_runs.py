@@ -91,14 +91,18 @@ def _iter_stress_tests(plan: ResolvedPlan, max_nodes: int) -> Iterator[Probe]:
     """Yield plain data-parallel variants in which one component takes most of the time."""
     one_node: _Changes = {"cluster.nodes": 1}
     one_node |= {f"parallelism.{key}": None for key in _UNSHARDED_KEYS}
-    one_node |= {"training.offload": False} if plan.training.offload else {}
+    if plan.training.offload:
+        one_node["training.offload"] = False
     one_gpu = one_node | {"cluster.devices_per_node": 1}
     has_tokens = plan.built_model.attention != "none"
 
     def sized(length: int, micro: int = 1) -> _Changes:
-        return {"batch.micro": micro} | ({"model.sequence_length": length} if has_tokens else {})
+        if has_tokens:
+            return {"batch.micro": micro, "model.sequence_length": length}
+        return {"batch.micro": micro}
 
     large = sized(_MEDIUM_SEQUENCE, _LARGE_MICRO_BATCH)
+    # A test consists of its changes to the plan, its purpose and its number of micro-batches.
     tests = [
         (one_gpu | large, "large kernels and no communication", 4),
         (one_gpu | sized(_SHORT_SEQUENCE), "tiny kernels expose the host", 8),
@@ -119,6 +123,8 @@ def _iter_stress_tests(plan: ResolvedPlan, max_nodes: int) -> Iterator[Probe]:
         copies = one_gpu | large | {"training.offload_activations": True}
         tests.append((offloaded | sized(_SHORT_SEQUENCE), "little work exposes offloading", 1))
         tests.append((copies, "offloaded activations expose PCIe", 2))
+
+    # Each test runs at the greatest depth that fits in memory.
     for changes, purpose, num_microbatches in tests:
         probes = (
             _make_probe(plan, changes | depth, purpose, num_microbatches) for depth in _DEPTHS

@@ -245,9 +245,11 @@ def describe_steps(inference: Inference, fit: ParameterFit) -> tuple[CalibratedS
     ):
         run = response.run
         assert run is not None
+        # Responses pad their times with offsets, which the report must not show.
         measured = (response.measured - response.offsets).tolist()
         predicted = dict(zip(given.quantities, (given.times - given.offsets).tolist(), strict=True))
         before = [predicted.get(name, 0.0) for name in response.quantities]
+        # The first quantity is the whole step, and the others are its components.
         rows = zip(response.quantities, measured, before, after, strict=True)
         components = {name: ComponentTimes(*times) for name, *times in list(rows)[1:]}
         is_implausible = abs(log(run.step_time_s / before[0])) > log(_MAX_PLAUSIBLE_RATIO)

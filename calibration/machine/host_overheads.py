@@ -122,6 +122,7 @@ def measure_overheads(
     ]
     with TemporaryDirectory(prefix="rehearsal-") as folder:
         path = Path(folder, "machine.toml")
+        # The probe plans use this machine's profile, still without the constants to fit.
         path.write_text(format_profile({}), encoding="utf-8")
         plans = [resolve_plan(build_probe_plan(path, probe.overrides)) for probe in probes]
         if num_ranks == 1:
@@ -133,8 +134,11 @@ def measure_overheads(
         with LocalWorld(local_slots(2)) as world:
             contention = world.run(partial(_measure_contention, large))[0] if is_cpu else {}
             ranks = world.run(partial(_time_probes, plans, device, _NUM_ROUNDS), backend=backend)
+
+    # A step takes as long as its slowest rank.
     times = [max(by_rank) for by_rank in zip(*(rank.step_times for rank in ranks), strict=True)]
     if core_speed:
+        # Convert the times from the cores' speed during the probes to their mean speed.
         reference_times = (time for rank in ranks for time in rank.reference_times)
         slowdowns = [time / core_speed.initial_time for time in reference_times]
         core_speed.slowdowns += slowdowns

@@ -133,6 +133,7 @@ def validate_plan(
     if profile is not None:
         cluster = {"device": str(profile.absolute()), "devices_per_node": num_ranks}
         plan = Plan.from_mapping(_get_plan_sections(plan) | {"cluster": cluster})
+    # NCCL cannot run several ranks on one GPU.
     is_shared = shares_gpus(plan, device)
     options = RunOptions(device=device, backend="gloo" if is_shared else None)
     comparison = validate_training(name, plan, options)
@@ -153,6 +154,8 @@ def validate_plan(
         result["is_loss_of_single_process"] = comparison.losses.is_equal
     if is_shared or profile is None or not comparison.are_times_compared:
         return ValidationOutcome(result)
+
+    # The time is comparable, so the plan also becomes a row of the score file.
     result["predicted"] = format_quantity(step_comparison.predicted, "s", _REPORT_DIGITS)
     result["error"] = round(step_comparison.error or 0.0, _REPORT_DIGITS)
     measurements = {"step_time_s": measured.step_time_s}

@@ -92,6 +92,7 @@ def _parse_row_entries(context: ParseContext) -> list[ScoreRow]:
 
 def _parse_row_entry(context: ParseContext, index: int, row: RowTable, location: str) -> ScoreRow:
     path = ("row", index)
+    # A row may have remarks under any key, unless the key looks like a misspelt known one.
     for key, remark in (row.model_extra or {}).items():
         if not isinstance(remark, str) or closest_name(key, _ROW_ENTRY_KEYS):
             hint = f"{format_choices(key, _ROW_ENTRY_KEYS)}; other keys must be text remarks"
@@ -104,11 +105,14 @@ def _parse_row_entry(context: ParseContext, index: int, row: RowTable, location:
                 (*path, "set", name), f"sets {usual_key(key)} again", "remove one of the two"
             )
         overrides[key] = value
+
+    # A row needs measurements, unless its run was OOM.
     is_oom = row.outcome.lower() == "oom"
     if "measured" not in row.model_fields_set and not is_oom:
         hint = 'add measured = { step_time_s = ... }, or outcome = "oom"'
         context.add_issue((*path, "measured"), "is missing", hint)
     measured = dict(row.measured)
+    # The reference row may be named in the row, among its measurements, or for the whole file.
     measured_relative_to = str(measured.pop("relative_to", ""))
     return ScoreRow(
         id=f"row {index + 1}" if row.id is None else row.id,

@@ -150,6 +150,7 @@ def _build_operators(kernel: KernelSection, model: Model) -> list[Operator]:
         case "convolution":
             return [_build_convolution(kernel)]
         case "grouped-gemm":
+            # The model's operator keeps its settings, and takes the benchmark's dimensions.
             linear = next(op for op in operators if isinstance(op, ExpertLinear))
             linear = replace(linear, in_features=inner, out_features=columns)
             num_experts = kernel.experts
@@ -157,9 +158,12 @@ def _build_operators(kernel: KernelSection, model: Model) -> list[Operator]:
         case "attention":
             fused = next((op for op in operators if isinstance(op, FlashAttention)), None)
             if fused is None:
+                # Unfused attention consists of several operators.
                 return [operator for operator in operators if operator.is_core_attention]
             value_width = kernel.value_width or kernel.key_width
             return [replace(fused, is_causal=kernel.causal, v_head_dim=value_width)]
+
+    # All other benchmarks select the model's operators by name, with glob patterns.
     patterns = _NAME_IN_MODEL.get(kernel.operator, kernel.select).split(",")
     selected = [
         operator

@@ -123,6 +123,8 @@ def _format_file(file_score: FileScore, *, has_rows: bool) -> str:
     lines = [file_score.file.title, f"  {file_score.file.path}"]
     if file_score.file.composed:
         lines.append(f"  summed from parts, not measured end to end: {file_score.file.composed}")
+
+    # The first table has the error statistics, by subset of rows and by baseline.
     table_rows = [_FILE_HEADER, _format_errors("held out", file_score.errors)]
     if file_score.fit_errors:
         table_rows.append(_format_errors("fitted", file_score.fit_errors))
@@ -136,11 +138,15 @@ def _format_file(file_score: FileScore, *, has_rows: bool) -> str:
     ]
     table_rows += [_format_baseline_row(baseline) for baseline in file_score.baselines]
     lines.append(_format_indented_table(table_rows))
+
+    # Then come exceeded bounds, skipped rows and wrong memory verdicts.
     lines += [f"  above its bound: {text}" for text in exceeded_bounds(file_score)]
     lines += _format_skip_reasons(file_score.invalid, "with an invalid plan")
     lines += _format_skip_reasons(file_score.not_compared, "not compared")
     lines += _format_row_ids(file_score.false_ooms, "predicted to run out of memory")
     lines += _format_row_ids(file_score.missed_ooms, "out of memory, but called a safe fit")
+
+    # The second table has single rows: all of them, or only the worst.
     scored = [row for row in file_score.rows if row.main]
     listed = scored if has_rows else _worst_rows(scored)
     if listed:

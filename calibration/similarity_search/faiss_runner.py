@@ -107,7 +107,7 @@ def run_search(plan: SimilaritySearchPlan, *, repeats: int = 5, seed: int = 0) -
     try:
         index = _build_index(faiss, plan, rng)
         queries = _random_vectors(rng, search.batch, search.dimension)
-        index.search(queries[:1], search.k)
+        index.search(queries[:1], search.k)  # a warm-up, which the statistics exclude
         ivf_stats = faiss.cvar.indexIVF_stats
         ivf_stats.reset()
         times = []
@@ -118,6 +118,8 @@ def run_search(plan: SimilaritySearchPlan, *, repeats: int = 5, seed: int = 0) -
         codes_per_query = ivf_stats.ndis / repeats / search.batch
     finally:
         faiss.omp_set_num_threads(previous_num_threads)
+
+    # The prediction takes the measured imbalance: codes scanned, over those of equal cells.
     imbalance = codes_per_query * search.cells / (search.probes * search.vectors)
     overrides = {"similarity_search.imbalance": max(imbalance, 1.0)}
     return MeasuredSearch(

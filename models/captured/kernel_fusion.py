@@ -130,6 +130,8 @@ class KernelFuser:
         saving_calls = [call for call in run if call.record["saved"] or _casts_16_bits(call.parsed)]
         if feeds_attention or not saving_records or not saving_calls:
             return SymbolicSize()
+
+        # The kernel's output counts too, unless the next operator is one that records it itself.
         kernel = self._build_kernel(saving_calls).parsed
         keeps_output = any(not record["saved"] or "as" not in record for record in following)
         kept = (*kernel.inputs, *kernel.outputs) if keeps_output else kernel.inputs
@@ -139,6 +141,9 @@ class KernelFuser:
         saved = sum((self.parse_size(tensor["bytes"]) for tensor in tensors), SymbolicSize())
         if kept_bytes >= saved.evaluate(self.shard):
             return SymbolicSize()
+
+        # All saved tensors shrink by one factor, which keeps how they scale with batch and
+        # sharding.
         fraction = kept_bytes / saved.evaluate(self.shard)
         for record in saving_records:
             sizes = (self.parse_size(tensor["bytes"]) * fraction for tensor in record["saved"])

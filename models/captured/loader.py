@@ -106,6 +106,7 @@ def _build_model(
     if not 3 <= len(trace["order"]) <= MAX_LAYERS:
         raise ValueError(f"it must have 3 to {MAX_LAYERS} layers")
     reader = _LayerReader(seq_len, _parse_positive_int(content["batch_size"]), precision)
+    # The file stores equal layers once, and `order` lists the index of each layer in turn.
     distinct_layers = [
         reader.read_layer(
             reader.compile_layer(record) if record["role"] in compiled_roles else record
@@ -113,6 +114,7 @@ def _build_model(
         for record in trace["layers"]
     ]
     layers = tuple(distinct_layers[index] for index in trace["order"])
+    # Each role must appear as one run of layers, in the order of `LayerRole`.
     roles = [role for role, _ in groupby(layer.role for layer in layers)]
     if roles != [*get_args(LayerRole)]:
         raise ValueError("its layers are out of order")
@@ -249,18 +251,25 @@ class _LayerReader:
         has_backward = bool(record["input_gradient"])
         if record["kind"] == "attention":
             heads = self._parse_per_sample(record["heads"])
-            head_args = _parse_positive_int(record["width"]), bool(record["is_causal"])
+            head_dim = _parse_positive_int(record["width"])
+            is_causal = bool(record["is_causal"])
+            v_head_dim = _parse_positive_int(record["value_width"])
             return [
                 CapturedAttention(
-                    *(name, heads, rows, *head_args, _parse_positive_int(record["value_width"])),
+                    name,
+                    heads,
+                    rows,
+                    head_dim,
+                    is_causal,
+                    v_head_dim,
                     kv_heads=self._parse_per_sample(record["kv_heads"]),
-                    masked_fraction=float(bool(record.get("has_mask"))),
+                    masked_fraction=1.0 if record.get("has_mask") else 0.0,
                     saved=saved,
                     has_backward=has_backward,
                 )
             ]
         in_features = _parse_positive_int(record["inner"])
-        split_sizes = (*map(_parse_positive_int, record["columns"]),)
+        split_sizes = tuple(map(_parse_positive_int, record["columns"]))
         common_kwargs: dict[str, Any] = {
             "split": split,
             "is_frozen": not record["weight_gradient"],
@@ -273,8 +282,12 @@ class _LayerReader:
         if record["kind"] == "linear":
             return [
                 CapturedLinear(
-                    *(name, rows, in_features, sum(split_sizes)),
+                    name,
+                    rows,
+                    in_features,
+                    sum(split_sizes),
                     bias=False,
+                    # A trained weight without a shape here belongs to another operator.
                     owns_weight=bool(shapes) or not record["weight_gradient"],
                     split_sizes=split_sizes if len(split_sizes) > 1 else (),
                     is_unfused=True,
@@ -286,8 +299,11 @@ class _LayerReader:
         gemm = CapturedExperts(
             name, rows, in_features, split_sizes[0], num_experts, top_k, **common_kwargs
         )
+
+        # The dispatch precedes the first expert GEMM. The combine follows the row-parallel one.
         is_last = split is Split.ROW
-        exchange_dims = rows / top_k, split_sizes[0] if is_last else in_features, top_k, num_experts
+        token_features = split_sizes[0] if is_last else in_features
+        exchange_dims = rows / top_k, token_features, top_k, num_experts
         if is_last:
             return [gemm, CapturedExchange("combine", "combine", *exchange_dims)]
         dispatch = CapturedExchange("dispatch", "dispatch", *exchange_dims)

@@ -19,6 +19,7 @@ def alexnet(image: int = 224, thinning: int = 1) -> Model:
         layers.append(layer_builder.to_layer(name))
         return layer_builder.start_next()
 
+    # Five convolutions extract features. The image itself needs no gradient.
     width = scale_channels(64, thinning)
     builder = builder.conv(
         "conv1", width, 11, stride=4, padding=2, bias=True, needs_input_gradient=False
@@ -32,6 +33,8 @@ def alexnet(image: int = 224, thinning: int = 1) -> Model:
     builder = end_layer("conv4", builder.relu("relu4"))
     builder = builder.conv("conv5", scale_channels(256, thinning), 3, padding=1, bias=True)
     builder = end_layer("conv5", builder.relu("relu5").max_pool("pool5", 3, stride=2))
+
+    # Three dense layers classify, with dropout before the first two.
     builder = builder.dropout("drop6", saves_input=False)
     hidden = scale_channels(4096, thinning)
     builder = end_layer("fc6", builder.linear("fc6", hidden).relu("relu6"))

@@ -43,6 +43,8 @@ def unet(num_convs: int, channels: int) -> Model:
     layers: list[Layer] = []
     feature_map = IMAGE_SHAPE
     skips = list[FeatureMapShape]()
+
+    # Each encoder level keeps its output as a skip connection, and halves the resolution.
     for level in range(_DEPTH):
         width = channels * 2**level
         widths = [width] * num_convs
@@ -51,10 +53,14 @@ def unet(num_convs: int, channels: int) -> Model:
         skips.append(encoder_output)
         layers += _build_downsampling(encoder_output, _total_elements(skips))
         feature_map = encoder_output.after_window(2, 2, 0)
+
+    # The bottleneck's last convolution narrows to the channels of the deepest skip connection.
     bottleneck_channels = channels * 2**_DEPTH
     widths = [bottleneck_channels] * (num_convs - 1) + [bottleneck_channels // 2]
     layers += _build_cell("bottleneck", feature_map, widths, _total_elements(skips))
     feature_map = _with_channels(feature_map, bottleneck_channels // 2)
+
+    # Each decoder level doubles the resolution, and concatenates that level's skip connection.
     for level in reversed(range(_DEPTH)):
         skip = skips.pop()
         concatenated = _with_channels(skip, feature_map.channels + skip.channels)

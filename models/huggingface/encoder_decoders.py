@@ -108,6 +108,7 @@ def parse_t5(config: HfConfig) -> ParsedConfig:
     ]
     shape = replace(parsed.shape, attention="materialized")
     if model_type == "switch_transformers":
+        # Switch Transformers route each token to one expert, and keep some blocks dense.
         num_experts = config.get_int("num_experts")
         ffn_hidden = shape.feed_forward
         moe = MoeShape(experts=num_experts, top_k=1, expert_feed_forward=ffn_hidden)

@@ -29,6 +29,7 @@ _LAYER_TYPE_ALIASES = {"linear_attention": "mamba", "full_attention": "attention
 
 def parse_nemotron_h(config: HfConfig) -> ParsedConfig:
     """Read a Nemotron-H config.json; each block is Mamba-2, attention, an MLP or MoE."""
+    # The block types are given as a list of names, or as a string with one symbol per block.
     symbols = config.get_str("hybrid_override_pattern")
     pattern = [_LAYER_TYPE_BY_SYMBOL.get(symbol, symbol) for symbol in symbols]
     names = config.get_str_list("layers_block_type", "layer_types") or pattern
@@ -44,6 +45,7 @@ def parse_nemotron_h(config: HfConfig) -> ParsedConfig:
         projection_bias=config.get_bool("use_bias", default=False),
         chunk_size=config.get_int(config.resolve_key("chunk_size", "mamba_chunk_size"), 128),
     )
+    # Each block is only one half of a usual one: a token mixer or a feed-forward sublayer.
     overrides_by_type: Mapping[str, BlockOverrides] = {
         "mamba": {"half": "mixer", "recurrence": recurrence},
         "attention": {"half": "mixer"},
@@ -322,21 +324,22 @@ def parse_kimi_linear(config: HfConfig) -> ParsedConfig:
     """
     parsed = parse_llama_variant("kimi_linear", config.without_keys(*_PER_LAYER_KEYS))
     shape = parsed.shape
+    # The linear attention's dimensions are in a table of their own, or else at the top level.
     linear_attn_config = config.get_subconfig("linear_attn_config")
     heads = linear_attn_config.get_int("num_heads", config.get_int("linear_num_heads", 32))
     head_dim = linear_attn_config.get_int("head_dim", config.get_int("linear_head_dim", 128))
-    conv_kernel = config.get_int("linear_conv_kernel_dim", 4)
+    default_conv_kernel = config.get_int("linear_conv_kernel_dim", 4)
+    conv_kernel = linear_attn_config.get_int("short_conv_kernel_size", default_conv_kernel)
+    has_full_rank_gate = linear_attn_config.get_bool("use_full_rank_gate", default=False)
     recurrence = ChunkedScanShape(
         rule="delta",
         heads=heads,
         head_dim=head_dim,
         num_groups=heads,
         state_dim=head_dim,
-        conv_kernel=linear_attn_config.get_int("short_conv_kernel_size", conv_kernel),
+        conv_kernel=conv_kernel,
         decay_rank=head_dim,
-        gate_rank=0
-        if linear_attn_config.get_bool("use_full_rank_gate", default=False)
-        else head_dim,
+        gate_rank=0 if has_full_rank_gate else head_dim,
     )
     if config.get_bool("mla_use_output_gate", default=False):
         shape = replace(shape, variant=replace(shape.traits, output_gate="feature"))
@@ -347,12 +350,13 @@ def parse_kimi_linear(config: HfConfig) -> ParsedConfig:
         has_latent_norm = config.get_bool("latent_moe_use_norm", default=False)
         experts = replace(shape.experts, latent=latent_size, has_latent_norm=has_latent_norm)
         shape = replace(shape, experts=experts)
-    block_overrides: list[list[BlockOverrides]] = [
-        [
-            {"recurrence": recurrence} if name == "linear_attention" else {}
-            for name in _parse_kimi_layer_types(config, linear_attn_config, shape.layers)
-        ]
+
+    # Blocks differ in two independent ways: linear or full attention, and dense or MoE.
+    layer_types = _parse_kimi_layer_types(config, linear_attn_config, shape.layers)
+    mixer_overrides: list[BlockOverrides] = [
+        {"recurrence": recurrence} if name == "linear_attention" else {} for name in layer_types
     ]
+    block_overrides = [mixer_overrides]
     if shape.experts:
         is_moe_layer = parse_moe_layers(
             config.with_defaults({"first_k_dense_replace": 1}), shape.layers

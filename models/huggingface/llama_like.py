@@ -404,12 +404,15 @@ def _parse_sparse_attention(
     If single keys are selected, all layers are sparse, and some reuse the previous selection. If
     blocks of keys are selected, some layers have full attention.
     """
+    # Some configs nest the indexer's keys under other names. Top-level keys take precedence.
     sparse_config = config.get_subconfig("sparse_attention_config")
     indexer_values = {
         standard_key: sparse_config.content.get(name)
         for standard_key, name in _SPARSE_CONFIG_KEYS.items()
     }
     config = config.with_defaults({key: value for key, value in indexer_values.items() if value})
+
+    # `top_k` counts keys, also where the indexer selects whole blocks of them.
     selects_blocks = config.content.get("index_topk") is None
     if selects_blocks:
         block_size = config.get_int("index_block_size", 128)
@@ -424,10 +427,13 @@ def _parse_sparse_attention(
         layer_types = config.get_str_list("indexer_types") or _parse_indexer_types(
             config, shape.layers
         )
+        # A `shared` layer reuses the previous selection, so it has no indexer.
         sparse_shape = replace(shape, **sparse_overrides)
         return sparse_shape, [
             [{"indexer": None} if layer_type == "shared" else {} for layer_type in layer_types]
         ]
+
+    # With blocks of keys, only the listed layers are sparse.
     sparse_flags = sparse_config.get_int_list("sparse_attention_freq")
     names = ["indexed_attention" if is_sparse else "" for is_sparse in sparse_flags]
     layer_types = config.get_str_list("layer_types") or names or [""] * shape.layers

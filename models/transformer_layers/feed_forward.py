@@ -95,12 +95,15 @@ def build_moe(shape: TransformerShape, experts: MoeShape) -> tuple[Operator, ...
     hidden = shape.hidden
     hf_impl = shape.hf_implementation
     if hf_impl and hf_impl.runs_all_experts:
+        # This capacity gives every expert a slot for every token.
         experts = replace(experts, capacity_factor=experts.experts / experts.top_k)
     top_k = experts.top_k
     capacity_factor = experts.capacity_factor
     expert_features = experts.latent or hidden
     exchange_dims = (seq_len, expert_features, top_k, experts.experts, capacity_factor)
     bias = shape.traits.feed_forward_bias
+
+    # In a latent MoE, the tokens are projected down before the dispatch and up after the combine.
     latent_down = Linear(
         "latent down", seq_len, hidden, expert_features, bias=bias, saves_input=False
     )
@@ -110,19 +113,28 @@ def build_moe(shape: TransformerShape, experts: MoeShape) -> tuple[Operator, ...
     upcast_elements = seq_len * hidden if hf_impl and hf_impl.has_fp32_router else 0
     is_unfused = shape.kernels == "eager" or (hf_impl is not None and not shape.has_liger)
     permutation: MoePermutation = "weighted-sum" if is_unfused else "fused"
-    return (
+
+    operators: list[Operator] = [
         Linear("router", seq_len, hidden, experts.experts, bias=experts.has_bias),
         _build_routing(seq_len * experts.experts, upcast_elements, Routing(experts.experts, top_k)),
-        *((latent_down,) if experts.latent else ()),
+    ]
+    if experts.latent:
+        operators.append(latent_down)
+    operators += [
         TokenExchange("dispatch", "dispatch", *exchange_dims, permutation),
         *_build_routed_experts(shape, experts, expert_features),
         TokenExchange("combine", "combine", *exchange_dims, permutation),
-        *((latent_norm,) if experts.has_latent_norm else ()),
-        *((latent_up,) if experts.latent else ()),
-        *(_build_moe_norms(shape, experts) if experts.has_norms else ()),
-        *_build_shared_experts(shape, experts),
-        *((output_norm,) if experts.has_output_norm else ()),
-    )
+    ]
+    if experts.has_latent_norm:
+        operators.append(latent_norm)
+    if experts.latent:
+        operators.append(latent_up)
+    if experts.has_norms:
+        operators += _build_moe_norms(shape, experts)
+    operators += _build_shared_experts(shape, experts)
+    if experts.has_output_norm:
+        operators.append(output_norm)
+    return tuple(operators)
 
 
 def _build_moe_norms(shape: TransformerShape, experts: MoeShape) -> tuple[Operator, ...]:

@@ -345,9 +345,11 @@ def _build_head(shape: TransformerShape) -> Layer:
     vocabulary = shape.vocabulary
     is_bert = shape.family == "bert"
     final_norm = (build_hidden_norm("final norm", shape),) if shape.traits.has_final_norm else ()
-    final_norm = (*build_stream_merge(shape), *final_norm) if shape.streams > 1 else final_norm
+    if shape.streams > 1:  # several residual streams merge into one first
+        final_norm = (*build_stream_merge(shape), *final_norm)
     if shape.is_classifier:
-        operators = (*(() if is_bert else final_norm), *_build_classifier(shape))
+        before_classifier = () if is_bert else final_norm
+        operators = (*before_classifier, *_build_classifier(shape))
         return Layer("head", operators, seq_len, role="head")
     before_logits = _build_bert_heads(shape) if is_bert else final_norm
     has_pooler = shape.traits.has_pooler
@@ -360,6 +362,8 @@ def _build_head(shape: TransformerShape) -> Layer:
         split=Split.COLUMN,
         owns_weight=not shape.tied,
     )
+
+    # The loss costs bytes per logit, which depend on its kernels and on whether it runs in fp32.
     elements = float(seq_len * vocabulary)
     cost = LOSS[shape.loss_kernels]
     hf_impl = shape.hf_implementation
@@ -373,6 +377,7 @@ def _build_head(shape: TransformerShape) -> Layer:
         "cross entropy",
         forward_bytes=elements * cost.forward_bytes,
         backward_bytes=elements * cost.backward_bytes,
+        # A chunked loss holds the logits of one chunk at a time.
         activation_bytes=elements * cost.saved_bytes / shape.loss_chunks,
         temporary_bytes=elements * cost.temporary_bytes / shape.loss_chunks,
         split=Split.INNER,

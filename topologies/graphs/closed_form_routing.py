@@ -126,6 +126,8 @@ class ClosRouting:
         if request.faulty is not None:
             representatives = self._switch_representatives(request.faulty)
             spines, cores = map(_unique_representatives, representatives)
+        # The routes of a block have the same length and order of links. `hops` is even, so the
+        # key's lowest bit can hold the direction.
         for pair in _iter_pair_groups(hops > 0, hops + (sender < receiver)):
             endpoints = sender[pair, None], receiver[pair, None]
             leaf = [endpoint // self.hosts_per_leaf for endpoint in endpoints]
@@ -135,12 +137,14 @@ class ClosRouting:
             num_tiers = hops[pair[0]] // 2
             spine = spines[None]
             traffic_fraction = 1.0
+            # Hosts on different leaves go through a spine: all of them if split, else a chosen one.
             if num_tiers > 1:
                 if not is_split:
                     spine = request.choose_next_hop(pair, self._num_hosts + leaf[0], self.spines)
                 traffic_fraction = 1 / self.spines if is_split else 1.0
                 cables = [self._uplink_cable(leaf_index, spine) for leaf_index in leaf]
                 link_columns += _up_and_down_links(cables, traffic_fraction)
+            # Hosts in different pods also go through one of that spine's cores.
             if num_tiers > 2:
                 if is_split:
                     spine = np.repeat(spines, len(cores))[None]

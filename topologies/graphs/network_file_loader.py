@@ -99,12 +99,16 @@ def read_edge_table(table: Mapping[str, Any]) -> ParsedGraph:
     if not table.keys() <= _TABLE_KEYS or is_directed not in (True, False):
         raise GraphError(f"has an unknown key or value; {_TABLE_HINT}")
     try:
+        # A node is `name` or `[name, attributes]`, and an edge is `[a, b]` or `[a, b, attributes]`.
         rows = (row if isinstance(row, list) else [row] for row in table.get("nodes", ()))
         nodes: dict[Any, Any] = {node: dict(*rest) for node, *rest in rows}
+        # As in NetworkX, an edge adds the nodes that are not listed.
         nodes |= {end: {} for edge in table["edges"] for end in edge[:2] if end not in nodes}
         edges = [(str(a), str(b), dict(*rest)) for a, b, *rest in table["edges"]]
     except (KeyError, TypeError, ValueError):
         raise GraphError(f"is not a table of edges; {_TABLE_HINT}") from None
+
+    # Plain numbers get their SI unit, so that they are parsed like the text of a file.
     for (_, _, attributes), (name, unit) in product(edges, _EDGE_ATTRIBUTES.items()):
         if isinstance(attributes.get(name), int | float):
             attributes[name] = f"{attributes[name]} {unit}"

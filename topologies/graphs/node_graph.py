@@ -126,6 +126,9 @@ def compute_nic_fractions(node: NodeGraph, intra_routes: Routes) -> FloatArray:
     """
     num_endpoints = node.network.num_hosts
     num_devices = node.num_devices
+
+    # A route's hops are its number of links. An empty route in either direction makes a NIC
+    # unreachable.
     hops = np.diff(intra_routes.offsets).reshape(num_endpoints, num_endpoints)
     hops_to_nic = hops[:num_devices, num_devices:]
     hops_from_nic = hops[num_devices:, :num_devices].T
@@ -135,6 +138,9 @@ def compute_nic_fractions(node: NodeGraph, intra_routes: Routes) -> FloatArray:
     if hops_to_nic.size and np.any(min_hops == unreachable_hops):
         device_label = node.network.labels[int(np.argmax(min_hops))]
         raise GraphError(f"{node.network.name}: {device_label} has no route to a NIC")
+
+    # Devices with the same nearest NICs form a group. Each member takes a contiguous range of them,
+    # and at least one, so members share a NIC if they outnumber the NICs.
     is_nearest = hops_to_nic == min_hops
     nic_fractions = np.zeros(is_nearest.shape)
     for nic_mask in np.unique(is_nearest, axis=0):

@@ -223,10 +223,15 @@ def _propagate_flows(
     hops = distances.hops.ravel()
     num_paths = distances.num_paths.ravel()
     loads = np.zeros(int(graph.link.max(initial=-1)) + 1)
+
+    # Each iteration moves all flows one hop nearer to their destinations.
     while len(key):
+        # Flows at the same vertex with the same destination merge.
         key, inverse = np.unique(key, return_inverse=True)
         amount = segment_sum(inverse, amount, len(key))
         destination_index, state = np.divmod(key, graph.num_states)
+
+        # Of the edges that leave each flow's vertex, keep those on a shortest path.
         flow_index, position = expand_groups(graph.out_offsets, state)
         edge = graph.out_edges[position]
         next_flow_id = destination_index[flow_index] * graph.num_states + graph.target[edge]
@@ -234,6 +239,8 @@ def _propagate_flows(
         flow_index = flow_index[is_nearer]
         edge = edge[is_nearer]
         next_flow_id = next_flow_id[is_nearer]
+
+        # An edge gets the fraction of the shortest paths that continue over it.
         forwarded = amount[flow_index] * num_paths[next_flow_id] / num_paths[key[flow_index]]
         loads += segment_sum(graph.link[edge], forwarded, len(loads))
         in_transit = hops[next_flow_id] > 0

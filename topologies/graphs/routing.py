@@ -275,6 +275,9 @@ def _route_on_surviving_paths(
     healthy_routes = _compute_closed_form_routes(network, request._replace(spread="split"), bundles)
     pair = np.repeat(np.arange(len(sender)), np.diff(healthy_routes.offsets))
     link = healthy_routes.link
+
+    # Number the vertices: (pair + 1) · num_nodes + node is a pair's copy of a node, and 0 is the
+    # common end. `np.unique` makes these ids consecutive.
     state_id_offset = (pair + 1) * network.num_nodes
     is_last = network.target[link] == receiver[pair]
     state_ids, source = np.unique(
@@ -284,6 +287,8 @@ def _route_on_surviving_paths(
     target = np.searchsorted(
         state_ids, np.where(is_last, 0, state_id_offset + network.target[link])
     )
+
+    # The search graph consists of the original paths without their failed links.
     is_healthy = ~np.isin(link, failed_links)
     edges = source[is_healthy], target[is_healthy], link[is_healthy]
     graph = state_graph_from_edges(network, state_ids % network.num_nodes, *edges)
@@ -291,6 +296,8 @@ def _route_on_surviving_paths(
         edge_weight = healthy_routes.fraction * bundles.size[link]
         edge_weight /= segment_sum(source, edge_weight, len(state_ids))[source]
         graph = replace(graph, weight=edge_weight[is_healthy])
+
+    # Search back from the common end, and trace the routes of the senders that it reaches.
     distances = compute_distances(graph, np.zeros(1, np.int64))
     start = np.searchsorted(state_ids, (np.arange(len(sender)) + 1) * network.num_nodes + sender)
     has_path = distances.hops[0, start] != UNREACHED
@@ -299,6 +306,7 @@ def _route_on_surviving_paths(
     steps = walk_routes(graph, distances, np.zeros_like(start), start, selection)
     new_routes = _steps_to_routes(network, len(start), steps)
     if request.faulty is not None:
+        # The search gave the fraction of a whole bundle, but a route lists that of one link.
         fraction_per_link = new_routes.fraction / bundles.size[new_routes.link]
         new_routes = replace(new_routes, fraction=fraction_per_link)
     return has_path, new_routes
@@ -355,11 +363,14 @@ def _find_route_steps(
     graph: StateGraph, start: IntArray, end: IntArray, selection: PathSelection
 ) -> list[RouteStep]:
     """Return the hops of the shortest paths from each `start` vertex to its `end` vertex."""
+    # Pairs that are at most two hops apart need no search.
     remote = np.flatnonzero(start != end)
     is_short, short_steps = route_short_pairs(
         graph, start[remote], end[remote], selection.for_pairs(remote)
     )
     steps = [(remote[pair_index], links, fractions) for pair_index, links, fractions in short_steps]
+
+    # The others need one search per destination. Batches bound the size of the distance arrays.
     long_pairs = remote[~is_short]
     destinations, destination_index = np.unique(end[long_pairs], return_inverse=True)
     batch_size = search_batch_size(graph)
@@ -371,9 +382,8 @@ def _find_route_steps(
         distances = compute_distances(
             graph, batch_destinations, (destination_offset, start[batch_pairs])
         )
-        unreachable = batch_pairs[
-            distances.hops[destination_offset, start[batch_pairs]] == UNREACHED
-        ]
+        hops = distances.hops[destination_offset, start[batch_pairs]]
+        unreachable = batch_pairs[hops == UNREACHED]
         if len(unreachable):
             raise _UnreachableError(int(selection.receiver[unreachable[0]]))
         batch_steps = walk_routes(

@@ -143,6 +143,8 @@ def build_reduced_graph(
     uplink, downlink = np.full((2, graph.num_states), -1)
     if up_down:
         return ReducedGraph(graph, state, uplink, downlink)
+
+    # Find the hosts whose only cable leads to a switch, and remember its two links.
     host = np.flatnonzero(_find_dead_ends(graph) & (np.diff(graph.in_offsets) == 1))
     out_edge = graph.out_edges[graph.out_offsets[host]]
     is_removed = (host < network.num_hosts) & (graph.target[out_edge] >= network.num_hosts)
@@ -150,11 +152,14 @@ def build_reduced_graph(
     out_edge = out_edge[is_removed]
     uplink[host] = graph.link[out_edge]
     downlink[host] = graph.link[graph.in_edges[graph.in_offsets[host]]]
+
+    # Renumber the remaining vertices. A removed host takes the number of its switch.
     remaining = np.flatnonzero(uplink < 0)
     state[remaining] = np.arange(len(remaining))
     state[host] = state[graph.target[out_edge]]
     is_remaining_edge = (uplink[graph.source] < 0) & (uplink[graph.target] < 0)
-    source, target = state[graph.source[is_remaining_edge]], state[graph.target[is_remaining_edge]]
+    source = state[graph.source[is_remaining_edge]]
+    target = state[graph.target[is_remaining_edge]]
     link = graph.link[is_remaining_edge]
     reduced_graph = state_graph_from_edges(network, remaining, source, target, link)
     return ReducedGraph(reduced_graph, state, uplink, downlink)

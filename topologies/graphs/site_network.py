@@ -162,8 +162,12 @@ def connect_sites(
         network.num_hosts // hosts_per_node - node_sites.count(index)
         for index, network in enumerate(networks)
     ]
+    # Row r marks the sites with more than r spare nodes, so reading by rows deals them out in turn.
     _, spare_sites = np.nonzero(np.arange(max(num_spare))[:, None] < num_spare)
     site_of_host = np.append(node_sites, spare_sites).repeat(hosts_per_node)
+
+    # Copy each site's cables. The vertices are all hosts, then each site's switches, then the
+    # gateways. A cable is two consecutive links, so `[::2]` takes one of each.
     local_host = np.zeros_like(site_of_host)
     cables = []
     num_vertices = len(site_of_host)
@@ -174,6 +178,8 @@ def connect_sites(
         ends = vertices[inner.source[::2]], vertices[inner.target[::2]]
         cables.append(CableArray(*ends, inner.bandwidth[::2], inner.latency[::2]))
         num_vertices += inner.num_switches
+
+    # Connect every two gateways. These links are numbered after those of all sites.
     second, first = np.tril_indices(num_sites, -1)
     cables.append(CableArray(num_vertices + first, num_vertices + second, bandwidth, latency))
     first_links = np.cumsum([0, *(inner.num_links for inner in networks)])

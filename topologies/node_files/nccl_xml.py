@@ -112,6 +112,7 @@ def _pcie_distance(a: _XmlEndpoint, b: _XmlEndpoint) -> int:
 
 def _count_nvlinks(devices: list[_XmlEndpoint]) -> tuple[tuple[int, ...], ...]:
     """Count the NVLinks between each pair of devices, direct or through a switch."""
+    # An NVLink names its peer by PCI bus id, which is unique only within a host.
     index_by_address = {
         (_host_hash(endpoint), endpoint.ancestors[-1].get("busid", "").lower()): index
         for index, endpoint in enumerate(devices)
@@ -128,6 +129,7 @@ def _count_nvlinks(devices: list[_XmlEndpoint]) -> tuple[tuple[int, ...], ...]:
                 direct_links[index][peer] += count
 
     def count_links(a: int, b: int) -> int:
+        # Either end may list a direct link. Through the switch, the end with fewer links limits.
         return max(direct_links[a][b], direct_links[b][a]) + min(switch_links[a], switch_links[b])
 
     indices = range(len(devices))

@@ -84,6 +84,7 @@ def _is_connection_type(word: str) -> bool:
 
 
 def _matrix_to_topology(matrix: _TopoMatrix) -> NodeTopology:
+    # The endpoints are ordered with the GPUs first. Only they must have complete rows.
     devices = [name for name in matrix.columns if _GPU_NAME.fullmatch(name)]
     names = [*devices, *(name for name in matrix.columns if name not in devices)]
     if len(set(names)) < len(names) or len(names) > MAX_ENDPOINTS:
@@ -105,6 +106,8 @@ def _matrix_to_topology(matrix: _TopoMatrix) -> NodeTopology:
     nvlinks = [
         [_nvlink_count(cells[a][b]) for b in range(len(devices))] for a in range(len(devices))
     ]
+
+    # A cell that shows NVLinks hides the pair's PCIe distance, which is then inferred.
     listed_distances = [[_pcie_distance(cell) for cell in row] for row in cells]
     affinities = [matrix.affinity.get(name, "") for name in names]
     distances = [list(row) for row in listed_distances]

@@ -96,6 +96,7 @@ def _make_native_call(
     world_size = rank_context.world_size
     is_root = rank_context.rank == 0
     result = buffer
+    # The default is an all-reduce. Like reduce and broadcast, it leaves its result in `buffer`.
     call = partial(dist.all_reduce, buffer)
     match pattern:
         case "reduce":

@@ -199,23 +199,29 @@ class ProcessGroups:
         stage_size = self.ranks_per_stage
         last_stage = int(self.dims.pipeline) - 1
         stages = range(last_stage + 1)
+        # Ranks are numbered stage by stage, and `i` is a rank's index within its stage.
         if axis == "pipeline":
             for i in range(stage_size):
                 yield tuple(stage * stage_size + i for stage in stages)
         elif axis.endswith("edges"):
             for ranks in self._iter_rank_lists("pipeline"):
+                # With two stages, the edges that would close the ring exist already.
                 path = (*ranks, ranks[0]) if axis == "ring-edges" and last_stage > 1 else ranks
-                yield from (*pairwise(path), *pairwise(reversed(path)))
+                yield from pairwise(path)
+                yield from pairwise(reversed(path))
         elif axis == "self":
             yield from ((rank,) for rank in range(len(stages) * stage_size))
         elif axis == "copies":
+            # DualPipe pairs each pipeline rank with its mirror image from the other end.
             for stage, i in product(range((last_stage + 1) // 2), range(stage_size)):
                 yield stage * stage_size + i, (last_stage - stage) * stage_size + i
         elif axis == "embedding":
+            # The first and last stages share a tied embedding. All other ranks are alone.
             num_pairs = stage_size if last_stage else 0
             yield from ((i, last_stage * stage_size + i) for i in range(num_pairs))
             yield from ((i,) for i in range(num_pairs, max(last_stage, 1) * stage_size))
         elif axis == "model":
+            # A model-parallel group is one TP group in every stage.
             for group in list_groups(self.dims.group_layout("tensor"), stage_size):
                 yield tuple(stage * stage_size + i for stage in stages for i in group)
         else:

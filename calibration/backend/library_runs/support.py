@@ -77,6 +77,7 @@ def select_runner(plan: ResolvedPlan, hint: str = "") -> LibraryRunner:
 
 
 def _find_issues(plan: ResolvedPlan, runner: LibraryRunner, hint: str) -> Iterator[PlanIssue]:
+    # These limits come from running on fake CPU tensors.
     for key, (values, reason) in _SUPPORTED_VALUES.items():
         if get_plan_value(plan, key) not in values:
             yield PlanIssue(key, f"--library cannot run this value: {reason}", hint)
@@ -90,14 +91,18 @@ def _find_issues(plan: ResolvedPlan, runner: LibraryRunner, hint: str) -> Iterat
     if parallelism.zero == 2 or parallelism.fsdp_version == 1:
         key = "parallelism.zero" if parallelism.zero == 2 else "parallelism.fsdp_version"
         yield PlanIssue(key, "--library cannot run FSDP1, which needs a GPU", hint)
-    if runner is _TORCHTITAN and not (parallelism.zero and parallelism.num_replicas > 1):
+    if runner is not _TORCHTITAN:
+        return
+
+    # The remaining limits are those of torchtitan.
+    if not (parallelism.zero and parallelism.num_replicas > 1):
         problem = "--library runs torchtitan only with FSDP, whose mixed precision the plan assumes"
         yield PlanIssue("parallelism.zero", problem, "use zero = 3 and more than one replica")
-    if runner is _TORCHTITAN and shape and not _runs_in_torchtitan(shape):
+    if shape and not _runs_in_torchtitan(shape):
         key = next(name for name in ("file", "name", "family") if getattr(plan.model, name))
         problem = "--library builds only Llama 3 and Qwen3 architectures in torchtitan"
         yield PlanIssue(f"model.{key}", problem, 'use such a model, or library = "hf-fsdp"')
-    elif runner is _TORCHTITAN and shape and shape.tied:
+    elif shape and shape.tied:
         problem = (
             "--library cannot run a tied table: torchtitan 0.2.2 puts it into two FSDP units,"
             " which torch 2.13 rejects"

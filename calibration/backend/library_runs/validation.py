@@ -129,27 +129,24 @@ class LibraryRun:
         peaks = {"peak tensor memory": self.peak_memory}
         tensors = []
         tolerance = "in bytes and call counts"
+        # A run on the mock GPU also has the allocator's reserved memory and its largest tensors.
         if mock := self.mock:
             heading = [f"{self.name}: {mock.format_verdict()}", f"rank 0 in {versions}"]
             peaks = {"peak allocated": self.peak_memory, "peak reserved": mock.reserved}
             tensors = [*mock.format_tensors(), ""]
             tolerance = "in bytes, within 2 %"
-        rows = [
-            ("", "predicted", "measured", ""),
-            *(
-                (label, *map(format_memory, peak), f"{100 * peak.error:+.1f} %")
-                for label, peak in peaks.items()
-            ),
-            *(
-                (*_format_collective(each), "" if self._is_as_predicted(each) else "UNEQUAL")
-                for each in self.collectives
-            ),
-            (
-                f"collectives up to {format_quantity(self.small_limit, 'B')}",
-                *(str(self._count_small(calls)) for calls in (self.predicted, self.measured)),
-                "not compared",
-            ),
-        ]
+
+        # The table lists the peaks, each large collective, and one count of all small ones.
+        rows: list[tuple[str, ...]] = [("", "predicted", "measured", "")]
+        for label, peak in peaks.items():
+            rows.append((label, *map(format_memory, peak), f"{100 * peak.error:+.1f} %"))
+        for collective in self.collectives:
+            remark = "" if self._is_as_predicted(collective) else "UNEQUAL"
+            rows.append((*_format_collective(collective), remark))
+        small_label = f"collectives up to {format_quantity(self.small_limit, 'B')}"
+        small_counts = [str(self._count_small(calls)) for calls in (self.predicted, self.measured)]
+        rows.append((small_label, *small_counts, "not compared"))
+
         verdict = "equal to" if self.is_comm_as_predicted else "UNEQUAL to"
         lines = [
             *heading,
@@ -285,16 +282,19 @@ def _run(name: str, exported: _ExportedJob) -> LibraryRun:
     if isinstance(exported.job, _FakeTensorJob):
         versions = exported.job.versions
         calls, peak_bytes = _run_on_fake_tensors(name, plan, exported.job)
+        # Fake tensors run no kernels, so they allocate no convolution workspace.
         peak = MemoryComparison(memory.allocated - memory.workspace, peak_bytes)
     else:
+        # The mock GPU withholds the memory that is predicted to lie outside torch's allocator.
         set_aside = min(memory.overhead + memory.host, prediction.memory_device.memory)
         try:
             check = check_memory(exported.job, plan.built_cluster.device, set_aside)
         except RunError as error:
             raise RunError(f"{name}: the job failed on the mock GPU: {error}") from error
-        required = (each["name"].split()[0] for each in exported.job.description["requirements"])
-        known = check.environment
-        versions = {name: known[name] for name in (*required, "torch") if name in known}
+        requirements = exported.job.description["requirements"]
+        packages = [requirement["name"].split()[0] for requirement in requirements] + ["torch"]
+        installed = check.environment
+        versions = {package: installed[package] for package in packages if package in installed}
         calls = count_measured_calls(plan, check)
         peak = MemoryComparison(memory.allocated, check.findings.allocated_bytes)
         mock = compare_memory(plan, memory, prediction.fits, check)

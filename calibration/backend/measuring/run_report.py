@@ -55,8 +55,9 @@ def format_run_report(measured: RunMeasurement) -> str:
         f"{'step time':<24}{step_time}  ({min_step_time} … {max_step_time}, {steps_note})",
         f"{'samples/s':<24}{measured.samples_per_s:.4g}",
     ]
-    lines = [
-        *(() if measured.is_mock else time_lines),
+    # The mock GPU's kernels do nothing, so its times mean nothing.
+    lines = [] if measured.is_mock else time_lines
+    lines += [
         f"{'ranks':<24}{measured.world_size}",
         *format_environment(measured),
         *format_rollout(measured),
@@ -80,6 +81,7 @@ def format_run_report(measured: RunMeasurement) -> str:
         first_loss, last_loss = measured.losses[0], measured.losses[-1]
         lines.append(f"{'loss':<24}{first_loss:.4g} → {last_loss:.4g}")
     lines += format_key_changes(measured.changes, "the run")
-    lines.append(f"communication per {f'{period} steps' if period > 1 else 'step'}")
+    interval = f"{period} steps" if period > 1 else "step"
+    lines.append(f"communication per {interval}")
     lines += map(format_comm_row, measured.comm_table)
     return "\n".join(lines)

@@ -62,6 +62,9 @@ class LayerModule(nn.Module):
         self.steps: list[OperatorStep] = []
         named_inputs = (name for names in layer.operator_inputs.values() for name in names)
         self._named_outputs = {*named_inputs, *layer.skip_outputs, layer.output_name}
+
+        # A LoRA adapter's `down` and `up` operators follow the operator that it adapts, and join
+        # its step. The adapter's other operators and the loss get no submodule.
         lora_a_name = ""
         for index, operator in enumerate(layer.operators):
             role = adapter_role(operator)

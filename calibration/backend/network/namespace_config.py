@@ -107,27 +107,32 @@ def build_routing_tables(routed_network: RoutedNetwork) -> RoutingTables:
     network = routed_network.network
     pairs = list(permutations(range(network.num_hosts), 2))
     routes = routed_network.routes(pairs)
-    next_links: list[dict[int, int]] = [{} for _ in range(network.num_nodes)]
     pairs_by_link: list[list[tuple[int, int]]] = [[] for _ in range(network.num_links)]
+
+    # A node may send its own packets to a host over another link than those that it forwards.
     first_links: list[dict[int, int]] = [{} for _ in range(network.num_nodes)]
+    forwarding_links: list[dict[int, int]] = [{} for _ in range(network.num_nodes)]
     for pair_index, pair in enumerate(pairs):
+        sender, receiver = pair
         for link in routes.for_pair(pair_index)[0].tolist():
             pairs_by_link[link].append(pair)
             node = int(network.source[link])
-            existing_link = (first_links if node == pair[0] else next_links)[node].setdefault(
-                pair[1], link
-            )
+            table = first_links[node] if node == sender else forwarding_links[node]
+            existing_link = table.setdefault(receiver, link)
             if existing_link != link:
                 raise EmulationError(
-                    f"traffic to {network.labels[pair[1]]} is routed over both "
+                    f"traffic to {network.labels[receiver]} is routed over both "
                     f"{network.link_name(existing_link)} and {network.link_name(link)}, but a"
                     " network namespace supports only one route per host"
                 )
-    next_links = [own | forwarded for own, forwarded in zip(first_links, next_links, strict=True)]
-    own_links = [
-        dict(own.items() - shared.items())
-        for own, shared in zip(first_links, next_links, strict=True)
-    ]
+
+    # Where the two differ, the main table has the forwarding link, and `own_links` the other.
+    next_links = []
+    own_links = []
+    for sending, forwarding in zip(first_links, forwarding_links, strict=True):
+        main_table = sending | forwarding
+        next_links.append(main_table)
+        own_links.append(dict(sending.items() - main_table.items()))
     return RoutingTables(next_links, pairs_by_link, own_links)
 
 

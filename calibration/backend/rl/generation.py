@@ -90,6 +90,8 @@ class Generator:
         assert model.shape is not None
         self._vocabulary = model.shape.vocabulary
         self._max_length = model.tokens_per_sample
+
+        # The generator holds the whole model. A weight sync overwrites its trainable weights.
         self._module = build_module(model, dtype=dtype, device=self._device, seed=seed).eval()
         self.weights = {
             name: weight for name, weight in self._module.named_parameters() if weight.requires_grad
@@ -100,6 +102,8 @@ class Generator:
         self._running: list[_Batch] = []
         self._samples_by_step: dict[int, dict[int, Sample]] = {}
         self._kv_cache: dict[nn.Module, tuple[Tensor, Tensor]] = {}
+
+        # Hooks on the QKV layouts fill the KV cache, unless an MoE router needs whole sequences.
         modules = list(self._module.modules())
         self._uses_kv_cache = not any(isinstance(module, BalancedRouter) for module in modules)
         self._attention_modules: list[Any] = [

@@ -62,6 +62,8 @@ class _Rank:
         self._recorder = Recorder(groups.axis_by_group_name)
         store = get_default_store()
         self._store = dist.PrefixStore("rollout", store)
+
+        # The lowest ranks train and the highest generate. Without `rollout.gpus`, all do both.
         self._policy = self._gatherer = self._generator = None
         if context.rank < task.plan.world_size:
             self._policy = Policy(task, groups, context.report_progress)
@@ -118,6 +120,7 @@ class _Rank:
 
         Under `--compute timed`, only the last step computes, so that its collectives are recorded.
         """
+        # Each generator publishes its share of the batch in the store.
         keys = [f"samples/{step}/{index}" for index in range(self._num_generators)]
         self._wait_for(keys)
         samples = [Sample(*row) for key in keys for row in json.loads(self._store.get(key))]
@@ -127,6 +130,7 @@ class _Rank:
             if is_last or not is_timed:
                 batch = policy.build_batch(samples)
                 policy.fill_logprobs(*batch)
+        # The trainer's and the generators' log-probabilities compare only for the same weights.
         if not is_timed and set(self._staleness[-1]) == {0}:
             self._logprob_gaps.append(policy.measure_logprob_gap(batch[1]))
         with self._time("update"):

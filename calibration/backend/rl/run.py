@@ -64,19 +64,22 @@ def aggregate_rollout_reports(
     """
     rollout = get_rollout(task.plan)
     rank0_report = reports[0]
-    timed_steps = slice(task.update.warm_up, -1)
+    timed_steps = slice(task.update.warm_up, -1)  # the last step records collectives instead
     _check_weights(reports)
     if (max_staleness := max(map(max, rank0_report.staleness))) > rollout.max_staleness:
         raise RunError(
             f"a sample was {max_staleness} steps old, above the bound of {rollout.max_staleness}"
         )
+
+    # Generation takes as long as its slowest rank. The trainer's phases are those of rank 0.
     generation = max(
         fmean(report.generation_times[timed_steps]) for report in reports if report.generation_times
     )
     trainer_times = map(fmean, zip(*rank0_report.trainer_times[timed_steps], strict=True))
     gaps = [report.logprob_gap for report in reports if report.logprob_gap is not None]
     rank_reports = [report.rank_report for report in reports]
-    losses = zip(*(report.losses for report in rank_reports if report.losses), strict=True)
+    losses_by_rank = [report.losses for report in rank_reports if report.losses]
+    losses_by_step = zip(*losses_by_rank, strict=True)
     lengths = [n for step in task.response_lengths for n in step[: rollout.num_samples]]
     return RunMeasurement(
         step_times=rank0_report.rank_report.times[timed_steps],
@@ -90,7 +93,7 @@ def aggregate_rollout_reports(
         ),
         memory_allocated_bytes=max(report.allocated_peak or 0 for report in rank_reports) or None,
         environment={**rank0_report.rank_report.environment, "backend": backend},
-        losses=tuple(map(fmean, losses)),
+        losses=tuple(map(fmean, losses_by_step)),
         staleness=sum(rank0_report.staleness[timed_steps], Counter()),
         rollout=RolloutMeasurement(
             rollout.scheme, Phases(generation, *trainer_times), max(gaps, default=None)

@@ -63,6 +63,9 @@ class WeightGatherer:
         self._num_buckets = num_buckets
         self._dtype = TORCH_DTYPES[trainer.plan.training.precision]
         self._sizes_by_axis: dict[Axis, list[int]] = {}
+
+        # Each weight becomes a view of the flat vector, on the meta device. Sharding that view as
+        # the trainer shards the weight gives the offset and strides of this rank's part.
         module = build_module(trainer.plan.built_model, device="meta")
         full_model = StageModule(module, range(len(module.layers)))
         expert_ids = {id(weight) for weight, _ in iter_expert_weights(get_layers(full_model))}
@@ -77,6 +80,8 @@ class WeightGatherer:
             if self._owns_layer(int(name.split(".")[1]))
         }
         self._names = list(shards)
+
+        # The descriptions cross the axes in the same order as the values will.
         fsdp_shards = self._exchange_places(list(shards.values()), "shard")
         self._stage_shards = self._exchange_places(fsdp_shards, "pipeline")
         self._shards = self._stage_shards

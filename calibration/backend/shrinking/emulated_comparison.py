@@ -209,6 +209,7 @@ def _fit_job(points: Sequence[EmulatedPoint], reducers: Reducers) -> Factors:
     """Fit the bytes without latency, and then the latency, each at the point that it slows most."""
 
     def fit(factors: Factors, name: str, without: Times, targets: Times) -> Factors:
+        # `without` holds the step times without the effect to fit, and `targets` those with it.
         index = max(reducers, key=lambda n: targets[n] / without[n])
         if targets[index] < _MIN_SLOWDOWN * without[index]:
             return factors
@@ -223,13 +224,13 @@ def _fit_job(points: Sequence[EmulatedPoint], reducers: Reducers) -> Factors:
 
     compute_times = {n: min(reducer.compute_times) for n, reducer in reducers.items()}
     step_times = {n: points[n].full_size_s for n in reducers}
-    near_times = step_times | {
-        n: simulate(each.plan.source.replace(dict.fromkeys(each.latencies, "0 s"))).step_time_s
-        for n, each in reducers.items()
-        if each.latencies
-    }
-    factors = fit(Factors(1.0, latency=0.0), "transfer", compute_times, near_times)
-    return fit(factors._replace(latency=1.0), "latency", near_times, step_times)
+    zero_latency_times = dict(step_times)
+    for n, reducer in reducers.items():
+        if reducer.latencies:
+            zero_latency_plan = reducer.plan.source.replace(dict.fromkeys(reducer.latencies, "0 s"))
+            zero_latency_times[n] = simulate(zero_latency_plan).step_time_s
+    factors = fit(Factors(1.0, latency=0.0), "transfer", compute_times, zero_latency_times)
+    return fit(factors._replace(latency=1.0), "latency", zero_latency_times, step_times)
 
 
 def _fit_factor(

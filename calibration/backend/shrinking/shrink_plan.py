@@ -245,12 +245,14 @@ def _shrink_transformer(
     if shape.hidden > width:
         ffn_ratio = min(max(round(shape.feed_forward / shape.hidden), 1), 4)
         overrides |= {"hidden": width, "heads": num_heads, "feed_forward": ffn_ratio * width}
+        # GQA keeps two query heads per KV head. Any other stated count must follow `heads`.
         if shape.latent is None and shape.kv_heads < shape.heads:
             overrides["kv_heads"] = num_heads // 2
         elif plan.model.kv_heads:
             overrides["kv_heads"] = num_heads
         if shape.latent is None and shape.head_width:
             overrides["head_width"] = width // num_heads
+    # MLA and MoE have dimensions of their own, which shrink with the width but never grow.
     if latent := shape.latent:
         head_dim = width // num_heads
         overrides |= {

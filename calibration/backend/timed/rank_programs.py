@@ -196,6 +196,7 @@ def _iter_rank_ops(
     receiver_by_op: dict[int, int],
 ) -> Iterator[RankOp]:
     ops = job.workload.ops
+    # A push or pull also runs on the servers, which only its layout lists.
     ranks_by_op = [
         layout.groups[0] if layout and layout.pattern in SERVER_PATTERNS else op.ranks
         for op, layout in zip(ops, message_layouts, strict=True)
@@ -205,6 +206,7 @@ def _iter_rank_ops(
             continue
         timing = job.timings[op.sequence]
         message_layout = message_layouts[index]
+        # A rank can wait only for its own ops and for the sends that it receives.
         local_dependencies = [
             dependency
             for dependency in op.dependencies
@@ -224,6 +226,7 @@ def _iter_rank_ops(
                 (message.pattern, message.axis),
                 message.is_async_send,
             )
+        # Kernels sleep for their predicted time. A real message replays only its host time.
         is_kernel = call is None
         yield RankOp(
             op_index=index,

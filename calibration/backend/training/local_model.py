@@ -410,10 +410,14 @@ def parallelize_chunk(
     layers = get_layers(chunk)
     shard_dims: dict[str, ShardDims] = {}
     name_by_parameter_id = {id(weight): name for name, weight in chunk.named_parameters()}
+
+    # TP and EP shard parameters. The weights of experts can be sharded by both.
     for parameter, dim in _apply_tensor_parallel(layers, plan, groups):
         shard_dims[name_by_parameter_id[id(parameter)]] = (("tensor", dim),)
     for parameter, dims in _apply_expert_parallel(layers, plan, groups):
         shard_dims[name_by_parameter_id[id(parameter)]] = dims
+
+    # CP shards tokens, by the method of each layer.
     if parallelism.context > 1:
         group = groups.group("context")
         token_indices = get_cp_token_indices(plan, groups.device)
@@ -431,6 +435,7 @@ def parallelize_chunk(
                 layer, group, token_indices, is_ring=is_ring, is_balanced=is_balanced
             )
     if parallelism.sequence:
+        # With sequence parallelism, a router sees only its TP rank's chunk of the local tokens.
         local_tokens = get_cp_token_indices(plan, groups.device)[groups.cp_rank]
         set_router_positions(layers, local_tokens.chunk(parallelism.tensor)[groups.tp_rank])
     for layer in layers:

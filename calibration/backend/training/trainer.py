@@ -172,12 +172,17 @@ class Trainer:
         self.task = task
         self.plan = plan
         self.groups = groups
+
+        # A transport runs the predicted all-reduce algorithm. Under HSDP it also replaces FSDP's
+        # all-reduce, so FSDP's own replica group holds only this rank.
         self.transport = None
         if task.all_reduce_specs:
             self.transport = GradientTransport(task.all_reduce_specs, groups)
             if groups.has_group("replicate"):
                 groups.create_groups(["self"])
         self._transports = [self.transport] if self.transport else []
+
+        # Build this rank's stages and their loss.
         self.local_model = build_local_model(task, groups, self.transport, progress)
         self._reference_weights = attach_reference(task, self.local_model, groups, progress)
         self.loss_fn = loss_fn or build_loss_fn(self.local_model.model, plan, self.groups)
@@ -190,12 +195,17 @@ class Trainer:
             for name, parameter in self.local_model.parameters().items()
             if parameter.requires_grad
         }
+
+        # All ranks must agree on an overflow. If the gradient norm omits the parameters of other
+        # ranks, such as their experts, that takes an all-reduce of its own.
         self.loss_scaler = LossScaler() if self._uses_loss_scaling() else None
         self._overflow_group = None
         if self.loss_scaler is not None:
             self.loss_fn = partial(_scaled_loss, self.loss_scaler, self.loss_fn)
             if plan.parallelism.expert > 1 or self.local_model.neuron_sharded_layers is not None:
                 self._overflow_group = groups.create_transport_group()
+
+        # The parameters are updated by servers, by the ZeRO-2 optimizer, or by a plain one.
         self.server_worker: ParameterServerWorker | None = None
         if server_groups is not None:
             (stage,) = self.local_model.stages
@@ -214,6 +224,8 @@ class Trainer:
                 transport=self.transport,
             )
         self.optimizer = self.server_worker or self.zero2_optimizer or self._make_optimizer()
+
+        # Connect the forward and backward passes to the reduction of gradients.
         self.sample_slice_runner = self._make_sample_slice_runner()
         rounding = (
             self._enable_fixed_point() if plan.training.precision in FIXED_POINT_DTYPES else None

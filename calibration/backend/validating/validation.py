@@ -300,12 +300,16 @@ class Validation:
             lines += format_other_hardware(comparison.name, comparison.other_hardware)
         if len(self.comparisons) == 1:
             return "\n".join([*lines, format_comparison_table(self.comparisons[0])])
+
+        # Several plans get one row each, with a column for each kind of memory that any has.
         width = max(len(comparison.name) for comparison in self.comparisons)
         header = f"{'plan':<{width}}  {'predicted':>11}  {'measured':>11}  {'error':>8}"
         memory_names = dict.fromkeys(name for each in self.comparisons for name in each.memory)
         header += "".join(f"  {name:>9}" for name in memory_names)
         lines.append(f"{header}  communication  losses")
         lines += [_format_summary_line(each, width, memory_names) for each in self.comparisons]
+
+        # Details follow the table: unequal losses, changed keys, and each environment line once.
         environments = []
         for comparison in self.comparisons:
             if not (comparison.losses.is_equal or comparison.measured.is_mock):

@@ -84,6 +84,8 @@ def evaluate_site(runs: Sequence[Observation]) -> Iterator[CalibratedError]:
     """Calibrate on a cluster's smallest runs and yield step-time errors on larger ones."""
     calibration_runs = runs[: min(_NUM_CALIBRATION_RUNS, len(runs) - 1)]
     test_runs = runs[len(calibration_runs) :]
+
+    # Calibrate as a user would, from parameters that have never seen this organisation's runs.
     initial_values = load_held_out_values().get(runs[0].file.organisation, {})
     measurements = [
         make_measured_run(run.plan, RunMeasurement(step_time=run.measured_time()))
@@ -94,12 +96,15 @@ def evaluate_site(runs: Sequence[Observation]) -> Iterator[CalibratedError]:
     responses = inference.given.responses
     followed_runs, fit = fit_runs(inference)
     record = record_fit(followed_runs, fit, initial_values)
+
+    # The baseline only multiplies every prediction by one common factor.
     measured_times = [run.record.step_time_s for run in measurements]
     scale = geometric_mean(measured_times) / geometric_mean(run.times[0] for run in responses)
     for run in pick_evenly(test_runs, _MAX_TEST_RUNS):
         plan = apply_settings(run.plan, inference.settings)
         measured = run.measured_time()
         time_before = step_time_at(run.plan, initial_values)
+        # The workload factors apply as far as the plan resembles the calibration runs.
         factors = workload_factors(plan.source, plan.built_model, record)
         values = {
             name: value * factors.get(name, 1.0)
@@ -107,6 +112,7 @@ def evaluate_site(runs: Sequence[Observation]) -> Iterator[CalibratedError]:
         }
         profile = profile_with_parameters(plan, values)
         time_after = step_time_with_profile(plan, profile)
+        # The interval must not rest on the run's own source either.
         regime = classify_workload(partition_plan(plan.with_profile(profile)))
         interval = interval_without_source(published().intervals[regime], run.source)
         bounds = calibrated_bounds(plan, values, record, (interval.low, interval.high))

@@ -194,12 +194,16 @@ def fit(config: FitConfig, rows: FitDataset) -> ProfileFit:
         change = np.abs(log_values - linear_model.log_values).max()
         if change < _CONVERGENCE_TOLERANCE or num_rounds == _MAX_ROUNDS:
             break
+
+    # Cross-validation reuses the last linearization, so it needs no further simulations.
     held_out_errors = np.empty(len(rows.ids))
     for fold in make_folds(rows, config.num_folds):
         fold_optimum = _solve_linearized(config, rows, ~fold, linear_model)
         times = linear_model.step_times(fold_optimum.x[np.newaxis], fold)
         held_out_errors[fold] = rows.measured_times[fold] / times[:, 0] - 1
     times = linear_model.step_times(log_values[np.newaxis], rows.all_rows)
+
+    # A constant at one of its bounds gets no standard error.
     is_free = (log_values > low + _AT_BOUND_TOLERANCE) & (log_values < high - _AT_BOUND_TOLERANCE)
     covariance = _covariance(optimum.jac[:, is_free], optimum.cost)
     names = [fitted.name for fitted in config.fitted]

@@ -182,6 +182,7 @@ def format_scaling_table(ratios: Sequence[MeasuredRatio]) -> str:
     """Format the error of scaling, and how many sizes exceed each end of their range."""
     sizes = [ratio for ratio in ratios if ratio.kind == "sizes"]
     tables = [[r for r in sizes if r.table == table] for table in {r.table for r in sizes}]
+    # Errors are averaged within a table first, so that each table has one vote in the median.
     shares = {
         "error": median(fmean(abs(expm1(r.error)) for r in rows) for rows in tables),
         "error of perfect scaling": median(
@@ -194,7 +195,7 @@ def format_scaling_table(ratios: Sequence[MeasuredRatio]) -> str:
     cells = {"sizes": str(len(sizes)), "tables": str(len(tables))}
     cells |= {name: f"{100 * share:.1f} %" for name, share in shares.items()}
     cells["median high ÷ low"] = f"{width:.2f}"
-    rows = cells, ["---"] * len(cells), cells.values()
+    rows = list(cells), ["---"] * len(cells), list(cells.values())
     return "".join(f"| {' | '.join(row)} |\n" for row in rows)
 
 

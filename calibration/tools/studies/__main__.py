@@ -183,16 +183,16 @@ def _again(which: str, file: Path | None, update: bool) -> None:
     """Predict the measured rows again; print errors for each half and overall."""
     study = _STUDY_MODULES[which]
     path = file or results_file.RESULTS_DIR / f"{study.NAME}.toml"
-    all_rows = [
-        replace(
-            study.predict_row(row.sampled_plan),
-            measurement=row.measurement,
-            stored_keys=row.stored_keys,
-        )
-        if row.measurement
-        else row
-        for row in load_rows(path, study.METRIC_NAMES)
-    ]
+    # Rows that have not run yet keep their predictions, and stay in the file.
+    all_rows = []
+    for row in load_rows(path, study.METRIC_NAMES):
+        if row.measurement:
+            predicted = study.predict_row(row.sampled_plan)
+            all_rows.append(
+                replace(predicted, measurement=row.measurement, stored_keys=row.stored_keys)
+            )
+        else:
+            all_rows.append(row)
     if update:
         seed = results_file.read(path).get("seed", 1)
         results_file.write(path, [_RECOMPUTED_REMARK, *study.format_report(all_rows, seed)])

@@ -208,18 +208,23 @@ def _activation_elements(model: PlanTable) -> Count:
 
 def _sample_model(rng: Random, num_params: Count, num_stages: int) -> tuple[PlanTable, Flop]:
     """Sample a model of about `num_params` parameters, with its FLOP per sample."""
-    allows_resnet = num_stages == 1 and num_params > _MIN_RESNET_PARAMS
-    family = rng.choice(("mlp", "gpt", *(("resnet18",) if allows_resnet else ())))
+    families = ["mlp", "gpt"]
+    if num_stages == 1 and num_params > _MIN_RESNET_PARAMS:
+        families.append("resnet18")
+    family = rng.choice(families)
     if family == "resnet18":
         image = rng.choice((32, 48, 64))
         return {"name": family, "image": image}, _RESNET_FLOP * (image / 224) ** 2
     if family == "mlp":
+        # Depths are per stage. The width then gives the parameters, as a multiple of 16.
         min_depth = max(1, round(rng.uniform(3, 6) / num_stages))
         depth_at_max_width = ceil(num_params / num_stages / _MAX_WIDTH**2)
         num_layers = num_stages * min(max(min_depth, depth_at_max_width), _MAX_DEPTH)
         width = 16 * round(sqrt(num_params / num_layers) / 16)
         width = min(max(128, width), _MAX_WIDTH)
         return {"family": family, "widths": [width] * (num_layers + 1)}, 6 * num_layers * width**2
+
+    # A GPT block has 12·hidden² parameters, and each costs 6 FLOP per token in training.
     hidden_size = 64 * rng.randrange(2, 6)
     num_layers = max(1, round(num_params / (12 * hidden_size**2) / num_stages))
     num_layers = num_stages * min(num_layers, _MAX_DEPTH)

@@ -48,12 +48,14 @@ def run_flows(
     hosts = sorted({host for flow in flows for host in flow[:2]})
     agents = {host: _start_agent(network, host) for host in hosts}
     try:
+        # Each round ends when all agents have replied: they listen, then connect, then send.
         for host, agent in agents.items():
             _send_line(agent, json.dumps(_build_agent_task(network, flows, host, timeout)))
         _gather_responses(network, agents)
         for agent in agents.values():
             _send_line(agent, "connect")
         _gather_responses(network, agents)
+        # All emulated hosts share this machine's clock, so they can start at the same time.
         start_time = time.monotonic() + _START_DELAY
         for agent in agents.values():
             _send_line(agent, repr(start_time))

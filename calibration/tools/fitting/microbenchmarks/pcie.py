@@ -95,10 +95,13 @@ def iter_problems(folder: Path, rates: FittedRates) -> Iterator[BenchmarkProblem
     The spread of hosts and the scores are both relative to a fit without that host.
     """
     rows = read_csv_rows(folder / "components/collectives-pcie.csv")
+    # The shipped rows add the hosts that the folder lacks.
     known_machines = {row["machine"] for row in rows}
     rows += [row for row in read_csv_rows(_SHIPPED_ROWS) if row["machine"] not in known_machines]
     rings = list(_read_rings(rows))
     largest = [max(host, key=lambda ring: ring.num_gpus) for host in _group_by_host(rings)]
+
+    # Each ratio is a host's measured efficiency over that predicted from all other hosts.
     ratios = np.empty(len(largest))
     for index, ring in enumerate(largest):
         constants = _fit_typical_host([other for other in rings if other.machine != ring.machine])
