@@ -1,1 +1,9 @@
-"""Hardware descriptions: units, devices, links, clusters and calibration profiles."""
+"""Hardware descriptions: units, devices, links, clusters and calibration profiles.
+
+Start with `hardware.py`, which defines devices, links and clusters. `catalogue.py` looks up their
+data sheets in `catalogue/`. A profile (`profile.py`, with the files in `profiles/`) says what the
+hardware achieves; `kernel_rates/` and `layers/` supply its measured rates and fitted slowdowns.
+
+`graphs/` builds and routes networks, `node_files/` reads the topology of a node, and
+`cluster_graph.py` joins nodes and network. `units.py` and `toml_section.py` also serve plans.
+"""

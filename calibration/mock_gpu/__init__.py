@@ -6,6 +6,9 @@ memory and the collectives are too. Kernels do nothing, so values and times mean
 
 The mock's name marks every result that ran on it, as each result records the name of its device.
 
+Start with `environment.py`, which puts a process on the mock GPU. `build.py` compiles the library,
+and `values.py` supplies the values that a training library's control flow needs.
+
 Limits: kernels finish at once, so the allocator reuses blocks between streams earlier than on a
 GPU, except under `validate --library`, which lets the GPU lag. cuDNN has no workspaces. cuSOLVER is
 not mocked, so PowerSGD above rank 2 fails with fp32 gradients. `torch.compile` does not run.

@@ -1,6 +1,9 @@
 """Convolutional image models.
 
 Every layer has the role `block`, so a pipeline can be split between any two.
+
+Start with `layer_builder.py`, which chains operators and tracks their shapes, and with `alexnet.py`
+as its simplest use. Most other modules build one family of models.
 """
 
 from rehearsal.models.convolutional.alexnet import alexnet

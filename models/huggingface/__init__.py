@@ -5,6 +5,9 @@
 Missing keys get the default of their configuration class, unless that default is the dimension of
 one particular model.
 
+Start with `config_parser.py`. `model_types.py` maps each model type to its parser, such as
+`llama_like.py` or `gpt_like.py`.
+
 Limits: the sequence length is read only if a learned position table fixes it. Soft caps are not
 modelled, nor are sliding windows with materialized scores. Multi-token prediction only produces a
 note. BERT has its pre-training heads. Attention defaults to `materialized` with a learned position

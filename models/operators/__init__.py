@@ -4,6 +4,8 @@ An operator holds its unsharded dimensions for one sample. For any `ShardSpec` i
 kernels of its forward pass (F), input gradient (I) and weight gradient (W), and the activation
 bytes that it saves for backward.
 
+Start with `operator.py`, which defines the interface, and then `matmul.py` and `elementwise.py`.
+
 Source of the saved activations: Korthikanti et al., arXiv:2205.05198, section 4.
 """
 

@@ -1,1 +1,7 @@
-"""Placeholder."""
+"""Build a transformer's layers from its dimensions.
+
+Start with `transformer_shape.py`, which holds the dimensions, and `transformer.py`, which builds
+the embedding, blocks and head. `transformer_traits.py` and `hf_implementation.py` describe how
+architectures and their implementations differ. `vision_encoder.py` and `multi_token_prediction.py`
+add further layers.
+"""

@@ -1,4 +1,10 @@
-"""Network graphs of hosts, switches and links: generators, metrics and routing."""
+"""Network graphs of hosts, switches and links: generators, metrics and routing.
+
+Start with `network.py`, the graph itself, and `routed_network.py`, which adds routes from
+`routing.py`. `topology_registry.py` maps the names in plans to generators, such as those of
+`switched_networks.py` and `direct_networks.py`. `node_graph.py` is the graph inside a node, and
+`site_network.py` joins several sites.
+"""
 
 from rehearsal.topologies.graphs.network import (
     Cable,

@@ -5,6 +5,9 @@ microbenchmark fit in `calibration` writes them. A section covers one kind of ke
 are fields of `Profile`. A device takes each section from the most similar measured device that has
 it, its reference device.
 
+Start with `profile_fields.py`, which combines the components. `references.py` loads the files and
+finds the reference devices.
+
 Limits: kernels were timed in isolation, so their slowdown within a step is not included. Only
 NVIDIA GPUs since Ampere and AMD Instinct GPUs were measured. Other devices keep their profile's
 constants.

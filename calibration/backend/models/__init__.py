@@ -3,6 +3,9 @@
 They train, but differ from the originals in details: BERT is pre-norm, batch norm keeps no running
 statistics, Inception has no auxiliary heads, DLRM replicates its tables, and MoE routing is
 round-robin. External weights would need their columns permuted.
+
+Start with `model_module.py`, which builds a model or a pipeline stage from the layers of
+`layer.py`. `registry.py` maps each operator to its torch module.
 """
 
 from rehearsal.calibration.backend.models.layer import LayerModule

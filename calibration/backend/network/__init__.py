@@ -2,4 +2,8 @@
 
 Every host and switch is a network namespace. Every cable is a veth pair, shaped to the cable's
 bandwidth in both directions. Root is not required.
+
+Start with `network.py`. `emulated_cluster.py` derives the network from a plan,
+`namespace_config.py` turns it into `ip` and `tc` commands, and `supervisor.py` is the process that
+owns it.
 """

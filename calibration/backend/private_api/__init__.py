@@ -2,6 +2,9 @@
 
 Private names change without notice, so no other module may use one. To support a new release, raise
 `TESTED_RELEASES`, run `make test-cuda`, and put the differences here.
+
+Start with `torch_api.py`. `pipelining.py` covers torch's pipeline runtime, and
+`transformers_api.py` covers transformers and accelerate.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 The fit has a soft L1 loss on log time, and needs extracts of the sources, most of which are not
 shipped. `simulate score calibration/components` gives the errors on the shipped samples.
 
+Start with `fit_rates.py`. Modules such as `gemm.py` and `attention.py` turn one component's
+benchmarks into the fit problems of `problem.py`.
+
 Limits: AMD's rates are those of ROCm 6.4 and later. No benchmark covers fp32 on AMD, FP8 grouped
 GEMMs, LoRA on experts, or scans on AMD.
 """

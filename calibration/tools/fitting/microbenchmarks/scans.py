@@ -1,4 +1,7 @@
-"""Fit `SCAN_RATES`. `tests/calibration/scan_scores.py` prints them, with their held-out errors."""
+"""Fit `SCAN_RATES`.
+
+`tests/calibration/tools/fitting/scan_scores.py` prints them, with their held-out errors.
+"""
 
 from __future__ import annotations
 
