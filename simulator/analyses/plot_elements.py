@@ -106,9 +106,12 @@ def draw_step_bars(axes: Axes, points: Sequence[SweepPoint], labels: Sequence[st
     rows = [point.measures for point in points if point.measures]
     limit = find_bar_limit(metrics.step_time_s for metrics in rows)
     unit = extract_unit(format_seconds(limit))
+    max_end = convert_to_unit(limit, unit)
+
+    # The components are stacked up to the limit, so that one slow point does not shrink all other
+    # bars. A point that cannot run is drawn faded.
     for row, (point, metrics) in enumerate(zip(points, rows, strict=True)):
         end = 0.0
-        max_end = convert_to_unit(limit, unit)
         for component, (_, colour) in COMPONENT_STYLES.items():
             if metrics.share(component) >= MIN_VISIBLE_FRACTION:
                 width = min(
@@ -124,14 +127,18 @@ def draw_step_bars(axes: Axes, points: Sequence[SweepPoint], labels: Sequence[st
         axes.text(
             end, row, f"  {_describe_bar(point, metrics)}", va="center", color=colour, fontsize=8.5
         )
+
     axes.set_yticks(range(len(points)), labels)
     axes.set_ylim(len(points) - 0.45, -0.55)
     axes.tick_params(axis="y", length=0)
     axes.spines["left"].set_visible(False)
+    # The x axis leaves room for the text after the longest bar.
     has_long_text = any(map(get_run, points)) or not all(row.fits for row in rows)
-    axes.set_xlim(0, (1.55 if has_long_text else 1.15) * convert_to_unit(limit, unit))
-    is_cut = any(metrics.step_time_s > limit for metrics in rows)
-    axes.set_xlabel(f"step time [{unit}]" + "; bars with a break are cut off" * is_cut)
+    axes.set_xlim(0, (1.55 if has_long_text else 1.15) * max_end)
+    x_label = f"step time [{unit}]"
+    if any(metrics.step_time_s > limit for metrics in rows):
+        x_label += "; bars with a break are cut off"
+    axes.set_xlabel(x_label)
 
 
 def _describe_bar(point: SweepPoint, metrics: PointMetrics) -> str:

@@ -270,10 +270,11 @@ def list_outcome_columns(
 
 def list_verdict_columns(*, has_run: bool) -> list[PointColumn]:
     """Return the columns that end every row: verdicts, the figures of `[run]`, and the noise."""
+    columns = [FITS, metric_column("has_measured_rates")]
+    if has_run:
+        columns += _RUN_COLUMNS
     return [
-        FITS,
-        metric_column("has_measured_rates"),
-        *(_RUN_COLUMNS if has_run else ()),
+        *columns,
         metric_column("cross_site_bytes"),
         STANDARD_ERROR,
         metric_column("allocator_retry_risk"),
@@ -301,8 +302,10 @@ def format_run_notes(points: Iterable[SweepPoint]) -> list[str]:
 
 def list_setting_columns(settings: Sequence[Mapping[str, Any]]) -> list[Column[Mapping[str, Any]]]:
     """Return a column for each swept key, given the values of every row."""
+    if not settings:
+        return []
     columns: list[Column[Mapping[str, Any]]] = []
-    for key in settings[0] if settings else ():
+    for key in settings[0]:
         values = [row[key] for row in settings]
         column: Column[Mapping[str, Any]] = Column(
             key,

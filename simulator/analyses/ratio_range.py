@@ -197,18 +197,21 @@ def bound_slowdown(baseline: SweepPoint, point: SweepPoint) -> SlowdownBound:
     size_change = min(abs(doublings) / log2(SERIES_SIZE_RATIO), 1)
     differences = Differences(
         overhead=overhead,
-        more_gpus=size_change * (doublings > 0),
-        fewer_gpus=size_change * (doublings < 0),
-        other_network=sqrt(overhead) * (change is None and not doublings),
+        more_gpus=size_change if doublings > 0 else 0.0,
+        fewer_gpus=size_change if doublings < 0 else 0.0,
+        other_network=sqrt(overhead) if change is None and not doublings else 0.0,
         other_layout=float(change == "layout"),
         other_kernels=float(change == "kernels"),
         other_gpu=float(change in {"gpu", "unmeasured gpu"}),
     )
+    hardware_error = _OTHER_HARDWARE_ERROR if change == "unmeasured gpu" else 0.0
+    scheme_error = 0.0
+    if has_other_scheme(baseline.plan, point.plan):
+        scheme_error = _SCHEME_ERROR + _SCHEME_OVERHEAD_ERROR * overhead
     independent = [
         *_find_site_slowdowns(baseline, point).values(),
-        _OTHER_HARDWARE_ERROR * (change == "unmeasured gpu"),
-        (_SCHEME_ERROR + _SCHEME_OVERHEAD_ERROR * overhead)
-        * has_other_scheme(baseline.plan, point.plan),
+        hardware_error,
+        scheme_error,
         log(_find_draw_slowdown(baseline, point)),
     ]
     if before.step_time_s != after.step_time_s:  # equal steps have the same noise
@@ -259,10 +262,9 @@ def _find_site_slowdowns(baseline: SweepPoint, point: SweepPoint) -> dict[str, f
 
 def _find_draw_slowdown(baseline: SweepPoint, point: SweepPoint) -> Ratio:
     """Return the most by which other draws of random topologies slow `point` against `baseline`."""
-    before, after = (
-        [1.0, *(p.measures.draw_ratios if p.measures else ())] for p in (baseline, point)
-    )
-    plans = [each.plan for each in (baseline, point) if each.plan]
+    before = [1.0, *baseline.measures.draw_ratios] if baseline.measures else [1.0]
+    after = [1.0, *point.measures.draw_ratios] if point.measures else [1.0]
+    plans = [plan for plan in (baseline.plan, point.plan) if plan]
     if len(before) == len(after) > 1 and len({*map(_get_random_graph, plans)}) == 1:
         return max(new / old for old, new in zip(before, after, strict=True))
     return max(after) / min(before)

@@ -90,26 +90,33 @@ def _choose_rows(
     rows: Sequence[Any], weigh: Callable[[Any], float]
 ) -> list[tuple[Any, list[Assumption]]]:
     """Assign each assumption about links or a scheme to a row; `weigh` says where they matter."""
+    # Rows with the same cluster and scheme share their assumptions, so the heaviest stands for all.
     distinct = {
         (row.plan.cluster, getattr(row.plan, "synchronization", None)): row
         for row in sorted(rows, key=weigh)
     }
+
+    # An assumption goes to the first row if that has it. The limits of a transport instead go to
+    # the row where they weigh most.
     chosen: dict[str, tuple[float, Any, Assumption]] = {}
     for row in (*rows[:1], *distinct.values()):
         assumptions = list_link_assumptions(row.plan)
         if isinstance(row, SweepPoint) and row.plan:
             assumptions += [a for a in iter_automatic_choices(row.plan) if a.origin == "default"]
-        for each in assumptions:
+        for assumption in assumptions:
+            key = assumption.key
             weight = weigh(row)
-            if each.key == TCP_LIMIT_KEY:
+            if key == TCP_LIMIT_KEY:
                 weight *= find_tcp_loss(row.plan)
-            elif each.key not in {TCP_WINDOW_KEY, WINDOW_KEY} and row is rows[0]:
+            elif key not in {TCP_WINDOW_KEY, WINDOW_KEY} and row is rows[0]:
                 weight = float("inf")
-            if each.key not in chosen or weight > chosen[each.key][0]:
-                chosen[each.key] = weight, row, each
+            if key not in chosen or weight > chosen[key][0]:
+                chosen[key] = weight, row, assumption
+
     by_row: dict[int, tuple[Any, list[Assumption]]] = {}
-    for _, row, each in chosen.values():
-        by_row.setdefault(id(row), (row, []))[1].append(each)
+    for _, row, assumption in chosen.values():
+        _, row_assumptions = by_row.setdefault(id(row), (row, []))
+        row_assumptions.append(assumption)
     return [*by_row.values()]
 
 

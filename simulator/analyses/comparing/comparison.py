@@ -55,16 +55,16 @@ class Comparison(ComparisonData, Reported):
     @override
     def rows(self) -> list[dict[str, Any]]:
         """One dictionary per differing key, in SI base units."""
-        return [
-            {
-                "keys": ", ".join(difference.values),
-                **asdict(difference.contribution),
-                **(build_row(_RUN_TOTAL_COLUMNS, difference.run) if difference.run else {}),
-                **build_run_row(self, difference),
-                **(difference.phases._asdict() if difference.phases else {}),
-            }
-            for difference in self.differences
-        ]
+        rows = []
+        for difference in self.differences:
+            row = {"keys": ", ".join(difference.values), **asdict(difference.contribution)}
+            if difference.run:
+                row |= build_row(_RUN_TOTAL_COLUMNS, difference.run)
+            row |= build_run_row(self, difference)
+            if difference.phases:
+                row |= difference.phases._asdict()
+            rows.append(row)
+        return rows
 
     @override
     def _draw(self) -> Figure:
@@ -77,25 +77,32 @@ class Comparison(ComparisonData, Reported):
         costs = self.costs
         plans = (self.first, self.second)
         interval = metric_column("interval_s", get=lambda metrics: list(metrics.interval_s))
-        return {
+        # Phases exist only for RL plans, and run totals and costs only for plans with `[run]`.
+        content: dict[str, Any] = {
             "schema_version": SCHEMA_VERSION,
             "engine": self.engine,
             "before": asdict(self.before),
             "after": asdict(self.after),
-            **(build_ratio_row(self._totals) if self._totals else {}),
-            **({"phases": [each._asdict() for each in self.phases]} if self.phases else {}),
-            "num_orders": self.num_orders,
-            "differences": [
-                {
-                    "keys": {key: list(pair) for key, pair in difference.values.items()},
-                    "moved": asdict(difference.contribution),
-                    **({"phases": difference.phases._asdict()} if difference.phases else {}),
-                    **({"run": asdict(difference.run)} if difference.run else {}),
-                    **build_run_row(self, difference),
-                }
-                for difference in self.differences
-            ],
-            **({"costs": [cost.to_json() for cost in costs]} if costs else {}),
+        }
+        if self._totals:
+            content |= build_ratio_row(self._totals)
+        if self.phases:
+            content["phases"] = [phases._asdict() for phases in self.phases]
+        content["num_orders"] = self.num_orders
+        content["differences"] = []
+        for difference in self.differences:
+            entry: dict[str, Any] = {
+                "keys": {key: list(pair) for key, pair in difference.values.items()},
+                "moved": asdict(difference.contribution),
+            }
+            if difference.phases:
+                entry["phases"] = difference.phases._asdict()
+            if difference.run:
+                entry["run"] = asdict(difference.run)
+            content["differences"].append(entry | build_run_row(self, difference))
+        if costs:
+            content["costs"] = [cost.to_json() for cost in costs]
+        return content | {
             "learn_command": self.learn_command,
             "notes": [*describe_fit_caveats(*plans), *describe_guesses(*plans)],
             "totals": [

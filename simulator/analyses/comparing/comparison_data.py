@@ -113,7 +113,7 @@ class ComparisonData:
         """
         if (winner := find_winning_scheme(self)) is None:
             return None
-        origin = self._origins[winner is self.second]
+        origin = self._origins[1] if winner is self.second else self._origins[0]
         return build_learn_command(origin, winner, winner, (self.first, self.second))
 
     @cached_property

@@ -55,6 +55,8 @@ def build_controls(plan: Plan, extra_keys: Iterable[str] = ()) -> dict[str, list
     ]
     topologies = [name for name in get_args(Topology) if name != "file"]
     length_name, _ = find_run_length(plan)
+
+    # Every plan gets these groups. A control with a predicate is shown only while that holds.
     groups = {
         "Job": [
             Control("model.name", "model", catalog("models").names, "the plan's own"),
@@ -90,6 +92,8 @@ def build_controls(plan: Plan, extra_keys: Iterable[str] = ()) -> dict[str, list
             *map(_build_scheme_control, ("period", "bound", "backups", "n_push", "n_fetch")),
         ],
     }
+
+    # These groups exist only for a plan that has their tables.
     if _has_rollout(plan):
         groups["Generation"] = [
             Control("rollout.gpus", "own GPUs", (), "colocated"),
@@ -101,6 +105,8 @@ def build_controls(plan: Plan, extra_keys: Iterable[str] = ()) -> dict[str, list
     if plan.cluster.sites:
         names = ("nodes" if plan.cluster.sites.nodes else "count", "bandwidth", "latency")
         groups["Sites"] = [Control(f"cluster.sites.{name}", name) for name in names]
+
+    # The user's extra keys may be aliases. Each keeps its spelling as its label.
     offered = {control.key for controls in groups.values() for control in controls}
     keys = {str(resolve_key(key, [plan.synchronization.scheme])): key for key in extra_keys}
     if unknown := [key for canonical, key in keys.items() if not is_plan_key(canonical)]:

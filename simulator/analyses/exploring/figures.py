@@ -141,7 +141,8 @@ def _describe_job(result: Prediction) -> dict[str, str]:
     links = "none"
     if network and cluster.nodes > 1:
         links = f"{network.adapters_per_node} x {network.link} per node"
-        links += f", {network.topology}" * (network.topology != "switch")
+        if network.topology != "switch":
+            links += f", {network.topology}"
     micro_batches = pluralize(plan.num_microbatches, "micro-batch", "micro-batches")
     recompute = result.job.plan.parallelism.recompute
     checkpointing = f"{'no' if recompute == 'none' else recompute} checkpointing"

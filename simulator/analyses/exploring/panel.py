@@ -150,7 +150,9 @@ class Panel:
         self._figures.value = render_comparison(self.current, self.baseline)
 
     def _restore_baseline(self) -> None:
-        self.current, self._original, self._edits = self.baseline, self.baseline.plan, {}
+        self.current = self.baseline
+        self._original = self.baseline.plan
+        self._edits = {}
         self._show_current()
 
     @contextmanager
@@ -177,8 +179,9 @@ class Panel:
             self._inputs[key].layout.display = None
         # The override would only repeat what the control shows.
         lines = [replace(issue, override="").format() for issue in error.faults]
-        is_about_layout = all(issue.key.startswith("parallelism.") for issue in error.faults)
-        self._show_error(*lines, *[_LAYOUT_NOTE] * is_about_layout)
+        if all(issue.key.startswith("parallelism.") for issue in error.faults):
+            lines.append(_LAYOUT_NOTE)
+        self._show_error(*lines)
 
     def _show_error(self, *lines: str) -> None:
         self._messages.value = render_messages(lines, "error") + render_messages(
@@ -199,7 +202,8 @@ class Panel:
         self._is_updating = True
         try:
             for control in self._controls:
-                key, widget = control.key, self._inputs[control.key]
+                key = control.key
+                widget = self._inputs[key]
                 if control.choices:
                     options = _list_options(control, originals[key], values[key])
                     if options != widget.options:
@@ -231,8 +235,9 @@ def _list_options(control: Control, *values: Any) -> tuple[tuple[str, str], ...]
     # Without its name, a catalogue model would not be defined.
     can_unset = bool(control.unset_label) and (control.key != "model.name" or None in values)
     own_texts = [text for text in map(_format_value, values) if text and text not in texts]
-    options = ((text, text) for text in dict.fromkeys([*own_texts, *texts]))
-    return (*[(control.unset_label, "")] * can_unset, *options)
+    options = [(control.unset_label, "")] if can_unset else []
+    options += [(text, text) for text in dict.fromkeys([*own_texts, *texts])]
+    return tuple(options)
 
 
 def _format_value(value: Any) -> str:

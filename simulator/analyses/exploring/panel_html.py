@@ -46,8 +46,9 @@ def _render_headline(label: str, current: Headline, baseline: Headline) -> str:
         if abs(ratio - 1) >= _MIN_SHOWN_CHANGE:
             text = f"{ratio:,.1f}×" if ratio >= 2 else f"{ratio - 1:+.0%}"
             change = f' <span class="{"worse" if ratio > 1 else "better"}">{text}</span>'
+    css_class = "worse" if current.is_alarming else ""
     return (
-        f'<div><dt>{escape(label)}</dt><dd><b class="{"worse" * current.is_alarming}">'
+        f'<div><dt>{escape(label)}</dt><dd><b class="{css_class}">'
         f"{escape(current.text)}</b>{change}<small>{escape(current.detail)}</small>"
         f'<small title="{escape(baseline.detail)}">baseline: {escape(baseline.text)}</small>'
         "</dd></div>"

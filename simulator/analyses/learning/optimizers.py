@@ -19,7 +19,9 @@ Optimizer = Callable[[FloatArray], FloatArray]
 _MOMENTUM = 0.9
 _BETA2 = 0.999
 _EPS = 1e-8
-_ADAM_LR_SCALE, _ADAGRAD_LR_SCALE = 0.02, 0.1  # relative to SGD's learning rate
+# These learning rates are relative to that of SGD.
+_ADAM_LR_SCALE = 0.02
+_ADAGRAD_LR_SCALE = 0.1
 
 
 def sgd(lr: float) -> Optimizer:

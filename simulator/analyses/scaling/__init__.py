@@ -1,4 +1,10 @@
-"""Scaling sweeps: predictions over ranges of plan keys, and the scaling limit."""
+"""Scaling sweeps: predictions over ranges of plan keys, and the scaling limit.
+
+Start with `entry_point`. `sweep` predicts the points of one plan, `multi_plan_scaling` those of
+several, and `collective_sweep` those of collective benchmarks. `sweep_axes` arranges the points as
+a grid, from which `sweep_view` derives the table, the `conclusion` and the plot (`sweep_plot`).
+`thresholds` finds the values at which the answer changes.
+"""
 
 from rehearsal.simulator.analyses.scaling.collective_result import CollectiveScaling
 from rehearsal.simulator.analyses.scaling.entry_point import scale

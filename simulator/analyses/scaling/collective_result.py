@@ -173,7 +173,9 @@ class CollectiveScaling(Reported):
         return " ".join(self._build_view().conclude())
 
     def _build_view(self) -> SweepView:
-        groups = [*[(PLAN_KEY,)] * (len(self.plans) > 1), *(self.key_groups or zip(self.keys))]
+        groups = list(self.key_groups or zip(self.keys))
+        if len(self.plans) > 1:
+            groups.insert(0, (PLAN_KEY,))
         base_plans = [self.plans[point.plan_number - 1] for point in self.points]
         grid = build_grid(
             [(self._label(p), p) for p in self.points], groups, _SIZE_KEYS, base_plans
@@ -192,7 +194,7 @@ class CollectiveScaling(Reported):
         defaults = self._list_defaults()
         table = view.build_table([*_COLUMNS, *defaults], (), explain=explain)
         warnings = dict.fromkeys(warning for point in self.points for warning in point.warnings)
-        notes = [INTERRUPTED] * self.is_interrupted
+        notes = [INTERRUPTED] if self.is_interrupted else []
         get_times = attrgetter("library_time_s", "time_s")
         notes += view.describe_failures(explain=explain)
         notes += [f"Note: {note}." for note in self.notes if explain or note in warnings]
@@ -233,7 +235,7 @@ class CollectiveScaling(Reported):
     def _draw(self) -> Figure:
         view = self._build_view()
         is_default = self.quantity is None and view.quantity.column is _BUSBW
-        return view.draw([COLLECTIVE_QUANTITIES["time"]] * is_default)
+        return view.draw([COLLECTIVE_QUANTITIES["time"]] if is_default else [])
 
     @override
     def __repr__(self) -> str:

@@ -51,13 +51,16 @@ def sweep_collectives(
     tables = CollectivePlan.kind.required_tables
     settings = expand_sweep(over, tables=tables, num_plans=len(plans))
     requests = [
-        _Request(plan, number, each) for number, plan in enumerate(plans, 1) for each in settings
+        _Request(plan, number, point_settings)
+        for number, plan in enumerate(plans, 1)
+        for point_settings in settings
     ]
     changes = [*map(expand_variant, settings)]
     option_notes = [note for plan in plans for note in dropped_option_notes(plan, changes)]
     points: dict[int, CollectivePoint] = {}
 
     def build_result() -> CollectiveScaling:
+        # Points arrive in completion order, and their indices restore the sweep order.
         done = tuple(points[index] for index in sorted(points))
         notes = [*option_notes, *(warning for point in done for warning in point.warnings)]
         if defaults := describe_topology_defaults(*(p.plan.cluster for p in done if p.plan)):
@@ -74,6 +77,7 @@ def sweep_collectives(
             quantity=show,
         )
 
+    # An interrupt ends the sweep but keeps its finished points.
     progress = Progress("scaling", len(requests))
     with SweepExecutor(on) as executor, suppress(KeyboardInterrupt), progress:
         for index, point in executor.map_unordered(_predict_point, requests):
@@ -82,7 +86,7 @@ def sweep_collectives(
             if keep:
                 keep(build_result())
     result = build_result()
-    try:
+    try:  # thresholds need further predictions, which can be interrupted too
         return result if result.is_interrupted else _with_thresholds(result)
     except KeyboardInterrupt:
         return replace(result, is_interrupted=True)

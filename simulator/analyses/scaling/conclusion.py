@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from itertools import product
 from math import exp, isclose, isfinite, log
 from statistics import fmean
@@ -281,6 +282,7 @@ def _describe_rival(
     The value is the first of its axis, which is usually the plain choice. If that is about as good
     as the best, it is the worst.
     """
+    # The rival lies on the axis along which the best point's figure varies most.
     point = grid.points[best]
     spreads = [quantity.measure_spread(grid.get_line(a, best).values()) for a in axes]
     if max(spreads, default=0) <= -log(1 - TIE_TOLERANCE):
@@ -289,20 +291,26 @@ def _describe_rival(
     line = {k: p for k, p in grid.get_line(axis, best).items() if quantity.get(p) is not None}
     label = next(iter(grid.points))[axis.index]
     if quantity.measure_spread([point, line.get(label)]) < log(_MIN_NOTABLE_RATIO):
-        label = max(line, key=lambda each: quantity.rank(line[each]))
+        label = max(line, key=lambda candidate: quantity.rank(line[candidate]))
     name = axis.phrases[label]
+
+    # The axis is said to matter most only if it also has the largest effect over the whole grid.
     start = ""
-    if len(axes) > 1 and axis is max(axes, key=lambda each: _measure_effect(grid, quantity, each)):
+    if len(axes) > 1 and axis is max(axes, key=partial(_measure_effect, grid, quantity)):
         subject = axis.name if axis.name.isupper() and axis.name != "GPU" else f"The {axis.name}"
         start = f"{subject} {'matter' if axis.is_plural else 'matters'} most: "
+
     pairs = _pair_points(grid, quantity, best, axis, label)
-    varying = [each for each in grid.axes if len({key[each.index] for key in pairs}) > 1]
-    word = "at" if all(each.numbers for each in varying) else "for"
-    figures = [
-        _format_comparison(quantity, *pair)
-        + f" {word} {grid.describe(key, varying)}" * bool(varying)
-        for key, pair in pairs.items()
-    ]
+    varying = [other for other in grid.axes if len({key[other.index] for key in pairs}) > 1]
+    word = "at" if all(other.numbers for other in varying) else "for"
+    figures = []
+    for key, pair in pairs.items():
+        figure = _format_comparison(quantity, *pair)
+        if varying:
+            figure += f" {word} {grid.describe(key, varying)}"
+        figures.append(figure)
+
+    # Only a ratio ("... times") gets a range, which is that of the last pair.
     last = [*pairs.values()][-1]
     text = ", and ".join(figures)
     ends = _format_ratio_range(quantity, *last) if " times" in text else ""
@@ -331,8 +339,10 @@ def _pair_points(
     }
     leads = {key: measure_lead(quantity, *map(quantity.get, pair)) for key, pair in pairs.items()}
     known = sorted((key for key in pairs if isfinite(leads[key])), key=leads.__getitem__)
-    varies = leads[known[-1]] - leads[known[0]] > log(_MIN_NOTABLE_RATIO)
-    return {key: pairs[key] for key in ((known[0], known[-1]) if varies else (best,))}
+    least, most = known[0], known[-1]
+    if leads[most] - leads[least] > log(_MIN_NOTABLE_RATIO):
+        return {least: pairs[least], most: pairs[most]}
+    return {best: pairs[best]}
 
 
 def _format_comparison(quantity: Quantity, best: Any, rival: Any) -> str:
@@ -351,7 +361,7 @@ def _format_ratio_range(quantity: Quantity, best: Any, rival: Any) -> str:
     ratios = error_range(rival, best).times(exp(lead))
     # A run's own interval matters more, unless the order of the two is in doubt.
     is_shown = ratios.low < 1 or quantity.name not in RUN_QUANTITIES
-    return format_uncertainty(*map(format_ratio, ratios)) * is_shown
+    return format_uncertainty(*map(format_ratio, ratios)) if is_shown else ""
 
 
 def _measure_effect(grid: SweepGrid, quantity: Quantity, axis: SweepAxis) -> float:

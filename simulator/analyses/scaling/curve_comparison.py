@@ -34,6 +34,8 @@ def compare_curves(grid: SweepGrid, axis: SweepAxis, quantity: Quantity) -> list
     others = [other for other in grid.axes if other is not axis]
     if axis.is_size or quantity.name not in _SPEEDS or not axis.keys[0].startswith(_CIRCUMSTANCES):
         return []
+
+    # Each combination of the other keys is a curve, which keeps only its predicted points.
     lines = {}
     for position in list_rows(grid, others).values():
         name = grid.describe(
@@ -42,20 +44,28 @@ def compare_curves(grid: SweepGrid, axis: SweepAxis, quantity: Quantity) -> list
         line = grid.get_line(axis, position)
         if points := {k: point for k, point in line.items() if quantity.get(point) is not None}:
             lines[name] = points
+
+    # The winner has a point at every value, and never trails another curve by more than a tie.
     for name, line in lines.items():
         leads = {other: _measure_leads(quantity, line, lines[other]) for other in lines}
-        if len(line) < len(axis.phrases) or any(min(each) < -_MAX_TIE for each in leads.values()):
+        is_incomplete = len(line) < len(axis.phrases)
+        if is_incomplete or any(min(margins) < -_MAX_TIE for margins in leads.values()):
             continue
         beaten = [other for other in lines if max(leads[other]) > _MAX_TIE]
-        if not beaten:
+        if not beaten:  # all curves tie
             break
+        # Its lead is stated over the closest rival, preferably one that it beats clearly.
         clearly_beaten = [other for other in beaten if max(leads[other]) > log(MIN_LEAD)]
         rival = min(
             clearly_beaten or beaten, key=lambda other: sum(leads[other]) / len(leads[other])
         )
         is_strict = len(beaten) == len(lines) - 1 and min(min(leads[k]) for k in beaten) > _MAX_TIE
-        claim = "is faster" if len(lines) == 2 else "is fastest"
-        claim = claim if is_strict else "is at least as fast as any other"
+        if not is_strict:
+            claim = "is at least as fast as any other"
+        elif len(lines) == 2:
+            claim = "is faster"
+        else:
+            claim = "is fastest"
         lead = _describe_lead(quantity, line, lines[rival])
         key = f"number of {axis.name}" if axis.is_plural else axis.name
         return [f"At every {key}, {name} {claim}.", f"Against {rival}, it is {lead}."]
@@ -123,12 +133,14 @@ def _describe_leaders(
         grid.describe(position, [curve_axis]): grid.get_line(axis, position)
         for position in (crossing.position, crossing.rival)
     }
+    # The ends are the first and the last value at which both curves have a prediction.
     labels = [k for k in axis.phrases if all(quantity.get(line.get(k)) for line in lines.values())]
     clauses = []
     for label in (labels[0], labels[-1]):
         points = [(name, line[label]) for name, line in lines.items()]
-        (name, leader), (_, other) = sorted(points, key=lambda each: quantity.rank(each[1]))
+        (name, leader), (_, other) = sorted(points, key=lambda named: quantity.rank(named[1]))
         ratio = exp(measure_lead(quantity, quantity.get(leader), quantity.get(other)))
+        # The claim is only as strong as the lead: a tie, a probable lead, or a ratio.
         if ratio <= MIN_LEAD:
             clause = f"either will do, within {100 * (MIN_LEAD - 1):.0f} %"
         elif is_probably_faster(leader, other):

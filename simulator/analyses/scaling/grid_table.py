@@ -36,7 +36,7 @@ def format_cell(quantity: Quantity, point: Any) -> str:
         and ends[0] < ends[1]
     ):
         cell += f" ({100 * ends[0]:.0f}…{100 * ends[1]:.0f})"
-    return cell + CLOSE_MARK * is_close_to_oom(point)
+    return cell + CLOSE_MARK if is_close_to_oom(point) else cell
 
 
 def is_close_to_oom(point: Any) -> bool:

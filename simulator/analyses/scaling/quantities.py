@@ -52,7 +52,8 @@ class Quantity(NamedTuple):
 
     def name_figure(self, value: float | None) -> str:
         """Format a value for a sentence, with the unit that a cell leaves to its heading."""
-        return self.column.format(value) + f" {self.label}" * (self.label != self.name)
+        text = self.column.format(value)
+        return text if self.label == self.name else f"{text} {self.label}"
 
     def get(self, point: Any) -> float | None:
         """Return the value of a point that can run."""
@@ -82,10 +83,12 @@ def list_quantities(
     """Return what `show` can name, for the points of some sweeps."""
     ratios = baselines or Baselines(*(scaling.points for scaling in scalings))
     metrics = [point.measures for s in scalings for point in s.points if point.measures]
-    has_tokens = has_tokens and all(each.tokens_per_s for each in metrics)
+    # Throughput has one unit for all points, so it counts tokens only if every model has them.
+    has_tokens = has_tokens and all(measures.tokens_per_s for measures in metrics)
     rate = columns.TOKENS_PER_S if has_tokens else columns.SAMPLES_PER_S
 
     def get_rate_interval(point: Any) -> tuple[float, float]:
+        # The work per step is fixed, so the longest step time gives the lowest rate.
         work = rate.get(point) * point.measures.step_time_s
         low, high = point.measures.interval_s
         return work / high, work / low

@@ -12,7 +12,7 @@ from rehearsal.simulator.analyses import point_columns as columns
 from rehearsal.simulator.analyses.baselines import Baselines
 from rehearsal.simulator.analyses.learn_command import format_step_warning
 from rehearsal.simulator.analyses.limits import LIMIT_KINDS
-from rehearsal.simulator.analyses.ratio_range import RANGE_HEADING
+from rehearsal.simulator.analyses.ratio_range import RANGE_HEADING, Range
 from rehearsal.simulator.analyses.scaling import exchange_columns
 from rehearsal.simulator.analyses.scaling.conclusion import find_best
 from rehearsal.simulator.analyses.scaling.differing_defaults import list_sweep_defaults
@@ -106,7 +106,9 @@ def arrange_points(scalings: Sequence[ScalingData]) -> SweepGrid:
         for name, scaling in zip(names, scalings, strict=True)
         for point in scaling.points
     ]
-    groups = [*[(PLAN_KEY,)] * (len(names) > 1), *(first.key_groups or zip(first.keys))]
+    groups = list(first.key_groups or zip(first.keys))
+    if len(names) > 1:
+        groups.insert(0, (PLAN_KEY,))
     base_plans = [scaling.plan for scaling in scalings for _ in scaling.points]
     return build_grid(entries, groups, CLUSTER_SIZE_KEYS, base_plans)
 
@@ -123,8 +125,11 @@ def build_view(
     # A table of several keys has no room for a further column.
     if (has_energy or first.shows_energy) and len(grid.axes) > 1 and not asked:
         name = "energy" if any(map(get_run, grid.points.values())) else name
-    remarks = ["weak scaling"] * first.is_weak
-    remarks += [f"{first.engine} engine"] * (first.engine != "event")
+    remarks = []
+    if first.is_weak:
+        remarks.append("weak scaling")
+    if first.engine != "event":
+        remarks.append(f"{first.engine} engine")
     if name == "efficiency" and Baselines(*(each.points for each in scalings)).uses_one_node:
         remarks.append("relative to one node")
     # A swept model replaces the one after which an untitled plan is named.
@@ -151,7 +156,9 @@ def build_scaling_report(
     figures = _list_columns(scalings, view, has_energy=has_energy, explain=explain)
     has_rows = explain or len(view.grid.axes) < 2
     defaults = list_sweep_defaults(scalings, _CHOICE_HEADINGS if has_rows else ())
-    figures += [*defaults, *(_list_algorithm_columns(view) if has_rows else ())]
+    figures += defaults
+    if has_rows:
+        figures += _list_algorithm_columns(view)
     table = view.build_table(figures, [exchange_columns.BYTES_SENT], explain=explain)
     caveats = describe_hidden_columns(view.grid, view.findings, [c.heading for c in table.columns])
     notes = [*_iter_notes(scalings, view, caveats, explain=explain)]
@@ -204,6 +211,7 @@ def _list_columns(
     has_run = any(map(get_run, points))
     nouns = {cluster_noun(point.plan.cluster) for point in points if point.plan}
     devices = f"{nouns.pop() if len(nouns) == 1 else 'device'}s"
+    # Every row starts with its size, and with the choices that are not already swept keys.
     figures = [
         replace(columns.DEVICES, heading=devices, is_redundant=is_constant, priority=None),
         *(_declare_choice(key) for key in _CHOICE_HEADINGS if key not in keys),
@@ -213,15 +221,21 @@ def _list_columns(
         steps = columns.list_step_columns(*(scaling.points for scaling in scalings))
         exchange = exchange_columns.DISPLAYED_COLUMNS
         return [*figures, columns.DP_SIZE, columns.GLOBAL_BATCH, *steps, *totals, *exchange]
+
+    # A sweep over sizes shows throughput and efficiency. At one size, the speedup says as much.
     has_sizes = len({point.devices for point in points} - {None}) > 1
-    names = ["step_time", *["throughput"] * (has_sizes or view.quantity.name == "throughput")]
+    names = ["step_time"]
+    if has_sizes or view.quantity.name == "throughput":
+        names.append("throughput")
     names += ["efficiency" if has_sizes else "speedup", "communication", "memory"]
-    names += RUN_QUANTITIES[: None if has_energy else -1] if has_run else ()
+    if has_run:
+        names += [name for name in RUN_QUANTITIES if has_energy or name != "energy"]
     figures += [replace(quantities[name].column, role="figure", is_optional=True) for name in names]
     if has_sizes:
         index = [figure.heading for figure in figures].index("efficiency") + 1
         figures.insert(index, _declare_range(quantities["efficiency"]))
     if any(point.status == "out_of_memory" for point in points):
+        # The peak explains an OOM row, so this column stays even if the table is too wide.
         figures.append(replace(columns.MEMORY, role="answer", priority=None))
     figures += [columns.BUBBLE_SHARE, columns.RESCALED_STEP, columns.RELATIVE_ERROR]
     if not has_sizes:
@@ -240,13 +254,10 @@ def _list_algorithm_columns(view: SweepView) -> list[columns.PointColumn]:
 
 
 def _declare_range(ratio: Quantity) -> columns.PointColumn:
-    return Column(
-        None,
-        RANGE_HEADING,
-        ratio.get_interval,
-        lambda ends: columns.format_interval(ends, ratio.column.format) * (ends.low < ends.high),
-        is_optional=True,
-    )
+    def format_range(ends: Range) -> str:
+        return columns.format_interval(ends, ratio.column.format) if ends.low < ends.high else ""
+
+    return Column(None, RANGE_HEADING, ratio.get_interval, format_range, is_optional=True)
 
 
 def _declare_choice(key: str) -> columns.PointColumn:
@@ -339,4 +350,5 @@ def draw_scalings(scalings: Sequence[ScalingData]) -> Figure:
     view = build_view(scalings)
     cost = list_quantities(scalings)["cost"]
     is_duration = view.quantity.name == "duration" and not (scalings[0].quantity or view.limits)
-    return view.draw([cost] * (is_duration and any(map(cost.get, view.grid.points.values()))))
+    shows_cost = is_duration and any(map(cost.get, view.grid.points.values()))
+    return view.draw([cost] if shows_cost else [])

@@ -94,7 +94,11 @@ def sweep_plan(  # noqa: PLR0913 - the arguments of `scale`
     method = WithExchange(engine) if compares_exchanges else engine
     # The text of a sweep over one key has a row for each point, with its standard error.
     is_one_key = sum(len(values) > 1 for values in over.values()) < 2
-    eager_parts = ALL_PARTS if on or reads_all_ranges.get() else (NOISE,) * is_one_key
+    eager_parts: tuple[str, ...] = ()
+    if on or reads_all_ranges.get():
+        eager_parts = ALL_PARTS
+    elif is_one_key:
+        eager_parts = (NOISE,)
     requests_or_points = [
         build_request(plan, each, method, eager_parts, weak=weak) for each in settings
     ]
@@ -238,12 +242,14 @@ def _iter_sweep_issues(
         problem = "has no key to sweep" if not over else "must be a dict of values by key"
         yield PlanIssue("over", problem, 'use e.g. {"cluster.nodes": [8, 16]}')
         return
+
+    # Check the keys by their canonical names, so that an alias cannot hide a duplicate.
     swept_keys = [key for group in over for key in _canonical_keys(group, tables)]
     for key in dict.fromkeys(swept_keys):
-        if key == VARIANT_KEY and all(isinstance(each, VariantName) for each in over[key]):
-            for own in dict.fromkeys(chain(*(name.changes for name in over[key]))):
-                if own in swept_keys:
-                    yield PlanIssue(own, "is both swept and set by a variant", "remove one")
+        if key == VARIANT_KEY and all(isinstance(value, VariantName) for value in over[key]):
+            for changed_key in dict.fromkeys(chain(*(name.changes for name in over[key]))):
+                if changed_key in swept_keys:
+                    yield PlanIssue(changed_key, "is both swept and set by a variant", "remove one")
         elif not is_plan_key(key):
             yield unknown_dotted_key_issue(key)
         elif tables and key.partition(".")[0] not in tables:
@@ -251,6 +257,8 @@ def _iter_sweep_issues(
             yield PlanIssue(key, "does not belong to this kind of plan", hint)
         elif swept_keys.count(key) > 1:
             yield PlanIssue(key, "is given twice")
+
+    # Check the values. Keys that are swept together need one value each at every point.
     for group, values in over.items():
         key = group if isinstance(group, str) else "+".join(group)
         if isinstance(values, str) or not isinstance(values, Sequence):

@@ -203,11 +203,11 @@ def _build_axis(
         numbers = {label: _to_number(each[first]) or 0 for label, each in settings.items()}
     if len({*numbers.values()}) < len(numbers):
         numbers = {}
-    phrases = {
-        label: name_value(first, value) if label == label_value(first, value) else label
-        for label in (sorted(numbers, key=numbers.__getitem__) if numbers else settings)
-        for value in [settings[label][first]]
-    }
+    labels = sorted(numbers, key=numbers.__getitem__) if numbers else list(settings)
+    phrases = {}
+    for label in labels:
+        value = settings[label][first]
+        phrases[label] = name_value(first, value) if label == label_value(first, value) else label
     name = " and ".join(map(name_key, keys)) if len(keys) <= 2 else "setting"
     return SweepAxis(index, name, phrases, numbers, bool(numbers) and first in size_keys, keys)
 

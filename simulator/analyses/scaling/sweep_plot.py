@@ -48,8 +48,13 @@ from rehearsal.simulator.output.table import DASH
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.topologies.units import convert_to_unit
 
-_PANEL_WIDTH, _PANEL_HEIGHT, _MIN_WIDTH = 2.7, 2.4, 7.0  # inches
-_ROW_HEIGHT, _CHAR_WIDTH = 0.34, 0.075  # inches
+# These sizes are in inches.
+_PANEL_WIDTH = 2.7
+_PANEL_HEIGHT = 2.4
+_MIN_WIDTH = 7.0
+_ROW_HEIGHT = 0.34
+_CHAR_WIDTH = 0.075
+
 _MAX_PANEL_COLUMNS = 5
 _MAX_BANDS = 2
 _MAX_LINEAR_RATIO = 5  # of the values that a linear axis still shows well
@@ -104,17 +109,27 @@ def _draw_curves(
     panel_axes = others[:-1]
     curve_axes = others[-1:]
     labels = [*curve_axes[0].phrases.values()] if curve_axes else [""]
+
+    # Panels show either several quantities, or one quantity for several values of other keys.
+    # Only in the second case do they share a y axis.
+    if panel_axes:
+        quantities = quantities[:1]
     panels = [
         (_convert_for_axis(quantity, grid.points.values()), positions)
-        for quantity in (quantities[:1] if panel_axes else quantities)
+        for quantity in quantities
         for positions in grid.group(panel_axes).values()
     ]
     num_columns = len(panel_axes[-1].phrases) if panel_axes else len(panels)
-    num_columns = num_columns if num_columns <= _MAX_PANEL_COLUMNS else _MAX_PANEL_COLUMNS - 1
+    if num_columns > _MAX_PANEL_COLUMNS:
+        num_columns = _MAX_PANEL_COLUMNS - 1
     num_rows = ceil(len(panels) / num_columns)
     width = max(_MIN_WIDTH, 0.9 + _PANEL_WIDTH * num_columns)
     figure.set_size_inches(width, 0.8 + _PANEL_HEIGHT * num_rows)
     subplots = figure.subplots(num_rows, num_columns, sharey=bool(panel_axes), squeeze=False).flat
+    axis_width = (width - 0.9) / num_columns
+    if not panel_axes:  # each panel has its own y labels
+        axis_width -= 0.7
+
     legend: dict[str, Any] = {}
     for index, (quantity, positions) in enumerate(panels):
         axes = subplots[index]
@@ -127,9 +142,10 @@ def _draw_curves(
                 legend[label] = Line2D([], [], **style)
             legend |= _draw_curve(axes, points, quantity, style, len(labels) <= _MAX_BANDS)
             legend |= _mark_thresholds(axes, x_axis, findings, position, style | {"label": label})
+        # A relative limit has a value for each curve. Equal ones are drawn once.
         lines = (grid.get_line(x_axis, position).values() for position in curves.values())
         bound = (limit for line in lines for limit in bind_limits(limits, line))
-        for limit in {(each.phrase, each.value): each for each in bound}.values():
+        for limit in {(limit.phrase, limit.value): limit for limit in bound}.values():
             legend |= _mark_limit(axes, limit, quantity)
         if x_axis.is_size and quantity.name == "throughput" and not limits:
             legend |= _draw_perfect_scaling(axes, grid, x_axis, positions, quantity)
@@ -137,13 +153,17 @@ def _draw_curves(
             axes.text(0.5, 0.5, "no prediction", ha="center", transform=axes.transAxes)
         title = grid.describe(positions[0], panel_axes)
         axes.set_title(fill(title, int(_PANEL_WIDTH / _CHAR_WIDTH) - 3))
-        _format_x_axis(axes, x_axis, (width - 0.9) / num_columns - 0.7 * (not panel_axes))
+        _format_x_axis(axes, x_axis, axis_width)
         if not (panel_axes and index % num_columns):
             axes.set_ylabel(quantity.label)
-    for axes, (quantity, _) in zip(subplots, panels[:1] if panel_axes else panels, strict=False):
+
+    # The y axes depend on the data of all panels that share them, so they are formatted last.
+    panels_with_y_axis = panels[:1] if panel_axes else panels
+    for axes, (quantity, _) in zip(subplots, panels_with_y_axis, strict=False):
         _format_y_axis(axes, quantity)
     for axes in figure.axes[len(panels) :]:
         axes.remove()
+    # The legend lists the curves first, and then the marks.
     _add_legend(
         figure, {name: legend[name] for name in (*labels, *legend) if name and name in legend}
     )
@@ -179,6 +199,8 @@ def _draw_curve(
     values = {x: y for x, point in points.items() if (y := quantity.get(point)) is not None}
     axes.plot([*values], [*values.values()], **style)
     legend: dict[str, Any] = {}
+
+    # The band shows the uncertainty, and needs at least two points to have an area.
     bounds = {x: ends for x in values if has_band and (ends := quantity.get_interval(points[x]))}
     if len(bounds) > 1:
         low, high = zip(*bounds.values(), strict=True)
@@ -187,6 +209,8 @@ def _draw_curve(
         legend[RANGE_HEADING if is_ratio else INTERVAL_HEADING] = Patch(
             color=MUTED_COLOUR, alpha=0.3
         )
+
+    # An OOM point still has a predicted value, which is marked but not joined to the line.
     for x, point in points.items():
         if point.status == "out_of_memory" and (y := quantity.column.get(point)) is not None:
             axes.plot(x, y, **style | _OOM_STYLE)
@@ -245,6 +269,9 @@ def _format_x_axis(axes: Axes, axis: SweepAxis, width: float) -> None:
     x = np.array([axis.numbers[label] for label in labels], dtype=float)
     is_log = x[0] > 0 and (axis.is_size or x[-1] >= 4 * x[0])
     scaled = np.log(x) if is_log else x
+
+    # Going from left to right, a label is shown if it clears the previous one. The last label
+    # replaces its predecessor if necessary, so that the axis shows the end of the range.
     places = 0.85 * width * (scaled - scaled[0]) / (scaled[-1] - scaled[0])
     shown = [0]
     for index in range(1, len(labels)):
@@ -253,9 +280,11 @@ def _format_x_axis(axes: Axes, axis: SweepAxis, width: float) -> None:
             shown.append(index)
         elif index == len(labels) - 1 and shown[-1]:
             shown[-1] = index
+
     axes.set_xscale("log" if is_log else "linear")
     limits = scaled[[0, -1]] + 0.06 * (scaled[-1] - scaled[0]) * np.array([-1, 1])
-    axes.set_xlim(*(np.exp(limits) if is_log else limits))
+    left, right = np.exp(limits) if is_log else limits
+    axes.set_xlim(left, right)
     axes.set_xticks(x[shown], [labels[index] for index in shown])
     axes.set_xticks([], minor=True)
     axes.set_xlabel(axis.name)
@@ -279,7 +308,8 @@ def _format_y_axis(axes: Axes, quantity: Quantity) -> None:
 def _convert_for_axis(quantity: Quantity, points: Iterable[Any]) -> Quantity:
     """Return the quantity in the unit of its largest cell, so that ticks are round numbers."""
     cell = quantity.column.format(max(filter(None, map(quantity.column.get, points)), default=0))
-    format_tick = ("$" * cell.startswith("$") + "{:,.10g}").format
+    tick_pattern = "${:,.10g}" if cell.startswith("$") else "{:,.10g}"
+    format_tick = tick_pattern.format
     unit = re.sub(r"^[\d.,]+ ?", "", cell)
     if not unit or cell.startswith("$"):
         return quantity._replace(column=replace(quantity.column, format=format_tick))
@@ -317,7 +347,7 @@ def _draw_bars(figure: Figure, grid: SweepGrid, quantity: Quantity) -> None:
             return
     colours = [LINE_COLOURS[0] if point.is_feasible else MUTED_COLOUR for point in points]
     values = [*map(quantity.column.get, points)]
-    texts = (quantity.column.format_cell(p) + " (OOM)" * (not p.is_feasible) for p in points)
+    texts = (quantity.column.format_cell(p) + ("" if p.is_feasible else " (OOM)") for p in points)
     draw_labelled_bars(axes, range(len(points)), values, texts, height=0.7, color=colours)
     axes.set_yticks(range(len(labels)), labels)
     axes.set(xmargin=0.2, ylim=(len(labels) - 0.5, -0.5))
@@ -329,8 +359,11 @@ def _draw_heatmap(figure: Figure, grid: SweepGrid, quantity: Quantity) -> None:
     rows = list_rows(grid, down)
     values = [value for value in map(quantity.get, grid.points.values()) if value] or [1.0]
     best = min(values) if quantity.best == "lowest" else max(values)
+    # The colour scale has a minimum span, so that small differences do not look large.
     span = max(quantity.measure_spread(grid.points.values()), np.log(_MIN_COLOUR_RATIO))
     axes = figure.subplots()
+
+    # Each cell is a bar slightly smaller than its slot. One without a value stays grey.
     for row, position in enumerate(rows.values()):
         line = grid.get_line(across, position)
         for column, point in enumerate(map(line.get, across.phrases)):
@@ -342,6 +375,8 @@ def _draw_heatmap(figure: Figure, grid: SweepGrid, quantity: Quantity) -> None:
             axes.bar(column, 0.94, 0.98, row - 0.47, color=colour)
             text = format_cell(quantity, point)
             axes.text(column, row, text, color=text_colour, ha="center", va="center")
+
+    # The labels are placed as in a table, and the figure is sized to fit their text.
     names = [
         ", ".join(a.phrases[label] for a, label in zip(down, labels, strict=True) if label != DASH)
         for labels in rows

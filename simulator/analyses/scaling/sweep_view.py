@@ -55,7 +55,9 @@ class SweepView(NamedTuple):
             axes = build_grid_table(self.grid, self.quantity, findings=self.findings)[1]
         keys = f" by {join_names([axis.name for axis in axes], 'and')}" if axes else ""
         remarks = ", ".join([*self.remarks, *self.grid.constants])
-        title = f"{self.quantity.label}{keys}" + f" ({remarks})" * bool(remarks)
+        title = f"{self.quantity.label}{keys}"
+        if remarks:
+            title += f" ({remarks})"
         return f"{self.subject}: {title}" if self.subject else title[0].upper() + title[1:]
 
     def conclude(self) -> list[str]:
@@ -81,13 +83,16 @@ class SweepView(NamedTuple):
         grid = self.grid
         if len(grid.axes) > 1 and not explain:
             return build_grid_table(grid, self.quantity, reasons, self.findings)[0]
+
         positions = [*grid.group(grid.axes)]
         points = [grid.points[position] for position in positions]
         status = Column(None, "status", _get_status, is_redundant=all_are(""), is_text=True)
+        # The quantity and the status are the answer, so they stay even if the table is too wide.
         shown = self.quantity.column
         columns = {column.heading: column for column in (*figures, shown, status)}
         for column in (shown, status):
             columns[column.heading] = replace(column, role="answer", priority=None)
+        # The swept keys label the rows, so a figure of the same name would repeat them.
         swept = {name for axis in grid.axes for name in (axis.name, *map(shortest_name, axis.keys))}
         table = Table.build([c for c in columns.values() if c.heading not in swept], points)
         failed = {row for row, point in enumerate(points) if point.reason}
@@ -109,6 +114,8 @@ class SweepView(NamedTuple):
             get_algorithm_times: Returns a point's times with the library's algorithms and with any.
             others: As for `describe_effects`.
         """
+        # Defaults that the table does not show are described: the network's with their values, and
+        # the others only by name.
         headings = {column.heading for column in table.columns}
         hidden = [column for column in defaults if column.heading not in headings]
         phrases = describe_kept(self.grid.kept.values())
@@ -116,10 +123,13 @@ class SweepView(NamedTuple):
         phrases += map(self._describe_values, hardware)
         if names := [str(column.heading) for column in hidden if column not in hardware]:
             phrases.append(f"each row's own {join_names(names, 'and')}")
+
+        # A key that the table or these phrases already cover is not listed again with its effect.
         named_keys = {canonical_key(str(column.key)) for column in defaults}
         if gaps := self._describe_algorithm_gap(get_algorithm_times):
             named_keys.add(ALGORITHM_KEY)
-        effects = [each for each in effects if each.assumption.key not in named_keys]
+        effects = [effect for effect in effects if effect.assumption.key not in named_keys]
+
         figures = ["time"]
         if self.quantity.name == "peak memory":
             figures.append("peak")
@@ -165,7 +175,7 @@ class SweepView(NamedTuple):
                 reasons.setdefault(kind, {})[self.grid.describe(position) or "the plan"] = reason
         lines = []
         for (name, reason), *others in map(dict.items, reasons.values()):
-            more = f" (and at {pluralize(len(others), 'more point')})" * bool(others)
+            more = f" (and at {pluralize(len(others), 'more point')})" if others else ""
             lines.append(f"With {name}{more}: {reason.rstrip('.')}.")
         if explain or len(lines) < 2:
             return lines

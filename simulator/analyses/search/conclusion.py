@@ -80,7 +80,11 @@ def list_figure_columns(
     goal: Goal, points: Sequence[SweepPoint], limits: Container[str], *, has_energy: bool
 ) -> list[PointColumn]:
     """Return the figures of a search's table, which stay even if they are constant."""
-    totals = [DURATION, COST, *[ENERGY] * has_energy] if any(map(get_run, points)) else []
+    totals = []
+    if any(map(get_run, points)):
+        totals += [DURATION, COST]
+        if has_energy:
+            totals.append(ENERGY)
     if "throughput" in limits:
         totals.append(TOKENS_PER_S if any(map(TOKENS_PER_S.get, points)) else SAMPLES_PER_S)
     columns = dict.fromkeys([STEP_TIME, RESCALED_STEP, PEAK_MEMORY, *totals, goal.column])
@@ -109,11 +113,11 @@ def describe_winner(name: str, point: SweepPoint, goal: Goal, scope: str) -> str
         uncertain = _GOALS["days"]
         bounds = [*map(DURATION.format, (run.duration_low_s, run.duration_high_s))]
     interval = format_uncertainty(*bounds)
-    figures = [
-        figure.column.format_cell(point) + figure.unit + interval * (figure is uncertain)
-        for figure in dict.fromkeys([goal, uncertain, _GOALS["days"], _GOALS["money"]])
-        if figure.column.get(point) is not None
-    ]
+    figures = []
+    for figure in dict.fromkeys([goal, uncertain, _GOALS["days"], _GOALS["money"]]):
+        if figure.column.get(point) is not None:
+            text = figure.column.format_cell(point) + figure.unit
+            figures.append(text + interval if figure is uncertain else text)
     subject = f"The {goal.superlative}{scope} is {name}" if name else f"The best rows{scope} tie"
     return f"{subject}, at {join_names(figures, 'and')}."
 

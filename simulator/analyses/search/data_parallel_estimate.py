@@ -35,6 +35,19 @@ from rehearsal.simulator.primitives.workload import Axis, Message, Pattern, Repe
 from rehearsal.topologies.units import Bytes, Count, Seconds
 
 
+def _compute_state_bytes_per_param(plan: ResolvedPlan) -> tuple[Bytes, Bytes]:
+    """Return one GPU's bytes of model state per dense and per expert parameter."""
+    if sharding := plan.sharding:
+        return (
+            sum(sharded_state_bytes(plan, sharding, sharding.zero_stage, for_experts=False)),
+            sum(sharded_state_bytes(plan, sharding, sharding.zero_stage, for_experts=True)),
+        )
+    unsharded_bytes = sum(unsharded_state_bytes(plan))
+    if plan.parallelism.num_replicas > 1:
+        return unsharded_bytes + ddp_bucket_bytes_per_param(plan), unsharded_bytes
+    return unsharded_bytes, unsharded_bytes
+
+
 class ShardingEstimate:
     """Estimates data-parallel time and memory for one device mesh, ZeRO stage and shard size.
 
@@ -59,30 +72,24 @@ class ShardingEstimate:
         self._shard_sizes = (
             (sharding.num_shards, sharding.num_expert_shards) if sharding else (1, 1)
         )
-        if sharding:
-            self._state_bytes_per_param = tuple(
-                sum(sharded_state_bytes(plan, sharding, sharding.zero_stage, for_experts=is_expert))
-                for is_expert in (False, True)
-            )
-        else:
-            unsharded_bytes = sum(unsharded_state_bytes(plan))
-            has_buckets = plan.parallelism.num_replicas > 1
-            self._state_bytes_per_param = (
-                unsharded_bytes + has_buckets * ddp_bucket_bytes_per_param(plan),
-                unsharded_bytes,
-            )
+        self._state_bytes_per_param = _compute_state_bytes_per_param(plan)
         self._update_bytes_per_param = plan.optimizer.temp_bytes
+
+        # The estimate treats all blocks as equal to their mean, and all ranks likewise.
         block_costs = costs.prefix_sums[costs.block_end] - costs.prefix_sums[costs.block_start]
         self._params_per_block = max(
             float(block_costs[CostColumn.PARAMETERS]) / max(costs.num_blocks, 1), 1.0
         )
         total_params = max(float(costs.total[CostColumn.PARAMETERS]), 1.0)
         self._expert_fraction = float(costs.total[CostColumn.EXPERT_PARAMETERS]) / total_params
+        stage_params = total_params / plan.parallelism.pipeline
+        self._mean_rank = RankMemory(0.0, stage_params, stage_params * self._expert_fraction)
+
+        # One collective moves a bucket of at least one block, or without overlap a whole stage.
+        # Under ZeRO-3, it moves one block with its frozen weights.
         bucket_params = max(
             plan.synchronization.bucket / self._grad_dtype_bytes, self._params_per_block
         )
-        stage_params = total_params / plan.parallelism.pipeline
-        self._mean_rank = RankMemory(0.0, stage_params, stage_params * self._expert_fraction)
         self._params_per_collective = (
             min(bucket_params, stage_params) if plan.synchronization.overlap else stage_params
         )
@@ -140,9 +147,8 @@ class ShardingEstimate:
                 unsharded_fraction * self._grad_dtype_bytes * (1 - 1 / self._shard_sizes[1])
             )
         elif not self._zero_stage and num_microbatches == layout.pipeline == 1:
-            # Negative: if gradients are freed between steps, they are absent at the activation
-            # peak.
-            unsharded_grad_bytes = -self._grad_dtype_bytes * frees_gradients(self._plan)
+            # Gradients that are freed between steps are absent at the activation peak.
+            unsharded_grad_bytes = -self._grad_dtype_bytes if frees_gradients(self._plan) else 0.0
         scale = self._plan.profile.transient_scale
         return max(
             self._state_bytes_per_param[0] * (rank.num_parameters - rank.num_expert_parameters)
@@ -192,53 +198,49 @@ class ShardingEstimate:
         num_slots = num_microbatches + (layout.pipeline - 1) / num_chunks  # includes the bubble
         # This rate applies before the last micro-batch.
         early_hsdp_rate = 0.0 if self._sharding and self._sharding.defers_all_reduce else hsdp_rate
+        reduces_every_microbatch = self._reduces_every_microbatch(num_microbatches)
+
+        # Add the all-gathers: in every pass under ZeRO-3, and otherwise once per step.
         if self._zero_stage == 3:
             has_prefetch = parallelism.prefetch > 0
-            sharding = self._sharding
-            assert sharding
-            # Frozen weights are gathered, but have no gradients to reduce.
-            trainable_bytes = self._dtype_bytes * max(num_params, 1.0)
-            gather_rate *= 1 + largest_rank.frozen_bytes / trainable_bytes
-            regathers = parallelism.reshard and not sharding.keeps_params_after_backward
-            forward_rate = gather_rate
-            regather_rate = gather_rate * regathers
-            if sharding.keeps_params_until_step_end and not parallelism.reshard:
-                forward_rate = gather_rate / num_microbatches  # one gather per step
+            forward_rate, regather_rate = self._zero3_gather_rates(
+                gather_rate, largest_rank, num_microbatches
+            )
             backward_rate = regather_rate
-            if self._reduces_every_microbatch(num_microbatches):
+            if reduces_every_microbatch:
                 backward_rate = max(regather_rate + reduce_rate, early_hsdp_rate)
-            overlap_window = backward * (has_prefetch or overlaps)
+            overlap_window = backward if has_prefetch or overlaps else 0.0
+            forward_window = forward if has_prefetch else 0.0
             backward_extra = self._exposed_time(backward_rate, num_params, overlap_window)
-            forward_extra = self._exposed_time(forward_rate, num_params, forward * has_prefetch)
+            forward_extra = self._exposed_time(forward_rate, num_params, forward_window)
             time += num_slots * (forward_extra + backward_extra)
-            if self._reduces_every_microbatch(num_microbatches):
+            if reduces_every_microbatch:
                 last_rate = max(backward_rate, hsdp_rate)
-                return (
-                    time
-                    - backward_extra
-                    + self._exposed_time(last_rate, num_params, overlap_window)
-                )
+                last_extra = self._exposed_time(last_rate, num_params, overlap_window)
+                return time - backward_extra + last_extra
             backward = max(backward - regather_rate * num_params, 0.0)
         else:
-            overlap_window = forward * parallelism.overlap_gather
+            overlap_window = forward if parallelism.overlap_gather else 0.0
             time += max(
                 self._exposed_time(gather_rate, num_params, overlap_window),
                 self._staggered_gather_time(layout, forward) if parallelism.overlap_gather else 0.0,
             )
+
+        # Add the gradient reductions before the last one.
         reduce_rate = (
             max(reduce_rate, early_hsdp_rate) if overlaps else reduce_rate + early_hsdp_rate
         )
-        if self._reduces_every_microbatch(num_microbatches):
-            overlap_window = (forward + backward) * overlaps
+        microbatch_window = forward + backward if overlaps else 0.0
+        if reduces_every_microbatch:
             time += (num_microbatches - 1) * self._exposed_time(
-                reduce_rate, num_params, overlap_window, has_tail=False
+                reduce_rate, num_params, microbatch_window, has_tail=False
             )
         elif num_chunks > 1 and self._sharding and self._sharding.reduces_after_each_run:
             num_rounds = num_microbatches / layout.pipeline
-            overlap_window = layout.pipeline * (forward + backward) * overlaps
             time += (num_rounds - 1) * self._exposed_time(
-                reduce_rate, num_params, overlap_window, has_tail=False
+                reduce_rate, num_params, layout.pipeline * microbatch_window, has_tail=False
             )
+
         # Rank 0 ends its backward passes last; other ranks reduce in the bubble.
         num_params = pipeline.ranks[0].num_parameters
         reduce_rate, hsdp_rate, _ = self._collective_times_for_rank(pipeline.ranks[0])
@@ -247,9 +249,8 @@ class ShardingEstimate:
         lead_time = (
             (num_chunks - 1) * min(layout.pipeline, num_microbatches) * (backward + forward / 2)
         )
-        return time + self._exposed_time(
-            reduce_rate, num_params, (backward + lead_time) / num_chunks * overlaps
-        )
+        overlap_window = (backward + lead_time) / num_chunks if overlaps else 0.0
+        return time + self._exposed_time(reduce_rate, num_params, overlap_window)
 
     def _staggered_gather_time(self, layout: Layout, forward_time: Seconds) -> Seconds:
         """Return how long overlapped all-gathers delay the first micro-batch on all ranks [s].
@@ -267,6 +268,21 @@ class ShardingEstimate:
         )
         return rate * early_params + layout.pipeline * late_time
 
+    def _zero3_gather_rates(
+        self, gather_rate: Seconds, rank: RankMemory, num_microbatches: Count
+    ) -> tuple[Seconds, Seconds]:
+        """Return the all-gather time per trainable parameter of a forward and a backward pass."""
+        sharding = self._sharding
+        assert sharding
+        reshards = self._plan.parallelism.reshard
+        # Frozen weights are gathered, but have no gradients to reduce.
+        trainable_bytes = self._dtype_bytes * max(rank.num_parameters, 1.0)
+        gather_rate *= 1 + rank.frozen_bytes / trainable_bytes
+        if sharding.keeps_params_until_step_end and not reshards:
+            return gather_rate / num_microbatches, 0.0  # one gather per step
+        regathers = reshards and not sharding.keeps_params_after_backward
+        return gather_rate, gather_rate if regathers else 0.0
+
     def _exposed_time(
         self,
         time_per_param: Seconds,
@@ -280,7 +296,9 @@ class ShardingEstimate:
         With `has_tail`, one collective cannot overlap with compute at all.
         """
         total_time = time_per_param * num_params
-        tail_time = time_per_param * min(self._params_per_collective, num_params) * has_tail
+        tail_time = 0.0
+        if has_tail:
+            tail_time = time_per_param * min(self._params_per_collective, num_params)
         hidden_time = min(total_time - tail_time, compute_time)
         return total_time - hidden_time * self._overlap_efficiency
 

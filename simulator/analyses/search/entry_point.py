@@ -125,7 +125,9 @@ def search(  # noqa: PLR0913 - public API
     >>> search(plan, keep=["zero"]).best  # doctest: +SKIP
     """
     nodes, keep, margin, within, budget = to_builtin_types((nodes, keep, margin, within, budget))
-    keep = [expand_key(key) for key in ([keep] if isinstance(keep, str) else keep)]
+    if isinstance(keep, str):
+        keep = [keep]
+    keep = [expand_key(key) for key in keep]
     search_input = load_swept_plan(
         partial(SearchInput.from_source, plan, keep=keep), overrides, over
     )

@@ -108,8 +108,9 @@ def _list_rivals(request: SearchRequest, points: Sequence[SweepPoint]) -> list[L
     """
     best, *others = dict.fromkeys(map(Layout.from_point, points))
     plan = on_shared_fabric(get_resolved_point_plan(points[0]))
-    if plan is None or request.plan.rollout:
+    if plan is None or request.plan.rollout:  # there are no estimates, so the ranking decides
         return first_of_each_family([best, *others])[1 : 1 + _MAX_RIVALS] or others[:_MAX_RIVALS]
+
     space = SearchSpace(replace(request, resolved=plan), best.nodes)
     layouts = [layout for layout in (best, *others) if layout.nodes == best.nodes]
     resharded = [
@@ -118,11 +119,12 @@ def _list_rivals(request: SearchRequest, points: Sequence[SweepPoint]) -> list[L
         for zero, shard in space.shardings(layout)
     ]
     estimator = LayoutEstimator(space)
-    times = {
-        layout: estimate.time
-        for layout in dict.fromkeys([*layouts, *resharded])
-        if layout != best and (estimate := estimator(layout))
-        if layout in layouts or estimate.memory <= request.safe_memory_limit
-    }
+    times = {}
+    for layout in dict.fromkeys([*layouts, *resharded]):
+        if layout == best or not (estimate := estimator(layout)):
+            continue
+        # The ranked layouts are known to fit, but a resharded one has only its estimate.
+        if layout in layouts or estimate.memory <= request.safe_memory_limit:
+            times[layout] = estimate.time
     on_other_nodes = [layout for layout in others if layout.nodes != best.nodes]
     return [*sorted(times, key=times.__getitem__)[:_MAX_RIVALS], *on_other_nodes[:_MAX_RIVALS]]

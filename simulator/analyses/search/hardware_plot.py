@@ -16,6 +16,8 @@ def draw_hardware_search(search: HardwareSearchData) -> Figure:
     results = list_shown_results(search)
     points = [result.point for result in results if result.point]
     labels = [name_settings(result.settings) for result in results if result.point]
-    title = format_hardware_title(search) + " (incomplete search)" * (not search.is_complete)
+    title = format_hardware_title(search)
+    if not search.is_complete:
+        title += " (incomplete search)"
     limits = search.limits if any(map(get_run, points)) else None
     return draw_curves(search.curves) or draw_rows(title, points, labels, limits)

@@ -288,7 +288,8 @@ def _list_notes(search: HardwareSearchData, row_notes: Sequence[str]) -> list[st
     run_notes += [f"Note: {note}." for note in search.notes if _PRICE_KEY in note]
     if not search.ranked:
         return [*notes, *row_notes, *run_notes]
-    winner, plans = results[0], [plan for r in search.ranked if (plan := get_point(r).plan)]
+    winner = results[0]
+    plans = [plan for result in search.ranked if (plan := get_point(result).plan)]
     rows = {f"row {number}": get_point(result) for number, result in enumerate(results, 1)}
     ranked_rows = dict([*rows.items()][: len(search.ranked)])
     coin_toss = describe_coin_toss(get_point(winner), ranked_rows)
@@ -323,7 +324,8 @@ def _list_gains(search: HardwareSearchData, goal: Goal) -> list[str]:
                 wins = key < to_beat and is_within_limits(item.better, search.limits)
                 is_news = wins and (row > 1 or not search.ranked)
                 text = describe_gain(result.search, item, goal)
-                gains.append((not wins, key, f"Row {row}{' could win' * is_news}: {text}."))
+                subject = f"Row {row} could win" if is_news else f"Row {row}"
+                gains.append((not wins, key, f"{subject}: {text}."))
     return [text for *_, text in sorted(gains)]
 
 
@@ -332,8 +334,10 @@ def _iter_failures(results: Sequence[HardwareResult]) -> Iterator[str]:
     # The table has the remedies, so the rows without one come first.
     for row, result in sorted(enumerate(results, 1), key=lambda x: bool(_abbreviate_remedy(x[1]))):
         if obstacle := result.obstacle:
-            remedy = obstacle.describe_remedy()
-            yield f"Row {row}: {obstacle.reason}{'; ' * bool(remedy)}{remedy}."
+            text = obstacle.reason
+            if remedy := obstacle.describe_remedy():
+                text += f"; {remedy}"
+            yield f"Row {row}: {text}."
         elif result.error:
             yield f"Row {row}: {result.error}."
 

@@ -168,5 +168,6 @@ def build_result(
         try:
             complete_ranges([point], [NOISE])
         except KeyboardInterrupt:
-            search, point = replace(search, is_interrupted=True), get_shown_layout(search)
+            point = get_shown_layout(search)
+            search = replace(search, is_interrupted=True)
     return HardwareResult(settings=settings, search=search, point=point, excluded=excluded)

@@ -115,7 +115,10 @@ def build_layout_table(
     """Put the settings that vary and the figures of layouts next to the labels of their rows."""
     swept_keys = {column.declaration.key for column in labels.columns}
     settings = [column for column in SETTING_COLUMNS if column.key not in swept_keys]
-    table = labels | Table.build([*settings, *figures, *_DETAIL_COLUMNS * explain], points)
+    columns = [*settings, *figures]
+    if explain:
+        columns += _DETAIL_COLUMNS
+    table = labels | Table.build(columns, points)
     failed_rows = [row for row, point in enumerate(points) if point.measures is None]
     table = table.hide_constants(failed_rows)
     return table if explain else table.fit(REPORT_WIDTH)

@@ -50,12 +50,17 @@ def name_layout(layout: Layout, peers: Sequence[Layout] | None = None) -> str:
     if layout.generator_gpus is not None:
         gpus = layout.generator_gpus
         place = f"generators on {format_gpu_count(gpus)}" if gpus else "colocated generators"
-        phrases.append(place + f" at TP {layout.generator_tensor}" * bool(layout.generator_tensor))
+        if layout.generator_tensor:
+            place += f" at TP {layout.generator_tensor}"
+        phrases.append(place)
     return f"{sizes} with {', '.join(phrases)}" if phrases else sizes
 
 
 def _list_settings(layout: Layout) -> list[str]:
     shard_size = partial_shard_size(layout)
+    zero_phrase = f"ZeRO-{layout.zero}"
+    if shard_size:
+        zero_phrase += f" in groups of {shard_size}"
     applies_by_phrase = {
         "sequence parallel": layout.sequence,
         "expert TP 1": layout.expert_tensor,
@@ -64,7 +69,7 @@ def _list_settings(layout: Layout) -> list[str]:
         format_schedule(layout): layout.pipeline > 1,
         "rank order TP-PP-DP": layout.order != RANK_ORDERS[0],
         f"{SITE_AXIS_LABELS.get(layout.site_axis or '')} across sites": layout.site_axis,
-        f"ZeRO-{layout.zero}" + f" in groups of {shard_size}" * bool(shard_size): layout.zero,
+        zero_phrase: layout.zero,
     }
     recomputed = " + ".join(layout.recompute_modules or [layout.recompute])
     phrases = [phrase for phrase, applies in applies_by_phrase.items() if applies]
@@ -78,4 +83,5 @@ def get_layers_per_stage(point: SweepPoint) -> list[int] | None:
 
 def format_step_time(metrics: PointMetrics) -> str:
     """Format a step time, after `about` if it is an estimate."""
-    return "about " * metrics.is_estimate + format_quantity(metrics.step_time_s, "s")
+    text = format_quantity(metrics.step_time_s, "s")
+    return f"about {text}" if metrics.is_estimate else text

@@ -62,7 +62,8 @@ _HOPELESS_SWEPT_RATIO: Ratio = 1.25  # a wrong verdict on a swept count would ru
 _MIN_MEMORY_SAMPLES = 3  # memory checks before similar layouts are pruned
 _MAX_NEAR_OOM_LAYOUTS = 2
 _MAX_TRIES = 12  # to find one alternative or one risky layout
-_MAX_ROUGH_PREDICTIONS, _MAX_ROUGH_TRIES = 4, 40  # of `find_faster`; most tries are close to OOM
+_MAX_ROUGH_PREDICTIONS = 4  # of `find_faster`
+_MAX_ROUGH_TRIES = 40  # most of its tries are close to OOM
 
 
 class SearchLimit(NamedTuple):
@@ -500,7 +501,8 @@ class LayoutOptimizer:
                 and pool_entry.work < _LONG_PREDICTION_WORK / 4
             ):
                 self._near_oom.remove(pool_entry)
-                num_found += bool(self._predict(pool_entry, allows_near_oom=True))
+                if self._predict(pool_entry, allows_near_oom=True):
+                    num_found += 1
 
 
 def _is_alternative(known_families: set[tuple[int, ...]], pool_entry: _PendingCandidate) -> bool:

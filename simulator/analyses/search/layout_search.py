@@ -129,7 +129,8 @@ def suggest_first_change(
                 continue
             variant = Variant({LAYOUT_KEYS[name]: value for name, value in values.items()})
             point = predict({**request.changes, **variant.overrides(request.plan)}, FastEstimate())
-            evaluator.work_done += work * bool(point.measures)
+            if point.measures:
+                evaluator.work_done += work
             if is_improvement(point):
                 yield point
 
@@ -210,7 +211,9 @@ def _with_other_draws(search: Search) -> Search:
 
 
 def _get_max_work(request: SearchRequest) -> Count:
-    return _ROUGH_WORK if request.is_rough else inf if request.budget else MAX_WORK
+    if request.is_rough:
+        return _ROUGH_WORK
+    return inf if request.budget else MAX_WORK
 
 
 def _run_search(

@@ -49,24 +49,38 @@ def _list_obstacles(search: Search, prober: Prober) -> list[Obstacle]:
     own = search.own
     num_gpus = request.nodes[-1] * plan.cluster.devices_per_node
     batch = plan.batch.global_
+
+    # The cause shows in the predictions of the leanest layout, and of the plan's own.
     lean = None if plan.rollout else find_leanest_layout(request)
     layouts = [layout_overrides(plan, lean)] if lean else []
-    layouts += [{}] if own.measures and own.devices == num_gpus else []
+    if own.measures and own.devices == num_gpus:
+        layouts.append({})
     try:
         results = [predict(plan.replace(overrides)) for overrides in layouts]
     except RehearsalError as error:
         return [Obstacle("invalid", describe_error(error))]
     obstacle = _find_cause(search, results)
+
+    # OOM advice is the first remedy if it keeps the training as it is, and otherwise the last.
     advice = next(_iter_advice(obstacle, results, prober), None)
-    first, last = (advice, None) if advice and advice.flags else (None, advice)
+    first = last = None
+    if advice and advice.flags:
+        first = advice
+    else:
+        last = advice
+    # A batch that does not divide is the cause if rounding it helps, or if no layout was valid.
     if batch % num_gpus and not first:
         change = {BATCH_KEY: max(round(batch / num_gpus), 1) * num_gpus}
         if (point := _find_fit(prober, change)) or not (results or search.left_out):
             reason = f"{batch:,} samples do not divide among {num_gpus:,} GPUs"
             obstacle = Obstacle("batch does not divide", reason)
             first = obstacle._replace(remedy=format_settings(change), point=point)
-    others = (obstacle._replace(remedy=x, point=p) for x, p in _iter_relaxations(search, prober))
-    return [each for each in (first, *others, last) if each and each.point] or [obstacle]
+    relaxations = [
+        obstacle._replace(remedy=remedy, point=best)
+        for remedy, best in _iter_relaxations(search, prober)
+    ]
+    candidates = (first, *relaxations, last)
+    return [candidate for candidate in candidates if candidate and candidate.point] or [obstacle]
 
 
 def _find_cause(search: Search, results: Sequence[Prediction]) -> Obstacle:
@@ -92,7 +106,9 @@ def _iter_advice(
     for remedy in (remedy for result in results for remedy in iter_remedies(result)):
         flags = {k: v for k, v in remedy.change.items() if k not in LAYOUT_KEYS.values()}
         if flags and (point := _find_fit(prober, flags) or _find_fit(prober, flags, margin=0.0)):
-            text = format_settings(flags) + " (changes the training)" * remedy.changes_training
+            text = format_settings(flags)
+            if remedy.changes_training:
+                text += " (changes the training)"
             yield Obstacle(*obstacle[:2], text, point, {} if remedy.changes_training else flags)
 
 
@@ -117,5 +133,9 @@ def _iter_relaxations(search: Search, prober: Prober) -> Iterator[tuple[str, Swe
 def _find_fit(prober: Prober, changes: Mapping[str, Any], **options: Any) -> SweepPoint | None:
     """Return the best layout after some changes; without a margin, it may be close to OOM."""
     search = prober.search(changes, **options)
-    points = (*search.ranked, *search.risky * ("margin" in options)) if search else ()
+    if not search:
+        return None
+    points = list(search.ranked)
+    if "margin" in options:
+        points += search.risky
     return next(iter(points), None)

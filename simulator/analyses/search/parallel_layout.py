@@ -198,6 +198,8 @@ def num_workers(plan: Plan, nodes: int) -> int:
 def layout_overrides(plan: Plan, layout: Layout) -> dict[str, Any]:
     """Return the plan overrides that apply `layout`; None unsets an inapplicable key."""
     parallelism = plan.parallelism
+
+    # Unset the plan's options that would be invalid with this layout.
     inapplicable_options: set[str] = set()
     if not layout.sequence:
         inapplicable_options.add("async_tensor")
@@ -218,15 +220,21 @@ def layout_overrides(plan: Plan, layout: Layout) -> dict[str, Any]:
         f"parallelism.{name}": None
         for name in sorted(inapplicable_options & parallelism.model_fields_set)
     }
+
+    # Sharding over all replicas, and TP for experts, are what an unset key means. They are written
+    # out only where the library has another default.
     if layout.shard == layout.data * layout.context and not _has_library_default(plan, "shard"):
         overrides[LAYOUT_KEYS["shard"]] = None
     shards_experts = layout.expert_tensor is None and min(layout.tensor, layout.expert) > 1
     if shards_experts and _has_library_default(plan, "expert_tensor"):
         overrides[LAYOUT_KEYS["expert_tensor"]] = layout.tensor
+
+    # The optimizer can step in the backward pass only if each gradient is final at that point.
     is_unsharded = layout.zero < 3 and layout.data * layout.context > 1
     accumulates = plan.batch.global_ > layout.micro * layout.data or layout.pipeline > 1
     if plan.training.optimizer_in_backward and (is_unsharded or accumulates):
         overrides["training.optimizer_in_backward"] = False
+    # By default each data-parallel replica is a worker, so any other count must be stated.
     worker_count = num_workers(plan, layout.nodes)
     if plan.synchronization.spec.has_independent_workers and worker_count != layout.data:
         overrides["synchronization.workers"] = worker_count

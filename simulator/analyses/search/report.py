@@ -114,7 +114,9 @@ def format_title(search: SearchData) -> str:
 
 def list_shown_layouts(search: SearchData, *, explain: bool = False) -> list[SweepPoint]:
     """Return the table's rows. Of layouts that differ only in details, it has the best."""
-    risky = search.risky if explain else search.risky[:1] * _is_risk_worthwhile(search)
+    risky = search.risky
+    if not explain:
+        risky = risky[:1] if _is_risk_worthwhile(search) else ()
     rows: dict[object, SweepPoint] = {}
     for point in filter(None, (*search.points, search.closest, *risky)):
         if point.measures and (label := label_row(search, point)):
@@ -167,12 +169,14 @@ def _conclude(search: SearchData) -> list[str]:
     best, *others = map(Layout.from_point, list_shown_layouts(search))
     name = name_layout(best, others)
     goal = select_goal(request, search.ranked)
-    name += f" on {pluralize(best.nodes, 'node')}" * (len(request.nodes) > 1)
+    if len(request.nodes) > 1:
+        name += f" on {pluralize(best.nodes, 'node')}"
     scope = " that fits safely" if _is_risk_worthwhile(search) else ""
-    scope += " within the limits" if request.limits else ""
+    if request.limits:
+        scope += " within the limits"
     winner = describe_winner(name, search.ranked[0], goal, scope)
-    found = describe_thresholds(search.curves, has_winner=True)
-    return [found, winner] if found else [winner, own]
+    thresholds = describe_thresholds(search.curves, has_winner=True)
+    return [thresholds, winner] if thresholds else [winner, own]
 
 
 def _to_sentence(hint: str) -> str:

@@ -150,9 +150,9 @@ def make_search_request(
     if objective not in OBJECTIVES:
         problem = f"unknown objective '{objective}'; allowed: {', '.join(OBJECTIVES)}"
         issues.append(PlanIssue("objective", problem))
-    issues += iter_run_issues(
-        plan, [name for name in RUN_METRIC_NAMES if name in {objective, *limits}]
-    )
+    # A run's duration, cost or energy needs keys of `[run]`, whether it is the goal or a limit.
+    run_metrics = [name for name in RUN_METRIC_NAMES if name in {objective, *limits}]
+    issues += iter_run_issues(plan, run_metrics)
     if not 0 <= margin < 1:
         problem = f"must be a fraction of GPU memory from 0 to below 1, got {margin:g}"
         issues.append(PlanIssue("margin", problem))
@@ -161,18 +161,19 @@ def make_search_request(
         issues.append(PlanIssue("budget", problem))
     if issues:
         raise PlanError(issues, "the request")
+
+    # `keep` names plan keys, whereas the search works with the fields of `Layout`.
+    pinned = frozenset(name for name, key in LAYOUT_KEYS.items() if key in keep)
     return SearchRequest(
         resolved=plan,
         nodes=tuple(sorted(set(nodes))) if nodes else (plan.cluster.nodes,),
         objective=objective,
-        pinned=frozenset(name for name, key in LAYOUT_KEYS.items() if key in keep),
+        pinned=pinned,
         margin=margin,
         limits=limits,
         library=None if options.any_library else plan.training.library,
         budget=budget,
-        swept=frozenset(
-            name for name, key in LAYOUT_KEYS.items() if key in keep and key in options.swept
-        ),
+        swept=frozenset(name for name in pinned if LAYOUT_KEYS[name] in options.swept),
         other_dispatcher=_choose_other_dispatcher(plan, options),
         changes=changes,
         is_rough=options.is_rough,

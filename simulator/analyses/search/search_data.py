@@ -86,7 +86,7 @@ class Obstacle(NamedTuple):
             return ""
         step = format_quantity(metrics.step_time_s, "s")
         peak = metrics.memory_peak_bytes
-        risk = ", OOM risk" * (metrics.memory_verdict != "yes")
+        risk = "" if metrics.memory_verdict == "yes" else ", OOM risk"
         return f"with {self.remedy}, a layout fits ({step} per step, {format_memory(peak)}{risk})"
 
 

@@ -120,6 +120,8 @@ def _with_placeholder_layout(
 ) -> SearchInput:
     """Replace an invalid layout with a placeholder; raise `error` if none is valid."""
     content, issues = apply_overrides(plan_sections, overrides)
+    if issues:
+        raise error
     pinned_keys = {*map(expand_key, keep)}
     kept_key_sets = [pinned_keys]
     if any(get_by_dotted_key(content, key) for key in _DEPENDENT_KEYS):
@@ -131,7 +133,7 @@ def _with_placeholder_layout(
         for changes in _iter_placeholder_changes(kept_keys)
         for split in _iter_placeholder_splits(content, pinned_keys)
     )
-    for changes in () if issues else attempts:
+    for changes in attempts:
         if plan := build_with_any_batch(content, changes):
             issue = error.faults[0]
             made = {k: v for k, v in changes.items() if v != get_by_dotted_key(content, k)}

@@ -42,7 +42,9 @@ def draw_search(search: SearchData) -> Figure:
         f"{label_row(search, point)}: {name_layout(layout, layouts)}"
         for point, layout in zip(points, layouts, strict=True)
     ]
-    title = format_title(search) + " (incomplete search)" * (not search.is_complete)
+    title = format_title(search)
+    if not search.is_complete:
+        title += " (incomplete search)"
     return draw_curves(search.curves) or draw_rows(title, points, labels)
 
 
@@ -52,7 +54,8 @@ def draw_curves(curves: Curves | None) -> Figure | None:
     cost = list_quantities([])["cost"]
     if not (curves and any(point.is_feasible for point in points)):
         return None
-    return curves.build_view().draw([cost] * (curves.show != "cost" and any(map(cost.get, points))))
+    shows_cost = curves.show != "cost" and any(map(cost.get, points))
+    return curves.build_view().draw([cost] if shows_cost else [])
 
 
 def draw_rows(
@@ -63,10 +66,13 @@ def draw_rows(
 ) -> Figure:
     """Plot step time and memory or, given the limits of a run, its duration and cost."""
     labels = ["\n".join(wrap_paragraphs([label], _LABEL_WIDTH)) for label in labels]
+    # All rows are as tall as the longest label needs.
     lines_per_row = 2 + max((label.count("\n") for label in labels), default=0)
     height = 1.8 + _LINE_HEIGHT * lines_per_row * len(points)
     figure = Figure(figsize=(11.0, height), layout="constrained")
     set_figure_title(figure, title)
+
+    # The two panels share their rows, which are labelled on the left.
     rows = [point.measures for point in points if point.measures]
     if not rows:
         figure.text(0.012, 0.4, "No layout fits.", color=ALERT_COLOUR)

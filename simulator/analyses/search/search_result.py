@@ -121,10 +121,15 @@ class Search(SearchData, Reported):
 
     def to_json(self) -> dict[str, Any]:
         """Return the result as JSON-serializable data, in SI base units."""
+        # The rows include their ranges, which are otherwise predicted only on demand.
         complete_ranges([*self.points, *self.risky])
-        change = self.first_change
         request = self.request
+        first_change = None
+        if change := self.first_change:
+            step_time = change.measures.step_time_s if change.measures else None
+            first_change = {"set": dict(change.settings), "step_time_s": step_time}
         best_cost = self.cost
+        cost_entry = {"cost": best_cost.to_json()} if best_cost else {}
         return {
             "schema_version": SCHEMA_VERSION,
             "title": plan_name(request.plan),
@@ -144,16 +149,12 @@ class Search(SearchData, Reported):
             "left_out": [
                 {"reason": reason, "count": count} for reason, count in self.left_out.items()
             ],
-            "first_change": change
-            and {
-                "set": dict(change.settings),
-                "step_time_s": change.measures and change.measures.step_time_s,
-            },
-            "shared_fabric": self.fabric and build_fabric_json(self.fabric, self),
+            "first_change": first_change,
+            "shared_fabric": build_fabric_json(self.fabric, self) if self.fabric else None,
             "restrictions": [build_restriction_json(item, self) for item in self.restrictions],
             "relaxations": list(self.relaxations),
-            "reason": self.obstacle and self.obstacle.reason,
-            **({"cost": best_cost.to_json()} if best_cost else {}),
+            "reason": self.obstacle.reason if self.obstacle else None,
+            **cost_entry,
             "answer": self.answer,
             "thresholds": [threshold.to_json() for threshold in self.thresholds],
             "assumptions": [*map(asdict, self.assumptions)],

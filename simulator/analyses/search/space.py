@@ -92,7 +92,7 @@ def candidate_recompute_modules(request: SearchRequest) -> list[tuple[str, ...] 
     )
     if not request.library or "recompute" in request.pinned or model.shape is None:
         return candidates
-    attention_modules = ("core_attn",) * has_attention(model)
+    attention_modules = ("core_attn",) if has_attention(model) else ()
     module_sets = (
         [name for name in module_set if has_recompute_module(model, name)]
         for module_set in _MODULE_SETS
@@ -572,11 +572,14 @@ class SearchSpace:
 
     def single_changes(self, layout: Layout) -> Iterator[Layout]:
         """Yield layouts that differ from `layout` in one setting; `stages` may be stale."""
+        # Change the shard group or the ZeRO stage. A new stage may also shard over all replicas.
         groups = self._shard_group_sizes(layout)
         all_replicas = groups[-1]
         for zero, shard in self._supported_shardings(layout, groups):
             if zero == layout.zero or shard in {None, layout.shard, all_replicas}:
                 yield layout._replace(zero=zero, shard=shard)
+
+        # Change one setting of the layers, or else the pipeline, or else the schedule.
         layer_layout = LayerLayout.from_layout(layout)
         changed_layer_layouts = [
             variant
@@ -588,13 +591,15 @@ class SearchSpace:
         for candidate in dict.fromkeys([layer_layout, *changed_layer_layouts]):
             for base_layout in self.pipelines(candidate):
                 has_same_pipeline = _PIPELINE_FIELDS(base_layout) == _PIPELINE_FIELDS(layout)
-                if not has_same_pipeline and candidate != layer_layout:
+                if not has_same_pipeline and candidate != layer_layout:  # these are two changes
                     continue
+                # The DP size may have changed, so the shard group is kept only if it is still
+                # valid and was not the whole DP group.
                 shard_group_sizes = self._shard_group_sizes(base_layout)
-                is_fully_sharded = was_sharded_fully or layout.shard not in shard_group_sizes
-                shard = layout.shard and (
-                    shard_group_sizes[-1] if is_fully_sharded else layout.shard
-                )
+                shard = layout.shard
+                if shard and (was_sharded_fully or shard not in shard_group_sizes):
+                    shard = shard_group_sizes[-1]
+                # The schedule may differ only if nothing else does, or if no pipeline is left.
                 for variant in self.schedules(base_layout._replace(zero=layout.zero, shard=shard)):
                     if (
                         (has_same_pipeline and candidate == layer_layout)

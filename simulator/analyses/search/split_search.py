@@ -218,7 +218,9 @@ class SplitOptimizer:
         is_pinned = "generator_gpus" in request.pinned
         # DP, TP and CP can absorb these factors of the trainer's size; the rest must be PP.
         absorbed_factors = request.plan.batch.global_ * model.shape.heads
-        for gpus in [rollout.gpus] if is_pinned else [0, *list_generator_gpu_counts(cluster)]:
+        # With 0 GPUs of their own, the generators are colocated with the trainer.
+        gpu_counts = [rollout.gpus] if is_pinned else [0, *list_generator_gpu_counts(cluster)]
+        for gpus in gpu_counts:
             staleness = rollout.max_staleness if gpus or not rollout.gpus else 0
             split_plan = with_rollout(plan, gpus=gpus, max_staleness=staleness)
             trainer_gpus = cluster.num_devices - gpus
@@ -293,7 +295,8 @@ class SplitOptimizer:
     def _prune_if_generators_oom(self, split: _Split) -> bool:
         """Return whether the generators fit at no TP size, and count the split as pruned if so."""
         is_oom = split.find_smallest_generators() is None
-        self._state.pruned["splits whose generators do not fit"] += is_oom
+        # Adding 0 also creates the entry, which sets its place among the reported reasons.
+        self._state.pruned["splits whose generators do not fit"] += int(is_oom)
         return is_oom
 
     def _search_trainer(self, split: _Split, search: Callable[[LayoutOptimizer], None]) -> None:

@@ -91,7 +91,7 @@ def read_kineto_trace(
     if events.num_gpus > 1:
         notes.append(f"the process used {events.num_gpus} GPUs; only the busiest was read")
     facts = TracedStep(
-        source="PyTorch profiler" + f", rank {rank}" * (rank is not None),
+        source="PyTorch profiler" if rank is None else f"PyTorch profiler, rank {rank}",
         num_steps=window.num_steps,
         step_time_s=0.0,
         has_step_count=window.is_counted,

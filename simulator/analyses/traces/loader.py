@@ -94,10 +94,14 @@ def _read_directory(directory: Path, num_steps: int | None) -> TracedStep:
                 text = _read_text(path)
                 trace = _parse_trace(_parse_json(text), num_steps) if _is_trace(text) else None
             if isinstance(trace, RankTrace):
-                in_name = _RANK_IN_NAME.search(path.name)
-                rank = int(in_name[1]) if trace.rank is None and in_name else trace.rank or 0
+                rank = trace.rank
+                if rank is None:  # the trace does not state it, but its file name may
+                    in_name = _RANK_IN_NAME.search(path.name)
+                    rank = int(in_name[1]) if in_name else 0
                 traces[rank] = trace
                 num_traces += 1
+
+    # The ranks are combined into one step, so they must all come from the same job.
     if not traces:
         raise InvalidTraceError(
             "is a directory without PyTorch profiler traces", "allowed: *.json and *.json.gz"
@@ -156,7 +160,9 @@ def _parse_trace(document: Any, num_steps: int | None) -> TracedStep | RankTrace
 def _check_times(events: Sequence[dict[str, Any]]) -> None:
     """Reject NaN and infinite times, which would silently corrupt sorts and sums."""
     for event_number, event in enumerate(events, start=1):
-        for time_field in ("ts", "dur") if event.get("ph") in ("X", "B", "E") else ():
+        if event.get("ph") not in ("X", "B", "E"):  # only these phases describe a duration
+            continue
+        for time_field in ("ts", "dur"):
             if not _is_finite(event.get(time_field, 0)):
                 name = str(event.get("name"))
                 value = json.dumps(event[time_field])

@@ -65,18 +65,24 @@ def combine_ranks(traces: Mapping[int, RankTrace]) -> TracedStep:
         notes=tuple(dict.fromkeys(note for step in steps for note in step.notes)),
     )
     if not all(trace.is_complete for trace in ordered):
+        # With kernels missing on any rank, only the step time is known.
         return replace(
             ordered[0].facts,
             source=mean_step.source,
             step_time_s=mean_step.step_time_s,
             notes=mean_step.notes,
         )
+
+    # The rank that joins a collective last waits for no one, so its duration is the transfer time.
+    # What the other ranks spend beyond that is waiting.
     matches = _match_collectives(ordered, mean_step.world_size or len(ranks))
     steps = list(map(_separate_waiting, steps, ordered, matches.transfers))
     means: dict[str, Any] = {
         **{name: fmean(getattr(step, name) for step in steps) for name in _TIME_FIELDS},
         **{name: _mean_by_key([getattr(step, name) for step in steps]) for name in _TABLE_FIELDS},
     }
+
+    # The wait that a rank causes is given per step and per rank, like the other mean times.
     rank_rows = tuple(
         TracedRank(
             rank=rank,

@@ -147,7 +147,8 @@ def _merge_micro_batches(window: StepWindow, update_ends: Sequence[Seconds]) -> 
     if not 0 < num_updates < window.num_steps:
         return window
     counts = f"the trace has {window.num_steps} step markers but {num_updates} optimizer step"
-    counts += "s" * (num_updates > 1)
+    if num_updates > 1:
+        counts += "s"
     # A single update may also mean that loss scaling skipped the others.
     if num_updates == 1 or window.num_steps % num_updates:
         return replace(window, notes=(f"{counts}; if markers are micro-batches, pass --steps",))
@@ -158,7 +159,8 @@ def _place_on_gpu(
     markers: Sequence[tuple[str, Interval]], work: Sequence[TraceEvent]
 ) -> StepWindow:
     """Return the window in which the GPU runs what the marked steps launched."""
-    start, end = markers[0][1][0], max(marker_end for _, (_, marker_end) in markers)
+    _, (start, _) = markers[0]
+    end = max(marker_end for _, (_, marker_end) in markers)
     launches = [(event.launch_time, event) for event in work if event.launch_time is not None]
     launched = [(time, event) for time, event in launches if start <= time <= end]
     if not launched:

@@ -115,14 +115,16 @@ class TraceComparison(Reported):
 
     def to_json(self) -> dict[str, Any]:
         """Return the result as JSON-serializable data, in SI base units."""
-        return {
+        content: dict[str, Any] = {
             "engine": self.prediction.engine,
             "trace": asdict(self.trace),
             "parts": self.rows,
             "kernel_classes": self.kernel_classes,
             "notes": self.notes,
-            **(diagnosis.to_json() if (diagnosis := self._diagnosis) else {}),
         }
+        if diagnosis := self._diagnosis:
+            content |= diagnosis.to_json()
+        return content
 
     @override
     def _draw(self) -> Figure:
@@ -153,9 +155,10 @@ class TraceComparison(Reported):
     @property
     def _heading(self) -> str:
         trace = self.trace
-        steps = f", {'median' if trace.is_median else 'mean'} of {trace.num_steps} steps"
         title = f"{plan_name(self.prediction.plan)} vs. {trace.source}"
-        return title + steps * (trace.num_steps > 1)
+        if trace.num_steps > 1:
+            title += f", {'median' if trace.is_median else 'mean'} of {trace.num_steps} steps"
+        return title
 
     @override
     def _build_report(self, *, explain: bool = False) -> TableReport:
@@ -163,7 +166,8 @@ class TraceComparison(Reported):
         conclusion = [f"A step takes {measured}, against {predicted} predicted."]
         guesses = describe_guesses(get_resolved_plan(self.prediction).source)
         notes = [f"{note[0].upper()}{note[1:]}." for note in self.notes if note not in guesses]
-        for cause in self._diagnosis.explanations[:1] if self._diagnosis else ():
+        if self._diagnosis and self._diagnosis.explanations:
+            cause = self._diagnosis.explanations[0]
             conclusion.append(f"The likeliest cause ({cause.weight:.0%}): {cause.description}.")
             if cause.overrides:
                 notes.append(f"That cause as a plan: {format_set_options(cause.overrides)}")
@@ -192,16 +196,18 @@ class TraceComparison(Reported):
     def _iter_components(self) -> Iterator[tuple[str, Seconds | None, Seconds | None]]:
         """Yield the name, measured time and predicted time of each component of the step."""
         trace = self.trace
-        whole = self._update if self._is_of_one_update else self.prediction
-        yield "step", trace.step_time_s, whole.step_time_s
-        if rescaled_time := whole.rescaled_step_time_s:
+        prediction = self._update if self._is_of_one_update else self.prediction
+        yield "step", trace.step_time_s, prediction.step_time_s
+        if rescaled_time := prediction.rescaled_step_time_s:
             yield "step, rescaled", trace.step_time_s, rescaled_time
-        timers = whole.rollout.step.timers if whole.rollout else {}
+        timers = prediction.rollout.step.timers if prediction.rollout else {}
         for phase, time in trace.phases_s.items():
             yield PHASE_LABELS[phase], time, timers.get(phase)
-        if trace.is_median or trace.phases_s:
+        if trace.is_median or trace.phases_s:  # a log has no breakdown, and RL has its phases
             return
-        predicted = summarize_step(whole)
+
+        # These components add up to the step. None marks one that the trace cannot show.
+        predicted = summarize_step(prediction)
         yield "compute", trace.compute_s, predicted.compute_s
         for kind in _sort_collective_types(trace.exposed_s or {}, predicted.exposed_s):
             measured = None if trace.exposed_s is None else trace.exposed_s.get(kind, 0.0)
@@ -211,6 +217,8 @@ class TraceComparison(Reported):
         if trace.copies_s or predicted.copies_s:
             yield "copies", None if trace.idle_s is None else trace.copies_s, predicted.copies_s
         yield "idle", trace.idle_s, predicted.idle_s
+
+        # These totals include overlapped time. They exclude waiting if several ranks were traced.
         totals = trace.transfer_s or trace.under_way_s
         absent_time = None if trace.exposed_s is None and not totals else 0.0
         for kind in _sort_collective_types(totals, predicted.under_way_s):

@@ -1,1 +1,5 @@
-"""Small training problems with real gradients."""
+"""Small training problems with real gradients.
+
+Start with `problem_protocol`, the interface that each problem implements. `registry` lists the
+problems by name.
+"""

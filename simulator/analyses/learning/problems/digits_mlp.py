@@ -17,7 +17,9 @@ import numpy as np
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray
 
 _DATA_PATH = Path(__file__).with_name("digits.csv.gz")
-_NUM_PIXELS, _HIDDEN_SIZE, _NUM_CLASSES = 65, 16, 10  # one pixel is always 1
+_NUM_PIXELS = 65  # one pixel is always 1
+_HIDDEN_SIZE = 16
+_NUM_CLASSES = 10
 _BLOCK_SIZE = 240  # images per call; larger blocks make BLAS use threads, which is slower
 _MAX_PIXEL_VALUE = 16.0
 _TANH_SATURATION = 20.0  # from here on, tanh is 1 in double precision

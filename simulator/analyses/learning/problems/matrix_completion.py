@@ -13,7 +13,9 @@ import numpy as np
 
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray, segment_sum
 
-_NUM_ROWS, _RANK, _NUM_OBSERVED = 60, 3, 2400  # the matrix is square
+_NUM_ROWS = 60  # the matrix is square
+_RANK = 3
+_NUM_OBSERVED = 2400
 _NOISE_STD = 0.1
 
 

@@ -99,7 +99,8 @@ class PeriodicAveraging:
             parameters[fragment] = self._averages[key]
         model.parameters = parameters
         # Only an average over all workers counts as an update; a group never reaches this count.
-        self._num_fragment_updates += self._num_received[key] == len(self._models)
+        if self._num_received[key] == len(self._models):
+            self._num_fragment_updates += 1
 
     def _group_size(self, step: int) -> int:
         """Return the number of workers that average together after `step`."""

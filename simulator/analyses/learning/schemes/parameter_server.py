@@ -86,7 +86,8 @@ class ParameterServerSGD:
         elif event_type == "add":
             in_flight = self._in_flight[worker]
             # Without a preceding push event, the gradient goes to the server directly.
-            self._apply_push(*(in_flight.popleft() if in_flight else self._pop_gradient(worker)))
+            gradient, version = in_flight.popleft() if in_flight else self._pop_gradient(worker)
+            self._apply_push(gradient, version)
         elif event_type == "take":
             self._complete_pull(worker)
         elif event_type == "push":

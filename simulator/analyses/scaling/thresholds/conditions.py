@@ -159,13 +159,20 @@ def stops_paying(curve: Curve, min_gain: Ratio, *, doubles: bool = False) -> Con
     following = dict(pairwise(x for x in curve.swept if curve.get(x).is_feasible))
 
     def compare(x: float, *, has_range: bool) -> list[float]:
-        larger = x and (2 * x if doubles else following.get(x, 0 if curve.is_count else 2 * x))
+        if doubles or not x:
+            larger = 2 * x
+        elif x in following:
+            larger = following[x]
+        else:  # twice a count may be an invalid value, so 0 marks that there is no comparison
+            larger = 0 if curve.is_count else 2 * x
         if not (larger and curve.get(x).is_feasible and curve.get(larger).is_feasible):
             return []
         before, after = curve.get(x), curve.get(larger)
         gain = after.measures.throughput / before.measures.throughput
+        # The highest gain gives the lowest margin, so the range is reversed.
         gains = error_range(before, after).times(gain)[::-1] if has_range else [gain]
-        excesses = (each ** (1 / log2(larger / x)) - 1 for each in gains)
+        excesses = (ratio ** (1 / log2(larger / x)) - 1 for ratio in gains)  # per doubling
+        # The floor keeps the logarithm finite where a doubling gains nothing.
         return [log((min_gain - 1) / max(excess, (min_gain - 1) / 10)) for excess in excesses]
 
     def bound(x: float) -> tuple[float, float] | None:

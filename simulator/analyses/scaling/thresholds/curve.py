@@ -147,26 +147,27 @@ class Curve:
         # A count that is called safe must be valid, which only a swept one is known to be.
         has_gaps = self.is_count and any(point.reason for point in self.points.values())
         needs_swept = has_gaps and is_cautious and condition.kind == "limit"
+        if not is_above:
+            beyond.reverse()
         last = None
-        for x in (value, *(beyond if is_above else beyond[::-1])):
+        for x in (value, *beyond):
             if (bounds := condition.bound(x)) is None:
                 continue
-            margin = bounds[not is_cautious]
+            margin = bounds[0] if is_cautious else bounds[1]
             if (margin >= 0) != is_cautious:
                 last = x, margin
                 continue
             end = x
             if last and isfinite(margin - last[1]) and not needs_swept:
-                share = last[1] / (last[1] - margin)
-                end = (
-                    last[0] * (x / last[0]) ** share
-                    if x and last[0]
-                    else share * x + (1 - share) * last[0]
-                )
-                end = (
-                    (ceil if is_minimum else floor)(end)
-                    if self.is_count and end < 100
-                    else float(f"{end:.2g}")
-                )
+                last_x, last_margin = last
+                share = last_margin / (last_margin - margin)
+                if x and last_x:  # interpolate on a log scale
+                    end = last_x * (x / last_x) ** share
+                else:
+                    end = share * x + (1 - share) * last_x
+                if self.is_count and end < 100:
+                    end = ceil(end) if is_minimum else floor(end)
+                else:
+                    end = float(f"{end:.2g}")
             return max(end, value) if is_above else min(end, value)
         return None

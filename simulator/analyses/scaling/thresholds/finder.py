@@ -63,11 +63,12 @@ def find_thresholds(
     # A size that is only close to OOM has a note, and leaves the question of scaling as it is.
     if not axis.is_size or any(point.status == "out_of_memory" for point in grid.points.values()):
         findings = on_each(partial(_find_memory_limit, advise=advise, build=build_curve))
-    findings *= any(finding.thresholds for finding in findings)
-    # Automatic micro-batch sizes make peaks cross without meaning.
-    for positions in grid.group(others[:-1]).values() if quantity.name != "peak memory" else ():
-        panel = [curve for curve in curves if curve.position in positions]
-        findings += _find_crossing(panel, quantity.for_ranking(grid.points.values()))
+    if not any(finding.thresholds for finding in findings):
+        findings = []
+    if quantity.name != "peak memory":  # automatic micro-batch sizes make peaks cross by chance
+        for positions in grid.group(others[:-1]).values():
+            panel = [curve for curve in curves if curve.position in positions]
+            findings += _find_crossing(panel, quantity.for_ranking(grid.points.values()))
     is_resource = axis.is_size or axis.keys[0].endswith(_NETWORK_RESOURCES)
     if is_resource and quantity.name in SPEEDS and not findings:
         findings = on_each(partial(_find_knee, is_size=axis.is_size))
@@ -159,9 +160,14 @@ def _pin_checkpointing(curve: Curve, build: Callable[..., Curve]) -> tuple[Curve
 
 def _find_crossing(curves: Sequence[Curve], quantity: Quantity) -> list[Finding]:
     """Find where the best of some curves changes; a lead within a tie does not count."""
+    if len(curves) < 2:
+        return []
+
+    # Follow the leader along the swept values. A curve overtakes it only by leading clearly, after
+    # having trailed clearly at an earlier value.
     overtaken = []
     leader = None
-    for x in curves[0].swept if len(curves) > 1 else ():
+    for x in curves[0].swept:
         ranks = {c: quantity.rank(c.get(x)) for c in curves if quantity.get(c.get(x)) is not None}
         best = min(ranks, key=ranks.__getitem__, default=leader)
         if best and leader in ranks:
@@ -173,6 +179,8 @@ def _find_crossing(curves: Sequence[Curve], quantity: Quantity) -> list[Finding]
         leader = best
     if not overtaken:
         return []
+
+    # Only the first change of leader is solved for, between the two swept values around it.
     curve, rival, x = overtaken[0]
     condition = conditions.beats(curve, rival, quantity)
     good, bad = max(edge for edge in curve.list_edges(condition) if edge[1] < edge[0] <= x)

@@ -66,34 +66,14 @@ def describe_findings(
     """State the thresholds; of many curves, those with the least and the most room."""
     if not (axis := grid.numeric_axis) or not findings:
         return _describe_rows(grid, limits) if limits else []
-    others = [other for other in grid.axes if other is not axis]
     crossings = [finding for finding in findings if finding.kind == "crossing"]
-    sentences = [_describe_crossing(grid, axis, quantity, each) for each in crossings[:1]]
-    if ranked := sorted(
-        (f for f in findings if f.kind != "crossing"), key=_measure_room, reverse=True
-    ):
-        with_value = [finding for finding in ranked[1:] if finding.thresholds]
-        kind = ranked[0].kind
-        named = [ranked[0], *(with_value or ranked[1:])[-1:]]
-        clauses = [_describe_curve(grid, axis, finding, limits) for finding in named]
-        is_alike = len({*clauses}) == len({bool(each.thresholds) for each in ranked}) == 1
-        if others and not (is_alike and ranked[1:]):
-            names = (grid.describe(finding.position, others) for finding in named)
-            clauses = [f"{clause} with {name}" for clause, name in zip(clauses, names, strict=True)]
-            for verb in filter(clauses[0].startswith, _WORDS[kind][1:3]):
-                clauses[1:] = [clause.removeprefix(verb).lstrip() for clause in clauses[1:]]
-        subjects = {"limit": _name_limits(limits), "memory": "it", "knee": "doubling"}
-        if others and any(limit.is_share for limit in limits):
-            subjects["limit"] = subjects["limit"].replace("the best", "each curve's best")
-        sentence = f"{subjects[kind]} {', and '.join(dict.fromkeys(clauses))}."
-        if kind == "knee":
-            gain = f": it then adds under {100 * (MIN_NETWORK_GAIN - 1):.0f} % of throughput."
-            sentence = sentence[:-1] + gain if any(f.thresholds for f in named) else sentence
-        elif not any(finding.holds or finding.thresholds for finding in ranked):
-            sentence += f" {_describe_closest(grid, bind_limits(limits, grid.points.values()))}"
-        elif kind == "limit" and not others:
-            sentence = sentence[:-1] + _describe_margin(grid, axis, limits, named[0])
-        sentences.append(sentence)
+    per_curve = [finding for finding in findings if finding.kind != "crossing"]
+    sentences = []
+    if crossings:
+        sentences.append(_describe_crossing(grid, axis, quantity, crossings[0]))
+    if per_curve:
+        ranked = sorted(per_curve, key=_measure_room, reverse=True)
+        sentences.append(_describe_extreme_curves(grid, axis, limits, ranked))
     if not all(finding.is_only for finding in findings):
         sentences.append("That changes again further on.")
     return [_capitalize(sentence.strip()) for sentence in sentences]
@@ -115,6 +95,42 @@ def _measure_room(finding: Finding) -> float:
     return -first.value if first.is_minimum else first.value
 
 
+def _describe_extreme_curves(
+    grid: SweepGrid, axis: SweepAxis, limits: Sequence[Limit], ranked: Sequence[Finding]
+) -> str:
+    """Return one sentence on the first and the last of some findings of the same kind."""
+    others = [other for other in grid.axes if other is not axis]
+    kind = ranked[0].kind
+    # The second curve is the last one that has a threshold, if any has.
+    with_value = [finding for finding in ranked[1:] if finding.thresholds]
+    named = [ranked[0], *(with_value or ranked[1:])[-1:]]
+    clauses = [_describe_curve(grid, axis, finding, limits) for finding in named]
+
+    # The clauses name their curves unless all say the same, and do not repeat a shared verb.
+    is_alike = len({*clauses}) == len({bool(finding.thresholds) for finding in ranked}) == 1
+    if others and not (is_alike and ranked[1:]):
+        names = (grid.describe(finding.position, others) for finding in named)
+        clauses = [f"{clause} with {name}" for clause, name in zip(clauses, names, strict=True)]
+        for verb in filter(clauses[0].startswith, (_WORDS[kind].minimum, _WORDS[kind].maximum)):
+            clauses[1:] = [clause.removeprefix(verb).lstrip() for clause in clauses[1:]]
+
+    subjects = {"limit": _name_limits(limits), "memory": "it", "knee": "doubling"}
+    if others and any(limit.is_share for limit in limits):
+        subjects["limit"] = subjects["limit"].replace("the best", "each curve's best")
+    statement = f"{subjects[kind]} {', and '.join(dict.fromkeys(clauses))}"
+
+    # The ending says what a knee means, how close a miss is, or which value is safe.
+    if kind == "knee":
+        if any(finding.thresholds for finding in named):
+            percentage = 100 * (MIN_NETWORK_GAIN - 1)
+            return f"{statement}: it then adds under {percentage:.0f} % of throughput."
+    elif not any(finding.holds or finding.thresholds for finding in ranked):
+        return f"{statement}. {_describe_closest(grid, bind_limits(limits, grid.points.values()))}"
+    elif kind == "limit" and not others:
+        return statement + _describe_margin(grid, axis, limits, named[0])
+    return f"{statement}."
+
+
 def _describe_curve(
     grid: SweepGrid, axis: SweepAxis, finding: Finding, limits: Sequence[Limit] = ()
 ) -> str:
@@ -134,7 +150,9 @@ def _describe_curve(
         if text and not each.is_minimum and finding.holds:  # the same end, with a remedy
             text += f", or {value} with {_format_remedy(each.changes, finding)}"
         else:
-            text += " and " * bool(text) + (words.minimum if each.is_minimum else words.maximum)
+            if text:
+                text += " and "
+            text += words.minimum if each.is_minimum else words.maximum
             text += f" {value}"
             if finding.kind != "limit":
                 text += format_range(axis, finding, each)
@@ -260,7 +278,7 @@ def _describe_crossing(
 ) -> str:
     *panels, curves = (other for other in grid.axes if other is not axis)
     winner, rival = (grid.describe(each, [curves]) for each in (finding.position, finding.rival))
-    place = f"With {grid.describe(finding.position, panels)}, " * bool(panels)
+    place = f"With {grid.describe(finding.position, panels)}, " if panels else ""
     better = "lower" if quantity.best == "lowest" else "higher"
     return (
         f"{place}the {quantity.name} is {better} with {winner} than with {rival}"
