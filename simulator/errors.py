@@ -92,7 +92,8 @@ class PlanError(RehearsalError):
     @override
     def __str__(self) -> str:
         """List the errors, one per line, followed by their count."""
-        count_text = f"{len(self.faults)} problem{'s' * (len(self.faults) != 1)}"
+        noun = "problem" if len(self.faults) == 1 else "problems"
+        count_text = f"{len(self.faults)} {noun}"
         lines = [issue.format(self.source) for issue in self.faults]
         return "\n".join([*lines, f"{count_text} in {self.source or 'the plan'}"])
 

@@ -5,6 +5,10 @@ usage or plan; 3 infeasible; 4 expectation failed; 5 missing optional dependency
 143 SIGTERM; 129 SIGHUP.
 
 Every command imports its dependencies when it runs, so that `--help` stays fast.
+
+Start with `program`, the entry point, and `commands`, which lists the subcommands. Most of those
+have a module of their name; `predict` is the default. `options` and `command_io` hold what they
+share.
 """
 
 import sys

@@ -67,7 +67,9 @@ def capture(source: str, out: Path, **options: Any) -> None:
     repository id of a transformers or diffusers model. Neither a GPU nor the weights
     are needed.
     """
-    check_output_paths([source.partition(".py:")[0] + ".py" * (".py:" in source)], out)
+    stem, separator, _ = source.partition(".py:")
+    source_path = f"{stem}.py" if separator else source
+    check_output_paths([source_path], out)
     # Imported by name, because `calibration` is a layer above `simulator`.
     capturing = import_module("rehearsal.calibration.capture.capturing")
     captured = capturing.capture(source, **options)

@@ -36,12 +36,14 @@ def init(name: str | None, is_list: bool) -> None:
         raise click.UsageError(
             f"unknown example '{name}'; {suggestion}`simulate init --list` lists the examples"
         )
-    source, target = examples[stem], Path(stem + examples[stem].suffix)
+    source = examples[stem]
+    target = Path(stem + source.suffix)
     if target.exists() or target.is_symlink():
         raise click.UsageError(f"{target} already exists and was not overwritten")
     is_plan = source.suffix == ".toml"
-    for file in _referenced_files(source) if is_plan else ():
-        _copy_example_file(file, file.relative_to(PLANS_DIR))
+    if is_plan:
+        for file in _referenced_files(source):
+            _copy_example_file(file, file.relative_to(PLANS_DIR))
     _copy_example_file(source, target)
     click.echo(f"next: {'simulate' if is_plan else 'jupyter lab'} {target}", err=True)
 

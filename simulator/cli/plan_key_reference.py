@@ -100,7 +100,10 @@ def _format_section(title: str, section_name: str, schema: Mapping[str, Any]) ->
         for key, value in schema["properties"].items()
         if f"{section_name}.{key}" not in SECTIONS  # a table of its own
     ]
-    paragraphs = [f"## {title}", *([description] if description else []), "\n".join(_TABLE_HEADER)]
+    paragraphs = [f"## {title}"]
+    if description:
+        paragraphs.append(description)
+    paragraphs.append("\n".join(_TABLE_HEADER))
     return "\n\n".join(paragraphs) + "\n" + "\n".join(key_rows) + "\n"
 
 
@@ -109,11 +112,12 @@ def _format_key_row(
 ) -> str:
     description = value["description"]
     if section_name == "synchronization" and (schemes := schemes_accepting(key)):
-        functions = ", or a function" * (key in FUNCTION_KEYS)
+        functions = ", or a function" if key in FUNCTION_KEYS else ""
         description += f" Only with scheme {_format_code_list(schemes)}{functions}."
     dotted_key = f"{section_name}.{key}"
     if aliases := [name for name in ALIASES.get(dotted_key, ()) if name != usual_name(dotted_key)]:
-        description += f" Alias{'es' * (len(aliases) > 1)}: {_format_code_list(aliases)}."
+        noun = "Aliases" if len(aliases) > 1 else "Alias"
+        description += f" {noun}: {_format_code_list(aliases)}."
     if dotted_key in USUAL_NAMES:
         description += f" Stored name: `{key}`."
     allowed = [*_iter_allowed_values(value)]

@@ -199,8 +199,7 @@ def validate(  # noqa: PLR0913, PLR0917 - one parameter per option
     if profile and not shrink:
         raise click.UsageError("--profile requires --shrink; else set cluster.device")
     if shrink and options["network"] == "emulated":
-        unused = ["dry_run", "library", "trace", "profile", "device", "backend", "module", "data"]
-        _reject_with(_EMULATED_FLAGS, [*unused, *["compute"] * (options["compute"] == "real")])
+        _reject_with(_EMULATED_FLAGS, _list_unused_in_emulation(options["compute"]))
         _validate_emulated(plans, changes, over, (csv, plot), options | {"as_json": as_json})
         return
     if over or csv or plot:
@@ -285,6 +284,14 @@ def _is_explicit_option(name: str) -> bool:
 def _is_first_process() -> bool:
     """Whether this process prints the results; under torchrun or srun, only rank 0 does."""
     return bool(_import_backend("processes.launch").is_first_process())
+
+
+def _list_unused_in_emulation(compute: str) -> list[str]:
+    """Return the options of `validate` that do not apply to a comparison on an emulated network."""
+    unused = ["dry_run", "library", "trace", "profile", "device", "backend", "module", "data"]
+    if compute == "real":
+        unused.append("compute")
+    return unused
 
 
 def _reject_with(flag: str, names: Sequence[str]) -> None:

@@ -59,14 +59,13 @@ def _format_medians(report: Any) -> str:
     # The last column is left-aligned, like the first.
     table_lines = align_columns([row[:3] for row in table_rows], num_left=1)
     lines = [f"{line}  {row[3]}" for line, row in zip(table_lines, table_rows, strict=True)]
-    return "\n".join(
-        [
-            *lines,
-            "",
-            *([accuracy_text, ""] if (accuracy_text := report.regimes_text()) else []),
-            report.coverage_text(),
-            "",
-            ("median: median of |predicted / measured - 1| over rows not used for fitting."),
-            f"For details, run `simulate score FILE` on a file in {scoring.PUBLISHED_DIR}",
-        ]
-    )
+    lines.append("")
+    if accuracy_text := report.regimes_text():
+        lines += [accuracy_text, ""]
+    lines += [
+        report.coverage_text(),
+        "",
+        "median: median of |predicted / measured - 1| over rows not used for fitting.",
+        f"For details, run `simulate score FILE` on a file in {scoring.PUBLISHED_DIR}",
+    ]
+    return "\n".join(lines)

@@ -170,4 +170,5 @@ def search(  # noqa: PLR0913, PLR0917 - one parameter per option
     if result.is_interrupted or not has_ranges:
         raise KeyboardInterrupt
     if not result.best:
-        raise Infeasible("the search found no layout" + " within the limits" * bool(within))
+        scope = " within the limits" if within else ""
+        raise Infeasible(f"the search found no layout{scope}")

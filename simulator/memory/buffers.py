@@ -104,10 +104,10 @@ def _build_sharded_table(
             for padded_segment, segment in zip(padded, segments, strict=True)
         )
     savings, num_params = _grad_sharding_savings(plan, sharding, stages)
-    # Gradients that accumulate unsharded replace their shards and are reduced in place. `and`
-    # avoids the division if there are no sharded parameters.
+    # Gradients that accumulate unsharded replace their shards and are reduced in place. The
+    # condition avoids the division if there are no sharded parameters.
     held_sizes = [
-        savings * (segment.unsharded_grads and segment.unsharded_grads / num_params)
+        savings * (segment.unsharded_grads / num_params) if segment.unsharded_grads else 0.0
         for segment in segments
     ]
     live_buffers: Iterable[LiveBuffers | None] = [None] * len(segments)
@@ -185,7 +185,8 @@ def _iter_retained_bytes(
     for layer in lowered.stage.layers:
         layer_bytes = 0.0
         if is_fsdp_block(plan, layer) and layer.has_backward and layer.frozen_operators:
-            layer_bytes = 2 * block_input_bytes(layer, plan.shard_spec) * has_hooks
+            if has_hooks:  # they keep the block's input and its gradient alive
+                layer_bytes = 2 * block_input_bytes(layer, plan.shard_spec)
         elif (retains_all or (layer.role == "head" and has_root)) and not layer.tied_to:
             num_params = count_layer_params(layer, parallelism.tensor, 1, is_tied_copy=False)
             layer_bytes = plan.dtype_bytes * num_params
@@ -270,7 +271,9 @@ def _iter_live_buffers(
         prefetched = map(get_gathered_unit, segments[index + 1 : index + 1 + sharding.prefetch])
         prefetched_bytes = param_bytes * sum(ahead.num_gathered_params for ahead in prefetched)
         base_bytes = sizes[index] - grad_bytes * max(unit.num_params, previous_params)
-        resharded_bytes = param_bytes * unit.num_gathered_params * unit.reshard_after_forward
+        resharded_bytes = 0.0
+        if unit.reshard_after_forward:
+            resharded_bytes = param_bytes * unit.num_gathered_params
         during_compute = base_bytes + grad_bytes * previous_params - param_bytes * unit.num_params
         during_reduce = base_bytes + grad_bytes * unit.num_params - resharded_bytes
         if is_fsdp1:  # autograd first concatenates the gradients of the flat parameter's views

@@ -90,13 +90,13 @@ def size_zero_buffers(plan: ResolvedPlan, stages: tuple[LoweredStage, ...]) -> Z
     if zero == 3:
         norm = 8 * largest / plan.parallelism.num_replicas
         return ZeroBuffers(bucket, 0.0, min(bucket, size * num_params), norm)
-    buckets = bucket * (1 + plan.synchronization.overlap)
+    buckets = 2 * bucket if plan.synchronization.overlap else bucket
     norm = 8 * min(largest, num_updated)
     message = min(max(bucket, size * largest), size * num_params)
     if plan.training.has_cpu_optimizer:
         return ZeroBuffers(size * largest, buckets, message, norm)
     partition = size * max(num_updated, largest)
-    shard = size * num_updated * (zero == 2)
+    shard = size * num_updated if zero == 2 else 0.0
     return ZeroBuffers(0.0, buckets, message, norm, partition, shard)
 
 
@@ -128,11 +128,13 @@ def build_zero_table(
             for weight_bytes, layer_sizes in zip(gathered, grads, strict=True)
         ]
         runs = (list(run) for _, run in groupby(range(len(layers)), live.__getitem__))
-        parts = [((run[0], run[-1]), reserved_bytes, True, live[run[0]]) for run in runs]
-        return [*(parts if action.kind == "F" else reversed(parts))]
+        parts: list[SegmentFields] = [
+            ((run[0], run[-1]), reserved_bytes, True, live[run[0]]) for run in runs
+        ]
+        return parts if action.kind == "F" else parts[::-1]
 
     # The micro-batches between the first and the last need no more than the last.
-    actions = (each for each in rank_schedule if each.microbatch in {0, last})
+    actions = (action for action in rank_schedule if action.microbatch in {0, last})
     segments = ((action, fields) for action in actions for fields in split_pass(action))
     return SegmentTable.build(*zip(*segments, strict=True))
 
@@ -149,14 +151,20 @@ def _iter_grad_buffers(
     has_buckets = zero == 1 and microbatch > 0  # otherwise the first gradient allocates them
     for index, layer in enumerate(layers):
         is_reducing = zero > 1 and layer.is_block and plan.grad_dtype_bytes * num_ready > bucket
-        before = held + sizes.buckets * (has_buckets or index < len(layers) - 1)
+        before = held
+        if has_buckets or index < len(layers) - 1:
+            before += sizes.buckets
+        during = before + sizes.message if is_reducing else before
         after = held + sizes.buckets
-        if index == 0 and zero > 1:  # offloading takes a gradient's norm once it is reduced
-            after += max(sizes.message, sizes.norm * plan.training.has_cpu_optimizer)
-            after += sizes.partition - sizes.shard * (microbatch == 0)
+        if index == 0 and zero > 1:
+            # Offloading takes a gradient's norm once it is reduced.
+            norm_bytes = sizes.norm if plan.training.has_cpu_optimizer else 0.0
+            after += max(sizes.message, norm_bytes)
+            after += sizes.partition - sizes.shard if microbatch == 0 else sizes.partition
         elif index == 0 and microbatch == last:  # the bucket frees gradients
-            after += max(sizes.partition - bucket, sizes.message * (sizes.message > bucket))
-        yield before, before + sizes.message * is_reducing, after
+            oversized_message = sizes.message if sizes.message > bucket else 0.0
+            after += max(sizes.partition - bucket, oversized_message)
+        yield before, during, after
         num_ready -= counts[layer]
 
 
@@ -184,5 +192,6 @@ def _estimate_gathered_bytes(
         total_bytes += weights[layer]
         prefetched_bytes = min(total_bytes, size * (MAX_LIVE_PARAMS + excess))
         gathered.append(max(prefetched_bytes, saved_bytes + weights[layer]))
-        saved_bytes += saves_experts * size * layer.expert_parameters / (tp_size * ep_size)
+        if saves_experts:
+            saved_bytes += size * layer.expert_parameters / (tp_size * ep_size)
     return gathered, max(weights.values())

@@ -93,7 +93,7 @@ def iter_fsdp2_buffers(
     for action, group in groupby(
         zip(segments, held_sizes, strict=True), lambda pair: pair[0].action
     ):
-        excess = table_excess * (action.microbatch > 0)
+        excess = table_excess if action.microbatch > 0 else 0.0
         parts = [
             (segment, sharding.param_dtype_bytes * segment.gathered_params + held_bytes + excess)
             for segment, held_bytes in group
@@ -106,7 +106,8 @@ def iter_fsdp2_buffers(
             flat_bytes = _flat_buffer_bytes(sharding, get_gathered_unit(segment))
             during_copy_out = base_bytes + kept_bytes + flat_bytes
             kept_bytes = flat_bytes or kept_bytes
-            yield LiveBuffers(*(base_bytes + kept_bytes,) * 3, during_copy_out)
+            live_bytes = base_bytes + kept_bytes
+            yield LiveBuffers(live_bytes, live_bytes, live_bytes, during_copy_out)
 
 
 def _iter_backward_buffers(
@@ -143,7 +144,8 @@ def _iter_backward_buffers(
             during_reduce += (param_bytes + grad_bytes) * unit.num_params
             during_reduce -= param_bytes * unit.num_gathered_params + reduce_input_bytes
             if divides_experts:
-                during_reduce += (1 + is_shard_copied) * grad_bytes * unit.num_expert_params
+                num_copies = 2 if is_shard_copied else 1
+                during_reduce += num_copies * grad_bytes * unit.num_expert_params
             if sharding.num_shard_replicas > 1 and keeps_shards:
                 kept_bytes += _grad_shard_bytes(sharding, unit)
         during_copy_out = before_prefetch + _flat_buffer_bytes(sharding, gathered)
@@ -205,8 +207,10 @@ def _flat_buffer_bytes(sharding: ShardingConfig, unit: ShardingUnit) -> Bytes:
 
 def _expert_buffer_bytes(sharding: ShardingConfig, unit: ShardingUnit) -> Bytes:
     """Return the size of the experts' all-gather output. Unsharded experts are only cast."""
+    if sharding.num_expert_shards <= 1:
+        return 0.0
     num_params = unit.num_expert_params + unit.num_frozen_expert
-    return sharding.param_dtype_bytes * num_params * (sharding.num_expert_shards > 1)
+    return sharding.param_dtype_bytes * num_params
 
 
 def _grad_shard_bytes(sharding: ShardingConfig, unit: ShardingUnit) -> Bytes:

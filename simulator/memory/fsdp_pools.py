@@ -47,14 +47,15 @@ def estimate_fsdp_reserve(
     units = list(dict.fromkeys(span.unit for span in spans))
     sizes = [sharding.param_dtype_bytes * (u.num_gathered_params + u.padding) for u in units]
     # In an expandable segment, the head takes the place of the slightly smaller embedding.
-    gather_pool = _sum_cached((plan.training.expandable_segments and sizes[:-1]) or sizes)
+    reuses_embedding = plan.training.expandable_segments and len(sizes) > 1
+    gather_pool = _sum_cached(sizes[:-1] if reuses_embedding else sizes)
     reference_pool = whole_reference_bytes(plan)
     steady_bytes = states.weights + states.optimizer + resident.dispatcher.tensors
     is_deferred = not sharding.reduces_every_microbatch
     if plan.has_dtensor_parameters:
-        prefetched_bytes = sizes[len(sizes) // 2] * (len(units) > 1)  # one block
-        # The buffers count only what unsharded gradients take beyond their shards.
-        steady_bytes += states.gradients * is_deferred
+        prefetched_bytes = sizes[len(sizes) // 2] if len(units) > 1 else 0.0  # one block
+        if is_deferred:  # the buffers count only what unsharded gradients take beyond their shards
+            steady_bytes += states.gradients
     else:
         grad_sizes = [sharding.grad_dtype_bytes * unit.num_params for unit in units]
         gather_pool += sum(grad_sizes) + max(grad_sizes) if is_deferred else _sum_cached(grad_sizes)

@@ -74,7 +74,7 @@ def _size_module_pool(tracker: MemoryTracker, schedule: RankSchedule) -> tuple[B
         graphed_bytes = sum(op.saved_bytes(spec) for op, spec in graphed)
         # Checkpointing is taken to discard the same share inside and outside the graphs.
         all_bytes = saved_activation_bytes(layer, shard, "none")
-        saved[layer] = graphed_bytes and memory.saved * graphed_bytes / all_bytes
+        saved[layer] = memory.saved * graphed_bytes / all_bytes if graphed_bytes else 0.0
         static[layer] = block_input_bytes(layer, shard)
         cp_method = plan.layer_settings(layer).context_method
         for op, spec in graphed:

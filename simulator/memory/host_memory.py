@@ -83,10 +83,12 @@ def rank_host_memory(job: ScheduledPlan, rank: int) -> HostMemory:
     num_updated *= training.cpu_update_fraction
     # Without master weights, offloaded parameters are the optimizer's own copy.
     is_shared = training.offload_parameters and precision != "fp32"
+    if not is_shared:
+        state_bytes += get_dtype_bytes(precision)
     return HostMemory(
-        weights=weight_bytes * training.offload_parameters,
+        weights=weight_bytes if training.offload_parameters else 0.0,
         gradients=num_updated * get_dtype_bytes(precision),
-        optimizer=num_updated * (state_bytes + get_dtype_bytes(precision) * (not is_shared)),
+        optimizer=num_updated * state_bytes,
         activations=_peak_offloaded_activations(job, rank),
     )
 

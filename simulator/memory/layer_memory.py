@@ -93,23 +93,30 @@ def get_layer_memory(plan: ResolvedPlan, layer: Layer, recompute: str | None = N
         loss=get_loss_setup(plan),
     )
     memory = estimate(layer, shard)
-    if _has_placeholder_grads(plan, layer):
+
+    if _has_placeholder_grads(plan, layer):  # its GEMMs accumulate into the gradient buffer
         memory = memory._replace(weight_grad=0.0, backward_peak=memory.activation_grads)
     if training.offload_activations and layer.is_block:
         memory = memory._replace(saved=0.0, recomputed=memory.recomputed + 2 * memory.saved)
     elif shard.experts.load_imbalance > 1:
+        # A different GPU is the busiest in each MoE layer, so saved tensors add up at a milder,
+        # pooled imbalance. The excess of the full imbalance counts only while this layer runs.
         pooled = estimate(layer, _with_pooled_imbalance(plan, shard))
         memory = memory._replace(
             saved=pooled.saved,
             saved_for_wgrad=pooled.saved_for_wgrad,
             recomputed=memory.recomputed + memory.saved - pooled.saved,
         )
+
+    # Some frameworks keep the autograd graph from the input-gradient to the weight-gradient pass.
     splits_backward = SCHEDULES[plan.parallelism.schedule].splits_backward
     if splits_backward and plan.traits.retains_graph_for_wgrad and layer.has_backward:
         block = layer if layer.is_block else plan.built_model.first_block
         hidden_bytes = block_input_bytes(block, shard)
         retained_bytes = retained_graph_bytes(layer, shard, memory.saved, hidden_bytes)
         memory = memory._replace(saved_for_wgrad=max(memory.saved_for_wgrad, retained_bytes))
+
+    # A single replica has no all-gather buffers, so the fetched weights count as working memory.
     if training.offload_parameters and plan.parallelism.num_replicas == 1:
         weight_bytes = 2 * weight_shard_bytes(plan, layer)
         memory = memory._replace(

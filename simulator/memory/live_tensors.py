@@ -149,7 +149,9 @@ def _iter_captured_snapshots(
         assert buffers
         first_layer, last_layer = layer_range or (0, len(layers) - 1)
         indices = range(first_layer, last_layer + 1)
-        for index in indices if action.kind == "F" else reversed(indices):
+        if action.kind != "F":
+            indices = indices[::-1]
+        for index in indices:
             layer = layers[index]
             memory = tracker.layer_memory[layer]
             measurements = layer.measurements
@@ -228,7 +230,7 @@ def _iter_snapshots(
             keeps_grads = layer in new_grad_bytes or not (segment.has_separate_wgrads or has_grads)
             # Autograd adds the two gradients of a tied table into a third tensor.
             is_table = layer.role == "embedding" and not (layer.measurements or layer.is_vision)
-            tied_sum_bytes = pending_tied_grads * is_table
+            tied_sum_bytes = pending_tied_grads if is_table else 0.0
             for peak, buffer_bytes in (
                 (peaks.loss, buffers.before_prefetch),
                 (peaks.allocating if keeps_grads else peaks.accumulating, buffers.during_compute),
@@ -312,7 +314,7 @@ def _backward_peaks(plan: ResolvedPlan, layer: Layer, new_grad_bytes: Bytes) -> 
     cp_method = plan.layer_settings(layer).context_method
     # DTensor computes a table's gradient for the whole vocabulary, then copies out its shard.
     is_table_sharded = parallelism.tensor > 1 and plan.has_dtensor_parameters
-    table_grads = 1 + parallelism.tensor * is_table_sharded
+    table_grads = 1 + parallelism.tensor if is_table_sharded else 1
     accumulating_peaks = list(_iter_operator_memory(layer, shard, cp_method, logits, table_grads))
     loss = accumulating_peaks.pop(0) if logits.temporaries else None
     total_wgrad_bytes = sum(peak.wgrad_bytes for peak in accumulating_peaks)
@@ -341,7 +343,9 @@ def _iter_operator_memory(
 
     `table_grads` is the peak of an embedding's backward pass, in units of its weight gradient.
     """
-    residual_bytes = layer.is_block * shard.dtype_bytes * shard.samples * layer.output_elements
+    residual_bytes = 0.0
+    if layer.is_block:
+        residual_bytes = shard.dtype_bytes * shard.samples * layer.output_elements
     freed_bytes = 0.0
     operators = list(iter_operator_shards(layer, shard))
     for index, (operator, operator_shard) in enumerate(reversed(operators)):
@@ -357,4 +361,7 @@ def _iter_operator_memory(
         else:
             transient_bytes = max(transient_bytes - logits.chunking_savings, 0.0)
         yield _OperatorBackwardMemory(freed_bytes, transient_bytes, wgrad_bytes)
-        freed_bytes += operator.saved_bytes(operator_shard) + logits.extra_saved * (index == 0)
+        saved_bytes = operator.saved_bytes(operator_shard)
+        if index == 0:
+            saved_bytes += logits.extra_saved
+        freed_bytes += saved_bytes

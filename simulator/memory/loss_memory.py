@@ -118,8 +118,10 @@ def logits_memory(
         elif setup.is_dtensor and shard.tp_size > 1:
             transient_bytes = transient_bytes + loss_bytes * logits_per_chunk
         local_logits = logits_per_chunk * (shard.tp_size if setup.is_gathered else 1)
-        is_cast = shard.dtype_bytes < loss_bytes
-        forward_temporaries = (shard.dtype_bytes + is_cast * _FP32_BYTES) * local_logits
+        bytes_per_logit = shard.dtype_bytes
+        if shard.dtype_bytes < loss_bytes:  # the loss casts the logits
+            bytes_per_logit += _FP32_BYTES
+        forward_temporaries = bytes_per_logit * local_logits
     declared_bytes = _FP32_BYTES * (min_fp32_copies - 1) * num_logits
     return LogitsMemory(
         extra_saved=(size_factor - 1) * loss.saved_bytes(shard),
@@ -145,13 +147,15 @@ def evaluation_logits_bytes(plan: ResolvedPlan, head: Layer) -> Bytes:
     skips_logits = plan.model.kernels == "liger" and tool and tool.evaluates_with_liger_loss
     has_liger_loss = shape.has_liger and plan.model.loss_chunks is None
     # An unfused loss holds the logits, their fp32 cast and, unless chunked, the log-softmax.
-    upcast_size = _FP32_BYTES + shard.dtype_bytes * (shard.dtype_bytes < _FP32_BYTES)
+    upcast_size = _bytes_with_fp32_copy(shard)
     if shape.has_fused_loss and (skips_logits or not has_liger_loss):
         size = shard.dtype_bytes / shape.loss_chunks
     elif shape.loss_chunks > 1 and not has_liger_loss:  # Transformers returns all logits
         size = upcast_size / (1 if shape.hf_implementation else shape.loss_chunks)
+    elif shape.upcasts_logits:
+        size = upcast_size + _FP32_BYTES
     else:
-        size = upcast_size + _FP32_BYTES * shape.upcasts_logits
+        size = upcast_size
     linear = find_logits(head)
     num_shards = 1 if get_loss_setup(plan).is_gathered else shard.tp_size
     return size * shard.samples * linear.rows_per_sample * linear.out_features / num_shards
@@ -174,6 +178,13 @@ def objective_loss_bytes(head: Layer, shard: ShardSpec, setup: LossSetup) -> tup
     return share * loss.held_bytes, share * loss.peak_bytes
 
 
+def _bytes_with_fp32_copy(shard: ShardSpec) -> Bytes:
+    """Return the bytes of an element that exists both in the compute dtype and in fp32."""
+    if shard.dtype_bytes < _FP32_BYTES:
+        return _FP32_BYTES + shard.dtype_bytes
+    return _FP32_BYTES
+
+
 def _objective_logits_memory(
     head: Layer, loss: ObjectiveLoss, shard: ShardSpec, setup: LossSetup
 ) -> LogitsMemory:
@@ -188,12 +199,13 @@ def _objective_logits_memory(
     hidden_elements = num_tokens * linear.in_features
     weight_elements = 0.0 if linear.is_frozen else linear.in_features * columns
     # Both gradients are accumulated in fp32, and then cast.
-    bytes_per_element = _FP32_BYTES + shard.dtype_bytes * (shard.dtype_bytes < _FP32_BYTES)
+    grad_bytes = _bytes_with_fp32_copy(shard) * (hidden_elements + weight_elements)
+    extra_saved = 0.0
+    if linear.is_frozen:  # the scored hidden states are a copy, which a frozen head saves too
+        extra_saved = shard.dtype_bytes * hidden_elements / shard.sp_size
     return LogitsMemory(
-        # The scored hidden states are a copy, which a frozen head saves too.
-        extra_saved=shard.dtype_bytes * hidden_elements / shard.sp_size * linear.is_frozen,
-        temporaries=_tile_bytes(linear, shard)
-        + bytes_per_element * (hidden_elements + weight_elements),
+        extra_saved=extra_saved,
+        temporaries=_tile_bytes(linear, shard) + grad_bytes,
         chunking_savings=shard.dtype_bytes * num_tokens * columns,
     )
 

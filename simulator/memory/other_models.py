@@ -150,6 +150,7 @@ def find_evaluation_peak(
 ) -> MemorySnapshot:
     """Return a rank's peak in evaluation, which gathers weights as its first forward passes do."""
     plan = job.resolved
+    # Find each layer's working memory at the evaluation batch size. No activations are saved.
     size = job.resolved.batch.evaluation or 1
     batch = plan.batch.with_derived(micro=size, global_=size * plan.parallelism.data)
     evaluated = replace(plan, source=plan.source.model_copy(update={"batch": batch}))
@@ -157,6 +158,8 @@ def find_evaluation_peak(
     if (head := job.stages[-1].stage.layers[-1]) in working:
         working[head] += evaluation_logits_bytes(evaluated, head)
         working[head] += objective_bytes_by_stage(evaluated, job.stages).get(len(job.stages) - 1, 0)
+
+    # Each segment of the first forward pass peaks in its largest layer, on top of its buffers.
     snapshots = []
     for segment in build_segment_table(plan, job.schedule[rank], stages).iter_segments():
         if segment.action.kind != "F" or segment.action.microbatch > 0:

@@ -244,7 +244,9 @@ def _find_rank_peak(
         evaluation = find_evaluation_peak(job, rank, rank_stages)
         # `zero_grad` frees neither DDP's buckets nor the flat shards of DeepSpeed's ZeRO-3.
         is_flat = plan.traits.keeps_gradient_partitions and plan.parallelism.zero == 3
-        num_freed = sum(s.num_params for s in rank_stages) * (frees_gradients(plan) and not is_flat)
+        num_freed = 0.0
+        if frees_gradients(plan) and not is_flat:
+            num_freed = sum(lowered.num_params for lowered in rank_stages)
         freed_bytes = min(plan.grad_dtype_bytes * num_freed, resident.states.gradients)
         idle = resident._replace(grad_copy_bytes=None)
         memory, highest = _build_breakdown(idle, evaluation, freed_bytes, profile)
@@ -324,7 +326,8 @@ def _workspace_bytes(job: ScheduledPlan) -> dict[tuple[Layer, PassKind], Bytes]:
         dgrad = largest(conv.backward_input(shard) for conv in convs)
         wgrad = largest(conv.backward_weight(shard) for conv in convs)
         if layer.role == "block" and plan.layer_settings(layer).recompute == "full":
-            dgrad = max(dgrad, fprop)
+            dgrad = max(dgrad, fprop)  # the backward pass first repeats the forward pass
+        # A split backward pass has an input-gradient (I) and a weight-gradient (W) half.
         workspaces[layer, "F"] = fprop
         workspaces[layer, "B"] = max(dgrad, wgrad)
         workspaces[layer, "I"] = dgrad

@@ -189,7 +189,7 @@ def _grad_copy_block_bytes(
     num_grads = sum(lowered.num_params for lowered in stages) if plan.parallelism.zero == 1 else 0
     bucket_size = min(num_grads, max(_REDUCE_BUCKET_SIZE, max_tensor_size))
     tensor_size = min(max_tensor_size, shard_params)
-    check_bytes = 4.0 * tensor_size * (plan.training.precision == "fp16")
+    check_bytes = 4.0 * tensor_size if plan.training.precision == "fp16" else 0.0
     phases = [[dtype_bytes * bucket_size], [check_bytes], [8.0 * tensor_size]]
     return _simulate_allocator([*phases, [dtype_bytes * shard_params, 4.0 * shard_params]])
 
@@ -219,15 +219,16 @@ def _zero_block_bytes(
     if find_tiled_logits(head_layer):  # the weight gradient, in fp32 and in 16 bits
         loss_blocks = [2 * head.backward_peak / 3, head.backward_peak / 3]
     num_copied = 0.0 if plan.training.has_cpu_optimizer else shard_params
+    message_bytes = sizes.message if plan.parallelism.zero < 3 else 0.0
     phases = [
         loss_blocks,
-        [sizes.partition, sizes.buckets, sizes.message * (plan.parallelism.zero < 3)],
+        [sizes.partition, sizes.buckets, message_bytes],
         [sizes.partition, sizes.norm],
         [sizes.partition, plan.grad_dtype_bytes * num_copied, 4.0 * num_copied],
     ]
     large_bytes = _simulate_allocator(sorted(phases, key=max, reverse=True))
     saved_bytes = sum(count * get_layer_memory(plan, layer).saved for layer, count in runs)
-    small_bytes = plan.dtype_bytes * job.stages[0].num_params * flattens_on_device(job)
+    small_bytes = plan.dtype_bytes * job.stages[0].num_params if flattens_on_device(job) else 0.0
     tracked_bytes = saved_bytes + head.saved + head.backward_peak
     if plan.parallelism.zero == 1 and plan.num_microbatches == 1:
         small_bytes = max(small_bytes, grad_bytes)

@@ -127,7 +127,7 @@ class MemoryTracker:
             ]
             buffer_sizes *= 2
             indices = [
-                index + len(distinct_segments) * (action.microbatch == 0)
+                index + len(distinct_segments) if action.microbatch == 0 else index
                 for action, index in zip(actions, indices, strict=True)
             ]
         saved_deltas, snapshots, peak_sizes, new_grads = zip(*memory_changes, strict=True)

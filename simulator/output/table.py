@@ -152,7 +152,10 @@ class Table:
             else:
                 columns.append(column)
         pairs = [f"{name} = {cell}" for name, cell in constants.items() if cell not in {"", DASH}]
-        return Table(columns, [*self.notes, *[f"In every row: {', '.join(pairs)}."] * bool(pairs)])
+        notes = list(self.notes)
+        if pairs:
+            notes.append(f"In every row: {', '.join(pairs)}.")
+        return Table(columns, notes)
 
     def fit(self, width: int) -> Table:
         """Keep the most important columns that fit."""
@@ -186,7 +189,7 @@ class Table:
 
     def to_html(self) -> str:
         """Return the columns as an HTML table."""
-        classes = [' class="text"' * column.declaration.is_text for column in self.columns]
+        classes = [' class="text"' if column.declaration.is_text else "" for column in self.columns]
 
         def render_row(row: Sequence[str], tag: str) -> str:
             texts = (escape(cell.strip()).replace("\n", "<br>") for cell in row)

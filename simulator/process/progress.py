@@ -93,7 +93,7 @@ class Progress:
         num_done, detail, num_cached = self._last_update
         detail = "; ".join(filter(None, (detail, inner_detail)))
         if self._outer:
-            count = f"{self._label}: {num_done} of {self._total}" * (self._total > 1)
+            count = f"{self._label}: {num_done} of {self._total}" if self._total > 1 else ""
             self._outer._draw(": ".join(filter(None, (count, detail))))  # noqa: SLF001 - its own class
             return
         now = self._clock()

@@ -81,7 +81,8 @@ def _iter_slider_values(plan: ResolvedPlan) -> Iterator[tuple[str, tuple[Any, ..
 
 def _nearby_values(value: int) -> tuple[int, ...]:
     """Return half of `value` if that is an integer, then 1, 2 and 4 times `value`."""
-    return (*([value // 2] if value % 2 == 0 else []), value, 2 * value, 4 * value)
+    multiples = (value, 2 * value, 4 * value)
+    return (value // 2, *multiples) if value % 2 == 0 else multiples
 
 
 def list_slider_variants(plan: ResolvedPlan, sliders: Sequence[Slider]) -> list[Variant]:

@@ -77,6 +77,7 @@ def draw_network(
         raise ValueError(f"expected one load for each of {network.num_links} links")
 
     def draw() -> Figure:
+        # A tiered network is drawn in wide rows. Other layouts need equal scales on both axes.
         has_tiers = bool(_get_node_tiers(network))
         figure = Figure(figsize=(10.0, 5.5) if has_tiers else (8.0, 7.0), layout="constrained")
         axes = figure.add_subplot()
@@ -89,6 +90,7 @@ def draw_network(
         _draw_nodes(axes, network, coordinates)
         _draw_failed_links(axes, list(polylines[sorted(failed)]))
         figure.legend(loc="outside lower left", ncols=4)
+        # The labels come last, because the room for them depends on the final layout.
         _label_nodes(figure, axes, network, coordinates)
         return figure
 
@@ -193,7 +195,7 @@ def _wraparound_mask(network: Network) -> BoolArray:
 def _draw_links(
     axes: Axes, network: Network, polylines: FloatArray, loads: FloatArray | None, label: str
 ) -> None:
-    line_width = 0.8 + 1.2 * (network.num_nodes <= _MAX_SMALL_NODES)
+    line_width = 2.0 if network.num_nodes <= _MAX_SMALL_NODES else 0.8
     if loads is None:
         lines = LineCollection(list(polylines), colors=_LINK_COLOUR, linewidths=line_width)
         axes.add_collection(lines)
@@ -377,9 +379,9 @@ def _device_ring_loads(machine: ClusterGraph) -> FloatArray:
     """Return the load on each link from a ring over the devices of a node."""
     devices = np.arange(machine.num_endpoints)
     endpoint_pairs = np.stack([devices, np.roll(devices, -1)], 1)
-    return machine.routes(endpoint_pairs[: len(devices) * (len(devices) > 1)]).link_loads(
-        1.0, len(machine.bandwidth)
-    )
+    if len(devices) == 1:  # a single device sends nothing
+        endpoint_pairs = endpoint_pairs[:0]
+    return machine.routes(endpoint_pairs).link_loads(1.0, len(machine.bandwidth))
 
 
 def _node_ring_loads(

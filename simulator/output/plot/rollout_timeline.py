@@ -41,12 +41,16 @@ def draw_rollout_timeline(result: Prediction) -> Figure:
     unit = extract_unit(format_quantity(duration, "s"))
     figure = Figure(figsize=(11.0, 1.8 + 0.26 * num_rows), layout="constrained")
     axes = figure.subplots()
+
+    # Each span is clipped to the steps that are shown. A bar shows its step's number if it fits.
     for row, phase, step, start, end in list_timeline_spans(run):
         left, right = max(start - run.start, 0.0), min(end - run.start, duration)
         if row < num_rows and left < right:
             is_wide = right - left > _MIN_LABELLED_FRACTION * duration
             bounds = convert_to_unit(left, unit), convert_to_unit(right, unit)
-            _draw_bar(axes, row, bounds, _COLOURS[phase], str(step) * is_wide)
+            _draw_bar(axes, row, bounds, _COLOURS[phase], str(step) if is_wide else "")
+
+    # The y axis is inverted, so that the trainer is the top row.
     axes.set(xlim=(0, convert_to_unit(duration, unit)), ylim=(num_rows - 0.5, -0.5))
     axes.set_xlabel(f"time [{unit}]")
     axes.set_yticks(range(num_rows), ["trainer", *(f"generator {i}" for i in range(num_rows - 1))])

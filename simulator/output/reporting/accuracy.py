@@ -52,8 +52,9 @@ def list_job_kinds(result: Prediction) -> list[str]:
         "rl": objective != "supervised",
         "slow": is_slow or is_relaxed or sync.compression or plan.cluster.sites,
     }
-    found = [kind for kind in SCORES if kind in kinds or further.get(kind)]
-    return found or ["dense"] * (result.interval_kind in {"dense", "very-large"})
+    if scored_kinds := [kind for kind in SCORES if kind in kinds or further.get(kind)]:
+        return scored_kinds
+    return ["dense"] if result.interval_kind in {"dense", "very-large"} else []
 
 
 def list_accuracy_lines(result: Prediction) -> list[str]:

@@ -43,7 +43,7 @@ def _format_effect(result: Prediction | None, assumption: Assumption) -> str:
     time_ratio = assumption.time_ratio
     peak = assumption.memory_peak_bytes
     phrases = []
-    about = "about " * assumption.is_estimate
+    about = "about " if assumption.is_estimate else ""
     if time_ratio and not isclose(time_ratio, 1, abs_tol=_MIN_CHANGE):
         phrases.append(f"time {about}{format_time_ratio(time_ratio)}")
         if assumption.key in {ALGORITHM_KEY, WINDOW_KEY} and assumption.step_time_s:

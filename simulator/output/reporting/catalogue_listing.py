@@ -224,7 +224,8 @@ def _device_rows() -> list[CatalogueRow]:
 
     rows = catalogue.describe_devices()
     for row in rows:
-        device, price = catalogue.get_device(row["name"]), hourly_price(row["name"])
+        device = catalogue.get_device(row["name"])
+        price = hourly_price(row["name"])
         row["kernel_rates"] = _describe_kernel_rates(device)
         row["network"] = device.network or None
         row["nics_per_gpu"] = float(device.adapters_per_device) if device.network else None

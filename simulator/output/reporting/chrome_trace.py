@@ -43,11 +43,15 @@ def build_trace_events(result: Prediction) -> list[dict[str, Any]]:
     """
     if result.rollout:
         return _build_rollout_events(result.rollout.run)
+
+    # Refuse a trace that would take too much time or memory, before any event is built.
     num_ops = len(result.job.workload.ops)
     cause = f"the trace would have {num_ops:,} events"
     hint = "trace a step with fewer micro-batches"
     time, memory = (num_ops * cost for cost in _COST_PER_EVENT)
     check_limits([SimulationCost(time, "batch.global", cause, hint, memory)])
+
+    # In the trace format, each simulated rank is a process, and each stream one of its threads.
     events: list[dict[str, Any]] = []
     streams = sorted({span.stream for span in result.timeline.spans})
     for rank, sim_rank in enumerate(result.timeline.sim_ranks):
@@ -60,6 +64,8 @@ def build_trace_events(result: Prediction) -> list[dict[str, Any]]:
             metadata_event("thread_name", rank, thread, stream)
             for thread, stream in enumerate(streams)
         ]
+
+    # Each op is a complete event ("X"), whose times are in microseconds.
     for span in result.timeline.spans:
         events.append(
             {

@@ -84,5 +84,5 @@ def _interval_source(result: Prediction) -> str:
     if result.interval_kind in _INTERVAL_SOURCES:
         return _INTERVAL_SOURCES[result.interval_kind]
     is_widened = any(result.interval_kind in kind.regimes for kind in load_first_scores())
-    widening = ", widened to cover first-try errors" * is_widened
+    widening = ", widened to cover first-try errors" if is_widened else ""
     return f"errors on published {WORDS[result.interval_kind]}{widening}"

@@ -31,8 +31,10 @@ def format_collective_report(result: CollectiveResult) -> str:
     interval = result.interval
     low, high = (format_quantity(bound, "s") for bound in interval.around(result.time_s))
     interval_label = format_interval_label(is_measured=interval.is_measured)
-    if interval.high == interval.shared_fabric - 1:
+    if interval.high == interval.shared_fabric - 1:  # that slowdown sets the upper bound
         high += " on a shared fabric"
+
+    # The headline figures come first, followed by any caveats.
     lines = [
         plan.title or collective_section.pattern,
         (
@@ -43,13 +45,16 @@ def format_collective_report(result: CollectiveResult) -> str:
         f"  time   {time_text}   ({interval_label}: {low} … {high})",
         f"  algbw  {format_quantity(result.algbw, 'B/s')}",
         f"  busbw  {format_quantity(result.busbw, 'B/s')}",
-        *([f"  slow cable: {cable.describe()}"] if (cable := result.slow_cable) else []),
-        "",
     ]
+    if cable := result.slow_cable:
+        lines.append(f"  slow cable: {cable.describe()}")
+    lines.append("")
     if gap := describe_algorithm_gap(cluster, result.library_time_s, result.time_s):
         lines += [f"  On these links, {gap}.", ""]
     for warning in collective_warnings(result):
         lines += [f"  WARNING: {warning}", ""]
+
+    # The details say how each phase runs, and how it loads the network.
     for phase in result.parts:
         sent_bytes_text = format_quantity(phase.wire_bytes, "B")
         time_text = format_quantity(phase.time_s, "s")
@@ -62,10 +67,13 @@ def format_collective_report(result: CollectiveResult) -> str:
     if (network := result.network) is not None:
         network_description = iter_network_lines(network, result.time_s)
         lines += ["", *(f"  {line}" for line in network_description)]
+
+    # An assumption about the links is listed only if its alternative has a large effect.
     lines += [f"  assumed: {text}" for text in describe_topology_defaults(plan.cluster)]
-    for each in add_collective_effects(plan, result.time_s, list_link_assumptions(plan)):
-        if is_large_effect(each.time_ratio):
-            lines += [f"  assumed: {each.description}", f"    {format_alternative(None, each)}"]
+    for assumption in add_collective_effects(plan, result.time_s, list_link_assumptions(plan)):
+        if is_large_effect(assumption.time_ratio):
+            lines.append(f"  assumed: {assumption.description}")
+            lines.append(f"    {format_alternative(None, assumption)}")
     name, basis = get_profile_origins(result.profile)[0]
     lines += ["", f"  calibration: profile {name}, {basis}"]
     return "\n".join(lines) + "\n"

@@ -75,9 +75,12 @@ def _group_name(stats: MessageStats) -> str:
 def _format_cells(rows: Sequence[MessageStats]) -> tuple[str, ...]:
     kind = rows[0].kind
     is_point_to_point = kind.op == "send" and not _is_between_workers(rows)
+    group = _group_name(rows[0])
+    if not is_point_to_point:
+        group += f" {kind.ranks}"
     return (
         _SEND_LABELS.get(kind.name, kind.name),
-        _group_name(rows[0]) + f" {kind.ranks}" * (not is_point_to_point),
+        group,
         _format_count(mean_message_count(rows)),
         _format_size_range([stats.kind.bytes for stats in rows]),
         format_quantity(_uncontended_time(rows), "s"),

@@ -135,16 +135,20 @@ def _critical_path_times(job: Job, timeline: Timeline) -> dict[tuple[str, _Cited
     sequence_counts: dict[KernelSequence, int] = defaultdict(int)
     spans = {id(span.op): span for span in timeline.spans}
     launch_wait = overlap_slowdown = core_contention = previous_end = 0.0
+
+    # Each op on the path accounts for the time since its predecessor ended. What it spends beyond
+    # its uncontended time goes to launch waits, overlap or CPU contention.
     path = find_critical_path(job, timeline)
     for op, next_op in zip(path, [*path[1:], path[-1]], strict=True):
         span = spans[id(op)]
         duration = span.end - previous_end
         previous_end = span.end
         flight_time = job.timings[op.sequence].flight_time
-        if flight_time and op.ranks[0] not in next_op.ranks:
+        if flight_time and op.ranks[0] not in next_op.ranks:  # the path moves to the receiver
             times["latency of sends", _FLIGHT_FORMULA] += flight_time
             previous_end += flight_time
         if job.routed and op.sequence in job.routed.traffic:
+            # A routed message has no closed form, so its simulated time counts as a whole.
             message = job.routed.messages[op.sequence].message
             times[message.name, _routed_message_formula()] += span.end - span.start
             launch_wait += duration - (span.end - span.start)
@@ -154,6 +158,8 @@ def _critical_path_times(job: Job, timeline: Timeline) -> dict[tuple[str, _Cited
             launch_wait += duration - span.compute - span.communication
             overlap_slowdown += span.communication - float(timing.comm_time)
             core_contention += span.compute - float(timing.compute_time)
+
+    # The uncontended times are then split by kernel and message, once per distinct sequence.
     for kernel_or_message, phase, count in _iter_item_counts(sequence_counts):
         for leaf, time in _iter_leaf_times(job, kernel_or_message, phase):
             if time > 0:

@@ -60,7 +60,7 @@ def _iter_detail_rows(result: Prediction) -> Iterator[tuple[str, str]]:
         places.append(f"on pipeline rank {result.memory_rank}")
         yield "pipeline", f"layers per stage: {format_stage_sizes(job.layers_per_stage)}"
     if hosts := list_node_hosts(result):
-        servers = ", then of the servers" * (len(hosts) > result.plan.cluster.nodes)
+        servers = ", then of the servers" if len(hosts) > result.plan.cluster.nodes else ""
         yield "placement", f"hosts of the nodes{servers}: {list(hosts)}"
     yield "peak memory", " ".join(["reached", *places, f"in the {result.memory_when}"])
     if result.memory.updating:

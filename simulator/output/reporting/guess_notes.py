@@ -40,12 +40,14 @@ def _describe_omissions(plan: Plan) -> list[str]:
     """Return a line for each encoder and each imported setting that the plan leaves out."""
     guessed_keys = {guess.key for guess in iter_guesses(plan)}
     guessed_keys |= get_calibrated_settings(dict(plan)).keys()
-    # Comments have no control characters, which a terminal would interpret.
-    return omitted_encoder_warnings(build_model(plan.model)) + [
-        toml_comment(f"not in the plan: {_shorten(entry.setting)}: {entry.reason}")[2:]
-        for entry in (plan.imported.dropped if plan.imported else ())
-        if entry.key not in guessed_keys
-    ]
+    lines = list(omitted_encoder_warnings(build_model(plan.model)))
+    if plan.imported:
+        for entry in plan.imported.dropped:
+            if entry.key not in guessed_keys:
+                line = f"not in the plan: {_shorten(entry.setting)}: {entry.reason}"
+                # Comments have no control characters, which a terminal would interpret.
+                lines.append(toml_comment(line)[2:])
+    return lines
 
 
 def _shorten(text: str) -> str:

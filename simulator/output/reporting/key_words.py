@@ -46,7 +46,8 @@ def name_value(key: str, value: object) -> str:
         return f"no {name}"
     if isinstance(value, bool):
         return f"{name} {'on' if value else 'off'}"
-    return phrase.replace("(s)", "s" * (value != 1)).replace("{}", label_value(key, value))
+    plural_suffix = "" if value == 1 else "s"
+    return phrase.replace("(s)", plural_suffix).replace("{}", label_value(key, value))
 
 
 def label_value(key: str, value: object) -> str:
@@ -67,7 +68,7 @@ def name_hardware(cluster: ClusterSection, swept_keys: Collection[str]) -> str:
     """Return what a title adds to a model's name, such as ` on 32 H100`, unless that is swept."""
     if "cluster.device" in swept_keys or cluster.stragglers:
         return ""
-    count = f"{cluster.num_devices:,} " * CLUSTER_SIZE_KEYS.isdisjoint(swept_keys)
+    count = f"{cluster.num_devices:,} " if CLUSTER_SIZE_KEYS.isdisjoint(swept_keys) else ""
     return f" on {count}{_name_device(Path(cluster.device).name.removesuffix('.toml'))}"
 
 

@@ -62,7 +62,9 @@ def suggest_measurement(plan: ResolvedPlan, breakdown: Breakdown) -> str:
         return ""
     calibration = get_calibration_runs(plan.profile, plan.built_cluster.device)
     if calibration is None:
-        return ONE_RANK_ADVICE + " --module FILE.py:FUNCTION" * plan.built_model.is_captured
+        if plan.built_model.is_captured:
+            return f"{ONE_RANK_ADVICE} --module FILE.py:FUNCTION"
+        return ONE_RANK_ADVICE
     has_whole_run = not all(run.is_one_rank for run in calibration.runs)
     if plan.world_size == 1 or (has_whole_run and not has_unmeasured_network(plan)):
         return ""

@@ -39,7 +39,8 @@ def _format_remedy(remedy: Remedy, result: Prediction) -> str:
         details.append("OOM risk")
     if remedy.host_memory_bytes and not result.memory_device.shares_host_memory:
         details.append(f"{format_memory(remedy.host_memory_bytes)} of host RAM per node")
-    details.append(f"step time {'about ' * remedy.is_estimate}x {remedy.step_time_ratio:.2f}")
+    about = "about " if remedy.is_estimate else ""
+    details.append(f"step time {about}x {remedy.step_time_ratio:.2f}")
     if remedy.changes_training:
         details.append("changes the training")
     elif remedy.other_library:

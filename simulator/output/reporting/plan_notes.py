@@ -143,6 +143,9 @@ def link_notes(plan: ResolvedPlan) -> list[str]:
         plan.training.library or plan.traits.uses_torch_servers
     ):
         notes.append('the servers do not use gRPC; for TensorFlow\'s, set library = "tensorflow"')
+
+    # Over sockets, the host's CPUs may limit a node before its NICs do. A bus bandwidth that is
+    # stated for the link replaces that estimate, and so needs no warning.
     profile = select_profile(plan.source, plan.built_cluster.device)
     if plan.profile.measured_line_rate:
         profile = plan.profile
@@ -157,6 +160,8 @@ def link_notes(plan: ResolvedPlan) -> list[str]:
             f"{network.link} uses TCP: CPU copies limit a node to {limit_text}, although "
             f"its NICs carry {bandwidth_text}; RoCE links (roce-*) avoid the copies"
         )
+
+    # A catalogue link may be the sum of several cables, whereas a graph's edge is often one cable.
     is_bandwidth_unambiguous = (
         network.topology == "switch" or "bandwidth" in network.model_fields_set
     )

@@ -120,12 +120,14 @@ def iter_rollout_rows(record: RolloutRecord) -> Iterator[tuple[str, str]]:
     """Yield labelled lines on idle time, staleness, decoding, the cache and the weight sync."""
     idle = record.idle
     totals = record.generator_totals
-    if record.section.gpus:
+    if record.section.gpus:  # with separate GPUs, either side may wait for the other
         yield "idle", f"generators {idle.generators:.0%} of the step, trainer {idle.trainer:.0%}"
     else:
         yield "idle", f"{idle.generators:.0%} of the step, waiting for the slowest generator"
     if record.section.max_staleness:
         yield "staleness", _format_staleness(record)
+
+    # The time per iteration is a mean over the simulated generators, and includes these shares.
     iteration_text = format_quantity(totals.busy_time / totals.num_iterations, "s")
     times = {
         "host": totals.host_time,
@@ -136,6 +138,8 @@ def iter_rollout_rows(record: RolloutRecord) -> Iterator[tuple[str, str]]:
     yield "decode", f"{iteration_text} per iteration ({shares_text})"
     yield "KV cache", _format_cache(record)
     yield "weight sync", _format_weight_sync(record)
+
+    # These rows say where each role's memory is while another phase runs.
     if num_bytes := record.memory.offloaded_reference:
         yield "reference", f"waits in host memory, which saves {format_memory(num_bytes)} per GPU"
     if num_bytes := record.memory.offloaded_states:

@@ -25,8 +25,10 @@ def format_similarity_search_report(result: SimilaritySearchResult) -> str:
     scanned_bytes_text = format_quantity(result.codes_per_query * search_section.code_bytes, "B")
     batch_time_text = format_quantity(result.batch_time_s, "s")
     index = "unsharded index" if plan.num_shards == 1 else f"index in {plan.num_shards} shards"
-    index += f", {plan.num_replicas} replicas" if plan.num_replicas > 1 else ""
-    warning = f"  WARNING: {batch_time_text} per batch is implausible: check probes and scan_rate"
+    if plan.num_replicas > 1:
+        index += f", {plan.num_replicas} replicas"
+
+    # The headline figures are per query, and the breakdown is per batch of queries.
     lines = [
         plan.title or "similarity search",
         (
@@ -38,9 +40,14 @@ def format_similarity_search_report(result: SimilaritySearchResult) -> str:
         f"  time per query  {format_quantity(result.query_time_s, 's')}",
         f"  throughput      {format_rate(result.queries_per_s)} queries/s",
         "",
-        *([warning, ""] if result.batch_time_s > MAX_PLAUSIBLE_TIME else []),
-        f"  time breakdown of a batch of {search_section.batch:,} queries ({batch_time_text})",
     ]
+    if result.batch_time_s > MAX_PLAUSIBLE_TIME:
+        warning = f"{batch_time_text} per batch is implausible: check probes and scan_rate"
+        lines += [f"  WARNING: {warning}", ""]
+
+    lines.append(
+        f"  time breakdown of a batch of {search_section.batch:,} queries ({batch_time_text})"
+    )
     for name, time in (
         ("coarse quantization", result.breakdown.cells_s),
         ("PQ tables and scan", result.breakdown.scan_s),

@@ -33,7 +33,8 @@ def iter_site_rows(result: Prediction) -> Iterator[tuple[str, str]]:
     largest = max(site_nodes)
     sizes = f"{sites.num_sites} x {largest}" if is_equal else " + ".join(map(str, site_nodes))
     link_text = f"{bandwidth} and {latency} between {'them' if sites.num_sites == 2 else 'any two'}"
-    yield "sites", f"{sizes} node{'s' * (largest > 1)}, {link_text}"
+    noun = "nodes" if largest > 1 else "node"
+    yield "sites", f"{sizes} {noun}, {link_text}"
     total = format_quantity(traffic.total_bytes, "B")
     names = ", ".join(_name_crossing_messages(traffic)) or "between workers"
     yield "", f"{total} cross per step ({names}); busiest link {traffic.utilization:.0%} utilized"

@@ -138,7 +138,8 @@ def _format_host_memory(result: Prediction) -> str:
     num_bytes = result.host_memory.total
     is_offloaded = result.plan.training.offloads or result.run is None
     purpose = "offloading" if is_offloaded else "the outer step"
-    purpose += ", which the peak includes: the memory is shared" * bool(result.memory.host)
+    if result.memory.host:
+        purpose += ", which the peak includes: the memory is shared"
     return f"{format_memory(num_bytes)} per node for {purpose}" if num_bytes else ""
 
 
@@ -204,26 +205,32 @@ def list_layout_lines(result: Prediction) -> list[str]:
     parallelism = plan.parallelism
     training = plan.training
     schedule_text = f", {parallelism.schedule} schedule" if parallelism.pipeline > 1 else ""
+
+    # A micro-batch is "of size 4", or for sequences "of 4 x 8,192 tokens". RL has its own wording.
     microbatches_text = pluralize(plan.num_microbatches, "micro-batch", "micro-batches")
     microbatches_text += f" of size {plan.batch.micro}"
     if (length := result.job.model.tokens_per_sample) > 1:
         microbatches_text = microbatches_text.replace("size ", "") + f" x {length:,} tokens"
     if result.rollout:
         microbatches_text = rollout_text.format_micro_batches(result.rollout)
+
+    # Every other mode recomputes only a part of a block, and so is named as a selective one.
     recompute_labels = {"none": "no", "selective": "selective", "full": "full"}
     recompute = recompute_labels.get(parallelism.recompute, f"selective ({parallelism.recompute})")
     if parallelism.recompute == "selective" and parallelism.recompute_modules:
         recompute = f"selective ({', '.join(parallelism.recompute_modules)})"
     precision = training.precision + ("" if training.fraction is None else f".{training.fraction}")
-    return [
+    lines = [
         format_layout(result) + schedule_text,
         f"{microbatches_text}, {recompute} activation checkpointing, {precision}",
         *map(format_layer_rule, parallelism.layers),
         *_list_automatic_choices(result),
         *describe_objective(result.job.resolved),
         *rollout_text.list_layout_lines(result.rollout),
-        *([summarize_workers(result.run)] if result.run else []),
     ]
+    if result.run:
+        lines.append(summarize_workers(result.run))
+    return lines
 
 
 def _list_automatic_choices(result: Prediction) -> list[str]:
@@ -245,10 +252,11 @@ def format_layout(result: Prediction) -> str:
     dimension_texts = [
         f"TP {parallelism.tensor}" + (" (SP)" if parallelism.sequence else ""),
         f"PP {parallelism.pipeline}{vpp_text}",
-        *([f"CP {parallelism.context}"] if parallelism.context > 1 else []),
-        f"DP {parallelism.data}"
-        + _format_sharding(result.job.plan.parallelism, parallelism.num_replicas),
     ]
+    if parallelism.context > 1:
+        dimension_texts.append(f"CP {parallelism.context}")
+    sharding_text = _format_sharding(result.job.plan.parallelism, parallelism.num_replicas)
+    dimension_texts.append(f"DP {parallelism.data}{sharding_text}")
     return " x ".join(dimension_texts)
 
 
@@ -256,15 +264,16 @@ def _format_sharding(parallelism: ParallelismSection, num_replicas: int) -> str:
     """Format the EP size and ZeRO stage within the data-parallel ranks."""
     phrases = []
     if parallelism.expert > 1:
-        phrases.append(
-            f"EP {parallelism.expert}" + ", expert TP 1" * parallelism.has_unsharded_experts
-        )
+        phrases.append(f"EP {parallelism.expert}")
+        if parallelism.has_unsharded_experts:
+            phrases.append("expert TP 1")
     if parallelism.zero:
-        is_hybrid = parallelism.shard < num_replicas
         name = f"ZeRO-{parallelism.zero}"
         if parallelism.zero == 3:
             name += "/HSDP" if parallelism.shard < parallelism.num_replicas else "/FSDP"
-        phrases.append(name + f" in groups of {parallelism.shard}" * is_hybrid)
+        if parallelism.shard < num_replicas:
+            name += f" in groups of {parallelism.shard}"
+        phrases.append(name)
     return f" ({', '.join(phrases)})" if phrases else ""
 
 
@@ -385,7 +394,9 @@ def _format_component(result: Prediction, key: str, detail: str) -> str:
             float, {"compute slowdown from overlap": overlap_slowdown}
         )
         for stats in message_stats:
-            name = format_collective_name(stats) + " across sites" * crosses_sites(result, stats)
+            name = format_collective_name(stats)
+            if crosses_sites(result, stats):
+                name += " across sites"
             exposed_time_by_name[name] += stats.exposed_s
         largest = max(exposed_time_by_name, key=exposed_time_by_name.__getitem__)
         if exposed_time_by_name[largest] > 0:
@@ -398,7 +409,8 @@ def format_calibration(result: Prediction) -> str:
     job = result.job
     name = f"profile {job.profile.name}"
     if calibration_runs := get_calibration_runs(job.profile, job.cluster.device):
-        name += " (out of date)" * bool(check_fit(result.plan.cluster).misses)
+        if check_fit(result.plan.cluster).misses:
+            name += " (out of date)"
         return f"{name}, {_describe_calibration_runs(calibration_runs, job.cluster)}"
     if has_measured_compute_time(get_resolved_plan(result)):
         text = f"compute times from the plan, the rest from {name}"
@@ -419,7 +431,8 @@ def _describe_calibration_runs(runs: CalibratedRuns, cluster: Cluster) -> str:
     num_runs = len(runs.runs)
     max_gpus = max(1 if run.is_one_rank else run.sizes.get("gpus", 1) for run in runs.runs)
     text = f"fitted to {pluralize(num_runs, 'measured run')}"
-    text += f" on {'up to ' * (num_runs > 1)}{pluralize(round(max_gpus), 'GPU')}"
+    up_to = "up to " if num_runs > 1 else ""
+    text += f" on {up_to}{pluralize(round(max_gpus), 'GPU')}"
     uncalibrated = sorted(link_parameters(cluster) - set(runs.names))
     return f"{text}; no run shows {' or '.join(uncalibrated)}" if uncalibrated else text
 
