@@ -91,7 +91,9 @@ def test_formula_doctests_pass(module):
 # Other modules with doctests.
 OTHER_DOCTEST_MODULES = [
     "rehearsal.simulator.analyses.plot_elements",
-    "rehearsal.simulator.output.table",
+    "rehearsal.simulator.engines",
+    "rehearsal.simulator.engines.mapping",
+    "rehearsal.simulator.engines.network",
     "rehearsal.simulator.output.reporting.table_formatting",
     "rehearsal.simulator.planning.text.toml_writer",
     "rehearsal.simulator.planning.rules.parallel_sizes",
@@ -104,4 +106,5 @@ OTHER_DOCTEST_MODULES = [
 @pytest.mark.parametrize("name", OTHER_DOCTEST_MODULES)
 def test_doctests_outside_the_formula_modules_pass(name):
     results = doctest.testmod(importlib.import_module(name))
+    assert results.attempted > 0
     assert results.failed == 0

@@ -182,11 +182,17 @@ class ContinuousBatchingGenerator:
         limits = self._limits
         running = self._running
         waiting = self._waiting
+
+        # While the KV cache overflows, the newest response goes back to the front of the queue.
+        # The last one always runs, so that generation cannot stall.
         needed_bytes = sum(self._count_cache_bytes())
         while needed_bytes > limits.cache_bytes and len(running) > 1:
             waiting.appendleft(self._remove(next(reversed(running))))
             self.totals.num_preemptions += 1
             needed_bytes = sum(self._count_cache_bytes())
+
+        # Admit responses in order. A preempted one must also prefill the tokens that it had
+        # generated.
         prefill_time = 0.0
         while waiting and len(running) < limits.max_sequences:
             context = limits.prompt_length + waiting[0].num_generated

@@ -205,6 +205,7 @@ class _TrainingLoop:
 
     def train(self, num_steps: int) -> _Process:
         """Take each batch from the queue in order, train on it and publish the new weights."""
+        # The generators may run ahead of the trainer by the allowed staleness.
         self._submit_batches(range(self._max_staleness + 1))
         for step in range(num_steps):
             _, versions = yield self._finished_batches.get(
@@ -215,6 +216,7 @@ class _TrainingLoop:
             self._pause_time = self.env.now + self._times.logprob + self._times.update
             yield self._run_phase("logprob", self._times.logprob)
             yield self._run_phase("update", self._times.update)
+            # Without in-flight updates, the weights cannot change in the middle of a response.
             if not self._has_in_flight_updates and any(self._unfinished_steps):
                 self._generators_idle = self.env.event()
                 yield self._generators_idle
@@ -243,6 +245,7 @@ class _TrainingLoop:
     def generate_in_turns(self) -> _Process:
         """Run all generators until the trainer's next batch is complete, and then let it train."""
         while True:
+            # The turn lasts until the slowest generator has finished its part of the next batch.
             shards: list[GeneratedShard] = []
             times = [0.0] * len(self._generators)
             for index, unfinished_steps in enumerate(self._unfinished_steps):
@@ -250,12 +253,16 @@ class _TrainingLoop:
                     times[index] += self._advance(index, inf, shards)
             turn_time = max(times)
             now = self.env.now
+
+            # The others fill that time with later batches. The trainer then needs their memory.
             for index, generator in enumerate(self._generators):
                 while times[index] < turn_time and not generator.is_idle:
                     times[index] += self._advance(index, turn_time - times[index], shards)
                 generator.drop_cache()
                 end = now + min(times[index], turn_time)
                 self.generator_spans.append(GeneratorSpan(index, self._version, now, end))
+
+            # Only now does the clock advance, over the whole turn at once.
             new_weights = self._new_weights
             yield self.env.timeout(turn_time)
             for shard in shards:

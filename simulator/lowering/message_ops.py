@@ -186,8 +186,11 @@ class _MessageSplitter:
         if any(flat_item.num_calls > 1 for flat_item in flat_items):
             self._merged_sequences.add(sequence)
             # The first and last part carry the pass's CPU time, so they cannot be messages.
-            empty = [(_OpPart(self._get_sequence(sequence.name, sequence.phase, [])),)]
-            return empty * flat_items[0].is_routed + steps + empty * flat_items[-1].is_routed
+            empty_step = (_OpPart(self._get_sequence(sequence.name, sequence.phase, [])),)
+            if flat_items[0].is_routed:
+                steps.insert(0, empty_step)
+            if flat_items[-1].is_routed:
+                steps.append(empty_step)
         return steps or [(_OpPart(sequence),)]
 
     def bind_to_ranks(

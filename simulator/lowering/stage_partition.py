@@ -164,9 +164,12 @@ def frozen_weight_bytes(
         for op in layer.operators
         if isinstance(op, Dequantize)
     ]
-    tied_bytes = include_tied * dtype_bytes * count_tied_params(layer, tp_size)
-    expert_bytes = sum(size for op, size in operator_bytes if isinstance(op, ExpertLinear))
-    return tied_bytes + sum(size for _, size in operator_bytes), expert_bytes * (ep_size > 1)
+    total_bytes = sum(size for _, size in operator_bytes)
+    if include_tied:
+        total_bytes += dtype_bytes * count_tied_params(layer, tp_size)
+    if ep_size == 1:
+        return total_bytes, 0.0
+    return total_bytes, sum(size for op, size in operator_bytes if isinstance(op, ExpertLinear))
 
 
 def frozen_shard_bytes(plan: ResolvedPlan, layer: Layer, dtype_bytes: float) -> float:

@@ -73,8 +73,10 @@ def _list_offered_settings(sections: _Sections) -> list[tuple[str, str, Any]]:
         calibration = load_profile(path).calibration if path and is_toml_path(path) else None
     except UnknownProfileError:  # the plan's validation reports it
         return []
+    if not calibration:
+        return []
     settings = []
-    for setting in calibration.settings if calibration else ():
+    for setting in calibration.settings:
         section, _, name = setting.key.partition(".")
         if not _is_valid(section, name, setting.value):
             problem = f"cannot set {format_value(setting.key)} to {format_value(setting.value)}"

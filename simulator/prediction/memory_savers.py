@@ -156,7 +156,8 @@ class MemorySavers:
         parallelism = self._plan.parallelism
         max_tp_size = self._resolved.built_cluster.devices_per_node
         axes = ["tensor", "pipeline", "context"]
-        axes += ["expert"] * has_experts(self._resolved.built_model)
+        if has_experts(self._resolved.built_model):
+            axes.append("expert")
         return self._supported(
             [
                 self._scale_axis(axis, factor)

@@ -164,12 +164,15 @@ def _server_route_costs(plan: Plan) -> Iterator[SimulationCost]:
         return
     if is_synchronous or sync.has_central_servers:
         num_servers = sync.servers or cluster.nodes
+        hint = "use fewer servers"
+        if count_sites(cluster) == 1:
+            hint += ', or topology = "switch"'
         yield _scaled_cost(
             cluster.nodes * num_servers,
             _COST_PER_SYNC_SERVER_ROUTE if is_synchronous else _COST_PER_ASYNC_SERVER_ROUTE,
             "synchronization.servers",
             f"{cluster.nodes:,} nodes need a route to each of {num_servers:,} servers",
-            "use fewer servers" + ', or topology = "switch"' * (count_sites(cluster) == 1),
+            hint,
         )
 
 

@@ -85,10 +85,13 @@ def load_stored_runs(stored: CalibratedRuns | None, overrides: Mapping[str, Any]
         PlanError: A stored plan or file is damaged.
     """
     loaded = LoadedRuns([], [])
-    tables = {"runs": stored.runs, "rl_runs": stored.rl_runs} if stored else {}
+    if not stored:
+        return loaded
+    tables = {"runs": stored.runs, "rl_runs": stored.rl_runs}
     records = {f"{name}[{i}]": run for name, runs in tables.items() for i, run in enumerate(runs)}
     for key, record in records.items():
-        assert stored is not None
+        # A plan may refer to files that the profile does not hold. If those have changed, the run
+        # is skipped. Any other invalid plan means that the profile is damaged.
         outside_paths: list[str] = []
         try:
             plan = _unpack_plan(record.plan, stored, overrides, outside_paths)

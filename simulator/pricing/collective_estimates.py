@@ -181,7 +181,8 @@ def _count_round_loads(
 
     round_loads = []
     for sender, receiver, size, count in algorithm.build_rounds(num_ranks, 1.0, options):
-        inter_node_bytes = size * (sender // ranks_per_node != receiver // ranks_per_node)
+        is_remote = sender // ranks_per_node != receiver // ranks_per_node
+        inter_node_bytes = np.where(is_remote, size, 0)
         port_traffic = (
             (1, size),
             (ranks_per_nic, inter_node_bytes),

@@ -279,7 +279,7 @@ class CostModel:
         if phase != "message" or (message.needs_stream and self.cluster.device.is_cpu):
             return make_blocking(timing)
         # On a CPU, the core time that a message takes delays Python as it does kernels.
-        slowdown = self.cluster.device.is_cpu * self.profile.overlap_slowdown
+        slowdown = self.profile.overlap_slowdown if self.cluster.device.is_cpu else 0.0
         return replace(timing, host_time=host_time + device_time * slowdown / (1 + slowdown))
 
     def time_overlap(self, message: OpTiming, kernels: OpTiming) -> OpTiming:
@@ -359,7 +359,8 @@ class CostModel:
             per_launch *= profile.maps_host
         elif kernel.kind == "matrix" and kernel.batch == 1:
             per_launch = per_launch + profile.host_gemm
-            per_launch = per_launch + kernel.is_low_precision * profile.host_narrow_gemm
+            if kernel.is_low_precision:
+                per_launch = per_launch + profile.host_narrow_gemm
         return kernel.launches * per_launch
 
     def message_host_time(self, message: Message) -> Seconds:
@@ -399,6 +400,8 @@ class CostModel:
         group = self.comm_group(message)
         is_collective = message.pattern not in {"send", "neighbour-exchange"}
         algorithm = self.collective_estimate(message).algorithm if is_collective else ""
+
+        # On a long link, the window of each connection limits the rate between two ranks.
         link = self.cluster.network
         latency = self.sites.latency
         num_nics = max(group.nics.num_nics if group.nics else 1, 1)
@@ -417,8 +420,12 @@ class CostModel:
         )
         if not is_collective:
             return maximum(time + latency, site_time(algorithm=algorithm))
+
+        # A flat ring or tree streams through both kinds of link at once, so the slower one decides.
         site_time = partial(site_time, has_ring_slots=self.has_ring_slots)
         pipelined_time = maximum(time, site_time(algorithm=algorithm))
+
+        # `auto` may find a faster algorithm. Summing within each site first takes the two in turn.
         site_sizes = (end - start for start, end in pairwise([0, *self.sites.block_ends]))
         is_fastest = self.dp_algorithm == FASTEST_ALGORITHM
         if is_fastest and can_sum_within_sites(message.pattern, site_sizes):

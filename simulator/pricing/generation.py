@@ -225,6 +225,8 @@ def estimate_generator_costs(
     state_bytes = count_cache_bytes(model.shape, engine, 0)
     slowdown = get_parameter(profile, "software.rl_generation")
     timer = _IterationTimer(model, cost_model, engine, state_bytes, slowdown)
+
+    # Attention and the KV cache cost an amount per cached token, for each kind of layer.
     tokens = list_cached_tokens(model.shape, tp_size)
     flop_rate = profile.attention_efficiency * cost_model.peak_flops
     scale = slowdown * profile.in_step * profile.components.attention
@@ -233,12 +235,15 @@ def estimate_generator_costs(
         in_window = sum(cost for cost, kind in zip(costs, tokens, strict=True) if kind.window)
         return PerToken(sum(costs) - in_window, in_window)
 
+    # Prefill is bound by its FLOP. Decoding reads the whole cache, and takes the longer of the two.
     flop_times = [scale * kind.flop / flop_rate for kind in tokens]
     device = cost_model.cluster.device
     bandwidth = cost_model.device_rates.bandwidth
     if device.architecture == "ampere":
         bandwidth = min(bandwidth, _AMPERE_ATTENTION_EFFICIENCY * device.memory_bandwidth)
     read_times = [scale * engine.cache_dtype_bytes * kind.read / bandwidth for kind in tokens]
+
+    # The rest of an iteration is timed for powers of two, between which it is interpolated.
     batch_sizes = [2**power for power in range(max_sequences.bit_length() + 1)]
     host_scale = profile.components.host
     return GeneratorCosts(

@@ -261,6 +261,8 @@ def build_comm_group(placement: GroupPlacement, cluster: Cluster, profile: Profi
     intra_node_latency = maximum(fabric_fit.hop, net_overhead_time(cluster))
     if network_fit.nics < float("inf"):  # a benchmark's hop is the mean over its whole ring
         inter_node_fraction = 1.0
+
+    # Measured links can have a fit for each protocol, among which the message size selects.
     protocol_params: list[ProtocolParams] = []
     if not _is_single_protocol(fabric_fits) or (
         crosses_nodes and not _is_single_protocol(network_fits)
@@ -274,14 +276,12 @@ def build_comm_group(placement: GroupPlacement, cluster: Cluster, profile: Profi
             for fit, rate in zip(network_fits, inter_node_bandwidths, strict=True):
                 hop_latency = _mean_hop_latency(fit, inter_node_fraction, intra_node_latency)
                 protocol_params.append(ProtocolParams(fit, hop_latency, rate, num_hosts))
+
     nic_rate = large_message_bandwidth(network_fit, cluster.network)
     nic_rate = minimum(nic_rate, nic_limit(cluster, profile))
-    nics_per_gpu = max(cluster.adapters_per_node / cluster.devices_per_node, 1.0)
-    rank_bandwidth = minimum(nic_bandwidths[0], nics_per_gpu * nic_rate)
-    lockstep_bandwidth = rank_bandwidth = minimum(rank_bandwidth, rank_limit(cluster, profile))
-    if placement.num_adjacent_senders:
-        nics_per_sender = _nics_per_adjacent_sender(cluster, placement.num_adjacent_senders)
-        lockstep_bandwidth = minimum(rank_bandwidth, nics_per_sender * nic_rate)
+    rank_bandwidth, lockstep_bandwidth = _compute_rank_bandwidths(
+        placement, cluster, profile, nic_bandwidths[0], nic_rate
+    )
     # In context parallelism, adjacent GPUs all send at the same time.
     p2p_bandwidth = lockstep_bandwidth if axis == "context" else rank_bandwidth
     group_nic_bandwidths = NicBandwidths(
@@ -323,6 +323,23 @@ def build_comm_group(placement: GroupPlacement, cluster: Cluster, profile: Profi
         pacing_latency=get_pacing_latency(cluster.network),
         flight_time=get_flight_time(cluster.network),
     )
+
+
+def _compute_rank_bandwidths(
+    placement: GroupPlacement,
+    cluster: Cluster,
+    profile: Profile,
+    group_bandwidth: BytesPerSecond,
+    nic_rate: BytesPerSecond,
+) -> tuple[BytesPerSecond, BytesPerSecond]:
+    """Return one rank's rate to another node: alone, and while its adjacent GPUs send too."""
+    nics_per_gpu = max(cluster.adapters_per_node / cluster.devices_per_node, 1.0)
+    rank_bandwidth = minimum(group_bandwidth, nics_per_gpu * nic_rate)
+    rank_bandwidth = minimum(rank_bandwidth, rank_limit(cluster, profile))
+    if not placement.num_adjacent_senders:
+        return rank_bandwidth, rank_bandwidth
+    nics_per_sender = _nics_per_adjacent_sender(cluster, placement.num_adjacent_senders)
+    return rank_bandwidth, minimum(rank_bandwidth, nics_per_sender * nic_rate)
 
 
 def _with_measured_bounds(
@@ -448,9 +465,11 @@ def _compute_node_spread(
     pp = dims.pipeline
     ranks_per_stage = dims.ranks_per_stage
     if axis == "model" and not dims.is_pp_before_dp:
+        # The group has the TP ranks of every stage, with the other replicas in between.
         last_rank = ranks_per_stage * (pp - 1) + tp - 1
         return NodeSpread(tp * pp, last_rank >= devices_per_node, devices_per_node)
     if axis in _P2P_AXES:
+        # Each sender has one peer. The first and last stage exchange embedding gradients both ways.
         first_stage, last_stage = (0, pp - 1) if axis == "embedding" else pair
         stages = (int(first_stage), int(last_stage))
         is_duplex = axis == "embedding"

@@ -80,16 +80,19 @@ def routing_timing(routing: HostTask, phase: Phase, profile: Profile) -> OpTimin
         return kernel_timing(0.0, 0.0)
     exchange = _EXCHANGE_COUNTS.get(software.dispatcher, counts.exchange)
     num_operators = _launched_share(software) * counts.routing.in_phase(phase)
-    num_operators += routing.is_distributed * exchange.in_phase(phase)
+    if routing.is_distributed:
+        num_operators += exchange.in_phase(phase)
     host_time = profile.host_moe * num_operators / _HOST_MOE_OPERATORS
     idle_time: Seconds = 0.0
     if phase != "backward" and _reads_token_counts(routing, profile):
         idle_time = _RESTART_LAUNCHES * launch_time
-        idle_time = idle_time + routing.is_distributed * profile.host_collective
+        if routing.is_distributed:
+            idle_time = idle_time + profile.host_collective
     if software.grouped_gemm in _LOOPS:
         loop_time = routing.local_experts * counts.per_loop_expert.in_phase(phase) * launch_time
         host_time = host_time + loop_time
-        idle_time = idle_time + _waits_for_each_expert(phase, profile) * loop_time
+        if _waits_for_each_expert(phase, profile):
+            idle_time = idle_time + loop_time
     slowdown = profile.components.host
     idle_time = slowdown * idle_time
     host_time = slowdown * host_time
@@ -110,15 +113,16 @@ def expert_gemm_timing(
     implementation = profile.moe.grouped_gemm
     slowdown = profile.components.host
     launch_time = slowdown * host_launch_time(phase, profile)
-    module_time = launch_time + slowdown * (
-        profile.host_gemm + kernel.is_low_precision * profile.host_narrow_gemm
-    )
+    gemm_host_time = profile.host_gemm
+    if kernel.is_low_precision:
+        gemm_host_time = gemm_host_time + profile.host_narrow_gemm
+    module_time = launch_time + slowdown * gemm_host_time
     if implementation in _LOOPS:
         call_time = module_time
         first_time = 0.0
     elif implementation in {"transformer-engine", "torch-fallback"}:
         # Below 16 bits, each expert's input also has its own cast kernel.
-        num_calls = 1 + kernel.is_low_precision
+        num_calls = 2 if kernel.is_low_precision else 1
         call_time = num_calls * CUBLAS_CALL * launch_time
         first_time = module_time
     else:

@@ -212,10 +212,13 @@ def _compose_profile(
     software_constants = _software_fields(profile, software_stack, parameter_values)
     software_constants |= _host_fields(profile, device, software_stack, parameter_values)
     site_constants = _site_fields(parameter_values)
-    clock_slowdown = parameter_values["site.clock"] if is_power_limited(device) else 1.0
+    clock_slowdown = 1.0
+    site_constants["power_credit"] = 0.0
+    if is_power_limited(device):
+        clock_slowdown = parameter_values["site.clock"]
+        site_constants["power_credit"] = POWER_CREDIT
     # The clock slows only the GEMMs that reach the power limit.
     site_constants["sustained_efficiency"] = profile.sustained_efficiency / clock_slowdown
-    site_constants["power_credit"] = POWER_CREDIT * is_power_limited(device)
     software_constants["attention_slowdown"] = clock_slowdown
     # An efficiency that the user states is final, so no layer may slow it down.
     if "memory_efficiency" in profile.stated:
@@ -260,16 +263,20 @@ def _software_fields(
     # The measured rates of access patterns already explain the default values of these two.
     kernels = "software.eager_kernels" if software_stack.is_eager else "software.fused_kernels"
     elementwise_slowdown = parameter_values[kernels] / default_parameter_values()[kernels]
-    # Here and below, a bool exponent turns a factor into 1 where it does not apply.
-    loss_slowdown = parameter_values["software.engine_loss"] ** software_stack.has_engine_loss
+    gemm_slowdown = loss_slowdown = all_to_all_slowdown = 1.0
+    if profile.software.is_older:
+        gemm_slowdown = parameter_values["software.older_gemm"]
+    if software_stack.has_engine_loss:
+        loss_slowdown = parameter_values["software.engine_loss"]
+    if not software_stack.has_deepep:
+        all_to_all_slowdown = parameter_values["software.all_to_all"]
     return {
-        "gemm_slowdown": parameter_values["software.older_gemm"] ** profile.software.is_older,
+        "gemm_slowdown": gemm_slowdown,
         "grouped_slowdown": parameter_values["software.grouped_gemm"],
         "expert_time": parameter_values["software.expert_gemm"],
         "elementwise_slowdown": elementwise_slowdown,
         "loss_efficiency": profile.loss_efficiency / loss_slowdown,
-        "all_to_all_slowdown": parameter_values["software.all_to_all"]
-        ** (not software_stack.has_deepep),
+        "all_to_all_slowdown": all_to_all_slowdown,
     }
 
 
@@ -280,12 +287,15 @@ def _host_fields(
     parameter_values: ParameterValues,
 ) -> dict[str, float]:
     """Return the host times of the plan's library on the device's host CPU."""
-    cpu_slowdown = parameter_values["software.grace_host"] ** (device.host == _GRACE_HOST_LINK)
+    cpu_slowdown = 1.0
+    if device.host == _GRACE_HOST_LINK:
+        cpu_slowdown = parameter_values["software.grace_host"]
     launch_slowdown = cpu_slowdown * parameter_values["software.host_launch"]
-    module_slowdown = launch_slowdown * software_stack.has_engine_modules
+    # A factor of 0 removes a host time that this software stack does not have.
+    module_slowdown = launch_slowdown if software_stack.has_engine_modules else 0.0
     if software_stack.has_zero_3_hooks:
         launch_slowdown *= parameter_values["software.zero_3_hooks"]
-    python_slowdown = cpu_slowdown * (not software_stack.is_xla_compiled)
+    python_slowdown = 0.0 if software_stack.is_xla_compiled else cpu_slowdown
     return {
         "host_forward": launch_slowdown * profile.host_forward,
         "host_backward": launch_slowdown * profile.host_backward,

@@ -98,7 +98,7 @@ class ServerExchange:
             num_senders = min(cluster.adapters_per_node, cluster.devices_per_node)
             rate = min(rate, num_senders * nic_bandwidth(cluster.fabric, profile))
         # A port carries either the other nodes' traffic or the node's own.
-        num_remote_nodes = cluster.num_nodes - (not servers.is_dedicated)
+        num_remote_nodes = cluster.num_nodes if servers.is_dedicated else cluster.num_nodes - 1
         min_load = min(1, servers.effective_servers / num_remote_nodes)
         port_bytes = servers.busiest_port_bytes(
             max(self._relative_load("push", pp_rank), min_load) * push_bytes,

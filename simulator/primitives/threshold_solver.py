@@ -16,6 +16,7 @@ _MANTISSAS = (*range(100, 250, 2), *range(250, 500, 5), *range(500, 1000, 10))  
 _TOLERANCE = log(1.02)
 _MAX_INTEGERS = 20_000
 _DECADES_ABOVE_ZERO = 4
+_GOOD, _BAD = 0, 1  # the indices of the two ends of the interval
 _SPARE_EVALUATIONS = 2  # beyond those of bisection
 
 
@@ -60,12 +61,16 @@ def find_threshold(
         if (result := margin(value)) is None:
             values.remove(value)
             continue
-        side = result < 0
+        side = _BAD if result < 0 else _GOOD
         if side == last_side:  # the Illinois rule: on a bent curve, one end would never move
-            margins[not side] /= 2
-        logs[side], margins[side], last_side = log(value), result, side
-        good = good if side else value
-        bad = value if side else bad
+            margins[1 - side] /= 2
+        logs[side] = log(value)
+        margins[side] = result
+        last_side = side
+        if side == _GOOD:
+            good = value
+        else:
+            bad = value
         num_done = num_done + 1
         values = [x for x in values if min(good, bad) < x < max(good, bad)]
     return good

@@ -26,22 +26,31 @@ def expand_range(text: str, *, counts: bool = False) -> list[Any]:
     ([4, 8, 16], ['1 ms', '2 ms', '5 ms', '10 ms'])
     """
     start, _, rest = text.partition("..")
-    numbers, symbols, kinds = zip(*map(split_quantity, [start, *rest.split(":", 1)]), strict=True)
+    parts = [start, *rest.split(":", 1)]
+    numbers, symbols, kinds = zip(*map(split_quantity, parts), strict=True)
+    # A part without a unit takes that of an end, as in `1..10 ms`. All are converted to that unit.
     unit, kind = (symbols[0], kinds[0]) if symbols[0] else (symbols[1], kinds[1])
     texts = [f"{number} {symbol or unit}" for number, symbol in zip(numbers, symbols, strict=True)]
     first, last, *steps = (_round(convert_to_unit(parse_quantity(t, kind), unit)) for t in texts)
+
+    # A written step comes first in `steps`, so it wins over the step of 1.
     is_integer = not unit and all(map(str.isdecimal, numbers))
     if is_integer and (counts or not first):
         steps.append(1)
     limit = first + steps[0] * _MAX_LENGTH if steps else (first or 1) * _MAX_RATIO
     if not first <= last < limit:
         raise ValueError(f"'{text}' is an empty or too long range")
+
     if steps:
         values = [_round(first + n * steps[0]) for n in range(1 + int((last - first) / steps[0]))]
     elif is_integer:
         values = [first * 2**n for n in range(int(last / first).bit_length())]
+    elif last:
+        # Round values grow geometrically, so a range from 0 needs a positive start for them.
+        values = [first, *_list_round_values(first or last / 200, last)]
     else:
-        values = [first, *_list_round_values(first or last / 200, last)] if last else []
+        values = []
+
     if is_integer:
         return [*map(int, values)]
     values = [*dict.fromkeys([*values, last])]

@@ -1,4 +1,9 @@
-"""Collective algorithms: the cost and the message schedule of each."""
+"""Collective algorithms: the cost and the message schedule of each.
+
+An algorithm has a closed form from `formulas/`, for the ideal switch, and a list of rounds, which
+are routed on a graph and which real runs execute. Start with `algorithm_registry.py`, which lists
+all algorithms. `rounds.py` defines a schedule, and `rings.py` has the simplest ones.
+"""
 
 from rehearsal.simulator.cost_models.collectives.algorithm import (
     CollectiveAlgorithm,

@@ -8,6 +8,7 @@ from math import isqrt
 from typing import Any
 
 from rehearsal.models.records import record
+from rehearsal.simulator.cost_models.formulas.scalar_or_array import where
 from rehearsal.topologies.units import Bytes, Count
 
 
@@ -74,15 +75,20 @@ def _num_servers(num_ranks: Count, options: CollectiveOptions) -> Count:
     return num_ranks if options.num_servers is None else options.num_servers
 
 
+def _count_ring_neighbours(num_ranks: Count) -> Count:
+    """Return the sends of a rank in the default exchange, which goes both ways around a ring."""
+    return where(num_ranks > 1, 2, 0)
+
+
 def _mean_sends_per_rank(num_ranks: Count, options: CollectiveOptions) -> Count:
     if options.pairs:
         return len(options.pairs) / num_ranks
-    return 2 * (num_ranks > 1)
+    return _count_ring_neighbours(num_ranks)
 
 
 def _max_sends_per_rank(num_ranks: Count, options: CollectiveOptions) -> Count:
     if not options.pairs:
-        return 2 * (num_ranks > 1)
+        return _count_ring_neighbours(num_ranks)
     senders, receivers = zip(*options.pairs, strict=True)
     return max(*Counter(senders).values(), *Counter(receivers).values())
 

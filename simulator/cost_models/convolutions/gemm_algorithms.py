@@ -66,7 +66,8 @@ def _cuda_core_conv_time(kernel: KernelWork, shape: ConvShape, rates: ConvRates)
         time = maximum(_dgrad_time(kernel, shape, rates), transfer_time)
         # A strided dgrad first zeroes the input gradient.
         input_bytes = shape.dtype_bytes * shape.samples * shape.input_elements
-        return time + memory_time(input_bytes * (shape.stride > 1), rates.gather_bandwidth)
+        zeroed_bytes = where(shape.stride > 1, input_bytes, 0.0)
+        return time + memory_time(zeroed_bytes, rates.gather_bandwidth)
     output_bytes: Bytes = shape.dtype_bytes * kernel.batch * kernel.rows * kernel.columns
     # The traffic is in `transfer_time`; multiplying by 0 keeps the shape of an array.
     gemm_time = best_gemm_time(

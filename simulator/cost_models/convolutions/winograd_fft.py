@@ -143,6 +143,7 @@ def _estimate_transformed(
     kernel: KernelWork, shape: ConvShape, rates: ConvRates, transform: ConvTransform
 ) -> ConvEstimate:
     """Return the cost of a Winograd or FFT convolution: transforms, GEMMs and inverse."""
+    # A complex GEMM is timed as a real one with twice the columns and twice the inner dimension.
     complex_factor = 2 if transform.is_complex else 1
     flop_ratio = transform_flop_ratio(
         transform.num_points,
@@ -158,11 +159,14 @@ def _estimate_transformed(
         shape.channels_out,
         transform.dtype_bytes,
     )
+
+    # In the transformed domain, each point of a tile is an independent GEMM over the channels.
     rows, columns, inner = _gemm_dims(shape, transform.num_tiles)
     num_gemms = transform.num_points * shape.groups
     dims = (rows, complex_factor * columns, complex_factor * inner, num_gemms)
     transform_traffic = kernel.bytes_accessed + (1 + transform.num_transposes) * workspace_bytes
     if rates.is_conv_calibrated:
+        # The fitted model: three transform kernels, whose workspace partly stays in the cache.
         transfer_time = memory_time(workspace_bytes, rates.gather_bandwidth)
         gemm_time = maximum(unsplit_gemm_time(*dims, rates), transfer_time)
         dram_bytes = transform_traffic - (1 - CACHE_MISS_FRACTION) * workspace_bytes

@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 
 from rehearsal.simulator.cost_models.formulas.kernel_time import memory_time
-from rehearsal.simulator.cost_models.formulas.scalar_or_array import ceil, maximum, minimum
+from rehearsal.simulator.cost_models.formulas.scalar_or_array import ceil, maximum, minimum, where
 from rehearsal.topologies.units import (
     Bytes,
     BytesPerSecond,
@@ -74,7 +74,7 @@ def attention_time(  # noqa: PLR0913 - shape, work per score and device rates
     num_key_tiles = ceil(num_keys / _TILE_SIZE)
     # Each edge of a mask cuts through tiles, which adds half a tile on average. A causal mask has
     # one edge, and a narrow window two.
-    cut_tiles = maximum(0.5 * (mask_density < 1), 1 - mask_density)
+    cut_tiles = where(mask_density < 1, maximum(0.5, 1 - mask_density), 0.0)
     mean_tiles = minimum(num_key_tiles, mask_density * num_key_tiles + cut_tiles)
     max_tiles = minimum(num_key_tiles, 2 * mean_tiles) + ramp_tiles
     num_blocks = num_heads * ceil(num_queries / _TILE_SIZE)

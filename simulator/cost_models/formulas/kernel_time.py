@@ -201,9 +201,10 @@ def best_gemm_time(  # noqa: PLR0913 - dimensions, bytes and the device
     )
     is_scalar = candidates is tile_configs
     for tile_rows, tile_columns, efficiency, split_k in candidates:
-        # Conditions are multiplied, because `and` and `if` do not work on arrays.
-        is_too_short = (split_k > 1) * (inner / split_k < MIN_SPLIT_K_LENGTH)
-        reduction_time = (split_k > 1) * (2 * split_k + 2) * write_time
+        # `and` and `if` do not work on arrays, and `where` would add a call per candidate.
+        is_split = split_k > 1
+        is_too_short = is_split & (inner / split_k < MIN_SPLIT_K_LENGTH)
+        reduction_time = is_split * (2 * split_k + 2) * write_time
         if is_scalar:  # prune configs that cannot win even at their full rate
             lower_bound = flop / (rate * efficiency)
             if lower_bound > _ROUNDING_TOLERANCE * best_time:

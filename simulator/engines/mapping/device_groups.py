@@ -70,8 +70,12 @@ def _device_groups(
     is_sender = np.zeros(ranks_per_stage, bool)
     for first, count in spans:
         is_sender[first : first + count] = True
+
+    # Each row is one group, as ranks within a stage.
     stage_ranks = np.array(list_groups(layout, ranks_per_stage))
     stage_ranks = stage_ranks[is_sender[stage_ranks].any(axis=1)]
+
+    # A group across stages has those ranks in each of them, and each copy of the mesh adds rows.
     devices = [mesh.first_device + mesh.dims.device_index(stage, stage_ranks) for stage in stages]
     groups = np.concatenate([offset + np.hstack(devices) for offset in mesh.copies or [0]])
     return tuple(map(tuple, groups.tolist()))

@@ -105,8 +105,10 @@ class EndpointCosts:
         nodes = np.array(groups) // self.devices_per_node
         num_bytes = 0.0
         for sender, receiver, size, count in rounds:
-            ends = nodes[:, sender], nodes[:, receiver]
-            remote_bytes = (size * (ends[0] != ends[1])).ravel()
+            sender_nodes, receiver_nodes = nodes[:, sender], nodes[:, receiver]
+            remote_bytes = np.where(sender_nodes != receiver_nodes, size, 0).ravel()
+            # Links are full duplex, so the bytes that leave and that enter a node count separately.
+            ends = sender_nodes, receiver_nodes
             loads = (np.bincount(end.ravel(), remote_bytes).max(initial=0.0) for end in ends)
             num_bytes += count * float(max(loads))
         num_nodes = max(len(set(group_nodes)) for group_nodes in nodes.tolist())

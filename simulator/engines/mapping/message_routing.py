@@ -189,9 +189,11 @@ class MessageRouter:
         """Return the least time of a collective at the stated ring step and bus bandwidth."""
         costs = self.endpoint_costs
         is_ring = algorithm in {*RING_ALGORITHMS, "multi-ring"}
-        is_paced = is_ring and any(map(costs.is_multi_node, groups))
-        num_steps = sum(round_.count for round_ in rounds)
-        return max(is_paced * num_steps * costs.ring_step, costs.span_time(groups, rounds))
+        ring_time = 0.0
+        if is_ring and any(map(costs.is_multi_node, groups)):
+            num_steps = sum(round_.count for round_ in rounds)
+            ring_time = num_steps * costs.ring_step
+        return max(ring_time, costs.span_time(groups, rounds))
 
     def _count_ranks_by_site(self, group: DeviceGroup) -> Counter[int]:
         return Counter(map(self.site_of, group)) if self.site_of else Counter({0: len(group)})

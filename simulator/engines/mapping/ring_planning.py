@@ -239,9 +239,11 @@ def iter_grid_layouts(
     for row_axes in _iter_row_axes(box_shape):
         column_axes = [axis for axis in range(len(box_shape)) if axis not in row_axes]
         num_columns = prod(box_shape[axis] for axis in row_axes)
+        # Flatten each group's subgrid into a matrix, whose rows span the torus's `row_axes`.
         device_grids = [
             box.transpose(*column_axes, *row_axes).reshape(-1, num_columns) for box in boxes
         ]
+        # The first row and column decide the order of all rings, so the matrix stays a grid.
         row_order = _ring_permutation(device_grids[0][0], order_ring)
         column_order = _ring_permutation(device_grids[0][:, 0], order_ring)
         reordered = (

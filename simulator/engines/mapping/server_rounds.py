@@ -75,15 +75,21 @@ def _build_server_round(
     servers = exchange.servers
     first_node = ring_planner.first_device // endpoint_costs.devices_per_node
     server_nodes = first_node + np.array(servers.nodes)
+
+    # Each worker node exchanges a shard with each server. A server on the same node needs no link.
     worker = np.repeat(nodes, len(server_nodes))
     server = np.tile(server_nodes, len(nodes))
     node_bytes = message.num_bytes * devices_on_node / exchange.replicas_per_node
     size = np.outer(node_bytes, servers.shard_fractions).ravel()
     is_remote = (worker != server) & (size > 0)
+
+    # Split each of these sends over the NICs. The rows of `endpoints` are workers and servers.
     num_nics = min(endpoint_costs.nics_per_node, endpoint_costs.devices_per_node)
     endpoints = np.stack([worker[is_remote], server[is_remote]]) * endpoint_costs.devices_per_node
     nic_offsets = ring_planner.nic_ranks(endpoint_costs.devices_per_node, num_nics)
     endpoints = (endpoints[:, :, np.newaxis] + nic_offsets).reshape(2, -1)
+
+    # A `Round` refers to its participants by their position in the group.
     used_devices, indices = np.unique(endpoints, return_inverse=True)
     sender, receiver = indices.reshape(2, -1)
     if message.pattern == "pull":

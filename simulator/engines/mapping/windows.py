@@ -74,6 +74,8 @@ def _iter_uses(
     for sender, receiver, size in traffic.rounds.iter_sends():
         is_remote = sender // costs.devices_per_node != receiver // costs.devices_per_node
         if is_remote.any():
+            # The sends are listed group by group. Those of one group between the same two blocks
+            # share a connection, and so its window.
             group = np.arange(len(size)) * len(traffic.rounds.endpoints) // len(size)
             keys = np.c_[sender // block_size, receiver // block_size, group][is_remote]
             pairs, pair = np.unique(keys, axis=0, return_inverse=True)

@@ -168,15 +168,20 @@ def _undominated_links(hops: _HopTable) -> IntArray:
         num_compared += len(link_index) + _NUMPY_OVERHEAD_IN_LOADS
         top_link = int(total_load.argmax())
         undominated.append(top_link)
+
+        # A link survives only if some flow loads it more than it loads the top link.
         top_loads = np.zeros(len(flows))
         top_loads[flow_index[link_index == top_link]] = hops.load[link_index == top_link]
         is_undominated = np.zeros(len(links), bool)
         is_undominated[link_index[hops.load > top_loads[flow_index]]] = True
+
+        # Remove the others, and the top link itself, from the next iteration.
         total_load[~is_undominated] = -1.0
         keep_mask = is_undominated[link_index]
         hops = hops.select(keep_mask)
         link_index = link_index[keep_mask]
         flow_index = flow_index[keep_mask]
+    # `link_index` is empty unless the budget ran out.
     return links[np.append(link_index, undominated).astype(np.int64)]
 
 

@@ -153,6 +153,8 @@ def build_lockstep_phase(round_: RoutedRound, bandwidth: FloatArray) -> FlowPhas
     """
     if uniform_flow := build_uniform_phase(round_, bandwidth):
         return uniform_flow
+
+    # Messages slow each other if one takes longer than it would alone on its slowest hop.
     transfer_times = _transfer_times(round_, bandwidth)
     uncontended_times = np.zeros(len(transfer_times))
     message_index = np.repeat(np.arange(len(transfer_times)), np.diff(round_.flows.offsets))

@@ -34,6 +34,8 @@ def find_cable_cycles(routed_network: RoutedNetwork, hosts: tuple[int, ...]) -> 
     rings with equal shares of a buffer wait for the slowest cable. Empty sets are left out.
     """
     network = routed_network.network
+
+    # Number the hosts from 0. Any other graph node gets -1, which rules out its cables.
     index_of_node = np.full(network.num_nodes, -1)
     index_of_node[list(hosts)] = range(len(hosts))
     ends = np.sort(index_of_node[np.stack([network.source, network.target], 1)], 1)
@@ -97,6 +99,7 @@ class _CycleSearch:
             if other != index and self.cycles[other][end]:
                 target = random.choice(self.cycles[other][end])
                 self._free_edge(other, end, target)
+        # The new edge must neither give `target` a third neighbour nor close a cycle too early.
         path = _follow_path(cycle, end, target)
         if len(cycle[target]) == 2 or (path[-1] == target and len(path) < len(cycle)):
             freed = path[-2] if path[-1] == target else random.choice(cycle[target])
@@ -126,7 +129,8 @@ def _follow_path(neighbours: Sequence[Sequence[int]], start: int, stop: int) -> 
     """Return the vertices of a path from its end `start`, up to `stop` or to its other end."""
     path = [start, *neighbours[start][:1]]
     while path[-1] != stop and len(following := neighbours[path[-1]]) == 2:
-        path.append(following[following[0] == path[-2]])
+        # One of the two neighbours is the vertex that the path came from.
+        path.append(following[1] if following[0] == path[-2] else following[0])
     return path
 
 

@@ -133,7 +133,9 @@ class CoupledClassSolver:
         # Timers cannot be cancelled, so a superseded one still fires.
         if timer_time != self._timer_time:
             return
-        self._timer_time, now, arrivals = _INFINITY, self._clock.now, []
+        self._timer_time = _INFINITY
+        now = self._clock.now
+        arrivals = []
         elapsed = now - self._last_update + (_TIME_TOLERANCE * now or _MIN_TIME)
         for flows in self._classes:
             while flows.ends and flows.ends[0][0] <= flows.virtual_bytes + elapsed * flows.rate:

@@ -155,6 +155,7 @@ class FluidNetwork:
         uncontended_time: Seconds,
         cpu_per_byte: SecondsPerByte,
     ) -> Any:
+        """Give a prepared flow to a solver after its latency, and return its end event."""
         done = self.clock.event()
         finish = partial(trigger_done, done, self.clock)
         size = float(peak_bytes[0])
@@ -172,6 +173,7 @@ class FluidNetwork:
             elif uncontended_time > 0 and not (
                 self._vector_solver.uses_any(link) or self._scalar_solver.uses_any(link)
             ):
+                # Alone on its links, it needs no solving unless another flow joins it.
                 uncontended = UncontendedFlow(
                     flow=prepared.flow,
                     size=size,

@@ -39,6 +39,8 @@ class ScalarMessagePath:
         self.simulation = simulation
         self.call = simulation.network.clock.call
         self.start_flow = simulation.network.start_scalar_flow
+
+        # By message. One that a rank sends to itself has a single endpoint.
         endpoint_pairs = zip(simulation.sender.tolist(), simulation.receiver.tolist(), strict=True)
         self.endpoints = [pair if pair[0] != pair[1] else pair[:1] for pair in endpoint_pairs]
         self.num_other_endpoints = (simulation.num_endpoints - 1).tolist()
@@ -50,12 +52,16 @@ class ScalarMessagePath:
             Flow(route, size, self.on_arrival, index=message, cpu_per_byte=simulation.cpu_per_byte)
             for message, (route, size) in enumerate(zip(routes, self.size, strict=True))
         ]
+
+        # By participant and visit; see `_RoundVisits`.
         participant_offsets, repetitions, message_offsets, message = (
             visit_array.tolist() for visit_array in simulation.visits
         )
         self.participant_offsets = participant_offsets
         self.repetitions = repetitions
         self.messages = [message[start:end] for start, end in pairwise(message_offsets)]
+
+        # Both paths write to the same state, so either can handle the next event.
         self.num_ready = simulation.num_ready.data
         self.num_pending = simulation.num_pending.data
         self.current_visit = simulation.current_visit.data
@@ -196,12 +202,16 @@ class PerMessageSimulation:
         if len(messages) <= self.max_scalar:
             self._scalar_path.on_arrival(messages.tolist())
             return
+
+        # A participant is idle once all messages that it sends or receives have arrived.
         sender, receiver = self.sender[messages], self.receiver[messages]
         endpoints = np.concatenate([sender, receiver[receiver != sender]])
         np.subtract.at(self.num_pending, endpoints, 1)
         idle_participants = _unique_keep_last(
             endpoints[self.num_pending[endpoints] == 0], len(self.num_pending)
         )
+
+        # It repeats its round, or advances to its next one after the last repetition.
         self.repetition[idle_participants] += 1
         is_round_done = (
             self.repetition[idle_participants]
@@ -210,6 +220,8 @@ class PerMessageSimulation:
         advancing = idle_participants[is_round_done]
         self.repetition[advancing] = 0
         self.current_visit[advancing] += 1
+
+        # It has finished when it is past its own last round.
         is_finished = (
             self.current_visit[idle_participants]
             == self.visits.participant_offsets[idle_participants + 1]
@@ -235,9 +247,11 @@ class PerMessageSimulation:
         """
         if not len(members):
             return
-        is_uniform = delay.min() == delay.max()
-        for wait in delay[:1] if is_uniform else np.unique(delay):
-            batch = members if is_uniform else members[delay == wait]
+        if delay.min() == delay.max():  # the usual case, which needs no sorting
+            batches = [(delay[0], members)]
+        else:
+            batches = [(wait, members[delay == wait]) for wait in np.unique(delay)]
+        for wait, batch in batches:
             if wait > 0:
                 timer = self.network.clock.timeout(float(wait))
                 timer.callbacks.append(partial(callback, batch))

@@ -330,6 +330,8 @@ def _cached_best_order(router: Router, hosts: tuple[int, ...]) -> RingOrder:
     if len(ring) <= MAX_EXHAUSTIVE_HOSTS:
         order = _run_search(RingSearch(router, hosts), ())
     else:
+        # Too many orders to try all. The given order and those that suit the topology are the
+        # starts of a local search, or the only candidates if the ring is too long for that.
         candidates = (np.arange(len(ring)), *_iter_heuristic_orders(router, ring))
         orders = np.array(list({order.tobytes(): order for order in candidates}.values()))
         if len(ring) <= MAX_TWO_OPT_HOSTS and not _is_healthy_clos(router):
@@ -355,16 +357,15 @@ def common_ring_order(router: Router, rings: tuple[tuple[int, ...], ...]) -> lis
     index_by_host = {host: index for index, host in enumerate(rings[0])}
     best_hosts = _cached_best_order(router, rings[0]).hosts
     reordered = initial_orders[:, [index_by_host[host] for host in best_hosts]]
-    orders = (
-        initial_orders[None]
-        if np.array_equal(reordered, initial_orders)
-        else np.stack([initial_orders, reordered])
-    )
+    # The axes of `orders` are the candidate, the ring and the position in the ring.
+    if np.array_equal(reordered, initial_orders):
+        orders = initial_orders[None]
+    else:
+        orders = np.stack([initial_orders, reordered])
     costs = _order_costs(router, orders)
     best_index = costs.argmin()
-    load, initial_load = (
-        _round_load(costs.busiest[order_index]) for order_index in (best_index, 0)
-    )
+    load = _round_load(costs.busiest[best_index])
+    initial_load = _round_load(costs.busiest[0])
     return [
         RingOrder(hosts=tuple(hosts), load=load, initial_load=initial_load, is_optimal=False)
         for hosts in orders[best_index].tolist()
@@ -422,6 +423,7 @@ def _order_costs(router: Router, orders: IntArray) -> RingCosts:
 
 def _iter_heuristic_orders(router: Router, ring: IntArray) -> Iterator[IntArray]:
     """Yield candidate ring orders that suit the kind of topology, starting at host 0."""
+    # Hosts with adjacent numbers usually share a switch or a cable.
     yield rotate_to_zero(np.argsort(ring, kind="stable"))
     if isinstance(router, ClusterGraph) and router.inter_node.num_endpoints > 1:
         yield from _iter_node_by_node_orders(router, ring)
@@ -429,11 +431,12 @@ def _iter_heuristic_orders(router: Router, ring: IntArray) -> Iterator[IntArray]
         return
     if isinstance(router, SiteNetwork):
         yield _site_by_site_order(router, ring)
-    elif router.network.shape:
+    elif router.network.shape:  # a torus or mesh
         yield rotate_to_zero(np.argsort(snake_positions(router.network)[ring], kind="stable"))
     elif not router.network.levels and MAX_TWO_OPT_HOSTS < len(ring) <= _MAX_GREEDY_HOSTS:
         yield nearest_neighbour_tours(_hop_distances(router, ring), np.zeros(1, np.int64))[0]
     if not router.network.num_switches:
+        # A Hamiltonian cycle gives each hop a cable of its own.
         hosts = tuple(ring.tolist())
         for cycles in find_cable_cycles(router, hosts):
             yield np.array([hosts.index(host) for host in cycles[0]])

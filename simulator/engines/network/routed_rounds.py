@@ -45,6 +45,7 @@ def reduction_tree_routes(
     Raises:
         GraphError: A group's routes form no tree, or a send is between two ranks.
     """
+    # In a round, the index after a group's last rank stands for the switch.
     switch = endpoints.shape[1]
     if np.any((sender == switch) == (receiver == switch)):
         raise GraphError("in-network reduction only sends to or from the switch")
@@ -285,6 +286,8 @@ class RoutedRounds(Sequence[RoutedRound]):
         receiver = np.concatenate([round_.receiver for round_ in rounds]).astype(np.int64)
         size = np.concatenate([round_.size for round_ in rounds]).astype(np.float64)
         routes = self._route_sends(sender, receiver)
+
+        # Participants are numbered across groups. Each group has one spare index, for its switch.
         group = np.arange(len(endpoints))[:, np.newaxis]
         group_offset = group * (endpoints.shape[1] + 1)
         round_offsets = np.cumsum([0, *(len(round_.sender) for round_ in rounds)]).tolist()
@@ -292,6 +295,7 @@ class RoutedRounds(Sequence[RoutedRound]):
         for round_, round_start, round_end in zip(
             rounds, round_offsets, round_offsets[1:], strict=False
         ):
+            # `routes` has all sends of the first group, then those of the second, and so on.
             route_indices = (group * len(sender) + np.arange(round_start, round_end)).ravel()
             sizes = np.tile(size[round_start:round_end], len(endpoints))
             senders = (group_offset + sender[round_start:round_end]).ravel()

@@ -519,16 +519,21 @@ def _progressive_fill(
     heapq.heapify(levels)
     num_settled = 0
     while levels:
+        # Settling flows can only raise other links' levels. A stale level is thus a lower bound,
+        # and is recomputed only when it reaches the top of the heap.
         level, settled_when_computed, link = levels[0]
         link_flows = flows_by_link[link]
         if settled_when_computed < num_settled:
             level = _saturation_level(link_flows, bandwidth[link])
             heapq.heapreplace(levels, (level, num_settled, link))
             continue
+
+        # A negative rate marks a flow that is not yet settled.
         rising_flows = [flow for flow in link_flows if flow.new_rate < 0.0]
         capped_flows = [flow for flow in rising_flows if flow.route.max_rate <= level * flow.weight]
         for flow in capped_flows:
             flow.new_rate = flow.route.max_rate
+        # Capped flows leave bandwidth to the others, so the link then needs a new level.
         if not capped_flows:
             for flow in rising_flows:
                 flow.new_rate = level * flow.weight

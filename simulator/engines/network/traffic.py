@@ -276,8 +276,10 @@ class Traffic:
         loads = [(round_.load.link, round_.load.size * round_.count) for round_ in rounds]
         link, size = sum_link_loads(loads)
         transfer_time = float((size / self.bandwidth[link]).max(initial=0.0))
-        latency = sum(round_.count * float(round_.latency.min()) for round_ in rounds)
-        bound = self.base_latency + max(transfer_time, self.rounds.is_chained * latency)
+        latency = 0.0
+        if self.rounds.is_chained:
+            latency = sum(round_.count * float(round_.latency.min()) for round_ in rounds)
+        bound = self.base_latency + max(transfer_time, latency)
         return max(bound, self.min_time)
 
     def bottleneck_time(self) -> Seconds:

@@ -183,6 +183,8 @@ class VectorSolver:
 
     def adopt(self, flows: Sequence[Flow]) -> None:
         """Take over flows from the scalar solver."""
+        # `start` takes one callback for all its flows, and reports them by their position in the
+        # call.
         flows_by_callback: dict[OnEnd, list[Flow]] = {}
         for flow in flows:
             flows_by_callback.setdefault(flow.on_end, []).append(flow)

@@ -82,8 +82,9 @@ class CompressedScheme(AllReduceScheme):
         """Return the collectives that a bucket starts, and the kernels between them."""
         first_round, *middle_rounds, _ = self.get_rounds(bucket)
         items: list[SequenceItem] = [*first_round.messages]
-        for kernels, messages in () if self.is_blocking else middle_rounds:
-            items += [*kernels, *messages]
+        if not self.is_blocking:
+            for kernels, messages in middle_rounds:
+                items += [*kernels, *messages]
         return tuple(items)
 
     @override

@@ -63,7 +63,8 @@ def encode_kernels(encoding: Encoding, num_elements: Count, size: Bytes) -> tupl
     if method == "top-k":
         # For each byte of a value, torch.topk counts the digits and launches two small kernels.
         # It then scans the counts and gathers (aten/src/ATen/native/cuda/TensorTopK.cu).
-        topk = (*(size, 0, 0) * int(size), 0, 0, 0, 0, size + share * (8 + size))
+        digit_counts = (size, 0, 0) * int(size)
+        topk = (*digit_counts, 0, 0, 0, 0, size + share * (8 + size))
         pack = 8 + 2 * size, 12, 2 * (4 + size)  # index, int, cat
         return (
             eager_operators("magnitudes", num_elements, 2 * size),

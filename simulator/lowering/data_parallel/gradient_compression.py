@@ -195,11 +195,15 @@ def _power_sgd_rounds(gradients: GradBuffer, max_rank: int) -> tuple[Compression
     Q = M^T P. Every matrix has its own kernels.
     """
     length, size, tensors = gradients
-    from_q, from_p, products, copies = (list[Repeat]() for _ in range(4))
+    from_q: list[Repeat] = []  # P = M Q
+    from_p: list[Repeat] = []  # Q = M^T P
+    products: list[Repeat] = []  # M = P Q^T
+    copies: list[Repeat] = []
     p_length = q_length = uncompressed_length = 0.0
     for tensor, count in Counter(tensors).items():
         rows, columns = tensor.rows, tensor.columns
         rank = min(max_rank, rows, columns)
+        # Tensors whose factors would save too little, such as biases, are all-reduced as they are.
         if _MIN_COMPRESSION_RATE * rank * (rows + columns) >= tensor.elements:
             uncompressed_length += count * tensor.elements
             copies.append(Repeat((eager_operators("copy", tensor.elements, 2 * size),), count))
@@ -208,15 +212,16 @@ def _power_sgd_rounds(gradients: GradBuffer, max_rank: int) -> tuple[Compression
         from_q.append(Repeat((orthogonalize_kernel(columns, rank, size), gemm), count))
         from_p.append(Repeat((orthogonalize_kernel(rows, rank, size), gemm), count))
         products.append(Repeat((gemm,), count))
-        p_length = p_length + count * rank * rows
-        q_length = q_length + count * rank * columns
+        p_length += count * rank * rows
+        q_length += count * rank * columns
 
     def all_reduce(name: str, num_elements: Count) -> tuple[Message, ...]:
         message = _compressed_message(name, "all-reduce", size * num_elements)
         return (message,) if num_elements else ()
 
     add_and_clone = eager_operators("error feedback", length, 3 * size, 2 * size)
-    pack, divide = (eager_operators(name, uncompressed_length, 2 * size) for name in ("cat", "div"))
+    pack = eager_operators("cat", uncompressed_length, 2 * size)
+    divide = eager_operators("div", uncompressed_length, 2 * size)
     return (
         CompressionRound(
             (add_and_clone, pack, *from_q), all_reduce("vectors", uncompressed_length)

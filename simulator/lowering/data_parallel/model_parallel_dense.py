@@ -109,6 +109,9 @@ def build_dense_chunks(plan: ResolvedPlan) -> DenseChunks | None:
     assert rule is not None, "some layers are split by neurons"
     scheme = rule.scheme or "in-turn"
     dp_size = plan.parallelism.data
+
+    # Every rank computes its output features for the samples of all ranks: in one chunk, or in one
+    # chunk of a micro-batch's size per rank.
     is_single_chunk = scheme == "all-at-once"
     dtype_bytes = plan.dtype_bytes
     shard = ShardSpec(
@@ -119,8 +122,9 @@ def build_dense_chunks(plan: ResolvedPlan) -> DenseChunks | None:
     operator_shards = _shard_operators(layers, shard, dp_size)
     num_params = sum(operator_shard.operator.parameters for operator_shard in operator_shards)
     input_bytes = dtype_bytes * shard.samples * _get_linear(layers[0]).in_features
-    updates_per_chunk = rule.updates == "each-portion"
+
     items = _build_chunk_passes(operator_shards)
+    updates_per_chunk = rule.updates == "each-portion"
     if updates_per_chunk:
         items = (*items, memory_kernel("update", plan.optimizer.bytes_accessed * num_params))
     num_chunks = 1 if is_single_chunk else dp_size
@@ -128,6 +132,8 @@ def build_dense_chunks(plan: ResolvedPlan) -> DenseChunks | None:
         operator_shard.operator.saved_bytes(operator_shard.shard)
         for operator_shard in operator_shards
     )
+    if num_chunks > 1:  # the next chunk's input arrives while this one is computed
+        saved_bytes += input_bytes
     return DenseChunks(
         layers,
         num_chunks,
@@ -136,7 +142,7 @@ def build_dense_chunks(plan: ResolvedPlan) -> DenseChunks | None:
         KernelSequence("dense-layer chunk", "forward", items),
         num_params,
         updates_per_chunk,
-        activation_bytes=saved_bytes + (input_bytes if num_chunks > 1 else 0.0),
+        activation_bytes=saved_bytes,
     )
 
 

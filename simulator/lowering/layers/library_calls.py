@@ -95,24 +95,26 @@ def count_sharding_calls(plan: ResolvedPlan, layer: Layer, recompute: str) -> Ca
     block = _get_modules(plan, layer)
     has_sharded_parameters = settings.zero_stage == 3
     if traits.has_zero_3_hooks:  # they also run on a single GPU
-        num_hooked = block.modules * (has_sharded_parameters and _has_wrappers(plan, layer))
+        num_hooked = block.modules if has_sharded_parameters and _has_wrappers(plan, layer) else 0
         prefix = "zero3_binding" if traits.binds_hook_arguments else "zero3"
         return {
             f"{prefix}_module": num_hooked,
-            f"{prefix}_recomputed_module": num_hooked * (recompute == "full"),
+            f"{prefix}_recomputed_module": num_hooked if recompute == "full" else 0,
         }
     if plan.sharding is None or plan.sharding.keeps_params_until_step_end:
         return {}
     is_block = is_fsdp_block(plan, layer)
+    num_units = 1 if is_block and block.parameters > 0 else 0
+    if layer is plan.built_model.layers[-1]:  # it stands for the root unit
+        num_units += 1
     calls = count_fsdp_calls(
         "fsdp2" if plan.has_dtensor_parameters else "fsdp1",
-        # The last layer stands for the root unit.
-        (is_block and block.parameters > 0) + (layer is plan.built_model.layers[-1]),
+        num_units,
         (block.parameters - block.frozen_parameters, block.frozen_parameters),
         is_root=not is_block,
         reshards=has_sharded_parameters and settings.reshard,
     )
-    num_tp_parameters = _count_dtensor_linears(plan, block) * plan.has_dtensor_parameters
+    num_tp_parameters = _count_dtensor_linears(plan, block) if plan.has_dtensor_parameters else 0
     return calls | {"fsdp2_tp_parameter": num_tp_parameters}
 
 
@@ -123,12 +125,12 @@ def count_fsdp_calls(
     # FSDP1 keeps the root's memory, but still switches its tensors to their shards and back.
     is_resharded = reshards and (fsdp == "fsdp1" or not is_root)
     return {
-        f"{fsdp}_root": num_units * is_root,
+        f"{fsdp}_root": num_units if is_root else 0,
         f"{fsdp}_unit": num_units,
-        f"{fsdp}_resharded_unit": num_units * is_resharded,
+        f"{fsdp}_resharded_unit": num_units if is_resharded else 0,
         f"{fsdp}_parameter": sum(num_tensors),
-        f"{fsdp}_resharded_parameter": sum(num_tensors) * is_resharded,
-        "fsdp2_gradient": num_tensors[0] * (fsdp == "fsdp2"),  # FSDP1 has one flat gradient
+        f"{fsdp}_resharded_parameter": sum(num_tensors) if is_resharded else 0,
+        "fsdp2_gradient": num_tensors[0] if fsdp == "fsdp2" else 0,  # FSDP1 has one flat gradient
     }
 
 
@@ -150,11 +152,11 @@ def _count_module_calls(plan: ResolvedPlan, layer: Layer) -> CallCounts:
     has_sp = bool(num_dtensor_linears and plan.parallelism.sequence)
     return {
         # The time per launch covers Python's modules only where they launch many small kernels.
-        "fused_block": kernels not in {None, "eager", "engine", *HF_KERNELS},
-        "lora_adapter": block.adapters * (not plan.model.has_fused_lora),
+        "fused_block": int(kernels not in {None, "eager", "engine", *HF_KERNELS}),
+        "lora_adapter": 0 if plan.model.has_fused_lora else block.adapters,
         "dtensor_sp_linear" if has_sp else "dtensor_linear": num_dtensor_linears,
         # Norms of Q and K keep RoPE and attention on DTensors too.
-        "dtensor_attention": has_sp and block.has_head_norms,
+        "dtensor_attention": int(has_sp and block.has_head_norms),
     }
 
 

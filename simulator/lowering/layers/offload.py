@@ -37,12 +37,13 @@ def add_offload_copies(
     activation_bytes = offloaded_activation_bytes(plan, layer, shard)
     if not layer.has_forward or not (weight_bytes or activation_bytes):
         return passes
-    # Weights that are not resharded are still on the GPU for the backward pass.
-    refetched_bytes = weight_bytes * plan.layer_settings(layer).reshard * layer.has_backward
     forward_copy = HostTask(
         "host copies", "copy", activation_bytes, weight_bytes, overlapped=passes.forward
     )
-    fetched_bytes = activation_bytes + refetched_bytes
+    fetched_bytes = activation_bytes
+    # Weights that are not resharded are still on the GPU for the backward pass.
+    if plan.layer_settings(layer).reshard and layer.has_backward:
+        fetched_bytes += weight_bytes
     backward_copy = HostTask("host copies", "copy", 0.0, fetched_bytes, overlapped=passes.backward)
     dgrad_copy = replace(backward_copy, overlapped=passes.backward_input)
     return replace(

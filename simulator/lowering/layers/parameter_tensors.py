@@ -51,7 +51,9 @@ def layer_param_tensors(
     has_copy = is_tied_copy and layer.tied_to is not None
     tensors: list[ParamTensor] = []
     if layer.measurements:
-        params = (param for each in layer.operators for param in operator_parameter_shapes(each))
+        # A capture records the order and sizes of the gradients, but not their shapes. Each takes
+        # the rows of a parameter of its size.
+        params = (param for op in layer.operators for param in operator_parameter_shapes(op))
         rows_by_size = {param.elements: param.shape[0] for param in params if param.shape}
         if has_copy:
             tensors.append(_tied_tensor(layer, tp_size))
@@ -60,6 +62,8 @@ def layer_param_tensors(
                 size = grad.elements / (tp_size if grad.is_sharded else 1)
                 tensors.append(ParamTensor(size, rows_by_size.get(grad.elements, size)))
         return tuple(tensors)
+
+    # The backward pass produces the gradients from the last operator to the first.
     for operator in reversed(layer.operators):
         if ep_size > 1 and isinstance(operator, ExpertLinear):
             continue

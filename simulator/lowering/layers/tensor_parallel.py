@@ -108,16 +108,21 @@ def tp_forward(
         if layer.role == "head" and options.gathers_logits:
             items += _gather_columns(operator.name, _output_bytes(operator, shard))
         elif operator.is_gathered:
-            for width in operator.split_sizes if operator.is_unfused else (operator.out_features,):
+            # Unfused projections are separate modules, and each gathers its own output.
+            widths = operator.split_sizes if operator.is_unfused else (operator.out_features,)
+            for width in widths:
                 module = replace(operator, out_features=width)
                 items += _gather_columns(operator.name, _output_bytes(module, shard))
         elif layer.role == "head":
+            # The vocabulary-parallel loss all-reduces three values per token instead of the logits.
             loss = layer.operators[-1]
             num_tokens = shard.samples * operator.rows_per_sample
             keeps_dtype = isinstance(loss, Elementwise) and loss.scales_with_dtype
             sizes = _FP32_BYTES, _FP32_BYTES, shard.dtype_bytes if keeps_dtype else _FP32_BYTES
             items += [_tp_message("loss", "all-reduce", size * num_tokens) for size in sizes]
         return items
+
+    # A row-parallel GEMM or a sharded embedding leaves partial sums on each rank.
     is_sequence_parallel = shard.sp_size > 1
     pattern: Pattern = "reduce-scatter" if is_sequence_parallel else "all-reduce"
     size_ratio = options.input_grad_ratio if isinstance(operator, Embedding) else 1.0

@@ -81,12 +81,15 @@ def load_topology_file(path: str, device_name: str, fabric: str | None) -> Topol
     device = catalogue.get_device(device_name)
     default_kind = catalogue.get_link(device.fabric).kind if device.fabric else None
     if not node_topology.has_nvlink:
+        # Such GPUs talk over PCIe, unless the device has another kind of fabric, such as xGMI.
         is_nvlink = default_kind in {None, "nvlink"}
         fabric_name = fabric or (device.pcie_link_name if is_nvlink else device.fabric)
         is_single_gpu = node_topology.num_devices == 1
         return TopologyFile(node_topology, fabric_name, 0, 0.0, is_uniform=is_single_gpu)
     if device.architecture not in _NVLINK_BY_ARCHITECTURE:
         raise NodeFileError(f"has NVLink, but {device.name} does not")
+
+    # The file only counts NVLinks. Each has an equal share of its generation's bandwidth per GPU.
     generation, max_nvlinks = _NVLINK_BY_ARCHITECTURE[device.architecture]
     fabric_name = fabric or (device.fabric if default_kind == "nvlink" else generation)
     generation_link = catalogue.get_link(generation)
@@ -94,6 +97,8 @@ def load_topology_file(path: str, device_name: str, fabric: str | None) -> Topol
     nvlink_fraction = generation_link.bandwidth / max_nvlinks / link.bandwidth
     if device.name.startswith("rtx-"):
         nvlink_fraction *= _RTX_NVLINK_FRACTION
+
+    # A node needs no graph if its GPUs are connected alike, and at the full rate.
     groups = find_nvlink_groups(node_topology, max_nvlinks)
     num_used_links = groups[0].switch_links or sum(node_topology.nvlinks[0])
     has_full_rate = isclose(num_used_links * nvlink_fraction, 1, rel_tol=_BANDWIDTH_TOLERANCE)

@@ -54,16 +54,17 @@ def spell_megatron_fields(
     def spell_stages(plan: PlanSections) -> str:
         layout = plan.parallelism
         num_mtp_layers = plan.model.mtp_layers or 0
+        # The plan counts the MTP layers in its last stage, and Megatron lists them separately.
         *earlier, last = layout.stages or (0,)
         stages = (*earlier, last - num_mtp_layers)
         is_uneven = len(set(stages)) > 1
-        has_vpp = layout.virtual_stages > 1 and not (is_uneven and layout_sets_vpp)
-        return join_options(
-            option("parallelism.stages", f"'{format_pipeline_layout(stages, num_mtp_layers)}'")
-            if is_uneven
-            else "",
-            format_field(VPP_FIELD, layout.virtual_stages) if has_vpp else "",
-        )
+        options = []
+        if is_uneven:
+            pipeline_layout = format_pipeline_layout(stages, num_mtp_layers)
+            options.append(option("parallelism.stages", f"'{pipeline_layout}'"))
+        if layout.virtual_stages > 1 and not (is_uneven and layout_sets_vpp):
+            options.append(format_field(VPP_FIELD, layout.virtual_stages))
+        return join_options(*options)
 
     def spell_modules(plan: PlanSections) -> str:
         modules = plan.parallelism.recompute_modules

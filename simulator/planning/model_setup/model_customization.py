@@ -67,9 +67,12 @@ def build_customized_model(
     if model.is_captured:
         model = build_model(section, _select_trace_precision(training))
     elif training.autocast and model.shape and not model.shape.upcasts_logits:
+        # Autocast computes the cross-entropy in fp32, even if the model's own code does not.
         upcast = section.with_derived(loss_precision=section.loss_precision or "fp32")
         model = build_model(upcast, is_stacked=is_stacked)
     model = with_tp_plan(model, section, training, parallelism)
+
+    # The cache key holds only what changes the model, so that other layouts share one object.
     fusions = _default_fusions(model, section, training, device)
     rules = parallelism.layers
     depends_on_stages = "cudnn-lstm" in fusions or any(

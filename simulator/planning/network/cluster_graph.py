@@ -61,6 +61,7 @@ def build_cluster_graph(
     if is_single_gpu_node or (network and network.topology == RAIL_OPTIMIZED):
         return routed_network
     node = build_intra_node_graph(cluster, bandwidths, count_most_ports(routed_network.network))
+    # 0 stands for all hosts, since servers and background traffic use those beyond the job's.
     num_nodes = 0 if placement.num_servers or cluster.background else cluster.nodes
     return _build_machine_cached(inter_node=routed_network, node=node, num_nodes=num_nodes)
 

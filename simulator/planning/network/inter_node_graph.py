@@ -93,6 +93,7 @@ def _build_own_network(
     num_nics = section.adapters_per_node
     line_rate = build_cluster(cluster).network.bandwidth
     network = load_own_graph(section, num_nics * line_rate)
+    # Replace each distinct line rate of a NIC by the rate that it achieves.
     achieve = bandwidths.at_line_rate or (lambda rate: rate / line_rate * bandwidths.network)
     rates, rate_index = np.unique(network.bandwidth / num_nics, return_inverse=True)
     achieved_rates = np.array([achieve(rate) for rate in rates.tolist()])

@@ -72,12 +72,11 @@ def _build_node_from_file(
     host_link_name = catalogue.get_device(cluster.device).pcie_link_name or topology_file.fabric
     host_link = catalogue.get_link(host_link_name)
     via_host_memory = build_cluster(cluster).fabric.name == HOST_MEMORY_LINK_NAME
-    use_datasheet = topology_file.max_nvlinks or via_host_memory
-    slot_bandwidth = (
-        host_link.efficiency * host_link.bandwidth
-        if use_datasheet
-        else fabric_bandwidth(bandwidths)
-    )
+    # If the GPUs talk directly over PCIe, that is the fabric, and it has the calibrated rate.
+    if topology_file.max_nvlinks or via_host_memory:
+        slot_bandwidth = host_link.efficiency * host_link.bandwidth
+    else:
+        slot_bandwidth = fabric_bandwidth(bandwidths)
     pcie_bandwidth = parameters.get("pcie_bandwidth", slot_bandwidth)
     bridge_bandwidth = parameters.get("bridge_bandwidth", pcie_bandwidth)
     pcie_bandwidth = _effective_pcie_bandwidth(cluster, pcie_bandwidth)

@@ -43,6 +43,7 @@ def _choose_hosts(plan: SizedPlan, given: NodePlacement) -> tuple[int, ...]:
         return ()
     if section.placement != "auto":
         return () if section.placement == "rank" else section.placement
+
     num_used = cluster.nodes + given.num_servers
     # Rails and NVLink domains connect particular nodes, and a listed ring order is meant for them.
     is_fixed = section.topology == RAIL_OPTIMIZED or nodes_per_domain(cluster) > 1
@@ -52,17 +53,26 @@ def _choose_hosts(plan: SizedPlan, given: NodePlacement) -> tuple[int, ...]:
         or num_used > MAX_PLACED_HOSTS
     ):
         return ()
+
     routed = build_routed_network(cluster, placement=given)
     # A job does not evade the slow cables and the traffic that its plan puts on its hosts.
     is_confined = section.degraded or cluster.background
     may_spread = not is_confined and routed.num_endpoints <= MAX_PLACED_HOSTS
     hosts = np.arange(routed.num_endpoints if may_spread else num_used)
-    sites = routed.sites if isinstance(routed, SiteNetwork) else (routed,)
-    site_of_host = routed.site_of_host[hosts] if isinstance(routed, SiteNetwork) else 0 * hosts
+    if isinstance(routed, SiteNetwork):
+        sites = routed.sites
+        site_of_host = routed.site_of_host[hosts]
+    else:
+        sites = (routed,)
+        site_of_host = np.zeros_like(hosts)
+
+    # If hosts are cabled to each other and each has two cables, collectives run around cycles.
     network = sites[0].network
     num_cables = np.bincount(np.delete(network.source, sites[0].failed), minlength=1)
     has_cycles = not network.num_switches and bool(num_cables.min() > 1)
     traffic = estimate_node_traffic(plan, max(len(hosts), num_used), has_cycles=has_cycles)
+
+    # Nodes move only within their site. Spare hosts take part as nodes without traffic.
     for index, site in enumerate(sites):
         nodes = np.flatnonzero(site_of_host == index)
         hosts[nodes] = nodes[find_best_hosts(site, traffic[:, nodes[:, None], nodes])]

@@ -59,7 +59,8 @@ def estimate_node_traffic(plan: SizedPlan, num_hosts: int, *, has_cycles: bool) 
     phases = list(_TrafficEstimate(plan, num_hosts, has_cycles=has_cycles).iter_phases())
     traffic = np.zeros((len(phases), num_hosts, num_hosts))
     for matrix, (senders, receivers, size) in zip(traffic, phases, strict=True):
-        np.add.at(matrix, (senders, receivers), size * (senders != receivers))
+        np.add.at(matrix, (senders, receivers), size)
+        np.fill_diagonal(matrix, 0.0)  # traffic within a node uses no cable
     return traffic
 
 
@@ -163,7 +164,7 @@ class _TrafficEstimate:
         if algorithm not in _SELF_ORDERED and ("all-reduce", algorithm) in COLLECTIVE_ALGORITHMS:
             return self._collective(layout, size, "all-reduce", algorithm)
         is_free = self.orders_itself and len(set(self._list_groups(layout)[0])) == self.num_hosts
-        return self._collective(layout, size * (not is_free), "all-reduce", "bidirectional-ring")
+        return self._collective(layout, 0 if is_free else size, "all-reduce", "bidirectional-ring")
 
     def _collective(
         self, layout: _Layout, size: Count, pattern: CollectivePattern, algorithm: str = "ring"

@@ -71,8 +71,11 @@ def build_routed_network(
     else:
         routed = _build_site_network(cluster, section, bandwidths, sites, seed)
     hosts = placement.hosts or section.placement
-    is_given = isinstance(hosts, str) or hosts == tuple(range(len(hosts)))
-    return routed if is_given or section.topology == "switch" else _place_cached(routed, hosts)
+    if isinstance(hosts, str) or hosts == tuple(range(len(hosts))):  # node k is on host k
+        return routed
+    if section.topology == "switch":  # all its hosts are alike
+        return routed
+    return _place_cached(routed, hosts)
 
 
 @lru_cache(maxsize=8)
@@ -92,9 +95,11 @@ def _build_site_network(
         section = section.with_derived(hop_latency=0.0, routing=None, multipath="split")
         min_nodes = 2 - section.spare_hosts
         site_clusters = [s.with_derived(nodes=max(s.nodes, min_nodes)) for s in site_clusters]
+    # Sites of equal size share one graph.
+    site_by_size = {site.nodes: site for site in site_clusters}
     networks = {
-        site.nodes: _route_network_cached(build_network(site, section, bandwidths), section, seed)
-        for site in {site.nodes: site for site in site_clusters}.values()
+        size: _route_network_cached(build_network(site, section, bandwidths), section, seed)
+        for size, site in site_by_size.items()
     }
     return _connect_sites_cached(
         tuple(networks[site.nodes] for site in site_clusters),

@@ -104,6 +104,7 @@ def derive_topology_parameters(network: NetworkSection, num_nodes: int) -> Topol
             defaults["spines"] = _count_uplinks(ceil(num_nodes / groups), network.oversubscription)
         case "dragonfly":
             defaults = _fill_dragonfly(network, num_nodes)
+    # The seed comes last, since which draw is typical depends on all other parameters.
     if has_open_seed(network):
         defaults["seed"] = choose_draws(network, defaults | explicit, num_nodes).typical
     return {name: value for name, value in defaults.items() if name not in explicit}

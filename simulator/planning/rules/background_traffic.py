@@ -43,6 +43,8 @@ def check_background_traffic(
         hint = 'set topology = "star" in [cluster.network]'
         yield PlanIssue(_SECTION_KEY, problem, hint, related_keys=("cluster.network.topology",))
         return
+
+    # Each background job claims its hosts in turn, so that an overlap can name the first owner.
     hosts = range(cluster.nodes) if isinstance(network.placement, str) else network.placement
     owner_by_node = dict.fromkeys(hosts, "used by this job")
     for index, traffic in enumerate(cluster.background):
@@ -131,7 +133,8 @@ def _check_job_nodes(
     owner_by_node: dict[int, str],
 ) -> Iterator[PlanIssue]:
     """Check that a background job's nodes are free, and record them in `owner_by_node`."""
-    key, first_node_key = f"{key}.plan", f"{key}.first_node"
+    first_node_key = f"{key}.first_node"
+    key = f"{key}.plan"
     first_node = traffic.first_node
     job_nodes = range(first_node or 0, (first_node or 0) + num_job_nodes)
     if first_node is None:

@@ -112,6 +112,8 @@ def check_sites(cluster: ClusterSection) -> Iterator[PlanIssue]:
     num_nodes = cluster.nodes
     site_nodes = list_site_nodes(cluster)
     num_shares = count_shares(cluster)
+
+    # Each check assumes that those before it passed, so only the first error is reported.
     if len(site_nodes) != num_sites:
         problem = f"is {num_sites}, but {_SITE_NODES_KEY} lists {len(site_nodes)}"
         hint = f"use {len(site_nodes)}, or remove it"
@@ -123,7 +125,8 @@ def check_sites(cluster: ClusterSection) -> Iterator[PlanIssue]:
         yield PlanIssue("cluster.nodes", problem, hint, related_keys=(_SITE_NODES_KEY,))
     elif sum(site_nodes) != num_nodes:
         problem = f"cluster.nodes = {num_nodes} cannot be split equally over {num_sites} sites"
-        hint = f"nodes counts all sites; try nodes = {-(-num_nodes // num_sites) * num_sites}"
+        next_multiple = -(-num_nodes // num_sites) * num_sites
+        hint = f"nodes counts all sites; try nodes = {next_multiple}"
         hint += f", or list the nodes of each site in {_SITE_NODES_KEY}"
         yield PlanIssue(_SITE_COUNT_KEY, problem, hint, related_keys=("cluster.nodes",))
     elif num_sites == 1:

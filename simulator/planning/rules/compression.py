@@ -53,6 +53,7 @@ def check_compression(
         yield PlanIssue(_COMPRESSION_KEY, problem, hint, related_keys=("synchronization.scheme",))
     algorithm = synchronization.algorithm
     is_named = algorithm not in {"ring", *UNNAMED_ALGORITHMS}
+    # These codes cannot be summed in transit, so no all-reduce runs.
     if Encoding(method).averaging != "in transit" and uses_all_reduce and is_named:
         problem = (
             f"{method} gradients are all-gathered, so the {algorithm} all-reduce"

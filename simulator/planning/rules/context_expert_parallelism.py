@@ -59,6 +59,8 @@ def check_context_parallelism(
     }
     if "ulysses" in cp_methods:
         yield from _check_ulysses(parallelism, model)
+
+    # To balance a causal mask, each rank takes an early and a late chunk of the sequence.
     seq_len = model.tokens_per_sample
     chunks_per_rank = 2 if balances_context(parallelism, model) else 1
     chunks_text = f"2 x {cp_size} chunks" if chunks_per_rank == 2 else f"{cp_size} chunks"
@@ -66,6 +68,7 @@ def check_context_parallelism(
         chunks_text += f" with sequence parallelism across {parallelism.tensor} TP ranks"
         chunks_per_rank = lcm(chunks_per_rank, parallelism.tensor)
     if seq_len % (chunks_per_rank * cp_size):
+        # A valid size divides both the sequence's chunks and the ranks that are left for DP and CP.
         max_cp_size = gcd(
             seq_len // gcd(seq_len, chunks_per_rank), _num_replicas(parallelism, num_devices)
         )

@@ -282,6 +282,8 @@ def _check_neuron_split_layers(
             hint = f"fully connected layers: {', '.join(dict.fromkeys(dense_names)) or 'none'}"
             yield PlanIssue(f"{key}.match", problem, hint)
             return
+
+    # The ranks exchange activations once, from the data-parallel layers to the split ones.
     num_split_layers = len(split_layers)
     if num_split_layers == len(model.layers):
         problem = f'split = "neurons" cannot apply to every layer of {model.name}'
@@ -320,6 +322,8 @@ def _check_neuron_split_sizes(
         hint = f"the DP size must divide {common_divisor}"
         related_keys = ("parallelism.data", "cluster.nodes")
         yield PlanIssue(f"{key}.split", problem, hint, related_keys=related_keys)
+
+    # With `in-slices`, each chunk takes an equal slice of every rank's micro-batch.
     rule = rules[0]
     if batch and rule and rule.scheme == "in-slices" and batch.micro % dp_size:
         problem = f"micro-batch size {batch.micro} is not divisible by DP size {dp_size}"

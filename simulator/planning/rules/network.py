@@ -48,10 +48,13 @@ def check_network(cluster: ClusterSection) -> Iterator[PlanIssue]:
         problem = "a list of hosts is not supported with rails or several sites"
         yield PlanIssue(_PLACEMENT_KEY, problem, 'use "auto" or "rank"')
         return
-    note = f" (the network is that of one site, of {count_sites(cluster)})"
-    issues_by_site = (list(_check_site_network(site)) for site in list_site_clusters(cluster))
-    for issue in next(filter(None, issues_by_site), []):
-        yield replace(issue, problem=issue.problem + note * (count_sites(cluster) > 1))
+    num_sites = count_sites(cluster)
+    note = f" (the network is that of one site, of {num_sites})" if num_sites > 1 else ""
+    # The sites share their settings, so the errors of one are enough.
+    for site in list_site_clusters(cluster):
+        if issues := list(_check_site_network(site)):
+            yield from (replace(issue, problem=issue.problem + note) for issue in issues)
+            return
 
 
 def _check_site_network(cluster: ClusterSection) -> Iterator[PlanIssue]:
@@ -138,6 +141,7 @@ def _check_network_size(cluster: ClusterSection, network: NetworkSection) -> Ite
     num_nodes = cluster.nodes
     parameters = resolve_topology_parameters(cluster, network)
     explicit_names = explicit_topology_parameters(network)
+    # An error points at the first parameter that the user wrote, or else at the topology.
     key = next((f"{_SECTION_KEY}.{name}" for name in explicit_names), _TOPOLOGY_KEY)
     related_keys = (
         *(f"{_SECTION_KEY}.{name}" for name in parameters),
@@ -145,7 +149,7 @@ def _check_network_size(cluster: ClusterSection, network: NetworkSection) -> Ite
         _TOPOLOGY_KEY,
     )
     host_count = count_hosts(family, parameters)
-    if host_count is None:
+    if host_count is None:  # the topology takes any number of hosts
         hosts_per_node = cluster.devices_per_node if family == "rail-optimized" else 1
         num_hosts = (num_nodes + network.spare_hosts) * hosts_per_node
     elif num_nodes == 1 and not explicit_names:

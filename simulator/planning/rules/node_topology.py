@@ -87,10 +87,12 @@ def check_node_topology(cluster: ClusterSection) -> Iterator[PlanIssue]:
         yield from _check_node_graph(cluster)
         return
     explicit_names = [name for name in type(node).model_fields if getattr(node, name) is not None]
+    # A plain switch has nothing to check, and returning here spares the import of NumPy.
     if explicit_names == ["topology"] and node.topology == "switch":
         return
     from rehearsal.topologies.graphs.topology_registry import NODE_FAMILIES, get_node_parameters
 
+    # The keys of a topology are the parameters of its generator. One without a default is required.
     parameters_by_topology = {
         family: {
             name.removesuffix("_bandwidth"): default
@@ -161,4 +163,5 @@ def _format_nodes(indices: list[int], count: int | None = None) -> str:
     listed = indices[:4]
     text = ", ".join(format_value(index) for index in listed)
     suffix = f" and {count - len(listed)} more" if count > len(listed) else ""
-    return f"node{'s' * (count > 1)} {text}{suffix}"
+    noun = "nodes" if count > 1 else "node"
+    return f"{noun} {text}{suffix}"

@@ -131,6 +131,8 @@ def check_recompute(parallelism: ParallelismSection, model: Model) -> Iterator[P
             key = f"parallelism.{name}"
             hint = 'set recompute = "full"'
             yield PlanIssue(key, problem, hint, related_keys=("parallelism.recompute",))
+
+    # Variants of full checkpointing that exclude each other.
     key = "parallelism.recompute_stops"
     if parallelism.recompute_stops and parallelism.recompute_early:
         problem = "cannot be combined with recompute_early, which always recomputes the whole stage"
@@ -148,6 +150,8 @@ def check_recompute(parallelism: ParallelismSection, model: Model) -> Iterator[P
             key = "parallelism.recompute_divided"
             related_keys = (f"parallelism.{name}",)
             yield PlanIssue(key, problem, "remove it", related_keys=related_keys)
+
+    # The other modes name operators or modules, which the model must have.
     if parallelism.recompute in PER_OP_RECOMPUTE_MODES and model.attention == "none":
         problem = f"this checkpointing mode requires a transformer, and {model.name} is not one"
         yield PlanIssue("parallelism.recompute", problem, "allowed: none, full")

@@ -60,7 +60,9 @@ def check_loss_precision(model: ModelSection, training: TrainingSection) -> Iter
     dtype = "bf16" if training.precision in LOW_PRECISION_FORMATS else training.precision
     if model.loss_precision not in {None, "fp32", dtype}:
         problem = f"the logits of {training.precision} training are not {model.loss_precision}"
-        hint = 'use "fp32"' + f' or "{dtype}"' * (dtype in {"bf16", "fp16"})
+        hint = 'use "fp32"'
+        if dtype in {"bf16", "fp16"}:
+            hint += f' or "{dtype}"'
         yield PlanIssue("model.loss_precision", problem, hint, related_keys=("training.precision",))
 
 

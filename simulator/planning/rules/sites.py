@@ -44,18 +44,20 @@ def check_site_axis(
         hint = f"use a {name} size that is a multiple of {num_shares}, or remove site_axis"
         yield PlanIssue(_AXIS_KEY, problem, hint, related_keys=related_keys)
         return
+
+    # Sites take turns in blocks of consecutive ranks, and no node or NVLink domain can span two.
     block_size = find_period(parallelism, cluster.num_devices) // num_shares
     domain_nodes = nodes_per_domain(cluster)
     if block_size % (domain_size := domain_nodes * cluster.devices_per_node):
-        whole = "stage"
+        split_part = "stage"
         other_order = "tensor-pipeline-data"
         if axis == "pipeline":
-            whole = "replica"
+            split_part = "replica"
             other_order = "tensor-data-pipeline"
         unit = "node" if domain_nodes == 1 else "NVLink domain"
         problem = (
-            f"the sites would hold a {whole} in parts of {block_size} GPUs, which is not a multiple"
-            f" of the {domain_size} GPUs of one {unit}"
+            f"the sites would hold a {split_part} in parts of {block_size} GPUs, which is not a"
+            f" multiple of the {domain_size} GPUs of one {unit}"
         )
         hint = f'set order = "{other_order}", or use more nodes'
         yield PlanIssue(_AXIS_KEY, problem, hint, related_keys=(*related_keys, "parallelism.order"))

@@ -293,9 +293,9 @@ def _check_scheme_limits(settings: SynchronizationSection, num_workers: int) -> 
         yield PlanIssue("synchronization.quorum", problem, hint, related_keys=worker_keys)
     period_keys = ("synchronization.period",)
     for name in ("prefetch", "overlap_steps"):
-        # `overlap_steps` must be less than the period, while `prefetch` may equal it.
         steps = getattr(settings, name)
-        limit = settings.period - (name == "overlap_steps")
+        # `overlap_steps` must be less than the period, while `prefetch` may equal it.
+        limit = settings.period - 1 if name == "overlap_steps" else settings.period
         if steps > limit:
             problem = (
                 f"{steps} steps are too many for a synchronization period of {settings.period}"

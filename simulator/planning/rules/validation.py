@@ -255,6 +255,8 @@ def _check_training(training: TrainingSection, sections: ValidSections) -> Itera
     if training.optimizer_in_backward and (sections.rollout or not uses_all_reduce):
         problem = "requires the all-reduce scheme, and a plan without [rollout]"
         yield PlanIssue("training.optimizer_in_backward", problem, "remove it")
+
+    # A section that failed its own validation is None, and the rules that need it are skipped.
     yield from check_parameter_precision(training)
     yield from check_offload(training, sections.parallelism)
     if sections.cluster:
@@ -288,6 +290,7 @@ def _check_schemes_and_measured_times(sections: ValidSections) -> Iterator[PlanI
 def _check_parallelism(
     parallelism: ParallelismSection, sections: ValidSections
 ) -> Iterator[PlanIssue]:
+    """Check the parallel layout against the cluster, the batch and the synchronization scheme."""
     yield from check_schedule(parallelism)
     cluster = sections.cluster
     sync = sections.synchronization
@@ -295,6 +298,8 @@ def _check_parallelism(
     yield from check_sharding(parallelism)
     if not cluster or cluster.num_devices > MAX_DEVICES:
         return
+
+    # All further rules need the DP size, which exists only if the other sizes divide the GPUs.
     size_issues = list(check_world_size(parallelism, cluster))
     yield from size_issues
     dp_size = derive_dp_size(parallelism, cluster)
@@ -310,6 +315,7 @@ def _check_parallelism(
     yield from check_group_sizes(parallelism, dp_size)
     if not sync:
         return
+    # CP ranks hold the same weights, so they take part in the gradient reduction too.
     num_replicas = dp_size * parallelism.context
     yield from check_inter_node_compression(sync, parallelism, cluster, num_replicas)
     algorithm = COLLECTIVE_ALGORITHMS.get(("all-reduce", sync.algorithm))

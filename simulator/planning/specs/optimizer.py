@@ -85,7 +85,7 @@ class UpdateRule(NamedTuple):
             clear_bytes = grad_bytes
         else:
             norm_bytes = grad_bytes
-            scale_bytes = 8 * (precision == "fp16")
+            scale_bytes = 8 if precision == "fp16" else 0
             clear_bytes = 0
         update_bytes = 4 * (3 + self.extra_passes) + 2 * self.compact_state_bytes
         return upcast_bytes + norm_bytes + scale_bytes + update_bytes + (4 + 2) + clear_bytes
@@ -176,15 +176,19 @@ def build_optimizer_spec(plan: Plan, param_precision: str) -> OptimizerSpec:
 
     grad_bytes = get_dtype_bytes(training.gradient_precision)
     state_bytes = rule.state_bytes(param_precision, has_master=has_master)
-    has_own_gradients = grad_bytes < 4 or plan.parallelism.zero > 1
-    remaining_bytes = (1 - training.offload_fraction) * (state_bytes + 4 * has_own_gradients)
+    offloadable_bytes = state_bytes
+    if grad_bytes < 4 or plan.parallelism.zero > 1:  # the optimizer has its own fp32 gradients
+        offloadable_bytes += 4
+    remaining_bytes = (1 - training.offload_fraction) * offloadable_bytes
+
+    grad_copy_bytes: Bytes = 0
     if training.precision_aware_optimizer and training.optimizer in {"adam", "adam-bf16"}:
-        state_bytes -= 2 * (has_master and param_precision == "bf16")
-        grad_copy_bytes = 0
+        if has_master and param_precision == "bf16":
+            state_bytes -= 2  # a bf16 parameter is the upper half of its fp32 master weight
     elif training.gradient_copies:
         grad_copy_bytes = grad_bytes + 4
-    else:
-        grad_copy_bytes = 4 * (has_master and grad_bytes < 4)
+    elif has_master and grad_bytes < 4:
+        grad_copy_bytes = 4
 
     return OptimizerSpec(
         rule=rule,

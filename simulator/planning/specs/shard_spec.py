@@ -43,7 +43,7 @@ def _build_quantization_spec(plan: Plan) -> QuantizationSpec | None:
         is_cached = _caches_quantized_weights(plan)
         return QuantizationSpec(
             quant_format.bytes_per_element,
-            num_reads=1 + quant_format.has_tensor_scale,
+            num_reads=2 if quant_format.has_tensor_scale else 1,
             scope=scope,
             is_block_scaled=True,
             is_cached=is_cached,

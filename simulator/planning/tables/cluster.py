@@ -529,7 +529,8 @@ class ClusterSection(SettledSection):
         if network is None or not isinstance(network.topology, OwnGraph):
             return self
         num_nodes = max(sites.nodes or [self.nodes // sites.count]) if sites else self.nodes
-        graph = with_size(network.topology, num_nodes + network.spare_hosts * (self.nodes > 1))
+        num_spare_hosts = network.spare_hosts if self.nodes > 1 else 0
+        graph = with_size(network.topology, num_nodes + num_spare_hosts)
         return self.with_derived(network=network.with_derived(topology=graph))
 
     def read_topology_file(self) -> TopologyFile | None:
@@ -596,7 +597,8 @@ class ClusterSection(SettledSection):
         if network is None or "adapters_per_node" in network.model_fields_set:
             return self
         try:
-            device, link = catalogue.get_device(self.device), catalogue.get_link(network.link)
+            device = catalogue.get_device(self.device)
+            link = catalogue.get_link(network.link)
         except UnknownHardwareError:
             return self  # validation reports it
         measured = load_measured_networks(self.profile, device)

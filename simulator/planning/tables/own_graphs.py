@@ -77,7 +77,10 @@ def _write_networkx(graph: Any) -> str:
 
     def to_row(data: Mapping[Any, Any], *nodes: Any) -> list[Any]:
         scalars = {str(key): value for key, value in data.items() if isinstance(value, str | Real)}
-        return [*map(ids.get, nodes), *[scalars] * bool(scalars)]
+        row: list[Any] = list(map(ids.get, nodes))
+        if scalars:
+            row.append(scalars)
+        return row
 
     nodes = [to_row(data, n) if "kind" in data else ids[n] for n, data in graph.nodes.data()]
     edges = [to_row(data, a, b) for a, b, data in graph.edges.data()]

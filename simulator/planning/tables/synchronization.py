@@ -310,8 +310,10 @@ class SynchronizationSection(Section):
     @property
     def function_arguments(self) -> tuple[tuple[str, Any], ...]:
         """The keyword arguments of a scheme function."""
-        has_period = "period" in self.model_fields_set and "period" in self.spec.keys
-        return (("period", self.period),) * has_period + (self.arguments or ())
+        arguments = self.arguments or ()
+        if "period" in self.model_fields_set and "period" in self.spec.keys:
+            return (("period", self.period), *arguments)
+        return arguments
 
     @property
     def uses_servers(self) -> bool:

@@ -129,8 +129,10 @@ def _nested_references(content: bytes, folder: Path) -> list[str]:
     except (ValueError, RecursionError):
         return []
     base = str(sections.get("base"))
-    names = referenced_files(resolve_paths(sections, folder))
-    return [*dict.fromkeys(names), *[base] * is_toml_path(base)]
+    names = list(dict.fromkeys(referenced_files(resolve_paths(sections, folder))))
+    if is_toml_path(base):
+        names.append(base)
+    return names
 
 
 def map_paths(mapping: Mapping[str, Any], transform: _PathTransform) -> RawSections:

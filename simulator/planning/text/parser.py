@@ -70,7 +70,8 @@ def check_plan_size(text: str) -> PlanIssue | None:
     for line_number, line in enumerate(text.split("\n"), start=1):
         if header := _TABLE_HEADER.match(line):
             num_keys = 0
-            num_tables += not header[1]
+            if not header[1]:  # the entries of an array of tables do not count
+                num_tables += 1
         elif _KEY_ASSIGNMENT.match(line):
             num_keys += 1
         if num_keys > _MAX_KEYS:

@@ -241,7 +241,9 @@ def _iter_recorded_options() -> Iterator[tuple[str, str]]:
     tables += [table for library in LIBRARIES.values() for table in library.option_names]
     for table in tables:
         for key in table.names:
-            for option in table.accepted(key) if "." in key else ():
+            if "." not in key:  # the option has no plan key
+                continue
+            for option in table.accepted(key):
                 name = normalize_option(option.rpartition(".")[2])
                 if "_" in name:  # a single word, such as `mode`, needs its section to be clear
                     yield name, key.partition("=")[0]

@@ -55,11 +55,15 @@ def iter_toml_lines(
             line = f"{toml_key(key)} = {toml_value(value)}"
             comment = comments and comments.get(prefix + key)
             yield f"{line}  {toml_comment(comment)}" if comment else line
-    for key, value in (tables | arrays).items():
+    # Plain values came first, because a key after a header would belong to that table.
+    for key, table in tables.items():
         name = prefix + toml_key(key)
-        for table in [value] if key in tables else value:
-            yield ""
-            yield f"[{name}]" if key in tables else f"[[{name}]]"
+        yield from ("", f"[{name}]")
+        yield from iter_toml_lines(table, comments, f"{name}.")
+    for key, array in arrays.items():
+        name = prefix + toml_key(key)
+        for table in array:
+            yield from ("", f"[[{name}]]")
             yield from iter_toml_lines(table, comments, f"{name}.")
 
 

@@ -61,10 +61,12 @@ def rank_assumptions(
     predicted = _PREDICTED_BY_RESULT.setdefault(result, {})
     ranked = []
     with show_elapsed_time("predicting the effects of assumptions"):
-        for each in list_assumptions(result) if assumptions is None else assumptions:
-            if each.key not in predicted:
-                predicted[each.key] = _with_effect(result, each)
-            ranked.append(predicted[each.key])
+        if assumptions is None:
+            assumptions = list_assumptions(result)
+        for assumption in assumptions:
+            if assumption.key not in predicted:
+                predicted[assumption.key] = _with_effect(result, assumption)
+            ranked.append(predicted[assumption.key])
     return sorted(ranked, key=lambda assumption: -_measure_effect(result, assumption))
 
 

@@ -60,10 +60,13 @@ def iter_automatic_choices(plan: Plan) -> Iterator[Assumption]:
     if not plan.is_written("batch.micro"):
         yield Assumption("batch.micro", micro, "automatic", describe_micro_batch_size(micro, micro))
     key = "parallelism.zero"
+    # With a library, an unset ZeRO stage is that library's default and no choice of ours.
     if parallelism.zero and not (plan.is_written(key) or plan.training.library):
         scope = " within each node" if parallelism.shard < parallelism.num_replicas else ""
         description = f"{key} = {parallelism.zero}{scope}, the fastest layout that fits"
         yield Assumption(key, parallelism.zero, "automatic", description)
+
+    # The defaults of schemes with local steps.
     key = "synchronization.period"
     if "period" in sync.spec.keys and not (plan.is_written(key) or sync.is_function):
         yield Assumption(key, 1, "default", f"{key} = 1, so {sync.scheme} averages in every step")
@@ -83,6 +86,8 @@ def iter_automatic_choices(plan: Plan) -> Iterator[Assumption]:
             "one per site" if is_equal else "the fewest of equal size that each lie at one site"
         )
         yield Assumption(key, sync.workers, "default", f"{key} = {sync.workers}, {reason}")
+
+    # What was switched on because the plan did not fit.
     key = "parallelism.recompute"
     if parallelism.recompute == "full" and _is_chosen(plan, key):
         description = f"full activation checkpointing ({key}), to avoid OOM"
@@ -123,6 +128,9 @@ def iter_default_hardware(plan: Plan | CollectivePlan) -> Iterator[Assumption]:
     if network.bandwidth:
         description += f" of {format_quantity(network.bandwidth, 'B/s')}"
     description += " per node"
+
+    # The link and the number of NICs form one assumption. Its key is that of the number if the user
+    # has chosen a link or a bandwidth.
     has_link = plan.is_written("cluster.network") and plan.is_written(LINK_KEY)
     has_choice = cluster.nodes > 1 and cluster.devices_per_node > 1
     if has_choice and (has_link or network.bandwidth) and not plan.is_written(NICS_KEY):

@@ -126,5 +126,6 @@ def job_distance(plan: ResolvedPlan, run: CalibratedRun) -> float:
     doublings = sum(abs(log2(size / run.sizes.get(name, size))) for name, size in sizes)
     num_different_settings = sum(value != run.settings.get(name, value) for name, value in settings)
     # A one-rank run has no communication. That is assumed to count as one differing setting.
-    num_different_settings += run.is_one_rank and plan.world_size > 1
+    if run.is_one_rank and plan.world_size > 1:
+        num_different_settings += 1
     return doublings + _SETTING_DISTANCE * num_different_settings

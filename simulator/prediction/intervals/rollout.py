@@ -1,7 +1,7 @@
 """The prediction interval of an RL step, which is based on only a few published runs.
 
-`tests/calibration/test_rl_accuracy.py` checks it against the score files. How far guessed lengths
-widen it, and measured phases narrow it, is assumed.
+`tests/calibration/scoring/test_rl_accuracy.py` checks it against the score files. How far guessed
+lengths widen it, and measured phases narrow it, is assumed.
 """
 
 from __future__ import annotations

@@ -95,9 +95,12 @@ def compute_sensitivities(
 
 def link_parameters(cluster: Cluster) -> set[str]:
     """Return the names of the site slowdown parameters for the links that a cluster uses."""
-    links = [cluster.fabric] * (cluster.devices_per_node > 1)
-    links += [cluster.network] * (cluster.num_nodes > 1)
-    return set(map(get_link_parameter, links))
+    names = set()
+    if cluster.devices_per_node > 1:
+        names.add(get_link_parameter(cluster.fabric))
+    if cluster.num_nodes > 1:
+        names.add(get_link_parameter(cluster.network))
+    return names
 
 
 def get_link_parameter(link: Link) -> str:

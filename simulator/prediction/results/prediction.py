@@ -210,17 +210,7 @@ class Prediction:
 
     def to_json(self) -> dict[str, Any]:
         """Return the JSON keys that need no further prediction, in SI base units."""
-        network = {}
-        rollout = {}
-        step = self
         messages, slowdown_time = self.messages
-        sites = get_site_traffic(self)
-        vision = summarize_vision(get_resolved_plan(self).built_model)
-        if self.rollout:
-            step = self.rollout.update
-            rollout = {"phases": self.rollout.phases._asdict(), "rollout": self.rollout.to_json()}
-        if self.routed is not None:
-            network = {"network": get_link_load(step).to_json(step.step_time_s)}
         return {
             "schema_version": SCHEMA_VERSION,
             "status": self.status,
@@ -258,16 +248,32 @@ class Prediction:
             "interval_kind": self.interval_kind,
             "messages": [row.to_json() for row in messages],
             "kernels_slowed_s": slowdown_time,
-            **network,
-            **({"placement": list(hosts)} if (hosts := list_node_hosts(self)) else {}),
-            **({"sites": sites.to_json(list_site_nodes(self.plan.cluster))} if sites else {}),
-            **({"run": self.run.to_json()} if self.run else {}),
-            **rollout,
-            **({"vision": vision._asdict()} if vision else {}),
-            **({"cost": cost.to_json()} if (cost := self.cost) else {}),
+            **self._optional_json(),
             "calibrated_settings": get_calibrated_settings(dict(self.plan)),
             "provenance": self.provenance,
         }
+
+    def _optional_json(self) -> dict[str, Any]:
+        """Return the JSON keys that only some kinds of plan have."""
+        keys: dict[str, Any] = {}
+        if self.routed is not None:
+            # Of an RL step's phases, the update is the one whose link loads are reported.
+            step = self.rollout.update if self.rollout else self
+            keys["network"] = get_link_load(step).to_json(step.step_time_s)
+        if hosts := list_node_hosts(self):
+            keys["placement"] = list(hosts)
+        if sites := get_site_traffic(self):
+            keys["sites"] = sites.to_json(list_site_nodes(self.plan.cluster))
+        if self.run:
+            keys["run"] = self.run.to_json()
+        if self.rollout:
+            keys["phases"] = self.rollout.phases._asdict()
+            keys["rollout"] = self.rollout.to_json()
+        if vision := summarize_vision(get_resolved_plan(self).built_model):
+            keys["vision"] = vision._asdict()
+        if cost := self.cost:
+            keys["cost"] = cost.to_json()
+        return keys
 
     def _staleness_json(self) -> dict[str, float]:
         """Return the mean, percentiles and maximum of the staleness; 0 if synchronous."""

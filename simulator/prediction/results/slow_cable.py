@@ -41,10 +41,12 @@ def find_slow_cable(
 
     if not _may_have_slow_cables(cluster):
         return None
-    whole = get_whole_network(router)
+    network = get_whole_network(router)
+    sites = network.sites if isinstance(network, SiteNetwork) else (network,)
     link = int(utilization.argmax())
+    # The links are numbered site by site, and each site knows its own from 0.
     first_link = 0
-    for site in whole.sites if isinstance(whole, SiteNetwork) else [whole]:
+    for site in sites:
         rates = site.bandwidth
         index = link - first_link
         first_link += len(rates)
@@ -53,7 +55,7 @@ def find_slow_cable(
             if index in site.network.degraded_links or (
                 has_own_rates and rates[index] < np.median(rates)
             ):
-                name = whole.link_name(link)
+                name = network.link_name(link)
                 return SlowCable(name, float(rates[index]), float(utilization[link]))
     return None
 

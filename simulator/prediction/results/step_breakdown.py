@@ -100,6 +100,7 @@ def compute_breakdowns(timeline: Timeline, windows: Sequence[TimeWindow]) -> lis
     Args:
         windows: One time window per rank, from the end of a kernel to the end of another.
     """
+    # The first six fields of each `Breakdown`, summed over all GPUs.
     totals = [[0.0] * 6 for _ in range(2 if windows else 1)]
     for rank, (sim_rank, activity) in enumerate(
         zip(timeline.sim_ranks, timeline.activity, strict=True)
@@ -116,6 +117,7 @@ def compute_breakdowns(timeline: Timeline, windows: Sequence[TimeWindow]) -> lis
             start, end = windows[rank]
             spans_in_window = [span for span in activity.compute_spans if start < span[1] <= end]
             rank_components.append(_rank_breakdown(spans_in_window, comm_intervals, start, end))
+        # A simulated rank counts once for each GPU that it represents.
         for total, components in zip(totals, rank_components, strict=True):
             for index, component in enumerate(components):
                 total[index] += sim_rank.multiplicity * component

@@ -147,11 +147,13 @@ def _activity_from_times(job: Job, times: OpTimes) -> list[RankActivity]:
         for i in program:
             compute = compute_times[sequence_index[i]]
             communication = comm_times[sequence_index[i]]
+            # The slowdown of overlapped kernels is a cost of communication, not of compute.
             if i in delays:
                 communication += delays[i]
             if is_compute[i]:
                 activity.compute_spans.append((ready[i], end[i], compute, communication))
             elif communication > 0:
+                # The transfer fills the end of the op, after its launch.
                 start = max(ready[i], times.host_start[i])
                 activity.comm_spans.append((max(start, end[i] - compute - communication), end[i]))
                 activity.launch_starts.append(start)

@@ -44,7 +44,10 @@ from rehearsal.simulator.pricing.generation import (
 from rehearsal.simulator.primitives.mesh import ParallelDims
 from rehearsal.topologies.units import Bytes, Ratio
 
-COLOCATED_MEMORY_FRACTION, _SEPARATE_MEMORY_FRACTION = 0.6, 0.8  # as in NeMo-RL's recipes
+# Both are as in NeMo-RL's recipes.
+COLOCATED_MEMORY_FRACTION = 0.6
+_SEPARATE_MEMORY_FRACTION = 0.8
+
 _MAX_MEMORY_FRACTION: Ratio = (
     0.9  # leaves room for CUDA graphs and the context, which vLLM does not count
 )

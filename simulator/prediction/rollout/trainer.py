@@ -113,10 +113,14 @@ def time_trainer_phases(
     batch_time = profile.components.host * _time_batch_transfer(plan)
     copy_bandwidth = estimate_host_rates(trainer.built_cluster, profile).copy_bandwidth
     phases = TrainerPhases({}, {})
+
+    # A scoring pass needs only the weights of an offloaded model.
     for role in scoring_roles(trainer):
         time = batch_time + time_scoring_pass(trainer, role, num_sequences)
         time += _count_copies(plan, role) * memory.host_states[role].weights / copy_bandwidth
         phases.scoring[role] = get_parameter(profile, "software.rl_scoring") * time
+
+    # An update also needs its other states. The fitted slowdown excludes the overhead per update.
     host_time = profile.components.host * _time_update_overhead(update)
     for role in trained_roles(trainer):
         if role == "policy":

@@ -220,7 +220,7 @@ def count_checkpoint_tensors(model: Model) -> int:
 def _count_tensors(operator: Operator) -> int:
     if isinstance(operator, ExpertLinear):
         is_gate_and_up = operator.split is Split.COLUMN and "gate" in operator.name
-        return operator.num_experts * (1 + is_gate_and_up)
+        return 2 * operator.num_experts if is_gate_and_up else operator.num_experts
     if isinstance(operator, Linear):
         return max(len(operator.split_sizes), 1) * (1 + operator.bias)
     return 1

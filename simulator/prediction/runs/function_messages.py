@@ -68,15 +68,21 @@ class FunctionMessages:
             worker.record_wait(idle_start + self._get_busy_time(rank))
 
     def _get_busy_time(self, rank: int) -> Seconds:
-        return self._busy_time[rank] + self._run.env.now * (self._num_in_flight[rank] > 0)
+        """Return for how long a worker has had a message in flight so far."""
+        if self._num_in_flight[rank] > 0:
+            return self._busy_time[rank] + self._run.env.now
+        return self._busy_time[rank]
 
     def _count_in_flight(self, ends: _Ends, change: int) -> None:
+        # A busy interval subtracts its start and adds its end, so an open one needs no other state.
         for rank, _ in ends:
             was_busy = self._num_in_flight[rank] > 0
             self._num_in_flight[rank] += change
-            self._busy_time[rank] += self._run.env.now * (
-                was_busy - (self._num_in_flight[rank] > 0)
-            )
+            is_busy = self._num_in_flight[rank] > 0
+            if is_busy and not was_busy:
+                self._busy_time[rank] -= self._run.env.now
+            elif was_busy and not is_busy:
+                self._busy_time[rank] += self._run.env.now
 
     def _start_matched(self) -> None:
         while self._matcher.started:

@@ -38,8 +38,10 @@ class OuterStep:
         self._fp32_bytes = get_dtype_bytes("fp32") * context.num_parameters * context.shard_fraction
         route_latency = find_route_latency(context.plan.cluster, context.profile)
         round_trip = 2 * max(route_latency, context.inter_worker_link.latency)
-        self._commit_time = self.spec.has_coordinator * COORDINATOR_CALL_TIME
-        self._quorum_time = self.spec.has_coordinator * (COORDINATOR_CALL_TIME + round_trip)
+        self._commit_time = self._quorum_time = 0.0
+        if self.spec.has_coordinator:
+            self._commit_time = COORDINATOR_CALL_TIME
+            self._quorum_time = COORDINATOR_CALL_TIME + round_trip
 
     def time_before(self, fraction: Ratio) -> Seconds:
         """Return the time until a `fraction` of the parameters can be sent."""
@@ -56,9 +58,13 @@ class OuterStep:
         """The memory per device for the outer state and for the fragments in flight."""
         sync = self._context.sync
         spec = self.spec
+        num_kept = spec.gpu_copies
         # A `payload` rounds the differences from the last average, so local SGD must keep that.
-        num_kept = spec.gpu_copies or spec.gpu_fragments * bool(sync.payload)
-        num_overlapped = ceil(sync.overlap_steps * sync.fragments / sync.period) or sync.by_layer
+        if sync.payload and not num_kept:
+            num_kept = spec.gpu_fragments
+        num_overlapped = ceil(sync.overlap_steps * sync.fragments / sync.period)
+        if sync.by_layer and not num_overlapped:
+            num_overlapped = 1
         fragment = spec.gpu_fragments / sync.fragments
         return self._context.count_copy_bytes(
             num_kept + num_overlapped * fragment, num_kept + fragment

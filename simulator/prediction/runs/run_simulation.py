@@ -82,6 +82,9 @@ class RunSimulation:
         self._is_steady = False
         self._period = period
         self._num_unmeasured = len(self.workers)
+
+        # Noise needs a longer run to average out. Without noise, workers in lockstep repeat one
+        # period exactly, so the fewest periods suffice.
         max_steps = _MAX_REPLICATE_STEPS if context.random_start else _MAX_STEPS
         if context.has_noise:
             max_steps = _MAX_STEPS_WITH_NOISE
@@ -262,7 +265,8 @@ class RunSimulation:
             self.cycles.add(worker.index, self.env.now, worker.useful_steps)
         if not worker.is_measured:
             return
-        self._num_unmeasured -= not was_measured
+        if not was_measured:
+            self._num_unmeasured -= 1
         self._periods_left -= 1
         self.num_periods += 1
         if self.num_periods % self._check_interval == 0 and self._is_precise():

@@ -255,7 +255,9 @@ def _build_class_solver(run: RunSimulation) -> ClassFlowSolver:
     if context.step_messages is None:
         return ClassFlowSolver(run.env, ports)
     # The steps load the workers' ports evenly. The first two ports are those of dedicated servers.
-    shares = [0.0] * 2 * servers.is_dedicated + [1 / context.cluster.num_nodes] * 4
+    shares = [1 / context.cluster.num_nodes] * 4
+    if servers.is_dedicated:
+        shares = [0.0, 0.0, *shares]
     ports = [
         SharedPort(rate, (*per_flow, share), (*per_class, 0.0))
         for (rate, per_flow, per_class), share in zip(ports, shares, strict=True)

@@ -181,10 +181,12 @@ class SimulatedWorker:
         self._idle_periods = self._idle_periods + 1 if was_idle else 0
         self._steps_at_last_period = self.steps
         if self._first_snapshot is not None:
-            self._last_snapshot, self._last_sent = snapshot, dict(self.sent_by_route)
+            self._last_snapshot = snapshot
+            self._last_sent = dict(self.sent_by_route)
             self.staleness.update(self._period_staleness)
         elif self.steps >= self._warmup_steps or self._idle_periods >= _MAX_IDLE_PERIODS:
-            self._first_snapshot, self._first_sent = snapshot, dict(self.sent_by_route)
+            self._first_snapshot = snapshot
+            self._first_sent = dict(self.sent_by_route)
         self._period_staleness.clear()
 
     def measure_rates(self) -> WorkerRates:

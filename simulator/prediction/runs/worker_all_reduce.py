@@ -105,9 +105,10 @@ class WorkerAllReduce:
             return []
         if self._library_parts:
             return [layout for part in self._library_parts for layout in part.list_layouts(size)]
-        size, algorithm = self._shard_message(size).num_bytes, self.algorithm(size)
+        shard_bytes = self._shard_message(size).num_bytes
+        algorithm = self.algorithm(size)
         layout = self._traffic_builder.layouts.plan_layout(
-            self.pattern, size, self._groups, algorithm
+            self.pattern, shard_bytes, self._groups, algorithm
         )
         return layout.split_groups()
 

@@ -28,6 +28,8 @@ def build_cost_model(plan: ResolvedPlan) -> CostModel:
     conv_algorithms = profile.convolutions
     if convolution != "auto":
         conv_algorithms = LEGACY_CONV_LIBRARIES.get(convolution) or (convolution,)
+
+    # The plan's launch mode and kernels change some constants of the profile.
     if plan.training.cuda_graph:
         profile = with_graph_launch(profile)
     elif plan.training.launch_blocking:
@@ -64,7 +66,9 @@ def _sustained_efficiency(plan: ResolvedPlan, profile: Profile) -> Ratio:
     bf16 uses the profile's `bf16_efficiency`, if it has one, unless kernels are compiled.
     """
     is_slow = plan.training.precision == "bf16" and plan.model.kernels != "compiled"
-    return (is_slow and profile.bf16_efficiency) or profile.sustained_efficiency
+    if is_slow and profile.bf16_efficiency:
+        return profile.bf16_efficiency
+    return profile.sustained_efficiency
 
 
 def plan_straggler_factor(plan: ResolvedPlan, profile: Profile, num_microbatches: Count) -> Ratio:

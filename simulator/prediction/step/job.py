@@ -1,6 +1,7 @@
 """Build a `Job`: the ops of one training step on a cluster, with their durations.
 
-An engine runs a job and returns the start and end time of each op.
+`partitioning.py` splits a plan into scheduled stages. This module lowers them to ops, routes their
+messages and times them. An engine then runs the job, and returns the start and end of each op.
 """
 
 from __future__ import annotations
@@ -89,14 +90,15 @@ def lower_and_time(
     """Lower a scheduled plan to ops, route its messages and estimate the op times.
 
     With `may_merge`, the collectives of identical layers become one op if there are too many to
-    route separately. This needs folded ranks. `build_job` describes the other
-    arguments.
+    route separately. This needs folded ranks. `build_job` describes the other arguments.
     """
     plan = scheduled_plan.resolved
     cost_model = scheduled_plan.cost_model
     workload = get_workload(plan, scheduled_plan.stages, scheduled_plan.schedule)
     dims = plan.parallelism.parallel_dims
     is_blocking = cost_model.profile.is_blocking
+
+    # The workload has one rank per stage. Ranks that differ from it need ops of their own.
     if not is_folded or plan.cluster.shared_cores:
         workload = unfold_workload(workload, dims, is_blocking=is_blocking)
         may_merge = False
@@ -104,6 +106,8 @@ def lower_and_time(
         workload = unfold_workload(workload, dims, class_starts, is_blocking=is_blocking)
     if placement is None:
         workload = split_sends_by_class(plan, workload)
+
+    # On a graph, each message that may contend for links becomes an op with routes.
     routed_workload = None
     if placement is not None or plan.cluster.has_graph:
         from rehearsal.simulator.engines.mapping.workload_routing import route_workload  # noqa: PLC0415 - NumPy
@@ -118,6 +122,8 @@ def lower_and_time(
             may_merge=may_merge,
         )
         workload = routed_workload.workload
+
+    # All ops are timed as on an ideal switch, and routed messages then get their routes' times.
     timings = estimate_timings(cost_model, workload)
     if routed_workload:
         timings = estimate_routed_timings(

@@ -102,6 +102,7 @@ def share_server_links(
     """
     ops = workload.ops
     shared = dict(timings)
+    # A pull's first dependency is the push of the same bucket.
     pairs = {
         ops[op.dependencies[0]].sequence: op.sequence
         for op in ops
@@ -123,6 +124,7 @@ def share_server_links(
         longer, shorter = (push, pull) if push_time >= pull_time else (pull, push)
         if shorter_time := min(push_time, pull_time):
             copy_time = timings[pull].device_time - pull_time
+            # The excess of both together is the part of the shorter one that needs the same link.
             delay = (joint_time - max(push_time, pull_time)) * max(1 - copy_time / shorter_time, 0)
             shared[longer] = _lengthen(timings[longer], delay)
             shared[shorter] = _lengthen(timings[shorter], -delay)

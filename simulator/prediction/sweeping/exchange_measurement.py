@@ -92,12 +92,17 @@ def _count_inter_node_bytes(result: Prediction) -> Bytes:
     for row in result.ledger:
         layout = pipeline if row.axis in {"pipeline", "embedding"} else dims.device_layout(row.axis)
         crossings = count_crossings(row.op, layout, is_direct=row.op == "all-to-all")
-        sent += row.bytes * (2 * bool(crossings) if row.axis == "embedding" else crossings)
+        if row.axis != "embedding":
+            sent += row.bytes * crossings
+        elif crossings:  # the first and the last stage each send the whole gradient
+            sent += row.bytes * 2
     if run is None:
         return sent / result.plan.cluster.nodes
     stride = run.workers.devices_per_worker
     local = run.workers.workers_per_node
-    for kind, size in ((each.kind, each.count * each.kind.bytes) for each in run.messages):
+    for stats in run.messages:
+        kind = stats.kind
+        size = stats.count * kind.bytes
         if run.pairs and kind.op not in get_args(AveragingPattern):
             sent += size * fmean(a // local != b // local for a, b in run.pairs)
         else:

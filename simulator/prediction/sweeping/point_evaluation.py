@@ -199,7 +199,9 @@ def _cache_key(request: PointRequest) -> str:
     scheme = request.changes.get("synchronization.scheme", scheme)
     if isinstance(scheme, SchemeFunction) or callable(scheme):
         return f"{UNSAVED_PREFIX}{hash(getattr(scheme, 'snapshot', scheme))} {key}"
-    return UNSAVED_PREFIX * (" at 0x" in key) + key  # an address means nothing in a later process
+    if " at 0x" in key:  # an address means nothing in a later process
+        return UNSAVED_PREFIX + key
+    return key
 
 
 def _to_cache_entry(point: SweepPoint, known: PointMetrics | None) -> dict[str, Any]:

@@ -146,7 +146,9 @@ def add_ranges(
     metrics: PointMetrics, plan: ResolvedPlan, parts: Collection[str], engine: Engine = "event"
 ) -> PointMetrics:
     """Return plain metrics with those of `parts` that they lacked."""
-    for part in (*[HOST] * (INTERVAL in parts), *parts):  # the interval includes the hosts
+    if INTERVAL in parts:  # the interval includes the hosts
+        parts = (HOST, *parts)
+    for part in parts:
         if not _is_missing(part, plan.source, metrics):
             continue
         if part == NOISE:

@@ -196,8 +196,10 @@ def get_run(point: SweepPoint) -> RunFigures | None:
 
     Read their bounds from `point.measures.run`, which may predict further steps.
     """
+    if not point.measures:
+        return None
     source = getattr(point.measures, "source", None)  # of lazy metrics
-    return source.known.run if source else point.measures.run if point.measures else None
+    return source.known.run if source else point.measures.run
 
 
 def short_names(keys: tuple[str, ...]) -> dict[str, str]:

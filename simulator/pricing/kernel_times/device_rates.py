@@ -61,8 +61,9 @@ class DeviceRates:
     def gemm_efficiency(self) -> Ratio:
         """The fraction of the dtype's peak that large GEMMs achieve."""
         profile = self.profile
-        # The exponent is a bool: the second factor applies only without tensor cores.
-        return profile.matrix_efficiency * (profile.vector_efficiency**self.uses_cuda_cores)
+        if self.uses_cuda_cores:
+            return profile.matrix_efficiency * profile.vector_efficiency
+        return profile.matrix_efficiency
 
     @cached_property
     def uses_cuda_cores(self) -> bool:

@@ -78,7 +78,7 @@ def _cached_formula_time(
     return formula(*dimensions, **kwargs)
 
 
-def is_unaligned_bmm(kernel: KernelWork) -> Count:
+def is_unaligned_bmm(kernel: KernelWork) -> bool:
     """Return whether a batched GEMM is too unaligned for the fast tensor-core kernels.
 
     Rows start at multiples of 16 B only if their length is a multiple of eight 2-byte elements. A
@@ -90,8 +90,7 @@ def is_unaligned_bmm(kernel: KernelWork) -> Count:
 
     Limits: single GEMMs are exempt, because it is not known which of their dimensions is a row.
     """
-    # Products stand for `and`, because the dimensions may be arrays.
-    columns = kernel.columns
-    inner = kernel.inner
-    is_aligned = (columns % _ALIGNMENT_ELEMENTS == 0) * (inner % _ALIGNMENT_ELEMENTS == 0)
-    return (kernel.batch > 1) * (1 - is_aligned)
+    has_unaligned_columns = kernel.columns % _ALIGNMENT_ELEMENTS != 0
+    has_unaligned_inner = kernel.inner % _ALIGNMENT_ELEMENTS != 0
+    # In a fit the dimensions are arrays, on which `and` and `or` do not work.
+    return (kernel.batch > 1) & (has_unaligned_columns | has_unaligned_inner)

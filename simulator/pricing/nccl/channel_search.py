@@ -169,7 +169,7 @@ def build_communicator(topology: NcclTopology) -> Communicator:
         num_nodes=topology.num_nodes,
         has_nvlink=topology.has_nvlink,
         has_gpu_direct=topology.has_gpu_direct and topology.has_ordered_delivery,
-        has_nic_per_gpu=(topology.num_nics >= ranks_per_node) * has_tree_penalty,
+        has_nic_per_gpu=has_tree_penalty and topology.num_nics >= ranks_per_node,
         has_amd_cpu=topology.has_amd_cpu,
         ring=NcclChannels(num_channels, ring_bw, ring_bw),
         tree=NcclChannels(num_channels, tree_bw, min(tree_bw, ring_bw)),
@@ -185,7 +185,8 @@ def _splits_channels(generation: Generation, num_channels: Count, total_bw: Byte
     One thread block cannot fill a fast NIC, so the tuner's limits per channel depend on this.
     """
     has_faster_blocks = generation in {"hopper", "blackwell"} and num_channels > 4
-    return total_bw / num_channels >= _MIN_SPLIT_BANDWIDTH * (1 + has_faster_blocks)
+    min_bandwidth = 2 * _MIN_SPLIT_BANDWIDTH if has_faster_blocks else _MIN_SPLIT_BANDWIDTH
+    return total_bw / num_channels >= min_bandwidth
 
 
 def _nvls_channels(topology: NcclTopology, network_bw: BytesPerSecond) -> NcclChannels | None:

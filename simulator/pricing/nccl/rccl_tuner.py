@@ -174,19 +174,18 @@ def _ring_times(
     rate = _total_bandwidth(comm) * num_ranks / (num_passes * (num_ranks - 1))
     bw_ratios = constants.bw_ratio_many_nodes if num_nodes > 2 else constants.bw_ratio_two_nodes
     for protocol_index, base_latency in enumerate(_BASE_LATENCIES_US):
-        overhead = (
-            _NET_OVERHEAD_FACTORS[protocol_index] * NET_OVERHEAD / MICROSECOND * (num_nodes > 1)
-        )
+        overhead = 0.0
+        correction_factor = 1.0
+        if num_nodes > 1:
+            overhead = _NET_OVERHEAD_FACTORS[protocol_index] * NET_OVERHEAD / MICROSECOND
+            correction_factor = _correction_factor(
+                constants.correction_factors[protocol_index], size
+            )
         intra_latency = (num_ranks - num_nodes) * max(
             constants.intra_node_us[protocol_index], overhead
         )
         inter_latency = (num_nodes - 1) * constants.inter_node_us[protocol_index]
         latency = MICROSECOND * (base_latency + num_passes * (intra_latency + inter_latency))
-        correction_factor = (
-            _correction_factor(constants.correction_factors[protocol_index], size)
-            if num_nodes > 1
-            else 1
-        )
         yield latency + size / (rate * bw_ratios[protocol_index] * correction_factor)
 
 

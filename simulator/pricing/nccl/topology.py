@@ -15,6 +15,7 @@ from rehearsal.simulator.pricing.nccl.channel_search import (
 )
 from rehearsal.simulator.pricing.nccl.rccl_tuner import AMD_ARCHITECTURES
 from rehearsal.simulator.pricing.nccl.tuning_constants import (
+    AMD_NET_OVERHEAD,
     INFINITY,
     NET_MESSAGES_PER_STEP,
     NET_OVERHEAD,
@@ -70,7 +71,8 @@ def net_overhead_time(cluster: Cluster) -> Seconds:
     network = cluster.network
     if nccl_generation(cluster) is None or not (network.kind in RDMA_KINDS or network.uses_sockets):
         return 0.0
-    return NET_MESSAGES_PER_STEP["simple"] * NET_OVERHEAD * (1 + has_amd_hosts(cluster))
+    message_overhead = AMD_NET_OVERHEAD if has_amd_hosts(cluster) else NET_OVERHEAD
+    return NET_MESSAGES_PER_STEP["simple"] * message_overhead
 
 
 def build_nccl_topology(

@@ -60,7 +60,7 @@ class Communicator(NamedTuple):
     num_nodes: Count
     has_nvlink: bool
     has_gpu_direct: bool
-    has_nic_per_gpu: Count
+    has_nic_per_gpu: bool
     has_amd_cpu: bool
     ring: NcclChannels
     tree: NcclChannels
@@ -105,8 +105,8 @@ class TunerEstimate(NamedTuple):
     bandwidth: BytesPerSecond
     inter_node_steps: Count = 0
     correction_factors: tuple[Ratio, ...] = ()
-    uses_correction: Count = 1
-    is_enabled: Count = 1
+    uses_correction: bool = True
+    is_enabled: bool = True
     plugin_latency: Seconds = 0.0
 
     def time(self, size: Bytes) -> Seconds:
@@ -172,7 +172,12 @@ def _estimate_ring(
     latencies = RING_LATENCIES[protocol]
     is_multi_node = num_nodes > 1
     rate = total_bandwidth = _total_bandwidth(comm.ring, comm)
-    message_overhead = tuning_constants.NET_OVERHEAD * (1 + comm.has_amd_cpu) * is_multi_node
+    if not is_multi_node:
+        message_overhead = 0.0
+    elif comm.has_amd_cpu:
+        message_overhead = tuning_constants.AMD_NET_OVERHEAD
+    else:
+        message_overhead = tuning_constants.NET_OVERHEAD
     net_overhead = tuning_constants.NET_MESSAGES_PER_STEP[protocol] * message_overhead
     if protocol == "ll":
         rate = min(_max_ll_bandwidth(comm), total_bandwidth / 2)
@@ -249,10 +254,10 @@ def _estimate_nvls(
     efficiency = MAX_BANDWIDTHS[comm.generation].nvls_efficiency
     rate = num_passes * efficiency * nvls.intra_node_bw * (num_channels - 1) / num_channels
     min_ranks = tuning_constants.NVLINK_DOMAINS[comm.generation].min_nvls_ranks
-    is_enabled = (comm.num_nodes == 1) * (num_ranks >= min_ranks)
+    is_enabled = comm.num_nodes == 1 and num_ranks >= min_ranks
     if pattern != "all-reduce":
         rate = rate * (comm.ranks_per_node - 1) / comm.ranks_per_node
-        is_enabled = is_enabled * (num_ranks <= tuning_constants.MAX_NVLS_GATHER_RANKS)
+        is_enabled = is_enabled and num_ranks <= tuning_constants.MAX_NVLS_GATHER_RANKS
     rate = min(rate, nvls.inter_node_bw)
     bandwidth = num_channels * rate * num_ranks / (num_passes * (num_ranks - 1))
     # The bandwidth is at least 1 B/s, because even a disabled estimate divides by it.
@@ -277,16 +282,17 @@ def _estimate_nvls_tree(comm: Communicator, nvls: NcclChannels) -> TunerEstimate
     step_latency = 2 * comm.tree_depth * tuning_constants.NVLS_NETWORK_LATENCY
     plugin_latency = _plugin_latency(2 * comm.tree_depth, "simple", comm)
     bandwidth = num_channels * rate * num_ranks / (2 * (num_ranks - 1))
+    is_blackwell = comm.generation == "blackwell"
     return TunerEstimate(
         "nvls-tree",
         "simple",
         tuning_constants.NVLS_LATENCY + step_latency + plugin_latency,
         max(bandwidth, 1),
-        2 * comm.tree_depth,
-        TREE_CORRECTION_FACTORS["simple"] if comm.generation == "blackwell" else (),
-        num_channels <= tuning_constants.MAX_GPUS_PER_BOARD,
-        (comm.num_nodes > 1) * (comm.ranks_per_node > 1),
-        plugin_latency,
+        inter_node_steps=2 * comm.tree_depth,
+        correction_factors=TREE_CORRECTION_FACTORS["simple"] if is_blackwell else (),
+        uses_correction=num_channels <= tuning_constants.MAX_GPUS_PER_BOARD,
+        is_enabled=comm.num_nodes > 1 and comm.ranks_per_node > 1,
+        plugin_latency=plugin_latency,
     )
 
 
@@ -298,7 +304,7 @@ def _estimate_pat(comm: Communicator) -> TunerEstimate:
         + tuning_constants.PAT_RANK_LATENCY * comm.num_ranks
     )
     plugin_latency = _plugin_latency(depth, "simple", comm) / tuning_constants.PAT_LATENCY_DIVISOR
-    is_enabled = (comm.num_nodes > 1) * (comm.ranks_per_node == 1)
+    is_enabled = comm.num_nodes > 1 and comm.ranks_per_node == 1
     rate = 0.75 * _total_bandwidth(comm.ring, comm)
     return TunerEstimate(
         "pat",
@@ -336,8 +342,8 @@ def _max_ll_bandwidth(comm: Communicator) -> BytesPerSecond:
     return (MAX_BANDWIDTHS[comm.generation].ll, *inter_node_limits)[comm.node_count_index]
 
 
-def _supports_protocol(protocol: Protocol, comm: Communicator) -> Count:
+def _supports_protocol(protocol: Protocol, comm: Communicator) -> bool:
     """Return whether a protocol is available; LL128 needs NVLink and GPUDirect."""
     if protocol != "ll128":
-        return 1
-    return comm.has_nvlink * (comm.has_gpu_direct if comm.num_nodes > 1 else 1)
+        return True
+    return comm.has_nvlink and (comm.num_nodes <= 1 or comm.has_gpu_direct)

@@ -52,6 +52,7 @@ PAT_STEP_LATENCY: Seconds = 4 * MICROSECOND
 PAT_RANK_LATENCY: Seconds = 2.8 * MICROSECOND
 PAT_LATENCY_DIVISOR: Ratio = 3.5  # a PAT step pays the network latency divided by this
 NET_OVERHEAD: Seconds = MICROSECOND  # for an Intel host to post one network message
+AMD_NET_OVERHEAD: Seconds = 2 * MICROSECOND
 NET_MESSAGES_PER_STEP: dict[Protocol, Count] = {"ll": 1, "ll128": 1, "simple": 3}
 CHUNK_BYTES: Bytes = NCCL_DEFAULT_WINDOW / NCCL_SLOTS  # forwarded at once per channel
 RING_PLATEAU_FACTORS: dict[Generation, Ratio] = {"volta": 1.9}  # large multi-node rings

@@ -39,7 +39,9 @@ def one_f_one_b_schedule(
     """Return a rank's 1F1B schedule; overlapping forward and backward adds a warm-up pass."""
     forwards = list(_build_passes(rank, "F", 0, num_microbatches))
     backwards = list(_build_passes(rank, "B", 0, num_microbatches))
-    num_warmup = pp_size - rank - 1 + is_overlapped
+    num_warmup = pp_size - rank - 1
+    if is_overlapped:
+        num_warmup += 1
     return _alternate_passes(forwards, backwards, min(num_warmup, num_microbatches))
 
 
@@ -60,7 +62,9 @@ def interleaved_schedule(
         for stage, backward_stage in zip(stages, reversed(stages), strict=True):
             forwards += _cached_passes(stage, "F", first_microbatch, pp_size)
             backwards += _cached_passes(backward_stage, "B", first_microbatch, pp_size)
-    num_warmup = (pp_size - rank - 1) * 2 + (num_chunks - 1) * pp_size + is_overlapped
+    num_warmup = (pp_size - rank - 1) * 2 + (num_chunks - 1) * pp_size
+    if is_overlapped:
+        num_warmup += 1
     # With a single group of micro-batches, Megatron runs all forward passes first.
     if num_microbatches == pp_size:
         num_warmup = num_forwards

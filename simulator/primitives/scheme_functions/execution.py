@@ -75,7 +75,7 @@ class Execution:
         waiting = [end for ends in self._matcher.waiting.values() for end in ends]
         by_rank = dict(reversed(waiting))
         # A call whose counterpart has ended the round explains more than those that it holds up.
-        pairs = [(rank, each, self._find_missing(each, by_rank)) for rank, each in waiting]
+        pairs = [(rank, call, self._find_missing(call, by_rank)) for rank, call in waiting]
         rank, request, missing = min(pairs, key=lambda pair: (pair[2] in by_rank, pair[0]))
         first = describe_worker(rank, f"waits for {request.describe()}", request.place)
         if missing not in by_rank:
@@ -83,8 +83,12 @@ class Execution:
             raise scheme_error(f"{kind}: {first}", f"worker {missing} ends the round without it")
         other = by_rank[missing]
         second = describe_worker(missing, f"waits for {other.describe()}", other.place)
-        hint = "a send needs its recv, and yields run in order, so start both directions with one"
-        raise scheme_error(f"deadlock: {first}, but {second}", hint * bool(blocked))
+        hint = ""
+        if blocked:
+            hint = (
+                "a send needs its recv, and yields run in order, so start both directions with one"
+            )
+        raise scheme_error(f"deadlock: {first}, but {second}", hint)
 
     def _find_missing(self, request: Request, by_rank: dict[int, Request]) -> int:
         """Return a worker that has not made the call that matches `request`."""

@@ -89,18 +89,30 @@ def check_delegation(function: Any, visited: frozenset[Any] = frozenset()) -> No
         tree = ast.parse(dedent("".join(lines)))
     except (OSError, SyntaxError):
         return
-    variables = inspect.getclosurevars(function)
-    known = {**variables.globals, **variables.nonlocals}
-    for name, module in [each for each in known.items() if inspect.ismodule(each[1])]:
-        known |= {f"{name}.{member}": value for member, value in vars(module).items()}
-    generators = {name: each for name, each in known.items() if inspect.isgeneratorfunction(each)}
-    inner = (each for each in function.__code__.co_consts if isinstance(each, CodeType))
-    names = {*generators, *(each.co_name for each in inner if each.co_flags & inspect.CO_GENERATOR)}
-    calls = {ast.unparse(node.func) for node in ast.walk(tree) if isinstance(node, ast.Call)}
+    generators = _find_outer_generators(function)
+    names = set(generators)
+    # Nested functions do not exist before the call, but their code objects do.
+    for constant in function.__code__.co_consts:
+        if isinstance(constant, CodeType) and constant.co_flags & inspect.CO_GENERATOR:
+            names.add(constant.co_name)
+
+    # A call that is a whole statement discards the generator that it creates.
     for node in ast.walk(tree):
         match node:
             case ast.Expr(value=ast.Call(func=callee)) if (name := ast.unparse(callee)) in names:
                 place = function.__code__, first_line + node.lineno - 1
                 raise scheme_error(describe_worker(0, f"needs `yield from` for {name}()", place))
+
+    calls = {ast.unparse(node.func) for node in ast.walk(tree) if isinstance(node, ast.Call)}
     for called in {generators[name] for name in calls & generators.keys()} - visited:
         check_delegation(called, visited | {called})
+
+
+def _find_outer_generators(function: Any) -> dict[str, Any]:
+    """Return the generator functions that a function can call, as `name` or `module.name`."""
+    variables = inspect.getclosurevars(function)
+    known = {**variables.globals, **variables.nonlocals}
+    modules = {name: value for name, value in known.items() if inspect.ismodule(value)}
+    for name, module in modules.items():
+        known |= {f"{name}.{member}": value for member, value in vars(module).items()}
+    return {name: value for name, value in known.items() if inspect.isgeneratorfunction(value)}

@@ -142,12 +142,14 @@ class _SpansKey:
 
 @lru_cache(maxsize=256)
 def _build_unit_spans(key: _SpansKey) -> Mapping[int, tuple[UnitSpan, ...]]:
+    """Return the spans of each stage, by the first way of grouping layers that applies."""
     stages = key.stages
     sharding = key.sharding
     plan = key.plan
     if plan.stage_times is not None:
         return {lowered.stage.index: (_whole_stage_span(plan, lowered),) for lowered in stages}
     if sharding.zero_stage < 3:
+        # The passes gather no parameters, so only the buckets of gradients divide them.
         bucket_bytes = plan.synchronization.bucket if sharding.overlaps_reduction else float("inf")
         units = _units_by_layer(plan, stages)
         bucket_params = bucket_bytes / sharding.grad_dtype_bytes
@@ -162,6 +164,7 @@ def _build_unit_spans(key: _SpansKey) -> Mapping[int, tuple[UnitSpan, ...]]:
     if sharding.gathers_per_weight and plan.parallelism.num_stages == 1:
         return {0: _keep_last_units(_per_weight_spans(plan, stages[0]))}
     spans = {lowered.stage.index: _layer_spans(plan, lowered) for lowered in stages}
+    # Tied layers share one tensor, and so one unit, unless each stage has its own copy.
     return spans if plan.has_tied_embedding_copy else _merge_tied_units(spans, stages)
 
 
@@ -376,12 +379,13 @@ def _layer_unit(plan: ResolvedPlan, layer: Layer) -> ShardingUnit:
     dtype_bytes = plan.dtype_bytes
     # A frozen head all-gathers the tied embedding table separately, unless they share a unit.
     is_separate = not has_root_embeddings(plan)
-    frozen_sizes = frozen_weight_bytes(
-        layer, tp_size, ep_size, dtype_bytes, include_tied=is_separate
-    )
-    num_frozen, num_frozen_expert = (
-        size / dtype_bytes * (settings.zero_stage == 3) for size in frozen_sizes
-    )
+    num_frozen = num_frozen_expert = 0.0
+    if settings.zero_stage == 3:
+        frozen_bytes, frozen_expert_bytes = frozen_weight_bytes(
+            layer, tp_size, ep_size, dtype_bytes, include_tied=is_separate
+        )
+        num_frozen = frozen_bytes / dtype_bytes
+        num_frozen_expert = frozen_expert_bytes / dtype_bytes
     # `padding` is also reduced, which frozen weights are not.
     if layer.measurements or num_frozen:
         frozen_layer = replace(layer, operators=layer.frozen_operators)
@@ -435,10 +439,12 @@ def describe_release_padding(plan: ResolvedPlan) -> str:
     moe = shape.experts if shape else None
     if not (release and moe and plan.has_dtensor_parameters and parallelism.expert == 1):
         return ""
+    if parallelism.zero != 3 or moe.experts >= parallelism.shard:
+        return ""
     return (
         f"this assumes that the {moe.experts} experts are not padded to {parallelism.shard} shards,"
         f' but {release} pads them; for that release, predict with library = "{release}"'
-    ) * (parallelism.zero == 3 and moe.experts < parallelism.shard)
+    )
 
 
 def _fsdp_padding(plan: ResolvedPlan, layer: Layer, settings: LayerSettings) -> Count:

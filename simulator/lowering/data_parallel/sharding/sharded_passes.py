@@ -251,7 +251,8 @@ class ShardedPassEmitter:
         while index < last_index and segments[index].span is None:
             index += 1
         stop = start + index - self.position
-        self.position, self.num_gathered = index, max(self.num_gathered, index)
+        self.position = index
+        self.num_gathered = max(self.num_gathered, index)
         return stop
 
     @property

@@ -51,7 +51,7 @@ class HogwildScheme(SchemeTiming):
             line_time = mean_line_transfer_time(num_threads, context.cluster.devices_per_node)
         self._lines_per_step = contended_lines_per_step(context)
         self._coherence_time = self._lines_per_step * line_time
-        self._handoff_time = (1 + num_threads / 2) * line_time * (num_threads > 1)
+        self._handoff_time = (1 + num_threads / 2) * line_time if num_threads > 1 else 0.0
         self.steps_per_update = 1.0
         self.collisions = (num_threads - 1) * context.sync.support**2 * context.num_parameters
         per_thread_bytes = memory.reserved - memory.weights - memory.optimizer

@@ -225,7 +225,8 @@ def build_averaging_schedule(
     for index, chunk in enumerate(chunks):
         due_step = max(period * (chunk.fragment + 1) // num_fragments, 1)
         wait_at = due_step + delay + chunk.needed_at
+        if wait_at > period:  # it wraps around to the next period
+            wait_at -= period
         actions.append(AveragingAction(due_step - 1 + chunk.ready_at, False, index))
-        # A wait beyond the end of the period wraps around to the next one.
-        actions.append(AveragingAction(wait_at - period * (wait_at > period), True, index))
+        actions.append(AveragingAction(wait_at, True, index))
     return tuple(sorted(actions))
