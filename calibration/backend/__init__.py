@@ -7,8 +7,8 @@ for collective and similarity search plans.
 Before a run:
 
 * `plan_support/` decides what can run, and which plan keys a run has to change.
-* `processes/` starts the ranks. Each is a process (`local_world.py`), forked from a server that has
-  already imported torch (`fork_server.py`), unless torchrun or srun has started it.
+* `processes/` starts the ranks. Each is forked from a server that has already imported torch,
+  unless torchrun or srun has started it.
 * `network/` emulates a cluster network on one machine.
 
 On each rank:

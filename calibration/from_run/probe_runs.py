@@ -21,9 +21,9 @@ SAME_JOB = "the same job at another size"
 _DEFAULT_SCALE_UP = 32  # default target's nodes over the largest run's
 _MAX_TARGET_NODES = 512
 _MAX_NODE_DOUBLINGS = 6  # in search of a size that fits in memory
-_SHORT_SEQUENCE = 128
-_MEDIUM_SEQUENCE = 1024
-_LONG_SEQUENCE = 32768
+_SHORT_SEQUENCE: int = 128
+_MEDIUM_SEQUENCE: int = 1024
+_LONG_SEQUENCE: int = 32768
 _LARGE_MICRO_BATCH = 16
 _UNSHARDED_KEYS = (
     *("tensor", "context", "expert", "sequence", "async_tensor", "shard"),

@@ -1,7 +1,7 @@
 """Format the prediction accuracy report as Markdown.
 
 `make regenerate` writes this report to `docs/measurements.md`, and
-`tests/calibration/test_published_accuracy.py` checks that the page is current.
+`tests/calibration/scoring/test_published_accuracy.py` checks that the page is current.
 """
 
 from __future__ import annotations

@@ -36,7 +36,7 @@ from rehearsal.simulator.prediction.rollout.generators import get_rollout
 
 _CLIP_RANGE = 0.2
 _KL_WEIGHT = 0.04
-_STD_EPSILON = 1e-6
+_STD_EPSILON: float = 1e-6
 # Torch's pipeline runtime takes one target tensor, so these are its last dimension. The last three
 # are log-probabilities: from the generator, the policy before its update, and the reference model.
 _TOKEN, _MASK, _ADVANTAGE, _SAMPLED, _OLD, _REFERENCE = _COLUMNS = range(6)

@@ -46,7 +46,7 @@ _BYTES_PER_PARAMETER = 64  # four times Adam's states, to leave room for activat
 _MAX_MESSAGE_BYTES = {"cpu": parse_quantity("16 MiB", "B"), "cuda": parse_quantity("1 GiB", "B")}
 _SIMPLE_SCHEDULES = ("1f1b", "gpipe", "interleaved")  # one micro-batch per stage fills these
 _MAX_VECTORS = 200_000
-_MAX_CELLS = 1024
+_MAX_CELLS: int = 1024
 _MAX_QUERIES = 200
 
 _HARDWARE_SPECIFIC_KEYS = (

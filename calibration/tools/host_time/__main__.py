@@ -3,7 +3,8 @@
     python -m rehearsal.calibration.tools.host_time --measure
 
 needs no GPU and takes about ten CPU minutes. It needs transformers, PEFT, a C++ compiler and the
-libraries of `tests/exporting/libraries.txt`. Without `--measure`, the stored times are fitted.
+libraries of `tests/simulator/interop/exporting/libraries.txt`. Without `--measure`, the stored
+times are fitted.
 
 Use an idle machine: other load slows the wrappers more than the plain block. A run measures the
 ZeRO-3 of the installed DeepSpeed, so repeat it under release 0.18 with `--only zero3`.

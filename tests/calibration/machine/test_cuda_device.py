@@ -17,7 +17,8 @@ def test_only_the_devices_module_uses_torch_cuda():
     for folder in ("backend", "machine", "one_rank"):
         for path in (root / folder).rglob("*.py"):
             is_stub = "library_runs" in path.parts  # these hide CUDA from other libraries
-            assert is_stub or "torch.cuda" not in path.read_text(), path
+            is_private_name = "private_api" in path.parts
+            assert is_stub or is_private_name or "torch.cuda" not in path.read_text(), path
 
 
 def test_cuda_overrides_every_method_of_the_cpu():

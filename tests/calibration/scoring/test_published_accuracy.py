@@ -137,7 +137,7 @@ def test_small_message_median_error_is_within_22_percent(scores):
 
 
 def test_ranges_hold_85_to_95_percent_of_the_series_and_pairs_of_a_held_out_source(scores):
-    # The errors are current; `scoring.ratio_ranges` has stored how the plans differ.
+    # The errors are current; `fitting.ratio_ranges` has stored how the plans differ.
     ratios = []
     for ratio in load_ratios():
         errors = {row.row.id: row.time_error for row in scores[ratio.table].rows}
