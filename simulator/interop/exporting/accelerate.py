@@ -43,12 +43,17 @@ def render(job: ExportJob) -> str:
     check_layout(job)
     config = dict(_launcher_settings(job))
     arguments = [one_line(argument) for argument in _trainer_arguments(job)]
-    multi_node_options = ' --machine_rank "$NODE_RANK" --main_process_ip "$MASTER_ADDR"'
-    node_options = multi_node_options if job.num_nodes > 1 else ""
-    command = job.add_environment(f"accelerate launch --config_file THIS_FILE{node_options}")
-    lines = [f"# {comment}" for comment in job.comments()]
-    lines += [*(f"# {line}" for line in describe_script(job, trainer_arguments.SCRIPT_NOTE)), "#"]
-    lines += [" \\\n#     ".join([f"#   {command} train.py", *arguments])]
+    launcher = "accelerate launch --config_file THIS_FILE"
+    if job.num_nodes > 1:
+        launcher += ' --machine_rank "$NODE_RANK" --main_process_ip "$MASTER_ADDR"'
+    command = job.add_environment(launcher)
+
+    # The config holds only the distributed setup. The batch, optimizer and model are arguments of
+    # the training script, so they appear in the commented command, one per line.
+    comments = [*job.comments(), *describe_script(job, trainer_arguments.SCRIPT_NOTE)]
+    lines = [f"# {comment}" for comment in comments]
+    lines.append("#")
+    lines.append(" \\\n#     ".join([f"#   {command} train.py", *arguments]))
     return "\n".join([*lines, *_yaml_lines(config), ""])
 
 
@@ -89,8 +94,13 @@ def _launcher_settings(job: ExportJob) -> Iterator[tuple[str, Any]]:
     plan = job.plan
     precision = job.plan.training.precision
     job.require("training.precision", "bf16", "fp16", "fp32", "tf32")
-    # MULTI_GPU selects torchrun, also for CPUs: MULTI_CPU needs MPI to start processes.
-    distributed_type = "FSDP" if is_sharded(job) else "MULTI_GPU" if plan.world_size > 1 else "NO"
+    if is_sharded(job):
+        distributed_type = "FSDP"
+    elif plan.world_size > 1:
+        # MULTI_GPU selects torchrun, also for CPUs: MULTI_CPU needs MPI to start processes.
+        distributed_type = "MULTI_GPU"
+    else:
+        distributed_type = "NO"
     yield "compute_environment", "LOCAL_MACHINE"
     yield ACCELERATE_OPTIONS["backend"], distributed_type
     yield "mixed_precision", precision if precision in {"bf16", "fp16"} else "no"
@@ -98,7 +108,9 @@ def _launcher_settings(job: ExportJob) -> Iterator[tuple[str, Any]]:
     yield "num_processes", plan.world_size
     if job.num_nodes > 1:
         yield "main_process_port", 29500
+
     if is_sharded(job):
+        # `mixed_precision` also sets FSDP's reduce dtype, which has no key of its own.
         if plan.training.gradient_precision == "fp32" and precision in {"bf16", "fp16"}:
             job.add_note(
                 f"This config reduces gradients in {precision}: half the predicted bytes.",
@@ -117,27 +129,41 @@ def _launcher_settings(job: ExportJob) -> Iterator[tuple[str, Any]]:
 def fsdp_settings(job: ExportJob) -> dict[str, Any]:
     """Return the contents of `fsdp_config`."""
     parallelism = job.plan.parallelism
-    # The Trainer wraps the layers of a model with LoRA in any case.
-    job.require("parallelism.gather", "layer", *("model",) * (not job.plan.model.adapter_rank))
+    if job.plan.model.adapter_rank:  # the Trainer wraps the layers of such a model in any case
+        job.require("parallelism.gather", "layer")
+    else:
+        job.require("parallelism.gather", "layer", "model")
     policy = "NO_WRAP" if parallelism.gather == "model" else "TRANSFORMER_BASED_WRAP"
-    strategy = None  # only FSDP1 has one
-    if parallelism.zero == 2:
-        strategy = "SHARD_GRAD_OP"
-    elif _is_fsdp1_hybrid(job):
-        strategy = "HYBRID_SHARD" if parallelism.reshard else "HYBRID_SHARD_ZERO2"
-    elif parallelism.fsdp_version == 1:
-        if mesh_settings(job):
-            job.reject("parallelism.fsdp_version", "a device mesh needs FSDP2")
-        strategy = "FULL_SHARD" if parallelism.reshard else "SHARD_GRAD_OP"
-    return {
-        ACCELERATE_OPTIONS["parallelism.fsdp_version"]: 1 if strategy else 2,
-        **({ACCELERATE_OPTIONS["parallelism.zero"]: strategy} if strategy else {}),
+
+    strategy = _select_fsdp1_strategy(job)
+    settings: dict[str, Any] = {
+        ACCELERATE_OPTIONS["parallelism.fsdp_version"]: 1 if strategy else 2
+    }
+    if strategy:
+        settings[ACCELERATE_OPTIONS["parallelism.zero"]] = strategy
+    return settings | {
+        # This key takes the strategy's name under FSDP1, and a boolean under FSDP2.
         ACCELERATE_OPTIONS["parallelism.reshard"]: strategy or parallelism.reshard,
         "fsdp_auto_wrap_policy": policy,
         "fsdp_state_dict_type": "SHARDED_STATE_DICT",
         ACCELERATE_OPTIONS["parallelism.recompute"]: parallelism.recompute == "full",
+        # FSDP offloads parameters, gradients and the optimizer step together.
         ACCELERATE_OPTIONS["training.offload_parameters"]: job.plan.training.has_cpu_optimizer,
     }
+
+
+def _select_fsdp1_strategy(job: ExportJob) -> str | None:
+    """Return the name of FSDP1's `ShardingStrategy`, or None if the job runs under FSDP2."""
+    parallelism = job.plan.parallelism
+    if parallelism.zero == 2:
+        return "SHARD_GRAD_OP"
+    if _is_fsdp1_hybrid(job):
+        return "HYBRID_SHARD" if parallelism.reshard else "HYBRID_SHARD_ZERO2"
+    if parallelism.fsdp_version != 1:
+        return None
+    if mesh_settings(job):
+        job.reject("parallelism.fsdp_version", "a device mesh needs FSDP2")
+    return "FULL_SHARD" if parallelism.reshard else "SHARD_GRAD_OP"
 
 
 def _is_fsdp1_hybrid(job: ExportJob) -> bool:
@@ -160,6 +186,7 @@ def mesh_settings(job: ExportJob) -> dict[str, Any]:
     is_flat = is_pure_dp and dp_shard_size in {1, parallelism.data}
     if is_flat or _is_fsdp1_hybrid(job):
         return {}
+    # The sizes multiply to the world size, so the DP size here counts only the shard groups.
     mesh: dict[str, Any] = {
         "parallelism.data": parallelism.data // dp_shard_size,
         "parallelism.shard": dp_shard_size,
@@ -178,18 +205,20 @@ def _trainer_arguments(job: ExportJob) -> Iterator[str]:
     training = job.plan.training
     yield from trainer_arguments.common_arguments(job)
     optimizer = job.library_value("training.optimizer", _OPTIMIZERS)
-    yield format_trainer_option(
-        "training.optimizer", optimizer.removesuffix("_fused" * training.foreach)
-    )
+    if training.foreach:  # on GPUs, torch's AdamW uses the foreach kernels unless it is fused
+        optimizer = optimizer.removesuffix("_fused")
+    yield format_trainer_option("training.optimizer", optimizer)
     if training.optimizer == "momentum":
         yield format_option("optim_args", "momentum=0.9")
     # Under FSDP, accelerate checkpoints the layers instead.
     is_checkpointed = parallelism.recompute == "full" and not is_sharded(job)
     yield format_trainer_option("parallelism.recompute", json.dumps(is_checkpointed))
     if is_sharded(job):
+        # By default the Trainer accumulates under `no_sync`, where FSDP keeps unsharded gradients.
         if parallelism.reduce_each is not False and plan.num_microbatches > 1:
             yield format_trainer_option("parallelism.reduce_each", SYNC_EACH_BATCH)
     elif parallelism.data > 1:
         yield format_option("ddp_bucket_cap_mb", bucket_megabytes(job))
+        # The search for unused parameters would traverse the autograd graph in every iteration.
         yield format_option("ddp_find_unused_parameters", "false")
     yield from trainer_arguments.model_arguments(job)

@@ -36,22 +36,15 @@ _Settings = Iterator[tuple[str, Any]]
 
 def render(job: ExportJob) -> str:
     """Return the text of the DeepSpeed JSON config for the exported plan."""
-    parallelism = job.plan.parallelism
+    # A config cannot start a job, and JSON has no comments, so the commands go under an extra key.
     launcher = f"deepspeed --num_nodes {job.num_nodes} --num_gpus {job.gpus_per_node} train.py"
     launcher = job.add_environment(launcher)
     job.add_note(f"Launch with: {launcher} --deepspeed_config THIS_FILE. Set the learning rate.")
     if _uses_trainer(job):
-        optimizer = _TRAINER_OPTIMIZERS.get(job.plan.training.optimizer)
-        is_checkpointed = json.dumps(parallelism.recompute == "full")
-        arguments = (
-            *trainer_arguments.common_arguments(job),
-            format_trainer_option("parallelism.recompute", is_checkpointed),
-            *([format_trainer_option("training.optimizer", optimizer)] if optimizer else []),
-            *trainer_arguments.model_arguments(job),
-        )
+        arguments = _list_trainer_arguments(job)
+        script_note = " ".join(describe_script(job, trainer_arguments.SCRIPT_NOTE))
         job.add_note(
-            "Or with the Trainer, where "
-            + " ".join(describe_script(job, trainer_arguments.SCRIPT_NOTE)),
+            f"Or with the Trainer, where {script_note}",
             " ".join([launcher, "--deepspeed THIS_FILE", *arguments]),
         )
     elif job.plan.training.attention_kernel:
@@ -60,6 +53,17 @@ def render(job: ExportJob) -> str:
         job.reject("training.offload_activations", "it needs the Trainer, with only DP")
     config = build_config(job)  # adds notes, so it comes before the comments
     return json.dumps({DEEPSPEED_COMMENT_KEY: job.comments(), **config}, indent=2) + "\n"
+
+
+def _list_trainer_arguments(job: ExportJob) -> list[str]:
+    """Return the arguments with which Hugging Face's Trainer runs the job under this config."""
+    arguments = list(trainer_arguments.common_arguments(job))
+    is_checkpointed = job.plan.parallelism.recompute == "full"
+    arguments.append(format_trainer_option("parallelism.recompute", json.dumps(is_checkpointed)))
+    if optimizer := _TRAINER_OPTIMIZERS.get(job.plan.training.optimizer):
+        arguments.append(format_trainer_option("training.optimizer", optimizer))
+    arguments.extend(trainer_arguments.model_arguments(job))
+    return arguments
 
 
 def _uses_trainer(job: ExportJob) -> bool:
@@ -80,6 +84,7 @@ def build_config(job: ExportJob) -> dict[str, Any]:
         _parallelism_settings,
         _checkpointing_settings,
     ):
+        # A dotted path, such as "bf16.enabled", names a value in nested JSON objects.
         for path, value in generate_settings(job):
             *section_path, name = path.split(".")
             section = config
@@ -105,6 +110,7 @@ def _precision_settings(job: ExportJob) -> _Settings:
         if gradient_dtype != precision and not job.plan.parallelism.zero:
             job.reject("training.gradient_precision", "it needs parallelism.zero >= 1")
         yield f"{precision}.enabled", True
+        # DeepSpeed has one dtype for accumulating gradients, and another for reducing them.
         yield DEEPSPEED_OPTIONS["training.gradient_precision"], gradient_dtype
         yield "communication_data_type", gradient_dtype
 
@@ -113,11 +119,15 @@ def _optimizer_settings(job: ExportJob) -> _Settings:
     key = "training.optimizer"
     optimizer = job.plan.training.optimizer
     if optimizer in _TRAINER_OPTIMIZERS and _uses_trainer(job):
+        # ZeRO refuses an optimizer that is not on its tested list, and under offload any but
+        # DeepSpeed's CPU Adam, unless these two settings allow it.
         job.add_note(f"This file sets no optimizer: pass {optimizer} to deepspeed.initialize.")
         yield "zero_allow_untested_optimizer", True
         if job.plan.training.has_cpu_optimizer:
             yield "zero_force_ds_cpu_optimizer", False
         return
+
+    # Both kinds of SGD are torch's SGD, which is not on that list either.
     optimizer_names = {**DEEPSPEED_OPTIMIZERS, "sgd": DEEPSPEED_OPTIMIZERS["momentum"]}
     yield DEEPSPEED_OPTIONS[key], job.library_value(key, optimizer_names)
     yield "optimizer.params.lr", 0.0001
@@ -139,6 +149,8 @@ def _zero_settings(job: ExportJob) -> _Settings:
         yield DEEPSPEED_OPTIONS["synchronization.bucket"], job.bucket_elements
     if (hpz_size := get_hpz_size(job.plan.source)) > 1:
         yield DEEPSPEED_OPTIONS["parallelism.shard"], hpz_size
+
+    # Parameters and optimizer state each have their own offload section.
     cpu_offload = {"device": "cpu", "pin_memory": True}
     if job.plan.training.offload_parameters:
         yield DEEPSPEED_OPTIONS["training.offload_parameters"], cpu_offload
@@ -175,7 +187,8 @@ def _checkpointing_settings(job: ExportJob) -> _Settings:
     parallelism = job.plan.parallelism
     is_full = parallelism.recompute == "full"
     if parallelism.pipeline > 1:
-        yield DEEPSPEED_OPTIONS["parallelism.recompute"], int(is_full)
+        # The pipeline engine checkpoints layers itself, at an interval where 0 means never.
+        yield DEEPSPEED_OPTIONS["parallelism.recompute"], 1 if is_full else 0
     elif is_full:
         job.add_note(
             "Enable activation checkpointing of every layer in your model, for example"

@@ -147,18 +147,17 @@ class ExportJob:
         plan = self.plan
         device = self.plan.built_cluster.device.name
         title = plan.source.title
-        lines = [
-            *([f"Title: {title}"] if title else []),
-            (
-                f"Exported by Rehearsal: {self.model.name} on {self.num_nodes} x"
-                f" {self.gpus_per_node} {device}, with the settings of"
-                f' library = "{plan.training.library}".'
-            ),
-        ]
+        lines = [f"Title: {title}"] if title else []
+        lines.append(
+            f"Exported by Rehearsal: {self.model.name} on {self.num_nodes} x"
+            f" {self.gpus_per_node} {device}, with the settings of"
+            f' library = "{plan.training.library}".'
+        )
         if len(self.layers_per_stage) > 1:
             counts = ", ".join(map(str, self.layers_per_stage))
             lines += wrap(f"Layers per stage: {counts}.", _COMMENT_WIDTH)
         lines += [*self._site_comments(), *self.nccl_algorithm.comments, *self.notes]
+        # The importer finds this list by its header, and applies it to the file's options.
         if self.assumed_values:
             lines.append(ASSUMED_KEYS_HEADER)
             lines += [_format_key(key, value) for key, value in self.assumed_values.items()]
@@ -169,11 +168,14 @@ class ExportJob:
         sites = locate_sites(self.plan)
         if sites is None:
             return []
+
+        # Consecutive node ranks at one site are written as a range, such as "0-3".
         blocks_by_site: list[list[str]] = [[] for _ in range(sites.num_sites)]
         node_sites = sites.list_node_sites(self.gpus_per_node)
         for site, block in groupby(range(len(node_sites)), node_sites.__getitem__):
             first, *others = block
             blocks_by_site[site].append(f"{first}-{others[-1]}" if others else str(first))
+
         lines = ["The prediction assumes these node ranks at each site:"]
         if self.has_slurm:
             lines.insert(0, "The c10d rendezvous numbers nodes in the order of their host names.")

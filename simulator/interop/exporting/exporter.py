@@ -186,9 +186,13 @@ def export_plan(
     """
     source = to_plan(plan, overrides)
     job = create_job(source, to, slurm=slurm)
+
+    # Writers find errors as they write, so a trial run checks the plan. Its text is discarded.
     checked_job = replace(job, notes=[])
     _FORMATS[job.target].render(checked_job)
     raise_issues(checked_job)
+
+    # The header needs the predicted step time and the plan keys that no option carries.
     job = replace(job, nccl_algorithm=choose_nccl_algorithm(job.plan, resolve_algorithm(source)))
     return _render(job, _find_lost_values(job, source))
 
@@ -208,9 +212,15 @@ def _find_lost_values(job: ExportJob, source: Plan) -> PlanValues:
     def write_plan(other: Plan) -> str:
         return _render(_with_plan(job, other), {})
 
-    if not (file_name := _FORMATS[job.target].file_name):
+    file_name = _FORMATS[job.target].file_name
+    if not file_name:
+        # The importer cannot read this script, so a key is lost if its code does not depend on it.
         unread = find_unread_values(plan, write_plan)
-        return unread | ({"training.tool": tool} if tool else {})
+        if tool:
+            unread["training.tool"] = tool
+        return unread
+
+    # Other files are imported again. The export dropped the tool, which the import must restore.
     changes: dict[str, Any] = {"training.tool": tool}
     budget = get_token_budget(job.plan.batch, job.model.tokens_per_sample)
     if budget and source.rollout and not any(map(source.is_written, _MICRO_BATCH_KEYS)):
@@ -231,7 +241,10 @@ def _with_plan(job: ExportJob, plan: Plan) -> ExportJob:
 
 def create_job(plan: Plan, to: str | None = None, *, slurm: bool = False) -> ExportJob:
     """Resolve a plan under the library of an export format. Call `raise_issues` after writing."""
-    to = _FORMAT_ALIASES.get(to or "", to) or ("verl" if plan.rollout else None)
+    # Select the format, and refuse the requests that it cannot serve at all.
+    to = _FORMAT_ALIASES.get(to or "", to)
+    if not to:
+        to = "verl" if plan.rollout else None
     target = _select_format(to, plan.training.library)
     if target != "verl":
         refuse_rollout(plan)
@@ -244,10 +257,14 @@ def create_job(plan: Plan, to: str | None = None, *, slurm: bool = False) -> Exp
     if slurm and not export_format.is_script:
         problem = f"{target} is exported as a configuration file, not as a script"
         raise PlanError([PlanIssue("slurm", problem, "remove the option", override="--slurm")])
+
+    # The layout is chosen under the plan's own library, so the export runs the predicted layout.
     target_plan = _with_target_library(resolve_plan(plan), target, to)
     # Its layout is now explicit, so this only builds the model under the new library.
     resolved = resolve_plan(target_plan)
     job = ExportJob(resolved, target, _layers_per_stage(resolved), slurm)
+
+    # These checks and notes apply to every format. Each writer adds its own later.
     job.issues.extend(check_window(resolved.built_cluster.network))
     if target != "verl":  # it has its own layouts
         job.issues.extend(check_library_support(target_plan))
@@ -350,6 +367,7 @@ def _with_target_library(plan: ResolvedPlan, target: str, to: str | None) -> Pla
     """Return the plan with the target's library, and its chosen layout set explicitly."""
     parallelism = plan.parallelism
     library = plan.training.library
+    # Pin the automatic choices, which another library's defaults could change.
     changes: dict[str, Any] = {
         **_without_tool(plan.source),
         "batch.micro": plan.batch.micro,
@@ -359,18 +377,22 @@ def _with_target_library(plan: ResolvedPlan, target: str, to: str | None) -> Pla
     }
     if parallelism.zero and parallelism.shard < parallelism.num_replicas:
         changes["parallelism.shard"] = parallelism.shard
-    if parallelism.balance == "time":
+    if parallelism.balance == "time":  # other kernel times would give another partition
         changes["parallelism.stages"] = list(_layers_per_stage(plan))
         changes["parallelism.balance"] = None
+
     if target == "verl":
         changes |= _select_verl_engine(plan)
-    elif to not in {None, target}:
+    elif to not in {None, target}:  # `to` names a library, not a format
         changes["training.library"] = to
     elif library is None or target not in LIBRARIES[library].export_formats:
-        trainer = "hf-fsdp" if parallelism.zero or parallelism.tensor > 1 else "hf-ddp"
-        changes["training.library"] = (
-            trainer if target in {"accelerate", "transformers"} else target
-        )
+        # The format cannot launch the plan's library, so the job takes the format's own.
+        if target not in {"accelerate", "transformers"}:
+            changes["training.library"] = target
+        elif parallelism.zero or parallelism.tensor > 1:
+            changes["training.library"] = "hf-fsdp"
+        else:
+            changes["training.library"] = "hf-ddp"
         changes |= {key: get_plan_value(plan, key) for key in _FORMATS[target].carried_keys}
     return plan.source.replace(changes)
 
@@ -385,12 +407,15 @@ def _select_verl_engine(plan: ResolvedPlan) -> dict[str, Any]:
     if get_token_budget(plan.batch, plan.built_model.tokens_per_sample):
         changes["batch.padding"] = "packed"  # an explicit micro-batch would count samples
     if library not in VERL.backends:
-        is_split = parallelism.tensor * parallelism.pipeline * parallelism.expert > 1
+        # Only the Megatron engine has TP, PP and EP. ZeRO-2 and ZeRO-3 go to the FSDP engine.
+        is_model_parallel = parallelism.tensor * parallelism.pipeline * parallelism.expert > 1
         is_megatron = library is None or "megatron-lm" in LIBRARIES[library].export_formats
-        uses_megatron = parallelism.zero < 2 and (is_split or is_megatron)
+        uses_megatron = parallelism.zero < 2 and (is_model_parallel or is_megatron)
         library = MEGATRON_LIBRARY if uses_megatron else FSDP_LIBRARY
-        keys = _FORMATS["megatron-lm"].carried_keys if uses_megatron else ()
-        changes |= {"training.library": library, **{key: get_plan_value(plan, key) for key in keys}}
+        changes["training.library"] = library
+        if uses_megatron:
+            for key in _FORMATS["megatron-lm"].carried_keys:
+                changes[key] = get_plan_value(plan, key)
     if library == FSDP_LIBRARY and parallelism.num_replicas == 1:
         changes["parallelism.zero"] = 3  # on one GPU, it shards nothing
     return changes
@@ -402,6 +427,7 @@ def _without_tool(plan: Plan) -> dict[str, Any]:
     if backend := find_backend(plan.training.library, plan.training.tool):
         tables = plan.model_dump(by_alias=True)
         keys = {*backend.get_defaults(dict(plan)), *list_job_keys(dict(plan))}
+        # A default that needs the tool's patches is dropped, as the plain library cannot run it.
         for key in (keys & library_defaults(dict(plan)).keys()) - backend.patched_keys:
             section, name = key.split(".")
             changes[key] = tables[section][name]
@@ -430,6 +456,8 @@ def _unsupported_keys(plan: ResolvedPlan, target: str) -> list[str]:
         default_head = plan.source.replace({"model.loss_precision": None}).build_model().layers[-1]
         if default_head.operators == plan.built_model.layers[-1].operators:
             handled_keys.add("model.loss_precision")
+
+    # Any other key is lost, unless it has the library's default or no effect on this plan.
     keys = [
         key
         for key in _iter_explicit_keys(plan)
@@ -446,7 +474,7 @@ def _loads_16_bit_model(plan: ResolvedPlan, target: str) -> bool:
     training = plan.training
     if training.master_weights or plan.param_precision != training.precision:
         return False
-    if target == "torchtitan-0.4":
+    if target == "torchtitan-0.4":  # its recipe sets the dtype of the parameters
         return True
     is_ddp = plan.parallelism.zero == 0 and training.gradient_buffers is not None
     if not is_ddp or plan.built_model.shape is None:

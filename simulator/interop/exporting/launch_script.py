@@ -97,15 +97,25 @@ def _build_script(
     variables = dict(environment) | dict(iter_job_variables(job))
     lines += [f"export {name}={shlex.quote(text)}" for name, text in variables.items()]
     lines += setup
+
+    # Each group of options is a Bash array, which needs no line continuations.
     for name, options in bash_arrays.items():
-        lines += [
-            *[""] * bool(lines[-1]),
-            f"{name}=(",
-            *(f"    {argument}" for argument in options),
-            ")",
-        ]
-    command = [*command, *(f'"${{{name}[@]}}"' for name in bash_arrays), '"$@"']
-    return "\n".join([*lines, *[""] * bool(lines[-1]), " \\\n    ".join(command), ""])
+        _end_paragraph(lines)
+        lines.append(f"{name}=(")
+        lines += [f"    {option}" for option in options]
+        lines.append(")")
+
+    # The script's own arguments come last, so that they override the exported options.
+    array_expansions = [f'"${{{name}[@]}}"' for name in bash_arrays]
+    _end_paragraph(lines)
+    lines.append(" \\\n    ".join([*command, *array_expansions, '"$@"']))
+    return "\n".join(lines) + "\n"
+
+
+def _end_paragraph(lines: list[str]) -> None:
+    """Append a blank line, unless the last line is already blank."""
+    if lines[-1]:
+        lines.append("")
 
 
 def build_python_script(job: ExportJob, source: str) -> str:
@@ -122,7 +132,8 @@ def build_python_script(job: ExportJob, source: str) -> str:
         options = f'--nnodes {job.num_nodes} --node-rank "$NODE_RANK" --master-addr "$MASTER_ADDR"'
         where = "it on every node"
     command = f"  torchrun {options} --nproc-per-node {job.gpus_per_node} THIS_FILE"
-    return f"{python_header([*job.comments(), f'Run {where} with:', '', command])}\n{source}"
+    header = python_header([*job.comments(), f"Run {where} with:", "", command])
+    return f"{header}\n{source}"
 
 
 def _slurm_header(job: ExportJob) -> list[str]:
@@ -148,6 +159,7 @@ def iter_job_variables(job: ExportJob) -> Iterator[tuple[str, str]]:
         if job.plan.source.is_written(key) and job.get_value(key) is False:
             yield variable
     if (network := job.plan.cluster.network) and network.sockets:
+        # NCCL opens threads x sockets per thread, so the thread count must divide the total.
         num_threads = gcd(network.sockets, _SOCKET_THREADS)
         counts = map(str, (num_threads, network.sockets // num_threads))
         yield from zip(NCCL_SOCKET_VARIABLES, counts, strict=True)
@@ -171,6 +183,7 @@ def _rendezvous_options(job: ExportJob) -> list[str]:
     if job.num_nodes == 1:
         return ["--standalone"]
     if job.has_slurm:
+        # srun starts the same command on every node, so the rendezvous assigns the node ranks.
         endpoint = f'--rdzv-endpoint "$MASTER_ADDR:{port}"'
         return [f'--rdzv-backend c10d --rdzv-id "$SLURM_JOB_ID" {endpoint}']
     master_options = f'--master-addr "$MASTER_ADDR" --master-port "{port}"'

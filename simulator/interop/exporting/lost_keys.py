@@ -71,13 +71,13 @@ def find_lost_on_import(
         # A listed key changes the defaults of others, so each round lists only the first causes.
         while True:
             path.write_text(write(lost), "utf-8")
-            rounds = (
-                {key: value for key, value in values.items() if key not in lost}
-                for values in _compare_with_import(plan, path, write_plan)
-            )
-            if not (found := next(filter(None, rounds), None)):
+            for values in _compare_with_import(plan, path, write_plan):
+                newly_lost = {key: value for key, value in values.items() if key not in lost}
+                if newly_lost:
+                    lost |= newly_lost
+                    break
+            else:
                 return lost
-            lost |= found
 
 
 def _compare_with_import(
@@ -96,6 +96,8 @@ def _compare_with_import(
         yield {key: value for key, value in unread.items() if key.startswith("cluster.")}
         yield unread
         return
+
+    # A value that the importer had to guess counts as lost, even if the guess is right.
     changed = find_changed_values(plan, imported, with_defaults=True)
     written = list_values(plan)
     guesses = imported.imported.guesses if imported.imported else ()
@@ -107,8 +109,11 @@ def _compare_with_import(
             for key, value in changed.items()
             if key not in _MODEL_SOURCES and not hasattr(shape, key.removeprefix("model."))
         }
+
+    # The model, library and tool come first, because they decide the defaults of other keys.
     yield {key: value for key, value in changed.items() if key in _DEFAULT_SOURCES}
     yield {key: written[key] for key in changed if key in written}
+    # A differing default is listed if the import accepts it, unless both plans leave it open.
     chosen_keys = plan.automatic_keys & imported.automatic_keys
     yield {
         key: value
@@ -129,15 +134,16 @@ def _find_added_keys(
     for key, value in list_values(imported).items():
         if key in values or key in _DEFAULT_SOURCES:
             continue
-        if (other := _try_replace(plan, key, value)) and write_plan(other) != write_plan(plan):
+        with_key = _try_replace(plan, key, value)
+        if with_key and write_plan(with_key) != write_plan(plan):
             yield key
 
 
 def _has_same_shape(plan: Plan, imported: Plan) -> bool:
     shape = plan.build_model().shape
-    other = imported.build_model().shape
+    imported_shape = imported.build_model().shape
     is_guess = imported.imported and any(g.key == "model.name" for g in imported.imported.guesses)
-    return shape is not None and shape == other and not is_guess
+    return shape is not None and shape == imported_shape and not is_guess
 
 
 def _try_replace(plan: Plan, key: str, value: Any) -> Plan | None:
@@ -159,6 +165,7 @@ def find_unread_values(plan: Plan, write: Callable[[Plan], str]) -> PlanValues:
             continue
         try:
             without = plan.replace({key: None})
+            # A key with its default value needs no listing, although the code stays the same.
             is_default = list_values(without, with_defaults=True).get(key) == value
             is_read = is_default or _strip_comments(write(without)) != code
         except PlanError:  # other keys need it; a script builds the job, but not its hardware

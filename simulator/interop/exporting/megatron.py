@@ -72,8 +72,10 @@ def _model_options(job: ExportJob) -> Iterator[str]:
     if features := _unsupported_features(shape):
         job.reject_model(f"export has no options for its {', '.join(features)}")
         return
+
     for name in ("layers", "hidden", "feed_forward", "heads", "sequence_length"):
         yield _format_key_option(f"model.{name}", getattr(shape, name))
+    # Megatron-LM requires this option, also for a model without learned positions.
     yield format_option("max-position-embeddings", shape.positions or shape.sequence_length)
     # The plan's vocabulary is already padded.
     yield _format_key_option("model.vocabulary", shape.vocabulary)
@@ -87,17 +89,24 @@ def _model_options(job: ExportJob) -> Iterator[str]:
     if shape.experts:
         yield from _expert_options(shape.experts, shape.layers)
         yield from _grouped_gemm_options(job, shape)
-        if capacity_factor := job.plan.model.capacity_factor:
-            if job.plan.moe_dispatcher == "deepep" and job.plan.parallelism.expert > 1:
-                job.reject("model.capacity_factor", "DeepEP cannot pad the experts' inputs")
-            yield _format_key_option("model.capacity_factor", capacity_factor)
-            yield format_option("moe-pad-expert-input-to-capacity")
-        if has_permute_fusion(job.plan.source):
-            yield _format_key_option("training.permute_fusion")
-        if job.plan.training.router_fusion:
-            yield _format_key_option("training.router_fusion")
-        if job.plan.training.shared_expert_overlap and job.plan.parallelism.expert > 1:
-            yield _format_key_option("training.shared_expert_overlap")
+        yield from _moe_execution_options(job)
+
+
+def _moe_execution_options(job: ExportJob) -> Iterator[str]:
+    """Yield the options for the experts' capacity, and for fusion and overlap in MoE layers."""
+    has_ep = job.plan.parallelism.expert > 1
+    if capacity_factor := job.plan.model.capacity_factor:
+        if job.plan.moe_dispatcher == "deepep" and has_ep:
+            job.reject("model.capacity_factor", "DeepEP cannot pad the experts' inputs")
+        yield _format_key_option("model.capacity_factor", capacity_factor)
+        # The factor alone only drops tokens, but the plan gives every expert its full capacity.
+        yield format_option("moe-pad-expert-input-to-capacity")
+    if has_permute_fusion(job.plan.source):
+        yield _format_key_option("training.permute_fusion")
+    if job.plan.training.router_fusion:
+        yield _format_key_option("training.router_fusion")
+    if job.plan.training.shared_expert_overlap and has_ep:  # it overlaps with EP's all-to-alls
+        yield _format_key_option("training.shared_expert_overlap")
 
 
 def _grouped_gemm_options(job: ExportJob, shape: TransformerShape) -> Iterator[str]:
@@ -117,12 +126,14 @@ def _unsupported_features(shape: TransformerShape) -> list[str]:
     if is_gpt_oss(shape):
         return find_unsupported_features(shape, _EXPORTED_FIELDS | GPT_OSS_FIELDS)
     features = find_unsupported_features(shape, _EXPORTED_FIELDS)
+    # One option, --disable-bias-linear, removes the biases of both attention and MLP.
     if shape.traits.projection_bias != shape.traits.feed_forward_bias:
         features.append("mixed biases")
     return features
 
 
 def _attention_options(shape: TransformerShape) -> Iterator[str]:
+    # MLA has its own ranks and head dimensions, which replace --kv-channels.
     if latent := shape.latent:
         yield format_option("multi-latent-attention")
         for name in ("query_rank", "kv_rank", "plain_width", "value_width"):
@@ -131,10 +142,10 @@ def _attention_options(shape: TransformerShape) -> Iterator[str]:
         yield _format_key_option("model.rotary_width", latent.rotary_width)
     else:
         yield _format_key_option("model.head_width", shape.head_dim)
-    if shape.kv_heads != shape.heads:
+    if shape.kv_heads != shape.heads:  # the number of groups has no effect without the flag
         yield format_option("group-query-attention")
         yield _format_key_option("model.kv_heads", shape.kv_heads)
-    if shape.latent or shape.traits.has_head_norms:
+    if shape.latent or shape.traits.has_head_norms:  # under MLA, it normalizes the latents
         yield format_option("qk-layernorm")
     if 0 < shape.window < shape.sequence_length:
         # The window is (left, right) and does not count the token itself.
@@ -152,11 +163,15 @@ def _window_pattern(shape: TransformerShape) -> str:
     num_full = round((1 - shape.windowed) * shape.layers)
     if num_full and shape.layers % num_full == 0:
         return str(shape.layers // num_full)  # every n-th layer has full attention
+    # Otherwise all layers are listed. A layer has full attention where this running count rises.
     full_counts = [index * num_full // shape.layers for index in range(shape.layers + 1)]
-    return f"[{','.join(str(int(a == b)) for a, b in pairwise(full_counts))}]"
+    flags = ["1" if before == after else "0" for before, after in pairwise(full_counts)]
+    return f"[{','.join(flags)}]"
 
 
 def _block_options(shape: TransformerShape) -> Iterator[str]:
+    # Megatron-LM defaults to GPT-2: learned positions, LayerNorm, GELU, biases, dropout and tied
+    # embeddings. Only the differences need options.
     traits = shape.traits
     if traits.is_rotary:
         yield format_option("position-embedding-type", "rope")
@@ -191,6 +206,7 @@ def _expert_options(experts: MoeShape, num_layers: int) -> Iterator[str]:
     if experts.has_shared_gate:
         yield format_option("moe-shared-expert-gate")
     if num_dense_layers := experts.dense_layers:
+        # Megatron-LM evaluates this list expression, in which 0 is a dense and 1 an MoE layer.
         pattern = f"([0]*{num_dense_layers}+[1]*{num_layers - num_dense_layers})"
         yield _format_key_option("model.dense_layers", pattern)
 
@@ -201,20 +217,7 @@ def render(job: ExportJob) -> str:
     parallelism = job.plan.parallelism
     is_bert = shape is not None and shape.family == "bert"
     job.add_note("Run it from a checkout of Megatron-LM 0.21, with your own learning rate.")
-    if is_bert:
-        data_args = [
-            '--data-path "${DATA_PATH:?BERT has no mock data}"',
-            '--vocab-file "${VOCAB_FILE:?set it to the WordPiece vocabulary}"',
-            format_option("tokenizer-type", "BertWordPieceLowerCase"),
-        ]
-    else:
-        job.add_note("It trains on mock data until you replace DATA_ARGS.")
-        data_args = [format_option("mock-data"), format_option("tokenizer-type", "NullTokenizer")]
-        if assumes_real_router(job.plan.source):
-            job.add_note(
-                "On mock data, an untrained router sends most tokens to a few experts. For a",
-                "benchmark, predict and export with parallelism.expert_imbalance = 1.",
-            )
+    data_args = _list_data_options(job, is_bert=is_bert)
     argument_groups = {
         "MODEL_ARGS": _model_options(job),
         "PARALLEL_ARGS": (
@@ -227,6 +230,7 @@ def render(job: ExportJob) -> str:
         "TRAINING_ARGS": (*_training_options(job), *_precision_options(job), *_kernel_options(job)),
         "DATA_ARGS": data_args,
     }
+
     # One hardware queue keeps tensor-parallel collectives ahead of the GEMMs. FSDP and
     # the overlap of expert all-to-alls need several.
     needs_multiple_cuda_queues = parallelism.zero > 1 or parallelism.overlap_passes
@@ -237,16 +241,34 @@ def render(job: ExportJob) -> str:
     return build_launch_script(job, program, argument_groups, environment)
 
 
+def _list_data_options(job: ExportJob, *, is_bert: bool) -> list[str]:
+    """Return the options for data and tokenizer: mock data, if the training program has it."""
+    if is_bert:
+        return [
+            '--data-path "${DATA_PATH:?BERT has no mock data}"',
+            '--vocab-file "${VOCAB_FILE:?set it to the WordPiece vocabulary}"',
+            format_option("tokenizer-type", "BertWordPieceLowerCase"),
+        ]
+    job.add_note("It trains on mock data until you replace DATA_ARGS.")
+    if assumes_real_router(job.plan.source):
+        job.add_note(
+            "On mock data, an untrained router sends most tokens to a few experts. For a",
+            "benchmark, predict and export with parallelism.expert_imbalance = 1.",
+        )
+    return [format_option("mock-data"), format_option("tokenizer-type", "NullTokenizer")]
+
+
 def _boolean_options(job: ExportJob, *keys: str) -> Iterator[str]:
     return (_format_key_option(key) for key in keys if job.get_value(key))
 
 
 def _parallel_size_options(job: ExportJob) -> Iterator[str]:
     parallelism = job.plan.parallelism
+    # The DP size has no option: Megatron-LM derives it from the world size.
     for name in ("tensor", "pipeline", "context", "expert"):
         if getattr(parallelism, name) > 1 or name in {"tensor", "pipeline"}:
             yield _format_key_option(f"parallelism.{name}", getattr(parallelism, name))
-    if parallelism.has_unsharded_experts:
+    if parallelism.has_unsharded_experts:  # by default, experts have the TP size of other layers
         yield _format_key_option("parallelism.expert_tensor", 1)
     yield from _boolean_options(job, "parallelism.sequence", "parallelism.async_tensor")
     if parallelism.context > 1:
@@ -259,16 +281,18 @@ def _parallel_size_options(job: ExportJob) -> Iterator[str]:
 def _pipeline_options(job: ExportJob) -> Iterator[str]:
     parallelism = job.plan.parallelism
     num_mtp_layers = job.plan.model.mtp_layers or 0
+    # The plan counts MTP layers among the last stage's layers, and Megatron-LM counts them apart.
     *earlier_stages, last_stage = job.layers_per_stage
+    decoder_layers = (*earlier_stages, last_stage - num_mtp_layers)
     if last_stage < num_mtp_layers:
         job.reject("model.mtp_layers", "put all MTP layers on the last stage")
-    elif len({*earlier_stages, last_stage - num_mtp_layers}) > 1:
-        layout = format_pipeline_layout(
-            (*earlier_stages, last_stage - num_mtp_layers), num_mtp_layers
-        )
+    elif len(set(decoder_layers)) > 1:
+        # Uneven stages need a layout string, which also implies the number of virtual stages.
+        layout = format_pipeline_layout(decoder_layers, num_mtp_layers)
         yield _format_key_option("parallelism.stages", layout)
     elif parallelism.virtual_stages > 1:
         yield _format_key_option("parallelism.virtual_stages", parallelism.virtual_stages)
+    # Only the interleaved schedule overlaps its sends, and it does so unless this flag is given.
     if parallelism.virtual_stages > 1 and parallelism.overlap_sends is False:
         yield _format_key_option("parallelism.overlap_sends")
     yield from _boolean_options(job, "parallelism.overlap_passes")
@@ -279,6 +303,8 @@ def _moe_dispatch_options(job: ExportJob) -> Iterator[str]:
     shape = job.model.shape
     if shape is None or shape.experts is None:
         return
+
+    # DeepEP and HybridEP are backends of the dispatcher that Megatron-LM calls "flex".
     dispatcher = job.plan.moe_dispatcher
     if dispatcher in DEEPEP_DISPATCHERS and parallelism.expert > 1:
         yield _format_key_option("training.moe_dispatcher", "flex")
@@ -287,6 +313,9 @@ def _moe_dispatch_options(job: ExportJob) -> Iterator[str]:
     else:
         kind = "allgather" if dispatcher == "allgather" else "alltoall"
         yield _format_key_option("training.moe_dispatcher", kind)
+
+    # Node-limited routing is a top-k over groups of experts. A limit in the plan makes each node
+    # of the EP group one such group, and replaces the model's own limit.
     num_groups = count_router_groups(shape.experts)
     limit = shape.experts.node_limit
     if parallelism.expert_nodes is not None:
@@ -301,6 +330,8 @@ def _moe_dispatch_options(job: ExportJob) -> Iterator[str]:
 
 def _data_parallel_options(job: ExportJob) -> Iterator[str]:
     parallelism = job.plan.parallelism
+    # ZeRO-1 is the distributed optimizer. Higher stages add Megatron-FSDP on top of it, which
+    # requires its own checkpoint format.
     if parallelism.zero:
         yield _format_key_option("parallelism.zero=1")
     if parallelism.zero > 1:
@@ -310,6 +341,7 @@ def _data_parallel_options(job: ExportJob) -> Iterator[str]:
         )
         yield format_option("ckpt-format", "fsdp_dtensor")
     if parallelism.zero and parallelism.shard < parallelism.num_replicas:
+        # The option takes the number of shard groups, not their size.
         yield _format_key_option("parallelism.shard", parallelism.num_replicas // parallelism.shard)
     yield from _boolean_options(job, "parallelism.overlap_gather", "synchronization.overlap")
     if job.plan.synchronization.overlap:
@@ -327,21 +359,32 @@ def list_recompute_options(job: ExportJob) -> Iterator[str]:
                 "parallelism.recompute_modules", *parallelism.recompute_modules
             )
     elif num_checkpointed_blocks or parallelism.recompute == "full":
+        # The method "block" checkpoints the first N layers of each stage. "uniform" checkpoints
+        # all layers, in chunks of N.
         yield _format_key_option("parallelism.recompute", "full")
         yield _format_key_option(
             "recompute_method", "block" if num_checkpointed_blocks else "uniform"
         )
         yield _format_key_option("recomputed_layers", num_checkpointed_blocks or 1)
-        if parallelism.tensor > 1:
+        if parallelism.tensor > 1:  # the saved inputs are sharded over the TP group
             yield from _boolean_options(job, "parallelism.recompute_divided")
 
 
 def _training_options(job: ExportJob) -> Iterator[str]:
-    training = job.plan.training
-    zero_stage = job.plan.parallelism.zero
     for key in ("batch.global", "batch.micro"):
         yield _format_key_option(key, job.get_value(key))
     yield _format_key_option("run.steps", job.train_steps)
+    yield from _optimizer_options(job)
+    yield format_option("lr", 0.0001)  # a placeholder, as the header says
+    yield format_option("eval-iters", 0)
+    yield format_option("eval-interval", job.train_steps)
+    # By default a short run logs only one interval, which includes the start-up.
+    yield format_option("log-interval", _LOG_INTERVAL)
+
+
+def _optimizer_options(job: ExportJob) -> Iterator[str]:
+    training = job.plan.training
+    zero_stage = job.plan.parallelism.zero
     # Plain SGD is exported as the momentum optimizer with a momentum of 0.
     optimizer_names = {**MEGATRON_OPTIMIZERS, "sgd": MEGATRON_OPTIMIZERS["momentum"]}
     optimizer_names["adam-bf16"] = MEGATRON_OPTIMIZERS["adam"]
@@ -352,6 +395,9 @@ def _training_options(job: ExportJob) -> Iterator[str]:
         yield format_option("sgd-momentum", 0)
     if training.optimizer == "muon" and zero_stage > 1:
         job.reject("training.optimizer", "Megatron-FSDP has no Muon: use zero = 1")
+
+    # CPU offload and bf16 moments are both features of the precision-aware optimizer, which in
+    # turn needs Adam and the distributed optimizer.
     if training.offload:
         if not zero_stage or training.optimizer != "adam":
             job.reject("training.offload", "it needs Adam and parallelism.zero >= 1")
@@ -366,42 +412,47 @@ def _training_options(job: ExportJob) -> Iterator[str]:
         job.reject("training.precision_aware_optimizer", "it needs Adam and parallelism.zero >= 1")
     if training.offload or training.precision_aware_optimizer or training.optimizer == "adam-bf16":
         yield _format_key_option("training.precision_aware_optimizer")
-    yield format_option("lr", 0.0001)
-    yield format_option("eval-iters", 0)
-    yield format_option("eval-interval", job.train_steps)
-    # By default a short run logs only one interval, which includes the start-up.
-    yield format_option("log-interval", _LOG_INTERVAL)
 
 
 def _precision_options(job: ExportJob) -> Iterator[str]:
     training = job.plan.training
     job.require("training.precision", "bf16", "fp16", *LOW_PRECISION_FORMATS, "fp32")
+    # FP8 and FP4 apply only to GEMMs, so such a job also needs a 16-bit dtype for all else.
     compute_dtype = high_precision_dtype(training.precision)
-    if compute_dtype not in {"bf16", "fp16", "fp32"}:
+    if compute_dtype not in {"bf16", "fp16", "fp32"}:  # already rejected
         return
     job.require("training.gradient_precision", *dict.fromkeys((compute_dtype, "fp32")))
     if compute_dtype != "fp32":
         yield format_option(compute_dtype)
+
     if recipes := MEGATRON_FP8_RECIPES.get(training.precision):
-        is_delayed = training.scale_group != "none"
-        # Block scales keep gradients within the range of E4M3.
-        yield _format_key_option("fp8_format", "hybrid" if training.precision == "fp8" else "e4m3")
-        yield _format_key_option("fp8_recipe", "delayed" if is_delayed else recipes[0])
-        if stores_fp8_params(job.plan.source):
-            if training.offload and not is_delayed:
-                job.reject("training.fp8_param_gather", "with offload, it needs delayed scaling")
-            yield _format_key_option("training.fp8_param_gather")
-            if training.precision == "mxfp8":
-                yield format_option("reuse-grad-buf-for-mxfp8-param-ag")
+        yield from _fp8_options(job, recipes[0])
     elif training.precision == "nvfp4":
         yield _format_key_option("fp4_format", "e2m1")
         yield format_option("fp4-recipe", "nvfp4")
+
+    # By default, a bf16 job reduces its gradients in fp32, and an fp16 job in fp16.
     if training.gradient_precision == "bf16":
         yield _format_key_option("training.gradient_precision=bf16")
     elif training.gradient_precision != compute_dtype:
         yield _format_key_option("training.gradient_precision=fp32")
         if job.plan.parallelism.zero > 1:  # Megatron-Core 0.21 rejects one without the other
             yield format_option("megatron-fsdp-main-grads-dtype", "fp32")
+
+
+def _fp8_options(job: ExportJob, recipe: str) -> Iterator[str]:
+    """Yield the options of an FP8 job. `recipe` applies unless it has delayed scaling."""
+    training = job.plan.training
+    is_delayed = training.scale_group != "none"
+    # Block scales keep gradients within the range of E4M3.
+    yield _format_key_option("fp8_format", "hybrid" if training.precision == "fp8" else "e4m3")
+    yield _format_key_option("fp8_recipe", "delayed" if is_delayed else recipe)
+    if stores_fp8_params(job.plan.source):
+        if training.offload and not is_delayed:
+            job.reject("training.fp8_param_gather", "with offload, it needs delayed scaling")
+        yield _format_key_option("training.fp8_param_gather")
+        if training.precision == "mxfp8":
+            yield format_option("reuse-grad-buf-for-mxfp8-param-ag")
 
 
 def _kernel_options(job: ExportJob) -> Iterator[str]:
@@ -411,6 +462,8 @@ def _kernel_options(job: ExportJob) -> Iterator[str]:
         yield format_option("no-create-attention-mask-in-dataloader")
     if not training.fused_accumulation:
         yield _format_key_option("training.fused_accumulation")
+    # The option names a backend of Transformer Engine, not a version of FlashAttention.
+    # `_attention_options` selects the backend for materialized scores.
     if training.attention_kernel and not materializes_attention_scores(job.model):
         is_fused = training.attention_kernel in {"cudnn", "aiter"}
         yield _format_key_option("training.attention_kernel", "fused" if is_fused else "flash")
@@ -432,10 +485,16 @@ def _module_graph_options(job: ExportJob, modules: tuple[str, ...]) -> Iterator[
     shape = job.model.shape
     experts = shape.experts if shape else None
     # Megatron-LM rejects modules that the model lacks, and parts of a module that has a graph.
-    absent = set() if experts is None or experts.dense_layers else {"mlp"}
-    if experts is None or "moe" in modules:
-        absent |= {"router", "preprocess"} if experts else {"router", "preprocess", "moe"}
-    modules = tuple(module for module in modules if module not in absent)
+    omitted = set()
+    if experts is None:
+        omitted |= {"moe", "router", "preprocess"}
+    else:
+        if not experts.dense_layers:
+            omitted.add("mlp")
+        if "moe" in modules:
+            omitted |= {"router", "preprocess"}
+    modules = tuple(module for module in modules if module not in omitted)
+
     if "moe" in modules and job.plan.model.capacity_factor is None:
         job.reject(key, 'remove "moe", or set model.capacity_factor: a graph needs static shapes')
     if "preprocess" in modules and "router" not in modules:
@@ -443,4 +502,4 @@ def _module_graph_options(job: ExportJob, modules: tuple[str, ...]) -> Iterator[
     if modules:
         yield _format_key_option("training.cuda_graph", "transformer_engine")
         yield _format_key_option(key, *(MEGATRON_GRAPH_MODULES[module][0] for module in modules))
-        yield format_option("te-rng-tracker")
+        yield format_option("te-rng-tracker")  # a graph can capture this tracker's RNG state

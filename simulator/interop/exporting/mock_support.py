@@ -59,24 +59,30 @@ def match_script(plan: ResolvedPlan) -> tuple[ResolvedPlan, dict[str, Any]]:
         raise PlanError([PlanIssue("batch.evaluation", problem, "remove the key")])
     if not (shape and library and "transformers" in library.export_formats):
         return plan, {}
+
+    # The script cannot approximate another loop, loss or expert layout.
     if training.tool and TOOLS[training.tool].has_own_loop:
         raise _refuse("training.tool", "hf-trainer", f"the loop and loss of {training.tool}")
     if training.objective == "dpo" and not shape.has_fused_loss:
         raise _refuse("model.fused_loss", True, "a DPO loss that keeps its logits, only TRL 1.20's")
     if shape.experts and not stacks_experts(plan.model, training):
         raise _refuse("training.stacked_experts", True, "the expert modules of transformers 4")
+
     # An export would drop the patch by which a tool keeps no master weights.
     kept = {**automatic_values(plan), "training.master_weights": training.master_weights}
     matched = resolve_plan(plan.source.replace(kept))
-    changes = dict[str, Any]()
-    for key, value, is_other in (
+
+    # Kernels that the script lacks are replaced, as long as the predicted peak barely moves.
+    changes: dict[str, Any] = {}
+    for key, value, needs_change in (
         ("model.fused_lora", False, plan.model.fused_lora),
         ("model.loss_metrics", 0, plan.model.loss_metrics),
         # PyTorch has a copy of FlashAttention's kernel, so its package is not needed.
         ("training.attention_kernel", "sdpa", "flash" in (training.attention_kernel or "")),
     ):
-        if is_other:
-            changes[key], matched = value, resolve_plan(matched.source.replace({key: value}))
+        if needs_change:
+            changes[key] = value
+            matched = resolve_plan(matched.source.replace({key: value}))
             if abs(predict_peak(matched) / predict_peak(plan) - 1) > _MAX_PEAK_CHANGE:
                 raise _refuse(key, value, "this kernel, on which the peak depends")
     return matched, changes

@@ -59,17 +59,20 @@ def choose_nccl_algorithm(plan: ResolvedPlan, planned: str) -> NcclAlgorithm:
             overrides[WINDOW_KEY] = f"{window:.0f} B"
         return predict(plan.source.replace(overrides), profile=profile).step_time_s
 
-    own = LIBRARY_ALGORITHM if has_fixed_algorithms(plan.cluster) else FASTEST_ALGORITHM
+    # Predict the job with the algorithms that it gets by default, and with those of the plan.
+    default = LIBRARY_ALGORITHM if has_fixed_algorithms(plan.cluster) else FASTEST_ALGORITHM
     can_differ = planned not in UNNAMED_ALGORITHMS or has_unseen_links(plan.cluster)
     window = get_stated_window(plan.built_cluster.network)
     try:
-        time = predict_time(own)
-        planned_time = predict_time(planned) if can_differ and planned != own else time
+        time = predict_time(default)
+        planned_time = predict_time(planned) if can_differ and planned != default else time
     except RehearsalError:  # a job that is too large to simulate can still be launched
         return NcclAlgorithm(window=window)
+
+    # NCCL_ALGO is set only if it beats NCCL's own choice by a clear margin.
     value = ""
     to_beat = time / _MIN_NOTED_RATIO
-    predict_with_window = partial(predict_time, own, None)
+    predict_with_window = partial(predict_time, default, None)
     for name in _list_candidates(plan, planned):
         # The variable applies to every communicator, so TP's all-reduces lose NVLS.
         profile = replace(plan.profile, forced_all_reduce=name)
@@ -80,24 +83,34 @@ def choose_nccl_algorithm(plan: ResolvedPlan, planned: str) -> NcclAlgorithm:
                 time = to_beat = forced_time
                 predict_with_window = partial(predict_time, name, profile)
     has_other_algorithms = max(time / planned_time, planned_time / time) > _MIN_NOTED_RATIO
+
+    # On long RDMA links, NCCL's default buffers may be too small to reach that time.
     if assumes_wide_window(plan.source):
         needed, time = find_needed_window(predict_with_window, time * _MIN_NOTED_RATIO)
         if needed > NCCL_DEFAULT_WINDOW:
             window = needed
-    caveat = ", but the job is predicted to run out of memory" * (find_verdict(plan) == "no")
-    comments = [f"Predicted step time: {format_quantity(time, 's')}{caveat}."]
-    if value:
-        comments.append(f"That time needs NCCL_ALGO={value} (NCCL 2.24 or later).")
-    if window:
-        # A configuration file cannot set variables, so the comment spells them out.
-        comments.append("That time needs these buffers, which the predicted memory omits:")
-        comments.append(" ".join(map("=".join, iter_buffer_variables(window))))
+
+    comments = _describe_launch(plan, time, value, window)
     if has_other_algorithms:
         planned_text = format_quantity(planned_time, "s")
         comments.append(
             f"With the plan's algorithms, which this job does not run, it is {planned_text}."
         )
     return NcclAlgorithm(value, tuple(comments), window)
+
+
+def _describe_launch(plan: ResolvedPlan, time: Seconds, nccl_algo: str, window: Bytes) -> list[str]:
+    """Return the header comments on the step time, and on the NCCL settings that it needs."""
+    runs_out_of_memory = find_verdict(plan) == "no"
+    caveat = ", but the job is predicted to run out of memory" if runs_out_of_memory else ""
+    comments = [f"Predicted step time: {format_quantity(time, 's')}{caveat}."]
+    if nccl_algo:
+        comments.append(f"That time needs NCCL_ALGO={nccl_algo} (NCCL 2.24 or later).")
+    if window:
+        # A configuration file cannot set variables, so the comment spells them out.
+        comments.append("That time needs these buffers, which the predicted memory omits:")
+        comments.append(" ".join(map("=".join, iter_buffer_variables(window))))
+    return comments
 
 
 def _list_candidates(plan: ResolvedPlan, planned: str) -> list[str]:

@@ -46,9 +46,11 @@ def check_objective(job: ExportJob) -> None:
             )
         job.issues.append(PlanIssue("training.objective", problem, hint))
         return
+
     # Unset, it would take the default of the newest TRL on import.
     is_fused = (job.model.shape or model).fused_loss  # Unsloth's kernels imply it
     job.assumed_values["model.fused_loss"] = bool(is_fused or model.kernels == "liger")
+    # TRL's reference is the initial model. Under LoRA, it is the policy with its adapters off.
     is_copy = training.reference_model == "copy" and model.adapter_rank is not None
     if training.reference_model is False or is_copy or other_reference_name(training):
         hint = 'TRL\'s dpo script takes true or "precomputed"'

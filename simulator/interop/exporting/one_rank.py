@@ -91,6 +91,7 @@ def export_one_rank(
     job = build_one_rank_job(to_plan(plan, overrides), to, module)
     lines = ["#!/bin/bash", *(f"# {comment}".rstrip() for comment in job.comments)]
     lines += ["set -euo pipefail", "JOB=$(mktemp -d)", "trap 'rm -rf \"$JOB\"' EXIT"]
+    # The script unpacks its files from here-documents, whose quoted delimiter prevents expansion.
     files = {JOB_FILE: json.dumps(job.description, indent=2), **job.programs}
     for name, text in files.items():
         assert _END_OF_FILE not in text.splitlines(), "users' text stays within its line"
@@ -108,20 +109,29 @@ def build_one_rank_job(plan: Plan, to: str | None = None, module: str | None = N
     device = "cpu" if stage_plan.built_cluster.device.is_cpu else "cuda"
     # A CPU runs the host's work and the kernels on one thread, so nothing is hidden.
     host_probe = build_host_probe(stage_plan) if device == "cuda" else None
+
+    # The stage and its host probe each get one training program per depth.
     programs = {}
     groups = []
     for base in filter(None, (stage_plan, host_probe)):
+        is_host_probe = base is host_probe
         variants = [with_layers(base, depth) for depth in depths]
         runs = []
         for depth, variant in zip(depths, variants, strict=True):
             text = _write_module_program(variant, module, device) if module else _export(variant)
-            stem = ("host-probe" if base is host_probe else "train") + f"-{depth}" * bool(depth)
+            stem = "host-probe" if is_host_probe else "train"
+            if depth:  # 0 stands for a model whose depth cannot be set
+                stem += f"-{depth}"
             name = _name_program(stem, text)
             programs[name] = text
-            runs.append({"program": name, "layers": depth, "is_host_probe": base is host_probe})
+            runs.append({"program": name, "layers": depth, "is_host_probe": is_host_probe})
+        # The programs of a group take turns on the GPU, so they must fit in its memory together.
         capacity = _SHARED_MEMORY_LIMIT * stage_plan.built_cluster.device.memory
-        can_alternate = sum(map(predict_peak, variants)) <= capacity
-        groups += [runs] if can_alternate else [[run] for run in runs]
+        if sum(map(predict_peak, variants)) <= capacity:
+            groups.append(runs)
+        else:
+            groups += [[run] for run in runs]
+
     description = _describe_rank(export, stage_plan) | {
         "requirements": list_requirements(export),
         "groups": groups,
@@ -132,6 +142,7 @@ def build_one_rank_job(plan: Plan, to: str | None = None, module: str | None = N
         for note in _iter_notes(export.plan, stage_plan, depths, module)
         for line in wrap(note, _COMMENT_WIDTH)
     ]
+    # The header lists the values of the user's plan that the reduced job does not have.
     changed = find_changed_values(export.plan.source, stage_plan.source)
     comments = replace(export, layers_per_stage=(), notes=notes, assumed_values=changed).comments()
     return OneRankJob(description, programs, comments)
@@ -207,25 +218,31 @@ def _library_options(export: ExportJob) -> dict[str, Any]:
     """Return the `arguments` for the training program, and what the rank must patch instead."""
     shape = export.model.shape
     experts = shape.experts if shape else None
+    # No tokens arrive from other ranks under a fake process group, so every library must balance
+    # its router: by an option if it has one, and otherwise by a patch.
     if export.target == "megatron-lm":
         if shape and shape.family == "bert":
             export.reject_model("Megatron-LM has no mock data for BERT")
             raise PlanError(export.issues)
-        balancing = ["--moe-router-force-load-balancing"] * bool(experts)
-        # Its default scale settles at the edge of overflow, and a skipped step joins the next one.
-        scaling = ["--initial-loss-scale", "4096"] * (export.plan.training.precision == "fp16")
-        return {"arguments": ["--fake-process-group", *balancing, *scaling]}
+        arguments = ["--fake-process-group"]
+        if experts:
+            arguments.append("--moe-router-force-load-balancing")
+        if export.plan.training.precision == "fp16":
+            # The default scale settles at the edge of overflow, and a skipped step joins the next.
+            arguments += ["--initial-loss-scale", "4096"]
+        return {"arguments": arguments}
     if export.target == "torchtitan-0.4":  # its recipe balances the experts
         return {"arguments": ["--comm-backend", "fake"]}
     if export.target != "torchtitan":
-        routing = experts and {"num_experts": experts.experts, "top_k": experts.top_k}
+        routing = {"num_experts": experts.experts, "top_k": experts.top_k} if experts else None
         return {"arguments": [], "routing": routing}
     flavor = find_job_flavor(export)
     if flavor is None:
         problem = f"torchtitan 0.2.2 has no built-in {export.model.name}"
         raise PlanError([PlanIssue("training.library", problem, 'use "torchtitan-0.4"')])
     arguments = ["--model.name", flavor[0], "--model.flavor", flavor[1]]
-    arguments += ["--debug.moe_force_load_balance"] * bool(experts)
+    if experts:
+        arguments.append("--debug.moe_force_load_balance")
     return {"arguments": arguments, "torchtitan_flavor": flavor}
 
 
@@ -233,7 +250,7 @@ def _iter_notes(
     plan: ResolvedPlan, stage_plan: ResolvedPlan, depths: tuple[int, ...], module: str | None
 ) -> Iterator[str]:
     """Yield the sentences of the script's header."""
-    layers = f" with {' and '.join(map(str, depths))} layers" * bool(depths[0])
+    layers = f" with {' and '.join(map(str, depths))} layers" if depths[0] else ""
     yield (
         f"This script measures one of {stage_plan.world_size} ranks{layers}, on one"
         f" {plan.built_cluster.device.name} under a fake process group. It needs Rehearsal and the"

@@ -75,6 +75,8 @@ def build_stage_plan(
         problem = f"a one-rank job needs all-reduce, not {plan.synchronization.scheme}"
         raise PlanError([PlanIssue("synchronization.scheme", problem, "remove the key")])
     parallelism = plan.parallelism
+
+    # Keep the ranks of one pipeline stage, and unset the keys of the pipeline and the network.
     world_size = plan.world_size // parallelism.pipeline
     ranks_per_node = gcd(world_size, plan.cluster.devices_per_node)
     num_microbatches = min(plan.num_microbatches, _MAX_MICROBATCHES)
@@ -100,6 +102,8 @@ def build_stage_plan(
     if plan.moe_dispatcher in DEEPEP_DISPATCHERS:
         changes |= dict.fromkeys(("parallelism.expert_neighbours", "parallelism.expert_nodes"))
         changes["training.moe_dispatcher"] = "nccl"
+
+    # The model shrinks to one rank's share of the layers, in whole periods of the layer pattern.
     if parallelism.pipeline > 1 and (num_layers := count_layers(plan)):
         depth = _round_up(plan, ceil(num_layers / parallelism.pipeline))
         changes["model.layers"] = min(depth, num_layers)
@@ -130,6 +134,7 @@ def with_layers(plan: ResolvedPlan, num_layers: int) -> ResolvedPlan:
 def build_host_probe(plan: ResolvedPlan) -> ResolvedPlan | None:
     """Return a plan with the same launches but tiny kernels; None if its samples cannot shrink."""
     parallelism = plan.parallelism
+    # The shortest sequence that TP can shard, and that gives each CP rank whole attention blocks.
     seq_len = _PROBE_TOKENS * parallelism.tensor
     if parallelism.context > 1:
         seq_len = lcm(seq_len, FLEX_BLOCK_TOKENS) * parallelism.context
@@ -140,7 +145,7 @@ def build_host_probe(plan: ResolvedPlan) -> ResolvedPlan | None:
     if count_layers(plan) and seq_len < plan.built_model.tokens_per_sample:
         changes |= _fix_lengths(plan, seq_len)
         changes["model.sequence_length"] = seq_len
-    elif plan.batch.micro == 1:
+    elif plan.batch.micro == 1:  # neither the sequence nor the micro-batch can shrink
         return None
     with suppress(PlanError):
         return _vary(plan, changes)
@@ -203,10 +208,13 @@ def _iter_depths(plan: ResolvedPlan) -> Iterator[tuple[int, ...]]:
     """Yield the candidates, from the most accurate to the smallest."""
     num_layers = count_layers(plan)
     low = _round_up(plan, _LOW_DEPTH)
-    high = _round_up(plan, min(max(num_layers // 2, _MIN_HIGH_DEPTH), _MAX_HIGH_DEPTH))
-    high = max(high, _round_up(plan, low + 1))
-    if num_layers <= high:
+    # The larger depth is half of the model, within limits, and at least one period above `low`.
+    half_depth = min(max(num_layers // 2, _MIN_HIGH_DEPTH), _MAX_HIGH_DEPTH)
+    high = max(_round_up(plan, half_depth), _round_up(plan, low + 1))
+    if num_layers <= high:  # such a small model needs no extrapolation
         yield (num_layers,)
+
+    # Each further pair has a smaller upper depth, in case the previous one does not fit.
     depths = sorted({_round_up(plan, depth) for depth in range(1, min(high, num_layers) + 1)})
     depths = [depth for depth in depths if depth < num_layers]
     for index in range(len(depths) - 1, 0, -1):
@@ -219,11 +227,13 @@ def _round_up(plan: ResolvedPlan, depth: int) -> int:
     if shape is None:
         return 0
     num_leading = shape.experts.dense_layers if shape.experts else 0
+    # If 5/6 of the layers have a sliding window, for example, their pattern repeats every 6.
     window_period = Fraction(shape.windowed).limit_denominator(_MAX_WINDOW_PERIOD).denominator
     period = lcm(_find_period(shape.kinds), window_period)
     return num_leading + period * max(ceil((depth - num_leading) / period), 1)
 
 
 def _find_period(kinds: tuple[Any, ...]) -> int:
+    """Return the length of the shortest pattern that the layer types repeat."""
     shifts = (n for n in range(1, len(kinds) + 1) if kinds[n:] == kinds[: len(kinds) - n])
     return next(shifts, 1)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import replace
+from functools import partial
 from typing import TypedDict
 
 from rehearsal.simulator.interop.exporting.export_job import ExportJob
@@ -100,8 +101,11 @@ def list_requirements(export: ExportJob, *, runs_kernels: bool = True) -> list[R
     }.get(export.target, _iter_transformers)
     # Reading a program's settings adds notes to its job.
     scratch = replace(export, issues=[], notes=[], assumed_values={})
-    skipped = () if runs_kernels else [tool["name"] for tool in _BUILD_TOOLS]
-    return [each for each in iter_requirements(scratch) if each["name"] not in skipped]
+    requirements = list(iter_requirements(scratch))
+    if runs_kernels:
+        return requirements
+    build_tools = [tool["name"] for tool in _BUILD_TOOLS]
+    return [requirement for requirement in requirements if requirement["name"] not in build_tools]
 
 
 def _iter_kernel_compilers(export: ExportJob) -> Iterator[Requirement]:
@@ -113,18 +117,24 @@ def _iter_kernel_compilers(export: ExportJob) -> Iterator[Requirement]:
 
 
 def _iter_transformers(export: ExportJob) -> Iterator[Requirement]:
+    # The script's own settings tell which features, and so which packages, it uses.
     job = script_settings(export)
     options = job.get("model_options", {})
     yield _require_package("transformers")
     yield _require_package("accelerate", "accelerate.parallelism_config")
-    for is_used, module, text in (
-        (options.get("experts_implementation"), "modeling_utils", "experts_implementation"),
-        (job["mesh"].get("tp_size", 1) > 1, "distributed.mixin", "prepare_distribute_model"),
-    ):
-        if is_used:
-            yield _require_release("transformers", RECENT_TRANSFORMERS, module, text)
-    packages = {"lora": "peft", "quantization": "bitsandbytes", "liger": "liger-kernel"}
-    packages["trl"] = "trl"
+    # Only recent releases can select the experts' kernel and apply the script's TP plan.
+    require_recent = partial(_require_release, "transformers", RECENT_TRANSFORMERS)
+    if options.get("experts_implementation"):
+        yield require_recent("modeling_utils", "experts_implementation")
+    if job["mesh"].get("tp_size", 1) > 1:
+        yield require_recent("distributed.mixin", "prepare_distribute_model")
+
+    packages = {
+        "lora": "peft",
+        "quantization": "bitsandbytes",
+        "liger": "liger-kernel",
+        "trl": "trl",
+    }
     yield from (_require_package(name) for key, name in packages.items() if job.get(key))
     if optimizer := job["optimizer"].get("class"):
         yield _require_package(optimizer.partition(".")[0])

@@ -53,6 +53,7 @@ def find_unsupported_features(shape: TransformerShape, exported: Container[str])
         for field in fields(record)
         if getattr(record, field.name) != field.default
     ]
+    # The traits are compared with those of the family, which the format is assumed to build.
     names += [
         field.name
         for field in fields(traits)

@@ -106,27 +106,31 @@ def _training_options(job: ExportJob) -> Iterator[str]:
     job.require("training.gradient_precision", "fp32")
     job.require("training.optimizer", "adam")
     # A pipeline splits the local batch into micro-batches itself.
-    local_batch_size = plan.batch.micro * (plan.num_microbatches if parallelism.pipeline > 1 else 1)
+    local_batch_size = plan.batch.micro
+    if parallelism.pipeline > 1:
+        local_batch_size *= plan.num_microbatches
     yield _format_key_option("batch.global", plan.batch.global_)
     yield _format_key_option("local_batch_size", local_batch_size)
     yield _format_key_option("run.steps", job.train_steps)
+    # An FP8 job has bf16 as its mixed-precision dtype, and converters replace its GEMMs.
     yield _format_key_option("training.precision", "float32" if precision == "fp32" else "bfloat16")
     if precision in _QUANTIZATION_RECIPES:
         yield from _quantization_options(job, _QUANTIZATION_RECIPES[precision])
     if plan.training.has_cpu_optimizer:
-        if parallelism.zero != 3:
+        if parallelism.zero != 3:  # the offload is a policy of FSDP
             job.reject("training.offload", "it needs parallelism.zero = 3")
         yield _format_key_option("training.offload")
     if plan.traits.compiles_blocks:
         yield _format_key_option("compile")
         yield _format_key_option("compiled_components", "model,loss")
-    else:
+    else:  # the user's TOML file may enable it
         yield format_option("compile.no_enable")
 
 
 def _quantization_options(job: ExportJob, recipe: str) -> Iterator[str]:
     quantized_gemms = job.plan.training.quantized
     converters = []
+    # Linear layers and the experts' grouped GEMMs have separate converters.
     if quantized_gemms != "experts":
         converters.append(f"quantize.linear.{recipe}")
     if quantized_gemms != "dense" and num_experts(job.model):
@@ -139,6 +143,7 @@ def _quantization_options(job: ExportJob, recipe: str) -> Iterator[str]:
 def _parallel_degree_options(job: ExportJob) -> Iterator[str]:
     """Yield all parallel degrees, even those of 1, to override torchtitan's TOML config."""
     parallelism = job.plan.parallelism
+    # torchtitan splits the DP size into a replicate degree and a shard degree.
     yield _format_key_option("parallelism.data", parallelism.data // dp_shard_degree(job))
     yield _format_key_option("parallelism.shard", dp_shard_degree(job))
     for name in ("tensor", "pipeline", "context", "expert"):
@@ -167,6 +172,7 @@ def _pipeline_options(job: ExportJob) -> Iterator[str]:
     key = "parallelism.schedule"
     yield _format_key_option(key, job.library_value(key, TORCHTITAN_SCHEDULES))
     yield _format_key_option("batch.micro", job.plan.batch.micro)
+    # Naming each stage's modules fixes the plan's partition. Each stage is one further argument.
     yield _format_key_option("stage_modules")
     yield from (f"    {','.join(names)}" for names in module_names_by_stage(job, head="output"))
 
@@ -174,6 +180,7 @@ def _pipeline_options(job: ExportJob) -> Iterator[str]:
 def _checkpointing_options(job: ExportJob) -> Iterator[str]:
     parallelism = job.plan.parallelism
     interval = checkpoint_interval(parallelism)
+    # The selective mode has one option: a number N for every Nth layer, or "op" for operators.
     if interval or parallelism.recompute in {"operators", "compiled-operators"}:
         yield _format_key_option("parallelism.recompute", "selective")
         yield _format_key_option("parallelism.layers", interval or "op")

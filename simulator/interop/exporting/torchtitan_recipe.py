@@ -101,7 +101,7 @@ def _adamw_settings(job: ExportJob) -> _Settings:
         "foreach": training.foreach,
     }
     if training.optimizer == "adam-bf16":
-        job.require("training.foreach", False)
+        job.require("training.foreach", False)  # only the fused kernel takes bf16 moments
         settings["moment_dtype"] = "bfloat16"
     return settings
 
@@ -113,6 +113,7 @@ def _model_name(shape: TransformerShape) -> str:
     if is_gpt_oss(shape):
         return "gpt_oss"
     traits = shape.traits
+    # Llama 3 is the plain case. The recipe builds every other variation from Qwen3's layers.
     has_variation = shape.experts or shape.window or traits.has_head_norms or traits.qkv_bias
     return "qwen3" if has_variation or shape.heads * shape.head_dim != shape.hidden else "llama3"
 
@@ -174,6 +175,8 @@ def _converters(job: ExportJob) -> _Settings:
     training = job.plan.training
     converters: _Settings = {}
     if prefix := _CONVERTER_PREFIXES.get(training.precision):
+        # Linear layers and the experts' grouped GEMMs have separate converters. The list of
+        # modules leaves the router and the LM head unquantized.
         if training.quantized != "experts":
             modules = ["attention", "shared_experts", "feed_forward.w13", "feed_forward.w2"]
             converters[f"{prefix}LinearConverter"] = {"fqns": modules}
@@ -221,9 +224,11 @@ def _training_settings(job: ExportJob) -> _Settings:
         job.reject("training.offload", "it needs parallelism.zero = 3")
     return {
         _field("model.sequence_length"): length,
+        # torchtitan 0.4 counts its batches in tokens, not in samples.
         _field("micro_batch_tokens"): plan.batch.micro * length,
         _field("step_tokens"): plan.batch.global_ * length,
         _field("run.steps"): job.train_steps,
+        # FSDP's fp32 shards are the master weights, which it casts to the compute dtype.
         "dtype": "float32" if training.master_weights else dtype,
         _field("training.precision"): dtype,
         "mixed_precision_reduce": _DTYPES.get(training.gradient_precision),
@@ -242,6 +247,7 @@ def _parallelism_settings(job: ExportJob) -> _Settings:
     # Without sharding, FSDP would all-reduce after every micro-batch, which DDP does not.
     is_deferred = parallelism.reduce_each is False or parallelism.zero == 0
     settings: _Settings = {
+        # torchtitan splits the DP size into a replicate degree and a shard degree.
         _field("parallelism.data"): parallelism.data // shard_degree,
         _field("parallelism.shard"): shard_degree,
         **{
@@ -253,6 +259,7 @@ def _parallelism_settings(job: ExportJob) -> _Settings:
         "fsdp_defer_gradient_reduction": is_deferred and not has_pipeline,
     }
     if has_pipeline:
+        # Naming each stage's modules fixes the plan's partition.
         modules = torchtitan.module_names_by_stage(job, head="lm_head")
         settings |= {
             _field("parallelism.schedule"): job.library_value(

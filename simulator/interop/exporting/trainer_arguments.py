@@ -46,6 +46,7 @@ def weight_dtype(job: ExportJob) -> str | None:
     """Return the dtype in which to load the model: fp32 if its weights are the master weights."""
     training = job.plan.training
     has_fp32_weights = training.master_weights or training.parameter_precision == "fp32"
+    # DeepSpeed makes its own fp32 copy, and the frozen weights of a LoRA job need none.
     is_master = has_fp32_weights and not job.uses_deepspeed
     is_trained = not job.plan.model.adapter_rank
     return "float32" if is_master and is_trained else DTYPES.get(training.precision)
@@ -71,9 +72,14 @@ def lora_targets(job: ExportJob) -> list[str]:
         groups |= {"attention", "mlp"}
     if "qkv" in groups:
         job.add_note("PEFT adapts Q, K and V separately, unless the model fuses them.")
+
+    # PEFT knows only module names. Those in the plan pass through, and each group expands to the
+    # names of its linear layers. The dict removes duplicates and keeps the order.
     names = dict.fromkeys(sorted(groups - {*all_linear, "attention", "mlp", "experts", "qkv"}))
     for layer in build_transformer(job.model.name, job.model.shape).layer_counts:
-        for operator in layer.operators if layer.role == "block" else ():
+        if layer.role != "block":
+            continue
+        for operator in layer.operators:
             if isinstance(operator, Linear | ExpertLinear) and groups & _lora_groups(operator):
                 names |= dict.fromkeys(get_module_names(operator, job.model))
     return list(names)
@@ -88,9 +94,10 @@ def lora_parameters(job: ExportJob) -> list[str]:
     if model.lora_dropout and is_stacked:
         hint = 'PEFT has no dropout on stacked experts: use 0, or lora_targets = "attention"'
         job.reject("model.lora_dropout", hint)
-    return ["experts.gate_up_proj", "experts.down_proj"] * (
-        "experts" in (model.adapter_matrices or ())
-    )
+    # Stacked experts are 3-D parameters and not modules, so `target_modules` cannot name them.
+    if "experts" in (model.adapter_matrices or ()):
+        return ["experts.gate_up_proj", "experts.down_proj"]
+    return []
 
 
 def _lora_groups(operator: Linear | ExpertLinear) -> set[str]:
@@ -114,6 +121,7 @@ def common_arguments(job: ExportJob) -> Iterator[str]:
     if training.precision != "fp32":
         yield format_option(training.precision, "true")
     if (stops := plan.parallelism.recompute_stops) is not None:
+        # Only non-reentrant checkpointing stops recomputing once it has all saved tensors.
         kwargs = json.dumps({"use_reentrant": not stops})
         yield format_option("gradient_checkpointing_kwargs", kwargs)
     if plan.built_cluster.device.is_cpu:
@@ -139,39 +147,47 @@ def model_arguments(job: ExportJob) -> Iterator[str]:
         yield format_trainer_option("training.attention_kernel", attention_implementation(job))
     if plan.batch.padding in {"packed", "none"}:
         yield format_trainer_option(f"batch.padding={plan.batch.padding}", "true")
+    # TRL's default packing keeps samples apart, whereas "wrapped" cuts one stream of tokens.
     if plan.batch.padding == "packed" and plan.batch.attends_across_samples:
         yield format_option("packing_strategy", "wrapped")
+
+    # TRL has no arguments for a classification head or for Unsloth, so these become notes.
     if job.model.shape.is_classifier:
         model_class = get_class_suffix(job.model.shape)
         num_labels = job.model.shape.num_labels
         job.add_note(f"Load the model as AutoModelFor{model_class} with num_labels={num_labels}.")
     if model.kernels == "unsloth":
         is_checkpointed = plan.parallelism.recompute == "full"
-        mode = (
-            '"unsloth"'
-            if is_checkpointed and plan.training.offload_activations
-            else is_checkpointed
-        )
+        # Unsloth's own mode of checkpointing offloads the saved inputs to the host.
+        is_offloaded = is_checkpointed and plan.training.offload_activations
+        mode = '"unsloth"' if is_offloaded else str(is_checkpointed)
         job.add_note(f"Load the model with Unsloth's FastModel, use_gradient_checkpointing={mode}.")
     elif plan.training.offload_activations:
         yield format_trainer_option("training.offload_activations", "true")
-    if has_experts(job.model) and (
-        name := EXPERTS_IMPLEMENTATIONS.get(plan.training.grouped_gemm or "")
-    ):
-        yield format_option("model_init_kwargs", json.dumps({"experts_implementation": name}))
+
+    implementation = EXPERTS_IMPLEMENTATIONS.get(plan.training.grouped_gemm or "")
+    if has_experts(job.model) and implementation:
+        init_kwargs = {"experts_implementation": implementation}
+        yield format_option("model_init_kwargs", json.dumps(init_kwargs))
     if model.adapter_rank:
-        yield format_trainer_option("lora", "true")
-        yield format_trainer_option("model.adapter_rank", model.adapter_rank)
-        if targets := lora_targets(job):
-            yield format_trainer_option("model.adapter_matrices", *targets)
-        if parameters := lora_parameters(job):
-            yield format_option("lora_target_parameters", *parameters)
-        yield format_option("lora_dropout", model.lora_dropout or 0)  # TRL's default is 0.05
-        if model.modules_to_save:
-            yield format_option("lora_modules_to_save", *model.modules_to_save)
-        if task_type := PEFT_TASK_TYPES.get(job.model.shape.task):
-            yield format_trainer_option("model.task", task_type)
+        yield from _lora_arguments(job, job.model.shape.task)
         yield from _quantization_arguments(job)
+
+
+def _lora_arguments(job: ExportJob, task: str) -> Iterator[str]:
+    """Yield the arguments of `ModelConfig` from which TRL builds PEFT's `LoraConfig`."""
+    model = job.plan.model
+    yield format_trainer_option("lora", "true")
+    yield format_trainer_option("model.adapter_rank", model.adapter_rank)
+    if targets := lora_targets(job):
+        yield format_trainer_option("model.adapter_matrices", *targets)
+    if parameters := lora_parameters(job):
+        yield format_option("lora_target_parameters", *parameters)
+    yield format_option("lora_dropout", model.lora_dropout or 0)  # TRL's default is 0.05
+    if model.modules_to_save:
+        yield format_option("lora_modules_to_save", *model.modules_to_save)
+    if task_type := PEFT_TASK_TYPES.get(task):
+        yield format_trainer_option("model.task", task_type)
 
 
 def _quantization_arguments(job: ExportJob) -> Iterator[str]:

@@ -74,20 +74,26 @@ def build_transformers_config(section: ModelSection, model: Model) -> Config:
     source = resolve_model_source(section)
     if shape is None:
         raise ValueError("it is not a transformer with known dimensions")
+
+    # Start from the model's own config if it has one, and otherwise from the closest class.
     if source.config is not None:
         config = _language_model_config(json.loads(source.config, object_hook=_decode_float))
     elif any(source.name == published.name for published in OPEN_WEIGHT_MODELS):
         config = _language_model_config(build_config(source.name))
     else:
         config = _config_of_family(shape)
+
+    # Parsing that config shows which dimensions the plan overrides.
     original = _parse(config, shape).shape
     assert original is not None
     config |= _changed_dimensions(config, original, shape)
     if section.dropout is not None:
-        rate = _DEFAULT_DROPOUT * section.dropout
+        rate = _DEFAULT_DROPOUT if section.dropout else 0.0
         config |= dict.fromkeys(_DROPOUT_KEYS.get(config["model_type"], ()), rate)
     if shape.is_classifier or original.is_classifier:
         config = _with_head(config, shape)
+
+    # A class may ignore a key or lack a feature, so the result is parsed again and compared.
     _check_same_model(_parse(config, shape), shape)
     return _with_explicit_defaults(config, shape)
 
@@ -96,8 +102,10 @@ def get_class_suffix(shape: TransformerShape) -> str:
     """Return what follows `AutoModelFor` in the name of the class with a shape's head."""
     if shape.is_classifier:
         return shape.task.title().replace("-", "")
-    if shape.has_encoder or shape.traits.has_pooler:
-        return "Seq2SeqLM" if shape.has_encoder else "PreTraining"
+    if shape.has_encoder:
+        return "Seq2SeqLM"
+    if shape.traits.has_pooler:
+        return "PreTraining"
     return "CausalLM" if shape.traits.is_causal else "MaskedLM"
 
 
@@ -137,6 +145,7 @@ def _language_model_config(config: Config) -> Config:
 
 def _config_of_family(shape: TransformerShape) -> Config:
     """Return a config of the Transformers class that is closest to a shape."""
+    # A placeholder value selects the class's spelling of a key, which `_config_key` then finds.
     if shape.family == "gpt":
         keys = ("n_layer", "n_embd", "n_head", "n_inner", "n_positions", "vocab_size")
         config: Config = {"model_type": "gpt2", **dict.fromkeys(keys)}
@@ -155,25 +164,35 @@ def _config_of_family(shape: TransformerShape) -> Config:
         config = {"model_type": "glm4_moe", "n_routed_experts": 1, "n_group": 1, "topk_group": 1}
     else:
         config = {"model_type": "mixtral", "intermediate_size": None}
+
     is_mixtral = config["model_type"] == "mixtral"
     for name, value in _dimensions(shape):
+        # Where these are 0, the class derives the value or has no such key.
         is_implied = name in {"head_width", "positions"} or (is_mixtral and "experts." in name)
-        if (value or not is_implied) and (name != "kv_heads" or shape.family == "llama"):
-            config[_config_key(config, name, is_mixtral=is_mixtral)] = value
+        if is_implied and not value:
+            continue
+        if name == "kv_heads" and shape.family != "llama":  # GPT-2 and BERT have no GQA
+            continue
+        config[_config_key(config, name, is_mixtral=is_mixtral)] = value
     return config
 
 
 def _dimensions(shape: TransformerShape) -> Iterator[tuple[str, Any]]:
+    """Yield the fields of `_CONFIG_KEYS` with their values, except those of absent parts."""
     for name in _CONFIG_KEYS:
         part, _, field = name.rpartition(".")
-        if (owner := getattr(shape, part) if part else shape) is not None:
+        owner = getattr(shape, part) if part else shape
+        if owner is not None:
             yield name, getattr(owner, field)
 
 
 def _config_key(config: Config, name: str, *, is_mixtral: bool) -> str:
+    """Return the key under which a config holds a field of the shape."""
     keys = _CONFIG_KEYS[name]
     if name == "experts.expert_feed_forward":
-        return keys[is_mixtral]
+        # Mixtral has no dense MLP, and uses that key for the size of its experts.
+        moe_key, dense_key = keys
+        return dense_key if is_mixtral else moe_key
     return next((key for key in keys if key in config), keys[0])
 
 
@@ -189,6 +208,7 @@ def _changed_dimensions(
             key = _config_key(config, name, is_mixtral=is_mixtral)
             changes[key] = shape.head_dim if name == "head_width" else value  # which may be 0
     if shape.layers != original.layers:
+        # A list with one item per layer, such as `layer_types`, is cut or repeated to the depth.
         changes |= {
             key: [value[index % len(value)] for index in range(shape.layers)]
             for key, value in config.items()
@@ -200,10 +220,8 @@ def _changed_dimensions(
 def _check_same_model(parsed: Model, shape: TransformerShape) -> None:
     """Raise `ValueError` unless the config, read back, has the plan's parameters."""
     planned = build_transformer(parsed.name, replace(shape, kernels="library"))
-    if (parsed.parameters, parsed.active_parameters) != (
-        planned.parameters,
-        planned.active_parameters,
-    ):
+    has_same_total = parsed.parameters == planned.parameters
+    if not (has_same_total and parsed.active_parameters == planned.active_parameters):
         raise ValueError(
             f"the closest model in Transformers has {parsed.parameters:,} parameters, not"
             f" {planned.parameters:,}"
@@ -214,6 +232,7 @@ def _with_explicit_defaults(config: Config, shape: TransformerShape) -> Config:
     """Add the values for which a configuration class has the default of one particular model."""
     config = config | {"model_type": _MODEL_TYPES.get(config["model_type"], config["model_type"])}
     if shape.family == "llama":
+        # Rotary positions have no parameters, so the limit can grow to the plan's length.
         max_positions = HfConfig(config).get_int("max_position_embeddings", 1)
         config["max_position_embeddings"] = max(max_positions, shape.sequence_length)
         config["tie_word_embeddings"] = shape.tied
@@ -221,8 +240,8 @@ def _with_explicit_defaults(config: Config, shape: TransformerShape) -> Config:
         config.setdefault("sliding_window", None)
     if config["model_type"] == "glm4_moe":
         config.setdefault("head_dim", shape.head_dim)
-    if shape.latent:
-        config |= {"q_lora_rank": shape.latent.query_rank or None}
+    if shape.latent:  # None, and not 0, stands for uncompressed queries
+        config["q_lora_rank"] = shape.latent.query_rank or None
     if config["model_type"] == "phi3":
         config.setdefault("pad_token_id", None)
     for key in _TOKEN_KEYS:  # a smaller vocabulary may no longer contain them

@@ -81,7 +81,9 @@ def script_settings(job: ExportJob) -> dict[str, Any]:
         **dict(_parallel_settings(job)),
         "environment": dict(iter_job_variables(job)),
     }
-    return settings | {"trl": build_trl_settings(job, settings) if uses_trl(job.plan) else {}}
+    # TRL's arguments are a translation of the other settings, so they come last.
+    settings["trl"] = build_trl_settings(job, settings) if uses_trl(job.plan) else {}
+    return settings
 
 
 def _batch_settings(job: ExportJob) -> dict[str, Any]:
@@ -89,6 +91,8 @@ def _batch_settings(job: ExportJob) -> dict[str, Any]:
     shape = job.model.shape
     if shape is None:  # `_model_settings` rejects the model
         return {}
+
+    # The script draws sample lengths from this distribution. Without it, all samples are full.
     lengths = {}
     if batch.mean_length and batch.padding != "packed":
         deviation = (
@@ -99,10 +103,13 @@ def _batch_settings(job: ExportJob) -> dict[str, Any]:
             "deviation": deviation,
             "padding": batch.padding or "longest",
         }
+
+    batch_sizes = {"micro_batch_size": batch.micro}
+    if batch.evaluation:
+        batch_sizes["eval_batch_size"] = batch.evaluation
     decoder_length = shape.decoder_length or shape.sequence_length
     return {
-        "micro_batch_size": batch.micro,
-        **({"eval_batch_size": batch.evaluation} if batch.evaluation else {}),
+        **batch_sizes,
         "gradient_accumulation_steps": job.plan.num_microbatches,
         "sequence_length": shape.sequence_length,
         "decoder_length": decoder_length if shape.has_encoder else 0,
@@ -122,6 +129,8 @@ def _model_settings(job: ExportJob) -> _Settings:
     if shape is None:
         return
     yield "model_class", f"AutoModelFor{get_class_suffix(shape)}"
+
+    # Reject what the script cannot apply to a model that it builds from a config.
     if shape.is_classifier:
         job.require("parallelism.tensor", 1)
         job.require("parallelism.context", 1)
@@ -131,6 +140,8 @@ def _model_settings(job: ExportJob) -> _Settings:
         )
     if plan.model.fake_quantization:
         job.reject("model.fake_quantization", "export to accelerate, or remove the key")
+
+    # Transformers selects these kernels when it builds the model, by arguments of `from_config`.
     options = {"attn_implementation": trainer_arguments.attention_implementation(job)}
     if has_experts(job.model) and not (shape.modeling and shape.modeling.runs_all_experts):
         # Liger replaces the experts with its Triton kernel.
@@ -139,6 +150,8 @@ def _model_settings(job: ExportJob) -> _Settings:
             grouped_gemm
         )
     yield "model_options", options
+
+    # The script applies the remaining settings to the built model.
     fuses_loss = plan.model.fused_loss is not False and not shape.is_classifier
     yield "liger", {"fused_linear_cross_entropy": fuses_loss} if shape.has_liger else {}
     yield "compile", shape.kernels == "compiled"
@@ -153,6 +166,8 @@ def _precision_settings(job: ExportJob) -> dict[str, Any]:
     job.require("training.precision", *_DTYPES)
     is_16_bit = training.precision in {"bf16", "fp16"}
     dtype = trainer_arguments.weight_dtype(job)
+    # Autocast is needed where weights or adapters are stored in fp32 but compute in 16 bits.
+    # Adapters that also compute in fp32 must run without it.
     is_mixed = (
         training.master_weights or dtype == "float32" or model.adapter_precision == "autocast"
     )
@@ -172,6 +187,7 @@ def _lora_settings(job: ExportJob) -> _Settings:
     if job.model.shape and job.model.shape.is_classifier:
         yield "task_type", trainer_arguments.PEFT_TASK_TYPES[job.model.shape.task]
     targets = trainer_arguments.lora_targets(job)
+    # PEFT recognizes "all-linear" only as a string, not within a list.
     yield "target_modules", "all-linear" if targets == ["all-linear"] else targets
     if parameters := trainer_arguments.lora_parameters(job):
         yield "target_parameters", parameters
@@ -179,6 +195,7 @@ def _lora_settings(job: ExportJob) -> _Settings:
         yield "lora_dropout", model.lora_dropout
     if model.modules_to_save:
         yield "modules_to_save", list(model.modules_to_save)
+    # These two are no fields of `LoraConfig`. They tell the script what to cast to fp32.
     yield "autocast_adapter_dtype", model.adapter_precision in {"autocast", "fp32"}
     if model.modules_to_save and job.plan.param_precision != "fp32":
         yield "upcast_modules_to_save", False
@@ -194,6 +211,8 @@ def _quantization_settings(job: ExportJob) -> _Settings:
         has_adapters = any(layer.expert_parameters for layer in job.model.layer_counts)
         if has_adapters or dequantize.format == "int8" or job.plan.parallelism.zero == 3:
             job.reject("model.quantization", "quantized experts need 4 bits, no LoRA and no ZeRO-3")
+
+    # The other settings are the arguments of `BitsAndBytesConfig`.
     if dequantize.format in BLOCKWISE_4_BIT:
         dtype = _DTYPES.get(job.plan.training.precision)
         yield "load_in_4bit", True
@@ -212,12 +231,14 @@ def _optimizer_settings(job: ExportJob) -> _Settings:
     training = job.plan.training
     job.require("training.optimizer", *_OPTIMIZERS)
     optimizer = {**_OPTIMIZERS.get(training.optimizer, {}), "lr": _LEARNING_RATE}
-    if training.foreach and optimizer.pop("fused", False):
-        optimizer["foreach"] = True
-    is_fsdp1 = job.plan.parallelism.zero > 1 and not job.plan.has_dtensor_parameters
-    if is_fsdp1 and training.precision == "fp16" and optimizer.pop("fused", False):
-        optimizer["foreach"] = False  # fused Adam fails on the flags of FSDP1's loss scaler
-    yield "optimizer", {} if job.uses_deepspeed else optimizer
+    if optimizer.get("fused"):
+        is_fsdp1 = job.plan.parallelism.zero > 1 and not job.plan.has_dtensor_parameters
+        # Fused Adam fails on the flags of FSDP1's loss scaler.
+        has_fsdp1_scaler = is_fsdp1 and training.precision == "fp16"
+        if training.foreach or has_fsdp1_scaler:
+            del optimizer["fused"]
+            optimizer["foreach"] = training.foreach
+    yield "optimizer", {} if job.uses_deepspeed else optimizer  # DeepSpeed's config names its own
     if training.ema and job.plan.parallelism.zero == 3 and job.uses_deepspeed:
         job.reject("training.ema", "DeepSpeed's ZeRO-3 hides the weights' shards")
     yield "ema_decay", _EMA_DECAY if training.ema else None
@@ -228,19 +249,26 @@ def _optimizer_settings(job: ExportJob) -> _Settings:
 def _parallel_settings(job: ExportJob) -> _Settings:
     parallelism = job.plan.parallelism
     if job.uses_deepspeed:
+        # Under DeepSpeed, the script has only ZeRO, and the engine reduces and clips gradients.
         for name in ("tensor", "pipeline", "context", "expert"):
             job.require(f"parallelism.{name}", 1)
         if parallelism.reduce_each is False:
             job.reject("parallelism.reduce_each")
-        yield from {"ddp": {}, "fsdp": {}, "mesh": {}, "sync_each_batch": True}.items()
+        yield "ddp", {}
+        yield "fsdp", {}
+        yield "mesh", {}
+        yield "sync_each_batch", True
         yield "deepspeed", deepspeed.build_config(job) | {"gradient_clipping": 1.0}
         return
+
     accelerate.check_layout(job)
     job.require("synchronization.overlap", True)
     is_sharded = accelerate.is_sharded(job)
     ddp = {"bucket_cap_mb": accelerate.bucket_megabytes(job), "find_unused_parameters": False}
     yield "ddp", ddp if parallelism.data > 1 and not is_sharded else {}
     yield "fsdp", dict(_fsdp_settings(job)) if is_sharded else {}
+    # Without their YAML prefix, the sizes are the arguments of `ParallelismConfig`. The CP
+    # strategy belongs to its handler instead.
     mesh = {
         name.removeprefix("parallelism_config_"): value
         for name, value in accelerate.mesh_settings(job).items()
@@ -260,14 +288,15 @@ def _fsdp_settings(job: ExportJob) -> _Settings:
     yield "reshard_after_forward", settings[ACCELERATE_OPTIONS["parallelism.reshard"]]
     yield "auto_wrap_policy", settings[ACCELERATE_OPTIONS["wrap_policy"]].lower()
     yield "cpu_offload", training.has_cpu_optimizer
-    if version == 1:
+    if version == 1:  # otherwise, a flat parameter cannot mix frozen and trainable weights
         yield "use_orig_params", True
     if _precision_settings(job)["mixed_precision"] != "no":
+        # accelerate's own policy would reduce gradients in the compute dtype.
         dtype = _DTYPES[training.precision]
         policy = {
             "param_dtype": dtype,
             "reduce_dtype": _DTYPES.get(training.gradient_precision, dtype),
         }
-        if version == 1:
+        if version == 1:  # FSDP2's policy has no such field
             policy["buffer_dtype"] = dtype
         yield "mixed_precision_policy", policy

@@ -30,6 +30,8 @@ def build_trl_settings(job: ExportJob, script: Mapping[str, Any]) -> dict[str, A
     job.require("parallelism.context", 1)
     if training.ema:
         job.reject("training.ema", "TRL's trainers keep no moving average")
+
+    # The trainer replaces the script's loop, so it gets the same settings as its own arguments.
     padding = script["lengths"].get("padding")
     # Only with `bf16`, TRL keeps the adapters of a quantized model in bf16.
     is_qlora = script["quantization"] and job.plan.model.adapter_precision in {None, "base"}
@@ -38,9 +40,11 @@ def build_trl_settings(job: ExportJob, script: Mapping[str, Any]) -> dict[str, A
         "per_device_train_batch_size": script["micro_batch_size"],
         "gradient_accumulation_steps": script["gradient_accumulation_steps"],
         "max_length": script["sequence_length"],
+        # TRL pads to the longest sample. A multiple of the limit pads every batch to that limit.
         "pad_to_multiple_of": script["sequence_length"] if padding == "max-length" else None,
         "padding_free": padding == "none",
-        **{name: precision == name for name in ("bf16", "fp16")},
+        "bf16": precision == "bf16",
+        "fp16": precision == "fp16",
         "tf32": script["tf32"] or None,
         "gradient_checkpointing": bool(script["gradient_checkpointing"]),
         "gradient_checkpointing_kwargs": script["gradient_checkpointing"] or None,

@@ -91,6 +91,8 @@ def render(job: ExportJob) -> str:
     mode = _select_mode(get_rollout(job.plan))
     _check_job(job)
     _describe_job(job)
+
+    # Collect the Hydra overrides by their names in verl. Each group becomes one Bash array.
     engine = list_megatron_settings(job) if _uses_megatron(job) else list_fsdp_settings(job)
     actor = _name_options(engine, _list_micro_batches(job), _list_offload(job))
     groups = {
@@ -100,24 +102,27 @@ def render(job: ExportJob) -> str:
         "ACTOR_ARGS": actor,
         "ROLLOUT_ARGS": _name_options(_list_generators(job, layout)),
     }
-    paths = [VERL_OPTIONS["model.name"]]
+    path_options = [VERL_OPTIONS["model.name"]]
     if job.plan.training.objective == "ppo":
         groups["CRITIC_ARGS"] = dict(_mirror_for_critic(actor))
-        paths.append("critic.model.path")
-    if job.plan.model.fused_loss:
+        path_options.append("critic.model.path")
+    if job.plan.model.fused_loss:  # this follows the mirroring, so the critic does not get it
         actor[VERL_OPTIONS["model.fused_loss"]] = True
+
+    # The shell must expand the variables in these overrides, so they are quoted by hand.
     arguments = {
         "DATA_ARGS": [
-            *(f"\"{name}='$MODEL_PATH'\"" for name in paths),
+            *(f"\"{name}='$MODEL_PATH'\"" for name in path_options),
             '"data.train_files=${TRAIN_FILES:?set it to a Parquet file of prompts}"',
             '"data.val_files=${VAL_FILES:-$TRAIN_FILES}"',
-            *("trainer.val_before_train=False", "trainer.logger=console"),
-        ],
-        **{
-            name: [_format_override(*item) for item in group.items()]
-            for name, group in groups.items()
-        },
+            "trainer.val_before_train=False",
+            "trainer.logger=console",
+        ]
     }
+    for array_name, overrides in groups.items():
+        arguments[array_name] = [_format_override(name, value) for name, value in overrides.items()]
+
+    # One hardware queue keeps Megatron's tensor-parallel collectives ahead of the GEMMs.
     environment = {"CUDA_DEVICE_MAX_CONNECTIONS": "1"} if _uses_megatron(job) else {}
     if mode == "separate_async":
         # Without a hybrid engine, this trainer passes an invalid argument to `logger.info`.
@@ -132,7 +137,7 @@ def _uses_megatron(job: ExportJob) -> bool:
 
 def _select_mode(rollout: RolloutSection) -> str:
     """Return the V1 trainer's mode for a scheme, or the experimental trainer if it has none."""
-    if not rollout.gpus:
+    if not rollout.gpus:  # the generators share the trainer's GPUs
         return "colocate_async" if rollout.max_staleness else "sync"
     if rollout.has_in_flight_updates:
         return "separate_async"
@@ -145,6 +150,7 @@ def _check_job(job: ExportJob) -> None:
     for issue in check_library_support(job.plan.source.replace({"training.tool": VERL.name})):
         hint = f'{issue.hint}; with training.tool = "verl", search keeps to its layouts'
         job.issues.append(PlanIssue(issue.key, issue.problem, hint))
+    # verl's reference is the initial actor. Under LoRA, it is the actor with its adapters off.
     is_copy = training.reference_model == "copy" and model.adapter_rank is not None
     if is_copy or other_reference_name(training):
         job.reject("training.reference_model", "use true or false")
@@ -188,13 +194,16 @@ def _format_override(name: str, value: object) -> str:
     """
     items = map(str, value if isinstance(value, list) else [value])
     text = ",".join(item if re.fullmatch(r"[\w.:/-]+", item) else f'"{item}"' for item in items)
+    if isinstance(value, list):
+        text = f"[{text}]"
     prefix = "++" if _OPEN_TABLE.search(name) else ""
-    return shlex.quote(f"{prefix}{name}={f'[{text}]' if isinstance(value, list) else text}")
+    return shlex.quote(f"{prefix}{name}={text}")
 
 
 def _mirror_for_critic(actor: Mapping[str, Any]) -> Settings:
     """Give the critic the actor's layout and micro-batches, as a plan does."""
     for name, value in actor.items():
+        # The first match decides, so `_CRITIC_TABLES` lists nested tables before their parent.
         if table := next(filter(name.startswith, _CRITIC_TABLES), None):
             yield _CRITIC_TABLES[table] + name.removeprefix(table), value
         if name == VERL_OPTIONS["batch.max_tokens"]:  # the V1 trainer reads only this budget
@@ -202,18 +211,24 @@ def _mirror_for_critic(actor: Mapping[str, Any]) -> Settings:
 
 
 def _list_step(job: ExportJob, mode: str) -> Settings:
+    """Yield the options of the RL algorithm, the batch sizes of a step, and the run's length."""
     rollout = get_rollout(job.plan)
     training = job.plan.training
     mini_batch, remainder = divmod(job.plan.batch.global_, rollout.samples_per_prompt)
     if remainder:
         hint = f"verl counts an update in prompts: use a multiple of {rollout.samples_per_prompt}"
         job.reject("batch.global", hint)
+
     yield "estimator", "gae" if training.objective == "ppo" else "grpo"
     yield "kl_loss", has_reference(training)
     if training.entropy_bonus != "none":
+        # The plan has no coefficient. Any value but 0 makes the update compute the entropy.
         yield "entropy_coefficient", 0.001
         for name in ("compiles_entropy", f"{FSDP}use_torch_compile"):
             yield name, training.entropy_bonus == "compiled"
+
+    # The fully asynchronous trainer streams prompts. It takes no batch size, and the length of
+    # its run is a number of prompts.
     yield "rollout.prompts", 0 if mode == "fully_async" else rollout.prompts
     yield "rollout.samples_per_prompt", rollout.samples_per_prompt
     yield "prompts_per_update", mini_batch
@@ -235,43 +250,57 @@ def _list_lengths(job: ExportJob, layout: GeneratorMemory) -> Settings:
     rollout = get_rollout(job.plan)
     shape = job.model.shape
     assert shape is not None
+    # The plan has only the mean length of prompts, but verl needs a limit.
     prompt_limit = _MAX_TO_MEAN_PROMPT * round(rollout.prompt_length)
-    wanted = rollout.max_context_length or prompt_limit + rollout.max_response_length
-    least = rollout.max_sample_length
+    wanted_length = rollout.max_context_length or prompt_limit + rollout.max_response_length
+    min_length = rollout.max_sample_length
+
     context = resolve_model_source(job.plan.model).context_length or shape.positions
-    # The catalogue states no contexts, but nearly all are powers of two.
-    context = context or max(1 << (least - 1).bit_length(), _MIN_CONTEXT)
-    if least > context:
+    if not context:  # the catalogue states no contexts, but nearly all are powers of two
+        next_power_of_two = 1 << (min_length - 1).bit_length()
+        context = max(next_power_of_two, _MIN_CONTEXT)
+    if min_length > context:
         job.reject("rollout.max_response_length", f"the model's context has {context} tokens")
+
+    # vLLM does not start unless the longest sample fits in the model's context and in the KV
+    # cache. The trainer also needs it to fit in the token budget of one micro-batch.
     cache_bytes = partial(count_cache_bytes, shape, layout.engine)
-    cached = bisect(range(1, wanted + 1), _MAX_CACHE_SHARE * layout.cache_bytes, key=cache_bytes)
-    budget = get_token_budget(job.plan.batch, job.model.tokens_per_sample) or wanted
-    length = max(min(wanted, context, cached, budget), least)
-    if length < wanted:
+    cache_limit = _MAX_CACHE_SHARE * layout.cache_bytes
+    cached_length = bisect(range(1, wanted_length + 1), cache_limit, key=cache_bytes)
+    budget = get_token_budget(job.plan.batch, job.model.tokens_per_sample) or wanted_length
+    length = max(min(wanted_length, context, cached_length, budget), min_length)
+    if length < wanted_length:
         job.add_note("max_model_len shortens the responses to long prompts. Raise it only within")
         job.add_note("the model's context, the KV cache and the token budget of a micro-batch.")
-    yield "prompt_limit", min(prompt_limit, length - 1)
+    yield "prompt_limit", min(prompt_limit, length - 1)  # a response needs at least one token
     yield "rollout.max_response_length", rollout.max_response_length
     yield "rollout.max_context_length", length
 
 
 def _list_placement(job: ExportJob, mode: str) -> Settings:
+    """Yield the GPUs of the trainer and the generators, and how far generation may run ahead."""
     rollout = get_rollout(job.plan)
     trainer = trainer_cluster(job.plan.cluster, rollout)
     num_updates = rollout.num_samples // job.plan.batch.global_
     yield "trainer_nodes", trainer.nodes
     yield "trainer_gpus_per_node", trainer.devices_per_node
     if rollout.gpus:
+        # Generators with their own GPUs get the weights over NCCL. The experimental trainers and
+        # the V1 trainer read the size of that pool from different tables.
         role = "rollout" if mode in _PROGRAMS else "standalone"
         gpus_per_node = _count_generator_gpus_per_node(job)
         yield f"{role}_nodes", rollout.gpus // gpus_per_node
         yield f"{role}_gpus_per_node", gpus_per_node
         yield "actor_rollout_ref.hybrid_engine", False
         yield f"{ROLLOUT}checkpoint_engine.backend", "nccl"
+
     if mode in _PROGRAMS:
+        # The trainer recomputes the old log-probabilities instead of reusing the generators'.
         yield "skips_old_policy", False
     else:
         yield "mode", mode
+
+    # Each trainer has its own options for staleness and for the updates between weight syncs.
     if mode in {"colocate_async", "separate_async"}:
         yield f"{mode}_lead", rollout.max_staleness
     if mode == "separate_async":
@@ -298,8 +327,11 @@ def _list_micro_batches(job: ExportJob) -> Settings:
     cp_size = job.plan.parallelism.context
     if budget := get_token_budget(batch, job.model.tokens_per_sample):
         yield "dynamic_batches", True
+        # verl multiplies this budget per GPU by the CP size, so the quotient is rounded up.
         yield "batch.max_tokens", -(-budget // cp_size)
         return
+
+    # Without a token budget, a micro-batch has a fixed number of samples.
     if batch.padding == "max-length":
         job.reject(
             "batch.padding", 'verl pads at most to the longest sample: use "longest" or "none"'
@@ -307,7 +339,7 @@ def _list_micro_batches(job: ExportJob) -> Settings:
     if not _uses_megatron(job) and get_rollout(plan).num_samples % plan.world_size:
         job.reject("rollout.prompts", f"verl needs a multiple of {plan.world_size} samples a step")
     yield "batch.micro", batch.micro
-    for table in (ROLLOUT, REFERENCE):
+    for table in (ROLLOUT, REFERENCE):  # the forward-only passes have sizes of their own
         yield f"{table}log_prob_micro_batch_size_per_gpu", batch.micro
     if batch.padding == "longest":
         if cp_size > 1:
@@ -321,7 +353,10 @@ def _list_micro_batches(job: ExportJob) -> Settings:
 def _list_offload(job: ExportJob) -> Settings:
     states = find_rollout_memory(job.plan).offloaded
     is_megatron = _uses_megatron(job)
-    for state in ("weights", "optimizer", "reference") if is_megatron else ("weights", "optimizer"):
+    configurable_states = ["weights", "optimizer"]
+    if is_megatron:  # the FSDP engine always offloads the reference model
+        configurable_states.append("reference")
+    for state in configurable_states:
         fsdp_name, megatron_name = VERL_OPTIONS.accepted(f"rollout.offload={state}")
         yield megatron_name if is_megatron else fsdp_name, state in states
     has_copy = has_reference(job.plan.training) and not job.plan.model.adapter_rank
@@ -333,17 +368,20 @@ def _list_offload(job: ExportJob) -> Settings:
 
 def _list_generators(job: ExportJob, layout: GeneratorMemory) -> Settings:
     rollout = get_rollout(job.plan)
+    # An engine must divide a node or fill whole nodes. If it has several TP groups, none of them
+    # may cross a node.
     engine_size = max(layout.tp_size, rollout.expert)
     gpus_per_node = _count_generator_gpus_per_node(job)
     splits_tp_group = engine_size > layout.tp_size and gpus_per_node % layout.tp_size
     if splits_tp_group or (engine_size % gpus_per_node and gpus_per_node % engine_size):
         problem = f"verl cannot place generators of {engine_size} GPUs on nodes of {gpus_per_node}"
         job.issues.append(PlanIssue("rollout.tensor", problem, "use a divisor or a multiple"))
+
     yield f"{ROLLOUT}name", "vllm"
     if job.plan.training.precision == "fp16":
         yield f"{ROLLOUT}dtype", DTYPES["fp16"]
     yield "rollout.tensor", layout.tp_size
-    if rollout.expert > 1:
+    if rollout.expert > 1:  # vLLM's EP group consists of an engine's TP x DP ranks
         yield "engine_dp_size", rollout.expert // layout.tp_size
         yield "rollout.expert", rollout.expert
     yield "rollout.memory_fraction", layout.memory_fraction

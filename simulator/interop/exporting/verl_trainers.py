@@ -58,20 +58,27 @@ def list_fsdp_settings(job: ExportJob) -> Settings:
     training = job.plan.training
     _reject_changed(job, MEGATRON_KEYS, "only verl's Megatron engine has it")
     job.require("training.optimizer", "adam")
+    # The optimizer runs on the CPU only under FSDP2's offload policy, which also moves parameters.
     is_fsdp2 = parallelism.fsdp_version != 1
     if training.has_cpu_optimizer and not (training.offload_parameters and is_fsdp2):
         key = "training.offload" if is_fsdp2 else "parallelism.fsdp_version"
         job.reject(key, "verl's CPU optimizer needs FSDP2 and training.offload_parameters")
     yield "strategy", "fsdp2" if is_fsdp2 else "fsdp"
     yield from _list_fsdp_precisions(job)
+
+    # The layout. The reference model has an FSDP config of its own, which needs the same group.
     if parallelism.shard < parallelism.num_replicas:
         yield "parallelism.shard", parallelism.shard
         yield f"{REFERENCE}fsdp_config.fsdp_size", parallelism.shard
     if parallelism.context > 1:
+        # verl has this size both in the engine's table and in the actor's.
         yield f"{FSDP}ulysses_sequence_parallel_size", parallelism.context
         yield "parallelism.context", parallelism.context
     yield "parallelism.reshard", parallelism.reshard
     yield "parallelism.reduce_each=false", parallelism.reduce_each is False
+
+    # Memory savings and kernels. A key such as "training.foreach=false" names the option that
+    # gives the plan key that value when it is true; here it is the optimizer's `fused`.
     yield "parallelism.recompute", parallelism.recompute == "full"
     for key in ("training.offload_parameters", "training.offload_activations"):
         if job.get_value(key):
@@ -85,16 +92,21 @@ def list_fsdp_settings(job: ExportJob) -> Settings:
     if rank := job.plan.model.adapter_rank:
         targets = lora_targets(job)
         yield "model.adapter_rank", rank
+        # PEFT recognizes "all-linear" only as a string, not within a list.
         yield "model.adapter_matrices", targets[0] if targets == ["all-linear"] else targets
 
 
 def _list_fsdp_precisions(job: ExportJob) -> Settings:
     training = job.plan.training
     job.require("training.precision", "bf16", "fp16")
-    is_fp32 = training.master_weights or training.parameter_precision == "fp32"
+    # FSDP keeps its shards in the dtype in which the model is loaded, so master weights need an
+    # fp32 model. Under LoRA, that dtype applies to the frozen weights.
     if job.plan.model.adapter_rank:
         is_fp32 = job.plan.frozen_dtype_bytes > job.plan.dtype_bytes
+    else:
+        is_fp32 = training.master_weights or training.parameter_precision == "fp32"
     yield "training.parameter_precision", "fp32" if is_fp32 else training.precision
+    # By default, the engine computes in bf16 and reduces gradients in fp32.
     if training.precision == "fp16":
         yield "training.precision", DTYPES["fp16"]
         yield f"{FSDP}mixed_precision.param_dtype", "fp16"
@@ -104,11 +116,13 @@ def _list_fsdp_precisions(job: ExportJob) -> Settings:
 
 def list_megatron_settings(job: ExportJob) -> Settings:
     """Yield the options of the Megatron engine, and record what it cannot run."""
-    has_own_default = job.plan.training.attention_kernel == "flash-2"
-    keys = tuple(k for k in FSDP_KEYS if not (has_own_default and k == "training.attention_kernel"))
-    _reject_changed(job, keys, "only verl's FSDP engine has it")
+    fsdp_keys: tuple[str, ...] = FSDP_KEYS
+    if job.plan.training.attention_kernel == "flash-2":  # this engine's default needs no option
+        fsdp_keys = tuple(key for key in FSDP_KEYS if key != "training.attention_kernel")
+    _reject_changed(job, fsdp_keys, "only verl's FSDP engine has it")
     yield "model_engine", "megatron"
     yield from _list_megatron_layout(job)
+    # Megatron-LM's checkpointing flags have the names of the config fields that verl overrides.
     for option, *values in map(str.split, list_recompute_options(job)):
         field = TRANSFORMER + option.removeprefix("--").replace("-", "_")
         yield field, values if field.endswith("_modules") else "".join(values)
@@ -136,6 +150,7 @@ def _list_megatron_layout(job: ExportJob) -> Settings:
     parallelism = job.plan.parallelism
     for axis in ("tensor", "pipeline", "context", "expert", "sequence"):
         yield _get_field(f"parallelism.{axis}", MEGATRON), getattr(parallelism, axis)
+    # The reference model has its own copy of this setting.
     yield f"{REFERENCE}megatron.sequence_parallel", parallelism.sequence
     if parallelism.has_unsharded_experts:
         yield _get_field("parallelism.expert_tensor", MEGATRON), 1
@@ -146,6 +161,7 @@ def _list_megatron_layout(job: ExportJob) -> Settings:
         yield f"{MEGATRON}virtual_pipeline_model_parallel_size", parallelism.virtual_stages
         yield f"{TRANSFORMER}overlap_p2p_comm", parallelism.overlap_sends is not False
     if len(set(job.layers_per_stage)) > 1:
+        # In Megatron's layout string, E is the embedding, t a layer, L the loss, and | a boundary.
         stages = "|".join(f"t*{count}" if count else "" for count in job.layers_per_stage)
         yield _get_field("parallelism.stages"), f"E{stages}L"
     yield _get_field("parallelism.zero=1", MEGATRON), parallelism.zero > 0
@@ -162,12 +178,16 @@ def _list_megatron_training(job: ExportJob) -> Settings:
     job.require("training.optimizer", "adam", "adam-bf16")
     yield f"{MEGATRON}dtype", DTYPES.get(high_precision_dtype(training.precision))
     if recipes := MEGATRON_FP8_RECIPES.get(training.precision):
+        # Block scales keep gradients within the range of E4M3.
         yield f"{TRANSFORMER}fp8", "hybrid" if training.precision == "fp8" else "e4m3"
         yield _get_field("fp8_recipe"), recipes[0]
     if training.gradient_precision != "fp32":
         yield f"{DDP}grad_reduce_in_fp32", False
     if not training.fused_accumulation:
         yield f"{TRANSFORMER}gradient_accumulation_fusion", False
+
+    # CPU offload and bf16 moments are both features of the precision-aware optimizer, which needs
+    # the distributed optimizer. The moments' dtypes are set in verl's own optimizer table.
     is_precision_aware = training.precision_aware_optimizer or training.optimizer == "adam-bf16"
     if training.offload or is_precision_aware:
         job.require("parallelism.zero", 1)

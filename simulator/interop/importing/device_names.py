@@ -26,9 +26,11 @@ def read_device_name(name: str, origin: str, builder: PlanBuilder) -> bool:
     text = re.sub(r"(?<=\d00)(?=\d\dgb?\b)", "-", name.lower())  # as in a10080gb
     text = text.replace("80gb hbm3", "sxm 80gb")  # CUDA's name for the H100 SXM
     text = re.sub(r"^nvidia h200$", "h200 sxm", text)  # and for the H200 SXM
+    if _SMALLER_THAN_NAMESAKE.search(text):
+        return False
     words = [word for word in re.findall(r"[a-z\d]+", text) if word not in _BRAND_WORDS]
     words = words[:_MAX_WORDS]
-    for end in () if _SMALLER_THAN_NAMESAKE.search(text) else range(len(words), 0, -1):
+    for end in range(len(words), 0, -1):  # the longest prefix that names a device wins
         if device := _find_device(words[:end]):
             variants = _list_variants(device, _VARIANT.findall("-".join(words[1:])))
             chosen = device if device in variants or not variants else variants[0]

@@ -167,8 +167,9 @@ def _read_job(files: JobFiles, arguments: Sequence[str], builder: PlanBuilder) -
     drop_unsupported_attention(builder)
     _read_expert_loop(files, launch, builder)
     select_library_release(files, launch, builder)
-    for name in () if files.printed.has_configuration else missing_configs:
-        builder.warn(abbreviate(name), f"this config was not found; {_PASS_FILE_HINT}")
+    if not files.printed.has_configuration:
+        for name in missing_configs:
+            builder.warn(abbreviate(name), f"this config was not found; {_PASS_FILE_HINT}")
     for input_file in files:
         if input_file.kind not in {*used_kinds, "script", "log", "wandb"}:
             builder.warn(input_file.path.name, "this file is not used with the others")
@@ -185,14 +186,15 @@ def _dispatch_reader(
 ) -> tuple[FileKind, ...]:
     """Import the job with its training library's reader; return the file kinds it used."""
     options = launch.options if launch else CommandOptions([])
-
     printed = files.printed
 
     def launch_size() -> ClusterSize:
         return _infer_size(printed.world_size or printed.dp_size, files, launch, builder)
 
+    # The first match wins. A log comes first, since it shows the options that the job really had.
     if printed.megatron or printed.torchtitan:
         return _read_pretraining_log(files, launch, builder)
+    # These tools also take Megatron-LM's options, so they are tested before Megatron-LM itself.
     if is_megatron_swift(files, launch):
         read_megatron_swift(files, launch, builder)
         return ("fine-tuning",)
@@ -212,6 +214,7 @@ def _dispatch_reader(
     if any(map(files.get, kinds)) or printed.settings or (launch and _is_finetuning(launch)):
         read_finetuning(files, launch, builder)
         return (*kinds, "deepspeed")
+    # Of an unknown program, only a DeepSpeed config can be read.
     if name := options.get_raw("deepspeed-config", "deepspeed"):
         files.add(name, "deepspeed")
     if config := files.get("deepspeed"):

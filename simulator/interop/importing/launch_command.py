@@ -128,6 +128,8 @@ def parse_launch_script(
         trace = interpret_script(script.text, variables, read_script_text)
     except ShellLimitError as error:
         raise file_error(script.path, str(error)) from None
+
+    # Of all commands that the script would run, take the one that looks most like training.
     candidates = [
         (list(_split_option_words(_unwrap_ray_command(command, context))), context)
         for command, context in zip(trace.commands, trace.contexts, strict=True)
@@ -140,11 +142,15 @@ def parse_launch_script(
         candidates, key=lambda pair: _training_command_score(pair[0]), default=([], final_context)
     )
     if not _training_command_score(training_command)[0]:
+        # No command looks like training, but the script may collect its options in variables.
         training_command = max(
             training_command, _options_in_variables(trace), key=_training_command_score
         )
         context = context._replace(variables=trace.variables)
     options = CommandOptions(training_command)
+
+    # Warn where the import may not be the job: rival commands, shell code that could not be
+    # interpreted, and configs that another program edits.
     best_score, _ = _training_command_score(training_command)
     for candidate, _ in candidates:
         is_equally_likely = best_score > 0 and _training_command_score(candidate)[0] == best_score
@@ -162,6 +168,7 @@ def parse_launch_script(
         if is_edited and name.endswith(CONFIG_SUFFIXES) and "data" not in name:
             reason = "the script edits this file with another program, whose changes are not known"
             builder.warn(display_text(name), reason)
+
     environment = {
         name: value
         for name, value in context.variables.items()
@@ -235,7 +242,9 @@ def _warn_about_unexported(
 ) -> None:
     """Warn about variables that set the GPU count only if the user's shell exports them."""
     names = ["NNODES", "NPROC_PER_NODE"] if launch.launchers & _ENVIRONMENT_LAUNCHERS else []
-    for name in [*names, "CUDA_VISIBLE_DEVICES"] if uses_visible_gpus else names:
+    if uses_visible_gpus:
+        names.append("CUDA_VISIBLE_DEVICES")
+    for name in names:
         if launch.environment.get(name) and name not in launch.context.exported:
             reason = "assumed to apply, although the script does not export it"
             builder.warn(f"{name}={launch.environment[name]}", reason)
@@ -331,9 +340,14 @@ def _training_command_score(words: Sequence[str]) -> tuple[int, int]:
         _find_launchers(words) and (has_configs or len(words) > 2)
     ):
         rank = 2
+    elif has_configs or options.has(*TRAINER_MARKER_OPTIONS):
+        rank = 1
     else:
-        rank = int(has_configs or options.has(*TRAINER_MARKER_OPTIONS))
-    return max(0, 2 * rank - bool(is_other_work)), len(options)
+        rank = 0
+    score = 2 * rank
+    if is_other_work and score:  # it loses to training commands of its rank, but not to lower ranks
+        score -= 1
+    return score, len(options)
 
 
 def _use_different_configs(first_command: Sequence[str], second_command: Sequence[str]) -> bool:
@@ -355,4 +369,7 @@ def _options_in_variables(trace: ScriptTrace) -> list[str]:
 def _split_option_words(command: list[str]) -> Iterator[str]:
     """Yield the words of a command, splitting a word that holds several options."""
     for word in command:
-        yield from word.split() if "--" in word and " " in word else [word]
+        if "--" in word and " " in word:
+            yield from word.split()
+        else:
+            yield word

@@ -26,9 +26,12 @@ def partition_blocks(
     ):
         return
     base_size, remainder = divmod(num_effective_blocks, num_stages)
-    blocks_per_stage = [base_size + (stage < remainder) for stage in range(num_stages)]
-    blocks_per_stage[0] -= counts_embedding_and_head[0]
-    blocks_per_stage[-1] -= counts_embedding_and_head[1]
+    blocks_per_stage = [base_size + 1] * remainder + [base_size] * (num_stages - remainder)
+    counts_embedding, counts_head = counts_embedding_and_head
+    if counts_embedding:
+        blocks_per_stage[0] -= 1
+    if counts_head:
+        blocks_per_stage[-1] -= 1
     if len(set(blocks_per_stage)) > 1:
         note = (
             "counting the embedding or head"
@@ -50,15 +53,14 @@ def set_end_stages(
     first_rank_layers, last_rank_layers = end_layers
     pp_size = builder.get_int("parallelism.pipeline")
     num_virtual_stages = builder.get_int("parallelism.virtual_stages")
-    num_middle_ranks = pp_size - bool(first_rank_layers) - bool(last_rank_layers)
+    num_middle_ranks = pp_size - sum(1 for count in end_layers if count)
     remaining_layers = num_layers - first_rank_layers - last_rank_layers
     if pp_size * num_virtual_stages <= MAX_BLOCKS:
-        middle_counts = [remaining_layers // max(1, num_middle_ranks)] * num_middle_ranks
-        layers_per_rank = [
-            *[first_rank_layers] * bool(first_rank_layers),
-            *middle_counts,
-            *[last_rank_layers] * bool(last_rank_layers),
-        ]
+        layers_per_rank = [remaining_layers // max(1, num_middle_ranks)] * num_middle_ranks
+        if first_rank_layers:
+            layers_per_rank.insert(0, first_rank_layers)
+        if last_rank_layers:
+            layers_per_rank.append(last_rank_layers)
         layers_per_chunk = [count // num_virtual_stages for count in layers_per_rank]
         # Virtual stages are assigned to the ranks round-robin, so the pattern repeats.
         layers_per_stage = layers_per_chunk * num_virtual_stages

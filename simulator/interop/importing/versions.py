@@ -94,7 +94,9 @@ def _iter_records(tool: Tool) -> Iterator[tuple[Tool, Releases]]:
 
 def _iter_install_lines(files: JobFiles, launch: LaunchCommand | None) -> Iterator[str]:
     """Yield a script's commands that install packages, and the requirements files they name."""
-    for words in launch.script_commands if launch else ():
+    if launch is None:
+        return
+    for words in launch.script_commands:
         if {"install", "clone", "add", "--with"}.isdisjoint(words) or words[0] == "echo":
             continue
         for option, name in pairwise(words):

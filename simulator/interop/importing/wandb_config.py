@@ -90,7 +90,9 @@ def _read_trainer_job(values: dict[str, Any], metadata: Mapping[str, Any]) -> Pr
     adapter = next(iter(adapters.values()), None) if isinstance(adapters, dict) else None
     observed = translate_lora_config(adapter) if isinstance(adapter, dict) else {}
     arguments = metadata.get("args")
-    words = [metadata.get("program"), *(arguments if isinstance(arguments, list) else [])]
+    words = [metadata.get("program")]
+    if isinstance(arguments, list):
+        words += arguments
     command = read_command(list(map(str, words)))
     stated = {name: value for name, value in settings.items() if value is not None}
     settings = resolve_trainer_settings(command | stated, model_config, observed)

@@ -124,7 +124,10 @@ def _split_arguments(text: str) -> Iterator[str]:
     """Yield the comma-separated parts of a text, up to an unmatched closing bracket."""
     depth = start = 0
     for token in _REPR_TOKEN.finditer(text):
-        depth += (token[0] in "([{") - (token[0] in ")]}")
+        if token[0] in "([{":
+            depth += 1
+        elif token[0] in ")]}":
+            depth -= 1
         if depth < 0 or (token[0] == "," and not depth):
             yield text[start : token.start()].strip()
             start = token.end()

@@ -87,6 +87,7 @@ class ProgressBars:
 
     def parse_line(self, line: str, line_number: int) -> bool:
         """Record a bar's update or a hint at a bar's purpose; return whether the line has a bar."""
+        # A bar ends like "| 12/100 [01:30<11:00, 7.50s/it": step, total, elapsed time and rate.
         match = _TQDM_BAR.search(line)
         if match and float(match[4]) and not _NON_TRAINING_BAR.search(line, 0, match.start() + 1):
             clock_fields = reversed(match[3].split(":"))
@@ -98,6 +99,9 @@ class ProgressBars:
             bar.names_other_work = has_description and not _TRAINING_WORD.search(line)
         elif (unstarted := _UNSTARTED_BAR.match(line)) and not self._is_evaluation_next:
             self._unstarted_totals.add(int(unstarted[1]))
+
+        # The Trainer's own messages tell which bars are evaluation, and which are training: a loss
+        # is logged while the training bar is still running.
         if _EVALUATION_START.search(line):
             self._is_evaluation_next = True
         elif trainer.EVALUATION_END in line:

@@ -127,9 +127,12 @@ def read_verl_log(lines: Sequence[LogLine]) -> VerlLog:
     timed = [number for number, step in by_number.items() if is_timed(step)]
     numbers = sorted(timed or (n for n in by_number if "response_length/mean" in by_number[n]))
     # A whole log starts with a warm-up even if the job was resumed, but an excerpt need not.
-    later = [number for number in numbers[bool(starts and numbers[1:]) :] if number > 1]
-    config, config_line = (_parse_config(lines), lines[0].number) if starts else ({}, 1)
-    return VerlLog(config, config_line, [by_number[n] for n in later or numbers[-1:]], not later)
+    candidates = numbers[1:] if starts and len(numbers) > 1 else numbers
+    later = [number for number in candidates if number > 1]
+    steps = [by_number[number] for number in later or numbers[-1:]]
+    config = _parse_config(lines) if starts else {}
+    config_line = lines[0].number if starts else 1
+    return VerlLog(config, config_line, steps, not later)
 
 
 def _list_records(lines: Sequence[LogLine]) -> list[tuple[float, list[str]]]:
@@ -162,7 +165,7 @@ def _parse_config(lines: Sequence[LogLine]) -> dict[str, Any]:
         elif token[0][0] in "'\"" and not token[2]:
             # A list becomes its words, and a long string continues on the next line.
             key = ".".join([*path[1:], name])
-            separator = " " * bool(list_depth)
+            separator = " " if list_depth else ""
             values[key] = f"{values.get(key, '')}{separator}{token[0][1:-1]}"
         elif list_depth:
             continue

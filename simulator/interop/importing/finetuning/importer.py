@@ -363,6 +363,9 @@ def _infer_cluster(
     dp_replicate_size = settings.get_int(
         AXOLOTL.option_names["parallelism.data"], ACCELERATE_OPTIONS["parallelism.data"]
     )
+
+    # If the launcher states no GPU count, it follows from the first of these that the job has:
+    # its device mesh, its Ray workers, or the ratio of its global and per-rank batch sizes.
     if dp_shard_size and not stated_size.gpus_per_node:
         num_gpus = dp_shard_size * (dp_replicate_size or 1) * gpus_per_replica
         stated_size = ClusterSize.from_gpu_count(num_gpus)
@@ -379,6 +382,8 @@ def _infer_cluster(
     builder.set("cluster.nodes", stated_size.num_nodes or None)
     if not builder.is_guess("cluster.devices_per_node"):
         builder.set("cluster.devices_per_node", stated_size.gpus_per_node or None)
+
+    # Sizes that are still unset are guessed. The layout must fit, and a sharded job gets 8 GPUs.
     is_sharded = builder.get_int("parallelism.zero", 0) > 0
     default_gpus_per_node = max(
         gpus_per_replica, builder.get_int("parallelism.expert"), 8 if is_sharded else 1
@@ -397,6 +402,8 @@ def _infer_cluster(
     builder.guess("cluster.nodes", max(1, num_nodes), "the job sets no node count")
     builder.guess("cluster.devices_per_node", default_gpus_per_node, remark)
     add_default_network(builder)
+
+    # The size of HSDP's shard group depends on the GPU count, so it is set last.
     if dp_replicate_size and dp_replicate_size > 1 and is_sharded:
         num_ranks = builder.dp_size * builder.get_int("parallelism.context")
         builder.set("parallelism.shard", max(1, num_ranks // dp_replicate_size))
@@ -407,6 +414,7 @@ def _infer_cluster(
 def _read_batch(
     settings: TrackedSettings, defaults: FinetuningDefaults, files: JobFiles, builder: PlanBuilder
 ) -> None:
+    # The job's own options take precedence over those in its DeepSpeed config.
     config = find_deepspeed_config(settings, files)
     content = config.content if config else {}
     _, deepspeed_micro_batch, deepspeed_accumulation = configured_batch_sizes(content)
@@ -415,18 +423,21 @@ def _read_batch(
     remark = f"the job sets no micro-batch size, and this is {defaults.owner}'s default"
     builder.guess("batch.micro", defaults.micro_batch_size, remark)
     micro_batch_size = builder.get_int("batch.micro")
+
+    # Unless the accumulation steps are stated, they follow from the job's global batch, its batch
+    # per rank, or the tool's default global batch, in that order.
     accumulation_steps = settings.get_int(ACCUMULATION_OPTION) or deepspeed_accumulation
     global_batch_size = settings.get_int(*GLOBAL_BATCH_OPTIONS)
     dp_size = builder.dp_size
     if global_batch_size and not accumulation_steps:
         accumulation_steps = global_batch_size // max(1, micro_batch_size * dp_size)
     if defaults.local_batch_option and not accumulation_steps:
-        accumulation_steps = (settings.get_int(defaults.local_batch_option) or 0) // max(
-            1, micro_batch_size
-        )
+        local_batch_size = settings.get_int(defaults.local_batch_option) or 0
+        accumulation_steps = local_batch_size // max(1, micro_batch_size)
     if defaults.global_batch_size and not accumulation_steps:
         accumulation_steps = ceil(defaults.global_batch_size / max(1, micro_batch_size * dp_size))
     accumulation_steps = accumulation_steps or 1
+
     if global_batch_size and global_batch_size != micro_batch_size * accumulation_steps * dp_size:
         reason = "the other batch settings give another size"
         builder.warn(settings.describe(*GLOBAL_BATCH_OPTIONS), reason)

@@ -49,7 +49,9 @@ def refuse_diffusion(
 ) -> None:
     """Raise `PlanError` if a job trains a diffusion model that the user has not described."""
     names = [str(values.get(option, "")) for option in MODEL_NAME_OPTIONS]
-    text = " ".join([*names, *(launch.options.programs if launch else ())]).lower()
+    if launch:
+        names += launch.options.programs
+    text = " ".join(names).lower()
     if not builder.has_user_model and (
         _DIFFUSION_NAME.search(text)
         or values.keys() & _DIFFUSION_OPTIONS

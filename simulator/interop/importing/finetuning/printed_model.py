@@ -61,6 +61,8 @@ def read_printed_model(config: Mapping[str, Any], name: str, builder: PlanBuilde
         return False
     if _set_catalogue_model(shape, name, builder):
         return True
+
+    # Any other model is described by its family and dimensions, which cannot express these layers.
     if shape.kinds or shape.latent or shape.recurrence or shape.has_encoder:
         return False
     dimensions: dict[str, Any] = {key: getattr(shape, key) for key in _DIMENSION_KEYS}
@@ -72,6 +74,8 @@ def read_printed_model(config: Mapping[str, Any], name: str, builder: PlanBuilde
         dimensions["shared_experts"] = experts.shared_ffn_hidden // experts.expert_feed_forward
     for key, value in dimensions.items():
         builder.set(f"model.{key}", value, _NOTE if key == "family" else "")
+
+    # The dimensions may miss a feature of the model, which then shows in the parameter count.
     _, num_parameters = _build_shape_and_count(builder, shape.positions) or (None, 0)
     if abs(num_parameters / model.parameters - 1) > _PARAMETER_TOLERANCE or shape.window:
         reason = f"modelled as a plain {shape.family} model; use --set model.file=config.json"
@@ -126,15 +130,19 @@ def guess_lora_from_count(
     stated_targets = tuple(settings.get_list(*LORA_TARGET_OPTIONS))
     has_targets = bool(stated_targets) and widths.keys() >= set(stated_targets)
     remark = f"it gives the {count:,} trainable parameters that the job printed"
-    solutions = [
-        (count // size, targets)
-        for targets in ((stated_targets,) if has_targets else _COMMON_LORA_TARGETS)
-        if count % (size := shape.layers * sum(widths[name] for name in targets)) == 0
-    ]
+    candidate_targets = (stated_targets,) if has_targets else _COMMON_LORA_TARGETS
+    solutions = []
+    for targets in candidate_targets:
+        parameters_per_rank = shape.layers * sum(widths[name] for name in targets)
+        if count % parameters_per_rank == 0:
+            solutions.append((count // parameters_per_rank, targets))
     if solutions:
         # Prefer a rank that is a power of two, as most are.
         rank, targets = min(solutions, key=lambda pair: pair[0].bit_count() > 1)
-        (builder.set if has_targets else builder.guess)("model.adapter_rank", rank, remark)
+        if has_targets:
+            builder.set("model.adapter_rank", rank, remark)
+        else:
+            builder.guess("model.adapter_rank", rank, remark)
         builder.guess("model.adapter_matrices", list(targets), remark)
         values["use_lora"] = True
     else:

@@ -185,9 +185,10 @@ def _read_ddp(
 def find_deepspeed_config(settings: TrackedSettings, files: JobFiles) -> InputFile | None:
     """Return the job's DeepSpeed config, from a file or inline."""
     values = [settings.get_raw(name) for name in DEEPSPEED_FILE_OPTIONS]
-    for value in () if files.printed.deepspeed else values:
-        if isinstance(value, Mapping):
-            return InputFile("deepspeed", Path("deepspeed"), "", value)
+    if not files.printed.deepspeed:
+        for value in values:
+            if isinstance(value, Mapping):
+                return InputFile("deepspeed", Path("deepspeed"), "", value)
     name = next((value for value in values if isinstance(value, str)), "")
     return files.add(name, "deepspeed")
 

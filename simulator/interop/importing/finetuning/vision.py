@@ -85,7 +85,7 @@ def read_vision(
     elif limit or is_tiled:
         limit = limit or encoder.max_tiles
         note = "the job's limit, with the thumbnail; the aspect ratio may give fewer"
-        builder.set(_TILES, limit + (limit > 1), note)
+        builder.set(_TILES, limit + 1 if limit > 1 else limit, note)
     num_images = builder.get_int(_IMAGES)
     pixels = builder.get_int(_PIXELS, encoder.default_pixels)
     num_tokens = VisionInput(encoder, num_images, pixels, builder.get_int(_TILES, 0)).tokens

@@ -33,7 +33,7 @@ def merge_values(files: JobFiles, launch: LaunchCommand | None) -> dict[str, Any
     """Return a job's config, overridden by its command line."""
     config = files.get("fine-tuning")
     overrides = launch.overrides | launch.options.consume_unread() if launch else {}
-    return {**(config.content if config else {}), **overrides}
+    return {**config.content, **overrides} if config else overrides
 
 
 def split_values(values: Mapping[str, Any]) -> tuple[TrackedSettings, CommandOptions]:

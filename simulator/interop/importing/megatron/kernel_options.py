@@ -21,21 +21,22 @@ _OLD_DEFAULTS = {"training.grouped_gemm": "loop", "training.moe_dispatcher": "al
 
 def read_moe_software(options: CommandOptions, builder: PlanBuilder, *, is_legacy: bool) -> None:
     """Fill in how the experts, the router and the dispatcher of an MoE model run."""
+    # The flags are read before the early return, so a dense model does not report them as unread.
     has_loop = options.has(*MEGATRON_OPTIONS.accepted("training.grouped_gemm=loop"))
-    has_grouped_gemm, has_permute_fusion, has_router_fusion, is_balanced = (
-        options.has(MEGATRON_OPTIONS[key])
-        for key in (
-            *("training.grouped_gemm", "training.permute_fusion", "training.router_fusion"),
-            "parallelism.expert_imbalance=1",
-        )
-    )
+    has_grouped_gemm = options.has(MEGATRON_OPTIONS["training.grouped_gemm"])
+    has_permute_fusion = options.has(MEGATRON_OPTIONS["training.permute_fusion"])
+    has_router_fusion = options.has(MEGATRON_OPTIONS["training.router_fusion"])
+    is_balanced = options.has(MEGATRON_OPTIONS["parallelism.expert_imbalance=1"])
     dispatcher = _read_dispatcher(options, builder)
     has_ep = builder.get_int("parallelism.expert") > 1
     if not has_ep and not builder.has_experts():
         return
+
     capacity_factor = options.get_float(MEGATRON_OPTIONS["model.capacity_factor"])
     if capacity_factor and capacity_factor > 0:
         builder.set("model.capacity_factor", capacity_factor)
+    # Without a flag, old versions run a loop, and so does a job whose log lists all values.
+    # Otherwise the default depends on the release, and must be guessed.
     if has_loop or (not has_grouped_gemm and (is_legacy or options.has_defaults)):
         builder.set("training.grouped_gemm", "loop", "the experts run one after another")
     elif not has_grouped_gemm:
@@ -45,6 +46,8 @@ def read_moe_software(options: CommandOptions, builder: PlanBuilder, *, is_legac
     builder.set("training.router_fusion", has_router_fusion or None)
     if is_balanced and has_ep:
         builder.set("parallelism.expert_imbalance", 1.0, "balance is forced")
+
+    # The dispatcher matters only if tokens move between ranks.
     if has_ep or builder.get_int("parallelism.tensor") > 1:
         builder.set("training.moe_dispatcher", dispatcher)
         if not is_legacy:

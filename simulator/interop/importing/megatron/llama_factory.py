@@ -53,11 +53,10 @@ def read_llama_factory_on_megatron(
     stated = merge_values(files, launch)
     defaults = LLAMA_FACTORY.finetuning
     is_bridge = _is_set(_BRIDGE_VARIABLE, launch) or bool(_BRIDGE_OPTIONS & stated.keys())
-    values: dict[str, Any] = {
-        "micro_batch_size": defaults.micro_batch_size,
-        **(_BRIDGE_DEFAULTS if is_bridge else {}),
-        **{_RENAMED_OPTIONS.get(name, name): value for name, value in stated.items()},
-    }
+    values: dict[str, Any] = {"micro_batch_size": defaults.micro_batch_size}
+    if is_bridge:
+        values |= _BRIDGE_DEFAULTS
+    values |= {_RENAMED_OPTIONS.get(name, name): value for name, value in stated.items()}
     if is_bridge:
         values["lora_target"] = "all"  # it ignores other targets
     if values.get("mixed_precision") == "bf16_mixed":

@@ -54,6 +54,7 @@ def read_megatron_swift(
     files: JobFiles, launch: LaunchCommand | None, builder: PlanBuilder
 ) -> None:
     """Fill in a plan from a `megatron sft`, `megatron pt` or `megatron rlhf` job."""
+    # Collect the job's values, and split them into ms-swift's settings and Megatron-LM's options.
     stated_size = infer_launch_size(launch, builder) if launch else ClusterSize()
     values = {**MEGATRON_DEFAULTS, **merge_values(files, launch)}
     is_grpo = values.get("rlhf_type") == builder.values.get("training.objective", "grpo") == "grpo"
@@ -61,8 +62,12 @@ def read_megatron_swift(
         stated_size = _read_ray_groups(values, builder, is_grpo=is_grpo)
     _derive_options(values)
     variables = values.pop("ENV") if isinstance(values.get("ENV"), dict) else {}
-    translate_swift(values, {**variables, **(launch.environment if launch else {})})
+    if launch:
+        variables = {**variables, **launch.environment}
+    translate_swift(values, variables)
     settings, options = split_values(values)
+
+    # The model comes from a Hugging Face checkpoint, and the layout from Megatron-LM's options.
     grpo = ToolOptions(settings, SWIFT, builder)
     if is_grpo:
         settings.values.setdefault(SWIFT.option_names["vllm"], True)
@@ -77,7 +82,8 @@ def read_megatron_swift(
         remark = "RoPE is modelled as fused, but is slower without --apply_rope_fusion true"
         builder.guess("model.kernels", "engine", remark)
     read_variants(settings, launch, builder)
-    if is_grpo:
+
+    if is_grpo:  # the rollout needs the trainer's GPUs and batch, which are known by this point
         read_grpo_rollout(grpo, launch, has_global_batch=True)
     builder.set("training.tool", SWIFT.name)
     settings.report_unused(builder, report_unused_setting)

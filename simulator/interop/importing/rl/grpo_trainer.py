@@ -48,7 +48,9 @@ _IGNORED_OPTIONS = {
         "move_model_batches",
     ),
 }
-_NO_KL_TERM_SINCE, _COLOCATED_SINCE = (0, 19), (1,)  # TRL's defaults
+# The releases in which TRL's defaults changed.
+_NO_KL_TERM_SINCE = (0, 19)
+_COLOCATED_SINCE = (1,)
 
 
 def is_grpo_job(
@@ -99,6 +101,8 @@ def read_grpo_rollout(
     has_vllm = options.get_bool("vllm")
     group_key = "rollout.samples_per_prompt"
     group_size = options.get_count(group_key)
+
+    # Placing the generators can change the number of trainer ranks, and with it the global batch.
     old_dp_size = builder.dp_size
     _fit_guessed_gpus(group_size, builder)
     if has_vllm:
@@ -109,7 +113,10 @@ def read_grpo_rollout(
     num_ranks = max(_add_server_gpus(launch, builder) // builder.gpus_per_replica, 1)
     if num_ranks != old_dp_size and not has_global_batch:
         _rescale_batch(old_dp_size, num_ranks, builder)
-    update_size, micro_size = (max(builder.get_int(f"batch.{n}"), 1) for n in ("global", "micro"))
+
+    # An RL step is one generation batch. By default, it has the samples of one optimizer update.
+    update_size = max(builder.get_int("batch.global"), 1)
+    micro_size = max(builder.get_int("batch.micro"), 1)
     step_size = update_size if has_global_batch else micro_size * num_ranks
     num_samples = (
         options.get_int("samples_per_generation")
@@ -127,9 +134,12 @@ def read_grpo_rollout(
     _read_padding(options, num_samples // num_ranks)
     if options.get_bool("dynamic_sampling"):
         plan_keys.guess_oversampling(1.0, builder)
-    if num_steps := builder.get_int("run.steps", 0):
+    if num_steps := builder.get_int("run.steps", 0):  # the job counts updates, the plan RL steps
         builder.set("run.steps", max(num_steps * update_size // max(num_samples, update_size), 1))
     plan_keys.warn_about_passes(options)
+
+    # With one update per generation batch, the old log-probabilities are needed only to correct
+    # for vLLM's sampling.
     is_corrected = settings.get_bool("vllm_importance_sampling_correction") is not False
     if num_samples <= update_size and not (has_vllm and is_corrected):
         builder.warn("training is on-policy", plan_keys.REASON_NO_OLD_POLICY)
@@ -149,8 +159,10 @@ def _read_offload(options: ToolOptions) -> None:
     """Read what leaves the GPU between phases. The options only apply to a colocated vLLM."""
     builder = options.builder
     sleep = options.get_text("rollout.sleep")
-    moves_models = options.get_bool("rollout.offload=weights")
-    plan_keys.read_offload(options, *(["reference"] if moves_models else []))
+    if options.get_bool("rollout.offload=weights"):  # this option also moves the reference model
+        plan_keys.read_offload(options, "reference")
+    else:
+        plan_keys.read_offload(options)
     if builder.get_int("rollout.gpus", 0) or not options.get_bool("vllm"):
         builder.set("rollout.offload", [])
     elif sleep:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from pathlib import Path
 
 from rehearsal.simulator.interop.importing.job_files import FileKind, JobFiles
@@ -56,7 +57,10 @@ def read_rl_tool(
         read_openrlhf(files, launch, builder)
         return ("script",)
     if "training.objective" not in builder.user_keys:
-        for words in (list(command.unread_names()), *(launch.script_commands if launch else ())):
+        commands: list[Sequence[str]] = [list(command.unread_names())]
+        if launch:
+            commands += launch.script_commands
+        for words in commands:
             refuse_named_tool(" ".join(words), Path(builder.source))
     return ()
 

@@ -44,9 +44,10 @@ _REPLACE_KEY = "_override_"
 
 def find_nemo_rl_config(files: JobFiles, launch: LaunchCommand | None) -> InputFile | None:
     """Return a job's NeMo-RL config. Without `--config`, the example scripts load their own."""
-    for word in launch.words if launch and not launch.configs else ():
-        if program := _PROGRAM.search(word):
-            files.add(f"examples/configs/{program[1]}_math_1B.yaml", "nemo-rl")
+    if launch and not launch.configs:
+        for word in launch.words:
+            if program := _PROGRAM.search(word):
+                files.add(f"examples/configs/{program[1]}_math_1B.yaml", "nemo-rl")
     return files.get("nemo-rl")
 
 

@@ -138,6 +138,8 @@ def _read_generators(
     generators.read_engine(options)
     if suffix := _QUANTIZED_SUFFIX.search(options.get_text("model.name")):
         builder.guess("rollout.quantization", suffix[1], "from the name of the checkpoint")
+
+    # The job states the GPUs per SGLang engine. That is its TP size, except with DP attention.
     engine_size = options.get_count("rollout.tensor")
     has_dp_attention = settings.get_bool("sglang_enable_dp_attention")
     if has_dp_attention:
@@ -145,6 +147,8 @@ def _read_generators(
         builder.set("rollout.tensor", tp_size, "of attention, which is data-parallel in an engine")
     if has_dp_attention or "rollout.expert" in builder.values:
         builder.set("rollout.expert", engine_size, "all GPUs of an engine share the experts")
+
+    # Colocated generators take turns with the trainer, and both offload unless told otherwise.
     gpus_per_node = settings.get_int("num_gpus_per_node") or 0
     if options.get_bool("colocate"):
         if (options.get_int("rollout.gpus") or prod(trainer)) != prod(trainer):
@@ -155,6 +159,8 @@ def _read_generators(
         if settings.get_bool("no_offload_train"):
             builder.set("rollout.offload", ["reference"])
         return
+
+    # On separate GPUs, the choice of program decides whether generation runs ahead of training.
     size = ClusterSize.from_gpu_count(options.get_count("rollout.gpus"), gpus_per_node)
     generators.set_separate_gpus(trainer, size, launch, builder)
     if launch is None:

@@ -90,7 +90,9 @@ def _read_command(
     config = files.get("verl")
     content: Mapping[str, Any] = config.content if config else {}
     values = dict(flatten_config({k: v for k, v in content.items() if k != "defaults"}))
-    names = [name, str(content.get("defaults")), *(options.programs if options else ())]
+    names = [name, str(content.get("defaults"))]
+    if options:
+        names += options.programs
     if launch:
         values |= launch.overrides
         for previous, word in pairwise(launch.words):
@@ -241,6 +243,8 @@ def _read_fsdp(options: ToolOptions, strategy: str) -> None:
     is_fsdp2 = "fsdp2" in {strategy, settings.get_text(f"{FSDP}strategy")}
     plan_keys.set_fsdp_trainer(2 if is_fsdp2 else 1, builder)
     _read_fsdp_precision(options)
+
+    # The layout. The Ulysses size may be set in the actor's table or in the engine's.
     names = VERL_OPTIONS.accepted("parallelism.context")
     if (sp_size := max(settings.get_int(name) or 1 for name in names)) > 1:
         builder.set("parallelism.context", sp_size)
@@ -250,6 +254,8 @@ def _read_fsdp(options: ToolOptions, strategy: str) -> None:
         builder.set("parallelism.shard", shard_size)
     if options.get_bool("parallelism.reshard") is False:
         builder.set("parallelism.reshard", False)
+
+    # Memory savings. Only FSDP2 has the offload policy, which also moves the optimizer step.
     if options.get_bool("training.offload_parameters") and is_fsdp2:
         builder.set("training.offload", True)
         builder.set("training.offload_parameters", True)
@@ -257,14 +263,18 @@ def _read_fsdp(options: ToolOptions, strategy: str) -> None:
         builder.set("training.offload_activations", True)
     key = "parallelism.recompute"
     options.set(key, "full" if options.get_bool(key) else "none")
+
     if options.get_float("entropy_coefficient"):
         is_compiled = options.get_bool("compiles_entropy")
         builder.set("training.entropy_bonus", "compiled" if is_compiled else "eager")
-    elif options.tool.get_default("entropy_coefficient"):
+    elif options.tool.get_default("entropy_coefficient"):  # old releases have a bonus by default
         builder.set("training.entropy_bonus", "none")
     _read_reduction(options)
-    is_reference_on_host = options.tool.backends[FSDP_LIBRARY].rl_defaults["rollout.offload"]
-    plan_keys.read_offload(options, *(["reference"] if is_reference_on_host else []))
+    # Most releases offload the reference model, whatever the job's options say.
+    if options.tool.backends[FSDP_LIBRARY].rl_defaults["rollout.offload"]:
+        plan_keys.read_offload(options, "reference")
+    else:
+        plan_keys.read_offload(options)
 
 
 def _read_fsdp_precision(options: ToolOptions) -> None:
@@ -303,8 +313,10 @@ def _read_megatron(options: ToolOptions) -> None:
         builder.guess(key, "none", remark)
     read_megatron_core(options.settings, MEGATRON_TABLES, MEGATRON_DEFAULTS, builder)
     follows_actor = not options.is_stated("rollout.offload=reference")
-    is_reference_on_host = follows_actor and options.get_bool("rollout.offload=weights")
-    plan_keys.read_offload(options, *(["reference"] if is_reference_on_host else []))
+    if follows_actor and options.get_bool("rollout.offload=weights"):
+        plan_keys.read_offload(options, "reference")
+    else:
+        plan_keys.read_offload(options)
 
 
 def _count_trainer_gpus(builder: PlanBuilder) -> int:

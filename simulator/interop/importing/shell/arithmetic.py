@@ -115,18 +115,20 @@ class _Expression:
     def _parse_assignment(self) -> int | None:
         if self.tokens[-1].isidentifier() and (match := _ASSIGNMENT.fullmatch(self.tokens[-2])):
             name = self.tokens.pop()
-            _ = self.tokens.pop()
+            self.tokens.pop()  # the assignment operator
             value = self._parse_assignment()
-            return self._store(
-                name, _apply(match[1], self._load(name), value) if match[1] else value
-            )
+            if operator_symbol := match[1]:  # as in `+=`
+                value = _apply(operator_symbol, self._load(name), value)
+            return self._store(name, value)
         condition = self._parse_binary(0)
         if not self._accept("?"):
             return condition
         if_true = self._parse_operand(self._parse_list, is_skipped=condition == 0)
         self._expect(":")
         if_false = self._parse_operand(self._parse_assignment, is_skipped=bool(condition))
-        return None if condition is None else if_true if condition else if_false
+        if condition is None:
+            return None
+        return if_true if condition else if_false
 
     def _parse_operand(self, parse: Callable[[], int | None], *, is_skipped: bool) -> int | None:
         was_skipping = self.is_skipping
@@ -140,7 +142,8 @@ class _Expression:
         while (level := _LEVEL_BY_OPERATOR.get(self.tokens[-1], -1)) >= min_level:
             symbol = self.tokens.pop()
             is_decided = (symbol == "&&" and value == 0) or (symbol == "||" and bool(value))
-            parse_right = partial(self._parse_binary, level + (symbol != "**"))
+            right_level = level if symbol == "**" else level + 1  # only `**` is right-associative
+            parse_right = partial(self._parse_binary, right_level)
             value = _apply(symbol, value, self._parse_operand(parse_right, is_skipped=is_decided))
         return value
 
@@ -183,7 +186,12 @@ class _Expression:
 
 def _parse_number(token: str) -> int | None:
     base, _, digits = token.rpartition("#")
-    default_base = 16 if digits[:2] == "0x" else 8 if digits[0] == "0" else 10
+    if digits[:2] == "0x":
+        default_base = 16
+    elif digits[0] == "0":
+        default_base = 8
+    else:
+        default_base = 10
     try:
         return _apply("+", 0, int(digits, int(base or default_base)))
     except ValueError:

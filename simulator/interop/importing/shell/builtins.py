@@ -34,8 +34,10 @@ def expand_assignment(assignment: re.Match[str], variables: ShellVariables) -> s
         return unknown_marker(f"${assignment['name']}")
     if raw.startswith("("):
         words = [token.text for token in tokenize(raw[1:-1]) if token.kind == "word"]
-        old_elements = old_value if isinstance(old_value, list) else [old_value] * bool(old_value)
-        return [*old_elements, *expand_words(words, variables)]
+        elements = expand_words(words, variables)
+        if isinstance(old_value, list):
+            return [*old_value, *elements]
+        return [old_value, *elements] if old_value else elements
     value = expand_text(raw, variables)
     return [*old_value, value] if isinstance(old_value, list) else old_value + value
 
@@ -62,16 +64,16 @@ def apply_builtin(raw_words: Sequence[str], scope: ShellScope, stdin: str | None
         _declare(command, operands, scope)
     elif command == "shift":
         count = expand_arithmetic("".join(operands[:1]) or "1", variables)
-        set_arguments(
-            variables, list(variables.get("@", []))[max(0, 1 if count is None else count) :]
-        )
+        num_shifted = 1 if count is None else max(0, count)
+        set_arguments(variables, list(variables.get("@", []))[num_shifted:])
     elif command == "let":
         for word in operands:
             expand_arithmetic(word.replace("'", ""), variables)
     elif command == "unset":
-        # An empty value is known, unlike that of a variable which the script never sets.
-        for name in () if "-f" in operands else expand_words(operands, variables):
-            scope.assign(name, "")
+        if "-f" not in operands:  # that option unsets functions
+            # An empty value is known, unlike that of a variable which the script never sets.
+            for name in expand_words(operands, variables):
+                scope.assign(name, "")
     elif command == "set":
         _set_options(operands, scope)
     else:

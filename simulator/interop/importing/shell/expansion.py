@@ -10,7 +10,9 @@ from typing import NamedTuple
 from rehearsal.simulator.interop.importing.shell.arithmetic import evaluate_arithmetic
 from rehearsal.simulator.interop.importing.shell.tokenizer import tokenize, word_part_end
 
-_UNKNOWN_START, _UNKNOWN_END = "\ue000", "\ue001"  # enclose a runtime-only value
+# These private-use characters enclose a value that is known only at run time.
+_UNKNOWN_START = "\ue000"
+_UNKNOWN_END = "\ue001"
 _UNKNOWN_SPACE = "\ue002"  # replaces its spaces, to prevent word splitting
 _UNKNOWN = re.compile(f"{_UNKNOWN_START}([^{_UNKNOWN_END}]*){_UNKNOWN_END}")
 _PARAMETER = re.compile(
@@ -261,9 +263,15 @@ def _expand_parameter(
             return [unknown_marker(source)]
         return [str(len(value) if isinstance(value, list) else len(value or ""))]
     if name in {"@", "*"}:
-        first = re.fullmatch(r":(\d{1,4})", modifier)
-        return value[max(0, int(first[1]) - 1) if first else 0 :] if isinstance(value, list) else []
-    values = value if isinstance(value, list) else [value] if value else []
+        offset = re.fullmatch(r":(\d{1,4})", modifier)  # `${@:2}` starts at the second argument
+        start = max(0, int(offset[1]) - 1) if offset else 0
+        return value[start:] if isinstance(value, list) else []
+    if isinstance(value, list):
+        values = value
+    elif value:
+        values = [value]
+    else:
+        values = []
     if match["index"] not in {None, "@", "*"} and isinstance(value, list):
         index = expand_arithmetic(match["index"], variables, depth)
         if index is None:

@@ -177,7 +177,8 @@ class _ShellInterpreter:
             start = self.position
             outer_operand = self.unknown_operand
             self.unknown_operand = ""
-            (self._parse_if if word == "if" else self._parse_case)(execute=execute)
+            parse = self._parse_if if word == "if" else self._parse_case
+            parse(execute=execute)
             body = self.script[start : self.position] if self.unknown_operand else ()
             self._warn_about_branch([body_token.text for body_token in body])
             self.unknown_operand = outer_operand
@@ -252,7 +253,8 @@ class _ShellInterpreter:
             self.parse_block({"done"}, execute=execute and succeeded == expected)
             if self._num_arguments() >= num_remaining:
                 return
-            self.position, num_remaining = start, self._num_arguments()
+            self.position = start
+            num_remaining = self._num_arguments()
 
     def _num_arguments(self) -> int:
         return len(self.trace.variables.get("@", ()))
@@ -417,12 +419,14 @@ class _ShellInterpreter:
 
     def _execute(self, raw_words: list[str], stdin: str | None) -> bool:
         is_negated = raw_words[0] == "!"
-        raw_words = raw_words[is_negated:]
+        if is_negated:
+            raw_words = raw_words[1:]
         assignments = []
         while raw_words and (
             (assignment := ASSIGNMENT.fullmatch(raw_words[0])) or raw_words[0] in _COMMAND_WRAPPERS
         ):
-            assignments += [assignment] if assignment else []
+            if assignment:
+                assignments.append(assignment)
             raw_words = raw_words[1:]
         if not raw_words:
             self._assign(assignments)

@@ -104,7 +104,10 @@ def _bracket_end(text: str, position: int) -> int:
         if char == "#" and text[position - 1] in " \t\n" and opening == "(":
             position = _line_end(text, position)
             continue
-        depth += (char == opening) - (char == closing)
+        if char == opening:
+            depth += 1
+        elif char == closing:
+            depth -= 1
         if not depth:
             return position + 1
         if char in "\\'`":
