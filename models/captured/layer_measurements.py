@@ -55,7 +55,5 @@ class LayerMeasurements:
         """Return the layer's peak memory in bytes on one GPU during the phase `kind`."""
         max_bytes = 0.0
         for size in self.peaks[kind]:
-            value = size.evaluate(shard)
-            # A branch-free max, so that the shard's fields may be arrays.
-            max_bytes = max_bytes + (value > max_bytes) * (value - max_bytes)
+            max_bytes = max(max_bytes, size.evaluate(shard))
         return max_bytes

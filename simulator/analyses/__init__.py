@@ -1,7 +1,7 @@
 """Analyses that run many predictions: search, scaling, comparison, convergence.
 
-Each command has a subpackage: `search`, `scaling`, `comparing`, `learning`, `exploring`, and
-`traces` for the comparison with a profiler trace. The modules at this level hold what several of
-them share, such as table columns (`point_columns`), limits (`limits`) and the range of a speedup
-(`ratio_range`). Start with `scaling.entry_point`, whose sweeps the search builds on.
+Each command has a subpackage: `search/`, `scaling/`, `comparing/`, `learning/`, `exploring/`, and
+`traces/` for the comparison with a profiler trace. The modules at this level hold what several of
+them share, such as table columns (`point_columns.py`), limits (`limits.py`) and the range of a
+speedup (`ratio_range.py`). Start with `scaling/entry_point.py`, whose sweeps the search builds on.
 """

@@ -6,9 +6,9 @@ usage or plan; 3 infeasible; 4 expectation failed; 5 missing optional dependency
 
 Every command imports its dependencies when it runs, so that `--help` stays fast.
 
-Start with `program`, the entry point, and `commands`, which lists the subcommands. Most of those
-have a module of their name; `predict` is the default. `options` and `command_io` hold what they
-share.
+Start with `program.py`, the entry point, and `commands.py`, which lists the subcommands. Most of
+those have a module of their name; `predict.py` is the default. `options.py` and `command_io.py`
+hold what they share.
 """
 
 import sys

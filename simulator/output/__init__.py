@@ -1,6 +1,6 @@
 """Presentation of a prediction: text reports, plots and the HTML page.
 
-`reporting` writes text, `plot` draws figures, and `page` builds the HTML report. `table` and
-`table_report` are the tables and reports that sweeps, searches and comparisons share. Start with
-`reporting.report`.
+`reporting/` writes text, `plot/` draws figures, and `page/` builds the HTML report. `table.py` and
+`table_report.py` are the tables and reports that sweeps, searches and comparisons share. Start with
+`reporting/report.py`.
 """

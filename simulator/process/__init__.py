@@ -1,6 +1,6 @@
 """Process-level helpers: progress, atomic writes, child processes and GC control.
 
-The modules know nothing about training, and each can be read on its own. `progress` is the
-indicator of long commands, `resource_limits` rejects work that would take too much time or memory,
-and `atomic_write` saves output files.
+The modules know nothing about training, and each can be read on its own. `progress.py` is the
+indicator of long commands, `resource_limits.py` rejects work that would take too much time or
+memory, and `atomic_write.py` saves output files.
 """

@@ -1,8 +1,8 @@
 """Attribute the time and memory difference between two plans to their keys.
 
-Start with `attribution`, which predicts subsets of the changes and splits the difference with
-`shapley`. `comparison` is the result. `comparison_report` and `comparison_plot` present the figures
-in `comparison_data`.
+Start with `attribution.py`, which predicts subsets of the changes and splits the difference with
+`shapley.py`. `comparison.py` is the result. `comparison_report.py` and `comparison_plot.py` present
+the figures in `comparison_data.py`.
 """
 
 from rehearsal.simulator.analyses.comparing.attribution import compare

@@ -4,8 +4,8 @@ A simulated run records when workers read and update parameters. This package re
 on a small problem with real gradients. Each gradient is thus computed from the possibly stale
 parameters that its worker held at that time.
 
-Start with `learn`, and then `replay`. `problems` holds the training problems, and `schemes` the
-update rule of each synchronization scheme. `learning_result` is the result.
+Start with `learn.py`, and then `replay.py`. `problems/` holds the training problems, and `schemes/`
+the update rule of each synchronization scheme. `learning_result.py` is the result.
 """
 
 from rehearsal.simulator.analyses.learning.learn import learn

@@ -1,9 +1,9 @@
 """Scaling sweeps: predictions over ranges of plan keys, and the scaling limit.
 
-Start with `entry_point`. `sweep` predicts the points of one plan, `multi_plan_scaling` those of
-several, and `collective_sweep` those of collective benchmarks. `sweep_axes` arranges the points as
-a grid, from which `sweep_view` derives the table, the `conclusion` and the plot (`sweep_plot`).
-`thresholds` finds the values at which the answer changes.
+Start with `entry_point.py`. `sweep.py` predicts the points of one plan, `multi_plan_scaling.py`
+those of several, and `collective_sweep.py` those of collective benchmarks. `sweep_axes.py` arranges
+the points as a grid, from which `sweep_view.py` derives the table, the `conclusion.py` and the plot
+(`sweep_plot.py`). `thresholds/` finds the values at which the answer changes.
 """
 
 from rehearsal.simulator.analyses.scaling.collective_result import CollectiveScaling

@@ -1,12 +1,12 @@
 """Search for the best parallel layout of a model on a cluster.
 
-Start with `entry_point`, and then `layout_search`. For each node count, `space` defines the
-layouts, `layout_estimator` estimates them in closed form, and `candidate_queue` orders them by that
-estimate. `layout_optimizer` simulates only the most promising ones.
+Start with `entry_point.py`, and then `layout_search.py`. For each node count, `space.py` defines
+the layouts, `layout_estimator.py` estimates them in closed form, and `candidate_queue.py` orders
+them by that estimate. `layout_optimizer.py` simulates only the most promising ones.
 
-`hardware_search` repeats the search for several clusters, and `split_search` divides the GPUs of an
-RL job. `obstacles` explains a search that finds nothing. `search_result` is the result, and
-`report` its text.
+`hardware_search.py` repeats the search for several clusters, and `split_search.py` divides the GPUs
+of an RL job. `obstacles.py` explains a search that finds nothing. `search_result.py` is the result,
+and `report.py` its text.
 """
 
 from rehearsal.simulator.analyses.search.entry_point import search

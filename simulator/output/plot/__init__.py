@@ -4,8 +4,8 @@ Every function returns a matplotlib `Figure`. Given a path, it also saves the fi
 SVG with selectable text. The functions use neither pyplot nor global state, and the same result
 always gives the same bytes.
 
-Start with `style`, which all plots share. `breakdown`, `timeline`, `rollout_timeline` and
-`network_plot` each draw one kind of figure.
+Start with `style.py`, which all plots share. `breakdown.py`, `timeline.py`, `rollout_timeline.py`
+and `network_plot.py` each draw one kind of figure.
 """
 
 from rehearsal.simulator.output.plot.breakdown import plot_breakdown

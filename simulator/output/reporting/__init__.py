@@ -1,6 +1,7 @@
 """Text reports of results.
 
-Start with `report`, the report of a training step. `summary` writes its top part, and `explanation`
-the sections that `--explain` adds. Most other modules write one section or one kind of note.
-`labels`, `key_words`, `table_formatting` and `text_layout` hold the shared wording and layout.
+Start with `report.py`, the report of a training step. `summary.py` writes its top part, and
+`explanation.py` the sections that `--explain` adds. Most other modules write one section or one
+kind of note. `labels.py`, `key_words.py`, `table_formatting.py` and `text_layout.py` hold the
+shared wording and layout.
 """

@@ -1,5 +1,5 @@
 """Small training problems with real gradients.
 
-Start with `problem_protocol`, the interface that each problem implements. `registry` lists the
-problems by name.
+Start with `problem_protocol.py`, the interface that each problem implements. `registry.py` lists
+the problems by name.
 """

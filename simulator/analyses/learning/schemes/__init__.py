@@ -1,5 +1,5 @@
 """The parameter update rules of each synchronization scheme.
 
-Start with `algorithm_protocol`: a rule handles the events of a simulated run one by one. `registry`
-maps each scheme to its rule. `function` runs a scheme that the user wrote.
+Start with `algorithm_protocol.py`: a rule handles the events of a simulated run one by one.
+`registry.py` maps each scheme to its rule. `function.py` runs a scheme that the user wrote.
 """

@@ -1,6 +1,7 @@
 """Import fine-tuning jobs of Hugging Face Trainer, the tools built on it, and torchtune.
 
-Start with `importer`. `tool_detection` identifies the tool, and `job_settings` merges its settings
-under common names, which `axolotl`, `llama_factory`, `swift` and `torchtune` translate to. `model`,
-`adapters`, `kernels`, `sharding` and `vision` each read one part of the plan.
+Start with `importer.py`. `tool_detection.py` identifies the tool, and `job_settings.py` merges its
+settings under common names, which `axolotl.py`, `llama_factory.py`, `swift.py` and `torchtune.py`
+translate to. `model.py`, `adapters.py`, `kernels.py`, `sharding.py` and `vision.py` each read one
+part of the plan.
 """
