@@ -162,8 +162,8 @@ def compare_variants(num_ranks: int, repeats: int, simgrid_binary: Path | None) 
     print(f"ring of {num_ranks}: {num_messages:,} messages, median (least … most) of {repeats}")
     for name, seconds in cpu_times.items():
         line = f"  {name:22}{format_median_range([1e3 * elapsed for elapsed in seconds])} ms CPU"
-        if name in outcomes:
-            line += f"   {outcomes[name][1]:,} events" * (name != "SimGrid")
+        if name in outcomes and name != "SimGrid":
+            line += f"   {outcomes[name][1]:,} events"
         print(line)
     baselines = [name for name in ("SimGrid", "bare SimPy") if name in cpu_times]
     for baseline in baselines:

@@ -172,7 +172,9 @@ def format_row(row: Row) -> str:
         return names + row.get("reason", "")
     times = zip(row["predicted_s"], row["measured_s"], errors, strict=True)
     cells = "".join(f"{p:7.2f} s{m:7.2f} s{error:+8.1%}" for p, m, error in times)
-    return names + cells + "  ledger UNEQUAL" * (not row.get("ledger_equal", True))
+    if not row.get("ledger_equal", True):
+        cells += "  ledger UNEQUAL"
+    return names + cells
 
 
 def main() -> None:

@@ -107,9 +107,10 @@ def draw_job(rng: Random, layout: str) -> dict[str, Any]:
     parallelism = {"DDP": {"zero": 0}, "FSDP": {"zero": 3}, "TP": {"tensor": 2}}[layout]
     micro = rng.choice([1, 2, 4])
     num_microbatches = rng.choice([1, 1, 2])
+    dp_size = 1 if layout == "TP" else 2
     return {
         "model": model,
-        "batch": {"micro": micro, "global": micro * num_microbatches * (1 + (layout != "TP"))},
+        "batch": {"micro": micro, "global": micro * num_microbatches * dp_size},
         "parallelism": parallelism | {"recompute": rng.choice(["none", "none", "full"])},
         "training": {"library": "hf-ddp" if layout == "DDP" else "hf-fsdp", "precision": "fp32"},
         "cluster": {"devices_per_node": 2, "fabric": "loopback"},
@@ -265,8 +266,11 @@ def run_job(
 def print_job(index: int, sections: dict[str, Any], result: dict[str, Any]) -> None:
     """Print a job's measurements and errors."""
     model = sections["model"]
-    features = ", LoRA" * ("adapter_rank" in model)
-    features += ", checkpointing" * (sections["parallelism"]["recompute"] == "full")
+    features = ""
+    if "adapter_rank" in model:
+        features += ", LoRA"
+    if sections["parallelism"]["recompute"] == "full":
+        features += ", checkpointing"
     print(f"{index:2} {model['name']}, {model['layers']} layers{features} (load {result['load']})")
     for name, (truth, before, after) in result["quantities"].items():
         size = f"{truth / 1e6:8.1f} MB" if name == "peak tensors" else f"{1e3 * truth:8.1f} ms"
@@ -328,7 +332,8 @@ def main() -> None:
         layout, sections = jobs[index]
         if arguments.toy:
             sections["model"] |= {k: v for k, v in TOY_SIZES.items() if k in sections["model"]}
-        folder = root / f"seed-{arguments.seed}{'-toy' * arguments.toy}" / f"{index:02}"
+        suffix = "-toy" if arguments.toy else ""
+        folder = root / f"seed-{arguments.seed}{suffix}" / f"{index:02}"
         folder.mkdir(parents=True, exist_ok=True)
         if not (path := folder / "result.json").exists():
             if time.monotonic() > deadline:

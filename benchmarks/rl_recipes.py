@@ -53,7 +53,9 @@ def list_verl_recipes(checkout: Path) -> Iterator[Recipe]:
 def list_nemo_rl_recipes(checkout: Path) -> Iterator[Recipe]:
     """Yield the RL configs of the test suites, which run on H100 unless they are named GB200."""
     for suite in sorted(checkout.glob("tests/test_suites/*.txt")):
-        for name in RL_TEST.findall(suite.read_text()) if suite.stem != "disabled" else ():
+        if suite.stem == "disabled":
+            continue
+        for name in RL_TEST.findall(suite.read_text()):
             path = checkout / "examples/configs/recipes" / f"{name}.yaml"
             yield Recipe(path, "gb200" if "gb200" in suite.stem else "h100")
 

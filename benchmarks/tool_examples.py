@@ -89,7 +89,9 @@ def find_named_gpus(example: Example) -> tuple[int, str]:
 
 def list_unread_options(plan: Plan) -> Iterator[str]:
     """Yield the subject of each warning, except for questions that no option answers."""
-    for entry in plan.imported.dropped if plan.imported else ():
+    if not plan.imported:
+        return
+    for entry in plan.imported.dropped:
         names = OPTION_NAME.findall(entry.setting)
         if names or not entry.key:
             yield from names or [re.sub(r"\d+", "N", entry.setting)]

@@ -71,8 +71,12 @@ def compare(case: Case) -> Comparison:
         recorder = _record_step(case, folder, is_tiled=is_tiled)
         result = simulate(_build_plan(case, folder, is_tiled=is_tiled))
         flop = hardware_flop(result.job)
-    if is_tiled:  # the last token has no label: forward twice, backward, and the reference
-        num_gemms = 3 + (not case.has_lora) + (not case.is_precomputed)
+    if is_tiled:  # the last token has no label, so the output layer skips it
+        num_gemms = 3  # forward twice, and the input gradient
+        if not case.has_lora:
+            num_gemms += 1  # the weight gradient
+        if not case.is_precomputed:
+            num_gemms += 1  # the reference
         flop -= num_gemms * 2 * _PAIRS * 2 * _HIDDEN * _VOCABULARY
     return Comparison(flop, recorder.flop, result.memory.allocated, recorder.peak_bytes)
 

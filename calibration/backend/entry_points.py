@@ -232,7 +232,7 @@ def validate(  # noqa: PLR0913 - public API
         return _run_emulated(training_plans, over, options, keep)
     report: Any
     if is_fake:
-        report = _run_on_fake_tensors(training_plans, library=library)
+        report = _validate_without_gpus(training_plans, library=library)
     elif shrink:
         report = _run_shrunk(named_plans, options, device, profile)
     elif is_training:
@@ -264,7 +264,8 @@ def _build_options(**values: Any) -> RunOptions:
     return RunOptions(**values)
 
 
-def _run_on_fake_tensors(named_plans: list[tuple[str, Plan]], *, library: bool) -> Any:
+def _validate_without_gpus(named_plans: list[tuple[str, Plan]], *, library: bool) -> Any:
+    """Run plans on fake tensors, in their own library or in the backend."""
     if library:
         from rehearsal.calibration.backend.library_runs.validation import validate_plans
 

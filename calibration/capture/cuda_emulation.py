@@ -96,16 +96,17 @@ class CudaEmulationMode(TorchFunctionMode):
             torch.set_autocast_enabled("cpu", True)
 
     def _autocast_arguments(self, name: str, args: Any, kwargs: Any) -> tuple[Any, Any]:
-        dtypes = [getattr(arg, "dtype", arg) for arg in args]
+        # A tensor stands for its dtype here. Other arguments, such as a dtype, stay as they are.
+        arg_dtypes = [getattr(arg, "dtype", arg) for arg in args]
         if name in FP32_RESULT_OPS:
             has_dtype = kwargs.get("dtype") or any(isinstance(arg, torch.dtype) for arg in args)
-            if has_dtype or not args or dtypes[0] not in _HALF_DTYPES:
+            if has_dtype or not args or arg_dtypes[0] not in _HALF_DTYPES:
                 return args, kwargs
             return args, {**kwargs, "dtype": torch.float32}
         if name in LOWER_PRECISION_OPS:
             dtype = torch.get_autocast_dtype("cpu")
         elif name in FP32_OPS or (
-            name in PROMOTE_OPS and any(arg is torch.float32 for arg in dtypes)
+            name in PROMOTE_OPS and any(arg_dtype is torch.float32 for arg_dtype in arg_dtypes)
         ):
             dtype = torch.float32
         else:

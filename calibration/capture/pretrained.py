@@ -60,7 +60,13 @@ def load_pretrained(source: str, seq_len: int | None, trust_remote_code: bool) -
     recipe = _import_input_builders("transformers").Recipe(
         source, config_dict, seq_len, trust_remote_code
     )
-    build = recipe.build if recipe.length else lambda batch: recipe.build(batch, None)
+    if recipe.length:
+        return PretrainedModel(recipe.build, name, recipe.length, recipe.notes)
+
+    # A model without token inputs is built from the batch size alone.
+    def build(batch_size: int) -> Any:
+        return recipe.build(batch_size, None)
+
     return PretrainedModel(build, name, recipe.length, recipe.notes)
 
 

@@ -283,6 +283,8 @@ class _MachineCalibration:
         """Format the profile to store. That of the mock GPU holds nothing that it measured."""
         if not is_mock_device(self._machine.name):
             return self._format_profile(is_complete=is_complete)
+
+        # Only `_format_profile` adds the kernel sweeps. The machine's record holds the rest.
         nothing: dict[str, Any] = {
             "link_timings": (),
             "memory_overhead": 0.0,

@@ -147,6 +147,8 @@ class LinkCalibration:
         if self.gpu_name:
             cluster = describe_cluster(self.cluster)
         self._log(f"links: fitting {len(timings)} {last.backend} timings of {cluster}")
+
+        # The mock GPU's timings measure nothing, so their rates are not printed.
         log: LogFn = (lambda _: None) if is_mock_device(self.gpu_name) else self._log
         for line in format_measured_rates(timings):
             log(line)

@@ -46,7 +46,7 @@ _CPU_LINK_OVERRIDES = (
 )
 _ETHERNET_LINKS = ("ethernet-1", "ethernet-10", "ethernet-25")
 _SIGNIFICANT_DIGITS = 4
-_POOR_FIT_ERROR: Ratio = 0.25
+_LOSS_SCALE: Ratio = 0.25  # the soft L1 loss gives errors beyond this less weight
 _PLACEHOLDER_CPU = "xeon-8380"  # unlike a GPU, it selects algorithms as this machine will
 _GLOO_BOUNDS = {"efficiency": ["0.0000001", "1"], "hop": ["1 us", "1 s"]}
 
@@ -249,7 +249,7 @@ def _solve_gloo_link(
     config = {
         "base": "generic",
         "basis": "collectives between CPU processes",
-        "loss_scale": _POOR_FIT_ERROR,
+        "loss_scale": _LOSS_SCALE,
         "links": links,
         "bounds": {f"links.{link_name}.{name}": _GLOO_BOUNDS[name] for name in constants},
     }

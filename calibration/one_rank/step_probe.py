@@ -57,6 +57,8 @@ class StepProbe:
         def probed_step(optimizer: Optimizer, *args: Any, **kwargs: Any) -> Any:
             if self._is_in_step or not self._ends_step(optimizer):
                 return step(optimizer, *args, **kwargs)
+
+            # The observer takes two turns per step: after the passes, and after the optimizer.
             self._is_in_step = True
             self._advance_observer()
             result = step(optimizer, *args, **kwargs)

@@ -213,7 +213,7 @@ def amoebanet_d(num_layers: int, num_filters: int) -> Model:
     classifier = head.linear("fc", _NUM_CLASSES).loss().to_layer("classify")
     # Pop the last cell's skip connection, which nothing else consumes.
     layers.append(replace(classifier, num_skip_inputs=1))
-    return Model(f"amoebanet-d-{num_layers}-{num_filters}", tuple(layers), 1)
+    return Model(f"amoebanet-d-{num_layers}-{num_filters}", tuple(layers), tokens_per_sample=1)
 
 
 def _list_cells(num_normal: int) -> list[tuple[str, bool]]:

@@ -134,12 +134,15 @@ def language_model_config(config: HfConfig) -> HfConfig:
     # InternVL repeats only the hidden size at the top level.
     if text_config is None or {"hidden_size", "num_hidden_layers"} <= config.content.keys():
         return config
-    inherited_keys = ("model_type", "architectures")
-    tied = {_TIED_EMBEDDINGS_KEY: config.content.get(_TIED_EMBEDDINGS_KEY)}
-    tied_override = {key: value for key, value in tied.items() if value is not None}
-    inherited = {name: config.content.get(name) for name in inherited_keys}
+    inherited = {name: config.content.get(name) for name in ("model_type", "architectures")}
     defaults = {**inherited, **_OMITTED_TEXT_KEYS.get(text_config.get_str("model_type"), {})}
-    return text_config.with_defaults(defaults).with_values(tied_override)
+    text_config = text_config.with_defaults(defaults)
+
+    # The outer model owns the output layer, so its setting wins over the language model's.
+    is_tied = config.content.get(_TIED_EMBEDDINGS_KEY)
+    if is_tied is None:
+        return text_config
+    return text_config.with_values({_TIED_EMBEDDINGS_KEY: is_tied})
 
 
 def detect_model_type(config: HfConfig) -> str | None:

@@ -157,21 +157,21 @@ def calibrate(  # noqa: PLR0913, PLR0917 - one parameter per option
         raise click.UsageError("--links excludes --from-run, --from-nccl-tests and --refit")
     if refit and (runs or logs or changes):
         raise click.UsageError("--refit takes only --out and --json")
-    run_options = {
-        "--target": target,
-        "--trust-runs": trust_runs,
-        "--steps": steps,
-        "--json": as_json and not refit,
-    }
-    if not runs and (flag := next(filter(run_options.get, run_options), None)):
-        raise click.UsageError(f"{flag} requires --from-run")
+    if not runs:
+        for flag, value in (("--target", target), ("--trust-runs", trust_runs), ("--steps", steps)):
+            if value:
+                raise click.UsageError(f"{flag} requires --from-run")
+        if as_json and not refit:
+            raise click.UsageError("--json requires --from-run")
+
     # Imported by name, because `calibration` is a layer above `simulator`.
     commands = import_module("rehearsal.calibration.profile_commands")
     if runs or refit:
         from rehearsal.simulator.process.progress import Heartbeat
 
         out = out or refit or Path("site.toml")
-        check_output_paths([name for run in runs for name in run] + [target or ""], out)
+        run_files = [name for run in runs for name in run]
+        check_output_paths([*run_files, target or ""], out)
         measured_runs = [
             (load_training_plan(plan, changes, "calibrate"), measurement)
             for plan, measurement in runs
@@ -186,6 +186,7 @@ def calibrate(  # noqa: PLR0913, PLR0917 - one parameter per option
                 refit=refit,
             )
         print_report(calibration, as_json=as_json)
+        # The result contains the profile that it builds on, so that file needs no backup.
         base_profile = measured_runs[0][0].cluster.profile if runs else None
         with report_write(out):
             commands.save_with_backup(calibration, out, base_profile)

@@ -208,11 +208,14 @@ class _TrainingLoop:
         # The generators may run ahead of the trainer by the allowed staleness.
         self._submit_batches(range(self._max_staleness + 1))
         for step in range(num_steps):
+            # A batch is due when the weights have had as many updates as its step number.
             _, versions = yield self._finished_batches.get(
                 lambda batch: batch.step == self._version
             )
             staleness = Counter({step - version: count for version, count in versions.items()})
             self.staleness_by_step.append(staleness)
+
+            # Generators with in-flight updates plan ahead only up to the coming weight sync.
             self._pause_time = self.env.now + self._times.logprob + self._times.update
             yield self._run_phase("logprob", self._times.logprob)
             yield self._run_phase("update", self._times.update)

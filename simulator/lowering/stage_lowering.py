@@ -277,7 +277,10 @@ def lower_layer(
     parallelism = plan.parallelism
     settings = plan.layer_settings(layer)
     context_options = ContextParallelOptions(
-        settings.context_method, parallelism.context_balanced, plan.traits.uses_torch_cp
+        settings.context_method,
+        is_balanced=parallelism.context_balanced,
+        is_eager=plan.traits.uses_torch_cp,
+        exchanges_states=plan.traits.uses_torch_cp,
     )
     is_transformers_tp = plan.uses_transformers_tp
     has_fp32_stream = is_transformers_tp and plan.model.kernels == "huggingface-autocast"

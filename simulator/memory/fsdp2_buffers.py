@@ -90,9 +90,9 @@ def iter_fsdp2_buffers(
     sharding = plan.sharding
     assert sharding
     table_excess = _accumulated_table_excess(plan, sharding)
-    for action, group in groupby(
-        zip(segments, held_sizes, strict=True), lambda pair: pair[0].action
-    ):
+    sized_segments = zip(segments, held_sizes, strict=True)
+    for action, group in groupby(sized_segments, key=lambda pair: pair[0].action):
+        # The embedding's accumulated gradient exists only after the first micro-batch.
         excess = table_excess if action.microbatch > 0 else 0.0
         parts = [
             (segment, sharding.param_dtype_bytes * segment.gathered_params + held_bytes + excess)

@@ -119,10 +119,14 @@ def objective_bytes_by_stage(
         reference_plan, reference_stages = get_role_stages(plan, stages, "reference")
         is_shared = reference_shares_weights(plan.model, plan.training)
         for index, snapshot in enumerate(forward_only_peaks(reference_plan, reference_stages)):
-            # Shared weights use the policy's all-gather buffers.
-            # A single unit is held twice: as the all-gather's output, and copied out of it.
-            buffers = 2 * whole_reference_bytes(plan) or snapshot.buffers
-            reference_bytes[index] = snapshot.working + (0.0 if is_shared else buffers)
+            if is_shared:
+                buffers = 0.0  # shared weights use the policy's all-gather buffers
+            elif unit_bytes := whole_reference_bytes(plan):
+                # A single unit is held twice: as the all-gather's output, and copied out of it.
+                buffers = 2 * unit_bytes
+            else:
+                buffers = snapshot.buffers
+            reference_bytes[index] = snapshot.working + buffers
     head = stages[-1].stage.layers[-1]
     held_bytes, peak_bytes = objective_loss_bytes(head, plan.shard_spec, get_loss_setup(plan))
     reference_bytes[-1] = held_bytes + max(peak_bytes, reference_bytes[-1])

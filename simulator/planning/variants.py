@@ -120,7 +120,7 @@ def find_dependent_overrides(
     """Return what else changes in a plan with each changed key; None unsets a key.
 
     A changed key is itself unset only if the new scheme or topology does not have it. The new
-    values need not be valid.
+    values need not be valid. `is_correction` is as in `Variant`.
     """
     tables = dict(plan)
     by_cause = {}
@@ -141,6 +141,7 @@ def find_dependent_overrides(
             dependents |= overrides_for_zero_stage(plan.parallelism, value)
         if key == _BANDWIDTH_KEY:
             dependents |= find_kept_nics(plan, changes)
+        # The caller's own changes win, except of keys that the new scheme or topology lacks.
         by_cause[key] = {other: new for other, new in dependents.items() if other not in changes}
         by_cause[key] |= {
             other: None

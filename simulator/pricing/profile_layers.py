@@ -79,14 +79,21 @@ def build_layered_profile(
 ) -> Profile:
     """Return a plan's calibration profile with hardware, software and site constants.
 
-    `values` overrides calibration parameters, such as `site.compute`. The result is cached.
+    `values` overrides calibration parameters, such as `site.compute`, if the profile takes these
+    layers. A fixed profile ignores it: `scale_profile` changes such a one. The result is cached.
     """
     profile = select_profile(plan, device)
     own_values = _workload_values(plan, model, profile)
     if not uses_profile_layers(plan, model, device, profile):
-        keys = IdentityKey(profile), IdentityKey(device)
+        # A fixed profile has no software stack, but FSDP's calls still take host time.
         has_calls = _predicts_gpu_kernels(plan, device, profile) and plan.parallelism.zero > 1
-        return _compose_profile(*keys, None, *own_values.items(), has_library_calls=has_calls)
+        return _compose_profile(
+            IdentityKey(profile),
+            IdentityKey(device),
+            None,
+            *own_values.items(),
+            has_library_calls=has_calls,
+        )
     parallelism = plan.parallelism
     training = plan.training
     software_stack = _SoftwareStack(

@@ -265,6 +265,8 @@ class RailRouting:
         self, kind: int, endpoints: tuple[IntArray, IntArray], spine: IntArray, num_spines: int
     ) -> list[_LinkColumns]:
         """Return the links of routes of one kind, split over `num_spines` spines."""
+        # Host h has cable 2h to its server's fabric, and cable 2h + 1 to its leaf.
+        # Cable k is link 2k away from the host and link 2k + 1 towards it.
         sender, receiver = endpoints
         fabric_cables = [2 * endpoint for endpoint in endpoints]
         nic_cables = [2 * endpoint + 1 for endpoint in endpoints]
@@ -273,13 +275,20 @@ class RailRouting:
         uplinks = [self._uplink_cable(self._leaf(endpoint), spine) for endpoint in endpoints]
         if kind == _SPINE:
             return _up_and_down_links(nic_cables, 1.0) + _up_and_down_links(uplinks, 1 / num_spines)
+
         # A relay host is in one endpoint's server and on the other endpoint's rail.
         rail_shift = receiver % self.rails - sender % self.rails
-        sender_relay, receiver_relay = 2 * (sender + rail_shift), 2 * (receiver - rail_shift)
-        sender_relay_links = [2 * fabric_cables[0], 2 * sender_relay + 1, 2 * (sender_relay + 1)]
+        relays = (sender + rail_shift, receiver - rail_shift)
+        relay_fabric_cables = [2 * relay for relay in relays]
+        relay_nic_cables = [2 * relay + 1 for relay in relays]
+        sender_relay_links = [
+            2 * fabric_cables[0],
+            2 * relay_fabric_cables[0] + 1,
+            2 * relay_nic_cables[0],
+        ]
         receiver_relay_links = [
-            2 * (receiver_relay + 1) + 1,
-            2 * receiver_relay,
+            2 * relay_nic_cables[1] + 1,
+            2 * relay_fabric_cables[1],
             2 * fabric_cables[1] + 1,
         ]
         egress_link = 2 * nic_cables[0]
@@ -288,6 +297,9 @@ class RailRouting:
             return [(link, 1.0) for link in (*sender_relay_links, ingress_link)]
         if kind == _FABRIC_LAST:
             return [(link, 1.0) for link in (egress_link, *receiver_relay_links)]
+
+        # `_ALL_PATHS` splits evenly over the spines and the two relays. Each endpoint's NIC
+        # carries all of these paths but the one through the relay in its own server.
         traffic_fraction = 1 / (num_spines + 2)
         return [
             *((link, traffic_fraction) for link in sender_relay_links + receiver_relay_links),

@@ -69,12 +69,15 @@ def build_worker_or_server(
     local_groups = _create_local_groups(task, global_plan, groups)
     is_model_parallel = has_model_parallel_workers(global_plan)
     sync = global_plan.synchronization
+
     # As predicted on a topology, a worker's replicas each average one shard.
     has_replicas = task.all_reduce_specs and task.plan.world_size > 1
-    has_shards = (
-        is_model_parallel or sync.is_function or (has_replicas and sync.all_reduces_parameters)
-    )
-    worker_groups = _create_worker_groups(global_plan, groups) if has_shards else None
+    averages_shards = has_replicas and sync.all_reduces_parameters
+    worker_groups = None
+    if is_model_parallel or sync.is_function or averages_shards:
+        worker_groups = _create_worker_groups(global_plan, groups)
+
+    # Only Sandblaster divides a batch into portions.
     built_in_class = SandblasterReplica if "portions" in sync.spec.keys else AsyncWorker
     worker_class: Callable[..., AsyncWorker] = FunctionWorker if task.recording else built_in_class
     build_worker = partial(
@@ -104,14 +107,18 @@ def build_worker_or_server(
         return BucketServers(
             [build_server(task, global_plan, each, replication) for each in buckets]
         )
-    # To a client, each server's shard of each bucket is one more server.
-    peers = tuple(peer for bucket in buckets for peer in bucket.peers)
-    client = ParameterServerClient(connections._replace(peers=peers, sharding=sharding))
+
+    client: ParameterServerClient
     if worker_groups is not None:
         client = ModelParallelClient(connections, worker_groups.control, partition_links)
     elif control_group is not None:
         data_group = local_groups.group("data") if local_groups.has_group("data") else control_group
         client = MultiDeviceClient(connections, data_group, control_group)
+    else:
+        # Only a worker on one device pushes buckets. To its client, each server's shard of each
+        # bucket is one more server.
+        peers = tuple(peer for bucket in buckets for peer in bucket.peers)
+        client = ParameterServerClient(connections._replace(peers=peers, sharding=sharding))
     client.enable_compression(sync)
     return build_worker(task, global_plan, (groups, local_groups), client, control_group)
 

@@ -97,10 +97,8 @@ class OwnedParameters(list[nn.Parameter]):
         recv_tensors = [
             [unpadded_shard(tensor) for tensor in per_device] for per_device in self._recv_lists
         ]
-        recv_sizes, send_sizes = (
-            [sum(tensor.numel() for tensor in per_device) for per_device in tensor_lists]
-            for tensor_lists in (recv_tensors, send_tensors)
-        )
+        send_sizes = [sum(tensor.numel() for tensor in per_device) for per_device in send_tensors]
+        recv_sizes = [sum(tensor.numel() for tensor in per_device) for per_device in recv_tensors]
         send_buffer = torch.cat([self._empty, *chain(*send_tensors)])
         recv_buffer = self._empty.new_empty(sum(recv_sizes))
         dist.all_to_all_single(recv_buffer, send_buffer, recv_sizes, send_sizes, self._group)

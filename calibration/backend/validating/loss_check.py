@@ -134,14 +134,7 @@ def compare_losses(plan: ResolvedPlan, options: RunOptions, step_time: Seconds) 
         plan: A plan that has run with these options.
         step_time: Its measured step time [s].
     """
-    reasons = {
-        "--compute timed trains no model": options.compute == "timed",
-        "the dropout of a --module cannot be turned off": options.module is not None,
-        "it would take too long; use --shrink": (
-            _NUM_STEPS * plan.world_size * step_time > _MAX_SINGLE_PROCESS_TIME
-        ),
-    }
-    if reason := find_inexact_feature(plan) or next(filter(reasons.get, reasons), ""):
+    if reason := _find_skip_reason(plan, options, step_time):
         return LossComparison(skip_reason=reason)
     job = build_job(plan)
     ranks = PlanRanks(plan, options)
@@ -161,10 +154,25 @@ def compare_losses(plan: ResolvedPlan, options: RunOptions, step_time: Seconds) 
         return LossComparison(skip_reason="the model does not fit on one device; use --shrink")
     train_fn = partial(call_on_rank, "validating.single_process", "train_rank", task)
     losses_by_rank = ranks.run(train_fn, ranks.select_backend(job)) or []
-    losses = tuple(map(fmean, zip(*filter(None, losses_by_rank), strict=True)))
+    # Parameter servers and the ranks of earlier pipeline stages compute no loss.
+    reported_losses = [rank_losses for rank_losses in losses_by_rank if rank_losses]
+    losses = tuple(fmean(step_losses) for step_losses in zip(*reported_losses, strict=True))
     if ranks.launched_world is not None:
         losses = ranks.launched_world.all_gather(losses)[0]
     return LossComparison(losses, expected, _compute_tolerances(plan, expected))
+
+
+def _find_skip_reason(plan: ResolvedPlan, options: RunOptions, step_time: Seconds) -> str:
+    """Return why a single process cannot check the plan's losses, or "" if it can."""
+    if feature := find_inexact_feature(plan):
+        return feature
+    if options.compute == "timed":
+        return "--compute timed trains no model"
+    if options.module is not None:
+        return "the dropout of a --module cannot be turned off"
+    if _NUM_STEPS * plan.world_size * step_time > _MAX_SINGLE_PROCESS_TIME:
+        return "it would take too long; use --shrink"
+    return ""
 
 
 def _train_alone(job: Job, task: TrainingTask, world: LaunchedWorld | None) -> tuple[float, ...]:

@@ -1,7 +1,8 @@
 """Fit the constants of calibration profiles to measurements.
 
 Start with `joint.py`, which fits the software and site parameters that all GPUs share.
-`profile.py`, `kernels.py`, `convolutions.py` and `links.py` fit single profiles or their parts,
-`rl_software.py` fits RL, and `microbenchmarks/` fits kernel rates. `intervals.py`,
-`ratio_ranges.py` and `after_calibration.py` turn the remaining errors into intervals and scores.
+`microbenchmarks/` fits the kernel rates of all GPU architectures, and `rl_software.py` fits RL.
+`profile.py`, `kernels.py`, `convolutions.py` and `links.py` each fit one named profile or a part of
+it. `intervals.py`, `ratio_ranges.py` and `after_calibration.py` turn the remaining errors into
+intervals and scores.
 """

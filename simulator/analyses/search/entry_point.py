@@ -148,7 +148,7 @@ def search(  # noqa: PLR0913 - public API
     deadline = time.monotonic() + (budget or 0)
     over = add_variants(over, variants, plans=[search_input.plan])
     search_input = search_input._replace(plan=with_absolute_paths(search_input.plan))
-    options, fastest = _resolve_share(search_input, over, options)
+    options, fastest = _resolve_throughput_limit(search_input, over, options)
     series = SearchSeries() if _asks_for_node_count(search_input, over, options) else None
     prober = Prober(search_input, options, deadline, series)
     if over is not None:
@@ -187,7 +187,7 @@ def _asks_for_node_count(
     return len(options.nodes or ()) > 1
 
 
-def _resolve_share(
+def _resolve_throughput_limit(
     search_input: SearchInput, over: SweepValues | None, options: SearchOptions
 ) -> tuple[SearchOptions, SweepPoint | None]:
     """Replace a share of the best throughput by its value, and return the layout that has the best.

@@ -168,7 +168,11 @@ def _iter_placeholder_splits(
 
 
 def _iter_placeholder_changes(pinned_keys: set[str]) -> Iterator[dict[str, Any]]:
-    """Yield overrides that unset more and more layout keys, except those the user keeps."""
+    """Yield overrides that unset more and more layout keys, except those the user keeps.
+
+    Each is followed by a fallback that also splits the pipeline stages by time, in case the
+    plan's own split is invalid.
+    """
     memory_keys = [LAYOUT_KEYS[name] for name in ("zero", "recompute", "recompute_modules")]
     if LAYOUT_KEYS["recompute"] in pinned_keys:
         pinned_keys = pinned_keys | {LAYOUT_KEYS["recompute_modules"]}

@@ -78,16 +78,21 @@ class RankTrace:
         if not self.is_complete:
             return step
         messages = [(collective.kind, collective.interval) for collective in self.collectives]
+
+        # Each union adds one kind of activity to another union. That kind's time is what it adds.
         communication = IntervalUnion(interval for _, interval in messages)
         working = IntervalUnion([*self.compute, *communication])
         busy = IntervalUnion([*working, *self.device_copies, *self.host_copies])
+        with_loading = IntervalUnion([*busy, *self.loading])
+        with_updating = IntervalUnion([*busy, *self.updating])
+
+        # A device copy that already has a kernel class must not be counted a second time.
         classified = IntervalUnion(kernel.interval for kernel in self.kernels)
         attributed = IntervalUnion([*working, *classified])
         with_device_copies = IntervalUnion([*attributed, *self.device_copies])
         host_copy_time = sum(
             IntervalUnion([copy]).length_within(*window) for copy in self.host_copies
         )
-        with_loading = IntervalUnion([*busy, *self.loading])
 
         def gain(union: IntervalUnion, base: IntervalUnion) -> Seconds:
             return max(union.length_within(*window) - base.length_within(*window), 0.0) / num_steps
@@ -113,7 +118,7 @@ class RankTrace:
             copies_s=gain(busy, working),
             device_copies_s=gain(with_device_copies, attributed),
             input_wait_s=gain(with_loading, busy),
-            optimizer_wait_s=gain(IntervalUnion([*busy, *self.updating]), busy),
+            optimizer_wait_s=gain(with_updating, busy),
             host_copies_s=host_copy_time / num_steps,
             kernel_classes_s=sum_classes(self.kernels, classified),
             backward_classes_s=sum_classes((k for k in self.kernels if k.is_backward), classified),

@@ -111,7 +111,7 @@ def build_uniform_phase(round_: RoutedRound, bandwidth: FloatArray) -> FlowPhase
     if not (are_all_close(round_.size) and are_all_close(round_.latency)):
         return None
     time = _max_transfer_time(round_, bandwidth)
-    return _build_phase(round_, float(round_.latency[0]), time, time)
+    return _build_phase(round_, float(round_.latency[0]), transfer_time=time, min_time=time)
 
 
 def build_bandwidth_bound_phase(round_: RoutedRound, bandwidth: FloatArray) -> FlowPhase | None:

@@ -204,7 +204,11 @@ class ScalarSolver:
         self._start_uncontended(flow, uncontended_time, latency)
 
     def release(self, links: IntArray) -> list[Flow]:
-        """Remove and return the flows connected to `links`, with their remaining sizes."""
+        """Remove and return the running flows connected to `links`, with their remaining sizes.
+
+        A flow that has reserved one of their links but not started is not returned. It gives up
+        the link and is retried at its start time.
+        """
         connected_flow_set: dict[Flow, None] = {}
         pending_links = links.tolist()
         seen_links: set[int] = set()

@@ -126,11 +126,15 @@ def spread_ring_latency(
     >>> spread_ring_latency(ranks, np.roll(ranks, -1), np.array([0.0, 1.0, 0.0, 1.0]), 6)
     array([0.5, 0.5, 0.5, 0.5])
     """
+    # The first ring closes with the first send that returns to its first sender.
     ring_size = int((receiver == sender[0]).argmax()) + 1
     if len(sender) % ring_size:
         return latency
     if not np.array_equal(np.roll(sender.reshape(-1, ring_size), -1, 1).ravel(), receiver):
         return latency
+
+    # A block makes whole laps and then some extra hops, which can start anywhere in the ring.
+    # Differences of the running total over two laps give their latency for each start.
     hops = latency.reshape(-1, ring_size)
     num_laps, num_extra = divmod(num_steps, ring_size)
     totals = np.tile(hops, 2).cumsum(1)

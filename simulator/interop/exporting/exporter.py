@@ -226,7 +226,7 @@ def _find_lost_values(job: ExportJob, source: Plan) -> PlanValues:
     if budget and source.rollout and not any(map(source.is_written, _MICRO_BATCH_KEYS)):
         # The script has a token budget, not the micro-batch size that the job derived from it.
         changes |= dict.fromkeys(_MICRO_BATCH_KEYS) | {"batch.max_tokens": budget}
-    with suppress(PlanError):
+    with suppress(PlanError):  # if the changes make it invalid, compare the plan as exported
         plan = plan.replace(changes)
     return find_lost_on_import(plan, partial(_render, job), write_plan, file_name)
 

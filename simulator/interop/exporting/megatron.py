@@ -59,7 +59,10 @@ _EXPORTED_FIELDS = {
 
 
 def _format_key_option(key: str, *values: object) -> str:
-    """Format the Megatron-LM option that `MEGATRON_OPTIONS` lists under a key."""
+    """Format the Megatron-LM option that `MEGATRON_OPTIONS` lists under a key.
+
+    A flag that stands for one value of a plan key is listed under "key=value".
+    """
     return format_option(MEGATRON_OPTIONS[key], *values)
 
 
@@ -217,7 +220,7 @@ def render(job: ExportJob) -> str:
     parallelism = job.plan.parallelism
     is_bert = shape is not None and shape.family == "bert"
     job.add_note("Run it from a checkout of Megatron-LM 0.21, with your own learning rate.")
-    data_args = _list_data_options(job, is_bert=is_bert)
+    data_args = _list_data_options(job, is_bert=is_bert)  # first, so that its notes come first
     argument_groups = {
         "MODEL_ARGS": _model_options(job),
         "PARALLEL_ARGS": (
@@ -308,7 +311,9 @@ def _moe_dispatch_options(job: ExportJob) -> Iterator[str]:
     dispatcher = job.plan.moe_dispatcher
     if dispatcher in DEEPEP_DISPATCHERS and parallelism.expert > 1:
         yield _format_key_option("training.moe_dispatcher", "flex")
-        yield _format_key_option("parallelism.expert_neighbours", dispatcher)
+        # The backend's option is listed under the plan key that needs it: hierarchical dispatch.
+        backend_option = MEGATRON_OPTIONS["parallelism.expert_neighbours"]
+        yield format_option(backend_option, dispatcher)
         yield format_option("moe-router-dtype", "fp32")  # DeepEP sends fp32 probabilities
     else:
         kind = "allgather" if dispatcher == "allgather" else "alltoall"

@@ -144,7 +144,7 @@ def _model_settings(job: ExportJob) -> _Settings:
     # Transformers selects these kernels when it builds the model, by arguments of `from_config`.
     options = {"attn_implementation": trainer_arguments.attention_implementation(job)}
     if has_experts(job.model) and not (shape.modeling and shape.modeling.runs_all_experts):
-        # Liger replaces the experts with its Triton kernel.
+        # Transformers has no Triton experts. It builds PyTorch's, which Liger then replaces.
         grouped_gemm = resolve_grouped_gemm(plan.source).replace("triton", "torch")
         options["experts_implementation"] = trainer_arguments.EXPERTS_IMPLEMENTATIONS.get(
             grouped_gemm

@@ -65,7 +65,7 @@ SUPPORTED_KEYS = (
 )
 """Keys that this format expresses, in addition to the layout and `[rollout]`."""
 
-_PROGRAMS = {
+_EXPERIMENTAL_PROGRAMS = {
     "one_step_off": "verl.experimental.one_step_off_policy.main_ppo",
     "fully_async": "verl.experimental.fully_async_policy.fully_async_main",
 }
@@ -127,7 +127,7 @@ def render(job: ExportJob) -> str:
     if mode == "separate_async":
         # Without a hybrid engine, this trainer passes an invalid argument to `logger.info`.
         environment["VERL_LOGGING_LEVEL"] = "WARN"
-    program = f"python3 -m {_PROGRAMS.get(mode, _MAIN_PROGRAM)}"
+    program = f"python3 -m {_EXPERIMENTAL_PROGRAMS.get(mode, _MAIN_PROGRAM)}"
     return build_ray_script(job, program, arguments, environment, _format_model_path(job))
 
 
@@ -232,7 +232,7 @@ def _list_step(job: ExportJob, mode: str) -> Settings:
     yield "rollout.prompts", 0 if mode == "fully_async" else rollout.prompts
     yield "rollout.samples_per_prompt", rollout.samples_per_prompt
     yield "prompts_per_update", mini_batch
-    if training.objective == "ppo" and mode in _PROGRAMS:
+    if training.objective == "ppo" and mode in _EXPERIMENTAL_PROGRAMS:
         remedy = "colocate, or set rollout.in_flight_updates with a max_staleness above 0"
         job.reject("training.objective", f"verl's {mode} trainer cannot build a critic: {remedy}")
     if mode == "fully_async":
@@ -240,7 +240,7 @@ def _list_step(job: ExportJob, mode: str) -> Settings:
     else:
         yield "run.steps", job.train_steps
     if rollout.oversampling > 1:
-        if mode in _PROGRAMS:
+        if mode in _EXPERIMENTAL_PROGRAMS:
             job.reject("rollout.oversampling", f"verl's {mode} trainer has no dynamic sampling")
         yield "dynamic_sampling", True
 
@@ -287,14 +287,14 @@ def _list_placement(job: ExportJob, mode: str) -> Settings:
     if rollout.gpus:
         # Generators with their own GPUs get the weights over NCCL. The experimental trainers and
         # the V1 trainer read the size of that pool from different tables.
-        role = "rollout" if mode in _PROGRAMS else "standalone"
+        role = "rollout" if mode in _EXPERIMENTAL_PROGRAMS else "standalone"
         gpus_per_node = _count_generator_gpus_per_node(job)
         yield f"{role}_nodes", rollout.gpus // gpus_per_node
         yield f"{role}_gpus_per_node", gpus_per_node
         yield "actor_rollout_ref.hybrid_engine", False
         yield f"{ROLLOUT}checkpoint_engine.backend", "nccl"
 
-    if mode in _PROGRAMS:
+    if mode in _EXPERIMENTAL_PROGRAMS:
         # The trainer recomputes the old log-probabilities instead of reusing the generators'.
         yield "skips_old_policy", False
     else:
@@ -308,6 +308,7 @@ def _list_placement(job: ExportJob, mode: str) -> Settings:
     elif mode == "fully_async":
         yield "updates_per_sync", num_updates
         yield "rollout.max_staleness", rollout.max_staleness
+        # verl turns them on by default, but a plan that has them gets another mode.
         yield "rollout.in_flight_updates", False
     elif mode == "one_step_off":
         yield "hydra.searchpath", ["pkg://verl.trainer.config"]  # its own works only in a checkout

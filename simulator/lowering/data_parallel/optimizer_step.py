@@ -206,12 +206,14 @@ def _build_optimizer_items(
         return (MeasuredKernels("optimizer", plan.stage_times.optimizer),)
     training = plan.training
     params_by_zero_stage = count_params_by_zero_stage(rank_stages)
-    stage_chunks = (lowered.dense_chunks for lowered in rank_stages if lowered.dense_chunks)
-    # Dense layers that update after every chunk have already done so.
-    num_params = scheme.num_updated_params(params_by_zero_stage) - sum(
-        dense_chunks.num_params for dense_chunks in stage_chunks if dense_chunks.updates_per_chunk
-    )
-    items: list[SequenceItem] = [HostTask("step", "step")]
+    num_params = scheme.num_updated_params(params_by_zero_stage)
+    for lowered in rank_stages:
+        # Dense layers that update after every chunk have already done so.
+        if lowered.dense_chunks and lowered.dense_chunks.updates_per_chunk:
+            num_params -= lowered.dense_chunks.num_params
+
+    # The host's bookkeeping around a step takes time wherever the update runs.
+    items: list[SequenceItem] = [HostTask("step", kind="step")]
     if scheme.updates_on_devices and training.has_cpu_optimizer:
         items.append(build_cpu_optimizer_step(plan, num_params))
     if scheme.updates_on_devices and (gpu_fraction := 1 - training.cpu_update_fraction):

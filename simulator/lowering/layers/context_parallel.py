@@ -58,13 +58,14 @@ class ContextParallelOptions(NamedTuple):
 
     Fields:
         is_balanced: Whether each GPU has a chunk from both ends of the sequence.
-        is_eager: Whether eager PyTorch merges the ring steps, in fp32, and whether recurrent
-            layers exchange their states instead of their tokens.
+        is_eager: Whether eager PyTorch merges the ring steps, in fp32.
+        exchanges_states: Whether recurrent layers exchange their states instead of their tokens.
     """
 
     method: ContextMethod = "ring"
     is_balanced: bool = True
     is_eager: bool = False
+    exchanges_states: bool = False
 
 
 def cp_attention_forward(
@@ -119,7 +120,7 @@ def cp_scan_forward(
     scan: ChunkedScan, shard: ShardSpec, options: ContextParallelOptions
 ) -> list[SequenceItem]:
     """Return the forward kernel and messages of a context-parallel recurrent layer."""
-    if options.is_eager:
+    if options.exchanges_states:
         return [_state_all_gather(scan, shard, options), *scan.forward(_shorten_chain(shard))]
     *inputs, output = _scan_all_to_alls(scan, shard)
     return [*inputs, *scan.forward(shard), output]
@@ -129,7 +130,7 @@ def cp_scan_backward(
     scan: ChunkedScan, shard: ShardSpec, options: ContextParallelOptions
 ) -> list[SequenceItem]:
     """Return the backward kernel and messages of a context-parallel recurrent layer."""
-    if options.is_eager:
+    if options.exchanges_states:
         return [
             _state_all_gather(scan, shard, options),
             *scan.backward_input(_shorten_chain(shard)),

@@ -161,6 +161,7 @@ def tp_backward_input(
         return _column_backward_input(operator, shard, options)
     dgrad_kernels = operator.backward_input(shard)
     if isinstance(operator, Linear) and operator.is_gathered:
+        # Every TP rank holds this layer's whole input, so each needs the whole gradient.
         gather = _gather_columns(f"{operator.name} gradient", _input_bytes(operator, shard))
         return [*dgrad_kernels, *gather]
     is_frozen_table = isinstance(operator, Embedding) and operator.is_frozen

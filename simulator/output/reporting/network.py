@@ -73,6 +73,7 @@ def iter_network_lines(load: LinkLoad, time: Seconds) -> Iterator[str]:
         yield f"network: {router.num_endpoints:,} endpoints"
     orders = list(builder.ring_planner.orders.values())
     if orders:
+        # Each group of nodes has its own order. The first one serves as an example.
         yield f"  ring order of nodes: {_format_ring_order(orders[0])}"
     for link in load.busiest(time, 3):
         bytes_text = format_quantity(link.bytes, "B")

@@ -60,8 +60,9 @@ def format_workers(run: RunRecord) -> str:
     if num_idle := workers.num_workers - len(steps_per_second):
         lines.append(f"    idle workers             {num_idle}")
     worker_plan = run.resolved_memory_plan
-    sends_parameters = sync.spec.has_independent_workers and not (is_threaded or sync.payload)
-    if sends_parameters and worker_plan.param_dtype_bytes != run.resolved.grad_dtype_bytes:
+    # Threads send nothing, and `payload` states another dtype for the messages.
+    uses_param_dtype = sync.spec.has_independent_workers and not (is_threaded or sync.payload)
+    if uses_param_dtype and worker_plan.param_dtype_bytes != run.resolved.grad_dtype_bytes:
         # The bytes then differ from an all-reduce's for a reason other than the scheme.
         lines.append(
             f"    data types               parameters {worker_plan.param_precision},"

@@ -86,12 +86,15 @@ def _check_ulysses(parallelism: ParallelismSection, model: Model) -> Iterator[Pl
     num_heads = tp_sharded_dimensions(model).get("heads", 0)
     tp_size = parallelism.tensor
     cp_size = parallelism.context
-    if num_heads % tp_size == 0 and num_heads // tp_size % cp_size:
+    if num_heads % tp_size:
+        return  # the rule for tensor parallelism reports this
+    heads_per_tp_rank = num_heads // tp_size
+    if heads_per_tp_rank % cp_size:
         problem = (
             f"Ulysses splits attention heads, but {num_heads} heads are not divisible by"
             f" TP {tp_size} x CP {cp_size}"
         )
-        suggested_size = nearest_divisor(num_heads // tp_size, cp_size)
+        suggested_size = nearest_divisor(heads_per_tp_rank, cp_size)
         hint = f'try context = {suggested_size}, or context_method = "ring"'
         related_keys = ("parallelism.context_method", "parallelism.tensor")
         yield PlanIssue("parallelism.context", problem, hint, related_keys=related_keys)

@@ -25,9 +25,8 @@ def translate_axolotl(values: dict[str, Any]) -> None:
     values["plugins"] = [name for name in plugins if not _KNOWN_PLUGIN.match(name)]
     if values.get("fsdp") or any(name.startswith("fsdp_") for name in values):
         values.setdefault("fsdp_version", 1)
-    ep_size, shard_size = (
-        parse_int(values.get(f"{n}_size")) for n in ("expert_parallel", "dp_shard")
-    )
+    ep_size = parse_int(values.get("expert_parallel_size"))
+    shard_size = parse_int(values.get("dp_shard_size"))
     if ep_size and shard_size:  # the EP ranks are a separate axis of its mesh
         values["dp_shard_size"] = ep_size * shard_size
     if parse_bool(values.pop("reward_model", False)):
@@ -38,11 +37,13 @@ def translate_axolotl(values: dict[str, Any]) -> None:
         has_flash = "flash" in str(values.get("attn_implementation"))
         values["batch_flattening"] = has_flash or values.get("flash_attention", False)
     if (offload := str(values.get("activation_offloading", False)).lower()) != "false":
-        # With adapters, offloading replaces checkpointing.
+        # With adapters, offloading replaces checkpointing, unless it moves only the hidden states.
         values["gradient_checkpointing"] = offload == "hidden_states" or "adapter" not in values
     if "adapter" in values and parse_bool(values.get("trust_remote_code")):
-        values.setdefault("lora_mlp_kernel", False)  # so none of the LoRA kernels is automatic
+        # Axolotl enables no LoRA kernel by itself for remote code. Setting one has that effect.
+        values.setdefault("lora_mlp_kernel", False)
     if parse_bool(values.pop("pretrain_multipack_attn", True)) is False:
+        # Packed samples then attend to each other, as in TRL's strategy of this name.
         values["packing_strategy"] = "wrapped"
     for backend in ("scattermoe", "sonicmoe"):
         if parse_bool(values.pop(f"use_{backend}", False)):

@@ -112,6 +112,7 @@ def _read_pipeline(options: CommandOptions, builder: PlanBuilder) -> None:
     if num_virtual_stages and num_virtual_stages > 1:
         builder.set("parallelism.schedule", "interleaved")
         builder.set("parallelism.virtual_stages", num_virtual_stages)
+        # Megatron-LM overlaps the sends by default, and its option turns that off.
         if options.has(*MEGATRON_OPTIONS.accepted("parallelism.overlap_sends")):
             builder.set("parallelism.overlap_sends", False)
     first_rank_layers = options.get_int("decoder-first-pipeline-num-layers")
@@ -120,6 +121,7 @@ def _read_pipeline(options: CommandOptions, builder: PlanBuilder) -> None:
         end_layers = (first_rank_layers or 0, last_rank_layers or 0)
         names = "--decoder-first/last-pipeline-num-layers"
         set_end_stages(builder, num_layers, end_layers, names)
+    # In Megatron-DeepSpeed, the output layer at the other end is an embedding too.
     if "embedding" in (options.get_text("pp-partition-method") or ""):
         counts_embedding_and_loss = (True, True)
     partition_blocks(builder, num_layers, counts_embedding_and_loss)

@@ -73,12 +73,13 @@ def test_tp_shortens_a_long_sequence_less_than_packed_short_ones():
 
 
 def test_cp_shortens_the_chain_only_if_it_exchanges_states():
-    def count_chunks(is_eager):
-        options = ContextParallelOptions("ring", is_balanced=True, is_eager=is_eager)
+    def count_chunks(exchanges_states):
+        options = ContextParallelOptions("ring", exchanges_states=exchanges_states)
         items = cp_scan_forward(delta_rule(16, 32), ShardSpec(1 / 8, cp_size=8), options)
         return sum(getattr(item, "serial_chunks", 0) for item in items)
 
-    assert (count_chunks(is_eager=False), count_chunks(is_eager=True)) == (512, 64)
+    assert count_chunks(exchanges_states=False) == 512
+    assert count_chunks(exchanges_states=True) == 64
 
 
 def test_mamba_1_is_bound_by_the_elements_of_its_state():
