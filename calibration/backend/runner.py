@@ -369,7 +369,8 @@ def _run_training(plan: ResolvedPlan, options: RunOptions) -> RunMeasurement:
 
     # The ranks run and time whole periods of the scheme, so the step counts are rounded up.
     period = count_period_steps(plan, options.seed)
-    steps, warm_up = (-(-count // period) for count in (options.steps, options.warm_up))
+    steps = -(-options.steps // period)
+    warm_up = -(-options.warm_up // period)
     checkpoint = load_checkpoint(options.resume, plan) if options.resume else None
     num_periods = total_num_steps(warm_up, steps)
     num_steps = recording.bound_steps(num_periods) if recording else period * num_periods

@@ -382,7 +382,8 @@ def _check_peak(plan: ResolvedPlan, measurement: RunMeasurement, source: str) ->
     device = plan.built_cluster.device
     # The peak of a one-rank job is extrapolated, and may show that the plan does not fit.
     if peak and not measurement.is_one_rank and peak > _MAX_PEAK_EXCESS * device.memory:
-        peak_text, capacity = (format_memory(size) for size in (peak, device.memory))
+        peak_text = format_memory(peak)
+        capacity = format_memory(device.memory)
         problem = f"has a peak memory of {peak_text}, but {device.name} has {capacity}"
         hint = "give the peak of one GPU, and name the run's GPU in cluster.device"
         raise PlanError([PlanIssue("measurement", problem, hint)], source)

@@ -102,10 +102,8 @@ def _list_candidates(job: TimedJob, plan: ResolvedPlan) -> list[_Candidate]:
     if job.intervals:
         return [_Candidate(job.line_number, partial(_measure_from_intervals, job, plan))]
     history = [entry for _, entry in job.runtimes]
-    train_runtimes, eval_runtimes = (
-        [entry[name] for entry in history if name in entry]
-        for name in ("train_runtime", "eval_runtime")
-    )
+    train_runtimes = [entry["train_runtime"] for entry in history if "train_runtime" in entry]
+    eval_runtimes = [entry["eval_runtime"] for entry in history if "eval_runtime" in entry]
     return [
         _Candidate(bar.line_number, partial(_measure_bar, bar), bar.is_training or job.has_started)
         for bar in job.bars.find_training_bars(train_runtimes, eval_runtimes)
@@ -261,7 +259,8 @@ def _measure_bar(bar: ProgressBar) -> RunMeasurement:
         elapsed <= _STALL_FACTOR * typical_time * num_steps + 1 for num_steps, elapsed in spans
     ]
     clean_spans = [span for span, keep in zip(spans, is_clean, strict=True) if keep]
-    num_steps, elapsed = (sum(span[k] for span in clean_spans) for k in (0, 1))
+    num_steps = sum(span[0] for span in clean_spans)
+    elapsed = sum(span[1] for span in clean_spans)
     # Rounding errors cancel within a segment of clean steps, leaving at most 1 s.
     num_segments = sum(b and not a for a, b in pairwise([False, *is_clean]))
     if not num_steps:

@@ -89,9 +89,8 @@ def _describe_tensors(
 ) -> Iterator[str]:
     for number, run in enumerate(runs, start=1):
         if measured := run.allocated_bytes:
-            before, after = (
-                _predict(run, c).allocated for c in ({"transient_scale": 1}, constants)
-            )
+            before = _predict(run, {"transient_scale": 1}).allocated
+            after = _predict(run, constants).allocated
             text = "tensors of {} measured, {} predicted, {} after calibration".format(
                 *map(format_memory, (measured, before, after))
             )

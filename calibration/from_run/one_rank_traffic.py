@@ -59,7 +59,8 @@ def describe_differences(measured: Traffic, planned: Traffic) -> Iterator[str]:
         return
     total = sum(volume.bytes for volume in (*measured.values(), *planned.values())) / 2
     for op, group_size in sorted({*measured, *planned}):
-        actual, expected = (side.get((op, group_size), Volume()) for side in (measured, planned))
+        actual = measured.get((op, group_size), Volume())
+        expected = planned.get((op, group_size), Volume())
         calls_tolerance = max(_CALLS_TOLERANCE * expected.calls, _MIN_CALLS_DIFFERENCE)
         is_negligible = max(actual.bytes, expected.bytes) <= NEGLIGIBLE_SHARE * total
         has_other_calls = abs(actual.calls - expected.calls) > calls_tolerance and not is_negligible

@@ -83,10 +83,8 @@ def fit_log(
     fit_info = sections["fit"]
     if len(samples) >= _MIN_SAMPLES:
         half_fit_profile = with_links(profile, fit_all_links(samples[::2], profile))
-        errors, baseline_errors = (
-            np.abs(relative_errors(samples[1::2], candidate))
-            for candidate in (half_fit_profile, profile)
-        )
+        errors = np.abs(relative_errors(samples[1::2], half_fit_profile))
+        baseline_errors = np.abs(relative_errors(samples[1::2], profile))
         fit_info["held_out_median_error"] = round(float(np.median(errors)), _REPORT_DIGITS)
         fit_info["held_out_largest_error"] = round(float(errors.max()), _REPORT_DIGITS)
         report(

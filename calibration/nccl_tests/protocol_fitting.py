@@ -418,9 +418,8 @@ class _ProtocolFitter(NamedTuple):
         self, samples: Sequence[CollectiveSample], weights: FloatArray, initial: Sequence[LinkFit]
     ) -> list[LinkFit]:
         """Fit protocols by least squares on log(predicted / measured)."""
-        low, high = (
-            np.log(np.tile(bounds, len(initial))) for bounds in (_LOWER_BOUNDS, _UPPER_BOUNDS)
-        )
+        low = np.log(np.tile(_LOWER_BOUNDS, len(initial)))
+        high = np.log(np.tile(_UPPER_BOUNDS, len(initial)))
         values = np.ravel([(fit.efficiency, fit.start, fit.hop) for fit in initial])
         guess = np.log(np.clip(values, np.exp(low), np.exp(high))).clip(low, high)
 

@@ -53,10 +53,8 @@ def node_imbalance(
     gpu_imbalance: float, num_experts: int, ep_size: float, num_nodes: float
 ) -> float:
     """Return the load of the busiest node over the mean, given that of the busiest GPU."""
-    node_excess, gpu_excess = (
-        expected_imbalance(num_experts, num_groups, USUAL_LOAD_SPREAD) - 1
-        for num_groups in (num_nodes, ep_size)
-    )
+    node_excess = expected_imbalance(num_experts, num_nodes, USUAL_LOAD_SPREAD) - 1
+    gpu_excess = expected_imbalance(num_experts, ep_size, USUAL_LOAD_SPREAD) - 1
     return 1 + (gpu_imbalance - 1) * node_excess / gpu_excess
 
 

@@ -63,7 +63,8 @@ def build_learn_command(
     """
     if not winner.synchronization.spec.has_independent_workers or _find_unsupported_setting(winner):
         return None
-    before, after = (plan.model_dump(by_alias=True, exclude_unset=True) for plan in (base, winner))
+    before = base.model_dump(by_alias=True, exclude_unset=True)
+    after = winner.model_dump(by_alias=True, exclude_unset=True)
     changes = dict(origin.overrides) | {
         key: get_by_dotted_key(after, key)
         for key in plan_keys()

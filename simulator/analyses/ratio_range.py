@@ -252,7 +252,8 @@ def has_other_scheme(*plans: Plan | None) -> bool:
 
 def _find_site_slowdowns(baseline: SweepPoint, point: SweepPoint) -> dict[str, float]:
     """Return the log of how much each unknown of a site slows `point` against `baseline`."""
-    before, after = ((p.measures and p.measures.host_ratios) or () for p in (baseline, point))
+    before = (baseline.measures and baseline.measures.host_ratios) or ()
+    after = (point.measures and point.measures.host_ratios) or ()
     fabric = _get_fabric_slowdown(point) / _get_fabric_slowdown(baseline)
     return {
         "a shared fabric": log(max(1, fabric)),

@@ -243,7 +243,8 @@ def _iter_live_buckets(
     in_flight = 0.0
     for num_params, held_bytes, size in zip(reduced_params, held_sizes, sizes, strict=True):
         filling = sharding.grad_dtype_bytes * num_params
-        before, during = (min(held_bytes + in_flight + added, size) for added in (0.0, filling))
+        before = min(held_bytes + in_flight, size)
+        during = min(held_bytes + in_flight + filling, size)
         yield LiveBuffers(before, during, during)
         in_flight = filling or in_flight
 

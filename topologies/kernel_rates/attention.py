@@ -115,7 +115,8 @@ def kernel_coefficients(device: Device, kernel: str, rates: KernelRates) -> dict
         return fields
     if baseline := _BASELINE_BY_KERNEL.get(kernel):
         # FlashAttention 1 and 2 both gain a factor of 1.67 from the A100 to the H100.
-        here, there = (kernel_coefficients(gpu, baseline, rates) for gpu in (device, reference))
+        here = kernel_coefficients(device, baseline, rates)
+        there = kernel_coefficients(reference, baseline, rates)
         if here and there:
             return _scale_rates(fields, _training_efficiency(here) / _training_efficiency(there))
     if not fields["attention_sustained"] or not nearest_with_section("gemm", references, rates):

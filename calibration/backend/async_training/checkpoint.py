@@ -67,7 +67,8 @@ def load_checkpoint(path: Path, plan: ResolvedPlan) -> TrainingCheckpoint:
     try:
         with np.load(path, allow_pickle=False) as archive:
             arrays = dict(archive)
-        version, steps = (int(arrays.pop(name)) for name in (_FORMAT_KEY, _STEPS_KEY))
+        version = int(arrays.pop(_FORMAT_KEY))
+        steps = int(arrays.pop(_STEPS_KEY))
         states = _pop_optimizer_states(arrays)
     except OSError as error:
         raise UnrunnableError(f"--resume {path}: {error.strerror or error}") from None

@@ -39,7 +39,9 @@ def as_transport_group(group: dist.ProcessGroup) -> Iterator[None]:
 def make_rollback() -> Callable[[], None]:
     """Return a function that discards what the active `Recorder`, if any, records from now."""
     recorder = _active_recorder()
-    return recorder.make_rollback() if recorder is not None else lambda: None
+    if recorder is None:
+        return lambda: None
+    return recorder.make_rollback()
 
 
 def _active_recorder() -> Recorder | None:

@@ -263,7 +263,9 @@ class EmulatedNetwork:
 def _supervisor_argv() -> list[str]:
     """Return the supervisor's command line, without the final pidfd argument."""
     python_argv = [sys.executable, "-m", "rehearsal.calibration.backend.network.supervisor"]
-    unshare, ip, tc = map(find_command, ("unshare", "ip", "tc"))
+    unshare = find_command("unshare")
+    ip = find_command("ip")
+    tc = find_command("tc")
     return [unshare, *UNSHARE_FLAGS, *python_argv, ip, tc]
 
 

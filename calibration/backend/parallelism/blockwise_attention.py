@@ -77,10 +77,8 @@ class BlockwiseBackward:
         rows = tile.queries
         qkv = _prepare_qkv(queries, kv_block, tile)
         head_dim = queries.shape[-1]
-        output, grad_output = (
-            _pad_head_dim(tensor[:, :, rows], qkv[0].shape[-1])
-            for tensor in (self._output, self._grad_output)
-        )
+        output = _pad_head_dim(self._output[:, :, rows], qkv[0].shape[-1])
+        grad_output = _pad_head_dim(self._grad_output[:, :, rows], qkv[0].shape[-1])
         grads = get_device(queries.device).attention_backward(
             grad_output,
             qkv,

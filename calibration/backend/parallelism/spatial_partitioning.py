@@ -222,9 +222,8 @@ def _smooth_patch(halo: Halo, window_size: int, values: Tensor) -> Tensor:
     inside_mask = values.new_zeros((1, 1, *halo.extended_region.shape))
     inside_region = halo.extended_region.intersect(halo.full_region)
     inside_region.view(inside_mask, halo.extended_region).fill_(1)
-    sums, counts = (
-        functional.avg_pool2d(tensor, window_size, 1) for tensor in (halo(values), inside_mask)
-    )
+    sums = functional.avg_pool2d(halo(values), window_size, 1)
+    counts = functional.avg_pool2d(inside_mask, window_size, 1)
     return sums / counts
 
 

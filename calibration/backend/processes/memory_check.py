@@ -55,9 +55,9 @@ def check_ranks_fit(job: Job, device: DeviceName, budget: MemoryBudget) -> None:
     total_bytes = num_workers * rank_bytes + num_hosts * host_bytes
     if total_bytes <= budget.free_bytes:
         return
-    rank_text, total_text, free_text = (
-        format_quantity(size, "B") for size in (rank_bytes, total_bytes, budget.free_bytes)
-    )
+    rank_text = format_quantity(rank_bytes, "B")
+    total_text = format_quantity(total_bytes, "B")
+    free_text = format_quantity(budget.free_bytes, "B")
     location = "this machine" if device == "cpu" else "a GPU"
     raise Infeasible(
         f"{num_workers} ranks at {rank_text} each need {total_text} in total, but {location} has"

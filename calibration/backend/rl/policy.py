@@ -96,9 +96,8 @@ class Policy:
             response[:, _ADVANTAGE] = advantages[row]
             response[:, _SAMPLED] = torch.tensor(logprobs)
         positions = get_cp_token_indices(plan, "cpu")[groups.cp_rank]
-        inputs, targets = (
-            self._select_local_samples(tensor[:, positions]) for tensor in (inputs, targets)
-        )
+        inputs = self._select_local_samples(inputs[:, positions])
+        targets = self._select_local_samples(targets[:, positions])
         return inputs, targets
 
     def fill_logprobs(self, inputs: Tensor, targets: Tensor) -> None:

@@ -58,7 +58,9 @@ from rehearsal.topologies.units import BytesPerSecond, Ratio, Seconds, parse_qua
 TIMED_RUN = RunOptions(network="emulated", compute="timed", warm_up=1)
 
 _DEVICE_FILE = Path(__file__).with_name("timed_host.toml")
-_MIN_RATE, _USUAL_RATE, _MAX_RATE = (parse_quantity(f"{n} Mbit/s", "B/s") for n in (10, 20, 200))
+_MIN_RATE = parse_quantity("10 Mbit/s", "B/s")
+_USUAL_RATE = parse_quantity("20 Mbit/s", "B/s")
+_MAX_RATE = parse_quantity("200 Mbit/s", "B/s")
 # A layer is a gradient bucket. More buckets overlap better, but each message takes CPU time.
 _MAX_LAYERS = 8
 _LAYERS_OF_ALL_HOSTS = 24

@@ -168,16 +168,23 @@ def shrink_parallelism(plan: ResolvedPlan, full: HostLayout, small: HostLayout) 
         keys |= {"zero": parallelism.zero, "shard": num_shards}
     if small.pipeline > 1 and small.data > 1 and len(list_site_shares(plan)) > 1:
         axis = find_site_axis(plan, full)  # the reduced plan has the default rank order
-        keys |= {"site_axis": axis} if axis == "data" else {}
-    is_crossing = {
-        ("zero", "reshard", "reduce_each", "overlap_gather", "prefetch"): "zero" in keys,
-        ("schedule", "virtual_stages", "overlap_sends"): small.pipeline > 1,
-        ("sequence",): small.tensor > 1,
-        ("context_method",): small.context > 1,
-    }
-    kept = {name for names, is_kept in is_crossing.items() if is_kept for name in names}
+        if axis == "data":
+            keys["site_axis"] = axis
+
+    # Keep the options of each kind of parallelism that crosses hosts.
+    kept: set[str] = set()
+    if "zero" in keys:
+        kept |= {"zero", "reshard", "reduce_each", "overlap_gather", "prefetch"}
+    if small.pipeline > 1:
+        kept |= {"schedule", "virtual_stages", "overlap_sends"}
+    if small.tensor > 1:
+        kept.add("sequence")
+    if small.context > 1:
+        kept.add("context_method")
     keys |= parallelism.model_dump(include=kept, exclude_defaults=True)
-    return keys | ({"virtual_stages": 2} if "virtual_stages" in keys else {})
+    if "virtual_stages" in keys:
+        keys["virtual_stages"] = 2
+    return keys
 
 
 def measure_cables(

@@ -31,10 +31,8 @@ def get_local_batch(
     else:
         global_indices = _sample_indices(task, step)
         local_indices = split_batch(torch.tensor(global_indices), dp_size)[groups.dp_rank].tolist()
-        inputs, targets = (
-            torch.from_numpy(read(local_indices)).to(task.device)
-            for read in (task.samples.inputs, task.samples.targets)
-        )
+        inputs = torch.from_numpy(task.samples.inputs(local_indices)).to(task.device)
+        targets = torch.from_numpy(task.samples.targets(local_indices)).to(task.device)
         all_targets = torch.from_numpy(task.samples.targets(global_indices)).to(task.device)
     # Layers split by output feature over the replicas compute the loss on all their samples.
     if local_model.neuron_sharded_layers is not None:

@@ -120,9 +120,8 @@ def _build_full_model(task: TrainingTask, *, is_frozen: bool = False) -> StageMo
     """Build all layers in the plan's precisions, checkpointed as planned to save memory."""
     plan = task.plan
     training = task.plan.training
-    dtype, compute_dtype = (
-        TORCH_DTYPES[precision] for precision in (plan.param_precision, training.precision)
-    )
+    dtype = TORCH_DTYPES[plan.param_precision]
+    compute_dtype = TORCH_DTYPES[training.precision]
     full_module = build_module(plan.built_model, dtype=dtype, device=task.device, seed=task.seed)
     module = StageModule(full_module, range(len(full_module.layers)))
     for parameter in module.parameters():

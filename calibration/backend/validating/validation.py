@@ -50,10 +50,8 @@ def find_comm_mismatches(
     predicted: Iterable[CommTableRow], measured: Iterable[CommTableRow]
 ) -> CommMismatches:
     """Return the collectives whose predicted and measured bytes or call counts differ."""
-    predicted_rows, measured_rows = (
-        {(row.op, row.axis): row for row in comm_table if row.count}
-        for comm_table in (predicted, measured)
-    )
+    predicted_rows = {(row.op, row.axis): row for row in predicted if row.count}
+    measured_rows = {(row.op, row.axis): row for row in measured if row.count}
     row_pairs = (
         (predicted_rows.get(op_and_axis), measured_rows.get(op_and_axis))
         for op_and_axis in sorted({*predicted_rows, *measured_rows})

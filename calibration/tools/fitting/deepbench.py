@@ -75,9 +75,8 @@ def _build_convolution(row: CsvRow, alignment: int) -> Convolution:
     kernel_height, kernel_width = int(row["kernel_height"]), int(row["kernel_width"])
     stride = int(row["stride"])
     padding = int(row["padding"])
-    in_channels, out_channels = (
-        alignment * -(-int(row[name]) // alignment) for name in ("channels_in", "channels_out")
-    )
+    in_channels = alignment * -(-int(row["channels_in"]) // alignment)
+    out_channels = alignment * -(-int(row["channels_out"]) // alignment)
     return Convolution(
         row["id"],
         in_channels,

@@ -201,9 +201,9 @@ def read_fit_config(name: str, folder: Path = FITS_DIR) -> FitConfig:
 
 def _parse_fitted(name: str, entry: _FittedTable) -> FittedConstant:
     unit = constant_unit(name)
-    initial, low, high = (
-        parse_quantity(text, unit) for text in (entry.start, entry.low, entry.high)
-    )
+    initial = parse_quantity(entry.start, unit)
+    low = parse_quantity(entry.low, unit)
+    high = parse_quantity(entry.high, unit)
     return FittedConstant(name=name, initial=initial, low=low, high=high, reason=entry.why)
 
 

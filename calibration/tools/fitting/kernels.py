@@ -105,10 +105,9 @@ class KernelFitProblem:
         names = _group_constants(self.config)[kind]
         fit_kernels = [kernel for kernel in self.kernels if kernel.kind == kind and kernel.is_fit]
         measured = np.array([kernel.time for kernel in fit_kernels])
-        initial, low, high = (
-            np.log([float(self.config["fitted"][name][key]) for name in names])
-            for key in ("start", "low", "high")
-        )
+        initial = np.log([float(self.config["fitted"][name]["start"]) for name in names])
+        low = np.log([float(self.config["fitted"][name]["low"]) for name in names])
+        high = np.log([float(self.config["fitted"][name]["high"]) for name in names])
 
         solution = least_squares(
             lambda log_values: np.log(
@@ -216,7 +215,9 @@ def measured_time(row: CsvRow, flop: Flop) -> Seconds:
 
 def parse_gemm_row(row: CsvRow, dtype_bytes: Bytes) -> tuple[tuple[KernelWork], Flop]:
     """Return a row's GEMM and the FLOP count that its reported rate assumes."""
-    m, n, k = (float(row[key]) for key in ("rows", "columns", "inner"))
+    m = float(row["rows"])
+    n = float(row["columns"])
+    k = float(row["inner"])
     batch = float(row.get("batch", "1"))
     kernel = gemm_kernel(
         row["id"], rows=m, columns=n, inner=k, batch=batch, dtype_bytes=dtype_bytes
@@ -229,9 +230,11 @@ def parse_gemm_row(row: CsvRow, dtype_bytes: Bytes) -> tuple[tuple[KernelWork], 
 
 def parse_attention_row(row: CsvRow) -> tuple[tuple[KernelWork, ...], Flop]:
     """Return a row's attention kernels and the FLOP that its reported rate assumes."""
-    num_heads, seq_len, key_dim, value_dim, num_kv_heads = (
-        int(row[key]) for key in ("heads", "tokens", "key_width", "value_width", "kv_heads")
-    )
+    num_heads = int(row["heads"])
+    seq_len = int(row["tokens"])
+    key_dim = int(row["key_width"])
+    value_dim = int(row["value_width"])
+    num_kv_heads = int(row["kv_heads"])
     causal = row.get("causal", "true") == "true"
     attention = FlashAttention(
         row["id"], num_heads, seq_len, key_dim, causal, value_dim, num_kv_heads

@@ -108,10 +108,8 @@ def diff_plans(first: ResolvedPlan, second: ResolvedPlan) -> dict[str, KeyChange
     are compared only if both plans have one.
     """
     ignored_sections = _METADATA_KEYS if first.run and second.run else {*_METADATA_KEYS, "run"}
-    first_explicit, second_explicit = (
-        plan.source.model_dump(by_alias=True, exclude_unset=True, exclude_none=True)
-        for plan in (first, second)
-    )
+    first_explicit = first.source.model_dump(by_alias=True, exclude_unset=True, exclude_none=True)
+    second_explicit = second.source.model_dump(by_alias=True, exclude_unset=True, exclude_none=True)
     effective_configs = [
         plan.source.model_dump(by_alias=True, exclude_none=True) for plan in (first, second)
     ]

@@ -228,11 +228,14 @@ def _conclude(comparison: ComparisonData, points: Sequence[SweepPoint]) -> list[
     differences = rank_differences(comparison)
     if not differences:
         return ["The plans do not differ in any key that affects the prediction."]
-    before, after = (format_seconds(m.step_time_s) for m in (comparison.before, comparison.after))
+    before = format_seconds(comparison.before.step_time_s)
+    after = format_seconds(comparison.after.step_time_s)
     step = f"The step stays at {before}."
     if before != after or comparison.first.batch.global_ != comparison.second.batch.global_:
         ratio = build_ratio_row(points)
-        speedup, low, high = (format_ratio(ratio[f"speedup{end}"]) for end in ("", "_low", "_high"))
+        speedup = format_ratio(ratio["speedup"])
+        low = format_ratio(ratio["speedup_low"])
+        high = format_ratio(ratio["speedup_high"])
         step = (
             f"The step goes from {before} to {after}, which gives {speedup} times the samples/s"
             f"{format_uncertainty(low, high)}{_describe_order(*points)}."

@@ -198,7 +198,8 @@ class Panel:
 
     def _update_inputs(self, plan: Plan) -> None:
         """Set every control to the value of `plan`, without predicting it again."""
-        values, originals = (read_values(p, self._controls) for p in (plan, self._original))
+        values = read_values(plan, self._controls)
+        originals = read_values(self._original, self._controls)
         self._is_updating = True
         try:
             for control in self._controls:

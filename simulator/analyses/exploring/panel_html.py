@@ -58,7 +58,8 @@ def _render_headline(label: str, current: Headline, baseline: Headline) -> str:
 def _render_facts(current: Figures, baseline: Figures) -> str:
     rows = []
     for label in {**baseline.facts, **current.facts}:
-        old, new = (figures.facts.get(label, "–") for figures in (baseline, current))
+        old = baseline.facts.get(label, "–")
+        new = current.facts.get(label, "–")
         cells = f'<td colspan="2">{escape(new)}</td>'
         if new != old:
             cells = f"<td><b>{escape(new)}</b></td><td>{escape(old)}</td>"

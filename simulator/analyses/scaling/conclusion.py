@@ -200,7 +200,8 @@ def _describe_scaling(grid: SweepGrid, findings: Sequence[Finding]) -> list[str]
         return []
     limit = find_final_limit([*line.values()])
     shown = limit or compare_device_counts(curve[0], curve[-1])
-    before, after = (_name_size(size, line, point) for point in (shown.before, shown.after))
+    before = _name_size(size, line, shown.before)
+    after = _name_size(size, line, shown.after)
     gain = f"{format_ratio(shown.gain)} times the throughput"
     ends = format_uncertainty(*map(format_ratio, shown.gain_range))
     dips = [step for step in size_increases(line.values()) if not step.is_efficient]
@@ -215,7 +216,8 @@ def _describe_scaling(grid: SweepGrid, findings: Sequence[Finding]) -> list[str]
         )
     elif dips:
         dip = min(dips, key=lambda step: step.gain_per_doubling)
-        start, end = (_name_size(size, line, point) for point in (dip.before, dip.after))
+        start = _name_size(size, line, dip.before)
+        end = _name_size(size, line, dip.after)
         sentence = (
             f"With {after} it has {gain} of {before}{ends}, although the step from {start} to"
             f" {end} gives only {format_ratio(dip.gain)} times."

@@ -91,10 +91,8 @@ class LayerCosts:
         block_times = np.diff(elapsed[start : end + 1])
         ticks_per_second = _TIME_RESOLUTION / block_times.mean()
         rounded = (block_times * ticks_per_second).round() / _TIME_RESOLUTION
-        embedding_time, head_time = (
-            round(float(time) * ticks_per_second) / _TIME_RESOLUTION
-            for time in (elapsed[start], elapsed[-1] - elapsed[end])
-        )
+        embedding_time = round(float(elapsed[start]) * ticks_per_second) / _TIME_RESOLUTION
+        head_time = round(float(elapsed[-1] - elapsed[end]) * ticks_per_second) / _TIME_RESOLUTION
         return embedding_time, tuple(rounded.tolist()), head_time
 
     @cached_property
@@ -202,10 +200,8 @@ def _add_reference_costs(
         expert_params = rows[:, CostColumn.EXPERT_PARAMETERS]
         extra[:, CostColumn.FROZEN_EXPERT_BYTES] = dtype_bytes * expert_params
     for role in ("embedding", "block", "head"):
-        own, other = (
-            np.array([layer.role == role for layer in each.built_model.layers])
-            for each in (plan, reference)
-        )
+        own = np.array([layer.role == role for layer in plan.built_model.layers])
+        other = np.array([layer.role == role for layer in reference.built_model.layers])
         costs[own] += extra[other].sum(axis=0) / own.sum()
 
 

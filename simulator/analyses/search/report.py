@@ -145,7 +145,8 @@ def _is_risk_worthwhile(search: SearchData) -> bool:
     """Whether a layout near OOM beats every safe one even with allocator retries."""
     if not (search.risky and search.ranked):
         return bool(search.risky)
-    risky, safe = (_rate(search, points[0]) for points in (search.risky, search.ranked))
+    risky = _rate(search, search.risky[0])
+    safe = _rate(search, search.ranked[0])
     return _RETRY_SLOWDOWN * risky < safe
 
 

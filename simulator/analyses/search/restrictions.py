@@ -145,7 +145,8 @@ class RestrictionChecker:
         return restriction._replace(is_checked=True, better=best, gain=best_gain)
 
     def _measure_gain(self, before: SweepPoint, after: SweepPoint) -> Ratio:
-        old, new = (objective_sort_key(point, self._request)[0] for point in (before, after))
+        old = objective_sort_key(before, self._request)[0]
+        new = objective_sort_key(after, self._request)[0]
         return old / new - 1 if new else 0.0
 
     def _search_without(self, restriction: Restriction) -> SearchState:

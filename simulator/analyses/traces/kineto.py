@@ -138,9 +138,8 @@ def _split_gpu_work(work: Sequence[TraceEvent], window: StepWindow) -> _SplitWor
         if (kind := find_collective_kind(kernel)) is None:
             compute.append(kernel)
             continue
-        group, size = (
-            find_collective_argument(kernel, key) for key in ("Process Group Name", "Group size")
-        )
+        group = find_collective_argument(kernel, "Process Group Name")
+        size = find_collective_argument(kernel, "Group size")
         collectives.append(
             TracedCollective(
                 kind,

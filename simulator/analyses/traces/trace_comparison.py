@@ -162,7 +162,8 @@ class TraceComparison(Reported):
 
     @override
     def _build_report(self, *, explain: bool = False) -> TableReport:
-        measured, predicted = (format_seconds(self.rows[0][k]) for k in ("trace_s", "predicted_s"))
+        measured = format_seconds(self.rows[0]["trace_s"])
+        predicted = format_seconds(self.rows[0]["predicted_s"])
         conclusion = [f"A step takes {measured}, against {predicted} predicted."]
         guesses = describe_guesses(get_resolved_plan(self.prediction).source)
         notes = [f"{note[0].upper()}{note[1:]}." for note in self.notes if note not in guesses]

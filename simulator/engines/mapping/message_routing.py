@@ -152,10 +152,8 @@ class MessageRouter:
         total_latency = base_latency + latency * num_steps
         # Adjust the latencies so that they sum to the ideal-switch latency.
         if ideal_estimate and ideal_estimate.latency < total_latency * _TIME_TOLERANCE:
-            base_latency, latency = (
-                unscaled_latency * ideal_estimate.latency / total_latency
-                for unscaled_latency in (base_latency, latency)
-            )
+            base_latency = base_latency * ideal_estimate.latency / total_latency
+            latency = latency * ideal_estimate.latency / total_latency
         elif ideal_estimate and total_latency < ideal_estimate.latency * _TIME_TOLERANCE:
             base_latency += ideal_estimate.latency - total_latency
         if collective_algorithm.is_in_switch:  # its chunks stream to the switch and back

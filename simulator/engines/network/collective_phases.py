@@ -133,7 +133,8 @@ def build_bandwidth_bound_phase(round_: RoutedRound, bandwidth: FloatArray) -> F
     link_times = min_latency / round_.count + load.size / bandwidth[load.link]
     time_per_byte = (load.num_messages / bandwidth[load.link])[load_index]
     message_times = latency + np.repeat(round_.size, hops) * time_per_byte
-    low, high = (float(max(t.max(), round_.latency.max())) for t in (link_times, message_times))
+    low = float(max(link_times.max(), round_.latency.max()))
+    high = float(max(message_times.max(), round_.latency.max()))
     is_exact = high - low <= high * _TOLERANCE
     is_wide = len(round_.size) >= MIN_WIDE_MESSAGES
     if is_exact or (

@@ -195,7 +195,8 @@ def _read_preference_method(
 
 def _read_reference(settings: TrackedSettings, files: JobFiles, builder: PlanBuilder) -> None:
     is_precomputed = settings.get_bool(_PRECOMPUTE_OPTION)
-    is_free, is_copy = map(settings.get_bool, ("reference_free", "rl_adapter_ref_model"))
+    is_free = settings.get_bool("reference_free")
+    is_copy = settings.get_bool("rl_adapter_ref_model")
     name = settings.get_raw(*_REFERENCE_OPTIONS)
     if _REFERENCE in builder.values:
         return

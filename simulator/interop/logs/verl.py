@@ -90,7 +90,8 @@ class VerlLog(NamedTuple):
 
     def estimate_lengths(self, num_samples: int) -> dict[str, float]:
         """Return the keys of `[rollout]` that describe a typical step of `num_samples`."""
-        prompt, mean = (self.get_median(f"{name}_length/mean") for name in ("prompt", "response"))
+        prompt = self.get_median("prompt_length/mean")
+        mean = self.get_median("response_length/mean")
         means = {"prompt_length": prompt, "response_length": mean}
         lengths: dict[str, float] = {key: round(size) for key, size in means.items() if size >= 1}
         if (longest := self.get_median("response_length/max")) >= mean >= 1:

@@ -138,10 +138,8 @@ def make_hierarchical(
 
     `exchange_rounds` cover one GPU's shard, and `grad_bytes` all of its gradients.
     """
-    reduce_scatter, all_gather = (
-        Message("intra-node gradients", pattern, "shard", grad_bytes)
-        for pattern in ("reduce-scatter", "all-gather")
-    )
+    reduce_scatter = Message("intra-node gradients", "reduce-scatter", "shard", grad_bytes)
+    all_gather = Message("intra-node gradients", "all-gather", "shard", grad_bytes)
     *earlier_rounds, last_round = (
         CompressionRound(kernels, tuple(replace(message, axis="replicate") for message in messages))
         for kernels, messages in exchange_rounds

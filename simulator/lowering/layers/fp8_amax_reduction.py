@@ -38,8 +38,6 @@ def build_amax_all_reduces(
     )
     if not num_gemms:
         return (), ()
-    forward, backward = (
-        Message("scales", "all-reduce", group, _AMAX_BYTES * amaxes_per_gemm * num_gemms)
-        for amaxes_per_gemm in (_FORWARD_AMAXES, _BACKWARD_AMAXES)
-    )
+    forward = Message("scales", "all-reduce", group, _AMAX_BYTES * _FORWARD_AMAXES * num_gemms)
+    backward = Message("scales", "all-reduce", group, _AMAX_BYTES * _BACKWARD_AMAXES * num_gemms)
     return (forward,), (backward,)

@@ -132,9 +132,8 @@ def render_page(result: Prediction) -> str:
     """
     sensitivities, slider_grid, caveat = predict_variants(result)
     title = escape(result.plan.title or result.job.model.name)
-    style, script = (
-        (_ASSETS_DIR / f"page.{extension}").read_text("utf-8") for extension in ("css", "js")
-    )
+    style = (_ASSETS_DIR / "page.css").read_text("utf-8")
+    script = (_ASSETS_DIR / "page.js").read_text("utf-8")
     body = (
         report_sections.render_headline(result),
         report_sections.render_run_cost(result),

@@ -135,7 +135,8 @@ def rank_sensitivities(
         if point.measures is None:
             continue
         ((key, value),) = variant.changes.items()
-        before, after = map(_format_value, (get_plan_value(get_resolved_plan(result), key), value))
+        before = _format_value(get_plan_value(get_resolved_plan(result), key))
+        after = _format_value(value)
         if others := {k: v for k, v in point.settings.items() if k != key}:
             after += f", with {format_settings(others)}"
         time_change = result.samples_per_s / point.measures.samples_per_s - 1

@@ -144,5 +144,7 @@ def format_plot_title(result: Prediction) -> str:
 
 def contrasting_text_colour(colour: str) -> str:
     """Return dark or white, whichever is more legible on `colour` (#rrggbb)."""
-    red, green, blue = (int(colour[i : i + 2], 16) for i in (1, 3, 5))
+    red = int(colour[1:3], 16)
+    green = int(colour[3:5], 16)
+    blue = int(colour[5:7], 16)
     return TEXT_COLOUR if 0.299 * red + 0.587 * green + 0.114 * blue > 150 else "white"

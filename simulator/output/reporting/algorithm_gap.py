@@ -14,7 +14,8 @@ def describe_algorithm_gap(
     """Give both times; empty if one is unknown or they are close."""
     if not (library_time and fastest_time and is_large_gap(library_time / fastest_time)):
         return ""
-    library, fastest = (format_quantity(time, "s") for time in (library_time, fastest_time))
+    library = format_quantity(library_time, "s")
+    fastest = format_quantity(fastest_time, "s")
     return (
         f"{name_collective_library(cluster)}'s algorithms take {library}, and those that need your"
         f" own sends {fastest}"

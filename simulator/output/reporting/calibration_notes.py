@@ -43,7 +43,8 @@ def describe_peak(run: CalibratedRun, allocator_share: Ratio) -> PeakDescription
     fitted = run.fitted_bytes
     if not measured or not fitted:
         return None
-    measured_text, fitted_text = (format_memory(size) for size in (measured, fitted))
+    measured_text = format_memory(measured)
+    fitted_text = format_memory(fitted)
     text = f"{measured_text} measured, {fitted_text} after calibration"
     if abs(fitted / measured - 1) > _TOLERANCE:
         reason = "no plausible allocator share fits all runs"
@@ -128,7 +129,8 @@ def _iter_run_warnings(run: CalibratedRun, allocator_share: Ratio) -> Iterator[s
         yield f"peak memory {peak.text}"
     fitted_time = run.fitted_time_s or run.step_time_s
     if abs(fitted_time / run.step_time_s - 1) > _TOLERANCE and run.fault:
-        measured, fitted = (format_quantity(time, "s") for time in (run.step_time_s, fitted_time))
+        measured = format_quantity(run.step_time_s, "s")
+        fitted = format_quantity(fitted_time, "s")
         yield (
             f"{measured} measured, {fitted} after calibration, as predictions exclude the run's"
             f" suspected fault ({run.fault.replace('_', ' ')}); a second run would settle it"

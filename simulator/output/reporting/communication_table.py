@@ -90,9 +90,8 @@ def _format_cells(rows: Sequence[MessageStats]) -> tuple[str, ...]:
 
 def _sort_key(rows: Sequence[MessageStats]) -> tuple[bool, float, float, str]:
     """Sort by exposed time, rounded so that float noise does not reorder rows."""
-    exposed, uncontended = (
-        float(f"{time:.9g}") for time in (_exposed_time(rows), _uncontended_time(rows))
-    )
+    exposed = float(f"{_exposed_time(rows):.9g}")
+    uncontended = float(f"{_uncontended_time(rows):.9g}")
     return not _is_between_workers(rows), -exposed, -uncontended, rows[0].kind.name
 
 
@@ -141,7 +140,8 @@ def _format_size_range(sizes: Sequence[Bytes]) -> str:
     >>> [_format_size_range(s) for s in ([5.44e9, 5.65e9], [16384, 1e8], [4.0])]
     ['5.44-5.65 GB', '16.4 kB-100 MB', '4.00 B']
     """
-    low, high = (format_quantity(size, "B") for size in (min(sizes), max(sizes)))
+    low = format_quantity(min(sizes), "B")
+    high = format_quantity(max(sizes), "B")
     if low == high:
         return low
     number, unit = low.split()

@@ -301,7 +301,8 @@ def format_memory_fit(result: Prediction) -> str:
     if result.rollout and not result.rollout.generators.fits:
         return rollout_text.format_generator_oom(result.rollout)
     device = result.memory_device
-    peak, capacity = map(format_memory, (result.memory_peak_bytes, device.memory))
+    peak = format_memory(result.memory_peak_bytes)
+    capacity = format_memory(device.memory)
     text = f"{memory_verdict(result)}: peak {peak} of {capacity} per {device_noun(device)}"
     if result.memory_when.startswith(EVALUATION_PASS):
         text += f" in evaluation (batch size {result.plan.batch.evaluation})"

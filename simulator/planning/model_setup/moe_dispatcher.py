@@ -18,7 +18,9 @@ from rehearsal.topologies.moe_software import DEEPEP_DISPATCHERS
 
 def with_moe_dispatcher(sections: dict[str, Any]) -> dict[str, Any]:
     """With DeepEP, default `expert_neighbours` to the expert-parallel ranks per NVLink domain."""
-    training, parallelism, cluster = map(sections.get, ("training", "parallelism", "cluster"))
+    training = sections.get("training")
+    parallelism = sections.get("parallelism")
+    cluster = sections.get("cluster")
     if (
         not isinstance(training, TrainingSection)
         or not isinstance(parallelism, ParallelismSection)

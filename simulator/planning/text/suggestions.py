@@ -178,7 +178,8 @@ def correct_typo(name: str, candidates: Iterable[str]) -> str | None:
     closest = closest_name(name, candidates, _MIN_TYPO_SIMILARITY)
     if closest is None:
         return None
-    words, other_words = (set(re.split("[-.]", normalize_name(text))) for text in (name, closest))
+    words = set(re.split("[-.]", normalize_name(name)))
+    other_words = set(re.split("[-.]", normalize_name(closest)))
     extra = "".join(sorted(words - other_words))
     other_extra = "".join(sorted(other_words - words))
     is_typo = not extra or closest_name(extra, [other_extra], _MIN_TYPO_SIMILARITY)

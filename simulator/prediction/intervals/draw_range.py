@@ -51,6 +51,7 @@ def cover_draws_s(
 
 def describe_draws(time: Seconds, ratios: Sequence[Ratio]) -> str:
     """Describe the spread of a time over the draws; empty if there are no others."""
-    low, high = (format_quantity(pick([1, *ratios]) * time, "s") for pick in (min, max))
+    low = format_quantity(min([1, *ratios]) * time, "s")
+    high = format_quantity(max([1, *ratios]) * time, "s")
     spread = low if low == high else f"{low} … {high}"
     return f"{NUM_DRAWS} random draws take about {spread}" if ratios else ""

@@ -209,7 +209,8 @@ def step_interval(
     host_range = host_range or step_time_range(job.resolved)
     composed = compose_interval(interval, host_range=host_range, router_range=router_range)
     if slower := at_wire_rate(job.resolved):
-        slow, fast = (step_time_with_profile(each, job.profile) for each in (slower, job.resolved))
+        slow = step_time_with_profile(slower, job.profile)
+        fast = step_time_with_profile(job.resolved, job.profile)
         composed = add_spread(composed, (1.0, max(slow / fast, 1.0)))
     return replace(composed, widening=interval.widening)
 

@@ -25,5 +25,6 @@ class Staleness(NamedTuple):
         mean = sum(value * count for value, count in counts.items()) / total
         values = sorted(counts)
         cumulative = list(accumulate(counts[value] for value in values))
-        median, p99 = (values[bisect_left(cumulative, share * total)] for share in (0.5, 0.99))
+        median = values[bisect_left(cumulative, 0.5 * total)]
+        p99 = values[bisect_left(cumulative, 0.99 * total)]
         return cls(mean, float(median), float(p99), float(values[-1]))

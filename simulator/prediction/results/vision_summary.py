@@ -31,7 +31,8 @@ def summarize_vision(model: Model) -> VisionSummary | None:
     if model.vision is None:
         return None
     tower = Model("vision", tuple(layer for layer in model.layers if layer.is_vision), 1)
-    flop, total_flop = (each.forward_flop() + each.backward_flop() for each in (tower, model))
+    flop = tower.forward_flop() + tower.backward_flop()
+    total_flop = model.forward_flop() + model.backward_flop()
     trained_parts = {layer.part for layer in model.layer_counts if layer.parameters}
     return VisionSummary(
         model.vision.images,

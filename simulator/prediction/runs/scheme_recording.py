@@ -159,7 +159,9 @@ def _check_growth(program: SchemeProgram, rank: int, live: Sequence[int]) -> Non
     """Refuse a worker whose number of vectors, given by round, does not stop growing."""
     # The fewest vectors in a quarter of the rounds do not depend on cycles or chance.
     quarter = len(live) // 4
-    second, third, fourth = (min(live[n * quarter : (n + 1) * quarter]) for n in (1, 2, 3))
+    second = min(live[quarter : 2 * quarter])
+    third = min(live[2 * quarter : 3 * quarter])
+    fourth = min(live[3 * quarter : 4 * quarter])
     if second < third < fourth:
         problem = (
             f"the vectors of {program.function} grow until any GPU is out of memory:"

@@ -117,10 +117,9 @@ def share_server_links(
             pull_time = port_time(0, pulled.num_bytes)
             joint_time = port_time(pushed.num_bytes, pulled.num_bytes)
         else:
-            push_time, pull_time, joint_time = (
-                exchange.servers.link_slowdown * routed.busiest_link_time(sequences)
-                for sequences in ([push], [pull], [push, pull])
-            )
+            push_time = exchange.servers.link_slowdown * routed.busiest_link_time([push])
+            pull_time = exchange.servers.link_slowdown * routed.busiest_link_time([pull])
+            joint_time = exchange.servers.link_slowdown * routed.busiest_link_time([push, pull])
         longer, shorter = (push, pull) if push_time >= pull_time else (pull, push)
         if shorter_time := min(push_time, pull_time):
             copy_time = timings[pull].device_time - pull_time

@@ -274,7 +274,8 @@ def _estimate_period(
         return None
     period = (step.time - earlier.time) / num_rounds
     length = min(period, *(max(rank_rounds)[0] for rank_rounds in rounds))
-    count, earlier_count = (_count_microbatches(each.job) for each in (step, earlier))
+    count = _count_microbatches(step.job)
+    earlier_count = _count_microbatches(earlier.job)
     if step.times.network_time and earlier.times.network_time:
         is_steady = count - earlier_count >= _MIN_AVERAGED_MICROBATCHES
     else:

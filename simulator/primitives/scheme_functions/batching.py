@@ -169,7 +169,8 @@ class Batcher:
         """Group the new messages, and complete those that stay within the worker."""
         new = self._new
         self._new = []
-        receives, sends = ([each for each in new if each.kind == kind] for kind in ("recv", "send"))
+        receives = [each for each in new if each.kind == "recv"]
+        sends = [each for each in new if each.kind == "send"]
         own = [[each for each in side if each.peer == self.rank] for side in (receives, sends)]
         for receive, send in zip(*own, strict=False):
             assert send.value is not None

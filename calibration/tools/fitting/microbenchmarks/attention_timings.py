@@ -78,9 +78,10 @@ class AttentionTiming(NamedTuple):
 
 def attention_operator(row: CsvRow) -> FlashAttention:
     """Return the operator of a benchmark row, which is causal unless it says otherwise."""
-    heads, seq_len, key_dim, value_dim = (
-        int(row[key]) for key in ("heads", "tokens", "key_width", "value_width")
-    )
+    heads = int(row["heads"])
+    seq_len = int(row["tokens"])
+    key_dim = int(row["key_width"])
+    value_dim = int(row["value_width"])
     window = min(int(row.get("window", 0)) or seq_len, seq_len) / seq_len
     is_causal = row.get("causal", "true") == "true"
     return FlashAttention(

@@ -149,10 +149,8 @@ def _score_problem(
     problem: BenchmarkProblem, setup: ParamValues, other_sources: float, rates: KernelRates
 ) -> BenchmarkScore:
     other_devices = {name: sections for name, sections in rates.items() if name != problem.device}
-    profile, inherited = (
-        build_profile(problem.device, known_rates, **problem.profile_options)
-        for known_rates in (rates, other_devices)
-    )
+    profile = build_profile(problem.device, rates, **problem.profile_options)
+    inherited = build_profile(problem.device, other_devices, **problem.profile_options)
     held_out = problem.is_held_out
     fitted_ratios = problem.time_ratios(profile, setup)[held_out]
     return BenchmarkScore(

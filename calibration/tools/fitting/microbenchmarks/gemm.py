@@ -81,7 +81,9 @@ def iter_gemm_problems(folder: Path) -> Iterator[BenchmarkProblem]:
     )
     for (dtype, device_name), all_rows in rows_by_dtype_and_device.items():
         device_rows = _per_tensor_rows(all_rows) if dtype == "fp8" else all_rows
-        m, n, k = (column(device_rows, key) for key in ("rows", "columns", "inner"))
+        m = column(device_rows, "rows")
+        n = column(device_rows, "columns")
+        k = column(device_rows, "inner")
         section = dtype.replace("_", "-")
         kernel = _gemm_work(m, n, k, OPERAND_BYTES.get(section))
         problem = BenchmarkProblem(

@@ -190,7 +190,9 @@ def _iter_gemm_timings(folder: Path) -> Iterator[_Timing]:
         implementation = _find_implementation(row)
         if implementation is None or row["note"].startswith("doubtful"):
             continue
-        num_experts, columns, inner = (int(row[key]) for key in ("experts", "columns", "inner"))
+        num_experts = int(row["experts"])
+        columns = int(row["columns"])
+        inner = int(row["inner"])
         rows = num_experts * int(row["rows_per_expert"])
         experts = ExpertLinear("", rows, inner, columns, num_experts, 1, Split.NONE)
         kernels = _build_kernels([experts], row["direction"])

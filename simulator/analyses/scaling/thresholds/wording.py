@@ -277,7 +277,8 @@ def _describe_crossing(
     grid: SweepGrid, axis: SweepAxis, quantity: Quantity, finding: Finding
 ) -> str:
     *panels, curves = (other for other in grid.axes if other is not axis)
-    winner, rival = (grid.describe(each, [curves]) for each in (finding.position, finding.rival))
+    winner = grid.describe(finding.position, [curves])
+    rival = grid.describe(finding.rival, [curves])
     place = f"With {grid.describe(finding.position, panels)}, " if panels else ""
     better = "lower" if quantity.best == "lowest" else "higher"
     return (

@@ -176,6 +176,7 @@ def _build_shape_and_count(
 
 def _count_lora_parameters_per_rank(shape: TransformerShape) -> dict[str, int]:
     """Return the parameters that each unit of LoRA rank adds to each matrix."""
-    query, key = (shape.hidden + heads * shape.head_dim for heads in (shape.heads, shape.kv_heads))
+    query = shape.hidden + shape.heads * shape.head_dim
+    key = shape.hidden + shape.kv_heads * shape.head_dim
     mlp = dict.fromkeys(("gate_proj", "up_proj", "down_proj"), shape.hidden + shape.feed_forward)
     return {"q_proj": query, "o_proj": query, "k_proj": key, "v_proj": key, **mlp}

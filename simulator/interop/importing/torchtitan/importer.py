@@ -371,7 +371,8 @@ def _read_batch(
 def _count_expert_gpus(builder: PlanBuilder) -> int:
     """Return the number of GPUs that hold one copy of all experts."""
     etp_size = builder.get_int("parallelism.expert_tensor", builder.get_int("parallelism.tensor"))
-    ep_size, pp_size = (builder.get_int(f"parallelism.{axis}") for axis in ("expert", "pipeline"))
+    ep_size = builder.get_int("parallelism.expert")
+    pp_size = builder.get_int("parallelism.pipeline")
     return max(1, etp_size * ep_size * pp_size)
 
 

@@ -33,10 +33,12 @@ from rehearsal.simulator.planning.libraries.tool_record import Backend, RlTraits
 from rehearsal.simulator.planning.libraries.trainer_backends import FP32_MODEL_DEFAULTS
 from rehearsal.topologies.hardware import FULL_PRECISIONS
 
-DTENSOR, MEGATRON, GENERATION = (
-    f"policy.{name}." for name in ("dtensor_cfg", "megatron_cfg", "generation")
-)
-_VLLM, _SGLANG, _TRTLLM = (f"{GENERATION}{name}_cfg." for name in ("vllm", "sglang", "trtllm"))
+DTENSOR = "policy.dtensor_cfg."
+MEGATRON = "policy.megatron_cfg."
+GENERATION = "policy.generation."
+_VLLM = f"{GENERATION}vllm_cfg."
+_SGLANG = f"{GENERATION}sglang_cfg."
+_TRTLLM = f"{GENERATION}trtllm_cfg."
 
 
 def _in_each_algorithm(name: str) -> tuple[str, ...]:

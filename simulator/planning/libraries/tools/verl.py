@@ -41,11 +41,14 @@ from rehearsal.simulator.planning.libraries.trainer_backends import (
     default_to_padding,
 )
 
-ACTOR, MODEL, ROLLOUT = (f"actor_rollout_ref.{name}." for name in ("actor", "model", "rollout"))
+ACTOR = "actor_rollout_ref.actor."
+MODEL = "actor_rollout_ref.model."
+ROLLOUT = "actor_rollout_ref.rollout."
 FSDP = f"{ACTOR}fsdp_config."
 MEGATRON = f"{ACTOR}megatron."
 REFERENCE = "actor_rollout_ref.ref."
-TRANSFORMER, DDP = (f"{MEGATRON}override_{name}_config." for name in ("transformer", "ddp"))
+TRANSFORMER = f"{MEGATRON}override_transformer_config."
+DDP = f"{MEGATRON}override_ddp_config."
 OPTIMIZER = f"{ACTOR}optim.override_optimizer_config."
 MEGATRON_TABLES = (MEGATRON, TRANSFORMER, DDP, f"{ACTOR}optim.", OPTIMIZER)
 """The tables whose options are fields of Megatron-Core."""
