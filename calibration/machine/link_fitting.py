@@ -46,7 +46,7 @@ _CPU_LINK_OVERRIDES = (
 )
 _ETHERNET_LINKS = ("ethernet-1", "ethernet-10", "ethernet-25")
 _SIGNIFICANT_DIGITS = 4
-_LOSS_SCALE: Ratio = 0.25  # the soft L1 loss gives errors beyond this less weight
+_LOSS_SCALE: Ratio = 0.25  # larger residuals count linearly
 _PLACEHOLDER_CPU = "xeon-8380"  # unlike a GPU, it selects algorithms as this machine will
 _GLOO_BOUNDS = {"efficiency": ["0.0000001", "1"], "hop": ["1 us", "1 s"]}
 

@@ -33,8 +33,9 @@ from rehearsal.models.operators import Elementwise, Linear, Operator, Split
 from rehearsal.models.transformer_layers.transformer_shape import UNFUSED_BACKENDS, TransformerShape
 
 TILE_TOKENS = 4096
+"""The rows of the logits that a tiled head holds at once."""
 TILE_VOCABULARY = 32768
-"""The rows and columns of the logits that a tiled head holds at once."""
+"""The columns of such a tile."""
 _FP32_BYTES = 4.0
 
 EntropyBonus = Literal["none", "compiled", "eager"]

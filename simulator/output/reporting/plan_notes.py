@@ -257,9 +257,7 @@ def _is_ring_uncontended(plan: ResolvedPlan) -> bool:
 
     from rehearsal.simulator.planning.network.link_bandwidths import datasheet_bandwidths
     from rehearsal.simulator.planning.network.node_placement import place_nodes
-    from rehearsal.simulator.planning.network.routed_graph import (
-        build_routed_network,
-    )
+    from rehearsal.simulator.planning.network.routed_graph import build_routed_network
     from rehearsal.topologies.graphs.network import PartitionError
 
     cluster = plan.cluster

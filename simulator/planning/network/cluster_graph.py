@@ -10,13 +10,8 @@ from __future__ import annotations
 
 from functools import lru_cache
 
-from rehearsal.simulator.planning.network.inter_node_graph import (
-    RAIL_OPTIMIZED,
-    count_most_ports,
-)
-from rehearsal.simulator.planning.network.intra_node_graph import (
-    build_intra_node_graph,
-)
+from rehearsal.simulator.planning.network.inter_node_graph import RAIL_OPTIMIZED, count_most_ports
+from rehearsal.simulator.planning.network.intra_node_graph import build_intra_node_graph
 from rehearsal.simulator.planning.network.link_bandwidths import (
     LinkBandwidths,
     datasheet_bandwidths,
@@ -26,9 +21,7 @@ from rehearsal.simulator.planning.network.routed_graph import (
     NodePlacement,
     build_routed_network,
 )
-from rehearsal.simulator.planning.tables.cluster import (
-    ClusterSection,
-)
+from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.topologies.cluster_graph import ClusterGraph
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork
 

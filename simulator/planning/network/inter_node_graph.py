@@ -10,27 +10,18 @@ from typing import Any
 import numpy as np
 
 from rehearsal.simulator.planning.hardware.cluster_builder import build_cluster
-from rehearsal.simulator.planning.network.link_bandwidths import (
-    LinkBandwidths,
-    fabric_bandwidth,
-)
+from rehearsal.simulator.planning.network.link_bandwidths import LinkBandwidths, fabric_bandwidth
 from rehearsal.simulator.planning.network.topology_defaults import (
     resolve_topology_parameters,
     topology_family,
 )
-from rehearsal.simulator.planning.tables.cluster import (
-    ClusterSection,
-    NetworkSection,
-)
+from rehearsal.simulator.planning.tables.cluster import ClusterSection, NetworkSection
 from rehearsal.simulator.planning.tables.network_value_types import Cable, Endpoint
 from rehearsal.simulator.planning.tables.own_graphs import OwnGraph
 from rehearsal.simulator.planning.tables.value_types import format_value
 from rehearsal.topologies.graphs.network import GraphError, Network
 from rehearsal.topologies.graphs.network_file_loader import graph_to_network, read_edge_table
-from rehearsal.topologies.graphs.topology_registry import (
-    build_topology,
-    get_network_parameters,
-)
+from rehearsal.topologies.graphs.topology_registry import build_topology, get_network_parameters
 from rehearsal.topologies.units import BytesPerSecond, Seconds
 
 RAIL_OPTIMIZED = "rail-optimized"

@@ -17,16 +17,11 @@ from rehearsal.simulator.planning.network.link_bandwidths import (
     datasheet_bandwidths,
     fabric_bandwidth,
 )
-from rehearsal.simulator.planning.tables.cluster import (
-    ClusterSection,
-    NodeSection,
-)
+from rehearsal.simulator.planning.tables.cluster import ClusterSection, NodeSection
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.graphs.node_from_file import NodeBandwidths, build_node_from_topology
 from rehearsal.topologies.graphs.node_graph import NodeGraph
-from rehearsal.topologies.graphs.topology_registry import (
-    build_node,
-)
+from rehearsal.topologies.graphs.topology_registry import build_node
 from rehearsal.topologies.node_files.node_topology import connected_components
 from rehearsal.topologies.units import BytesPerSecond
 

@@ -18,8 +18,9 @@ from rehearsal.simulator.primitives.workload import Phase
 from rehearsal.topologies.units import Seconds
 
 SUMMARY_KEY = "rehearsalStep"
+"""The key under which an exported Chrome trace holds its `StepSummary`."""
 SUMMARY_FORMAT = 1
-"""The key under which an exported Chrome trace holds its `StepSummary`, and that entry's format."""
+"""The version of that entry's format."""
 
 PHASED_SUMMARY_FORMAT = 2
 """The format for RL. The summary is of one update, and `phased_step` has the whole step."""

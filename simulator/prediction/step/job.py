@@ -20,9 +20,7 @@ from rehearsal.simulator.prediction.step.op_timings import (
     estimate_timings,
     share_server_links,
 )
-from rehearsal.simulator.prediction.step.partitioning import (
-    schedule_plan,
-)
+from rehearsal.simulator.prediction.step.partitioning import schedule_plan
 from rehearsal.simulator.prediction.step.rank_classes import (
     find_rank_classes,
     split_sends_by_class,

@@ -13,9 +13,7 @@ from rehearsal.simulator.lowering.cache import get_lowered_stages
 from rehearsal.simulator.lowering.stage_balance import balance_stages
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage, lower_layer
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.prediction.step.cost_model_builder import (
-    build_cost_model,
-)
+from rehearsal.simulator.prediction.step.cost_model_builder import build_cost_model
 from rehearsal.simulator.prediction.step.schedule_choice import choose_schedule
 from rehearsal.simulator.pricing.cache import IdentityKey
 from rehearsal.simulator.pricing.cost_model import CostModel

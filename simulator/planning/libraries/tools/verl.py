@@ -178,8 +178,9 @@ _DEFAULTS = {
     "rollout_gpus_per_node": 8,
 }
 FSDP_LIBRARY = "hf-fsdp"
+"""The library that models verl's FSDP engine."""
 MEGATRON_LIBRARY = "megatron-lm"
-"""The libraries that model its two training engines."""
+"""The library that models verl's Megatron engine."""
 _override = VERL_OPTIONS.format
 
 
