@@ -171,7 +171,13 @@ def _get_written_choices(plan: ResolvedPlan) -> _Changes:
 def _differs(plan: ResolvedPlan, key: str, value: object) -> bool:
     """Return whether a change must be stated. The size and the choices always are."""
     is_written = plan.source.is_written(key)
-    if value is None:
-        return is_written
+    if value is None:  # a stored run also states its defaults, which need no reset
+        return is_written and not _has_default_value(plan, key)
     is_always_stated = key in {*CLUSTER_SIZE_KEYS, *_CHOICE_KEYS}
     return is_always_stated or not is_written or attrgetter(key)(plan) != value
+
+
+def _has_default_value(plan: ResolvedPlan, key: str) -> bool:
+    section_name, name = key.split(".")
+    section = getattr(plan.source, section_name)
+    return bool(getattr(section, name) == type(section).model_fields[name].default)

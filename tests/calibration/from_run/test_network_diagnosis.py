@@ -120,3 +120,13 @@ def test_runs_suggested_for_a_stored_run_state_the_choices_that_its_file_leaves_
     assert probes
     for variant, probe in probes:
         assert resolve_plan(plan.replace(variant.changes)).source == probe.source
+
+
+def test_runs_suggested_for_a_stored_run_reset_no_default():
+    defaults = {"tensor": 1, "pipeline": 1, "expert": 1, "async_tensor": False, "schedule": "1f1b"}
+    written = {f"parallelism.{key}": value for key, value in defaults.items()}
+    stored = resolve_plan(plan_on_nodes(1, 4).replace(written))
+    probes = list(iter_probes(stored, max_nodes=2))
+    assert probes
+    for variant, _ in probes:
+        assert not [key for key in written if variant.changes.get(key, 1) is None]
