@@ -6,8 +6,8 @@ strength. If that fits, they are weakened one by one, the most costly first.
 
 The structural changes are a higher ZeRO stage and larger parallel sizes. Offloading follows if
 none of them is safe, and another library and changes to the training only if adjustments alone are
-not enough. ZeRO-3 alone, over all GPUs or within each node, is always tried, since it needs no
-other decision.
+not enough. The last resort combines these two, as QLoRA under FSDP does. ZeRO-3 alone, over all
+GPUs or within each node, is always tried, since it needs no other decision.
 
 To keep this quick, a candidate's step is timed only once it fits, and no schedule is built if its
 model states alone do not fit.
@@ -186,10 +186,15 @@ class _RemedySearch:
         sharded = [zero_stages, *adjustments] if zero_stages else adjustments
         changes = changes or [*self._iter_first_fits(sizes, sharded)]
         changes = changes or [*self._iter_first_fits(sizes[1:], [*sizes[:1], *adjustments])]
-        yield [*changes, *self._iter_first_fits([savers.list_offloads()], adjustments)]
+        offloaded = [*self._iter_first_fits([savers.list_offloads()], adjustments)]
+        yield [*changes, *offloaded]
         alternatives = savers.alternatives if has_tool or not changes else ()
-        yield [fit for name in alternatives for fit in self._iter_fits_under_library(name)]
-        yield [*self._iter_first_fits(savers.list_training_changes(), sharded)]
+        moved = [fit for name in alternatives for fit in self._iter_fits_under_library(name)]
+        yield moved
+        retrained = [*self._iter_first_fits(savers.list_training_changes(), sharded)]
+        if not (changes or offloaded or moved or retrained):
+            retrained = [fit for name in alternatives for fit in self._iter_sharded_training(name)]
+        yield retrained
 
     def _iter_full_shardings(self, library: str) -> Iterator[Change]:
         """Yield the changes that fit with nothing but ZeRO-3 under another library."""
@@ -205,6 +210,14 @@ class _RemedySearch:
             if changes := [*self._iter_first_fits([rungs], savers.list_adjustments())]:
                 yield from changes
                 return
+
+    def _iter_sharded_training(self, library: str) -> Iterator[Change]:
+        """Yield the changes to the training that fit under another library's ZeRO-3."""
+        savers = self._build_savers(library)
+        for sharding in _under_library(library, savers.list_full_shardings()[:1]):
+            ladders = savers.list_training_changes()
+            sharded = [[sharding | rung for rung in ladder] for ladder in ladders]
+            yield from self._iter_first_fits(sharded, savers.list_adjustments())
 
     def _iter_first_fits(
         self, ladders: Iterable[Ladder], adjustments: Sequence[Ladder]

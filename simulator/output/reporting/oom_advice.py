@@ -43,6 +43,6 @@ def _format_remedy(remedy: Remedy, result: Prediction) -> str:
     details.append(f"step time {about}x {remedy.step_time_ratio:.2f}")
     if remedy.changes_training:
         details.append("changes the training")
-    elif remedy.other_library:
+    if remedy.other_library:
         details.append("needs another library")
     return f"{format_settings(remedy.change)} ({', '.join(details)})"
