@@ -205,6 +205,26 @@ def separate_scale_bytes(plan: ResolvedPlan, layer: Layer) -> float:
     return sum(op.scale_bytes * op.local_weights(tp_size, ep_size) for op in quantized)
 
 
+def whole_int8_bytes(plan: ResolvedPlan, layer: Layer) -> float:
+    """Return the bytes of a layer's int8 weights that stay whole next to their ZeRO-3 shards.
+
+    `Linear8bitLt` computes with `state.CB`, a second reference to the weight. ZeRO-3 replaces only
+    the parameter's data, so it never frees the whole tensor.
+
+    Source: bitsandbytes 0.50, `nn/modules.py`; DeepSpeed 0.20.3 on the mock GPU.
+    """
+    is_zero_3 = plan.traits.has_zero_3_hooks and plan.layer_settings(layer).zero_stage == 3
+    if not is_zero_3 or not plan.uses_bitsandbytes:
+        return 0.0
+    tp_size = plan.parallelism.tensor
+    ep_size = plan.layer_settings(layer).ep_size
+    return sum(
+        op.value_bytes * op.local_weights(tp_size, ep_size)
+        for op in layer.operators
+        if isinstance(op, Dequantize) and op.format == "int8"
+    )
+
+
 def frozen_shard_bytes(plan: ResolvedPlan, layer: Layer, dtype_bytes: float) -> float:
     """Return the bytes of a layer's frozen weights and their scales on one GPU, after ZeRO-3."""
     sharding = plan.sharding
@@ -216,7 +236,7 @@ def frozen_shard_bytes(plan: ResolvedPlan, layer: Layer, dtype_bytes: float) -> 
         return total_bytes + scale_bytes
     dense_bytes = total_bytes - expert_bytes
     shard_bytes = dense_bytes / sharding.num_shards + expert_bytes / sharding.num_expert_shards
-    return shard_bytes * sharding.weight_copies + scale_bytes
+    return shard_bytes * sharding.weight_copies + scale_bytes + whole_int8_bytes(plan, layer)
 
 
 def count_tied_params(layer: Layer, tp_size: float) -> float:

@@ -10,7 +10,11 @@ Source: transformers 5.27, `update_device_map` in `quantizers/quantizer_bnb_4bit
 
 from __future__ import annotations
 
-from rehearsal.simulator.lowering.stage_partition import frozen_weight_bytes, separate_scale_bytes
+from rehearsal.simulator.lowering.stage_partition import (
+    frozen_weight_bytes,
+    separate_scale_bytes,
+    whole_int8_bytes,
+)
 from rehearsal.simulator.memory.peak import get_allocator_share
 from rehearsal.simulator.planning.libraries.registry import TOOLS
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
@@ -27,6 +31,8 @@ def find_loading_oom(plan: ResolvedPlan) -> Bytes | None:
         return None
     loaded_bytes = 0.0
     for layer, count in plan.built_model.layer_counts.items():
+        if whole_int8_bytes(plan, layer):  # the peak of training includes the whole model
+            return None
         weight_bytes, _ = frozen_weight_bytes(plan, layer, plan.dtype_bytes, include_tied=False)
         loaded_bytes += count * (weight_bytes + separate_scale_bytes(plan, layer))
     gap_bytes = get_allocator_share(plan, plan.profile) * loaded_bytes

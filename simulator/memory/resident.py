@@ -30,6 +30,7 @@ from rehearsal.simulator.lowering.stage_partition import (
     frozen_shard_bytes,
     separate_scale_bytes,
     sum_by_zero_stage,
+    whole_int8_bytes,
 )
 from rehearsal.simulator.memory.deepspeed_buffers import (
     ZeroBuffers,
@@ -150,7 +151,7 @@ def _resident_frozen_bytes(plan: ResolvedPlan, layer: Layer) -> Bytes:
     if not layer.frozen_operators:
         return 0.0
     if plan.training.offload_parameters:
-        return separate_scale_bytes(plan, layer)
+        return separate_scale_bytes(plan, layer) + whole_int8_bytes(plan, layer)
     dtype_bytes = plan.frozen_dtype_bytes
     if plan.training.autocast and not plan.model.adapter_rank:
         dtype_bytes = get_dtype_bytes(plan.param_precision)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 
+from rehearsal.models.fine_tuning.quantization import WeightFormat, find_dequantization
 from rehearsal.simulator.planning.libraries.layout_support_check import (
     LayoutConflict,
     PlanSections,
@@ -76,6 +77,14 @@ def _has_indivisible_kv_heads(plan: PlanSections) -> bool:
     return kv_heads % (parallelism.tensor * parallelism.context) > 0
 
 
+def find_weight_format(plan: PlanSections) -> WeightFormat:
+    """Return the format of the frozen weights under LoRA, which a checkpoint may decide."""
+    if not plan.model.adapter_rank:
+        return "none"
+    dequantize = find_dequantization(build_model(plan.model))
+    return dequantize.format if dequantize else "none"
+
+
 def is_model_parallel(parallelism: ParallelismSection) -> bool:
     """Return whether any parallel size other than DP exceeds 1."""
     return parallelism.tensor * parallelism.pipeline * parallelism.context * parallelism.expert > 1
@@ -104,6 +113,16 @@ ZERO_2_WITH_OTHER_PARALLELISM = LayoutConflict(
     "ZeRO stage 2 (SHARD_GRAD_OP) with HSDP, tensor or context parallelism",
     "use zero = 3",
     lambda _, layout: layout.zero == 2 and (is_hybrid_sharded(layout) or is_model_parallel(layout)),
+)
+# FSDP1 cannot flatten integer tensors, and FSDP2's shards lose the attributes of `Int8Params`.
+# Source: torch 2.16 and bitsandbytes 0.50 on the mock GPU.
+FSDP_WITH_INT8 = LayoutConflict(
+    "zero",
+    "sharding bitsandbytes' int8 weights",
+    'use model.quantization = "nf4", or DDP',
+    lambda plan, layout: (
+        layout.zero > 1 and layout.num_replicas > 1 and find_weight_format(plan) == "int8"
+    ),
 )
 TP_WITH_LORA = LayoutConflict(
     "tensor",

@@ -1,9 +1,10 @@
-"""QLoRA under FSDP and ZeRO-3: whole scales, and the OOM of loading the whole model."""
+"""QLoRA under FSDP and ZeRO-3: what stays whole, what cannot be sharded, and OOM at loading."""
 
 import pytest
 
-from rehearsal import Plan, compare, export_plan, scale, search, simulate
+from rehearsal import Plan, PlanError, compare, export_plan, scale, search, simulate
 from rehearsal.calibration.from_run.one_rank_traffic import predict_traffic
+from rehearsal.simulator.planning.libraries.application import check_library_support
 from rehearsal.simulator.prediction.oom_remedies import find_remedies
 from rehearsal.simulator.prediction.resolve import resolve_plan
 
@@ -25,6 +26,11 @@ QLORA = Plan.from_mapping(
 LARGE = QLORA.replace({"model.name": "llama3-70b"})
 TORCHTUNE = {"training.library": "fsdp", "training.tool": "torchtune"}
 ZERO_3 = {"training.library": "deepspeed-0.20"}
+DDP = {"training.library": "hf-ddp-5", "parallelism.zero": 0}
+INT8 = {"model.quantization": "int8"}
+AXOLOTL = {"training.tool": "axolotl"}
+FSDP1 = {"parallelism.fsdp_version": 1}
+TP = {"parallelism.tensor": 2}
 SCALE_BYTES = 32 * (4 * 4096**2 + 3 * 4096 * 11008) * 4 / 64  # an fp32 scale per 64 weights
 # The blocks in 4 bits with their scales, and the embedding, the head and the norms in bf16.
 LOADED_BYTES = 80 * 8192 * (2 * 8192 + 2 * 1024 + 3 * 28672) * (0.5 + 4 / 64)
@@ -49,7 +55,7 @@ def test_peak_and_all_gathers_are_those_of_the_mock_gpu():
     assert predict_gathered_bytes(QLORA) == pytest.approx(15.17e9, rel=0.001)
 
 
-@pytest.mark.parametrize("changes", [{}, {"parallelism.fsdp_version": 1}, ZERO_3])
+@pytest.mark.parametrize("changes", [{}, FSDP1, ZERO_3])
 def test_scales_of_bitsandbytes_are_neither_sharded_nor_sent(changes):
     plan = QLORA.replace(changes)
 
@@ -97,6 +103,64 @@ def test_only_fsdp_gathers_the_frozen_original_of_a_saved_head(changes, num_copi
     assert added_bytes / head_bytes == pytest.approx(num_copies - 1, abs=0.01)
 
 
+@pytest.mark.parametrize(
+    ("changes", "measured_gib"),
+    [
+        ({"model.layers": 4}, 3.27),
+        ({"model.layers": 16}, 6.36),
+        ({"model.layers": 4, "training.offload_parameters": True}, 3.03),
+    ],
+)
+def test_zero_3_leaves_int8_weights_whole(changes, measured_gib):
+    """The peaks are those of the mock GPU, with bitsandbytes 0.50 and DeepSpeed 0.20."""
+    plan = QLORA.replace(ZERO_3 | INT8 | changes)
+
+    assert simulate(plan).memory.allocated == pytest.approx(measured_gib * GIB, rel=0.05)
+
+
+@pytest.mark.parametrize(
+    ("changes", "keys"),
+    [
+        (INT8, ["parallelism.zero"]),
+        (INT8 | {"parallelism.zero": 2}, ["parallelism.zero"]),
+        (INT8 | {"training.library": "fsdp", "training.tool": None}, ["parallelism.zero"]),
+        (INT8 | AXOLOTL | FSDP1, ["parallelism.zero"]),
+        (INT8 | AXOLOTL | {"parallelism.fsdp_version": 2}, []),
+        (INT8 | ZERO_3, []),
+        (INT8 | DDP, []),
+        (TP, ["parallelism.tensor"]),
+        (TP | {"model.quantization": "none"}, []),
+    ],
+)
+def test_layouts_that_fail_with_bitsandbytes_are_unsupported(changes, keys):
+    assert [issue.key for issue in check_library_support(QLORA.replace(changes))] == keys
+
+
+@pytest.mark.parametrize("changes", [INT8, TP])
+def test_report_and_export_say_that_a_layout_fails_with_bitsandbytes(changes):
+    plan = QLORA.replace(changes)
+
+    assert "does not support" in " ".join(simulate(plan).text().split())
+    with pytest.raises(PlanError, match=r"does not support .* bitsandbytes"):
+        export_plan(plan, "transformers")
+
+
+def test_search_proposes_no_tp_for_qlora():
+    result = search(LARGE.replace(device="l40s"), keep=["parallelism.context", "batch.micro"])
+
+    assert {row["parallelism.tensor"] for row in result.rows} == {1}
+
+
+def test_oom_advice_for_int8_combines_4_bits_with_fsdp():
+    result = simulate(LARGE.replace(DDP | INT8))
+
+    (remedy,) = find_remedies(result)
+
+    assert remedy.other_library == "hf-fsdp"
+    assert remedy.change["model.quantization"] == "nf4"
+    assert "changes the training, needs another library" in " ".join(result.text().split())
+
+
 def test_report_of_a_job_that_fits_says_that_loading_does_not():
     result = simulate(LARGE)
 
@@ -110,7 +174,7 @@ def test_report_of_a_job_that_fits_says_that_loading_does_not():
     ("changes", "advice"),
     [
         ({}, 'Keep it on the host with from_pretrained(device_map="cpu")'),
-        ({"training.tool": "axolotl"}, "qlora_sharded_model_loading: true"),
+        (AXOLOTL, "qlora_sharded_model_loading: true"),
         (ZERO_3, "Use FSDP instead of ZeRO-3"),
     ],
 )
@@ -126,7 +190,8 @@ def test_warning_says_how_the_tool_loads_on_the_host(changes, advice):
         {"cluster.device": "l40s"},
         {"model.name": "llama2-7b"},
         {"model.quantization": "none"},
-        {"training.library": "hf-ddp-5", "parallelism.zero": 0},  # its verdict has all weights
+        DDP,  # its verdict has all weights
+        ZERO_3 | INT8,  # so has this one
         TORCHTUNE,
     ],
 )
@@ -135,7 +200,7 @@ def test_no_warning_unless_only_loading_holds_too_much(changes):
 
 
 def test_oom_advice_offers_sharding_only_with_a_way_to_load():
-    plan = LARGE.replace({"training.library": "hf-ddp-5", "parallelism.zero": 0})
+    plan = LARGE.replace(DDP)
 
     remedies = [each for each in find_remedies(simulate(plan)) if each.other_library]
 

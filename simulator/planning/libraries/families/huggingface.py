@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 
+from rehearsal.models.fine_tuning.quantization import BITSANDBYTES_FORMATS
 from rehearsal.models.model import Model
 from rehearsal.models.transformer_layers.hf_tensor_parallel import find_tp_plan
 from rehearsal.simulator.planning.libraries.computed_defaults import (
@@ -27,8 +28,10 @@ from rehearsal.simulator.planning.libraries.families.pytorch import (
     parameter_dtype,
 )
 from rehearsal.simulator.planning.libraries.layout_rules import (
+    FSDP_WITH_INT8,
     SHARD_GROUP_SPLITS_CP,
     ZERO_2_WITH_OTHER_PARALLELISM,
+    find_weight_format,
 )
 from rehearsal.simulator.planning.libraries.layout_support_check import (
     LayoutConflict,
@@ -239,11 +242,20 @@ FSDP_SUPPORT = replace(
     conflicts=(
         ZERO_2_WITH_OTHER_PARALLELISM,
         SHARD_GROUP_SPLITS_CP,
+        FSDP_WITH_INT8,
         LayoutConflict(
             "tensor",
             "tensor parallelism of this architecture, which has no working TP plan in Transformers",
             "remove the key",
             lambda plan, layout: layout.tensor > 1 and _lacks_tp_plan(build_model(plan.model)),
+        ),
+        LayoutConflict(
+            "tensor",
+            "tensor parallelism of bitsandbytes' weights",  # a DTensor lacks their scales
+            "remove the key",
+            lambda plan, layout: (
+                layout.tensor > 1 and find_weight_format(plan) in BITSANDBYTES_FORMATS
+            ),
         ),
         LayoutConflict(
             "tensor",

@@ -13,6 +13,7 @@ from rehearsal.simulator.planning.libraries.computed_defaults import (
     fused_attention,
 )
 from rehearsal.simulator.planning.libraries.layout_rules import (
+    FSDP_WITH_INT8,
     ZERO_2_WITH_OTHER_PARALLELISM,
     overrides_only_recompute,
 )
@@ -109,7 +110,7 @@ LIBRARIES = (
             zero_stages=(2, 3),
             features=("shard", "reshard"),
             allows_overrides=overrides_only_recompute,
-            conflicts=(ZERO_2_WITH_OTHER_PARALLELISM,),
+            conflicts=(ZERO_2_WITH_OTHER_PARALLELISM, FSDP_WITH_INT8),
         ),
         memory_options=MemoryOptions(
             {

@@ -12,6 +12,7 @@ from rehearsal.simulator.planning.libraries.families.huggingface import (
     TRAINER_OPTIONS,
     spell_8_bit_adam,
 )
+from rehearsal.simulator.planning.libraries.layout_rules import FSDP_WITH_INT8
 from rehearsal.simulator.planning.libraries.layout_support_check import LayoutConflict, PlanSections
 from rehearsal.simulator.planning.libraries.memory_options import join_options
 from rehearsal.simulator.planning.libraries.option_names import OptionNames
@@ -166,6 +167,14 @@ _COMMON = Backend(
         },
     },
 )
+# `monkeypatch/fsdp2_qlora.py` teaches FSDP2 to shard int8 weights.
+_FSDP1_WITH_INT8 = FSDP_WITH_INT8._replace(
+    name="sharding bitsandbytes' int8 weights with FSDP1",
+    hint="use zero = 3 and fsdp_version = 2",
+    applies=lambda plan, layout: (
+        find_fsdp1_strategy(plan) is not None and FSDP_WITH_INT8.applies(plan, layout)
+    ),
+)
 _DDP = Backend(memory_options=spell_8_bit_adam(_KEYS))
 _FSDP = Backend(
     defaults={**FSDP.defaults, "training.master_weights": _default_master_weights},
@@ -175,7 +184,11 @@ _FSDP = Backend(
         TRAINER_FSDP_SUPPORT,
         features=(*TRAINER_FSDP_SUPPORT.features, "expert"),
         context_methods=("ring",),
-        conflicts=(*TRAINER_FSDP_SUPPORT.conflicts, *_CONFLICTS),
+        conflicts=(
+            *(each for each in TRAINER_FSDP_SUPPORT.conflicts if each is not FSDP_WITH_INT8),
+            _FSDP1_WITH_INT8,
+            *_CONFLICTS,
+        ),
     ),
     memory_options={
         **_KEYS.spell("parallelism.tensor", "parallelism.reshard", "training.offload_parameters"),
