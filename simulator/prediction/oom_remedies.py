@@ -216,7 +216,9 @@ class _RemedySearch:
         savers = self._build_savers(library)
         for sharding in _under_library(library, savers.list_full_shardings()[:1]):
             ladders = savers.list_training_changes()
-            sharded = [[sharding | rung for rung in ladder] for ladder in ladders]
+            sharded: list[Ladder] = [
+                [{**sharding, **rung} for rung in ladder] for ladder in ladders
+            ]
             yield from self._iter_first_fits(sharded, savers.list_adjustments())
 
     def _iter_first_fits(
