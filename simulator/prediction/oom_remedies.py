@@ -189,12 +189,13 @@ class _RemedySearch:
         offloaded = [*self._iter_first_fits([savers.list_offloads()], adjustments)]
         yield [*changes, *offloaded]
         alternatives = savers.alternatives if has_tool or not changes else ()
-        moved = [fit for name in alternatives for fit in self._iter_fits_under_library(name)]
-        yield moved
-        retrained = [*self._iter_first_fits(savers.list_training_changes(), sharded)]
-        if not (changes or offloaded or moved or retrained):
-            retrained = [fit for name in alternatives for fit in self._iter_sharded_training(name)]
-        yield retrained
+        by_library = [fit for name in alternatives for fit in self._iter_fits_under_library(name)]
+        yield by_library
+        by_training = [*self._iter_first_fits(savers.list_training_changes(), sharded)]
+        if changes or offloaded or by_library or by_training:
+            yield by_training
+        else:
+            yield [fit for name in alternatives for fit in self._iter_sharded_training(name)]
 
     def _iter_full_shardings(self, library: str) -> Iterator[Change]:
         """Yield the changes that fit with nothing but ZeRO-3 under another library."""
