@@ -123,7 +123,7 @@ def _build_sharded_table(
     else:
         if has_root_embeddings(plan) or plan.parallelism.fsdp_version == 1 or _retains_all(plan):
             held_sizes = list(map(add, held_sizes, _iter_retained_bytes(plan, segments, stages[0])))
-        if stages_offloaded_shards(plan):
+        if copies_offloaded_shards(plan):
             shard_bytes = sharding.param_dtype_bytes / sharding.num_shards
             copies = (shard_bytes * segment.gathered_params for segment in segments)
             held_sizes = list(map(add, held_sizes, copies))
@@ -146,7 +146,7 @@ def _build_sharded_table(
     return SegmentTable.build([segment.action for segment in segments], fields)
 
 
-def stages_offloaded_shards(plan: ResolvedPlan) -> bool:
+def copies_offloaded_shards(plan: ResolvedPlan) -> bool:
     """Return whether FSDP1 keeps a GPU copy of an offloaded shard while its unit is gathered."""
     is_fsdp1 = runs_torch_fsdp(plan) and plan.parallelism.fsdp_version == 1
     return bool(is_fsdp1 and plan.training.offload_parameters)

@@ -23,7 +23,7 @@ from collections.abc import Iterable, Sequence
 from heapq import nlargest
 
 from rehearsal.simulator.lowering.data_parallel.sharding.fsdp_units import get_unit_spans
-from rehearsal.simulator.memory.buffers import stages_offloaded_shards
+from rehearsal.simulator.memory.buffers import copies_offloaded_shards
 from rehearsal.simulator.memory.fsdp2_buffers import whole_reference_bytes
 from rehearsal.simulator.memory.pass_memory import MemorySnapshot
 from rehearsal.simulator.memory.resident import ResidentMemory
@@ -61,7 +61,7 @@ def estimate_fsdp_reserve(
     else:
         grad_sizes = [sharding.grad_dtype_bytes * unit.num_params for unit in units]
         gather_pool += sum(grad_sizes) + max(grad_sizes) if is_deferred else _sum_cached(grad_sizes)
-        if stages_offloaded_shards(plan):
+        if copies_offloaded_shards(plan):
             gather_pool += 2 * sum(set(sizes)) / sharding.num_shards
         prefetched_bytes = gather_pool
 
