@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.memory.oom_risk import fit_verdict
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.variants import CLUSTER_SIZE_KEYS, Variant
+from rehearsal.simulator.planning.variants import CLUSTER_SIZE_KEYS, Variant, list_written_defaults
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.peak_memory import find_step_peak
 from rehearsal.simulator.prediction.resolve import automatic_values, resolve_plan
@@ -143,6 +143,9 @@ def _make_probe(
     )
     changes |= {"cluster.sites": None, "parallelism.site_axis": None}  # a probe runs at one site
     changes = {key: value for key, value in changes.items() if _differs(plan, key, value)}
+    for key in list_written_defaults(plan.source.replace()):  # a stored run states them all
+        if key in changes and changes[key] is None:
+            del changes[key]
     try:
         num_gpus = changes.get("cluster.devices_per_node", plan.cluster.devices_per_node)
         parallelism = plan.parallelism
@@ -171,13 +174,7 @@ def _get_written_choices(plan: ResolvedPlan) -> _Changes:
 def _differs(plan: ResolvedPlan, key: str, value: object) -> bool:
     """Return whether a change must be stated. The size and the choices always are."""
     is_written = plan.source.is_written(key)
-    if value is None:  # a stored run also states its defaults, which need no reset
-        return is_written and not _has_default_value(plan, key)
+    if value is None:
+        return is_written
     is_always_stated = key in {*CLUSTER_SIZE_KEYS, *_CHOICE_KEYS}
     return is_always_stated or not is_written or attrgetter(key)(plan) != value
-
-
-def _has_default_value(plan: ResolvedPlan, key: str) -> bool:
-    section_name, name = key.split(".")
-    section = getattr(plan.source, section_name)
-    return bool(getattr(section, name) == type(section).model_fields[name].default)

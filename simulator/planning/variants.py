@@ -12,6 +12,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple, get_args
 
+from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.planning.guesses import LINK_KEY, NICS_KEY, get_written_value
 from rehearsal.simulator.planning.network.topology_defaults import TOPOLOGY_KEYS
 from rehearsal.simulator.planning.plan import Plan
@@ -221,3 +222,29 @@ def list_foreign_keys(key: str, value: Any) -> list[str]:
         own_names = get_family_parameters(value)
         return [f"cluster.network.{name}" for name in TOPOLOGY_KEYS if name not in own_names]
     return []
+
+
+def list_written_defaults(plan: Plan) -> list[str]:
+    """Return the keys that only repeat a default, as a dumped plan has them.
+
+    They would hide the defaults that another library or ZeRO stage brings.
+    """
+    sections = {n: getattr(plan, n) for n in ("parallelism", "training", "synchronization")}
+    written = [
+        (name, key)
+        for name, section in sections.items()
+        for key, field in type(section).model_fields.items()
+        if key in section.model_fields_set and getattr(section, key) == field.default
+        if key != "zero"  # DeepSpeed's other defaults depend on it
+    ]
+    try:
+        bare = plan.replace({f"{name}.{key}": None for name, key in written})
+        redundant_keys = {
+            f"{name}.{key}"
+            for name, key in written
+            if getattr(getattr(bare, name), key) == getattr(getattr(plan, name), key)
+        }
+        keys = sorted(redundant_keys - bare.automatic_keys)
+        return keys if plan.replace(dict.fromkeys(keys)) == plan else []
+    except RehearsalError:
+        return []

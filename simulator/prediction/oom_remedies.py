@@ -31,7 +31,7 @@ from rehearsal.simulator.memory.quantized_loading import (
 from rehearsal.simulator.planning.libraries.application import check_library_support
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.post_training.rollout_layout import get_token_budget
-from rehearsal.simulator.planning.variants import Variant
+from rehearsal.simulator.planning.variants import Variant, list_written_defaults
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.memory_savers import (
     TRAINING_KEYS,
@@ -141,7 +141,7 @@ class _RemedySearch:
         self._max_utilization = max_utilization
         self._resolved = plan = get_memory_plan(result)
         # `replace` drops the automatic choices.
-        self._redundant = dict.fromkeys(_list_written_defaults(plan.source.replace()))
+        self._redundant = dict.fromkeys(list_written_defaults(plan.source.replace()))
         self._plan = plan.source.replace(self._redundant)
         self._kept: dict[str, Any] = {"batch.micro": plan.batch.micro}
         if plan.source.rollout and get_token_budget(plan.batch, plan.built_model.tokens_per_sample):
@@ -329,32 +329,6 @@ class _RemedySearch:
             if key not in overrides
             and (key in bare.automatic_keys or attrgetter(key)(bare) != attrgetter(key)(plan))
         }
-
-
-def _list_written_defaults(plan: Plan) -> list[str]:
-    """Return the keys that only repeat a default, as a dumped plan has them.
-
-    They would hide the defaults that another library or ZeRO stage brings.
-    """
-    sections = {n: getattr(plan, n) for n in ("parallelism", "training", "synchronization")}
-    written = [
-        (name, key)
-        for name, section in sections.items()
-        for key, field in type(section).model_fields.items()
-        if key in section.model_fields_set and getattr(section, key) == field.default
-        if key != "zero"  # DeepSpeed's other defaults depend on it
-    ]
-    try:
-        bare = plan.replace({f"{name}.{key}": None for name, key in written})
-        redundant_keys = {
-            f"{name}.{key}"
-            for name, key in written
-            if getattr(getattr(bare, name), key) == getattr(getattr(plan, name), key)
-        }
-        keys = sorted(redundant_keys - bare.automatic_keys)
-        return keys if plan.replace(dict.fromkeys(keys)) == plan else []
-    except RehearsalError:
-        return []
 
 
 def _rank_key(change: Change, remedy: Remedy) -> tuple[bool, bool, bool, Ratio, int]:

@@ -129,4 +129,5 @@ def test_runs_suggested_for_a_stored_run_reset_no_default():
     probes = list(iter_probes(stored, max_nodes=2))
     assert probes
     for variant, _ in probes:
-        assert not [key for key in written if variant.changes.get(key, 1) is None]
+        reset_keys = {key for key, value in variant.changes.items() if value is None}
+        assert reset_keys.isdisjoint(written)
