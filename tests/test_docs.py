@@ -171,6 +171,7 @@ def test_readme_examples_run_and_print_the_documented_output(work_dir, capsys):
     assert {path.name for path in (work_dir / "docs").iterdir()} == {
         "breakdown.svg",
         "curves.svg",
+        "parallelism.svg",
         "threshold.svg",
     }
 

@@ -10,7 +10,12 @@ from typing import Any, NamedTuple
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.memory.oom_risk import fit_verdict
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.variants import CLUSTER_SIZE_KEYS, Variant, list_written_defaults
+from rehearsal.simulator.planning.variants import (
+    CLUSTER_SIZE_KEYS,
+    Variant,
+    list_fixed_sizes,
+    list_written_defaults,
+)
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.peak_memory import find_step_peak
 from rehearsal.simulator.prediction.resolve import automatic_values, resolve_plan
@@ -55,7 +60,8 @@ def scale_up_plan(plan: ResolvedPlan) -> ResolvedPlan:
     """Return the same job on many more nodes, with the same batch per GPU."""
     nodes = plan.cluster.nodes
     factor = max(min(_DEFAULT_SCALE_UP, _MAX_TARGET_NODES // nodes), 1)
-    changes = {"cluster.nodes": factor * nodes, "batch.global": factor * plan.batch.global_}
+    changes = list_fixed_sizes(plan.source)
+    changes |= {"cluster.nodes": factor * nodes, "batch.global": factor * plan.batch.global_}
     with suppress(RehearsalError):
         return vary_plan(plan, changes)
     return plan
@@ -143,6 +149,7 @@ def _make_probe(
     )
     changes |= {"cluster.sites": None, "parallelism.site_axis": None}  # a probe runs at one site
     changes = {key: value for key, value in changes.items() if _differs(plan, key, value)}
+    changes = list_fixed_sizes(plan.source) | changes
     for key in list_written_defaults(plan.source.replace()):  # a stored run states them all
         if key in changes and changes[key] is None:
             del changes[key]

@@ -1,11 +1,18 @@
-"""Speedup and scaling efficiency of sweep points, each relative to its baseline."""
+"""Speedup and scaling efficiency of sweep points, each relative to its baseline.
+
+Points that differ only in their size and layout are one job, and share a baseline. Otherwise a
+layout that needs many GPUs would be compared with itself, and look efficient however slow it is.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
+from typing import Any
 
+from rehearsal.simulator.analyses.named_variants import expand_variant
 from rehearsal.simulator.analyses.one_node_baseline import predict_on_one_node
 from rehearsal.simulator.analyses.ratio_range import Range, error_range
+from rehearsal.simulator.planning.parallelism_kinds import is_layout_key
 from rehearsal.simulator.planning.variants import CLUSTER_SIZE_KEYS
 from rehearsal.simulator.prediction.sweeping.points import (
     SweepPoint,
@@ -14,12 +21,16 @@ from rehearsal.simulator.prediction.sweeping.points import (
 from rehearsal.topologies.units import Ratio
 
 FindBaseline = Callable[[SweepPoint], SweepPoint | None]
+Points = Sequence[SweepPoint]
 
 
 class Baselines:
     """Compares a point with its baseline in the same sweep; `Scaling` documents the choice.
 
     Args:
+        sweeps: The points of each plan.
+        peers: For each sweep, the points of all plans that are layouts of its job.
+            Default: its own.
         one_node: Returns the baseline of the efficiency if all points have one size. None keeps
             that of the speedup, as among the layouts of a search.
 
@@ -28,31 +39,40 @@ class Baselines:
     """
 
     def __init__(
-        self, *sweeps: Sequence[SweepPoint], one_node: FindBaseline | None = predict_on_one_node
+        self,
+        *sweeps: Points,
+        peers: Sequence[Points] = (),
+        one_node: FindBaseline | None = predict_on_one_node,
     ) -> None:
-        sizes = {point.devices for points in sweeps for point in points if point.measures}
+        peers = peers or sweeps
+        sizes = {point.devices for points in peers for point in points if point.measures}
         self.uses_one_node = len(sizes) == 1 and one_node is not None
-        self._find_per_gpu = one_node if one_node and self.uses_one_node else self._find_baseline
+        self._one_node = one_node if self.uses_one_node else None
         # By the id of a point and whether the ratio is an efficiency.
         self._ratios: dict[tuple[int, bool], tuple[SweepPoint, Ratio] | None] = {}
         self._ranges: dict[tuple[int, bool], Range] = {}
-        self._curves = {
-            id(point): curve
-            for points in sweeps
-            for curve in _group_into_curves(points)
-            for point in curve
-        }
+        # By the id of a point: the points among which its baseline is, and the layouts of its job.
+        self._curves: dict[int, Points] = {}
+        self._jobs: dict[int, Points] = {}
+        for points, peer_points in zip(sweeps, peers, strict=True):
+            jobs = _group_into_jobs(peer_points)
+            self._jobs |= {id(point): job for job in jobs for point in job}
+            for curve in _list_curves(points, jobs):
+                self._curves |= dict.fromkeys(map(id, curve), curve)
 
-    def add(self, point: SweepPoint, baseline: SweepPoint | None) -> None:
-        """Compare a further point, which is not part of the sweep, with a baseline."""
-        self._curves[id(point)] = [baseline, point] if baseline else []
+    def add(self, point: SweepPoint, leader: SweepPoint | None) -> None:
+        """Compare a further point, which is not part of the sweep, with its `find_leader`."""
+        self._jobs[id(point)] = [leader] if leader else []
+        if not self.uses_one_node:
+            self._curves[id(point)] = self._jobs[id(point)]
 
     def get_ratio(self, point: SweepPoint, *, per_gpu: bool = False) -> Ratio | None:
         """Return a point's speedup or, `per_gpu`, its efficiency; None without a baseline."""
         if (key := (id(point), per_gpu)) not in self._ratios:
             self._ratios[key] = None
-            find = self._find_per_gpu if per_gpu else self._find_baseline
-            if (own := point.measures) and (baseline := find(point)) and baseline.measures:
+            own = point.measures
+            baseline = self.find_baseline(point, per_gpu=per_gpu) if own else None
+            if own and baseline and baseline.measures:
                 share = baseline.measures.devices / own.devices if per_gpu else 1
                 self._ratios[key] = baseline, share * own.throughput / baseline.measures.throughput
         known = self._ratios[key]
@@ -65,27 +85,83 @@ class Baselines:
             self._ranges[key] = error_range(known[0], point).times(known[1])
         return self._ranges.get(key)
 
-    def _find_baseline(self, point: SweepPoint) -> SweepPoint | None:
+    def find_baseline(self, point: SweepPoint, *, per_gpu: bool = False) -> SweepPoint | None:
+        """Return the point to which a speedup or, `per_gpu`, an efficiency is relative."""
+        if not (per_gpu and self._one_node):
+            return self._find_on_curve(point)
+        leader = self.find_leader(point)
+        return leader and self._one_node(leader)
+
+    def find_leader(self, point: SweepPoint) -> SweepPoint | None:
+        """Return the swept point that gives the baseline of an efficiency.
+
+        That is the baseline itself or, if all points have one size, the layout to run on one node.
+        """
+        if not (one_node := self._one_node):
+            return self._find_on_curve(point)
+        job = self._jobs.get(id(point), [point])
+        layouts = [other for other in job if is_comparable(other, point)]
+        layouts = [other for other in layouts if other.is_feasible] or layouts
+        if len(layouts) == 1:
+            return layouts[0]
+        return max(layouts, key=lambda other: _get_rate_per_gpu(one_node(other)), default=None)
+
+    def has_other_layouts(self, point: SweepPoint) -> bool:
+        """Return whether the job of a point also runs in another way on equally many GPUs."""
+        sizes = [other.devices for other in self._jobs.get(id(point), ())]
+        return len({*sizes}) < len(sizes)
+
+    def _find_on_curve(self, point: SweepPoint) -> SweepPoint | None:
         curve = [other for other in self._curves.get(id(point), ()) if other.measures]
         peers = [other for other in curve if is_comparable(other, point)]
         # The only point of its model would show a speedup of 1, as if it tied with the others.
-        return None if len(peers) == 1 < len(curve) else find_reference(peers)
+        if not peers or len(peers) == 1 < len(curve):
+            return None
+        first = find_reference(peers)
+        if first is None or len({other.devices for other in curve}) == 1:
+            return first
+        # Of the job's layouts at that size, the fastest is the baseline, in any order of the sweep.
+        layouts = (p for p in peers if self._jobs.get(id(p)) is self._jobs.get(id(first)))
+        rivals = (p for p in layouts if (p.devices, p.status) == (first.devices, first.status))
+        return max(rivals, key=_get_rate_per_gpu)
 
 
-def _group_into_curves(points: Sequence[SweepPoint]) -> list[list[SweepPoint]]:
-    """Group the points that differ only in their device count, with the fewest devices first.
+def _get_rate_per_gpu(point: SweepPoint | None) -> float:
+    metrics = point.measures if point else None
+    return metrics.throughput / metrics.devices if metrics else 0.0
 
-    Keys that change in step with the device count would leave one point per curve;
-    those points form a single curve.
+
+def _group_into_jobs(points: Points) -> list[Points]:
+    """Group the points that differ only in their size and layout, with the fewest devices first."""
+    jobs: dict[object, list[SweepPoint]] = {}
+    for point in sorted(points, key=lambda point: point.devices or 0):
+        settings = select_job_settings(expand_variant(point.settings))
+        # A variant may set a whole table, which is not hashable.
+        values = {k: v if isinstance(v, Hashable) else repr(v) for k, v in settings.items()}
+        jobs.setdefault(frozenset(values.items()), []).append(point)
+    return [*jobs.values()]
+
+
+def _list_curves(points: Points, jobs: Sequence[Points]) -> Sequence[Points]:
+    """Return the groups of points that share the baseline of their speedup.
+
+    At one size, that is all of a plan's points. Keys that change in step with the size would leave
+    each job a single size, so those points also form one curve.
     """
-    if len({point.measures.devices for point in points if point.measures}) < 2:
-        return [[*points]]
-    ascending = sorted(points, key=lambda point: point.devices or 0)
-    curves: dict[tuple[object, ...], list[SweepPoint]] = {}
-    for point in ascending:
-        others = (value for key, value in point.settings.items() if key not in CLUSTER_SIZE_KEYS)
-        curves.setdefault(tuple(others), []).append(point)
-    return [ascending] if len(curves) == len(points) else [*curves.values()]
+    if len({point.devices for job in jobs for point in job if point.measures}) < 2:
+        return [points]
+    if all(len({point.devices for point in job}) == 1 for job in jobs):
+        return [sorted((point for job in jobs for point in job), key=lambda p: p.devices or 0)]
+    return jobs
+
+
+def select_job_settings(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the settings that make another job, which are all but those of size and layout."""
+    return {
+        key: value
+        for key, value in settings.items()
+        if key not in CLUSTER_SIZE_KEYS and not is_layout_key(key)
+    }
 
 
 def find_reference(points: Iterable[SweepPoint]) -> SweepPoint | None:

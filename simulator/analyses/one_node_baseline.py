@@ -9,7 +9,7 @@ from functools import lru_cache
 
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.variants import BATCH_KEY, Variant
+from rehearsal.simulator.planning.variants import BATCH_KEY, Variant, list_fixed_sizes
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.proposals import list_fixed_choices
 from rehearsal.simulator.prediction.results.prediction import Engine
@@ -60,7 +60,7 @@ def _find_baseline(plan: Plan, engine: Engine) -> SweepPoint | None:
     cluster = plan.cluster
     choices = list_fixed_choices(freeze_plan(plan))
     micro = choices.pop("batch.micro", None)
-    changes = choices | dict.fromkeys(_KEYS_BETWEEN_NODES)
+    changes = choices | list_fixed_sizes(plan) | dict.fromkeys(_KEYS_BETWEEN_NODES)
     for num_nodes in (n for n in range(1, cluster.nodes + 1) if cluster.nodes % n == 0):
         num_gpus = num_nodes * cluster.devices_per_node
         sizes = {key: rate * num_gpus for key, rate in list_weak_scaling_rates(plan).items()}

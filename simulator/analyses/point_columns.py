@@ -9,7 +9,7 @@ from operator import attrgetter, itemgetter
 from textwrap import fill
 from typing import Any
 
-from rehearsal.simulator.analyses.baselines import Baselines, FindBaseline
+from rehearsal.simulator.analyses.baselines import Baselines
 from rehearsal.simulator.analyses.ratio_range import RANGE_HEADING, Range
 from rehearsal.simulator.memory.quantized_loading import describe_loading_oom
 from rehearsal.simulator.output.reporting.key_words import label_value, name_key
@@ -204,16 +204,15 @@ def _list_range_columns(
 
 
 def list_step_columns(
-    *peers: Sequence[SweepPoint], one_node: FindBaseline | None = None
+    points: Sequence[SweepPoint], baselines: Baselines | None = None
 ) -> list[PointColumn]:
     """Return the columns of a step's time, throughput and memory.
 
     Args:
-        peers: The points of each sweep, among which the baselines of the speedup are chosen.
-        one_node: As for `Baselines`.
+        baselines: Those of the speedup and the efficiency. Default: chosen among the points.
     """
-    baselines = Baselines(*peers, one_node=one_node)
-    has_one_size = len({point.devices for points in peers for point in points} - {None}) == 1
+    baselines = baselines or Baselines(points, one_node=None)
+    has_one_size = len({point.devices for point in points} - {None}) == 1
     return [
         STEP_TIME,
         RESCALED_STEP,
@@ -257,7 +256,7 @@ def list_step_columns(
 
 
 def list_outcome_columns(
-    peers: Sequence[SweepPoint], *, one_node: FindBaseline | None = None
+    points: Sequence[SweepPoint], baselines: Baselines | None = None
 ) -> list[PointColumn]:
     """Return the columns that follow a point's settings: its size, status and step."""
     return [
@@ -265,7 +264,7 @@ def list_outcome_columns(
         DP_SIZE,
         GLOBAL_BATCH,
         Column("status", None, attrgetter("status")),
-        *list_step_columns(peers, one_node=one_node),
+        *list_step_columns(points, baselines),
         Column("reason", None, attrgetter("reason")),
     ]
 

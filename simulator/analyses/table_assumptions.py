@@ -1,7 +1,8 @@
-"""The assumptions that decide a sweep or a search, and the one note that names them.
+"""The assumptions that decide a sweep or a search, and the notes that describe them.
 
-Each alternative is predicted on one row. That is the first, except for an assumption about links
-or a scheme that it lacks, and for TCP's limits. Those are tested where they should cost the most.
+Each alternative is predicted on one row. That is the first that fits, except for an assumption
+about links or a scheme that it lacks, and for TCP's limits. Those are tested where they should cost
+the most.
 """
 
 from __future__ import annotations
@@ -11,11 +12,10 @@ from math import log
 from typing import Any, NamedTuple
 
 from rehearsal.simulator.errors import RehearsalError
-from rehearsal.simulator.output.reporting.assumptions import format_time_ratio
 from rehearsal.simulator.output.reporting.labels import format_verdict
-from rehearsal.simulator.output.reporting.text_layout import wrap_paragraphs
 from rehearsal.simulator.planning.tables.key_aliases import shortest_name
 from rehearsal.simulator.planning.tables.short_keys import WINDOW_KEY
+from rehearsal.simulator.planning.text.suggestions import join_names
 from rehearsal.simulator.planning.text.toml_writer import toml_value
 from rehearsal.simulator.prediction.assumptions.collectives import add_collective_effects
 from rehearsal.simulator.prediction.assumptions.effects import (
@@ -42,16 +42,21 @@ from rehearsal.simulator.prediction.sweeping.point_ranges import get_range_sourc
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.topologies.units import Ratio
 
+_MAX_DESCRIBED = 2
+_FIGURE_NAMES = {"time": "time", "cost": "cost", "peak": "peak memory"}
+
 
 class Effect(NamedTuple):
     """What the alternative to an assumption does to one row.
 
     Fields:
+        row: The point on which it was predicted.
         ratios: The row's `time`, `cost` and `peak` with the alternative ÷ without it, if known.
         verdict: The memory verdict with the alternative in words; empty if it stays.
     """
 
     assumption: Assumption
+    row: Any
     ratios: dict[str, Ratio]
     verdict: str = ""
 
@@ -63,6 +68,7 @@ def list_step_effects(
     rows = [point for point in points if point.measures]
     if not rows:
         return []
+    rows.sort(key=lambda point: not point.is_feasible)
     tested = _choose_rows(rows, lambda point: point.measures.share("exposed_communication_s"))
     effects = {each.assumption.key: each for each in _predict_effects(rows[0], [], skipped_keys)}
     for row, assumptions in tested:
@@ -82,7 +88,7 @@ def list_collective_effects(points: Sequence[Any]) -> list[Effect]:
     effects = []
     for row, assumptions in _choose_rows(rows, lambda point: point.plan.collective.size):
         predicted = add_collective_effects(row.plan, row.time_s, assumptions)
-        effects += [Effect(each, {"time": each.time_ratio or 1.0}) for each in predicted]
+        effects += [Effect(each, row, {"time": each.time_ratio or 1.0}) for each in predicted]
     return sorted(effects, key=_measure, reverse=True)
 
 
@@ -137,7 +143,8 @@ def _predict_effects(
             return []
         listed = [a for a in assumptions or list_assumptions(result) if a.key not in skipped_keys]
         known[keys] = [_to_effect(result, each) for each in rank_assumptions(result, listed)]
-    return known[keys]
+    # The cache does not hold the row, which would then refer to itself.
+    return [effect._replace(row=point) for effect in known[keys]]
 
 
 def _to_effect(result: Prediction, assumption: Assumption) -> Effect:
@@ -148,11 +155,11 @@ def _to_effect(result: Prediction, assumption: Assumption) -> Effect:
         ratios["peak"] = assumption.memory_peak_bytes / result.memory_peak_bytes
     # The automatic size is chosen to fit, so the memory of a larger one is no news.
     if (assumption.key, assumption.origin) == ("batch.micro", "automatic"):
-        return Effect(assumption, {"time": ratios["time"]})
+        return Effect(assumption, None, {"time": ratios["time"]})
     if not changes_verdict(result, assumption):
-        return Effect(assumption, ratios)
+        return Effect(assumption, None, ratios)
     is_oom = (result.status == "out_of_memory") != assumption.reverses_verdict
-    return Effect(assumption, ratios, format_verdict(assumption.fits, is_oom=is_oom))
+    return Effect(assumption, None, ratios, format_verdict(assumption.fits, is_oom=is_oom))
 
 
 def _measure(effect: Effect) -> float:
@@ -162,58 +169,63 @@ def _measure(effect: Effect) -> float:
 def describe_effects(
     effects: Sequence[Effect],
     figures: Sequence[str],
-    others: Sequence[str] = (),
-    remarks: Sequence[str] = (),
-) -> str:
-    """Name the assumptions that decide a table, with as many effects as need no further line.
+    name_row: Callable[[Any], str],
+    *,
+    explain: bool = False,
+) -> list[str]:
+    """Describe the assumptions that decide a table: the two largest in full, and the rest by name.
 
     Args:
         figures: Those of `time`, `cost` and `peak` that the table is about.
-        others: Phrases for further assumptions, which have no alternative.
-        remarks: Whole sentences that end the note.
+        name_row: Returns the subject of a sentence about a row, such as `Row 2`.
+        explain: Describe all of them in full.
     """
-    names = []
-    details = []
-    for effect in effects:
-        large = [name for name in figures if is_large_effect(effect.ratios.get(name))]
-        assumption = effect.assumption
-        verdict = effect.verdict
-        is_variant = assumption.key == "cluster.device" and assumption.origin == "hardware"
-        if (
-            is_variant and "peak" not in figures
-        ):  # few jobs fit on half the memory, which is no news
-            verdict = ""
-        if not (large or verdict):
-            continue
-        change = verdict or f"{large[0]} {format_time_ratio(effect.ratios[large[0]])}"
-        names.append(_name(assumption))
-        details.append(f"{names[-1]} ({_name_alternative(assumption)}: {change})")
+    decisive = [(each, change) for each in effects if (change := _describe_change(each, figures))]
+    decisive.sort(key=lambda pair: not _get_verdict(pair[0], figures))  # an OOM comes first
+    num_described = len(decisive) if explain else _MAX_DESCRIBED
     notes = []
-    for count in reversed(range(len(names) + 1)):
-        phrases = [*details[:count], *names[count:], *others]
-        sentences = [f"Assumed: {'; '.join(phrases)}."] if phrases else []
-        notes.append(" ".join([*sentences, *remarks]))
-    return min(notes, key=lambda note: len(wrap_paragraphs([note])))
+    for effect, change in decisive[:num_described]:
+        assumption = effect.assumption
+        alternative = _name_alternative(assumption)
+        claim = f"{name_row(effect.row)} rests on an assumption: {assumption.description}."
+        notes.append(f"{claim} With {alternative}, {change}.")
+    if names := [shortest_name(effect.assumption.key) for effect, _ in decisive[num_described:]]:
+        verb = "matter" if names[1:] else "matters"
+        notes.append(
+            f"The assumed {join_names(names, 'and')} {verb} too; `--explain` says how much."
+        )
+    return notes
 
 
-def _name(assumption: Assumption) -> str:
-    """Name an assumption by its key and value, as `--set` takes them."""
-    if assumption.key in {TCP_LIMIT_KEY, WINDOW_KEY}:
-        return assumption.description
-    name = shortest_name(assumption.key)
-    if assumption.value is None:
-        return f"{name} unset"
-    setting = f"{name}={_format_value(assumption.value)}"
-    return f"TCP's window with {setting}" if assumption.key == TCP_WINDOW_KEY else setting
+def _get_verdict(effect: Effect, figures: Sequence[str]) -> str:
+    assumption = effect.assumption
+    is_variant = assumption.key == "cluster.device" and assumption.origin == "hardware"
+    if is_variant and "peak" not in figures:  # few jobs fit on half the memory, which is no news
+        return ""
+    return effect.verdict
+
+
+def _describe_change(effect: Effect, figures: Sequence[str]) -> str:
+    """Say what an alternative does to its row; empty if that is too little to matter."""
+    if verdict := _get_verdict(effect, figures):
+        return f'its memory verdict would be "{verdict}"'
+    for name in figures:
+        if is_large_effect(effect.ratios.get(name)):
+            ratio = effect.ratios[name]
+            about = "about " if effect.assumption.is_estimate and name != "peak" else ""
+            if round(ratio, 2) >= 2:
+                change = f"{ratio:.1f} times as high"
+            else:
+                change = f"{abs(ratio - 1):.0%} {'higher' if ratio > 1 else 'lower'}"
+            return f"its {_FIGURE_NAMES[name]} would be {about}{change}"
+    return ""
 
 
 def _name_alternative(assumption: Assumption) -> str:
-    parts = []
+    """Give the keys of an alternative, as `--set` takes them."""
+    settings = []
     for key, value in (assumption.alternative or {}).items():
-        text = _format_value(value)
-        parts.append(text if key == assumption.key else f"{shortest_name(key)}={text}")
-    return ", ".join(parts)
-
-
-def _format_value(value: object) -> str:
-    return "" if value is None else toml_value(value).strip('"')
+        name = shortest_name(key)
+        text = toml_value(value).strip('"') if value is not None else ""
+        settings.append(f"{name}={text}" if text else f"{name} unset")
+    return join_names(settings, "and")

@@ -53,7 +53,9 @@ if TYPE_CHECKING:
     multiple=True,
     required=True,
     help=f"Values to sweep for a plan key; {RANGE_HELP}. Repeat --over to sweep all"
-    " combinations. Join keys with + to vary them together: A+B=1+2,3+4.",
+    " combinations. Join keys with + to vary them together: A+B=1+2,3+4. The key"
+    " `parallelism` takes kinds, which replace the plan's layout: data, fsdp, tensor, pipeline,"
+    " context, expert and hybrid.",
 )
 @within_option
 @click.option(
@@ -86,7 +88,7 @@ def scale(  # noqa: PLR0913, PLR0917 - one parameter per option
     on: str | None,
     fresh: bool,
 ) -> None:
-    """Sweep plan keys, such as the node count, and report scaling efficiency.
+    """Sweep plan keys, such as the number of GPUs, and report scaling efficiency.
 
     Several keys give a table of one quantity, with a numeric key across its columns.
     Several plans count as a further key.

@@ -164,6 +164,8 @@ def search(  # noqa: PLR0913, PLR0917 - one parameter per option
 
         needed = winner.list_overrides(winner.ranked[0])
         settings |= {key: value for key, value in needed.items() if key not in LAYOUT_KEYS.values()}
+        if result.best.cluster.gpus is None:  # a count of nodes has replaced it, if it was set
+            settings["cluster.gpus"] = None
         new_text = apply_layout_to_text(text, result.best, settings, Path(plan), write)
         with output_file(write, is_complete=is_complete) as file:
             file.write_text(new_text, encoding="utf-8", newline="")

@@ -52,6 +52,7 @@ def parse_over_options(
 def _iter_key_issues(
     keys: tuple[str, ...], earlier_keys: list[str], option_text: str
 ) -> Iterator[PlanIssue]:
+    from rehearsal.simulator.planning.parallelism_kinds import KIND_KEY
     from rehearsal.simulator.planning.tables.short_keys import is_plan_key
     from rehearsal.simulator.planning.text.suggestions import unknown_dotted_key_issue
     from rehearsal.simulator.primitives.scheme_functions.function import supplied_names
@@ -59,7 +60,7 @@ def _iter_key_issues(
     for index, key in enumerate(keys):
         # Only the sweep knows its functions, so it checks the names of their arguments.
         may_be_argument = key.isidentifier() and bool(supplied_names.get())
-        if not is_plan_key(key) and not may_be_argument:
+        if not (is_plan_key(key) or key == KIND_KEY or may_be_argument):
             yield replace(unknown_dotted_key_issue(key), override=option_text)
         elif key in earlier_keys or key in keys[:index]:
             yield PlanIssue(key, "is given twice", override=option_text)

@@ -14,7 +14,6 @@ from rehearsal.simulator.output.reporting.text_layout import (
 )
 from rehearsal.simulator.output.table import Table
 
-MAX_NOTES = 3
 RANGES_INTERRUPTED = "The ranges were interrupted; run it again for them and the conclusion."
 _PYTHON_SPELLINGS = {
     "--explain": ".text(explain=True)",
@@ -28,10 +27,9 @@ class TableReport:
     """The parts of a report, in the order in which text and HTML show them.
 
     Fields:
-        conclusion: The answer, in one or two sentences.
-        notes: What could change the decision, the most important first. The report shows
-            `MAX_NOTES` lines of them, and all if it has details.
-        assumed: The note on the assumptions that decide the result. It is always shown.
+        conclusion: The answer, in a few sentences. A line break in it stays.
+        notes: What explains the table or could change the decision, the most important first.
+        assumed: The notes on the assumptions that decide the result.
         details: What `--explain` adds, one paragraph per item; otherwise empty.
         commands: Shell commands that follow the details. They are never wrapped.
     """
@@ -40,7 +38,7 @@ class TableReport:
     conclusion: Sequence[str]
     table: Table
     notes: Sequence[str] = ()
-    assumed: str = ""
+    assumed: Sequence[str] = ()
     details: Sequence[str] = ()
     commands: Sequence[str] = ()
 
@@ -48,9 +46,9 @@ class TableReport:
         """Return the report for a terminal of `REPORT_WIDTH` columns."""
         sections = (
             wrap_paragraphs([self.title]),
-            wrap_line(" ".join(self.conclusion)).splitlines(),
+            [line for text in self._list_statements() for line in wrap_line(text).splitlines()],
             self.table.wrap(REPORT_WIDTH),
-            wrap_paragraphs(self._select_notes()),
+            wrap_paragraphs([*self.notes, *self.assumed]),
             [*wrap_paragraphs(self.details), *self.commands],
         )
         return "\n\n".join("\n".join(lines) for lines in sections if lines)
@@ -59,21 +57,16 @@ class TableReport:
         """Return the same report for a notebook."""
         sections = (
             _render_lines("<p><b>{}</b></p>", [self.title]),
-            _render_lines("<p>{}</p>", [" ".join(self.conclusion)]),
+            _render_lines("<p>{}</p>", self._list_statements()),
             self.table.to_html() if self.table.num_rows else "",
-            _render_lines("<p><small>{}</small></p>", self._select_notes()),
+            _render_lines("<p><small>{}</small></p>", [*self.notes, *self.assumed]),
             _render_lines("<p><small>{}</small></p>", self.details),
             _render_lines("<pre>{}</pre>", self.commands),
         )
         return "".join(sections)
 
-    def _select_notes(self) -> Sequence[str]:
-        """Return the first note, the assumptions, and as many more as `MAX_NOTES` lines hold."""
-        notes = [*self.notes]
-        assumed = [self.assumed] if self.assumed else []
-        while not self.details and notes[1:] and len(wrap_paragraphs(notes + assumed)) > MAX_NOTES:
-            notes.pop()
-        return notes + assumed
+    def _list_statements(self) -> list[str]:
+        return " ".join(self.conclusion).splitlines()
 
 
 def _render_lines(template: str, lines: Sequence[str]) -> str:

@@ -15,7 +15,8 @@ from rehearsal.simulator.planning.tables.profile_networks import (
     find_stated_network,
     load_measured_networks,
 )
-from rehearsal.simulator.planning.tables.section import Section
+from rehearsal.simulator.planning.tables.section import Section, SizedSection
+from rehearsal.simulator.planning.text.size_overrides import count_nodes
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.device_file import UnknownHardwareError
 from rehearsal.topologies.hardware import Device
@@ -36,7 +37,7 @@ def guess_network(cluster: Mapping[str, Any], transport: Transport | None) -> li
     """
     network = cluster.get("network", {})
     gpus_per_node = cluster.get("devices_per_node", 1)
-    if cluster.get("nodes", 1) == 1 or not isinstance(network, Mapping):
+    if count_nodes(cluster) in (None, 1) or not isinstance(network, Mapping):
         return []
     try:
         device = catalogue.get_device(str(cluster.get("device")))
@@ -93,7 +94,7 @@ def update_guesses(
             if f"cluster.network.{name}" not in guessed_keys
         }
         # Other network keys need a link even on one node.
-        nodes = {"nodes": 2} if network and cluster.get("nodes", 1) == 1 else {}
+        nodes = {"nodes": 2} if network and count_nodes(cluster) in (None, 1) else {}
         for guess in guess_network({**cluster, **nodes, "network": network}, imported.transport):
             guesses[guess.key] = guess
             network[guess.key.rpartition(".")[2]] = guess.value
@@ -110,7 +111,10 @@ def get_written_value(tables: Mapping[str, Any], key: str) -> Any:
     for name in key.split("."):
         if isinstance(value, Section):
             attribute = "global_" if name == "global" else name
-            value = getattr(value, attribute) if attribute in value.model_fields_set else None
+            if attribute not in value.model_fields_set:
+                return None
+            sizes = value.written_sizes if isinstance(value, SizedSection) else {}
+            value = sizes.get(attribute, getattr(value, attribute))
         else:
             value = value.get(name) if isinstance(value, Mapping) else None
     return tuple(value) if isinstance(value, list) else value

@@ -20,6 +20,7 @@ from typing_extensions import override
 
 from rehearsal.models.model import Model
 from rehearsal.simulator.errors import InvalidPlanError, PlanError, PlanIssue
+from rehearsal.simulator.planning.all_size import with_all_size
 from rehearsal.simulator.planning.calibrated_settings import (
     get_calibrated_settings,
     with_calibrated_settings,
@@ -39,7 +40,7 @@ from rehearsal.simulator.planning.micro_batches import (
 from rehearsal.simulator.planning.model_setup.model_customization import build_customized_model
 from rehearsal.simulator.planning.model_setup.moe_dispatcher import with_moe_dispatcher
 from rehearsal.simulator.planning.network.sites import with_default_workers, with_server_hosts
-from rehearsal.simulator.planning.plan_file import PlanFile, read_source
+from rehearsal.simulator.planning.plan_file import PlanFile, read_source, restore_written_size
 from rehearsal.simulator.planning.post_training.rollout_layout import (
     trainer_cluster,
     with_rollout_length,
@@ -78,7 +79,7 @@ _LAYOUT_KEYS = (
 
 def _check_with_defaults(sections: Mapping[str, Any]) -> list[PlanIssue]:
     """Check the sections against each other, with the defaults that a valid plan would get."""
-    sections = with_default_workers(with_library_defaults(sections))
+    sections = with_default_workers(with_library_defaults(with_all_size(sections)))
     return check_sections(with_rollout_length(with_server_hosts(sections)))
 
 
@@ -169,7 +170,8 @@ class Plan(PlanFile):
         """Validate the sections against each other, and derive unset values."""
         tables: Mapping[str, Any] = dict(vars(self))
         object.__setattr__(self, "read_tables", tables)
-        tables = settle_job_defaults(tables, _check_with_defaults)
+        # The defaults of a library depend on the sizes.
+        tables = settle_job_defaults(with_all_size(tables), _check_with_defaults)
         sections = with_calibrated_settings(tables, _add_defaults, check_sections)
         issues = check_sections(sections)
         if issues:
@@ -283,8 +285,8 @@ class Plan(PlanFile):
     def _with_chosen_parallelism(self, changes: Mapping[str, Any], chosen_keys: set[str]) -> Self:
         """Validate changes to `[parallelism]`, and mark the chosen keys as not set by the user."""
         parallelism = self.replace(changes).parallelism
-        explicit_keys = parallelism.model_fields_set - chosen_keys
-        chosen = type(parallelism).model_construct(_fields_set=explicit_keys, **dict(parallelism))
+        chosen = parallelism.model_copy()
+        chosen.model_fields_set.difference_update(chosen_keys)
         return self.model_copy(update={"parallelism": chosen})
 
     def build_model(self) -> Model:
@@ -362,6 +364,8 @@ class Plan(PlanFile):
             if key not in getattr(self, section).model_fields_set:
                 tables[section].pop(key, None)
         parallelism = self.parallelism
+        tables["parallelism"] |= parallelism.written_sizes
+        restore_written_size(tables["cluster"], self.cluster)
         if parallelism.zero and "zero" not in parallelism.model_fields_set:
             tables["parallelism"].pop("zero", None)
         if parallelism.recompute != "none" and "recompute" not in parallelism.model_fields_set:
@@ -377,7 +381,7 @@ class Plan(PlanFile):
 def build_with_any_batch(tables: Mapping[str, Any], changes: Mapping[str, Any]) -> Plan | None:
     """Return a plan whose layout need not divide its batch; None if it has another error."""
     with suppress(PlanError):
-        sections = parse_sections(tables, to_overrides(changes), Plan.kind)
+        sections = with_all_size(parse_sections(tables, to_overrides(changes), Plan.kind))
         parallelism = sections.get("parallelism", ParallelismSection())
         batch = sections["batch"]
         rollout = sections.get("rollout")

@@ -17,6 +17,8 @@ from pydantic import Field, PrivateAttr
 from typing_extensions import override
 
 from rehearsal.simulator.errors import InvalidPlanError, PlanError, PlanIssue
+from rehearsal.simulator.planning.parallelism_kinds import is_kind
+from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.planning.tables.key_aliases import resolve_aliases
 from rehearsal.simulator.planning.tables.section import Section, SettledSection
 from rehearsal.simulator.planning.tables.section_registry import SECTIONS, TEXT_KEYS
@@ -169,6 +171,7 @@ class PlanFile(SettledSection):
 
         A key is dotted (`cluster.nodes`), an alias (`cluster.num_nodes`), or the end of either
         (`nodes`). Derived values, such as an unset `parallelism.data`, are derived again.
+        `parallelism` also takes the name of a kind, such as `"fsdp"`, which replaces the layout.
 
         Args:
             overrides: values by key, or `KEY=VALUE` strings as for `--set`.
@@ -258,6 +261,15 @@ def with_absolute_paths(plan: _AnyPlan) -> _AnyPlan:
     return plan._from_tables(resolve_paths(tables, Path.cwd()), [])  # noqa: SLF001 - its own module
 
 
+def restore_written_size(table: dict[str, Any], cluster: ClusterSection) -> None:
+    """Take what `cluster.gpus` has derived out of a dump of the cluster with its defaults."""
+    if cluster.gpus is None:
+        return
+    table |= cluster.written_sizes
+    if "nodes" not in cluster.model_fields_set:
+        del table["nodes"]
+
+
 def read_source(
     source: object, overrides: Overrides | None = None
 ) -> tuple[dict[str, Any], list[Override]]:
@@ -278,7 +290,7 @@ def read_source(
     tables = {}
     single_keys = []
     for (name, value), request in zip(entries.items(), requests, strict=False):
-        if "." in request.key:
+        if "." in request.key or is_kind(request.key, value):
             single_keys.append(request)
         elif value is not None:
             tables[name] = value

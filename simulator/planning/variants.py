@@ -15,12 +15,14 @@ from typing import Any, NamedTuple, get_args
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.planning.guesses import LINK_KEY, NICS_KEY, get_written_value
 from rehearsal.simulator.planning.network.topology_defaults import TOPOLOGY_KEYS
+from rehearsal.simulator.planning.parallelism_kinds import KIND_KEY
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_file import PlanFile
 from rehearsal.simulator.planning.rules.network import get_family_parameters
 from rehearsal.simulator.planning.rules.sharding import overrides_for_zero_stage
 from rehearsal.simulator.planning.tables.network_value_types import Topology
 from rehearsal.simulator.planning.tables.own_graphs import OwnGraph
+from rehearsal.simulator.planning.tables.parallelism import ALL
 from rehearsal.simulator.planning.tables.short_keys import ARGUMENTS_KEY
 from rehearsal.simulator.planning.tables.synchronization_schemes import (
     SCHEME_KEYS,
@@ -39,7 +41,12 @@ _PROFILE_KEY = "cluster.profile"
 BATCH_KEY = "batch.global"
 _SCHEME_KEY = "synchronization.scheme"
 _BANDWIDTH_KEY = "cluster.network.bandwidth"
-CLUSTER_SIZE_KEYS = frozenset({"cluster.nodes", "cluster.devices_per_node", "cluster.sites.nodes"})
+GPUS_KEY = "cluster.gpus"
+COUNT_KEYS = (GPUS_KEY, "cluster.nodes")
+"""The two ways to give the size of a job. An override of one replaces the other."""
+CLUSTER_SIZE_KEYS = frozenset(
+    {GPUS_KEY, "cluster.nodes", "cluster.devices_per_node", "cluster.sites.nodes"}
+)
 """Keys that change the number of devices."""
 DP_DECIDING_KEYS = CLUSTER_SIZE_KEYS | {
     *("parallelism.tensor", "parallelism.pipeline", "parallelism.context", "rollout.gpus")
@@ -71,6 +78,7 @@ OBSOLETE_KEYS: Mapping[str, tuple[str, ...]] = {
     ),
     LINK_KEY: (_BANDWIDTH_KEY, "cluster.network.latency"),
     "run.price": ("run.prices",),
+    KIND_KEY: ("stage_times",),
     **{
         f"parallelism.{name}": ("stage_times",)
         for name in ("tensor", "pipeline", "context", "expert", "recompute")
@@ -126,7 +134,7 @@ def find_dependent_overrides(
     tables = dict(plan)
     by_cause = {}
     for key, value in changes.items():
-        stale = [DP_SIZE_KEY] if key in DP_DECIDING_KEYS else []
+        stale = [DP_SIZE_KEY] if key in DP_DECIDING_KEYS and derives_dp_size(plan, changes) else []
         if key == "rollout.gpus" and value == 0:  # colocated generation has no staleness
             stale.append("rollout.max_staleness")
         if key in OBSOLETE_KEYS and not is_correction and _is_new_value(plan, key, value):
@@ -137,7 +145,7 @@ def find_dependent_overrides(
             other: None for other in stale if get_written_value(tables, other) is not None
         }
         if "cluster.topology_file" in dependents:  # the file also gave the size of a node
-            dependents["cluster.devices_per_node"] = tables["cluster"].devices_per_node
+            dependents["cluster.devices_per_node"] = tables["cluster"].node_size
         if key == "parallelism.zero" and type(value) is int and isinstance(plan, Plan):
             dependents |= overrides_for_zero_stage(plan.parallelism, value)
         if key == _BANDWIDTH_KEY:
@@ -154,6 +162,43 @@ def find_dependent_overrides(
     return by_cause
 
 
+def derives_dp_size(plan: PlanFile, changes: Mapping[str, Any]) -> bool:
+    """Return whether DP takes the remaining GPUs of a changed plan, since no size is "all"."""
+    written = plan.parallelism.written_sizes if isinstance(plan, Plan) else {}
+    for name in ("tensor", "pipeline", "context"):
+        if changes.get(f"parallelism.{name}", written.get(name)) == ALL:
+            return False
+    return True
+
+
+def list_fixed_sizes(plan: Plan) -> dict[str, Any]:
+    """Return the overrides that write out the sizes which `cluster.gpus` and "all" stand for.
+
+    A part of the job, or a smaller copy of it, needs them so that its sizes do not follow its GPUs.
+    """
+    parallelism = plan.parallelism
+    cluster = plan.cluster
+    sizes = {
+        f"parallelism.{name}": getattr(parallelism, name) for name in parallelism.written_sizes
+    }
+    if cluster.gpus is not None:
+        sizes[GPUS_KEY] = None
+        sizes["cluster.nodes"] = cluster.nodes
+    if cluster.is_partial_node:
+        sizes["cluster.devices_per_node"] = cluster.devices_per_node
+        if cluster.topology_file:  # it describes a larger node
+            sizes |= {"cluster.topology_file": None, "cluster.fabric": cluster.fabric}
+    return sizes
+
+
+def with_fixed_sizes(plan: Plan) -> Plan:
+    """Return the same job with its sizes as numbers, for other programs and for stored files."""
+    if plan.cluster.is_partial_node and plan.cluster.topology_file:  # no number can say that
+        return plan
+    sizes = list_fixed_sizes(plan)
+    return plan.replace(sizes) if sizes else plan
+
+
 def find_kept_nics(plan: PlanFile, changes: Mapping[str, Any]) -> dict[str, int]:
     """Return the override that keeps the default number of NICs while their bandwidth changes.
 
@@ -165,7 +210,7 @@ def find_kept_nics(plan: PlanFile, changes: Mapping[str, Any]) -> dict[str, int]
     cluster = dict(plan)["cluster"]
     if cluster.topology_file or get_written_value(dict(plan), NICS_KEY) is not None:
         return {}
-    gpus_per_node = changes.get("cluster.devices_per_node", cluster.devices_per_node)
+    gpus_per_node = changes.get("cluster.devices_per_node", cluster.node_size)
     if not isinstance(gpus_per_node, int) or gpus_per_node < 2:
         return {}
     # The whole plan may be invalid without further overrides, such as those of weak scaling.

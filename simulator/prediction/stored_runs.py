@@ -23,6 +23,7 @@ from rehearsal.simulator.planning.profile_selection import without_profile
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.text.file_references import map_paths
 from rehearsal.simulator.planning.text.toml_writer import to_toml
+from rehearsal.simulator.planning.variants import with_fixed_sizes
 from rehearsal.simulator.prediction.intervals.calibration_narrowing import job_sizes
 from rehearsal.simulator.prediction.resolve import automatic_values, resolve_plan
 from rehearsal.simulator.prediction.simulation_cost import check_simulation_cost
@@ -132,7 +133,7 @@ def pack_plan(plan: ResolvedPlan) -> tuple[str, dict[str, str]]:
 
     # With [rollout], a written micro-batch size has another meaning than an automatic one.
     automatic = {} if plan.source.rollout else automatic_values(plan)
-    source = without_profile(plan.source.replace(automatic))
+    source = without_profile(with_fixed_sizes(plan.source.replace(automatic)))
     tables = tomllib.loads(source.dump())
     tables = {name: table for name, table in tables.items() if name not in _DESCRIPTIVE_KEYS}
     return to_toml(map_paths(tables, pack)), files

@@ -245,7 +245,7 @@ _ALWAYS_USED = {
     "parallelism": "tensor pipeline context data expert virtual_stages site_axis",
     "training": "library tool",
     "synchronization": "scheme arguments bound backups n_push n_fetch",
-    "cluster": "device nodes devices_per_node profile topology_file jitter",
+    "cluster": "device nodes devices_per_node gpus profile topology_file jitter",
     "cluster.pauses": "every lasts",
     "cluster.network": "link",
     "cluster.sites": "count nodes bandwidth latency",

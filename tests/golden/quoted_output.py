@@ -73,12 +73,12 @@ def run_fixed_command(arguments, _):
 
 # For each block of a page, a function from the text before the block to the quoted output.
 SOURCES = {
-    "README.md": [run_last_command] * 2,
+    "README.md": [run_last_command] * 3,
     "docs/tutorial.md": [run_last_command] * 4,
     "docs/report.md": [partial(run_fixed_command, README_PLAN), run_last_command],
     "docs/calibration.md": [run_last_command] * 2,
     "docs/post-training.md": [predict_rl_plan],
-    "docs/questions.md": [predict_last_example, predict_misspelled_plan],
+    "docs/questions.md": [predict_last_example, predict_last_example, predict_misspelled_plan],
     "docs/real-runs.md": [format_predicted_ledger],
     "docs/similarity-search.md": [run_last_command],
 }

@@ -106,7 +106,7 @@ def test_window_is_an_assumption_until_the_plan_states_its_sockets(two_hosts, wa
 def test_sweep_names_the_window_if_it_limits_any_point(two_hosts):
     plan = training_plan(two_hosts("sites"))
     assert (
-        "window with sockets=1"
+        "one socket per connection"
         in scale(plan, {"cluster.sites.latency": ["0.1 ms", "50 ms"]}).text()
     )
     assert "window" not in scale(plan, {"cluster.sites.latency": ["0.1 ms", "0.2 ms"]}).text()

@@ -26,7 +26,8 @@ def list_schema_keys():
             yield from [f"{name}.{key}" for key in walk(child)] or [name]
 
     # Generated plans are files, and no file holds the function that takes these arguments.
-    return set(map(canonical_key, walk(schema))) - {"synchronization.arguments"}
+    # Laws change their `cluster.nodes`, so `test_parallelism_laws.py` restates them with `gpus`.
+    return set(map(canonical_key, walk(schema))) - {"synchronization.arguments", "cluster.gpus"}
 
 
 def list_plan_keys(plan):

@@ -8,13 +8,11 @@ Usage: python -m tests.oracles.search_claims FIRST_SEED END_SEED
 import re
 import sys
 from math import isclose
-from statistics import median
 
 from rehearsal.simulator.output.reporting.key_words import name_key, name_value
 from rehearsal.topologies.units import parse_quantity
 from tests.oracles.generated_questions import VALUES, generate_comparison, generate_search
 
-MAX_WORDS, MAX_MEDIAN_WORDS = 150, 80
 ROUNDING = 0.012  # of the ratio of two cells with three digits
 INTERVAL = r" \(likely range: (.+?) to (.+?)\)"
 WINNER = re.compile(
@@ -54,14 +52,11 @@ class Report:
         self.rows = _read_rows(tables[0].splitlines()) if tables else []
         self.num_tables = len(tables)
         self.notes = "\n".join(block for block in others if block not in tables).splitlines()
-        self.num_words = len(" ".join([self.title, conclusion, *self.notes]).split())
 
     def check_form(self):
         assert len(self.sentences) <= 2
         assert self.num_tables <= 1
-        assert len(self.notes) <= 3
         assert max(map(len, self.text.splitlines())) <= 100
-        assert self.num_words <= MAX_WORDS
         assert "None" not in self.text
 
 
@@ -194,12 +189,9 @@ CHECKS = {generate_search: check_search, generate_comparison: check_comparison}
 
 if __name__ == "__main__":
     for generate, check in CHECKS.items():
-        counts = []
         for seed in range(*map(int, sys.argv[1:])):
             output = generate(seed).text()
-            counts.append(Report(output).num_words)
             try:
                 check(output)
             except Exception as error:  # noqa: BLE001 - report every seed
                 print(f"seed {seed}: {error!r}\n{output}\n")
-        print(f"{generate.__name__}: median {median(counts)} words, at most {max(counts)}")

@@ -13,7 +13,7 @@ from itertools import pairwise, product
 from math import isclose, log, log2
 from pathlib import Path
 from random import Random
-from statistics import fmean, median
+from statistics import fmean
 
 from rehearsal import scale
 from rehearsal.simulator.errors import RehearsalError
@@ -96,12 +96,6 @@ def generate_sweep(seed):
             continue
         if any(point.measures for point in sweep.points):
             return sweep
-
-
-def count_words(text):
-    """Return the words of a report outside its table, which is its third paragraph."""
-    title, conclusion, _, *notes = text.split("\n\n")
-    return len(" ".join([title, conclusion, *notes]).split())
 
 
 def read_table(result):
@@ -301,6 +295,20 @@ def check_curves(table, match):
         assert_within_range(lead, read_number(lead["ratio"]))
 
 
+def check_explanations(sweep):
+    """Assert that the screen has each legend, and the reason of each invalid point."""
+    text = " ".join(sweep.text().split())
+    without_numbers = re.sub(r"\d[\d,.]*", "", text)
+    for point in sweep.points:
+        for reason in filter(None, point.reason.split(" | ")):
+            assert re.sub(r"\d[\d,.]*|; .*", "", reason).rstrip(".") in without_numbers, reason
+    headings, rows = read_table(sweep)
+    if any(cell.endswith("*") for row in rows for cell in row):
+        assert "* Close to OOM" in text
+    if "efficiency" in headings and any(point.is_feasible for point in sweep.points):
+        assert "is relative to" in text
+
+
 def check_sweep(sweep):
     """Assert the form of a sweep's report, and that its table bears out its conclusion."""
     text, table = sweep.text(), PrintedSweep(sweep)
@@ -308,6 +316,7 @@ def check_sweep(sweep):
     assert conclusion == sweep.answer
     assert max(map(len, text.splitlines())) <= 100
     assert "None" not in text
+    check_explanations(sweep)
     conclusion, num_coin_tosses = COIN_TOSS.subn("", conclusion)
     assert not num_coin_tosses or "scheme" in table.keys
     if conclusion.startswith(tie := "The curves are within 5 % of each other. "):
@@ -330,12 +339,9 @@ def check_sweep(sweep):
 
 
 if __name__ == "__main__":
-    counts = []
     for seed in range(*map(int, sys.argv[1:])):
         result = generate_sweep(seed)
-        counts.append(count_words(result.text()))
         try:
             check_sweep(result)
         except Exception as error:  # noqa: BLE001 - the run goes on
             print(f"seed {seed}: {error!r}\n{result.text()}\n", flush=True)
-    print(f"words outside the table: median {median(counts)}, most {max(counts)}")

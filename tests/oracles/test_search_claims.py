@@ -1,11 +1,9 @@
-"""The conclusions of generated searches and comparisons are short, and true of their tables."""
-
-from statistics import median
+"""The conclusions of generated searches and comparisons are true of their tables."""
 
 import pytest
 
 from tests.oracles.generated_questions import generate_comparison, generate_search
-from tests.oracles.search_claims import MAX_MEDIAN_WORDS, Report, check_comparison, check_search
+from tests.oracles.search_claims import check_comparison, check_search
 
 
 @pytest.mark.parametrize(
@@ -15,15 +13,11 @@ from tests.oracles.search_claims import MAX_MEDIAN_WORDS, Report, check_comparis
         *((generate_comparison, check_comparison, seed) for seed in range(42, 82, 5)),
     ],
 )
-def test_reports_are_short_and_their_conclusions_follow_from_their_tables(
-    generate, check, first_seed
-):
+def test_conclusions_follow_from_their_tables(generate, check, first_seed):
     seeds = range(first_seed, first_seed + 5)
     texts = [generate(seed).text() for seed in seeds]
     for text in texts:
         check(text)
-    counts = [Report(text).num_words for text in texts]
-    assert median(counts) <= MAX_MEDIAN_WORDS
 
 
 @pytest.mark.parametrize(

@@ -14,12 +14,10 @@ from contextlib import suppress
 from itertools import count, islice
 from math import ceil, floor
 from random import Random
-from statistics import median
 from typing import NamedTuple
 
 from rehearsal import Plan, scale, search, simulate
 from rehearsal.simulator.errors import RehearsalError
-from tests.oracles.sweep_claims import count_words
 
 DAY = 24 * 60 * 60
 BANDWIDTH, NODES, LENGTH = "cluster.network.bandwidth", "cluster.nodes", "model.sequence_length"
@@ -90,19 +88,21 @@ class Question(NamedTuple):
         )
 
     def _find_base_rate(self, settings):
-        """Return the tokens/s per GPU of the smallest size that fits, or else of one node."""
-        plan = self.plan.replace(settings)
-        if NODES in self.over:
-            first = int(self.over[NODES][0])
-            sizes = [2, 6, 24] if first == 2 else [1, 2, 4, 8, 16, 32]
-            results = (simulate(plan.replace(nodes=nodes)) for nodes in sizes)
-            result = next(each for each in results if each.status == "completed")
-        else:
-            batch = plan.batch.global_ // plan.cluster.nodes
-            chosen = simulate(plan).plan.parallelism
-            changes = {"cluster.sites": None, "recompute": chosen.recompute, "zero": chosen.zero}
-            result = simulate(plan.replace(changes, nodes=1, global_=batch))
-        return result.tokens_per_s / result.plan.world_size
+        """Return the best layout's tokens/s per GPU on the fewest nodes that fit, or on one."""
+        layouts = [{}]
+        for key in (key for key in self.over if key.startswith("parallelism.")):
+            layouts = [layout | {key: value} for layout in layouts for value in self.over[key]]
+        plans = [self.plan.replace(settings | layout) for layout in layouts]
+        if NODES not in self.over:
+            results = [*map(simulate, plans)]
+            fitting = [each for each in results if each.status == "completed"] or results
+            return max(_get_rate(_simulate_on_one_node(each.plan)) for each in fitting)
+        first = int(self.over[NODES][0])
+        for nodes in [2, 6, 24] if first == 2 else [1, 2, 4, 8, 16, 32]:
+            results = [simulate(plan.replace(nodes=nodes)) for plan in plans]
+            if rates := [_get_rate(each) for each in results if each.status == "completed"]:
+                return max(rates)
+        raise StopIteration
 
     def meets_limits(self, settings):
         for name, limit in self.within.items():
@@ -111,6 +111,18 @@ class Question(NamedTuple):
             if figure is None or (figure < limit if is_floor else figure > limit):
                 return False
         return True
+
+
+def _get_rate(result):
+    return result.tokens_per_s / result.plan.world_size
+
+
+def _simulate_on_one_node(plan):
+    chosen = plan.parallelism
+    changes = {"cluster.sites": None, "recompute": chosen.recompute, "zero": chosen.zero}
+    return simulate(
+        plan.replace(changes, nodes=1, global_=plan.batch.global_ // plan.cluster.nodes)
+    )
 
 
 def generate_question(seed, layers=None):
@@ -243,16 +255,15 @@ def check_seed(seed, layers=None):
 
 
 if __name__ == "__main__":
-    kinds, words, num_broken = Counter(), [], 0
+    kinds, num_broken = Counter(), 0
     for seed in range(*map(int, sys.argv[1:])):
         try:
             result, violations = check_seed(seed)
             kinds.update(each.kind for each in result.thresholds)
-            words.append(count_words(text := result.text()))
+            text = result.text()
         except Exception as error:  # noqa: BLE001 - the run goes on
             text, violations = "", [repr(error)]
         if violations:
             num_broken += 1
             print(f"seed {seed}: {violations}\n{text}\n", flush=True)
     print(f"{num_broken} break a law; thresholds: {dict(kinds)}")
-    print(f"words outside the table: median {median(words)}, most {max(words)}")

@@ -58,6 +58,13 @@ class NodeTopology(NamedTuple):
         }
         return len(nearest_nics)
 
+    def keep_first_devices(self, num_devices: int) -> NodeTopology:
+        """Keep the first `num_devices` devices, and all NICs."""
+        endpoints = [*range(num_devices), *range(self.num_devices, len(self.distance))]
+        distance = tuple(tuple(self.distance[a][b] for b in endpoints) for a in endpoints)
+        nvlinks = tuple(row[:num_devices] for row in self.nvlinks[:num_devices])
+        return self._replace(num_devices=num_devices, distance=distance, nvlinks=nvlinks)
+
     def keep_nearest_nics(self, num_nics: int) -> NodeTopology:
         """Keep the `num_nics` nearest NICs, spread over different devices."""
         device_distances_by_nic = [

@@ -16,6 +16,7 @@ from rehearsal.simulator.planning.network.worker_layout import (
 )
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.variants import list_fixed_sizes
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.runs.schemes.scheme_registry import SCHEMES
 from rehearsal.simulator.prediction.runs.worker_steps import build_worker_plan
@@ -54,6 +55,7 @@ def threads_as_processes(global_plan: ResolvedPlan) -> ResolvedPlan:
     if not sync.has_threads:
         return global_plan
     changes: dict[str, Any] = {
+        **list_fixed_sizes(global_plan.source),
         "cluster.devices_per_node": thread_worker_layout(cluster).num_workers // cluster.num_nodes,
         "cluster.cores": 1,
         "cluster.fabric": "qpi",

@@ -37,7 +37,6 @@ from rehearsal.simulator.analyses.scaling.sweep import (
 )
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.errors import PlanError, PlanIssue, RehearsalError
-from rehearsal.simulator.output.reporting.titles import correct_title
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.text.argument_names import resolve_swept_keys
 from rehearsal.simulator.planning.text.swept_values import parse_swept_values
@@ -106,7 +105,8 @@ def reduce_comparison(
     algorithm across sites makes another job.
     """
     if (over := parse_swept_values(over)) is not None:
-        over = resolve_swept_keys(over, [plan.synchronization.scheme for _, plan in plans])
+        schemes = [plan.synchronization.scheme for _, plan in plans]
+        over = resolve_swept_keys(over, schemes, is_rl=any(plan.rollout for _, plan in plans))
         check_sweep_size(over, len(plans), MIN_ANALYSIS_TIME)
     titles = [plan.title for _, plan in plans]
     points: list[EmulatedPoint] = []
@@ -136,10 +136,7 @@ def reduce_comparison(
     factors = _with_common_time(points, reducers, factors)
     changed = {n: each for n, each in reducers.items() if factors[n] != reduced[n].factors}
     reduced = [replace(point, unfitted_s=point.predicted_s) for point in reduced]
-    swept_keys = {key for point in points for key in point.settings}
-    title = ", ".join(
-        dict.fromkeys(correct_title(plan, swept_keys) or name for name, plan in plans)
-    )
+    title = ", ".join(dict.fromkeys(plan.title or name for name, plan in plans))
     typical = Factors(*map(median, zip(*factors.values(), strict=True)))
     return EmulatedComparison(title, tuple(_reduce_points(reduced, changed, factors)), typical)
 

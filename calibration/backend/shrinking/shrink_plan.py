@@ -33,6 +33,7 @@ from rehearsal.simulator.planning.post_training.objectives import (
     sequences_per_sample,
 )
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.variants import list_fixed_sizes
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.resolve import resolve_plan
@@ -302,6 +303,8 @@ def shrink_plan(
     """
     resolved = resolve_plan(full_plan) if isinstance(full_plan, Plan) else full_plan
     plan = resolved.source if isinstance(resolved, ResolvedPlan) else resolved
+    if isinstance(plan, Plan) and (sizes := list_fixed_sizes(plan)):
+        plan = plan.replace(sizes)
     sections = plan.model_dump(by_alias=True, exclude_unset=True, exclude_none=True)
     for key in _HARDWARE_SPECIFIC_KEYS:
         section, _, name = key.rpartition(".")

@@ -28,14 +28,12 @@ from rehearsal.simulator.analyses.ratio_range import (
     list_fabric_notes,
     speedup_range,
 )
-from rehearsal.simulator.analyses.table_assumptions import (
-    describe_effects,
-)
+from rehearsal.simulator.analyses.row_differences import describe_nic_counts
 from rehearsal.simulator.analyses.worker_caveats import describe_imbalance, describe_start
 from rehearsal.simulator.output.reporting.calibration_notes import list_fit_notes
 from rehearsal.simulator.output.reporting.guess_notes import (
     describe_guesses,
-    list_guess_phrases,
+    list_guess_notes,
 )
 from rehearsal.simulator.output.reporting.labels import (
     COMPONENT_LABELS,
@@ -112,7 +110,7 @@ def build_comparison_report(
         conclusion=_conclude(comparison, points),
         table=table if explain else table.fit(REPORT_WIDTH),
         notes=[*filter(None, _list_notes(comparison, points))],
-        assumed=describe_effects((), (), list_guess_phrases(comparison.first, comparison.second)),
+        assumed=list_guess_notes(comparison.first, comparison.second),
         details=_list_details(comparison, points) if explain else (),
         commands=[comparison.learn_command] if explain and comparison.learn_command else (),
     )
@@ -273,6 +271,8 @@ def _list_notes(comparison: ComparisonData, points: Sequence[SweepPoint]) -> lis
             notes.append(f"{name} the change, a step takes {time} if the measured miss recurs.")
     plans = dict(zip(("the first plan", "the second plan"), points, strict=True))
     notes += [describe_loading(plans), describe_imbalance(plans), describe_start(plans)]
+    clusters = (comparison.first.cluster, comparison.second.cluster)
+    notes.append(describe_nic_counts(zip(plans, clusters, strict=True)))
     notes += [describe_coin_toss(point, plans) for point in points]
     if (winner := find_winning_scheme(comparison)) and (warning := format_step_warning(winner)):
         notes.append(warning)

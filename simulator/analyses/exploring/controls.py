@@ -14,7 +14,7 @@ from rehearsal.simulator.planning.tables.network_value_types import Topology
 from rehearsal.simulator.planning.tables.short_keys import is_plan_key
 from rehearsal.simulator.planning.tables.synchronization_schemes import Scheme
 from rehearsal.simulator.planning.tables.value_types import RECOMPUTE_MODES, Precision, Schedule
-from rehearsal.simulator.planning.text.argument_names import resolve_key
+from rehearsal.simulator.planning.text.argument_names import expand_gpus, resolve_key
 from rehearsal.simulator.planning.text.suggestions import unknown_dotted_key_issue
 from rehearsal.topologies import catalogue
 
@@ -93,6 +93,9 @@ def build_controls(plan: Plan, extra_keys: Iterable[str] = ()) -> dict[str, list
         ],
     }
 
+    if plan.cluster.gpus is not None:
+        groups["Cluster"].insert(2, Control("cluster.gpus", "GPUs", (), "all of the nodes"))
+
     # These groups exist only for a plan that has their tables.
     if _has_rollout(plan):
         groups["Generation"] = [
@@ -108,7 +111,10 @@ def build_controls(plan: Plan, extra_keys: Iterable[str] = ()) -> dict[str, list
 
     # The user's extra keys may be aliases. Each keeps its spelling as its label.
     offered = {control.key for controls in groups.values() for control in controls}
-    keys = {str(resolve_key(key, [plan.synchronization.scheme])): key for key in extra_keys}
+    keys = {}
+    for name in extra_keys:
+        dotted = expand_gpus(name, is_rl=plan.rollout is not None)
+        keys[str(resolve_key(name, [plan.synchronization.scheme], dotted))] = name
     if unknown := [key for canonical, key in keys.items() if not is_plan_key(canonical)]:
         raise PlanError(map(unknown_dotted_key_issue, unknown), "the request")
     groups["More"] = [
@@ -123,6 +129,7 @@ def read_values(plan: Plan, controls: Iterable[Control]) -> dict[str, Any]:
     """Return what each control shows for a plan, by key; None for its `unset_label`."""
     written = dump_written_keys(plan)
     effective = plan.model_dump(by_alias=True)
+    effective["cluster"] |= plan.cluster.written_sizes
     return {
         control.key: get_by_dotted_key(written if control.unset_label else effective, control.key)
         for control in controls

@@ -31,6 +31,7 @@ from rehearsal.simulator.output.reporting.summary import (
     scale_interval,
 )
 from rehearsal.simulator.output.reporting.table_formatting import format_rate, format_seconds
+from rehearsal.simulator.planning.network.nic_counts import count_node_nics, format_count_range
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.results.phased_step import PHASE_LABELS
@@ -139,8 +140,8 @@ def _describe_job(result: Prediction) -> dict[str, str]:
     cluster = plan.cluster
     network = plan.cluster.network
     links = "none"
-    if network and cluster.nodes > 1:
-        links = f"{network.adapters_per_node} x {network.link} per node"
+    if network and (nics := count_node_nics(cluster)):
+        links = f"{format_count_range(nics.fewest, nics.most)} x {network.link} per node"
         if network.topology != "switch":
             links += f", {network.topology}"
     micro_batches = pluralize(plan.num_microbatches, "micro-batch", "micro-batches")

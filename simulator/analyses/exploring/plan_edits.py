@@ -22,6 +22,7 @@ from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.key_aliases import display_key
 from rehearsal.simulator.planning.variants import (
+    COUNT_KEYS,
     DP_SIZE_KEY,
     OBSOLETE_KEYS,
     Variant,
@@ -65,6 +66,8 @@ class EditedPlan(NamedTuple):
 def drop_obsolete_edits(edits: Mapping[str, Any], key: str, value: Any) -> dict[str, Any]:
     """Return the earlier edits of other keys that still apply once `key` has a new value."""
     obsolete = {key, *OBSOLETE_KEYS.get(key, ()), *list_foreign_keys(key, value)}
+    if key in COUNT_KEYS:
+        obsolete.update(COUNT_KEYS)
     return {other: edits[other] for other in edits if other not in obsolete}
 
 

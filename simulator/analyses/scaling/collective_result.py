@@ -196,14 +196,16 @@ class CollectiveScaling(Reported):
         warnings = dict.fromkeys(warning for point in self.points for warning in point.warnings)
         notes = [INTERRUPTED] if self.is_interrupted else []
         get_times = attrgetter("library_time_s", "time_s")
-        notes += view.describe_failures(explain=explain)
+        notes += [*view.describe_failures(), *view.describe_nics()]
         notes += [f"Note: {note}." for note in self.notes if explain or note in warnings]
         return TableReport(
             title=view.title,
             conclusion=view.conclude(),
             table=table,
             notes=() if explain else notes,
-            assumed=view.describe_assumptions(self._list_effects(), defaults, table, get_times),
+            assumed=view.describe_assumptions(
+                self._list_effects(), defaults, table, get_times, explain=explain
+            ),
             details=[*notes, *table.notes] if explain else (),
         )
 

@@ -7,11 +7,11 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any, NamedTuple
 
+from rehearsal.simulator.analyses.named_variants import expand_variant, list_point_overrides
 from rehearsal.simulator.analyses.scaling.collective_result import (
     CollectivePoint,
     CollectiveScaling,
 )
-from rehearsal.simulator.analyses.scaling.named_variants import expand_variant, list_point_overrides
 from rehearsal.simulator.analyses.scaling.sweep import (
     SweepValues,
     dropped_option_notes,

@@ -27,6 +27,8 @@ from rehearsal.simulator.analyses.scaling.quantities import (
     Quantity,
 )
 from rehearsal.simulator.analyses.scaling.scaling_limit import (
+    LOSS_NAMES,
+    MAX_NOTED_EFFICIENCY,
     MIN_SPEEDUP_PER_DOUBLING,
     compare_device_counts,
     fastest_per_size,
@@ -51,7 +53,6 @@ from rehearsal.simulator.analyses.worker_caveats import (
     describe_start,
     is_imbalanced,
 )
-from rehearsal.simulator.output.reporting.labels import COMPONENT_LABELS
 from rehearsal.simulator.planning.text.suggestions import join_names
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint, are_comparable
 from rehearsal.topologies.units import Ratio
@@ -59,14 +60,7 @@ from rehearsal.topologies.units import Ratio
 _MAX_NAMED_TIES = 3
 _MAX_START_EFFECT: Ratio = 2  # pushes and pulls that take turns can share a duplex link
 _MIN_NOTABLE_RATIO: Ratio = 1.1
-_MAX_NOTED_EFFICIENCY: Ratio = 0.95
 _AMOUNTS = frozenset({"peak memory", "mean staleness", "network traffic per node and step"})
-_LOSS_NAMES = COMPONENT_LABELS | {
-    "compute_s": "less efficient compute",
-    "bubble_s": "the pipeline bubble",
-    "cpu_optimizer_s": "the CPU optimizer step",
-    "other_s": "other overhead",
-}
 
 
 def find_best(grid: SweepGrid, quantity: Quantity) -> Position | None:
@@ -230,9 +224,9 @@ def _describe_scaling(grid: SweepGrid, findings: Sequence[Finding]) -> list[str]
         curve[0][0], curve[-1][0]
     )
     sentences = [sentence, *causes]
-    if efficiency >= _MAX_NOTED_EFFICIENCY:
+    if efficiency >= MAX_NOTED_EFFICIENCY:
         return sentences
-    return [*sentences, f"The largest loss comes from {_LOSS_NAMES[shown.bottleneck]}."]
+    return [*sentences, f"The largest loss comes from {LOSS_NAMES[shown.bottleneck]}."]
 
 
 def _get_fixed_axis(grid: SweepGrid, quantity: Quantity) -> SweepAxis | None:

@@ -67,8 +67,10 @@ def compare_curves(grid: SweepGrid, axis: SweepAxis, quantity: Quantity) -> list
         else:
             claim = "is fastest"
         lead = _describe_lead(quantity, line, lines[rival])
-        key = f"number of {axis.name}" if axis.is_plural else axis.name
-        return [f"At every {key}, {name} {claim}.", f"Against {rival}, it is {lead}."]
+        return [
+            f"At every {axis.singular_name}, {name} {claim}.",
+            f"Against {rival}, it is {lead}.",
+        ]
     return []
 
 

@@ -37,7 +37,7 @@ _MIN_EFFECT: Ratio = 1.05
 # These follow from the size of the cluster, and are no choice.
 _SIZE_KEYS = frozenset(
     {"parallelism.data", "parallelism.shard", "synchronization.workers", "cluster.nodes"}
-    | {"cluster.network.spare_hosts", "cluster.sites.count"}
+    | {"cluster.gpus", "cluster.network.spare_hosts", "cluster.sites.count"}
 )
 
 
@@ -83,6 +83,8 @@ def list_step_defaults(
     rows = []
     for point in sorted((p for p in points if p.measures), key=lambda p: -p.measures.mfu):
         defaults = dict(_iter_defaults(point.plan)) | list_implied_defaults(freeze_plan(point.plan))
+        if point.plan.cluster.is_partial_node:  # its default NICs follow its GPUs, and are idle
+            defaults.pop(NICS_KEY, None)
         rows.append((point, {key: value for key, value in defaults.items() if is_checked(key)}))
     return _list_columns(rows, list_ratios)
 

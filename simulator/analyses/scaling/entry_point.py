@@ -9,17 +9,17 @@ from typing import Any, TypedDict, Unpack, overload
 
 from rehearsal.simulator.analyses.learn_command import PlanOrigin
 from rehearsal.simulator.analyses.limits import RUN_METRIC_NAMES, parse_limits
+from rehearsal.simulator.analyses.named_variants import (
+    Variants,
+    add_variants,
+    expand_variant,
+)
 from rehearsal.simulator.analyses.scaling.collective_result import (
     COLLECTIVE_QUANTITIES,
     CollectiveScaling,
 )
 from rehearsal.simulator.analyses.scaling.collective_sweep import sweep_collectives
 from rehearsal.simulator.analyses.scaling.multi_plan_scaling import ScalingStudy, run_study
-from rehearsal.simulator.analyses.scaling.named_variants import (
-    Variants,
-    add_variants,
-    expand_variant,
-)
 from rehearsal.simulator.analyses.scaling.quantities import check_quantity, list_quantities
 from rehearsal.simulator.analyses.scaling.scaling_report import list_sweep_effects
 from rehearsal.simulator.analyses.scaling.scaling_result import Scaling
@@ -103,7 +103,9 @@ def scale(  # noqa: PLR0913 - public API
             `[collective]` give a `CollectiveScaling`.
         over: maps keys to the values to sweep; the last key varies fastest. A tuple of
             keys varies together and takes tuples of values. A text is read as by `--over`, so
-            it may be a range such as `"25..800 Gbit/s"`.
+            it may be a range such as `"25..800 Gbit/s"`. The key `parallelism` takes kinds that
+            replace the plan's layout: `data`, `fsdp`, `tensor`, `pipeline`, `context`, `expert`
+            and `hybrid`.
         variants: overrides by name, such as `{"DiLoCo": {"scheme": "diloco", "period": 100}}`.
             The names are swept like the values of a first key, `variant`.
         engine, overrides: as for `simulate`.
@@ -125,7 +127,7 @@ def scale(  # noqa: PLR0913 - public API
         PlanError: a key is unknown or has no values, or there are too many points.
         NoCluster: the cluster at `on` cannot be reached.
 
-    >>> scale(plan, {"nodes": [8, 16, 32]})  # doctest: +SKIP
+    >>> scale(plan, {"gpus": "1..64", "parallelism": ["data", "tensor"]})  # doctest: +SKIP
     """
     sources: list[Any] = [plan] if isinstance(plan, PlanFile) else list_sources(plan)
     loaded = [load_swept_plan(partial(to_any_plan, source), overrides, over) for source in sources]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -10,6 +10,7 @@ from typing_extensions import override
 
 from rehearsal.simulator.analyses.point_columns import WORKER_COLUMNS
 from rehearsal.simulator.analyses.reported import Reported
+from rehearsal.simulator.analyses.row_differences import list_differing_keys
 from rehearsal.simulator.analyses.scaling.scaling_data import get_findings
 from rehearsal.simulator.analyses.scaling.scaling_report import (
     build_bare_report,
@@ -17,7 +18,7 @@ from rehearsal.simulator.analyses.scaling.scaling_report import (
     draw_scalings,
     list_sweep_effects,
 )
-from rehearsal.simulator.analyses.scaling.scaling_result import Scaling
+from rehearsal.simulator.analyses.scaling.scaling_result import BASELINE_KEY, Scaling
 from rehearsal.simulator.analyses.scaling.sweep import SweepValues, sweep_plan
 from rehearsal.simulator.analyses.scaling.thresholds.record import (
     Threshold,
@@ -25,9 +26,12 @@ from rehearsal.simulator.analyses.scaling.thresholds.record import (
 )
 from rehearsal.simulator.output.reporting.labels import plan_name
 from rehearsal.simulator.output.table_report import TableReport
+from rehearsal.simulator.planning.parallelism_kinds import is_layout_key
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.variants import COUNT_KEYS
 from rehearsal.simulator.prediction.assumptions.record import Assumption
 from rehearsal.simulator.prediction.results.prediction import Engine
+from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.simulator.version import SCHEMA_VERSION
 
 if TYPE_CHECKING:
@@ -36,7 +40,9 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
 class ScalingStudy(Reported):
-    """Result of `scale` for a list of plans: their scaling curves, each with its own baseline.
+    """Result of `scale` for a list of plans: their scaling curves.
+
+    Each plan has its own baseline, but plans that differ only in their layout share one.
 
     Fields:
         scalings: One result per plan, in order. The last one may be interrupted.
@@ -59,14 +65,14 @@ class ScalingStudy(Reported):
     def rows(self) -> list[dict[str, Any]]:
         """One dictionary per sweep point of every plan, with the plan's name first."""
         rows = [
-            {"plan": plan_name(scaling.plan, scaling.changed_keys), **row}
+            {"plan": plan_name(scaling.plan), **row}
             for scaling in self.scalings
             for row in scaling.rows
         ]
         # Only plans with `[run]` have its columns.
         names = dict.fromkeys(name for row in rows for name in row)
         # Columns that are newer than 0.7 must not move those that only a later plan has.
-        newer = {column.key for column in WORKER_COLUMNS}
+        newer = {BASELINE_KEY, *(column.key for column in WORKER_COLUMNS)}
         empty_row = dict.fromkeys(sorted(names, key=newer.__contains__))
         return [empty_row | row for row in rows]
 
@@ -94,9 +100,7 @@ class ScalingStudy(Reported):
 
     @override
     def __repr__(self) -> str:
-        names = ", ".join(
-            plan_name(scaling.plan, scaling.changed_keys) for scaling in self.scalings
-        )
+        names = ", ".join(plan_name(scaling.plan) for scaling in self.scalings)
         return f"<ScalingStudy: {names}, {sum(len(s.points) for s in self.scalings)} points>"
 
     @override
@@ -131,4 +135,20 @@ def run_study(
         scalings.append(sweep_plan(plan, over, engine, keep=keep, **options))
         if scalings[-1].is_interrupted:
             break
+    _join_layouts(scalings)
     return ScalingStudy(scalings=tuple(scalings))
+
+
+def _join_layouts(scalings: Sequence[Scaling]) -> None:
+    """Let the sweeps of plans that are layouts of one job share their baselines."""
+    for scaling in scalings:
+        # Weak scaling starts from the plan's own size, so there even a swept size is another job.
+        replaces_size = not scaling.is_weak and not scaling.changed_keys.isdisjoint(COUNT_KEYS)
+        ignored = COUNT_KEYS if replaces_size else ()
+        peers: list[SweepPoint] = []
+        for other in scalings:
+            keys = list_differing_keys([scaling.plan, other.plan])
+            if all(is_layout_key(key) or key in ignored for key in keys):
+                peers += other.points
+        if len(peers) > len(scaling.points):
+            object.__setattr__(scaling, "_peers", tuple(peers))  # `replace` would read lazy notes

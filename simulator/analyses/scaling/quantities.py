@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from rehearsal.simulator.analyses import point_columns as columns
 from rehearsal.simulator.analyses.baselines import Baselines
 from rehearsal.simulator.analyses.scaling.exchange_columns import BYTES_SENT, STALENESS
-from rehearsal.simulator.analyses.scaling.scaling_data import ScalingData
+from rehearsal.simulator.analyses.scaling.scaling_data import ScalingData, build_baselines
 from rehearsal.simulator.analyses.scaling.sweep_axes import SweepGrid
 from rehearsal.simulator.analyses.worker_caveats import is_imbalanced
 from rehearsal.simulator.errors import PlanError, PlanIssue
@@ -81,7 +81,7 @@ def list_quantities(
     scalings: Sequence[ScalingData], baselines: Baselines | None = None, *, has_tokens: bool = True
 ) -> dict[str, Quantity]:
     """Return what `show` can name, for the points of some sweeps."""
-    ratios = baselines or Baselines(*(scaling.points for scaling in scalings))
+    ratios = baselines or build_baselines(scalings)
     metrics = [point.measures for s in scalings for point in s.points if point.measures]
     # Throughput has one unit for all points, so it counts tokens only if every model has them.
     has_tokens = has_tokens and all(measures.tokens_per_s for measures in metrics)
@@ -141,6 +141,8 @@ def choose_quantity(
     run_keys = [key for key in scalings[0].changed_keys if key.startswith("run.")]
     if not are_comparable(points, on_any_size=True):
         return "efficiency" if _share_a_baseline(grid) else "mfu"
+    if grid.layout_axis and grid.size_axis and not run_keys:
+        return "throughput"  # whose ideal is one straight line, in strong and in weak scaling
     if any(key.startswith("run.price") for key in run_keys) and spreads["cost"]:
         return "cost"
     if run_keys and (widest := max(spreads[name] for name in RUN_QUANTITIES)):

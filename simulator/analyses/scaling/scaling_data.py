@@ -6,8 +6,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from operator import attrgetter
 
+from rehearsal.simulator.analyses.baselines import Baselines, FindBaseline
 from rehearsal.simulator.analyses.learn_command import UNSAVED, PlanOrigin, build_learn_command
-from rehearsal.simulator.analyses.scaling.named_variants import expand_variant
+from rehearsal.simulator.analyses.named_variants import expand_variant
+from rehearsal.simulator.analyses.one_node_baseline import predict_on_one_node
 from rehearsal.simulator.analyses.scaling.thresholds.record import Finding
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.results.prediction import Engine
@@ -32,6 +34,8 @@ class ScalingData:
     limits: Mapping[str, float] = field(default_factory=dict)
     _origin: PlanOrigin = UNSAVED
     _method: PredictionMethod = "event"
+    # In a study, the points of all plans that are layouts of this job, if there are others.
+    _peers: tuple[SweepPoint, ...] = ()
     # By the number of plans in the table, since the first plan of a study also holds the study's.
     _findings: dict[int, tuple[Finding, ...]] = field(default_factory=dict)
 
@@ -51,6 +55,14 @@ class ScalingData:
         ranked = sorted(feasible, key=attrgetter(f"measures.{rate}"), reverse=True)
         plans = [point.plan for point in ranked if point.plan]
         return build_learn_command(self._origin, self.plan, plans[0], plans[1:]) if plans else None
+
+
+def build_baselines(
+    scalings: Sequence[ScalingData], one_node: FindBaseline = predict_on_one_node
+) -> Baselines:
+    """Return the baselines of the points of some sweeps; `one_node` is as for `Baselines`."""
+    peers = [scaling._peers or scaling.points for scaling in scalings]  # noqa: SLF001 - hidden from users
+    return Baselines(*(scaling.points for scaling in scalings), peers=peers, one_node=one_node)
 
 
 def get_findings(scalings: Sequence[ScalingData]) -> tuple[Finding, ...]:

@@ -26,11 +26,21 @@ from operator import attrgetter
 
 from rehearsal.renamed_members import keep_old_names
 from rehearsal.simulator.analyses.ratio_range import Range, speedup_range
+from rehearsal.simulator.output.reporting.labels import COMPONENT_LABELS
 from rehearsal.simulator.prediction.results.step_breakdown import Breakdown
 from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPoint, are_comparable
 from rehearsal.topologies.units import Ratio, Seconds
 
 MIN_SPEEDUP_PER_DOUBLING: Ratio = 1.5
+MAX_NOTED_EFFICIENCY: Ratio = 0.95
+"""Above this efficiency, a conclusion does not say where the loss comes from."""
+LOSS_NAMES = COMPONENT_LABELS | {
+    "compute_s": "less efficient compute",
+    "bubble_s": "the pipeline bubble",
+    "cpu_optimizer_s": "the CPU optimizer step",
+    "other_s": "other overhead",
+}
+"""How a sentence names each bottleneck."""
 _get_throughput = attrgetter("measures.throughput")
 TIME_COMPONENTS = tuple(field.name for field in fields(Breakdown))
 

@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from dataclasses import replace
-from itertools import islice
-from operator import attrgetter, itemgetter
+from operator import attrgetter
 from typing import TYPE_CHECKING
 
 from rehearsal.simulator.analyses import point_columns as columns
 from rehearsal.simulator.analyses.baselines import Baselines
 from rehearsal.simulator.analyses.learn_command import format_step_warning
 from rehearsal.simulator.analyses.limits import LIMIT_KINDS
+from rehearsal.simulator.analyses.named_variants import expand_variant
 from rehearsal.simulator.analyses.ratio_range import RANGE_HEADING, Range
+from rehearsal.simulator.analyses.row_differences import describe_plan_differences
 from rehearsal.simulator.analyses.scaling import exchange_columns
+from rehearsal.simulator.analyses.scaling.baseline_names import describe_baselines
 from rehearsal.simulator.analyses.scaling.conclusion import find_best
 from rehearsal.simulator.analyses.scaling.differing_defaults import list_sweep_defaults
 from rehearsal.simulator.analyses.scaling.grid_table import CLOSE_MARK, is_close_to_oom
@@ -23,7 +25,12 @@ from rehearsal.simulator.analyses.scaling.quantities import (
     choose_quantity,
     list_quantities,
 )
-from rehearsal.simulator.analyses.scaling.scaling_data import ScalingData, get_findings
+from rehearsal.simulator.analyses.scaling.scaling_data import (
+    ScalingData,
+    build_baselines,
+    get_findings,
+)
+from rehearsal.simulator.analyses.scaling.scaling_limit import MIN_SPEEDUP_PER_DOUBLING
 from rehearsal.simulator.analyses.scaling.sweep_axes import (
     PLAN_KEY,
     Position,
@@ -33,28 +40,34 @@ from rehearsal.simulator.analyses.scaling.sweep_axes import (
 from rehearsal.simulator.analyses.scaling.sweep_view import (
     INTERRUPTED,
     SweepView,
+    describe_problems,
     number_duplicates,
 )
 from rehearsal.simulator.analyses.scaling.thresholds.conditions import list_limits
+from rehearsal.simulator.analyses.scaling.thresholds.record import MIN_NETWORK_GAIN
 from rehearsal.simulator.analyses.scaling.thresholds.wording import (
+    KNEE_HEADING,
     describe_hidden_columns,
     describe_skipped,
 )
 from rehearsal.simulator.analyses.table_assumptions import Effect, list_step_effects
 from rehearsal.simulator.output.reporting.calibration_notes import list_fit_notes
-from rehearsal.simulator.output.reporting.guess_notes import list_guess_phrases
+from rehearsal.simulator.output.reporting.default_notes import node_size_warnings
+from rehearsal.simulator.output.reporting.guess_notes import list_guess_notes
 from rehearsal.simulator.output.reporting.key_words import name_hardware
 from rehearsal.simulator.output.reporting.labels import cluster_noun, plan_name
 from rehearsal.simulator.output.reporting.narrowing_advice import list_network_advice
 from rehearsal.simulator.output.reporting.oom_advice import format_oom_hint
 from rehearsal.simulator.output.reporting.table_formatting import format_seconds
-from rehearsal.simulator.output.reporting.titles import correct_title
 from rehearsal.simulator.output.table import Column, is_constant
 from rehearsal.simulator.output.table_report import RANGES_INTERRUPTED, TableReport
 from rehearsal.simulator.planning.libraries.application import check_library_support
 from rehearsal.simulator.planning.network.auto_algorithm import is_limited_to_library
 from rehearsal.simulator.planning.network.unseen_links import is_large_gap
-from rehearsal.simulator.planning.variants import CLUSTER_SIZE_KEYS
+from rehearsal.simulator.planning.parallelism_kinds import KIND_KEY, find_kind, list_dropped_options
+from rehearsal.simulator.planning.tables.key_aliases import shortest_name
+from rehearsal.simulator.planning.text.suggestions import join_names
+from rehearsal.simulator.planning.variants import CLUSTER_SIZE_KEYS, GPUS_KEY
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.intervals.draw_range import (
     choose_cluster_draws,
@@ -101,7 +114,7 @@ _STEP_INTERVAL = columns.metric_column(
 def arrange_points(scalings: Sequence[ScalingData]) -> SweepGrid:
     """Return the grid of one sweep, or of the same sweep of several plans."""
     first = scalings[0]
-    names = number_duplicates([plan_name(each.plan, each.changed_keys) for each in scalings])
+    names = number_duplicates([plan_name(each.plan) for each in scalings])
     entries = [
         ({PLAN_KEY: name, **point.settings} if names[1:] else point.settings, point)
         for name, scaling in zip(names, scalings, strict=True)
@@ -120,6 +133,7 @@ def build_view(
     """Arrange the points, and choose the quantity unless the user has."""
     first = scalings[0]
     grid = arrange_points(scalings)
+    baselines = baselines or build_baselines(scalings)
     quantities = list_quantities(scalings, baselines)
     asked = first.quantity or next((LIMIT_KINDS[name].quantity for name in first.limits), None)
     name = asked or choose_quantity(scalings, grid, quantities)
@@ -131,21 +145,23 @@ def build_view(
         remarks.append("weak scaling")
     if first.engine != "event":
         remarks.append(f"{first.engine} engine")
-    if name == "efficiency" and Baselines(*(each.points for each in scalings)).uses_one_node:
+    if name == "efficiency" and baselines.uses_one_node:
         remarks.append("relative to one node")
     # A swept model replaces the one after which an untitled plan is named.
-    titles = [correct_title(each.plan, each.changed_keys) for each in scalings]
     names = dict.fromkeys(
-        plan_name(each.plan, each.changed_keys)
-        for each, title in zip(scalings, titles, strict=True)
-        if title or "model.name" not in each.keys
+        plan_name(each.plan)
+        for each in scalings
+        if each.plan.title or "model.name" not in each.keys
     )
     limits = list_limits(first.limits, quantities)
     findings = get_findings(scalings)
     subject = ", ".join(names)
-    if subject and not (titles[0] or scalings[1:]):
+    if subject and not (first.plan.title or scalings[1:]):
         subject += name_hardware(first.plan.cluster, first.changed_keys)
-    return SweepView(subject, grid, quantities[name], remarks, limits, findings)
+    view = SweepView(subject, grid, quantities[name], remarks, limits, findings, baselines)
+    if view.asks_how_layouts_scale():  # its conclusion names every change of the fastest kind
+        return view._replace(findings=[each for each in findings if each.kind != "crossing"])
+    return view
 
 
 def build_scaling_report(
@@ -166,24 +182,25 @@ def build_scaling_report(
         figures += _list_algorithm_columns(view)
     table = view.build_table(figures, [exchange_columns.BYTES_SENT], explain=explain)
     caveats = describe_hidden_columns(view.grid, view.findings, [c.heading for c in table.columns])
-    notes = [*_iter_notes(scalings, view, caveats, explain=explain)]
     headings = {column.heading for column in table.columns}
+    notes = [*_iter_legends(view, headings, has_rows=has_rows)]
+    notes += _iter_notes(scalings, view, caveats, explain=explain)
     shown_keys = [key for key, heading in _CHOICE_HEADINGS.items() if heading in headings]
     effects = [
         each for each in list_sweep_effects(scalings) if each.assumption.key not in shown_keys
     ]
-    others = _describe_draws([point for point in view.grid.points.values() if point.is_feasible])
+    get_times = exchange_columns.get_algorithm_times
+    assumed = view.describe_assumptions(effects, defaults, table, get_times, explain=explain)
+    assumed += _describe_draws([point for point in view.grid.points.values() if point.is_feasible])
     if not explain:
-        others += list_guess_phrases(*(scaling.plan for scaling in scalings))
+        assumed += list_guess_notes(*(scaling.plan for scaling in scalings))
     adjustments = (f"Note: {note}." for each in scalings for note in each.notes)  # lazy
     return TableReport(
         title=view.title,
         conclusion=view.conclude(),
         table=table,
         notes=() if explain else notes,
-        assumed=view.describe_assumptions(
-            effects, defaults, table, exchange_columns.get_algorithm_times, others
-        ),
+        assumed=assumed,
         details=[*notes, *table.notes, *dict.fromkeys(adjustments)] if explain else (),
         commands=[each.learn_command for each in scalings if explain and each.learn_command],
     )
@@ -223,7 +240,7 @@ def _list_columns(
     ]
     if explain:
         totals = _RUN_COLUMNS if has_run else [_STEP_INTERVAL]
-        steps = columns.list_step_columns(*(scaling.points for scaling in scalings))
+        steps = columns.list_step_columns(points, build_baselines(scalings))
         exchange = exchange_columns.DISPLAYED_COLUMNS
         return [*figures, columns.DP_SIZE, columns.GLOBAL_BATCH, *steps, *totals, *exchange]
 
@@ -275,6 +292,27 @@ def _declare_choice(key: str) -> columns.PointColumn:
     )
 
 
+def _iter_legends(view: SweepView, headings: Container[str], *, has_rows: bool) -> Iterator[str]:
+    """Yield what a reader needs to understand the figures of a table."""
+    name = view.quantity.name
+    ratio = name if name in {"efficiency", "speedup"} else ""
+    is_in_conclusion = view.asks_how_layouts_scale() and name != "peak memory"
+    if not ratio and ("efficiency" in headings or is_in_conclusion):
+        ratio = "efficiency"
+    if ratio and view.baselines and (note := describe_baselines(view.grid, view.baselines, ratio)):
+        if name == "efficiency" and not has_rows:
+            note += f" In parentheses is its {RANGE_HEADING}."
+        yield note
+    if KNEE_HEADING in headings:
+        is_size = view.grid.size_axis is view.grid.numeric_axis
+        gain = MIN_SPEEDUP_PER_DOUBLING if is_size else MIN_NETWORK_GAIN
+        yield f"A curve {KNEE_HEADING} where doubling gives under {gain} times the throughput."
+    if has_rows and "library" in headings and all(a.name != "library" for a in view.grid.axes):
+        yield "The column `library` has the step time with NCCL's algorithms."
+    if "custom" in headings:
+        yield "The column `custom` has the step time with algorithms written with send/recv."
+
+
 def _iter_notes(
     scalings: Sequence[ScalingData], view: SweepView, caveats: Sequence[str], *, explain: bool
 ) -> Iterator[str]:
@@ -292,11 +330,12 @@ def _iter_notes(
         nearest = min(oom, key=lambda k: (-metrics[k].devices, metrics[k].memory_peak_bytes))
         if hint := format_oom_hint(freeze_plan(grid.points[nearest].plan)):  # it has its choices
             yield f"With {grid.describe(nearest) or 'this plan'}, {hint}."
-    issues = (
-        (each, check_library_support(p.plan)) for each, p in grid.points.items() if p.measures
-    )
-    for position, found in islice(filter(itemgetter(1), issues), 1):
-        yield f"With {grid.describe(position) or 'this plan'}, {found[0].problem}."
+    unsupported = {
+        position: [issue.problem for issue in check_library_support(point.plan)[:1]]
+        for position, point in grid.points.items()
+        if point.measures
+    }
+    yield from describe_problems(grid, unsupported)
     if columns.list_loading_columns(feasible):
         yield columns.describe_loading({grid.describe(k): p for k, p in grid.points.items()})
     yield from caveats
@@ -306,26 +345,50 @@ def _iter_notes(
         line = f"{CLOSE_MARK} Close to OOM." if is_marked else f"Close to OOM: {names}."
         yield " ".join([line, *columns.list_retry_warnings(grid.points[each] for each in close)])
     yield from describe_skipped(grid, view.findings)
-    sections = {point.plan.synchronization for point in feasible}
-    if len(sections) > 1:
+    # A relaxed scheme also wins if its rivals are OOM or invalid.
+    sections = {point.plan.synchronization for point in points if point.plan}
+    if len(sections) > 1 or "synchronization.scheme" in scalings[0].changed_keys:
         fastest_first = sorted(feasible, key=view.quantity.rank)
         yield from [*filter(None, (format_step_warning(p.plan) for p in fastest_first))][:1]
-    yield from view.describe_failures(explain=explain)
+    yield from view.describe_failures()
+    yield from _iter_other_differences(scalings, view)
     if any(view.quantity.get(point) is None for point in feasible) or len(grid.axes) < 2:
-        yield from columns.format_run_notes(feasible)[: None if explain else 1]
+        yield from columns.format_run_notes(feasible)
     yield from _iter_fabric_warning(view)
     yield from list_network_advice(feasible)
+
+
+def _iter_other_differences(scalings: Sequence[ScalingData], view: SweepView) -> Iterator[str]:
+    """Yield what differs between the rows, or between them and the plan, besides their labels."""
+    yield from view.describe_nics()
+    changed_keys = scalings[0].changed_keys
+    if note := describe_plan_differences([each.plan for each in scalings], changed_keys):
+        yield note
+    if GPUS_KEY in changed_keys:
+        plans = [point.plan for point in view.grid.points.values() if point.plan]
+        if largest := max(plans, key=attrgetter("cluster.nodes"), default=None):
+            yield from (f"Note: {warning}." for warning in node_size_warnings(largest))
+    values = (expand_variant(point.settings).get(KIND_KEY) for point in scalings[0].points)
+    if kinds := {*filter(None, map(find_kind, values))}:
+        dropped = (list_dropped_options(each.plan.parallelism, kinds) for each in scalings)
+        keys = dict.fromkeys(f"{KIND_KEY}.{name}" for names in dropped for name in names)
+        if names := [shortest_name(key) for key in keys if key not in changed_keys]:
+            options = join_names(("per-layer rules" if n == "layers" else n for n in names), "and")
+            yield (
+                f"Each kind replaces the plan's layout, including its {options}. To keep such a"
+                " key, sweep it too."
+            )
 
 
 def _describe_draws(points: Sequence[SweepPoint]) -> list[str]:
     """Say that random graphs are typical draws, and give the spread if there is only one."""
     drawn = [point for point in points if point.plan and list_other_draws(point.plan.cluster)]
     if len(drawn) > 1:
-        return ["typical draws of random graphs"]
+        return ["Each random graph is a typical draw."]
     if drawn and (plan := drawn[0].plan) and (metrics := drawn[0].measures):
         seed = choose_cluster_draws(plan.cluster).typical
         spread = describe_draws(metrics.step_time_s, metrics.draw_ratios)
-        return [f"one typical draw, seed {seed} ({spread})"]
+        return [f"The random graph is a typical draw, seed {seed} ({spread})."]
     return []
 
 

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from dataclasses import asdict, dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from typing_extensions import override
 
-from rehearsal.simulator.analyses.baselines import Baselines, find_reference
+from rehearsal.simulator.analyses.baselines import find_reference
 from rehearsal.simulator.analyses.one_node_baseline import predict_on_one_node
 from rehearsal.simulator.analyses.point_columns import (
     BREAKDOWN,
@@ -18,6 +19,7 @@ from rehearsal.simulator.analyses.point_columns import (
     list_worker_columns,
 )
 from rehearsal.simulator.analyses.reported import Reported
+from rehearsal.simulator.analyses.scaling.baseline_names import name_baseline
 from rehearsal.simulator.analyses.scaling.differing_defaults import (
     list_kept_columns,
     list_sweep_defaults,
@@ -30,7 +32,11 @@ from rehearsal.simulator.analyses.scaling.exchange_columns import (
     SPECTRAL_GAP,
 )
 from rehearsal.simulator.analyses.scaling.quantities import TIE_TOLERANCE, list_quantities
-from rehearsal.simulator.analyses.scaling.scaling_data import ScalingData, get_findings
+from rehearsal.simulator.analyses.scaling.scaling_data import (
+    ScalingData,
+    build_baselines,
+    get_findings,
+)
 from rehearsal.simulator.analyses.scaling.scaling_limit import SizeIncrease, find_scaling_limit
 from rehearsal.simulator.analyses.scaling.scaling_report import (
     arrange_points,
@@ -56,17 +62,20 @@ from rehearsal.topologies.units import Ratio
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
+BASELINE_KEY = "efficiency_baseline"
+
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
 class Scaling(ScalingData, Reported):
     """Result of `scale`: one prediction per combination of the swept values.
 
     Speedup is tokens/s, or else samples/s, relative to a baseline point, and efficiency is
-    speedup divided by the ratio of GPU counts. If the GPU count varies, a point's baseline has
-    the fewest GPUs and the same values for all other keys. Otherwise the speedup is over the first
-    point of the same model that can run, and the efficiency is relative to the same work per GPU
-    on one node. Rows give the 90 % range of each ratio as
-    `speedup_low`, `speedup_high`, `efficiency_low` and `efficiency_high`.
+    speedup divided by the ratio of GPU counts. Points that differ only in their size and layout
+    are one job. If the GPU count varies, a job's baseline is its fastest layout on the fewest GPUs
+    that it fits on. Otherwise the speedup is over the first point of the same model that can run,
+    and the efficiency is relative to the job's fastest layout with the same work per GPU on one
+    node. Rows give the 90 % range of each ratio as `speedup_low`, `speedup_high`, `efficiency_low`
+    and `efficiency_high`. If several layouts share a baseline, `efficiency_baseline` names it.
 
     A sweep over names or `[synchronization]` keys adds `bytes_per_step` (sent per GPU),
     `cables_per_node`, `period`, `workers`, the mean `staleness`, `tie` (the keys over
@@ -100,7 +109,7 @@ class Scaling(ScalingData, Reported):
     @property
     def answer(self) -> str:
         """The conclusion: a threshold, or which point is best and by how much."""
-        return " ".join(build_view([self]).conclude())
+        return " ".join(build_view([self]).conclude()).replace("\n", " ")
 
     @property
     def thresholds(self) -> tuple[Threshold, ...]:
@@ -133,7 +142,8 @@ class Scaling(ScalingData, Reported):
         )
         # A partial table is saved after Ctrl-C, so it waits for no further prediction.
         one_node = (lambda _: None) if self.is_interrupted else predict_on_one_node
-        columns = list_outcome_columns(self.points, one_node=one_node)
+        baselines = build_baselines([self], one_node)
+        columns = list_outcome_columns(self.points, baselines)
         columns += list_verdict_columns(has_run=has_run)
         if has_exchange := any(point.measures and point.measures.exchange for point in self.points):
             ties = self._find_ties()
@@ -145,7 +155,10 @@ class Scaling(ScalingData, Reported):
         columns += list_kept_columns(arrange_points([self]).kept_by_point)
         if has_exchange:
             columns.append(BYTES_SENT)
-        return [*columns, *list_worker_columns(self.points), *list_loading_columns(self.points)]
+        columns += [*list_worker_columns(self.points), *list_loading_columns(self.points)]
+        if any(map(baselines.has_other_layouts, self.points)):
+            columns.append(Column(BASELINE_KEY, None, partial(name_baseline, baselines)))
+        return columns
 
     def _find_ties(self) -> dict[int, str]:
         """Name the keys over which a point's step time ties with another's, by the point's id."""
@@ -169,7 +182,7 @@ class Scaling(ScalingData, Reported):
 
     def relative(self, point: SweepPoint) -> tuple[Ratio | None, Ratio | None]:
         """Return a point's speedup and scaling efficiency; None for both without a baseline."""
-        baselines = Baselines(self.points)
+        baselines = build_baselines([self])
         return baselines.get_ratio(point), baselines.get_ratio(point, per_gpu=True)
 
     @property

@@ -9,23 +9,30 @@ from itertools import chain, product
 from math import prod
 from typing import Any
 
-from rehearsal.simulator.analyses.one_node_baseline import (
-    list_weak_scaling_rates,
-    predict_on_one_node,
-)
-from rehearsal.simulator.analyses.ratio_range import list_fabric_notes
-from rehearsal.simulator.analyses.scaling.named_variants import (
+from rehearsal.simulator.analyses.named_variants import (
     VARIANT_KEY,
     VariantName,
     expand_variant,
     list_point_overrides,
 )
+from rehearsal.simulator.analyses.one_node_baseline import (
+    list_weak_scaling_rates,
+    predict_on_one_node,
+)
+from rehearsal.simulator.analyses.ratio_range import list_fabric_notes
 from rehearsal.simulator.analyses.scaling.scaling_result import Scaling
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.output.reporting.calibration_notes import describe_fit_caveats
 from rehearsal.simulator.output.reporting.guess_notes import describe_guesses
 from rehearsal.simulator.output.reporting.plan_notes import automatic_default_notes
-from rehearsal.simulator.planning.guesses import NICS_KEY
+from rehearsal.simulator.planning.guesses import NICS_KEY, get_written_value
+from rehearsal.simulator.planning.parallelism_kinds import (
+    KIND_KEY,
+    KINDS,
+    find_kind,
+    is_kind,
+    unknown_kind_issue,
+)
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.key_aliases import WrittenKey
 from rehearsal.simulator.planning.tables.scheme_function_keys import bind_functions
@@ -37,6 +44,8 @@ from rehearsal.simulator.planning.variants import (
     CLUSTER_SIZE_KEYS,
     DP_DECIDING_KEYS,
     DP_SIZE_KEY,
+    GPUS_KEY,
+    derives_dp_size,
     find_dependent_overrides,
 )
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
@@ -84,7 +93,7 @@ def sweep_plan(  # noqa: PLR0913 - the arguments of `scale`
     swept_keys = tuple(settings[0])
     changes = [*map(expand_variant, settings)]
     changed_keys = tuple(dict.fromkeys(chain(*changes)))
-    notes = _list_size_notes(plan, changed_keys, weak=weak) + dropped_option_notes(plan, changes)
+    notes = _list_size_notes(plan, changes, weak=weak) + dropped_option_notes(plan, changes)
     compares_exchanges = (
         plan.is_run
         or show in {"traffic", "staleness"}
@@ -196,10 +205,27 @@ def expand_sweep(
         rows = zip(*map(bind_functions, group, columns), strict=True)
         assignments_by_group.append([list(zip(group, row, strict=True)) for row in rows])
     # Points are grouped by their settings, which must be hashable.
-    return [
+    settings = [
         {key: tuple(value) if isinstance(value, list) else value for key, value in chain(*pairs)}
         for pairs in product(*assignments_by_group)
     ]
+    issues = [issue for each in settings for issue in _iter_conflicts(expand_variant(each))]
+    if issues:
+        raise PlanError(dict.fromkeys(issues), "the request")
+    return settings
+
+
+def _iter_conflicts(changes: Mapping[str, Any]) -> Iterator[PlanIssue]:
+    """Yield the errors in how a point gives its kind of parallelism."""
+    if not is_kind(KIND_KEY, changes.get(KIND_KEY)):
+        return
+    kind = find_kind(changes[KIND_KEY])
+    if kind is None:
+        yield unknown_kind_issue(changes[KIND_KEY])
+        return
+    for name, value in KINDS[kind].items():
+        if value and f"{KIND_KEY}.{name}" in changes:
+            yield PlanIssue(f"{KIND_KEY}.{name}", f"is also set by the kind {kind}", "remove one")
 
 
 def check_sweep_size(
@@ -250,7 +276,7 @@ def _iter_sweep_issues(
             for changed_key in dict.fromkeys(chain(*(name.changes for name in over[key]))):
                 if changed_key in swept_keys:
                     yield PlanIssue(changed_key, "is both swept and set by a variant", "remove one")
-        elif not is_plan_key(key):
+        elif not is_plan_key(key) and key != KIND_KEY:
             yield unknown_dotted_key_issue(key)
         elif tables and key.partition(".")[0] not in tables:
             hint = f"sweep keys of {' or '.join(f'[{table}]' for table in tables)}"
@@ -275,17 +301,19 @@ def _iter_sweep_issues(
         yield PlanIssue(BATCH_KEY, problem, hint)
 
 
-def _list_size_notes(plan: Plan, keys: tuple[str, ...], *, weak: bool) -> list[str]:
+def _list_size_notes(plan: Plan, changes: Sequence[Mapping[str, Any]], *, weak: bool) -> list[str]:
     """Return notes on sizes that follow the swept keys in a way that may surprise."""
     notes = []
+    keys = {*chain(*changes)}
     varies_world_size = not CLUSTER_SIZE_KEYS.isdisjoint(keys)
     is_derived = DP_SIZE_KEY not in keys and not DP_DECIDING_KEYS.isdisjoint(keys)
-    if is_derived and "data" in plan.parallelism.model_fields_set:
+    is_derived &= any(derives_dp_size(plan, each) for each in changes)
+    if is_derived and type(get_written_value(dict(plan), DP_SIZE_KEY)) is int:
         notes.append(
             f"the plan's {DP_SIZE_KEY} = {plan.parallelism.data} is ignored: it is"
             " derived from the GPU count"
         )
-    if DP_SIZE_KEY in keys and not varies_world_size:
+    if DP_SIZE_KEY in keys and not varies_world_size and derives_dp_size(plan, changes[0]):
         notes.append(
             f"the cluster stays at {plan.world_size} GPUs, which {DP_SIZE_KEY} must match;"
             " sweep cluster.nodes to vary the GPU count"
@@ -343,11 +371,15 @@ def build_request(
 
 def _num_devices(plan: Plan, settings: Mapping[str, Any]) -> int | None:
     """Return the device count of a point, or None if its settings are invalid."""
+    has_new_nodes = any(settings.get(key) for key in ("cluster.nodes", "cluster.sites.nodes"))
+    num_gpus = settings.get(GPUS_KEY, None if has_new_nodes else plan.cluster.gpus)
+    if num_gpus is not None:
+        return num_gpus if isinstance(num_gpus, int) and num_gpus > 0 else None
     num_nodes = plan.cluster.nodes
     with suppress(KeyError, TypeError):
         num_nodes = sum(settings["cluster.sites.nodes"])
     num_nodes = settings.get("cluster.nodes", num_nodes)
-    devices_per_node = settings.get("cluster.devices_per_node", plan.cluster.devices_per_node)
+    devices_per_node = settings.get("cluster.devices_per_node", plan.cluster.node_size)
     if not (isinstance(num_nodes, int) and isinstance(devices_per_node, int)):
         return None
     return num_nodes * devices_per_node if min(num_nodes, devices_per_node) > 0 else None

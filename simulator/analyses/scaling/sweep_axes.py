@@ -8,11 +8,12 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from rehearsal.simulator.analyses.scaling.named_variants import VARIANT_KEY, expand_variant
+from rehearsal.simulator.analyses.named_variants import VARIANT_KEY, expand_variant
 from rehearsal.simulator.key_names import LABEL_KEYS
 from rehearsal.simulator.output.reporting.key_words import label_value, name_key, name_value
+from rehearsal.simulator.planning.parallelism_kinds import KIND_KEY, is_layout_key
 from rehearsal.simulator.planning.plan_file import PlanFile
-from rehearsal.simulator.planning.variants import find_kept_nics, list_foreign_keys
+from rehearsal.simulator.planning.variants import GPUS_KEY, find_kept_nics, list_foreign_keys
 from rehearsal.topologies.units import UnitError, parse_quantity, split_quantity
 
 PLAN_KEY = "plan"
@@ -48,6 +49,11 @@ class SweepAxis(NamedTuple):
     def is_plural(self) -> bool:
         """Whether the name is a plural, such as `NICs per node`."""
         return re.split(" per | between ", self.name)[0].endswith("s")
+
+    @property
+    def singular_name(self) -> str:
+        """The name after `any` or `every`, such as `number of nodes`."""
+        return f"number of {self.name}" if self.is_plural else self.name
 
     def name_value(self, value: object) -> str:
         """Return how a sentence names any value of the first key, swept or not."""
@@ -85,6 +91,18 @@ class SweepGrid:
     def size_axis(self) -> SweepAxis | None:
         """The first axis that sets the size of the job."""
         return next((axis for axis in self.axes if axis.is_size), None)
+
+    @property
+    def layout_axis(self) -> SweepAxis | None:
+        """The axis of the kinds of parallelism, or of variants that change only the layout."""
+        for axis in self.axes:
+            if [*axis.keys] == [KIND_KEY]:
+                return axis
+            if [*axis.keys] == [VARIANT_KEY]:
+                keys = {key for each in self.settings.values() for key in each[VARIANT_KEY].changes}
+                if all(map(is_layout_key, keys)):
+                    return axis
+        return None
 
     @property
     def numeric_axis(self) -> SweepAxis | None:
@@ -141,6 +159,9 @@ def build_grid(
     """
     settings = [each for each, _ in entries]
     swept = [key for group in key_groups for key in group]
+    has_count = any(dict(plan)["cluster"].gpus for plan in base_plans) and _NODES[0] not in swept
+    if GPUS_KEY in swept or has_count:  # the size of a node then only spreads the same GPUs
+        size_keys = {*size_keys} - {"cluster.devices_per_node"}
     varying = {key for key in swept if any(each[key] != settings[0][key] for each in settings)}
     causes = [*map(_find_ignored_keys, settings)]
     # A constant that only some schemes have, such as a period, goes into their labels.

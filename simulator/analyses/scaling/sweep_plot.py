@@ -19,7 +19,6 @@ from matplotlib.patches import Patch
 from matplotlib.ticker import LogLocator
 
 from rehearsal.simulator.analyses.plot_elements import (
-    REFERENCE_LINE_STYLE,
     add_step_legend,
     draw_grid,
     draw_labelled_bars,
@@ -29,6 +28,12 @@ from rehearsal.simulator.analyses.point_columns import INTERVAL_HEADING
 from rehearsal.simulator.analyses.ratio_range import RANGE_HEADING
 from rehearsal.simulator.analyses.scaling.grid_table import build_grid_table, format_cell, list_rows
 from rehearsal.simulator.analyses.scaling.quantities import Quantity
+from rehearsal.simulator.analyses.scaling.size_marks import (
+    describe_curve_ends,
+    draw_linear_scaling,
+    mark_curve_end,
+    mark_node_size,
+)
 from rehearsal.simulator.analyses.scaling.sweep_axes import Position, SweepAxis, SweepGrid
 from rehearsal.simulator.analyses.scaling.thresholds.conditions import Limit, bind_limits
 from rehearsal.simulator.analyses.scaling.thresholds.record import (
@@ -41,6 +46,7 @@ from rehearsal.simulator.output.plot.style import (
     ALERT_COLOUR,
     LINE_COLOURS,
     MUTED_COLOUR,
+    TEXT_COLOUR,
     contrasting_text_colour,
     set_figure_title,
 )
@@ -51,12 +57,15 @@ from rehearsal.topologies.units import convert_to_unit
 # These sizes are in inches.
 _PANEL_WIDTH = 2.7
 _PANEL_HEIGHT = 2.4
+_KINDS_PANEL_HEIGHT = 3.2
+_SIDE_LEGEND_WIDTH = 1.6
 _MIN_WIDTH = 7.0
 _ROW_HEIGHT = 0.34
 _CHAR_WIDTH = 0.075
 
 _MAX_PANEL_COLUMNS = 5
 _MAX_BANDS = 2
+_MAX_LEGEND_LENGTH = 24  # characters in a line of a legend beside the panels
 _MAX_LINEAR_RATIO = 5  # of the values that a linear axis still shows well
 _MIN_COLOUR_RATIO = 3  # of the ends of the colour scale, so that near ties look alike
 _OOM_STYLE: dict[str, Any] = {"linestyle": "none", "markerfacecolor": "white"}
@@ -106,6 +115,9 @@ def _draw_curves(
     x_axis = grid.numeric_axis
     assert x_axis
     others = [axis for axis in grid.axes if axis is not x_axis]
+    # The kinds of parallelism are compared within a panel, wherever the user has put their key.
+    kinds = grid.layout_axis if x_axis.is_size else None
+    others.sort(key=lambda axis: axis is kinds)
     panel_axes = others[:-1]
     curve_axes = others[-1:]
     labels = [*curve_axes[0].phrases.values()] if curve_axes else [""]
@@ -124,7 +136,9 @@ def _draw_curves(
         num_columns = _MAX_PANEL_COLUMNS - 1
     num_rows = ceil(len(panels) / num_columns)
     width = max(_MIN_WIDTH, 0.9 + _PANEL_WIDTH * num_columns)
-    figure.set_size_inches(width, 0.8 + _PANEL_HEIGHT * num_rows)
+    figure.set_size_inches(
+        width, 0.8 + (_KINDS_PANEL_HEIGHT if kinds else _PANEL_HEIGHT) * num_rows
+    )
     subplots = figure.subplots(num_rows, num_columns, sharey=bool(panel_axes), squeeze=False).flat
     axis_width = (width - 0.9) / num_columns
     if not panel_axes:  # each panel has its own y labels
@@ -142,15 +156,9 @@ def _draw_curves(
                 legend[label] = Line2D([], [], **style)
             legend |= _draw_curve(axes, points, quantity, style, len(labels) <= _MAX_BANDS)
             legend |= _mark_thresholds(axes, x_axis, findings, position, style | {"label": label})
-        # A relative limit has a value for each curve. Equal ones are drawn once.
-        lines = (grid.get_line(x_axis, position).values() for position in curves.values())
-        bound = (limit for line in lines for limit in bind_limits(limits, line))
-        for limit in {(limit.phrase, limit.value): limit for limit in bound}.values():
-            legend |= _mark_limit(axes, limit, quantity)
-        if x_axis.is_size and quantity.name == "throughput" and not limits:
-            legend |= _draw_perfect_scaling(axes, grid, x_axis, positions, quantity)
-        if not np.isfinite(axes.dataLim.y0):
-            axes.text(0.5, 0.5, "no prediction", ha="center", transform=axes.transAxes)
+            if kinds:
+                legend |= mark_curve_end(axes, x_axis, line, quantity, style["color"])
+        legend |= _draw_references(axes, grid, positions, quantity, limits)
         title = grid.describe(positions[0], panel_axes)
         axes.set_title(fill(title, int(_PANEL_WIDTH / _CHAR_WIDTH) - 3))
         _format_x_axis(axes, x_axis, axis_width)
@@ -164,9 +172,35 @@ def _draw_curves(
     for axes in figure.axes[len(panels) :]:
         axes.remove()
     # The legend lists the curves first, and then the marks.
-    _add_legend(
-        figure, {name: legend[name] for name in (*labels, *legend) if name and name in legend}
-    )
+    handles = {name: legend[name] for name in (*labels, *legend) if name and name in legend}
+    if kinds:
+        _add_side_legend(figure, handles, describe_curve_ends(grid, x_axis, kinds))
+    else:
+        _add_legend(figure, handles)
+
+
+def _draw_references(
+    axes: Axes,
+    grid: SweepGrid,
+    positions: Sequence[Position],
+    quantity: Quantity,
+    limits: Sequence[Limit],
+) -> dict[str, Any]:
+    """Draw what a panel's curves are read against; return the legend's entries."""
+    x_axis = grid.numeric_axis
+    assert x_axis
+    legend: dict[str, Any] = {}
+    # A relative limit has a value for each curve. Equal ones are drawn once.
+    starts = {x_axis.move(position, ""): position for position in positions}
+    lines = (grid.get_line(x_axis, position).values() for position in starts.values())
+    bound = (limit for line in lines for limit in bind_limits(limits, line))
+    for limit in {(limit.phrase, limit.value): limit for limit in bound}.values():
+        legend |= _mark_limit(axes, limit, quantity)
+    if x_axis.is_size and not limits:
+        legend |= draw_linear_scaling(axes, grid, x_axis, positions, quantity)
+    if not np.isfinite(axes.dataLim.y0):
+        axes.text(0.5, 0.5, "no prediction", ha="center", transform=axes.transAxes)
+    return legend | mark_node_size(axes, x_axis, [grid.points[each] for each in positions])
 
 
 def _get_line_style(index: int, num_curves: int) -> dict[str, Any]:
@@ -190,6 +224,18 @@ def _add_legend(figure: Figure, handles: dict[str, Any]) -> None:
     per_row = len(widths) if sum(widths) < room else max(1, int(room / max(widths)))
     figure.set_figheight(figure.get_figheight() + 0.2 * ceil(len(widths) / per_row))
     figure.legend(handles.values(), handles, loc="outside lower center", ncols=per_row)
+
+
+def _add_side_legend(figure: Figure, handles: dict[str, Any], notes: Sequence[str]) -> None:
+    """Put the legend beside the panels, which leaves the room below them to some notes."""
+    figure.set_figwidth(figure.get_figwidth() + _SIDE_LEGEND_WIDTH)
+    names = [fill(name, _MAX_LEGEND_LENGTH) for name in handles]
+    figure.legend(handles.values(), names, loc="outside right center")
+    if notes:
+        length = int(figure.get_figwidth() / _CHAR_WIDTH)
+        text = "\n".join(fill(note, length, subsequent_indent="  ") for note in notes)
+        figure.set_figheight(figure.get_figheight() + 0.16 * (1 + text.count("\n")))
+        figure.supxlabel(text, x=0.012, ha="left", fontsize=8.5, color=TEXT_COLOUR)
 
 
 def _draw_curve(
@@ -245,22 +291,6 @@ def _mark_limit(axes: Axes, limit: Limit, shown: Quantity) -> dict[str, Any]:
         return {}
     value = convert_to_unit(limit.value, unit) if unit else limit.value
     return {limit.phrase: axes.axhline(value, color=ALERT_COLOUR, linestyle="--", linewidth=1)}
-
-
-def _draw_perfect_scaling(
-    axes: Axes, grid: SweepGrid, size: SweepAxis, positions: Sequence[Position], rate: Quantity
-) -> dict[str, Any]:
-    """Draw the panel's best throughput per GPU at every size."""
-    rates = {
-        each: value / size.numbers[each[size.index]]
-        for each in positions
-        if (value := rate.get(grid.points[each]))
-    }
-    if not rates:
-        return {}
-    x = np.array(sorted(size.numbers.values()))
-    (line,) = axes.plot(x, x * max(rates.values()), zorder=1, **REFERENCE_LINE_STYLE)
-    return {"linear scaling": line}
 
 
 def _format_x_axis(axes: Axes, axis: SweepAxis, width: float) -> None:

@@ -5,23 +5,26 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
-from math import log
+from math import log, prod
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from rehearsal.simulator.analyses.baselines import Baselines
+from rehearsal.simulator.analyses.row_differences import describe_nic_counts
 from rehearsal.simulator.analyses.scaling.conclusion import conclude, find_best
 from rehearsal.simulator.analyses.scaling.grid_table import build_grid_table, build_label_table
-from rehearsal.simulator.analyses.scaling.quantities import Quantity
-from rehearsal.simulator.analyses.scaling.sweep_axes import SweepGrid
+from rehearsal.simulator.analyses.scaling.layout_curves import compare_layout_curves
+from rehearsal.simulator.analyses.scaling.quantities import SPEEDS, Quantity
+from rehearsal.simulator.analyses.scaling.sweep_axes import Position, SweepGrid
 from rehearsal.simulator.analyses.scaling.thresholds.conditions import Limit
 from rehearsal.simulator.analyses.scaling.thresholds.record import Finding
 from rehearsal.simulator.analyses.table_assumptions import Effect, describe_effects
 from rehearsal.simulator.output.reporting.algorithm_gap import describe_algorithm_gap
 from rehearsal.simulator.output.reporting.key_words import name_value
-from rehearsal.simulator.output.reporting.labels import pluralize
 from rehearsal.simulator.output.reporting.text_layout import REPORT_WIDTH
 from rehearsal.simulator.output.table import Column, Table, all_are
 from rehearsal.simulator.planning.guesses import NICS_KEY
 from rehearsal.simulator.planning.network.auto_algorithm import ALGORITHM_KEY
+from rehearsal.simulator.planning.network.nic_counts import count_node_nics
 from rehearsal.simulator.planning.tables.key_aliases import canonical_key, shortest_name
 from rehearsal.simulator.planning.text.suggestions import join_names
 from rehearsal.topologies.units import Seconds
@@ -31,6 +34,9 @@ if TYPE_CHECKING:
 
 INTERRUPTED = "The sweep was interrupted; these are the points that had finished."
 
+_MAX_NAMED_VALUES = 3
+_MAX_NAMED_POINTS = 8  # with one reason
+
 
 class SweepView(NamedTuple):
     """A sweep of training plans or of collectives, as a reader sees it.
@@ -38,6 +44,7 @@ class SweepView(NamedTuple):
     Fields:
         subject: The names of the base plans.
         remarks: What the title adds in parentheses, such as `weak scaling`.
+        baselines: Those of a sweep of training plans.
     """
 
     subject: str
@@ -46,6 +53,7 @@ class SweepView(NamedTuple):
     remarks: Sequence[str] = ()
     limits: Sequence[Limit] = ()
     findings: Sequence[Finding] = ()
+    baselines: Baselines | None = None
 
     @property
     def title(self) -> str:
@@ -64,11 +72,19 @@ class SweepView(NamedTuple):
         """State the thresholds or the best point, or say why there is none."""
         ranking = self.quantity.for_ranking(self.grid.points.values())
         if (best := find_best(self.grid, ranking)) is not None:
+            if self.baselines and self.asks_how_layouts_scale():
+                return [compare_layout_curves(self.grid, self.quantity, self.baselines)]
             return conclude(self.grid, ranking, best, self.limits, self.findings)
         if any(point.is_feasible for point in self.grid.points.values()):
             return [f"No point has a known {self.quantity.name}."]
         is_oom = {point.status for point in self.grid.points.values()} == {"out_of_memory"}
         return ["No point fits in memory." if is_oom else "No point can run."]
+
+    def asks_how_layouts_scale(self) -> bool:
+        """Return whether the conclusion compares the curves of several kinds of parallelism."""
+        grid = self.grid
+        is_covered = self.quantity.name in {*SPEEDS, "MFU", "peak memory"}
+        return bool(grid.layout_axis and grid.size_axis and is_covered and not self.limits)
 
     def build_table(
         self, figures: Sequence[Column[Any]], reasons: Sequence[Column[Any]], *, explain: bool
@@ -105,26 +121,26 @@ class SweepView(NamedTuple):
         defaults: Sequence[Column[Any]],
         table: Table,
         get_algorithm_times: Callable[[Any], tuple[Seconds | None, Seconds | None]],
-        others: Sequence[str] = (),
-    ) -> str:
-        """Return the note on what decides the sweep, and is neither stated nor in its table.
+        *,
+        explain: bool,
+    ) -> list[str]:
+        """Return the notes on what decides the sweep, and is neither stated nor in its table.
 
         Args:
             defaults: The columns of the defaults that differ between rows.
             get_algorithm_times: Returns a point's times with the library's algorithms and with any.
-            others: As for `describe_effects`.
         """
-        # Defaults that the table does not show are described: the network's with their values, and
-        # the others only by name.
         headings = {column.heading for column in table.columns}
         hidden = [column for column in defaults if column.heading not in headings]
-        phrases = describe_kept(self.grid.kept.values())
-        hardware = [column for column in hidden if str(column.key).startswith("cluster.network.")]
-        phrases += map(self._describe_values, hardware)
-        if names := [str(column.heading) for column in hidden if column not in hardware]:
-            phrases.append(f"each row's own {join_names(names, 'and')}")
+        notes = []
+        if kept := {each: overrides[NICS_KEY] for each, overrides in self.grid.kept.items()}:
+            notes.append(f"At every bandwidth, the rows keep {self._name_values(NICS_KEY, kept)}.")
+        for column in hidden:
+            values = {position: column.get(point) for position, point in self.grid.points.items()}
+            phrase = self._name_values(canonical_key(str(column.key)), values)
+            notes.append(f"The default of {column.heading} differs between rows: {phrase}.")
 
-        # A key that the table or these phrases already cover is not listed again with its effect.
+        # A key that the table or these notes already cover is not listed again with its effect.
         named_keys = {canonical_key(str(column.key)) for column in defaults}
         if gaps := self._describe_algorithm_gap(get_algorithm_times):
             named_keys.add(ALGORITHM_KEY)
@@ -135,19 +151,50 @@ class SweepView(NamedTuple):
             figures.append("peak")
         if "cost" in {self.quantity.name, *(limit.quantity.name for limit in self.limits)}:
             figures.append("cost")
-        return describe_effects(effects, figures, [*phrases, *others], gaps)
+        return [*notes, *describe_effects(effects, figures, self._name_row, explain=explain), *gaps]
 
-    def _describe_values(self, column: Column[Any]) -> str:
-        """Give the values of a column, each with a label of the axis that decides it, if any."""
-        points = self.grid.points
-        known = {k: value for k, p in points.items() if (value := column.get(p)) is not None}
-        cells = {k: name_value(canonical_key(str(column.key)), value) for k, value in known.items()}
-        values = [*dict.fromkeys(cells.values())]
+    def _name_row(self, point: Any) -> str:
+        position = next(each for each, other in self.grid.points.items() if other is point)
+        name = self.grid.describe(position)
+        return f"The row with {name}" if name else "The plan"
+
+    def describe_nics(self) -> list[str]:
+        """Give the NICs of a node for each topology, if they differ."""
+        grid = self.grid
+        clusters = {each: p.plan.cluster for each, p in grid.points.items() if p.plan}
+        cables = {each: nics[:2] for each, c in clusters.items() if (nics := count_node_nics(c))}
+        # Only the axes along which the cables change name a row. A hub grows with the size anyway.
+        axes = []
+        for axis in (axis for axis in grid.axes if not axis.is_size):
+            lines = {(axis.move(each, ""), counts) for each, counts in cables.items()}
+            if len(lines) > len(dict(lines)):
+                axes.append(axis)
+        rows = []
+        for position, cluster in clusters.items():
+            applicable = [axis for axis in axes if (axis.index, position) not in grid.ignored]
+            rows.append((grid.describe(position, applicable), cluster))
+        note = describe_nic_counts(rows)
+        return [note] if note else []
+
+    def _name_values(self, key: str, values: Mapping[Position, Any]) -> str:
+        """Name the values of a key, each with the labels of the axis that decides it, if any."""
+        known = {position: value for position, value in values.items() if value is not None}
+        distinct = [*dict.fromkeys(known.values())]
         for axis in self.grid.axes:
-            pairs = dict.fromkeys((each[axis.index], cell) for each, cell in cells.items())
-            if len(pairs) == len(dict(pairs.keys())) == len(values):
-                return ", ".join(f"{cell} with {axis.phrases[label]}" for label, cell in pairs)
-        return join_names(values, "or")
+            pairs = dict.fromkeys((each[axis.index], value) for each, value in known.items())
+            by_label = dict(pairs.keys())
+            is_everywhere = len(distinct) == 1 and len(by_label) == len(axis.phrases)
+            if len(pairs) == len(by_label) and not is_everywhere:
+                phrases = []
+                for value in distinct:
+                    names = [axis.phrases[label] for label, own in pairs if own == value]
+                    phrases.append(f"{name_value(key, value)} with {join_names(names, 'or')}")
+                if axis.numbers and len(phrases) > _MAX_NAMED_VALUES:
+                    return f"from {phrases[0]} to {phrases[-1]}"
+                return "; ".join(phrases)
+        if len(distinct) > 1 and all(type(value) is int for value in distinct):
+            return name_value(key, join_names(sorted(distinct), "or"))
+        return join_names([name_value(key, value) for value in distinct], "or")
 
     def _describe_algorithm_gap(
         self, get_times: Callable[[Any], tuple[Seconds | None, Seconds | None]]
@@ -166,20 +213,10 @@ class SweepView(NamedTuple):
         gap = describe_algorithm_gap(grid.points[position].plan.build_cluster(), *times[position])
         return [f"With {grid.describe(position) or 'this plan'}, {gap}."] if gap else []
 
-    def describe_failures(self, *, explain: bool) -> list[str]:
+    def describe_failures(self) -> list[str]:
         """Give each reason for points without a prediction once, with the first point's figures."""
-        reasons: dict[str, dict[str, str]] = {}
-        for position, point in self.grid.points.items():
-            for reason in filter(None, point.reason.split(" | ")):
-                kind = re.sub(r"\d[\d,.]*|; .*", "", reason)
-                reasons.setdefault(kind, {})[self.grid.describe(position) or "the plan"] = reason
-        lines = []
-        for (name, reason), *others in map(dict.items, reasons.values()):
-            more = f" (and at {pluralize(len(others), 'more point')})" if others else ""
-            lines.append(f"With {name}{more}: {reason.rstrip('.')}.")
-        if explain or len(lines) < 2:
-            return lines
-        return [f"{lines[0]} `--explain` has {pluralize(len(lines) - 1, 'more reason')}."]
+        reasons = {each: point.reason.split(" | ") for each, point in self.grid.points.items()}
+        return describe_problems(self.grid, reasons)
 
     def draw(self, beside: Sequence[Quantity] = ()) -> Figure:
         """Plot the quantity, with further ones beside its curves."""
@@ -191,15 +228,50 @@ class SweepView(NamedTuple):
                 p.measures.memory_capacity_bytes for p in self.grid.points.values() if p.measures
             }
             limits += [Limit(self.quantity, size, "GPU memory") for size in sizes]
-        return draw_sweep(self.title, self.grid, [self.quantity, *beside], limits, self.findings)
+        findings = self.findings
+        if self.asks_how_layouts_scale():  # a line at each curve's knee would hide the curves
+            findings = ()
+        return draw_sweep(self.title, self.grid, [self.quantity, *beside], limits, findings)
 
 
-def describe_kept(overrides: Iterable[Mapping[str, Any]]) -> list[str]:
-    """Name the number of NICs that a sweep of their bandwidth has kept, if it has."""
-    counts = sorted({kept[NICS_KEY] for kept in overrides if kept})
-    if not counts:
-        return []
-    return [f"nics_per_node={' or '.join(map(str, counts))} is kept"]
+def describe_problems(grid: SweepGrid, problems: Mapping[Position, Iterable[str]]) -> list[str]:
+    """Give each kind of problem once, in the words of its first point, and name all its points."""
+    by_kind: dict[str, dict[Position, str]] = {}
+    for position, texts in problems.items():
+        for text in filter(None, texts):
+            kind = re.sub(r"\d[\d,.]*|; .*", "", text)
+            by_kind.setdefault(kind, {}).setdefault(position, text)
+    lines = []
+    for texts_by_position in by_kind.values():
+        first, *others = texts_by_position
+        line = f"With {grid.describe(first) or 'the plan'}: {texts_by_position[first].rstrip('.')}."
+        if others:
+            line += f" Likewise {_name_other_points(grid, first, others)}."
+        lines.append(line)
+    return lines
+
+
+def _name_other_points(grid: SweepGrid, first: Position, others: Sequence[Position]) -> str:
+    """Name some points by the values in which they differ from the first."""
+    positions = [first, *others]
+    labels = {a.index: dict.fromkeys(each[a.index] for each in positions) for a in grid.axes}
+    varying = [axis for axis in grid.axes if len(labels[axis.index]) > 1]
+    if len(positions) < prod(map(len, labels.values())):  # not every combination has the problem
+        names = [grid.describe(each, varying) for each in others]
+        if len(names) > _MAX_NAMED_POINTS + 1:
+            names[_MAX_NAMED_POINTS:] = [f"and {len(names) - _MAX_NAMED_POINTS:,} more points"]
+        return f"with {'; '.join(names)}"
+    phrases = []
+    for axis in varying:
+        if len(labels[axis.index]) == len(axis.phrases) > 2:
+            phrases.append(f"for any {axis.singular_name}")
+        else:
+            _, *later = labels[axis.index]
+            values = join_names((axis.phrases[label] for label in later), "or")
+            if axis.numbers and len(axis.keys) == 1 < len(later):  # the unit once
+                values = axis.name_value(join_names(later, "or"))
+            phrases.append(f"with {values}")
+    return ", and ".join(phrases)
 
 
 def _get_status(point: Any) -> str:

@@ -9,7 +9,7 @@ from functools import partial
 from typing import TypedDict, Unpack, overload
 
 from rehearsal.simulator.analyses.limits import SHARE_OF_BEST, parse_limits
-from rehearsal.simulator.analyses.scaling.named_variants import Variants, add_variants
+from rehearsal.simulator.analyses.named_variants import Variants, add_variants
 from rehearsal.simulator.analyses.scaling.sweep import (
     SweepValues,
     check_sweep_size,
@@ -22,13 +22,12 @@ from rehearsal.simulator.analyses.search.layout_search import Prober, search_lay
 from rehearsal.simulator.analyses.search.obstacles import explain_failure
 from rehearsal.simulator.analyses.search.parallel_layout import NODES_KEY
 from rehearsal.simulator.analyses.search.request import Objective, SearchOptions
-from rehearsal.simulator.analyses.search.search_input import SearchInput
+from rehearsal.simulator.analyses.search.search_input import SearchInput, expand_kept_keys
 from rehearsal.simulator.analyses.search.search_result import Search
 from rehearsal.simulator.analyses.search.search_series import SearchSeries
 from rehearsal.simulator.analyses.search.search_thresholds import add_thresholds
 from rehearsal.simulator.planning.plan_file import with_absolute_paths
 from rehearsal.simulator.planning.plan_source import PlanSource
-from rehearsal.simulator.planning.tables.short_keys import expand_key
 from rehearsal.simulator.planning.text.builtin_types import to_builtin_types
 from rehearsal.simulator.planning.text.overrides import Overrides
 from rehearsal.simulator.planning.text.swept_values import load_swept_plan, parse_swept_values
@@ -127,10 +126,10 @@ def search(  # noqa: PLR0913 - public API
     nodes, keep, margin, within, budget = to_builtin_types((nodes, keep, margin, within, budget))
     if isinstance(keep, str):
         keep = [keep]
-    keep = [expand_key(key) for key in keep]
     search_input = load_swept_plan(
         partial(SearchInput.from_source, plan, keep=keep), overrides, over
     )
+    keep = expand_kept_keys(keep)
     counts = parse_swept_values({"nodes": nodes})["nodes"]
     if isinstance(counts, Sequence):
         check_sweep_size({"nodes": counts})

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from math import inf
@@ -11,6 +11,7 @@ from typing import Any
 
 from rehearsal.simulator.analyses.learn_command import format_step_warning
 from rehearsal.simulator.analyses.limits import is_within_limits
+from rehearsal.simulator.analyses.named_variants import expand_variant
 from rehearsal.simulator.analyses.ordering import describe_coin_toss
 from rehearsal.simulator.analyses.point_columns import (
     STANDARD_ERROR,
@@ -21,12 +22,11 @@ from rehearsal.simulator.analyses.point_columns import (
     list_setting_columns,
     list_worker_columns,
 )
+from rehearsal.simulator.analyses.row_differences import describe_nic_counts
 from rehearsal.simulator.analyses.scaling.differing_defaults import (
     list_kept_columns,
     list_step_defaults,
 )
-from rehearsal.simulator.analyses.scaling.named_variants import expand_variant
-from rehearsal.simulator.analyses.scaling.sweep_view import describe_kept
 from rehearsal.simulator.analyses.scaling.thresholds.wording import list_threshold_columns
 from rehearsal.simulator.analyses.search.conclusion import (
     WRITE_HINT,
@@ -70,15 +70,17 @@ from rehearsal.simulator.analyses.worker_caveats import describe_imbalance, desc
 from rehearsal.simulator.output.reporting.calibration_notes import list_fit_notes
 from rehearsal.simulator.output.reporting.guess_notes import (
     describe_guesses,
-    list_guess_phrases,
+    list_guess_notes,
 )
-from rehearsal.simulator.output.reporting.key_words import name_hardware, name_key
+from rehearsal.simulator.output.reporting.key_words import name_hardware, name_key, name_value
 from rehearsal.simulator.output.reporting.labels import pluralize
 from rehearsal.simulator.output.reporting.narrowing_advice import list_network_advice
 from rehearsal.simulator.output.table import Column, Table, all_are, build_row, membership_column
 from rehearsal.simulator.output.table_report import RANGES_INTERRUPTED, TableReport
+from rehearsal.simulator.planning.guesses import NICS_KEY
 from rehearsal.simulator.planning.tables.key_aliases import canonical_key
 from rehearsal.simulator.planning.text.suggestions import join_names
+from rehearsal.simulator.planning.variants import CLUSTER_SIZE_KEYS
 
 _PRICE_KEY = "run.price"  # if a row ignores it, its cost is not at the user's price
 
@@ -114,13 +116,13 @@ def build_hardware_report(
     results = list_shown_results(search)
     goal = _select_goal(search)
     table = _build_table(search, has_energy=has_energy, explain=explain)
-    # The first of each is a note, and the others are details.
+    # The largest gain is a note, and the others are details.
     gains = _list_gains(search, goal) if goal else []
-    failures = [*_iter_failures(results)]
-    details = [*gains[1:], *failures[1:], *table.notes, *_list_details(search)] if explain else []
-    assumed = _describe_assumptions(search)
-    notes = [*filter(None, _list_notes(search, [*failures[:1], *gains[:1]]))]
-    if search.ranked and not assumed:  # the assumptions take its line
+    details = [*gains[1:], *table.notes, *_list_details(search)] if explain else []
+    assumed = _describe_assumptions(search, explain=explain)
+    row_notes = [*_describe_failures(results), _describe_nics(results), *gains[:1]]
+    notes = [*filter(None, _list_notes(search, row_notes))]
+    if search.ranked:
         notes.append(WRITE_HINT)
     return TableReport(
         title=format_hardware_title(search),
@@ -147,13 +149,27 @@ def list_hardware_effects(search: HardwareSearchData) -> list[Effect]:
     return list_layout_effects([*map(get_point, list_shown_results(search))])
 
 
-def _describe_assumptions(search: HardwareSearchData) -> str:
+def _describe_nics(results: Sequence[HardwareResult]) -> str:
+    rows = []
+    for result in results:
+        if result.search:
+            settings = {k: v for k, v in result.settings.items() if k not in CLUSTER_SIZE_KEYS}
+            rows.append((name_settings(settings), result.search.request.plan.cluster))
+    return describe_nic_counts(rows)
+
+
+def _describe_assumptions(search: HardwareSearchData, *, explain: bool) -> list[str]:
     shown = {canonical_key(str(column.key)) for column in _list_network_defaults(search)}
     effects = [each for each in list_hardware_effects(search) if each.assumption.key not in shown]
-    others = describe_kept(each.kept for each in search.results)
-    others += list_guess_phrases(*(each.request.plan for each in _list_searches(search)))
+    others = []
+    if counts := sorted({each.kept[NICS_KEY] for each in search.results if each.kept}):
+        nics = name_value(NICS_KEY, counts[0] if len(counts) == 1 else join_names(counts, "or"))
+        others.append(f"At every bandwidth, the rows keep {nics}.")
+    others += list_guess_notes(*(each.request.plan for each in _list_searches(search)))
     figures = next((list_asked_figures(each.request) for each in _list_searches(search)), [])
-    return describe_effects(effects, figures, others)
+    rows = {id(get_point(each)): row for row, each in enumerate(list_shown_results(search), 1)}
+    notes = describe_effects(effects, figures, lambda p: f"Row {rows[id(p)]}", explain=explain)
+    return [*notes, *others]
 
 
 def _select_goal(search: HardwareSearchData) -> Goal | None:
@@ -298,7 +314,9 @@ def _list_notes(search: HardwareSearchData, row_notes: Sequence[str]) -> list[st
     coin_toss = describe_coin_toss(get_point(winner), ranked_rows)
     notes.append(describe_loading(ranked_rows))
     notes += [describe_imbalance(rows), describe_start(ranked_rows), coin_toss]
-    if any(plan.synchronization != plans[0].synchronization for plan in plans):
+    # A relaxed scheme also wins if its rivals have no layout.
+    is_swept = any("synchronization.scheme" in expand_variant(each.settings) for each in results)
+    if is_swept or any(plan.synchronization != plans[0].synchronization for plan in plans):
         notes.append(format_step_warning(plans[0]))
     risk = describe_fabric_risk(searches[0].fabric)
     other = search.best_if_shared
@@ -333,17 +351,22 @@ def _list_gains(search: HardwareSearchData, goal: Goal) -> list[str]:
     return [text for *_, text in sorted(gains)]
 
 
-def _iter_failures(results: Sequence[HardwareResult]) -> Iterator[str]:
-    """Say why a row has no layout, and with which change it has one."""
+def _describe_failures(results: Sequence[HardwareResult]) -> list[str]:
+    """Say why each row without a layout has none, and with which change it has one."""
+    rows_by_text: dict[str, list[int]] = {}
     # The table has the remedies, so the rows without one come first.
     for row, result in sorted(enumerate(results, 1), key=lambda x: bool(_abbreviate_remedy(x[1]))):
         if obstacle := result.obstacle:
             text = obstacle.reason
             if remedy := obstacle.describe_remedy():
                 text += f"; {remedy}"
-            yield f"Row {row}: {text}."
+            rows_by_text.setdefault(text, []).append(row)
         elif result.error:
-            yield f"Row {row}: {result.error}."
+            rows_by_text.setdefault(result.error, []).append(row)
+    return [
+        f"{'Rows' if rows[1:] else 'Row'} {join_names(rows, 'and')}: {text}."
+        for text, rows in rows_by_text.items()
+    ]
 
 
 def _list_details(search: HardwareSearchData) -> list[str]:

@@ -56,7 +56,7 @@ class HardwareSearch(HardwareSearchData, Reported):
     def answer(self) -> str:
         """The conclusion of the report, and what could change it."""
         report = build_hardware_report(self)
-        return "\n".join(filter(None, [*report.conclusion, *report.notes, report.assumed]))
+        return "\n".join(filter(None, [*report.conclusion, *report.notes, *report.assumed]))
 
     @property
     @override

@@ -12,7 +12,7 @@ from rehearsal.simulator.analyses.limits import (
     canonical_metric,
     list_exceeded_limits,
 )
-from rehearsal.simulator.analyses.scaling.named_variants import expand_variant, list_point_overrides
+from rehearsal.simulator.analyses.named_variants import expand_variant, list_point_overrides
 from rehearsal.simulator.analyses.scaling.sweep import (
     MIN_ANALYSIS_TIME,
     SweepValues,
@@ -33,7 +33,7 @@ from rehearsal.simulator.analyses.search.search_result import Search
 from rehearsal.simulator.analyses.search.search_series import SearchSeries
 from rehearsal.simulator.analyses.worker_caveats import is_imbalanced
 from rehearsal.simulator.errors import Infeasible, PlanError, PlanIssue
-from rehearsal.simulator.planning.variants import find_kept_nics
+from rehearsal.simulator.planning.variants import GPUS_KEY, find_kept_nics
 from rehearsal.simulator.prediction.budget.price_and_power import list_unpriced_devices
 from rehearsal.simulator.prediction.sweeping.point_evaluation import describe_error
 from rehearsal.simulator.prediction.sweeping.point_ranges import NOISE, complete_ranges, with_ranges
@@ -64,6 +64,9 @@ def search_hardware(
     all_changes = [*map(expand_variant, all_settings)]
     if options.nodes is not None and any(NODES_KEY in changes for changes in all_changes):
         issue = PlanIssue("nodes", "cannot be both searched and swept", "remove one of the two")
+        raise PlanError([issue], "the request")
+    if options.nodes is not None and any(GPUS_KEY in changes for changes in all_changes):
+        issue = PlanIssue("nodes", f"cannot be searched while {GPUS_KEY} is swept", "remove one")
         raise PlanError([issue], "the request")
     all_options = [*map(options.with_swept, all_changes)]
     variants = [*map(partial(_apply_settings, search_input), all_changes, all_options)]

@@ -184,7 +184,7 @@ def build_json_rows(search: SearchData, points: Sequence[SweepPoint]) -> list[di
         membership_column("is_to_try", search.to_try),
         _IS_ESTIMATE,
         Column("set", None, search.list_overrides),
-        *list_outcome_columns(peers=points),
+        *list_outcome_columns(points),
         *list_verdict_columns(has_run=search.request.plan.run is not None),
         BREAKDOWN,
         Column("layers_per_stage", None, get_layers_per_stage),

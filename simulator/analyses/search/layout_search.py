@@ -20,7 +20,7 @@ from rehearsal.simulator.analyses.limits import (
     find_closest_run,
     is_within_limits,
 )
-from rehearsal.simulator.analyses.scaling.named_variants import list_point_overrides
+from rehearsal.simulator.analyses.named_variants import list_point_overrides
 from rehearsal.simulator.analyses.search.fabric_check import check_fabric
 from rehearsal.simulator.analyses.search.layout_estimator import LayoutEstimator
 from rehearsal.simulator.analyses.search.layout_evaluation import (
@@ -44,6 +44,7 @@ from rehearsal.simulator.analyses.search.layout_optimizer import (
 from rehearsal.simulator.analyses.search.parallel_layout import (
     GENERATOR_KEYS,
     LAYOUT_KEYS,
+    NODES_KEY,
     Layout,
     get_layout,
     list_layout_keys,
@@ -181,6 +182,8 @@ def search_layouts(
     if library and not search_input.plan.is_written("training.library"):
         # Otherwise the tool would select a library for each layout.
         search_input = search_input.replace({"training.library": library}, options.keep)
+    if options.nodes and search_input.plan.cluster.gpus is not None:  # the counts are whole nodes
+        search_input = search_input.replace({NODES_KEY: options.nodes[0]}, options.keep)
     request = make_search_request(search_input.resolve(), options, search_input.changes)
     deadline = start_time + (request.budget or inf)
     groundwork = series.get_groundwork(request) if series else None

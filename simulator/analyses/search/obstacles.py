@@ -33,7 +33,8 @@ def explain_failure(search: Search, prober: Prober) -> Search:
     """Give a search without a layout its obstacle and remedies, on its largest node count."""
     if search.ranked or search.closest or not search.is_complete:
         return search
-    options = replace(prober.options, objective="time", within={}, nodes=search.request.nodes[-1:])
+    nodes = prober.options.nodes and search.request.nodes[-1:]
+    options = replace(prober.options, objective="time", within={}, nodes=nodes)
     try:
         obstacles = _list_obstacles(search, prober._replace(options=options))
     except KeyboardInterrupt:
@@ -124,6 +125,11 @@ def _iter_relaxations(search: Search, prober: Prober) -> Iterator[tuple[str, Swe
         yield f"any {key}", _find_fit(prober, {}, keep=[*{*keep} - {key}], is_rough=True)
     has_network = request.plan.cluster.network or request.resolved.built_cluster.device.network
     link = {} if has_network else {LINK_KEY: FAST_ETHERNET}
+    if request.plan.cluster.is_partial_node and (
+        point := _find_fit(prober, {}, nodes=[1], is_rough=True)
+    ):
+        yield f"all {request.plan.cluster.node_size} GPUs of the node", point
+        return
     for nodes in (request.nodes[-1] * 2**n for n in range(1, _MAX_NODE_DOUBLINGS + 1)):
         if point := _find_fit(prober, link, nodes=[nodes], is_rough=True):
             yield " on ".join([f"{nodes:,} nodes", *link.values()]), point

@@ -216,6 +216,8 @@ def layout_overrides(plan: Plan, layout: Layout) -> dict[str, Any]:
     if not can_overlap_passes(layout.schedule, layout.pipeline):
         layout = layout._replace(overlap_passes=None)
     overrides = overrides_for_zero_stage(parallelism, layout.zero) | layout.settings
+    if plan.cluster.gpus is not None and layout.nodes == plan.cluster.nodes:
+        del overrides[NODES_KEY]  # it would replace `gpus`, which may be part of a node
     overrides |= {
         f"parallelism.{name}": None
         for name in sorted(inapplicable_options & parallelism.model_fields_set)

@@ -17,17 +17,20 @@ import tomlkit
 from rehearsal.simulator.analyses.dotted_keys import get_by_dotted_key
 from rehearsal.simulator.analyses.search.parallel_layout import (
     LAYOUT_KEYS,
+    NODES_KEY,
     TRAINER_KEYS,
     Layout,
     get_layout,
     layout_overrides,
 )
 from rehearsal.simulator.errors import PlanError
+from rehearsal.simulator.planning.parallelism_kinds import KIND_KEY, is_kind
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.key_aliases import key_and_aliases, resolve_aliases
 from rehearsal.simulator.planning.text.file_references import resolve_paths
 from rehearsal.simulator.planning.text.overrides import apply_overrides, overrides_from_mapping
 from rehearsal.simulator.planning.text.toml_writer import to_written_tables
+from rehearsal.simulator.planning.variants import GPUS_KEY
 
 _DEFAULT_SETTINGS = Layout(1, 1, 1, 1, 1, 1, 1).settings
 
@@ -48,13 +51,28 @@ def apply_layout_to_text(
     _rebase_paths(document, tomllib.loads(text), source.parent, target.parent)
     override_sections, _ = apply_overrides({}, overrides_from_mapping(overrides))
     _rebase_paths(override_sections, override_sections, Path(), target.parent)
+    for key, value in _list_implied_edits(document.unwrap(), overrides).items():
+        _set_dotted_key(document, key, value)
     for key, value in overrides.items():
+        if is_kind(key, value):
+            continue
         written = to_written_tables(get_by_dotted_key(override_sections, key))
         _set_dotted_key(document, key, None if value is None else written)
     plan_sections = resolve_paths(resolve_aliases(document.unwrap()), target.parent)
     for key, value in _layout_edits(plan_sections, best).items():
         _set_dotted_key(document, key, value)
     return document.as_string()
+
+
+def _list_implied_edits(tables: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the keys that change with a kind of parallelism, or with the size of the job."""
+    before = resolve_aliases(tables)
+    after, _ = apply_overrides(tables, overrides_from_mapping(overrides))
+    keys = [GPUS_KEY, NODES_KEY, "cluster.sites.nodes"]
+    if is_kind(KIND_KEY, overrides.get(KIND_KEY)):
+        keys += (f"{KIND_KEY}.{name}" for name in {**before.get(KIND_KEY, {}), **after[KIND_KEY]})
+    values = {key: get_by_dotted_key(after, key) for key in keys}
+    return {key: value for key, value in values.items() if value != get_by_dotted_key(before, key)}
 
 
 def _layout_edits(plan_sections: Mapping[str, Any], best: Plan) -> dict[str, Any]:
@@ -76,7 +94,7 @@ def _layout_edits(plan_sections: Mapping[str, Any], best: Plan) -> dict[str, Any
     }
     # Omit each new key whose absence gives the same plan.
     expected_dump = Plan.from_mapping(plan_sections, edits).model_dump()
-    for key in TRAINER_KEYS:
+    for key in (key for key in TRAINER_KEYS if key in edits):
         is_default = edits[key] == _DEFAULT_SETTINGS[key] or key == LAYOUT_KEYS["data"]
         if (
             is_default

@@ -40,12 +40,11 @@ from rehearsal.simulator.analyses.worker_caveats import describe_imbalance, desc
 from rehearsal.simulator.output.reporting.calibration_notes import list_fit_notes
 from rehearsal.simulator.output.reporting.guess_notes import (
     describe_guesses,
-    list_guess_phrases,
+    list_guess_notes,
 )
 from rehearsal.simulator.output.reporting.key_words import name_hardware
 from rehearsal.simulator.output.reporting.labels import RETRY_WARNING, plan_name, pluralize
 from rehearsal.simulator.output.reporting.narrowing_advice import list_network_advice
-from rehearsal.simulator.output.reporting.titles import correct_title
 from rehearsal.simulator.output.table import Column, Table
 from rehearsal.simulator.output.table_report import RANGES_INTERRUPTED, TableReport
 from rehearsal.simulator.planning.libraries.memory_options import join_options
@@ -63,11 +62,12 @@ def build_search_report(
     """Return the best layout and a table of its rivals; `explain` adds all rows and columns."""
     points = list_shown_layouts(search, explain=explain)
     table = _build_table(search, has_energy=has_energy, explain=explain)
-    guesses = list_guess_phrases(search.request.plan)
     figures = list_asked_figures(search.request)
-    assumed = describe_effects(list_search_effects(search), figures, guesses)
+    effects = list_search_effects(search)
+    assumed = describe_effects(effects, figures, lambda _: "The winner", explain=explain)
+    assumed += list_guess_notes(search.request.plan)
     notes = [*filter(None, _list_notes(search, points))]
-    if search.ranked and not assumed:  # the assumptions take its line
+    if search.ranked:
         notes.append(WRITE_HINT)
     return TableReport(
         title=format_title(search),
@@ -105,14 +105,14 @@ def format_title(search: SearchData) -> str:
     """Name the job and the layouts that were searched."""
     plan = search.request.plan
     nodes = search.request.nodes
-    swept_keys = [] if nodes == (plan.cluster.nodes,) else [NODES_KEY]
-    title = correct_title(plan, swept_keys)
-    name = plan_name(plan, swept_keys)
-    if not title and len(nodes) == 1:
-        name += f" on {format_gpu_count(nodes[0] * plan.cluster.devices_per_node)}"
-    elif not title:
-        name += name_hardware(plan.cluster, [NODES_KEY])
-    return f"{name}: {describe_scope([search])}"
+    if len(nodes) == 1:
+        hardware = f" on {format_gpu_count(nodes[0] * plan.cluster.devices_per_node)}"
+    else:
+        hardware = name_hardware(plan.cluster, [NODES_KEY])
+    # A title is free text, which may name other hardware.
+    if plan.title:
+        return f"{plan.title}: {describe_scope([search])},{hardware}".removesuffix(",")
+    return f"{plan_name(plan)}{hardware}: {describe_scope([search])}"
 
 
 def list_shown_layouts(search: SearchData, *, explain: bool = False) -> list[SweepPoint]:
@@ -197,7 +197,7 @@ def _describe_own_layout(search: SearchData) -> str:
         sentence = describe_rival("your layout", select_goal(request), *values)
         return add_order(sentence, search.ranked[0], own)
     if own.measures is None:
-        return "Your layout cannot run; `--explain` says why."
+        return "Your layout cannot run."
     if not fits_with_error_margin(own, request):
         return f"Your layout is {'close to OOM' if own.is_feasible else 'out of memory'}."
     if not is_launchable(own, request):
@@ -210,6 +210,8 @@ def _list_notes(search: SearchData, points: Sequence[SweepPoint]) -> list[str]:
     training = search.request.plan.training
     goal = select_goal(search.request)
     notes = [*list_fit_notes(search.request.plan), describe_incomplete([search])]
+    if search.own.reason and _has_own_layout(search):
+        notes.append(f"Your layout cannot run: {search.own.reason.rstrip('.')}.")
     for winner in search.ranked[:1]:
         rows = {"row 1": winner}
         notes += [describe_loading(rows), describe_imbalance(rows), describe_start(rows)]
@@ -243,7 +245,9 @@ def _label_close_rows(search: SearchData, points: Sequence[SweepPoint]) -> dict[
 
 
 def _list_details(search: SearchData) -> list[str]:
-    lines = [f"Your layout cannot run: {search.own.reason}"] if search.own.reason else []
+    lines = []
+    if search.own.reason and not _has_own_layout(search):  # else a note has it
+        lines.append(f"Your layout cannot run: {search.own.reason}")
     if search.fabric and search.fabric.needs_tuned_fabric:
         lines.append(FABRIC_HINT)
     reasons = sorted(search.left_out.items(), key=lambda pair: -pair[1])

@@ -26,8 +26,10 @@ from rehearsal.simulator.planning.model_setup.moe_implementation import (
     has_experts,
     list_other_dispatchers,
 )
+from rehearsal.simulator.planning.parallelism_kinds import KIND_KEY, is_kind
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.tables.parallelism import SIZE_NAMES
 from rehearsal.simulator.planning.tables.section_registry import plan_keys
 from rehearsal.simulator.planning.text.suggestions import unknown_dotted_key_issue
 from rehearsal.topologies.moe_software import DEEPEP_DISPATCHERS
@@ -59,8 +61,11 @@ class SearchOptions:
 
     def with_swept(self, changes: Mapping[str, Any]) -> SearchOptions:
         """Return the options for a plan with swept values, which the search must keep."""
-        kept = [key for key in changes if key in LAYOUT_KEYS.values() and key != NODES_KEY]
-        return replace(self, keep=[*self.keep, *kept], swept=[*self.swept, *changes])
+        swept = [*changes]
+        if is_kind(KIND_KEY, changes.get(KIND_KEY)):
+            swept += [LAYOUT_KEYS[name] for name in (*SIZE_NAMES, "zero") if name != "data"]
+        kept = [key for key in swept if key in LAYOUT_KEYS.values() and key != NODES_KEY]
+        return replace(self, keep=[*self.keep, *kept], swept=[*self.swept, *swept])
 
 
 @keep_old_names

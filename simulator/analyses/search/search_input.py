@@ -20,7 +20,7 @@ from rehearsal.simulator.planning.plan_source import PlanSource, to_plan
 from rehearsal.simulator.planning.post_training.rollout_layout import list_generator_gpu_counts
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.tables.key_aliases import resolve_aliases
-from rehearsal.simulator.planning.tables.short_keys import expand_key
+from rehearsal.simulator.planning.tables.short_keys import GPUS_NAME, expand_key
 from rehearsal.simulator.planning.text.argument_names import resolve_overrides
 from rehearsal.simulator.planning.text.file_references import resolve_paths
 from rehearsal.simulator.planning.text.overrides import (
@@ -112,6 +112,13 @@ class SearchInput(NamedTuple):
         return freeze_plan(self.plan) if self.layout_error else resolve_plan(self.plan)
 
 
+def expand_kept_keys(names: Sequence[str]) -> list[str]:
+    """Return the dotted keys of `keep`. The only GPU count that a search chooses is RL's."""
+    return [
+        LAYOUT_KEYS["generator_gpus"] if name == GPUS_NAME else expand_key(name) for name in names
+    ]
+
+
 def _with_placeholder_layout(
     plan_sections: Mapping[str, Any],
     overrides: list[Override],
@@ -122,7 +129,7 @@ def _with_placeholder_layout(
     content, issues = apply_overrides(plan_sections, overrides)
     if issues:
         raise error
-    pinned_keys = {*map(expand_key, keep)}
+    pinned_keys = {*expand_kept_keys(keep)}
     kept_key_sets = [pinned_keys]
     if any(get_by_dotted_key(content, key) for key in _DEPENDENT_KEYS):
         # The searched layouts inherit these keys from the placeholder, so it should keep them.

@@ -108,7 +108,7 @@ class Search(SearchData, Reported):
     def answer(self) -> str:
         """The conclusion of the report, and what could change it."""
         report = build_search_report(self)
-        return "\n".join(filter(None, [*report.conclusion, *report.notes, report.assumed]))
+        return "\n".join(filter(None, [*report.conclusion, *report.notes, *report.assumed]))
 
     @property
     def assumptions(self) -> list[Assumption]:

@@ -18,7 +18,7 @@ from statistics import fmean
 from typing import Any
 
 from rehearsal.simulator.analyses.limits import LIMIT_KINDS, is_within_limits, list_exceeded_limits
-from rehearsal.simulator.analyses.scaling.named_variants import expand_variant
+from rehearsal.simulator.analyses.named_variants import expand_variant
 from rehearsal.simulator.analyses.scaling.sweep_axes import (
     Position,
     SweepAxis,

@@ -147,6 +147,9 @@ class SearchSpace:
             self.neighbour_slack = _NARROW_SLACK
         plan = request.plan
         self._user_layout = get_layout(plan)
+        for name in plan.parallelism.written_sizes:  # a kept "all" follows the node count
+            size = getattr(plan.parallelism, name) * nodes // plan.cluster.nodes
+            self._user_layout = self._user_layout._replace(**{name: max(size, 1)})
         self.model = request.resolved.built_model
         self._num_heads = tp_sharded_dimensions(self.model).get("heads", 1)
         self._num_workers = num_workers(plan, nodes)
@@ -171,8 +174,10 @@ class SearchSpace:
 
     def _worker_sections(self) -> dict[str, Any]:
         """Return one worker's plan sections, on identical nodes and a non-blocking network."""
-        overrides = overrides_from_mapping({LAYOUT_KEYS["nodes"]: self.nodes})
-        sections = parse_sections(self._tables, overrides, Plan.kind)
+        changes = {}
+        if self._request.plan.cluster.gpus is None:
+            changes[LAYOUT_KEYS["nodes"]] = self.nodes
+        sections = parse_sections(self._tables, overrides_from_mapping(changes), Plan.kind)
         cluster = self._select_trainer_gpus(sections["cluster"])
         # With more workers than GPUs, every layout is rejected later as invalid.
         worker_layout = even_worker_layout(cluster, min(self._num_workers, cluster.num_devices))

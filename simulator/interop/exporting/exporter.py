@@ -56,6 +56,7 @@ from rehearsal.simulator.planning.plan_source import PlanSource, to_plan
 from rehearsal.simulator.planning.post_training.rollout_layout import get_token_budget
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.text.overrides import Overrides
+from rehearsal.simulator.planning.variants import with_fixed_sizes
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.step.partitioning import partition_plan
 from rehearsal.simulator.prediction.unused_keys import find_unused_keys
@@ -185,7 +186,7 @@ def export_plan(
 
     >>> print(export_plan("plan.toml", "deepspeed"))  # doctest: +SKIP
     """
-    source = to_plan(plan, overrides)
+    source = with_fixed_sizes(to_plan(plan, overrides))
     job = create_job(source, to, slurm=slurm)
 
     # Writers find errors as they write, so a trial run checks the plan. Its text is discarded.

@@ -38,6 +38,7 @@ from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.text.file_references import map_paths
 from rehearsal.simulator.planning.text.overrides import Overrides
 from rehearsal.simulator.planning.text.toml_writer import to_toml
+from rehearsal.simulator.planning.variants import with_fixed_sizes
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.topologies.moe_software import DEEPEP_DISPATCHERS
 from rehearsal.topologies.units import Ratio
@@ -88,7 +89,7 @@ def export_one_rank(
 
     >>> Path("one-rank.sh").write_text(export_one_rank("plan.toml"))  # doctest: +SKIP
     """
-    job = build_one_rank_job(to_plan(plan, overrides), to, module)
+    job = build_one_rank_job(with_fixed_sizes(to_plan(plan, overrides)), to, module)
     lines = ["#!/bin/bash", *(f"# {comment}".rstrip() for comment in job.comments)]
     lines += ["set -euo pipefail", "JOB=$(mktemp -d)", "trap 'rm -rf \"$JOB\"' EXIT"]
     # The script unpacks its files from here-documents, whose quoted delimiter prevents expansion.

@@ -24,6 +24,7 @@ from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.libraries.families.torchtitan import FLEX_BLOCK_TOKENS
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sample_lengths import pads_to_longest
+from rehearsal.simulator.planning.variants import list_fixed_sizes
 from rehearsal.simulator.prediction.peak_memory import find_step_peak
 from rehearsal.simulator.prediction.resolve import automatic_values, resolve_plan
 from rehearsal.simulator.prediction.step.partitioning import partition_plan
@@ -80,9 +81,8 @@ def build_stage_plan(
     world_size = plan.world_size // parallelism.pipeline
     ranks_per_node = gcd(world_size, plan.cluster.devices_per_node)
     num_microbatches = min(plan.num_microbatches, _MAX_MICROBATCHES)
-    changes: dict[str, Any] = {
-        key: None for key in _RESET_KEYS if "." not in key or plan.source.is_written(key)
-    }
+    changes = list_fixed_sizes(plan.source)
+    changes |= {key: None for key in _RESET_KEYS if "." not in key or plan.source.is_written(key)}
     changes |= {
         "cluster.nodes": world_size // ranks_per_node,
         "cluster.devices_per_node": ranks_per_node,

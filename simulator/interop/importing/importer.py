@@ -22,6 +22,7 @@ from rehearsal.simulator.interop.importing.cluster_inference import (
     split_printed_gpus,
 )
 from rehearsal.simulator.interop.importing.deepspeed import read_deepspeed
+from rehearsal.simulator.interop.importing.derived_sizes import write_out_sizes
 from rehearsal.simulator.interop.importing.device_names import (
     drop_unsupported_attention,
     read_device_name,
@@ -384,11 +385,11 @@ def import_plan(
     >>> import_plan("pretrain.sh", ["cluster.nodes=4"]).text  # doctest: +SKIP
     """
     paths = [Path(file_path) for file_path in (path, *others)]
-    changes = {change.key: change.value for change in to_overrides(overrides)}
+    requests = to_overrides(overrides)
     try:
-        files = _collect_files(paths, arguments)
-        read = partial(_read_plan, files, paths[0].name, arguments, changes)
-        builder = revise_invalid_guesses(read)
+        read = partial(_read_plan, _collect_files(paths, arguments), paths[0].name, arguments)
+        changes = write_out_sizes(requests, partial(read, revisions={}))
+        builder = revise_invalid_guesses(partial(read, changes))
     except RecursionError:
         raise file_error(path, "is nested too deeply") from None
     if not builder.issues and builder.may_resize:

@@ -21,7 +21,6 @@ from rehearsal.simulator.output.page.what_if_sliders import (
     choose_sliders,
     list_slider_variants,
 )
-from rehearsal.simulator.output.reporting.titles import correct_title
 from rehearsal.simulator.planning.variants import Variant
 from rehearsal.simulator.prediction.predict import select_engine
 from rehearsal.simulator.prediction.proposals import list_fixed_choices
@@ -132,7 +131,7 @@ def render_page(result: Prediction) -> str:
     This also predicts variants of the plan, with keys changed singly and in combination.
     """
     sensitivities, slider_grid, caveat = predict_variants(result)
-    title = escape(correct_title(result.plan) or result.job.model.name)
+    title = escape(result.plan.title or result.job.model.name)
     style = (_ASSETS_DIR / "page.css").read_text("utf-8")
     script = (_ASSETS_DIR / "page.js").read_text("utf-8")
     body = (

@@ -59,7 +59,6 @@ from rehearsal.simulator.output.reporting.summary import (
 )
 from rehearsal.simulator.output.reporting.table_formatting import format_rate, format_seconds
 from rehearsal.simulator.output.reporting.text_layout import label_lines
-from rehearsal.simulator.output.reporting.titles import correct_title
 from rehearsal.simulator.output.reporting.vision_notes import describe_vision
 from rehearsal.simulator.prediction.assumptions.effects import rank_assumptions
 from rehearsal.simulator.prediction.assumptions.topology_parameters import (
@@ -80,7 +79,7 @@ from rehearsal.topologies.units import (
 
 def render_headline(result: Prediction) -> str:
     """Render the title, the predicted step or training time, and its prediction interval."""
-    title = correct_title(result.plan) or result.job.model.name
+    title = result.plan.title or result.job.model.name
     hardware_line = format_hardware(result)
     lead_in = "One step takes"
     headline = _spell_out_unit(format_quantity(result.step_time_s, "s"))

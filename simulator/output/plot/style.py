@@ -15,7 +15,6 @@ from matplotlib.figure import Figure
 
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.output.reporting.labels import COMPONENT_LABELS, format_devices
-from rehearsal.simulator.output.reporting.titles import correct_title
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.simulator.process.atomic_write import atomic_write
 
@@ -140,7 +139,7 @@ def extract_unit(quantity: str) -> str:
 def format_plot_title(result: Prediction) -> str:
     """Return the plan's title or, if it has none, the model and device names."""
     devices_text = format_devices(result.plan.cluster)
-    return correct_title(result.plan) or f"{result.job.model.name} on {devices_text}"
+    return result.plan.title or f"{result.job.model.name} on {devices_text}"
 
 
 def contrasting_text_colour(colour: str) -> str:

@@ -65,10 +65,10 @@ def _domain_warnings(plan: Plan) -> list[str]:
 
 def hardware_default_warnings(plan: Plan) -> list[str]:
     """Return warnings where the default hardware may differ from the user's."""
-    return [*_node_warnings(plan), *_domain_warnings(plan)]
+    return [*node_size_warnings(plan), *_domain_warnings(plan)]
 
 
-def _node_warnings(plan: Plan) -> list[str]:
+def node_size_warnings(plan: Plan) -> list[str]:
     """Warn if nodes default to a single accelerator, since the job then has the wrong size."""
     cluster = plan.cluster
     noun = cluster_noun(plan.cluster)

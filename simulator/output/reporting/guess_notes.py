@@ -27,13 +27,11 @@ def describe_guesses(*plans: Plan) -> list[str]:
     return list(dict.fromkeys(lines))
 
 
-def list_guess_phrases(*plans: Plan) -> list[str]:
-    """Return a phrase for a table's assumptions, if `describe_guesses` has any details."""
-    return (
-        ["settings that are guessed or not modelled (`--explain`)"]
-        if describe_guesses(*plans)
-        else []
-    )
+def list_guess_notes(*plans: Plan) -> list[str]:
+    """Return a note for below a table, if `describe_guesses` has any details."""
+    if not describe_guesses(*plans):
+        return []
+    return ["Some settings are guessed or not modelled; `--explain` lists them."]
 
 
 def _describe_omissions(plan: Plan) -> list[str]:

@@ -8,6 +8,7 @@ from collections.abc import Collection
 from functools import cache
 from pathlib import Path
 
+from rehearsal.simulator.planning.parallelism_kinds import KIND_KEY, find_kind
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.planning.tables.key_aliases import shortest_name
 from rehearsal.simulator.planning.variants import CLUSTER_SIZE_KEYS
@@ -24,7 +25,10 @@ def _load_words() -> dict[str, list[str]]:
 def _find_words(key: str) -> list[str]:
     table, _, own = key.rpartition(".")
     name = re.sub(r"[._]", " ", shortest_name(key))
-    words = _load_words().get(key) or _load_words().get(table) or [name, f"{name} {{}}"]
+    words = _load_words().get(key)
+    if words is None and table != KIND_KEY:  # its entry is for the kinds, and not for its keys
+        words = _load_words().get(table)
+    words = words or [name, f"{name} {{}}"]
     return [each.replace("{key}", _name_device(own)) for each in words]
 
 
@@ -42,6 +46,8 @@ def name_value(key: str, value: object) -> str:
     name, phrase = _find_words(key)
     if value is None:
         return f"the default {name}"
+    if key == KIND_KEY and (kind := find_kind(value)):
+        return "FSDP" if kind == "fsdp" else phrase.format(kind)
     if value == "none":
         return f"no {name}"
     if isinstance(value, bool):

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from itertools import groupby
 from textwrap import shorten
 
-from rehearsal.simulator.output.reporting.titles import correct_title
 from rehearsal.simulator.planning.hardware.node_devices import count_nodes_by_device
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
@@ -69,9 +68,9 @@ _NON_GPU_NOUNS = {
 }
 
 
-def plan_name(plan: Plan, swept_keys: Collection[str] = ()) -> str:
-    """Return the plan's corrected title or, if it has none, its model's name."""
-    return correct_title(plan, swept_keys) or plan.build_model().name
+def plan_name(plan: Plan) -> str:
+    """Return the plan's title or, if it has none, its model's name."""
+    return plan.title or plan.build_model().name
 
 
 def format_change(key: str, pair: tuple[object, object]) -> str:

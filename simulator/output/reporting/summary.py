@@ -48,7 +48,6 @@ from rehearsal.simulator.output.reporting.text_layout import (
     label_lines,
     wrap_line,
 )
-from rehearsal.simulator.output.reporting.titles import correct_title
 from rehearsal.simulator.output.reporting.vision_notes import describe_vision
 from rehearsal.simulator.output.reporting.workers import summarize_workers
 from rehearsal.simulator.planning.hardware.node_devices import count_nodes_by_device
@@ -187,7 +186,7 @@ def list_memory_advice(result: Prediction) -> list[str]:
 def format_heading(result: Prediction) -> str:
     """Format the title with the parameter count, and a line on the hardware."""
     model = result.job.model
-    title = f"{correct_title(result.plan) or model.name} ({format_parameter_count(model)})"
+    title = f"{result.plan.title or model.name} ({format_parameter_count(model)})"
     return f"{wrap_line(title)}\n{wrap_line(format_hardware(result), '  ')}"
 
 

@@ -67,17 +67,22 @@ class TopologyFile(NamedTuple):
         return bandwidth if differs else None
 
 
-def load_topology_file(path: str, device_name: str, fabric: str | None) -> TopologyFile:
+def load_topology_file(
+    path: str, device_name: str, fabric: str | None, num_gpus: int | None = None
+) -> TopologyFile:
     """Read the intra-node topology from a file.
 
     Args:
         fabric: The link between the GPUs, if the plan names one.
+        num_gpus: Keep only this many GPUs, from the first. Default: all.
 
     Raises:
         UnknownHardwareError: If the device or link is not in the catalogue.
         NodeFileError: If the file describes no node, or one with other devices.
     """
     node_topology = load_node_topology(path)
+    if num_gpus is not None and num_gpus < node_topology.num_devices:
+        node_topology = node_topology.keep_first_devices(num_gpus)
     device = catalogue.get_device(device_name)
     default_kind = catalogue.get_link(device.fabric).kind if device.fabric else None
     if not node_topology.has_nvlink:

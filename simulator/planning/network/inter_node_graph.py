@@ -10,7 +10,11 @@ from typing import Any
 import numpy as np
 
 from rehearsal.simulator.planning.hardware.cluster_builder import build_cluster
-from rehearsal.simulator.planning.network.link_bandwidths import LinkBandwidths, fabric_bandwidth
+from rehearsal.simulator.planning.network.link_bandwidths import (
+    LinkBandwidths,
+    datasheet_bandwidths,
+    fabric_bandwidth,
+)
 from rehearsal.simulator.planning.network.topology_defaults import (
     resolve_topology_parameters,
     topology_family,
@@ -134,5 +138,14 @@ def _find_node_index(network: Network, endpoint: Endpoint) -> int:
 
 def count_most_ports(network: Network) -> int:
     """Return the cables of the host that has the most."""
-    degree = np.bincount(network.source, minlength=1)[: network.num_hosts]
-    return int(degree.max(initial=1))
+    return max([1, *_count_cables(network)])
+
+
+def list_host_cables(cluster: ClusterSection, section: NetworkSection) -> list[int]:
+    """Return the number of cables of each host of one site, before any fail."""
+    return _count_cables(build_network(cluster, section, datasheet_bandwidths(cluster)))
+
+
+def _count_cables(network: Network) -> list[int]:
+    degrees = np.bincount(network.source, minlength=network.num_hosts)
+    return [*degrees[: network.num_hosts].tolist()]

@@ -42,6 +42,31 @@ _GPU_FABRICS = frozenset({"nvlink", "pcie", "xgmi"})
 _CALIBRATE_HINT = "`simulate calibrate --out FILE.toml` creates such a file"
 
 
+def check_gpu_count(cluster: ClusterSection) -> Iterator[PlanIssue]:
+    """Check that `cluster.gpus` is part of one node, or fills the cluster's nodes."""
+    num_gpus = cluster.gpus
+    if num_gpus is None or num_gpus == cluster.num_devices:
+        return
+    node_size = cluster.node_size
+    related_keys = ("cluster.devices_per_node", "cluster.nodes")
+    if num_gpus > node_size and num_gpus % node_size:
+        fewer = num_gpus - num_gpus % node_size
+        problem = f"{num_gpus} GPUs do not fill whole nodes of {node_size}"
+        hint = f"allowed: 1 to {node_size}, or a multiple of {node_size} such as {fewer} or"
+        hint += f" {fewer + node_size}"
+    elif cluster.sites and cluster.sites.nodes and "nodes" not in cluster.model_fields_set:
+        problem = f"is {num_gpus}, but the sites have {cluster.num_devices} GPUs"
+        hint = f"remove it, or change {_SITE_NODES_KEY}; an override that is a multiple of"
+        hint += f" {count_shares(cluster) * node_size} resizes the sites in proportion"
+    else:
+        problem = f"is {num_gpus}, but nodes x gpus_per_node = {cluster.nodes} x {node_size}"
+        problem += f" = {cluster.nodes * node_size}"
+        hint = "remove gpus or nodes"
+        if num_gpus % cluster.nodes == 0:
+            hint += f", or set gpus_per_node = {num_gpus // cluster.nodes}"
+    yield PlanIssue("cluster.gpus", problem, hint, related_keys=related_keys)
+
+
 def check_cluster(cluster: ClusterSection) -> Iterator[PlanIssue]:
     """Yield an error for each unknown or missing device, link or calibration profile."""
     yield from check_catalogue_name("cluster.device", "device", cluster.device)

@@ -32,7 +32,7 @@ def check_topology_file(cluster: ClusterSection) -> Iterator[PlanIssue]:
         return
     name = format_value(Path(cluster.topology_file).name)
     try:
-        topology_file = cluster.read_topology_file()
+        topology_file = cluster.read_topology_file(is_whole=True)
     except UnknownHardwareError:
         return  # reported as an unknown device or link
     except NodeFileError as error:
@@ -54,15 +54,17 @@ def _iter_file_conflicts(
     fabric = topology_file.fabric
     num_gpus = topology.num_devices
     num_nics = topology.num_nics
-    if cluster.devices_per_node != num_gpus:
-        problem = f"is {cluster.devices_per_node}, but {file_name} has {num_gpus} GPUs"
+    if cluster.node_size != num_gpus:
+        problem = f"is {cluster.node_size}, but {file_name} has {num_gpus} GPUs"
         yield "cluster.devices_per_node", problem
     network = cluster.network
     if network and num_nics and network.adapters_per_node > num_nics:
         problem = f"is {network.adapters_per_node}, but {file_name} has {num_nics} NICs"
         yield "cluster.network.adapters_per_node", problem
     is_nvlink = catalogue.get_link(fabric).kind == "nvlink" if fabric else False
-    if num_gpus > 1 and is_nvlink != topology.has_nvlink:
+    # Part of a node derives its fabric from its own GPUs, which may have no NVLink between them.
+    is_of_part = cluster.is_partial_node and "fabric" not in cluster.model_fields_set
+    if num_gpus > 1 and is_nvlink != topology.has_nvlink and not is_of_part:
         nvlink_text = "connects the GPUs with NVLink" if topology.has_nvlink else "has no NVLink"
         yield "cluster.fabric", f"is {format_value(fabric)}, but {file_name} {nvlink_text}"
     for name in sorted(cluster.node.model_fields_set if cluster.node else ()):

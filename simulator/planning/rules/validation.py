@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.errors import PlanIssue
+from rehearsal.simulator.planning.all_size import check_all_size
 from rehearsal.simulator.planning.micro_batches import resolve_micro_batch_size
 from rehearsal.simulator.planning.model_setup.model_builder import build_model
 from rehearsal.simulator.planning.model_setup.transformers_tp import with_tp_plan
@@ -16,7 +17,11 @@ from rehearsal.simulator.planning.post_training.rollout_layout import (
     trainer_cluster,
 )
 from rehearsal.simulator.planning.rules.background_traffic import JobLoader
-from rehearsal.simulator.planning.rules.cluster import check_cluster, check_cluster_topology
+from rehearsal.simulator.planning.rules.cluster import (
+    check_cluster,
+    check_cluster_topology,
+    check_gpu_count,
+)
 from rehearsal.simulator.planning.rules.compression import (
     check_compression,
     check_inter_node_compression,
@@ -154,18 +159,26 @@ def validate_sections(
         problem = "cannot be combined with [rollout], whose generator runs the evaluation"
         issues.append(PlanIssue("batch.evaluation", problem, "remove it"))
     cluster = valid_sections.cluster
-    if (
-        cluster
-        and cluster.topology_file is not None
-        and (file_issues := list(check_topology_file(cluster)))
-    ):
-        issues += [*check_cluster(cluster), *file_issues]
+    if cluster and (size_issues := _check_cluster_size(cluster)):
+        issues += [*check_cluster(cluster), *size_issues]
         valid_sections = valid_sections._replace(cluster=None)  # its size is unknown
+    if (parallelism := valid_sections.parallelism) and parallelism.written_sizes:
+        cluster = _with_trainer_cluster(valid_sections).cluster
+        size_issues = [*check_all_size(parallelism, cluster, valid_sections.synchronization)]
+        issues += size_issues
+        if size_issues or cluster is None:  # the size of "all" is only a placeholder
+            valid_sections = valid_sections._replace(parallelism=None)
     return [
         *issues,
         *check_rollout(valid_sections._asdict()),
         *_check_sections(valid_sections, load_job),
     ]
+
+
+def _check_cluster_size(cluster: ClusterSection) -> list[PlanIssue]:
+    if cluster.topology_file is not None and (issues := [*check_topology_file(cluster)]):
+        return issues
+    return [*check_gpu_count(cluster)]
 
 
 def _check_sections(sections: ValidSections, load_job: JobLoader) -> Iterator[PlanIssue]:

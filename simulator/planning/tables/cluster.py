@@ -40,6 +40,7 @@ from rehearsal.simulator.planning.tables.section import (
     PositiveCount,
     Section,
     SettledSection,
+    SizedSection,
     remove_schema_default,
 )
 from rehearsal.simulator.planning.tables.value_types import MAX_DEVICES, Quantity
@@ -397,7 +398,7 @@ class PauseSection(Section):
 
 
 @keep_old_names
-class ClusterSection(SettledSection):
+class ClusterSection(SizedSection):
     """The hardware that the plan runs on."""
 
     device: str = Field(
@@ -409,6 +410,13 @@ class ClusterSection(SettledSection):
     nodes: PositiveCount = Field(default=1, description="Number of nodes.")
     devices_per_node: PositiveCount = Field(
         default=1, description="GPUs per node, or CPUs or TPUs if `device` names one."
+    )
+    gpus: PositiveCount | None = Field(
+        default=None,
+        description="Size of the job in GPUs, instead of `nodes`. It fills one node first, up to"
+        " `gpus_per_node`, and then adds whole nodes. An override of `gpus` or `nodes` replaces"
+        " the other one. Default: all GPUs of the nodes.",
+        examples=[16],
     )
     nvlink_domain: PositiveCount | None = Field(
         default=None,
@@ -503,17 +511,21 @@ class ClusterSection(SettledSection):
 
     @override
     def _derive_values(self) -> None:
-        """Fill in the unset links from the topology file or the device's defaults."""
+        """Derive the size, and fill in the unset links from the topology file or the device."""
         try:
-            topology = self.read_topology_file()
+            topology = self.read_topology_file(is_whole=True)
         except (UnknownHardwareError, NodeFileError):
             topology = None  # validation reports it
         # Bypassing the frozen model is safe: no caller has seen the instance yet.
         if self.sites and self.sites.nodes and "nodes" not in self.model_fields_set:
             object.__setattr__(self, "nodes", sum(self.sites.nodes))
+        if topology and "devices_per_node" not in self.model_fields_set:
+            object.__setattr__(self, "devices_per_node", topology.node_topology.num_devices)
+        if self.gpus is not None:
+            self._fill_nodes(self.gpus)
+        if topology and self.is_partial_node:
+            topology = self.read_topology_file()
         if topology:
-            if "devices_per_node" not in self.model_fields_set:
-                object.__setattr__(self, "devices_per_node", topology.node_topology.num_devices)
             object.__setattr__(self, "fabric", topology.fabric)
             if self.node is None and not topology.is_uniform:
                 object.__setattr__(self, "node", NodeSection())
@@ -521,6 +533,26 @@ class ClusterSection(SettledSection):
         if topology and topology.num_nics and self.network:
             self._apply_file_nics(self.network, topology)
         object.__setattr__(self, "network", self.with_sized_graph().network)
+
+    def _fill_nodes(self, num_gpus: int) -> None:
+        """Derive the nodes that `gpus` occupies. Validation reports a count that fills none."""
+        node_size = self.devices_per_node
+        has_site_sizes = self.sites is not None and self.sites.nodes is not None
+        if "nodes" not in self.model_fields_set and not has_site_sizes:
+            object.__setattr__(self, "nodes", max(num_gpus // node_size, 1))
+        if num_gpus < node_size and self.nodes == 1:
+            self._written_sizes = {"devices_per_node": node_size}
+            object.__setattr__(self, "devices_per_node", num_gpus)
+
+    @property
+    def node_size(self) -> int:
+        """GPUs that a node has. A job within one node uses only `devices_per_node` of them."""
+        return int(self.written_sizes.get("devices_per_node", self.devices_per_node))
+
+    @property
+    def is_partial_node(self) -> bool:
+        """Whether `gpus` leaves some GPUs of the job's only node idle."""
+        return self.gpus is not None and self.devices_per_node < self.node_size
 
     def with_sized_graph(self) -> Self:
         """Return the cluster with a graph function applied to the hosts of its largest site."""
@@ -533,8 +565,11 @@ class ClusterSection(SettledSection):
         graph = with_size(network.topology, num_nodes + num_spare_hosts)
         return self.with_derived(network=network.with_derived(topology=graph))
 
-    def read_topology_file(self) -> TopologyFile | None:
+    def read_topology_file(self, *, is_whole: bool = False) -> TopologyFile | None:
         """Read the topology file, or return None if the plan names none.
+
+        Args:
+            is_whole: Whether to include the GPUs that the job leaves idle, which are the last ones.
 
         Raises:
             UnknownHardwareError: If the device or link is not in the catalogue.
@@ -542,7 +577,8 @@ class ClusterSection(SettledSection):
         """
         if self.topology_file is None:
             return None
-        return load_topology_file(self.topology_file, self.device, self.fabric)
+        num_gpus = self.devices_per_node if self.is_partial_node and not is_whole else None
+        return load_topology_file(self.topology_file, self.device, self.fabric, num_gpus)
 
     def _apply_file_nics(self, network: NetworkSection, topology: TopologyFile) -> None:
         """Take the NIC settings that the plan does not set from the topology file."""

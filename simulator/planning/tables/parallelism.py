@@ -13,7 +13,7 @@ from rehearsal.simulator.planning.tables.section import (
     DERIVED,
     PositiveCount,
     Section,
-    SettledSection,
+    SizedSection,
     remove_schema_default,
 )
 from rehearsal.simulator.planning.tables.value_types import (
@@ -32,9 +32,28 @@ from rehearsal.simulator.planning.tables.value_types import (
 )
 from rehearsal.simulator.primitives.mesh import ParallelDims
 from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
+from rehearsal.topologies.toml_section import InvalidValueError, OrParsed, format_value
 
 _MAX_LAYER_RULES = 1000
 
+ALL = "all"
+"""The parallel size that takes the GPUs which the other sizes leave."""
+SIZE_NAMES = ("tensor", "pipeline", "context", "data", "expert")
+_ALL_HELP = '`"all"` takes the GPUs that the other sizes leave.'
+
+
+def _read_all(value: object) -> str | None:
+    """Return `ALL` if a size says so, and None for anything that may be a number."""
+    if not isinstance(value, str) or any(map(str.isdecimal, value)):
+        return None
+    if value.strip().lower() != ALL:
+        raise InvalidValueError(
+            f"expected an integer, got {format_value(value)}", f'allowed: 1 or more, or "{ALL}"'
+        )
+    return ALL
+
+
+ParallelSize = Annotated[PositiveCount, OrParsed(_read_all, {"const": ALL})]
 BlockIndices = Annotated[str, Field(max_length=200)]
 
 
@@ -118,25 +137,28 @@ class LayerSection(Section):
 
 
 @keep_old_names
-class ParallelismSection(SettledSection):
+class ParallelismSection(SizedSection):
     """The parallel layout: group sizes, sharding, pipeline and checkpointing."""
 
-    tensor: PositiveCount = Field(default=1, description="Tensor-parallel (TP) size.")
-    pipeline: PositiveCount = Field(default=1, description="Pipeline-parallel (PP) size.")
-    context: PositiveCount = Field(
+    tensor: ParallelSize = Field(default=1, description=f"Tensor-parallel (TP) size. {_ALL_HELP}")
+    pipeline: ParallelSize = Field(
+        default=1, description=f"Pipeline-parallel (PP) size. {_ALL_HELP}"
+    )
+    context: ParallelSize = Field(
         default=1,
         description="Context-parallel (CP) size: the number of GPUs across which each"
-        " sequence is split.",
+        f" sequence is split. {_ALL_HELP}",
     )
-    data: PositiveCount = Field(
+    data: ParallelSize = Field(
         default=DERIVED,
         description="Data-parallel (DP) size. Default: GPU count / (tensor * context * pipeline).",
         json_schema_extra=remove_schema_default,
     )
-    expert: PositiveCount = Field(
+    expert: ParallelSize = Field(
         default=1,
         description="Expert-parallel (EP) size. An EP group consists of consecutive DP"
-        " x CP ranks, and includes the TP ranks if expert_tensor = 1.",
+        " x CP ranks, and includes the TP ranks if expert_tensor = 1."
+        ' `"all"` puts all of these ranks into one group.',
     )
     expert_tensor: PositiveCount | None = Field(
         default=None,
@@ -362,7 +384,11 @@ class ParallelismSection(SettledSection):
 
     @override
     def _derive_values(self) -> None:
-        """Default to selective recomputation if `recompute_modules` is set."""
+        """Set aside the sizes of "all", and let `recompute_modules` select its mode."""
+        for name in SIZE_NAMES:
+            if getattr(self, name) == ALL:
+                self._written_sizes = {**self._written_sizes, name: ALL}
+                object.__setattr__(self, name, 1)  # until the plan knows its GPUs
         if self.recompute_modules and "recompute" not in self.model_fields_set:
             object.__setattr__(self, "recompute", "selective")
 

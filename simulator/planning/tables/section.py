@@ -5,9 +5,18 @@ With pydantic, each key is declared once, and all errors of a file are reported 
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Annotated, Any, Self
 
-from pydantic import Field, ModelWrapValidatorHandler, model_validator
+from pydantic import (
+    Field,
+    ModelWrapValidatorHandler,
+    PrivateAttr,
+    SerializationInfo,
+    SerializerFunctionWrapHandler,
+    model_serializer,
+    model_validator,
+)
 
 from rehearsal.simulator.planning.tables.value_types import MAX_DEVICES, MAX_DIMENSION
 from rehearsal.topologies.toml_section import Section
@@ -35,6 +44,30 @@ class SettledSection(Section):
 
     def _derive_values(self) -> None:
         """Check keys against each other and derive omitted values, once."""
+
+
+class SizedSection(SettledSection):
+    """A table in which the size of the job can replace a written value.
+
+    The attribute then has the number that the job uses, such as 4 for `tensor = "all"`. A dump of
+    the keys that are set has the written value, so that a changed plan derives the number again.
+    """
+
+    _written_sizes: Mapping[str, int | str] = PrivateAttr(default={})
+
+    @property
+    def written_sizes(self) -> Mapping[str, int | str]:
+        """The written value of each key whose attribute follows from the size of the job."""
+        return self._written_sizes
+
+    @model_serializer(mode="wrap")
+    def _serialize(self, dump: SerializerFunctionWrapHandler, info: SerializationInfo) -> Any:
+        table = dump(self)
+        if info.exclude_unset:
+            for name, value in self._written_sizes.items():
+                if name in table:
+                    table[name] = value
+        return table
 
 
 def remove_schema_default(schema: dict[str, Any]) -> None:

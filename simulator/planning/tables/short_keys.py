@@ -21,13 +21,16 @@ EVERYDAY_KEYS = (
     "parallelism.virtual_stages",
     *("training.library", "training.precision", "training.optimizer", "training.offload"),
     "synchronization.scheme",
-    *("cluster.device", "cluster.nodes", "cluster.devices_per_node", "cluster.profile"),
+    *("cluster.device", "cluster.nodes", "cluster.devices_per_node", "cluster.gpus"),
+    "cluster.profile",
     *("cluster.network.link", "cluster.network.adapters_per_node"),
     *("run.tokens", "run.steps", "run.epochs", "run.dataset", "run.price", "run.prices"),
     "run.node_mtbf",
 )
 """The keys that most plans get by with."""
 
+GPUS_NAME = "gpus"
+"""The one short key that depends on the plan: `rollout.gpus` in RL, and else `cluster.gpus`."""
 PRICES_KEY = "run.prices"
 ARGUMENTS_KEY = "synchronization.arguments"
 WINDOW_KEY = "cluster.network.window"

@@ -1,7 +1,10 @@
-"""Bare names of a scheme function's arguments, such as `beta` for `arguments.beta`.
+"""Bare names whose key depends on the plan: a scheme function's arguments, and `gpus`.
 
-A bare name stands for the argument unless it is a key that the plan can have with its scheme or, in
-a sweep, with one of its schemes. Such a key keeps its meaning, and a warning names the argument.
+A bare name such as `beta` stands for `arguments.beta` unless it is a key that the plan can have
+with its scheme or, in a sweep, with one of its schemes. Such a key keeps its meaning, and a warning
+names the argument.
+
+`gpus` stands for `rollout.gpus` in an RL plan, and for `cluster.gpus` in any other.
 """
 
 from __future__ import annotations
@@ -17,6 +20,7 @@ from rehearsal.simulator.planning.tables.scheme_function_keys import bind_functi
 from rehearsal.simulator.planning.tables.section_registry import SECTIONS
 from rehearsal.simulator.planning.tables.short_keys import (
     ARGUMENTS_KEY,
+    GPUS_NAME,
     expand_key,
     expand_value_key,
     is_plan_key,
@@ -33,6 +37,7 @@ from rehearsal.simulator.primitives.scheme_functions.function import SchemeFunct
 
 _TABLE = "synchronization"
 _SCHEME_KEY = "synchronization.scheme"
+_GENERATORS_KEY = "rollout.gpus"
 _NON_TRAINING_TABLES = ("collective", "similarity_search")
 
 
@@ -87,10 +92,36 @@ def resolve_overrides(overrides: list[Override], tables: Mapping[str, Any]) -> l
             changes_scheme = True
     if not has_bare_name:
         return overrides
+    overrides = resolve_gpus(overrides, is_rl=tables.get("rollout") is not None)
     scheme = _read_scheme(tables.get(_TABLE))
     if not changes_scheme and isinstance(scheme, str) and scheme in SCHEME_SPECS:
         return overrides
     return resolve_for_schemes(overrides, [scheme])
+
+
+def resolve_gpus(overrides: list[Override], *, is_rl: bool) -> list[Override]:
+    """Let `gpus` stand for the generators' GPUs if the plan is RL, or its overrides make it so."""
+    if all(override.raw_key != GPUS_NAME or override.is_resolved for override in overrides):
+        return overrides
+    for override in overrides:
+        if override.key == "rollout":
+            is_rl = override.value is not None
+        elif override.key.startswith("rollout."):
+            is_rl = True
+    key = expand_gpus(GPUS_NAME, is_rl=is_rl)
+    return [
+        each._replace(key=key) if each.raw_key == GPUS_NAME and not each.is_resolved else each
+        for each in overrides
+    ]
+
+
+def expand_gpus(name: str, *, is_rl: bool) -> str:
+    """Return the dotted key of any short key, given whether the plan has `[rollout]`.
+
+    >>> expand_gpus("gpus", is_rl=False), expand_gpus("gpus", is_rl=True)
+    ('cluster.gpus', 'rollout.gpus')
+    """
+    return _GENERATORS_KEY if is_rl and name == GPUS_NAME else expand_value_key(name)
 
 
 def resolve_for_schemes(overrides: list[Override], schemes: Sequence[object]) -> list[Override]:
@@ -106,19 +137,27 @@ def resolve_for_schemes(overrides: list[Override], schemes: Sequence[object]) ->
     ]
 
 
-def resolve_swept_keys(over: Any, schemes: Sequence[object]) -> Any:
+def resolve_swept_keys(over: Any, schemes: Sequence[object], *, is_rl: bool = False) -> Any:
     """Return parsed values by key or tuple of keys, with the dotted key of each argument.
 
     Args:
         schemes: The schemes of the points, unless `over` sweeps them.
+        is_rl: Whether any plan of the sweep has `[rollout]`.
     """
     schemes = list_swept_schemes(over) or schemes
-    if not isinstance(over, Mapping) or SchemeFunction not in map(type, schemes):
+    if not isinstance(over, Mapping):
+        return over
+    names = [name for group in over for name in ([group] if isinstance(group, str) else group)]
+    if GPUS_NAME not in names:
+        is_rl = False  # no key depends on it
+    elif any(expand_value_key(name).startswith("rollout.") for name in names):
+        is_rl = True
+    if not is_rl and SchemeFunction not in map(type, schemes):
         return over
     resolved = {}
     for group, values in over.items():
-        names = [group] if isinstance(group, str) else group
-        keys = tuple(resolve_key(name, schemes) for name in names)
+        names = [group] if isinstance(group, str) else [*group]
+        keys = tuple(resolve_key(name, schemes, expand_gpus(name, is_rl=is_rl)) for name in names)
         new_group = keys[0] if isinstance(group, str) else keys
         if new_group in resolved:
             raise PlanError([PlanIssue(keys[0], "is given twice")], "the request")

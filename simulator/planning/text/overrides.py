@@ -9,16 +9,24 @@ from dataclasses import replace
 from typing import Any, NamedTuple, TypeAlias
 
 from rehearsal.simulator.errors import PlanError, PlanIssue
+from rehearsal.simulator.planning.parallelism_kinds import (
+    KIND_KEY,
+    find_kind,
+    is_kind,
+    replace_layout,
+    unknown_kind_issue,
+)
 from rehearsal.simulator.planning.tables.key_aliases import WrittenKey, display_key, resolve_aliases
 from rehearsal.simulator.planning.tables.scheme_function_keys import bind_functions
 from rehearsal.simulator.planning.tables.short_keys import (
     ARGUMENTS_KEY,
+    GPUS_NAME,
     expand_key,
     expand_value_key,
 )
 from rehearsal.simulator.planning.tables.value_types import format_value
 from rehearsal.simulator.planning.text.builtin_types import to_builtin_types
-from rehearsal.simulator.planning.text.site_overrides import follow_site_overrides
+from rehearsal.simulator.planning.text.size_overrides import follow_size_overrides
 from rehearsal.simulator.planning.text.toml_writer import toml_value
 
 Overrides: TypeAlias = Mapping[str, Any] | Iterable[str]
@@ -116,7 +124,10 @@ def _make_override(raw_key: str, value: Any, origin: str = "") -> Override:
 def _make_resolved_override(key: WrittenKey, value: Any) -> Override:
     # Another plan of the sweep may not know an argument by its bare name.
     raw_key = str(key) if key.startswith(ARGUMENTS_KEY) else key.spelling
-    return _make_override(raw_key, value)._replace(is_resolved=True)
+    override = _make_override(raw_key, value)
+    if raw_key == GPUS_NAME:  # only the plan says which key that is
+        override = override._replace(key=str(key))
+    return override._replace(is_resolved=True)
 
 
 def apply_overrides(
@@ -130,12 +141,20 @@ def apply_overrides(
     original_cluster = content.get("cluster")
     issues: list[PlanIssue] = []
     first_by_key: dict[str, Override] = {}
+    if any(is_kind(override.key, override.value) for override in overrides):
+        overrides = sorted(overrides, key=_rank_around_kind)
     for override in overrides:
         first_override = first_by_key.setdefault(override.key, override)
         if first_override.raw_key != override.raw_key:
             problem = f"sets the same key as {first_override.origin}"
             hint = "remove one of them"
             issues.append(PlanIssue(override.raw_key, problem, hint, override=override.origin))
+        if is_kind(override.key, override.value):
+            if kind := find_kind(override.value):
+                content[KIND_KEY] = replace_layout(content, kind)
+            else:
+                issues.append(replace(unknown_kind_issue(override.value), override=override.origin))
+            continue
         *section_path, name = override.key.split(".")
         section = content
         for depth, part in enumerate(section_path, start=1):
@@ -155,8 +174,15 @@ def apply_overrides(
                 section[name] = override.value
     # Resolve aliases again: an override's value may be a table or a boolean.
     content = resolve_aliases(content)
-    follow_site_overrides(original_cluster, content.get("cluster"), first_by_key)
+    follow_size_overrides(original_cluster, content.get("cluster"), first_by_key)
     return content, issues
+
+
+def _rank_around_kind(override: Override) -> int:
+    """Apply a kind of parallelism after the model that it reads, and before keys that refine it."""
+    if override.key == KIND_KEY:
+        return 1
+    return 2 if override.key.startswith(f"{KIND_KEY}.") else 0
 
 
 def attribute_to_overrides(

@@ -75,6 +75,10 @@ KEY_SYNONYMS: dict[str, tuple[str, ...]] = {
     "cluster.device": ("gpu_type", "device_type", "accelerator"),
     "parallelism.site_axis": ("axis", "crossing_axis"),
     "cluster.sites.count": ("num_sites", "datacenters", "data_centres"),
+    "cluster.gpus": (
+        *("world_size", "num_processes", "total_gpus", "num_gpus", "ngpu", "devices"),
+        "num_devices",
+    ),
     "cluster.nodes": ("n_nodes", "hosts", "machines"),
     "cluster.devices_per_node": ("num_gpus_per_node", "gpus_per_host"),
     "cluster.fabric": ("nvlink", "intra_node", "intranode", "intra_node_link"),
@@ -133,13 +137,6 @@ ADVICE_BY_OPTION: dict[str, str] = {
             *("num_microbatches", "microbatches", "grad_accum"),
         ),
         "it is derived as batch.global / (batch.micro * data-parallel size)",
-    ),
-    **dict.fromkeys(
-        (
-            *("world_size", "num_processes", "total_gpus", "gpus", "num_gpus", "ngpu"),
-            *("devices", "num_devices"),
-        ),
-        "the GPU count is cluster.nodes * cluster.gpus_per_node, so set those keys",
     ),
     **dict.fromkeys(
         ("batch.tokens", "tokens_per_batch", "tokens_per_step", "global_tokens"),

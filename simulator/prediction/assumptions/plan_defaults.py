@@ -10,6 +10,7 @@ from rehearsal.simulator.planning.hardware.cluster_builder import build_cluster
 from rehearsal.simulator.planning.hardware.nvlink_domains import nodes_per_domain
 from rehearsal.simulator.planning.hardware.shm_transport import HOST_MEMORY_LINK_NAME
 from rehearsal.simulator.planning.libraries.application import library_defaults
+from rehearsal.simulator.planning.network.nic_counts import count_node_nics
 from rehearsal.simulator.planning.network.sites import count_sites
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.specs.outer_step import locate_outer_step
@@ -127,7 +128,8 @@ def iter_default_hardware(plan: Plan | CollectivePlan) -> Iterator[Assumption]:
     description = f"{num_nics} {network.link} {'NIC' if num_nics == 1 else 'NICs'}"
     if network.bandwidth:
         description += f" of {format_quantity(network.bandwidth, 'B/s')}"
-    description += " per node"
+    nics = count_node_nics(cluster)
+    description += " per cable" if nics and nics.most_cables > 1 else " per node"
 
     # The link and the number of NICs form one assumption. Its key is that of the number if the user
     # has chosen a link or a bandwidth.

@@ -16,7 +16,7 @@ from typing_extensions import override
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.hardware.cluster_builder import build_cluster
 from rehearsal.simulator.planning.plan import check_sections
-from rehearsal.simulator.planning.plan_file import PlanFile
+from rehearsal.simulator.planning.plan_file import PlanFile, restore_written_size
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.planning.tables.section_registry import CollectiveSection
 from rehearsal.simulator.planning.text.parser import TRAINING_TABLES, PlanKind
@@ -71,4 +71,5 @@ class CollectivePlan(PlanFile):
     def dump(self) -> str:
         """Return the plan as TOML text, including defaults."""
         sections = self.model_dump(by_alias=True, exclude_none=True)
+        restore_written_size(sections["cluster"], self.cluster)
         return to_toml(self.written(sections))

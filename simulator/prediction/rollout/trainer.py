@@ -17,6 +17,7 @@ from rehearsal.simulator.planning.network.sites import count_sites, list_site_no
 from rehearsal.simulator.planning.post_training.objectives import Role
 from rehearsal.simulator.planning.post_training.rollout_layout import trainer_cluster
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.variants import list_fixed_sizes
 from rehearsal.simulator.prediction.post_training_passes import (
     scoring_roles,
     simulate_update,
@@ -64,6 +65,8 @@ def build_update_plan(plan: ResolvedPlan, micro_batches: MicroBatches) -> Resolv
         variance = mean * max(changes["batch.mean_length"] - mean, 0.0)
         changes |= {"batch.mean_length": mean, "batch.length_deviation": variance**0.5}
     cluster = trainer_cluster(plan.cluster, plan.source.rollout)
+    if cluster.num_devices < plan.cluster.num_devices:
+        changes |= list_fixed_sizes(plan.source)
     for name in ("nodes", "devices_per_node"):
         if getattr(cluster, name) != getattr(plan.cluster, name):
             changes[f"cluster.{name}"] = getattr(cluster, name)

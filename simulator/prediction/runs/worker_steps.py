@@ -30,6 +30,7 @@ from rehearsal.simulator.planning.network.worker_layout import WorkerLayout
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.tables.cluster import NIC_KEYS
+from rehearsal.simulator.planning.variants import list_fixed_sizes
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.results.prediction import Engine, Prediction
 from rehearsal.simulator.prediction.results.step_prediction import predict_step, simulate_job
@@ -133,6 +134,7 @@ def build_worker_plan(plan: Plan, workers: WorkerLayout, *, has_optimizer: bool)
     num_workers = workers.num_workers
     sync = plan.synchronization
     overrides: dict[str, Any] = {
+        **list_fixed_sizes(plan),
         "title": None,
         "cluster.nodes": workers.nodes_per_worker,
         "cluster.devices_per_node": plan.cluster.devices_per_node // workers.workers_per_node,

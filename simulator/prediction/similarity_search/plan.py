@@ -15,7 +15,7 @@ from typing_extensions import override
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.hardware.cluster_builder import build_cluster
 from rehearsal.simulator.planning.plan import check_sections
-from rehearsal.simulator.planning.plan_file import PlanFile
+from rehearsal.simulator.planning.plan_file import PlanFile, restore_written_size
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.planning.tables.section import Section
 from rehearsal.simulator.planning.tables.similarity_search import SimilaritySearchSection
@@ -64,6 +64,7 @@ class SimilaritySearchPlan(PlanFile):
     def dump(self) -> str:
         """Return the plan as TOML text, including defaults."""
         plan_data = self.model_dump(by_alias=True, exclude_none=True)
+        restore_written_size(plan_data["cluster"], self.cluster)
         return to_toml(self.written(plan_data))
 
 

@@ -166,9 +166,15 @@ def test_sweep_of_bandwidth_keeps_the_nics_and_says_so():
 def test_kept_nics_are_those_of_each_curve_in_every_kind_of_sweep():
     over = {"link": "ethernet-100,infiniband-hdr", "network.bandwidth": "50 Gbit/s,100 Gbit/s"}
     plan = SMALL.replace(nodes=2, gpus_per_node=8, global_=64)
-    for result in scale(plan, over), scale(ALL_REDUCE, over), search(plan, over=over, keep=LAYOUT):
+    sweeps = scale(plan, over), scale(ALL_REDUCE, over)
+    clusters = search(plan, over=over, keep=LAYOUT)
+    for result in (*sweeps, clusters):
         assert [row["cluster.network.nics_per_node"] for row in result.rows] == [1, 1, 8, 8]
-        assert "nics_per_node=1 or 8 is kept" in flatten(result)
+    for sweep in sweeps:
+        assert "keep 1 NIC per node with ethernet-100; 8 NICs per node with infini" in flatten(
+            sweep
+        )
+    assert "keep 1 or 8 NICs per node" in flatten(clusters)
 
 
 def test_every_answer_that_the_tcp_limit_decides_names_it():
@@ -192,8 +198,8 @@ def test_default_of_a_library_with_a_large_effect_is_on_the_first_screen():
     assert 'with training.gradient_precision = "bf16": time -43%' in simulate(plan).text()
     plan = SMALL.replace(library="ddp", link="roce-10")
     for result in scale(plan, {"nodes": [4, 8]}), search(plan):
-        assert "gradient_precision=fp32" in result.text()
-        assert "gradient_precision=fp32" in result._repr_html_()
+        assert 'gradient_precision = "fp32"' in flatten(result)
+        assert "With gradient_precision=bf16, its time would be" in result._repr_html_()
         assert result.to_json()["assumptions"][0]["key"] == "training.gradient_precision"
 
 

@@ -84,6 +84,16 @@ def test_a_change_shows_what_simulate_predicts_beside_the_baseline(label, key, v
     assert f"compute {' '.join(compute_times)}" in user.text
 
 
+def test_a_plan_with_gpus_has_their_control_and_either_count_replaces_the_other():
+    user = User(Plan(model="gpt2", global_=32, device="h100", gpus=4, gpus_per_node=8))
+    assert (user.find("GPUs").value, user.find("GPUs per node").value) == ("4", "8")
+
+    for label, value, num_gpus in (("GPUs", 16, 16), ("nodes", 4, 32), ("GPUs", 2, 2)):
+        user.set(label, value)
+        assert not user.has_error
+        assert user.panel.plan.cluster.num_devices == num_gpus
+
+
 def test_assumed_run_length_is_labelled_and_stays_out_of_the_plan():
     user = User(README_PLAN)
     cost = simulate(README_PLAN.replace(tokens=100e9)).cost

@@ -272,7 +272,7 @@ def test_closed_stdout_pipe_exits_with_code_0_and_no_error_message():
 def test_predicting_a_plan_prints_the_report_to_stdout_and_nothing_to_stderr(simulate):
     code, out, err = simulate(GPT)
     assert (code, err) == (0, "")
-    assert "GPT-3 175B on 512 A100" in out
+    assert "gpt3-175b on 512 GPUs" in out
 
 
 @pytest.mark.parametrize("engine", ["event", "analytical"])

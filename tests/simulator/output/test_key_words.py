@@ -43,7 +43,7 @@ def test_key_and_value_have_words(key, value, name, phrase):
 def test_table_of_words_has_only_canonical_keys():
     words = tomllib.loads(Path(key_words.__file__).with_suffix(".toml").read_text())
     unknown = {key for key in words if not is_plan_key(key) or canonical_key(key) != key}
-    assert unknown == {"plan", "variant"}
+    assert unknown == {"plan", "variant", "parallelism"}
     assert all(phrase.count("{}") == 1 for _, phrase in words.values())
 
 
@@ -66,5 +66,5 @@ def test_plot_shows_the_quantity_of_the_table(plan):
 def test_reason_that_differs_only_in_numbers_is_given_once(plan, explain):
     text = " ".join(scale(plan, {"nodes": "2..7:1"}).text(explain=explain).split())
     assert text.count("must be an integer") == 1
-    assert "With 3 nodes (and at 3 more points): batch.global" in text
-    assert "more reason" not in text
+    assert "With 3 nodes: batch.global" in text
+    assert "Likewise with 5, 6 or 7 nodes." in text

@@ -55,7 +55,7 @@ def test_breakdown_plot_labels_components_and_units(result, tmp_path):
     plot_breakdown(result, path)
     text = svg_text(path)
     for expected in (
-        *("ResNet-50 on 16 V100", "compute", "exposed communication", "weights"),
+        *("ResNet-50 training", "compute", "exposed communication", "weights"),
         *("capacity", "[ms]", "[GiB]", "90% interval"),
     ):
         assert expected in text

@@ -143,7 +143,7 @@ def test_json_schema_accepts_aliases_but_not_two_names_for_one_key():
     ("change", "expected", "misleading"),
     [
         ("training.compile=true", 'model.kernels = "compiled"', "copies"),
-        ("cluster.gpus=16", "cluster.gpus_per_node", "did you mean"),
+        ("cluster.world_size=16", "did you mean 'gpus'", "did you mean 'nodes'"),
         ("batch.tokens=4000000", "model.sequence_length", "[run]"),
         ("training.lora_rank=8", "[model]", "query_rank"),
         ("model.lora_variant=1", "allowed", "did you mean"),

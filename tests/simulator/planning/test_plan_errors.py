@@ -168,7 +168,8 @@ def test_overlong_plan_file_name_raises_a_file_name_too_long_error():
             "--set parallelism.layers=*: parallelism.layers[[]0].recompute: unknown *",
         ),
         ("modl.name=x", "--set modl.name=x: modl: unknown key 'modl'; did you *"),
-        ("parallelism=8", "--set parallelism=8: expected a table, got 8; its keys *"),
+        ("training=8", "--set training=8: expected a table, got 8; its keys *"),
+        ("parallelism=8", "--set parallelism=8: unknown kind of parallelism 8; allowed: data, *"),
         (
             "cluster.device.name=x",
             "--set cluster.device.name=x: 'cluster.device' holds a value, not a table",

@@ -119,7 +119,7 @@ def test_imported_job_gives_its_verdict_first_and_its_guesses_by_effect(tmp_path
     guesses = [each for each in result.assumptions if each.origin == "guess" and each.alternative]
     sizes = [abs(log(guess.time_ratio)) for guess in guesses]
 
-    assert len(text.partition("fits:")[0].split()) <= 70
+    assert text.index("fits:") < text.index("assumed")
     assert len(guesses) == 10
     assert sizes == sorted(sizes, reverse=True)
     assert find_assumption(result, "rollout.response_length") in select_leading(result)

@@ -12,6 +12,7 @@ from rehearsal.simulator.analyses.scaling.sweep_axes import Position, SweepAxis,
 from rehearsal.simulator.analyses.scaling.thresholds.record import Kind, LazyThreshold, Threshold
 from rehearsal.simulator.output.reporting.key_words import name_key
 from rehearsal.simulator.planning.guesses import get_written_value
+from rehearsal.simulator.planning.variants import GPUS_KEY
 from rehearsal.simulator.primitives.threshold_solver import MAX_EVALUATIONS, find_threshold
 from rehearsal.simulator.process.progress import Progress
 
@@ -148,6 +149,8 @@ class Curve:
         """Return the invalid count just beyond a threshold, unless a valid one is close too."""
         value = threshold.value
         beyond = [x for x in self.points if x != value and (x < value) == threshold.is_minimum]
+        if self.key == GPUS_KEY:  # nobody expects a count that fills no whole nodes
+            beyond = [x for x in beyond if not self.points[x].reason.startswith(GPUS_KEY)]
         near = sorted(beyond, key=lambda x: abs(x - value))
         valid = next((x for x in near if not self.points[x].reason), None)
         is_far = self.is_count and valid and abs(valid / value - 1) > _MAX_UNNOTED_GAP

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from rehearsal.simulator.analyses.baselines import Baselines, find_reference
-from rehearsal.simulator.analyses.scaling.scaling_data import ScalingData
+from rehearsal.simulator.analyses.baselines import find_reference, select_job_settings
+from rehearsal.simulator.analyses.scaling.scaling_data import ScalingData, build_baselines
 from rehearsal.simulator.analyses.scaling.scaling_report import build_view
 from rehearsal.simulator.analyses.scaling.sweep import build_request
 from rehearsal.simulator.analyses.scaling.sweep_axes import Position
@@ -32,7 +32,7 @@ def add_thresholds(scalings: Sequence[ScalingData], *, fresh: bool) -> None:
 
 
 def _find_thresholds(scalings: Sequence[ScalingData], *, fresh: bool) -> tuple[Finding, ...]:
-    baselines = Baselines(*(scaling.points for scaling in scalings))
+    baselines = build_baselines(scalings)
     view = build_view(scalings, baselines=baselines)
     executor = SweepExecutor(None)
     grid = view.grid
@@ -52,11 +52,23 @@ def _find_thresholds(scalings: Sequence[ScalingData], *, fresh: bool) -> tuple[F
         point = vary(grid.points[position], changes)
         names = {view.quantity.name}
         names = {limit.quantity.name for limit in view.limits} or names
-        if (size := grid.size_axis) and names & {"efficiency", "speedup"}:
-            smallest = find_reference(grid.get_line(size, position).values())
-            others = {key: value for key, value in changes.items() if key not in CLUSTER_SIZE_KEYS}
-            baselines.add(point, smallest and (vary(smallest, others) if others else smallest))
+        if names & {"efficiency", "speedup"} and (grid.size_axis or baselines.uses_one_node):
+            baselines.add(point, find_leader(point, position, changes))
         return point
+
+    def find_leader(
+        point: SweepPoint, position: Position, changes: Mapping[str, Any]
+    ) -> SweepPoint | None:
+        """Return the point that gives the baseline of a new one on a curve."""
+        assert grid.numeric_axis
+        swept = find_reference(grid.get_line(grid.numeric_axis, position).values())
+        if swept is None:
+            return None
+        if baselines.uses_one_node and not baselines.has_other_layouts(swept):
+            return point
+        leader = baselines.find_leader(swept)
+        others = select_job_settings(changes)
+        return vary(leader, others) if leader and others and id(leader) in owners else leader
 
     with executor:
         return find_thresholds(grid, view.quantity, view.limits, predict_at, _advise)

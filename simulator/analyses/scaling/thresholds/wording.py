@@ -38,6 +38,7 @@ class _Words(NamedTuple):
     never: str = ""
 
 
+KNEE_HEADING = "stops paying"
 _WORDS = {
     "limit": _Words(
         "within the limits",
@@ -51,7 +52,7 @@ _WORDS = {
     ),
     "crossing": _Words("best", "from"),
     "knee": _Words(
-        "stops paying",
+        KNEE_HEADING,
         "stops paying beyond",
         "",
         "does not pay beyond {first}",
@@ -250,7 +251,8 @@ def describe_skipped(grid: SweepGrid, findings: Sequence[Finding]) -> list[str]:
     if not (axis and point):
         return []
     value = axis.name_value(point.settings[axis.keys[0]])
-    return [f"Only valid values were tried. With {value}: {point.reason.rstrip('.')}."]
+    reason = point.reason.partition(" | ")[0].rstrip(".")  # one is enough to rule it out
+    return [f"Only valid values were tried. With {value}: {reason}."]
 
 
 def format_range(axis: SweepAxis, finding: Finding, threshold: Threshold) -> str:

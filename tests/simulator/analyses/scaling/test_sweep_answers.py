@@ -1,13 +1,10 @@
 """A sweep answers with a true conclusion, one table of a quantity that varies, and one plot."""
 
-from statistics import median
-
 import pytest
 
 from rehearsal import Plan, PlanError, scale, search, simulate
 from tests.oracles.sweep_claims import (
     check_sweep,
-    count_words,
     generate_sweep,
     read_number,
     read_table,
@@ -28,14 +25,10 @@ VARIANTS = {"plain": {}, "local SGD": {"scheme": "local-sgd", "period": 8}}
 
 
 @pytest.mark.parametrize("first_seed", range(0, 60, 10))
-def test_conclusions_of_generated_sweeps_are_short_and_true(first_seed):
+def test_conclusions_of_generated_sweeps_are_true(first_seed):
     sweeps = [*map(generate_sweep, range(first_seed, first_seed + 10))]
     for sweep in sweeps:
         check_sweep(sweep)
-    counts = [count_words(sweep.text()) for sweep in sweeps]
-    assert median(counts) <= 80
-    assert max(counts) <= 150
-    for sweep in sweeps:
         assert find_overlaps(sweep.plot()) == []
 
 

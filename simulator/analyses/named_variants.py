@@ -15,6 +15,7 @@ from rehearsal.simulator.planning.text.argument_names import (
     list_changed_schemes,
     list_swept_schemes,
     resolve_for_schemes,
+    resolve_gpus,
     resolve_swept_keys,
 )
 from rehearsal.simulator.planning.text.file_references import resolve_override_paths
@@ -48,8 +49,9 @@ def add_variants(
     """
     over = parse_swept_values(over, tables)
     schemes: Sequence[object] = [plan.synchronization.scheme for plan in plans]
+    is_rl = any(plan.rollout for plan in plans)
     if variants is None:
-        return resolve_swept_keys(over, schemes)
+        return resolve_swept_keys(over, schemes, is_rl=is_rl)
     if not isinstance(over, Mapping | None):
         return over  # `expand_sweep` has the message
     is_valid = isinstance(variants, Mapping) and all(
@@ -62,15 +64,16 @@ def add_variants(
     schemes = list_swept_schemes(over) or schemes
     names = [*map(VariantName, variants)]
     for name, overrides in zip(names, variants.values(), strict=True):
+        requests = resolve_gpus(to_overrides(overrides), is_rl=is_rl)
         name.changes = {
             expand_key(override.raw_key, tables) if tables else override.key: override.value
-            for override in resolve_for_schemes(to_overrides(overrides), schemes)
+            for override in resolve_for_schemes(requests, schemes)
         }
     keys = dict.fromkeys(key for name in names for key in name.changes)
     if unknown := [key for key in keys if not is_plan_key(key) and key not in SECTIONS]:
         raise PlanError([*map(unknown_dotted_key_issue, unknown)], "the request")
     schemes = [scheme for name in names for scheme in list_changed_schemes(name.changes, schemes)]
-    return {VARIANT_KEY: names, **resolve_swept_keys(over or {}, schemes)}
+    return {VARIANT_KEY: names, **resolve_swept_keys(over or {}, schemes, is_rl=is_rl)}
 
 
 def expand_variant(settings: Mapping[str, Any]) -> dict[str, Any]:

@@ -1,0 +1,89 @@
+"""What differs between the rows of a comparison, although their labels do not say so."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any
+
+from rehearsal.simulator.output.reporting.key_words import name_key
+from rehearsal.simulator.planning.network.nic_counts import (
+    NicCount,
+    count_node_nics,
+    format_count_range,
+)
+from rehearsal.simulator.planning.parallelism_kinds import KIND_KEY
+from rehearsal.simulator.planning.plan_file import PlanFile
+from rehearsal.simulator.planning.tables.cluster import ClusterSection
+from rehearsal.simulator.planning.tables.parallelism import SIZE_NAMES
+from rehearsal.simulator.planning.tables.section_registry import SECTIONS, TEXT_KEYS
+from rehearsal.simulator.planning.text.suggestions import join_names
+from rehearsal.simulator.planning.variants import COUNT_KEYS
+
+_REPORT_KEYS = frozenset({*TEXT_KEYS, "expect", "imported"})  # they change no prediction
+_MODEL_KEYS = frozenset({"model.name", "model.family", "model.file"})
+
+
+def describe_nic_counts(rows: Iterable[tuple[str, ClusterSection]]) -> str:
+    """Give the NICs of a node in each named cluster, if their nodes differ in their cables.
+
+    Several clusters may have one name, such as all sizes of a topology.
+    """
+    by_name: dict[str, list[NicCount]] = {}
+    for name, cluster in rows:
+        if nics := count_node_nics(cluster):
+            by_name.setdefault(name, []).append(nics)
+    cables = {
+        (min(nics.fewest_cables for nics in counts), max(nics.most_cables for nics in counts))
+        for counts in by_name.values()
+    }
+    if len(cables) < 2:
+        return ""
+    phrases = []
+    for name, counts in by_name.items():
+        fewest = min(nics.fewest for nics in counts)
+        most = max(nics.most for nics in counts)
+        noun = " NIC" if most == 1 else " NICs"
+        phrases.append(f"{format_count_range(fewest, most)}{noun} with {name}")
+    return (
+        f"Each cable has its own NICs, so a node has {join_names(phrases, 'and')}. A switch gets"
+        " as many with `nics_per_node`."
+    )
+
+
+def list_differing_keys(plans: Sequence[PlanFile]) -> list[str]:
+    """Return the dotted keys that some plan writes, and in whose value the plans differ."""
+    written = [dict(_flatten(p.model_dump(by_alias=True, exclude_unset=True))) for p in plans]
+    effective = [dict(_flatten(plan.model_dump(by_alias=True))) for plan in plans]
+    keys = []
+    for key in dict.fromkeys(key for values in written for key in values):
+        values = [
+            own.get(key, other.get(key)) for own, other in zip(written, effective, strict=True)
+        ]
+        if key.partition(".")[0] not in _REPORT_KEYS and values.count(values[0]) < len(values):
+            keys.append(key)
+    return keys
+
+
+def describe_plan_differences(plans: Sequence[PlanFile], swept_keys: Iterable[str]) -> str:
+    """Name the keys in which the plans of one table differ, unless the sweep sets them."""
+    if len(plans) < 2:
+        return ""
+    replaced = {*swept_keys}
+    if not replaced.isdisjoint(COUNT_KEYS):
+        replaced.update(COUNT_KEYS)
+    if KIND_KEY in replaced:
+        replaced.update(f"{KIND_KEY}.{name}" for name in (*SIZE_NAMES, "zero"))
+    keys = [key for key in list_differing_keys(plans) if key not in replaced]
+    if not _MODEL_KEYS.isdisjoint(keys):  # the dimensions of other models are no news
+        keys = ["model.name", *(key for key in keys if not key.startswith("model."))]
+    names = dict.fromkeys(map(name_key, keys))
+    return f"The plans differ in {join_names(names, 'and')}." if names else ""
+
+
+def _flatten(table: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
+    for name, value in table.items():
+        key = prefix + name
+        if key in SECTIONS and isinstance(value, Mapping):
+            yield from _flatten(value, f"{key}.")
+        elif value is not None:
+            yield key, value
