@@ -1,0 +1,203 @@
+"""Generate sweeps over GPU counts and kinds of parallelism, and check them against laws.
+
+* Each point equals the plan with its sizes written out. This module writes them by hand.
+* Of two layouts on the same GPUs, the faster never has the lower efficiency.
+* The conclusion names the fastest kind, and the screen explains every point without a prediction.
+
+Usage: python -m tests.oracles.parallelism_laws FIRST_SEED END_SEED
+"""
+
+# ruff: noqa: T201 - a script
+
+import sys
+from collections import Counter
+from itertools import permutations
+from math import isclose
+from random import Random
+from typing import NamedTuple
+
+from rehearsal import Plan, PlanError, scale, simulate
+from tests.oracles.sweep_claims import check_explanations
+
+DENSE = {"family": "llama", "layers": 8, "hidden": 1024, "heads": 16, "sequence_length": 2048}
+DENSE |= {"kv_heads": 4, "feed_forward": 4096, "vocabulary": 32000, "attention": "flash"}
+MODELS = {
+    "dense": [DENSE, DENSE | {"layers": 6, "heads": 8}, DENSE | {"hidden": 8192, "layers": 16}],
+    "moe": [DENSE | {"experts": 8, "top_k": 2}, DENSE | {"experts": 32, "top_k": 4, "layers": 4}],
+    "convolutional": [{"name": "alexnet"}, {"name": "vgg16"}, {"name": "resnet18"}],
+}
+KINDS = {
+    "dense": ["data", "fsdp", "tensor", "pipeline", "context"],
+    "moe": ["data", "fsdp", "tensor", "pipeline", "context", "expert"],
+    "convolutional": ["data", "fsdp", "tensor", "pipeline", "hybrid"],
+}
+DENSE_LAYERS = {"alexnet": "fc*", "vgg16": "fc*", "resnet18": "head"}
+OWN_LAYOUTS = [{}, {}, {"zero": 3}, {"zero": 1, "shard": 2}, {"pipeline": 2, "schedule": "gpipe"}]
+MIXED_LAYOUTS = {
+    "DP": {"zero": 0},
+    "TP 2, then PP": {"tensor": 2, "pipeline": "all"},
+    "PP 2, then TP": {"pipeline": 2, "tensor": "all"},
+    "DP 2, then CP": {"data": 2, "context": "all"},
+    "TP 2, then FSDP": {"tensor": 2, "zero": 3},
+}
+LINKS = ["infiniband-ndr", "roce-100", "ethernet-25"]
+ROUNDING = 1e-9
+
+
+class Question(NamedTuple):
+    """The tables of a plan, and the arguments of its sweep."""
+
+    tables: dict
+    over: dict
+    variants: dict | None
+    weak: bool
+
+    def ask(self):
+        return scale(Plan(**self.tables), self.over, variants=self.variants, weak=self.weak)
+
+
+def generate_question(seed):
+    """Return a sweep of kinds, of variants with "all", or of a numeric size."""
+    rng = Random(f"{seed} parallelism")
+    family = rng.choice(["dense", "dense", "moe", "convolutional"])
+    node_size = rng.choice([1, 2, 4, 8])
+    tables = {
+        "model": rng.choice(MODELS[family]),
+        "batch": {"global": rng.choice([32, 48, 64])}
+        | rng.choice([{}, {"micro": 1}, {"micro": 2}]),
+        "parallelism": rng.choice([{}, {"recompute": "full"}]),
+        "training": {},
+        "cluster": {
+            "device": rng.choice(["h100", "a100", "l40s"]),
+            "gpus_per_node": node_size,
+            **rng.choice([{"gpus": 8}, {"nodes": 8 // node_size}]),
+            "network": {"link": rng.choice(LINKS)},
+        },
+    }
+    if family != "convolutional" and rng.random() < 0.4:
+        tables["training"]["library"] = rng.choice(["megatron-lm", "torchtitan", "deepspeed"])
+    sizes = rng.choice([[1, 2, 4, 8, 16], [2, 8, 32], [4, 6, 12, 16], [8], [16], [1, 3, 8, 24]])
+    over = {"gpus": sizes}
+    variants = None
+    form = rng.choice(["kinds", "kinds", "kinds", "variants", "numbers"])
+    if form == "kinds" or family == "convolutional":
+        tables["parallelism"] |= rng.choice(OWN_LAYOUTS[: 4 if family == "convolutional" else None])
+        over["parallelism"] = rng.sample(KINDS[family], rng.randint(2, 4))
+    elif form == "variants":
+        variants = dict(rng.sample([*MIXED_LAYOUTS.items()], 3))
+    else:
+        over[rng.choice(["tensor", "pipeline", "context"])] = [1, 2, 4]
+    if rng.random() < 0.25:
+        over["link"] = rng.sample(LINKS, 2)
+    keys = rng.sample([*over], len(over))
+    return Question(tables, {key: over[key] for key in keys}, variants, rng.random() < 0.3)
+
+
+def write_out(question, settings):
+    """Return the tables of a point with only numbers as sizes; None if there are no such."""
+    tables = question.tables
+    num_gpus = settings["cluster.gpus"]
+    node_size = min(tables["cluster"]["gpus_per_node"], num_gpus)
+    if num_gpus % node_size:
+        return None
+    link = settings.get("cluster.network.link", tables["cluster"]["network"]["link"])
+    cluster = {"device": tables["cluster"]["device"], "network": {"link": link}}
+    cluster |= {"nodes": num_gpus // node_size, "gpus_per_node": node_size}
+    batch = dict(tables["batch"])
+    if question.weak:
+        batch["global"] = batch["global"] * num_gpus // 8
+    layout = _write_layout(question, settings, num_gpus)
+    if layout is None:
+        return None
+    return tables | {"cluster": cluster, "batch": batch, "parallelism": layout}
+
+
+def _write_layout(question, settings, num_gpus):
+    layout = dict(question.tables["parallelism"])
+    if kind := settings.get("parallelism"):
+        layout = {"recompute": layout["recompute"]} if "recompute" in layout else {}
+        layout["zero"] = 3 if kind == "fsdp" else 0
+        if kind == "hybrid":
+            pattern = DENSE_LAYERS[question.tables["model"]["name"]]
+            layout["layers"] = [{"match": pattern, "split": "neurons"}]
+        elif kind not in {"data", "fsdp"}:
+            layout[kind] = num_gpus
+    elif question.variants:
+        variant = question.variants[settings["variant"]]
+        layout |= variant
+        for name in (name for name, size in variant.items() if size == "all"):
+            if num_gpus % 2:  # each of these variants has one other size, which is 2
+                return None
+            layout[name] = num_gpus // 2
+    else:
+        for key, size in settings.items():
+            if key.startswith("parallelism."):
+                layout[key.removeprefix("parallelism.")] = size
+    return layout
+
+
+def iter_unequal_points(question, sweep):
+    for point in sweep.points:
+        tables = write_out(question, point.settings)
+        try:
+            result = tables and simulate(Plan.from_mapping(tables))
+        except PlanError:
+            result = None
+        expected = ("invalid", None, None)
+        if result:
+            expected = (result.status, result.step_time_s, result.memory_peak_bytes)
+        metrics = point.measures
+        actual = (
+            point.status,
+            metrics and metrics.step_time_s,
+            metrics and metrics.memory_peak_bytes,
+        )
+        if actual != expected:
+            yield f"unequal point: {dict(point.settings)} gives {actual}, not {expected}"
+
+
+def iter_reversed_efficiencies(sweep):
+    rows = [row for row in sweep.rows if row["step_time_s"]]
+    for fast, slow in permutations(rows, 2):
+        if any(fast.get(key) != slow.get(key) for key in ("devices", "cluster.network.link")):
+            continue
+        lead = slow["step_time_s"] / fast["step_time_s"]
+        if None in (fast["efficiency"], slow["efficiency"]):
+            yield "missing efficiency: a layout has none"
+        elif not isclose(fast["efficiency"] / slow["efficiency"], lead, rel_tol=ROUNDING):
+            yield f"wrong efficiency: {fast['efficiency']} and {slow['efficiency']} at {lead:.3f}"
+
+
+def iter_false_winners(question, sweep):
+    """Check that the conclusion starts with the fastest kind of its first size above one GPU."""
+    if len(question.over["gpus"]) < 2 or {*question.over} != {"gpus", "parallelism"}:
+        return
+    rows = [row for row in sweep.rows if row["status"] == "completed" and row["devices"] > 1]
+    if rows:
+        best = min(rows, key=lambda row: (row["devices"], row["step_time_s"]))["parallelism"]
+        claim = sweep.answer.partition(" fastest on ")[0].lower()
+        if best not in claim:
+            yield f"false winner: {best} is missing from {claim!r}"
+
+
+def check_seed(seed):
+    """Return a generated sweep, and the ways in which it breaks the laws."""
+    question = generate_question(seed)
+    sweep = question.ask()
+    check_explanations(sweep)
+    violations = [*iter_unequal_points(question, sweep), *iter_reversed_efficiencies(sweep)]
+    return sweep, [*violations, *iter_false_winners(question, sweep)]
+
+
+if __name__ == "__main__":
+    counts = Counter()
+    for seed in range(*map(int, sys.argv[1:])):
+        try:
+            result, violations = check_seed(seed)
+            counts.update(point.status for point in result.points)
+        except Exception as error:  # noqa: BLE001 - the run goes on
+            violations = [repr(error)]
+        if violations:
+            counts["sweeps that break a law"] += 1
+            print(f"seed {seed}: {violations[:3]}\n{generate_question(seed)}\n", flush=True)
+    print(dict(counts))
