@@ -50,6 +50,33 @@ def check_ethernet_or_infiniband(fsdp, pipelined):
     assert slowdown(fsdp, "roce-100", 1) > slowdown(pipelined, "roce-100", 1) > 1.1
 
 
+def check_kinds_of_parallelism(dense_strong, dense_weak, moe_strong, moe_weak):
+    def list_rates(sweep, link, gpus):
+        """Return the throughput of each kind that fits."""
+        return {
+            row["parallelism"]: row["tokens_per_s"]
+            for row in sweep.rows
+            if (row["cluster.network.link"], row["devices"]) == (link, gpus)
+            if row["status"] == "completed"
+        }
+
+    for sweep in (dense_strong, dense_weak):
+        rates = list_rates(sweep, "infiniband-ndr", 16)
+        assert {*sorted(rates, key=rates.get)[-2:]} == {"data", "fsdp"}
+        half, node = (list_rates(sweep, "infiniband-ndr", gpus) for gpus in (4, 8))
+        assert all(node[kind] < 1.5 * half[kind] for kind in ("tensor", "pipeline", "context"))
+
+    node, largest = (list_rates(dense_weak, "ethernet-100", gpus) for gpus in (8, 64))
+    assert [kind for kind in largest if largest[kind] > node[kind]] == ["data"]
+    assert dense_weak.points[-1].plan.batch.global_ == 8 * 64
+
+    for sweep in (moe_strong, moe_weak):
+        assert not list_rates(sweep, "infiniband-ndr", 8)
+        for link, winner in (("infiniband-ndr", "fsdp"), ("ethernet-100", "pipeline")):
+            rates = list_rates(sweep, link, 16)
+            assert max(rates, key=rates.get) == winner
+
+
 def check_quickstart(result, scaling):
     assert result.fits == "yes"
     assert 7 * DAY < result.duration_s < 28 * DAY
