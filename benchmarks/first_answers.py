@@ -48,6 +48,10 @@ CASES = {
         "scale plans/llama3-8b-128gpu-fsdp.toml --over 'network.bandwidth=25..800 Gbit/s'"
         " --within throughput=90% --plot threshold.svg"
     ),
+    "kinds": build_command(
+        "scale plans/llama3.2-1b-parallelism.toml --over gpus=1..64"
+        " --over parallelism=data,fsdp,tensor,pipeline,context --plot kinds.svg"
+    ),
     "curves": build_command(
         "scale plans/scaling-gpt-1.3b.toml --weak --over network.topology=ring,wheel,random"
         " --over scheme=all-reduce,parameter-server,local-sgd,gossip --over period=16"
