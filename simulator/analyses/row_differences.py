@@ -46,7 +46,7 @@ def describe_nic_counts(rows: Iterable[tuple[str, ClusterSection]]) -> str:
         phrases.append(f"{format_count_range(fewest, most)}{noun} with {name}")
     return (
         f"Each cable has its own NICs, so a node has {join_names(phrases, 'and')}. A switch gets"
-        " as many with `nics_per_node`."
+        " as many if `nics_per_node` says so."
     )
 
 
