@@ -397,6 +397,11 @@ class PauseSection(Section):
     )
 
 
+def count_filled_nodes(num_gpus: int, node_size: int) -> int:
+    """Return the number of whole nodes that some GPUs fill, or 1 if they are part of one node."""
+    return max(num_gpus // node_size, 1)
+
+
 @keep_old_names
 class ClusterSection(SizedSection):
     """The hardware that the plan runs on."""
@@ -539,7 +544,7 @@ class ClusterSection(SizedSection):
         node_size = self.devices_per_node
         has_site_sizes = self.sites is not None and self.sites.nodes is not None
         if "nodes" not in self.model_fields_set and not has_site_sizes:
-            object.__setattr__(self, "nodes", max(num_gpus // node_size, 1))
+            object.__setattr__(self, "nodes", count_filled_nodes(num_gpus, node_size))
         if num_gpus < node_size and self.nodes == 1:
             self._written_sizes = {"devices_per_node": node_size}
             object.__setattr__(self, "devices_per_node", num_gpus)

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import Any
 
+from rehearsal.simulator.planning.tables.cluster import count_filled_nodes
+
 
 def follow_size_overrides(original: object, cluster: object, keys: Collection[str]) -> None:
     """Change the keys of `cluster` that an override of another key would contradict.
@@ -30,7 +32,7 @@ def count_nodes(cluster: Mapping[str, Any]) -> Any:
     node_size = cluster.get("devices_per_node", 1)
     if "nodes" in cluster or type(num_gpus) is not int or type(node_size) is not int:
         return cluster.get("nodes")
-    return max(num_gpus // max(node_size, 1), 1)
+    return count_filled_nodes(num_gpus, max(node_size, 1))
 
 
 def _replace_other_count(cluster: dict[str, Any], keys: Collection[str]) -> None:
