@@ -47,6 +47,9 @@ class CalibratedRun(Section):
         is_trusted: Whether the user ruled out faults of this run, so that the fit follows it.
         fault: The fault that the fit suspects, for which it does not follow this run.
         is_fault_certain: Whether that fault has a known mechanism and no likely rival.
+        doubtful_keys: The keys that the plan did not state and that could explain why the run is
+            far from its prediction, since format 9.
+        unfitted_time_s: The step time that was predicted before the fit, since format 9.
         cautious_time_s: The step time with the parameters for other workloads.
         fitted_time_s, fitted_bytes: What the profile predicts for the step time and the peak.
         sizes, settings: Job properties used to measure similarity to other jobs.
@@ -68,6 +71,8 @@ class CalibratedRun(Section):
     is_trusted: bool = False
     fault: str = ""
     is_fault_certain: bool = False
+    doubtful_keys: list[str] = Field(default_factory=list)
+    unfitted_time_s: _Positive | None = None
     cautious_time_s: _Positive | None = None
     fitted_time_s: _Positive | None = None
     fitted_bytes: _Positive | None = None

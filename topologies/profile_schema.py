@@ -40,7 +40,8 @@ TCP_PROFILE_FORMAT_VERSION = 6  # adds tcp_collective_rate; fits of site.tcp no 
 # Version 7 added calibration.release.
 # Version 8 adds networks, each run's network, is_job_fault, tree_nodes, fabric_rate and fabric_hop.
 NETWORK_PROFILE_FORMAT_VERSION = 8
-LATEST_PROFILE_FORMAT_VERSION = NETWORK_PROFILE_FORMAT_VERSION  # of every fit to runs
+# Version 9 adds each run's doubtful_keys and unfitted_time_s.
+LATEST_PROFILE_FORMAT_VERSION = 9  # of every fit to runs
 
 
 def format_version_for_links(link_tables: Mapping[str, Mapping[str, Any]]) -> int:

@@ -100,5 +100,5 @@ def test_older_fit_to_runs_keeps_the_limit_that_it_was_fitted_with(tmp_path, ver
         resolve_plan(plan), profile.parameters, profile.calibration, {}
     )
     path.write_text(refit)
-    assert "format = 8" in refit
+    assert "format = 9" in refit
     assert load_profile(str(path)).tcp_collective_rate == rate

@@ -66,7 +66,7 @@ def rewrite_as_format_1(folder):
 
 def test_a_profile_keeps_its_runs_when_its_folder_moves(project):
     text = (project / "site.toml").read_text()
-    assert tomllib.loads(text)["format"] == 8
+    assert tomllib.loads(text)["format"] == 9
     assert str(project) not in text
     assert len(add_run(project.rename(project.with_name("second"))).runs) == 2
 
@@ -107,7 +107,7 @@ def test_a_profile_of_format_1_predicts_and_is_fitted_again():
     # The second stored run is of this plan, so the new one replaces it.
     calibration = calibrate([(with_profile(MEGATRON_PLAN, FORMAT_1_PROFILE), 2.1)])
     assert [run.measured_s for run in calibration.runs] == [1.2, 2.1]
-    assert tomllib.loads(calibration.profile)["format"] == 8
+    assert tomllib.loads(calibration.profile)["format"] == 9
 
 
 @pytest.mark.parametrize(

@@ -50,7 +50,7 @@ def test_the_link_is_the_leading_cause_and_one_site_is_not_slowed(
     assert "between sites" in calibration.explanations[0].description
     assert simulate(calibrated).step_time_s == pytest.approx(measured, rel=0.01)
     assert step_time(calibrated, ONE_SITE) == pytest.approx(step_time(plan, ONE_SITE), rel=0.002)
-    assert tomllib.loads(path.read_text())["format"] == 8
+    assert tomllib.loads(path.read_text())["format"] == 9
 
 
 def test_a_learned_bandwidth_reaches_workers_and_weight_syncs(tmp_path):
