@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import Any
+from collections.abc import Iterable, Sequence
 
 from rehearsal.simulator.output.reporting.key_words import name_key
 from rehearsal.simulator.planning.network.nic_counts import (
@@ -15,7 +14,8 @@ from rehearsal.simulator.planning.parallelism_kinds import KIND_KEY
 from rehearsal.simulator.planning.plan_file import PlanFile
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.planning.tables.parallelism import SIZE_NAMES
-from rehearsal.simulator.planning.tables.section_registry import SECTIONS, TEXT_KEYS
+from rehearsal.simulator.planning.tables.section_registry import TEXT_KEYS
+from rehearsal.simulator.planning.text.dotted_values import iter_dotted_values
 from rehearsal.simulator.planning.text.suggestions import join_names
 from rehearsal.simulator.planning.variants import COUNT_KEYS
 
@@ -52,8 +52,10 @@ def describe_nic_counts(rows: Iterable[tuple[str, ClusterSection]]) -> str:
 
 def list_differing_keys(plans: Sequence[PlanFile]) -> list[str]:
     """Return the dotted keys that some plan writes, and in whose value the plans differ."""
-    written = [dict(_flatten(p.model_dump(by_alias=True, exclude_unset=True))) for p in plans]
-    effective = [dict(_flatten(plan.model_dump(by_alias=True))) for plan in plans]
+    written = [
+        dict(iter_dotted_values(p.model_dump(by_alias=True, exclude_unset=True))) for p in plans
+    ]
+    effective = [dict(iter_dotted_values(plan.model_dump(by_alias=True))) for plan in plans]
     keys = []
     for key in dict.fromkeys(key for values in written for key in values):
         values = [
@@ -78,12 +80,3 @@ def describe_plan_differences(plans: Sequence[PlanFile], swept_keys: Iterable[st
         keys = ["model.name", *(key for key in keys if not key.startswith("model."))]
     names = dict.fromkeys(map(name_key, keys))
     return f"The plans differ in {join_names(names, 'and')}." if names else ""
-
-
-def _flatten(table: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
-    for name, value in table.items():
-        key = prefix + name
-        if key in SECTIONS and isinstance(value, Mapping):
-            yield from _flatten(value, f"{key}.")
-        elif value is not None:
-            yield key, value
