@@ -279,7 +279,8 @@ def wrap_prediction(
         trials = summarize_monte_carlo(prediction, num_trials, seed, options or {})
 
     def widen_interval(result: Result) -> tuple[Seconds, Seconds]:
-        bounds = cover_misses(prediction.interval_s, result.step_time_s, result.plan.cluster)
+        plan = result.plan
+        bounds = cover_misses(prediction.interval_s, result.step_time_s, plan.cluster, plan)
         return cover_draws_s(bounds, result.step_time_s, predict_draw_ratios(result))
 
     # Fields are forwarded on first access, because most are computed lazily.

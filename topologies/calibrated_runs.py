@@ -54,7 +54,11 @@ class CalibratedRun(Section):
         fitted_time_s, fitted_bytes: What the profile predicts for the step time and the peak.
         sizes, settings: Job properties used to measure similarity to other jobs.
         network: The network of a run on several nodes, stored since format 8.
-        plan: The plan as TOML text. It names files by their key in `CalibratedRuns.files`.
+        plan: What the user stated, as TOML text. It names files by their key in
+            `CalibratedRuns.files`. Before format 9, it has most defaults written out too.
+        defaults: The other values that the fit used, as TOML text by dotted key, since format 9.
+        possibly_stated: The values of an older format's plan that may have been stated or
+            defaults, in the same form.
     """
 
     origin: str
@@ -80,6 +84,8 @@ class CalibratedRun(Section):
     settings: dict[str, str]
     network: MeasuredNetwork | None = None
     plan: str
+    defaults: str = ""
+    possibly_stated: str = ""
 
 
 def _read_older_network(run: CalibratedRun, device: str) -> MeasuredNetwork | None:

@@ -40,7 +40,8 @@ TCP_PROFILE_FORMAT_VERSION = 6  # adds tcp_collective_rate; fits of site.tcp no 
 # Version 7 added calibration.release.
 # Version 8 adds networks, each run's network, is_job_fault, tree_nodes, fabric_rate and fabric_hop.
 NETWORK_PROFILE_FORMAT_VERSION = 8
-# Version 9 adds each run's doubtful_keys and unfitted_time_s.
+# Version 9 moves each run's defaults out of its plan, and adds possibly_stated, doubtful_keys and
+# unfitted_time_s.
 LATEST_PROFILE_FORMAT_VERSION = 9  # of every fit to runs
 
 

@@ -39,6 +39,7 @@ from rehearsal.simulator.output.reporting.guess_notes import describe_guesses
 from rehearsal.simulator.planning.plan_source import PlanSource, to_plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.text.overrides import Overrides
+from rehearsal.simulator.prediction.assumptions.record import format_settings
 from rehearsal.simulator.prediction.intervals.calibration_narrowing import site_variances
 from rehearsal.simulator.prediction.intervals.sensitivity import (
     compute_sensitivities,
@@ -50,6 +51,7 @@ from rehearsal.simulator.prediction.stored_runs import (
     LoadedRuns,
     MeasuredRun,
     check_and_resolve,
+    find_replaced_runs,
     load_stored_runs,
 )
 from rehearsal.simulator.process.progress import show_elapsed_time
@@ -135,8 +137,8 @@ def calibrate(  # noqa: PLR0913 - public API
         earlier if earlier and earlier.device == first_plan.built_cluster.device.name else None,
         {"cluster.profile": profile_name, "cluster.device": first_plan.cluster.device},
     )
-    replaced = {_replacement_key(run.record) for run in new_runs}
-    retained_runs = [run for run in stored.runs if _replacement_key(run.record) not in replaced]
+    replaced = [old for run in new_runs for old in find_replaced_runs(run, stored.runs)]
+    retained_runs = [run for run in stored.runs if run not in replaced]
     runs_and_notes = [(run, tuple[str, ...]()) for run in retained_runs]
     runs_and_notes += zip(new_runs, notes, strict=True)
     runs_and_notes.sort(key=lambda pair: _is_rl(pair[0]))  # the order of the fits and the report
@@ -176,7 +178,8 @@ def _load_runs(profile: Path) -> LoadedRuns:
 
 def _refit(profile: Path) -> Calibration:
     loaded = _load_runs(profile)
-    result = _fit_runs(loaded, None, [])
+    notes = _number_notes([_describe_changed_defaults(run) for run in loaded.runs])
+    result = _fit_runs(loaded, None, notes)
     # A run that had no fault has none now. It is the model that has changed.
     runs = [
         run._replace(record=run.record.model_copy(update={"is_trusted": True}))
@@ -184,15 +187,16 @@ def _refit(profile: Path) -> Calibration:
         else run
         for run, step in zip(loaded.runs, result.runs, strict=True)
     ]
-    return result if runs == loaded.runs else _fit_runs(loaded._replace(runs=runs), None, [])
+    return result if runs == loaded.runs else _fit_runs(loaded._replace(runs=runs), None, notes)
 
 
-def _replacement_key(run: CalibratedRun) -> tuple[str, bool, bool]:
-    """Return the key by which a new run replaces a stored one.
-
-    A trace, a log and a one-rank run of one plan complement each other.
-    """
-    return run.plan, run.is_profiled, run.is_one_rank
+def _describe_changed_defaults(run: MeasuredRun) -> list[str]:
+    if not run.earlier_defaults:
+        return []
+    note = f"its plan no longer defaults to {format_settings(run.earlier_defaults)}"
+    if run.record.possibly_stated:
+        note += "; if your plan states that, keep the old profile or calibrate from the plan again"
+    return [note]
 
 
 def _is_rl(run: MeasuredRun) -> bool:

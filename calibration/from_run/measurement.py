@@ -12,7 +12,8 @@ from rehearsal.simulator.interop.logs.step_records import LoggedSetting
 from rehearsal.simulator.planning.guesses import LINK_KEY, NICS_KEY
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.intervals.calibration_narrowing import job_settings, job_sizes
-from rehearsal.simulator.prediction.stored_runs import MeasuredRun, pack_plan
+from rehearsal.simulator.prediction.stored_plans import pack_plan
+from rehearsal.simulator.prediction.stored_runs import MeasuredRun
 from rehearsal.topologies.calibrated_runs import CalibratedRun
 from rehearsal.topologies.measured_networks import MeasuredNetwork
 from rehearsal.topologies.step_components import RlPhase, TimedComponent
@@ -90,7 +91,7 @@ def make_measured_run(
     plan = measurement.plan or job
     # A one-rank run resembles the whole job that it stands for, except for the pipeline.
     sizes = job_sizes(job) | {"pipeline": 1.0} if measurement.is_one_rank else job_sizes(plan)
-    text, files = pack_plan(plan)
+    texts, files = pack_plan(plan.source)
     record = CalibratedRun(
         origin=measurement.origin,
         step_time_s=measurement.step_time,
@@ -108,7 +109,8 @@ def make_measured_run(
         sizes=sizes,
         settings=job_settings(plan),
         network=None if measurement.is_one_rank else _describe_run_network(plan),
-        plan=text,
+        plan=texts["plan"],
+        defaults=texts["defaults"],
     )
     return MeasuredRun(plan, record, files)
 

@@ -1,36 +1,77 @@
-"""Check whether a profile that another release fitted still predicts the runs that it holds."""
+"""Check whether a profile still predicts its runs, under today's model and defaults."""
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from functools import lru_cache
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from rehearsal.simulator.errors import RehearsalError
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.planning.text.file_references import with_file_digests
 from rehearsal.simulator.prediction.intervals.draw_range import cover_draws_s
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.step.free_communication import predict_isolated_step
-from rehearsal.simulator.prediction.stored_runs import MeasuredRun, load_stored_runs
+from rehearsal.simulator.prediction.stored_plans import (
+    JobValues,
+    PlanValues,
+    describe_plan,
+    describe_run,
+    find_changed_values,
+    is_same_job,
+    may_be_plan_of,
+    parse_values,
+)
+from rehearsal.simulator.prediction.stored_runs import (
+    TIME_TOLERANCE,
+    MeasuredRun,
+    check_and_resolve,
+    find_runs_of_plan,
+    load_stored_runs,
+)
 from rehearsal.simulator.prediction.sweeping.cache import code_version
 from rehearsal.simulator.version import VERSION
+from rehearsal.topologies.calibrated_runs import CalibratedRun
 from rehearsal.topologies.catalogue import get_device
 from rehearsal.topologies.profile_file import UnknownProfileError, is_toml_path, load_profile
 from rehearsal.topologies.units import Ratio, Seconds
 
-_TOLERANCE: Ratio = 0.05
+_ROUNDING: Ratio = 0.01  # of a fitted time, by the digits of the stored parameters
+
+
+class Miss(NamedTuple):
+    """A run that its profile no longer predicts.
+
+    Fields:
+        fitted_values: The dotted keys and values of the fit that the run's plan now lacks.
+        can_refit: False if the user's plan is another job than the one that a refit would take.
+    """
+
+    measured_s: Seconds
+    predicted_s: Seconds
+    fitted_values: tuple[tuple[str, Any], ...] = ()
+    can_refit: bool = True
 
 
 class FitCheck(NamedTuple):
     """What this release makes of the runs of the profile at `path`.
 
     Fields:
-        misses: The measured and the predicted time of each run that no longer matches [s].
         problem: Why a run cannot be predicted; empty if all can.
     """
 
     path: str
-    misses: tuple[tuple[Seconds, Seconds], ...] = ()
+    misses: tuple[Miss, ...] = ()
+    problem: str = ""
+
+
+class _CheckedFile(NamedTuple):
+    """The runs of a profile, each with its miss if it has one, and the problem of `FitCheck`."""
+
+    runs: Sequence[tuple[MeasuredRun, Miss | None]] = ()
     problem: str = ""
 
 
@@ -39,46 +80,118 @@ def get_release() -> str:
     return f"{VERSION}+{code_version()}"
 
 
-def check_fit(cluster: ClusterSection) -> FitCheck:
-    """Predict the runs of a cluster's profile again, once per file content and process."""
+def check_fit(cluster: ClusterSection, plan: Plan | None = None) -> FitCheck:
+    """Predict the runs of a cluster's profile again, once per file content and process.
+
+    Args:
+        plan: The user's plan on that cluster. It stands for the runs that it may have been the plan
+            of, since an older profile does not tell all that the user stated.
+    """
     name = cluster.profile or get_device(cluster.device).profile
+    if not is_toml_path(name):
+        return FitCheck(name)
     digest = with_file_digests({"cluster": {"profile": name}})["cluster"]["profile"]
-    return _check_file(name, digest) if is_toml_path(name) else FitCheck(name)
+    checked = _check_file(name, digest)
+    misses = [miss for _, miss in checked.runs]
+    if plan and checked.runs:
+        with suppress(RehearsalError):  # such as a plan that leaves its layout to a search
+            misses = list(_iter_misses_with_plan(plan, checked, digest))
+    return FitCheck(name, tuple(filter(None, misses)), checked.problem)
 
 
 def cover_misses(
-    bounds: tuple[Seconds, Seconds], time: Seconds, cluster: ClusterSection
+    bounds: tuple[Seconds, Seconds],
+    time: Seconds,
+    cluster: ClusterSection,
+    plan: Plan | None = None,
 ) -> tuple[Seconds, Seconds]:
     """Widen the bounds of a predicted time by the misses of an out-of-date fit."""
-    return cover_draws_s(bounds, time, [run / now for run, now in check_fit(cluster).misses])
+    misses = check_fit(cluster, plan).misses
+    return cover_draws_s(bounds, time, [miss.measured_s / miss.predicted_s for miss in misses])
 
 
 @lru_cache(maxsize=256)
-def _check_file(path: str, _digest: str) -> FitCheck:
+def _check_file(path: str, _digest: str) -> _CheckedFile:
     try:
         stored = load_profile(path).calibration
-        if stored is None or stored.release == get_release():
-            return FitCheck(path)
+        if stored is None:
+            return _CheckedFile()
         loaded = load_stored_runs(stored, {"cluster.profile": path})
-        misses = tuple(filter(None, map(_find_miss, loaded.runs)))
+        is_other_model = stored.release != get_release()
+        stored_defaults = {run.defaults for run in (*stored.runs, *stored.rl_runs)}
+        runs = []
+        for run in loaded.runs:
+            miss = None
+            if is_other_model or run.record.defaults not in stored_defaults:
+                time = _predict_time(run.plan, is_one_rank=run.record.is_one_rank)
+                miss = _find_miss(run.record, time, run.earlier_defaults)
+            runs.append((run, miss))
     except (RehearsalError, UnknownProfileError) as error:
-        return FitCheck(path, problem=str(error).partition("\n")[0])
-    return FitCheck(path, misses, next((reason for _, reason in loaded.skipped), ""))
+        return _CheckedFile(problem=str(error).partition("\n")[0])
+    return _CheckedFile(runs, next((reason for _, reason in loaded.skipped), ""))
 
 
-def _find_miss(run: MeasuredRun) -> tuple[Seconds, Seconds] | None:
-    plan = run.plan
-    measured = run.record.step_time_s
-    if run.record.is_one_rank:
-        time = predict_isolated_step(plan, plan.profile)
-    else:  # with the engine of the fit
-        needs_events = not plan.rollout and (plan.cluster.has_graph or plan.cluster.shared_cores)
-        time = predict(plan, engine="event" if needs_events else "analytical").step_time_s
+def _iter_misses_with_plan(plan: Plan, checked: _CheckedFile, digest: str) -> Iterator[Miss | None]:
+    """Yield the miss of each run, as the user's plan describes that run if it does."""
+    values = describe_plan(plan)
+    # The plan of a one-rank run is not the user's.
+    whole_runs = [run for run, _ in checked.runs if not run.record.is_one_rank]
+    own_runs = []
+    if any(may_be_plan_of(values, run.record) for run in whole_runs):
+        own_runs = find_runs_of_plan(_resolve(plan, digest).source, whole_runs)
+    for run, miss in checked.runs:
+        if any(run is each for each in own_runs):
+            yield _check_own_run(run, plan, digest)
+        elif confirmed := _find_confirmed_defaults(values, run):
+            yield _check_own_run(run, run.plan.source.replace(confirmed), digest)
+        else:
+            yield miss
+
+
+def _find_confirmed_defaults(plan: JobValues, run: MeasuredRun) -> PlanValues:
+    """Return the old defaults of a run that the same plan at another size states."""
+    possible = parse_values(run.record.possibly_stated)
+    changed = find_changed_values(possible, describe_run(run.record).used)
+    confirmed = {key: value for key, value in changed.items() if key in plan.stated}
+    if confirmed and may_be_plan_of(plan, run.record, at_any_size=True):
+        return confirmed
+    return {}
+
+
+def _check_own_run(run: MeasuredRun, plan: Plan, digest: str) -> Miss | None:
+    """Return the miss of a run if `plan` is its plan."""
+    resolved = _resolve(plan, digest)
+    own = describe_plan(resolved.source)
+    loaded = describe_run(run.record)
+    fitted_values = find_changed_values({**loaded.used, **run.earlier_defaults}, own.used)
+    time = _predict_time(resolved, is_one_rank=run.record.is_one_rank)
+    miss = _find_miss(run.record, time, fitted_values)
+    return miss and miss._replace(can_refit=is_same_job(own, loaded))
+
+
+@lru_cache(maxsize=64)
+def _resolve(plan: Plan, _digest: str) -> ResolvedPlan:
+    return check_and_resolve(plan)
+
+
+@lru_cache(maxsize=64)
+def _predict_time(plan: ResolvedPlan, *, is_one_rank: bool) -> Seconds:
+    """Predict a run with the engine of the fit."""
+    if is_one_rank:
+        return predict_isolated_step(plan, plan.profile)
+    needs_events = not plan.rollout and (plan.cluster.has_graph or plan.cluster.shared_cores)
+    return predict(plan, engine="event" if needs_events else "analytical").step_time_s
+
+
+def _find_miss(run: CalibratedRun, time: Seconds, fitted_values: PlanValues) -> Miss | None:
+    measured = run.step_time_s
+    fitted = run.fitted_time_s or measured
     # A run that the fit did not follow, such as one with a fault, may also keep its fitted time.
-    fitted = run.record.fitted_time_s or measured
-    is_kept = _is_close(time, fitted) and not _is_close(fitted, measured)
-    return None if is_kept or _is_close(time, measured) else (measured, time)
+    margin = _ROUNDING if _is_close(fitted, measured) else TIME_TOLERANCE
+    if _is_close(time, measured) or _is_close(time, fitted, margin):
+        return None
+    return Miss(measured, time, tuple(fitted_values.items()))
 
 
-def _is_close(time: Seconds, reference: Seconds) -> bool:
-    return abs(time / reference - 1) <= _TOLERANCE
+def _is_close(time: Seconds, reference: Seconds, tolerance: Ratio = TIME_TOLERANCE) -> bool:
+    return abs(time / reference - 1) <= tolerance

@@ -52,6 +52,9 @@ if TYPE_CHECKING:
 
 _SMALL_JOB_BYTES = parse_quantity("16 GiB", "B")  # fits every data-centre GPU since the P100
 _OFFLOAD_KEY = "training.offload_activations"
+_CHOSEN_NAMES = ("zero", "shard", "recompute")
+AUTOMATIC_KEYS = ("batch.micro", *(f"parallelism.{name}" for name in _CHOSEN_NAMES), _OFFLOAD_KEY)
+"""The keys that `automatic_values` may return."""
 
 
 def resolve_plan(plan: Plan | ResolvedPlan, profile: Profile | None = None) -> ResolvedPlan:
@@ -106,7 +109,7 @@ def automatic_values(plan: ResolvedPlan) -> dict[str, Any]:
     parallelism = plan.parallelism
     base = plan.source.replace()
     values_by_key: dict[str, Any] = {"batch.micro": plan.batch.micro}
-    for name in ("zero", "shard", "recompute"):
+    for name in _CHOSEN_NAMES:
         if getattr(parallelism, name) != getattr(base.parallelism, name):
             values_by_key[f"parallelism.{name}"] = getattr(parallelism, name)
     if plan.training.offload_activations and not base.training.offload_activations:

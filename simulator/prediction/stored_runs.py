@@ -1,41 +1,49 @@
-"""Store measured runs in a profile, with the files that their plans refer to, and load them.
+"""Load the runs that a profile stores, as the jobs that their plans describe today.
 
-A stored plan has its automatic defaults written out and names no path, so it describes the same
-job after its folder has moved or its model file was edited.
+A stored plan has only what the user stated, so it gets the same defaults as the user's own file. It
+names no path, so it describes the same job after its folder has moved or its model file was edited.
 """
 
 from __future__ import annotations
 
-import base64
-import hashlib
-import re
 import tomllib
-import zlib
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from math import isclose
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, NamedTuple
 
 from rehearsal.simulator.errors import PlanError, PlanIssue
-from rehearsal.simulator.planning.model_setup.model_source import resolve_config_path
+from rehearsal.simulator.planning.calibrated_settings import get_calibrated_settings
+from rehearsal.simulator.planning.guesses import LINK_KEY, NICS_KEY, get_written_value
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.profile_selection import without_profile
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.text.file_references import map_paths
-from rehearsal.simulator.planning.text.toml_writer import to_toml
-from rehearsal.simulator.planning.variants import with_fixed_sizes
-from rehearsal.simulator.prediction.intervals.calibration_narrowing import job_sizes
-from rehearsal.simulator.prediction.resolve import automatic_values, resolve_plan
+from rehearsal.simulator.prediction.earlier_plans import infer_stated_plan
+from rehearsal.simulator.prediction.intervals.calibration_narrowing import job_settings, job_sizes
+from rehearsal.simulator.prediction.resolve import AUTOMATIC_KEYS, automatic_values, resolve_plan
 from rehearsal.simulator.prediction.simulation_cost import check_simulation_cost
+from rehearsal.simulator.prediction.stored_files import DamagedFileError, is_file_key, unpack_file
+from rehearsal.simulator.prediction.stored_plans import (
+    PlanValues,
+    describe_plan,
+    describe_run,
+    find_changed_values,
+    is_same_job,
+    may_be_plan_of,
+    pack_plan,
+    parse_values,
+)
+from rehearsal.topologies import catalogue
 from rehearsal.topologies.calibrated_runs import CalibratedRun, CalibratedRuns
-from rehearsal.topologies.text_files import read_bytes
-from rehearsal.topologies.units import Bytes, parse_quantity
+from rehearsal.topologies.measured_networks import MeasuredNetwork
+from rehearsal.topologies.units import Bytes, Ratio, format_exact_quantity
 
-_MAX_FILE_SIZE = "100 MB"
-_DIGEST_LENGTH = 12
-_FILE_KEY = re.compile(rf"[0-9a-f]{{{_DIGEST_LENGTH}}}/(?!\.+$)[^/\0]+")  # a digest and a file name
-# No step time depends on these.
-_DESCRIPTIVE_KEYS = ("title", "description", "expect", "run", "imported")
+TIME_TOLERANCE: Ratio = 0.05
+"""How far a step time may be from that of a run, and still count as that run's."""
 
 
 class MeasuredPeak(NamedTuple):
@@ -48,11 +56,17 @@ class MeasuredPeak(NamedTuple):
 
 
 class MeasuredRun(NamedTuple):
-    """A plan, the record of running it, and the packed files that the record refers to."""
+    """A plan, the record of running it, and the packed files that the record refers to.
+
+    Fields:
+        earlier_defaults: The values that a stored run was fitted with, where its plan now gets
+            others.
+    """
 
     plan: ResolvedPlan
     record: CalibratedRun
     files: Mapping[str, str] = {}
+    earlier_defaults: Mapping[str, Any] = {}
 
     @property
     def peak(self) -> MeasuredPeak:
@@ -95,8 +109,8 @@ def load_stored_runs(stored: CalibratedRuns | None, overrides: Mapping[str, Any]
         # is skipped. Any other invalid plan means that the profile is damaged.
         outside_paths: list[str] = []
         try:
-            plan = _unpack_plan(record.plan, stored, overrides, outside_paths)
-        except _DamagedFileError:
+            run = _load_run(record, stored, overrides, outside_paths)
+        except DamagedFileError:
             raise
         except (tomllib.TOMLDecodeError, PlanError) as error:
             if outside_paths:
@@ -107,77 +121,147 @@ def load_stored_runs(stored: CalibratedRuns | None, overrides: Mapping[str, Any]
             hint = "restore the file, or delete that run from it"
             issue = PlanIssue(f"calibration.{key}.plan", problem, hint)
             raise PlanError([issue], "the profile") from None
-        num_parameters = job_sizes(plan)["parameters"]
+        num_parameters = job_sizes(run.plan)["parameters"]
         if outside_paths and record.sizes.get("parameters", num_parameters) != num_parameters:
             loaded.skipped.append((record, f"{outside_paths[0]} now describes another model"))
             continue
-        text, files = pack_plan(plan)
-        loaded.runs.append(MeasuredRun(plan, record.model_copy(update={"plan": text}), files))
+        loaded.runs.append(run)
     return loaded
 
 
-class _DamagedFileError(PlanError):
-    """A file that a profile stores cannot be unpacked."""
+def find_runs_of_plan(plan: Plan, runs: Sequence[MeasuredRun]) -> list[MeasuredRun]:
+    """Return the runs of a resolved plan's job, or else those that it may have been the plan of."""
+    values = describe_plan(plan)
+    same = [run for run in runs if is_same_job(values, describe_run(run.record))]
+    return same or [run for run in runs if may_be_plan_of(values, run.record)]
 
 
-def pack_plan(plan: ResolvedPlan) -> tuple[str, dict[str, str]]:
-    """Return a plan's TOML text without its profile, and its packed files by their new names."""
-    files = {}
+def find_replaced_runs(new: MeasuredRun, runs: Sequence[MeasuredRun]) -> list[MeasuredRun]:
+    """Return the stored runs that a new run repeats.
 
-    def pack(name: str) -> str:
-        path = Path(resolve_config_path(name))
-        content = read_bytes(path, _MAX_FILE_SIZE)
-        key = _file_key(content, path.name)
-        files[key] = base64.b64encode(zlib.compress(content)).decode()
-        return key
+    A trace, a log and a one-rank run of one plan complement each other.
+    """
 
-    # With [rollout], a written micro-batch size has another meaning than an automatic one.
-    automatic = {} if plan.source.rollout else automatic_values(plan)
-    source = without_profile(with_fixed_sizes(plan.source.replace(automatic)))
-    tables = tomllib.loads(source.dump())
-    tables = {name: table for name, table in tables.items() if name not in _DESCRIPTIVE_KEYS}
-    return to_toml(map_paths(tables, pack)), files
+    def get_kind(run: MeasuredRun) -> tuple[bool, bool]:
+        return run.record.is_profiled, run.record.is_one_rank
+
+    rivals = [run for run in runs if get_kind(run) == get_kind(new)]
+    replaced = []
+    for run in find_runs_of_plan(new.plan.source, rivals):
+        # An older format does not tell whether the user chose its micro-batch size. If so, it is
+        # another job, which is not worth losing unless its time is the same.
+        is_other_job = not _has_choices(new.plan, describe_run(run.record).stated)
+        times = (run.record.step_time_s, new.record.step_time_s)
+        if not is_other_job or isclose(*times, rel_tol=TIME_TOLERANCE):
+            replaced.append(run)
+    return replaced
+
+
+def _load_run(
+    record: CalibratedRun,
+    stored: CalibratedRuns,
+    overrides: Mapping[str, Any],
+    outside_paths: list[str],
+) -> MeasuredRun:
+    """Load a run of any format, and describe its job again in its record."""
+    fitted = describe_run(record).used
+    parse_values(record.possibly_stated)  # so that damage is reported here
+    plan = None
+    if not record.defaults:
+        inferred = infer_stated_plan(record, stored.release)
+        with suppress(PlanError):  # if it needs an old default, the user has stated that
+            plan = _unpack_plan(inferred.plan, stored, overrides, outside_paths)
+            record = inferred
+    plan = plan or _unpack_plan(record.plan, stored, overrides, outside_paths)
+    resolved = _resolve_as_fitted(_with_named_link(plan, record.network), fitted)
+    texts, files = pack_plan(resolved.source)
+    job = {
+        # The sizes of a one-rank run are those of the whole job.
+        "sizes": record.sizes if record.is_one_rank else job_sizes(resolved),
+        "settings": job_settings(resolved),
+        "network": _update_network(record.network, resolved),
+    }
+    # The fit itself may have found a setting or the number of NICs.
+    found = get_calibrated_settings(dict(resolved.source))
+    if record.network and record.network.nics_per_node:
+        found[NICS_KEY] = record.network.nics_per_node
+    record = record.model_copy(update={**texts, **job})
+    current = describe_run(record)
+    unstated = {key: value for key, value in current.used.items() if key not in current.stated}
+    return MeasuredRun(resolved, record, files, find_changed_values({**fitted, **found}, unstated))
 
 
 def _unpack_plan(
     text: str, stored: CalibratedRuns, overrides: Mapping[str, Any], outside_paths: list[str]
-) -> ResolvedPlan:
+) -> Plan:
     """Load a stored plan. Format 1 stored paths; they are appended to `outside_paths`."""
     # A plan keeps the content of its files, so it outlives the folder.
     with TemporaryDirectory() as folder:
 
         def unpack(key: str) -> str:
-            if key not in stored.files and not _FILE_KEY.fullmatch(key):
+            if key not in stored.files and not is_file_key(key):
                 outside_paths.append(key)
                 return key
-            content = _unpack_file(key, stored.files.get(key))
+            content = unpack_file(key, stored.files.get(key))
             path = Path(folder, key)
             path.parent.mkdir(exist_ok=True)
             path.write_bytes(content)
             return str(path)
 
-        plan = Plan.from_mapping(map_paths(tomllib.loads(text), unpack), overrides)
-        # The defaults that are written out must not override the settings that explained the run.
-        keys = {each.key for each in stored.settings if each.library == plan.training.library}
-        tables = plan.model_dump(exclude_defaults=True)
-        changed = {f"{name}.{key}" for name, table in tables.items() if table for key in table}
-        return check_and_resolve(
-            plan.replace(dict.fromkeys(filter(plan.is_written, keys - changed)))
-        )
+        tables = map_paths(tomllib.loads(text), unpack)
+        # An override would confirm an import's guess.
+        changes = {k: v for k, v in overrides.items() if v != get_written_value(tables, k)}
+        return Plan.from_mapping(tables, changes)
 
 
-def _unpack_file(key: str, packed: str | None) -> bytes:
-    try:
-        max_bytes = int(parse_quantity(_MAX_FILE_SIZE, "B"))
-        content = zlib.decompressobj().decompress(base64.b64decode(packed or ""), max_bytes)
-    except (ValueError, zlib.error):
-        content = None
-    if content is None or not _FILE_KEY.fullmatch(key) or key != _file_key(content, Path(key).name):
-        problem = f"{key} is {'missing' if packed is None else 'damaged'}"
-        issue = PlanIssue("calibration.files", problem, "restore the profile")
-        raise _DamagedFileError([issue], "the profile")
-    return content
+def _with_named_link(plan: Plan, measured: MeasuredNetwork | None) -> Plan:
+    """Return a plan with the link that it took from its profile, if that now has several."""
+    network = plan.cluster.network
+    if not (measured and measured.link and measured.is_line_rate_stated and network):
+        return plan
+    changes = {}
+    is_written = get_written_value({"cluster": plan.cluster}, LINK_KEY) is not None
+    if measured.is_link_stated and not is_written and network.link != measured.link:
+        changes[LINK_KEY] = measured.link
+    if measured.bandwidth and network.bandwidth is None:
+        changes["cluster.network.bandwidth"] = format_exact_quantity(measured.bandwidth, "B/s")
+    return plan.replace(changes) if changes else plan
 
 
-def _file_key(content: bytes, name: str) -> str:
-    return f"{hashlib.sha256(content).hexdigest()[:_DIGEST_LENGTH]}/{name}"
+def _resolve_as_fitted(plan: Plan, fitted: PlanValues) -> ResolvedPlan:
+    """Resolve a run's plan, but keep its automatic choices if only the fit would change them.
+
+    A measured peak near the capacity, for example, makes the measured micro-batch size look unsafe.
+    A fit to that peak with a smaller size would be wrong.
+    """
+    resolved = check_and_resolve(plan)
+    # With [rollout], a written micro-batch size has another meaning than an automatic one.
+    if plan.rollout or _has_choices(resolved, fitted):
+        return resolved
+    uncalibrated = resolve_plan(without_profile(plan))
+    if not _has_choices(uncalibrated, fitted):
+        return resolved
+    choices = automatic_values(uncalibrated)
+    kept = resolve_plan(plan.replace(choices))
+    source = kept.source.model_copy()
+    for key in choices:
+        name, _, field = key.partition(".")
+        if not plan.is_written(key):
+            section = getattr(source, name).model_copy()
+            section.model_fields_set.discard(field)
+            source = source.model_copy(update={name: section})
+    return replace(kept, source=source)
+
+
+def _has_choices(plan: ResolvedPlan, fitted: PlanValues) -> bool:
+    changed = find_changed_values(fitted, describe_plan(plan.source).used)
+    return changed.keys().isdisjoint(AUTOMATIC_KEYS)
+
+
+def _update_network(measured: MeasuredNetwork | None, plan: ResolvedPlan) -> MeasuredNetwork | None:
+    """Return a run's network with the link and the NICs that its plan gets today."""
+    network = plan.cluster.network
+    if measured is None or network is None:
+        return measured
+    link = catalogue.get_link(network.link).name
+    return measured.with_derived(link=link, nics_per_node=network.adapters_per_node)

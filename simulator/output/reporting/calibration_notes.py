@@ -18,7 +18,7 @@ from rehearsal.simulator.planning.calibrated_settings import get_calibrated_sett
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.assumptions.record import format_settings
 from rehearsal.simulator.prediction.freeze import build_user_profile
-from rehearsal.simulator.prediction.outdated_fit import check_fit
+from rehearsal.simulator.prediction.outdated_fit import Miss, check_fit
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
 from rehearsal.topologies.calibrated_runs import CalibratedRun
@@ -86,21 +86,34 @@ def describe_fit_caveats(*plans: Plan | None) -> list[str]:
 
 def _describe_outdated_fits(*plans: Plan | None) -> list[str]:
     """Return one warning for each profile of the plans that no longer predicts its runs."""
+    checks_by_path = defaultdict(list)
+    for check in (check_fit(plan.cluster, plan) for plan in plans if plan):
+        checks_by_path[check.path].append(check)
     warnings = []
-    for check in dict.fromkeys(check_fit(plan.cluster) for plan in plans if plan):
-        name = check.path.removeprefix(f"{Path.cwd()}{os.sep}")
-        if check.misses:
-            measured, time = max(check.misses, key=lambda times: abs(log(times[0] / times[1])))
-            warnings.append(
-                f"the fit is out of date: it now gives {format_quantity(time, 's')} for its run of"
-                f" {format_quantity(measured, 's')} ({time / measured - 1:+.0%});"
-                f" run `simulate calibrate --refit {shlex.quote(name)}`"
-            )
-        if check.problem:
-            warnings.append(
-                f"{name} may be out of date: a run cannot be predicted: {check.problem}"
-            )
+    for path, checks in checks_by_path.items():
+        name = path.removeprefix(f"{Path.cwd()}{os.sep}")
+        if misses := [miss for check in checks for miss in check.misses]:
+            largest = max(misses, key=lambda miss: abs(log(miss.measured_s / miss.predicted_s)))
+            warnings.append(_describe_miss(largest, name))
+        if problem := checks[0].problem:
+            warnings.append(f"{name} may be out of date: a run cannot be predicted: {problem}")
     return warnings
+
+
+def _describe_miss(miss: Miss, profile_name: str) -> str:
+    error = miss.predicted_s / miss.measured_s - 1
+    text = (
+        f"the fit is out of date: it now gives {format_quantity(miss.predicted_s, 's')} for its run"
+        f" of {format_quantity(miss.measured_s, 's')} ({error:+.0%})"
+    )
+    if miss.fitted_values:
+        text += f", which was fitted with {format_settings(dict(miss.fitted_values))}"
+    if miss.can_refit:
+        return f"{text}; run `simulate calibrate --refit {shlex.quote(profile_name)}`"
+    return (
+        f"{text}; if that run was of this plan, state the values that it had, or calibrate again"
+        " with `--from-run` and this plan"
+    )
 
 
 def list_fit_notes(*plans: Plan | None) -> list[str]:

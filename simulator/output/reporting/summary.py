@@ -413,7 +413,7 @@ def format_calibration(result: Prediction) -> str:
     job = result.job
     name = f"profile {job.profile.name}"
     if calibration_runs := get_calibration_runs(job.profile, job.cluster.device):
-        if check_fit(result.plan.cluster).misses:
+        if check_fit(result.plan.cluster, result.plan).misses:
             name += " (out of date)"
         return f"{name}, {_describe_calibration_runs(calibration_runs, job.cluster)}"
     if has_measured_compute_time(get_resolved_plan(result)):

@@ -105,7 +105,7 @@ def extract_metrics(result: Prediction) -> PointMetrics:
     if needs_further_steps(plan):
         wire_share = compute_wire_time(result) / result.step_time_s
     else:
-        interval = cover_misses(result.interval_s, result.step_time_s, plan.cluster)
+        interval = cover_misses(result.interval_s, result.step_time_s, plan.cluster, plan.source)
     return PointMetrics(
         devices=result.world_size,
         step_time_s=result.step_time_s,

@@ -90,7 +90,7 @@ def _estimate_interval(plan: ResolvedPlan, metrics: PointMetrics, _: Engine) -> 
     )
     time = metrics.step_time_s
     interval = limit_to_wire(interval, time, metrics.wire_share * time)
-    return cover_misses(interval.around(time), time, plan.cluster)
+    return cover_misses(interval.around(time), time, plan.cluster, plan.source)
 
 
 def _estimate_fabric_slowdown(plan: ResolvedPlan, metrics: PointMetrics, _: Engine) -> Ratio:

@@ -35,7 +35,8 @@ def _no_next_run(monkeypatch):
 def load_fit(name, folder):
     """Return the plan with a copy of its profile, that copy, and the time of its run."""
     path = Path(shutil.copy(FITS / f"{name}.toml", folder / "site.toml"))
-    (run,) = tomllib.loads(path.read_text())["calibration"]["runs"]
+    stored = tomllib.loads(path.read_text())["calibration"]
+    (run,) = stored.get("runs") or stored["rl_runs"]
     plan = rh.Plan.load(FITS / f"{name.partition('-')[0]}.toml")
     return with_profile(plan, path), path, run["step_time_s"]
 
@@ -108,10 +109,13 @@ def test_the_intervals_of_a_sweep_cover_the_miss(outdated):
     assert point.measures.interval_s[1] > measured
 
 
-def test_a_fit_of_this_release_is_not_checked(outdated):
-    plan, path, _ = outdated
-    edit(path, r"\[calibration\]", f'[calibration]\nrelease = "{outdated_fit.get_release()}"')
-    assert not list_warnings(plan)
+def test_a_fit_of_this_release_is_checked_only_for_the_plan_of_its_run(tmp_path):
+    path = tmp_path / "site.toml"
+    rh.calibrate([(ONE_NODE_PLAN, rh.simulate(ONE_NODE_PLAN).step_time_s)]).save(path)
+    edit(path, "(step|fitted)_time_s = .*", r"\1_time_s = 1000.0")
+    plan = with_profile(ONE_NODE_PLAN, path)
+    assert list_warnings(plan)
+    assert not list_warnings(plan.replace(layers=2))
 
 
 @pytest.mark.parametrize(("fitted", "measured", "warns"), [(1, 2, 0), (1.1, 2, 1), (1.04, 1.08, 1)])
@@ -139,7 +143,7 @@ def test_each_kind_of_run_is_predicted_as_it_was_fitted(kind, tmp_path):
         time = predict_isolated_step(resolved, resolved.profile)
         edit(path, "(step|fitted)_time_s = .*", rf"\1_time_s = {time}")
         edit(path, "origin = ", "is_one_rank = true\norigin = ")
-    if kind == "rl with a setting":  # the stored plan has the default of this key written out
+    if kind == "rl with a setting":
         setting = '[[calibration.settings]]\nkey = "rollout.cuda_graph"\nvalue = false\n'
         path.write_text(path.read_text() + setting)
         time = rh.simulate(with_profile(plan, path)).step_time_s

@@ -1,0 +1,81 @@
+"""Infer what the user stated from a run's plan of format 8 or earlier, which has its defaults too.
+
+A value that was the default of its release counts as unstated, unless the run's library or tool had
+its own default of that key. A value that the release may have chosen, such as the micro-batch size,
+counts as stated. The user may have meant either otherwise, so the run keeps both kinds in
+`possibly_stated`.
+"""
+
+from __future__ import annotations
+
+import tomllib
+from collections.abc import Collection, Iterator
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+from rehearsal.simulator.planning.tables.key_aliases import resolve_aliases
+from rehearsal.simulator.planning.text.dotted_values import iter_dotted_values, without_keys
+from rehearsal.simulator.planning.text.toml_writer import to_toml
+from rehearsal.simulator.prediction.stored_plans import PlanValues, describe_run
+from rehearsal.topologies.calibrated_runs import CalibratedRun
+
+# Profiles name their release since 0.7. Before that, a key that it introduced shows it.
+_FIRST_RELEASES = {"training.expandable_segments": "0.6", "batch.attends_across_samples": "0.5"}
+_LORA_KEYS = ("model.adapter_precision", "training.parameter_precision")
+
+
+def infer_stated_plan(run: CalibratedRun, release: str) -> CalibratedRun:
+    """Return a run of a profile of `release` whose plan lacks the defaults of that time."""
+    values = describe_run(run).stated
+    # A plan does not name the library that its tool selects.
+    names = [run.settings.get("library"), values.get("training.tool")]
+    earlier = _load_earlier_defaults()
+    defaults = {
+        key
+        for key, value in iter_dotted_values(earlier["values"])
+        if values.get(key) == value and not _has_any(earlier["set_by"].get(key, ()), names)
+    }
+    uncertain = set(_iter_chosen_keys(values, has_library=names[0] not in {None, "None"}))
+    for addition in earlier["additions"]:
+        keys = set(addition["keys"])
+        if not _has_any(addition["names"], names):
+            continue
+        if (release or _infer_release(values)) < addition["release"]:
+            continue
+        # A refit kept all of these keys in an older run, and gave the profile its own release.
+        if not keys <= values.keys():
+            defaults -= keys
+        elif len(keys) == 1:  # the user is as likely to have stated it
+            uncertain |= keys & defaults
+            defaults -= keys
+    tables = without_keys(resolve_aliases(tomllib.loads(run.plan)), defaults)
+    possible = {key: value for key, value in values.items() if key in defaults | uncertain}
+    return run.model_copy(update={"plan": to_toml(tables), "possibly_stated": to_toml(possible)})
+
+
+@cache
+def _load_earlier_defaults() -> dict[str, Any]:
+    path = Path(__file__).with_name("earlier_defaults.toml")
+    return tomllib.loads(path.read_text(encoding="utf-8"))
+
+
+def _has_any(listed: Collection[str], names: Collection[object]) -> bool:
+    return any(name in listed for name in names)
+
+
+def _infer_release(values: PlanValues) -> str:
+    return next((release for key, release in _FIRST_RELEASES.items() if key in values), "0.4")
+
+
+def _iter_chosen_keys(values: PlanValues, *, has_library: bool) -> Iterator[str]:
+    """Yield the keys whose values an earlier release may have chosen for this plan."""
+    if "model.adapter_rank" in values:
+        yield from _LORA_KEYS
+    if "rollout.prompts" in values:  # its choices were not written out
+        return
+    yield "batch.micro"
+    if not has_library:
+        yield from ("parallelism.zero", "parallelism.shard")
+    elif values.get("parallelism.recompute") == "full":
+        yield "parallelism.recompute"

@@ -1,0 +1,107 @@
+"""Write a run's plan as what the user stated and the defaults that it was given, and recognize it.
+
+Values are compared as TOML has them, by dotted key, with each file named by its content.
+"""
+
+from __future__ import annotations
+
+import tomllib
+from collections.abc import Mapping
+from functools import lru_cache
+from typing import Any, NamedTuple
+
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.tables.key_aliases import resolve_aliases
+from rehearsal.simulator.planning.text.dotted_values import iter_dotted_values, without_keys
+from rehearsal.simulator.planning.text.file_references import map_paths, referenced_files
+from rehearsal.simulator.planning.text.toml_writer import to_toml
+from rehearsal.simulator.planning.variants import COUNT_KEYS, GPUS_KEY
+from rehearsal.simulator.prediction.resolve import AUTOMATIC_KEYS
+from rehearsal.simulator.prediction.stored_files import compute_file_key, pack_file
+from rehearsal.topologies.calibrated_runs import CalibratedRun
+
+PlanValues = Mapping[str, Any]
+
+# No step time depends on these, or they are not the run's own.
+_UNSTORED_KEYS = ("title", "description", "expect", "run", "imported.dropped", "cluster.profile")
+_SIZE_KEYS = frozenset({*COUNT_KEYS, "batch.global", "parallelism.data", "rollout.prompts"})
+
+
+class JobValues(NamedTuple):
+    """The values of a plan.
+
+    Fields:
+        stated: Those that the user wrote.
+        used: All that the job has, such as a default, or the number that `"all"` stands for.
+    """
+
+    stated: PlanValues
+    used: PlanValues
+
+
+def pack_plan(plan: Plan) -> tuple[dict[str, str], dict[str, str]]:
+    """Return the `plan` and `defaults` of a resolved plan's run, and its packed files by key."""
+    tables = _dump_tables(plan, is_stated_only=True)
+    stated, used = describe_plan(plan)
+    defaults = {key: value for key, value in used.items() if stated.get(key) != value}
+    texts = {"plan": to_toml(map_paths(tables, compute_file_key)), "defaults": to_toml(defaults)}
+    files = {compute_file_key(name): pack_file(name) for name in referenced_files(tables)}
+    return texts, files
+
+
+def describe_plan(plan: Plan) -> JobValues:
+    """Return a plan's values as they would be read from a profile."""
+
+    def list_values(*, is_stated_only: bool) -> PlanValues:
+        tables = map_paths(_dump_tables(plan, is_stated_only=is_stated_only), compute_file_key)
+        return parse_values(to_toml(tables))
+
+    return JobValues(list_values(is_stated_only=True), list_values(is_stated_only=False))
+
+
+def describe_run(run: CalibratedRun) -> JobValues:
+    """Return the values of a stored run's plan. Before format 9, all count as stated."""
+    stated = parse_values(run.plan)
+    return JobValues(stated, {**stated, **parse_values(run.defaults)})
+
+
+@lru_cache(maxsize=256)  # each point of a sweep is compared with each run
+def parse_values(text: str) -> PlanValues:
+    """Return the values that describe a job, from TOML text with tables or dotted keys."""
+    tables = without_keys(resolve_aliases(tomllib.loads(text)), ["imported"])
+    return dict(iter_dotted_values(tables))
+
+
+def find_changed_values(earlier: PlanValues, current: PlanValues) -> dict[str, Any]:
+    """Return the earlier values of the keys that now have another one."""
+    return {key: value for key, value in earlier.items() if current.get(key, value) != value}
+
+
+def is_same_job(first: JobValues, second: JobValues) -> bool:
+    """Return whether two resolved plans have the same values, whichever of them they state."""
+    return {**first.used, GPUS_KEY: None} == {**second.used, GPUS_KEY: None}
+
+
+def may_be_plan_of(plan: JobValues, run: CalibratedRun, *, at_any_size: bool = False) -> bool:
+    """Return whether a plan may be the one that a run was measured with, whatever its defaults.
+
+    It states nothing that the run's plan cannot have stated, and has each value that it did state.
+
+    Args:
+        at_any_size: Whether it may have another number of GPUs and another global batch size.
+    """
+    ignored = _SIZE_KEYS if at_any_size else frozenset()
+    stated = describe_run(run).stated
+    possible = parse_values(run.possibly_stated)
+    allowed = {**possible, **stated}
+    if any(allowed.get(key) != plan.stated[key] for key in plan.stated.keys() - ignored):
+        return False
+    if "batch.micro" in plan.stated:  # such a plan leaves no ZeRO stage to be chosen
+        possible = {key: value for key, value in possible.items() if key not in AUTOMATIC_KEYS}
+    values = {**plan.used, **plan.stated}
+    return all(values.get(key) == stated[key] for key in stated.keys() - possible.keys() - ignored)
+
+
+def _dump_tables(plan: Plan, *, is_stated_only: bool) -> dict[str, Any]:
+    tables = plan.model_dump(by_alias=True, exclude_unset=is_stated_only, exclude_none=True)
+    return without_keys(plan.written(tables), _UNSTORED_KEYS)
