@@ -104,18 +104,19 @@ def list_other_values(plan, key):
     return [each for each in values if each != value]
 
 
-def change_each_default(name, keys, path):
+def change_each_default(name, keys, path, **layout):
     """Give a library another default for each key in turn, and return `check` by key."""
-    measured = fit(make_plan(library=name), path)
-    plan = make_plan(library=name)
+    plan = make_plan(library=name, **layout)
+    measured = fit(plan, path)
     assert check(plan, path, measured) == (False, "")
     outcomes = {}
     for key in keys:
         for value in list_other_values(plan, key):
             with pytest.MonkeyPatch.context() as patch, suppress(RehearsalError):
-                plan.replace({key: value})  # the plan must allow it
+                if not isinstance(value, float):  # a plan would need its unit
+                    plan.replace({key: value})  # raises if the value has no effect on this plan
                 set_default(patch, name, key, value)
-                outcomes[key] = check(make_plan(library=name), path, measured)
+                outcomes[key] = check(make_plan(library=name, **layout), path, measured)
                 break
     return outcomes
 
@@ -124,10 +125,18 @@ def list_default_keys(name):
     return list(LIBRARIES[name].get_defaults(dict(make_plan(library=name))))
 
 
+def change_own_defaults(name, path):
+    keys = list_default_keys(name)
+    outcomes = change_each_default(name, keys, path)
+    if others := [key for key in keys if key not in outcomes]:  # which need TP or sharding
+        outcomes |= change_each_default(name, others, path, tensor=2, zero=1)
+    return outcomes
+
+
 @pytest.mark.parametrize("name", LIBRARIES)
 def test_no_changed_default_of_a_library_leaves_a_fit_silently_wrong(name, path):
-    outcomes = change_each_default(name, list_default_keys(name), path)
-    assert outcomes
+    outcomes = change_own_defaults(name, path)
+    assert outcomes.keys() == {*list_default_keys(name)}
     assert [key for key, (is_off, warning) in outcomes.items() if is_off != bool(warning)] == []
 
 

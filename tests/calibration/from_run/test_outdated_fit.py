@@ -115,7 +115,7 @@ def test_a_fit_of_this_release_is_checked_only_for_the_plan_of_its_run(tmp_path)
     edit(path, "(step|fitted)_time_s = .*", r"\1_time_s = 1000.0")
     plan = with_profile(ONE_NODE_PLAN, path)
     assert list_warnings(plan)
-    assert not list_warnings(plan.replace(layers=2))
+    assert not list_warnings(plan.replace(sequence_length=1024))
 
 
 @pytest.mark.parametrize(("fitted", "measured", "warns"), [(1, 2, 0), (1.1, 2, 1), (1.04, 1.08, 1)])
