@@ -24,6 +24,7 @@ from rehearsal.topologies.device_file import UnknownHardwareError
 from rehearsal.topologies.hardware import MAX_SOCKETS
 
 DEFAULT_GPUS_PER_NODE = 8
+_NODE_SIZE_KEY = "cluster.devices_per_node"
 _MAX_NODES = 4096
 _MAX_SOCKET_THREADS = 16
 _REQUIRED_PEAK_DTYPE = {"fp8": "fp8", "fp8-block": "fp8", "mxfp8": "fp4", "nvfp4": "fp4"}
@@ -65,7 +66,7 @@ def infer_cluster(
     """
     guess_device(builder)
     size = _choose_size(builder, stated_size, likely_sizes)
-    keys = ("cluster.nodes", "cluster.devices_per_node")
+    keys = ("cluster.nodes", _NODE_SIZE_KEY)
     for key, stated_count, count in zip(keys, stated_size, size, strict=True):
         if stated_count == count:
             builder.set_default(key, count, "")
@@ -108,7 +109,7 @@ def read_nccl_environment(variables: Mapping[str, str], builder: PlanBuilder) ->
     if builder.get_int("cluster.nodes") > 1:
         _read_sockets(variables, builder)
         _read_window(variables, builder)
-    if builder.get_int("cluster.devices_per_node") == 1:
+    if builder.get_int(_NODE_SIZE_KEY) == 1:
         return
     for key, (name, value) in NCCL_DISABLE_VARIABLES.items():
         if variables.get(name) == value:
@@ -187,7 +188,7 @@ def _choose_size(
 
 def _candidate_sizes(builder: PlanBuilder, stated_size: ClusterSize) -> Iterator[tuple[int, int]]:
     num_nodes = builder.get_int("cluster.nodes", 0) or stated_size.num_nodes
-    gpus_per_node = builder.get_int("cluster.devices_per_node", 0) or stated_size.gpus_per_node
+    gpus_per_node = builder.get_int(_NODE_SIZE_KEY, 0) or stated_size.gpus_per_node
     if num_nodes:
         yield num_nodes, gpus_per_node or DEFAULT_GPUS_PER_NODE
     min_gpus = builder.gpus_per_replica * _min_dp_size(builder)
@@ -218,20 +219,25 @@ def _is_valid_gpu_count(builder: PlanBuilder, num_gpus: int) -> bool:
     return builder.get_int("batch.global", samples_per_micro_step) % samples_per_micro_step == 0
 
 
-def split_printed_gpus(
+def split_gpus(
     num_gpus: int, stated_size: ClusterSize, printed: PrintedJob, builder: PlanBuilder
 ) -> ClusterSize:
     """Split a job's world size into nodes; a guess if it may have had nodes of another size."""
     num_nodes = builder.get_int("cluster.nodes", 0)
     gpus_per_node = (
-        builder.get_int("cluster.devices_per_node", 0)
+        builder.get_int(_NODE_SIZE_KEY, 0)
         or (num_gpus // num_nodes if num_nodes > 0 else 0)
         or printed.gpus_per_node
         or stated_size.gpus_per_node
+        or (num_gpus // stated_size.num_nodes if stated_size.num_nodes > 0 else 0)
         or min(num_gpus, printed.num_node_gpus)
     )
     size = ClusterSize.from_gpu_count(num_gpus, gpus_per_node)
-    if num_gpus > DEFAULT_GPUS_PER_NODE and size.gpus_per_node != gpus_per_node:
-        remark = f"the job has {num_gpus} GPUs, and does not say how many a node has"
-        builder.guess("cluster.devices_per_node", size.gpus_per_node, remark)
-    return size
+    if num_gpus == 1 or size.gpus_per_node == gpus_per_node:
+        return size
+    # A revised guess must keep the number of GPUs, which is known.
+    if num_gpus % (builder.revisions.get(_NODE_SIZE_KEY) or 1):
+        del builder.revisions[_NODE_SIZE_KEY]
+    remark = f"the job has {num_gpus} GPUs, and does not say on how many nodes"
+    builder.guess(_NODE_SIZE_KEY, size.gpus_per_node, remark)
+    return ClusterSize.from_gpu_count(num_gpus, builder.get_int(_NODE_SIZE_KEY))

@@ -385,8 +385,8 @@ def _read_batch(
     # All three batch sizes together fix the number of GPUs.
     fixes_num_gpus = global_batch_size == micro_batch_size * accumulation_steps * dp_size > 0
     if fixes_num_gpus and not any(stated_size):
-        is_single_node = likely_size.num_nodes == 1
-        stated_size = likely_size if is_single_node else ClusterSize(likely_size.num_nodes)
+        is_single_gpu = likely_size == (1, 1)
+        stated_size = likely_size if is_single_gpu else ClusterSize(likely_size.num_nodes)
     num_nodes = builder.get_int("cluster.nodes", stated_size.num_nodes or likely_size.num_nodes)
     gpus_per_node = builder.get_int(
         "cluster.devices_per_node", stated_size.gpus_per_node or likely_size.gpus_per_node

@@ -19,7 +19,7 @@ from rehearsal.simulator.interop.importing.cluster_inference import (
     ClusterSize,
     add_default_network,
     read_nccl_environment,
-    split_printed_gpus,
+    split_gpus,
 )
 from rehearsal.simulator.interop.importing.deepspeed import read_deepspeed
 from rehearsal.simulator.interop.importing.derived_sizes import write_out_sizes
@@ -284,7 +284,7 @@ def _infer_size(
 ) -> ClusterSize:
     """Return the cluster size from the world size in a log, or else from the launch command."""
     size = infer_launch_size(launch, builder) if launch else ClusterSize()
-    return split_printed_gpus(world_size, size, files.printed, builder) if world_size else size
+    return split_gpus(world_size, size, files.printed, builder) if world_size else size
 
 
 def _is_finetuning(launch: LaunchCommand) -> bool:

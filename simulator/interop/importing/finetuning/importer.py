@@ -10,7 +10,7 @@ from rehearsal.simulator.interop.importing.cluster_inference import (
     ClusterSize,
     add_default_network,
     guess_device,
-    split_printed_gpus,
+    split_gpus,
 )
 from rehearsal.simulator.interop.importing.deepspeed import (
     configured_batch_sizes,
@@ -142,7 +142,7 @@ def read_finetuning(files: JobFiles, launch: LaunchCommand | None, builder: Plan
     if launch:
         stated_size = _read_device_map(settings, defaults, launch, stated_size, builder)
     stated_size = _read_printed_size(files.printed, settings, stated_size, builder)
-    _infer_cluster(settings, stated_size, defaults, builder)
+    _infer_cluster(settings, files.printed, stated_size, defaults, builder)
     if is_hybrid and builder.get_int("cluster.nodes") > 1:
         builder.set("parallelism.shard", builder.get_int("cluster.devices_per_node"))
     _read_batch(settings, defaults, files, builder)
@@ -232,10 +232,12 @@ def _read_printed_size(
         )
         builder.warn(f"{num_local_gpus} GPUs without a launcher", reason)
         num_gpus = num_gpus or num_local_gpus
+        if not any(stated_size):  # one process drives them all
+            stated_size = ClusterSize(1, num_local_gpus)
     if not num_gpus and not any(stated_size) and printed.num_node_gpus:
         remark = "the node has that many; the job may use fewer"
         builder.guess("cluster.devices_per_node", printed.num_node_gpus, remark)
-    return split_printed_gpus(num_gpus, stated_size, printed, builder) if num_gpus else stated_size
+    return split_gpus(num_gpus, stated_size, printed, builder) if num_gpus else stated_size
 
 
 def _check_printed_job(files: JobFiles, builder: PlanBuilder) -> None:
@@ -351,6 +353,7 @@ def _read_reentrant(settings: TrackedSettings, builder: PlanBuilder) -> None:
 
 def _infer_cluster(
     settings: TrackedSettings,
+    printed: PrintedJob,
     stated_size: ClusterSize,
     defaults: FinetuningDefaults,
     builder: PlanBuilder,
@@ -368,16 +371,16 @@ def _infer_cluster(
     # its device mesh, its Ray workers, or the ratio of its global and per-rank batch sizes.
     if dp_shard_size and not stated_size.gpus_per_node:
         num_gpus = dp_shard_size * (dp_replicate_size or 1) * gpus_per_replica
-        stated_size = ClusterSize.from_gpu_count(num_gpus)
+        stated_size = split_gpus(num_gpus, stated_size, printed, builder)
     if (num_workers := settings.get_int("ray_num_workers")) and not stated_size.gpus_per_node:
-        stated_size = ClusterSize.from_gpu_count(num_workers)
+        stated_size = split_gpus(num_workers, stated_size, printed, builder)
     global_batch_size = settings.get_int(*GLOBAL_BATCH_OPTIONS)
     micro_batch_size = settings.get_int(*MICRO_BATCH_OPTIONS) or 0
     samples_per_rank = micro_batch_size * (settings.get_int(ACCUMULATION_OPTION) or 0)
     if global_batch_size and samples_per_rank and not stated_size.gpus_per_node:
         dp_size, remainder = divmod(global_batch_size, samples_per_rank)
         if not remainder:
-            stated_size = ClusterSize.from_gpu_count(dp_size * gpus_per_replica)
+            stated_size = split_gpus(dp_size * gpus_per_replica, stated_size, printed, builder)
     guess_device(builder)
     builder.set("cluster.nodes", stated_size.num_nodes or None)
     if not builder.is_guess("cluster.devices_per_node"):

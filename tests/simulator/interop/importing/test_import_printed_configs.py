@@ -252,7 +252,7 @@ def test_counted_tokens_give_the_mean_sample_length(tmp_path):
         (trainer_log(), "the job printed no sharding"),
         (trainer_log(bf16=False, use_bfloat16=False, dtype="float32"), "neither bf16 nor fp16"),
         (trainer_log(max_length=None), "no maximum length"),
-        (trainer_log(total_batch=256), "has 32 GPUs, and does not say how many a node has"),
+        (trainer_log(total_batch=256), "has 32 GPUs, and does not say on how many nodes"),
         (trainer_log(total_batch=64) + trainer_log(), "the last one, from line"),
         (trainer_log("trainable params: 1,234,567"), "the job trains 1,234,567 of"),
     ],
