@@ -36,7 +36,7 @@ from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.results.phased_step import PHASE_PARAMETERS
 from rehearsal.simulator.prediction.rollout.generators import get_rollout
 from rehearsal.simulator.process.compressed_files import read_decompressed
-from rehearsal.topologies.long_numbers import find_long_number
+from rehearsal.topologies.long_numbers import iter_long_numbers
 from rehearsal.topologies.units import UnitError, parse_quantity
 
 MeasurementSource = float | str | os.PathLike[str]
@@ -146,7 +146,9 @@ def _read_file(path: Path, plan: ResolvedPlan, num_steps: int | None) -> RunMeas
 
 
 def _long_number_error(text: str) -> UnusableMeasurementError:
-    number = find_long_number(text)
+    # CPU masks and hashes are not read, and are shorter than a number that overflows.
+    decimals = (number for number in iter_long_numbers(text) if number.digits.isdecimal())
+    number = max(decimals, key=lambda number: len(number.digits), default=None)
     problem = number.format() if number else "has a number that is out of range"
     return UnusableMeasurementError(problem, "correct or remove it")
 

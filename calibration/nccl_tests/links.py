@@ -23,7 +23,11 @@ import numpy as np
 
 from rehearsal.calibration.nccl_tests.cluster_inference import describe_cluster, infer_cluster
 from rehearsal.calibration.nccl_tests.collective_sample import CollectiveSample
-from rehearsal.calibration.nccl_tests.log_parser import NcclTestRun, parse_nccl_log
+from rehearsal.calibration.nccl_tests.log_parser import (
+    NcclTestRun,
+    find_long_result,
+    parse_nccl_log,
+)
 from rehearsal.calibration.nccl_tests.measured_network import (
     MAX_LINE_RATE_FRACTION,
     record_networks,
@@ -45,7 +49,6 @@ from rehearsal.simulator.planning.text.file_reader import file_error, read_text
 from rehearsal.simulator.planning.text.toml_writer import to_toml
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.process.atomic_write import write_text
-from rehearsal.topologies.long_numbers import find_long_number
 from rehearsal.topologies.profile import LinkFit, Profile, split_fit_name
 from rehearsal.topologies.profile_file import load_profile, parse_profile
 from rehearsal.topologies.profile_schema import (
@@ -202,7 +205,7 @@ def _merge_repeats(samples: Sequence[CollectiveSample]) -> list[CollectiveSample
 
 def _read_runs(path: Path) -> list[NcclTestRun]:
     text = read_text(path)
-    if number := find_long_number(text):
+    if number := find_long_result(text):
         issue = PlanIssue("file", number.problem, "", number.line, number.column)
         raise PlanError([issue], str(path))
     if runs := list(parse_nccl_log(text)):

@@ -12,9 +12,11 @@ import statistics
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from itertools import groupby
 
 from rehearsal.simulator.cost_models.collectives.algorithm import CollectivePattern
 from rehearsal.simulator.prediction.collective_benchmark.result import bus_factor
+from rehearsal.topologies.long_numbers import LongNumber, iter_long_numbers
 from rehearsal.topologies.units import Bytes, Ratio, Seconds, parse_quantity
 
 _DTYPES = r"u?int(?:8|32|64)|half|float|double|bfloat16|fp8_\w+|f8\w+|float8\w*"
@@ -22,6 +24,9 @@ _RESULT_LINE = re.compile(
     rf"(?<![\d.])(\d{{1,15}})\s+(\d{{1,15}})\s+(?:{_DTYPES})\s+"
     r"(?:(sum|prod|min|max|avg|mulsum|none|all)\s+)?"
     r"((?:-?[\d.]{1,15}(?:e\+\d\d)?\s+){3,4})"
+)
+_RESULT_COLUMNS = re.compile(  # of any length, unlike those of a valid result
+    rf"(?<![\d.])\d++\s++\d++\s++(?:{_DTYPES})\s+(?:[a-z]+\s+)?(?:-?[\d.]+(?:e\+\d\d)?\s*){{1,4}}+"
 )
 _MERGED_COLUMNS = re.compile(r"(?<=\s-1)(?=\d{6})")  # a long time value touches the root column
 _RANK_LINE = re.compile(
@@ -95,6 +100,23 @@ class NcclTestRun:
     groups_per_node: int = 1
     line: int = 1
     problem: str = ""
+
+
+def find_long_result(text: str) -> LongNumber | None:
+    """Return the first number of a result or the rank list that is too long to compute with.
+
+    Other output, such as Slurm's CPU masks, may have numbers of any length.
+    """
+    lines = text.split("\n")
+    for line_number, numbers in groupby(iter_long_numbers(text), lambda number: number.line):
+        line = lines[line_number - 1]
+        spans = [match.span() for match in _RESULT_COLUMNS.finditer(line)]
+        if rank := _RANK_LINE.search(line):
+            spans += [rank.span("rank"), rank.span("device")]
+        for number in numbers:
+            if any(start < number.column <= end for start, end in spans):
+                return number
+    return None
 
 
 def parse_nccl_log(text: str) -> Iterator[NcclTestRun]:

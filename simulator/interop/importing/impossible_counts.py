@@ -1,8 +1,9 @@
-"""Reject a job whose files set a node, GPU or batch count below 1."""
+"""Reject a job whose files set a node, GPU or batch count below 1, or a huge number."""
 
 from __future__ import annotations
 
 import re
+from itertools import pairwise
 
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.interop.importing.job_files import InputFile, JobFiles
@@ -11,6 +12,7 @@ from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
 from rehearsal.simulator.interop.importing.tracked_settings import flatten_config
 from rehearsal.simulator.interop.importing.value_parsing import parse_int
 from rehearsal.simulator.key_names import usual_key
+from rehearsal.topologies.long_numbers import find_long_number, iter_long_numbers
 
 _COUNTS_BY_PLAN_KEY = {
     "cluster.nodes": ("nnodes", "num_nodes", "num_machines", "nodes"),
@@ -28,6 +30,9 @@ _COUNTS_BY_PLAN_KEY = {
     ),
 }
 _AUTOMATIC_AT_MINUS_ONE = {"num_nodes", "num_gpus", "global_batch_size"}
+_IDENTIFIER_OPTION = re.compile(
+    r"(?i)(?:id|name|tag|hash|sha|commit|revision|seed|key|masks?|bind|taskset|dir|path)$"
+)
 _SBATCH_NODES = re.compile(r"^#SBATCH[ \t]+(?:--nodes[= ]+|-N ?)(-?\d+)\b", re.MULTILINE)
 
 
@@ -35,8 +40,10 @@ def check_counts(files: JobFiles, launch: LaunchCommand | None, builder: PlanBui
     """Check the node, GPU and batch counts of a job, unless the user has replaced them.
 
     Raises:
-        PlanError: A count is below 1.
+        PlanError: A count is below 1, or an option of the training command is too long a number.
     """
+    if launch and (script := files.get("script")):
+        _check_option_numbers(launch, script)
     for input_file in files:
         values = {} if input_file.printed else dict(flatten_config(input_file.content))
         for key, names in _COUNTS_BY_PLAN_KEY.items():
@@ -53,6 +60,21 @@ def check_counts(files: JobFiles, launch: LaunchCommand | None, builder: PlanBui
                     hint = f"correct it, or add --set {usual_key(key)}=…"
                     issue = PlanIssue(name, problem, hint, _find_line(name, input_file.text), 1)
                     raise PlanError([issue], str(input_file.path))
+
+
+def _check_option_numbers(launch: LaunchCommand, script: InputFile) -> None:
+    """Reject a number that is too long as the value of an option, unless it is an identifier."""
+    words = [*launch.slurm.options.split(), *launch.words]
+    parts = [part for word in words for part in word.split("=")]
+    for name, value in pairwise(parts):
+        if not value.isdecimal() or _IDENTIFIER_OPTION.search(name):
+            continue
+        if number := find_long_number(value):
+            # The script lacks it if it comes from an argument or a sourced file.
+            copies = (copy for copy in iter_long_numbers(script.text) if copy.digits == value)
+            number = next(copies, number)
+            issue = PlanIssue("file", number.problem, "", number.line, number.column)
+            raise PlanError([issue], str(script.path))
 
 
 def _get_stated_count(name: str, script: InputFile, launch: LaunchCommand) -> str | None:

@@ -64,7 +64,7 @@ _PRINT_HINT = (
     "log the TrainingArguments, or pass --log_level info to Trainer or --job.print_config to"
     " torchtitan; or import the launch script"
 )
-_LOG_SUFFIXES = (".log", ".out", ".err")
+_LOG_SUFFIXES = (".log", ".out", ".err", ".jsonl")
 _SOURCE_SUFFIXES = (".py", ".sh", ".sbatch", ".slurm", ".ipynb")
 _PICKLE_SUFFIXES = (".bin", ".pt", ".pth", ".pkl")
 _PYTHON_PATTERN = re.compile(
@@ -313,13 +313,11 @@ def load_input_file(path: Path, kind: FileKind | None = None) -> InputFile:
 
 def parse_input_file(text: str, path: Path, kind: FileKind | None = None) -> InputFile:
     """Parse the text of a file and detect its format, unless `kind` gives it."""
-    if number := find_long_number(text, has_comments=True):
-        issue = PlanIssue("file", number.problem, "", number.line, number.column)
-        raise PlanError([issue], str(path))
     lines = (line.strip() for line in text.splitlines())
     first_line = next((line for line in lines if line and line[0] != "#"), "")
     is_json = text.lstrip()[:1] == "{" and path.suffix not in {".yaml", ".yml", *_SOURCE_SUFFIXES}
     if is_json or path.suffix in {".yaml", ".yml"} or _YAML_PATTERN.match(first_line):
+        _check_config_numbers(text, path)
         content = _parse_json(text, path) if is_json else read_yaml(text, str(path))
         if not isinstance(content, dict):
             raise file_error(path, "has no keys and values", SUPPORTED_FORMATS_HINT)
@@ -338,9 +336,12 @@ def parse_input_file(text: str, path: Path, kind: FileKind | None = None) -> Inp
             " with `MODULE=… CONFIG=… ./run_train.sh`"
         )
         raise file_error(path, "is a Python file, and the importer never executes code", hint)
+    if path.suffix == ".toml":
+        _check_config_numbers(text, path)
     toml_content = _parse_toml_tables(text, path)
     if toml_content is None:
         return InputFile("script", path, text, {})
+    _check_config_numbers(text, path)
     if {"model", "batch", "cluster"} <= toml_content.keys():
         hint = f"run `simulate {path}` to predict it"
         raise file_error(path, "is already a Rehearsal plan", hint)
@@ -348,6 +349,13 @@ def parse_input_file(text: str, path: Path, kind: FileKind | None = None) -> Inp
         refuse_rl_settings(dict(flatten_config(toml_content)), path)
         raise file_error(path, "is TOML, but not a torchtitan config", SUPPORTED_FORMATS_HINT)
     return InputFile("torchtitan", path, text, toml_content)
+
+
+def _check_config_numbers(text: str, path: Path) -> None:
+    """Reject a config with a number that is too long. Those of a script stay text until used."""
+    if number := find_long_number(text, has_comments=True):
+        issue = PlanIssue("file", number.problem, "", number.line, number.column)
+        raise PlanError([issue], str(path))
 
 
 def _load_wandb_config(content: Mapping[str, Any], text: str, path: Path) -> InputFile:

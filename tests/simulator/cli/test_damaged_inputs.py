@@ -44,7 +44,10 @@ load_graph = as_key(
 )
 MEGATRON_LINE = " iteration {}/ 9 | elapsed time per iteration (ms): {} |\n"
 READERS = {
-    "job.sh": (import_plan, "true\nTP=${1:-@}\n"),
+    "job.sh": (
+        import_plan,
+        "true\nN=${1:-@}\npython pretrain_gpt.py --num-layers $N\n",
+    ),
     "job.yml": (import_plan, "base_model: gpt2\nsequence_len: @\n"),
     "ds.json": (import_plan, '{\n"train_batch_size": @}'),
     "titan.toml": (import_plan, "[training]\nseq_len = @\n"),
