@@ -5,27 +5,38 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from itertools import compress, pairwise
+from itertools import compress
 from statistics import median
 from typing import Any, NamedTuple
 
+from rehearsal.calibration.from_run.clock_measurement import (
+    MORE_STEPS_HINT,
+    measure_bar,
+    measure_clock,
+)
 from rehearsal.calibration.from_run.measurement import (
     RunMeasurement,
     UnusableMeasurementError,
     find_contradictions,
 )
 from rehearsal.simulator.errors import PlanIssue
-from rehearsal.simulator.interop.logs import megatron, torchtitan, trainer
+from rehearsal.simulator.interop.logs import deepspeed, megatron, nemo, torchtitan, trainer
 from rehearsal.simulator.interop.logs.progress_bars import ProgressBar
-from rehearsal.simulator.interop.logs.step_records import LoggedSetting, LogInterval
+from rehearsal.simulator.interop.logs.step_records import LoggedSetting, LogInterval, StepSize
 from rehearsal.simulator.interop.logs.timed_jobs import TimedJob, read_timed_jobs, times_agree
 from rehearsal.simulator.planning.post_training.objectives import sequences_per_sample
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.topologies.units import Ratio, format_quantity
 
 _MAX_LISTED_JOBS = 4
+_MAX_LISTED_BARS = 3
+_FORMATS_HINT = (
+    "allowed: a log of Megatron-LM (elapsed time per iteration), NeMo (train_step_timing),"
+    " torchtitan (tps), DeepSpeed (CurrSamplesPerSec), Lightning or the Hugging Face Trainer"
+    " (progress bar, train_runtime), a trainer_state.json, LLaMA-Factory's trainer_log.jsonl, a"
+    " profiler trace, or the JSON of `simulate run`"
+)
 _WARMUP_FACTOR: Ratio = 1.1  # early steps this much slower than later ones are warm-up
-_STALL_FACTOR: Ratio = 1.5  # steps this much slower than typical include other work
 
 
 class _Candidate(NamedTuple):
@@ -51,12 +62,14 @@ def measure_log(text: str, plan: ResolvedPlan) -> RunMeasurement:
     """
     tokens_per_step = plan.batch.global_ * plan.built_model.tokens_per_sample
     tokens_per_step *= sequences_per_sample(plan.training)
-    jobs = read_timed_jobs(text, tokens_per_step / plan.world_size)
+    size = StepSize(plan.batch.global_, tokens_per_step / plan.world_size, plan.num_microbatches)
+    jobs = read_timed_jobs(text, size)
     try:
         return _select_run(_measure_runs(jobs, plan), plan)
     except UnusableMeasurementError as error:
-        jobs = [job for job in jobs if job.library == megatron.NAME]
-        times = [interval.step_time for job in jobs for interval in job.intervals.values()]
+        jobs = [job for job in jobs if megatron.NAME in job.intervals]
+        intervals = [each for job in jobs for each in job.intervals[megatron.NAME].values()]
+        times = [interval.step_time for interval in intervals]
         if not times:
             raise
         times = times[1:] or times  # the first includes start-up and compilation
@@ -71,21 +84,17 @@ def measure_log(text: str, plan: ResolvedPlan) -> RunMeasurement:
 def _measure_runs(jobs: Sequence[TimedJob], plan: ResolvedPlan) -> list[tuple[int, RunMeasurement]]:
     """Return each run that has a step time, with the line at which it starts."""
     candidates = [(job, run) for job in jobs for run in _list_candidates(job, plan)]
+    if not candidates:
+        candidates = [
+            (job, _from_bar(bar, job, plan))
+            for job in jobs
+            for bar in job.bars.find_named_training_bars()
+        ]
     certain = [(job, run) for job, run in candidates if run.is_training]
     # Bars before the announcement of a training loop are set-up work, even if no step follows.
     if certain or any(job.has_started for job in jobs):
         candidates = certain
-    error = UnusableMeasurementError(
-        "has no step times",
-        "allowed: a log of Megatron-LM (elapsed time per iteration), torchtitan"
-        " (tps) or the Hugging Face Trainer (tqdm bar, train_runtime), a"
-        " trainer_state.json, a profiler trace, or the JSON of `simulate run`",
-    )
-    if any(job.bars.bars for job in jobs):
-        error = UnusableMeasurementError(
-            "has no step times: none of its progress bars shows two steps of a training loop",
-            "log more steps, or give the step time itself, such as '4.1 s'",
-        )
+    error = _explain_missing_steps(jobs)
     runs = []
     for job, run in candidates:
         try:
@@ -97,21 +106,60 @@ def _measure_runs(jobs: Sequence[TimedJob], plan: ResolvedPlan) -> list[tuple[in
     return runs
 
 
+def _explain_missing_steps(jobs: Sequence[TimedJob]) -> UnusableMeasurementError:
+    """Return the error for a log in which nothing may be the measured run."""
+    if any(not bar.names_other_work for job in jobs for bar in job.bars.bars):
+        problem = "has no step times: none of its progress bars shows two steps of a training loop"
+        return UnusableMeasurementError(problem, MORE_STEPS_HINT)
+    named_bars = [bar for job in jobs for bar in job.bars.list_named_bars()]
+    if len(named_bars) == 1 and not named_bars[0].is_measurable:
+        problem = f"has no step times: its progress bar {named_bars[0].name!r} shows only one step"
+        return UnusableMeasurementError(problem, MORE_STEPS_HINT)
+    names = dict.fromkeys(name for job in jobs for name in job.bars.list_rejected_names())
+    if not names:
+        return UnusableMeasurementError("has no step times", _FORMATS_HINT)
+    listed = ", ".join(map(repr, list(names)[-_MAX_LISTED_BARS:]))
+    return UnusableMeasurementError(
+        f"has no step times: no progress bar has the name of a training loop (found: {listed})",
+        f"if one counts training steps, name it 'Training'; {_FORMATS_HINT}",
+    )
+
+
 def _list_candidates(job: TimedJob, plan: ResolvedPlan) -> list[_Candidate]:
     """Return each run whose step time a job has logged, from its most exact source."""
-    if job.intervals:
-        return [_Candidate(job.line_number, partial(_measure_from_intervals, job, plan))]
+
+    def from_intervals(library: str) -> list[_Candidate]:
+        return [_Candidate(job.line_number, partial(_measure_from_intervals, job, library, plan))]
+
+    for library in (megatron.NAME, torchtitan.NAME, nemo.NAME):
+        if library in job.intervals:
+            return from_intervals(library)
     history = [entry for _, entry in job.runtimes]
     train_runtimes = [entry["train_runtime"] for entry in history if "train_runtime" in entry]
     eval_runtimes = [entry["eval_runtime"] for entry in history if "eval_runtime" in entry]
-    return [
-        _Candidate(bar.line_number, partial(_measure_bar, bar), bar.is_training or job.has_started)
-        for bar in job.bars.find_training_bars(train_runtimes, eval_runtimes)
-    ] or [
+    bars = job.bars.find_training_bars(train_runtimes, eval_runtimes)
+    # The Trainer's bar has no name and counts whole steps. DeepSpeed's timer omits the data loader,
+    # and under Accelerate all micro-batches but the last.
+    has_trainer_bar = any(not bar.name and (bar.is_training or job.has_started) for bar in bars)
+    if len(job.intervals.get(deepspeed.NAME, ())) > 1 and not has_trainer_bar:
+        return from_intervals(deepspeed.NAME)
+    if bars:
+        return [_from_bar(bar, job, plan) for bar in bars]
+    if any(not reading.ends_pause for reading in job.clock):
+        return [_Candidate(job.line_number, partial(measure_clock, job.clock))]
+    summaries = [
         _Candidate(line_number, partial(_measure_from_summary, history[:count]))
         for count, (line_number, entry) in enumerate(job.runtimes, start=1)
         if entry.keys() >= {"train_runtime", "train_steps_per_second"}
     ]
+    if not summaries and deepspeed.NAME in job.intervals:
+        return from_intervals(deepspeed.NAME)
+    return summaries
+
+
+def _from_bar(bar: ProgressBar, job: TimedJob, plan: ResolvedPlan) -> _Candidate:
+    is_training = bar.is_training or job.has_started
+    return _Candidate(bar.line_number, partial(measure_bar, bar, plan), is_training)
 
 
 def _add_job_details(run: RunMeasurement, job: TimedJob, plan: ResolvedPlan) -> RunMeasurement:
@@ -120,7 +168,7 @@ def _add_job_details(run: RunMeasurement, job: TimedJob, plan: ResolvedPlan) -> 
     if job.uses_tcp_sockets and plan.cluster.nodes > 1:
         notes += ("NCCL reports that it uses TCP sockets between nodes, not RDMA",)
     # torchtitan logs one pipeline stage, which may not have the peak memory.
-    is_partial = job.library == torchtitan.NAME and plan.parallelism.pipeline > 1
+    is_partial = torchtitan.NAME in job.intervals and plan.parallelism.pipeline > 1
     return replace(
         run,
         reserved_bytes=None if is_partial else job.peak_reserved_bytes or None,
@@ -177,20 +225,29 @@ def measure_trainer_state(state: Mapping[str, Any]) -> RunMeasurement:
     )
 
 
-def _measure_from_intervals(job: TimedJob, plan: ResolvedPlan) -> RunMeasurement:
+def _measure_from_intervals(job: TimedJob, library: str, plan: ResolvedPlan) -> RunMeasurement:
     """Measure the step time from the log intervals with the plan's global batch size.
 
     If none has it, use the last logged batch size.
     """
-    intervals = list(job.intervals.values())
-    if job.library == megatron.NAME and len(intervals) > 1:
+    intervals = list(job.intervals[library].values())
+    if library == megatron.NAME and len(intervals) > 1:
         intervals[1] = megatron.subtract_first_step(intervals[0], intervals[1])
     sizes = [interval.global_batch and interval.global_batch.value for interval in intervals]
     batch_size = plan.batch.global_ if plan.batch.global_ in sizes else sizes[-1]
     selected = list(compress(intervals, (size == batch_size for size in sizes)))
     batch = selected[-1].global_batch
-    measurement = _measure_steady_state(selected, len(intervals), job.library)
-    return replace(measurement, settings={"batch.global": batch} if batch else {})
+    measurement = _measure_steady_state(selected, len(intervals), library)
+    notes = measurement.notes
+    num_timed = intervals[-1].num_microbatches
+    # The pipeline engine counts all micro-batches of a step as one.
+    if num_timed not in {0, plan.num_microbatches} and plan.parallelism.pipeline == 1:
+        note = (
+            f"{library}'s timer counted {num_timed} micro-batches to a step, but the plan has"
+            f" {plan.num_microbatches}; if the plan is right, give the step time itself"
+        )
+        notes += (note,)
+    return replace(measurement, settings={"batch.global": batch} if batch else {}, notes=notes)
 
 
 def _measure_steady_state(
@@ -201,8 +258,7 @@ def _measure_steady_state(
     after_first = intervals[1:]
     if not after_first:
         raise UnusableMeasurementError(
-            "has only one logged step, which includes the warm-up",
-            "log more steps, or give the step time itself, such as '4.1 s'",
+            "has only one logged step, which includes the warm-up", MORE_STEPS_HINT
         )
     uninterrupted_times = [interval.step_time for interval in after_first if not interval.has_pause]
     times = uninterrupted_times or [interval.step_time for interval in after_first]
@@ -240,36 +296,4 @@ def _measure_from_summary(log_history: Sequence[Mapping[str, Any]]) -> RunMeasur
         step_time=(runtime - eval_time) / num_steps,
         origin=f"Hugging Face Trainer summary, mean of {num_steps:.0f} steps",
         notes=(note,),
-    )
-
-
-def _measure_bar(bar: ProgressBar) -> RunMeasurement:
-    """Estimate the step time from tqdm's displayed rate, clamped by its elapsed time.
-
-    The rate is a moving average, so it is biased by the warm-up and by evaluations. The clock is
-    unbiased, but shows only whole seconds.
-    """
-    updates = [bar.updates[step] for step in sorted(bar.updates)]
-    spans = [(b.step - a.step, b.elapsed - a.elapsed) for a, b in pairwise(updates)]
-    displayed_time = median(update.step_time for update in updates[len(updates) // 2 :])
-    typical_time = min(
-        displayed_time, median((elapsed + 1) / num_steps for num_steps, elapsed in spans)
-    )
-    is_clean = [
-        elapsed <= _STALL_FACTOR * typical_time * num_steps + 1 for num_steps, elapsed in spans
-    ]
-    clean_spans = [span for span, keep in zip(spans, is_clean, strict=True) if keep]
-    num_steps = sum(span[0] for span in clean_spans)
-    elapsed = sum(span[1] for span in clean_spans)
-    # Rounding errors cancel within a segment of clean steps, leaving at most 1 s.
-    num_segments = sum(b and not a for a, b in pairwise([False, *is_clean]))
-    if not num_steps:
-        raise UnusableMeasurementError("has a progress bar without steady steps", "log more steps")
-    max_clock_error = num_segments**0.5
-    return RunMeasurement(
-        step_time=min(
-            max(displayed_time, (elapsed - max_clock_error) / num_steps),
-            (elapsed + max_clock_error) / num_steps,
-        ),
-        origin=f"tqdm bar, {num_steps} of {updates[-1].step} steps",
     )

@@ -49,7 +49,8 @@ from rehearsal.simulator.cli.options import (
     metavar="PLAN MEASUREMENT",
     help="Fit the software and site parameters to a run that you measured. MEASUREMENT"
     " is a step time ('4.1 s'; with peak memory, '4.1 s, 62 GiB'), a log of"
-    " Megatron-LM, torchtitan, verl or the Hugging Face Trainer, a profiler trace, a folder"
+    " Megatron-LM, NeMo, torchtitan, DeepSpeed, Lightning, verl or the Hugging Face Trainer,"
+    " LLaMA-Factory's trainer_log.jsonl, a profiler trace, a folder"
     " with the traces of all ranks, or the JSON of `simulate run` or of"
     " `simulate export PLAN --one-rank`. Repeatable.",
 )

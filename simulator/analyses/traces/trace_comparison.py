@@ -229,7 +229,7 @@ class TraceComparison(Reported):
 
 def is_log_path(path: str) -> bool:
     """Return whether a path has the extension of a training log."""
-    return path.removesuffix(".gz").endswith((".log", ".out", ".txt"))
+    return path.removesuffix(".gz").endswith((".log", ".out", ".err", ".txt", ".jsonl"))
 
 
 def _pair_times(measured: Seconds | None, predicted: Seconds | None) -> dict[str, Any]:

@@ -1,6 +1,7 @@
 """One reader for each format of training log, shared by import, compare and calibrate.
 
 Start with `reader.py` for the configuration that a job printed, and with `timed_jobs.py` for its
-step times. `lines.py` strips the prefixes of launchers and loggers. `megatron.py`, `torchtitan.py`,
-`trainer.py`, `verl.py` and `progress_bars.py` each parse one format.
+step times. `lines.py` strips the prefixes of launchers and loggers. `progress_bars.py` finds the
+training loop's bar among the lines that `bar_lines.py` parses. Most other files have the name of
+the tool whose format they parse.
 """

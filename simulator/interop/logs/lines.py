@@ -15,10 +15,12 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from rehearsal.simulator.process.compressed_files import read_decompressed
+from rehearsal.topologies.units import Seconds
 
 _MAX_LOG_BYTES = 8_000_000  # the configuration comes before the first step
 _MAX_VALUE_LENGTH = 20_000
 _MAX_DUMP_LINES = 20_000
+_SECONDS_PER_DAY = 86_400
 # Syslog and CloudWatch write control characters as #015 and #033, and `cat -v` as ^M and ^[.
 _CARRIAGE_RETURN = re.compile(r"\r|#015|\^M")
 _ANSI_ESCAPE = re.compile(r"(?:\x1b|#033|\^\[)\[[0-9;?]*[A-Za-z]")
@@ -37,6 +39,7 @@ _ENUM = re.compile(r"<\w+\.\w+: ('[^']*'|\d+)>")
 _FIELD = re.compile(r"(\w+)=(.*?),?$", re.DOTALL)
 _REPR_TOKEN = re.compile(r"""'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*"|[][(){},]""")
 NUMBER = r"\d+(?:\.\d+)?(?:[eE][+-]?\d+)?"
+CLOCK = r"(?:\d+ days?, )?\d+(?::\d\d)+"  # as tqdm and Python's timedelta print a duration
 
 
 class LogLine(NamedTuple):
@@ -153,6 +156,20 @@ def parse_value(text: str) -> Any:
     if isinstance(value, set | tuple):
         return sorted(value, key=str)
     return value
+
+
+def parse_clock(text: str) -> Seconds:
+    """Return the time that a `CLOCK` shows.
+
+    >>> parse_clock("01:30"), parse_clock("1 day, 0:00:14")
+    (90, 86414)
+    """
+    days, _, time = text.rpartition(", ")
+    fields = reversed(time.split(":"))
+    seconds: int = sum(int(digits) * 60**power for power, digits in enumerate(fields))
+    if days:
+        seconds += int(days.split()[0]) * _SECONDS_PER_DAY
+    return seconds
 
 
 def search_lines(lines: Sequence[LogLine], pattern: str | re.Pattern[str]) -> re.Match[str] | None:

@@ -11,10 +11,22 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from math import inf
 
-from rehearsal.simulator.interop.logs import megatron, torchtitan, trainer
-from rehearsal.simulator.interop.logs.lines import LogLine, iter_lines
+from rehearsal.simulator.interop.logs import (
+    deepspeed,
+    llama_factory,
+    megatron,
+    nemo,
+    torchtitan,
+    trainer,
+)
+from rehearsal.simulator.interop.logs.lines import LogLine, compile_count, iter_lines, parse_counts
 from rehearsal.simulator.interop.logs.progress_bars import ProgressBars
-from rehearsal.simulator.interop.logs.step_records import LoggedSetting, LogInterval
+from rehearsal.simulator.interop.logs.step_records import (
+    ClockReading,
+    LoggedSetting,
+    LogInterval,
+    StepSize,
+)
 from rehearsal.topologies.units import Bytes, Ratio, Seconds
 
 _EVALUATION_OR_CHECKPOINT = re.compile(
@@ -23,6 +35,8 @@ _EVALUATION_OR_CHECKPOINT = re.compile(
     re.IGNORECASE,
 )
 _NCCL_SOCKETS = re.compile(r"Using network Socket|via NET/Socket")
+_LIGHTNING_SETTINGS = {"cluster": compile_count("processes registered. Starting with")}
+_STEP_TIMERS = (nemo.NAME, deepspeed.NAME)  # they time a step alone, without the pause before it
 _SAME_TIME_RATIO: Ratio = 1.05  # between two ranks, or two runs of one job
 _MAX_LINE_LENGTH = 2000  # bounds the time that the regular expressions can take
 
@@ -33,8 +47,9 @@ class TimedJob:
 
     Fields:
         line_number: Where its part of the log starts.
-        library: The library that logged `intervals`.
-        intervals: By their last step.
+        intervals: By the library that logged them, and then by their last step.
+        last_steps: By library and rank.
+        clock: The rows of LLaMA-Factory.
         runtimes: Trainer's metrics that time the training or an evaluation, each with its line.
         settings: By plan key.
         has_started: Whether Trainer has announced the training loop.
@@ -42,9 +57,9 @@ class TimedJob:
     """
 
     line_number: int = 1
-    library: str = ""
-    intervals: dict[int, LogInterval] = field(default_factory=dict)
-    last_step_by_rank: dict[str, int] = field(default_factory=dict)
+    intervals: dict[str, dict[int, LogInterval]] = field(default_factory=dict)
+    last_steps: dict[tuple[str, str], int] = field(default_factory=dict)
+    clock: list[ClockReading] = field(default_factory=list)
     bars: ProgressBars = field(default_factory=ProgressBars)
     runtimes: list[tuple[int, dict[str, float]]] = field(default_factory=list)
     settings: dict[str, LoggedSetting] = field(default_factory=dict)
@@ -54,16 +69,13 @@ class TimedJob:
     uses_tcp_sockets: bool = False
 
 
-def read_timed_jobs(text: str, tokens_per_gpu: float) -> list[TimedJob]:
-    """Return the jobs in a log of Megatron-LM, torchtitan or a program with a tqdm bar.
-
-    Args:
-        tokens_per_gpu: Per step. It converts torchtitan's throughput to a step time.
+def read_timed_jobs(text: str, size: StepSize) -> list[TimedJob]:
+    """Return the jobs in a log, whose throughputs `size` converts to step times.
 
     Raises:
         OverflowError, UnitError: A step time is out of range.
     """
-    parser = _JobParser(tokens_per_gpu)
+    parser = _JobParser(size)
     for line in iter_lines(text):
         parser.parse_line(LogLine(line.number, line.rank, line.text[:_MAX_LINE_LENGTH]))
     for job in parser.jobs:
@@ -82,7 +94,7 @@ def times_agree(step_times: Sequence[Seconds]) -> bool:
 class _JobParser:
     """Passes each line to the readers of the formats, and assigns what they find to a job."""
 
-    tokens_per_gpu: float
+    size: StepSize
     jobs: list[TimedJob] = field(default_factory=lambda: [TimedJob()])
     # NCCL reports its transport before or after a job's settings, but before its steps.
     has_seen_sockets: bool = False
@@ -90,7 +102,11 @@ class _JobParser:
     def parse_line(self, line: LogLine) -> None:
         if interval := megatron.parse_interval(line):
             self._add_interval(megatron.NAME, interval, line)
-        elif step := torchtitan.parse_step(line.text, self.tokens_per_gpu):
+        elif interval := nemo.parse_interval(line):  # it may log a `tps` too, like torchtitan
+            self._add_interval(nemo.NAME, interval, line)
+        elif reading := llama_factory.parse_reading(line.text):
+            self._add_reading(reading, line.number)
+        elif step := torchtitan.parse_step(line.text, self.size.tokens_per_gpu):
             interval, reserved_bytes = step
             self._add_interval(torchtitan.NAME, interval, line)
             self._add_memory(reserved_bytes)
@@ -98,6 +114,9 @@ class _JobParser:
             self._add_memory(reserved_bytes)
         else:
             self._parse_message(line.text, line.number)
+            # It may follow a bar on the same line.
+            if interval := deepspeed.parse_interval(line.text, self.size):
+                self._add_interval(deepspeed.NAME, interval, line)
 
     def _parse_message(self, text: str, line_number: int) -> None:
         if trainer.TRAINING_START in text:
@@ -107,6 +126,7 @@ class _JobParser:
             trainer.parse_settings(text)
             or megatron.parse_settings(text)
             or torchtitan.parse_settings(text)
+            or parse_counts(text, _LIGHTNING_SETTINGS)
         )
         for key, value in settings.items():
             self._get_starting_job(line_number).settings[key] = LoggedSetting(value, line_number)
@@ -124,9 +144,9 @@ class _JobParser:
     def _get_starting_job(self, line_number: int) -> TimedJob:
         """Return the job that a start-up message belongs to: a new one after any timing."""
         job = self.jobs[-1]
-        if job.intervals or job.bars.bars or job.runtimes:
+        if job.intervals or job.clock or job.bars.bars or job.runtimes:
             self.jobs.append(TimedJob(line_number))
-            if not (job.intervals or job.has_started or job.runtimes):
+            if not (job.intervals or job.clock or job.has_started or job.runtimes):
                 # Its bars may be of set-up work, between two messages of one start-up.
                 self.jobs[-1].settings = dict(job.settings)
                 self.jobs[-1].uses_tcp_sockets = job.uses_tcp_sockets
@@ -137,17 +157,26 @@ class _JobParser:
             return
         job = self.jobs[-1]
         # A step count that goes back is a restart, unless a late rank repeats another's line.
-        earlier = job.intervals.get(interval.step)
+        earlier = job.intervals.get(library, {}).get(interval.step)
         is_repeat = earlier and times_agree([earlier.step_time, interval.step_time])
-        if interval.step < job.last_step_by_rank.get(line.rank, 0) and not is_repeat:
+        if interval.step < job.last_steps.get((library, line.rank), 0) and not is_repeat:
             job = TimedJob(line.number)
             self.jobs.append(job)
-        job.last_step_by_rank[line.rank] = interval.step
-        if interval.step not in job.intervals:
-            job.intervals[interval.step] = interval._replace(has_pause=job.has_pause)
-            job.library = library
+        job.last_steps[library, line.rank] = interval.step
+        intervals = job.intervals.setdefault(library, {})
+        if library in _STEP_TIMERS:
+            intervals.setdefault(interval.step, interval)
+        elif interval.step not in intervals:
+            intervals[interval.step] = interval._replace(has_pause=job.has_pause)
             job.has_pause = False
         self._assign_sockets()
+
+    def _add_reading(self, reading: ClockReading, line_number: int) -> None:
+        # A later run appends to the file, and a resumed one starts its clock again.
+        clock = self.jobs[-1].clock
+        if clock and (reading.step < clock[-1].step or reading.elapsed < clock[-1].elapsed):
+            self.jobs.append(TimedJob(line_number))
+        self.jobs[-1].clock.append(reading)
 
     def _add_memory(self, reserved_bytes: Bytes) -> None:
         job = self.jobs[-1]

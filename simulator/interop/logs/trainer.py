@@ -39,6 +39,8 @@ _MICRO_BATCH = "Instantaneous batch size per device ="
 _GLOBAL_BATCH = r"Total train batch size \(.*\) ="
 _DEEPSPEED_CONFIG = "DeepSpeedEngine configuration|print_user_config"
 _DEEPSPEED_WORLD_SIZE = r"\] +world_size \.{3,}"  # its data-parallel size
+_DEEPSPEED_GLOBAL_BATCH = r"\] +train_batch_size \.{3,}"
+_DEEPSPEED_MICRO_BATCH = r"\] +train_micro_batch_size_per_gpu \.*"
 _LAUNCH = r"\bcmd = |run sh: `"
 
 NAME = "Hugging Face Trainer"
@@ -54,8 +56,8 @@ EVALUATION_START = r"running (?:evaluation|prediction)|\* (?:evaluate|predict) \
 EVALUATION_END = "'eval_runtime'"
 
 _SETTINGS = {
-    "batch.global": compile_count(_GLOBAL_BATCH),
-    "batch.micro": compile_count(_MICRO_BATCH),
+    "batch.global": compile_count(f"{_GLOBAL_BATCH}|{_DEEPSPEED_GLOBAL_BATCH}"),
+    "batch.micro": compile_count(f"{_MICRO_BATCH}|{_DEEPSPEED_MICRO_BATCH}"),
     "parallelism.data": compile_count(_DEEPSPEED_WORLD_SIZE),
 }
 _RUNTIME_METRIC = re.compile(
