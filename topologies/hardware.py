@@ -7,7 +7,7 @@ Constants fitted to measurements are kept separately, in a `Profile`.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from rehearsal.renamed_members import keep_old_names
 from rehearsal.topologies.bus_bandwidths import BusBandwidths
@@ -106,8 +106,8 @@ class Link:
         latency: Time of an empty message, including software.
         efficiency: Fraction of `bandwidth` that large messages reach.
         source: Citation for the numbers.
-        latency_offset: The plan's latency minus the data sheet's. Fitted latencies shift by the
-            same amount.
+        latency_offset: The plan's latency minus the data sheet's. `pricing/link_latency.py` says
+            what it adds to a fit.
         rated_bandwidth: Data-sheet bandwidth if the plan overrides it, else 0. Libraries choose
             algorithms by this value, or by `bandwidth` if that is higher.
         uses_sockets: Whether this is a NIC whose traffic passes through the kernel's TCP stack.
@@ -131,6 +131,7 @@ class Link:
         min_efficiency: Fraction of `bandwidth` that the stated bus bandwidth shows to be reached.
         board_size: GPUs of a mesh in which not all pairs have a cable; else 0.
         has_stated_window: Whether `send_buffer` comes from the plan's `window`.
+        has_stated_latency: Whether `latency` comes from the plan.
     """
 
     name: str
@@ -157,6 +158,19 @@ class Link:
     min_efficiency: Ratio = 0.0
     board_size: int = 0
     has_stated_window: bool = False
+    has_stated_latency: bool = False
+
+    def with_latency(self, latency: Seconds | None) -> Link:
+        """Return the link with the latency that a plan states, if it states one."""
+        if latency is None:
+            return self
+        offset = latency - self.data_sheet_latency
+        return replace(self, latency=latency, latency_offset=offset, has_stated_latency=True)
+
+    @property
+    def data_sheet_latency(self) -> Seconds:
+        """The latency of the link's type, whatever a plan states."""
+        return self.latency - self.latency_offset
 
     @property
     def is_nic(self) -> bool:

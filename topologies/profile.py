@@ -223,6 +223,7 @@ class Profile:
         followed_rates: What the measurements mean for a plan's network; not stored.
         measured_line_rate: The line rate of that plan's NICs, if they have a measured rate [B/s];
             not stored.
+        link_benchmarks: The benchmark behind the fit of that plan's link, by its name; not stored.
         is_throttled: Whether `network_slowdown` stands for NICs below their line rate; not stored.
         takes_layers: False if the constants already describe whole steps.
         is_layered: Whether the hardware, software and site layers have been applied.
@@ -328,6 +329,7 @@ class Profile:
     networks: tuple[MeasuredNetwork, ...] = ()
     followed_rates: tuple[FollowedRate, ...] = ()
     measured_line_rate: float = 0.0
+    link_benchmarks: Mapping[str, MeasuredNetwork] = field(default_factory=dict)
     is_throttled: bool = False
     takes_layers: bool = True
     is_layered: bool = False

@@ -409,10 +409,10 @@ def _estimate_with_protocol(
     # Chunks do not wait for each other's flight, so only the way of one chunk pays for it.
     inter_node_latency = fit.hop
     path_latency = 0.0
-    if group.flight_time and algorithm.name in _CHUNKED_ALGORITHMS and not fit.waits:
-        inter_node_latency = fit.hop - group.flight_time
+    if group.hop_flight_time and algorithm.name in _CHUNKED_ALGORITHMS and not fit.waits:
+        inter_node_latency = fit.hop - group.hop_flight_time
         hop_latency = minimum(hop_latency, inter_node_latency)
-        path_latency = group.flight_time * algorithm.num_steps(group.num_nodes)
+        path_latency = group.hop_flight_time * algorithm.num_steps(group.num_nodes)
     if two_level_model := _find_two_level_model(algorithm, group, options):
         time, steps, latency = _two_level_time(
             two_level_model, size, group, inter_node_latency, bandwidth

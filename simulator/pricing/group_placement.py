@@ -25,7 +25,6 @@ from rehearsal.simulator.planning.hardware.pcie_hosts import PCIE_KINDS
 from rehearsal.simulator.pricing.link_calibration import (
     get_flight_time,
     get_link_fit,
-    get_pacing_latency,
     get_protocol_fits,
     get_ring_step,
     intra_node_link_fraction,
@@ -33,6 +32,7 @@ from rehearsal.simulator.pricing.link_calibration import (
     site_slowdown,
     usable_link_fraction,
 )
+from rehearsal.simulator.pricing.link_latency import LinkLatency, resolve_latency
 from rehearsal.simulator.pricing.nccl.channel_search import NcclTopology
 from rehearsal.simulator.pricing.nccl.topology import (
     build_nccl_topology,
@@ -138,6 +138,26 @@ class NicBandwidths(NamedTuple):
     per_nic: BytesPerSecond
 
 
+class _RingHops(NamedTuple):
+    """The hops of a ring that spans nodes.
+
+    Fields:
+        is_measured_mean: Whether a fit's hop is a benchmark's mean over its whole ring.
+    """
+
+    network_latency: LinkLatency
+    intra_node_latency: Seconds
+    inter_node_fraction: Ratio
+    is_measured_mean: bool
+
+    def mean_latency(self, network: LinkFit) -> Seconds:
+        """Return the mean latency of the hops under one protocol of the network."""
+        fraction = self.inter_node_fraction
+        if self.is_measured_mean:
+            return self.network_latency.average_over_ring(network.hop, fraction)
+        return fraction * network.hop + (1 - fraction) * self.intra_node_latency
+
+
 @record()
 class CommGroup:
     """A process group with the latencies and bandwidth of its default protocol.
@@ -154,7 +174,8 @@ class CommGroup:
         ring_step, bus_bandwidth: What is stated of the site's fabric: the shortest step of a ring,
             and the group's share of a node's bus bandwidth.
         pacing_latency: The shortest ring step that follows from the plan's latency, or 0.
-        flight_time: See `get_flight_time`; 0 within a node.
+        flight_time, hop_flight_time: The part of a send's latency, and of `inter_node_latency`,
+            during which the sender can go on; 0 within a node.
         cable_bandwidth: Limit between two ranks of a group within a mesh, which share one cable.
     """
 
@@ -174,6 +195,7 @@ class CommGroup:
     bus_bandwidth: BytesPerSecond = float("inf")
     pacing_latency: Seconds = 0.0
     flight_time: Seconds = 0.0
+    hop_flight_time: Seconds = 0.0
     cable_bandwidth: BytesPerSecond = float("inf")
 
 
@@ -258,9 +280,13 @@ def build_comm_group(placement: GroupPlacement, cluster: Cluster, profile: Profi
     inter_node_bandwidths = [minimum(fabric_bandwidth, rate) for rate in nic_bandwidths]
     fabric_fit = fabric_fits[0]
     network_fit = network_fits[0]
-    intra_node_latency = maximum(fabric_fit.hop, net_overhead_time(cluster))
-    if network_fit.nics < float("inf"):  # a benchmark's hop is the mean over its whole ring
-        inter_node_fraction = 1.0
+    latency = resolve_latency(cluster.network, profile)
+    ring = _RingHops(
+        latency,
+        maximum(fabric_fit.hop, net_overhead_time(cluster)),
+        inter_node_fraction,
+        is_measured_mean=network_fit.nics < float("inf"),
+    )
 
     # Measured links can have a fit for each protocol, among which the message size selects.
     protocol_params: list[ProtocolParams] = []
@@ -274,8 +300,7 @@ def build_comm_group(placement: GroupPlacement, cluster: Cluster, profile: Profi
         if cluster.network.bandwidth < float("inf") and crosses_nodes:
             num_hosts = min(group_size, cluster.num_nodes)
             for fit, rate in zip(network_fits, inter_node_bandwidths, strict=True):
-                hop_latency = _mean_hop_latency(fit, inter_node_fraction, intra_node_latency)
-                protocol_params.append(ProtocolParams(fit, hop_latency, rate, num_hosts))
+                protocol_params.append(ProtocolParams(fit, ring.mean_latency(fit), rate, num_hosts))
 
     nic_rate = large_message_bandwidth(network_fit, cluster.network)
     nic_rate = minimum(nic_rate, nic_limit(cluster, profile))
@@ -298,9 +323,7 @@ def build_comm_group(placement: GroupPlacement, cluster: Cluster, profile: Profi
     group = CommGroup(
         group_size,
         default_fit.start,
-        _mean_hop_latency(network_fit, inter_node_fraction, intra_node_latency)
-        if crosses_nodes
-        else fabric_fit.hop,
+        ring.mean_latency(network_fit) if crosses_nodes else fabric_fit.hop,
         inter_node_bandwidths[0] if crosses_nodes else usable_fraction * fabric_bandwidth,
         default_fit.transfer,
         num_nodes,
@@ -320,8 +343,9 @@ def build_comm_group(placement: GroupPlacement, cluster: Cluster, profile: Profi
         nics=group_nic_bandwidths,
         ring_step=get_ring_step(cluster.network, profile),
         bus_bandwidth=bus_bandwidth,
-        pacing_latency=get_pacing_latency(cluster.network),
-        flight_time=get_flight_time(cluster.network),
+        pacing_latency=latency.pacing,
+        flight_time=get_flight_time(cluster.network, profile),
+        hop_flight_time=latency.flight_time,
     )
 
 
@@ -373,7 +397,7 @@ def _build_achieved_topology(
     if crosses_nodes and fabric.kind in PCIE_KINDS:
         efficiency = profile.links.get(fabric.name, fabric).efficiency / slowdown
         cluster = replace(cluster, fabric=replace(fabric, bandwidth=efficiency * fabric.bandwidth))
-    topology = build_nccl_topology(cluster, group_size, num_nodes, num_nics, nic_bandwidth)
+    topology = build_nccl_topology(cluster, profile, group_size, num_nodes, num_nics, nic_bandwidth)
     if topology is None or crosses_nodes:
         return topology
     return topology._replace(fabric_slowdown=slowdown)
@@ -427,12 +451,6 @@ def _inter_node_hop_fraction(axis: Axis, dims: ParallelDims, devices_per_node: i
     if axis in _P2P_AXES or (axis == "model" and not dims.is_pp_before_dp):
         return 1.0
     return 1 / group_ranks_per_node(dims.device_layout(axis), devices_per_node)
-
-
-def _mean_hop_latency(
-    network: LinkFit, inter_node_fraction: Ratio, intra_node_latency: Seconds
-) -> Seconds:
-    return inter_node_fraction * network.hop + (1 - inter_node_fraction) * intra_node_latency
 
 
 def _is_single_protocol(fits: Sequence[LinkFit]) -> bool:

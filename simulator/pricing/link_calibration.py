@@ -7,37 +7,42 @@ from dataclasses import replace
 from math import inf
 
 from rehearsal.simulator.cost_models.formulas.scalar_or_array import maximum, minimum
+from rehearsal.simulator.pricing.link_latency import LinkLatency, resolve_latency
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.bus_bandwidths import BusBandwidths
 from rehearsal.topologies.hardware import RDMA_KINDS, Link
 from rehearsal.topologies.layers import default_parameter_values
 from rehearsal.topologies.profile import LinkFit, Profile
-from rehearsal.topologies.units import BytesPerSecond, Count, Ratio, Seconds, parse_quantity
+from rehearsal.topologies.units import BytesPerSecond, Count, Ratio, Seconds
 
 _NVLINK = "nvlink"
 _GPU_LINK_KINDS = frozenset({_NVLINK, "xgmi"})
 
-# Assumed. With 1 to 5 ms, rings on 16 nodes of 8 GPUs wait only for the mean latency of their hops
-# (calibration/published/bagua-relaxed.csv), which is then at least 125 us.
-_MAX_PACING_LATENCY = parse_quantity("100 us", "s")
 _GENERIC_RDMA_FIT = "rdma"  # every profile has this entry, for links without their own fit
 
 
 def get_link_fit(link: Link, profile: Profile) -> LinkFit:
+    """Return a link's latencies and efficiency, with the plan's latency and the site's losses."""
+    return _adapt_fit(_find_fit(link, profile), link, profile)
+
+
+def _find_fit(link: Link, profile: Profile) -> LinkFit:
     """Return a link's calibrated latencies and efficiency, or those of its data sheet.
 
     An uncalibrated NIC borrows the latencies of a calibrated RDMA link, because data sheets omit
     the library's overhead, and has at most the efficiency that collectives reach on all such links.
-    If a plan overrides the link's latency, the calibrated latencies shift by the difference.
     """
     fit = profile.links.get(_fit_name(link, profile))
     if fit is None and link.is_nic:
         fit = _borrow_rdma_fit(link, profile)
-    if fit is None:
-        latency = link.latency
-        fit = LinkFit(efficiency=link.efficiency, start=latency, hop=latency, transfer=latency)
-    else:
-        fit = _apply_latency_override(fit, link)
+    if fit is not None:
+        return fit
+    latency = link.data_sheet_latency
+    return LinkFit(efficiency=link.efficiency, start=latency, hop=latency, transfer=latency)
+
+
+def _adapt_fit(fit: LinkFit, link: Link, profile: Profile) -> LinkFit:
+    fit = resolve_latency(link, profile).apply_to(fit)
     return _apply_site_slowdown(fit, link, profile)
 
 
@@ -47,18 +52,14 @@ def get_ring_step(link: Link, profile: Profile) -> Seconds:
     return link.ring_step or (fit.ring_step if fit else 0.0)
 
 
-def get_flight_time(link: Link) -> Seconds:
-    """Return the part of a link's latency during which the sender can go on.
-
-    The data sheet's latency is mostly the software's time per message. What a plan adds to it is
-    taken to be distance.
-    """
-    return link.latency_offset if link.latency_offset > 0 else 0.0
+def get_flight_time(link: Link, profile: Profile) -> Seconds:
+    """Return the part of a send's latency during which the sender can go on."""
+    return resolve_latency(link, profile).send_flight_time(_find_fit(link, profile).transfer)
 
 
 def get_pacing_latency(link: Link) -> Seconds:
-    """Return the time per ring step that a latency above the data sheet's imposes; else 0."""
-    return min(link.latency, _MAX_PACING_LATENCY) if link.latency_offset > 0 else 0.0
+    """Return `LinkLatency.pacing` for a link that no benchmark has measured."""
+    return LinkLatency(link.data_sheet_latency, link.latency_offset, link.latency_offset).pacing
 
 
 def get_bus_bandwidths(link: Link, profile: Profile) -> BusBandwidths:
@@ -139,7 +140,7 @@ def _borrow_rdma_fit(link: Link, profile: Profile) -> LinkFit | None:
     generic_fit = profile.links.get(_GENERIC_RDMA_FIT)
     if generic_fit and link.num_cables == 1:  # a NIC; Gaudi's intra-node ports keep their own
         efficiency = minimum(efficiency, generic_fit.efficiency)
-    kernel_latency = link.latency - link.latency_offset if link.uses_sockets else 0.0
+    kernel_latency = link.data_sheet_latency if link.uses_sockets else 0.0
     extra_latency = kernel_latency + maximum(2 * link.plugin_latency, link.long_latency)
     return replace(
         fit,
@@ -163,7 +164,7 @@ def get_protocol_fits(link: Link, profile: Profile) -> list[LinkFit]:
     """Return a link's calibrated constants for each protocol, the default one first."""
     fit_name = _fit_name(link, profile)
     extra_fits = (
-        _apply_site_slowdown(_apply_latency_override(fit, link), link, profile)
+        _adapt_fit(fit, link, profile)
         for name, fit in profile.links.items()
         if name.startswith(f"{fit_name}.")
     )
@@ -200,23 +201,3 @@ def intra_node_link_fraction(link: Link, num_ranks: Count, num_nodes: Count) -> 
     """Return that fraction for a group's ranks on one node. A lone rank sends only to its NICs."""
     is_alone = num_nodes > 1 and num_ranks < 2 * num_nodes
     return 1.0 if is_alone else usable_link_fraction(link, num_ranks / num_nodes)
-
-
-def _apply_latency_override(fitted: LinkFit, link: Link) -> LinkFit:
-    """Shift a link's calibrated latencies by the plan's override of the link latency.
-
-    If `fitted.waits` is nonzero, a collective pipelines its messages and pays the link latency only
-    that many times, instead of in every step.
-    """
-    if not link.latency_offset and not fitted.waits:
-        return fitted
-    p2p_latency = maximum(fitted.transfer + link.latency_offset, 0.0)
-    if fitted.waits:
-        base_latency = fitted.start + fitted.waits * link.latency
-        return replace(fitted, start=base_latency, transfer=p2p_latency)
-    return replace(
-        fitted,
-        start=maximum(fitted.start + link.latency_offset, 0.0),
-        hop=maximum(fitted.hop + link.latency_offset, 0.0),
-        transfer=p2p_latency,
-    )

@@ -11,8 +11,8 @@ One rule holds for logs, benchmarks and runs. A measurement is an absolute rate:
 The result is a profile whose constants give that rate on the plan's network, so the cost model
 needs to know none of this. `Profile.followed_rates` tells reports what happened.
 
-If the assumed NICs cannot carry a measurement, the fit takes up to eight. A plan's `latency` adds
-only what exceeds a benchmark's shortest time, but adds to runs in full.
+If the assumed NICs cannot carry a measurement, the fit takes up to eight. `link_latency.py` has
+the rule for latencies.
 """
 
 from __future__ import annotations
@@ -123,10 +123,11 @@ def _follow_benchmarks(profile: Profile, cluster: ClusterSection, nics: _Nics) -
     profile = replace(profile, followed_rates=(followed,))
     if followed.outcome == "unused" or not measurement.network.is_absolute:
         return profile
-    link = measurement.build(nics, cluster.network.latency if cluster.network else None).network
+    link = measurement.build(nics).network
     return replace(
         profile,
-        links={**moved.links, **_keep_measured_latency(moved, measurement.network, link)},
+        links=moved.links,
+        link_benchmarks={link.name: measurement.network},
         stated=profile.stated | {f"links.{link.name}"},
         measured_line_rate=link.bandwidth,
     )
@@ -170,9 +171,9 @@ class _Measurement:
         line_rate = network.bandwidth or catalogue.get_link(network.link).bandwidth
         self.nics = _Nics(network.link, num_nics, line_rate)
 
-    def build(self, nics: _Nics, latency: Seconds | None = None) -> Cluster:
+    def build(self, nics: _Nics) -> Cluster:
         """Return the measured nodes with some NICs."""
-        network = NetworkSection().with_derived(**nics._asdict(), latency=latency)
+        network = NetworkSection().with_derived(**nics._asdict())
         return build_cluster(self._cluster.with_derived(nodes=self.network.nodes, network=network))
 
     def carry(self, source: _Source, planned: _Nics) -> tuple[Profile, FollowedRate]:
@@ -350,30 +351,6 @@ def _get_fits(profile: Profile, link: Link) -> dict[str, LinkFit]:
         name.removeprefix(link.name): fit
         for name, fit in profile.links.items()
         if split_fit_name(name)[0] == link.name
-    }
-
-
-def _keep_measured_latency(
-    profile: Profile, network: MeasuredNetwork, link: Link
-) -> dict[str, LinkFit]:
-    """Return a link's fits such that a plan's latency adds only what the benchmark did not see."""
-    if network.latency is not None:  # the fit was made on top of it
-        offset = network.latency - catalogue.get_link(network.link).latency
-        if link.latency_offset:
-            offset += link.latency - network.latency
-    elif link.latency_offset and network.shortest_time:
-        offset = max(link.latency - network.shortest_time, 0.0)
-    else:
-        return {}
-    shift = offset - link.latency_offset  # `get_link_fit` adds the plan's own offset
-    return {
-        link.name + suffix: replace(
-            fit,
-            start=max(fit.start + shift, -link.latency_offset),
-            hop=max(fit.hop + shift, -link.latency_offset),
-            transfer=max(fit.transfer + shift, link.latency - link.latency_offset),
-        )
-        for suffix, fit in _get_fits(profile, link).items()
     }
 
 

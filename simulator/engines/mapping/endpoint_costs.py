@@ -73,7 +73,7 @@ class EndpointCosts:
             rank_limit=rank_limit(cluster, profile),
             connection_limit=partial(connection_bandwidth, cluster.network, profile),
             channel_limit=partial(channel_bandwidth, cluster.network, profile),
-            flight_time=get_flight_time(cluster.network),
+            flight_time=get_flight_time(cluster.network, profile),
             ring_step=get_ring_step(cluster.network, profile),
             bus_bandwidths=get_bus_bandwidths(cluster.network, profile),
             crossings=count_crossings(cluster, profile),

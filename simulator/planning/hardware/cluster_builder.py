@@ -134,9 +134,7 @@ def _build_nic_link(network: NetworkSection, device: Device, cluster: ClusterSec
         link = replace(link, socket_rate=inf)
     if network.bandwidth is not None and network.bandwidth != link.bandwidth:
         link = replace(link, bandwidth=network.bandwidth, rated_bandwidth=link.bandwidth)
-    if network.latency is not None:
-        latency_offset = network.latency - link.latency
-        link = replace(link, latency=network.latency, latency_offset=latency_offset)
+    link = link.with_latency(network.latency)
     # A device without an architecture stands for a whole host, so no PCIe slot limits it.
     has_builtin_network = device.has_compiler or not device.architecture
     if has_builtin_network or not device.pcie_link_name:

@@ -132,13 +132,13 @@ class RunContext:
         one NIC of that bandwidth. TCP limits it only by its window.
         """
         sync = self.sync
-        network = _with_latency(self.cluster.network, sync.latency)
+        network = self.cluster.network.with_latency(sync.latency)
         if sync.bandwidth is None:
             if self.cluster.num_nodes == 1 and not sync.dedicated_servers:
-                fabric = _with_latency(self.cluster.fabric, sync.latency)
+                fabric = self.cluster.fabric.with_latency(sync.latency)
                 return replace(self.cluster, fabric=fabric)
             return replace(self.cluster, network=network)
-        network = _with_latency(network, sync.latency and self.crossings * sync.latency)
+        network = network.with_latency(sync.latency and self.crossings * sync.latency)
         # What the plan states of the site's fabric does not describe this link.
         network = replace(network, ring_step=0.0, bus_bandwidth=(), min_efficiency=0.0)
         network = replace(network, socket_rate=inf, copy_rate=inf)
@@ -328,11 +328,3 @@ class RunContext:
             else:
                 num_local += num_params
         return min(num_local / self.num_parameters, 1.0)
-
-
-def _with_latency(link: Link, latency: Seconds | None) -> Link:
-    """Return a link with the latency that the plan states, if it states one."""
-    if latency is None:
-        return link
-    latency_offset = link.latency_offset + latency - link.latency
-    return replace(link, latency=latency, latency_offset=latency_offset)

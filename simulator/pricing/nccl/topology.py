@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from rehearsal.simulator.cost_models.formulas.scalar_or_array import is_scalar, maximum, minimum
 from rehearsal.simulator.pricing.link_calibration import intra_node_link_fraction
+from rehearsal.simulator.pricing.link_latency import resolve_latency
 from rehearsal.simulator.pricing.nccl.channel_search import (
     DEFAULT_LATENCY_FACTOR,
     NETWORK_EFFICIENCY,
@@ -22,6 +23,7 @@ from rehearsal.simulator.pricing.nccl.tuning_constants import (
     Generation,
 )
 from rehearsal.topologies.hardware import RDMA_KINDS, Cluster
+from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import BytesPerSecond, Count, Ratio, Seconds, parse_quantity
 
 # NCCL gives Volta's constants to every GPU below compute capability 8.0. GPUs before Volta keep a
@@ -75,8 +77,9 @@ def net_overhead_time(cluster: Cluster) -> Seconds:
     return NET_MESSAGES_PER_STEP["simple"] * message_overhead
 
 
-def build_nccl_topology(
+def build_nccl_topology(  # noqa: PLR0913, PLR0917 - the hardware, and a group on it
     cluster: Cluster,
+    profile: Profile,
     num_ranks: Count,
     num_nodes: Count,
     num_nics: Count,
@@ -92,7 +95,7 @@ def build_nccl_topology(
     """
     generation = nccl_generation(cluster)
     # NCCL's model has no term for a stated latency between the workers of one node.
-    if generation is None or cluster.fabric.latency_offset > 0:
+    if generation is None or resolve_latency(cluster.fabric, profile).added > 0:
         return None
     uses_shm = cluster.fabric.kind == "host-memory"
     fabric_fraction = intra_node_link_fraction(cluster.fabric, num_ranks, num_nodes)
@@ -116,7 +119,6 @@ def build_nccl_topology(
     network = cluster.network
     # NCCL's latencies assume RDMA NICs with a latency of a few microseconds.
     included_latency = 0.0 if network.kind == "tcp" else _RDMA_LATENCY
-    excess_latency = maximum(network.latency - network.latency_offset - included_latency, 0.0)
     slot_share = network.slot_rate / cluster.adapters_per_node  # NCCL's graph has the PCIe links
     # A stated rate below the data sheet's is a throttled link, and one above it is a faster NIC.
     line_rate = max(network.rated_bandwidth, min(network.bandwidth, slot_share))
@@ -130,7 +132,7 @@ def build_nccl_topology(
         rated_bandwidth=num_nics * network.rated_bandwidth or INFINITY,
         num_nics=num_nics,
         nic_slowdown=nic_slowdown,
-        extra_latency=network.latency_offset + excess_latency,
+        extra_latency=resolve_latency(network, profile).beyond_model(included_latency),
         plugin_latency=network.plugin_latency,
         large_message_latency=network.long_latency,
         has_ordered_delivery=network.delivers_in_order,
