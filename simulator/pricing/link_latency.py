@@ -47,6 +47,11 @@ class LinkLatency(NamedTuple):
     minimum: Seconds = 0.0
 
     @property
+    def one_way(self) -> Seconds:
+        """The time of an empty message that no library sends, and so no fit describes."""
+        return max(self.data_sheet + self.added, self.minimum)
+
+    @property
     def flight_time(self) -> Seconds:
         """The part of a collective's step during which the sender can go on.
 
@@ -94,7 +99,7 @@ class LinkLatency(NamedTuple):
             return fit
         transfer = maximum(fit.transfer + self.added_to_send, self.minimum)
         if fit.waits:
-            start = fit.start + fit.waits * (self.data_sheet + self.added)
+            start = fit.start + fit.waits * self.one_way
             return replace(fit, start=start, transfer=transfer)
         # A plan may state less than the data sheet, of which a fitted step need not contain all.
         start = maximum(fit.start + self.added, 0.0)

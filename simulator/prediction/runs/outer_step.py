@@ -24,6 +24,7 @@ from rehearsal.simulator.planning.specs.outer_step import (
 )
 from rehearsal.simulator.prediction.results.step_breakdown import Breakdown
 from rehearsal.simulator.prediction.runs.context import RunContext
+from rehearsal.simulator.pricing.link_latency import resolve_latency
 from rehearsal.simulator.primitives.compression.encoding import INTEGER_BITS, Encoding
 from rehearsal.simulator.primitives.workload import HostTask
 from rehearsal.topologies.units import Bytes, Ratio, Seconds
@@ -37,7 +38,8 @@ class OuterStep:
         self.spec = get_outer_step_spec(context.plan.source)
         self._fp32_bytes = get_dtype_bytes("fp32") * context.num_parameters * context.shard_fraction
         route_latency = find_route_latency(context.plan.cluster, context.profile)
-        round_trip = 2 * max(route_latency, context.inter_worker_link.latency)
+        link_latency = resolve_latency(context.inter_worker_link, context.profile).one_way
+        round_trip = 2 * max(route_latency, link_latency)
         self._commit_time = self._quorum_time = 0.0
         if self.spec.has_coordinator:
             self._commit_time = COORDINATOR_CALL_TIME
