@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from dataclasses import replace
 from math import inf
 
@@ -128,12 +128,16 @@ def _fit_name(link: Link, profile: Profile) -> str:
     """
     if link.name in profile.links or link.kind not in _GPU_LINK_KINDS:
         return link.name
-    return _first_fitted_link({link.kind}, profile) or link.name
+    return _find_first_link({link.kind}, profile.links) or link.name
 
 
 def _borrow_rdma_fit(link: Link, profile: Profile) -> LinkFit | None:
     """Adapt the fit of an RDMA link to an uncalibrated NIC; TCP adds the kernel's latency."""
-    fit = profile.links.get(_first_fitted_link(RDMA_KINDS, profile) or _GENERIC_RDMA_FIT)
+    names = list(profile.links)
+    if link.uses_sockets:  # the user's benchmark of RDMA says nothing about TCP
+        benchmarked = {network.link for network in profile.networks}
+        names = [name for name in names if name not in benchmarked]
+    fit = profile.links.get(_find_first_link(RDMA_KINDS, names) or _GENERIC_RDMA_FIT)
     if fit is None:
         return None
     efficiency = link.efficiency
@@ -153,10 +157,10 @@ def _borrow_rdma_fit(link: Link, profile: Profile) -> LinkFit | None:
     )
 
 
-def _first_fitted_link(kinds: Collection[str], profile: Profile) -> str:
-    """Return the name of the first calibrated link of one of `kinds`; empty if none."""
+def _find_first_link(kinds: Collection[str], fit_names: Iterable[str]) -> str:
+    """Return the first of `fit_names` that is a link of one of `kinds`; empty if none."""
     catalogue_links = catalogue.link_names()  # host memory may be fitted but is not among them
-    calibrated_names = (name for name in profile.links if name in catalogue_links)
+    calibrated_names = (name for name in fit_names if name in catalogue_links)
     return next((name for name in calibrated_names if catalogue.get_link(name).kind in kinds), "")
 
 
