@@ -4,7 +4,7 @@ Each failing plan is printed as TOML, with its violations as comments. With `--l
 every finished seed is appended to FILE, and a second run skips the seeds that it holds.
 With `--commands`, the plans go through the report, `calibrate`, `compare`, `export` and `import`.
 With `--network`, network-bound plans on graphs are checked against `network_laws.py`. The graph
-files that a violation names stay in the folder for temporary files.
+files and fitted profiles that a violation names stay in the folder for temporary files.
 """
 
 import argparse
@@ -21,18 +21,18 @@ from tempfile import gettempdir
 from tests.oracles.command_checks import find_command_failures
 from tests.oracles.comparison_laws import choose_laws
 from tests.oracles.default_laws import choose_default_laws
+from tests.oracles.fitted_plans import generate_fitted_network_plan, generate_fitted_plan
 from tests.oracles.network_laws import NETWORK_LAWS, NetworkCase, find_network_violations
-from tests.oracles.network_plans import generate_network_plan
 from tests.oracles.physical_laws import find_violations
 from tests.oracles.plan_case import PlanCase
 from tests.oracles.plan_generator import generate_plan
 from tests.oracles.simulator_access import is_benchmark, to_toml
 
 
-def check_seed(seed, num_features=None):
+def check_seed(seed, generate=generate_fitted_plan):
     """Generate the random plan of a seed and return a record of the laws that it violates."""
     start_time = time.process_time()
-    plan, features = generate_plan(seed, num_features)
+    plan, features = generate(seed)
     case = PlanCase(plan)
     law_violations = find_violations(
         case, [*choose_laws(plan, seed), *choose_default_laws(plan, seed)]
@@ -58,7 +58,7 @@ def check_commands(seed):
     return record | {"cpu_s": round(time.process_time() - start_time, 4)}
 
 
-def check_network_seed(seed, folder=None, laws=None, generate=generate_network_plan):
+def check_network_seed(seed, folder=None, laws=None, generate=generate_fitted_network_plan):
     """Check the network-bound plan of a seed against all laws or the named ones."""
     start_time = time.process_time()
     folder = folder or Path(gettempdir(), "rehearsal-network-laws")

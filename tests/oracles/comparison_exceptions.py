@@ -14,6 +14,12 @@ from typing import NamedTuple
 from rehearsal import PlanError, simulate
 from tests.oracles import transfer_bounds
 from tests.oracles.data_sheets import FABRICS, NIC_LATENCIES
+from tests.oracles.fitted_profiles import (
+    PROFILE_KEY,
+    covers_both_links,
+    find_profile_kind,
+    uses_tcp,
+)
 from tests.oracles.fixed_layout import on_other_hardware
 from tests.oracles.physical_laws import max_convoy_time
 from tests.oracles.plan_case import RTOL, SAMPLING_RTOL, waits_for_nics
@@ -65,6 +71,14 @@ def _iter_causes(worse, better):
         # Exception: the rate through host memory is fitted to logs of PCIe cards, and is a default
         # on NVLink boards, which no log covers. With P2P in both plans, the law holds.
         yield "host_memory_rate", {"cluster.peer_to_peer": None}
+    if _differ_in(LINK, worse, better) and not covers_both_links(worse.plan, better.plan):
+        # Exception: the measured link is as slow as its measurement, and the other is a typical
+        # site's. Without the profile, the law holds.
+        yield "measured_link", {PROFILE_KEY: None}
+    if _only_second_has_ring_slots(worse, better):
+        # Exception: over RDMA, each step of NCCL's ring waits for an acknowledgement from the next
+        # site, whereas TCP frees its slot at once. Without that latency, the law holds.
+        yield "ring_slots", {"cluster.sites.latency": "0 s"}
     if _is_only_first_routed(worse, better):
         # Exception: the non-blocking model assumes that messages which may share a NIC always do
         # (see `star_equals_switch`). With both plans on a star, the law holds.
@@ -77,6 +91,11 @@ def _iter_causes(worse, better):
         # take one may push it over a slower path. With a portion for each replica, the law holds.
         keys = {"synchronization.scheme": "stale-synchronous", "synchronization.bound": 0}
         yield "greedy_portions", keys
+
+
+def _only_second_has_ring_slots(first, second):
+    is_across_sites = "cluster.sites.latency" in first.plan and "training.library" in first.plan
+    return is_across_sites and uses_tcp(first.plan) and not uses_tcp(second.plan)
 
 
 def _explain_by_overlap(worse, better):
@@ -241,9 +260,10 @@ def _iter_message_limits(worse, better, kind, rows):
         # Exception: by NCCL's tuning, an NVLS tree loses bandwidth at medium sizes on Blackwell,
         # as other trees do, but not on Hopper. The next fastest algorithm may then replace it.
         yield "blackwell_nvls_tree", old_time * (1 / transfer_bounds.MIN_TREE_CORRECTION - 1)
-    if algorithm == "chain" and transfer_bounds.stated_bandwidths(worse.plan):
-        # Exception: faster or more NICs get more channels, each with a chunk in flight. If a
-        # stated bus bandwidth limits their rate, the larger chunks take longer to fill the chain.
+    has_fixed_rate = transfer_bounds.stated_bandwidths(worse.plan) or find_profile_kind(worse.plan)
+    if algorithm == "chain" and has_fixed_rate:
+        # Exception: faster or more NICs get more channels, each with a chunk in flight. If their
+        # rate is stated or measured, the larger chunks take longer to fill the chain.
         chunk_fraction = min(transfer_bounds.MAX_CHUNK_BYTES / kind.bytes, 1)
         yield "chain_fill", old_time * min((kind.ranks - 1) * chunk_fraction, MAX_CHAIN_FILL)
     if rows[1][0].get("op") in {"push", "pull"} and better.result.run:

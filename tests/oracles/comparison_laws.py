@@ -17,9 +17,11 @@ from tests.oracles.data_sheets import (
     RDMA_FOR_TCP,
 )
 from tests.oracles.features.hardware import default_node_file
+from tests.oracles.fitted_profiles import find_profile_kind, with_measured_network
 from tests.oracles.fixed_layout import on_other_hardware, with_fixed_layout
 from tests.oracles.plan_case import RTOL
 from tests.oracles.simulator_access import is_benchmark, is_collective
+from tests.oracles.time_laws import LATENCY_KEY, included_latency_changes_nothing
 
 COMPARISONS = []
 
@@ -30,7 +32,12 @@ def choose_laws(plan, seed):
         return []  # a similarity search reports no transfers
     rng = Random(f"{seed} comparison")
     laws = [law for build_law in COMPARISONS if (law := build_law(plan, rng))]
-    return [transfers_within_bound, *rng.sample(laws, min(len(laws), 1))]
+    laws = [transfers_within_bound, *rng.sample(laws, min(len(laws), 1))]
+    if find_profile_kind(plan) and _uses_network(plan):
+        laws.append(included_latency_changes_nothing)
+        if LATENCY_KEY in plan:
+            laws.append(shorter_latency)
+    return laws
 
 
 def comparison(build_law):
@@ -139,6 +146,11 @@ def default_node_instead_of_described(plan, rng):
     return rng.choice([keys, keys, {"cluster.node.topology": "switch"} if is_usual else keys]), {}
 
 
+def shorter_latency(case):
+    """Check that a plan is no slower than with ten times its latency."""
+    return compare_times(case, {LATENCY_KEY: _scaled(case.plan[LATENCY_KEY], 10)}, {})
+
+
 def compare_times(case, worse_keys, better_keys):
     """Check that a plan is no slower with `better_keys` than with `worse_keys`."""
     case = with_fixed_layout(case)
@@ -243,14 +255,16 @@ def sharded_servers_move_the_bytes_of_a_ring(case):
 
 def transfers_within_bound(case):
     """Check that no transfer on idle links takes longer than its bytes and its steps can."""
-    for name, time, bound in iter_transfers(case):
+    kind = find_profile_kind(case.plan)
+    for name, time, typical_bound in iter_transfers(case):
+        bound = typical_bound * (kind.slowdown if kind else 1)
         if not time <= bound:
             yield f"{name} takes {time:.6g} s, but can take at most {bound:.6g} s"
 
 
 def iter_transfers(case):
     """Yield the name, the predicted time and the upper bound of each transfer."""
-    plan = case.plan
+    plan = with_measured_network(case.plan)
     if is_collective(plan):
         algorithm = case.json["parts"][0]["algorithm"]
         yield "the collective", case.time, transfer_bounds.collective_seconds(plan, algorithm)

@@ -6,6 +6,7 @@ from pathlib import Path
 FILES = Path(__file__).parent
 CAPTURES = FILES / "captures"
 DEVICE_FILE = str(FILES / "inputs" / "device.toml")
+MACHINE_FILE = str(FILES / "inputs" / "profiles" / "machine.toml")
 
 
 def _peaks(*tflops):
@@ -52,6 +53,7 @@ RACK_PEAK_TFLOPS = {"gb200": _peaks(80, 1250, 2500, 2500, 5000) | {"mxfp8": 5000
 
 # A user's own data sheet, and an accelerator for fixed point; one feature draws each.
 OTHER_PEAK_TFLOPS = {DEVICE_FILE: _peaks(15, 120, 240, 240), "diannao": {"fixed16": 0.452}}
+OTHER_PEAK_TFLOPS[MACHINE_FILE] = _peaks(0.06246)  # a CPU thread that `calibrate` has measured
 
 # Cores x base clock x fp32 FLOP per cycle (SSE: 8, AVX: 16).
 CPU_PEAK_TFLOPS = {"xeon-x5670": _peaks(6 * 2.934 * 8e-3), "xeon-e5-2450l": _peaks(8 * 1.8 * 16e-3)}

@@ -24,8 +24,8 @@ def folding_equals_full(case):
         case.exceptions[exception] = ratio
         return
     has_site_latency = case.plan.get("cluster.sites.latency", "0 s") != "0 s"
-    is_stepwise = has_site_latency and case.plan.get("synchronization.algorithm") == "tree"
-    if is_stepwise and difference <= _max_lockstep_delay(folded, full, "all-reduce") * (1 + RTOL):
+    is_stepwise = has_trees_across_sites(case)
+    if is_stepwise and difference <= max_lockstep_delay(folded, full, "all-reduce") * (1 + RTOL):
         # Exception: a collective across sites is one flow, with its bytes spread over its latencies
         # too. Separate groups then miss each other, although they send in the same few rounds.
         case.exceptions["folded_site_rounds"] = ratio
@@ -55,7 +55,7 @@ def folding_equals_full(case):
     routes_limit = FOLDED_ROUTES_RTOL * max(times)
     if case.settings.cluster.node is not None:
         # GPUs have different paths to the NICs, and in lockstep each send takes the longest time.
-        routes_limit = max(routes_limit, _max_lockstep_delay(folded, full, "send"))
+        routes_limit = max(routes_limit, max_lockstep_delay(folded, full, "send"))
     if abs(times[0] - times[1]) <= _max_scalar_delay(case):
         # Exception: the rounds of a scalar all-reduce take a few bytes' time from different
         # replicas' messages. Folded into one flow, those messages wait for each of them.
@@ -69,6 +69,12 @@ def folding_equals_full(case):
         case.exceptions[exception] = times[0] / times[1]
     else:
         yield f"{folded.step_time_s:.9g} s, but {full.step_time_s:.9g} s unfolded"
+
+
+def has_trees_across_sites(case):
+    has_site_latency = case.plan.get("cluster.sites.latency", "0 s") != "0 s"
+    algorithms = {row["algorithm"] for row in case.json["messages"]}
+    return has_site_latency and not algorithms.isdisjoint({"tree", "double-binary-tree"})
 
 
 def _explain_folded_contention(case, folded, full):
@@ -112,7 +118,7 @@ def _explain_by_flows(case):
     return not differ(case.time, expanded.step_time_s, tolerance) and "unfolded_flows"
 
 
-def _max_lockstep_delay(folded, full, op):
+def max_lockstep_delay(folded, full, op):
     """Return what folding adds to a longer step by timing all groups' messages of `op` as one."""
     folded_time, full_time = (
         sum(row["alone_s"] for row in result.to_json()["messages"] if row["op"] == op)

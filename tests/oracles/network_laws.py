@@ -18,6 +18,10 @@ from statistics import mean
 import networkx as nx
 
 from rehearsal import PlanError, scale, simulate
+from tests.oracles import time_laws
+from tests.oracles.fitted_plans import SCHEME_FUNCTIONS
+from tests.oracles.fitted_profiles import PROFILE_KEY, find_profile_kind, with_measured_network
+from tests.oracles.folding_law import has_trees_across_sites, max_lockstep_delay
 from tests.oracles.network_bounds import (
     CABLE_EFFICIENCY,
     build_graph,
@@ -44,6 +48,7 @@ _NETWORK = "cluster.network."
 _NO_SITES = dict.fromkeys(f"cluster.sites.{key}" for key in ("count", "bandwidth", "latency"))
 WINDOW = 4 * 2**20  # of a socket, and of NCCL's default buffer
 MAX_SOCKETS = 64
+FAR_LATENCY = 0.1  # seconds; far above that of any profile
 ALL_REDUCES = (
     *("library", "ring", "bidirectional-ring", "multi-ring", "hierarchical"),
     *("double-binary-tree", "sharded-servers", "tree", "halving-doubling", "recursive-doubling"),
@@ -119,6 +124,17 @@ class NetworkCase(PlanCase):
         return self.get("synchronization.scheme", "all-reduce")
 
     @property
+    def function(self):
+        """What is known of the plan's scheme function; None for a built-in scheme."""
+        return SCHEME_FUNCTIONS.get(self.scheme)
+
+    @property
+    def built_in(self):
+        """The case with the built-in scheme that has the peers of its function."""
+        keys = self.function.built_in if self.function else {}
+        return self.vary({f"synchronization.{key}": value for key, value in keys.items()})
+
+    @property
     def has_switches(self):
         return self["topology"] in {"star", "leaf-spine", "switch"}
 
@@ -185,7 +201,8 @@ class NetworkCase(PlanCase):
     @cached_property
     def hand_estimate(self):
         """The time of the step's bytes and that of its latencies."""
-        return estimate_by_hand(self.plan, self.graph, self.json["messages"])
+        plan = with_measured_network(self.built_in.plan)
+        return estimate_by_hand(plan, self.graph, self.json["messages"])
 
     @cached_property
     def time_without_transfers(self):
@@ -288,6 +305,27 @@ def is_predicted(case, _):
 
 
 @law(NETWORK_LAWS)
+def no_time_is_negative(case, _):
+    yield next(time_laws.no_time_is_negative(case), None)
+
+
+@law(NETWORK_LAWS)
+def included_latency_changes_nothing(case, _):
+    if time_laws.includes_a_latency(case.plan):
+        yield next(time_laws.included_latency_changes_nothing(case), None)
+
+
+@law(NETWORK_LAWS)
+def long_latency_costs_time(case, _):
+    if find_profile_kind(case.plan):
+        far = case.vary(latency=f"{FAR_LATENCY} s")
+        yield _at_most(case, far, TIGHT_RTOL)
+        # Runs amortize a message over several steps, or overlap it.
+        if case.result.run is None:
+            yield None if far.time >= FAR_LATENCY else f"{far}, which is less than that latency"
+
+
+@law(NETWORK_LAWS)
 def no_link_is_overfull(case, _):
     shares = [link["utilization"] for link in case.json.get("network", {}).get("busiest_links", [])]
     shares += case.json.get("run", {}).get("by_link", {}).get("utilization", [])
@@ -296,7 +334,9 @@ def no_link_is_overfull(case, _):
 
 @law(NETWORK_LAWS)
 def above_ports_and_cuts(case, _):
-    bound = lower_bound_seconds(case.plan, case.settings, case.graph)
+    bound = lower_bound_seconds(case.built_in.plan, case.built_in.settings, case.graph)
+    if case.function:
+        bound *= case.function.share
     yield None if case.time >= bound else f"{case}, but its bytes need {bound:.4g} s"
 
 
@@ -369,6 +409,7 @@ def gpus_per_node_do_not_matter(case, rng):
 
 @law(NETWORK_LAWS)
 def tcp_agrees_with_rdma(case, _):
+    case = case.vary({PROFILE_KEY: None})  # a measurement of one says nothing about the other
     bytes_in_flight = 2 * longest_route_seconds(case.plan, case.graph) * to_rate(case["bandwidth"])
     if case.is_below_host_limit and bytes_in_flight <= MAX_SOCKETS * WINDOW:
         sockets = None
@@ -411,6 +452,8 @@ def _iter_equal_schemes(case):
     sync = {key[16:]: new for key, new in case.plan.items() if key.startswith("synchronization.")}
     if not case.is_data_parallel or "compression" in sync:
         return
+    if case.function and case.function.is_equal:
+        yield case.function.built_in
     if not sync and case.plan["parallelism.zero"] == 0:
         yield {"scheme": "local-sgd", "workers": nodes, "period": 1, "payload": "bf16"}
     if case.scheme == "local-sgd" and "groups" in sync:
@@ -611,6 +654,9 @@ def unfolding_changes_nothing(case, _):
     if case.result.run is None:  # a run has no such option
         # Folded replicas stay in lockstep, although those with shorter routes could run ahead.
         rtol = TIGHT_RTOL if case.has_equal_roles else LOOSE_RTOL
+        if has_trees_across_sites(case):  # Exception: as in `folding_equals_full`.
+            full = simulate(case.loaded, is_folded=False)
+            rtol += max(max_lockstep_delay(case.result, full, "all-reduce"), 0) / full.step_time_s
         yield _compare_options(case, rtol, is_folded=False)
 
 

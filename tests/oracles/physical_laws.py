@@ -14,6 +14,7 @@ from random import Random
 from rehearsal import Plan, PlanError, simulate
 from tests.oracles import bounds, rollout_bounds, site_bounds
 from tests.oracles.data_sheets import FILES
+from tests.oracles.fitted_profiles import PROFILE_KEY, find_profile_kind
 from tests.oracles.folding_law import folding_equals_full
 from tests.oracles.plan_case import (
     RTOL,
@@ -24,6 +25,7 @@ from tests.oracles.plan_case import (
     waits_for_nics,
 )
 from tests.oracles.simulator_access import is_benchmark, is_collective
+from tests.oracles.time_laws import no_time_is_negative
 
 STAR_RTOL, CONVOY_RTOL = 0.02, 0.03
 STALENESS_RTOL = 0.05
@@ -38,7 +40,7 @@ def find_violations(case, more_laws=()):
     except Exception:  # noqa: BLE001 - any failure on a valid plan is a finding
         return [("internal_error", traceback.format_exc(limit=-3))]
     law_violations = []
-    for law in (*_applicable_laws(case), *more_laws):
+    for law in (no_time_is_negative, *_applicable_laws(case), *more_laws):
         try:
             # A law does not apply if the plan it compares with is invalid.
             with suppress(PlanError):
@@ -65,6 +67,8 @@ def _applicable_laws(case):
     # `[run]` and an evaluation do not affect a step, and so do not affect the choice either.
     ignored = ("model.file", "cluster.topology_file", "run.", "batch.evaluation")
     portable_keys = {key: value for key, value in case.plan.items() if not key.startswith(ignored)}
+    if find_profile_kind(case.plan):
+        del portable_keys[PROFILE_KEY]
     rng = Random(str(portable_keys).replace(str(FILES), ""))
     for _ in range(1 if case.result.run else 2):
         comparisons.remove(rng.choice(comparisons))

@@ -110,7 +110,7 @@ def _draw_plan(seed, features, required=(), kind="training"):
         if name not in required and (not is_drawn or _excludes_any(name, required)):
             continue
         keys = propose(rng, plan)
-        if keys and _is_valid(proposed := _without_none(plan | keys)):
+        if keys and is_valid_plan(proposed := _without_none(plan | keys)):
             plan = proposed
             feature_names.append(name)
         elif name in required:
@@ -122,7 +122,7 @@ def _excludes_any(name, others):
     return any({name, other} in IMPOSSIBLE_PAIRS for other in others)
 
 
-def _is_valid(plan):
+def is_valid_plan(plan):
     try:
         validate(plan)
     except PlanError:

@@ -30,6 +30,8 @@ def format_overrides(overrides):
 
 
 def _toml_value(value):
+    if callable(value):  # a scheme function, whose code `--scheme-file` supplies
+        return f'"{value.__name__}()"'
     if isinstance(value, list):
         return f"[{', '.join(map(_toml_value, value))}]"
     if isinstance(value, dict):

@@ -2,7 +2,7 @@
 
 import ast
 import json
-from functools import cache
+from functools import cache, partial
 
 import pytest
 
@@ -36,12 +36,16 @@ PUBLIC_IMPORTS = {
     "rehearsal.Plan",
     "rehearsal.PlanError",
     "rehearsal.RehearsalError",
+    "rehearsal.calibrate",
+    "rehearsal.calibrate_links",
     "rehearsal.export_one_rank",
     "rehearsal.export_plan",
     "rehearsal.import_plan",
     "rehearsal.scale",
     "rehearsal.simulate",
     "rehearsal.simulator.cli.main",
+    "tests.published_schemes",
+    "tests.scheme_functions",
 }
 HSDP = {
     "model.family": "mlp",
@@ -60,7 +64,7 @@ HSDP = {
 
 
 # Several tests read the records of the same seeds.
-get_record = cache(check_seed)
+get_record = cache(partial(check_seed, generate=generate_plan))
 
 
 @pytest.mark.parametrize("seed", range(NUM_SEEDS))
@@ -71,7 +75,7 @@ def test_random_plan_violates_no_physical_bound_or_invariant(seed):
 
 @pytest.mark.parametrize("seed", REGRESSION_SEEDS)
 def test_regression_seeds_violate_no_physical_bound_or_invariant(seed):
-    record = check_seed(seed, NUM_PINNED_FEATURES)
+    record = check_seed(seed, partial(generate_plan, num_features=NUM_PINNED_FEATURES))
     assert not record["violations"], format_failure(record)
 
 
@@ -79,7 +83,7 @@ def test_hogwild_and_project_adam_plans_violate_no_physical_bound():
     seeds = range(1_000_006, 1_000_006 + 12 * CPU_PERIOD, CPU_PERIOD)
     schemes = {generate_plan(seed)[0]["synchronization.scheme"] for seed in seeds}
     assert schemes == {"hogwild", "project-adam"}
-    failed = [format_failure(record) for record in map(check_seed, seeds) if record["violations"]]
+    failed = [format_failure(record) for record in map(get_record, seeds) if record["violations"]]
     assert not failed, "\n".join(failed)
 
 

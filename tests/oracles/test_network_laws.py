@@ -22,6 +22,8 @@ from tests.oracles.simulator_access import load
 # Cheap plans that together have every law and graph, and most layouts and schemes.
 SEEDS = [1057, 203, 206, 207, 218, 220, 234, 238, 240, 248, 249]
 SEEDS += [1001, 1016, 1019, 1020, 1025, 1032, 1035, 1045, 1048, 1059, 6162]
+# `test_fitted_plans.py` checks these.
+LAWS_OF_PROFILES = {"included_latency_changes_nothing", "long_latency_costs_time"}
 LINE_RATE = 1e9 / 8
 DDP_ON_A_RING = {
     "model.family": "mlp",
@@ -43,11 +45,11 @@ GRADIENT_BYTES = 4 * 2 * 4000**2
 
 
 def test_sample_of_plans_checks_every_law_and_breaks_none(tmp_path):
-    records = [check_network_seed(seed, tmp_path) for seed in SEEDS]
+    records = [check_network_seed(seed, tmp_path, None, generate_network_plan) for seed in SEEDS]
     failed = [format_failure(record) for record in records if record["violations"]]
     assert not failed, "\n".join(failed)
     checked = {name for record in records for name in record["checked"]}
-    assert checked == {each.__name__ for each in NETWORK_LAWS}
+    assert checked == {each.__name__ for each in NETWORK_LAWS} - LAWS_OF_PROFILES
 
 
 @pytest.mark.parametrize(
@@ -90,7 +92,7 @@ def test_rare_plan_obeys_its_law(seed, name, tmp_path):
     ],
 )
 def test_rare_plan_of_the_wider_draw_obeys_its_law(seed, name, tmp_path):
-    record = check_network_seed(seed, tmp_path, [name])
+    record = check_network_seed(seed, tmp_path, [name], generate_network_plan)
     assert name in record["checked"]
     assert not record["violations"], format_failure(record)
 
@@ -150,5 +152,5 @@ def test_command_ends_with_the_counts_of_each_law(tmp_path, capsys, monkeypatch)
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
     assert main(["--network", str(SEEDS[0]), "--law", "no_link_is_overfull"]) == 0
     lines = capsys.readouterr().err.splitlines()
-    assert lines[2].split() == ["no_link_is_overfull", "1", "0"]
+    assert ["no_link_is_overfull", "1", "0"] in map(str.split, lines)
     assert lines[-1].endswith("0 break a law (0.0%)")
