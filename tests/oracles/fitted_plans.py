@@ -57,8 +57,11 @@ def generate_fitted_plan(seed, profile=None):
     if "cluster.network.link" not in plan:
         keys = {}
     plan, features = _with_profile(rng, plan, features, profile, keys)
+    has_gpu_times = any(key.startswith(("device_step.", "stage_times.")) for key in plan)
+    if "machine" not in features or has_gpu_times:
+        return plan, features
     on_machine = plan | {"cluster.device": MACHINE_FILE, "training.precision": "fp32"}
-    if "machine" in features and is_valid_plan(on_machine):  # most features need a GPU
+    if is_valid_plan(on_machine):  # most features need a GPU
         return on_machine, features
     return plan, features
 
