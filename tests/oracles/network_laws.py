@@ -20,7 +20,12 @@ import networkx as nx
 from rehearsal import PlanError, scale, simulate
 from tests.oracles import time_laws
 from tests.oracles.fitted_plans import SCHEME_FUNCTIONS
-from tests.oracles.fitted_profiles import PROFILE_KEY, find_profile_kind, with_measured_network
+from tests.oracles.fitted_profiles import (
+    PROFILE_KEY,
+    PROFILE_KINDS,
+    find_profile_kind,
+    with_measured_network,
+)
 from tests.oracles.folding_law import has_trees_across_sites, max_lockstep_delay
 from tests.oracles.network_bounds import (
     CABLE_EFFICIENCY,
@@ -154,6 +159,13 @@ class NetworkCase(PlanCase):
         case = self.on_file(self.graph)
         case.graph = self.graph
         return case
+
+    @property
+    def with_stated_site_link(self):
+        """The case without a fit across sites, which corrects `[cluster.sites]` but no cable."""
+        if find_profile_kind(self.plan) is PROFILE_KINDS["run-across-sites"]:
+            return self.vary({PROFILE_KEY: None})
+        return self
 
     @property
     def can_name_all_reduce(self):
@@ -348,6 +360,7 @@ def below_twice_the_hand_estimate(case, _):
 
 @law(NETWORK_LAWS)
 def file_equals_built_in(case, rng):
+    case = case.with_stated_site_link
     file = case.on_file(case.graph, states_rates=rng.random() < 0.3)
     yield _equal(file, case.on_shortest_paths, TIGHT_RTOL)
 
@@ -532,6 +545,7 @@ def leaf_spine_costs_at_most_its_oversubscription(case, _):
 
 @law(NETWORK_LAWS)
 def two_sites_equal_a_file(case, _):
+    case = case.with_stated_site_link
     nodes, stages = case.plan["cluster.nodes"], case.get("parallelism.pipeline", 1)
     outermost = case.get(
         "synchronization.workers", stages if stages > 1 else count_replicas(case.plan)
@@ -557,6 +571,7 @@ def two_sites_equal_a_file(case, _):
 
 @law(NETWORK_LAWS)
 def sites_equal_a_graph(case, rng):
+    case = case.with_stated_site_link
     # `file_equals_built_in` checks the plan's own algorithm.
     if case.has_sites and case.can_name_all_reduce:
         for name in rng.sample(ALL_REDUCES, 2):
