@@ -277,7 +277,10 @@ class _ProtocolFitter(NamedTuple):
 
     def scale_protocols(self, speed: Ratio, sample: CollectiveSample) -> dict[str, LinkFit]:
         """Return the link's present protocols at `speed` times their bandwidth."""
-        protocols = self.current_protocols
+        # Predictions add a stated latency to `start` and `hop`, so these must not contain it.
+        link = self.link.with_latency(self.link.data_sheet_latency)
+        pairs = zip(get_protocol_fits(link, self.profile), self.current_protocols, strict=True)
+        protocols = [replace(usual, transfer=stated.transfer) for usual, stated in pairs]
         protocols[0] = replace(protocols[0], **self.site._asdict())
         cluster = sample.plan.build_cluster()
         # Over TCP, a count of NICs also replaces the assumed limit of the host.

@@ -7,7 +7,7 @@ from dataclasses import replace
 from math import inf
 
 from rehearsal.simulator.cost_models.formulas.scalar_or_array import maximum, minimum
-from rehearsal.simulator.pricing.link_latency import LinkLatency, resolve_latency
+from rehearsal.simulator.pricing.link_latency import resolve_latency
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.bus_bandwidths import BusBandwidths
 from rehearsal.topologies.hardware import RDMA_KINDS, Link
@@ -55,11 +55,6 @@ def get_ring_step(link: Link, profile: Profile) -> Seconds:
 def get_flight_time(link: Link, profile: Profile) -> Seconds:
     """Return the part of a send's latency during which the sender can go on."""
     return resolve_latency(link, profile).send_flight_time(_find_fit(link, profile).transfer)
-
-
-def get_pacing_latency(link: Link) -> Seconds:
-    """Return `LinkLatency.pacing` for a link that no benchmark has measured."""
-    return LinkLatency(link.data_sheet_latency, link.latency_offset, link.latency_offset).pacing
 
 
 def get_bus_bandwidths(link: Link, profile: Profile) -> BusBandwidths:

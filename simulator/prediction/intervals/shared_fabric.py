@@ -19,11 +19,8 @@ from rehearsal.simulator.prediction.intervals.calibration_narrowing import (
     MIN_MEASURED_SHARE,
     get_calibration_runs,
 )
-from rehearsal.simulator.pricing.link_calibration import (
-    get_bus_bandwidths,
-    get_pacing_latency,
-    get_ring_step,
-)
+from rehearsal.simulator.pricing.link_calibration import get_bus_bandwidths, get_ring_step
+from rehearsal.simulator.pricing.link_latency import resolve_latency
 from rehearsal.simulator.pricing.nccl.tuning_constants import MAX_GPUS_PER_BOARD
 from rehearsal.simulator.pricing.transport import node_bandwidth
 from rehearsal.topologies.bus_bandwidths import MIN_WIRE_RATE_NODES, TREE_GAIN
@@ -75,7 +72,8 @@ def shared_fabric_variant(
             changes[key] = format_exact_quantity(rate, "B/s")
     # Rings between NVLink racks do not advance at the pace of the network.
     if not network.ring_step and cluster.devices_per_node <= MAX_GPUS_PER_BOARD:
-        ring_step = max(_RING_STEP, get_pacing_latency(network), get_ring_step(network, profile))
+        pacing = resolve_latency(network, profile).pacing
+        ring_step = max(_RING_STEP, pacing, get_ring_step(network, profile))
         changes["cluster.network.ring_step"] = format_exact_quantity(ring_step, "s")
     return Variant(changes, "a shared fabric") if changes else None
 
