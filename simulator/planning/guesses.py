@@ -29,6 +29,11 @@ FAST_ETHERNET = "ethernet-100"
 _COUNT_KEYS = frozenset({"adapters_per_node", "bandwidth", "bus_bandwidth"})  # they decide the NICs
 
 
+def describe_unknown_nodes(num_gpus: int) -> str:
+    """Return the reason for a guessed node size if the job's number of GPUs is known."""
+    return f"the job has {num_gpus} GPUs, and does not say on how many nodes"
+
+
 def guess_network(cluster: Mapping[str, Any], transport: Transport | None) -> list[Guess]:
     """Return guesses for the link and NIC count that a cluster of several nodes leaves unset.
 

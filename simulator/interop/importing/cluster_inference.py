@@ -16,7 +16,12 @@ from rehearsal.simulator.interop.conventions import (
 from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
 from rehearsal.simulator.interop.importing.value_parsing import parse_int
 from rehearsal.simulator.interop.logs.printed_job import PrintedJob
-from rehearsal.simulator.planning.guesses import LINK_KEY, NICS_KEY, guess_network
+from rehearsal.simulator.planning.guesses import (
+    LINK_KEY,
+    NICS_KEY,
+    describe_unknown_nodes,
+    guess_network,
+)
 from rehearsal.simulator.planning.tables.imported import Transport
 from rehearsal.simulator.planning.tables.short_keys import WINDOW_KEY
 from rehearsal.topologies import catalogue
@@ -238,6 +243,5 @@ def split_gpus(
     # A revised guess must keep the number of GPUs, which is known.
     if num_gpus % (builder.revisions.get(_NODE_SIZE_KEY) or 1):
         del builder.revisions[_NODE_SIZE_KEY]
-    remark = f"the job has {num_gpus} GPUs, and does not say on how many nodes"
-    builder.guess(_NODE_SIZE_KEY, size.gpus_per_node, remark)
+    builder.guess(_NODE_SIZE_KEY, size.gpus_per_node, describe_unknown_nodes(num_gpus))
     return ClusterSize.from_gpu_count(num_gpus, builder.get_int(_NODE_SIZE_KEY))

@@ -11,7 +11,13 @@ from collections.abc import Iterator, Mapping, Sequence
 from math import ceil
 from typing import Any
 
-from rehearsal.simulator.planning.guesses import FAST_ETHERNET, LINK_KEY, NICS_KEY, SLOW_ETHERNET
+from rehearsal.simulator.planning.guesses import (
+    FAST_ETHERNET,
+    LINK_KEY,
+    NICS_KEY,
+    SLOW_ETHERNET,
+    describe_unknown_nodes,
+)
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES, USUAL_LIBRARIES
 from rehearsal.simulator.planning.model_setup.moe_implementation import list_other_dispatchers
 from rehearsal.simulator.planning.network.auto_algorithm import ALGORITHM_KEY
@@ -57,6 +63,7 @@ _SIZES = frozenset(
 )
 """Keys without a range, whose alternatives are the next size up and down."""
 
+_SMALL_NODE_SIZES = (2, 1)
 _CHOICES: Mapping[str, Sequence[Any]] = {
     "rollout.offload": ((), ("weights", "optimizer", "reference")),
     "rollout.length_spread": (0.4,),
@@ -100,6 +107,11 @@ def iter_alternatives(
         yield {key: other_algorithm}
     elif key == "training.grouped_gemm" and value != "loop" and plan.traits.stacks_experts:
         yield from ({key: "loop"}, {"training.stacked_experts": False})  # transformers 5 and 4
+    elif assumption.description.endswith(describe_unknown_nodes(plan.world_size)):
+        sizes = (size for size in (*_CHOICES[key], *_SMALL_NODE_SIZES) if size != value)
+        for size in sizes:
+            if plan.world_size % size == 0:
+                yield {key: size, "cluster.nodes": plan.world_size // size}
     elif key == "parallelism.schedule":
         yield {key: "interleaved", "parallelism.virtual_stages": 2}
     elif key == "parallelism.zero" and not value and library and library.sharded_recipe:

@@ -4,6 +4,7 @@ import json
 
 import pytest
 
+from rehearsal import simulate
 from tests.simulator.interop.importing.helpers import has_warning, import_files
 from tests.simulator.interop.importing.test_log_readers import (
     DEEPSPEED,
@@ -54,3 +55,10 @@ def test_one_size_from_the_user_settles_the_other(tmp_path, setting):
 )
 def test_known_node_is_no_guess(tmp_path, log):
     assert not has_warning(import_files(tmp_path, {"train.log": log}), GUESS)
+
+
+def test_alternative_to_a_guessed_node_size_keeps_the_gpus(tmp_path):
+    plan = import_files(tmp_path, {"train.log": MEGATRON_START}).plan
+    (guess,) = [each for each in simulate(plan).assumptions if "per_node = 8" in each.description]
+    other = plan.replace(guess.alternative)
+    assert (other.cluster.nodes, other.world_size) == (2, 8)
