@@ -47,6 +47,7 @@ MOVED = {
         post_training="objectives response_lengths_file role_plans rollout_layout",
         precision="adapter_precision dtype_sizes gradient_precision low_precision",
     ),
+    **_move(f"{_SIMULATOR}.analyses", f"{_SIMULATOR}.prediction.sweeping", "dominance ratio_range"),
     # The descriptions of models.
     **_group(
         "rehearsal.models",

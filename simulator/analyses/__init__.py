@@ -2,6 +2,6 @@
 
 Each command has a subpackage: `search/`, `scaling/`, `comparing/`, `learning/`, `exploring/`, and
 `traces/` for the comparison with a profiler trace. The modules at this level hold what several of
-them share, such as table columns (`point_columns.py`), limits (`limits.py`) and the range of a
-speedup (`ratio_range.py`). Start with `scaling/entry_point.py`, whose sweeps the search builds on.
+them share, such as table columns (`point_columns.py`) and limits (`limits.py`). Start with
+`scaling/entry_point.py`, whose sweeps the search builds on.
 """

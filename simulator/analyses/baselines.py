@@ -11,13 +11,13 @@ from typing import Any
 
 from rehearsal.simulator.analyses.named_variants import expand_variant
 from rehearsal.simulator.analyses.one_node_baseline import predict_on_one_node
-from rehearsal.simulator.analyses.ratio_range import Range, error_range
 from rehearsal.simulator.planning.parallelism_kinds import is_layout_key
 from rehearsal.simulator.planning.variants import CLUSTER_SIZE_KEYS
 from rehearsal.simulator.prediction.sweeping.points import (
     SweepPoint,
     is_comparable,
 )
+from rehearsal.simulator.prediction.sweeping.ratio_range import Range, error_range
 from rehearsal.topologies.units import Ratio
 
 FindBaseline = Callable[[SweepPoint], SweepPoint | None]

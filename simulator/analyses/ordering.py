@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Literal
 
-from rehearsal.simulator.analyses.ratio_range import error_range, has_other_scheme
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint, is_comparable
+from rehearsal.simulator.prediction.sweeping.ratio_range import error_range, has_other_scheme
 from rehearsal.topologies.units import Ratio
 
 MIN_LEAD: Ratio = 1.05

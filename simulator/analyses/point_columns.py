@@ -10,7 +10,6 @@ from textwrap import fill
 from typing import Any
 
 from rehearsal.simulator.analyses.baselines import Baselines
-from rehearsal.simulator.analyses.ratio_range import RANGE_HEADING, Range
 from rehearsal.simulator.memory.quantized_loading import describe_loading_oom
 from rehearsal.simulator.output.reporting.key_words import label_value, name_key
 from rehearsal.simulator.output.reporting.labels import RETRY_WARNING
@@ -23,6 +22,7 @@ from rehearsal.simulator.prediction.sweeping.points import (
     SweepPoint,
     get_run,
 )
+from rehearsal.simulator.prediction.sweeping.ratio_range import RANGE_HEADING, Range
 from rehearsal.topologies.units import (
     format_dollars,
     format_duration,

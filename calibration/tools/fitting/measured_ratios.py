@@ -18,7 +18,6 @@ from rehearsal.calibration.score_files.records import ScoreFile, ScoreRow
 from rehearsal.calibration.scoring.cross_validation_folds import load_held_out_values
 from rehearsal.calibration.scoring.row_scores import timed_quantity
 from rehearsal.calibration.scoring.score import build_row_plan
-from rehearsal.simulator.analyses.ratio_range import SERIES_SIZE_RATIO, has_other_scheme
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.variants import CLUSTER_SIZE_KEYS
 from rehearsal.simulator.prediction.freeze import build_plan_profile
@@ -26,6 +25,7 @@ from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.sweeping.methods import predict_metrics
 from rehearsal.simulator.prediction.sweeping.point_ranges import FABRIC, HOST, add_ranges
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
+from rehearsal.simulator.prediction.sweeping.ratio_range import SERIES_SIZE_RATIO, has_other_scheme
 
 RatioKind = Literal["series", "pairs", "schemes", "sizes"]
 

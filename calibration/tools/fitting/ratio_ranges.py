@@ -3,7 +3,7 @@
     python -m rehearsal.calibration.tools.fitting.ratio_ranges [FURTHER_TABLE...]
 
 writes `fits/ratios.json` in about one CPU minute. It prints `FITTED_WEIGHTS` of
-`analyses/ratio_range.py`, and the tables of `docs/measurements.md`. Further score files count
+`sweeping/ratio_range.py`, and the tables of `docs/measurements.md`. Further score files count
 only towards a second table of orders.
 
 The weights are a quantile regression: 95 % of the errors lie below the bound, with each ratio read
@@ -34,7 +34,11 @@ from rehearsal.calibration.scoring.cross_validation_folds import FOLDS_FILE
 from rehearsal.calibration.scoring.row_scores import get_source
 from rehearsal.calibration.tools.fitting.measured_ratios import RatioKind, find_ratios, predict_run
 from rehearsal.simulator.analyses.ordering import MIN_LEAD, PairKind, classify_pair
-from rehearsal.simulator.analyses.ratio_range import Differences, SlowdownBound, bound_slowdown
+from rehearsal.simulator.prediction.sweeping.ratio_range import (
+    Differences,
+    SlowdownBound,
+    bound_slowdown,
+)
 from rehearsal.simulator.process.atomic_write import write_text
 from rehearsal.topologies.units import Ratio
 

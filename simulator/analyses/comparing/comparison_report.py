@@ -22,12 +22,6 @@ from rehearsal.simulator.analyses.point_columns import (
     format_run_notes,
     list_retry_warnings,
 )
-from rehearsal.simulator.analyses.ratio_range import (
-    format_ratio,
-    format_uncertainty,
-    list_fabric_notes,
-    speedup_range,
-)
 from rehearsal.simulator.analyses.row_differences import describe_nic_counts
 from rehearsal.simulator.analyses.worker_caveats import describe_imbalance, describe_start
 from rehearsal.simulator.output.reporting.calibration_notes import list_fit_notes
@@ -51,6 +45,12 @@ from rehearsal.simulator.prediction.budget.run_cost import RunCost
 from rehearsal.simulator.prediction.results.phased_step import PHASE_LABELS, PHASE_PARAMETERS
 from rehearsal.simulator.prediction.rollout.record import Phases
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
+from rehearsal.simulator.prediction.sweeping.ratio_range import (
+    format_ratio,
+    format_uncertainty,
+    list_fabric_notes,
+    speedup_range,
+)
 from rehearsal.topologies.units import (
     format_dollars,
     format_duration,

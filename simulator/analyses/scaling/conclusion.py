@@ -10,12 +10,6 @@ from statistics import fmean
 from typing import Any
 
 from rehearsal.simulator.analyses.ordering import MIN_LEAD, describe_coin_toss, is_probably_faster
-from rehearsal.simulator.analyses.ratio_range import (
-    describe_low_end,
-    error_range,
-    format_ratio,
-    format_uncertainty,
-)
 from rehearsal.simulator.analyses.scaling.curve_comparison import (
     compare_curves,
     describe_open_threshold,
@@ -55,6 +49,12 @@ from rehearsal.simulator.analyses.worker_caveats import (
 )
 from rehearsal.simulator.planning.text.suggestions import join_names
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint, are_comparable
+from rehearsal.simulator.prediction.sweeping.ratio_range import (
+    describe_low_end,
+    error_range,
+    format_ratio,
+    format_uncertainty,
+)
 from rehearsal.topologies.units import Ratio
 
 _MAX_NAMED_TIES = 3

@@ -7,12 +7,16 @@ from math import exp, log
 from typing import Any
 
 from rehearsal.simulator.analyses.ordering import MIN_LEAD, is_probably_faster
-from rehearsal.simulator.analyses.ratio_range import error_range, format_ratio, format_uncertainty
 from rehearsal.simulator.analyses.scaling.grid_table import list_rows
 from rehearsal.simulator.analyses.scaling.quantities import TIE_TOLERANCE, Quantity
 from rehearsal.simulator.analyses.scaling.sweep_axes import SweepAxis, SweepGrid
 from rehearsal.simulator.analyses.scaling.thresholds.conditions import RANGED_RATIOS, measure_lead
 from rehearsal.simulator.analyses.scaling.thresholds.record import Finding
+from rehearsal.simulator.prediction.sweeping.ratio_range import (
+    error_range,
+    format_ratio,
+    format_uncertainty,
+)
 
 _SPEEDS = frozenset({"step time", "throughput", "duration", "time"})
 _MAX_TIE = -log(1 - TIE_TOLERANCE)

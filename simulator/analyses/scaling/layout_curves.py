@@ -8,7 +8,6 @@ from itertools import groupby
 from rehearsal.simulator.analyses.baselines import Baselines
 from rehearsal.simulator.analyses.ordering import is_probably_faster
 from rehearsal.simulator.analyses.point_columns import MEMORY
-from rehearsal.simulator.analyses.ratio_range import format_ratio, format_uncertainty, speedup_range
 from rehearsal.simulator.analyses.scaling.quantities import TIE_TOLERANCE, Quantity
 from rehearsal.simulator.analyses.scaling.scaling_limit import (
     LOSS_NAMES,
@@ -18,6 +17,11 @@ from rehearsal.simulator.analyses.scaling.scaling_limit import (
 from rehearsal.simulator.analyses.scaling.sweep_axes import Position, SweepAxis, SweepGrid
 from rehearsal.simulator.planning.text.suggestions import join_names
 from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPoint
+from rehearsal.simulator.prediction.sweeping.ratio_range import (
+    format_ratio,
+    format_uncertainty,
+    speedup_range,
+)
 from rehearsal.topologies.units import Ratio
 
 _LOSSES = LOSS_NAMES | {

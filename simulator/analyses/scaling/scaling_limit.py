@@ -25,10 +25,10 @@ from math import log, log2
 from operator import attrgetter
 
 from rehearsal.renamed_members import keep_old_names
-from rehearsal.simulator.analyses.ratio_range import Range, speedup_range
 from rehearsal.simulator.output.reporting.labels import COMPONENT_LABELS
 from rehearsal.simulator.prediction.results.step_breakdown import Breakdown
 from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPoint, are_comparable
+from rehearsal.simulator.prediction.sweeping.ratio_range import Range, speedup_range
 from rehearsal.topologies.units import Ratio, Seconds
 
 MIN_SPEEDUP_PER_DOUBLING: Ratio = 1.5

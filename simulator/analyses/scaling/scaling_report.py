@@ -12,7 +12,6 @@ from rehearsal.simulator.analyses.baselines import Baselines
 from rehearsal.simulator.analyses.learn_command import format_step_warning
 from rehearsal.simulator.analyses.limits import LIMIT_KINDS
 from rehearsal.simulator.analyses.named_variants import expand_variant
-from rehearsal.simulator.analyses.ratio_range import RANGE_HEADING, Range
 from rehearsal.simulator.analyses.row_differences import describe_plan_differences
 from rehearsal.simulator.analyses.scaling import exchange_columns
 from rehearsal.simulator.analyses.scaling.baseline_names import describe_baselines
@@ -85,6 +84,7 @@ from rehearsal.simulator.prediction.sweeping.points import (
     SweepPoint,
     get_run,
 )
+from rehearsal.simulator.prediction.sweeping.ratio_range import RANGE_HEADING, Range
 from rehearsal.topologies.units import Ratio
 
 if TYPE_CHECKING:

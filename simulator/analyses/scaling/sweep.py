@@ -19,7 +19,6 @@ from rehearsal.simulator.analyses.one_node_baseline import (
     list_weak_scaling_rates,
     predict_on_one_node,
 )
-from rehearsal.simulator.analyses.ratio_range import list_fabric_notes
 from rehearsal.simulator.analyses.scaling.scaling_result import Scaling
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.output.reporting.calibration_notes import describe_fit_caveats
@@ -61,6 +60,7 @@ from rehearsal.simulator.prediction.sweeping.point_ranges import (
     without_missing_ranges,
 )
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint, format_settings
+from rehearsal.simulator.prediction.sweeping.ratio_range import list_fabric_notes
 from rehearsal.simulator.process.progress import Progress
 from rehearsal.simulator.process.resource_limits import SimulationCost, check_limits, cpu_time_limit
 from rehearsal.topologies.units import Bytes, Seconds

@@ -25,7 +25,6 @@ from rehearsal.simulator.analyses.plot_elements import (
     draw_step_bars,
 )
 from rehearsal.simulator.analyses.point_columns import INTERVAL_HEADING
-from rehearsal.simulator.analyses.ratio_range import RANGE_HEADING
 from rehearsal.simulator.analyses.scaling.grid_table import build_grid_table, format_cell, list_rows
 from rehearsal.simulator.analyses.scaling.quantities import Quantity
 from rehearsal.simulator.analyses.scaling.size_marks import (
@@ -52,6 +51,7 @@ from rehearsal.simulator.output.plot.style import (
 )
 from rehearsal.simulator.output.table import DASH
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
+from rehearsal.simulator.prediction.sweeping.ratio_range import RANGE_HEADING
 from rehearsal.topologies.units import convert_to_unit
 
 # These sizes are in inches.

@@ -19,7 +19,6 @@ from rehearsal.simulator.analyses.point_columns import (
     PointColumn,
     metric_column,
 )
-from rehearsal.simulator.analyses.ratio_range import format_uncertainty
 from rehearsal.simulator.analyses.scaling.conclusion import answer_question, find_best
 from rehearsal.simulator.analyses.scaling.curve_comparison import compare_curves
 from rehearsal.simulator.analyses.scaling.sweep_axes import merge_phrases
@@ -37,6 +36,7 @@ from rehearsal.simulator.output.reporting.table_formatting import format_rate, f
 from rehearsal.simulator.planning.tables.key_aliases import shortest_name
 from rehearsal.simulator.planning.text.suggestions import join_names
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint, get_run
+from rehearsal.simulator.prediction.sweeping.ratio_range import format_uncertainty
 
 WRITE_HINT = "`--write best.toml` saves the winner with all its settings."
 

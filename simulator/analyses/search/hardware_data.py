@@ -6,12 +6,12 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from rehearsal.simulator.analyses.ratio_range import is_too_close
 from rehearsal.simulator.analyses.scaling.thresholds.record import Threshold, list_thresholds
 from rehearsal.simulator.analyses.search.layout_evaluation import objective_sort_key
 from rehearsal.simulator.analyses.search.search_data import Curves, Obstacle, is_pareto_optimal
 from rehearsal.simulator.analyses.search.search_result import Search
 from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPoint, get_run
+from rehearsal.simulator.prediction.sweeping.ratio_range import is_too_close
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

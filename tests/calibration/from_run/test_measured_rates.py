@@ -7,13 +7,13 @@ from pathlib import Path
 import pytest
 
 from rehearsal import Plan, PlanError, calibrate, calibrate_links, scale, simulate
-from rehearsal.simulator.analyses.ratio_range import speedup_range
 from rehearsal.simulator.output.reporting.calibration_notes import describe_fit_caveats
 from rehearsal.simulator.planning.text.toml_writer import to_toml
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
 from rehearsal.simulator.prediction.intervals.shared_fabric import on_shared_fabric
 from rehearsal.simulator.prediction.resolve import resolve_plan
+from rehearsal.simulator.prediction.sweeping.ratio_range import speedup_range
 from tests.twins.twin import calibrate_twin, generate_twin
 
 # Microseconds by size. The model's own, for one roce-25 NIC that reaches 15 Gbit/s.

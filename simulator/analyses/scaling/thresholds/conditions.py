@@ -8,10 +8,10 @@ from math import inf, log, log2
 from typing import Any, NamedTuple
 
 from rehearsal.simulator.analyses.limits import LIMIT_KINDS, SHARE_OF_BEST
-from rehearsal.simulator.analyses.ratio_range import error_range
 from rehearsal.simulator.analyses.scaling.quantities import Quantity
 from rehearsal.simulator.analyses.scaling.thresholds.curve import Condition, Curve
 from rehearsal.simulator.memory.oom_risk import PEAK_ERROR
+from rehearsal.simulator.prediction.sweeping.ratio_range import error_range
 from rehearsal.topologies.units import Ratio
 
 RANGED_RATIOS = frozenset({"step time", "throughput", "duration", "cost"})

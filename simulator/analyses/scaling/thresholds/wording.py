@@ -6,7 +6,6 @@ from collections.abc import Container, Mapping, Sequence
 from math import inf, log2
 from typing import Any, NamedTuple
 
-from rehearsal.simulator.analyses.ratio_range import format_uncertainty
 from rehearsal.simulator.analyses.scaling.quantities import Quantity
 from rehearsal.simulator.analyses.scaling.sweep_axes import Position, SweepAxis, SweepGrid
 from rehearsal.simulator.analyses.scaling.thresholds.conditions import (
@@ -26,6 +25,7 @@ from rehearsal.simulator.output.reporting.key_words import name_value
 from rehearsal.simulator.output.table import DASH, Column
 from rehearsal.simulator.planning.text.suggestions import join_names
 from rehearsal.simulator.prediction.assumptions.record import format_settings
+from rehearsal.simulator.prediction.sweeping.ratio_range import format_uncertainty
 
 
 class _Words(NamedTuple):

@@ -16,7 +16,11 @@ from rehearsal.calibration.tools.fitting.ratio_ranges import (
     measure_ratios,
     score_held_out,
 )
-from rehearsal.simulator.analyses.ratio_range import FITTED_WEIGHTS, Differences, SlowdownBound
+from rehearsal.simulator.prediction.sweeping.ratio_range import (
+    FITTED_WEIGHTS,
+    Differences,
+    SlowdownBound,
+)
 from tests.golden.hints import REGENERATE_HINT
 from tests.paths import ROOT
 

@@ -7,13 +7,13 @@ from statistics import median_high
 import pytest
 
 from rehearsal import Plan, compare, scale, search, simulate
-from rehearsal.simulator.analyses.ratio_range import speedup_range
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.network.random_draws import NUM_DRAWS, SEED_KEY
 from rehearsal.simulator.planning.network.routed_graph import build_routed_network
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
 from rehearsal.simulator.prediction.intervals.draw_range import choose_cluster_draws
 from rehearsal.simulator.prediction.sweeping import point_ranges
+from rehearsal.simulator.prediction.sweeping.ratio_range import speedup_range
 from tests.simulator.small_graph_jobs import collective_plan, training_plan
 
 TOPOLOGY = "cluster.network.topology"

@@ -9,7 +9,7 @@ from math import exp
 import pytest
 
 from rehearsal import Plan, compare, scale
-from rehearsal.simulator.analyses.ratio_range import error_range, is_too_close
+from rehearsal.simulator.prediction.sweeping.ratio_range import error_range, is_too_close
 
 ENDS = ("speedup_low", "speedup_high", "efficiency_low", "efficiency_high")
 FSDP = {

@@ -14,9 +14,9 @@ from math import exp, fsum, hypot, inf, isclose, log, log2, sqrt
 from operator import attrgetter, itemgetter, truediv
 from typing import Literal, NamedTuple
 
-from rehearsal.simulator.analyses.dominance import bound_speedup
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.intervals.wire_time import SLACK
+from rehearsal.simulator.prediction.sweeping.dominance import bound_speedup
 from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPoint
 from rehearsal.topologies.kernel_rates.references import measured_vendor
 from rehearsal.topologies.units import Ratio
