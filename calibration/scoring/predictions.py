@@ -14,7 +14,7 @@ from rehearsal.calibration.score_files.records import (
     PHASE_QUANTITIES,
     QUANTITIES,
 )
-from rehearsal.simulator.memory.oom_risk import FitVerdict, fit_verdict
+from rehearsal.simulator.memory.oom_risk import FitVerdict
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
@@ -24,6 +24,7 @@ from rehearsal.simulator.prediction.intervals.host_range import run_time_range
 from rehearsal.simulator.prediction.intervals.published import Interval, step_interval
 from rehearsal.simulator.prediction.intervals.rollout import rollout_interval
 from rehearsal.simulator.prediction.intervals.wire_time import compute_wire_time, limit_to_wire
+from rehearsal.simulator.prediction.measured_peak import judge_peak
 from rehearsal.simulator.prediction.peak_memory import find_step_peak
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.resolve import qualify_verdict, resolve_plan
@@ -199,7 +200,9 @@ def predict_training(
         memory_reserved_bytes=memory.reserved,
         staleness_mean=staleness,
         fits=memory.total <= job.cluster.device.memory,
-        verdict=qualify_verdict(job.resolved, fit_verdict(memory, job.cluster.device.memory)),
+        verdict=qualify_verdict(
+            job.resolved, judge_peak(job.resolved, memory, job.cluster.device.memory)
+        ),
         interval=interval,
     )
 

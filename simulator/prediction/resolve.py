@@ -41,6 +41,7 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sample_lengths import pads_to_longest
 from rehearsal.simulator.prediction.freeze import freeze_plan
+from rehearsal.simulator.prediction.measured_peak import has_run_in_memory, judge_peak
 from rehearsal.simulator.prediction.peak_memory import find_step_peak, find_worst_device
 from rehearsal.simulator.prediction.step.partitioning import partition_plan
 from rehearsal.simulator.prediction.variant_ranking import VariantRanking
@@ -225,7 +226,7 @@ def find_verdict(plan: ResolvedPlan) -> FitVerdict:
     if plan.source.rollout:
         return qualify_verdict(plan, find_rl_memory(plan).verdict)
     peak, device = find_worst_device(plan)
-    return qualify_verdict(plan, fit_verdict(peak.breakdown, device.memory))
+    return qualify_verdict(plan, judge_peak(plan, peak.breakdown, device.memory))
 
 
 def qualify_verdict(plan: ResolvedPlan, verdict: FitVerdict) -> FitVerdict:
@@ -244,6 +245,8 @@ def needs_fused_loss(plan: ResolvedPlan) -> bool:
     is_tool_default = backend and key in backend.defaults and model.fused_loss
     is_patched = model.kernels in get_args(PatchedKernels)  # these packages replace the loss too
     if not is_fused or plan.source.is_written(key) or is_tool_default or is_patched:
+        return False
+    if has_run_in_memory(plan):
         return False
     source = plan.source.model_copy(update={"model": model.with_derived(fused_loss=False)})
     return not _fits_with_margin(replace(plan, source=source, built_model=source.build_model()))

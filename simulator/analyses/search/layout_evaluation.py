@@ -17,6 +17,7 @@ from rehearsal.simulator.planning.hardware.node_devices import HOMOGENEOUS_OVERR
 from rehearsal.simulator.planning.libraries.application import check_library_support
 from rehearsal.simulator.planning.network.worker_layout import even_worker_layout
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.measured_peak import has_run_in_memory
 from rehearsal.simulator.prediction.resolve import find_utilization, needs_fused_loss, resolve_plan
 from rehearsal.simulator.prediction.runs.worker_steps import build_worker_plan
 from rehearsal.simulator.prediction.step.steady_state import num_simulated_microbatches
@@ -77,6 +78,7 @@ class LayoutEvaluator:
             worker_plan = resolve_plan(_single_worker_plan(plan))  # offloading may be automatic
             memory = find_utilization(worker_plan) * request.capacity
             is_safe = memory <= request.safe_memory_limit and not needs_fused_loss(worker_plan)
+            is_safe = is_safe or has_run_in_memory(worker_plan)
         except PlanError as error:
             return LayoutCheck(f"invalid: {error.faults[0].key}")
         except RehearsalError as error:

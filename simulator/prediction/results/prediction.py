@@ -11,8 +11,6 @@ from rehearsal.simulator.memory.breakdown import MemoryBreakdown
 from rehearsal.simulator.memory.host_memory import HostMemory, estimate_host_memory
 from rehearsal.simulator.memory.oom_risk import (
     FitVerdict,
-    fit_verdict,
-    peak_interval,
     risks_allocator_retries,
 )
 from rehearsal.simulator.memory.quantized_loading import find_loading_oom
@@ -23,6 +21,7 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.budget.run_cost import RunCost, estimate_run_cost
 from rehearsal.simulator.prediction.intervals.kinds import IntervalKind
+from rehearsal.simulator.prediction.measured_peak import bound_peak, judge_peak
 from rehearsal.simulator.prediction.resolve import qualify_verdict
 from rehearsal.simulator.prediction.results.extrapolation import StepExtrapolation
 from rehearsal.simulator.prediction.results.flops_utilization import causal_flop_fraction
@@ -230,7 +229,9 @@ class Prediction:
             "world_size": self.world_size,
             "layers_per_stage": self.job.layers_per_stage,
             "memory_peak_bytes": self.memory_peak_bytes,
-            "memory_interval_bytes": list(peak_interval(self.memory)),
+            "memory_interval_bytes": list(
+                bound_peak(get_memory_plan(self), self.memory, self.memory_device.memory)
+            ),
             "memory_allocated_bytes": self.memory.allocated,
             "memory_reserved_bytes": self.memory.reserved,
             "memory_states_bytes": self.memory.states,
@@ -324,7 +325,7 @@ def get_peak_verdict(result: Prediction) -> FitVerdict:
     """Return the verdict on the predicted peak alone, with the loss as it is assumed."""
     if result.rollout:
         return result.rollout.memory.verdict
-    return fit_verdict(result.memory, result.memory_device.memory)
+    return judge_peak(get_memory_plan(result), result.memory, result.memory_device.memory)
 
 
 def get_memory_plan(result: Prediction) -> ResolvedPlan:
