@@ -29,7 +29,6 @@ from rehearsal.simulator.prediction.assumptions.effects import rank_assumptions
 from rehearsal.simulator.prediction.assumptions.record import Assumption
 from rehearsal.simulator.prediction.intervals.draw_range import cover_draws_s
 from rehearsal.simulator.prediction.oom_remedies import remedies_to_json
-from rehearsal.simulator.prediction.outdated_fit import cover_misses
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.proposals import predict_draw_ratios, predict_random_start
 from rehearsal.simulator.prediction.results.lazy_fields import Unread
@@ -42,6 +41,7 @@ from rehearsal.simulator.prediction.results.prediction import (
 )
 from rehearsal.simulator.prediction.results.slow_cable import find_step_slow_cable
 from rehearsal.simulator.prediction.results.worker_balance import find_imbalance
+from rehearsal.simulator.prediction.sweeping.point_ranges import estimate_interval
 from rehearsal.simulator.process.atomic_write import write_text
 from rehearsal.simulator.process.progress import show_elapsed_time
 from rehearsal.topologies.profile import Profile
@@ -279,8 +279,7 @@ def wrap_prediction(
         trials = summarize_monte_carlo(prediction, num_trials, seed, options or {})
 
     def widen_interval(result: Result) -> tuple[Seconds, Seconds]:
-        plan = result.plan
-        bounds = cover_misses(prediction.interval_s, result.step_time_s, plan.cluster, plan)
+        bounds = estimate_interval(prediction)
         return cover_draws_s(bounds, result.step_time_s, predict_draw_ratios(result))
 
     # Fields are forwarded on first access, because most are computed lazily.

@@ -19,6 +19,7 @@ _NonNegative = Annotated[float, Field(ge=0)]
 _Probability = Annotated[float, Field(ge=0, le=1)]
 MAX_STORED_FACTOR = 1e3
 _Factor = Annotated[float, Field(ge=1 / MAX_STORED_FACTOR, le=MAX_STORED_FACTOR)]
+_GpuCount = Annotated[str, Field(pattern=r"^[1-9][0-9]{0,8}$")]
 _MAX_SCENARIOS = 64  # each costs a prediction one more simulation
 _MAX_SETTINGS = 64  # each costs a plan one more validation
 _REPAIR_HINT = "restore the file, or calibrate again"
@@ -49,7 +50,8 @@ class CalibratedRun(Section):
         is_fault_certain: Whether that fault has a known mechanism and no likely rival.
         doubtful_keys: The keys that the plan did not state and that could explain why the run is
             far from its prediction, since format 9.
-        unfitted_time_s: The step time that was predicted before the fit, since format 9.
+        unfitted_time_s: The step time that was predicted before the fit, if it is so far off that
+            the run may not be the plan's job, since format 9.
         cautious_time_s: The step time with the parameters for other workloads.
         fitted_time_s, fitted_bytes: What the profile predicts for the step time and the peak.
         sizes, settings: Job properties used to measure similarity to other jobs.
@@ -86,6 +88,11 @@ class CalibratedRun(Section):
     plan: str
     defaults: str = ""
     possibly_stated: str = ""
+
+    @property
+    def is_whole_step(self) -> bool:
+        """Whether the step time is that of the whole job, without a profiler's overhead."""
+        return not (self.is_profiled or self.is_one_rank)
 
 
 def _read_older_network(run: CalibratedRun, device: str) -> MeasuredNetwork | None:
@@ -145,6 +152,8 @@ class CalibratedRuns(Section):
             deviations between sites.
         workload_factors: If the runs leave their cause open, the factors on the profile's
             parameters that reproduce them. They apply to workloads like those of the runs.
+        size_factors: The factor on the compute time of those workloads that reproduces the runs on
+            each number of GPUs, since format 9.
         start: Parameter values that the profile set before calibration.
         scenarios: Empty in format 1, whose only scenario is the profile itself.
         rl_runs: The runs with a `[rollout]`, since format 3. They set the RL parameters alone.
@@ -158,6 +167,7 @@ class CalibratedRuns(Section):
     names: list[str]
     covariance: list[list[float]]
     workload_factors: _Factors = Field(default_factory=dict)
+    size_factors: dict[_GpuCount, _Factor] = Field(default_factory=dict)
     start: dict[str, _NonNegative] = Field(default_factory=dict)
     scenarios: Annotated[list[Scenario], Field(max_length=_MAX_SCENARIOS)] = Field(
         default_factory=list

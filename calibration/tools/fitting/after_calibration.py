@@ -9,6 +9,9 @@ A site is the runs of one published table on one GPU type; it stands in for a us
 test starts from parameters fitted without that table's organisation, calibrates them on the site's
 three smallest runs, and predicts up to eight of the others. The largest run is never used for
 calibration.
+
+The intervals are those that span the explanations, which a job without a run of its own gets.
+`benchmarks/two_runs.py` scores the intervals of measured jobs.
 """
 
 from __future__ import annotations

@@ -6,8 +6,14 @@ from collections.abc import Iterable
 
 from rehearsal.simulator.output.reporting.accuracy_figures import BLIND_TESTS, KIND_SCORES
 from rehearsal.simulator.output.reporting.labels import pluralize
+from rehearsal.simulator.prediction.intervals.calibration_narrowing import MIN_MEASURED_SHARE
+from rehearsal.simulator.prediction.intervals.shared_fabric import (
+    count_fitted_nodes,
+    on_shared_fabric,
+)
 from rehearsal.simulator.prediction.intervals.workload_categories import list_workloads
-from rehearsal.simulator.prediction.results.prediction import Prediction
+from rehearsal.simulator.prediction.results.prediction import Prediction, get_resolved_plan
+from rehearsal.simulator.prediction.sweeping.nearest_run import find_nearest_run
 from rehearsal.topologies.units import Ratio, parse_quantity
 
 _MIN_FAST_RATE = parse_quantity("100 Gbit/s", "B/s")  # of a node's NICs together
@@ -51,6 +57,8 @@ def list_accuracy_lines(result: Prediction) -> list[str]:
         qualifier = "" if result.is_interval_measured else ", measured on other model types"
         return [f"the interval is the profile's own error range{qualifier}"]
     if result.interval_kind == "calibrated":
+        if find_nearest_run(get_resolved_plan(result)):
+            return _describe_run_interval(result)
         spans = "the interval spans each explanation of the measured runs"
         return [f"{spans}, and narrows as far as they resemble this job"]
     step_errors = _join_errors(test.step_error for test in BLIND_TESTS)
@@ -58,6 +66,17 @@ def list_accuracy_lines(result: Prediction) -> list[str]:
     if result.cluster.num_nodes == 1 or result.cluster.device.is_cpu:
         return [f"step time: {step_errors} median error in two blind tests", kind_error]
     return [_describe_scaling_error(), f"step time: {step_errors}; {kind_error}"]
+
+
+def _describe_run_interval(result: Prediction) -> list[str]:
+    """Say where a measured workload's interval starts, and why it is wide far from the runs."""
+    plan = get_resolved_plan(result)
+    lines = ["the interval starts from the nearest measured run"]
+    num_measured = count_fitted_nodes(plan.built_cluster, plan.profile)
+    is_far = num_measured < MIN_MEASURED_SHARE * plan.cluster.nodes
+    if is_far and not plan.cluster.has_graph and on_shared_fabric(plan):
+        lines.append("it allows for a shared fabric until a run spans a quarter of the nodes")
+    return lines
 
 
 def _describe_scaling_error() -> str:

@@ -15,7 +15,7 @@ from rehearsal.topologies.units import format_quantity
 
 _INTERVAL_SOURCES = {
     "profile": "the [error] table of the profile",
-    "calibrated": "errors on published runs, narrowed by the profile's runs and their explanations",
+    "calibrated": "the profile's runs, and the errors on published runs and their ratios",
     "rollout": "errors on the few published RL steps of NeMo-RL and verl, widened by judgement",
     "post-training": "errors on published supervised runs, for lack of DPO and distillation runs",
     "assumed": "errors on all published steps, because few resemble this job",

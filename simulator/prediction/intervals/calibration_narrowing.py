@@ -74,10 +74,10 @@ def describe_job(
     return frozenset([*kept.items(), *settings.items()])
 
 
-def is_measured_job(plan: ResolvedPlan, runs: CalibratedRuns) -> bool:
+def is_job_of(plan: ResolvedPlan, run: CalibratedRun) -> bool:
     """Return whether a plan is the job of a calibration run, on any number of GPUs."""
     job = describe_job(job_sizes(plan), job_settings(plan))
-    return any(job == describe_job(run.sizes, run.settings) for run in runs.runs)
+    return job == describe_job(run.sizes, run.settings)
 
 
 def narrowing_factor(

@@ -184,6 +184,8 @@ def step_interval(
     job: ScheduledPlan,
     get_breakdown: Callable[[], Breakdown],
     host_range: HostRange | None = None,
+    *,
+    narrows: bool = True,
 ) -> Interval:
     """Return the prediction interval of a step.
 
@@ -192,6 +194,7 @@ def step_interval(
         job: The simulated job, which is one worker's in an asynchronous run.
         get_breakdown: Called only if the width depends on the time breakdown.
         host_range: The range of the step time over hosts, if it is known.
+        narrows: Whether the runs of a calibrated profile narrow it.
     """
     interval = _base_interval(plan, job)
     if doubling_fraction := published().twice_at.get(interval.kind):
@@ -199,7 +202,8 @@ def step_interval(
         interval = compose_interval(interval, widening=widening)
     if plan.is_run:
         return compose_interval(interval, host_range=host_range or NO_RANGE)
-    if runs := get_calibration_runs(job.profile, job.cluster.device):
+    runs = get_calibration_runs(job.profile, job.cluster.device)
+    if runs and narrows:
         bounds = interval.low, interval.high
         bounds = calibrated_bounds(plan, job.profile.parameters, runs, bounds)
         interval = Interval("calibrated", *bounds, interval.is_measured)
@@ -213,6 +217,14 @@ def step_interval(
         fast = step_time_with_profile(job.resolved, job.profile)
         composed = add_spread(composed, (1.0, max(slow / fast, 1.0)))
     return replace(composed, widening=interval.widening)
+
+
+def classify_interval(plan: ResolvedPlan, job: ScheduledPlan) -> tuple[IntervalKind, bool]:
+    """Return the `kind` and `is_measured` of a synchronous step's interval, without its bounds."""
+    interval = _base_interval(plan, job)
+    if get_calibration_runs(job.profile, job.cluster.device):
+        return "calibrated", interval.is_measured
+    return interval.kind, interval.is_measured
 
 
 def needs_further_steps(plan: ResolvedPlan) -> bool:

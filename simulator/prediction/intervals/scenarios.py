@@ -1,7 +1,8 @@
-"""The prediction interval under a calibrated profile.
+"""The prediction interval under a calibrated profile, for a job that no run has measured.
 
 A few runs seldom show which component is slow. Calibration therefore keeps several scenarios, each
 a weighted set of slowdown factors that explains the runs, and the interval covers all of them.
+A measured job's interval starts from its run instead (`sweeping/nearest_run.py`).
 """
 
 from __future__ import annotations
@@ -10,10 +11,7 @@ from collections.abc import Mapping, Sequence
 from math import erf, exp, log, sqrt
 
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.prediction.intervals.calibration_narrowing import (
-    is_measured_job,
-    narrowing_factor,
-)
+from rehearsal.simulator.prediction.intervals.calibration_narrowing import narrowing_factor
 from rehearsal.simulator.prediction.intervals.sensitivity import (
     compute_sensitivities,
     profile_with_parameters,
@@ -50,8 +48,6 @@ def calibrated_bounds(
     step_time, sensitivities = compute_sensitivities(plan, values)
     factor = narrowing_factor(plan, sensitivities, runs)
     scenarios = runs.scenarios
-    if is_measured_job(plan, runs):  # it keeps its fault on any number of GPUs
-        scenarios = [scenario for scenario in scenarios if not scenario.is_job_fault]
     # As far as the runs may have had a fault of their own job, they say nothing about this one.
     doubt = min(sum(scenario.weight for scenario in scenarios if scenario.is_job_fault), 1.0)
     factor += doubt * max(1 - factor, 0.0)

@@ -22,7 +22,7 @@ def find_unexplained_ratio(plan: ResolvedPlan) -> Ratio | None:
     if calibration is None or calibration.device != plan.built_cluster.device.name:
         return None
     runs = (plan.source.rollout and calibration.rl_runs) or calibration.runs
-    whole_steps = (run for run in runs if not (run.is_profiled or run.is_one_rank))
+    whole_steps = (run for run in runs if run.is_whole_step)
     run = min(whole_steps, key=lambda run: job_distance(plan, run), default=None)
     share = compute_followed_share(plan.source, plan.built_model, calibration)
     return find_large_miss(run, share) if run else None
@@ -30,7 +30,7 @@ def find_unexplained_ratio(plan: ResolvedPlan) -> Ratio | None:
 
 def find_large_miss(run: CalibratedRun, followed_share: Ratio = 1.0) -> Ratio | None:
     """Return a run's measured ÷ calibrated time; None if they are close, or the cause is known."""
-    if run.fitted_time_s is None or run.is_fault_certain or run.is_profiled or run.is_one_rank:
+    if run.fitted_time_s is None or run.is_fault_certain or not run.is_whole_step:
         return None
     cautious_time = run.cautious_time_s or run.fitted_time_s
     time = cautious_time * (run.fitted_time_s / cautious_time) ** followed_share

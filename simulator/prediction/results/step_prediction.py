@@ -10,7 +10,7 @@ from rehearsal.simulator.engines.event import simulate_events
 from rehearsal.simulator.engines.longest_path import compute_longest_path
 from rehearsal.simulator.memory.peak import find_peak
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.prediction.intervals.published import step_interval
+from rehearsal.simulator.prediction.intervals.published import classify_interval, step_interval
 from rehearsal.simulator.prediction.intervals.wire_time import compute_wire_time, limit_to_wire
 from rehearsal.simulator.prediction.peak_memory import find_step_peak
 from rehearsal.simulator.prediction.results.flops_utilization import (
@@ -86,7 +86,7 @@ def build_prediction(
         lambda: find_step_peak(job) if extrapolation.num_extra_rounds else find_peak(job)
     )
     get_breakdown = compute_once(lambda: _step_breakdown(timed_step))
-    get_interval = compute_once(lambda: step_interval(plan, job, get_breakdown))
+    get_interval_class = compute_once(lambda: classify_interval(plan, job))
     eager_fields = {
         "engine": engine,
         "step_time_s": step_time,
@@ -120,10 +120,10 @@ def build_prediction(
             ),
             "provenance": lambda _: get_provenance(),
             "interval_s": lambda result: limit_to_wire(
-                get_interval(), step_time, compute_wire_time(result)
+                step_interval(plan, job, get_breakdown), step_time, compute_wire_time(result)
             ).around(step_time),
-            "interval_kind": lambda _: get_interval().kind,
-            "is_interval_measured": lambda _: get_interval().is_measured,
+            "interval_kind": lambda _: get_interval_class()[0],
+            "is_interval_measured": lambda _: get_interval_class()[1],
         },
     )
 

@@ -12,16 +12,19 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field, fields, replace
+from functools import lru_cache, partial
 from math import isnan
 from typing import Any
 
 from typing_extensions import override
 
+from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.planning.network.auto_algorithm import ALGORITHM_KEY
 from rehearsal.simulator.planning.network.unseen_links import find_other_algorithm
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.freeze import freeze_plan
+from rehearsal.simulator.prediction.intervals.calibration_narrowing import is_job_of
 from rehearsal.simulator.prediction.intervals.draw_range import cover_draws_s, list_other_draws
 from rehearsal.simulator.prediction.intervals.host_range import (
     HostRange,
@@ -34,14 +37,20 @@ from rehearsal.simulator.prediction.intervals.shared_fabric import on_shared_fab
 from rehearsal.simulator.prediction.intervals.wire_time import limit_to_wire
 from rehearsal.simulator.prediction.outdated_fit import cover_misses
 from rehearsal.simulator.prediction.predict import predict
+from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.results.lazy_fields import Unread, new_lazy
-from rehearsal.simulator.prediction.results.prediction import Engine
+from rehearsal.simulator.prediction.results.prediction import Engine, Prediction, get_resolved_plan
 from rehearsal.simulator.prediction.results.worker_balance import may_depend_on_start
 from rehearsal.simulator.prediction.step.partitioning import partition_plan
+from rehearsal.simulator.prediction.stored_runs import load_stored_runs
 from rehearsal.simulator.prediction.sweeping.executor import SweepExecutor
+from rehearsal.simulator.prediction.sweeping.methods import extract_metrics
+from rehearsal.simulator.prediction.sweeping.nearest_run import bound_from_run, find_nearest_run
 from rehearsal.simulator.prediction.sweeping.points import PointMetrics, RunFigures, SweepPoint
+from rehearsal.simulator.pricing.cache import IdentityKey
 from rehearsal.simulator.process.garbage_collection import gc_disabled
 from rehearsal.simulator.process.progress import Progress
+from rehearsal.topologies.calibrated_runs import CalibratedRun
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import Ratio, Seconds
 
@@ -83,14 +92,71 @@ def _estimate_host_ratios(plan: ResolvedPlan, metrics: PointMetrics, _: Engine) 
     return step_time_range(_on_estimated_network(plan, metrics))
 
 
-def _estimate_interval(plan: ResolvedPlan, metrics: PointMetrics, _: Engine) -> tuple[Seconds, ...]:
-    plan = _on_estimated_network(plan, metrics)
-    interval = step_interval(
-        plan, partition_plan(plan), lambda: metrics.breakdown, metrics.host_ratios
+def _estimate_interval(
+    plan: ResolvedPlan, metrics: PointMetrics, engine: Engine
+) -> tuple[Seconds, ...]:
+    estimated = _on_estimated_network(plan, metrics)
+    job = partition_plan(estimated)
+    estimate = partial(
+        step_interval, estimated, job, lambda: metrics.breakdown, metrics.host_ratios
     )
+    run = find_nearest_run(plan)
+    if run and (baseline := _predict_run(plan, run, engine)):
+        point = _to_point(plan, metrics, engine)
+        interval = bound_from_run(run, baseline, point, estimate(narrows=False))
+        # With another layout, it also matters which component made the run slow.
+        if not is_job_of(plan, run):
+            by_cause = estimate()
+            low = min(interval.low, by_cause.low)
+            interval = replace(interval, low=low, high=max(interval.high, by_cause.high))
+    else:
+        interval = estimate()
     time = metrics.step_time_s
     interval = limit_to_wire(interval, time, metrics.wire_share * time)
     return cover_misses(interval.around(time), time, plan.cluster, plan.source)
+
+
+def _predict_run(plan: ResolvedPlan, run: CalibratedRun, engine: Engine) -> SweepPoint | None:
+    """Predict a run of the plan's profile; None if its stored plan is no longer valid."""
+    calibration = IdentityKey(plan.profile.calibration)
+    profile = IdentityKey(plan.explicit_profile)
+    names = (plan.cluster.profile, plan.cluster.device)
+    return _predict_stored_run(calibration, IdentityKey(run), profile, names, engine)
+
+
+@lru_cache(maxsize=16)  # all points of a sweep start from a few runs
+def _predict_stored_run(
+    calibration: IdentityKey,
+    run: IdentityKey,
+    explicit_profile: IdentityKey,
+    names: tuple[str | None, str],
+    engine: Engine,
+) -> SweepPoint | None:
+    stored = calibration.value.model_copy(update={"runs": [run.value], "rl_runs": []})
+    overrides = dict(zip(("cluster.profile", "cluster.device"), names, strict=True))
+    try:
+        for loaded in load_stored_runs(stored, overrides).runs:
+            plan = resolve_plan(loaded.plan.source, explicit_profile.value)
+            return _to_point(plan, extract_metrics(predict(plan, engine=engine)), engine)
+    except RehearsalError:  # the check of the fit reports it
+        pass
+    return None
+
+
+def _to_point(plan: ResolvedPlan, metrics: PointMetrics, engine: Engine) -> SweepPoint:
+    """Return a point with the parts that the range of a ratio reads."""
+    metrics = add_ranges(metrics, plan, (HOST, FABRIC), engine)
+    return SweepPoint(
+        settings={}, devices=metrics.devices, plan=plan.source, status="completed", measures=metrics
+    )
+
+
+def estimate_interval(result: Prediction) -> tuple[Seconds, Seconds]:
+    """Return the interval of a prediction on one network, as a sweep's point has it."""
+    plan = get_resolved_plan(result)
+    if find_nearest_run(plan):
+        return add_ranges(extract_metrics(result), plan, [INTERVAL], result.engine).interval_s
+    return cover_misses(result.interval_s, result.step_time_s, plan.cluster, plan.source)
 
 
 def _estimate_fabric_slowdown(plan: ResolvedPlan, metrics: PointMetrics, _: Engine) -> Ratio:
@@ -146,8 +212,8 @@ def add_ranges(
     metrics: PointMetrics, plan: ResolvedPlan, parts: Collection[str], engine: Engine = "event"
 ) -> PointMetrics:
     """Return plain metrics with those of `parts` that they lacked."""
-    if INTERVAL in parts:  # the interval includes the hosts
-        parts = (HOST, *parts)
+    if INTERVAL in parts:  # the interval includes the hosts, and a measured job's also the fabric
+        parts = (HOST, FABRIC, *parts) if find_nearest_run(plan) else (HOST, *parts)
     for part in parts:
         if not _is_missing(part, plan.source, metrics):
             continue

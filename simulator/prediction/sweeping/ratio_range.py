@@ -260,7 +260,7 @@ def _find_site_slowdowns(baseline: SweepPoint, point: SweepPoint) -> dict[str, f
     fabric = _get_fabric_slowdown(point) / _get_fabric_slowdown(baseline)
     return {
         "a shared fabric": log(max(1, fabric)),
-        "hosts whose TCP or PCIe rate is unmeasured": log(max([1, *map(truediv, after, before)])),
+        "hosts or NICs whose rate is unmeasured": log(max([1, *map(truediv, after, before)])),
     }
 
 

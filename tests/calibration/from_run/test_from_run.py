@@ -84,11 +84,12 @@ def test_single_node_run_leaves_the_network_uncalibrated(site_profile: Path) -> 
     assert interval_width(with_profile(ONE_NODE_PLAN, site_profile)) < 0.5 * interval_width(
         ONE_NODE_PLAN
     )
-    assert (
-        0.75 * interval_width(large_plan)
-        < interval_width(with_profile(large_plan, site_profile))
-        <= interval_width(large_plan)
-    )
+    assert interval_width(with_profile(large_plan, site_profile)) > interval_width(large_plan)
+    assert "allows for a shared fabric" in simulate(with_profile(large_plan, site_profile)).text()
+    # With a stated fabric, the run leaves the interval no wider than it was.
+    fabric = {"ring_step": "6 us", "bus_bandwidth.32": "360 GB/s"}
+    stated = large_plan.replace({f"cluster.network.{key}": x for key, x in fabric.items()})
+    assert interval_width(with_profile(stated, site_profile)) <= interval_width(stated)
     large_plan = plan_on_nodes(16)  # a run shows the network of up to four times its nodes
     width_before = interval_width(with_profile(large_plan, site_profile))
     small_plan = with_profile(plan_on_nodes(4), site_profile)
