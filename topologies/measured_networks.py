@@ -16,7 +16,11 @@ from rehearsal.topologies.units import BytesPerSecond, Ratio
 MIN_PLAUSIBLE_SHARE: Ratio = 0.5
 """If a measurement reaches less of a guessed line rate, the guess was probably too high."""
 
+_MAX_MEASURED_RANGE: Ratio = 1.4  # a wider `time_range` leaves the rate open
 _Count = Annotated[int, Field(ge=1, le=2**24)]
+_Speedup = Annotated[float, Field(ge=1e-5, le=1)]
+_Slowdown = Annotated[float, Field(ge=1, le=1e5)]
+_TimeRange = Annotated[tuple[_Speedup, _Slowdown], Field(strict=False)]  # TOML gives a list
 
 
 class MeasuredNetwork(Section):
@@ -37,6 +41,8 @@ class MeasuredNetwork(Section):
             or that of the device's PCIe slots.
         slowdown: A run's factor on the site's time per byte, if no one value fits all runs.
         shortest_time: That of a benchmark's fastest collective, which includes the link's latency.
+        time_range: The factors on the fitted time per byte that the measurement cannot rule out,
+            since format 9. They are far from 1 if it hardly depends on the network.
     """
 
     link: str
@@ -55,11 +61,18 @@ class MeasuredNetwork(Section):
     nic_rate: Annotated[float | None, Quantity("B/s")] = None
     slowdown: Annotated[float, Field(ge=1e-5, le=1e5)] = 1.0
     shortest_time: Annotated[float | None, Quantity("s")] = None
+    time_range: _TimeRange = (1.0, 1.0)
 
     @property
     def is_line_rate_stated(self) -> bool:
         """Whether the user named the line rate of a NIC, by its link or its bandwidth."""
         return self.is_link_stated or self.bandwidth is not None
+
+    @property
+    def is_lower_bound(self) -> bool:
+        """Whether the measurement hardly depends on the network, and so only bounds its rate."""
+        fast, slow = self.time_range
+        return slow / fast > _MAX_MEASURED_RANGE
 
 
 RateOutcome = Literal["measured", "kept", "capped", "scaled", "share", "unused"]

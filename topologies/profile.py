@@ -51,6 +51,8 @@ class LinkFit:
             model of NCCL's tuner selects one. It runs as a tree on up to that many.
         fabric_rate, fabric_hop: The least rate and the longest step within a node that a benchmark
             between nodes allows. They hold for groups that span nodes.
+        fabric_limit: The most bus bandwidth of such a group with several ranks per node. It
+            explains a benchmark that hardly depended on the NICs.
         algorithms: Collective algorithms (or `all-to-all`) that this fit applies to. Empty means
             all that need no in-switch reduction.
         protocol: Protocol name shown in reports.
@@ -74,6 +76,7 @@ class LinkFit:
     tree_nodes: Count = 0.0
     fabric_rate: BytesPerSecond = 0.0
     fabric_hop: Seconds = float("inf")
+    fabric_limit: BytesPerSecond = float("inf")
     algorithms: tuple[str, ...] = ()
     protocol: str = "simple"
 
@@ -224,6 +227,8 @@ class Profile:
         measured_line_rate: The line rate of that plan's NICs, if they have a measured rate [B/s];
             not stored.
         link_benchmarks: The benchmark behind the fit of that plan's link, by its name; not stored.
+        rdma_factor: A further factor on the time per byte of RDMA NICs, by which intervals vary
+            them; not stored.
         is_throttled: Whether `network_slowdown` stands for NICs below their line rate; not stored.
         takes_layers: False if the constants already describe whole steps.
         is_layered: Whether the hardware, software and site layers have been applied.
@@ -331,6 +336,7 @@ class Profile:
     measured_line_rate: float = 0.0
     link_benchmarks: Mapping[str, MeasuredNetwork] = field(default_factory=dict)
     is_throttled: bool = False
+    rdma_factor: float = 1.0
     takes_layers: bool = True
     is_layered: bool = False
     stated: frozenset[str] = frozenset()

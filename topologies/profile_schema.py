@@ -6,7 +6,7 @@ are ignored and listed in reports.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import MISSING, fields
 from typing import Annotated, Any, get_type_hints
 
@@ -40,8 +40,8 @@ TCP_PROFILE_FORMAT_VERSION = 6  # adds tcp_collective_rate; fits of site.tcp no 
 # Version 7 added calibration.release.
 # Version 8 adds networks, each run's network, is_job_fault, tree_nodes, fabric_rate and fabric_hop.
 NETWORK_PROFILE_FORMAT_VERSION = 8
-# Version 9 moves each run's defaults out of its plan, and adds possibly_stated, doubtful_keys and
-# unfitted_time_s.
+# Version 9 moves each run's defaults out of its plan, and adds possibly_stated, doubtful_keys,
+# unfitted_time_s, size_factors, time_range and fabric_limit.
 LATEST_PROFILE_FORMAT_VERSION = 9  # of every fit to runs
 
 
@@ -51,6 +51,13 @@ def format_version_for_links(link_tables: Mapping[str, Mapping[str, Any]]) -> in
         {"ring_step", "bus_bandwidth"} & table.keys() for table in link_tables.values()
     )
     return FABRIC_PROFILE_FORMAT_VERSION if has_fabric else PROFILE_FORMAT_VERSION
+
+
+def format_version_for_networks(tables: Iterable[Mapping[str, Any]]) -> int:
+    """Return the version of a profile that is written with these `[[networks]]`."""
+    if any("time_range" in table for table in tables):  # only their links have a fabric_limit
+        return LATEST_PROFILE_FORMAT_VERSION
+    return NETWORK_PROFILE_FORMAT_VERSION
 
 
 def _field_units(dataclass_type: type, *, required: bool) -> dict[str, str]:

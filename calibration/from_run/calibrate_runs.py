@@ -9,6 +9,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
+from rehearsal.calibration.from_run.doubtful_runs import iter_marked_runs
 from rehearsal.calibration.from_run.followed_runs import fit_runs
 from rehearsal.calibration.from_run.measurement import RunMeasurement, make_measured_run
 from rehearsal.calibration.from_run.measurement_reader import MeasurementSource, read_measurement
@@ -38,6 +39,7 @@ from rehearsal.simulator.output.reporting.calibration_notes import describe_peak
 from rehearsal.simulator.output.reporting.guess_notes import describe_guesses
 from rehearsal.simulator.planning.plan_source import PlanSource, to_plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.tables.key_aliases import display_key
 from rehearsal.simulator.planning.text.overrides import Overrides
 from rehearsal.simulator.prediction.assumptions.record import format_settings
 from rehearsal.simulator.prediction.intervals.calibration_narrowing import site_variances
@@ -45,6 +47,7 @@ from rehearsal.simulator.prediction.intervals.sensitivity import (
     compute_sensitivities,
     link_parameters,
 )
+from rehearsal.simulator.prediction.intervals.unmeasured_network import has_unmeasured_network
 from rehearsal.simulator.prediction.results.phased_step import PHASE_PARAMETERS
 from rehearsal.simulator.prediction.results.rescaling import find_large_miss
 from rehearsal.simulator.prediction.stored_runs import (
@@ -57,6 +60,7 @@ from rehearsal.simulator.prediction.stored_runs import (
 from rehearsal.simulator.process.progress import show_elapsed_time
 from rehearsal.topologies.calibrated_runs import CalibratedRun, CalibratedRuns, CalibratedSetting
 from rehearsal.topologies.layers import ParameterValues, default_parameter_values
+from rehearsal.topologies.measured_networks import MeasuredNetwork
 from rehearsal.topologies.profile_file import UnknownProfileError, load_profile
 from rehearsal.topologies.units import Ratio, format_memory
 
@@ -316,7 +320,7 @@ def _fit_site(
     record = record_fit(runs, fit, prior_means)
     records = [
         run.model_copy(update={"fitted_bytes": peak and float(round(peak))})
-        for run, peak in zip(record.runs, memory.peaks, strict=False)
+        for run, peak in zip(iter_marked_runs(record.runs, inference), memory.peaks, strict=False)
     ]
     all_records = records + [run for run, _ in loaded.skipped]
     stored = record.model_copy(update={"runs": all_records, "settings": settings})
@@ -328,6 +332,7 @@ def _fit_site(
     adapted_target = apply_settings(target, inference.settings)
     peaks = (describe_peak(run, memory.constants.get("allocator_share", 0.0)) for run in records)
     peak_lines = _number_notes([[peak.text] if peak else [] for peak in peaks])
+    networks = [run.network for run in records if run.network]
     calibration = Calibration(
         runs=describe_steps(inference, fit),
         explanations=inference.explanations,
@@ -339,12 +344,14 @@ def _fit_site(
         usual={name: prior_values[name] for name in fit.values},
         unknown=_uncertain_parameters(adapted_target, {**prior_values, **fit.values}, record),
         target_gpus=target.world_size,
-        next_run=suggest_next_run(inference, *base, Response(target, prior_values)),
+        next_run=suggest_next_run(inference, *base, Response(target, prior_values), networks),
         memory=(*peak_lines, *memory.lines),
         notes=(
             *fit.notes,
+            *_describe_lower_bound(networks, target),
             *dict.fromkeys(_iter_network_notes(loaded.runs, records)),
             *_number_notes([_describe_miss(run) for run in records]),
+            *_number_notes([_describe_doubt(run) for run in records]),
         ),
         profile=format_calibrated_profile(first_plan, fit.values, stored, memory.constants),
     )
@@ -362,6 +369,20 @@ def _iter_network_notes(
             yield f"the runs need {num_nics} NICs per node, which is now the default of this link"
         elif request := ask_for_network(record.network):
             yield request
+
+
+def _describe_lower_bound(networks: Sequence[MeasuredNetwork], target: ResolvedPlan) -> list[str]:
+    is_bounded = bool(networks) and all(network.is_lower_bound for network in networks)
+    if not (is_bounded and has_unmeasured_network(target)):
+        return []
+    return ["the runs hardly depend on the network, so they give only a lower bound on its rate"]
+
+
+def _describe_doubt(run: CalibratedRun) -> list[str]:
+    if not run.doubtful_keys:
+        return []
+    keys = " and ".join(map(display_key, run.doubtful_keys))
+    return [f"it is far from its prediction; state the guessed {keys}, and calibrate again"]
 
 
 def _describe_miss(run: CalibratedRun) -> list[str]:

@@ -17,6 +17,8 @@ from rehearsal.topologies.units import Ratio
 NO_CAUSE = "none"
 NO_CAUSE_PRIOR = 0.45
 NETWORK = "network"
+MAX_PLAUSIBLE_RATIO: Ratio = 1.5
+"""A run is far from its prediction beyond this factor, in either direction."""
 
 
 class SiteCause(NamedTuple):

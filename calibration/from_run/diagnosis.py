@@ -58,5 +58,6 @@ def diagnose(plan: ResolvedPlan, measurement: RunMeasurement) -> Diagnosis | Non
     if plan.source.rollout:
         return Diagnosis(inference.explanations, None, None)
     target = scale_up_plan(run.plan)
-    next_run = suggest_next_run(inference, run.plan, "run 1", Response(target, values))
+    networks = [run.record.network] if run.record.network else []
+    next_run = suggest_next_run(inference, run.plan, "run 1", Response(target, values), networks)
     return Diagnosis(inference.explanations, next_run, target.world_size)

@@ -10,7 +10,12 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from rehearsal.calibration.from_run.causes import NETWORK, NO_CAUSE, SITE_CAUSES
+from rehearsal.calibration.from_run.causes import (
+    MAX_PLAUSIBLE_RATIO,
+    NETWORK,
+    NO_CAUSE,
+    SITE_CAUSES,
+)
 from rehearsal.calibration.from_run.faults import (
     CATCH_ALL_FAULTS,
     FAULT_DESCRIPTIONS,
@@ -227,11 +232,20 @@ def _explain(
     return Explanation(
         cause=cause,
         weight=weight,
-        description="; ".join(sentences) or "the site differs a little in everything",
+        description="; ".join(sentences) or _describe_background(posterior),
         parameters=parameters,
         runs=tuple(index + 1 for index in fault.runs) if fault and not fault.is_software else (),
         plan_changes=changes,
     )
+
+
+def _describe_background(posterior: Posterior) -> str:
+    """Describe a difference that no single component or fault explains."""
+    observations = posterior.observations
+    errors = observations.errors[observations.is_step & ~observations.is_upper_bound]
+    if np.abs(errors).max(initial=0.0) > log(MAX_PLAUSIBLE_RATIO):
+        return "the site differs in many components, or the plan is not the job that ran"
+    return "the site differs a little in everything"
 
 
 def _solve_bus_bandwidth(run: Response, position: FloatArray) -> BytesPerSecond | None:

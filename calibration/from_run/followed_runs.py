@@ -4,11 +4,13 @@ The diagnosis names what to repair. The fit describes the site as it is. One slo
 an accident, so it is fitted with caution. Several runs are all followed, unless they contradict
 each other. `job_faults` keeps what the diagnosis suspects of them from harming other jobs.
 
-A job's runs on more nodes or other NICs get their own rates if no single one fits. Runs of
-different jobs keep a few per cent of the model's own error. Runs contradict each other if one stays
-over 20 % slower than the fit allows for another on as many nodes or more; a run that probably had a
-fault is then left out. A trace's step time is followed only if a slow network explains it, and its
-waits for data or for a slow rank never are.
+A job's runs on more nodes or other NICs get their own rates if no single one fits. What may be
+noise is not blamed on the network (`hidden_network`), but kept for that size (`size_factors`).
+
+Runs of different jobs keep a few per cent of the model's own error. Runs contradict each other if
+one stays over 20 % slower than the fit allows for another on as many nodes or more; a run that
+probably had a fault is then left out. A trace's step time is followed only if a slow network
+explains it, and its waits for data or for a slow rank never are.
 """
 
 from __future__ import annotations
@@ -21,6 +23,7 @@ from typing import NamedTuple
 from rehearsal.calibration.from_run.causes import NETWORK
 from rehearsal.calibration.from_run.explanations import Explanation
 from rehearsal.calibration.from_run.faults import CATCH_ALL_FAULTS
+from rehearsal.calibration.from_run.hidden_network import HeldNetwork, find_held_network
 from rehearsal.calibration.from_run.job_faults import limit_to_measured_workloads, with_job_faults
 from rehearsal.calibration.from_run.network_start import (
     solve_network_factor,
@@ -33,6 +36,7 @@ from rehearsal.calibration.from_run.posterior import Posterior, infer_posterior
 from rehearsal.calibration.from_run.responses import Response
 from rehearsal.calibration.from_run.run_networks import with_fitted_rate
 from rehearsal.calibration.from_run.setting_inference import Inference
+from rehearsal.calibration.from_run.size_factors import with_size_factors
 from rehearsal.simulator.planning.guesses import LINK_KEY, NICS_KEY
 from rehearsal.simulator.prediction.intervals.calibration_narrowing import describe_job
 from rehearsal.simulator.prediction.intervals.sensitivity import get_link_parameter
@@ -41,7 +45,6 @@ from rehearsal.topologies.units import Ratio
 
 _REPRODUCED: Ratio = 0.03  # in log time, like the others
 _MAX_DISAGREEMENT: Ratio = 0.2
-_SAME_JOB_NOISE: Ratio = 0.01
 _MAX_HOST_SHARE: Ratio = 0.05  # of a traced step; the most that the profiler can have added
 
 
@@ -62,20 +65,42 @@ def fit_runs(inference: Inference) -> FollowedRuns:
         sum(not record.is_profiled for record in records),
     )
     if num_runs == 1 and not is_trusted:
-        return FollowedRuns(inference.runs, fit_parameters(inference.posterior))
+        return _fit_with_faults(inference)
     runs, responses = _with_network_bound_traces(inference)
     followed = _fit_together(runs, responses, inference.explanations)
     if followed.fit.misfit >= _REPRODUCED:
         followed = _fit_own_rates(runs, responses, inference.explanations) or followed
+    if held := find_held_network(runs, responses, followed.fit):
+        posterior = infer_posterior(responses, has_faults=False)
+        followed = FollowedRuns(runs, _fit_with_network(posterior, held))
     contradiction = _describe_contradiction(followed)
     if contradiction and not is_trusted:
-        fit = fit_parameters(inference.posterior)
+        fit = _fit_with_faults(inference).fit
         return FollowedRuns(inference.runs, fit._replace(notes=[*fit.notes, contradiction]))
     fit = with_job_faults(followed.fit, inference.posterior)
     if not (is_trusted or _is_one_job(runs)):  # no run confirms what another shows
         fit = limit_to_measured_workloads(fit, inference.posterior)
     pairs = zip(followed.runs, records, strict=True)
-    return FollowedRuns([_mark(run, is_profiled=given.is_profiled) for run, given in pairs], fit)
+    marked = [_mark(run, is_profiled=given.is_profiled) for run, given in pairs]
+    if _is_one_job(runs):
+        fit = with_size_factors(fit, marked, responses)
+    return FollowedRuns(marked, fit)
+
+
+def _fit_with_faults(inference: Inference) -> FollowedRuns:
+    """Fit the runs that the diagnosis finds no fault with."""
+    posterior = inference.posterior
+    fit = fit_parameters(posterior)
+    if held := find_held_network(inference.runs, posterior.responses, fit):
+        fit = _fit_with_network(posterior, held)
+    return FollowedRuns(inference.runs, fit)
+
+
+def _fit_with_network(posterior: Posterior, held: HeldNetwork) -> ParameterFit:
+    """Fit all parameters but the network's."""
+    fit = fit_parameters(posterior, held.changes)
+    networks = [each and each.with_derived(time_range=held.time_range) for each in fit.networks]
+    return fit._replace(networks=networks)
 
 
 def _with_network_bound_traces(inference: Inference) -> tuple[list[MeasuredRun], list[Response]]:
@@ -108,7 +133,7 @@ def _fit_together(
     """Fit one set of parameters to all runs."""
     attempts = []
     for tried_runs, posterior in _iter_posteriors(runs, responses, explanations):
-        attempts.append(FollowedRuns(tried_runs, _fit_closely(tried_runs, posterior)))
+        attempts.append(FollowedRuns(tried_runs, fit_parameters(posterior)))
         if attempts[-1].fit.misfit < _REPRODUCED:
             break
     return min(attempts, key=lambda attempt: attempt.fit.misfit)
@@ -134,8 +159,7 @@ def _fit_own_rates(
     followed, fit = _fit_together(own_runs, [responses[index] for index in others], explanations)
     if fit.misfit >= _REPRODUCED:
         return None
-    values = {**responses[0].prior_values, **fit.values}
-    values |= {name: factor * values[name] for name, factor in fit.workload_factors.items()}
+    values = fit.to_followed_values(responses[0].prior_values)
     fitted_network = fit.networks[others.index(first)]
     assert fitted_network is not None
     for index in sorted(further):
@@ -153,18 +177,6 @@ def _fit_own_rates(
         followed = [*followed[:index], run, *followed[index:]]
         fit = fit.with_run(index, times.tolist(), network)
     return FollowedRuns(followed, fit)
-
-
-def _fit_closely(runs: Sequence[MeasuredRun], posterior: Posterior) -> ParameterFit:
-    """Fit the runs, with less noise than the posterior has if all are of one job.
-
-    The model's own error is the same in each run of a job. It differs between jobs, and a fit that
-    removed it would blame a component that is not slow.
-    """
-    fit = fit_parameters(posterior)
-    if fit.misfit < _SAME_JOB_NOISE or not _is_one_job(runs):
-        return fit
-    return fit_parameters(posterior, _SAME_JOB_NOISE)._replace(min_misfit=fit.misfit)
 
 
 def _is_one_job(runs: Iterable[MeasuredRun]) -> bool:

@@ -4,8 +4,8 @@ The run must separate the leading causes: its time under the first must differ f
 another, preferably under all. Otherwise none is suggested. A site that differs a little in
 everything can mimic any cause, so it counts only as the sole rival.
 
-While nothing has measured the target's network, a run on two nodes comes first. The priors do not
-cover how far a network can be from its plan.
+While nothing has measured the target's network, a run on two nodes that depends on it comes first.
+The priors do not cover how far a network can be from its plan.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from rehearsal.calibration.from_run.explanations import (
 from rehearsal.calibration.from_run.posterior import Posterior
 from rehearsal.calibration.from_run.probe_runs import SAME_JOB, Probe, iter_probes
 from rehearsal.calibration.from_run.responses import Response
+from rehearsal.calibration.from_run.run_networks import compute_network_share
 from rehearsal.calibration.from_run.setting_inference import Inference
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.output.reporting.narrowing_advice import can_measure_one_rank
@@ -36,6 +37,7 @@ from rehearsal.simulator.prediction.intervals.unmeasured_network import has_unme
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
+from rehearsal.topologies.measured_networks import MeasuredNetwork
 from rehearsal.topologies.units import Ratio, Seconds
 
 _MAX_PROBE_NODES = 16
@@ -45,6 +47,7 @@ _RECURRENCE_PROBABILITY = 0.5  # probability that a fault of a single run recurs
 _MODEL_ERROR: Ratio = 0.04  # of the target's log time, which no small run removes
 _COST_PER_DOUBLING = 0.005  # information that twice the GPUs must add [nat]
 _MIN_GAIN = 0.01  # [nat]
+_MIN_NETWORK_SHARE: Ratio = 0.25  # of a step, for a run to show the network despite its noise
 _MAX_LEADING = 3
 _MIN_LEADING_WEIGHT = 0.1
 _MIN_SEPARATION: Ratio = 0.05  # in log time; repeated runs of a job differ by a few percent
@@ -74,6 +77,22 @@ class NextRun(NamedTuple):
     leading_causes: Sequence[str] = ()
 
 
+class _ProbeGain(NamedTuple):
+    """What a probe would tell.
+
+    Fields:
+        gain: Its mutual information with the cause, plus the log of the factor by which it narrows
+            the target's interval.
+        width: As in `NextRun`.
+        network_share: The share of its step that depends on the network's rate.
+    """
+
+    gain: float
+    width: Ratio
+    probe: Probe
+    network_share: Ratio
+
+
 class _Forecast(NamedTuple):
     """A probe's log time by draw: its mean, its variance, and its covariance with the target's."""
 
@@ -83,12 +102,19 @@ class _Forecast(NamedTuple):
 
 
 def suggest_next_run(
-    inference: Inference, base: ResolvedPlan, base_name: str, target: Response
+    inference: Inference,
+    base: ResolvedPlan,
+    base_name: str,
+    target: Response,
+    networks: Sequence[MeasuredNetwork],
 ) -> NextRun | None:
     """Return the most informative small variant of `base` that separates the leading causes.
 
     A run separates two causes if its times under them differ by more than the noise. Separating
     the first from a more probable rival takes precedence. Return None if no run separates any.
+
+    Args:
+        networks: Those of the runs between nodes, as they were fitted.
     """
     posterior = inference.given
     first, *rivals = _list_leading(inference.explanations)
@@ -96,21 +122,25 @@ def suggest_next_run(
     one_rank_first = can_measure_one_rank(target.plan) and not has_one_rank
     best = None
     best_separated = [False] * len(rivals)
-    is_network_open = has_unmeasured_network(target.plan) and not any(
-        response.run and response.run.network for response in posterior.responses
-    )
+    is_network_shown = not all(network.is_lower_bound for network in networks)
+    is_network_open = has_unmeasured_network(target.plan) and not is_network_shown
     if base.cluster.nodes == 1 and first.cause != NO_CAUSE:
         is_network_open = False  # nobody asked for more nodes, and this run needs explaining
-    gains = sorted(_iter_gains(posterior, base, target), key=lambda row: -row[0])
-    spanning = [row for row in gains if is_network_open and row[2].plan.built_cluster.num_nodes > 1]
-    # Next to the run on one node, the same job shows the network and nothing else.
-    spanning.sort(key=lambda row: (row[2].plan.cluster.nodes, row[2].variant.label != SAME_JOB))
+    if networks and any(each.cause not in {NO_CAUSE, NETWORK} for each in (first, *rivals)):
+        is_network_open = False  # it has a bound, and other causes need telling apart
+    gains = sorted(_iter_gains(posterior, base, target), key=lambda row: -row.gain)
+    spanning = [
+        row for row in gains if is_network_open and row.probe.plan.built_cluster.num_nodes > 1
+    ]
+    if networks:  # another run that hides the network would add nothing
+        spanning = [row for row in spanning if row.network_share >= _MIN_NETWORK_SHARE / 2]
+    spanning.sort(key=_rank_for_network)
     if spanning:
         gains = spanning
         one_rank_first = False
     else:
-        gains = [row for row in gains if row[0] > _MIN_GAIN]
-    for _, width, (variant, plan) in gains:
+        gains = [row for row in gains if row.gain > _MIN_GAIN]
+    for _, width, (variant, plan), _ in gains:
         try:
             times = {each.cause: _predict_probe(plan, each, target) for each in (first, *rivals)}
         except RehearsalError:  # the run does not allow an explanation's keys
@@ -128,6 +158,13 @@ def suggest_next_run(
             best = (run, plan)
             best_separated = separated
     return best and _with_other_causes(*best, posterior, target)
+
+
+def _rank_for_network(row: _ProbeGain) -> tuple[float, int, bool]:
+    """Return a sort key that puts first the smallest probe that depends on the network."""
+    hidden = max(_MIN_NETWORK_SHARE - row.network_share, 0.0)
+    # Next to the run on one node, the same job shows the network and nothing else.
+    return hidden, row.probe.plan.cluster.nodes, row.probe.variant.label != SAME_JOB
 
 
 def _with_other_causes(
@@ -158,14 +195,8 @@ def _list_leading(explanations: Sequence[Explanation]) -> list[Explanation]:
     return [*leading.values()][:_MAX_LEADING]
 
 
-def _iter_gains(
-    posterior: Posterior, base: ResolvedPlan, target: Response
-) -> Iterator[tuple[float, Ratio, Probe]]:
-    """Yield the probes, each after its gain and the target's relative width.
-
-    A run's gain is its mutual information with the cause, plus the log of the factor by which it
-    narrows the target's interval.
-    """
+def _iter_gains(posterior: Posterior, base: ResolvedPlan, target: Response) -> Iterator[_ProbeGain]:
+    """Yield the probes, each with what it would tell."""
     site_causes = visible_site_causes(posterior, [*posterior.responses, target])
     # A hypothesis can have both a fault and an anomalous component.
     labels = [
@@ -178,7 +209,8 @@ def _iter_gains(
         outcomes = _list_outcomes(posterior, response)
         information, width = _evaluate_probe(outcomes, forecast, target_forecast, labels)
         gain = information - np.log(width) - _COST_PER_DOUBLING * np.log2(probe.plan.world_size)
-        yield gain, min(width, 1.0), probe
+        network_share = compute_network_share(response, np.zeros_like(posterior.draws[0].position))
+        yield _ProbeGain(gain, min(width, 1.0), probe, network_share)
 
 
 def _iter_new_probes(

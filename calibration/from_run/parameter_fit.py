@@ -15,7 +15,7 @@ The less probable explanations are stored as scenarios, which only widen predict
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from itertools import compress
 from math import log
 from typing import NamedTuple
@@ -99,7 +99,7 @@ class ParameterFit(NamedTuple):
         misfit, covariance, scenarios: As in `CalibratedRuns`.
         networks: The network of each run, with whether the run has measured its rate.
         notes: On the factors that reached their bound.
-        min_misfit: The least misfit that intervals assume, however closely the runs were fitted.
+        size_factors: As in `CalibratedRuns`, by the number of GPUs.
     """
 
     values: dict[str, float]
@@ -113,7 +113,14 @@ class ParameterFit(NamedTuple):
     scenarios: list[Scenario]
     networks: list[MeasuredNetwork | None]
     notes: list[str]
-    min_misfit: Ratio = 0.0
+    size_factors: Mapping[int, Ratio] = {}
+
+    def to_followed_values(self, prior_values: ParameterValues) -> dict[str, float]:
+        """Return all parameter values for the measured workloads."""
+        values = {**prior_values, **self.values}
+        for name, factor in self.workload_factors.items():
+            values[name] *= factor
+        return values
 
     def with_run(self, index: int, times: list[Seconds], network: MeasuredNetwork) -> ParameterFit:
         """Return the fit with one more followed run, which its own network explains."""
@@ -125,15 +132,16 @@ class ParameterFit(NamedTuple):
         )
 
 
-def fit_parameters(posterior: Posterior, max_noise: Ratio = np.inf) -> ParameterFit:
+def fit_parameters(posterior: Posterior, held: Mapping[str, float] | None = None) -> ParameterFit:
     """Fit the parameters to the measured times that no fault has distorted.
 
     Args:
-        max_noise: A limit on the standard deviation of what the fit may leave of a log step time.
+        held: The log factors of the parameters that are not fitted, by name.
     """
     responses = posterior.responses
     observations = posterior.observations
-    solver = _Solver(posterior, max_noise)
+    held = held or {}
+    solver = _Solver(posterior, held)
     errors = observations.errors
     probabilities = posterior.fault_probabilities
     explanations = list_explanations(posterior)
@@ -153,9 +161,9 @@ def fit_parameters(posterior: Posterior, max_noise: Ratio = np.inf) -> Parameter
             cautious = full
     if len(errors) == 1 and explanations[0].cause not in WAN_CAUSES:
         if not is_included.any():
-            full = cautious = _add_common_factor(posterior, cautious)
+            full = cautious = _add_common_factor(posterior, cautious, held)
         elif cautious is not full:
-            cautious = _add_common_factor(posterior, cautious)
+            cautious = _add_common_factor(posterior, cautious, held)
     is_stored, notes = _check_bounds(posterior, full)
     full = np.where(is_stored, full, 0.0)
     cautious = np.where(is_stored, cautious, 0.0)
@@ -224,7 +232,9 @@ def _check_bounds(posterior: Posterior, position: FloatArray) -> tuple[BoolArray
     return ~is_bounded, [f"{note}, which is not stored"]
 
 
-def _add_common_factor(posterior: Posterior, position: FloatArray) -> FloatArray:
+def _add_common_factor(
+    posterior: Posterior, position: FloatArray, held: Collection[str]
+) -> FloatArray:
     """Scale all components of a single run alike, by a shrunk part of its remaining error.
 
     Whatever slows one job of a site tends to slow the others. Unlike a change of one component,
@@ -236,7 +246,8 @@ def _add_common_factor(posterior: Posterior, position: FloatArray) -> FloatArray
         return position
     time = response.simulate(parameter_values_at(position, response.prior_values))[0]
     change = _COMMON_SHARE * (1 - probability) * np.log(response.measured[0] / time)
-    is_scaled = np.isin(calibrated_parameter_names(), _COMMON_PARAMETERS)
+    names = [name for name in _COMMON_PARAMETERS if name not in held]
+    is_scaled = np.isin(calibrated_parameter_names(), names)
     is_scaled &= response.slopes(position)[0] != 0
     change = change.clip(-_MAX_COMMON_CHANGE, _MAX_COMMON_CHANGE)
     return np.where(is_scaled, position + change, position)
@@ -264,10 +275,11 @@ def record_fit(
     """Return the `[calibration]` section of a profile with this fit."""
     return CalibratedRuns(
         device=runs[0].plan.built_cluster.device.name,
-        misfit=max(fit.misfit, fit.min_misfit),
+        misfit=fit.misfit,
         names=list(fit.values),
         covariance=fit.covariance,
         workload_factors=fit.workload_factors,
+        size_factors={str(num_gpus): factor for num_gpus, factor in fit.size_factors.items()},
         start=dict(prior_means),
         scenarios=fit.scenarios,
         runs=[
@@ -308,7 +320,7 @@ def _explain_exclusions(posterior: Posterior, is_included: BoolArray) -> list[st
 class _Solver:
     """Gauss-Newton steps under a normal prior with the posterior's second moments."""
 
-    def __init__(self, posterior: Posterior, max_noise: Ratio) -> None:
+    def __init__(self, posterior: Posterior, held: Mapping[str, float]) -> None:
         self._responses = posterior.responses
         weights = posterior.weights
         self._observations = posterior.observations
@@ -318,10 +330,13 @@ class _Solver:
         if (cause := list_explanations(posterior)[0].cause) in WAN_CAUSES:
             # The link takes the whole error, since any other share would slow jobs at one site.
             self._variances += _MAX_MOVE**2 * cause_direction(cause)
+        names = calibrated_parameter_names()
+        self._held = np.array([held.get(name, 0.0) for name in names])
+        self._variances[np.isin(names, list(held))] = 0.0
         # Noise only balances runs that disagree. A single run is reproduced exactly.
         noise = float(weights @ [draw.background.noise for draw in posterior.draws])
         noise *= (1 - 1 / len(self._responses)) ** 0.5
-        self._noise = posterior.observations.noise(max(min(noise, max_noise), _MIN_NOISE))
+        self._noise = posterior.observations.noise(max(noise, _MIN_NOISE))
 
     def approximate(self, position: FloatArray) -> FloatArray:
         """Return the log ratio of each observation, from the curves."""
@@ -362,12 +377,17 @@ class _Solver:
         """Return the most probable position at which `predict` gives the used `targets`."""
         if not used.any():
             return np.zeros_like(position)
+        # A cautious fit corrects only a part of the errors, and takes that part of the held values.
+        error = np.linalg.norm(self._observations.errors[used])
+        share = min(np.linalg.norm(targets[used]) / error, 1.0) if error else 1.0
+        held = share * self._held
+        position = np.where(self._variances == 0, held, position)
         for iteration in range(max_steps):
             slopes = stack_slopes(self._responses, position)[used]
-            linear_targets = (targets - predict(position))[used] + slopes @ position
+            linear_targets = (targets - predict(position))[used] + slopes @ (position - held)
             covariance = (slopes * self._variances) @ slopes.T + np.diag(self._noise[used] ** 2)
             mode = self._variances * (slopes.T @ np.linalg.solve(covariance, linear_targets))
-            step = mode.clip(-_MAX_MOVE, _MAX_MOVE) - position
+            step = held + mode.clip(-_MAX_MOVE, _MAX_MOVE) - position
             length = np.abs(step).max()
             if length < _TOLERANCE:
                 break

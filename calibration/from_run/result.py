@@ -10,7 +10,7 @@ from math import log
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from rehearsal.calibration.from_run.causes import NETWORK
+from rehearsal.calibration.from_run.causes import MAX_PLAUSIBLE_RATIO, NETWORK
 from rehearsal.calibration.from_run.explanations import Explanation
 from rehearsal.calibration.from_run.next_run import NextRun
 from rehearsal.calibration.from_run.parameter_fit import ParameterFit
@@ -30,7 +30,6 @@ JSON_VERSION = 1
 
 _MAX_RESIDUAL_ERROR: Ratio = 0.1
 _MAX_UNNOTICED_ERROR: Ratio = 0.03
-_MAX_PLAUSIBLE_RATIO: Ratio = 1.5  # in either direction
 _MIN_SHOWN_CHANGE: Ratio = 0.005
 _MIN_SHOWN_WEIGHT = 0.02
 _MIN_WIDTH_CHANGE: Ratio = 0.03
@@ -252,7 +251,7 @@ def describe_steps(inference: Inference, fit: ParameterFit) -> tuple[CalibratedS
         # The first quantity is the whole step, and the others are its components.
         rows = zip(response.quantities, measured, before, after, strict=True)
         components = {name: ComponentTimes(*times) for name, *times in list(rows)[1:]}
-        is_implausible = abs(log(run.step_time_s / before[0])) > log(_MAX_PLAUSIBLE_RATIO)
+        is_implausible = abs(log(run.step_time_s / before[0])) > log(MAX_PLAUSIBLE_RATIO)
         causes = inference.explanations[:_MAX_CAUSES] if is_implausible or fault else ()
         steps.append(
             CalibratedStep(

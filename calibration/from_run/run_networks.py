@@ -32,8 +32,10 @@ def record_run_networks(
     for response in responses:
         network = response.run.network if response.run else None
         if network:
-            network = network.with_derived(is_absolute=False, rate=None, size=None, slowdown=1.0)
-            is_shown = _compute_network_share(response, position) >= _MIN_NETWORK_SHARE
+            network = network.with_derived(
+                is_absolute=False, rate=None, size=None, slowdown=1.0, time_range=(1.0, 1.0)
+            )
+            is_shown = compute_network_share(response, position) >= _MIN_NETWORK_SHARE
             if is_shown and not has_other_cables:
                 values = parameter_values_at(position, response.prior_values)
                 network = with_fitted_rate(network, response, values)
@@ -46,7 +48,7 @@ def _has_other_cables(response: Response) -> bool:
     return count_sites(cluster) > 1 or bool(cluster.network and cluster.network.has_own_graph)
 
 
-def _compute_network_share(response: Response, position: FloatArray) -> Ratio:
+def compute_network_share(response: Response, position: FloatArray) -> Ratio:
     """Return the slope of the log step time in the log of the network's time per byte."""
     slope = float(response.slopes(position)[0] @ cause_direction(NETWORK))
     link = response.plan.built_cluster.network

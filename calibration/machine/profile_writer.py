@@ -21,8 +21,8 @@ from rehearsal.topologies.measured_kernels import KernelTable
 from rehearsal.topologies.profile_file import load_profile
 from rehearsal.topologies.profile_schema import (
     CONSTANT_UNITS,
-    NETWORK_PROFILE_FORMAT_VERSION,
     format_version_for_links,
+    format_version_for_networks,
 )
 from rehearsal.topologies.units import Bytes, Ratio, format_quantity
 
@@ -69,7 +69,7 @@ def format_machine_profile(machine: MachineMeasurements) -> str:
     link_timings = [format_collective_timing(timing) for timing in machine.link_timings]
     version = format_version_for_links(machine.links)
     if machine.networks:
-        version = NETWORK_PROFILE_FORMAT_VERSION
+        version = format_version_for_networks(machine.networks)
     content = {
         "format": version,
         "title": f"{machine.name}, measured {machine.environment['date']}",

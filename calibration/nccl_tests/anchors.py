@@ -73,10 +73,12 @@ def find_similar_network(
     largest: CollectiveSample,
     profile: Profile,
     min_nics: Count,
+    gain: Ratio,
 ) -> SimilarNetwork | None:
     """Return the network that resembles samples of a few whole nodes; None for any others.
 
-    It has the fewest NICs, unless NCCL's choice of algorithms shows that there are more.
+    It has the fewest NICs, unless NCCL's choice of algorithms shows that there are more. They
+    are `gain` times as fast as the largest sample needs them to be.
     """
     section = largest.plan.cluster
     cluster = largest.plan.build_cluster()
@@ -87,7 +89,7 @@ def find_similar_network(
     all_nics = int(cluster.adapters_per_node)
     fewest = int(min(min_nics, all_nics))
     counts = [fewest, *(n for n in range(fewest + 1, all_nics + 1) if all_nics % n == 0)]
-    networks = [_throttle(largest, profile, count) for count in counts]
+    networks = [_throttle(largest, profile, count, gain) for count in counts]
     errors = [
         fmean(abs(log(network.predict(sample.plan) / sample.time)) for sample in samples)
         for network in networks
@@ -97,8 +99,10 @@ def find_similar_network(
     return networks[0]
 
 
-def _throttle(sample: CollectiveSample, profile: Profile, num_nics: int) -> SimilarNetwork:
-    """Return some NICs at the rate that gives a sample's time, or else at their line rate."""
+def _throttle(
+    sample: CollectiveSample, profile: Profile, num_nics: int, gain: Ratio
+) -> SimilarNetwork:
+    """Return some NICs at `gain` times the rate that gives a sample's time, up to the line rate."""
     line_rate = sample.plan.build_cluster().network.bandwidth
 
     def error(share: Ratio) -> float:
@@ -108,4 +112,4 @@ def _throttle(sample: CollectiveSample, profile: Profile, num_nics: int) -> Simi
     share = 1.0
     if error(_MIN_SHARE) < 0 < error(1.0):
         share = float(brentq(error, _MIN_SHARE, 1.0, rtol=1e-3))
-    return SimilarNetwork(profile, num_nics, share * line_rate)
+    return SimilarNetwork(profile, num_nics, min(gain * share, 1.0) * line_rate)

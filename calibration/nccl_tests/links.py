@@ -131,7 +131,8 @@ def build_link_profile(
         "base": base_profile_name(samples[0].plan),
         "links": link_tables,
     }
-    profile_sections |= record_networks(samples, overrides)
+    fitted_links = parse_profile("links", profile_sections).links
+    profile_sections |= record_networks(samples, overrides, fitted_links)
     # Report the errors of the rounded values that are written, also on repeats that disagree.
     written = parse_profile("links", profile_sections)
     links = {
@@ -304,7 +305,7 @@ def format_link_tables(links: Mapping[str, LinkFit]) -> dict[str, Any]:
             link_constants["nics"] = f"{fit.nics:g}"
         if fit.tree_nodes:
             link_constants["tree_nodes"] = f"{fit.tree_nodes:g}"
-        for key in ("ring_step", "fabric_rate", "fabric_hop"):
+        for key in ("ring_step", "fabric_rate", "fabric_hop", "fabric_limit"):
             if 0 < (value := getattr(fit, key)) < math.inf:
                 unit = OPTIONAL_LINK_UNITS[key]
                 link_constants[key] = format_quantity(value, unit, _REPORT_DIGITS)

@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from rehearsal.calibration.nccl_tests.collective_sample import CollectiveSample
+from rehearsal.calibration.nccl_tests.hidden_nics import estimate_nic_speed
 from rehearsal.calibration.nccl_tests.protocol_fitting import (
     base_profile_name,
     bottleneck_link,
     find_rate_sample,
     is_bandwidth_bound,
     required_line_rate_fraction,
+    with_links,
 )
 from rehearsal.calibration.network_record import (
     ask_for_network,
@@ -23,9 +25,9 @@ from rehearsal.simulator.planning.guesses import NICS_KEY
 from rehearsal.simulator.planning.tables.profile_networks import list_benchmarked_networks
 from rehearsal.simulator.planning.text.overrides import parse_override
 from rehearsal.topologies.measured_networks import MeasuredNetwork
-from rehearsal.topologies.profile import Profile
+from rehearsal.topologies.profile import LinkFit, Profile, split_fit_name
 from rehearsal.topologies.profile_file import load_profile
-from rehearsal.topologies.profile_schema import NETWORK_PROFILE_FORMAT_VERSION
+from rehearsal.topologies.profile_schema import format_version_for_networks
 from rehearsal.topologies.units import Ratio, format_quantity
 
 MAX_LINE_RATE_FRACTION: Ratio = 1.03
@@ -62,28 +64,36 @@ def _count_missing_nics(sample: CollectiveSample) -> int:
 
 
 def record_networks(
-    samples: Sequence[CollectiveSample], overrides: Sequence[str]
+    samples: Sequence[CollectiveSample], overrides: Sequence[str], links: Mapping[str, LinkFit]
 ) -> dict[str, Any]:
     """Return the `format` and `networks` of a profile whose links were fitted to some samples.
 
     Args:
         overrides: Those of the user, without any that were assumed.
+        links: The fitted ones.
     """
     by_link = defaultdict(list)
     for sample in filter(_crosses_nodes, samples):
         by_link[bottleneck_link(sample.plan).name].append(sample)
     if not by_link:
         return {}
-    networks = (_describe_samples(each, _list_keys(overrides)) for each in by_link.values())
+    # The network was fitted on top of the links within nodes.
+    fabrics = {name: fit for name, fit in links.items() if split_fit_name(name)[0] not in by_link}
+    keys = _list_keys(overrides)
+    networks = [_describe_samples(each, keys, fabrics) for each in by_link.values()]
     tables = [network.model_dump(exclude_defaults=True) for network in networks]
-    return {"format": NETWORK_PROFILE_FORMAT_VERSION, "networks": tables}
+    return {"format": format_version_for_networks(tables), "networks": tables}
 
 
-def _describe_samples(samples: Sequence[CollectiveSample], keys: set[str]) -> MeasuredNetwork:
+def _describe_samples(
+    samples: Sequence[CollectiveSample], keys: set[str], fabrics: Mapping[str, LinkFit]
+) -> MeasuredNetwork:
     largest = find_rate_sample(samples)
     cluster = largest.plan.build_cluster()
     network = describe_network(largest.whole_cluster or largest.plan.cluster, keys)
-    share = required_line_rate_fraction(largest, load_profile(base_profile_name(largest.plan)))
+    profile = load_profile(base_profile_name(largest.plan))
+    nics = estimate_nic_speed(samples, with_links(profile, fabrics))
+    share = nics.gain * required_line_rate_fraction(largest, profile)
     rate = share * (network.nics_per_node or 1) * cluster.network.bandwidth
     network = network.with_derived(
         nodes=max(sample.plan.cluster.nodes for sample in samples),
@@ -91,6 +101,8 @@ def _describe_samples(samples: Sequence[CollectiveSample], keys: set[str]) -> Me
         rate=float(f"{rate:.3g}"),
         nic_rate=cluster.network.bandwidth,
     )
+    if nics.is_open:
+        network = network.with_derived(time_range=nics.time_range)
     fastest = min(samples, key=lambda sample: sample.time)
     if not is_bandwidth_bound(fastest):
         network = network.with_derived(shortest_time=float(f"{fastest.time:.4g}"))
@@ -111,7 +123,12 @@ def report_networks(profile: Profile, report: Callable[[str], None]) -> None:
         report(f"between nodes: {format_quantity(rate, 'B/s')} per node and direction")
         if request := ask_for_network(network):
             report(f"warning: {request}")
-        if network.size and network.gpus_per_node != 1:
+        if network.is_lower_bound:
+            report(
+                "the link within a node limits this log, so it is only a lower bound on the NICs;"
+                " add a log of all_gather_perf, or one of four nodes"
+            )
+        elif network.size and network.gpus_per_node != 1:
             report("an all-reduce may run as a tree; for FSDP, add a log of all_gather_perf")
 
 

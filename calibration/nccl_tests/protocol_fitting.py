@@ -73,6 +73,27 @@ class SiteFabric(NamedTuple):
     tree_nodes: Count = 0.0
     fabric_rate: BytesPerSecond = 0.0
     fabric_hop: Seconds = math.inf
+    fabric_limit: BytesPerSecond = math.inf
+
+
+class NicSpeed(NamedTuple):
+    """What a large message shows of the NICs, if the link within a node may have limited it.
+
+    Fields:
+        gain: Their estimated speed ÷ the speed at which they alone explain the message's time.
+        time_range: As in `MeasuredNetwork`.
+        fabric_limit: A first estimate of that field of `LinkFit`, with which protocols are fitted.
+    """
+
+    gain: Ratio = 1.0
+    time_range: tuple[Ratio, Ratio] = (1.0, 1.0)
+    fabric_limit: BytesPerSecond = math.inf
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the message leaves more open than the noise of any benchmark does."""
+        fast, slow = self.time_range
+        return slow / fast > 1 + _TOLERATED_ERROR
 
 
 def relative_error(sample: CollectiveSample, profile: Profile) -> Ratio:
@@ -135,25 +156,35 @@ def required_line_rate_fraction(sample: CollectiveSample, profile: Profile) -> R
     return fitter.implied_efficiency(sample)
 
 
+def with_scaled_link(sample: CollectiveSample, profile: Profile, speed: Ratio) -> Profile:
+    """Return the profile with a sample's bottleneck link at `speed` times its bandwidth."""
+    fitter = _ProtocolFitter(bottleneck_link(sample.plan), profile)
+    return with_links(profile, fitter.scale_protocols(speed, sample))
+
+
 def fit_link(
-    samples: Sequence[CollectiveSample], profile: Profile, site: SiteFabric
+    samples: Sequence[CollectiveSample], profile: Profile, site: SiteFabric, nics: NicSpeed
 ) -> dict[str, LinkFit]:
     """Fit the NCCL protocols of the collectives' bottleneck link, keyed as `Profile.links`."""
     fitter = _ProtocolFitter(bottleneck_link(samples[0].plan), profile, site=site)
     largest = find_rate_sample(samples)
     if all(map(is_bandwidth_bound, samples)):  # they show no latency, so the usual one is kept
         if len(fitter.current_protocols) > 1 or largest.plan.build_cluster().num_nodes > 1:
-            return fitter.scale_protocols(fitter.relative_speed(largest), largest)
+            speed = nics.gain * fitter.relative_speed(largest)
+            return fitter.scale_protocols(speed, largest)
         # Within a node, NCCL's default protocols would outrun a single scaled one.
         samples = [_predict_tiny_message(largest), *samples]
-    fitter = fitter.with_inferred_nics(largest, min(sample.time for sample in samples))
-    similar = find_similar_network(samples, largest, profile, fitter.num_nics)
+    latency = min(sample.time for sample in samples)
+    fitter = fitter.with_inferred_nics(largest, latency, may_be_healthy=nics.is_open)
+    similar = find_similar_network(samples, largest, profile, fitter.num_nics, nics.gain)
     if similar and fitter.num_nics < math.inf:
         fitter = fitter._replace(num_nics=similar.num_nics)
-    efficiency = fitter.implied_efficiency(largest)
+    efficiency = nics.gain * fitter.implied_efficiency(largest)
     guess = replace(fitter.current_protocols[0], efficiency=min(efficiency, 1.0))
-    speed = fitter.relative_speed(largest)
+    speed = nics.gain * fitter.relative_speed(largest)
     fitter = fitter.with_measured_trees(samples, largest)
+    if nics.is_open:
+        fitter = fitter._replace(site=fitter.site._replace(fabric_limit=nics.fabric_limit))
     modelled = samples
     if fitter.site.tree_nodes:  # their gain over the built-in model's rings ends on four nodes
         modelled = [each for each in samples if each.plan.collective.pattern != "all-reduce"]
@@ -171,6 +202,13 @@ def fit_link(
         measured.add("")
     if cluster.num_nodes == 1:
         measured = {fitter.selected_algorithm(largest)}
+    if nics.is_open:
+        # The fitted efficiency is only the least that the NICs can have.
+        algorithm = fitter.selected_algorithm(largest)
+        bulk, *others = protocols_by_algorithm[algorithm]
+        expected = min(speed * fitter.usual_protocol(algorithm).efficiency, 1.0)
+        raised = max(min(nics.time_range[1] * bulk.efficiency, expected), bulk.efficiency)
+        protocols_by_algorithm[algorithm] = [replace(bulk, efficiency=raised), *others]
     for algorithm in sorted({"", *protocols_by_algorithm} - measured):
         own_samples = samples_by_algorithm.get(algorithm, [])
         bulk = fitter.estimate_bulk_protocol(algorithm, speed, own_samples, cluster)
@@ -191,11 +229,13 @@ class _ProtocolFitter(NamedTuple):
     def current_protocols(self) -> list[LinkFit]:
         return get_protocol_fits(self.link, self.profile)
 
-    def with_inferred_nics(self, largest: CollectiveSample, latency: Seconds) -> _ProtocolFitter:
+    def with_inferred_nics(
+        self, largest: CollectiveSample, latency: Seconds, *, may_be_healthy: bool
+    ) -> _ProtocolFitter:
         """Return a fitter with the fewest NICs that explain the largest message's time.
 
         All NICs are kept if that message is about as fast as predicted, or takes less than twice
-        `latency`, or if the site's bus bandwidths explain it.
+        `latency`, or if the site's bus bandwidths explain it, or if the NICs `may_be_healthy`.
         """
         cluster = largest.plan.build_cluster()
         # One GPU per node says nothing about the RDMA NICs of the node's other GPUs.
@@ -205,9 +245,7 @@ class _ProtocolFitter(NamedTuple):
             return self
         all_nics = self._replace(num_nics=cluster.adapters_per_node)
         error = relative_error(largest, self.profile)
-        # Behind a slower link, such as PCIe, even a small excess means that most NICs are idle.
-        is_hidden = all_nics.implied_efficiency(largest) < self.link.efficiency / 4
-        is_as_expected = error > (-_UNCHANGED_ERROR if is_hidden else _IDLE_NIC_THRESHOLD - 1)
+        is_as_expected = may_be_healthy or error > _IDLE_NIC_THRESHOLD - 1
         if is_as_expected or largest.time < 2 * latency or self.site.bus_bandwidth:
             return all_nics
         transfer_only = largest._replace(time=largest.time - latency)

@@ -16,6 +16,7 @@ from math import inf, sqrt
 from scipy.optimize import brentq
 
 from rehearsal.calibration.nccl_tests.collective_sample import CollectiveSample
+from rehearsal.calibration.nccl_tests.hidden_nics import estimate_nic_speed, with_fabric_limit
 from rehearsal.calibration.nccl_tests.protocol_fitting import (
     SiteFabric,
     bottleneck_link,
@@ -62,7 +63,10 @@ def fit_link_and_fabric(
         fabric_rate=max((_bound_fabric_rate(each, profile) for each in all_series), default=0.0),
         fabric_hop=min((_bound_fabric_hop(each[0], profile) for each in all_series), default=inf),
     )
-    links = fit_link(samples, profile, site)
+    nics = estimate_nic_speed(samples, profile)
+    links = fit_link(samples, profile, site, nics)
+    if nics.is_open:
+        links = with_fabric_limit(links, samples, profile)
     name = bottleneck_link(samples[0].plan).name
     fitted = with_links(profile, links)
     table = tuple((nodes, _adjust_bandwidth(series, name, fitted)) for nodes, series in measured)

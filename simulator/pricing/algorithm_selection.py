@@ -258,7 +258,7 @@ def _closed_form_estimates(
     pattern: CollectivePattern, size: Bytes, group: CommGroup, allowed: AllowedAlgorithms
 ) -> list[CollectiveEstimate]:
     estimates = iter_closed_form_estimates(pattern, size, group, allowed)
-    return [_on_site_fabric(estimate, size, group) for estimate in estimates]
+    return [_on_site_fabric(estimate, pattern, size, group) for estimate in estimates]
 
 
 def _tuner_time(
@@ -354,20 +354,24 @@ def _estimate_algorithm(
         estimate = CollectiveEstimate(
             name, protocol, time, steps, is_tuner_estimate=True, latency=latency
         )
-        estimates.append(_on_site_fabric(estimate, size, group))
+        estimates.append(_on_site_fabric(estimate, pattern, size, group))
     if name == "ring" and not group.ring_step and not _is_calibrated(name, "ll128", group):
         return [_pace_by_network(estimate, group) for estimate in estimates]
     return estimates
 
 
 def _on_site_fabric(
-    estimate: CollectiveEstimate, size: Bytes, group: CommGroup
+    estimate: CollectiveEstimate, pattern: CollectivePattern, size: Bytes, group: CommGroup
 ) -> CollectiveEstimate:
-    """Return an estimate within the ring step and the bus bandwidth that are stated for a site.
+    """Return an estimate within the ring step and the bus bandwidths that are known of a site.
 
     The group's rates already hold a ring to the bus bandwidth. Trees on few nodes and switches that
     reduce send fewer bytes per node, but the stated value was measured with them.
     """
+    if group.fabric_limit < INFINITY and pattern in NUM_PASSES:
+        bus_bytes = NUM_PASSES[pattern] * (1 - 1 / group.num_ranks) * size
+        min_time = estimate.latency + bus_bytes / group.fabric_limit
+        estimate = estimate._replace(time=maximum(estimate.time, min_time))
     if estimate.algorithm in _RING_ALGORITHMS and group.ring_step:
         min_time = estimate.steps * group.ring_step
     elif estimate.algorithm in _TREE_OR_SWITCH_ALGORITHMS and group.bus_bandwidth < INFINITY:

@@ -171,6 +171,7 @@ class CommGroup:
         backend: MPI library that runs the collectives; empty for the device's library.
         nics: None if the group stays in a node, or if `bandwidth` already accounts for all ranks
             sending at once.
+        fabric_limit: As in `LinkFit`.
         ring_step, bus_bandwidth: What is stated of the site's fabric: the shortest step of a ring,
             and the group's share of a node's bus bandwidth.
         pacing_latency: The shortest ring step that follows from the plan's latency, or 0.
@@ -193,6 +194,7 @@ class CommGroup:
     nics: NicBandwidths | None = None
     ring_step: Seconds = 0.0
     bus_bandwidth: BytesPerSecond = float("inf")
+    fabric_limit: BytesPerSecond = float("inf")
     pacing_latency: Seconds = 0.0
     flight_time: Seconds = 0.0
     hop_flight_time: Seconds = 0.0
@@ -343,6 +345,7 @@ def build_comm_group(placement: GroupPlacement, cluster: Cluster, profile: Profi
         nics=group_nic_bandwidths,
         ring_step=get_ring_step(cluster.network, profile),
         bus_bandwidth=bus_bandwidth,
+        fabric_limit=network_fit.fabric_limit if group_size > num_nodes else float("inf"),
         pacing_latency=latency.pacing,
         flight_time=get_flight_time(cluster.network, profile),
         hop_flight_time=latency.flight_time,

@@ -93,7 +93,7 @@ def site_slowdown(link: Link, profile: Profile) -> Ratio:
         return 1.0
     network_slowdown = 1 + weigh_site_losses(link, profile) * (profile.network_slowdown - 1)
     if link.kind in RDMA_KINDS:
-        return network_slowdown
+        return network_slowdown * profile.rdma_factor
     if link.uses_sockets and link.name not in profile.links:  # TCP crosses the same switches
         return network_slowdown * profile.tcp_slowdown
     if link.kind == _NVLINK:

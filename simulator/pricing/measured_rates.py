@@ -116,7 +116,8 @@ def _follow_benchmarks(profile: Profile, cluster: ClusterSection, nics: _Nics) -
         return profile
     measurement = _select_measurement(networks, cluster, nics)
     # The site's losses in training come on top of a benchmark's rate.
-    fitted = replace(measurement.adapt_to_slots(profile), network_slowdown=1.0, tcp_slowdown=1.0)
+    fitted = measurement.adapt_to_fabric(measurement.adapt_to_slots(profile))
+    fitted = replace(fitted, network_slowdown=1.0, tcp_slowdown=1.0)
     usual = load_profile("generic")
     source = _Source(lambda _: fitted, lambda _: usual, partial(measurement.move_fits, fitted))
     moved, followed = measurement.carry(source, nics)
@@ -281,6 +282,15 @@ class _Measurement:
             for suffix, fit in _get_fits(profile, link).items()
         }
         return replace(profile, links={**profile.links, **fits})
+
+    def adapt_to_fabric(self, profile: Profile) -> Profile:
+        """Return the profile without the limit within nodes, if those had another device."""
+        fit = profile.links.get(self.network.link)
+        is_same_device = self.network.device == catalogue.get_device(self._cluster.device).name
+        if fit is None or fit.fabric_limit == inf or is_same_device:
+            return profile
+        links = {**profile.links, self.network.link: replace(fit, fabric_limit=inf)}
+        return replace(profile, links=links)
 
     def move_fits(self, profile: Profile, nics: _Nics, rate: BytesPerSecond) -> Profile:
         """Return the profile with the measured link's protocols on other NICs, at a node's rate."""

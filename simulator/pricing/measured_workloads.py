@@ -3,7 +3,8 @@
 If the runs leave their cause open, the profile's parameters are cautious: blaming the wrong
 component would harm other jobs. Whatever the cause, it does recur in the same workload, so such
 jobs get the factors that reproduce the runs. GPU count, batch size and layout are no part of a
-workload, as a search would otherwise favour every layout that was not measured.
+workload, as a search would otherwise favour every layout that was not measured. What a fit
+leaves of a job's runs is kept by GPU count, so that larger jobs start from the largest run.
 """
 
 from __future__ import annotations
@@ -13,8 +14,12 @@ from math import log2
 
 from rehearsal.models.model import Model
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.topologies.bus_bandwidths import interpolate_bus_bandwidth
 from rehearsal.topologies.calibrated_runs import CalibratedRun, CalibratedRuns
 from rehearsal.topologies.units import Ratio
+
+SIZE_PARAMETERS = ("site.compute", "site.host")
+"""The parameters that `CalibratedRuns.size_factors` scale."""
 
 _SIZE_NAMES = ("parameters", "sequence_length")
 _SETTING_NAMES = ("precision", "library", "kernels", "attention", "offload", "lora")
@@ -56,7 +61,13 @@ def compute_followed_share(plan: Plan, model: Model, runs: CalibratedRuns) -> Ra
 
 def workload_factors(plan: Plan, model: Model, runs: CalibratedRuns | None) -> dict[str, Ratio]:
     """Return the factors on a calibrated profile's parameters for a plan's workload."""
-    if runs is None or not runs.workload_factors:
+    if runs is None or not (runs.workload_factors or runs.size_factors):
         return {}
+    factors = dict(runs.workload_factors)
+    if runs.size_factors:
+        table = sorted((int(num_gpus), factor) for num_gpus, factor in runs.size_factors.items())
+        size_factor = interpolate_bus_bandwidth(tuple(table), plan.world_size)
+        for name in SIZE_PARAMETERS:
+            factors[name] = size_factor * factors.get(name, 1.0)
     share = compute_followed_share(plan, model, runs)
-    return {name: factor**share for name, factor in runs.workload_factors.items() if share}
+    return {name: factor**share for name, factor in factors.items() if share}

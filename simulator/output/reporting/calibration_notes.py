@@ -16,12 +16,14 @@ from rehearsal.simulator.output.reporting.network_caveats import (
 )
 from rehearsal.simulator.planning.calibrated_settings import get_calibrated_settings
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.tables.key_aliases import display_key
 from rehearsal.simulator.prediction.assumptions.record import format_settings
 from rehearsal.simulator.prediction.freeze import build_user_profile
+from rehearsal.simulator.prediction.intervals.calibration_narrowing import get_calibration_runs
 from rehearsal.simulator.prediction.outdated_fit import Miss, check_fit
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
-from rehearsal.topologies.calibrated_runs import CalibratedRun
+from rehearsal.topologies.calibrated_runs import CalibratedRun, CalibratedRuns
 from rehearsal.topologies.units import Ratio, format_memory, format_quantity
 
 _TOLERANCE: Ratio = 0.03
@@ -76,6 +78,7 @@ def describe_fit_caveats(*plans: Plan | None) -> list[str]:
         cluster = plan.build_cluster()
         if profile := build_user_profile(plan):
             warnings += iter_profile_caveats(cluster, profile)
+            warnings += _describe_doubts(get_calibration_runs(profile, cluster.device))
         warnings += iter_stated_rate_caveats(cluster, profile)
         if table := cluster.network.bus_bandwidth:
             line_rates[table].add(cluster.adapters_per_node * cluster.network.bandwidth)
@@ -98,6 +101,20 @@ def _describe_outdated_fits(*plans: Plan | None) -> list[str]:
         if problem := checks[0].problem:
             warnings.append(f"{name} may be out of date: a run cannot be predicted: {problem}")
     return warnings
+
+
+def _describe_doubts(calibration: CalibratedRuns | None) -> list[str]:
+    """Return a warning on the run that most probably was another job than its plan's."""
+    runs = calibration.runs if calibration else []
+    doubtful = [(run.step_time_s / run.unfitted_time_s, run) for run in runs if run.unfitted_time_s]
+    if not doubtful:
+        return []
+    ratio, run = max(doubtful, key=lambda pair: abs(log(pair[0])))
+    remedy = "check its plan's sequence length and batch size"
+    if run.doubtful_keys:
+        remedy = f"state its guessed {' and '.join(map(display_key, run.doubtful_keys))}"
+    finding = f"a run of the profile took {ratio:.2g} times its predicted time"
+    return [f"{finding}, so it may not be its plan's job; {remedy}, and calibrate a new profile"]
 
 
 def _describe_miss(miss: Miss, profile_name: str) -> str:

@@ -10,6 +10,7 @@ from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.intervals.calibration_narrowing import get_calibration_runs
 from rehearsal.simulator.prediction.intervals.unmeasured_network import (
+    has_bounded_network,
     has_unmeasured_network,
     waits_for_unmeasured_network,
 )
@@ -24,6 +25,7 @@ from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 ONE_RANK_ADVICE = "measure one rank on one GPU: simulate export PLAN --one-rank"
 _LAUNCHERS = ", under torchrun or srun"
 _NETWORK_ADVICE = f"measure two nodes: simulate calibrate --links{_LAUNCHERS}"
+_EXPOSING_ADVICE = "calibrate on two nodes with one micro-batch per step, which exposes the network"
 _SITES_ADVICE = "measure two nodes, one at each site: simulate calibrate --from-run"
 _MOCK_ADVICE = "run it in the real library, without a GPU: simulate validate PLAN --library"
 
@@ -40,7 +42,9 @@ def suggest_memory_check(result: Prediction) -> str:
 def _suggest_two_nodes(plan: ResolvedPlan, breakdown: Breakdown) -> str:
     if not waits_for_unmeasured_network(plan, breakdown):
         return ""
-    return _SITES_ADVICE if count_sites(plan.cluster) > 1 else _NETWORK_ADVICE
+    if count_sites(plan.cluster) > 1:
+        return _SITES_ADVICE
+    return _EXPOSING_ADVICE if has_bounded_network(plan) else _NETWORK_ADVICE
 
 
 def list_network_advice(points: Iterable[SweepPoint]) -> list[str]:
@@ -66,7 +70,9 @@ def suggest_measurement(plan: ResolvedPlan, breakdown: Breakdown) -> str:
             return f"{ONE_RANK_ADVICE} --module FILE.py:FUNCTION"
         return ONE_RANK_ADVICE
     has_whole_run = not all(run.is_one_rank for run in calibration.runs)
-    if plan.world_size == 1 or (has_whole_run and not has_unmeasured_network(plan)):
+    # A bound on the network is enough for a step that does not wait for it.
+    is_network_known = has_bounded_network(plan) or not has_unmeasured_network(plan)
+    if plan.world_size == 1 or (has_whole_run and is_network_known):
         return ""
     where = "two nodes" if plan.cluster.nodes > 1 else "one node"
     has_links = any(name.startswith("links.") for name in plan.profile.stated)

@@ -20,8 +20,8 @@ from rehearsal.simulator.prediction.collective_benchmark.plan import CollectiveP
 from rehearsal.simulator.prediction.intervals.draw_range import cover_draws, list_other_draws
 from rehearsal.simulator.prediction.intervals.host_range import (
     NO_RANGE,
+    network_time_range,
     pcie_time_range,
-    tcp_time_range,
     vary_host,
 )
 from rehearsal.simulator.prediction.intervals.kinds import collective_kind
@@ -93,12 +93,14 @@ class CollectiveResult:
         others = (plan.replace(draw) for draw in list_other_draws(plan.cluster) if self.time_s)
         ratios = [predict_collective(other, self.profile).time_s / self.time_s for other in others]
         host_range = pcie_time_range(cluster, self.profile)
-        if (tcp := tcp_time_range(cluster, self.profile)) != NO_RANGE and self.time_s:
+        network_range = network_time_range(cluster, self.profile)
+        if network_range != NO_RANGE and self.time_s:
             host_range = vary_host(
                 lambda profile: predict_collective(plan, profile).time_s,
                 self.profile,
+                cluster.network,
                 host_range,
-                tcp,
+                network_range,
             )
         base = published().intervals[collective_kind(cluster.num_nodes)]
         interval = compose_interval(base, host_range=host_range, shared_fabric=slowdown)

@@ -1,10 +1,11 @@
-"""How much a prediction depends on a host whose PCIe or TCP rate nobody has measured.
+"""How much a prediction depends on a PCIe or network rate that nobody has measured.
 
 Hosts with the same GPUs differ more than sixfold, over PCIe as over TCP.
 Intervals and the ranges of ratios therefore include the times on a fast and on a slow host.
 
 The slow TCP host is fitted to the slowest site with published steps, and the fast one to the
-fastest known all-reduce.
+fastest known all-reduce. If a measurement has only bounded the rate of the NICs, the range is what
+it leaves open.
 """
 
 from __future__ import annotations
@@ -22,7 +23,8 @@ from rehearsal.simulator.prediction.intervals.sensitivity import step_time_with_
 from rehearsal.simulator.prediction.results.step_breakdown import Breakdown
 from rehearsal.simulator.pricing.link_calibration import nic_bandwidth
 from rehearsal.simulator.pricing.transport import crosses_unmeasured_pcie
-from rehearsal.topologies.hardware import Cluster
+from rehearsal.topologies.hardware import RDMA_KINDS, Cluster, Link
+from rehearsal.topologies.measured_networks import MeasuredNetwork
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import BytesPerSecond, Ratio, Seconds, parse_quantity
 
@@ -66,46 +68,77 @@ def tcp_time_range(cluster: Cluster, profile: Profile, max_rate: BytesPerSecond 
     return rate / min(link_rate, _FAST_TCP_HOST), 1 + rate * added_time
 
 
-def vary_host(
-    predict: Callable[[Profile], Seconds], profile: Profile, pcie: HostRange, tcp: HostRange
+def find_closest_measurement(cluster: Cluster, profile: Profile) -> MeasuredNetwork | None:
+    """Return the measurement of a cluster's link that leaves least open of its rate."""
+    if cluster.num_nodes == 1 or cluster.network.bus_bandwidth:
+        return None
+    networks = []
+    for network, _, outcome in profile.followed_rates:
+        # Earlier formats do not say how much a run depended on the network.
+        is_known = network.is_absolute or network.time_range != NO_RANGE
+        if is_known and network.link == cluster.network.name and outcome != "capped":
+            networks.append(network)
+    return min(networks, key=lambda each: each.time_range[1] / each.time_range[0], default=None)
+
+
+def network_time_range(
+    cluster: Cluster, profile: Profile, max_rate: BytesPerSecond = inf
 ) -> HostRange:
-    """Return the range of a predicted time, given those of the time per byte."""
-    times = {
-        (on_pcie, on_tcp): predict(
-            replace(
-                profile,
-                fabric_slowdown=on_pcie * profile.fabric_slowdown,
-                tcp_slowdown=on_tcp * profile.tcp_slowdown,
-            )
-        )
-        for on_pcie, on_tcp in {NO_RANGE, *zip(pcie, tcp, strict=True)}
-    }
-    fast, slow = (times[factors] / times[NO_RANGE] for factors in zip(pcie, tcp, strict=True))
+    """Return the range of the time per byte between nodes; `max_rate` is as for TCP."""
+    measurement = find_closest_measurement(cluster, profile)
+    if measurement and measurement.time_range != NO_RANGE and max_rate == inf:
+        return measurement.time_range
+    return tcp_time_range(cluster, profile, max_rate)
+
+
+def vary_host(
+    predict: Callable[[Profile], Seconds],
+    profile: Profile,
+    link: Link,
+    pcie: HostRange,
+    network: HostRange,
+) -> HostRange:
+    """Return the range of a predicted time, given those of the time per byte.
+
+    Args:
+        link: The one between nodes, to which `network` applies.
+    """
+
+    def vary(on_pcie: Ratio, on_network: Ratio) -> Profile:
+        varied = replace(profile, fabric_slowdown=on_pcie * profile.fabric_slowdown)
+        if link.kind in RDMA_KINDS:
+            return replace(varied, rdma_factor=on_network)
+        return replace(varied, tcp_slowdown=on_network * profile.tcp_slowdown)
+
+    ends = {NO_RANGE, *zip(pcie, network, strict=True)}
+    times = {factors: predict(vary(*factors)) for factors in ends}
+    fast, slow = (times[factors] / times[NO_RANGE] for factors in zip(pcie, network, strict=True))
     return min(fast, 1.0), max(slow, 1.0)
 
 
 def find_transfer_ranges(plan: ResolvedPlan) -> tuple[HostRange, HostRange]:
-    """Return the ranges over PCIe and over TCP that a step's other errors do not include."""
+    """Return the ranges over PCIe and between nodes that a step's other errors do not include."""
     cluster = plan.built_cluster
     profile = plan.profile
     if profile.error:  # a profile's own range includes its host
         return NO_RANGE, NO_RANGE
     # The interval of a measured step grows with its exposed communication, which covers PCIe.
     pcie = NO_RANGE if has_measured_compute_time(plan) else pcie_time_range(cluster, profile)
-    return pcie, tcp_time_range(cluster, profile)
+    return pcie, network_time_range(cluster, profile)
 
 
 def step_time_range(plan: ResolvedPlan) -> HostRange:
     """Return the range of a synchronous step's time."""
     if (ranges := find_transfer_ranges(plan)) == (NO_RANGE, NO_RANGE):
         return NO_RANGE
-    return vary_host(partial(step_time_with_profile, plan), plan.profile, *ranges)
+    predict = partial(step_time_with_profile, plan)
+    return vary_host(predict, plan.profile, plan.built_cluster.network, *ranges)
 
 
 def run_time_range(plan: ResolvedPlan, breakdown: Breakdown) -> HostRange:
-    """Estimate the range of a run over TCP from its exposed communication, without further runs."""
+    """Estimate the range of a run from its exposed communication, without further runs."""
     sites = plan.cluster.sites
     max_rate = plan.synchronization.bandwidth or (sites.bandwidth if sites else inf)
-    fast, slow = tcp_time_range(plan.built_cluster, plan.profile, max_rate)
+    fast, slow = network_time_range(plan.built_cluster, plan.profile, max_rate)
     exposed_fraction = breakdown.exposed_communication_s / breakdown.total
     return 1 + (fast - 1) * exposed_fraction, 1 + (slow - 1) * exposed_fraction

@@ -6,6 +6,7 @@ from dataclasses import replace
 
 from rehearsal.simulator.planning.network.sites import count_sites
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.prediction.intervals.host_range import find_closest_measurement
 from rehearsal.simulator.prediction.intervals.sensitivity import step_time_with_profile
 from rehearsal.simulator.prediction.intervals.shared_fabric import count_fitted_nodes
 from rehearsal.simulator.prediction.results.step_breakdown import Breakdown
@@ -21,7 +22,13 @@ def has_unmeasured_network(plan: ResolvedPlan) -> bool:
     cluster = plan.built_cluster
     if cluster.num_nodes == 1 or not cluster.network.is_nic or cluster.network.bus_bandwidth:
         return False
-    return not count_fitted_nodes(cluster, plan.profile)
+    return not count_fitted_nodes(cluster, plan.profile) or has_bounded_network(plan)
+
+
+def has_bounded_network(plan: ResolvedPlan) -> bool:
+    """Return whether the profile's measurements hardly depend on the plan's network."""
+    measurement = find_closest_measurement(plan.built_cluster, plan.profile)
+    return measurement is not None and measurement.is_lower_bound
 
 
 def waits_for_unmeasured_network(plan: ResolvedPlan, breakdown: Breakdown) -> bool:

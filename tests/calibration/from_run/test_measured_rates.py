@@ -226,7 +226,8 @@ def test_two_runs_are_followed_and_the_diagnosis_still_names_the_network(two_run
 
 def test_interval_narrows_only_for_the_nodes_that_the_runs_have_shown(two_runs):
     near, far = (simulate(job(nodes, two_runs[0], **HDR)).interval_s for nodes in (8, 64))
-    assert near[1] / near[0] < 1.5
+    measured = simulate(job(2, two_runs[0], **HDR)).interval_s
+    assert measured[1] / measured[0] < 1.15 < near[1] / near[0] < far[1] / far[0]
     assert far[1] / far[0] > 2
 
 
@@ -297,9 +298,9 @@ def test_step_that_waits_within_its_nodes_is_not():
 
 
 @pytest.mark.parametrize("slowdown", [1.0, 1.4])
-def test_next_run_after_one_node_is_the_same_job_on_two(slowdown):
+def test_next_run_after_one_node_is_on_two_and_exposes_the_network(slowdown):
     next_run = calibrate([(job(1), slowdown * step(1))], target=job(64)).next_run
-    assert (next_run.plan.cluster.nodes, next_run.plan.batch.global_) == (2, 64)
+    assert (next_run.plan.cluster.nodes, next_run.plan.batch.global_) == (2, 16)
     assert not next_run.one_rank_first
 
 
