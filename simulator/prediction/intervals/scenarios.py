@@ -11,7 +11,10 @@ from collections.abc import Mapping, Sequence
 from math import erf, exp, log, sqrt
 
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.prediction.intervals.calibration_narrowing import narrowing_factor
+from rehearsal.simulator.prediction.intervals.calibration_narrowing import (
+    is_job_of,
+    narrowing_factor,
+)
 from rehearsal.simulator.prediction.intervals.sensitivity import (
     compute_sensitivities,
     profile_with_parameters,
@@ -48,6 +51,8 @@ def calibrated_bounds(
     step_time, sensitivities = compute_sensitivities(plan, values)
     factor = narrowing_factor(plan, sensitivities, runs)
     scenarios = runs.scenarios
+    if any(is_job_of(plan, run) for run in runs.runs):  # it keeps its fault on any number of GPUs
+        scenarios = [scenario for scenario in scenarios if not scenario.is_job_fault]
     # As far as the runs may have had a fault of their own job, they say nothing about this one.
     doubt = min(sum(scenario.weight for scenario in scenarios if scenario.is_job_fault), 1.0)
     factor += doubt * max(1 - factor, 0.0)

@@ -54,6 +54,15 @@ def _has_other_nics(plan: ResolvedPlan, run: CalibratedRun) -> bool:
     return run.network is not None and (run.network.link, run.network.nics_per_node) != nics
 
 
+def depends_on_cause(plan: ResolvedPlan, run: CalibratedRun) -> bool:
+    """Return whether a plan's interval must also span the explanations of its nearest run.
+
+    With another layout, it matters which component made the run slow. A fit from before format 9
+    may have blamed the network for noise, and only its scenarios tell that it may be healthy.
+    """
+    return not (is_job_of(plan, run) and run.defaults)
+
+
 def bound_from_run(
     run: CalibratedRun, baseline: SweepPoint, point: SweepPoint, uncalibrated: Interval
 ) -> Interval:

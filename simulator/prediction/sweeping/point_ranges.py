@@ -24,7 +24,6 @@ from rehearsal.simulator.planning.network.unseen_links import find_other_algorit
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.freeze import freeze_plan
-from rehearsal.simulator.prediction.intervals.calibration_narrowing import is_job_of
 from rehearsal.simulator.prediction.intervals.draw_range import cover_draws_s, list_other_draws
 from rehearsal.simulator.prediction.intervals.host_range import (
     HostRange,
@@ -45,7 +44,11 @@ from rehearsal.simulator.prediction.step.partitioning import partition_plan
 from rehearsal.simulator.prediction.stored_runs import load_stored_runs
 from rehearsal.simulator.prediction.sweeping.executor import SweepExecutor
 from rehearsal.simulator.prediction.sweeping.methods import extract_metrics
-from rehearsal.simulator.prediction.sweeping.nearest_run import bound_from_run, find_nearest_run
+from rehearsal.simulator.prediction.sweeping.nearest_run import (
+    bound_from_run,
+    depends_on_cause,
+    find_nearest_run,
+)
 from rehearsal.simulator.prediction.sweeping.points import PointMetrics, RunFigures, SweepPoint
 from rehearsal.simulator.pricing.cache import IdentityKey
 from rehearsal.simulator.process.garbage_collection import gc_disabled
@@ -104,8 +107,7 @@ def _estimate_interval(
     if run and (baseline := _predict_run(plan, run, engine)):
         point = _to_point(plan, metrics, engine)
         interval = bound_from_run(run, baseline, point, estimate(narrows=False))
-        # With another layout, it also matters which component made the run slow.
-        if not is_job_of(plan, run):
+        if depends_on_cause(plan, run):
             by_cause = estimate()
             low = min(interval.low, by_cause.low)
             interval = replace(interval, low=low, high=max(interval.high, by_cause.high))

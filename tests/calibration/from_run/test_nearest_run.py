@@ -1,9 +1,13 @@
 """The interval of a measured job starts from its nearest run."""
 
+from pathlib import Path
+
 import pytest
 
 from rehearsal import Plan, calibrate, scale, simulate
+from rehearsal.simulator.prediction.stored_runs import load_stored_runs
 from rehearsal.simulator.prediction.sweeping.ratio_range import error_range
+from rehearsal.topologies.profile_file import load_profile
 from tests.calibration.from_run.calibration_helpers import with_profile
 
 TWO_NODES = Plan.from_mapping(
@@ -59,3 +63,15 @@ def test_another_layout_is_less_certain_than_more_nodes(plan):
 def test_another_workload_does_not_start_from_the_run(plan):
     text = simulate(plan.replace({"model.name": "llama3.2-1b"})).text()
     assert "spans each explanation" in text
+
+
+def test_older_profile_also_spans_its_explanations_until_it_is_refitted(tmp_path):
+    old = Path(__file__).with_name("site-format-1.toml")
+    calibrate(refit=old).save(tmp_path / "site.toml")
+    widths = []
+    for profile in (old, tmp_path / "site.toml"):
+        stored = load_profile(str(profile)).calibration
+        run = load_stored_runs(stored, {"cluster.profile": str(profile)}).runs[0]
+        low, high = simulate(run.plan.source).interval_s
+        widths.append(high / low)
+    assert widths[0] > widths[1] == pytest.approx(1.105, rel=0.01)
