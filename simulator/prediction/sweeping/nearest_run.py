@@ -6,6 +6,8 @@ the error of the ratio of the two steps (`ratio_range.py`), and the noise of the
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from dataclasses import replace
 from math import expm1, hypot, log, log1p
 
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
@@ -54,32 +56,37 @@ def _has_other_nics(plan: ResolvedPlan, run: CalibratedRun) -> bool:
     return run.network is not None and (run.network.link, run.network.nics_per_node) != nics
 
 
-def depends_on_cause(plan: ResolvedPlan, run: CalibratedRun) -> bool:
-    """Return whether a plan's interval must also span the explanations of its nearest run.
-
-    With another layout, it matters which component made the run slow. A fit from before format 9
-    may have blamed the network for noise, and only its scenarios tell that it may be healthy.
-    """
-    return not (is_job_of(plan, run) and run.defaults)
-
-
 def bound_from_run(
-    run: CalibratedRun, baseline: SweepPoint, point: SweepPoint, uncalibrated: Interval
+    run: CalibratedRun,
+    baseline: SweepPoint,
+    point: SweepPoint,
+    estimate: Callable[..., Interval],
+    *,
+    is_same_job: bool,
 ) -> Interval:
     """Return the interval of a point, from a run and the range of their ratio.
 
     Args:
         baseline: The prediction of the run, with the same profile.
-        uncalibrated: The interval that the point has without any run.
+        estimate: `step_interval` for the point, which still takes `narrows`.
+        is_same_job: Whether the point differs from the run only in its size and its network.
     """
-    assert baseline.measures and point.measures  # noqa: PT018 - narrows types
+    assert point.measures is not None
     speed = error_range(baseline, point)
     # Far from the run, as in strong scaling, the ratio is less certain than the time itself.
-    widest = add_spread(uncalibrated, (1.0, point.measures.fabric_slowdown or 1.0))
+    widest = add_spread(estimate(narrows=False), (1.0, point.measures.fabric_slowdown or 1.0))
     faster = min(log(speed.high), -log1p(widest.low))
     slower = min(-log(speed.low), log1p(widest.high))
-    miss = log(run.step_time_s / baseline.measures.step_time_s)
-    # If the profile misses its run, the interval covers both the prediction and the rescaled time.
+
+    # With another layout, it matters which component made the run slow. A fit from before format 9
+    # may have blamed the network for noise, and only its scenarios tell that it may be healthy.
+    if not (is_same_job and run.defaults):
+        by_cause = estimate()
+        low = min(by_cause.low, expm1(-faster))
+        return replace(by_cause, low=low, high=max(by_cause.high, expm1(slower)))
+
+    # If the fit has missed its run, the interval covers both the prediction and the rescaled time.
+    miss = log(run.step_time_s / (run.fitted_time_s or run.step_time_s))
     low = min(miss, 0.0) - hypot(faster, _RUN_NOISE)
     high = max(miss, 0.0) + hypot(slower, _RUN_NOISE)
     return Interval("calibrated", expm1(low), expm1(high))

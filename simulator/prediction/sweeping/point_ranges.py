@@ -24,6 +24,7 @@ from rehearsal.simulator.planning.network.unseen_links import find_other_algorit
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.freeze import freeze_plan
+from rehearsal.simulator.prediction.intervals.calibration_narrowing import is_job_of
 from rehearsal.simulator.prediction.intervals.draw_range import cover_draws_s, list_other_draws
 from rehearsal.simulator.prediction.intervals.host_range import (
     HostRange,
@@ -46,7 +47,6 @@ from rehearsal.simulator.prediction.sweeping.executor import SweepExecutor
 from rehearsal.simulator.prediction.sweeping.methods import extract_metrics
 from rehearsal.simulator.prediction.sweeping.nearest_run import (
     bound_from_run,
-    depends_on_cause,
     find_nearest_run,
 )
 from rehearsal.simulator.prediction.sweeping.points import PointMetrics, RunFigures, SweepPoint
@@ -106,11 +106,7 @@ def _estimate_interval(
     run = find_nearest_run(plan)
     if run and (baseline := _predict_run(plan, run, engine)):
         point = _to_point(plan, metrics, engine)
-        interval = bound_from_run(run, baseline, point, estimate(narrows=False))
-        if depends_on_cause(plan, run):
-            by_cause = estimate()
-            low = min(interval.low, by_cause.low)
-            interval = replace(interval, low=low, high=max(interval.high, by_cause.high))
+        interval = bound_from_run(run, baseline, point, estimate, is_same_job=is_job_of(plan, run))
     else:
         interval = estimate()
     time = metrics.step_time_s
