@@ -134,8 +134,10 @@ def format_choices(name: str, allowed: Collection[str]) -> str:
 
 def _to_key_issue(section: type[Section], detail: ErrorDetails) -> KeyIssue:
     path = detail["loc"]
-    if path[-1:] == ("[key]",):  # an invalid key of a dict with Literal keys
+    if path[-1:] == ("[key]",):  # an invalid key of a dict
         path = path[:-1]
+        if detail["type"] != "literal_error":  # there is no list of allowed keys
+            return KeyIssue(path, *explain_error(detail))
         allowed = get_args(get_args(_annotation_at_path(section, path[:-1]))[0])
     elif detail["type"] == "extra_forbidden":
         allowed = tuple(_fields_at_path(section, path[:-1]))
