@@ -233,7 +233,7 @@ def simulate(  # noqa: PLR0913 - public API
         overrides: values by key, as for `Plan.replace`, or `KEY=VALUE` strings as for `--set`.
         engine: `event` for the discrete-event simulator, or `analytical` for the
             critical-path model, which ignores contention on a topology graph.
-        seed: random seed, for ECMP hashing, jitter and pauses.
+        seed: random seed, for ECMP hashing, jitter and pauses. With 0, the hash is a typical one.
         trials: number of Monte Carlo trials, each with its own seed; see `Result.trials`.
         is_folded: simulate one representative of each group of identical ranks.
         is_expanded: on a topology graph, simulate each point-to-point message of a

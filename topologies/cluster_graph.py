@@ -3,7 +3,8 @@
 The endpoints are devices, numbered node by node. The inter-node links are numbered first, then the
 links of node 0, of node 1 and so on. An inter-node message travels from the device to its NIC, from
 host to host, and from a NIC to the receiving device. A host's network link stands for all NICs of
-that node. The rate of a single NIC limits its link inside the node.
+that node. The rate of a single NIC limits its link inside the node. Under ECMP, a message takes
+only those flows between its two hosts that end at the receiver's NIC.
 
 In a rail-optimized network the hosts are devices, so a `RoutedNetwork` alone describes the cluster.
 
@@ -13,6 +14,7 @@ Limits: the NIC that a message leaves by does not depend on its destination.
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from math import ceil
 
 import numpy as np
 from numpy.typing import ArrayLike
@@ -25,8 +27,8 @@ from rehearsal.topologies.graphs.ragged_arrays import (
     expand_groups,
     segment_sum,
 )
+from rehearsal.topologies.graphs.route_table import Routes, concat_routes
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork
-from rehearsal.topologies.graphs.routing import Routes, concat_routes
 
 # One shared object, because networks hash by identity.
 _SINGLE_NODE_NETWORK = RoutedNetwork(network=build_network("one node", 1, []))
@@ -56,6 +58,8 @@ class ClusterGraph:
     bandwidth: FloatArray = field(init=False)
     representative: IntArray = field(init=False, repr=False)
     nic_devices: list[int] = field(init=False, repr=False)
+    # For each device, its NIC's index among those in use. Several NICs of a device count as one.
+    _port_of_device: IntArray = field(init=False, repr=False)
     # Rows: all pairs of endpoints, then device to NICs, then NICs to device.
     _intra_node_routes: Routes = field(init=False)
 
@@ -80,6 +84,7 @@ class ClusterGraph:
             "bandwidth": bandwidth,
             "representative": np.append(self.inter_node.representative, intra_links),
             "nic_devices": sorted(set(nic_fractions.argmax(0).tolist())),
+            "_port_of_device": _number_ports(nic_fractions),
             "_intra_node_routes": concat_routes([intra_routes, *nic_routes]),
         }
         for name, value in derived_fields.items():
@@ -130,8 +135,7 @@ class ClusterGraph:
         node, device = np.divmod(endpoints, self.node.num_devices)
         num_devices = self.node.num_devices
         num_node_endpoints = self.node.network.num_hosts
-        host_pairs, host_pair_index = _unique_pairs(node, self.inter_node.num_endpoints)
-        inter_routes = self.inter_node.routes(host_pairs, bundled=bundled)
+        inter_routes, host_pair_index = self._route_between_nodes(node, device, bundled=bundled)
         # Each route has three legs: the network, the lower node, the higher node. This order keeps
         # its links ascending.
         leg_indices, link_offset = np.zeros((2, len(endpoints), 3), np.int64)
@@ -153,11 +157,29 @@ class ClusterGraph:
         latency = leg_latency[:, 0] + (leg_latency[:, 1] + leg_latency[:, 2])
         return Routes(legs.offsets[::3], link, legs.fraction, latency)
 
+    def _route_between_nodes(
+        self, node: IntArray, device: IntArray, *, bundled: bool
+    ) -> tuple[Routes, IntArray]:
+        """Return the distinct routes between hosts, and the index of each pair's among them."""
+        network = self.inter_node
+        num_ports = 1
+        if network.spread == "hashed":
+            num_ports += int(self._port_of_device.max())
+        shape = network.num_endpoints, network.num_endpoints, num_ports
+        port = self._port_of_device[device[:, 1]] % num_ports
+        ids = np.ravel_multi_index((node[:, 0], node[:, 1], port), shape)
+        distinct_ids, index = np.unique(ids, return_inverse=True)
+        sender, receiver, port = np.unravel_index(distinct_ids, shape)
+        flows_per_port = ceil(network.num_flows / num_ports)
+        flows = port[:, None] * flows_per_port + np.arange(flows_per_port)
+        return network.routes(np.stack([sender, receiver], 1), bundled=bundled, flows=flows), index
 
-def _unique_pairs(pairs: IntArray, num_hosts: int) -> tuple[IntArray, IntArray]:
-    """Return the distinct host pairs, and the index of each input pair among them."""
-    pair_ids, inverse = np.unique(pairs[:, 0] * num_hosts + pairs[:, 1], return_inverse=True)
-    return np.stack(np.divmod(pair_ids, num_hosts), 1), inverse
+
+def _number_ports(nic_fractions: FloatArray) -> IntArray:
+    """Give consecutive numbers to the devices' first NICs, and return that of each device."""
+    if not nic_fractions.size:
+        return np.zeros(len(nic_fractions), np.int64)
+    return np.unique(nic_fractions.argmax(1), return_inverse=True)[1]
 
 
 def _routes_via_nics(

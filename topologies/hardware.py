@@ -16,6 +16,9 @@ from rehearsal.topologies.units import Bytes, BytesPerSecond, FlopPerSecond, Rat
 FULL_PRECISIONS = frozenset({"fp32", "tf32"})
 """The precisions whose tensors have 32 bits."""
 
+MAX_QUEUE_PAIRS = 128
+"""The most queue pairs of one connection: NCCL_IB_MAX_QPS in NCCL's net_ib/common.h."""
+
 RDMA_KINDS = frozenset({"infiniband", "rdma"})
 """The kinds of NIC that bypass the host's network stack."""
 

@@ -16,8 +16,8 @@ from numpy.typing import ArrayLike
 
 from rehearsal.topologies.cluster_graph import ClusterGraph
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray
+from rehearsal.topologies.graphs.route_table import Routes, concat_routes
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork
-from rehearsal.topologies.graphs.routing import Routes, concat_routes
 from rehearsal.topologies.graphs.site_network import SiteNetwork
 
 
@@ -79,7 +79,8 @@ class NvlinkDomainGraph:
         if isinstance(graph, SiteNetwork):
             return graph.first_links[graph.site_of_host[gpus]] + 4 * graph.local_host[gpus]
         if isinstance(graph, RoutedNetwork):
-            return 4 * gpus  # the first of each host's two cables
+            hosts = np.array(graph.hosts)[gpus] if graph.hosts else gpus
+            return 4 * hosts  # the first of each host's two cables
         node, local_rank = np.divmod(gpus, self.gpus_per_node)
         first_link = graph.inter_node.network.num_links + node * graph.node.network.num_links
         return np.asarray(first_link + 2 * local_rank)

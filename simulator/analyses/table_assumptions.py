@@ -2,7 +2,7 @@
 
 Each alternative is predicted on one row. That is the first that fits, except for an assumption
 about links or a scheme that it lacks, and for TCP's limits. Those are tested where they should cost
-the most.
+the most. A table that compares RoCE with InfiniBand always says that it assumes load balancing.
 """
 
 from __future__ import annotations
@@ -12,9 +12,10 @@ from math import log
 from typing import Any, NamedTuple
 
 from rehearsal.simulator.errors import RehearsalError
+from rehearsal.simulator.output.reporting.assumptions import format_time_ratio
 from rehearsal.simulator.output.reporting.labels import format_verdict
 from rehearsal.simulator.planning.tables.key_aliases import shortest_name
-from rehearsal.simulator.planning.tables.short_keys import WINDOW_KEY
+from rehearsal.simulator.planning.tables.short_keys import MULTIPATH_KEY, WINDOW_KEY
 from rehearsal.simulator.planning.text.suggestions import join_names
 from rehearsal.simulator.planning.text.toml_writer import toml_value
 from rehearsal.simulator.prediction.assumptions.collectives import add_collective_effects
@@ -28,6 +29,11 @@ from rehearsal.simulator.prediction.assumptions.listing import (
     list_assumptions,
     list_link_assumptions,
 )
+from rehearsal.simulator.prediction.assumptions.load_balancing import (
+    PERFECT_BALANCE,
+    has_switch_tiers,
+    is_roce,
+)
 from rehearsal.simulator.prediction.assumptions.plan_defaults import iter_automatic_choices
 from rehearsal.simulator.prediction.assumptions.record import Assumption
 from rehearsal.simulator.prediction.assumptions.transport_limits import (
@@ -36,11 +42,12 @@ from rehearsal.simulator.prediction.assumptions.transport_limits import (
     find_tcp_loss,
 )
 from rehearsal.simulator.prediction.freeze import freeze_plan
-from rehearsal.simulator.prediction.predict import MAX_OVERLAP, estimate_if_large, predict
+from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.simulator.prediction.sweeping.point_ranges import get_range_source
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
-from rehearsal.topologies.units import Ratio
+from rehearsal.topologies import catalogue
+from rehearsal.topologies.units import Ratio, format_quantity
 
 _MAX_DESCRIBED = 2
 _FIGURE_NAMES = {"time": "time", "cost": "cost", "peak": "peak memory"}
@@ -53,12 +60,14 @@ class Effect(NamedTuple):
         row: The point on which it was predicted.
         ratios: The row's `time`, `cost` and `peak` with the alternative ÷ without it, if known.
         verdict: The memory verdict with the alternative in words; empty if it stays.
+        separates_links: Whether it is RoCE's load balancing, in a comparison with InfiniBand.
     """
 
     assumption: Assumption
     row: Any
     ratios: dict[str, Ratio]
     verdict: str = ""
+    separates_links: bool = False
 
 
 def list_step_effects(
@@ -69,7 +78,7 @@ def list_step_effects(
     if not rows:
         return []
     rows.sort(key=lambda point: not point.is_feasible)
-    tested = _choose_rows(rows, lambda point: point.measures.share("exposed_communication_s"))
+    tested = _choose_rows(rows, _get_exposed_share)
     effects = {each.assumption.key: each for each in _predict_effects(rows[0], [], skipped_keys)}
     for row, assumptions in tested:
         if row is rows[0]:
@@ -77,7 +86,48 @@ def list_step_effects(
         for effect in _predict_effects(row, assumptions):
             key = effect.assumption.key
             effects[key] = max(effect, effects.get(key, effect), key=_measure)
+    for effect in list_balance_effects(rows):
+        effects[MULTIPATH_KEY] = effect
     return sorted(effects.values(), key=_measure, reverse=True)
+
+
+def list_balance_effects(points: Sequence[SweepPoint]) -> list[Effect]:
+    """Return the effect of plain ECMP on one row, if the points compare RoCE with InfiniBand."""
+    rows = _list_roce_rows(points, lambda point: (point.is_feasible, _get_exposed_share(point)))
+    effects = [effect for row in rows for effect in _predict_effects(row, [PERFECT_BALANCE])]
+    return _select_balance_effect(effects)
+
+
+def _select_balance_effect(effects: Sequence[Effect]) -> list[Effect]:
+    """Return the largest effect of plain ECMP, if there is any, for a note on the links."""
+    if not effects:
+        return []
+    largest = max(effects, key=lambda effect: effect.assumption.time_ratio or 0.0)
+    return [largest._replace(separates_links=True)]
+
+
+def _get_exposed_share(point: SweepPoint) -> Ratio:
+    assert point.measures
+    return point.measures.share("exposed_communication_s")
+
+
+def _list_roce_rows(rows: Sequence[Any], weigh: Callable[[Any], Any]) -> list[Any]:
+    """Return the heaviest row of balanced RoCE on each topology; none without InfiniBand rows."""
+    balanced = []
+    has_infiniband = False
+    for row in rows:
+        cluster = row.plan.cluster
+        if cluster.network is None or cluster.nodes == 1:
+            continue
+        link = catalogue.get_link(cluster.network.link)
+        has_infiniband |= link.kind == "infiniband"
+        is_balanced = cluster.network.multipath == "split" or not has_switch_tiers(cluster)
+        if is_roce(link) and is_balanced:
+            balanced.append(row)
+    if not has_infiniband:
+        return []
+    by_topology = {row.plan.cluster.network.topology: row for row in sorted(balanced, key=weigh)}
+    return [*by_topology.values()]
 
 
 def list_collective_effects(points: Sequence[Any]) -> list[Effect]:
@@ -87,9 +137,17 @@ def list_collective_effects(points: Sequence[Any]) -> list[Effect]:
     rows.sort(key=lambda point: -point.plan.collective.size)
     effects = []
     for row, assumptions in _choose_rows(rows, lambda point: point.plan.collective.size):
-        predicted = add_collective_effects(row.plan, row.time_s, assumptions)
-        effects += [Effect(each, row, {"time": each.time_ratio or 1.0}) for each in predicted]
-    return sorted(effects, key=_measure, reverse=True)
+        effects += _predict_collective_effects(row, assumptions)
+    balance = []
+    for row in _list_roce_rows(rows, lambda point: point.plan.collective.size):
+        balance += _predict_collective_effects(row, [PERFECT_BALANCE])
+    by_key = {each.assumption.key: each for each in [*effects, *_select_balance_effect(balance)]}
+    return sorted(by_key.values(), key=_measure, reverse=True)
+
+
+def _predict_collective_effects(row: Any, assumptions: Sequence[Assumption]) -> list[Effect]:
+    predicted = add_collective_effects(row.plan, row.time_s, assumptions)
+    return [Effect(each, row, {"time": each.time_ratio or 1.0}) for each in predicted]
 
 
 def _choose_rows(
@@ -102,8 +160,8 @@ def _choose_rows(
         for row in sorted(rows, key=weigh)
     }
 
-    # An assumption goes to the first row if that has it. The limits of a transport instead go to
-    # the row where they weigh most.
+    # An assumption goes to the first row if that has it. The limits of a transport and the load
+    # balancing instead go to the row where they weigh most.
     chosen: dict[str, tuple[float, Any, Assumption]] = {}
     for row in (*rows[:1], *distinct.values()):
         assumptions = list_link_assumptions(row.plan)
@@ -114,7 +172,7 @@ def _choose_rows(
             weight = weigh(row)
             if key == TCP_LIMIT_KEY:
                 weight *= find_tcp_loss(row.plan)
-            elif key not in {TCP_WINDOW_KEY, WINDOW_KEY} and row is rows[0]:
+            elif key not in {TCP_WINDOW_KEY, WINDOW_KEY, MULTIPATH_KEY} and row is rows[0]:
                 weight = float("inf")
             if key not in chosen or weight > chosen[key][0]:
                 chosen[key] = weight, row, assumption
@@ -138,7 +196,7 @@ def _predict_effects(
         try:
             plan = freeze_plan(point.plan, source.profile if source else None)  # it has its choices
             engine = source.engine if source else "event"
-            result = estimate_if_large(plan, MAX_OVERLAP) or predict(plan, engine=engine)
+            result = predict(plan, engine=engine)
         except RehearsalError:  # a cached row may exceed this process's limits
             return []
         listed = [a for a in assumptions or list_assumptions(result) if a.key not in skipped_keys]
@@ -180,10 +238,11 @@ def describe_effects(
         name_row: Returns the subject of a sentence about a row, such as `Row 2`.
         explain: Describe all of them in full.
     """
+    notes = [_describe_balance(each, name_row) for each in effects if each.separates_links]
+    effects = [each for each in effects if not each.separates_links]
     decisive = [(each, change) for each in effects if (change := _describe_change(each, figures))]
     decisive.sort(key=lambda pair: not _get_verdict(pair[0], figures))  # an OOM comes first
     num_described = len(decisive) if explain else _MAX_DESCRIBED
-    notes = []
     for effect, change in decisive[:num_described]:
         assumption = effect.assumption
         alternative = _name_alternative(assumption)
@@ -195,6 +254,21 @@ def describe_effects(
             f"The assumed {join_names(names, 'and')} {verb} too; `--explain` says how much."
         )
     return notes
+
+
+def _describe_balance(effect: Effect, name_row: Callable[[Any], str]) -> str:
+    """Say that RoCE is taken to balance its load, and what plain ECMP would cost."""
+    claim = "RoCE is assumed to balance its load perfectly, as InfiniBand does."
+    if (time := effect.assumption.step_time_s) is None:
+        return (
+            f"{claim} Plain ECMP can be much slower; to predict it, set topology=leaf-spine or"
+            " rail-optimized, and multipath=hashed."
+        )
+    change = format_time_ratio(effect.ratios["time"])
+    return (
+        f"{claim} {name_row(effect.row)} would take {format_quantity(time, 's')} ({change}) under"
+        " plain ECMP, with multipath=hashed."
+    )
 
 
 def _get_verdict(effect: Effect, figures: Sequence[str]) -> str:

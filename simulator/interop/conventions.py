@@ -11,6 +11,7 @@ NCCL_DISABLE_VARIABLES: Mapping[str, tuple[str, str]] = {
 """The environment variable and value that correspond to setting a key to false."""
 
 NCCL_BUFFER_VARIABLE = "NCCL_BUFFSIZE"
+NCCL_QUEUE_PAIRS_VARIABLE = "NCCL_IB_QPS_PER_CONNECTION"
 SOCKETS_KEY = "cluster.network.sockets"
 NCCL_SOCKET_VARIABLES = ("NCCL_SOCKET_NTHREADS", "NCCL_NSOCKS_PERTHREAD")
 """The threads of a TCP connection and the sockets of each, whose product is that key."""

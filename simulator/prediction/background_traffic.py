@@ -10,7 +10,11 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 
 from rehearsal.simulator.engines.longest_path import compute_longest_path
-from rehearsal.simulator.engines.mapping.node_bandwidth import get_whole_network
+from rehearsal.simulator.engines.mapping.node_bandwidth import (
+    count_node_gpus,
+    get_whole_network,
+    has_rails,
+)
 from rehearsal.simulator.engines.mapping.traffic_builder import TrafficBuilder
 from rehearsal.simulator.engines.mapping.workload_routing import NetworkPlacement, RoutedWorkload
 from rehearsal.simulator.engines.network import FluidNetwork
@@ -33,7 +37,6 @@ from rehearsal.simulator.planning.tables.cluster import BackgroundSection
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.step.job import Job, build_job, build_job_graph
 from rehearsal.simulator.process.resource_limits import SimulationCost, check_limits
-from rehearsal.topologies.cluster_graph import ClusterGraph
 from rehearsal.topologies.graphs import PartitionError
 from rehearsal.topologies.nvlink_domains import NvlinkDomainGraph
 from rehearsal.topologies.units import Seconds
@@ -193,10 +196,12 @@ def _build_tenant(job: Job, routed_workload: RoutedWorkload, op_graph: OpGraph) 
     return NetworkTenant(op_graph, traffic_by_op, is_exact=is_exact)
 
 
-def _find_node(placement: NetworkPlacement, host: int) -> int:
+def _find_node(placement: NetworkPlacement, host: int, devices_per_node: int) -> int:
     """Return the node on a host, since background traffic names the graph's own hosts."""
-    hosts = get_whole_network(placement.router).hosts
-    return hosts.index(host) if hosts else host
+    router = placement.router
+    hosts = get_whole_network(router).hosts
+    num_rails = count_node_gpus(router, devices_per_node) if has_rails(router) else 1
+    return hosts.index(host * num_rails) // num_rails if hosts else host
 
 
 def _build_background_job(
@@ -205,7 +210,7 @@ def _build_background_job(
     """Load a background job's plan file and build its step as a user of the shared network."""
     assert section.plan is not None
     assert section.first_node is not None
-    first_device = _find_node(placement, section.first_node) * devices_per_node
+    first_device = _find_node(placement, section.first_node, devices_per_node) * devices_per_node
     plan = resolve_plan(Plan.load(section.plan))
     background_job = build_job(plan, placement=placement._replace(first_device=first_device))
     assert background_job.routed is not None
@@ -219,16 +224,18 @@ def _build_background_source(
     assert section.from_ is not None
     assert section.to is not None
     router = placement.router
-    endpoints = _find_node(placement, section.from_), _find_node(placement, section.to)
+    endpoints = (
+        _find_node(placement, section.from_, devices_per_node),
+        _find_node(placement, section.to, devices_per_node),
+    )
     if isinstance(router, NvlinkDomainGraph):  # background flows use the inter-node network
         devices_per_node = router.gpus_per_node
         router = router.graph
-    if isinstance(router, ClusterGraph):
-        router = router.inter_node  # inter-node; its links are numbered first
-    elif devices_per_node > 1:
+    if has_rails(router):
         # On a rail network each GPU is a host, and a node sends from its first GPU.
         source_host, destination_host = (node * devices_per_node for node in endpoints)
         endpoints = (source_host, destination_host)
+    router = get_whole_network(router).with_routing(num_flows=1)  # it is not a library's message
     router = placement.host_limits.apply_to_cross_traffic(router, len(placement.router.bandwidth))
     try:
         if section.rate is not None:

@@ -10,14 +10,24 @@ ZeRO-3 with TP or CP across nodes can be a quarter too short.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
+from rehearsal.simulator.planning.network.random_draws import Draws, has_open_hash
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.prediction.intervals.draw_range import list_other_draws
+from rehearsal.simulator.planning.tables.cluster import ClusterSection
+from rehearsal.simulator.prediction.intervals.draw_range import (
+    choose_cluster_draws,
+    list_other_draws,
+)
 from rehearsal.simulator.prediction.predict import MAX_OVERLAP, estimate_if_large, predict_like
 from rehearsal.simulator.prediction.resolve import automatic_values, resolve_plan
-from rehearsal.simulator.prediction.results.prediction import Prediction, get_resolved_plan
+from rehearsal.simulator.prediction.results.prediction import (
+    Prediction,
+    get_hash_draws,
+    get_resolved_plan,
+)
 from rehearsal.simulator.prediction.results.worker_balance import may_depend_on_start
 from rehearsal.simulator.prediction.simulation_cost import check_simulation_cost
 from rehearsal.simulator.process.progress import show_elapsed_time
@@ -47,12 +57,30 @@ def resolve_proposal(result: Prediction, overrides: Mapping[str, Any]) -> Resolv
 
 def predict_proposal(result: Prediction, plan: ResolvedPlan) -> Outcome:
     """Predict a plan from `resolve_proposal` in the same way as `result`."""
-    baseline = estimate_if_large(get_resolved_plan(result), MAX_OVERLAP)
-    if baseline and (estimate := estimate_if_large(plan, MAX_OVERLAP)):
+    baseline = None
+    if not _changes_collisions(result.plan.cluster, plan.cluster):
+        baseline = _estimate_like(result, get_resolved_plan(result))
+    if baseline and (estimate := _estimate_like(result, plan)):
         ratio = estimate.step_time_s / baseline.step_time_s
         return Outcome(estimate, ratio * result.step_time_s, is_estimate=True)
     prediction = predict_like(result, plan)
     return Outcome(prediction, prediction.step_time_s, is_estimate=False)
+
+
+def _estimate_like(result: Prediction, plan: ResolvedPlan) -> Prediction | None:
+    """Estimate a plan on a large graph, with the ECMP hash of `result`."""
+    if has_open_hash(plan.cluster):
+        seed = int(result.provenance["seed"]) or get_hash_draws(result).typical
+        assert plan.cluster.network
+        cluster = plan.cluster.with_derived(network=plan.cluster.network.with_derived(seed=seed))
+        plan = replace(plan, source=plan.source.model_copy(update={"cluster": cluster}))
+    return estimate_if_large(plan, MAX_OVERLAP)
+
+
+def _changes_collisions(cluster: ClusterSection, other: ClusterSection) -> bool:
+    """Return whether ECMP's flows collide elsewhere, which an estimate's sample would miss."""
+    networks = {cluster.network, other.network}
+    return len(networks) > 1 and any(each and each.multipath == "hashed" for each in networks)
 
 
 def list_fixed_choices(plan: ResolvedPlan) -> dict[str, Any]:
@@ -67,10 +95,16 @@ def list_fixed_choices(plan: ResolvedPlan) -> dict[str, Any]:
     return {key: value for key, value in choices.items() if not plan.source.is_written(key)}
 
 
+def get_draws(result: Prediction) -> Draws:
+    """Return the draws of a prediction's ECMP hash or random graph."""
+    cluster = result.plan.cluster
+    return get_hash_draws(result) if has_open_hash(cluster) else choose_cluster_draws(cluster)
+
+
 def predict_draw_ratios(result: Prediction) -> tuple[Ratio, ...]:
     """Return the step times on the draws of `list_other_draws` ÷ that of `result`."""
     if result not in _ratios_by_result:
-        plans = (resolve_proposal(result, draw) for draw in list_other_draws(result.plan.cluster))
+        plans = (resolve_proposal(result, draw) for draw in list_other_draws(get_draws(result)))
         times = (predict_proposal(result, plan).step_time_s for plan in plans)
         _ratios_by_result[result] = tuple(time / result.step_time_s for time in times)
     return _ratios_by_result[result]

@@ -35,6 +35,7 @@ from rehearsal.simulator.planning.tables.section_registry import ARRAY_TABLES, S
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.results.prediction import Engine
+from rehearsal.topologies.hardware import RDMA_KINDS
 
 _AnyPlan = TypeVar("_AnyPlan", bound=PlanFile)
 _Outcome = tuple[PlanFile, tuple[Callable[[], object], ...]]
@@ -205,6 +206,16 @@ _REQUIREMENTS = (
         lambda plan: plan.cluster.nodes > 1 and plan.built_cluster.network.uses_sockets,
         "no link between nodes uses TCP",
         {"cluster.network": "sockets"},
+    ),
+    _Requirement(
+        lambda plan: plan.cluster.nodes > 1 and plan.built_cluster.network.kind in RDMA_KINDS,
+        "no link between nodes uses RDMA",
+        {"cluster.network": "queue_pairs"},
+    ),
+    _Requirement(
+        lambda plan: bool(plan.cluster.network and plan.cluster.network.multipath == "hashed"),
+        'only ECMP tells queue pairs apart, and cluster.network.multipath is not "hashed"',
+        {"cluster.network": "queue_pairs"},
     ),
     _Requirement(
         lambda plan: count_sites(plan.cluster) > 1,

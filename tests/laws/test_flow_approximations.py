@@ -193,8 +193,8 @@ def test_single_flow_approximation_is_reported_and_still_slows_on_weak_links():
     assert "shares links as one flow" in note
     for network in (
         {"oversubscription": 4},
-        {"multipath": "hashed", "spines": 4},
-        {"degraded": [{"link": ["switch 0", "switch 5"], "factor": 0.25}]},
+        {"multipath": "hashed", "spines": 16},
+        {"degraded": [{"link": ["switch 0", f"switch {k}"], "factor": 0.25} for k in (4, 5)]},
     ):
         assert simulate(make_moe_plan(**network)).step_time_s > 1.1 * healthy.step_time_s
     # Each expert group spans two leaves; losing one of two uplinks equals 2:1.

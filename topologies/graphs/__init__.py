@@ -14,7 +14,8 @@ from rehearsal.topologies.graphs.network import (
     PartitionError,
     build_network,
 )
-from rehearsal.topologies.graphs.routing import Routes, compute_routes
+from rehearsal.topologies.graphs.route_table import Routes
+from rehearsal.topologies.graphs.routing import compute_routes
 from rehearsal.topologies.graphs.topology_metrics import TopologyMetrics, compute_metrics
 from rehearsal.topologies.graphs.topology_registry import (
     NETWORK_FAMILIES,

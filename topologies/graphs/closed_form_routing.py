@@ -1,7 +1,7 @@
 """Shortest paths of regular topologies, computed from host indices without a search.
 
 Each class knows how its topology numbers the cables, and gives the same routes as the breadth-first
-search under every multipath policy.
+search under every multipath policy. Only rails differ: they prefer a spine to a GPU that forwards.
 
 A bundle is a set of links that always carry equal loads, such as those from one switch to all
 healthy spines when traffic is split evenly over the shortest paths. Listing one representative per
@@ -43,7 +43,8 @@ class RouteRequest(NamedTuple):
     Fields:
         sender, receiver: Host indices, which may be equal.
         spread: Use `one` shortest path, `split` evenly over all, or take a `hashed` one (ECMP).
-        seed: Seed of the ECMP hash.
+        seed: Seed of the ECMP hash, with a row for each pair and a column for each of its flows.
+            A route lists a link between switches once for every flow. Rings take only one flow.
         faulty: Failed and degraded links. If not None, routes list only one of each set of equally
             loaded parallel links.
     """
@@ -51,15 +52,21 @@ class RouteRequest(NamedTuple):
     sender: IntArray
     receiver: IntArray
     spread: MultipathPolicy
-    seed: int
+    seed: IntArray
     faulty: IntArray | None
 
+    def for_pairs(self, pairs: IntArray) -> RouteRequest:
+        """Return the same request for a subset of the host pairs."""
+        return self._replace(
+            sender=self.sender[pairs], receiver=self.receiver[pairs], seed=self.seed[pairs]
+        )
+
     def choose_next_hop(self, pair: IntArray, node: IntArray, num_next_hops: int) -> IntArray:
-        """Return the next hop that single-path routing takes at `node`, as a column."""
+        """Return the next hop that each flow takes at `node`, with a row for each pair."""
         if self.spread == "one":
             return np.zeros((len(pair), 1), np.int64)
-        hash_inputs = (self.seed, self.sender[pair], self.receiver[pair], node.ravel())
-        return ecmp_index(num_next_hops, hash_inputs)[:, None]
+        ends = self.sender[pair, None], self.receiver[pair, None]
+        return ecmp_index(num_next_hops, (self.seed[pair], *ends, node))
 
 
 class ClosedFormRouting(Protocol):
@@ -141,7 +148,7 @@ class ClosRouting:
             if num_tiers > 1:
                 if not is_split:
                     spine = request.choose_next_hop(pair, self._num_hosts + leaf[0], self.spines)
-                traffic_fraction = 1 / self.spines if is_split else 1.0
+                traffic_fraction = 1 / (self.spines if is_split else spine.shape[1])
                 cables = [self._uplink_cable(leaf_index, spine) for leaf_index in leaf]
                 link_columns += _up_and_down_links(cables, traffic_fraction)
             # Hosts in different pods also go through one of that spine's cores.
@@ -183,16 +190,18 @@ class RailRouting:
     Each host's two cables, to its server and to its leaf, are numbered first. The leaf-to-spine
     cables follow.
 
+    A route leaves by the sender's own NIC, and so changes rails at a spine. Only a network without
+    spines changes them inside the sender's server. Whether a message avoids the spines by using
+    another GPU's NIC is the choice of the communication library, not of the network.
+
     Fields:
         rails: Hosts per server.
-        is_fabric_faster: Whether an intra-server link has at most the latency of a network link.
     """
 
     rails: int
     servers_per_group: int
     groups: int
     spines: int
-    is_fabric_faster: bool
 
     @property
     def _num_hosts(self) -> int:
@@ -213,7 +222,7 @@ class RailRouting:
     def iter_route_blocks(self, request: RouteRequest) -> Iterator[RouteBlock]:
         """Yield the routes of all requested pairs of distinct hosts."""
         sender, receiver = request.sender, request.receiver
-        route_kind, spine = self._classify_routes(request)
+        route_kind = self._classify_routes(sender, receiver)
         # These comparisons determine the order of a route's links.
         rail_bit = np.where(sender % self.rails < receiver % self.rails, 1, 0)
         host_bit = np.where(sender < receiver, 2, 0)
@@ -224,42 +233,24 @@ class RailRouting:
             spines = _unique_representatives(self._spine_representatives(request.faulty))
         for pair in _iter_pair_groups(sender != receiver, 8 * route_kind + order_key):
             endpoints = sender[pair, None], receiver[pair, None]
-            used_spines = spines[None] if request.spread == "split" else spine[pair, None]
-            num_spines = self.spines if request.spread == "split" else 1
-            link_columns = self._link_columns(
-                route_kind[pair[0]], endpoints, used_spines, num_spines
-            )
+            kind = route_kind[pair[0]]
+            used_spines = spines[None]
+            num_spines = self.spines
+            if kind == _SPINE and request.spread != "split":
+                leaf_node = (
+                    self._num_hosts + self._num_hosts // self.rails + self._leaf(endpoints[0])
+                )
+                used_spines = request.choose_next_hop(pair, leaf_node, self.spines)
+                num_spines = used_spines.shape[1]
+            link_columns = self._link_columns(kind, endpoints, used_spines, num_spines)
             yield _build_route_block(pair, link_columns)
 
-    def _classify_routes(self, request: RouteRequest) -> tuple[IntArray, IntArray]:
-        """Return each pair's route kind, and its spine under single-path routing."""
-        sender, receiver = request.sender, request.receiver
-        leaf = self._leaf(sender)
-        hosts_per_group = self.servers_per_group * self.rails
-        is_same_group = sender // hosts_per_group == receiver // hosts_per_group
-        route_kind = np.where(is_same_group, _ALL_PATHS, _SPINE)
-        route_kind[leaf == self._leaf(receiver)] = _SAME_LEAF
+    def _classify_routes(self, sender: IntArray, receiver: IntArray) -> IntArray:
+        """Return the kind of each pair's route."""
+        route_kind = np.full(len(sender), _SPINE if self.spines else _FABRIC_FIRST)
+        route_kind[self._leaf(sender) == self._leaf(receiver)] = _SAME_LEAF
         route_kind[sender // self.rails == receiver // self.rails] = _SAME_SERVER
-        spine = np.zeros(len(route_kind), np.int64)
-        if request.spread == "split":
-            return route_kind, spine
-        leaf_node = self._num_hosts + self._num_hosts // self.rails + leaf
-        cross_group = np.flatnonzero(route_kind == _SPINE)
-        cross_rail = np.flatnonzero(route_kind == _ALL_PATHS)
-        next_hop = request.choose_next_hop(cross_group, leaf_node[cross_group], self.spines)
-        spine[cross_group] = next_hop.ravel()
-        if request.spread == "one":
-            use_fabric = self.is_fabric_faster or not self.spines
-            route_kind[cross_rail] = _FABRIC_FIRST if use_fabric else _SPINE
-            return route_kind, spine
-        # A leaf's next hops are the receiver's server, by its host, and the spines.
-        next_hop = request.choose_next_hop(cross_rail, leaf_node[cross_rail], 1 + self.spines)
-        spine[cross_rail] = next_hop.ravel() - 1
-        route_kind[cross_rail] = np.where(spine[cross_rail] < 0, _FABRIC_LAST, _SPINE)
-        # Exactly one path starts inside the sender's server; see `choose_by_hash`.
-        path = request.choose_next_hop(cross_rail, sender[cross_rail], 2 + self.spines).ravel()
-        route_kind[cross_rail[path == 0]] = _FABRIC_FIRST
-        return route_kind, spine
+        return route_kind
 
     def _link_columns(
         self, kind: int, endpoints: tuple[IntArray, IntArray], spine: IntArray, num_spines: int
@@ -272,40 +263,13 @@ class RailRouting:
         nic_cables = [2 * endpoint + 1 for endpoint in endpoints]
         if kind in {_SAME_SERVER, _SAME_LEAF}:
             return _up_and_down_links(fabric_cables if kind == _SAME_SERVER else nic_cables, 1.0)
-        uplinks = [self._uplink_cable(self._leaf(endpoint), spine) for endpoint in endpoints]
         if kind == _SPINE:
+            uplinks = [self._uplink_cable(self._leaf(endpoint), spine) for endpoint in endpoints]
             return _up_and_down_links(nic_cables, 1.0) + _up_and_down_links(uplinks, 1 / num_spines)
 
-        # A relay host is in one endpoint's server and on the other endpoint's rail.
-        rail_shift = receiver % self.rails - sender % self.rails
-        relays = (sender + rail_shift, receiver - rail_shift)
-        relay_fabric_cables = [2 * relay for relay in relays]
-        relay_nic_cables = [2 * relay + 1 for relay in relays]
-        sender_relay_links = [
-            2 * fabric_cables[0],
-            2 * relay_fabric_cables[0] + 1,
-            2 * relay_nic_cables[0],
-        ]
-        receiver_relay_links = [
-            2 * relay_nic_cables[1] + 1,
-            2 * relay_fabric_cables[1],
-            2 * fabric_cables[1] + 1,
-        ]
-        egress_link = 2 * nic_cables[0]
-        ingress_link = 2 * nic_cables[1] + 1
-        if kind == _FABRIC_FIRST:
-            return [(link, 1.0) for link in (*sender_relay_links, ingress_link)]
-        if kind == _FABRIC_LAST:
-            return [(link, 1.0) for link in (egress_link, *receiver_relay_links)]
-
-        # `_ALL_PATHS` splits evenly over the spines and the two relays. Each endpoint's NIC
-        # carries all of these paths but the one through the relay in its own server.
-        traffic_fraction = 1 / (num_spines + 2)
-        return [
-            *((link, traffic_fraction) for link in sender_relay_links + receiver_relay_links),
-            *_up_and_down_links(nic_cables, (num_spines + 1) / (num_spines + 2)),
-            *_up_and_down_links(uplinks, traffic_fraction),
-        ]
+        relay = find_rail_relay(sender, receiver, self.rails)
+        to_relay = _up_and_down_links([fabric_cables[0], 2 * relay], 1.0)
+        return to_relay + _up_and_down_links([2 * relay + 1, nic_cables[1]], 1.0)
 
     def _leaf(self, host: IntArray) -> IntArray:
         return host // (self.servers_per_group * self.rails) * self.rails + host % self.rails
@@ -318,9 +282,13 @@ class RailRouting:
         return _assign_representatives(self.spines, cable % max(self.spines, 1))
 
 
-# Kinds of routes in a rail-optimized network. Between two rails of one group, a path changes rails
-# inside the sender's server, inside the receiver's, or at a spine. Split routing uses all three.
-_SAME_SERVER, _SAME_LEAF, _SPINE, _FABRIC_FIRST, _FABRIC_LAST, _ALL_PATHS = range(6)
+# Kinds of routes in a rail-optimized network.
+_SAME_SERVER, _SAME_LEAF, _SPINE, _FABRIC_FIRST = range(4)
+
+
+def find_rail_relay(sender: IntArray, receiver: IntArray, num_rails: int) -> IntArray:
+    """Return the GPU of each sender's server that is on its receiver's rail."""
+    return sender - sender % num_rails + receiver % num_rails
 
 
 @dataclass(frozen=True, slots=True)
@@ -348,7 +316,7 @@ class RingRouting:
         if request.spread != "split":
             tied = np.flatnonzero(forward & backward)
             # The lower link of a host leads backward, except at host 0.
-            is_lower = request.choose_next_hop(tied, sender[tied], 2).ravel() == 0
+            is_lower = request.choose_next_hop(tied, sender[tied, None], 2).ravel() == 0
             forward[tied] = is_lower == (sender[tied] == 0)
             backward[tied] = ~forward[tied]
         for pair in _iter_pair_groups(hops > 0, 4 * hops + 2 * forward + backward):
@@ -422,6 +390,9 @@ def ecmp_index(num_next_hops: int | IntArray, hash_inputs: tuple[int | IntArray,
 def _splitmix64(value: NDArray[np.uint64]) -> NDArray[np.uint64]:
     # The sums and products are meant to wrap around modulo 2^64.
     value = value + np.uint64(0x9E3779B97F4A7C15)
-    value = (value ^ (value >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)
-    value = (value ^ (value >> np.uint64(27))) * np.uint64(0x94D049BB133111EB)
-    return value ^ (value >> np.uint64(31))
+    value ^= value >> np.uint64(30)
+    value *= np.uint64(0xBF58476D1CE4E5B9)
+    value ^= value >> np.uint64(27)
+    value *= np.uint64(0x94D049BB133111EB)
+    value ^= value >> np.uint64(31)
+    return value

@@ -20,8 +20,8 @@ import numpy as np
 
 from rehearsal.topologies.graphs.network import PartitionError
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray, segment_sum
+from rehearsal.topologies.graphs.route_table import Routes
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork
-from rehearsal.topologies.graphs.routing import Routes
 
 MAX_PLACED_HOSTS = 256  # the search routes all pairs
 _STEPS_PER_HOST = 5

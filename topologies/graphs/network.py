@@ -108,6 +108,13 @@ class Network:
         """The number of directed links, two per cable."""
         return len(self.source)
 
+    @property
+    def may_have_unequal_paths(self) -> bool:
+        """Whether the paths between two hosts may differ in their rates."""
+        if self.layout is not None:  # the cables of one tier are built alike
+            return bool(self.degraded_links)
+        return bool((self.bandwidth != self.bandwidth[:1]).any())
+
     def link_name(self, link: int) -> str:
         """Return `from → to`, using the labels of the link's end nodes."""
         endpoints = int(self.source[link]), int(self.target[link])

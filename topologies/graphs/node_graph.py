@@ -17,7 +17,8 @@ import numpy as np
 
 from rehearsal.topologies.graphs.network import GraphError, Network
 from rehearsal.topologies.graphs.ragged_arrays import BoolArray, FloatArray, IntArray
-from rehearsal.topologies.graphs.routing import Routes, compute_routes, concat_routes
+from rehearsal.topologies.graphs.route_table import Routes, concat_routes
+from rehearsal.topologies.graphs.routing import compute_routes
 from rehearsal.topologies.graphs.shortest_paths import (
     UNREACHED,
     build_state_graph,

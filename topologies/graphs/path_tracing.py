@@ -31,17 +31,19 @@ _MAX_PATHS = 1 << 22  # per batch, to bound memory
 class PathSelection(NamedTuple):
     """The multipath policy by which host pairs choose among their shortest paths.
 
-    `seed`, `sender` and `receiver` are the inputs of the ECMP hash.
+    `seed`, `sender` and `receiver` are each pair's inputs of the ECMP hash.
     """
 
     spread: MultipathPolicy
-    seed: int
+    seed: IntArray
     sender: IntArray
     receiver: IntArray
 
     def for_pairs(self, pairs: IntArray) -> PathSelection:
         """Return the same multipath policy for a subset of the host pairs."""
-        return self._replace(sender=self.sender[pairs], receiver=self.receiver[pairs])
+        return self._replace(
+            sender=self.sender[pairs], receiver=self.receiver[pairs], seed=self.seed[pairs]
+        )
 
 
 def walk_routes(
@@ -81,7 +83,7 @@ def walk_routes(
                 latency = graph.latency[edge] + distances.latency[successor]
                 chosen = choose_lowest_latency(group_index, latency, graph.link[edge])
             else:
-                hash_inputs = (seed, sender[pair], receiver[pair], graph.node[state])
+                hash_inputs = (seed[pair], sender[pair], receiver[pair], graph.node[state])
                 chosen = choose_by_hash(
                     group_index, graph.is_nic[edge], distances.num_paths[successor], hash_inputs
                 )
@@ -270,6 +272,6 @@ def _choose_candidates(
     pair = candidates.pair[is_group_start]
     endpoints = selection.sender[pair], selection.receiver[pair]
     node = graph.node[candidates.state[is_group_start]]
-    hash_inputs = (selection.seed, *endpoints, node)
+    hash_inputs = (selection.seed[pair], *endpoints, node)
     is_nic = graph.is_nic[candidates.edge]
     return choose_by_hash(group_index, is_nic, candidates.num_paths, hash_inputs)

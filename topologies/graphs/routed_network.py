@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
+from typing import Any, Self
 
 import numpy as np
 from numpy.typing import ArrayLike
@@ -16,9 +17,9 @@ from rehearsal.topologies.graphs.ragged_arrays import (
     expand_groups,
     segment_sum,
 )
+from rehearsal.topologies.graphs.route_table import Routes
 from rehearsal.topologies.graphs.routing import (
     PathPolicy,
-    Routes,
     bundle_representatives,
     compute_routes,
     format_failed_links,
@@ -41,6 +42,7 @@ class RoutedNetwork:
 
     Fields:
         paths, spread, seed: See `compute_routes`.
+        num_flows: The flows between two hosts that ECMP hashes, over all their NICs.
         failed: Links that are down. A cut cable lists both directions.
         hosts: The host of `cabling` that each endpoint is. Empty unless they are renumbered.
         cabling: `network` with its own numbering, if the endpoints are renumbered.
@@ -54,6 +56,7 @@ class RoutedNetwork:
     paths: PathPolicy = "shortest"
     spread: MultipathPolicy = "split"
     seed: int = 0
+    num_flows: int = 1
     failed: tuple[int, ...] = ()
     hosts: tuple[int, ...] = ()
     cabling: Network | None = None
@@ -66,6 +69,10 @@ class RoutedNetwork:
         cabling = self.cabling or self.network
         representative = bundle_representatives(cabling, self.spread, self.failed)
         object.__setattr__(self, "representative", representative)
+
+    def with_routing(self, **changes: Any) -> Self:
+        """Return the same links with another `spread`, `seed` or `num_flows`."""
+        return replace(self, **changes)
 
     def with_placement(self, hosts: Sequence[int]) -> RoutedNetwork:
         """Return the network whose first endpoints are `hosts`, followed by the other hosts.
@@ -103,18 +110,22 @@ class RoutedNetwork:
         cabling = self.cabling or self.network
         has_closed_form_routing = cabling.layout is not None and cabling.num_switches > 0
         is_single_path = self.spread != "split" or self.paths == "dimension-order"
-        return has_closed_form_routing or is_single_path or bool(self.failed)
+        is_uneven = bool(self.failed) or cabling.may_have_unequal_paths
+        return has_closed_form_routing or is_single_path or is_uneven
 
     def link_name(self, link: int) -> str:
         """Return `from → to`, using the labels of the link's end nodes."""
         return self.network.link_name(link)
 
-    def routes(self, pairs: ArrayLike, *, bundled: bool = False) -> Routes:
+    def routes(
+        self, pairs: ArrayLike, *, bundled: bool = False, flows: IntArray | None = None
+    ) -> Routes:
         """Return the routes of host pairs.
 
         Args:
             pairs: Rows of (sender, receiver).
             bundled: Of equally loaded parallel links, list only their `representative`.
+            flows: For each pair, a row of the flows that it uses. Default: all `num_flows`.
 
         Raises:
             PartitionError: Failed links separate a pair.
@@ -125,6 +136,7 @@ class RoutedNetwork:
             paths=self.paths,
             spread=self.spread,
             seed=self.seed,
+            flows=np.arange(self.num_flows) if flows is None else flows,
             failed=self.failed,
             bundled=bundled,
         )

@@ -2,8 +2,8 @@
 
 `paths` selects the eligible paths: `shortest` by hop count, `up-down` in a tiered network, or
 `dimension-order` on a grid. `spread` selects how they are used: `one` takes the path with the
-lowest latency and then the lowest link index, `split` divides traffic evenly like ideal multipath,
-and `hashed` picks each next hop by a hash of the pair, like ECMP.
+lowest latency and then the lowest link index, `split` divides traffic by the rates of the paths
+like adaptive routing, and `hashed` picks each next hop of each flow by a hash, like ECMP.
 
 Regular topologies compute their routes in closed form. A pair that loses some paths to failed links
 keeps the others. Other networks, and pairs that lose all their paths, use a breadth-first search.
@@ -15,8 +15,8 @@ way, `hashed` picks by the hash, and `one` ascends from even coordinates and des
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Iterable, Iterator
+from dataclasses import replace
 from functools import lru_cache
 from typing import Literal, NamedTuple, get_args
 
@@ -36,13 +36,14 @@ from rehearsal.topologies.graphs.path_tracing import (
     route_short_pairs,
     walk_routes,
 )
+from rehearsal.topologies.graphs.path_weights import weigh_paths
 from rehearsal.topologies.graphs.ragged_arrays import (
     BoolArray,
     FloatArray,
     IntArray,
-    expand_groups,
     segment_sum,
 )
+from rehearsal.topologies.graphs.route_table import Routes, concat_routes
 from rehearsal.topologies.graphs.shortest_paths import (
     UNREACHED,
     StateGraph,
@@ -55,60 +56,18 @@ from rehearsal.topologies.graphs.shortest_paths import (
 
 PathPolicy = Literal["shortest", "up-down", "dimension-order"]
 _MAX_PAIRS_PER_BATCH = 1 << 12  # when rerouting, to bound memory
+_MAX_FLOWS_PER_BATCH = 1 << 15  # when hashing, to bound memory
+_FLOW_SHIFT = 40  # a flow's number goes into the bits above the seed
 
 
-@dataclass(frozen=True, slots=True, eq=False)
-class Routes:
-    """The routes of many pairs, in CSR form.
-
-    Fields:
-        offsets: Start of each pair's links, followed by the end of the last.
-        link: The links, ascending within each pair.
-        fraction: Fraction of the pair's bytes that crosses each link.
-        latency: Path latency of each pair, averaged over its paths [s].
-    """
-
-    offsets: IntArray
-    link: IntArray
-    fraction: FloatArray
-    latency: FloatArray
-
-    def for_pair(self, pair: int) -> tuple[IntArray, FloatArray]:
-        """Return the links of one pair and the fraction of its bytes on each."""
-        span = slice(int(self.offsets[pair]), int(self.offsets[pair + 1]))
-        return self.link[span], self.fraction[span]
-
-    def link_loads(self, amounts: ArrayLike, num_links: int) -> FloatArray:
-        """Return the load on each link, given the bytes or rate of each pair or of all pairs."""
-        num_pairs = len(self.offsets) - 1
-        hop_amounts = np.repeat(np.broadcast_to(amounts, num_pairs), np.diff(self.offsets))
-        return segment_sum(self.link, hop_amounts * self.fraction, num_links)
-
-    def select(self, pairs: IntArray) -> Routes:
-        """Return the routes of the given pairs, in that order."""
-        offsets = np.append(0, np.cumsum(self.offsets[pairs + 1] - self.offsets[pairs]))
-        _, position = expand_groups(self.offsets, pairs)
-        return Routes(offsets, self.link[position], self.fraction[position], self.latency[pairs])
-
-
-def concat_routes(tables: Sequence[Routes]) -> Routes:
-    """Concatenate several `Routes` into one, keeping the order of their pairs."""
-    links_per_route = np.concatenate([np.diff(routes.offsets) for routes in tables])
-    return Routes(
-        np.append(0, np.cumsum(links_per_route)),
-        np.concatenate([routes.link for routes in tables]),
-        np.concatenate([routes.fraction for routes in tables]),
-        np.concatenate([routes.latency for routes in tables]),
-    )
-
-
-def compute_routes(  # noqa: PLR0913 - two arguments and five options
+def compute_routes(  # noqa: PLR0913 - two arguments and six options
     network: Network,
     pairs: ArrayLike,
     *,
     paths: PathPolicy = "shortest",
     spread: MultipathPolicy = "split",
     seed: int = 0,
+    flows: ArrayLike = (0,),
     failed: Iterable[int] = (),
     bundled: bool = False,
 ) -> Routes:
@@ -120,6 +79,8 @@ def compute_routes(  # noqa: PLR0913 - two arguments and five options
             shortest paths instead.
         spread: How traffic uses the eligible paths.
         seed: Seed of the ECMP hash.
+        flows: The numbers of the equal flows that carry a pair's bytes, each of which is hashed.
+            It is one row for all pairs, or a row for each.
         failed: Links that are down.
         bundled: List only the links that represent bundles. See `bundle_representatives`.
 
@@ -130,17 +91,107 @@ def compute_routes(  # noqa: PLR0913 - two arguments and five options
     endpoints = np.asarray(pairs, np.int64).reshape(-1, 2)
     failed_links = tuple(sorted(set(failed)))
     _check_routing_arguments(network, endpoints, paths, spread, failed_links)
+    if spread == "hashed" and len(endpoints):
+        seeds = seed % (1 << _FLOW_SHIFT) + (np.atleast_2d(flows).astype(np.int64) << _FLOW_SHIFT)
+        return _hash_flows(network, endpoints, seeds, paths, failed_links)
+    selection = PathSelection(spread, np.zeros(len(endpoints), np.int64), *endpoints.T)
+    routes = _route_single_flows(network, selection, paths, failed_links, bundled=bundled)
+    if spread != "split" or not (failed_links or network.may_have_unequal_paths):
+        return routes
+    bundle_size = np.ones(network.num_links, np.int64)
+    if bundled and network.layout is not None:
+        bundle_size = _find_bundles(network, failed_links).size
+    return weigh_paths(network, routes, bundle_size)
+
+
+def _hash_flows(
+    network: Network,
+    endpoints: IntArray,
+    seeds: IntArray,
+    paths: PathPolicy,
+    failed_links: tuple[int, ...],
+) -> Routes:
+    """Route each flow of each pair, and give every link its share of the pair's flows.
+
+    Args:
+        seeds: One column for each flow, and one row for all pairs or for each.
+    """
+    num_flows = seeds.shape[1]
+    seeds = np.broadcast_to(seeds, (len(endpoints), num_flows))
+    tables = []
+    is_traced = np.ones(len(endpoints), bool)
+    if network.layout is not None and network.num_switches and paths != "dimension-order":
+        request = RouteRequest(endpoints[:, 0], endpoints[:, 1], "hashed", seeds, None)
+        if not failed_links:
+            return _hash_in_closed_form(network, request)
+        is_traced = _find_affected_pairs(network, request, failed_links)
+        tables.append(_hash_in_closed_form(network, request.for_pairs(np.flatnonzero(~is_traced))))
+
+    # On other graphs and around failures, each flow is routed like a pair of its own.
+    traced = np.flatnonzero(is_traced)
+    batch_size = max(_MAX_FLOWS_PER_BATCH // num_flows, 1)
+    for start in range(0, len(traced), batch_size):
+        batch = traced[start : start + batch_size]
+        sender, receiver = endpoints[batch].repeat(num_flows, 0).T
+        selection = PathSelection("hashed", seeds[batch].ravel(), sender, receiver)
+        flow_paths = _route_single_flows(network, selection, paths, failed_links, bundled=False)
+        tables.append(_average_paths(flow_paths, num_flows, network.num_links))
+    pair_of_route = np.argsort(is_traced, kind="stable")
+    return concat_routes(tables).select(np.argsort(pair_of_route))
+
+
+def _hash_in_closed_form(network: Network, request: RouteRequest) -> Routes:
+    """Hash all flows of each pair at once, on intact tiers of switches."""
+    assert network.layout is not None
+    # The first route has no links, and is that of every host to itself.
+    tables = [_steps_to_routes(network, 1, [])]
+    route_index = np.zeros(len(request.sender), np.int64)
+    num_routes = 1
+    for pair, link, fraction in network.layout.iter_route_blocks(request):
+        # The hosts' links come first, and all others have equal fractions, so those stay in place.
+        link.sort()
+        is_new = np.ones(link.shape, bool)
+        is_new[:, 1:] = link[:, 1:] != link[:, :-1]
+        starts = np.flatnonzero(is_new)
+        offsets = np.append(0, np.cumsum(is_new.sum(1)))
+        fractions = np.tile(fraction, len(pair))[starts] * np.diff(starts, append=link.size)
+        latency = network.latency[link] @ fraction
+        tables.append(Routes(offsets, link.ravel()[starts], fractions, latency))
+        route_index[pair] = num_routes + np.arange(len(pair))
+        num_routes += len(pair)
+    return concat_routes(tables).select(route_index)
+
+
+def _average_paths(paths: Routes, num_flows: int, num_links: int) -> Routes:
+    """Merge every `num_flows` consecutive paths into one route that uses them equally."""
+    if num_flows == 1:
+        return paths
+    num_pairs = len(paths.latency) // num_flows
+    first_ids = np.arange(num_pairs + 1) * num_links
+    hop_ids = np.repeat(first_ids[:-1], np.diff(paths.offsets[::num_flows])) + paths.link
+    ids, counts = np.unique(hop_ids, return_counts=True)
+    latency = paths.latency.reshape(num_pairs, num_flows).mean(1)
+    return Routes(np.searchsorted(ids, first_ids), ids % num_links, counts / num_flows, latency)
+
+
+def _route_single_flows(
+    network: Network,
+    selection: PathSelection,
+    paths: PathPolicy,
+    failed_links: tuple[int, ...],
+    *,
+    bundled: bool,
+) -> Routes:
+    """Route one flow for each pair, whatever the rates of the links are."""
     if paths == "dimension-order":
-        selection = PathSelection(spread, seed, endpoints[:, 0], endpoints[:, 1])
         return _routes_in_dimension_order(network, selection, failed_links)
     if network.layout is None:
-        return _routes_from_search(
-            network, endpoints, failed_links, paths=paths, spread=spread, seed=seed
-        )
+        return _routes_from_search(network, selection, failed_links, paths)
+    spread, seed, sender, receiver = selection
     bundles = _find_bundles(network, failed_links)
     is_bundled = bundled and spread == "split"
     faulty = bundles.faulty if is_bundled else None
-    request = RouteRequest(endpoints[:, 0], endpoints[:, 1], spread, seed, faulty)
+    request = RouteRequest(sender, receiver, spread, seed[:, None], faulty)
     closed_form_routes = _compute_closed_form_routes(network, request, bundles)
     if not failed_links:
         return closed_form_routes
@@ -157,30 +208,22 @@ def _reroute_around_failures(
     """Replace the closed-form routes of the pairs whose paths cross failed links."""
     bundles = _find_bundles(network, failed_links)
     is_bundled = request.faulty is not None
-    endpoints = np.stack(request[:2], 1)
-    spread, seed = request[2:4]
-    split_routes = closed_form_routes
-    if not is_bundled:
-        split_request = request._replace(spread="split", faulty=bundles.faulty)
-        split_routes = _compute_closed_form_routes(network, split_request, bundles)
-    pair_index = np.repeat(np.arange(len(endpoints)), np.diff(split_routes.offsets))
-    needs_reroute = np.zeros(len(endpoints), bool)
-    needs_reroute[pair_index[np.isin(split_routes.link, failed_links)]] = True
+    num_pairs = len(request.sender)
+    needs_reroute = _find_affected_pairs(network, request, failed_links)
     route_sets = [closed_form_routes]
     rerouted = []
     affected = np.flatnonzero(needs_reroute & (network.num_switches > 0))
     for batch_start in range(0, len(affected), _MAX_PAIRS_PER_BATCH):
         batch = affected[batch_start : batch_start + _MAX_PAIRS_PER_BATCH]
-        batch_request = request._replace(sender=endpoints[batch, 0], receiver=endpoints[batch, 1])
+        batch_request = request.for_pairs(batch)
         has_path, new_routes = _route_on_surviving_paths(
             network, batch_request, bundles, failed_links
         )
         route_sets.append(new_routes)
         rerouted.append(batch[has_path])
         needs_reroute[batch[has_path]] = False
-    new_routes = _routes_from_search(
-        network, endpoints[needs_reroute], failed_links, paths=paths, spread=spread, seed=seed
-    )
+    selection = _select_paths(request, needs_reroute)
+    new_routes = _routes_from_search(network, selection, failed_links, paths)
     if is_bundled:
         keep = bundles.representative[new_routes.link] == new_routes.link
         offsets = np.append(0, np.cumsum(keep))[new_routes.offsets]
@@ -189,9 +232,27 @@ def _reroute_around_failures(
         )
     changed = np.concatenate([*rerouted, np.flatnonzero(needs_reroute)])
     # The new routes follow the original ones in the concatenated table.
-    route_index = np.arange(len(endpoints))
-    route_index[changed] = len(endpoints) + np.arange(len(changed))
+    route_index = np.arange(num_pairs)
+    route_index[changed] = num_pairs + np.arange(len(changed))
     return concat_routes([*route_sets, new_routes]).select(route_index)
+
+
+def _find_affected_pairs(
+    network: Network, request: RouteRequest, failed_links: tuple[int, ...]
+) -> BoolArray:
+    """Return a mask of the pairs that have a failed link on any of their closed-form paths."""
+    assert network.layout is not None
+    faulty = _find_bundles(network, failed_links).faulty
+    is_affected = np.zeros(len(request.sender), bool)
+    for block in network.layout.iter_route_blocks(request._replace(spread="split", faulty=faulty)):
+        is_affected[block.pair] = np.isin(block.link, failed_links).any(1)
+    return is_affected
+
+
+def _select_paths(request: RouteRequest, is_selected: BoolArray) -> PathSelection:
+    """Return the multipath policy for some pairs of a request."""
+    selection = PathSelection(request.spread, request.seed[:, 0], request.sender, request.receiver)
+    return selection.for_pairs(np.flatnonzero(is_selected))
 
 
 def bundle_representatives(
@@ -302,7 +363,7 @@ def _route_on_surviving_paths(
     start = np.searchsorted(state_ids, (np.arange(len(sender)) + 1) * network.num_nodes + sender)
     has_path = distances.hops[0, start] != UNREACHED
     start = start[has_path]
-    selection = PathSelection(request.spread, request.seed, sender[has_path], receiver[has_path])
+    selection = _select_paths(request, has_path)
     steps = walk_routes(graph, distances, np.zeros_like(start), start, selection)
     new_routes = _steps_to_routes(network, len(start), steps)
     if request.faulty is not None:
@@ -312,24 +373,19 @@ def _route_on_surviving_paths(
     return has_path, new_routes
 
 
-def _routes_from_search(  # noqa: PLR0913 - as in `compute_routes`
-    network: Network,
-    endpoints: IntArray,
-    failed_links: tuple[int, ...],
-    *,
-    paths: PathPolicy,
-    spread: MultipathPolicy,
-    seed: int,
+def _routes_from_search(
+    network: Network, selection: PathSelection, failed_links: tuple[int, ...], paths: PathPolicy
 ) -> Routes:
     """Route on any graph by a breadth-first search from each receiver."""
-    if not len(endpoints):
+    num_pairs = len(selection.sender)
+    if not num_pairs:
         return _steps_to_routes(network, 0, [])
     up_down = paths == "up-down"
     graph, state, uplink, downlink = build_reduced_graph(
         network, up_down=up_down, failed=failed_links
     )
-    remote = np.flatnonzero(endpoints[:, 0] != endpoints[:, 1])
-    sender, receiver = endpoints[remote].T
+    remote = np.flatnonzero(selection.sender != selection.receiver)
+    spread, _, sender, receiver = selection.for_pairs(remote)
     # An up/down path ends in the receiver's descending vertex.
     end_vertex = receiver + network.num_nodes if up_down else receiver
     start, end = state[sender], state[end_vertex]
@@ -339,7 +395,7 @@ def _routes_from_search(  # noqa: PLR0913 - as in `compute_routes`
     else:  # pairs between the same two switches take the same paths
         state_pair_id = start * graph.num_states + end
         _, unique_index, inverse = np.unique(state_pair_id, return_index=True, return_inverse=True)
-    selection = PathSelection(spread, seed, sender[unique_index], receiver[unique_index])
+    selection = selection.for_pairs(remote[unique_index])
     try:
         steps = _find_route_steps(graph, start[unique_index], end[unique_index], selection)
     except _UnreachableError as error:
@@ -352,7 +408,7 @@ def _routes_from_search(  # noqa: PLR0913 - as in `compute_routes`
     for link in (uplink[sender], downlink[receiver]):
         with_link = np.flatnonzero(link >= 0)
         steps.append((remote[with_link], link[with_link], np.ones(len(with_link))))
-    return _steps_to_routes(network, len(endpoints), steps)
+    return _steps_to_routes(network, num_pairs, steps)
 
 
 class _UnreachableError(Exception):
@@ -416,15 +472,14 @@ def _routes_in_dimension_order(
     network: Network, selection: PathSelection, failed: tuple[int, ...]
 ) -> Routes:
     """Route in dimension order, falling back to shortest paths around failures."""
-    spread, seed, sender, receiver = selection
+    sender = selection.sender
     steps = list(_iter_dimension_order_steps(network, selection))
     routes = _steps_to_routes(network, len(sender), steps)
     pair = np.repeat(np.arange(len(sender)), np.diff(routes.offsets))
     affected = np.unique(pair[np.isin(routes.link, failed)])
     if not len(affected):
         return routes
-    endpoints = np.stack([sender, receiver], 1)[affected]
-    detours = compute_routes(network, endpoints, spread=spread, seed=seed, failed=failed)
+    detours = _routes_from_search(network, selection.for_pairs(affected), failed, "shortest")
     route_index = np.arange(len(sender))
     route_index[affected] = len(sender) + np.arange(len(affected))
     return concat_routes([routes, detours]).select(route_index)

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
+from typing import Any, Self
 
 import numpy as np
 from numpy.typing import ArrayLike
@@ -18,8 +19,8 @@ from typing_extensions import override
 
 from rehearsal.topologies.graphs.network import CableArray, GraphError, Network, build_network
 from rehearsal.topologies.graphs.ragged_arrays import BoolArray, IntArray
+from rehearsal.topologies.graphs.route_table import Routes
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork
-from rehearsal.topologies.graphs.routing import Routes
 from rehearsal.topologies.units import BytesPerSecond, Seconds, format_quantity, parse_quantity
 
 _MIN_SITE_LATENCY = parse_quantity("0.1 ms", "s")  # 20 km of fibre
@@ -55,6 +56,12 @@ class SiteNetwork(RoutedNetwork):
         object.__setattr__(self, "representative", representative)
 
     @override
+    def with_routing(self, **changes: Any) -> Self:
+        """Return the same links with other routing at every site."""
+        changed = {site: site.with_routing(**changes) for site in set(self.sites)}
+        return replace(self, sites=tuple(changed[site] for site in self.sites), **changes)
+
+    @override
     def with_placement(self, hosts: Sequence[int]) -> SiteNetwork:
         """Return the network with renumbered endpoints. Each must stay at its site."""
         placed = RoutedNetwork.with_placement(self, hosts)
@@ -85,7 +92,9 @@ class SiteNetwork(RoutedNetwork):
         return f"{len(self.sites)} sites, {rate} between any two, each a {networks}"
 
     @override
-    def routes(self, pairs: ArrayLike, *, bundled: bool = False) -> Routes:
+    def routes(
+        self, pairs: ArrayLike, *, bundled: bool = False, flows: IntArray | None = None
+    ) -> Routes:
         """Return the routes of host pairs. See `RoutedNetwork.routes`."""
         endpoints = np.asarray(pairs, np.int64).reshape(-1, 2)
         if endpoints.size and not 0 <= endpoints.min() <= endpoints.max() < self.num_endpoints:
@@ -105,8 +114,9 @@ class SiteNetwork(RoutedNetwork):
         latency = np.zeros(len(endpoints))
         for site in dict.fromkeys(self.sites):
             legs = np.flatnonzero(np.array([other is site for other in self.sites])[leg_site])
+            leg_flows = None if flows is None else flows[leg_pair[legs]]
             routes, is_used = self._route_legs(
-                site, leg_ends[legs], direction[legs], bundled=bundled
+                site, leg_ends[legs], direction[legs], leg_flows, bundled=bundled
             )
             leg = np.repeat(legs, np.diff(routes.offsets))[is_used]
             link = routes.link[is_used] + self.first_links[leg_site[leg]]
@@ -121,7 +131,13 @@ class SiteNetwork(RoutedNetwork):
         return Routes(offsets, link[order], fraction[order], latency)
 
     def _route_legs(
-        self, site: RoutedNetwork, ends: IntArray, direction: IntArray, *, bundled: bool
+        self,
+        site: RoutedNetwork,
+        ends: IntArray,
+        direction: IntArray,
+        flows: IntArray | None,
+        *,
+        bundled: bool,
     ) -> tuple[Routes, BoolArray]:
         """Return routes in a site's network, and which of their links the legs use.
 
@@ -133,7 +149,7 @@ class SiteNetwork(RoutedNetwork):
         half = num_hosts // self.hosts_per_node // 2 * self.hosts_per_node
         is_far_end = np.stack([direction < 0, direction > 0], 1)
         pairs = np.where(is_far_end, ends + half, ends) % num_hosts
-        routes = site.routes(pairs, bundled=bundled)
+        routes = site.routes(pairs, bundled=bundled, flows=flows)
         host, direction = np.repeat([ends[:, 0], direction], np.diff(routes.offsets), axis=1)
         source, target = network.source[routes.link], network.target[routes.link]
         if network.levels:
@@ -198,6 +214,7 @@ def connect_sites(
         paths=sites[0].paths,
         spread=sites[0].spread,
         seed=sites[0].seed,
+        num_flows=sites[0].num_flows,
         failed=tuple(
             int(first_links[index]) + link
             for index, site in enumerate(sites)

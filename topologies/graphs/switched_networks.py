@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from itertools import combinations, product
+from math import ceil
 
 import numpy as np
 
@@ -137,15 +138,19 @@ def clos(  # noqa: PLR0913 - the arguments are plan keys
     )
 
 
-def fat_tree(*, k: int, bandwidth: BytesPerSecond, latency: Seconds) -> Network:
-    """K-ary fat-tree: k³ / 4 hosts, all switches with k equal ports."""
+def fat_tree(*, k: int, planes: int = 1, bandwidth: BytesPerSecond, latency: Seconds) -> Network:
+    """K-ary fat-tree: k³ / 4 hosts, all switches with k equal ports.
+
+    Args:
+        planes: Copies of the tiers above the leaves, which share the bandwidth of the uplinks.
+    """
     if not (k >= 2 and k % 2 == 0):
         raise GraphError(f"k, the ports per switch of a fat-tree, must be even, got {k}")
     network = clos(
         pods=k,
         leaves_per_pod=k // 2,
         hosts_per_leaf=k // 2,
-        spines_per_pod=k // 2,
+        spines_per_pod=planes * k // 2,
         cores_per_spine=k // 2,
         bandwidth=bandwidth,
         latency=latency,
@@ -165,6 +170,7 @@ def rail_optimized(  # noqa: PLR0913 - the arguments are plan keys
     rails: int,
     spines: int,
     groups: int = 1,
+    hosts_per_leaf: int | None = None,
     oversubscription: Ratio = 1.0,
     fabric_bandwidth: BytesPerSecond,
     fabric_latency: Seconds,
@@ -174,24 +180,25 @@ def rail_optimized(  # noqa: PLR0913 - the arguments are plan keys
     """Servers whose `r`-th NICs all connect to the leaf switch of rail `r`.
 
     A host is one accelerator with its NIC. The hosts of a server are numbered consecutively and
-    also share the server's own switch. A route to another rail changes rails inside either server,
-    or goes through a spine.
+    also share the server's own switch.
 
     Args:
-        servers: Total number of servers, divided evenly among the groups.
+        servers: Servers in use. Idle ones fill up the groups, so that all leaves are alike.
         rails: Accelerators, and NICs, per server.
         spines: Switches that connect all leaves. May be 0 with a single group.
         groups: Server groups, each with one leaf per rail.
+        hosts_per_leaf: Servers per group. Default: as few as possible.
         oversubscription: Downlink ÷ uplink bandwidth of a leaf.
         fabric_bandwidth, fabric_latency: An accelerator's link inside its server.
         bandwidth: Bandwidth of a NIC's link.
         latency: Latency of each link outside the servers.
     """
-    if not (min(servers, rails, groups) >= 1 and servers % groups == 0):
+    _check_positive(servers=servers, rails=rails, groups=groups)
+    servers_per_group = hosts_per_leaf or ceil(servers / groups)
+    if groups * servers_per_group < servers:
         raise GraphError(
-            f"invalid rail-optimized network with {servers} servers, {rails} rails and"
-            f" {groups} groups; each must be at least 1, and the servers must be"
-            " divisible into the groups"
+            f"{groups} groups of {servers_per_group} cannot hold {servers} servers;"
+            f" try hosts_per_leaf = {ceil(servers / groups)}"
         )
     if not (spines >= (groups > 1) and oversubscription > 0):
         raise GraphError(
@@ -199,8 +206,8 @@ def rail_optimized(  # noqa: PLR0913 - the arguments are plan keys
             f" {oversubscription}; multiple groups need at least 1 spine, and"
             " oversubscription must be above 0"
         )
+    servers = groups * servers_per_group
     num_hosts = servers * rails
-    servers_per_group = servers // groups
     first_leaf = num_hosts + servers
     first_spine = first_leaf + groups * rails
     uplink_bandwidth = servers_per_group * bandwidth / (max(spines, 1) * oversubscription)
@@ -230,7 +237,6 @@ def rail_optimized(  # noqa: PLR0913 - the arguments are plan keys
         servers_per_group=servers_per_group,
         groups=groups,
         spines=spines,
-        is_fabric_faster=fabric_latency <= latency,
     )
     return build_network(
         name,

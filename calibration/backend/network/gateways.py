@@ -19,8 +19,8 @@ from typing_extensions import override
 
 from rehearsal.topologies.graphs.network import CableArray, Network, build_network
 from rehearsal.topologies.graphs.ragged_arrays import IntArray
+from rehearsal.topologies.graphs.route_table import Routes, concat_routes
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork
-from rehearsal.topologies.graphs.routing import Routes, concat_routes
 from rehearsal.topologies.graphs.site_network import SiteNetwork
 from rehearsal.topologies.units import BytesPerSecond, Seconds
 
@@ -35,7 +35,9 @@ class GatewayNetwork(RoutedNetwork):
     gateway_of_host: IntArray
 
     @override
-    def routes(self, pairs: ArrayLike, *, bundled: bool = False) -> Routes:
+    def routes(
+        self, pairs: ArrayLike, *, bundled: bool = False, flows: IntArray | None = None
+    ) -> Routes:
         """Return the routes of host pairs. See `RoutedNetwork.routes`."""
         endpoints = np.asarray(pairs, np.int64).reshape(-1, 2)
         is_remote = np.not_equal(*self.gateway_of_host[endpoints].T)
@@ -48,7 +50,9 @@ class FlatSites(GatewayNetwork):
     """Sites without tiers, at which every node has a cable to the gateway."""
 
     @override
-    def routes(self, pairs: ArrayLike, *, bundled: bool = False) -> Routes:
+    def routes(
+        self, pairs: ArrayLike, *, bundled: bool = False, flows: IntArray | None = None
+    ) -> Routes:
         """Return the predicted routes, joined up by the cables to and from the gateways."""
         network = self.network
         predicted = self.local.routes(pairs)

@@ -483,7 +483,7 @@ def iter_gloo_changes(plan: Plan, backend: str | None) -> Iterator[KeyChange]:
         reason = "Gloo uses TCP on one NIC"
         if spans_nodes:
             reason += "; NCCL between nodes is predicted so too"
-        unset = dict.fromkeys(("sockets", "window", "bus_bandwidth", "ring_step"))
+        unset = dict.fromkeys(("sockets", "queue_pairs", "window", "bus_bandwidth", "ring_step"))
         nic = {"link": tcp.name, "adapters_per_node": 1, **unset}
         yield from _iter_changes(plan, "cluster.network", nic, reason)
 

@@ -21,6 +21,7 @@ from rehearsal.simulator.planning.network.sites import (
     list_site_nodes,
     one_site,
 )
+from rehearsal.simulator.planning.network.topology_defaults import resolve_topology_parameters
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.tables.cluster import NIC_KEYS, ClusterSection
 
@@ -226,7 +227,9 @@ def shrink_network(plan: ResolvedPlan, num_hosts: int) -> dict[str, Any]:
         if network.placement == "rank":
             keys["placement"] = "rank"
     if network.topology == "rail-optimized":
-        keys["groups"] = min(network.groups or 1, max(num_hosts // 2, 1))
+        num_groups = resolve_topology_parameters(cluster, network)["groups"]
+        if "hosts_per_leaf" not in keys:
+            keys["groups"] = min(num_groups, max(num_hosts // 2, 1))
     if network.multipath == "split" and not (network.failed or network.degraded):
         keys |= _SINGLE_UPLINKS.get(network.topology, {})
     return keys

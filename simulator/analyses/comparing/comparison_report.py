@@ -23,6 +23,7 @@ from rehearsal.simulator.analyses.point_columns import (
     list_retry_warnings,
 )
 from rehearsal.simulator.analyses.row_differences import describe_nic_counts
+from rehearsal.simulator.analyses.table_assumptions import describe_effects, list_balance_effects
 from rehearsal.simulator.analyses.worker_caveats import describe_imbalance, describe_start
 from rehearsal.simulator.output.reporting.calibration_notes import list_fit_notes
 from rehearsal.simulator.output.reporting.guess_notes import (
@@ -105,12 +106,13 @@ def build_comparison_report(
 ) -> TableReport:
     """Return the conclusion and each key's effect; `points` are the two plans' predictions."""
     table = _build_table(comparison, explain=explain)
+    balance = describe_effects(list_balance_effects(points), (), lambda _: "The plan with RoCE")
     return TableReport(
         title=format_comparison_title(comparison),
         conclusion=_conclude(comparison, points),
         table=table if explain else table.fit(REPORT_WIDTH),
         notes=[*filter(None, _list_notes(comparison, points))],
-        assumed=list_guess_notes(comparison.first, comparison.second),
+        assumed=[*balance, *list_guess_notes(comparison.first, comparison.second)],
         details=_list_details(comparison, points) if explain else (),
         commands=[comparison.learn_command] if explain and comparison.learn_command else (),
     )

@@ -10,12 +10,17 @@ from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.output.reporting.catalogue_listing import NETWORK_KINDS, catalog
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.rules.network import get_family_parameters
-from rehearsal.simulator.planning.tables.network_value_types import Topology
-from rehearsal.simulator.planning.tables.short_keys import is_plan_key
+from rehearsal.simulator.planning.tables.network_value_types import Multipath, Topology
+from rehearsal.simulator.planning.tables.short_keys import (
+    MULTIPATH_KEY,
+    QUEUE_PAIRS_KEY,
+    is_plan_key,
+)
 from rehearsal.simulator.planning.tables.synchronization_schemes import Scheme
 from rehearsal.simulator.planning.tables.value_types import RECOMPUTE_MODES, Precision, Schedule
 from rehearsal.simulator.planning.text.argument_names import expand_gpus, resolve_key
 from rehearsal.simulator.planning.text.suggestions import unknown_dotted_key_issue
+from rehearsal.simulator.prediction.assumptions.load_balancing import has_switch_tiers
 from rehearsal.topologies import catalogue
 
 SCHEME_KEY = "synchronization.scheme"
@@ -75,6 +80,8 @@ def build_controls(plan: Plan, extra_keys: Iterable[str] = ()) -> dict[str, list
             Control("cluster.network.adapters_per_node", "NICs per node", (), "default"),
             Control(TOPOLOGY_KEY, "topology", topologies, applies=_has_network),
             Control("cluster.network.oversubscription", "oversubscribed", (), "1", _has_uplinks),
+            Control(MULTIPATH_KEY, "multipath", get_args(Multipath), applies=_has_switch_tiers),
+            Control(QUEUE_PAIRS_KEY, "queue pairs", (), "1", _has_ecmp),
         ],
         "Layout": [
             Control("parallelism.tensor", "TP", _GROUP_SIZES),
@@ -168,6 +175,15 @@ def _has_experts(plan: Plan) -> bool:
 
 def _has_network(plan: Plan) -> bool:
     return plan.cluster.nodes > 1
+
+
+def _has_switch_tiers(plan: Plan) -> bool:
+    return has_switch_tiers(plan.cluster)
+
+
+def _has_ecmp(plan: Plan) -> bool:
+    network = plan.cluster.network
+    return network is not None and network.multipath == "hashed" and _has_switch_tiers(plan)
 
 
 def _has_uplinks(plan: Plan) -> bool:

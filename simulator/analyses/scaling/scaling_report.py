@@ -62,6 +62,7 @@ from rehearsal.simulator.output.table import Column, is_constant
 from rehearsal.simulator.output.table_report import RANGES_INTERRUPTED, TableReport
 from rehearsal.simulator.planning.libraries.application import check_library_support
 from rehearsal.simulator.planning.network.auto_algorithm import is_limited_to_library
+from rehearsal.simulator.planning.network.random_draws import has_open_hash
 from rehearsal.simulator.planning.network.unseen_links import is_large_gap
 from rehearsal.simulator.planning.parallelism_kinds import KIND_KEY, find_kind, list_dropped_options
 from rehearsal.simulator.planning.tables.key_aliases import shortest_name
@@ -71,7 +72,6 @@ from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.intervals.draw_range import (
     choose_cluster_draws,
     describe_draws,
-    list_other_draws,
 )
 from rehearsal.simulator.prediction.sweeping.point_ranges import (
     ALGORITHM,
@@ -191,7 +191,10 @@ def build_scaling_report(
     ]
     get_times = exchange_columns.get_algorithm_times
     assumed = view.describe_assumptions(effects, defaults, table, get_times, explain=explain)
-    assumed += _describe_draws([point for point in view.grid.points.values() if point.is_feasible])
+    feasible = [point for point in view.grid.points.values() if point.is_feasible]
+    assumed += _describe_draws(feasible)
+    if any(point.plan and has_open_hash(point.plan.cluster) for point in feasible):
+        assumed.append("Each row with ECMP has a typical hash; network.seed selects another.")
     if not explain:
         assumed += list_guess_notes(*(scaling.plan for scaling in scalings))
     adjustments = (f"Note: {note}." for each in scalings for note in each.notes)  # lazy
@@ -382,7 +385,11 @@ def _iter_other_differences(scalings: Sequence[ScalingData], view: SweepView) ->
 
 def _describe_draws(points: Sequence[SweepPoint]) -> list[str]:
     """Say that random graphs are typical draws, and give the spread if there is only one."""
-    drawn = [point for point in points if point.plan and list_other_draws(point.plan.cluster)]
+    drawn = [
+        point
+        for point in points
+        if point.plan and choose_cluster_draws(point.plan.cluster).extremes
+    ]
     if len(drawn) > 1:
         return ["Each random graph is a typical draw."]
     if drawn and (plan := drawn[0].plan) and (metrics := drawn[0].measures):

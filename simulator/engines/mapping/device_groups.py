@@ -51,6 +51,12 @@ class PlacedMesh:
             spans = frozenset({(0, int(self.dims.ranks_per_stage))})
         return list(_device_groups(self, self.dims.group_layout(message.axis), stages, spans))
 
+    def list_pipelines(self) -> tuple[DeviceGroup, ...]:
+        """Return the devices of each pipeline, whose sends share one communicator."""
+        stages = tuple(range(int(self.dims.pipeline)))
+        whole_stage = frozenset({(0, int(self.dims.ranks_per_stage))})
+        return _device_groups(self, self.dims.group_layout("pipeline"), stages, whole_stage)
+
     def groups_of_all_stages(self, message: Message) -> list[DeviceGroup]:
         """Return every process group of a collective's axis."""
         stages = (SimulatedRank(0, stage, 0, 1) for stage in range(int(self.dims.pipeline)))

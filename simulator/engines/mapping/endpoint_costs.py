@@ -12,6 +12,7 @@ import numpy as np
 from rehearsal.simulator.cost_models.collectives.rounds import BoolArray, Round
 from rehearsal.simulator.engines.mapping.device_groups import DeviceGroup
 from rehearsal.simulator.engines.network import CpuCost
+from rehearsal.simulator.planning.network.connections import has_pxn
 from rehearsal.simulator.pricing.collective_estimates import count_crossings
 from rehearsal.simulator.pricing.link_calibration import (
     get_bus_bandwidths,
@@ -42,6 +43,7 @@ class EndpointCosts:
         flight_time: See `get_flight_time`.
         ring_step, bus_bandwidths: What is stated of the site's fabric.
         crossings: See `count_crossings`.
+        has_pxn: Whether a GPU can send through the NIC of another.
     """
 
     devices_per_node: int
@@ -58,6 +60,7 @@ class EndpointCosts:
     ring_step: Seconds = 0.0
     bus_bandwidths: BusBandwidths = ()
     crossings: int = 1
+    has_pxn: bool = False
 
     @classmethod
     def from_cluster(cls, cluster: Cluster, profile: Profile) -> EndpointCosts:
@@ -77,6 +80,7 @@ class EndpointCosts:
             ring_step=get_ring_step(cluster.network, profile),
             bus_bandwidths=get_bus_bandwidths(cluster.network, profile),
             crossings=count_crossings(cluster, profile),
+            has_pxn=has_pxn(cluster),
         )
 
     def node_indices(self, group: DeviceGroup) -> list[int]:

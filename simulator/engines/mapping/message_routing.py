@@ -31,8 +31,10 @@ from rehearsal.simulator.engines.mapping.endpoint_costs import EndpointCosts
 from rehearsal.simulator.engines.mapping.message_layout import RING_ALGORITHMS, MessageLayout
 from rehearsal.simulator.engines.mapping.node_bandwidth import (
     count_host_cables,
+    count_node_gpus,
+    has_rails,
     has_switches,
-    with_single_paths,
+    with_spread,
 )
 from rehearsal.simulator.engines.mapping.tree_streams import build_tree_streams, find_chunk_bytes
 from rehearsal.simulator.engines.mapping.windows import (
@@ -43,6 +45,7 @@ from rehearsal.simulator.engines.mapping.windows import (
 )
 from rehearsal.simulator.engines.network import Router, Traffic
 from rehearsal.simulator.engines.network.host_limits import HostLimits
+from rehearsal.simulator.engines.network.rail_relays import RelayRouter
 from rehearsal.simulator.engines.network.streams import LinkUses, Relays, time_streams
 from rehearsal.simulator.pricing.collective_estimates import ALL_PAIRS_PASSES, CollectiveEstimate
 from rehearsal.simulator.process.resource_limits import SimulationCost, check_limits
@@ -53,6 +56,7 @@ from rehearsal.topologies.units import Bytes, Seconds
 _TIME_TOLERANCE = 1 - 1e-9
 PIPELINED_ALGORITHMS = frozenset({"double-binary-tree", "nvls-tree", "chain"})
 _LIBRARY_ALGORITHMS = frozenset({"ring", *PIPELINED_ALGORITHMS})
+_ALL_RINGS = frozenset({*RING_ALGORITHMS, "multi-ring"})
 _BUSY_SLOWDOWN = 500  # any large factor serves
 
 _MIN_CHECKED_MESSAGES = 100_000
@@ -161,7 +165,8 @@ class MessageRouter:
             traffic = self.route_rounds(groups, rounds, latency, router=router, crossings=0)
             base_latency += 2 * traffic.rounds.longest_latency
         else:
-            traffic = self.route_rounds(groups, rounds, latency)
+            router = self._select_router(groups, is_ring=algorithm in _ALL_RINGS)
+            traffic = self.route_rounds(groups, rounds, latency, router=router)
         uses_cables = is_multi_node and self._has_several_direct_cables
         if ideal_estimate and (layout.algorithm in _LIBRARY_ALGORITHMS or not uses_cables):
             min_time = ideal_estimate.time
@@ -186,7 +191,7 @@ class MessageRouter:
     ) -> Seconds:
         """Return the least time of a collective at the stated ring step and bus bandwidth."""
         costs = self.endpoint_costs
-        is_ring = algorithm in {*RING_ALGORITHMS, "multi-ring"}
+        is_ring = algorithm in _ALL_RINGS
         ring_time = 0.0
         if is_ring and any(map(costs.is_multi_node, groups)):
             num_steps = sum(round_.count for round_ in rounds)
@@ -220,7 +225,8 @@ class MessageRouter:
             latency = costs.slowest_link_fit(layout.groups).start
             latency += (len(group) - 1) * costs.mean_hop_latency(group)
             min_time = costs.span_time([devices], [sends])
-        traffic = self.route_rounds([devices], [sends], 0.0, crossings=0)
+        router = self._select_router(layout.groups)
+        traffic = self.route_rounds([devices], [sends], 0.0, router=router, crossings=0)
         windows = list(iter_channel_uses(self.router, costs, traffic, layout))
         if windows or costs.crossings > 1 or sum_link_latencies(self.router):
             links = _list_link_uses(traffic)
@@ -251,6 +257,17 @@ class MessageRouter:
         latency = sends.route_latency + chunk_time
         return relays.sum_earlier(latency, notice_time), relays.sum_later(latency) - chunk_time
 
+    def _select_router(
+        self, communicators: Sequence[DeviceGroup], *, is_ring: bool = False
+    ) -> Router:
+        """Return the router of messages between GPUs, which keep their rail where they can."""
+        costs = self.endpoint_costs
+        if not (has_rails(self.router) and (is_ring or costs.has_pxn)):
+            return self._gpu_router
+        num_rails = count_node_gpus(self.router, costs.devices_per_node)
+        relays = RelayRouter(self._gpu_router, num_rails, costs.devices_per_node)
+        return relays.within_groups(communicators)
+
     # Built once, so that all traffic shares the arrays of these routers.
     @cached_property
     def _gpu_router(self) -> Router:
@@ -259,7 +276,7 @@ class MessageRouter:
     @cached_property
     def _reduction_router(self) -> Router:
         """The router for SHARP, whose switches form a tree however other traffic is spread."""
-        return self.host_limits.apply_to(with_single_paths(self.router))
+        return self.host_limits.apply_to(with_spread(self.router, "one"))
 
     @cached_property
     def server_router(self) -> Router:
@@ -312,9 +329,19 @@ class MessageRouter:
         return traffic.as_one_flow if self.spans_sites(groups) else traffic
 
     def route_sends(
-        self, groups: tuple[DeviceGroup, ...], sends: Round, *, is_async: bool = False
+        self,
+        groups: tuple[DeviceGroup, ...],
+        sends: Round,
+        *,
+        is_async: bool = False,
+        communicators: Sequence[DeviceGroup] = (),
     ) -> Traffic:
-        """Route one round of point-to-point sends, none of which exceeds its sender's limit."""
+        """Route one round of point-to-point sends, none of which exceeds its sender's limit.
+
+        Args:
+            communicators: The process groups of the sends, if they are larger than `groups`.
+        """
+        router = self._select_router(communicators or groups)
         costs = self.endpoint_costs
         latency = costs.slowest_link_fit(groups).transfer
         flight_time = 0.0
@@ -322,11 +349,13 @@ class MessageRouter:
             if any(map(costs.is_multi_node, groups)):
                 flight_time = costs.flight_time
                 latency -= flight_time
-            traffic = self.route_rounds(groups, [sends], latency, crossings=0)
+            traffic = self.route_rounds(groups, [sends], latency, router=router, crossings=0)
             flight_time += traffic.rounds.longest_latency
         else:
             crossings = 1 if len(sends.size) == 1 else None  # a stage posts its receive in advance
-            traffic = self.route_rounds(groups, [sends], latency, crossings=crossings)
+            traffic = self.route_rounds(
+                groups, [sends], latency, router=router, crossings=crossings
+            )
             latency += traffic.rounds.longest_latency
         traffic = self.merge_across_sites(traffic, groups)
         min_time = max(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
-from functools import partial
+from functools import lru_cache, partial
 from math import inf
 
 import numpy as np
@@ -22,6 +22,7 @@ from rehearsal.simulator.pricing.link_calibration import nic_bandwidth
 from rehearsal.simulator.pricing.transport import cable_limit, forwarding_limit, host_limit
 from rehearsal.topologies.catalogue import get_link
 from rehearsal.topologies.cluster_graph import ClusterGraph
+from rehearsal.topologies.graphs.closed_form_routing import MultipathPolicy
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork
 from rehearsal.topologies.graphs.site_network import SiteNetwork
 from rehearsal.topologies.hardware import Cluster
@@ -200,13 +201,15 @@ def get_whole_network(router: Router) -> RoutedNetwork:
     return routed_network
 
 
-def with_single_paths(router: Router) -> Router:
-    """Return the same links with one path between every two hosts."""
+def count_node_gpus(router: Router, gpus_per_domain: int) -> int:
+    """Return the GPUs of a physical node, given those of a node or NVLink domain."""
+    return router.gpus_per_node if isinstance(router, NvlinkDomainGraph) else gpus_per_domain
+
+
+@lru_cache(maxsize=8)  # ring orders are cached by the identity of the router
+def with_spread(router: Router, spread: MultipathPolicy) -> Router:
+    """Return the same links with another use of their equal-cost paths."""
     if isinstance(router, NvlinkDomainGraph):
-        return replace(router, graph=with_single_paths(router.graph))  # type: ignore[arg-type]  # it keeps its type
-    network = get_whole_network(router)
-    if isinstance(network, SiteNetwork):
-        sites = {site: replace(site, spread="one") for site in set(network.sites)}
-        network = replace(network, sites=tuple(sites[site] for site in network.sites))
-    network = replace(network, spread="one")
+        return replace(router, graph=with_spread(router.graph, spread))  # type: ignore[arg-type]  # it keeps its type
+    network = get_whole_network(router).with_routing(spread=spread)
     return replace(router, inter_node=network) if isinstance(router, ClusterGraph) else network

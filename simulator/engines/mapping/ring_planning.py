@@ -23,17 +23,19 @@ import numpy as np
 from rehearsal.simulator.engines.mapping.device_groups import DeviceGroup
 from rehearsal.simulator.engines.mapping.endpoint_costs import EndpointCosts
 from rehearsal.simulator.engines.mapping.node_bandwidth import (
+    count_node_gpus,
     get_whole_network,
     has_rails,
     has_switches,
+    with_spread,
 )
 from rehearsal.simulator.engines.network import RingOrder, Router, best_ring_order, ring_load
 from rehearsal.simulator.engines.network.disjoint_cycles import find_cable_cycles
+from rehearsal.simulator.engines.network.rail_relays import RelayRouter
 from rehearsal.simulator.engines.network.ring_order import best_two_way_order, common_ring_order
 from rehearsal.topologies.cluster_graph import ClusterGraph
 from rehearsal.topologies.graphs.ragged_arrays import IntArray
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork
-from rehearsal.topologies.nvlink_domains import NvlinkDomainGraph
 
 # How many rings of one shape get their own search, which takes milliseconds. Behind switches, a
 # ring's position hardly changes its best order.
@@ -99,7 +101,9 @@ class RingPlanner:
             for same_shape_groups in map(tuple, groups_by_shape.values())
             if len(same_shape_groups) > max_searches
             for group, order in zip(
-                same_shape_groups, common_ring_order(self.router, same_shape_groups), strict=True
+                same_shape_groups,
+                common_ring_order(self._search_router, same_shape_groups),
+                strict=True,
             )
         }
 
@@ -118,7 +122,7 @@ class RingPlanner:
         devices_by_node: dict[int, list[int]] = {}
         for device in order:
             devices_by_node.setdefault(device // self._devices_per_node, []).append(device)
-        network = get_whole_network(self.router)
+        network = get_whole_network(self._search_router)
         cycle_sets = find_cable_cycles(network, tuple(sorted(devices_by_node)))
         ring_sets = [[order]]
         nodes = tuple(devices_by_node)
@@ -174,21 +178,29 @@ class RingPlanner:
     @property
     def _devices_per_node(self) -> int:
         """Devices per physical node; `endpoint_costs` counts an NVLink domain as one."""
-        if isinstance(self.router, NvlinkDomainGraph):
-            return self.router.gpus_per_node
-        return self.endpoint_costs.devices_per_node
+        return count_node_gpus(self.router, self.endpoint_costs.devices_per_node)
+
+    @property
+    def _search_router(self) -> Router:
+        """The routes by which orders are compared. No library can know ECMP's hash."""
+        router = self.router
+        if get_whole_network(router).spread == "hashed":
+            router = with_spread(router, "split")
+        if has_rails(router):
+            return RelayRouter(router, self._devices_per_node, self.endpoint_costs.devices_per_node)
+        return router
 
     def _find_order(self, group: DeviceGroup) -> RingOrder:
         if isinstance(self.node_order, str):
-            return self._visit_nodes_once(best_ring_order(self.router, group))
+            return self._visit_nodes_once(best_ring_order(self._search_router, group))
         devices_per_node = self._devices_per_node
         first_node = self.first_device // devices_per_node
         position_by_node = {first_node + node: index for index, node in enumerate(self.node_order)}
         devices = sorted(group, key=lambda device: position_by_node[device // devices_per_node])
         return RingOrder(
             hosts=tuple(devices),
-            load=ring_load(self.router, devices),
-            initial_load=ring_load(self.router, group),
+            load=ring_load(self._search_router, devices),
+            initial_load=ring_load(self._search_router, group),
             is_optimal=False,
         )
 
@@ -203,7 +215,7 @@ class RingPlanner:
         elif sum(map(ne, nodes, [*nodes[1:], nodes[0]])) <= len(set(nodes)):
             return order
         hosts = sorted(order.hosts, key=lambda host: nodes.index(host // self._devices_per_node))
-        load = ring_load(self.router, hosts)
+        load = ring_load(self._search_router, hosts)
         return replace(order, hosts=tuple(hosts), load=load, is_optimal=False)
 
     def _slows_every_step(self, ring: DeviceGroup) -> bool:

@@ -12,8 +12,10 @@ a graph, whose phases within the sites add to it.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field, fields, replace
 from math import log2
+from statistics import median
 from typing import ClassVar
 
 from typing_extensions import override
@@ -42,7 +44,7 @@ _OCTAVES_PER_SIZE_CLASS = 2
 class _TopologySlowdowns:
     """Uncontended message times on a topology, relative to a non-blocking network."""
 
-    builder: TrafficBuilder
+    builders: Sequence[TrafficBuilder]
     switch_cost_model: CostModel
     routed_stages: range
     _cache: dict[tuple[object, ...], Ratio] = field(default_factory=dict)
@@ -54,10 +56,12 @@ class _TopologySlowdowns:
         pair = message.pair if routes_every_pair else None
         cache_key = (message.pattern, message.axis, size_class, pair, message.sends)
         if cache_key not in self._cache:
-            self._cache[cache_key] = self._measure_slowdown(replace(message, senders=None))
+            of_all_ranks = replace(message, senders=None)
+            slowdowns = (self._measure_slowdown(each, of_all_ranks) for each in self.builders)
+            self._cache[cache_key] = median(slowdowns)
         return self._cache[cache_key]
 
-    def _measure_slowdown(self, message: Message) -> Ratio:
+    def _measure_slowdown(self, builder: TrafficBuilder, message: Message) -> Ratio:
         ranks_per_stage = int(self.switch_cost_model.dims.ranks_per_stage)
         stage_messages = (
             SentMessage(message, (SimulatedRank(0, stage, 0, ranks_per_stage),))
@@ -65,13 +69,13 @@ class _TopologySlowdowns:
         )
         # Stages with the same groups, as for the `model` axis, are routed only once.
         message_by_groups = {
-            tuple(self.builder.mesh.groups(message, stage_message.sim_ranks)): stage_message
+            tuple(builder.mesh.groups(message, stage_message.sim_ranks)): stage_message
             for stage_message in stage_messages
         }
         stage_times = [
-            self.builder.build_traffic(stage_message).isolated_time()
+            builder.build_traffic(stage_message).isolated_time()
             for stage_message in message_by_groups.values()
-            if self.builder.shares_links(stage_message, has_switched_nodes=True)
+            if builder.shares_links(stage_message, has_switched_nodes=True)
         ]
         return (
             max(stage_times) / self.switch_cost_model.message_time(message) if stage_times else 1.0
@@ -89,7 +93,7 @@ class _SampledCostModel(CostModel):
     @override
     def flight_time(self, send: Message) -> Seconds:
         """Return the flight time with the latency of the route between the two stages."""
-        builder = self.slowdowns.builder
+        builder = self.slowdowns.builders[0]
         time = self.slowdowns.switch_cost_model.flight_time(send)
         if self.count_sites(send) > 1 or not sum_link_latencies(builder.router):
             return time
@@ -118,23 +122,25 @@ class _SampledCostModel(CostModel):
 
 
 def build_sampled_cost_model(
-    plan: ResolvedPlan, cost_model: CostModel, placement: NetworkPlacement
+    plan: ResolvedPlan, cost_model: CostModel, placements: Sequence[NetworkPlacement]
 ) -> CostModel:
     """Return a copy of `cost_model` with message times for the plan's network topology.
 
-    The plan must have an explicit topology between its nodes and none within them.
+    The plan must have an explicit topology between its nodes and none within them. The
+    `placements` differ in their ECMP hash, and each message takes its median time on them.
     """
     network = plan.cluster.network
     pp = plan.parallelism.pipeline
     assert network is not None, "the plan has a graph between its nodes"
     num_routed_stages = max(_MAX_ROUTED_DEVICES * pp // plan.world_size, 1)
-    has_bad_links = network.failed or network.degraded  # these can affect any stage
-    stages = range(0, pp, 1 if has_bad_links else -(-pp // num_routed_stages))
-    builder = make_traffic_builder(plan, cost_model, placement)
+    # Bad cables and a stated placement can affect any stage.
+    is_irregular = network.names_cables or not isinstance(network.placement, str)
+    stages = range(0, pp, 1 if is_irregular else -(-pp // num_routed_stages))
+    builders = [make_traffic_builder(plan, cost_model, placement) for placement in placements]
     field_names = [model_field.name for model_field in fields(cost_model) if model_field.init]
     init_kwargs = {name: getattr(cost_model, name) for name in field_names}
     return _SampledCostModel(
         **init_kwargs,
-        slowdowns=_TopologySlowdowns(builder, cost_model, stages),
+        slowdowns=_TopologySlowdowns(builders, cost_model, stages),
         has_site_graphs=network.topology != "switch",
     )

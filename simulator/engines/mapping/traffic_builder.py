@@ -244,8 +244,9 @@ class TrafficBuilder:
         cache_key = (message.pattern, size, groups, message.is_async_send)
         if cache_key not in self._traffic_cache:
             sends = _shift_round(size, len(groups[0]), is_ring=is_ring)
+            communicators = self.mesh.list_pipelines() if message.axis == "pipeline" else groups
             self._traffic_cache[cache_key] = self.layouts.message_router.route_sends(
-                groups, sends, is_async=message.is_async_send
+                groups, sends, is_async=message.is_async_send, communicators=communicators
             )
         return self._traffic_cache[cache_key]
 

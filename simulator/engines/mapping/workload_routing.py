@@ -8,7 +8,7 @@ non-blocking network. Other jobs on the network have the same devices as this pl
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
@@ -19,6 +19,7 @@ from rehearsal.renamed_members import keep_old_names
 from rehearsal.simulator.cost_models.collectives.options import DEFAULT_OPTIONS, CollectiveOptions
 from rehearsal.simulator.engines.mapping.device_groups import PlacedMesh
 from rehearsal.simulator.engines.mapping.endpoint_costs import EndpointCosts
+from rehearsal.simulator.engines.mapping.hash_draws import rank_traffic_hashes
 from rehearsal.simulator.engines.mapping.layout_planning import LayoutPlanner
 from rehearsal.simulator.engines.mapping.message_routing import MessageRouter
 from rehearsal.simulator.engines.mapping.node_bandwidth import (
@@ -38,6 +39,7 @@ from rehearsal.simulator.errors import Infeasible
 from rehearsal.simulator.lowering.message_ops import MergedSequence, SentMessage, split_message_ops
 from rehearsal.simulator.planning.network.cluster_graph import build_cluster_graph
 from rehearsal.simulator.planning.network.link_bandwidths import LinkBandwidths
+from rehearsal.simulator.planning.network.random_draws import NO_DRAWS, Draws
 from rehearsal.simulator.planning.network.routed_graph import DEFAULT_PLACEMENT, NodePlacement
 from rehearsal.simulator.planning.network.sites import locate_sites
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
@@ -156,6 +158,7 @@ class RoutedWorkload:
         traffic: Traffic of each sequence whose message shares links.
         messages: Message and senders of each single-message sequence.
         merged_passes: Passes whose identical layers were merged.
+        hash_draws: The seeds among which the ECMP hash was chosen, if the plan left it open.
     """
 
     workload: Workload
@@ -163,11 +166,25 @@ class RoutedWorkload:
     messages: Mapping[KernelSequence, SentMessage]
     builder: TrafficBuilder
     merged_passes: Sequence[MergedSequence] = ()
+    hash_draws: Draws = NO_DRAWS
 
     def busiest_link_time(self, sequences: Sequence[KernelSequence]) -> Seconds:
         """Return the time that the messages of concurrent sequences need on their busiest link."""
         calls = [(self.traffic[sequence], 1) for sequence in sequences if sequence in self.traffic]
         return busiest_link_time(calls) if calls else 0.0
+
+
+def rank_step_hashes(routed: RoutedWorkload, microbatches: tuple[int, int]) -> Draws:
+    """Rank the ECMP hashes for a step's messages. For `microbatches`, see `coarsen_traffic`."""
+    num_simulated, num_total = microbatches
+    calls_by_axis: dict[Axis, Counter[Traffic]] = defaultdict(Counter)
+    for sequence, num_ops in _ops_per_sequence(routed.workload).items():
+        if sequence in routed.traffic:
+            message, _, calls_per_op = routed.messages[sequence]
+            per_microbatch, per_step = divmod(num_ops, num_simulated)
+            num_calls = (per_microbatch * num_total + per_step) * calls_per_op
+            calls_by_axis[message.axis][routed.traffic[sequence]] += num_calls
+    return rank_traffic_hashes(routed.builder, calls_by_axis.values())
 
 
 class NetworkPlacement(NamedTuple):

@@ -202,9 +202,12 @@ def _worst_collision_links(hops: _HopTable) -> IntArray:
         hop_index, positions = expand_groups(link_offsets, links)
         colliding_hops = hops_by_link[positions]
         pair_utilization = utilization[flow_hops][hop_index] + utilization[colliding_hops]
-        order = np.lexsort((-pair_utilization, flow_index[colliding_hops]))
-        is_worst = np.diff(flow_index[colliding_hops][order], prepend=-1) != 0
-        worst_links.append(links[hop_index[order][is_worst]])
+        other_flow = flow_index[colliding_hops]
+        highest = np.zeros(len(flows))
+        np.maximum.at(highest, other_flow, pair_utilization)
+        worst = np.flatnonzero(pair_utilization == highest[other_flow])
+        _, first_worst = np.unique(other_flow[worst], return_index=True)
+        worst_links.append(links[hop_index[worst[first_worst]]])
         worst_links.append(links[[total_utilization[links].argmax()]])
     return np.concatenate(worst_links)
 

@@ -8,7 +8,7 @@ it: by host number, a snake through a grid, nearest neighbour, a cycle of direct
 node. Up to 64 hosts, a 2-opt local search then improves the cheapest one.
 
 A Clos network without failed or degraded links needs no search. A ring in host order enters and
-leaves each leaf and pod once, which is the minimum.
+leaves each leaf and pod once, which is the minimum. On rails, only the nodes are ordered.
 """
 
 from __future__ import annotations
@@ -25,9 +25,10 @@ from numpy.typing import ArrayLike
 from typing_extensions import override
 
 from rehearsal.simulator.engines.network.disjoint_cycles import find_cable_cycles
+from rehearsal.simulator.engines.network.rail_relays import RelayRouter
 from rehearsal.simulator.engines.network.router import Router
 from rehearsal.topologies.cluster_graph import ClusterGraph, single_node_network
-from rehearsal.topologies.graphs.closed_form_routing import ClosRouting
+from rehearsal.topologies.graphs.closed_form_routing import ClosRouting, find_rail_relay
 from rehearsal.topologies.graphs.network import Network
 from rehearsal.topologies.graphs.ragged_arrays import (
     FloatArray,
@@ -37,8 +38,8 @@ from rehearsal.topologies.graphs.ragged_arrays import (
     group_by_key,
     segment_sum,
 )
+from rehearsal.topologies.graphs.route_table import Routes
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork
-from rehearsal.topologies.graphs.routing import Routes
 from rehearsal.topologies.graphs.shortest_paths import host_hop_matrix
 from rehearsal.topologies.graphs.site_network import SiteNetwork
 
@@ -327,7 +328,9 @@ def best_two_way_order(
 def _cached_best_order(router: Router, hosts: tuple[int, ...]) -> RingOrder:
     """Search for the best ring order, cached for all plans on the same network topology."""
     ring = np.array(hosts, np.int64)
-    if len(ring) <= MAX_EXHAUSTIVE_HOSTS:
+    if isinstance(router, RelayRouter):
+        order = _order_nodes_on_rails(router, ring)
+    elif len(ring) <= MAX_EXHAUSTIVE_HOSTS:
         order = _run_search(RingSearch(router, hosts), ())
     else:
         # Too many orders to try all. The given order and those that suit the topology are the
@@ -345,6 +348,14 @@ def _cached_best_order(router: Router, hosts: tuple[int, ...]) -> RingOrder:
         initial_load=initial_load,
         is_optimal=len(ring) <= MAX_EXHAUSTIVE_HOSTS,
     )
+
+
+def _order_nodes_on_rails(router: RelayRouter, ring: IntArray) -> IntArray:
+    """Return a ring order that visits the nodes in the best order for the first GPU's rail."""
+    on_rail = find_rail_relay(ring, ring[:1], router.num_rails).tolist()
+    best_hosts = best_ring_order(router.graph, [*dict.fromkeys(on_rail)]).hosts
+    position = {host: index for index, host in enumerate(best_hosts)}
+    return np.argsort([position[host] for host in on_rail], kind="stable")
 
 
 def common_ring_order(router: Router, rings: tuple[tuple[int, ...], ...]) -> list[RingOrder]:
@@ -429,6 +440,8 @@ def _iter_heuristic_orders(router: Router, ring: IntArray) -> Iterator[IntArray]
         yield from _iter_node_by_node_orders(router, ring)
     if not isinstance(router, RoutedNetwork):
         return
+    if router.hosts and router.network.num_switches:  # the same, before the placement
+        yield rotate_to_zero(np.argsort(np.array(router.hosts)[ring]))
     if isinstance(router, SiteNetwork):
         yield _site_by_site_order(router, ring)
     elif router.network.shape:  # a torus or mesh

@@ -23,7 +23,7 @@ from rehearsal.simulator.engines.network.router import Router
 from rehearsal.simulator.engines.network.streams import spread_ring_latency
 from rehearsal.topologies.graphs.network import GraphError
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray, factorize, segment_sum
-from rehearsal.topologies.graphs.routing import Routes
+from rehearsal.topologies.graphs.route_table import Routes
 from rehearsal.topologies.units import Seconds
 
 MAX_CACHED_MESSAGES = 20_000  # without repetitions
@@ -160,8 +160,13 @@ class RoutedRound:
     def load(self) -> LinkLoad:
         """The bytes and messages of one repetition on the links in use."""
         offsets, hop_links, fraction, _ = self.flows
+        hop_bytes = np.repeat(self.size, np.diff(offsets)) * fraction
+        if len(hop_links) > hop_links.max(initial=0):  # then summing over all links is faster
+            num_messages = segment_sum(hop_links, fraction, 0)
+            link = np.flatnonzero(num_messages)
+            return LinkLoad(link, segment_sum(hop_links, hop_bytes, 0)[link], num_messages[link])
         link, link_index = factorize(hop_links)
-        size = segment_sum(link_index, np.repeat(self.size, np.diff(offsets)) * fraction, len(link))
+        size = segment_sum(link_index, hop_bytes, len(link))
         num_messages = segment_sum(link_index, fraction, len(link))
         order = np.argsort(link, kind="stable")
         return LinkLoad(link[order], size[order], num_messages[order])
@@ -205,7 +210,7 @@ class RoutedRounds(Sequence[RoutedRound]):
             GraphError: Groups differ in size, an endpoint is not in the network, or in-network
                 reduction finds no tree of switches.
         """
-        self._router = router
+        self.router = router
         self._latency = latency
         self._bundled = bundled
         self._streams_rings = streams_rings
@@ -251,7 +256,7 @@ class RoutedRounds(Sequence[RoutedRound]):
 
     def expand_bundles(self, loads: FloatArray) -> FloatArray:
         """Copy each simulated link's load to the equally loaded links that it represents."""
-        return loads[self._router.representative] if self._bundled else loads
+        return loads[self.router.representative] if self._bundled else loads
 
     @override
     def __len__(self) -> int:
@@ -321,11 +326,10 @@ class RoutedRounds(Sequence[RoutedRound]):
         """Return the routes of all sends, group by group."""
         endpoints = self.endpoints
         if max(sender.max(), receiver.max()) == endpoints.shape[1]:
-            return reduction_tree_routes(self._router, endpoints, sender, receiver)
+            return reduction_tree_routes(self.router, endpoints, sender, receiver)
         pairs = np.stack([endpoints[:, sender].ravel(), endpoints[:, receiver].ravel()], 1)
-        if not self.is_cached:
-            return self._router.routes(pairs, bundled=self._bundled)
-        return _route_pairs(self._router, pairs.tobytes(), bundled=self._bundled)
+        route = _route_small_collective if self.is_cached else _route_large_round
+        return route(self.router, pairs.tobytes(), bundled=self._bundled)
 
 
 def _validate_endpoints(router: Router, groups: Sequence[Sequence[int]]) -> IntArray:
@@ -361,10 +365,14 @@ def _have_equal_sends(first: Round, second: Round) -> bool:
     return np.array_equal(sends[:, np.lexsort(sends)], other_sends[:, np.lexsort(other_sends)])
 
 
-@lru_cache(maxsize=16)
 def _route_pairs(router: Router, pairs: bytes, *, bundled: bool) -> Routes:
-    """Route the rows of (sender, receiver) in `pairs`, once for a collective of all sizes."""
+    """Route the rows of (sender, receiver) in `pairs`."""
     return router.routes(np.frombuffer(pairs, np.int64).reshape(-1, 2), bundled=bundled)
+
+
+# A collective has the same routes at all sizes, and in the variants of a plan.
+_route_small_collective = lru_cache(maxsize=16)(_route_pairs)
+_route_large_round = lru_cache(maxsize=1)(_route_pairs)
 
 
 def _routes_to_flows(routes: Routes, route_indices: IntArray, size: FloatArray) -> Flows:

@@ -8,7 +8,7 @@ from typing import Protocol
 from numpy.typing import ArrayLike
 
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray
-from rehearsal.topologies.graphs.routing import Routes
+from rehearsal.topologies.graphs.route_table import Routes
 
 
 class Router(Hashable, Protocol):

@@ -7,7 +7,11 @@ import shlex
 from collections.abc import Iterable, Iterator, Mapping
 from math import gcd
 
-from rehearsal.simulator.interop.conventions import NCCL_DISABLE_VARIABLES, NCCL_SOCKET_VARIABLES
+from rehearsal.simulator.interop.conventions import (
+    NCCL_DISABLE_VARIABLES,
+    NCCL_QUEUE_PAIRS_VARIABLE,
+    NCCL_SOCKET_VARIABLES,
+)
 from rehearsal.simulator.interop.exporting.export_job import ExportJob
 from rehearsal.simulator.interop.exporting.nccl_buffers import iter_buffer_variables
 from rehearsal.simulator.interop.exporting.python_source import python_header
@@ -163,6 +167,8 @@ def iter_job_variables(job: ExportJob) -> Iterator[tuple[str, str]]:
         num_threads = gcd(network.sockets, _SOCKET_THREADS)
         counts = map(str, (num_threads, network.sockets // num_threads))
         yield from zip(NCCL_SOCKET_VARIABLES, counts, strict=True)
+    if network and network.queue_pairs:
+        yield NCCL_QUEUE_PAIRS_VARIABLE, str(network.queue_pairs)
     if window := job.nccl_algorithm.window:
         yield from iter_buffer_variables(window)
 

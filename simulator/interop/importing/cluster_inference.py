@@ -10,6 +10,7 @@ from typing import NamedTuple
 from rehearsal.simulator.interop.conventions import (
     NCCL_BUFFER_VARIABLE,
     NCCL_DISABLE_VARIABLES,
+    NCCL_QUEUE_PAIRS_VARIABLE,
     NCCL_SOCKET_VARIABLES,
     SOCKETS_KEY,
 )
@@ -23,10 +24,10 @@ from rehearsal.simulator.planning.guesses import (
     guess_network,
 )
 from rehearsal.simulator.planning.tables.imported import Transport
-from rehearsal.simulator.planning.tables.short_keys import WINDOW_KEY
+from rehearsal.simulator.planning.tables.short_keys import QUEUE_PAIRS_KEY, WINDOW_KEY
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.device_file import UnknownHardwareError
-from rehearsal.topologies.hardware import MAX_SOCKETS
+from rehearsal.topologies.hardware import MAX_QUEUE_PAIRS, MAX_SOCKETS
 
 DEFAULT_GPUS_PER_NODE = 8
 _NODE_SIZE_KEY = "cluster.devices_per_node"
@@ -114,6 +115,7 @@ def read_nccl_environment(variables: Mapping[str, str], builder: PlanBuilder) ->
     if builder.get_int("cluster.nodes") > 1:
         _read_sockets(variables, builder)
         _read_window(variables, builder)
+        _read_queue_pairs(variables, builder)
     if builder.get_int(_NODE_SIZE_KEY) == 1:
         return
     for key, (name, value) in NCCL_DISABLE_VARIABLES.items():
@@ -126,6 +128,14 @@ def _read_window(variables: Mapping[str, str], builder: PlanBuilder) -> None:
     size = parse_int(variables.get(NCCL_BUFFER_VARIABLE)) or 0
     if size > 0 and _has_rdma_link(builder):
         builder.set_default(WINDOW_KEY, f"{size} B", f"{NCCL_BUFFER_VARIABLE}={size}")
+
+
+def _read_queue_pairs(variables: Mapping[str, str], builder: PlanBuilder) -> None:
+    """Set the queue pairs of an RDMA connection."""
+    count = parse_int(variables.get(NCCL_QUEUE_PAIRS_VARIABLE)) or 0
+    if count > 0 and _has_rdma_link(builder):
+        source = f"{NCCL_QUEUE_PAIRS_VARIABLE}={count}"
+        builder.set_default(QUEUE_PAIRS_KEY, min(count, MAX_QUEUE_PAIRS), source)
 
 
 def _read_sockets(variables: Mapping[str, str], builder: PlanBuilder) -> None:

@@ -22,6 +22,7 @@ from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.output.plot.style import ALERT_COLOUR, TEXT_COLOUR, render_figure
 from rehearsal.simulator.output.reporting.labels import pluralize
 from rehearsal.simulator.planning.network.cluster_graph import build_cluster_graph
+from rehearsal.simulator.planning.network.inter_node_graph import count_hosts_per_node
 from rehearsal.simulator.planning.network.routed_graph import NodePlacement, build_routed_network
 from rehearsal.simulator.planning.network.sites import list_site_clusters, locate_sites, one_site
 from rehearsal.simulator.planning.plan import Plan
@@ -315,7 +316,11 @@ def plot_network(
         routed_network = build_routed_network(one_site(plan.cluster), seed=seed)
         network = routed_network.cabling or routed_network.network
         failed = routed_network.failed
-        hosts = hosts or routed_network.hosts[: plan.cluster.nodes]
+        # On rails, the first GPU of each node gets its label.
+        stride = count_hosts_per_node(plan.cluster)
+        hosts = [host * stride for host in hosts] or routed_network.hosts[::stride][
+            : plan.cluster.nodes
+        ]
         network = _label_hosts(network, plan, hosts)
         loads = _node_ring_loads(plan, routed_network)
         label = _NODE_RING_LABEL
@@ -393,8 +398,7 @@ def _node_ring_loads(
     nodes = one_site(plan.cluster).nodes
     is_rank_order = isinstance(order, str) or len(order) > nodes
     hosts = np.arange(nodes) if is_rank_order else np.array(order)
-    if plan.cluster.network and plan.cluster.network.topology == "rail-optimized":
-        hosts *= plan.cluster.devices_per_node
+    hosts *= count_hosts_per_node(plan.cluster)
     endpoint_pairs = np.stack([hosts, np.roll(hosts, -1)], 1)
     try:
         return routed_network.routes(endpoint_pairs).link_loads(

@@ -10,7 +10,7 @@ from rehearsal.simulator.output.reporting.labels import format_verdict
 from rehearsal.simulator.output.reporting.text_layout import wrap_line
 from rehearsal.simulator.planning.network.auto_algorithm import ALGORITHM_KEY
 from rehearsal.simulator.planning.tables.key_aliases import shortest_name
-from rehearsal.simulator.planning.tables.short_keys import WINDOW_KEY
+from rehearsal.simulator.planning.tables.short_keys import MULTIPATH_KEY, WINDOW_KEY
 from rehearsal.simulator.prediction.assumptions.effects import (
     NUM_LEADING,
     find_cost_ratio,
@@ -46,7 +46,7 @@ def _format_effect(result: Prediction | None, assumption: Assumption) -> str:
     about = "about " if assumption.is_estimate else ""
     if time_ratio and not isclose(time_ratio, 1, abs_tol=_MIN_CHANGE):
         phrases.append(f"time {about}{format_time_ratio(time_ratio)}")
-        if assumption.key in {ALGORITHM_KEY, WINDOW_KEY} and assumption.step_time_s:
+        if assumption.key in {ALGORITHM_KEY, MULTIPATH_KEY, WINDOW_KEY} and assumption.step_time_s:
             phrases[-1] += f" ({format_quantity(assumption.step_time_s, 's')})"
     if result is None:
         return ", ".join(phrases)

@@ -9,13 +9,21 @@ from rehearsal.simulator.output.reporting.labels import format_nodes
 from rehearsal.simulator.output.reporting.network import iter_network_lines
 from rehearsal.simulator.output.reporting.plausibility_warnings import collective_warnings
 from rehearsal.simulator.output.reporting.summary import format_interval_label
+from rehearsal.simulator.planning.network.kept_graph import describe_kept_graph
 from rehearsal.simulator.prediction.assumptions.collectives import add_collective_effects
-from rehearsal.simulator.prediction.assumptions.effects import is_large_effect
+from rehearsal.simulator.prediction.assumptions.effects import is_balance_notable, is_large_effect
 from rehearsal.simulator.prediction.assumptions.listing import list_link_assumptions
 from rehearsal.simulator.prediction.assumptions.topology_parameters import (
     describe_topology_defaults,
 )
-from rehearsal.simulator.prediction.collective_benchmark.result import CollectiveResult
+from rehearsal.simulator.prediction.collective_benchmark.result import (
+    CollectiveResult,
+    get_collective_draws,
+    predict_collective,
+    predict_collective_draws,
+)
+from rehearsal.simulator.prediction.intervals.draw_range import describe_draws, label_draws
+from rehearsal.simulator.prediction.results.slow_cable import describe_switching_off
 from rehearsal.topologies.units import format_quantity
 
 
@@ -46,8 +54,7 @@ def format_collective_report(result: CollectiveResult) -> str:
         f"  algbw  {format_quantity(result.algbw, 'B/s')}",
         f"  busbw  {format_quantity(result.busbw, 'B/s')}",
     ]
-    if cable := result.slow_cable:
-        lines.append(f"  slow cable: {cable.describe()}")
+    lines += _list_network_caveats(result)
     lines.append("")
     if gap := describe_algorithm_gap(cluster, result.library_time_s, result.time_s):
         lines += [f"  On these links, {gap}.", ""]
@@ -66,15 +73,35 @@ def format_collective_report(result: CollectiveResult) -> str:
             f" {time_text}, {steps_text}, {sent_bytes_text} on the wire{formula_text}"
         )
     if (network := result.network) is not None:
-        network_description = iter_network_lines(network, result.time_s)
+        network_description = iter_network_lines(network, result.time_s, plan.cluster)
         lines += ["", *(f"  {line}" for line in network_description)]
 
     # An assumption about the links is listed only if its alternative has a large effect.
     lines += [f"  assumed: {text}" for text in describe_topology_defaults(plan.cluster)]
+    if kept_graph := describe_kept_graph(plan.cluster):
+        lines.append(f"  note: {kept_graph}")
     for assumption in add_collective_effects(plan, result.time_s, list_link_assumptions(plan)):
-        if is_large_effect(assumption.time_ratio):
+        if is_large_effect(assumption.time_ratio) or is_balance_notable(assumption):
             lines.append(f"  assumed: {assumption.description}")
             lines.append(f"    {format_alternative(None, assumption)}")
     name, basis = get_profile_origins(result.profile)[0]
     lines += ["", f"  calibration: profile {name}, {basis}"]
     return "\n".join(lines) + "\n"
+
+
+def _list_network_caveats(result: CollectiveResult) -> list[str]:
+    """Return the lines on other random draws and on a slow cable."""
+    plan = result.plan
+    lines = []
+    if ratios := predict_collective_draws(result):
+        spread = describe_draws(result.time_s, ratios, get_collective_draws(result).num_ranked)
+        lines.append(f"  {label_draws(plan.cluster)}: {spread}")
+    if cable := result.slow_cable:
+        remedy = describe_switching_off(
+            plan.cluster,
+            result.time_s,
+            lambda overrides: predict_collective(plan.replace(overrides), result.profile).time_s,
+        )
+        lines.append(f"  slow cable: {cable.describe()}")
+        lines += [f"    {line}" for line in remedy]
+    return lines

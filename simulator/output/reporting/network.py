@@ -18,12 +18,17 @@ from typing import NamedTuple
 import numpy as np
 
 from rehearsal.simulator.engines.network import RingOrder
-from rehearsal.simulator.planning.tables.cluster import BackgroundSection
+from rehearsal.simulator.planning.network.inter_node_graph import build_network
+from rehearsal.simulator.planning.network.kept_graph import format_sizes_to_state
+from rehearsal.simulator.planning.network.link_bandwidths import datasheet_bandwidths
+from rehearsal.simulator.planning.network.sites import one_site
+from rehearsal.simulator.planning.tables.cluster import BackgroundSection, ClusterSection
 from rehearsal.simulator.prediction.results.link_load import (
     LinkLoad,
     compute_link_bytes,
 )
 from rehearsal.simulator.prediction.results.prediction import Prediction, get_link_load
+from rehearsal.topologies.graphs.cable_names import list_example_cables, list_vertex_names
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from rehearsal.topologies.units import Ratio, Seconds, format_quantity
 
@@ -36,7 +41,7 @@ _TOLERANCE = 1e-7  # a link at exactly its bandwidth must not count
 
 def format_network(result: Prediction) -> str:
     """Format the report's section on the network topology and its busiest links."""
-    lines = list(iter_network_lines(get_link_load(result), result.step_time_s))
+    lines = list(iter_network_lines(get_link_load(result), result.step_time_s, result.plan.cluster))
     background = [_describe_background(section) for section in result.job.plan.cluster.background]
     if background:
         lines.append(f"  background traffic (not counted above): {'; '.join(background)}")
@@ -57,7 +62,7 @@ def _describe_background(section: BackgroundSection) -> str:
     return f"{endpoints}, {size} every {period}"
 
 
-def iter_network_lines(load: LinkLoad, time: Seconds) -> Iterator[str]:
+def iter_network_lines(load: LinkLoad, time: Seconds, cluster: ClusterSection) -> Iterator[str]:
     """Yield report lines on the topology, ring order, busiest links and approximations.
 
     `time` is the duration of the step or collective that caused the load.
@@ -78,6 +83,7 @@ def iter_network_lines(load: LinkLoad, time: Seconds) -> Iterator[str]:
     for link in load.busiest(time, 3):
         bytes_text = format_quantity(link.bytes, "B")
         yield f"  {link.name:<25}{bytes_text:>9}{link.utilization:>8.1%} utilization"
+    yield from iter_cable_name_lines(cluster)
     if (host_limit := builder.layouts.message_router.host_limits.all_cables) < np.inf:
         rate_text = format_quantity(host_limit, "B/s")
         yield f"  TCP or PCIe limits a host to {rate_text} over all its cables, forwarding included"
@@ -85,6 +91,19 @@ def iter_network_lines(load: LinkLoad, time: Seconds) -> Iterator[str]:
         yield f"  approximate: {text}"
     if len(approximations) > _MAX_APPROXIMATION_NOTES:
         yield f"  approximate: {len(approximations) - _MAX_APPROXIMATION_NOTES} more"
+
+
+def iter_cable_name_lines(cluster: ClusterSection) -> Iterator[str]:
+    """Yield the names by which `failed` and `degraded` address the cables between nodes."""
+    site = one_site(cluster)
+    if site.network is None or site.network.topology == "switch" or site.nodes == 1:
+        return
+    network = build_network(site, site.network, datasheet_bandwidths(site))
+    yield "  `failed` and `degraded` name a cable by its two ends:"
+    yield from (f"    {names}" for names in list_vertex_names(network))
+    yield f"    such as {', '.join(list_example_cables(network))}"
+    if not site.network.names_cables and (sizes := format_sizes_to_state(cluster)):
+        yield f"    to keep this graph, also set {sizes}"
 
 
 def _format_ring_order(order: RingOrder) -> str:

@@ -17,6 +17,7 @@ from rehearsal.simulator.output.reporting.default_notes import (
     launch_warnings,
 )
 from rehearsal.simulator.output.reporting.labels import cluster_noun, pluralize
+from rehearsal.simulator.planning.network.kept_graph import describe_kept_graph
 from rehearsal.simulator.planning.network.sites import count_sites
 from rehearsal.simulator.planning.network.unseen_links import has_unseen_links
 from rehearsal.simulator.planning.network.worker_layout import even_worker_layout
@@ -47,6 +48,7 @@ def plan_notes(plan: ResolvedPlan, engine: str, seed: int = 0) -> list[str]:
         *link_notes(plan),
         *algorithm_notes(plan),
         *topology_notes(plan),
+        *filter(None, [describe_kept_graph(plan.cluster)]),
         *model_state_notes(plan),
         *engine_notes(plan.source, engine),
     ]
@@ -220,7 +222,7 @@ def _topology_irrelevance_reason(plan: ResolvedPlan, network: NetworkSection) ->
     cluster = plan.cluster
     if cluster.nodes == 1:
         return "there is only one node"
-    if cluster.background:
+    if cluster.background or network.multipath == "hashed":  # even one ring's flows may collide
         return ""
     if cluster.nodes == 2 and not network.has_own_graph:
         return "there are only two nodes, so no traffic competes for links"

@@ -58,7 +58,7 @@ from rehearsal.simulator.planning.tables.key_aliases import display_key
 from rehearsal.simulator.planning.tables.section_registry import ParallelismSection
 from rehearsal.simulator.prediction.assumptions.plan_defaults import iter_automatic_choices
 from rehearsal.simulator.prediction.intervals.calibration_narrowing import get_calibration_runs
-from rehearsal.simulator.prediction.intervals.draw_range import describe_draws
+from rehearsal.simulator.prediction.intervals.draw_range import describe_draws, label_draws
 from rehearsal.simulator.prediction.intervals.kinds import (
     has_fitted_kernels,
     has_measured_compute_time,
@@ -67,14 +67,23 @@ from rehearsal.simulator.prediction.intervals.kinds import (
 from rehearsal.simulator.prediction.intervals.published import published
 from rehearsal.simulator.prediction.intervals.sensitivity import link_parameters
 from rehearsal.simulator.prediction.outdated_fit import check_fit
-from rehearsal.simulator.prediction.proposals import predict_draw_ratios, predict_random_start
+from rehearsal.simulator.prediction.predict import predict_like
+from rehearsal.simulator.prediction.proposals import (
+    get_draws,
+    predict_draw_ratios,
+    predict_random_start,
+    resolve_proposal,
+)
 from rehearsal.simulator.prediction.results.prediction import (
     Prediction,
     get_memory_plan,
     get_peak_verdict,
     get_resolved_plan,
 )
-from rehearsal.simulator.prediction.results.slow_cable import find_step_slow_cable
+from rehearsal.simulator.prediction.results.slow_cable import (
+    describe_switching_off,
+    find_step_slow_cable,
+)
 from rehearsal.simulator.prediction.results.worker_balance import find_imbalance
 from rehearsal.simulator.pricing.profile_layers import has_measured_gemms, resolve_attention_kernel
 from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
@@ -102,14 +111,14 @@ def format_summary(result: Prediction) -> str:
         ("host RAM", _format_host_memory(result)),
         ("step time", format_step_time_interval(result)),
         ("other starts", describe_random_start(result)),
-        ("other graphs", describe_draws(result.step_time_s, predict_draw_ratios(result))),
+        (label_draws(result.plan.cluster), _describe_other_draws(result)),
         *iter_calibration_rows(result),
         *_iter_run_rows(result),
         *(("WARNING", text) for text in collect_warnings(result)),
         ("throughput", _format_throughput(result)),
         ("MFU", _format_mfu(result)),
         ("bottleneck", format_bottleneck(result)),
-        ("slow cable", cable.describe() if (cable := find_step_slow_cable(result)) else ""),
+        *label_lines("slow cable", _list_slow_cable_lines(result)),
         *iter_site_rows(result),
         *label_lines("layout", list_layout_lines(result)),
         *label_lines("vision", describe_vision(get_resolved_plan(result).built_model)),
@@ -119,6 +128,22 @@ def format_summary(result: Prediction) -> str:
     if _has_unusual_calibration(result):
         rows.append(("calibration", format_calibration(result)))
     return format_labelled_rows(rows)
+
+
+def _describe_other_draws(result: Prediction) -> str:
+    ratios = predict_draw_ratios(result)
+    return describe_draws(result.step_time_s, ratios, get_draws(result).num_ranked)
+
+
+def _list_slow_cable_lines(result: Prediction) -> list[str]:
+    if (cable := find_step_slow_cable(result)) is None:
+        return []
+    remedy = describe_switching_off(
+        result.plan.cluster,
+        result.step_time_s,
+        lambda overrides: predict_like(result, resolve_proposal(result, overrides)).step_time_s,
+    )
+    return [cable.describe(), *remedy]
 
 
 def describe_random_start(result: Prediction) -> str:

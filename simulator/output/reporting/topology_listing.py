@@ -77,7 +77,9 @@ def _base_row(name: str, summary: str, scope: str, parameters: dict[str, Any]) -
 
 
 def _inter_node_topology_row(name: str, summary: str) -> TopologyRow:
-    row = _base_row(name, summary, _INTER_NODE, get_network_parameters(name))
+    parameters = get_network_parameters(name)
+    parameters.pop("planes", None)  # no plan key sets it
+    row = _base_row(name, summary, _INTER_NODE, parameters)
     if name == "file":
         row["example"] = 'file = "graph.json"'
         return row

@@ -79,7 +79,10 @@ def format_workers(run: RunRecord) -> str:
             f" p99 {staleness.p99:.0f}, max {staleness.max:.0f}"
         )
     if run.link_usage is not None:
+        from rehearsal.simulator.output.reporting.network import iter_cable_name_lines  # noqa: PLC0415 - NumPy
+
         for name, rate, utilization in run.link_usage.busiest(_NUM_LISTED_LINKS):
             rate_text = format_quantity(rate, "B/s")
             lines.append(f"    {name:<25}{rate_text:>10}, {utilization:.1%} utilization")
+        lines += [f"  {line}" for line in iter_cable_name_lines(run.plan.cluster)]
     return "\n".join(lines)

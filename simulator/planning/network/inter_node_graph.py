@@ -23,6 +23,7 @@ from rehearsal.simulator.planning.tables.cluster import ClusterSection, NetworkS
 from rehearsal.simulator.planning.tables.network_value_types import Cable, Endpoint
 from rehearsal.simulator.planning.tables.own_graphs import OwnGraph
 from rehearsal.simulator.planning.tables.value_types import format_value
+from rehearsal.topologies.graphs.cable_names import list_vertex_names
 from rehearsal.topologies.graphs.network import GraphError, Network
 from rehearsal.topologies.graphs.network_file_loader import graph_to_network, read_edge_table
 from rehearsal.topologies.graphs.topology_registry import build_topology, get_network_parameters
@@ -48,7 +49,7 @@ def build_network(
     parameters: dict[str, Any] = resolve_topology_parameters(cluster, section)
     num_hosts = cluster.nodes + section.spare_hosts
     if family == RAIL_OPTIMIZED:
-        parameters |= {"servers": num_hosts, "rails": cluster.devices_per_node}
+        parameters |= {"servers": cluster.nodes, "rails": cluster.devices_per_node}
         parameters |= {"fabric_bandwidth": fabric_bandwidth(bandwidths), "fabric_latency": 0.0}
         # The hosts of this graph are single GPUs, which share their node's NICs.
         host_bandwidth /= cluster.devices_per_node
@@ -57,6 +58,13 @@ def build_network(
     return _build_network_cached(
         family, bandwidth=host_bandwidth, latency=section.hop_latency, **parameters
     )
+
+
+def count_hosts_per_node(cluster: ClusterSection) -> int:
+    """Return the hosts of the graph that one node is: its GPUs on rails, and otherwise one."""
+    if cluster.network and cluster.network.topology == RAIL_OPTIMIZED:
+        return cluster.devices_per_node
+    return 1
 
 
 def load_own_graph(section: NetworkSection, bandwidth: BytesPerSecond = 1.0) -> Network:
@@ -108,6 +116,9 @@ def find_cable_links(network: Network, endpoints: Cable) -> tuple[int, ...]:
     links = (*network.links_between(source, target), *network.links_between(target, source))
     if not links:
         neighbours = np.unique(network.target[network.source == source]).tolist()
+        # A leaf has many hosts, which must not hide its spines from a user who asks for a switch.
+        if target >= network.num_hosts:
+            neighbours.sort(key=lambda node: node < network.num_hosts)
         names = ", ".join(network.labels[node] for node in neighbours[:6])
         ellipsis = ", ..." if len(neighbours) > 6 else ""
         raise GraphError(
@@ -130,9 +141,9 @@ def _find_node_index(network: Network, endpoint: Endpoint) -> int:
             return network.labels.index(label)
     close_matches = difflib.get_close_matches(endpoint, network.labels, n=1)
     suggestion = f"did you mean {close_matches[0]!r}? " if close_matches else ""
-    label_range = f"{network.labels[0]!r} … {network.labels[-1]!r}"
+    names = ", ".join(list_vertex_names(network))
     raise GraphError(
-        f"there is no node {format_value(endpoint)}; {suggestion}the nodes are {label_range}"
+        f"there is no node {format_value(endpoint)}; {suggestion}the graph has {names}"
     )
 
 

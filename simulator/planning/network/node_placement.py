@@ -12,6 +12,7 @@ from __future__ import annotations
 import numpy as np
 
 from rehearsal.simulator.planning.hardware.nvlink_domains import nodes_per_domain
+from rehearsal.simulator.planning.network.connections import without_hashing
 from rehearsal.simulator.planning.network.inter_node_graph import RAIL_OPTIMIZED
 from rehearsal.simulator.planning.network.node_traffic import SizedPlan, estimate_node_traffic
 from rehearsal.simulator.planning.network.routed_graph import NodePlacement, build_routed_network
@@ -53,7 +54,7 @@ def _choose_hosts(plan: SizedPlan, given: NodePlacement) -> tuple[int, ...]:
     ):
         return ()
 
-    routed = build_routed_network(cluster, placement=given)
+    routed = build_routed_network(without_hashing(cluster), placement=given)
     # A job does not evade the slow cables and the traffic that its plan puts on its hosts.
     is_confined = section.degraded or cluster.background
     may_spread = not is_confined and routed.num_endpoints <= MAX_PLACED_HOSTS

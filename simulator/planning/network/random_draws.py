@@ -16,7 +16,7 @@ from contextlib import suppress
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from rehearsal.simulator.planning.tables.cluster import NetworkSection
+from rehearsal.simulator.planning.tables.cluster import ClusterSection, NetworkSection
 
 if TYPE_CHECKING:
     from rehearsal.topologies.graphs.network import Network
@@ -33,11 +33,39 @@ class Draws(NamedTuple):
 
     typical: int = 0
     extremes: tuple[int, ...] = ()
+    num_ranked: int = NUM_DRAWS
+
+
+NO_DRAWS = Draws()
+
+
+def select_draws(bounds: Mapping[int, tuple[float, ...]]) -> Draws:
+    """Return the median, the best and the worst seed, given bounds on the time of each."""
+    ranked = sorted(bounds.values())
+    median = ranked[len(ranked) // 2]
+    first_seeds = {bound: seed for seed, bound in reversed([*bounds.items()])}
+    typical, *extremes = (
+        first_seeds[bound] for bound in dict.fromkeys([median, ranked[0], ranked[-1]])
+    )
+    return Draws(typical, tuple(extremes), len(bounds))
+
+
+def is_random_graph(network: NetworkSection) -> bool:
+    """Return whether the plan's seed draws its graph. On other graphs, it seeds the ECMP hash."""
+    return network.topology in {"random", "random-regular"}
+
+
+def has_open_hash(cluster: ClusterSection) -> bool:
+    """Return whether ECMP hashes the flows on a fixed graph, and the plan names no seed."""
+    network = cluster.network
+    if network is None or cluster.nodes == 1 or network.topology == "switch":
+        return False
+    return network.multipath == "hashed" and network.seed is None and not is_random_graph(network)
 
 
 def has_open_seed(network: NetworkSection) -> bool:
     """Return whether a topology is random, and the plan names no particular draw."""
-    return network.topology in {"random", "random-regular"} and network.seed is None
+    return is_random_graph(network) and network.seed is None
 
 
 def choose_draws(network: NetworkSection, parameters: Mapping[str, Any], num_hosts: int) -> Draws:
@@ -46,7 +74,7 @@ def choose_draws(network: NetworkSection, parameters: Mapping[str, Any], num_hos
     Failed and degraded cables belong to one draw: the typical one, or else that of seed 0.
     """
     draws, graphs = _rank_draws(num_hosts, parameters.get("probability"), parameters.get("degree"))
-    if not (graphs and (network.failed or network.degraded)):
+    if not (graphs and network.names_cables):
         return draws
     fitting = (seed for seed in (draws.typical, 0) if _allows_faults(graphs[seed], network))
     return Draws(next(fitting, draws.typical))
@@ -74,13 +102,7 @@ def _rank_draws(
             graphs[seed] = build_topology(family, seed=seed, bandwidth=1.0, latency=0.0, **size)
         if not graphs:  # building the plan's network reports why seed 0 has none
             return Draws(), {}
-    bounds = [_bound_times(graph) for graph in graphs.values()]
-    ranked = sorted(bounds)
-    median = ranked[len(ranked) // 2]
-    typical, *extremes = (
-        [*graphs][bounds.index(bound)] for bound in dict.fromkeys([median, ranked[0], ranked[-1]])
-    )
-    return Draws(typical, tuple(extremes)), graphs
+    return select_draws({seed: _bound_times(graph) for seed, graph in graphs.items()}), graphs
 
 
 def _bound_times(graph: Network) -> tuple[float, ...]:

@@ -5,15 +5,17 @@ from __future__ import annotations
 from functools import lru_cache
 from typing import NamedTuple
 
+from rehearsal.simulator.planning.network.connections import count_hashed_flows
 from rehearsal.simulator.planning.network.inter_node_graph import (
-    RAIL_OPTIMIZED,
     build_network,
+    count_hosts_per_node,
     find_cable_links,
 )
 from rehearsal.simulator.planning.network.link_bandwidths import (
     LinkBandwidths,
     datasheet_bandwidths,
 )
+from rehearsal.simulator.planning.network.random_draws import is_random_graph
 from rehearsal.simulator.planning.network.sites import (
     Sites,
     list_site_clusters,
@@ -64,7 +66,7 @@ def build_routed_network(
         return single_node_network()
     bandwidths = bandwidths or datasheet_bandwidths(cluster)
     if (sites := placement.sites or locate_cluster_sites(cluster)) is None:
-        routed = _route_network_cached(build_network(cluster, section, bandwidths), section, seed)
+        routed = _route_network(cluster, section, bandwidths, seed)
     else:
         routed = _build_site_network(cluster, section, bandwidths, sites, seed)
     hosts = placement.hosts or section.placement
@@ -72,12 +74,14 @@ def build_routed_network(
         return routed
     if section.topology == "switch":  # all its hosts are alike
         return routed
-    return _place_cached(routed, hosts)
+    return _place_cached(routed, hosts, count_hosts_per_node(cluster))
 
 
 @lru_cache(maxsize=8)
-def _place_cached(routed: RoutedNetwork, hosts: tuple[int, ...]) -> RoutedNetwork:
-    return routed.with_placement(hosts)
+def _place_cached(routed: RoutedNetwork, hosts: tuple[int, ...], num_rails: int) -> RoutedNetwork:
+    return routed.with_placement(
+        [host * num_rails + rail for host in hosts for rail in range(num_rails)]
+    )
 
 
 def _build_site_network(
@@ -95,23 +99,34 @@ def _build_site_network(
     # Sites of equal size share one graph.
     site_by_size = {site.nodes: site for site in site_clusters}
     networks = {
-        size: _route_network_cached(build_network(site, section, bandwidths), section, seed)
-        for size, site in site_by_size.items()
+        size: _route_network(site, section, bandwidths, seed) for size, site in site_by_size.items()
     }
     return _connect_sites_cached(
         tuple(networks[site.nodes] for site in site_clusters),
         sites.list_node_sites(cluster.devices_per_node),
         bandwidth=sites.bandwidth,
         latency=sites.latency,
-        hosts_per_node=cluster.devices_per_node if section.topology == RAIL_OPTIMIZED else 1,
+        hosts_per_node=count_hosts_per_node(cluster),
     )
 
 
 _connect_sites_cached = lru_cache(maxsize=8)(connect_sites)
 
 
+def _route_network(
+    cluster: ClusterSection, section: NetworkSection, bandwidths: LinkBandwidths, seed: int
+) -> RoutedNetwork:
+    """Build the routed network of one site. A hash that the plan states overrides `seed`."""
+    if section.seed is not None and not is_random_graph(section):
+        seed = section.seed
+    network = build_network(cluster, section, bandwidths)
+    return _route_network_cached(network, section, seed, count_hashed_flows(cluster, section))
+
+
 @lru_cache(maxsize=8)
-def _route_network_cached(network: Network, section: NetworkSection, seed: int) -> RoutedNetwork:
+def _route_network_cached(
+    network: Network, section: NetworkSection, seed: int, num_flows: int
+) -> RoutedNetwork:
     bandwidth_factors = {
         link: cable.factor
         for cable in section.degraded
@@ -125,5 +140,6 @@ def _route_network_cached(network: Network, section: NetworkSection, seed: int) 
         paths=section.routing or default_path_policy(network),
         spread=section.multipath,
         seed=seed,
+        num_flows=num_flows,
         failed=tuple(sorted(set(failed_links))),
     )

@@ -12,7 +12,11 @@ from collections.abc import Mapping, Sequence
 from math import ceil, isqrt, log, prod
 from typing import Any
 
-from rehearsal.simulator.planning.network.random_draws import choose_draws, has_open_seed
+from rehearsal.simulator.planning.network.random_draws import (
+    choose_draws,
+    has_open_seed,
+    is_random_graph,
+)
 from rehearsal.simulator.planning.tables.cluster import NIC_KEYS, ClusterSection, NetworkSection
 
 TopologyParameters = dict[str, Any]
@@ -33,6 +37,7 @@ CLUSTER_KEY_BY_PARAMETER = {
     "hosts": "cluster.nodes",
     "servers": "cluster.nodes",
     "rails": "cluster.devices_per_node",
+    "planes": "cluster.network.adapters_per_node",
     "fabric_bandwidth": "cluster.fabric",
     "fabric_latency": "cluster.fabric",
 }
@@ -43,14 +48,20 @@ EXACT_SIZE_TOPOLOGIES = frozenset({"torus", "mesh", "hypercube"})
 
 MAX_HOSTS = 131_072  # 2 ** 17
 MAX_CABLES = 2_097_152  # 2 ** 21
+_MIN_OVERSUBSCRIPTION = 0.25  # below it, default uplinks get faster instead of more numerous
 _DEFAULT_DEGREE = 4  # as in a two-dimensional torus
 _MAX_DEFAULT_UPLINKS = 32  # half of a switch with 64 ports
+_NODES_PER_RAIL_GROUP = 32  # the other half
 
 
 def explicit_topology_parameters(network: NetworkSection) -> TopologyParameters:
     """Return the topology parameters that the plan sets."""
     values = ((name, getattr(network, name)) for name in TOPOLOGY_KEYS)
-    return {name: value for name, value in values if value is not None}
+    parameters = {name: value for name, value in values if value is not None}
+    may_hash = network.topology != "switch" or network.multipath == "hashed"
+    if may_hash and not is_random_graph(network):
+        parameters.pop("seed", None)  # it belongs to the routes
+    return parameters
 
 
 def topology_family(network: NetworkSection) -> str:
@@ -64,13 +75,38 @@ def resolve_topology_parameters(
     cluster: ClusterSection, network: NetworkSection
 ) -> TopologyParameters:
     """Return the explicit and the derived topology parameters, by plan key."""
-    return explicit_topology_parameters(network) | derive_topology_parameters(
-        network, cluster.nodes
-    )
+    host_nics = count_host_nics(cluster, network)
+    parameters = explicit_topology_parameters(network)
+    parameters |= derive_topology_parameters(network, cluster.nodes, host_nics)
+    if network.topology == "fat-tree" and has_nic_rate_uplinks(network):
+        parameters["planes"] = host_nics  # no key counts its uplinks
+    return parameters
 
 
-def derive_topology_parameters(network: NetworkSection, num_nodes: int) -> TopologyParameters:
-    """Return the parameters that the plan leaves unset, for `num_nodes` and the spare hosts."""
+def count_host_nics(cluster: ClusterSection, network: NetworkSection) -> int:
+    """Return the NICs that a host's cable stands for. On rails, a host is one GPU."""
+    if network.topology == "rail-optimized":
+        return ceil(network.adapters_per_node / cluster.devices_per_node)
+    return network.adapters_per_node
+
+
+def has_nic_rate_uplinks(network: NetworkSection) -> bool:
+    """Return whether default uplinks have one NIC's rate, since faster ones would hide collisions.
+
+    Otherwise a few fast uplinks stand for many. A plan that names cables keeps those, so that its
+    names mean the same cables under every `multipath`.
+    """
+    return network.multipath == "hashed" and not network.names_cables
+
+
+def derive_topology_parameters(
+    network: NetworkSection, num_nodes: int, host_nics: int = 1
+) -> TopologyParameters:
+    """Return the parameters that the plan leaves unset, for `num_nodes` and the spare hosts.
+
+    Args:
+        host_nics: See `count_host_nics`.
+    """
     num_nodes += network.spare_hosts
     explicit = explicit_topology_parameters(network)
     defaults: TopologyParameters = {}
@@ -87,21 +123,12 @@ def derive_topology_parameters(network: NetworkSection, num_nodes: int) -> Topol
             defaults["degree"] = min(_DEFAULT_DEGREE, max(num_nodes - 1, 1))
         case "leaf-spine":
             defaults = _fill_tiers(("leaves", "hosts_per_leaf"), explicit, num_nodes)
-            defaults["spines"] = _count_uplinks(
-                defaults["hosts_per_leaf"], network.oversubscription
-            )
+            defaults["spines"] = _count_spines(network, defaults["hosts_per_leaf"], host_nics)
         case "clos":
-            tiers = ("pods", "leaves_per_pod", "hosts_per_leaf")
-            defaults = _fill_tiers(tiers, explicit, num_nodes)
-            defaults["spines_per_pod"] = _count_uplinks(
-                defaults["hosts_per_leaf"], network.oversubscription
-            )
-            defaults["cores_per_spine"] = _count_uplinks(
-                defaults["leaves_per_pod"], network.core_oversubscription
-            )
+            defaults = _fill_clos(network, num_nodes, host_nics)
         case "rail-optimized":
-            defaults["groups"] = groups = network.groups or 1
-            defaults["spines"] = _count_uplinks(ceil(num_nodes / groups), network.oversubscription)
+            defaults = _fill_rail_groups(network, num_nodes)
+            defaults["spines"] = _count_spines(network, defaults["hosts_per_leaf"], host_nics)
         case "dragonfly":
             defaults = _fill_dragonfly(network, num_nodes)
     # The seed comes last, since which draw is typical depends on all other parameters.
@@ -130,9 +157,48 @@ def _fill_tiers(
     return sizes
 
 
-def _count_uplinks(num_downlinks: int, oversubscription: float | None) -> int:
-    """Return the uplinks of a switch whose cables all have about the same rate."""
-    return ceil(min(num_downlinks / (oversubscription or 1), _MAX_DEFAULT_UPLINKS))
+def _fill_rail_groups(network: NetworkSection, num_nodes: int) -> TopologyParameters:
+    """Return the number and the size of the groups of nodes that share their leaves."""
+    if network.hosts_per_leaf:
+        size = network.hosts_per_leaf
+    elif network.groups:
+        size = ceil(num_nodes / network.groups)
+    elif network.spines == 0 or network.names_cables:
+        # Nothing would join several groups, and stored plans name the leaves of a single one.
+        size = num_nodes
+    else:
+        size = min(num_nodes, _NODES_PER_RAIL_GROUP)
+    return {"groups": ceil(num_nodes / size), "hosts_per_leaf": size}
+
+
+def _fill_clos(network: NetworkSection, num_nodes: int, host_nics: int) -> TopologyParameters:
+    """Return the sizes of a three-tier Clos network."""
+    tiers = ("pods", "leaves_per_pod", "hosts_per_leaf")
+    sizes = _fill_tiers(tiers, explicit_topology_parameters(network), num_nodes)
+    sizes["spines_per_pod"] = _count_spines(network, sizes["hosts_per_leaf"], host_nics)
+    nics_per_uplink = sizes["spines_per_pod"] / (network.spines_per_pod or sizes["spines_per_pod"])
+    sizes["cores_per_spine"] = _count_uplinks(
+        network, sizes["leaves_per_pod"], nics_per_uplink, network.core_oversubscription
+    )
+    return sizes
+
+
+def _count_spines(network: NetworkSection, hosts_per_leaf: int, host_nics: int) -> int:
+    return _count_uplinks(network, hosts_per_leaf, host_nics, network.oversubscription)
+
+
+def _count_uplinks(
+    network: NetworkSection,
+    num_downlinks: int,
+    nics_per_downlink: float,
+    oversubscription: float | None,
+) -> int:
+    """Return a switch's uplinks, each with about the rate of a downlink or of one NIC."""
+    ratio = oversubscription or 1
+    if not has_nic_rate_uplinks(network):
+        return ceil(min(num_downlinks / ratio, _MAX_DEFAULT_UPLINKS))
+    num_nics = num_downlinks * nics_per_downlink
+    return ceil(num_nics / max(ratio, _MIN_OVERSUBSCRIPTION))
 
 
 def _fill_dragonfly(network: NetworkSection, num_nodes: int) -> TopologyParameters:
@@ -209,6 +275,8 @@ def count_hosts(family: str, parameters: Mapping[str, Any]) -> tuple[int, str] |
             return num_hosts, f"{parameters['k']}^3 / 4 = {num_hosts}"
         case "leaf-spine":
             return _product_with_formula((parameters["leaves"], parameters["hosts_per_leaf"]))
+        case "rail-optimized":  # in nodes
+            return _product_with_formula((parameters["groups"], parameters["hosts_per_leaf"]))
         case "clos":
             names = ("pods", "leaves_per_pod", "hosts_per_leaf")
             return _product_with_formula([parameters[name] for name in names])
@@ -237,6 +305,11 @@ def estimate_num_cables(family: str, num_hosts: int, parameters: Mapping[str, An
             return int(num_hosts * parameters["dimension"] // 2)
         case "leaf-spine":
             return int(num_hosts + parameters["leaves"] * parameters["spines"])
+        case "rail-optimized":
+            num_leaves = num_hosts // parameters["hosts_per_leaf"]
+            return int(2 * num_hosts + num_leaves * parameters["spines"])
+        case "fat-tree":
+            return int(num_hosts * (1 + 2 * parameters.get("planes", 1)))
         case "clos":
             num_spines = parameters["pods"] * parameters["spines_per_pod"]
             cables_per_spine = parameters["leaves_per_pod"] + parameters["cores_per_spine"]

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from rehearsal.simulator.errors import PlanIssue
+from rehearsal.simulator.planning.network.kept_graph import describe_kept_graph
 from rehearsal.simulator.planning.network.sites import count_sites, list_site_clusters
 from rehearsal.simulator.planning.network.topology_defaults import (
     CLUSTER_KEY_BY_PARAMETER,
@@ -43,9 +44,8 @@ _PLACEMENT_KEY = f"{_SECTION_KEY}.placement"
 def check_network(cluster: ClusterSection) -> Iterator[PlanIssue]:
     """Yield the errors of the inter-node topology; devices and links must be valid."""
     network = cluster.network or NetworkSection()
-    has_plain_hosts = count_sites(cluster) == 1 and network.topology != "rail-optimized"
-    if not (has_plain_hosts or isinstance(network.placement, str)):
-        problem = "a list of hosts is not supported with rails or several sites"
+    if count_sites(cluster) > 1 and not isinstance(network.placement, str):
+        problem = "a list of hosts is not supported with several sites"
         yield PlanIssue(_PLACEMENT_KEY, problem, 'use "auto" or "rank"')
         return
     num_sites = count_sites(cluster)
@@ -150,8 +150,7 @@ def _check_network_size(cluster: ClusterSection, network: NetworkSection) -> Ite
     )
     host_count = count_hosts(family, parameters)
     if host_count is None:  # the topology takes any number of hosts
-        hosts_per_node = cluster.devices_per_node if family == "rail-optimized" else 1
-        num_hosts = (num_nodes + network.spare_hosts) * hosts_per_node
+        num_hosts = num_nodes + network.spare_hosts
     elif num_nodes == 1 and not explicit_names:
         return
     else:
@@ -163,6 +162,8 @@ def _check_network_size(cluster: ClusterSection, network: NetworkSection) -> Ite
             hint = _suggest_size(family, num_nodes + network.spare_hosts, parameters)
             yield PlanIssue(key, problem, hint, related_keys=related_keys)
             return
+    if family == "rail-optimized":
+        num_hosts *= cluster.devices_per_node
     if num_hosts > MAX_HOSTS:
         problem = f"the topology is too large: {num_hosts} hosts"
         yield PlanIssue(key, problem, f"the limit is {MAX_HOSTS}", related_keys=related_keys)
@@ -189,6 +190,8 @@ def _suggest_size(family: str, num_nodes: int, parameters: dict[str, Any]) -> st
             return f"try k = {smallest_fat_tree_radix(num_nodes)}"
         case "leaf-spine":
             return f"try hosts_per_leaf = {ceil(num_nodes / parameters['leaves'])}"
+        case "rail-optimized":
+            return f"try groups = {ceil(num_nodes / parameters['hosts_per_leaf'])}"
         case "clos":
             hosts_per_leaf = ceil(num_nodes / (parameters["pods"] * parameters["leaves_per_pod"]))
             return f"try hosts_per_leaf = {hosts_per_leaf}"
@@ -218,14 +221,17 @@ def _check_topology_graph(cluster: ClusterSection, network: NetworkSection) -> I
         key = f"{_SECTION_KEY}.file" if network.file else _TOPOLOGY_KEY
         yield PlanIssue(key, problem, related_keys=("cluster.nodes", _TOPOLOGY_KEY))
     if not isinstance(network.placement, str):
-        yield from _check_placement(network.placement, cluster, graph.num_hosts)
+        yield from _check_placement(network.placement, cluster, num_network_nodes(cluster))
     cables = [(f"failed[{i}]", endpoints) for i, endpoints in enumerate(network.failed)]
     cables += [(f"degraded[{i}].link", cable.link) for i, cable in enumerate(network.degraded)]
     for name, endpoints in cables:
         try:
             find_cable_links(graph, endpoints)
         except GraphError as error:
-            yield issue_from_error(f"{_SECTION_KEY}.{name}", error, (_TOPOLOGY_KEY,))
+            issue = issue_from_error(f"{_SECTION_KEY}.{name}", error, (_TOPOLOGY_KEY,))
+            if advice := describe_kept_graph(cluster):
+                issue = replace(issue, hint=f"{issue.hint}; {advice}")
+            yield issue
     try:
         if network.routing:
             RoutedNetwork(network=graph, paths=network.routing)
@@ -278,11 +284,13 @@ def num_network_nodes(cluster: ClusterSection) -> int:
     network = cluster.network
     if network is None or network.topology == "switch" or cluster.nodes == 1:
         return cluster.nodes
-    from rehearsal.simulator.planning.network.inter_node_graph import build_network
+    from rehearsal.simulator.planning.network.inter_node_graph import (
+        build_network,
+        count_hosts_per_node,
+    )
     from rehearsal.simulator.planning.network.link_bandwidths import datasheet_bandwidths
 
     bandwidths = datasheet_bandwidths(cluster)
     sites = list_site_clusters(cluster)
     num_hosts = sum(build_network(site, network, bandwidths).num_hosts for site in sites)
-    is_rail_optimized = network.topology == "rail-optimized"
-    return num_hosts // (cluster.devices_per_node if is_rail_optimized else 1)
+    return num_hosts // count_hosts_per_node(cluster)

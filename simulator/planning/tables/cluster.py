@@ -47,7 +47,7 @@ from rehearsal.simulator.planning.tables.value_types import MAX_DEVICES, Quantit
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.bus_bandwidths import BusBandwidths, BusBandwidthsParser
 from rehearsal.topologies.device_file import UnknownHardwareError
-from rehearsal.topologies.hardware import MAX_SOCKETS
+from rehearsal.topologies.hardware import MAX_QUEUE_PAIRS, MAX_SOCKETS
 from rehearsal.topologies.node_files.node_topology import NodeFileError
 from rehearsal.topologies.toml_section import InvalidValueError
 
@@ -59,6 +59,7 @@ NIC_KEYS = _SITE_FABRIC_KEYS | {
     "bandwidth",
     "latency",
     "sockets",
+    "queue_pairs",
     "window",
 }
 """The keys of `[cluster.network]` that describe a node's connection on any topology."""
@@ -122,6 +123,13 @@ class NetworkSection(Section):
         " opens 16 on AWS and 4 on Google Cloud. Default: 1, as NCCL does elsewhere.",
         examples=[16],
     )
+    queue_pairs: Annotated[int, Field(ge=1, le=MAX_QUEUE_PAIRS)] | None = Field(
+        default=None,
+        description="Queue pairs of each RDMA connection: NCCL_IB_QPS_PER_CONNECTION. ECMP hashes"
+        ' each one, so more of them load the links more evenly under `multipath = "hashed"`.'
+        " Default: 1, as in NCCL.",
+        examples=[4],
+    )
     window: Annotated[float | None, Quantity("B")] = Field(
         default=None,
         description="Bytes in flight on a long link: NCCL_BUFFSIZE over RDMA, and a socket's send"
@@ -151,8 +159,9 @@ class NetworkSection(Section):
     )
     multipath: Multipath = Field(
         default="split",
-        description="How traffic uses equal-cost paths: split evenly, hashed by source"
-        " and destination (ECMP), or sent over a single path.",
+        description="How traffic uses equal-cost paths. `split` divides it by their rates, as"
+        " adaptive routing or packet spraying does. `hashed` is plain ECMP, which gives each queue"
+        " pair or socket one path. `one` sends everything over a single path.",
     )
     placement: Annotated[RingOrder, RingOrderParser("a placement", "each node's host")] = Field(
         default="auto",
@@ -182,7 +191,9 @@ class NetworkSection(Section):
         default=None, description="Number of leaf switches (leaf-spine)."
     )
     hosts_per_leaf: PositiveCount | None = Field(
-        default=None, description="Nodes per leaf switch (leaf-spine, clos)."
+        default=None,
+        description="Nodes per leaf switch (leaf-spine, clos, rail-optimized). Default on rails: at"
+        " most 32, as with switches of 64 ports.",
     )
     spines: _NonNegative | None = Field(
         default=None, description="Number of spine switches (leaf-spine, rail-optimized)."
@@ -209,7 +220,8 @@ class NetworkSection(Section):
     groups: PositiveCount | None = Field(
         default=None,
         description="Number of node groups; each group has one leaf switch per rail"
-        " (rail-optimized).",
+        " (rail-optimized). Default: as many as `hosts_per_leaf` needs. If that is unset too, a"
+        " plan with `failed`, `degraded` or `spines = 0` has one group.",
     )
     a: PositiveCount | None = Field(default=None, description="Routers per group (dragonfly).")
     h: PositiveCount | None = Field(
@@ -225,8 +237,8 @@ class NetworkSection(Section):
     )
     seed: _NonNegative | None = Field(
         default=None,
-        description="Random seed for generating the graph (random, random-regular). Default: that"
-        " of a typical draw.",
+        description="Random seed for generating the graph (random, random-regular), or else of the"
+        " ECMP hash. Default: that of a typical draw.",
     )
     file: str | None = Field(
         default=None,
@@ -246,6 +258,11 @@ class NetworkSection(Section):
         max_length=_MAX_LIST_LENGTH,
         description="Links with reduced bandwidth: { link = [...], factor = 0.5 }.",
     )
+
+    @property
+    def names_cables(self) -> bool:
+        """Whether the plan names failed or degraded cables, which belong to one graph."""
+        return bool(self.failed or self.degraded)
 
     @property
     def has_own_graph(self) -> bool:

@@ -33,6 +33,8 @@ GPUS_NAME = "gpus"
 """The one short key that depends on the plan: `rollout.gpus` in RL, and else `cluster.gpus`."""
 PRICES_KEY = "run.prices"
 ARGUMENTS_KEY = "synchronization.arguments"
+MULTIPATH_KEY = "cluster.network.multipath"
+QUEUE_PAIRS_KEY = "cluster.network.queue_pairs"
 WINDOW_KEY = "cluster.network.window"
 BUS_BANDWIDTH_KEY = "cluster.network.bus_bandwidth"
 # These tables keep their short keys when another table has a key of the same name.

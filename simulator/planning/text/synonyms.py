@@ -102,6 +102,8 @@ KEY_SYNONYMS: dict[str, tuple[str, ...]] = {
     "model.quantization": ("qlora",),
     "cluster.switch_sums": ("nccl_nvls_enable", "sharp"),
     "cluster.network.window": ("nccl_buffsize", "buffsize", "tcp_wmem"),
+    "cluster.network.queue_pairs": ("qps", "qps_per_connection", "nccl_ib_qps_per_connection"),
+    "cluster.network.multipath": ("ecmp", "adaptive_routing", "load_balancing"),
     "cluster.network.sockets": ("nccl_socket_nthreads", "nccl_nsocks_perthread"),
     "training.offload": ("cpu_offload",),
     "training.ema": ("use_ema", "model_ema", "ema_decay"),

@@ -24,7 +24,12 @@ from rehearsal.simulator.planning.network.auto_algorithm import ALGORITHM_KEY
 from rehearsal.simulator.planning.network.unseen_links import find_other_algorithm
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
-from rehearsal.simulator.planning.tables.short_keys import WINDOW_KEY
+from rehearsal.simulator.planning.tables.short_keys import (
+    MULTIPATH_KEY,
+    QUEUE_PAIRS_KEY,
+    WINDOW_KEY,
+)
+from rehearsal.simulator.prediction.assumptions.load_balancing import has_switch_tiers
 from rehearsal.simulator.prediction.assumptions.ranges import find_range
 from rehearsal.simulator.prediction.assumptions.record import Assumption
 from rehearsal.simulator.prediction.assumptions.transport_limits import (
@@ -87,7 +92,12 @@ _CHOICES: Mapping[str, Sequence[Any]] = {
 }
 """Values, of which the first that differs and gives a valid plan is used."""
 
-_TUNED_SOCKETS = 16  # as NCCL opens on AWS
+_LINK_CHOICES: Mapping[str, Any] = {
+    TCP_WINDOW_KEY: 16,  # as NCCL opens on AWS
+    WINDOW_KEY: format_memory(NCCL_DEFAULT_WINDOW, 1),
+    MULTIPATH_KEY: "hashed",
+    QUEUE_PAIRS_KEY: 4,
+}
 _DISPATCHERS_BY_USE = ("nccl", "deepep", "allgather", "hybridep")
 _SMALLER_RENTED_GPUS = ("a100-sxm4-80gb", "a100-sxm4-40gb")
 _LARGER_RENTED_GPUS = ("h200-sxm-141gb", "b200-sxm-180gb")
@@ -136,10 +146,9 @@ def iter_link_alternatives(
         )
     elif key == TCP_LIMIT_KEY:
         yield _replace_tcp_by_roce(cluster)
-    elif key == TCP_WINDOW_KEY:
-        yield {key: _TUNED_SOCKETS}
-    elif key == WINDOW_KEY:
-        yield {key: format_memory(NCCL_DEFAULT_WINDOW, 1)}
+    elif key in _LINK_CHOICES:
+        if key != MULTIPATH_KEY or has_switch_tiers(cluster):
+            yield {key: _LINK_CHOICES[key]}
     elif key == NICS_KEY:
         yield from ({key: count} for count in (1, cluster.devices_per_node) if count != value)
     elif key == "cluster.fabric" and value in _OLDER_PCIE:

@@ -21,6 +21,7 @@ from rehearsal.simulator.planning.network.auto_algorithm import ALGORITHM_KEY
 from rehearsal.simulator.planning.network.unseen_links import is_large_gap
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.tables.short_keys import MULTIPATH_KEY
 from rehearsal.simulator.planning.variants import Variant
 from rehearsal.simulator.prediction.assumptions.alternatives import iter_alternatives
 from rehearsal.simulator.prediction.assumptions.listing import (
@@ -79,6 +80,12 @@ def is_large_effect(ratio: Ratio | None) -> bool:
     return ratio is not None and max(ratio, 1 / ratio) >= _LARGE_EFFECT
 
 
+def is_balance_notable(assumption: Assumption) -> bool:
+    """Return whether an assumption is that of perfect load balancing, and plain ECMP is slower."""
+    ratio = assumption.time_ratio or 1.0
+    return assumption.key == MULTIPATH_KEY and ratio > 1 + _MIN_LEADING_EFFECT
+
+
 def changes_verdict(result: Prediction, assumption: Assumption) -> bool:
     """Return whether the memory verdict is another with an assumption's alternative."""
     return assumption.reverses_verdict or assumption.fits not in {None, result.fits}
@@ -109,6 +116,8 @@ def _is_in_layout(assumption: Assumption) -> bool:
 
 def _is_decisive(result: Prediction, assumption: Assumption) -> bool:
     if assumption.key == COMPRESSION_KEY:  # no key selects another implementation to compare with
+        return True
+    if is_balance_notable(assumption):
         return True
     if assumption.key == ALGORITHM_KEY:
         return is_large_gap(assumption.time_ratio)

@@ -33,6 +33,7 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.specs.expert_shard import assumes_real_router
 from rehearsal.simulator.planning.tables.value_types import CAST_COMPRESSIONS
+from rehearsal.simulator.prediction.assumptions.load_balancing import iter_load_balancing
 from rehearsal.simulator.prediction.assumptions.plan_defaults import (
     iter_automatic_choices,
     iter_calibrated_settings,
@@ -97,6 +98,7 @@ def list_link_assumptions(plan: Plan | CollectivePlan) -> list[Assumption]:
     """Return the assumptions about a plan's links, which a collective has too."""
     return [
         *iter_topology_defaults(plan.cluster),
+        *iter_load_balancing(plan.cluster),
         *iter_tcp_limits(plan),
         *iter_rdma_window(plan),
         *iter_default_hardware(plan),

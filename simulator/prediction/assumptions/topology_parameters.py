@@ -8,6 +8,7 @@ from pathlib import Path
 from rehearsal.simulator.planning.network.sites import list_site_clusters
 from rehearsal.simulator.planning.network.topology_defaults import (
     TopologyParameters,
+    count_host_nics,
     derive_topology_parameters,
 )
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
@@ -52,7 +53,9 @@ def _derive_by_topology(*clusters: ClusterSection) -> dict[tuple[str, tuple[str,
         network = site.network
         if network is None or site.nodes == 1:
             continue
-        if values := derive_topology_parameters(network, site.nodes):
+        if values := derive_topology_parameters(
+            network, site.nodes, count_host_nics(site, network)
+        ):
             derived.setdefault((network.topology, tuple(values)), {})[site.nodes] = values
     return derived
 

@@ -11,13 +11,18 @@ from rehearsal.simulator.cost_models.collectives.algorithm_choice import (
     LIBRARY_FASTEST_ALGORITHM,
 )
 from rehearsal.simulator.planning.network.auto_algorithm import has_fixed_algorithms
+from rehearsal.simulator.planning.network.random_draws import Draws, has_open_hash
 from rehearsal.simulator.planning.network.unseen_links import has_unseen_links
 from rehearsal.simulator.prediction.collective_benchmark.non_blocking_prediction import (
     PatternPrediction,
     predict_on_non_blocking_network,
 )
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
-from rehearsal.simulator.prediction.intervals.draw_range import cover_draws, list_other_draws
+from rehearsal.simulator.prediction.intervals.draw_range import (
+    choose_cluster_draws,
+    cover_draws,
+    list_other_draws,
+)
 from rehearsal.simulator.prediction.intervals.host_range import (
     NO_RANGE,
     network_time_range,
@@ -83,15 +88,13 @@ class CollectiveResult:
 
     @property
     def interval(self) -> Interval:
-        """The 90 % interval of the time, which reaches a shared fabric and other random graphs."""
+        """The 90 % interval of the time, which reaches a shared fabric and other random draws."""
         plan = self.plan
         cluster = self.plan.build_cluster()
         slowdown = 1.0
         if self.time_s and (variant := shared_fabric_variant(plan.cluster, cluster, self.profile)):
             shared = predict_collective(plan.replace(variant.changes), self.profile)
             slowdown = shared.time_s / self.time_s
-        others = (plan.replace(draw) for draw in list_other_draws(plan.cluster) if self.time_s)
-        ratios = [predict_collective(other, self.profile).time_s / self.time_s for other in others]
         host_range = pcie_time_range(cluster, self.profile)
         network_range = network_time_range(cluster, self.profile)
         if network_range != NO_RANGE and self.time_s:
@@ -105,7 +108,7 @@ class CollectiveResult:
         base = published().intervals[collective_kind(cluster.num_nodes)]
         interval = compose_interval(base, host_range=host_range, shared_fabric=slowdown)
         interval = limit_to_wire(interval, self.time_s, self._compute_wire_time())
-        return cover_draws(interval, ratios)
+        return cover_draws(interval, predict_collective_draws(self))
 
     def _compute_wire_time(self) -> Seconds:
         plan = self.plan
@@ -161,6 +164,21 @@ class CollectiveResult:
         }
 
 
+def get_collective_draws(result: CollectiveResult) -> Draws:
+    """Return the draws of a collective's ECMP hash or random graph."""
+    if result.network and has_open_hash(result.plan.cluster):
+        return result.network.hash_draws
+    return choose_cluster_draws(result.plan.cluster)
+
+
+def predict_collective_draws(result: CollectiveResult) -> list[Ratio]:
+    """Return the times on the best and the worst draw ÷ that of `result`."""
+    if not result.time_s:
+        return []
+    plans = map(result.plan.replace, list_other_draws(get_collective_draws(result)))
+    return [predict_collective(plan, result.profile).time_s / result.time_s for plan in plans]
+
+
 def bus_factor(pattern: CollectivePattern, num_ranks: Count) -> Ratio:
     """Return the ratio of bus bandwidth to algorithm bandwidth.
 
@@ -187,7 +205,7 @@ def predict_collective(
     Args:
         plan: The collective and its cluster.
         profile: Calibration profile. Defaults to the plan's.
-        seed: Seed of ECMP hashing.
+        seed: Seed of ECMP hashing; 0 for a typical one.
 
     Raises:
         PlanError: The protocol does not support the algorithm.

@@ -5,6 +5,7 @@ This module uses NumPy and is imported only for plans with such a topology.
 
 from __future__ import annotations
 
+from dataclasses import replace
 from itertools import pairwise
 from typing import Any
 
@@ -20,6 +21,7 @@ from rehearsal.simulator.cost_models.collectives.algorithm_choice import (
 )
 from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.engines.mapping.device_groups import DeviceGroup
+from rehearsal.simulator.engines.mapping.hash_draws import rank_traffic_hashes
 from rehearsal.simulator.engines.mapping.nvlink_domains import with_nvlink_domains
 from rehearsal.simulator.engines.mapping.traffic_builder import TrafficBuilder
 from rehearsal.simulator.engines.mapping.workload_routing import (
@@ -28,6 +30,7 @@ from rehearsal.simulator.engines.mapping.workload_routing import (
 )
 from rehearsal.simulator.engines.network import Traffic
 from rehearsal.simulator.errors import Infeasible
+from rehearsal.simulator.planning.network.random_draws import NO_DRAWS, has_open_hash
 from rehearsal.simulator.planning.network.routed_graph import NodePlacement
 from rehearsal.simulator.prediction.background_traffic import simulate_collective_series
 from rehearsal.simulator.prediction.collective_benchmark.non_blocking_prediction import (
@@ -100,6 +103,12 @@ def predict_on_topology(
         ]
     except GraphError as error:
         raise Infeasible(str(error)) from None
+    draws = NO_DRAWS
+    if not seed and has_open_hash(plan.cluster):
+        draws = rank_traffic_hashes(builder, ({traffic: 1} for traffic in all_traffic))
+    if draws.typical:
+        parts, link_load = predict_on_topology(plan, profile, draws.typical)
+        return parts, replace(link_load, hash_draws=draws)
     protocols = {(kind.op, kind.algorithm): kind.protocol for kind in builder.traffic_by_collective}
     times = _pattern_times(plan, builder, all_traffic)
     predictions = []
@@ -123,7 +132,10 @@ def predict_on_topology(
         if not traffic.is_exact:
             approximations.append(describe_approximation(f"{name} {pattern}", traffic))
     link_load = CollectiveLinkLoad(
-        builder=builder, link_bytes=link_bytes, approximations=tuple(approximations)
+        builder=builder,
+        link_bytes=link_bytes,
+        approximations=tuple(approximations),
+        hash_draws=draws,
     )
     return tuple(predictions), link_load
 

@@ -1,4 +1,4 @@
-"""How much a prediction depends on the draw of a random topology whose plan states no seed."""
+"""How much a prediction depends on the draw of a random graph or of ECMP's hash."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from rehearsal.simulator.planning.network.random_draws import (
     SEED_KEY,
     Draws,
     choose_draws,
+    has_open_hash,
     has_open_seed,
 )
 from rehearsal.simulator.planning.network.sites import one_site
@@ -29,9 +30,14 @@ def choose_cluster_draws(cluster: ClusterSection) -> Draws:
     return choose_draws(network, parameters, site.nodes + network.spare_hosts)
 
 
-def list_other_draws(cluster: ClusterSection) -> list[dict[str, Any]]:
-    """Return the overrides that select the best and the worst draw of a random topology."""
-    return [{SEED_KEY: seed} for seed in choose_cluster_draws(cluster).extremes]
+def may_have_other_draws(cluster: ClusterSection) -> bool:
+    """Return whether a plan leaves open a draw that may matter."""
+    return has_open_hash(cluster) or bool(choose_cluster_draws(cluster).extremes)
+
+
+def list_other_draws(draws: Draws) -> list[dict[str, Any]]:
+    """Return the overrides that select the best and the worst draw."""
+    return [{SEED_KEY: seed} for seed in draws.extremes]
 
 
 def cover_draws(interval: Interval, ratios: Sequence[Ratio]) -> Interval:
@@ -49,9 +55,14 @@ def cover_draws_s(
     return cover_draws(interval, ratios).around(time)
 
 
-def describe_draws(time: Seconds, ratios: Sequence[Ratio]) -> str:
+def describe_draws(time: Seconds, ratios: Sequence[Ratio], num_draws: int = NUM_DRAWS) -> str:
     """Describe the spread of a time over the draws; empty if there are no others."""
     low = format_quantity(min([1, *ratios]) * time, "s")
     high = format_quantity(max([1, *ratios]) * time, "s")
     spread = low if low == high else f"{low} … {high}"
-    return f"{NUM_DRAWS} random draws take about {spread}" if ratios else ""
+    return f"{num_draws} random draws take about {spread}" if ratios else ""
+
+
+def label_draws(cluster: ClusterSection) -> str:
+    """Return the label of a report's line on other draws."""
+    return "other hashes" if has_open_hash(cluster) else "other graphs"

@@ -6,6 +6,7 @@ from dataclasses import replace
 
 from rehearsal.simulator.engines.mapping.sampled_cost_model import build_sampled_cost_model
 from rehearsal.simulator.planning.network.non_blocking_network import with_ideal_switch
+from rehearsal.simulator.planning.network.random_draws import has_open_hash
 from rehearsal.simulator.planning.post_training.objectives import is_reinforcement_learning
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.results.prediction import Prediction
@@ -17,6 +18,9 @@ from rehearsal.simulator.prediction.step.job import place_on_network
 from rehearsal.simulator.prediction.step.partitioning import partition_plan
 from rehearsal.simulator.process.garbage_collection import gc_disabled
 from rehearsal.topologies.units import Ratio
+
+_NUM_SAMPLED_HASHES = 3
+_MAX_GPUS_FOR_TYPICAL_HASH = 2048  # the hashes of larger jobs differ less
 
 
 @gc_disabled()
@@ -35,7 +39,11 @@ def estimate_step(plan: ResolvedPlan, max_overlap: Ratio) -> Prediction | None:
         return None
     check_simulation_cost(plan.source)
     partitioned = partition_plan(plan)
-    cost_model = build_sampled_cost_model(plan, partitioned.cost_model, place_on_network(plan, 0))
+    num_hashes = 1
+    if has_open_hash(plan.cluster) and plan.world_size <= _MAX_GPUS_FOR_TYPICAL_HASH:
+        num_hashes = _NUM_SAMPLED_HASHES
+    placements = [place_on_network(plan, seed) for seed in range(num_hashes)]
+    cost_model = build_sampled_cost_model(plan, partitioned.cost_model, placements)
     timed_step = time_step(replace(partitioned, resolved=ideal, cost_model=cost_model))
     _, timeline = timed_step.extrapolation.longer
     # Stages on one node share its NICs, so their messages may overlap at any time.

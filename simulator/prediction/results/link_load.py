@@ -17,6 +17,7 @@ from rehearsal.simulator.engines.mapping.traffic_builder import TrafficBuilder
 from rehearsal.simulator.engines.mapping.workload_routing import RoutedWorkload
 from rehearsal.simulator.engines.network import Traffic
 from rehearsal.simulator.engines.network.traffic import total_link_bytes
+from rehearsal.simulator.planning.network.random_draws import NO_DRAWS, Draws
 from rehearsal.simulator.prediction.results.extrapolation import StepExtrapolation
 from rehearsal.simulator.prediction.results.timeline import Timeline
 from rehearsal.simulator.prediction.step.job import Job
@@ -43,11 +44,13 @@ class LinkLoad:
     Fields:
         link_bytes: Bytes on every link, in the router's order.
         approximations: What was not simulated exactly, and why.
+        hash_draws: The seeds among which a benchmark chose its ECMP hash.
     """
 
     builder: TrafficBuilder
     link_bytes: FloatArray
     approximations: tuple[str, ...]
+    hash_draws: Draws = NO_DRAWS
 
     def utilization(self, time: Seconds) -> FloatArray:
         """Return bytes / (bandwidth · time) of every link for traffic that takes `time`."""

@@ -16,6 +16,7 @@ from rehearsal.simulator.memory.oom_risk import (
 from rehearsal.simulator.memory.quantized_loading import find_loading_oom
 from rehearsal.simulator.planning.calibrated_settings import get_calibrated_settings
 from rehearsal.simulator.planning.hardware.node_devices import mean_peak_flops
+from rehearsal.simulator.planning.network.random_draws import NO_DRAWS, Draws
 from rehearsal.simulator.planning.network.sites import list_site_nodes, locate_sites
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
@@ -319,6 +320,15 @@ def list_node_hosts(result: Prediction) -> tuple[int, ...]:
     from rehearsal.simulator.planning.network.node_placement import place_nodes  # noqa: PLC0415 - NumPy
 
     return place_nodes(plan, plan.profile).hosts
+
+
+def get_hash_draws(result: Prediction) -> Draws:
+    """Return the seeds among which a prediction chose its ECMP hash; no extremes if it did not."""
+    if result.run and result.run.link_usage:
+        return result.run.hash_draws
+    step = result.rollout.update if result.rollout else result
+    job, _ = step.known_from.longer
+    return job.routed.hash_draws if job.routed else NO_DRAWS
 
 
 def get_peak_verdict(result: Prediction) -> FitVerdict:

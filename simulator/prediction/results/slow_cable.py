@@ -4,17 +4,21 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, NamedTuple
 
+from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.prediction.results.prediction import Prediction, get_link_load
-from rehearsal.topologies.units import BytesPerSecond, Ratio, format_quantity
+from rehearsal.topologies.units import BytesPerSecond, Ratio, Seconds, format_quantity
 
 if TYPE_CHECKING:
     from rehearsal.simulator.engines.network.router import Router
     from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 
 _MIN_SHARE: Ratio = 0.1  # of the time, both for the cable to be busy and for GPUs to wait
+_TIE_TOLERANCE: Ratio = 1 - 1e-9
+_MIN_GAIN: Ratio = 0.02
 
 
 class SlowCable(NamedTuple):
@@ -43,21 +47,44 @@ def find_slow_cable(
         return None
     network = get_whole_network(router)
     sites = network.sites if isinstance(network, SiteNetwork) else (network,)
-    link = int(utilization.argmax())
     # The links are numbered site by site, and each site knows its own from 0.
-    first_link = 0
+    masks = []
     for site in sites:
-        rates = site.bandwidth
-        index = link - first_link
-        first_link += len(rates)
-        if 0 <= index < len(rates) and utilization[link] >= _MIN_SHARE:
-            has_own_rates = cluster.network and cluster.network.has_own_graph
-            if index in site.network.degraded_links or (
-                has_own_rates and rates[index] < np.median(rates)
-            ):
-                name = network.link_name(link)
-                return SlowCable(name, float(rates[index]), float(utilization[link]))
+        is_slow = np.isin(np.arange(len(site.bandwidth)), site.network.degraded_links)
+        if cluster.network and cluster.network.has_own_graph:
+            is_slow |= site.bandwidth < np.median(site.bandwidth)
+        masks.append(is_slow)
+    # Adaptive routing keeps parallel cables equally busy, so a slow one need only tie with them.
+    min_utilization = max(_TIE_TOLERANCE * utilization.max(), _MIN_SHARE)
+    for link in np.flatnonzero(np.concatenate(masks)).tolist():
+        if utilization[link] >= min_utilization:
+            rate = float(network.bandwidth[link])
+            return SlowCable(network.link_name(link), rate, float(utilization[link]))
     return None
+
+
+def describe_switching_off(
+    cluster: ClusterSection, time: Seconds, predict_time: Callable[[dict[str, Any]], Seconds]
+) -> list[str]:
+    """Return a line with the time without the degraded cables, if that is shorter than `time`.
+
+    That happens under ECMP, and where only a longer path leads around a slow cable.
+
+    Args:
+        predict_time: Returns the time of the plan with some overrides.
+    """
+    network = cluster.network
+    if network is None or not network.degraded:
+        return []
+    failed = [*network.failed, *(cable.link for cable in network.degraded)]
+    try:
+        other = predict_time({"cluster.network.degraded": None, "cluster.network.failed": failed})
+    except RehearsalError:  # they are the only way to some node
+        return []
+    if other > (1 - _MIN_GAIN) * time:
+        return []
+    time_text = format_quantity(other, "s")
+    return [f"the routes do not avoid it; switching off the degraded cables gives {time_text}"]
 
 
 def find_step_slow_cable(result: Prediction) -> SlowCable | None:

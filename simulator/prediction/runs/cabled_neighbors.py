@@ -15,6 +15,8 @@ from numpy.typing import ArrayLike
 
 from rehearsal.simulator.engines.network.ring_order import best_ring_order, best_two_way_order
 from rehearsal.simulator.errors import Infeasible
+from rehearsal.simulator.planning.network.connections import without_hashing
+from rehearsal.simulator.planning.network.inter_node_graph import count_hosts_per_node
 from rehearsal.simulator.planning.network.neighbor_graphs import (
     NeighborLists,
     build_ring,
@@ -27,14 +29,14 @@ from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.runs.gossip_graphs import iter_depth_first, to_undirected
 from rehearsal.topologies.graphs.network import PartitionError
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray
+from rehearsal.topologies.graphs.route_table import Routes
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork
-from rehearsal.topologies.graphs.routing import Routes
 from rehearsal.topologies.graphs.site_network import SiteNetwork
 
 _MAX_ROUTED_NODES = 4  # of each worker while ring orders are compared
 
 
-def follow_cables(plan: ResolvedPlan, num_workers: int, seed: int) -> NeighborLists:
+def follow_cables(plan: ResolvedPlan, num_workers: int) -> NeighborLists:
     """Return each worker's neighbours for `ring` or `topology`.
 
     Raises:
@@ -43,13 +45,12 @@ def follow_cables(plan: ResolvedPlan, num_workers: int, seed: int) -> NeighborLi
     cluster = plan.cluster
     sync = plan.synchronization
     workers = even_worker_layout(cluster, num_workers)
-    has_rails = cluster.network and cluster.network.topology == "rail-optimized"
     placement = place_nodes(plan, plan.profile)
     places = _Places(
-        routed_network=build_routed_network(cluster, seed=seed, placement=placement),
+        routed_network=build_routed_network(without_hashing(cluster), placement=placement),
         num_endpoints=cluster.nodes // workers.nodes_per_worker,
         nodes_per_place=workers.nodes_per_worker,
-        hosts_per_node=cluster.devices_per_node if has_rails else 1,
+        hosts_per_node=count_hosts_per_node(cluster),
     )
     try:
         order = places.order_ring(sync.ring_order)

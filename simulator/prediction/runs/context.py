@@ -18,6 +18,7 @@ from rehearsal.simulator.lowering.data_parallel.gradient_compression import (
 )
 from rehearsal.simulator.lowering.stage_lowering import count_params_by_zero_stage, get_rank_stages
 from rehearsal.simulator.memory.resident import rank_state_bytes
+from rehearsal.simulator.planning.network.random_draws import NO_DRAWS, Draws
 from rehearsal.simulator.planning.network.sites import count_sites
 from rehearsal.simulator.planning.network.worker_layout import WorkerLayout
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
@@ -49,6 +50,7 @@ class RunContext:
         node_slowdowns: Compute time of each node relative to a default node.
         history: Log of parameter reads and updates, or None to keep no log.
         random_start: The time per step, with exchanges, if workers start at random phases.
+        hash_draws: The seeds among which the ECMP hash was chosen, if the plan left it open.
     """
 
     plan: ResolvedPlan
@@ -59,6 +61,12 @@ class RunContext:
     node_slowdowns: tuple[Ratio, ...]
     history: RunHistory | None = None
     random_start: Seconds | None = None
+    hash_draws: Draws = NO_DRAWS
+
+    @property
+    def hash_seed(self) -> int:
+        """The seed of ECMP, which is a typical one unless the user asks for another draw."""
+        return self.seed or self.hash_draws.typical
 
     @cached_property
     def median_step(self) -> Prediction:
@@ -166,7 +174,7 @@ class RunContext:
             return None
         one_process = self._has_one_sender_per_node
         return NodeLinks.from_plan(
-            self.plan, self.cluster, self.profile, self.seed, one_process=one_process
+            self.plan, self.cluster, self.profile, self.hash_seed, one_process=one_process
         )
 
     @cached_property

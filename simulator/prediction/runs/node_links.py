@@ -8,18 +8,20 @@ from typing import NamedTuple
 
 import numpy as np
 
+from rehearsal.simulator.engines.mapping.hash_draws import HostTraffic
 from rehearsal.simulator.engines.mapping.node_bandwidth import compute_host_limits
 from rehearsal.simulator.engines.mapping.workload_routing import calibrate_bandwidths
 from rehearsal.simulator.engines.network import Router
 from rehearsal.simulator.engines.network.fair_rates import Flows
 from rehearsal.simulator.errors import Infeasible
+from rehearsal.simulator.planning.network.inter_node_graph import count_hosts_per_node
 from rehearsal.simulator.planning.network.node_placement import place_nodes
 from rehearsal.simulator.planning.network.routed_graph import build_routed_network
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.pricing.transport import span_limit
 from rehearsal.topologies.graphs.network import PartitionError
 from rehearsal.topologies.graphs.ragged_arrays import BoolArray, FloatArray, IntArray, segment_sum
-from rehearsal.topologies.graphs.routed_network import RoutedNetwork, compute_link_loads
+from rehearsal.topologies.graphs.routed_network import RoutedNetwork
 from rehearsal.topologies.graphs.topology_metrics import compute_oversubscription
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.profile import Profile
@@ -97,10 +99,7 @@ class NodeLinks:
         routed_network = build_routed_network(
             cluster_section, link_bandwidths, seed=seed, placement=placement
         )
-        is_rail_optimized = (
-            cluster_section.network and cluster_section.network.topology == "rail-optimized"
-        )
-        rails = cluster_section.devices_per_node if is_rail_optimized else 1
+        rails = count_hosts_per_node(cluster_section)
         host_limits = compute_host_limits(routed_network, cluster, profile, rails)
         site_limit = span_limit(cluster, profile, cluster.num_nodes)
         host_limits = host_limits._replace(total=min(host_limits.total, site_limit))
@@ -163,10 +162,10 @@ class NodeLinks:
         fractions = np.concatenate(batch_fractions)
         return _build_flows(ids, fractions, num_groups, num_links), latency.tolist()
 
-    def link_loads(self, messages: NodeMessages, amounts: FloatArray) -> FloatArray:
-        """Return the load on every link, given the amount that each group sends."""
+    def list_host_traffic(self, messages: NodeMessages, amounts: FloatArray) -> HostTraffic:
+        """Return the traffic between hosts, given the amount that each group sends."""
         endpoints, group, byte_fraction = self._to_host_pairs(messages)
-        return compute_link_loads(self.routed_network, endpoints, byte_fraction * amounts[group])
+        return HostTraffic(endpoints, byte_fraction * amounts[group])
 
     def _to_host_pairs(self, messages: NodeMessages) -> tuple[IntArray, IntArray, FloatArray]:
         """Split each node-to-node message evenly over the rails, as host pairs with fractions."""

@@ -12,6 +12,7 @@ from typing_extensions import override
 from rehearsal.renamed_members import keep_old_names
 from rehearsal.simulator.memory.host_memory import HostMemory
 from rehearsal.simulator.planning.network.neighbor_graphs import NeighborLists
+from rehearsal.simulator.planning.network.random_draws import NO_DRAWS, Draws
 from rehearsal.simulator.planning.network.worker_layout import WorkerLayout
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
@@ -92,6 +93,7 @@ class RunRecord:
         link_usage: Traffic on the plan's topology graph. None without one.
         messages: Messages between workers, per global step.
         host_memory: A node's RAM for offloading, with that of the outer step.
+        hash_draws: The seeds among which the ECMP hash of independent workers was chosen.
     """
 
     resolved: ResolvedPlan
@@ -113,6 +115,7 @@ class RunRecord:
     link_usage: RunLinkUsage | None = None
     messages: tuple[WorkerMessageStats, ...] = ()
     host_memory: HostMemory | None = None
+    hash_draws: Draws = NO_DRAWS
 
     @property
     def plan(self) -> Plan:

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import astuple, fields, replace
 
+from rehearsal.simulator.engines.mapping.hash_draws import rank_hashes
+from rehearsal.simulator.errors import Infeasible
 from rehearsal.simulator.memory.breakdown import PeakMemory
 from rehearsal.simulator.memory.host_memory import estimate_server_bytes
 from rehearsal.simulator.planning.hardware.cluster_builder import build_cluster
@@ -15,6 +17,7 @@ from rehearsal.simulator.planning.hardware.node_devices import (
     with_smallest_devices,
     with_uniform_device,
 )
+from rehearsal.simulator.planning.network.random_draws import NO_DRAWS, Draws, has_open_hash
 from rehearsal.simulator.planning.network.worker_layout import (
     even_worker_layout,
     thread_worker_layout,
@@ -46,6 +49,7 @@ from rehearsal.simulator.prediction.runs.worker_steps import (
     compute_node_slowdowns,
 )
 from rehearsal.simulator.prediction.runs.worker_transfers import build_worker_message_stats
+from rehearsal.topologies.graphs import PartitionError
 from rehearsal.topologies.hardware import Device
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import Seconds
@@ -56,14 +60,31 @@ def simulate_run(plan: ResolvedPlan, *, engine: Engine, seed: int) -> Prediction
 
     The step time is the time in which all workers together process one global batch. `engine`
     predicts each worker's local step.
+
+    Raises:
+        Infeasible: Failed links separate the workers.
     """
-    context = build_run_context(plan, engine=engine, seed=seed)
-    scheme = SCHEMES[plan.synchronization.implementation](context)
-    return _build_run_prediction(context, scheme, scheme.simulate())
+    try:
+        context = build_run_context(plan, engine=engine, seed=seed)
+        scheme = SCHEMES[plan.synchronization.implementation](context)
+        return _build_run_prediction(context, scheme, scheme.simulate())
+    except PartitionError as error:
+        raise Infeasible(str(error)) from None
 
 
 def build_run_context(plan: ResolvedPlan, *, engine: Engine, seed: int) -> RunContext:
     """Assign workers to nodes and predict each one's local step. See `simulate_run`."""
+    context = _build_context(plan, engine, seed, NO_DRAWS)
+    is_open = not seed and has_open_hash(plan.cluster)
+    if not (is_open and context.sync.spec.has_independent_workers and context.node_links):
+        return context
+    # Only a run shows who sends how much to whom, on which a typical ECMP hash depends.
+    pilot = SCHEMES[context.sync.implementation](context).simulate()
+    draws = rank_hashes(context.node_links.routed_network, [pilot.list_host_traffic()])
+    return _build_context(plan, engine, seed, draws)
+
+
+def _build_context(plan: ResolvedPlan, engine: Engine, seed: int, hash_draws: Draws) -> RunContext:
     has_independent_workers = plan.synchronization.spec.has_independent_workers
     cluster = build_cluster(plan.cluster, has_grpc=plan.source.has_grpc, by_host=True)
     num_workers = plan.synchronization.workers or plan.parallelism.data
@@ -74,7 +95,7 @@ def build_run_context(plan: ResolvedPlan, *, engine: Engine, seed: int) -> RunCo
     if plan.synchronization.spec.shares_memory:
         workers = thread_worker_layout(cluster)
         profile = _per_core_profile(plan.profile, cluster.device)
-    predict = WorkerStepPredictor(engine, seed, profile, simulate_run)
+    predict = WorkerStepPredictor(engine, seed, profile, simulate_run, seed or hash_draws.typical)
     if has_independent_workers:
         has_optimizer = SCHEMES[plan.synchronization.implementation].has_optimizer
         placed = build_placed_worker_plan(plan, workers, predict, has_optimizer=has_optimizer)
@@ -90,6 +111,7 @@ def build_run_context(plan: ResolvedPlan, *, engine: Engine, seed: int) -> RunCo
         workers=workers,
         worker_steps=(step,) * workers.num_workers,
         seed=seed,
+        hash_draws=hash_draws,
         node_slowdowns=compute_node_slowdowns(plan, placed, step, predict),
     )
     return _predict_faster_workers(context, placed, predict)
@@ -104,7 +126,7 @@ def _predict_faster_workers(
     """
     if placed.placement is None:
         return context
-    links = NodeLinks.from_plan(context.plan, context.cluster, context.profile, context.seed)
+    links = NodeLinks.from_plan(context.plan, context.cluster, context.profile, context.hash_seed)
     steps = list(context.worker_steps)
     workers = list(range(context.num_workers))
     while True:
@@ -181,6 +203,7 @@ def _build_run_prediction(
         rounds_examined=scheme.rounds_examined,
         pairs=scheme.list_pairs(),
         link_usage=link_usage,
+        hash_draws=context.hash_draws,
     )
     useful_steps_per_s = (1 - record.lost_fraction) * steps_per_s
     step_time = context.steps_per_batch / useful_steps_per_s

@@ -16,6 +16,7 @@ from typing import Any
 import simpy
 
 from rehearsal.simulator.engines.clock import Clock
+from rehearsal.simulator.engines.mapping.hash_draws import HostTraffic
 from rehearsal.simulator.prediction.runs.context import RunContext
 from rehearsal.simulator.prediction.runs.cycle_log import CycleLog
 from rehearsal.simulator.prediction.runs.parameter_history import ParameterEvent, ParameterEventKind
@@ -113,13 +114,17 @@ class RunSimulation:
         phases = zip(initial_run.worker_rates, rates, strict=True)
         return tuple(combine_phases(first, second, fraction) for first, second in phases)
 
-    def compute_link_rates(self) -> FloatArray:
-        """Return the mean traffic that the workers put on every link of a graph [B/s]."""
+    def list_host_traffic(self) -> HostTraffic:
+        """Return the mean rates between the hosts of a graph, after any initial phase [B/s]."""
         route_rates: defaultdict[int, PerSecond] = defaultdict(float)
         for worker in self.workers:
             for route, rate in worker.iter_route_rates():
                 route_rates[route] += rate
-        link_rates = self.links.compute_link_rates(route_rates)
+        return self.links.list_host_traffic(route_rates)
+
+    def compute_link_rates(self) -> FloatArray:
+        """Return the mean traffic that the workers put on every link of a graph [B/s]."""
+        link_rates = self.links.compute_link_rates(self.list_host_traffic())
         if self._initial_phase is None:
             return link_rates
         initial_run, fraction = self._initial_phase

@@ -18,10 +18,12 @@ import simpy
 from numpy.typing import ArrayLike
 
 from rehearsal.simulator.engines.clock import Callback, Clock
+from rehearsal.simulator.engines.mapping.hash_draws import HostTraffic
 from rehearsal.simulator.engines.network.fair_rates import Flows
 from rehearsal.simulator.engines.network.fixed_route_solvers import RouteSolver, build_shared_routes
 from rehearsal.simulator.prediction.runs.node_links import NodeLinks, NodeMessages, NodePorts
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray, segment_sum
+from rehearsal.topologies.graphs.routed_network import compute_link_loads
 from rehearsal.topologies.units import BytesPerSecond, Count, PerSecond, Seconds
 
 _RATE_MARGIN = 1 + 1e-9  # without contention, a collective ends within its own time
@@ -93,13 +95,19 @@ class SharedLinks:
         """Return the time of a route's messages on idle links, with their latency."""
         return amount * self._idle_times[route] + self.latency(route)
 
-    def compute_link_rates(self, route_rates: Mapping[int, PerSecond]) -> FloatArray:
-        """Return the traffic on every link of a graph [B/s], given the amounts per second."""
-        assert isinstance(self._links, NodeLinks), "only a graph has links"
+    def list_host_traffic(self, route_rates: Mapping[int, PerSecond]) -> HostTraffic:
+        """Return the rates between the hosts of a graph [B/s], given the amounts per second."""
+        assert isinstance(self._links, NodeLinks), "only a graph has hosts"
         if not route_rates:
-            return np.zeros(self._links.routed_network.network.num_links)
+            return HostTraffic(np.zeros((0, 2), np.int64), np.zeros(0))
         rates = [route_rates.get(route, 0) * size for route, size in enumerate(self._unit_bytes)]
-        return self._links.link_loads(NodeMessages.concatenate(self._batches), np.array(rates))
+        messages = NodeMessages.concatenate(self._batches)
+        return self._links.list_host_traffic(messages, np.array(rates))
+
+    def compute_link_rates(self, traffic: HostTraffic) -> FloatArray:
+        """Return the traffic on every link of a graph [B/s], given that between its hosts."""
+        assert isinstance(self._links, NodeLinks), "only a graph has links"
+        return compute_link_loads(self._links.routed_network, *traffic)
 
     @cached_property
     def _routes(self) -> tuple[Flows, list[Seconds]]:

@@ -263,7 +263,9 @@ class WorkerAllReduce:
         cluster = context.cluster
         profile = context.profile
         nodes = place_nodes(plan, profile)
-        placement = build_network_placement(plan.cluster, cluster, profile, context.seed, nodes)
+        placement = build_network_placement(
+            plan.cluster, cluster, profile, context.hash_seed, nodes
+        )
         return make_traffic_builder(plan, self._cost_model, placement)
 
 

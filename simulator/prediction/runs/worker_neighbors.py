@@ -19,4 +19,4 @@ def find_neighbors(plan: ResolvedPlan, num_workers: int, seed: int) -> NeighborL
         return build_neighbor_graph(sync.neighbors, num_workers, seed)
     from rehearsal.simulator.prediction.runs.cabled_neighbors import follow_cables  # noqa: PLC0415 - NumPy
 
-    return follow_cables(plan, num_workers, seed)
+    return follow_cables(plan, num_workers)

@@ -45,17 +45,19 @@ _INTRA_WORKER_SYNC_KEYS = {"algorithm", "overlap", "bucket"}
 class WorkerStepPredictor(NamedTuple):
     """Predicts a worker's local step with a fixed engine, seed and calibration profile.
 
-    `predict_run` handles a worker that is itself a group of Hogwild threads.
+    `predict_run` handles a worker that is itself a group of Hogwild threads. `hash_seed` seeds
+    ECMP for workers that are placed on the whole job's network.
     """
 
     engine: Engine
     seed: int
     profile: Profile | None
     predict_run: Callable[..., Prediction]
+    hash_seed: int
 
     def __call__(self, placed_plan: PlacedWorkerPlan) -> Prediction:
         """Predict a worker's step."""
-        engine, seed, profile, predict_run = self
+        engine, seed, profile, predict_run, _ = self
         plan = resolve_plan(placed_plan.plan, profile)
         if placed_plan.placement is None:
             predict = predict_run if plan.is_run else predict_step
@@ -84,7 +86,7 @@ def build_placed_worker_plan(
     if workers.nodes_per_worker == 1 or network is None or network.topology == "switch":
         return PlacedWorkerPlan(single_worker_plan)
     profile = predictor.profile or plan.profile
-    return place_workers(plan, single_worker_plan, profile, predictor.seed)
+    return place_workers(plan, single_worker_plan, profile, predictor.hash_seed)
 
 
 def compute_node_slowdowns(
@@ -109,7 +111,7 @@ def compute_node_slowdowns(
         other = PlacedWorkerPlan(with_uniform_device(plan, name))
         if placed_plan.placement is not None:  # its links depend on the GPU's slots and profile
             uniform = resolve_plan(with_uniform_device(job_plan.source, name), predict.profile)
-            other = place_workers(uniform, other.plan, uniform.profile, predict.seed)
+            other = place_workers(uniform, other.plan, uniform.profile, predict.hash_seed)
         steps[name] = predict(other)
     delays = [steps[name].step_time_s - step.step_time_s for name in device_names]
     for straggler, nodes in iter_straggler_nodes(cluster):

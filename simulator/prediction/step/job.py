@@ -6,7 +6,8 @@ messages and times them. An engine then runs the job, and returns the start and 
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import partial
 from math import inf
 from typing import TYPE_CHECKING
 
@@ -14,6 +15,7 @@ from rehearsal.renamed_members import keep_old_names
 from rehearsal.simulator.engines.op_graph import OpGraph, build_op_graph
 from rehearsal.simulator.lowering.cache import get_workload
 from rehearsal.simulator.lowering.expand_ranks import unfold_workload
+from rehearsal.simulator.planning.network.random_draws import has_open_hash
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.step.op_timings import (
     estimate_routed_timings,
@@ -62,7 +64,7 @@ def build_job(
     Args:
         plan: The model, its parallelism and the cluster.
         is_folded: Simulate one of each group of identical ranks, unless they share CPU cores.
-        seed: The seed of hashed routing.
+        seed: The seed of hashed routing; 0 for a typical one.
         placement: A placement on another job's network.
 
     Raises:
@@ -108,16 +110,8 @@ def lower_and_time(
     # On a graph, each message that may contend for links becomes an op with routes.
     routed_workload = None
     if placement is not None or plan.cluster.has_graph:
-        from rehearsal.simulator.engines.mapping.workload_routing import route_workload  # noqa: PLC0415 - NumPy
-
-        num_microbatches = 1 + max(action.microbatch for action in scheduled_plan.schedule[0])
-        routed_workload = route_workload(
-            plan,
-            cost_model,
-            workload,
-            placement or place_on_network(plan, seed),
-            num_microbatches,
-            may_merge=may_merge,
+        routed_workload = _route_step(
+            scheduled_plan, workload, placement, seed, may_merge=may_merge
         )
         workload = routed_workload.workload
 
@@ -138,6 +132,32 @@ def lower_and_time(
         timings,
         routed_workload,
     )
+
+
+def _route_step(
+    scheduled_plan: ScheduledPlan,
+    workload: Workload,
+    placement: NetworkPlacement | None,
+    seed: int,
+    *,
+    may_merge: bool,
+) -> RoutedWorkload:
+    """Route a step's messages, with a typical ECMP hash unless one is asked for."""
+    from rehearsal.simulator.engines.mapping.workload_routing import (  # noqa: PLC0415 - NumPy
+        rank_step_hashes,
+        route_workload,
+    )
+
+    plan = scheduled_plan.resolved
+    num_microbatches = 1 + max(action.microbatch for action in scheduled_plan.schedule[0])
+    route = partial(route_workload, plan, scheduled_plan.cost_model, workload, may_merge=may_merge)
+    routed = route(placement or place_on_network(plan, seed), num_microbatches)
+    if placement or seed or not has_open_hash(plan.cluster):
+        return routed
+    draws = rank_step_hashes(routed, (num_microbatches, plan.num_microbatches))
+    if draws.typical != seed:
+        routed = route(place_on_network(plan, draws.typical), num_microbatches)
+    return replace(routed, hash_draws=draws)
 
 
 def place_on_network(plan: ResolvedPlan, seed: int) -> NetworkPlacement:

@@ -20,12 +20,18 @@ from typing_extensions import override
 
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.planning.network.auto_algorithm import ALGORITHM_KEY
+from rehearsal.simulator.planning.network.random_draws import has_open_hash
 from rehearsal.simulator.planning.network.unseen_links import find_other_algorithm
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.intervals.calibration_narrowing import is_job_of
-from rehearsal.simulator.prediction.intervals.draw_range import cover_draws_s, list_other_draws
+from rehearsal.simulator.prediction.intervals.draw_range import (
+    choose_cluster_draws,
+    cover_draws_s,
+    list_other_draws,
+    may_have_other_draws,
+)
 from rehearsal.simulator.prediction.intervals.host_range import (
     HostRange,
     run_time_range,
@@ -37,6 +43,7 @@ from rehearsal.simulator.prediction.intervals.shared_fabric import on_shared_fab
 from rehearsal.simulator.prediction.intervals.wire_time import limit_to_wire
 from rehearsal.simulator.prediction.outdated_fit import cover_misses
 from rehearsal.simulator.prediction.predict import predict
+from rehearsal.simulator.prediction.proposals import predict_draw_ratios
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.results.lazy_fields import Unread, new_lazy
 from rehearsal.simulator.prediction.results.prediction import Engine, Prediction, get_resolved_plan
@@ -177,7 +184,10 @@ def _add_replicates(plan: ResolvedPlan, metrics: PointMetrics, engine: Engine) -
 
 
 def _predict_draws(plan: ResolvedPlan, metrics: PointMetrics, engine: Engine) -> tuple[Ratio, ...]:
-    draws = map(plan.source.replace, list_other_draws(plan.cluster))
+    if has_open_hash(plan.cluster):
+        # Without other draws, a ratio of 1 marks this part as known.
+        return predict_draw_ratios(predict(plan, engine=engine)) or (1.0,)
+    draws = map(plan.source.replace, list_other_draws(choose_cluster_draws(plan.cluster)))
     return tuple(predict(draw, engine=engine).step_time_s / metrics.step_time_s for draw in draws)
 
 
@@ -201,7 +211,7 @@ def _is_missing(part: str, plan: Plan, metrics: PointMetrics) -> bool:
     if part == ALGORITHM:
         return metrics.algorithm_ratio is None and bool(find_other_algorithm(plan))
     if part == DRAWS:
-        return not metrics.draw_ratios and bool(list_other_draws(plan.cluster))
+        return not metrics.draw_ratios and may_have_other_draws(plan.cluster)
     return getattr(metrics, part) is None and (part != NOISE or plan.is_run)
 
 

@@ -46,6 +46,7 @@ _get_random_graph = attrgetter(
     "cluster.nodes",
     "cluster.sites",
     *(f"cluster.network.{key}" for key in ("topology", "probability", "degree", "spare_hosts")),
+    *(f"cluster.network.{key}" for key in ("queue_pairs", "spines", "oversubscription")),  # of ECMP
 )
 
 _Z_SCORE = 1.645  # of each end of a 90 % range
@@ -265,7 +266,7 @@ def _find_site_slowdowns(baseline: SweepPoint, point: SweepPoint) -> dict[str, f
 
 
 def _find_draw_slowdown(baseline: SweepPoint, point: SweepPoint) -> Ratio:
-    """Return the most by which other draws of random topologies slow `point` against `baseline`."""
+    """Return the most by which other graphs or ECMP hashes slow `point` against `baseline`."""
     before = [1.0, *baseline.measures.draw_ratios] if baseline.measures else [1.0]
     after = [1.0, *point.measures.draw_ratios] if point.measures else [1.0]
     plans = [plan for plan in (baseline.plan, point.plan) if plan]

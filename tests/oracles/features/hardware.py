@@ -103,6 +103,7 @@ def stated_fabric(rng, plan):
     keys = draw_keys(rng, "cluster.network", 0.7, ring_step=["16 us"], bus_bandwidth=tables)
     if len(keys) == 2:  # a site that has measured both has tuned NCCL too
         keys["cluster.network.sockets"] = 16
+        keys["cluster.network.queue_pairs"] = 4
         keys["cluster.network.window"] = "64 MiB"
     return plan["cluster.nodes"] > 1 and keys
 

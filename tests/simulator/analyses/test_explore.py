@@ -303,6 +303,10 @@ def test_topology_controls_appear_with_the_network_that_has_them():
     user.set("topology", "leaf-spine")
     user.set("oversubscribed", 4)
     assert user.panel.plan.cluster.network.oversubscription == 4
+    assert not user.sees("queue pairs")
+    user.set("multipath", "hashed")
+    user.set("queue pairs", 4)
+    assert user.panel.plan.cluster.network.queue_pairs == 4
     user.set("topology", "ring")
     assert not user.has_error
     assert not user.sees("oversubscribed")

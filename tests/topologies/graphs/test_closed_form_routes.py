@@ -60,8 +60,11 @@ def test_closed_form_routes_equal_searched_routes(spread, num_failures):
             "spread": spread,
             "seed": seed,
             "failed": rng.integers(0, network.num_links, num_failures).tolist(),
+            "flows": range(1 + seed % 5),
         }
         pairs = all_pairs(network)
+        if num_rails := getattr(network.layout, "rails", 0):  # a search lets any GPU forward
+            pairs = pairs[(pairs[:, 0] - pairs[:, 1]) % num_rails == 0]
         try:
             expected = compute_routes(replace(network, layout=None), pairs, **options)
         except PartitionError:

@@ -197,7 +197,7 @@ def test_topology_listing_has_summary_and_parameters_of_every_family():
         ("clos", CLOS | {"pods": 0}, "pods must be above 0, got 0"),
         ("leaf-spine", {"leaves": 2, "hosts_per_leaf": 2, "spines": 0}, "spines must"),
         ("dragonfly", {"a": 2, "h": 1, "p": 1, "g": 4}, "at most a · h"),
-        ("rail-optimized", RAILS | {"groups": 3}, "divisible"),
+        ("rail-optimized", RAILS | {"groups": 3, "hosts_per_leaf": 1}, "cannot hold"),
         ("rail-optimized", RAILS | {"groups": 2, "spines": 0}, "at least 1 spine"),
         ("random", {"hosts": 1, "probability": 0.5}, "at least 2"),
         ("random", {"hosts": 5, "probability": 0.0}, "above 0"),

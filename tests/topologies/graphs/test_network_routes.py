@@ -1,6 +1,7 @@
 """Multipath, single-path and dimension-order routing, with and without failures."""
 
 from collections import defaultdict
+from dataclasses import replace
 from itertools import pairwise
 
 import networkx as nx
@@ -8,7 +9,7 @@ import numpy as np
 import pytest
 
 from rehearsal.topologies.graphs import GraphError, PartitionError, build_topology, compute_routes
-from rehearsal.topologies.graphs.routing import Routes
+from rehearsal.topologies.graphs.route_table import Routes
 
 LINK = {"bandwidth": 12.5e9, "latency": 5e-7}
 RAILS = {"servers": 4, "rails": 2, "spines": 2}
@@ -62,8 +63,20 @@ def test_split_routing_divides_traffic_evenly_over_all_shortest_paths(family, pa
     pairs = all_pairs(network)
     routes = compute_routes(network, pairs)
     for pair, (a, b) in enumerate(pairs):
+        if family == "rail-optimized" and (a - b) % parameters["rails"]:
+            continue  # the next test covers a change of rails
         expected = fractions_by_networkx(network, a, b) if a != b else {}
         assert route_fractions(routes, pair) == pytest.approx(expected, rel=1e-12)
+
+
+@pytest.mark.parametrize(
+    ("spines", "vertices"),
+    [(1, {"leaf 0.0", "spine 0", "leaf 0.1"}), (0, {"server 0", "host 0.1", "leaf 0.1"})],
+)
+def test_network_changes_rails_at_a_spine_or_else_in_the_senders_server(spines, vertices):
+    rails = build_topology("rail-optimized", **RAILS | {"spines": spines}, **LINK)
+    links = compute_routes(rails, [(0, 3)]).link
+    assert {rails.labels[node] for node in rails.target[links]} == {*vertices, "host 1.1"}
 
 
 @parametrize_families
@@ -93,7 +106,7 @@ def test_single_path_routing_takes_one_of_the_shortest_paths(family, parameters,
 
 
 def test_single_path_routing_breaks_ties_by_latency():
-    rails = build_topology("rail-optimized", **RAILS, **LINK)
+    rails = replace(build_topology("rail-optimized", **RAILS, **LINK), layout=None)
     links, _ = compute_routes(rails, [(0, 3)], spread="one").for_pair(0)
     # Two links inside a server and two of the rail, rather than over a spine.
     assert sorted(rails.latency[links]) == [1e-7, 1e-7, 5e-7, 5e-7]

@@ -27,7 +27,14 @@ from rehearsal.simulator.process.progress import Progress
 
 _RECOMPUTE_KEY = "parallelism.recompute"
 _MIN_LEAD = -log(1 - TIE_TOLERANCE)
-_NETWORK_RESOURCES = ("bandwidth", ".adapters_per_node", ".sockets", "network.window", ".servers")
+_NETWORK_RESOURCES = (
+    "bandwidth",
+    ".adapters_per_node",
+    ".sockets",
+    ".queue_pairs",
+    "network.window",
+    ".servers",
+)
 
 Advise = Callable[[Any, str], Mapping[str, Any]]
 """Returns overrides that save memory at a point without changing a given key; none if unknown."""

@@ -47,7 +47,7 @@ def leaf_spine_plan(nodes=16, parallelism=None, **network):
     "network",
     [
         {"oversubscription": 16},
-        {"oversubscription": 8, "multipath": "hashed"},
+        {"oversubscription": 8, "multipath": "hashed", "seed": 0},
         {"degraded": SLOW_HOST},
     ],
     ids=["oversubscribed", "hashed", "degraded"],
@@ -164,6 +164,8 @@ def test_fast_estimate_of_random_plans_is_not_far_below_analytical_step_time():
         overrides, _ = generate_plan(seed)
         if "cluster.network.topology" not in overrides or "batch.global" not in overrides:
             continue
+        if overrides.get("cluster.network.multipath") == "hashed":
+            overrides.setdefault("cluster.network.seed", 0)  # or each would draw its own hashes
         with suppress(RehearsalError):
             plan = resolve_plan(Plan.from_mapping({}, overrides)).source
             if estimate := estimate_step(plan):

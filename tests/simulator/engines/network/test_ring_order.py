@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from rehearsal.simulator.engines.network.rail_relays import RelayRouter
 from rehearsal.simulator.engines.network.ring_order import (
     RingSearch,
     best_ring_order,
@@ -130,12 +131,11 @@ def test_large_leaf_spine_order_keeps_each_leaf_contiguous():
     assert best.load == ring_load(router, range(128)) < best.initial_load
 
 
-def test_best_ring_on_a_rail_network_halves_the_load_of_rail_by_rail_order():
-    router = make_router("rail-optimized", servers=4, rails=4, **RAILS)
-    by_rail = [4 * server + rail for rail in range(4) for server in range(4)]
-    assert ring_load(router, by_rail) == 0.5
-    # Only the last device of a server sends out of it, half over each of two rails.
-    assert best_ring_order(router, shuffled_hosts(16)).load == 0.25
+def test_best_ring_on_rails_visits_each_node_and_each_group_once():
+    rails = make_router("rail-optimized", servers=8, rails=4, groups=2, **RAILS | {"spines": 1})
+    hosts = np.array(best_ring_order(RelayRouter(rails, 4, 4), shuffled_hosts(32)).hosts)
+    for size, num_visits in ((4, 8), (16, 2)):
+        assert np.count_nonzero(hosts // size != np.roll(hosts, 1) // size) == num_visits
 
 
 def test_best_order_avoids_a_failed_link():

@@ -42,3 +42,13 @@ def test_export_sets_both_variables(tmp_path, sockets, threads):
     text = rehearsal.export_plan(plan, "megatron")
     assert f"export NCCL_SOCKET_NTHREADS={threads}\n" in text
     assert f"export NCCL_NSOCKS_PERTHREAD={sockets // threads}\n" in text
+
+
+def test_queue_pairs_of_rdma_survive_import_and_export(tmp_path):
+    path = tmp_path / "run.sh"
+    variable = "NCCL_IB_QPS_PER_CONNECTION=4"
+    assert import_script(path, variable).cluster.network.queue_pairs is None  # it uses TCP
+    path.write_text(f"export {variable}\n{COMMAND.format(nodes=2)}\n")
+    plan = rehearsal.import_plan(path).plan
+    assert plan.cluster.network.queue_pairs == 4
+    assert f"export {variable}\n" in rehearsal.export_plan(plan, "megatron")

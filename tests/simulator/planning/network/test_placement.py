@@ -189,7 +189,7 @@ def test_nodes_are_placed_within_their_own_sites(tmp_path):
         ({"placement": [0, 1, 2, 3, 4, 5, 6, 6]}, "lists host 6 twice"),
         ({"placement": [1, 0]}, "has no host for node 2; list 8 hosts"),
         ({"placement": "best"}, 'write "auto", "rank", or a list'),
-        ({"placement": RING_ORDER, TOPOLOGY: "rail-optimized"}, "not supported with rails"),
+        ({"placement": [*range(1, 9)], TOPOLOGY: "rail-optimized"}, "there is no host 8"),
     ],
     ids=str,
 )

@@ -185,7 +185,7 @@ def test_every_topology_connects_any_number_of_nodes_without_further_keys(family
         ("leaf-spine", {}, {"leaves": 4, "hosts_per_leaf": 6, "spines": 6}),
         ("leaf-spine", {"hosts_per_leaf": 8, "oversubscription": 4}, {"leaves": 3, "spines": 2}),
         ("leaf-spine", {"leaves": 5, "spines": 2}, {"hosts_per_leaf": 5}),
-        ("rail-optimized", {"groups": 3}, {"spines": 8}),
+        ("rail-optimized", {"groups": 3}, {"hosts_per_leaf": 8, "spines": 8}),
         ("dragonfly", {}, {"a": 4, "h": 2, "p": 2, "g": 3}),
         ("dragonfly", {"a": 1, "h": 1}, {"p": 12, "g": 2}),
         ("dragonfly", {"g": 12, "p": 1}, {"a": 2, "h": 6}),
