@@ -3,8 +3,9 @@
 Each failing plan is printed as TOML, with its violations as comments. With `--log FILE`
 every finished seed is appended to FILE, and a second run skips the seeds that it holds.
 With `--commands`, the plans go through the report, `calibrate`, `compare`, `export` and `import`.
-With `--network`, network-bound plans on graphs are checked against `network_laws.py`. The graph
-files and fitted profiles that a violation names stay in the folder for temporary files.
+With `--network`, network-bound plans on graphs are checked against `network_laws.py`, and plans
+with several NICs against `fabric_laws.py`; `--fabric` checks only the latter. The graph files and
+fitted profiles that a violation names stay in the folder for temporary files.
 """
 
 import argparse
@@ -21,8 +22,10 @@ from tempfile import gettempdir
 from tests.oracles.command_checks import find_command_failures
 from tests.oracles.comparison_laws import choose_laws
 from tests.oracles.default_laws import choose_default_laws
+from tests.oracles.fabric_laws import FABRIC_LAWS
 from tests.oracles.fitted_plans import generate_fitted_network_plan, generate_fitted_plan
 from tests.oracles.network_laws import NETWORK_LAWS, NetworkCase, find_network_violations
+from tests.oracles.network_plans import generate_fabric_plan
 from tests.oracles.physical_laws import find_violations
 from tests.oracles.plan_case import PlanCase
 from tests.oracles.plan_generator import generate_plan
@@ -58,17 +61,32 @@ def check_commands(seed):
     return record | {"cpu_s": round(time.process_time() - start_time, 4)}
 
 
-def check_network_seed(seed, folder=None, laws=None, generate=generate_fitted_network_plan):
+def check_network_seed(
+    seed, folder=None, laws=None, generate=generate_fitted_network_plan, among=NETWORK_LAWS
+):
     """Check the network-bound plan of a seed against all laws or the named ones."""
     start_time = time.process_time()
     folder = folder or Path(gettempdir(), "rehearsal-network-laws")
     folder.mkdir(exist_ok=True)
     plan, kind = generate(seed)
-    checked, violations = find_network_violations(NetworkCase(plan, folder), seed, laws)
+    checked, violations = find_network_violations(NetworkCase(plan, folder), seed, laws, among)
     record = {"seed": seed, "features": [kind], "violations": violations, "checked": checked}
     if violations:
         record["plan"] = to_toml(plan)
     return record | {"cpu_s": round(time.process_time() - start_time, 4)}
+
+
+def check_fabric_seed(seed, folder=None, laws=None):
+    """Check a seed's plan with several NICs against the laws of fabrics."""
+    return check_network_seed(seed, folder, laws, generate_fabric_plan, FABRIC_LAWS)
+
+
+def check_both_networks(seed, laws=None):
+    """Check both network-bound plans of a seed; the record has the first that breaks a law."""
+    records = [check_network_seed(seed, laws=laws), check_fabric_seed(seed, laws=laws)]
+    checked = dict.fromkeys(name for record in records for name in record["checked"])
+    first_broken = max(records, key=lambda record: bool(record["violations"]))
+    return first_broken | {"checked": [*checked]}
 
 
 def format_law_table(records):
@@ -76,9 +94,7 @@ def format_law_table(records):
     checked = Counter(name for record in records for name in record["checked"])
     broken = Counter(name for record in records for name in dict(record["violations"]))
     rows = [("law", "checked", "broken")]
-    rows += [
-        (each.__name__, checked[each.__name__], broken[each.__name__]) for each in NETWORK_LAWS
-    ]
+    rows += [(name, checked[name], broken[name]) for name in checked]
     return "".join("{:<46}{:>8}{:>8}\n".format(*row) for row in rows)
 
 
@@ -138,7 +154,8 @@ def main(arguments=None):
     kinds = parser.add_mutually_exclusive_group()
     kinds.add_argument("--commands", action="store_true", help="check commands instead of laws")
     kinds.add_argument("--network", action="store_true", help="check the laws of graphs")
-    names = [each.__name__ for each in NETWORK_LAWS]
+    kinds.add_argument("--fabric", action="store_true", help="check only those of rails and ECMP")
+    names = [each.__name__ for each in dict.fromkeys([*NETWORK_LAWS, *FABRIC_LAWS])]
     parser.add_argument(
         "--law",
         action="append",
@@ -147,12 +164,15 @@ def main(arguments=None):
         help="with --network, only this law",
     )
     options = parser.parse_args(arguments)
+    options.network |= options.fabric
     gc.set_threshold(200_000, 50, 50)  # as in the CLI
     seeds = range(options.first, options.stop or options.first + 1)
     finished = load_finished(options.log, of_commands=options.commands, of_network=options.network)
     records, check = [], check_commands if options.commands else check_seed
     if options.network:
-        check = partial(check_network_seed, laws=options.law)
+        check = partial(
+            check_fabric_seed if options.fabric else check_both_networks, laws=options.law
+        )
     with Path(options.log or os.devnull).open("a", buffering=1) as log:
         try:
             for seed in seeds:

@@ -259,10 +259,10 @@ class NetworkCase(PlanCase):
         return f"{self.time:.4g} s {changes}"
 
 
-def find_network_violations(case, seed, names=None):
+def find_network_violations(case, seed, names=None, laws=NETWORK_LAWS):
     """Return the names of the laws that apply, and `(law name, message)` for each violation."""
     checked, violations = [], []
-    for each in NETWORK_LAWS:
+    for each in laws:
         if names and each.__name__ not in {*names, is_predicted.__name__}:
             continue
         try:
@@ -278,7 +278,7 @@ def find_network_violations(case, seed, names=None):
     return checked, violations
 
 
-def _at_most(case, other, rtol, factor=1.0, slack=0.0):
+def check_at_most(case, other, rtol, factor=1.0, slack=0.0):
     """Compare the time of `case` with `factor` times that of `other`, plus `slack` seconds."""
     excess = case.time - (factor * other.time + slack) * (1 + rtol)
     # Exception: workers without a barrier can settle into several cycles, such as all pushing at
@@ -288,8 +288,10 @@ def _at_most(case, other, rtol, factor=1.0, slack=0.0):
     return f"x {case.time / other.time:.3f}: {case}, but {other}"
 
 
-def _equal(case, other, rtol, slack=0.0):
-    return _at_most(case, other, rtol, slack=slack) or _at_most(other, case, rtol, slack=slack)
+def check_equal(case, other, rtol, slack=0.0):
+    return check_at_most(case, other, rtol, slack=slack) or check_at_most(
+        other, case, rtol, slack=slack
+    )
 
 
 def _with_equal_algorithms(first, second):
@@ -331,7 +333,7 @@ def included_latency_changes_nothing(case, _):
 def long_latency_costs_time(case, _):
     if find_profile_kind(case.plan):
         far = case.vary(latency=f"{FAR_LATENCY} s")
-        yield _at_most(case, far, TIGHT_RTOL)
+        yield check_at_most(case, far, TIGHT_RTOL)
         # Runs amortize a message over several steps, or overlap it.
         if case.result.run is None:
             yield None if far.time >= FAR_LATENCY else f"{far}, which is less than that latency"
@@ -362,7 +364,7 @@ def below_twice_the_hand_estimate(case, _):
 def file_equals_built_in(case, rng):
     case = case.with_stated_site_link
     file = case.on_file(case.graph, states_rates=rng.random() < 0.3)
-    yield _equal(file, case.on_shortest_paths, TIGHT_RTOL)
+    yield check_equal(file, case.on_shortest_paths, TIGHT_RTOL)
 
 
 @law(NETWORK_LAWS)
@@ -379,14 +381,14 @@ def renumbering_costs_nothing(case, rng):
     # solves. The cables of a ring or a wheel show where each role belongs.
     if placement or case.has_equal_roles or case["topology"] in {"ring", "wheel"}:
         renumbered = case.on_file(nx.relabel_nodes(case.graph, numbers), placement=placement)
-        yield _equal(renumbered, case.on_file(case.graph), LOOSE_RTOL)
+        yield check_equal(renumbered, case.on_file(case.graph), LOOSE_RTOL)
 
 
 @law(NETWORK_LAWS)
 def torus_matches_shortest_paths(case, _):
     # With unequal roles some links are idle, and only paths that leave dimension order reach them.
     if case["topology"] == "torus" and case.has_equal_roles:
-        yield _equal(case, case.on_shortest_paths, LOOSE_RTOL)
+        yield check_equal(case, case.on_shortest_paths, LOOSE_RTOL)
 
 
 @law(NETWORK_LAWS)
@@ -415,7 +417,7 @@ def gpus_per_node_do_not_matter(case, rng):
     size = max(min(sizes, default=nodes), 2)
     factor = size / (size - 1) if case.has_switches and sizes else 1
     slack = many.time_without_transfers  # a node's own sums and copies
-    yield _at_most(many, few, LOOSE_RTOL, factor, slack) or _at_most(
+    yield check_at_most(many, few, LOOSE_RTOL, factor, slack) or check_at_most(
         few, many, LOOSE_RTOL, 1, slack
     )
 
@@ -431,7 +433,9 @@ def tcp_agrees_with_rdma(case, _):
             sockets = MAX_SOCKETS
         cases = case.vary(link="ethernet-10", sockets=sockets), case.vary(link="roce-10")
         tcp, rdma, spread = _with_equal_algorithms(*cases)
-        yield _at_most(tcp, rdma, LOOSE_RTOL, spread) or _at_most(rdma, tcp, LOOSE_RTOL, spread)
+        yield check_at_most(tcp, rdma, LOOSE_RTOL, spread) or check_at_most(
+            rdma, tcp, LOOSE_RTOL, spread
+        )
 
 
 @law(NETWORK_LAWS)
@@ -448,15 +452,15 @@ def two_half_rate_nics_equal_one(case, _):
     factor = 2 if any(stride % gpus for stride in strides) else 1
     halves = case.vary(adapters_per_node=2, bandwidth=case.scale_rate(0.5))
     case, halves, spread = _with_equal_algorithms(case, halves)
-    yield _at_most(halves, case, LOOSE_RTOL, factor * spread)
-    yield _at_most(case, halves, LOOSE_RTOL, spread)
+    yield check_at_most(halves, case, LOOSE_RTOL, factor * spread)
+    yield check_at_most(case, halves, LOOSE_RTOL, spread)
 
 
 @law(NETWORK_LAWS)
 def star_equals_switch(case, _):
     if not case.gossips_along_cables:  # the switch has none
         star, switch = (case.on_topology(name, hop_latency=None) for name in ("star", "switch"))
-        yield _equal(switch, star, TIGHT_RTOL)
+        yield check_equal(switch, star, TIGHT_RTOL)
 
 
 def _iter_equal_schemes(case):
@@ -505,11 +509,11 @@ def equal_schemes_are_equal(case, _):
         # NCCL's one ring through all GPUs carries up to n / (n - 1) times the bytes of a ring of
         # the n nodes.
         factor = nodes / (nodes - 1) if is_synchronous and case.has_switches and gpus > 1 else 1
-        yield _at_most(twin, case, LOOSE_RTOL, 1, slack)
+        yield check_at_most(twin, case, LOOSE_RTOL, 1, slack)
         # A synchronous step starts on all nodes at once. Backup workers have no such barrier, so
         # those near a server push their next gradients while the far ones still pull.
         if case.scheme != "parameter-server" or case["topology"] in {"star", "full"}:
-            yield _at_most(case, twin, LOOSE_RTOL, factor, slack)
+            yield check_at_most(case, twin, LOOSE_RTOL, factor, slack)
 
 
 @law(NETWORK_LAWS)
@@ -519,11 +523,11 @@ def half_the_bandwidth_doubles_the_transfer(case, _):
         rate = to_rate(case.plan["cluster.sites.bandwidth"]) / 2
         half = half.vary({"cluster.sites.bandwidth": f"{rate / GBIT:g} Gbit/s"})
     case, half, spread = _with_equal_algorithms(case, half)
-    yield _at_most(half, case, TIGHT_RTOL, 2 * spread)
+    yield check_at_most(half, case, TIGHT_RTOL, 2 * spread)
     # A step of AD-PSGD waits for no exchange, and a host at its limit does not fill its cables.
     if case.get("synchronization.exchange") != "ad-psgd" and case.is_below_host_limit:
         factor = 0.5 * spread * half.remote_slowdown / case.remote_slowdown
-        yield _at_most(case, half, TIGHT_RTOL, factor, case.time_without_transfers)
+        yield check_at_most(case, half, TIGHT_RTOL, factor, case.time_without_transfers)
 
 
 @law(NETWORK_LAWS)
@@ -532,7 +536,7 @@ def complete_graph_is_never_slower(case, _):
     # Gossip along the cables has more neighbors there.
     if case["topology"] not in {"full", "switch"} and not case.gossips_along_cables:
         single = case.vary(multipath="one")
-        yield _at_most(single.on_topology("full"), single, LOOSE_RTOL)
+        yield check_at_most(single.on_topology("full"), single, LOOSE_RTOL)
 
 
 @law(NETWORK_LAWS)
@@ -540,7 +544,9 @@ def leaf_spine_costs_at_most_its_oversubscription(case, _):
     if case["topology"] == "leaf-spine":
         # Its paths have two more hops.
         slack = case.hand_estimate[1] if case.get(_NETWORK + "hop_latency") else 0.0
-        yield _at_most(case, case.on_topology("star"), LOOSE_RTOL, case["oversubscription"], slack)
+        yield check_at_most(
+            case, case.on_topology("star"), LOOSE_RTOL, case["oversubscription"], slack
+        )
 
 
 @law(NETWORK_LAWS)
@@ -563,10 +569,10 @@ def two_sites_equal_a_file(case, _):
     file = case.on_file(graph, degraded=[{"link": [nodes, nodes + 1], "factor": 0.5}])
     link = {"count": 2, "bandwidth": case.scale_rate(0.5 * CABLE_EFFICIENCY), "latency": "1 us"}
     sites = case.on_topology("switch").vary({f"cluster.sites.{k}": v for k, v in link.items()})
-    yield _at_most(file, sites, LOOSE_RTOL)
+    yield check_at_most(file, sites, LOOSE_RTOL)
     # With unequal roles, a file lets the placement choose which axis crosses the slow link.
     if case.has_equal_roles:
-        yield _at_most(sites, file, LOOSE_RTOL)
+        yield check_at_most(sites, file, LOOSE_RTOL)
 
 
 @law(NETWORK_LAWS)
@@ -576,7 +582,7 @@ def sites_equal_a_graph(case, rng):
     if case.has_sites and case.can_name_all_reduce:
         for name in rng.sample(ALL_REDUCES, 2):
             sites = case.vary({"synchronization.algorithm": name})
-            yield _equal(sites, sites.with_cables, TIGHT_RTOL)
+            yield check_equal(sites, sites.with_cables, TIGHT_RTOL)
 
 
 @law(NETWORK_LAWS)
@@ -603,13 +609,13 @@ def only_serial_latencies_add_up(case, rng):
         near = far.vary({key: "1 us"})
         routes = count_serial_routes(near.plan, near.json["messages"])
         slack = routes * longest_route_seconds(case.plan, case.graph)
-        yield _at_most(far, near, TIGHT_RTOL, slack=slack)
+        yield check_at_most(far, near, TIGHT_RTOL, slack=slack)
 
 
 @law(NETWORK_LAWS)
 def library_rings_follow_the_ranks(case, _):
     if "training.library" in case.plan and _NETWORK + "placement" in case.plan:
-        yield _equal(case, case.vary({"synchronization.ring_order": "rank"}), 1e-9)
+        yield check_equal(case, case.vary({"synchronization.ring_order": "rank"}), 1e-9)
 
 
 @law(NETWORK_LAWS)
@@ -620,7 +626,7 @@ def failed_cable_equals_absent_one(case, rng):
         cable, rest = rng.choice(cables), case.graph.copy()
         rest.remove_edge(*cable)
         failed = case.on_shortest_paths.vary(failed=[list(cable)])
-        yield _equal(failed, case.on_file(rest), TIGHT_RTOL)
+        yield check_equal(failed, case.on_file(rest), TIGHT_RTOL)
 
 
 @law(NETWORK_LAWS)
@@ -634,7 +640,7 @@ def half_rate_cable_at_most_doubles(case, rng):
     if case.scheme == "sandblaster":
         # The replicas whose pulls end first take more portions, and push them on their own cables.
         factor *= max(degraded.busiest_worker_share / intact.busiest_worker_share, 1)
-    yield _at_most(degraded, intact, TIGHT_RTOL, factor)
+    yield check_at_most(degraded, intact, TIGHT_RTOL, factor)
 
 
 @law(NETWORK_LAWS)
@@ -646,7 +652,7 @@ def stated_defaults_change_nothing(case, _):
     keys = {"synchronization.algorithm": "auto", "synchronization.ring_order": "auto"}
     hop_latency = case.get(_NETWORK + "hop_latency", "0 s")
     stated = case.vary(keys, routing=routing, multipath="split", hop_latency=hop_latency)
-    yield _equal(stated, case, 1e-9)
+    yield check_equal(stated, case, 1e-9)
 
 
 def _compare_options(case, rtol, **options):
@@ -678,7 +684,7 @@ def unfolding_changes_nothing(case, _):
 @law(NETWORK_LAWS)
 def negligible_straggler_changes_nothing(case, rng):
     straggler = {"nodes": [rng.randrange(case.plan["cluster.nodes"])], "slowdown": 1.0001}
-    yield _equal(case.vary({"cluster.stragglers": [straggler]}), case, TIGHT_RTOL)
+    yield check_equal(case.vary({"cluster.stragglers": [straggler]}), case, TIGHT_RTOL)
 
 
 @law(NETWORK_LAWS)
@@ -690,7 +696,7 @@ def auto_never_loses(case, rng):
     is_fastest = (case.has_sites or not case.has_switches) and "training.library" not in case.plan
     if is_fastest and case.can_name_all_reduce:
         name = rng.choice(ALL_REDUCES)
-        yield _at_most(case, case.vary({"synchronization.algorithm": name}), TIGHT_RTOL)
+        yield check_at_most(case, case.vary({"synchronization.algorithm": name}), TIGHT_RTOL)
 
 
 @law(NETWORK_LAWS)
@@ -704,4 +710,6 @@ def overlap_never_loses(case, _):
             rows = (row for row in case.json["messages"] if row["op"] == "all-reduce")
             reduction_time = sum(row["alone_s"] for row in rows if row["axis"] == "data")
             slack += (case.get("parallelism.pipeline", 1) - 1) * reduction_time
-        yield _at_most(case, case.vary({"synchronization.overlap": False}), TIGHT_RTOL, 1, slack)
+        yield check_at_most(
+            case, case.vary({"synchronization.overlap": False}), TIGHT_RTOL, 1, slack
+        )

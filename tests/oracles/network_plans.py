@@ -13,6 +13,8 @@ from tests.oracles.base_plans import draw_keys, list_divisors
 from tests.oracles.simulator_access import load
 
 TOPOLOGIES = ("ring", "wheel", "random", "random-regular", "torus", "full", "star", "leaf-spine")
+# The key that counts the uplinks of a leaf.
+FABRICS = {"leaf-spine": "spines", "clos": "spines_per_pod", "rail-optimized": "spines"}
 NODE_COUNTS = {4: 26, 5: 5, 6: 22, 7: 3, 8: 22, 9: 5, 10: 3, 12: 8, 16: 3, 24: 1, 32: 2}  # weights
 LAYOUTS = ("ddp", "zero", "hsdp", "pipeline", "tensor", "context", "expert", "mixed", "mixed")
 SERVER_SCHEMES = (
@@ -60,6 +62,42 @@ def generate_local_plan(seed):
     kind = rng.choice(rng.choice([LAYOUTS, SCHEMES]))
     max_gpus = max(MAX_MIXED_GPUS, nodes) if kind == "mixed" else MAX_GPUS
     gpus = rng.choice([gpus for gpus in (1, 1, 2, 4, 8) if nodes * gpus <= max_gpus])
+    plan = _draw_job(rng, kind, nodes, gpus)
+    return plan | _draw_network(rng, plan), kind
+
+
+def generate_fabric_plan(seed):
+    """Return a seed's plan with up to eight NICs per node on rails or tiers, and its kind."""
+    rng = Random(f"fabric {seed}")
+    kind = rng.choice(rng.choice([LAYOUTS, LAYOUTS, SCHEMES]))
+    gpus = rng.choice([1, 2, 4, 4, 8, 8, 8])
+    nodes = rng.choice([4, 6] if kind == "mixed" else [4, 5, 6, 8, 8])
+    plan = _draw_job(rng, kind, nodes, gpus)
+    plan["cluster.device"] = rng.choice(["a100-sxm4-80gb", "h100-sxm5-80gb"] * 2 + ["mi300x"])
+    plan |= _draw_fabric(rng, count_hosts(plan), gpus)
+    if plan.get("synchronization.neighbors") == "topology":  # no cable joins two hosts
+        plan["synchronization.neighbors"] = "ring"
+    if kind in LAYOUTS and rng.random() < 0.6:
+        libraries = rng.sample(LIBRARIES, len(LIBRARIES))
+        plan = _with_first_valid(plan, [{"training.library": name} for name in libraries])
+    return plan, kind
+
+
+def _draw_fabric(rng, hosts, gpus):
+    topology = rng.choice([*FABRICS, "rail-optimized"])
+    keys = {"topology": topology, "link": rng.choice(["roce-10", "roce-10", "ethernet-10"])}
+    keys |= {"bandwidth": "1 Gbit/s", "latency": rng.choice(["5 us", "20 us"])}
+    keys["adapters_per_node"] = rng.choice([*list_divisors(gpus), gpus, gpus])
+    keys["hosts_per_leaf"] = rng.choice([1, 2, 2, 3, 4])
+    keys[FABRICS[topology]] = rng.choice([2, 3, 4, 8])
+    keys["oversubscription"] = rng.choice([1, 1, 2, 4, 7])
+    if topology == "clos":
+        keys |= {"leaves_per_pod": 2, "cores_per_spine": 2}
+    keys["placement"] = rng.choice(["auto", "rank", rng.sample(range(hosts), hosts)])
+    return {f"cluster.network.{key}": value for key, value in keys.items()}
+
+
+def _draw_job(rng, kind, nodes, gpus):
     plan = {"cluster.device": "a100-sxm4-80gb", "cluster.nodes": nodes}
     plan["cluster.devices_per_node"] = gpus
     if kind in LAYOUTS:
@@ -82,7 +120,7 @@ def generate_local_plan(seed):
             plan["synchronization.compression_rank"] = 128
         if plan["synchronization.compression"] in {"top-k", "random-k"}:
             plan["synchronization.compression_share"] = 0.1
-    return plan | _draw_network(rng, plan), kind
+    return plan
 
 
 def count_hosts(plan):

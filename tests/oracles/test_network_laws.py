@@ -3,17 +3,20 @@
 import networkx as nx
 import pytest
 
-from tests.oracles.__main__ import check_network_seed, format_failure, main
+from tests.oracles.__main__ import check_fabric_seed, check_network_seed, format_failure, main
+from tests.oracles.fabric_laws import FABRIC_LAWS
 from tests.oracles.network_bounds import build_graph, estimate_by_hand, lower_bound_seconds
 from tests.oracles.network_laws import NETWORK_LAWS, NetworkCase, find_network_violations
 from tests.oracles.network_plans import (
     COMPRESSIONS,
+    FABRICS,
     LAYOUTS,
     LIBRARIES,
     LONG_LATENCIES,
     SCHEMES,
     SITE_COUNTS,
     TOPOLOGIES,
+    generate_fabric_plan,
     generate_local_plan,
     generate_network_plan,
 )
@@ -154,3 +157,20 @@ def test_command_ends_with_the_counts_of_each_law(tmp_path, capsys, monkeypatch)
     lines = capsys.readouterr().err.splitlines()
     assert ["no_link_is_overfull", "1", "0"] in map(str.split, lines)
     assert lines[-1].endswith("0 break a law (0.0%)")
+
+
+# The last four need an exception: two pipelines, Sandblaster and SGP.
+@pytest.mark.parametrize("seed", [0, 1, 2, 3, 4, 5, 1036, 1134, 1171, 2159])
+def test_plan_with_several_nics_obeys_the_laws_of_fabrics(seed, tmp_path):
+    record = check_fabric_seed(seed, tmp_path)
+    assert record["checked"] == [each.__name__ for each in FABRIC_LAWS]
+    assert not record["violations"], format_failure(record)
+
+
+def test_fabric_generator_draws_up_to_eight_nics_on_each_topology():
+    plans = [generate_fabric_plan(seed)[0] for seed in range(100)]
+    drawn = {
+        (plan["cluster.network.topology"], plan["cluster.network.adapters_per_node"])
+        for plan in plans
+    }
+    assert drawn == {(topology, nics) for topology in FABRICS for nics in (1, 2, 4, 8)}
