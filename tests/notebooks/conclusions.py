@@ -2,6 +2,8 @@
 
 from inspect import signature
 
+import pytest
+
 from rehearsal import simulate
 
 DAY = 24 * 60 * 60
@@ -36,18 +38,27 @@ def check_early_cluster_claims(parameters, neurons, speedup, overhead):
     assert overhead < 0.1
 
 
-def check_ethernet_or_infiniband(fsdp, pipelined):
-    def slowdown(sweep, link, nics):
-        """Return the step time on a link, relative to InfiniBand with as many NICs."""
-        times = {
-            tuple(point.settings.values()): point.measures.step_time_s for point in sweep.points
-        }
-        return times[link, nics] / times["infiniband-ndr", nics]
+def check_ethernet_or_infiniband(  # noqa: PLR0917 - three sweeps of each job
+    dense_links, moe_links, dense_pairs, moe_pairs, dense_spines, moe_spines
+):
+    def list_times(sweep):
+        return [point.measures.step_time_s for point in sweep.points]
 
-    for sweep in (fsdp, pipelined):
-        assert slowdown(sweep, "roce-100", 8) < 1.1
-        assert slowdown(sweep, "ethernet-100", 8) > 2 * slowdown(sweep, "roce-100", 8)
-    assert slowdown(fsdp, "roce-100", 1) > slowdown(pipelined, "roce-100", 1) > 1.1
+    for links, pairs, spines, ecmp_slowdown, enough_pairs, scattered_loss in (
+        (dense_links, dense_pairs, dense_spines, 1.13, 4, 0.03),
+        (moe_links, moe_pairs, moe_spines, 1.5, 8, 0.6),
+    ):
+        infiniband, *others, ecmp_in_racks = list_times(links)
+        assert others == pytest.approx([infiniband] * 4, rel=0.02)
+        assert ecmp_in_racks / infiniband == pytest.approx(ecmp_slowdown, abs=0.01)
+        is_enough = [time < 1.05 * infiniband for time in list_times(pairs)]
+        assert is_enough == [count >= enough_pairs for count in (1, 2, 4, 8)]
+        rails, scattered = list_times(spines)[:4], list_times(spines)[4:8]
+        assert rails[0] / rails[3] > 0.95
+        assert scattered[0] == pytest.approx(rails[0])
+        assert 1 - rails[2] / scattered[2] == pytest.approx(scattered_loss, abs=0.01)
+    assert 2.7 < dense_spines.thresholds[-1].value < 3.3
+    assert moe_spines.thresholds[-1].value < 2
 
 
 def check_kinds_of_parallelism(dense_strong, dense_weak, moe_strong, moe_weak):
