@@ -1,6 +1,7 @@
 """A sample training script: Hugging Face Trainer teaches a tiny Llama to count."""
 
 import json
+import os
 from pathlib import Path
 
 import torch
@@ -31,3 +32,6 @@ if __name__ == "__main__":
         "checksum": sum(weight.sum().item() for weight in model.parameters()),
     }
     Path(f"rank{arguments.process_index}.json").write_text(json.dumps(summary))
+    # Gloo's threads can abort the process while the interpreter shuts down, so skip that.
+    trainer.accelerator.wait_for_everyone()
+    os._exit(0)
