@@ -261,8 +261,8 @@ def _describe_balance(effect: Effect, name_row: Callable[[Any], str]) -> str:
     claim = "RoCE is assumed to balance its load perfectly, as InfiniBand does."
     if (time := effect.assumption.step_time_s) is None:
         return (
-            f"{claim} Plain ECMP can be much slower; to predict it, set topology=leaf-spine or"
-            " rail-optimized, and multipath=hashed."
+            f"{claim} Where traffic crosses spine switches, plain ECMP can be much slower; to"
+            " predict it, set topology=leaf-spine or rail-optimized, and multipath=hashed."
         )
     change = format_time_ratio(effect.ratios["time"])
     return (

@@ -230,7 +230,9 @@ def test_job_takes_a_typical_hash_in_reports_and_sweeps(scheme):
 
 
 def test_rings_and_placement_do_not_know_the_hash():
-    plan = build_mlp(**RACKS).replace({"synchronization.algorithm": "ring"})
+    # Two flows share two thin uplinks, so a search that saw the hash could avoid their collisions.
+    plan = build_mlp(gpus=1, **RACKS | {"spines": 2, "oversubscription": 4})
+    plan = plan.replace({"synchronization.algorithm": "ring"})
     split, hashed = (simulate(plan.replace(multipath=x)).to_json() for x in ("split", "hashed"))
     assert hashed["network"]["ring_orders"] == split["network"]["ring_orders"]
     assert hashed.get("placement") == split.get("placement")

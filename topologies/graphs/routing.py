@@ -92,7 +92,8 @@ def compute_routes(  # noqa: PLR0913 - two arguments and six options
     failed_links = tuple(sorted(set(failed)))
     _check_routing_arguments(network, endpoints, paths, spread, failed_links)
     if spread == "hashed" and len(endpoints):
-        seeds = seed % (1 << _FLOW_SHIFT) + (np.atleast_2d(flows).astype(np.int64) << _FLOW_SHIFT)
+        flow_bits = np.atleast_2d(flows).astype(np.int64) << _FLOW_SHIFT
+        seeds = flow_bits + seed % (1 << _FLOW_SHIFT)
         return _hash_flows(network, endpoints, seeds, paths, failed_links)
     selection = PathSelection(spread, np.zeros(len(endpoints), np.int64), *endpoints.T)
     routes = _route_single_flows(network, selection, paths, failed_links, bundled=bundled)
@@ -154,7 +155,8 @@ def _hash_in_closed_form(network: Network, request: RouteRequest) -> Routes:
         is_new[:, 1:] = link[:, 1:] != link[:, :-1]
         starts = np.flatnonzero(is_new)
         offsets = np.append(0, np.cumsum(is_new.sum(1)))
-        fractions = np.tile(fraction, len(pair))[starts] * np.diff(starts, append=link.size)
+        flows_per_link = np.diff(starts, append=link.size)
+        fractions = np.tile(fraction, len(pair))[starts] * flows_per_link
         latency = network.latency[link] @ fraction
         tables.append(Routes(offsets, link.ravel()[starts], fractions, latency))
         route_index[pair] = num_routes + np.arange(len(pair))

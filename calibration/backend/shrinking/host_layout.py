@@ -230,6 +230,6 @@ def shrink_network(plan: ResolvedPlan, num_hosts: int) -> dict[str, Any]:
         num_groups = resolve_topology_parameters(cluster, network)["groups"]
         if "hosts_per_leaf" not in keys:
             keys["groups"] = min(num_groups, max(num_hosts // 2, 1))
-    if network.multipath == "split" and not (network.failed or network.degraded):
+    if network.multipath == "split" and not network.names_cables:
         keys |= _SINGLE_UPLINKS.get(network.topology, {})
     return keys

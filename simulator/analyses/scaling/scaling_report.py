@@ -194,7 +194,7 @@ def build_scaling_report(
     feasible = [point for point in view.grid.points.values() if point.is_feasible]
     assumed += _describe_draws(feasible)
     if any(point.plan and has_open_hash(point.plan.cluster) for point in feasible):
-        assumed.append("Each row with ECMP has a typical hash; network.seed selects another.")
+        assumed.append("Each row with ECMP is one draw of its hash; network.seed selects another.")
     if not explain:
         assumed += list_guess_notes(*(scaling.plan for scaling in scalings))
     adjustments = (f"Note: {note}." for each in scalings for note in each.notes)  # lazy

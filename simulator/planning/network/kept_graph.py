@@ -20,6 +20,7 @@ def format_sizes_to_state(cluster: ClusterSection) -> str:
         return ""
     site = one_site(cluster)
     healthy = resolve_topology_parameters(site, network.with_derived(failed=(), degraded=()))
+    # Only the presence of a cable selects the defaults, so any one serves.
     kept = resolve_topology_parameters(site, network.with_derived(failed=((0, 1),)))
     if healthy.get("planes", 1) > 1:  # no key of a fat-tree counts its uplinks
         half = healthy["k"] // 2
