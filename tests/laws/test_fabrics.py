@@ -229,10 +229,11 @@ def test_job_takes_a_typical_hash_in_reports_and_sweeps(scheme):
     assert point.measures.interval_s == pytest.approx(result.interval_s)
 
 
-def test_rings_and_placement_do_not_know_the_hash():
+@pytest.mark.parametrize("stages", [1, 2, 4])
+def test_rings_and_placement_do_not_know_the_hash(stages):
     # Two flows share two thin uplinks, so a search that saw the hash could avoid their collisions.
     plan = build_mlp(gpus=1, **RACKS | {"spines": 2, "oversubscription": 4})
-    plan = plan.replace({"synchronization.algorithm": "ring"})
+    plan = plan.replace({"synchronization.algorithm": "ring", "parallelism.pipeline": stages})
     split, hashed = (simulate(plan.replace(multipath=x)).to_json() for x in ("split", "hashed"))
     assert hashed["network"]["ring_orders"] == split["network"]["ring_orders"]
     assert hashed.get("placement") == split.get("placement")

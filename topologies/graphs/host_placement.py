@@ -13,7 +13,7 @@ Limits: the moves of more than about 64 hosts exceed the limit, which leaves a t
 from __future__ import annotations
 
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import lru_cache
 
 import numpy as np
@@ -42,8 +42,6 @@ def find_best_hosts(routed: RoutedNetwork, traffic: FloatArray) -> IntArray:
     is_pair = ~np.eye(num_hosts, dtype=bool)
     if num_hosts == 1 or not np.ptp(traffic[:, is_pair], axis=1).any():  # all nodes are alike
         return np.arange(num_hosts)
-    if routed.spread == "hashed":  # a placement must not rely on a lucky hash
-        routed = replace(routed, spread="split")
     network = routed.network
     arrays = network.source, network.bandwidth / network.bandwidth.max(), traffic / traffic.max()
     key = routed.paths, routed.spread, routed.failed, *(a.round(_DIGITS).tobytes() for a in arrays)
