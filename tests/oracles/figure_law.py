@@ -1,0 +1,248 @@
+"""Every figure that is shown about a changed plan equals what `--set` gives for that plan.
+
+    python -m tests.oracles.figure_law FIRST STOP
+
+The tolerance is 3 %, or 10 % for a figure that is marked as an estimate. A search must also be as
+fast as the OOM advice. Each reference is predicted after emptying the caches of networks, so that a
+key which leaves something out cannot make both sides wrong alike. `proposal_law` checks the syntax
+of the printed overrides, on small plans with every feature.
+"""
+
+# ruff: noqa: T201 - a script
+
+import re
+import shlex
+import sys
+from collections import Counter
+from contextlib import suppress
+from random import Random
+from typing import NamedTuple
+
+from rehearsal import scale, search, simulate
+from rehearsal.simulator.analyses.scaling.scaling_report import (
+    build_scaling_report,
+    list_sweep_effects,
+)
+from rehearsal.simulator.errors import RehearsalError
+from rehearsal.simulator.output.page.html_report import predict_variants
+from rehearsal.simulator.output.page.sensitivity import list_single_changes
+from rehearsal.simulator.planning.network.unseen_links import find_other_algorithm
+from rehearsal.simulator.planning.variants import Variant
+from rehearsal.simulator.prediction.assumptions.effects import select_leading
+from rehearsal.simulator.prediction.oom_remedies import find_remedies
+from rehearsal.simulator.prediction.proposals import get_draws, predict_draw_ratios
+from rehearsal.simulator.prediction.results.prediction import get_resolved_plan
+from rehearsal.topologies.units import parse_quantity
+from tests.oracles.figure_plans import LINKS, draw_job
+from tests.oracles.proposal_law import parse_settings
+
+TOLERANCE, ESTIMATE_TOLERANCE = 0.03, 0.10
+NUM_SLIDER_CELLS = 8
+NETWORK_PACKAGES = (
+    "rehearsal.simulator.engines",
+    "rehearsal.simulator.planning.network",
+    "rehearsal.topologies.graphs",
+)
+
+
+class Figure(NamedTuple):
+    """A number or a word that was shown, and what the plan that it describes really gives."""
+
+    name: str
+    shown: object
+    actual: object
+    is_estimate: bool = False
+
+    @property
+    def is_true(self):
+        if not (isinstance(self.shown, float) and isinstance(self.actual, float)):
+            return self.shown == self.actual
+        tolerance = ESTIMATE_TOLERANCE if self.is_estimate else TOLERANCE
+        return abs(self.shown - self.actual) <= tolerance * self.actual
+
+
+def forget_networks():
+    """Empty every cache of graphs, placements, routes and traffic."""
+    for name, module in list(sys.modules.items()):
+        if name.startswith(NETWORK_PACKAGES):
+            for value in list(vars(module).values()):
+                if hasattr(value, "cache_clear") and not isinstance(value, type):
+                    value.cache_clear()
+
+
+def simulate_afresh(plan, overrides):
+    """Return what `simulate PLAN --set ...` gives in a new process."""
+    forget_networks()
+    return simulate(plan.replace(overrides))
+
+
+def iter_effects(plan, assumptions):
+    references = {}
+    base = simulate_afresh(plan, {})
+    for each in assumptions:
+        if each.alternative is None:
+            continue
+        name = f"effect of {each.alternative}"
+        if name not in references:
+            references[name] = simulate_afresh(plan, each.alternative)
+        other = references[name]
+        ratio = other.step_time_s / base.step_time_s
+        if base.cost:
+            ratio *= other.cost.steps / base.cost.steps
+        yield Figure(f"{name}: time", each.step_time_s, other.step_time_s, each.is_estimate)
+        yield Figure(f"{name}: ratio", each.time_ratio, ratio, each.is_estimate)
+        yield Figure(f"{name}: cost", each.cost_usd, other.cost_usd, each.is_estimate)
+        yield Figure(f"{name}: peak", each.memory_peak_bytes, other.memory_peak_bytes)
+        yield Figure(f"{name}: verdict", each.fits, other.fits)
+
+
+def iter_report_figures(plan):
+    """Yield the effects, remedies and other draws of a report; `explore` shows the same."""
+    result = simulate(plan)
+    assumptions = [*select_leading(result), *result.assumptions]
+    remedies = find_remedies(result)
+    draws = zip(get_draws(result).extremes, predict_draw_ratios(result), strict=True)
+    yield from iter_effects(plan, assumptions)
+    for remedy in remedies:
+        name = f"remedy {remedy.change}"
+        other = simulate_afresh(plan, remedy.change)
+        ratio = other.step_time_s / result.step_time_s
+        yield Figure(f"{name}: time", remedy.step_time_ratio, ratio, remedy.is_estimate)
+        yield Figure(f"{name}: peak", remedy.memory_peak_bytes, other.memory_peak_bytes)
+    for seed, ratio in draws:
+        time = simulate_afresh(plan, {"cluster.network.seed": seed}).step_time_s
+        yield Figure(f"draw {seed}", ratio * result.step_time_s, time, is_estimate=True)
+
+
+def iter_page_figures(plan):
+    """Yield the bars of the HTML report's sensitivity chart, and some cells of its sliders."""
+    result = simulate(plan)
+    sensitivities, grid, caveat = predict_variants(result)
+    changes = list_single_changes(get_resolved_plan(result), 100)
+    keys = {variant.label: key for variant in changes for key in variant.changes}
+    for bar in sensitivities:
+        value, _, others = bar.after.partition(", with ")
+        value = {"on": "true", "off": "false"}.get(value, value.replace(",", ""))
+        overrides = [f"{keys[bar.label]}={value}", *parse_settings(others)]
+        ratio = result.samples_per_s / simulate_afresh(plan, overrides).samples_per_s
+        yield Figure(f"sensitivity {overrides}", 1 + bar.time_change, ratio, bool(caveat))
+    cells = [cell for cell in grid.cells if "--set" in cell[-1]]
+    for cell in cells[:: len(cells) // NUM_SLIDER_CELLS or 1]:
+        options = next(part for part in cell[-1].split("; ") if part.startswith("--set"))
+        time = simulate_afresh(plan, shlex.split(options)[1::2]).step_time_s
+        shown = parse_quantity(cell[0].removeprefix("about "), "s")
+        yield Figure(f"slider {options}", shown, time, bool(caveat))
+
+
+def iter_sweep_figures(plan, over):
+    """Yield the columns of a sweep, and the effects below its table."""
+    sweep = scale(plan, over)
+    sweep.text()
+    table = build_scaling_report([sweep], explain=True).table
+    cells = {column.heading: column.cells for column in table.columns}
+    effects = list_sweep_effects([sweep])
+    for row, point in enumerate(sweep.points):
+        if (metrics := point.measures) is None:
+            continue
+        name = f"row {point.settings}"
+        row_plan = Variant(point.settings).apply(plan)
+        result = simulate_afresh(row_plan, {})
+        yield Figure(f"{name}: time", metrics.step_time_s, result.step_time_s)
+        yield Figure(f"{name}: peak", metrics.memory_peak_bytes, result.memory_peak_bytes)
+        job = result.job.plan
+        choices = {"ZeRO": job.parallelism.zero, "micro-batch": job.batch.micro}
+        choices["recompute"] = job.parallelism.recompute
+        for heading in choices.keys() & cells.keys():
+            yield Figure(f"{name}: {heading}", cells[heading][row], str(choices[heading]))
+        if metrics.algorithm_ratio:
+            other = simulate_afresh(row_plan, {"algorithm": find_other_algorithm(row_plan)})
+            ratio = other.step_time_s / result.step_time_s
+            yield Figure(f"{name}: other algorithms", metrics.algorithm_ratio, ratio)
+        yield from iter_effects(row_plan, [e.assumption for e in effects if e.row is point])
+
+
+def iter_search_figures(plan, keep=()):
+    """Yield every layout that a search proposes, the winner's effects, and the OOM advice."""
+    found = search(plan, keep=keep)
+    found.text()
+    data = found.to_json()
+    proposals = [*data["plans"], *data["risky"], data["first_change"]]
+    proposals += [item["better"] for item in data["restrictions"]]
+    times = []
+    for row in proposals:
+        if not (row and row["step_time_s"]):
+            continue
+        changes = {key: value for key, value in row["set"].items() if value not in (None, 1)}
+        name = re.sub(r"\w+\.", "", f"layout {changes}")
+        time = simulate_afresh(plan, row["set"]).step_time_s
+        yield Figure(name, row["step_time_s"], time, row.get("is_estimate", False))
+        if row.get("rank"):
+            times.append(time)
+    if found.best:
+        yield from iter_effects(found.best, found.assumptions)
+        yield Figure("winner among the rows", times[0], min(times))
+    for change, time in iter_advice(plan, keep):
+        best_time = times[0] if times else None
+        yield Figure(f"winner against the advice {change}", best_time, min([time, *times[:1]]))
+
+
+def iter_advice(plan, keep):
+    """Yield each safe remedy that a search could have chosen, with its step time."""
+    for overrides in ({}, {"batch.micro": 1}):
+        with suppress(RehearsalError):
+            result = simulate(plan.replace(overrides))
+            for remedy in find_remedies(result):
+                change = overrides | remedy.change
+                is_other_job = remedy.changes_training or remedy.other_library
+                if remedy.fits == "yes" and not is_other_job and change.keys().isdisjoint(keep):
+                    yield change, simulate(plan.replace(change)).step_time_s
+
+
+def draw_sweep(rng, plan):
+    batch_size = plan.batch.global_
+    return rng.choice(
+        [
+            {"batch.global": [batch_size, 2 * batch_size]},
+            {"cluster.network.link": rng.sample(LINKS, 2)},
+            {"cluster.device": ["a100", "h200"]},
+            {"cluster.nodes": [plan.cluster.nodes // 2, plan.cluster.nodes]},
+            {"synchronization.scheme": ["all-reduce", "diloco"]},
+        ]
+    )
+
+
+def ask_question(seed):
+    """Return the kind of a seed's question, and its figures."""
+    rng = Random(f"{seed} figures")
+    plan = draw_job(rng)
+    kind = ("report", "sweep", "report", "search", "sweep", "page")[seed % 6]
+    if kind == "sweep":
+        return kind, [*iter_sweep_figures(plan, draw_sweep(rng, plan))]
+    if kind == "search":
+        keep = rng.choice([[], ["parallelism.pipeline"], ["parallelism.context"]])
+        return kind, [*iter_search_figures(plan, keep)]
+    if kind == "page":
+        return kind, [*iter_page_figures(plan)]
+    return kind, [*iter_report_figures(plan)]
+
+
+def list_false(figures):
+    return [figure for figure in figures if not figure.is_true]
+
+
+def main(first, stop):
+    asked, failed = Counter(), Counter()
+    for seed in range(first, stop):
+        kind, figures = ask_question(seed)
+        false = list_false(figures)
+        asked[kind] += 1
+        failed[kind] += bool(false)
+        print(f"seed {seed}, {kind}: {len(false)} of {len(figures)} figures are false", flush=True)
+        for name, shown, actual, _ in false:
+            print(f"  {name}: {shown}, not {actual}", flush=True)
+    print(", ".join(f"{kind} {failed[kind]}/{count}" for kind, count in asked.items()))
+    return int(bool(failed.total()))
+
+
+if __name__ == "__main__":
+    sys.exit(main(*map(int, sys.argv[1:])))
