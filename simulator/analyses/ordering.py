@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from typing import Literal
 
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.sweeping.point_ranges import without_ranges
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint, is_comparable
 from rehearsal.simulator.prediction.sweeping.ratio_range import error_range, has_other_scheme
 from rehearsal.topologies.units import Ratio
@@ -61,4 +62,6 @@ def _has_open_lead(point: SweepPoint, rival: SweepPoint, kind: PairKind, min_lea
         return False
     if classify_pair(point.plan, rival.plan) != kind:
         return False
-    return round(lead * error_range(rival, point).low, 2) <= 1  # as it is printed
+    # Further predictions only widen the range, so most leads are open without them.
+    pairs = (without_ranges(rival), without_ranges(point)), (rival, point)
+    return any(round(lead * error_range(*pair).low, 2) <= 1 for pair in pairs)  # as it is printed

@@ -44,6 +44,7 @@ from rehearsal.simulator.prediction.assumptions.transport_limits import (
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.results.prediction import Prediction
+from rehearsal.simulator.prediction.results.step_prediction import recall_step
 from rehearsal.simulator.prediction.sweeping.point_ranges import get_range_source
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.topologies import catalogue
@@ -192,14 +193,19 @@ def _predict_effects(
     known = source.effects if source else {}
     keys = tuple(each.key for each in assumptions)
     if keys not in known:
-        assert point.plan
+        assert point.plan and point.measures  # noqa: PT018 - narrows types
         try:
             plan = freeze_plan(point.plan, source.profile if source else None)  # it has its choices
             engine = source.engine if source else "event"
-            result = predict(plan, engine=engine)
+            if plan.is_run or plan.source.rollout:
+                result = predict(plan, engine=engine)
+            else:
+                result = recall_step(plan, point.measures.step_time_s, engine)
+            listed = [
+                a for a in assumptions or list_assumptions(result) if a.key not in skipped_keys
+            ]
         except RehearsalError:  # a cached row may exceed this process's limits
             return []
-        listed = [a for a in assumptions or list_assumptions(result) if a.key not in skipped_keys]
         known[keys] = [_to_effect(result, each) for each in rank_assumptions(result, listed)]
     # The cache does not hold the row, which would then refer to itself.
     return [effect._replace(row=point) for effect in known[keys]]

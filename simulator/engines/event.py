@@ -11,9 +11,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from math import inf
 from operator import not_
-from typing import Any
 
-from rehearsal.simulator.engines.clock import Clock
+from rehearsal.simulator.engines.clock import Callback, Clock
 from rehearsal.simulator.engines.kernel_slowdown import OverlapTracker, SharedCoreTracker
 from rehearsal.simulator.engines.op_dependencies import MessageBurst
 from rehearsal.simulator.engines.op_graph import OpGraph, OpTimes, OverlapModel
@@ -21,7 +20,8 @@ from rehearsal.topologies.units import Ratio, Seconds
 
 _TIME_TOLERANCE: Ratio = 1e-13  # relative to the step time
 
-SendFn = Callable[[], Any]  # starts a message and returns the event of its arrival
+SendFn = Callable[[Callback, int], None]
+"""Starts the message of an op, and calls the callback with the op's index when it arrives."""
 
 
 def simulate_events(graph: OpGraph) -> OpTimes:
@@ -239,15 +239,14 @@ class StepSimulation:
 
     def send(self, op_index: int) -> None:
         """Hand an op's message to the network; the op ends when it arrives."""
-        start_time = self.clock.now
+        self.network_time[op_index] = -self.clock.now
         if self.overlap_tracker is not None:
             self.overlap_tracker.start_message(op_index)
-        arrival_event = self.send_fns[op_index]()
-        arrival_event.callbacks.append(lambda _: self.on_arrival(op_index, start_time))
+        self.send_fns[op_index](self.on_arrival, op_index)
 
-    def on_arrival(self, op_index: int, start_time: Seconds) -> None:
+    def on_arrival(self, op_index: int) -> None:
         """End an op whose message has arrived."""
-        self.network_time[op_index] = self.clock.now - start_time
+        self.network_time[op_index] += self.clock.now
         if self.overlap_tracker is not None:
             self.overlap_tracker.end_message(op_index)
         else:

@@ -13,7 +13,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from math import inf
-from typing import Any, Protocol
+from typing import Protocol
 
 from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.engines.event import SendFn, StepSimulation
@@ -28,8 +28,8 @@ from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 class NetworkTraffic(Protocol):
     """The interface of a routed message; `Traffic` implements it."""
 
-    def run(self, network: FluidNetwork, *, expanded: bool = False) -> Any:
-        """Send the message and return the event of its arrival.
+    def bind(self, network: FluidNetwork, *, expanded: bool = False) -> SendFn:
+        """Return a function that sends the message on `network`.
 
         `expanded` forces a message-by-message simulation.
         """
@@ -74,7 +74,7 @@ def simulate_on_shared_network(
     """Return the op times of a step that shares the network with other traffic.
 
     Args:
-        tenant: The step of interest, which must be free of deadlocks.
+        tenant: The step of interest, which must be free of deadlocks if there is other traffic.
         bandwidth: Bandwidth of every link [B/s].
         other_tenants: Jobs that start with it and repeat their steps until it ends.
     """
@@ -86,11 +86,15 @@ def simulate_on_shared_network(
         background_source.start(network, shared_simulation.is_running)
     for other_tenant in other_tenants:
         shared_simulation.repeat(other_tenant)
-    simulation = shared_simulation.prepare_step(tenant, shared_simulation.stop)
+    on_complete = shared_simulation.stop if other_tenants or sources else None
+    simulation = shared_simulation.prepare_step(tenant, on_complete)
     if isinstance(simulation.overlap_tracker, SharedCoreTracker):
         network.on_cpu_demand = simulation.overlap_tracker.set_cpu_demand
     simulation.start()
-    clock.run(until=shared_simulation.done)
+    if on_complete:
+        clock.run(until=shared_simulation.done)
+    else:
+        clock.run_all()
     return simulation.to_times()
 
 
@@ -134,14 +138,12 @@ class _SharedSimulation:
         self.done.succeed()
 
     def prepare_step(
-        self, tenant: NetworkTenant, on_complete: Callable[[], None]
+        self, tenant: NetworkTenant, on_complete: Callable[[], None] | None
     ) -> StepSimulation:
         """Build the simulation of a step that starts now."""
-        # The default argument binds each op's own traffic.
-        send_fns: dict[int, SendFn] = {
-            op_index: lambda traffic=traffic: traffic.run(self.network)  # type: ignore[misc]
-            for op_index, traffic in tenant.traffic_by_op.items()
-        }
+        traffic_by_op = tenant.traffic_by_op
+        bound = {each: each.bind(self.network) for each in dict.fromkeys(traffic_by_op.values())}
+        send_fns = {op_index: bound[traffic] for op_index, traffic in traffic_by_op.items()}
         return StepSimulation(self.clock, _launch_only_graph(tenant), send_fns, on_complete)
 
     def repeat(self, tenant: NetworkTenant) -> None:

@@ -7,8 +7,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
+from rehearsal.simulator.engines.event import SendFn
 from rehearsal.simulator.engines.longest_path import compute_longest_path
 from rehearsal.simulator.engines.mapping.node_bandwidth import (
     count_node_gpus,
@@ -23,8 +24,12 @@ from rehearsal.simulator.engines.network.background_traffic import (
     build_stream,
 )
 from rehearsal.simulator.engines.network.fair_rates import Flows
-from rehearsal.simulator.engines.network.traffic import Traffic, share_links_evenly
-from rehearsal.simulator.engines.op_graph import OpGraph, OpTimes
+from rehearsal.simulator.engines.network.traffic import (
+    MAX_SCALAR_BYTES,
+    Traffic,
+    share_links_evenly,
+)
+from rehearsal.simulator.engines.op_graph import OpGraph, OpTimes, raise_deadlock
 from rehearsal.simulator.engines.shared_network import (
     BackgroundSource,
     NetworkTenant,
@@ -36,6 +41,7 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.cluster import BackgroundSection
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.step.job import Job, build_job, build_job_graph
+from rehearsal.simulator.prediction.step.simulated_step import SimulatedStep, run_ops
 from rehearsal.simulator.process.resource_limits import SimulationCost, check_limits
 from rehearsal.topologies.graphs import PartitionError
 from rehearsal.topologies.nvlink_domains import NvlinkDomainGraph
@@ -49,17 +55,21 @@ _CROSS_TRAFFIC_FRACTION = 0.25  # of a link, assumed for the cost estimate
 
 
 def simulate_contended(
-    job: Job, routed: RoutedWorkload, graph: OpGraph, *, is_expanded: bool = False
-) -> OpTimes:
-    """Return the op times of a job on a network with shared links.
+    job: Job, routed: RoutedWorkload, *, is_expanded: bool = False
+) -> SimulatedStep:
+    """Simulate a job on a network with shared links.
 
-    `graph` must be free of deadlocks. With `is_expanded`, every point-to-point message of each
-    collective is simulated separately.
+    With `is_expanded`, every point-to-point message of each collective is simulated separately.
 
     Raises:
+        DeadlockError: The schedule cannot finish.
         Infeasible: Failed links disconnect a background flow or job.
     """
     background = job.plan.cluster.background
+    if background:  # it would keep a deadlocked step running, so rule that out first
+        graph = run_ops(job, lambda graph: compute_longest_path(replace(graph, overlap=None))).graph
+    else:
+        graph = build_job_graph(job)
     if not is_expanded and _can_run_as_flows(job, routed):
         flows = {sequence: traffic.as_one_flow for sequence, traffic in routed.traffic.items()}
         routed = replace(routed, traffic=flows)
@@ -74,7 +84,10 @@ def simulate_contended(
             index: _ExpandedTraffic(traffic) for index, traffic in tenant.traffic_by_op.items()
         }
         tenant = NetworkTenant(graph, traffic_by_op)
-    return _simulate_with_background(tenant, background, routed.builder)
+    times = _simulate_with_background(tenant, background, routed.builder)
+    if min(times.end) < 0:
+        raise_deadlock(job.workload, times.end)
+    return SimulatedStep(job, graph, times)
 
 
 def _can_run_as_flows(job: Job, routed: RoutedWorkload) -> bool:
@@ -151,9 +164,9 @@ class _ExpandedTraffic(NamedTuple):
 
     traffic: NetworkTraffic
 
-    def run(self, network: FluidNetwork, *, expanded: bool = True) -> Any:
-        """Start the transfers on `network` and return the event that fires when they finish."""
-        return self.traffic.run(network, expanded=expanded)
+    def bind(self, network: FluidNetwork, *, expanded: bool = True) -> SendFn:
+        """Return a function that starts the transfers on `network`."""
+        return self.traffic.bind(network, expanded=expanded)
 
     def flows(self, *, expanded: bool = True) -> Iterable[Flows]:
         """Return the flows that the traffic puts on the network."""
@@ -189,10 +202,15 @@ def _simulate_with_background(
 
 
 def _build_tenant(job: Job, routed_workload: RoutedWorkload, op_graph: OpGraph) -> NetworkTenant:
-    ops = enumerate(job.workload.ops)
-    traffic = routed_workload.traffic
-    traffic_by_op = {index: traffic[op.sequence] for index, op in ops if op.sequence in traffic}
+    traffic = dict(routed_workload.traffic)
     is_exact = not any(op_traffic.single_flow for op_traffic in traffic.values())
+    for sequence, op_traffic in traffic.items():
+        # A scalar's many messages would cost most of the simulation, and delay nothing.
+        is_scalar = routed_workload.messages[sequence].message.num_bytes <= MAX_SCALAR_BYTES
+        if is_scalar and not op_traffic.cpu_cost.is_nonzero:
+            traffic[sequence] = op_traffic.as_one_flow
+    ops = enumerate(job.workload.ops)
+    traffic_by_op = {index: traffic[op.sequence] for index, op in ops if op.sequence in traffic}
     return NetworkTenant(op_graph, traffic_by_op, is_exact=is_exact)
 
 

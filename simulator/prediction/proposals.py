@@ -1,29 +1,42 @@
 """Predict a proposal: a set of overrides, whose effect is the prediction of the overridden plan.
 
-On a large topology graph, a simulation takes seconds. If messages seldom overlap there, the time is
-scaled by the ratio of two estimates that time each collective alone, and is marked as an estimate.
+Reports, the notes of sweeps and searches, HTML pages and `explore` all predict their variants here.
+A variant is simulated, unless an estimate can stand in for it on a large topology graph:
 
-Limits: contention between a blocking and an overlapped collective is not detected, so estimates for
-ZeRO-3 with TP or CP across nodes can be a quarter too short.
+1. The estimate of the unchanged plan has matched its simulation.
+2. The variant has the same groups and algorithms on the same cluster, so that match applies to it.
+3. In both estimates, messages seldom overlap.
+
+Its time is then scaled by the remaining mismatch, and is shown with "about".
 """
+
+# ruff: noqa: PLC0415 - only runs need NumPy
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import replace
+from dataclasses import dataclass, replace
+from math import isclose
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
+from rehearsal.simulator.planning.network.auto_algorithm import resolve_algorithm
 from rehearsal.simulator.planning.network.random_draws import Draws, has_open_hash
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.prediction.intervals.draw_range import (
     choose_cluster_draws,
     list_other_draws,
 )
-from rehearsal.simulator.prediction.predict import MAX_OVERLAP, estimate_if_large, predict_like
+from rehearsal.simulator.prediction.predict import (
+    predict,
+)
 from rehearsal.simulator.prediction.resolve import automatic_values, resolve_plan
+from rehearsal.simulator.prediction.results.fast_step_estimate import (
+    estimate_step,
+    measure_message_overlap,
+)
 from rehearsal.simulator.prediction.results.prediction import (
+    Engine,
     Prediction,
     get_hash_draws,
     get_resolved_plan,
@@ -33,6 +46,11 @@ from rehearsal.simulator.prediction.simulation_cost import check_simulation_cost
 from rehearsal.simulator.process.progress import show_elapsed_time
 from rehearsal.topologies.units import Ratio, Seconds
 
+_MAX_GPUS_ALWAYS_SIMULATED = 128
+_MAX_MISMATCH: Ratio = 0.02
+_MAX_OVERLAP: Ratio = 0.05  # of a step; it bounds the delay that an estimate leaves out
+
+_baselines: WeakKeyDictionary[Prediction, Baseline] = WeakKeyDictionary()
 _ratios_by_result: WeakKeyDictionary[Prediction, tuple[Ratio, ...]] = WeakKeyDictionary()
 
 
@@ -44,43 +62,89 @@ class Outcome(NamedTuple):
     is_estimate: bool
 
 
-def resolve_proposal(result: Prediction, overrides: Mapping[str, Any]) -> ResolvedPlan:
-    """Return the plan of `result` with exactly these overrides, as `--set` would.
+@dataclass(frozen=True, slots=True)
+class Baseline:
+    """How to predict the variants of a plan. Unlike its prediction, it is small enough to pickle.
+
+    Fields:
+        engine, seed: Those of the plan's own prediction.
+        traffic: What a variant must share with the plan to be estimated; None if none may be.
+        correction: The plan's simulated step time ÷ its estimate.
+        hash_seed: The ECMP hash of that simulation.
+    """
+
+    engine: Engine
+    seed: int = 0
+    traffic: tuple[object, ...] | None = None
+    correction: Ratio = 1.0
+    hash_seed: int = 0
+
+    def predict(self, plan: ResolvedPlan) -> Outcome:
+        """Predict a variant."""
+        is_alike = self.traffic is not None and self.traffic == _describe_traffic(plan)
+        if is_alike and (estimate := _estimate_if_uncontended(plan, self.hash_seed)):
+            return Outcome(estimate, self.correction * estimate.step_time_s, is_estimate=True)
+        engine = self.engine
+        if not (plan.is_run or plan.cluster.has_graph or plan.cluster.shared_cores):
+            engine = "analytical"  # it gives the same result here, and is faster
+        prediction = predict(plan, engine=engine, seed=self.seed)
+        return Outcome(prediction, prediction.step_time_s, is_estimate=False)
+
+
+def get_baseline(result: Prediction) -> Baseline:
+    """Return how to predict the variants of `result`; the first call tests the estimate on it."""
+    if result not in _baselines:
+        _baselines[result] = _build_baseline(result)
+    return _baselines[result]
+
+
+def _build_baseline(result: Prediction) -> Baseline:
+    plan = get_resolved_plan(result)
+    baseline = Baseline(result.engine, int(result.provenance["seed"]))
+    if not plan.cluster.has_graph or plan.world_size <= _MAX_GPUS_ALWAYS_SIMULATED:
+        return baseline
+    hash_seed = baseline.seed
+    if has_open_hash(plan.cluster) and not hash_seed:
+        hash_seed = get_hash_draws(result).typical
+    estimate = _estimate_if_uncontended(plan, hash_seed)
+    if estimate is None:
+        return baseline
+    correction = result.step_time_s / estimate.step_time_s
+    if not isclose(correction, 1, abs_tol=_MAX_MISMATCH):
+        return baseline
+    traffic = _describe_traffic(plan)
+    return replace(baseline, traffic=traffic, correction=correction, hash_seed=hash_seed)
+
+
+def _describe_traffic(plan: ResolvedPlan) -> tuple[object, ...]:
+    """Return what decides which GPUs send to each other, over which links, and roughly when."""
+    parallelism = plan.parallelism
+    layout = (parallelism.parallel_dims, parallelism.zero, parallelism.schedule)
+    return plan.cluster, *layout, resolve_algorithm(plan), plan.synchronization.overlap
+
+
+def _estimate_if_uncontended(plan: ResolvedPlan, hash_seed: int) -> Prediction | None:
+    estimate = estimate_step(plan, hash_seed)
+    if estimate is None or measure_message_overlap(estimate) > _MAX_OVERLAP:
+        return None
+    return estimate
+
+
+def resolve_proposal(base: Prediction | ResolvedPlan, overrides: Mapping[str, Any]) -> ResolvedPlan:
+    """Return a plan, or that of a prediction, with exactly these overrides, as `--set` would.
 
     Raises:
         PlanError: That plan is invalid, or too costly to simulate.
     """
-    plan = result.plan.replace(overrides)
+    resolved = base if isinstance(base, ResolvedPlan) else get_resolved_plan(base)
+    plan = resolved.source.replace(overrides)
     check_simulation_cost(plan)  # first, because choosing defaults is slow on such a plan too
-    return resolve_plan(plan, get_resolved_plan(result).explicit_profile)
+    return resolve_plan(plan, resolved.explicit_profile)
 
 
 def predict_proposal(result: Prediction, plan: ResolvedPlan) -> Outcome:
     """Predict a plan from `resolve_proposal` in the same way as `result`."""
-    baseline = None
-    if not _changes_collisions(result.plan.cluster, plan.cluster):
-        baseline = _estimate_like(result, get_resolved_plan(result))
-    if baseline and (estimate := _estimate_like(result, plan)):
-        ratio = estimate.step_time_s / baseline.step_time_s
-        return Outcome(estimate, ratio * result.step_time_s, is_estimate=True)
-    prediction = predict_like(result, plan)
-    return Outcome(prediction, prediction.step_time_s, is_estimate=False)
-
-
-def _estimate_like(result: Prediction, plan: ResolvedPlan) -> Prediction | None:
-    """Estimate a plan on a large graph, with the ECMP hash of `result`."""
-    if has_open_hash(plan.cluster):
-        seed = int(result.provenance["seed"]) or get_hash_draws(result).typical
-        assert plan.cluster.network
-        cluster = plan.cluster.with_derived(network=plan.cluster.network.with_derived(seed=seed))
-        plan = replace(plan, source=plan.source.model_copy(update={"cluster": cluster}))
-    return estimate_if_large(plan, MAX_OVERLAP)
-
-
-def _changes_collisions(cluster: ClusterSection, other: ClusterSection) -> bool:
-    """Return whether ECMP's flows collide elsewhere, which an estimate's sample would miss."""
-    networks = {cluster.network, other.network}
-    return len(networks) > 1 and any(each and each.multipath == "hashed" for each in networks)
+    return get_baseline(result).predict(plan)
 
 
 def list_fixed_choices(plan: ResolvedPlan) -> dict[str, Any]:
@@ -114,7 +178,7 @@ def predict_random_start(result: Prediction) -> Seconds | None:
     """Return the step time from random starts, if the start decides it."""
     if result.run is None or not may_depend_on_start(result.plan, result.breakdown):
         return None
-    from rehearsal.simulator.prediction.runs.standard_error import run_replicates  # noqa: PLC0415 - NumPy
+    from rehearsal.simulator.prediction.runs.standard_error import run_replicates
 
     with show_elapsed_time("simulating random starts"):
         replicates = run_replicates(result.run.resolved, result.step_time_s, result.engine)

@@ -154,10 +154,10 @@ class CostModel:
         sites: None if the cluster is at one site.
         routed_times: Times of messages on a topology, which replace their closed forms.
         runs_library: Whether the collectives are the library's, and not the user's own sends.
-        shares_nics: Whether a step's concurrent messages delay each other at the switch's ports.
+        is_sampled: Whether its message times include the plan's graph, so that none is routed.
     """
 
-    shares_nics: ClassVar[bool] = True
+    is_sampled: ClassVar[bool] = False
     cluster: Cluster
     profile: Profile
     peak_flops: FlopPerSecond

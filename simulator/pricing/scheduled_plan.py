@@ -49,6 +49,11 @@ class ScheduledPlan:
         """The calibration profile: measured constants of the hardware and software."""
         return self.resolved.profile
 
+    @property
+    def needs_routes(self) -> bool:
+        """Whether the plan's messages are routed over a topology graph."""
+        return self.resolved.cluster.has_graph and not self.cost_model.is_sampled
+
     def with_schedule(self, schedule: Schedule) -> ScheduledPlan:
         """Return a `ScheduledPlan` with the same stages and the given pipeline schedule."""
         return ScheduledPlan(self.resolved, self.cost_model, self.stages, schedule)

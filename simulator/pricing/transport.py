@@ -32,7 +32,7 @@ from rehearsal.simulator.pricing.link_calibration import get_bus_bandwidths, nic
 from rehearsal.topologies.bus_bandwidths import interpolate_bus_bandwidth
 from rehearsal.topologies.hardware import Cluster, Link
 from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.units import BytesPerSecond, Count, Ratio, Seconds, parse_quantity
+from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Ratio, Seconds, parse_quantity
 
 CHANNELS_PER_NIC = 2
 """Connections of a collective per NIC: NCCL gives each ring two channels (NVIDIA/nccl#438)."""
@@ -96,10 +96,14 @@ def channel_bandwidth(
 def _window_rate(link: Link, profile: Profile, route_latency: Seconds) -> BytesPerSecond:
     """Return window / round trip, since data stays in its buffer until it is acknowledged."""
     latency = link.latency + route_latency
-    # A fit already reflects the window that the link had.
-    if not latency or (link.name in profile.links and not link.has_stated_window):
+    return get_window(link, profile) / (2 * latency) if latency else inf
+
+
+def get_window(link: Link, profile: Profile) -> Bytes:
+    """Return the bytes that a connection has in flight; infinite if a fit already reflects them."""
+    if link.name in profile.links and not link.has_stated_window:
         return inf
-    return link.send_buffer / (2 * latency)
+    return link.send_buffer
 
 
 def peer_bandwidth(

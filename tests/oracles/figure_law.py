@@ -117,7 +117,7 @@ def iter_report_figures(plan):
 def iter_page_figures(plan):
     """Yield the bars of the HTML report's sensitivity chart, and some cells of its sliders."""
     result = simulate(plan)
-    sensitivities, grid, caveat = predict_variants(result)
+    sensitivities, grid, _ = predict_variants(result)
     changes = list_single_changes(get_resolved_plan(result), 100)
     keys = {variant.label: key for variant in changes for key in variant.changes}
     for bar in sensitivities:
@@ -125,13 +125,13 @@ def iter_page_figures(plan):
         value = {"on": "true", "off": "false"}.get(value, value.replace(",", ""))
         overrides = [f"{keys[bar.label]}={value}", *parse_settings(others)]
         ratio = result.samples_per_s / simulate_afresh(plan, overrides).samples_per_s
-        yield Figure(f"sensitivity {overrides}", 1 + bar.time_change, ratio, bool(caveat))
+        yield Figure(f"sensitivity {overrides}", 1 + bar.time_change, ratio, bar.is_estimate)
     cells = [cell for cell in grid.cells if "--set" in cell[-1]]
     for cell in cells[:: len(cells) // NUM_SLIDER_CELLS or 1]:
         options = next(part for part in cell[-1].split("; ") if part.startswith("--set"))
         time = simulate_afresh(plan, shlex.split(options)[1::2]).step_time_s
         shown = parse_quantity(cell[0].removeprefix("about "), "s")
-        yield Figure(f"slider {options}", shown, time, bool(caveat))
+        yield Figure(f"slider {options}", shown, time, cell[0].startswith("about"))
 
 
 def iter_sweep_figures(plan, over):

@@ -7,14 +7,14 @@ This quadratic assignment problem is NP-hard, so a seeded local search solves it
 its work. The search first orders the hosts by the graph's structure alone. Its result therefore
 does not depend on their numbers, which only give the placement to beat.
 
-Limits: the moves of more than about 64 hosts exceed the limit, which leaves a tour of the cables.
+Limits: on over 64 hosts there is no local search, which leaves the tour of the cables.
 """
 
 from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import lru_cache
+from functools import cached_property, lru_cache
 
 import numpy as np
 
@@ -24,6 +24,7 @@ from rehearsal.topologies.graphs.route_table import Routes
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork
 
 MAX_PLACED_HOSTS = 256  # the search routes all pairs
+_MAX_IMPROVED_HOSTS = 64
 _STEPS_PER_HOST = 5
 _MAX_WORK = 12_000_000  # pairs of nodes in all moves that are compared
 _MAX_ROUTED_MOVES = 128  # of each step
@@ -65,11 +66,8 @@ class _Search:
         given_routes = self.routed.routes(np.stack([sender, receiver], 1))
         if self._measure(given_routes)[0, 0] <= self._port_times()[:, -1].sum() + 10**-_DIGITS:
             return given
-        routes = self.routed.routes(np.stack(np.divmod(np.arange(len(given) ** 2), len(given)), 1))
-        distance = np.diff(np.append(0, self._time_per_byte(routes).cumsum())[routes.offsets])
-        distance = (distance / distance.max()).round(6).reshape(len(given), -1)
-        tour = order_by_structure(distance + distance.T)
-        found = self._improve(tour, routes, distance)
+        routes, distance, tour = _survey_hosts(self.routed, len(given))
+        found = self._improve(tour, routes, distance) if len(given) <= _MAX_IMPROVED_HOSTS else []
         return self._select_best(np.array([given, tour, *found]), routes)
 
     def _improve(self, hosts: IntArray, routes: Routes, distance: FloatArray) -> list[IntArray]:
@@ -103,13 +101,9 @@ class _Search:
             visited.append(hosts)
         return visited
 
-    @property
+    @cached_property
     def _amounts(self) -> FloatArray:
         return np.asarray(self.traffic[self.traffic.nonzero()] / self.traffic.max())
-
-    def _time_per_byte(self, routes: Routes) -> FloatArray:
-        bandwidth = self.routed.bandwidth
-        return np.asarray(routes.fraction * bandwidth.max() / bandwidth[routes.link])
 
     def _port_times(self) -> FloatArray:
         """Return each phase's send times if the k-th busiest node has the k-th best-connected host.
@@ -134,7 +128,9 @@ class _Search:
         shape = (len(routes.latency) // len(phase), len(self.traffic), num_links)
         rows = np.arange(shape[0])[:, None] * shape[1] + phase
         hops = np.diff(routes.offsets)
-        times = np.repeat(np.tile(self._amounts, shape[0]), hops) * self._time_per_byte(routes)
+        times = np.repeat(np.tile(self._amounts, shape[0]), hops) * _time_per_byte(
+            self.routed, routes
+        )
         cells = np.repeat(rows.ravel(), hops) * num_links + routes.link
         loads = segment_sum(cells, times, int(np.prod(shape))).reshape(shape)
         # Unlike the maximum, the 8-norm falls when one of several busiest links is relieved.
@@ -158,6 +154,20 @@ class _Search:
 
 
 _search_cached = lru_cache(maxsize=128)(_Search.run)
+
+
+@lru_cache(maxsize=4)
+def _survey_hosts(routed: RoutedNetwork, num_hosts: int) -> tuple[Routes, FloatArray, IntArray]:
+    """Return the routes and distances between all pairs of hosts, and a tour, for any traffic."""
+    routes = routed.routes(np.stack(np.divmod(np.arange(num_hosts**2), num_hosts), 1))
+    distance = np.diff(np.append(0, _time_per_byte(routed, routes).cumsum())[routes.offsets])
+    distance = (distance / distance.max()).round(6).reshape(num_hosts, -1)
+    return routes, distance, order_by_structure(distance + distance.T)
+
+
+def _time_per_byte(routed: RoutedNetwork, routes: Routes) -> FloatArray:
+    bandwidth = routed.bandwidth
+    return np.asarray(routes.fraction * bandwidth.max() / bandwidth[routes.link])
 
 
 def _list_moves(num_nodes: int) -> IntArray:

@@ -57,6 +57,7 @@ from rehearsal.topologies.graphs.shortest_paths import (
 PathPolicy = Literal["shortest", "up-down", "dimension-order"]
 _MAX_PAIRS_PER_BATCH = 1 << 12  # when rerouting, to bound memory
 _MAX_FLOWS_PER_BATCH = 1 << 15  # when hashing, to bound memory
+_MAX_TABULATED_NODES = 64
 _FLOW_SHIFT = 40  # a flow's number goes into the bits above the seed
 
 
@@ -188,6 +189,8 @@ def _route_single_flows(
     if paths == "dimension-order":
         return _routes_in_dimension_order(network, selection, failed_links)
     if network.layout is None:
+        if table := _route_all_pairs(network, selection.spread, failed_links, paths):
+            return table.select(selection.sender * network.num_hosts + selection.receiver)
         return _routes_from_search(network, selection, failed_links, paths)
     spread, seed, sender, receiver = selection
     bundles = _find_bundles(network, failed_links)
@@ -373,6 +376,21 @@ def _route_on_surviving_paths(
         fraction_per_link = new_routes.fraction / bundles.size[new_routes.link]
         new_routes = replace(new_routes, fraction=fraction_per_link)
     return has_path, new_routes
+
+
+@lru_cache(maxsize=8)
+def _route_all_pairs(
+    network: Network, spread: MultipathPolicy, failed_links: tuple[int, ...], paths: PathPolicy
+) -> Routes | None:
+    """Return all routes of a small connected graph, which cost little more than a few."""
+    if spread == "hashed" or network.num_nodes > _MAX_TABULATED_NODES:
+        return None
+    sender, receiver = np.divmod(np.arange(network.num_hosts**2), network.num_hosts)
+    selection = PathSelection(spread, np.zeros_like(sender), sender, receiver)
+    try:
+        return _routes_from_search(network, selection, failed_links, paths)
+    except PartitionError:  # the job may not need the hosts that are cut off
+        return None
 
 
 def _routes_from_search(

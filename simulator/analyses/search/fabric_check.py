@@ -91,10 +91,14 @@ def check_fabric(
     to_beat = (first, second / _MIN_GAIN) if is_exact else (first / _MIN_GAIN, second)
     # A layout is no faster on a shared fabric than on a tuned one.
     hopeful = [point for point in points if objective_sort_key(point, request) < to_beat]
-    for layout in _list_rivals(request, [best, *hopeful]):
-        point = shared.predict(layout)
+
+    def is_better(point: SweepPoint) -> bool:
         is_allowed = fits_with_error_margin(point, request) and is_launchable(point, request)
-        if is_allowed and objective_sort_key(point, request) < to_beat:
+        return is_allowed and objective_sort_key(point, request) < to_beat
+
+    for layout in _list_rivals(request, [best, *hopeful]):
+        point = shared.predict(layout, may_win=is_better)
+        if is_better(point):
             to_beat = objective_sort_key(point, request)
             check = FabricCheck(best, best_if_shared, tuned.predict(layout), point)
     return check

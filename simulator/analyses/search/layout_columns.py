@@ -22,7 +22,6 @@ from rehearsal.simulator.analyses.search.layout_evaluation import is_estimate
 from rehearsal.simulator.analyses.search.layout_formatting import (
     SITE_AXIS_LABELS,
     format_schedule,
-    format_step_time,
     get_layers_per_stage,
     partial_shard_size,
 )
@@ -46,7 +45,7 @@ from rehearsal.simulator.output.table import (
 )
 from rehearsal.simulator.planning.variants import BATCH_KEY
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
-from rehearsal.topologies.units import format_memory
+from rehearsal.topologies.units import format_memory, format_quantity
 
 
 def _layout_column(
@@ -106,7 +105,7 @@ _DETAIL_COLUMNS: tuple[PointColumn, ...] = (
     Column(None, "validated", lambda point: point.plan and not is_unvalidated(point)),
     metric_column(None, "measured rates", attrgetter("has_measured_rates")),
 )
-STEP_TIME = metric_column(None, "step", format_step_time)
+STEP_TIME = metric_column(None, "step", lambda metrics: format_quantity(metrics.step_time_s, "s"))
 PEAK_MEMORY = metric_column(None, "memory", attrgetter("memory_peak_bytes"), format=format_memory)
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from math import inf
 from typing import Any, NamedTuple
 
@@ -30,7 +30,6 @@ from rehearsal.topologies.units import Bytes, Count, Seconds
 MIN_PREDICTION_WORK: Count = 200
 _MIN_ROLLOUT_WORK: Count = 2_400  # for simulating the generators
 _CHECK_WORK: Count = 100
-_MAX_SIMULATED_WORK: Count = 10_000  # above this, a topology graph may take minutes
 _PASSES_PER_ZERO3_LAYER = 2
 _PASSES_PER_OVERLAPPED_LAYER = 6  # when forward and backward passes overlap
 
@@ -86,19 +85,24 @@ class LayoutEvaluator:
         problem = "out of memory" if memory > request.memory_limit else ""
         return LayoutCheck(problem, memory, is_safe)
 
-    def predict(self, layout: Layout) -> SweepPoint:
-        """Predict a layout's step time; long simulations on a network topology are approximated."""
-        is_long = self.estimate_work(layout) > _MAX_SIMULATED_WORK
-        method = FastEstimate(max_overlap=inf) if is_long else FastEstimate()
-        return self._run_prediction(layout, method)
+    def predict(
+        self, layout: Layout, may_win: Callable[[SweepPoint], bool] | None = None
+    ) -> SweepPoint:
+        """Simulate a layout.
 
-    def simulate(self, layout: Layout) -> SweepPoint:
-        """Predict a layout's step time with the event engine, never with an approximation."""
+        Args:
+            may_win: If given, a layout on a graph is estimated first. That estimate is returned if
+                this function rules it out.
+        """
+        self.work_done += self.estimate_work(layout)
+        if may_win and self._request.plan.cluster.has_graph:
+            point = self._run_prediction(layout, FastEstimate())
+            if not (is_estimate(point) and may_win(point)):
+                return point
         return self._run_prediction(layout, "event")
 
     def _run_prediction(self, layout: Layout, method: PredictionMethod) -> SweepPoint:
         plan = self._request.plan
-        self.work_done += self.estimate_work(layout)
         num_devices = layout.nodes * plan.cluster.devices_per_node
         changes = {**layout_overrides(plan, layout), **self._changes}
         # A time budget also covers the intervals that a table of the best layouts will read.

@@ -8,8 +8,7 @@ from rehearsal.simulator.analyses.search.parallel_layout import Layout, get_reso
 from rehearsal.simulator.output.reporting.labels import pluralize
 from rehearsal.simulator.planning.tables.value_types import RANK_ORDERS
 from rehearsal.simulator.prediction.step.partitioning import partition_plan
-from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPoint
-from rehearsal.topologies.units import format_quantity
+from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 
 SITE_AXIS_LABELS = {"data": "DP", "pipeline": "PP"}
 
@@ -79,9 +78,3 @@ def _list_settings(layout: Layout) -> list[str]:
 def get_layers_per_stage(point: SweepPoint) -> list[int] | None:
     """Return the layers per virtual pipeline stage of a searched layout; None if invalid."""
     return partition_plan(get_resolved_point_plan(point)).layers_per_stage if point.plan else None
-
-
-def format_step_time(metrics: PointMetrics) -> str:
-    """Format a step time, after `about` if it is an estimate."""
-    text = format_quantity(metrics.step_time_s, "s")
-    return f"about {text}" if metrics.is_estimate else text

@@ -22,6 +22,7 @@ from rehearsal.simulator.analyses.search.layout_estimator import LayoutEstimate,
 from rehearsal.simulator.analyses.search.layout_evaluation import (
     LayoutEvaluator,
     fits_with_error_margin,
+    is_estimate,
     step_time,
 )
 from rehearsal.simulator.analyses.search.parallel_layout import Layout, first_of_each_family
@@ -138,6 +139,7 @@ class LayoutOptimizer:
         self._candidates = CandidateQueue(estimator, request.memory_limit, state.pruned)
         self._pool: list[_PendingCandidate] = []
         self._near_oom: list[_PendingCandidate] = []
+        self._estimated: dict[Layout, _PendingCandidate] = {}  # on the graph, but not simulated
         self._seen: set[Layout] = set()
         self._corrections: list[tuple[Layout, Ratio]] = []
         # Ratio of prediction to estimate, by `_formula_key` and for unseen keys.
@@ -233,6 +235,9 @@ class LayoutOptimizer:
             margin = _EXPLORATION_RATIO if explores else _IMPROVEMENT_RATIO
             pool_entry = self._pop_candidate(self._best_time * margin, self._may_beat_best)
             best_layout = min(self._step_times, key=self._step_times.__getitem__, default=None)
+            if not pool_entry and best_layout in self._estimated:
+                self._record(self._estimated.pop(best_layout), self._evaluator.predict(best_layout))
+                continue
             if not pool_entry and best_layout and best_layout != self._refined_layout:
                 self._refined_layout = best_layout
                 self._refined_correction = dict(self._corrections)[best_layout]
@@ -442,12 +447,30 @@ class LayoutOptimizer:
             self._exploration_budget -= max(
                 pool_entry.work, _EXPLORATION_BUDGET / _MAX_EXPLORATIONS
             )
-        point = self._evaluator.predict(layout)
+        point = self._evaluator.predict(layout, self._needs_simulation)
+        return self._record(pool_entry, point)
+
+    def _needs_simulation(self, estimate: SweepPoint) -> bool:
+        """Return whether an estimated layout may be the fastest, and that must be known now.
+
+        Contention only adds to an estimate. The first candidates soon beat each other, so only the
+        best of them is simulated, before the search goes on around it.
+        """
+        can_wait = not (self._refined_layout or self._request.limits or self._request.is_rough)
+        return not can_wait and step_time(estimate) <= min(self._step_times.values(), default=inf)
+
+    def _record(self, pool_entry: _PendingCandidate, point: SweepPoint) -> SweepPoint | None:
+        """Learn from a layout's prediction, which may replace an estimate of it."""
+        layout = pool_entry.layout
+        self._step_times.pop(layout, None)
         if not self._state.record(layout, point):
             return None
+        if is_estimate(point):
+            self._estimated[layout] = pool_entry
         if fits_with_error_margin(point, self._request):
             self._step_times[layout] = step_time(point)
-            self._meets_limits |= is_within_limits(point, self._request.limits)
+            if not is_estimate(point):
+                self._meets_limits |= is_within_limits(point, self._request.limits)
             self._sibling_estimates.setdefault(_sibling_key(layout), pool_entry.estimate)
         pass_ratio = step_time(point) / pool_entry.estimate.pipeline_time
         self._pass_correction = min(self._pass_correction, _MIN_CORRECTION * pass_ratio)

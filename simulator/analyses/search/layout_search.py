@@ -74,7 +74,7 @@ from rehearsal.simulator.prediction.sweeping.point_evaluation import PointEvalua
 from rehearsal.simulator.prediction.sweeping.point_ranges import DRAWS, with_ranges
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.simulator.process.garbage_collection import gc_disabled
-from rehearsal.simulator.process.progress import Progress
+from rehearsal.simulator.process.progress import Progress, show_elapsed_time
 from rehearsal.topologies.units import Count, Ratio, Seconds
 
 _MAX_RANKED_LAYOUTS = 10
@@ -235,12 +235,18 @@ def _run_search(
         layout = get_layout(request.plan)
         state.points.pop(layout, None)
         state.points = {layout: user_point, **state.points}  # first, so that it wins ties
-    if not is_interrupted:
-        try:
-            _simulate_best(request, predictions, state, deadline)
-        except KeyboardInterrupt:
-            is_interrupted = True
+    try:
+        _simulate_shown(
+            request, predictions, state, user_point, -inf if is_interrupted else deadline
+        )
+    except KeyboardInterrupt:
+        is_interrupted = True
+    num_predicted = len(state.points)
+    rivals = _list_best(request, state)
+    # Estimates have chosen what to simulate. They are never shown, even if time has run out.
+    state.points = {key: point for key, point in state.points.items() if not is_estimate(point)}
     ranked, near_oom_points, over_limits = _rank_layouts(request, state, user_point)
+    state.pruned["over the limits of the run"] += len(over_limits)
     is_complete = state.is_complete and not is_interrupted
     suggestion = fabric_check = None
     closest = None
@@ -259,8 +265,7 @@ def _run_search(
         ):
             suggestion = suggest_first_change(request, user_point, ranked[0], predictions)
         if checks and ranked and time.monotonic() < deadline:
-            best_first = [ranked[0], *_list_best(request, state)]
-            fabric_check = check_fabric(request, predictions, best_first)
+            fabric_check = check_fabric(request, predictions, [ranked[0], *rivals])
         if checks and (winner := ranked[0] if ranked else closest):
             checker = RestrictionChecker(request, predictions, state, winner, deadline)
             restrictions = checker.check_all()
@@ -271,7 +276,7 @@ def _run_search(
         ranked=tuple(ranked),
         risky=tuple(near_oom_points),
         own=user_point,
-        num_priced=len(state.points),
+        num_priced=num_predicted,
         left_out=dict(+state.pruned),  # unary plus drops the zero counts
         first_change=suggestion,
         fastest=_list_fastest(request, state),
@@ -371,17 +376,26 @@ def _iter_offload_assumptions(request: SearchRequest, deadline: Seconds) -> Iter
         yield replace(request, resolved=replace(request.resolved, source=source))
 
 
-def _simulate_best(
-    request: SearchRequest, predictions: PointEvaluator, state: SearchState, deadline: Seconds
+def _simulate_shown(
+    request: SearchRequest,
+    predictions: PointEvaluator,
+    state: SearchState,
+    user_point: SweepPoint,
+    deadline: Seconds,
 ) -> None:
-    """Re-predict the top-ranked layout with the event engine while its time is an estimate."""
+    """Simulate the layouts that a report would show; after the deadline, only the fastest."""
     evaluator = LayoutEvaluator(request, predictions)
-    while time.monotonic() < deadline:
-        best = next(iter(_list_best(request, state)), None)
-        if best is None or not is_estimate(best):
-            return
-        layout = next(key for key, point in state.points.items() if point is best)
-        state.record(layout, evaluator.simulate(layout))
+    with show_elapsed_time("simulating the best layouts"):
+        while any(map(is_estimate, state.points.values())):
+            ranked, near_oom_points, _ = _rank_layouts(request, state, user_point)
+            shown = [*ranked[:1], *_list_fastest(request, state)] or near_oom_points[:1]
+            if not request.is_probe and time.monotonic() < deadline:
+                shown += [*ranked, *near_oom_points]
+            point = next(filter(is_estimate, shown), None)
+            if point is None:
+                return
+            layout = Layout.from_point(point)
+            state.record(layout, evaluator.predict(layout))
 
 
 def _list_best(request: SearchRequest, state: SearchState) -> list[SweepPoint]:
@@ -425,7 +439,6 @@ def _rank_layouts(
     num_ranked_by_family: Counter[tuple[int, ...]] = Counter()
     for layout, point in sorted(usable.items(), key=lambda pair: sort_key(pair[1])):
         if not is_within_limits(point, request.limits):
-            state.pruned["over the limits of the run"] += 1
             over_limits.append(point)
         elif not fits_with_error_margin(point, request):
             # A layout close to OOM is worth showing only if it beats every safe one.

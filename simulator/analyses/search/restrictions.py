@@ -10,6 +10,7 @@ from __future__ import annotations
 import time
 from collections.abc import Mapping
 from dataclasses import replace
+from itertools import filterfalse
 from math import inf
 from typing import NamedTuple
 
@@ -17,6 +18,7 @@ from rehearsal.simulator.analyses.limits import is_within_limits
 from rehearsal.simulator.analyses.search.layout_evaluation import (
     LayoutEvaluator,
     fits_with_error_margin,
+    is_estimate,
     is_launchable,
     objective_sort_key,
     step_time,
@@ -132,7 +134,7 @@ class RestrictionChecker:
         best_gain = MIN_GAIN
         must_meet_limits = is_within_limits(self._winner, request.limits)
         rivals = self._search_without(restriction)
-        for point in rivals.points.values():
+        for point in filterfalse(is_estimate, rivals.points.values()):
             is_allowed = not must_meet_limits or is_within_limits(point, request.limits)
             gain = self._measure_gain(self._winner, point)
             if is_allowed and fits_with_error_margin(point, request) and best_gain < gain < inf:

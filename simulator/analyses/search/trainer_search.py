@@ -7,7 +7,7 @@ synchronization.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from statistics import fmean
 from typing import Any
@@ -147,7 +147,9 @@ class TrainerEvaluator(LayoutEvaluator):
         return super().check(self._with_generators(layout))
 
     @override
-    def predict(self, layout: Layout) -> SweepPoint:
+    def predict(
+        self, layout: Layout, may_win: Callable[[SweepPoint], bool] | None = None
+    ) -> SweepPoint:
         self.work_done += self.estimate_work(layout)
         base_plan = self._request.plan
         point = SweepPoint(settings=layout.settings, devices=None, plan=None, status="infeasible")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from math import inf
 
@@ -24,12 +24,13 @@ from rehearsal.simulator.pricing.link_calibration import (
 from rehearsal.simulator.pricing.transport import (
     channel_bandwidth,
     connection_bandwidth,
+    get_window,
     rank_limit,
 )
 from rehearsal.topologies.bus_bandwidths import BusBandwidths, interpolate_bus_bandwidth
-from rehearsal.topologies.hardware import Cluster
+from rehearsal.topologies.hardware import Cluster, Link
 from rehearsal.topologies.profile import LinkFit, Profile
-from rehearsal.topologies.units import BytesPerSecond, Count, Seconds
+from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Seconds
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -40,6 +41,7 @@ class EndpointCosts:
         fabric_limit: Limit on any one send, from the sender's link within its node.
         rank_limit: Limit on one send between nodes.
         connection_limit, channel_limit: See `connection_bandwidth` and `channel_bandwidth`.
+        link, window: All that those two functions depend on, which are compared in their place.
         flight_time: See `get_flight_time`.
         ring_step, bus_bandwidths: What is stated of the site's fabric.
         crossings: See `count_crossings`.
@@ -54,8 +56,10 @@ class EndpointCosts:
     nic_bandwidth: BytesPerSecond
     fabric_limit: BytesPerSecond = inf
     rank_limit: BytesPerSecond = inf
-    connection_limit: Callable[[Seconds], BytesPerSecond] = lambda _: inf
-    channel_limit: Callable[[Count, Seconds], BytesPerSecond] = lambda *_: inf
+    connection_limit: Callable[[Seconds], BytesPerSecond] = field(compare=False)
+    channel_limit: Callable[[Count, Seconds], BytesPerSecond] = field(compare=False)
+    link: Link
+    window: Bytes
     flight_time: Seconds = 0.0
     ring_step: Seconds = 0.0
     bus_bandwidths: BusBandwidths = ()
@@ -76,6 +80,8 @@ class EndpointCosts:
             rank_limit=rank_limit(cluster, profile),
             connection_limit=partial(connection_bandwidth, cluster.network, profile),
             channel_limit=partial(channel_bandwidth, cluster.network, profile),
+            link=cluster.network,
+            window=get_window(cluster.network, profile),
             flight_time=get_flight_time(cluster.network, profile),
             ring_step=get_ring_step(cluster.network, profile),
             bus_bandwidths=get_bus_bandwidths(cluster.network, profile),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from itertools import chain, product
 
 import numpy as np
@@ -30,6 +30,7 @@ from rehearsal.simulator.engines.mapping.ring_planning import (
 )
 from rehearsal.simulator.engines.mapping.windows import sum_link_latencies
 from rehearsal.simulator.engines.network import Traffic
+from rehearsal.simulator.engines.network.network_table import NETWORK_TABLE
 from rehearsal.simulator.pricing.collective_estimates import CollectiveEstimate
 from rehearsal.simulator.pricing.site_links import can_sum_within_sites
 from rehearsal.topologies.graphs.ragged_arrays import IntArray
@@ -39,9 +40,12 @@ RING_ORDERED_ALGORITHMS = frozenset({*RING_ALGORITHMS, "multi-ring", "hierarchic
 _STREAMS_PER_TREE_RANK = 4
 # These sum within a node first by themselves.
 _TWO_LEVEL_ALGORITHMS = frozenset({"hierarchical", "double-binary-tree"})
+_BYTES_PER_RANK: Bytes = 80
+
+_keep_layout = NETWORK_TABLE.keep(lambda layout: _BYTES_PER_RANK * sum(map(len, layout.groups)))
 
 
-@dataclass(frozen=True, kw_only=True, eq=False)
+@dataclass(frozen=True, kw_only=True)
 class LayoutPlanner:
     """Finds the `MessageLayout` of collectives on a network topology.
 
@@ -52,9 +56,6 @@ class LayoutPlanner:
     message_router: MessageRouter
     ring_planner: RingPlanner
     options: CollectiveOptions
-    _inter_node_cache: dict[tuple[object, ...], MessageLayout] = field(
-        default_factory=dict, repr=False
-    )
 
     def plan_layout(
         self,
@@ -100,19 +101,28 @@ class LayoutPlanner:
             collective: Its pattern, size and groups.
             estimates: The times of algorithms on an ideal switch, where they are known.
         """
+        return self._select_fastest(collective, (*min_times.items(),), (*estimates.items(),))
+
+    @_keep_layout
+    def _select_fastest(
+        self,
+        collective: tuple[CollectivePattern, Bytes, tuple[DeviceGroup, ...]],
+        min_times: tuple[tuple[str, Seconds], ...],
+        estimates: tuple[tuple[str, CollectiveEstimate | None], ...],
+    ) -> MessageLayout:
         # A planner of its own keeps the rings of other candidates out of reports.
-        planner = replace(self, ring_planner=replace(self.ring_planner, orders={}))
+        planner = replace(self, ring_planner=self.ring_planner.without_orders())
         layouts: dict[str, MessageLayout] = {}
 
         def route(name: str) -> Traffic:
             layouts[name] = planner.plan_layout(*collective, name)
-            return self.message_router.route_layout(layouts[name], estimates.get(name))
+            return self.message_router.route_layout(layouts[name], dict(estimates).get(name))
 
         router = self.message_router.router
         costs = self.message_router.endpoint_costs
         num_nodes = router.num_endpoints // costs.devices_per_node
         is_large = num_nodes > MAX_SMALL_GRAPH_NODES and not has_switches(router)
-        return layouts[select_fastest(min_times, route, is_large_graph=is_large)]
+        return layouts[select_fastest(dict(min_times), route, is_large_graph=is_large)]
 
     def find_islands(
         self, pattern: CollectivePattern, groups: Sequence[DeviceGroup]
@@ -153,11 +163,11 @@ class LayoutPlanner:
         islands: tuple[int, ...],
     ) -> MessageLayout:
         """Run rings within the sites or nodes, and the fastest algorithm between them."""
-        site_of = self.message_router.site_of
+        sites = self.message_router.device_sites
         owners, _ = find_slice_owners(islands)
-        if site_of and islands == self.message_router.common_ranks_by_site(groups):
+        if islands == self.message_router.common_ranks_by_site(groups):
             rings = self.ring_planner.order_groups(groups)
-            orders = [tuple(sorted(ring, key=site_of)) for ring in rings]
+            orders = [tuple(sorted(ring, key=sites.__getitem__)) for ring in rings]
             # Sites keep their order, on which the slices of unequal ones depend.
             planner = replace(self, ring_planner=replace(self.ring_planner, node_order="rank"))
             between = planner.plan_between_islands(pattern, size, np.array(orders)[:, owners])
@@ -189,22 +199,25 @@ class LayoutPlanner:
         """Return the fastest layout among `owners`, the devices by group, slice and island."""
         size /= owners.shape[1]
         groups = tuple(map(tuple, np.concatenate(owners).tolist()))
-        collective = pattern, size, groups
-        if collective not in self._inter_node_cache:
-            options = self.group_options(groups[0])
-            num_nodes = len(groups[0])
-            groups_per_node = min(self._count_local_ranks([tuple(chain(*groups))]))
-            rate = host_bandwidth(self.message_router.router) / groups_per_node
-            # Sites are few, so the messages between all pairs grow only as fast as the GPUs.
-            is_between_sites = self.ring_planner.node_order == "rank"
-            num_groups = 1 if is_between_sites else len(groups)
-            min_times = {
-                name: COLLECTIVE_ALGORITHMS[pattern, name].time(size, num_nodes, 0.0, rate, options)
-                for name in list_candidates(pattern, num_groups, num_nodes, options)
-                if name not in _TWO_LEVEL_ALGORITHMS
-            }
-            self._inter_node_cache[collective] = self.select_fastest(collective, min_times, {})
-        return self._inter_node_cache[collective]
+        return self._select_between_islands(pattern, size, groups)
+
+    @_keep_layout
+    def _select_between_islands(
+        self, pattern: CollectivePattern, size: Bytes, groups: tuple[DeviceGroup, ...]
+    ) -> MessageLayout:
+        options = self.group_options(groups[0])
+        num_nodes = len(groups[0])
+        groups_per_node = min(self._count_local_ranks([tuple(chain(*groups))]))
+        rate = host_bandwidth(self.message_router.router) / groups_per_node
+        # Sites are few, so the messages between all pairs grow only as fast as the GPUs.
+        is_between_sites = self.ring_planner.node_order == "rank"
+        num_groups = 1 if is_between_sites else len(groups)
+        min_times = {
+            name: COLLECTIVE_ALGORITHMS[pattern, name].time(size, num_nodes, 0.0, rate, options)
+            for name in list_candidates(pattern, num_groups, num_nodes, options)
+            if name not in _TWO_LEVEL_ALGORITHMS
+        }
+        return self.select_fastest((pattern, size, groups), min_times, {})
 
     def _count_local_ranks(self, groups: Sequence[DeviceGroup]) -> set[int]:
         """Return the numbers of ranks that the groups have on their nodes."""

@@ -15,9 +15,9 @@ collective that spans sites is one flow.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from functools import cached_property
+from functools import cached_property, lru_cache
 
 import numpy as np
 
@@ -45,6 +45,7 @@ from rehearsal.simulator.engines.mapping.windows import (
 )
 from rehearsal.simulator.engines.network import Router, Traffic
 from rehearsal.simulator.engines.network.host_limits import HostLimits
+from rehearsal.simulator.engines.network.network_table import NETWORK_TABLE
 from rehearsal.simulator.engines.network.rail_relays import RelayRouter
 from rehearsal.simulator.engines.network.streams import LinkUses, Relays, time_streams
 from rehearsal.simulator.pricing.collective_estimates import ALL_PAIRS_PASSES, CollectiveEstimate
@@ -67,6 +68,8 @@ _ROUTING_BYTES_PER_MESSAGE: Bytes = 120
 _ROUTING_TIME_PER_HOP: Seconds = 0.05e-6
 _ROUTING_BYTES_PER_HOP: Bytes = 35
 _SHARDED_ALGORITHMS = {"sharded", "sharded-servers"}
+
+_keep_traffic = NETWORK_TABLE.keep(lambda traffic: traffic.rounds.estimate_memory())
 
 
 def _check_message_count(
@@ -120,7 +123,7 @@ class MessageRouter:
 
     Fields:
         bundled: Whether one link stands for each set of equally loaded links.
-        site_of: Returns the site of a device; None if there is only one.
+        device_sites: The site of each device; empty if there is only one.
         has_ring_slots: See `CostModel.has_ring_slots`.
     """
 
@@ -128,8 +131,15 @@ class MessageRouter:
     endpoint_costs: EndpointCosts
     host_limits: HostLimits
     bundled: bool
-    site_of: Callable[[int], int] | None
+    device_sites: tuple[int, ...]
     has_ring_slots: bool
+
+    @_keep_traffic
+    def route_chosen_layout(
+        self, layout: MessageLayout, ideal_estimate: CollectiveEstimate | None
+    ) -> Traffic:
+        """Return `route_layout` for a plan's own collective, which its variants will send too."""
+        return self.route_layout(layout, ideal_estimate)
 
     def route_layout(
         self, layout: MessageLayout, ideal_estimate: CollectiveEstimate | None = None
@@ -199,14 +209,18 @@ class MessageRouter:
         return max(ring_time, costs.span_time(groups, rounds))
 
     def _count_ranks_by_site(self, group: DeviceGroup) -> Counter[int]:
-        return Counter(map(self.site_of, group)) if self.site_of else Counter({0: len(group)})
+        return Counter(map(self.device_sites.__getitem__, group))
 
     def spans_sites(self, groups: Sequence[DeviceGroup]) -> bool:
         """Return whether any group has ranks at several sites."""
+        if not self.device_sites:
+            return False
         return any(len(self._count_ranks_by_site(group)) > 1 for group in groups)
 
     def common_ranks_by_site(self, groups: Sequence[DeviceGroup]) -> tuple[int, ...]:
         """Return the ranks that all groups have at each of several sites; empty if they differ."""
+        if not self.device_sites:
+            return ()
         counters = map(self._count_ranks_by_site, groups)
         counts, *others = {tuple(ranks[site] for site in sorted(ranks)) for ranks in counters}
         return counts if len(counts) > 1 and not others else ()
@@ -328,6 +342,22 @@ class MessageRouter:
         """Return traffic between sites as one flow, since the faster hops need no events."""
         return traffic.as_one_flow if self.spans_sites(groups) else traffic
 
+    @_keep_traffic
+    def route_shift(
+        self,
+        groups: tuple[DeviceGroup, ...],
+        size: Bytes,
+        communicators: tuple[DeviceGroup, ...],
+        *,
+        is_ring: bool,
+        is_async: bool,
+    ) -> Traffic:
+        """Route a send from each rank to the next; the last sends only in a ring."""
+        num_ranks = len(groups[0])
+        sender = np.arange(num_ranks if is_ring else num_ranks - 1)
+        sends = Round(sender, (sender + 1) % num_ranks, np.full(len(sender), size), 1)
+        return self.route_sends(groups, sends, is_async=is_async, communicators=communicators)
+
     def route_sends(
         self,
         groups: tuple[DeviceGroup, ...],
@@ -364,6 +394,10 @@ class MessageRouter:
             send_window_time(self.router, costs, traffic),
         )
         return replace(traffic, min_time=min_time + latency, flight_time=flight_time)
+
+
+get_message_router = lru_cache(maxsize=32)(MessageRouter)
+"""Returns one object for equal networks, which `NETWORK_TABLE` tells apart by its identity."""
 
 
 def _list_link_uses(traffic: Traffic) -> LinkUses:

@@ -46,7 +46,7 @@ NodeOrder = str | tuple[int, ...]  # `auto`, `rank`, `WITHIN_NODES`, or all node
 WITHIN_NODES = "within-nodes"  # nodes in rank order, and the best way through each
 
 
-@dataclass(frozen=True, slots=True, kw_only=True, eq=False)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class RingPlanner:
     """Finds and caches the ring order of device groups.
 
@@ -60,8 +60,12 @@ class RingPlanner:
     node_order: NodeOrder
     first_device: int = 0
     has_ring_slots: bool = False
-    orders: dict[DeviceGroup, RingOrder] = field(default_factory=dict)
-    _permutations: dict[DeviceGroup, IntArray] = field(default_factory=dict)
+    orders: dict[DeviceGroup, RingOrder] = field(default_factory=dict, compare=False)
+    _permutations: dict[DeviceGroup, IntArray] = field(default_factory=dict, compare=False)
+
+    def without_orders(self) -> RingPlanner:
+        """Return an equal planner that has not ordered any ring yet."""
+        return replace(self, orders={}, _permutations={})
 
     def order_groups(self, groups: Sequence[DeviceGroup]) -> list[DeviceGroup]:
         """Return the devices of each group in ring order.

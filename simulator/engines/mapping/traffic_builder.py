@@ -37,7 +37,6 @@ from rehearsal.simulator.lowering.message_ops import SentMessage
 from rehearsal.simulator.pricing.collective_estimates import CollectiveEstimate
 from rehearsal.simulator.pricing.server_exchange import ServerExchange
 from rehearsal.simulator.primitives.workload import SERVER_PATTERNS, Message, Transfer
-from rehearsal.topologies.units import Bytes
 
 _DEFAULT_ALGORITHMS = {"broadcast": "chain", "reduce": "chain"}
 _SHARDED_PATTERNS = frozenset({"all-gather", "reduce-scatter"})
@@ -67,7 +66,6 @@ class TrafficBuilder:
     exchange: ServerExchange | None = None
     traffic_by_collective: dict[Collective, Traffic] = field(default_factory=dict)
     _traffic_cache: dict[tuple[object, ...], Traffic] = field(default_factory=dict, repr=False)
-    _fastest_cache: dict[tuple[object, ...], str] = field(default_factory=dict, repr=False)
 
     @property
     def router(self) -> Router:
@@ -202,16 +200,12 @@ class TrafficBuilder:
             name: self.ideal_estimate(message, name)
             for name in (self.library_algorithm(message), *candidates)
         }
-        cache_key = (pattern, size, groups, *estimates.items())
-        if cache_key not in self._fastest_cache:
-            unbounded = () if has_switches(self.router) else _CABLE_FOLLOWING_ALGORITHMS
-            min_times = {
-                name: estimate.time if estimate and name not in unbounded else 0.0
-                for name, estimate in estimates.items()
-            }
-            layout = self.layouts.select_fastest((pattern, size, groups), min_times, estimates)
-            self._fastest_cache[cache_key] = layout.algorithm
-        return self._fastest_cache[cache_key]
+        unbounded = () if has_switches(self.router) else _CABLE_FOLLOWING_ALGORITHMS
+        min_times = {
+            name: estimate.time if estimate and name not in unbounded else 0.0
+            for name, estimate in estimates.items()
+        }
+        return self.layouts.select_fastest((pattern, size, groups), min_times, estimates).algorithm
 
     def collective_traffic(
         self, message: Message, groups: tuple[DeviceGroup, ...], algorithm: str
@@ -228,7 +222,7 @@ class TrafficBuilder:
         if cache_key not in self._traffic_cache:
             router = self.layouts.message_router
             layout = self.layouts.plan_layout(pattern, size, groups, algorithm)
-            traffic = router.route_layout(layout, estimate)
+            traffic = router.route_chosen_layout(layout, estimate)
             self._traffic_cache[cache_key] = router.merge_across_sites(traffic, groups)
         if algorithm in RING_ORDERED_ALGORITHMS:
             self.ring_planner.order_groups(groups)  # reports list ring orders, even if cached
@@ -239,14 +233,14 @@ class TrafficBuilder:
 
     def _p2p_traffic(self, message: Message, groups: tuple[DeviceGroup, ...]) -> Traffic:
         """Return the traffic of a point-to-point send or of a ring shift."""
-        size = message.num_bytes
-        is_ring = message.pattern == "neighbour-exchange"
-        cache_key = (message.pattern, size, groups, message.is_async_send)
+        cache_key = (message.pattern, message.num_bytes, groups, message.is_async_send)
         if cache_key not in self._traffic_cache:
-            sends = _shift_round(size, len(groups[0]), is_ring=is_ring)
-            communicators = self.mesh.list_pipelines() if message.axis == "pipeline" else groups
-            self._traffic_cache[cache_key] = self.layouts.message_router.route_sends(
-                groups, sends, is_async=message.is_async_send, communicators=communicators
+            self._traffic_cache[cache_key] = self.layouts.message_router.route_shift(
+                groups,
+                message.num_bytes,
+                self.mesh.list_pipelines() if message.axis == "pipeline" else groups,
+                is_ring=message.pattern == "neighbour-exchange",
+                is_async=message.is_async_send,
             )
         return self._traffic_cache[cache_key]
 
@@ -272,10 +266,3 @@ class TrafficBuilder:
             )
         self._record_collective(message, groups, self._traffic_cache[cache_key], "sharded")
         return self._traffic_cache[cache_key]
-
-
-def _shift_round(size: Bytes, num_ranks: int, *, is_ring: bool) -> Round:
-    """Build a send from each rank to the next; the last sends only in a ring."""
-    sender = np.arange(num_ranks if is_ring else num_ranks - 1)
-    receiver = (sender + 1) % num_ranks
-    return Round(sender, receiver, np.full(len(sender), size), 1)

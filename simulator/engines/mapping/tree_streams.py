@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import replace
 from math import inf
 from typing import NamedTuple
@@ -35,9 +36,9 @@ def build_tree_streams(layout: MessageLayout, costs: EndpointCosts) -> TreeStrea
     spreads the traffic over the NICs of all ranks.
     """
     grids_by_shape: dict[tuple[int, ...], list[IntArray]] = {}
-    for group in filter(costs.is_multi_node, layout.groups):
-        grid = _channel_devices(np.array(group), costs.devices_per_node)
-        grids_by_shape.setdefault(grid.shape, []).append(grid)
+    for grid in _iter_channel_grids(np.array(layout.groups), costs.devices_per_node):
+        num_nodes, _, num_channels = grid.shape
+        grids_by_shape.setdefault((num_nodes, num_channels), []).append(grid.reshape(num_nodes, -1))
     columns = []
     for (num_nodes, num_channels), grids in grids_by_shape.items():
         channels = np.hstack(grids)
@@ -69,10 +70,18 @@ def _build_steps(
     return COLLECTIVE_ALGORITHMS[layout.pattern, name].build_steps(num_ranks, size, options)
 
 
-def _channel_devices(group: IntArray, devices_per_node: int) -> IntArray:
-    """Arrange a group's devices as nodes by channels; smaller nodes repeat their devices."""
-    _, node = factorize(group // devices_per_node)
-    members, offsets = group_by_key(node, int(node.max()) + 1)
-    devices_on_node = np.diff(offsets)[:, None]
-    indices = offsets[:-1, None] + np.arange(devices_on_node.max()) % devices_on_node
-    return np.asarray(group[members[indices]])
+def _iter_channel_grids(groups: IntArray, devices_per_node: int) -> Iterator[IntArray]:
+    """Yield the devices of the multi-node groups, as arrays of nodes by groups by channels.
+
+    A group's smaller nodes repeat their devices.
+    """
+    nodes = groups // devices_per_node
+    # Consecutive groups that are spread alike over their nodes are arranged together.
+    is_new = np.diff(nodes - nodes[:, :1], axis=0).any(1)
+    for alike in np.split(groups, np.flatnonzero(is_new) + 1):
+        distinct_nodes, node = factorize(alike[0] // devices_per_node)
+        if len(distinct_nodes) > 1:
+            members, offsets = group_by_key(node, len(distinct_nodes))
+            devices_on_node = np.diff(offsets)[:, None]
+            indices = offsets[:-1, None] + np.arange(devices_on_node.max()) % devices_on_node
+            yield alike[:, members[indices]].swapaxes(0, 1)

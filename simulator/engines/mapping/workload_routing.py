@@ -9,7 +9,7 @@ non-blocking network. Other jobs on the network have the same devices as this pl
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from math import inf
@@ -21,7 +21,7 @@ from rehearsal.simulator.engines.mapping.device_groups import PlacedMesh
 from rehearsal.simulator.engines.mapping.endpoint_costs import EndpointCosts
 from rehearsal.simulator.engines.mapping.hash_draws import rank_traffic_hashes
 from rehearsal.simulator.engines.mapping.layout_planning import LayoutPlanner
-from rehearsal.simulator.engines.mapping.message_routing import MessageRouter
+from rehearsal.simulator.engines.mapping.message_routing import get_message_router
 from rehearsal.simulator.engines.mapping.node_bandwidth import (
     compute_host_limits,
     get_whole_network,
@@ -41,7 +41,7 @@ from rehearsal.simulator.planning.network.cluster_graph import build_cluster_gra
 from rehearsal.simulator.planning.network.link_bandwidths import LinkBandwidths
 from rehearsal.simulator.planning.network.random_draws import NO_DRAWS, Draws
 from rehearsal.simulator.planning.network.routed_graph import DEFAULT_PLACEMENT, NodePlacement
-from rehearsal.simulator.planning.network.sites import locate_sites
+from rehearsal.simulator.planning.network.sites import Sites, locate_sites
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.pricing.collective_estimates import CollectiveEstimate
@@ -254,7 +254,7 @@ def route_workload(  # noqa: PLR0913 - five inputs and one option
         make_traffic_builder(plan, cost_model, placement), exchange=cost_model.servers
     )
     has_switched_nodes = plan.cluster.node is None
-    inline_axes = _intra_node_axes(cost_model) if has_switched_nodes else ()
+    inline_axes = list_intra_node_axes(cost_model) if has_switched_nodes else ()
     microbatch_counts = num_microbatches, plan.num_microbatches
     is_merged = may_merge and has_too_many_collectives(workload, inline_axes, microbatch_counts)
     split_workload, messages, merged_passes = split_message_ops(
@@ -284,7 +284,7 @@ def route_workload(  # noqa: PLR0913 - five inputs and one option
     return RoutedWorkload(split_workload, coarsened_traffic, messages, builder, merged_passes)
 
 
-def _intra_node_axes(cost_model: CostModel) -> tuple[Axis, ...]:
+def list_intra_node_axes(cost_model: CostModel) -> tuple[Axis, ...]:
     """Return the TP, CP and EP axes whose process groups each lie within one node."""
     layouts = {axis: cost_model.dims.device_layout(axis) for axis in LAYER_AXES}
     devices_per_node = cost_model.cluster.devices_per_node
@@ -344,12 +344,12 @@ def build_traffic_builder(
         except ValueError:  # no protocol serves it there
             return None
 
-    message_router = MessageRouter(
+    message_router = get_message_router(
         router=router,
         endpoint_costs=endpoint_costs,
         host_limits=placement.host_limits,
         bundled=bundled,
-        site_of=sites.site_of if sites else _locate_graph_sites(cluster_config, router),
+        device_sites=_list_device_sites(cluster_config, router, sites),
         has_ring_slots=cost_model.has_ring_slots,
     )
     ring_planner = RingPlanner(
@@ -385,12 +385,13 @@ def find_library_order(cluster_config: ClusterSection, node_order: NodeOrder) ->
     return WITHIN_NODES if cluster_config.node else "rank"
 
 
-def _locate_graph_sites(
-    cluster_config: ClusterSection, router: Router
-) -> Callable[[int], int] | None:
-    """Return the function from a device to its site, if the plan's own graph has several."""
+def _list_device_sites(
+    cluster_config: ClusterSection, router: Router, sites: Sites | None
+) -> tuple[int, ...]:
+    """Return the site of each device, if the plan or its own graph has several."""
+    if sites:
+        return tuple(map(sites.site_of, range(router.num_endpoints)))
     if cluster_config.network is None or not cluster_config.network.has_own_graph:
-        return None
+        return ()
     host_sites = find_host_sites(get_whole_network(router).network)
-    sites = [site for site in host_sites for _ in range(cluster_config.devices_per_node)]
-    return sites.__getitem__ if sites else None
+    return tuple(site for site in host_sites for _ in range(cluster_config.devices_per_node))

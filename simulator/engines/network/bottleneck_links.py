@@ -31,7 +31,7 @@ from rehearsal.topologies.graphs.ragged_arrays import (
     segment_sum,
 )
 
-_LOAD_DIGITS = 12  # smaller differences are rounding errors
+_NOISY_BITS = 13  # of the 52 in a mantissa, which leaves 12 digits
 _MAX_COMPARED_LOADS = 1 << 23
 _NUMPY_OVERHEAD_IN_LOADS = 2000  # fixed cost of one comparison, in loads
 
@@ -222,8 +222,9 @@ def _first_with_same_hash(hashes: IntArray, links: IntArray) -> IntArray:
 
 def _round_loads(loads: FloatArray) -> FloatArray:
     """Round loads so that those that differ only by rounding errors are equal."""
-    mantissa, exponent = np.frexp(loads)
-    return np.ldexp(np.round(mantissa * 10.0**_LOAD_DIGITS), exponent)
+    # Positive floats are ordered like their bits, so this rounds the mantissa.
+    bits = loads.view(np.int64) + (1 << (_NOISY_BITS - 1))
+    return (bits >> _NOISY_BITS << _NOISY_BITS).view(np.float64)
 
 
 def _hash_hops(flow: IntArray, load: FloatArray) -> IntArray:

@@ -131,10 +131,18 @@ class FluidNetwork:
 
         The flow is cached by identity, so `max_rate` must be the same in every call.
         """
+        prepared = self._get_prepared(flow, max_rate)
+        return self._start(prepared, peak_bytes, latency, uncontended_time, cpu_per_byte)
+
+    def find_scalar_route(self, flow: Flows, max_rate: BytesPerSecond) -> FlowRoute | None:
+        """Return a recurring flow's route for `start_scalar_flow`, if it has few enough links."""
+        return self._get_prepared(flow, max_rate).route
+
+    def _get_prepared(self, flow: Flows, max_rate: BytesPerSecond) -> _PreparedFlow:
         prepared = self._prepared.get(id(flow))
         if prepared is None:
             prepared = self._prepared[id(flow)] = self._prepare(flow, max_rate)
-        return self._start(prepared, peak_bytes, latency, uncontended_time, cpu_per_byte)
+        return prepared
 
     def prune(self, flows: Flows) -> Flows:
         """Return the flows without the links that can never limit them."""

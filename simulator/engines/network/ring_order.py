@@ -30,12 +30,12 @@ from rehearsal.simulator.engines.network.router import Router
 from rehearsal.topologies.cluster_graph import ClusterGraph, single_node_network
 from rehearsal.topologies.graphs.closed_form_routing import ClosRouting, find_rail_relay
 from rehearsal.topologies.graphs.network import Network
+from rehearsal.topologies.graphs.node_graph import NodeGraph
 from rehearsal.topologies.graphs.ragged_arrays import (
     FloatArray,
     IntArray,
     expand_groups,
     factorize,
-    group_by_key,
     segment_sum,
 )
 from rehearsal.topologies.graphs.route_table import Routes
@@ -495,6 +495,11 @@ def snake_positions(network: Network) -> IntArray:
     return position
 
 
+@lru_cache(maxsize=8)  # ring orders are cached by the identity of the router
+def _isolate_node(node: NodeGraph) -> ClusterGraph:
+    return ClusterGraph(inter_node=single_node_network(), node=node)
+
+
 def _iter_node_by_node_orders(topology: ClusterGraph, ring: IntArray) -> Iterator[IntArray]:
     """Yield ring orders that visit each node once, with every possible entry device.
 
@@ -503,18 +508,19 @@ def _iter_node_by_node_orders(topology: ClusterGraph, ring: IntArray) -> Iterato
     node, device = np.divmod(ring, topology.node.num_devices)
     node_ids, first_index, node_index = np.unique(node, return_index=True, return_inverse=True)
     nodes = best_ring_order(topology.inter_node, node[np.sort(first_index)].tolist()).hosts
-    single_node = ClusterGraph(inter_node=single_node_network(), node=topology.node)
-    local_rings: dict[tuple[int, ...], tuple[int, ...]] = {}
+    single_node = _isolate_node(topology.node)
     local_position = np.zeros(len(ring), np.int64)
-    members, offsets = group_by_key(node_index, len(node_ids))
-    for node_members in np.split(members, offsets[1:-1]):
-        node_members = node_members[np.argsort(device[node_members])]  # noqa: PLW2901 - sorted by device
-        local_devices = tuple(device[node_members].tolist())
-        if local_devices not in local_rings:
-            local_rings[local_devices] = best_ring_order(single_node, local_devices).hosts
-        local_position[node_members] = np.argsort(np.array(local_rings[local_devices]))
+    has_device = np.zeros((len(node_ids), topology.node.num_devices), bool)
+    has_device[node_index, device] = True
+    # Most nodes take part with the same devices, which are ordered once.
+    for mask in {row.tobytes(): row for row in has_device}.values():
+        local_ring = best_ring_order(single_node, np.flatnonzero(mask).tolist()).hosts
+        position_of_device = np.zeros(len(mask), np.int64)
+        position_of_device[list(local_ring)] = range(len(local_ring))
+        is_alike = (has_device == mask).all(1)[node_index]
+        local_position[is_alike] = position_of_device[device[is_alike]]
     node_position = np.argsort(np.array(nodes))[node_index]
-    node_size = np.diff(offsets)[node_index]
+    node_size = has_device.sum(1)[node_index]
     for direction in (1, -1):
         for shift in range(int(node_size.max())):
             position_in_node = (direction * local_position + shift) % node_size

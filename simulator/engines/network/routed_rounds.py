@@ -19,16 +19,19 @@ from typing_extensions import override
 from rehearsal.simulator.cost_models.collectives.rounds import Round
 from rehearsal.simulator.engines.network.fair_rates import Flows
 from rehearsal.simulator.engines.network.flow_table import select_flows
+from rehearsal.simulator.engines.network.network_table import NETWORK_TABLE
 from rehearsal.simulator.engines.network.router import Router
 from rehearsal.simulator.engines.network.streams import spread_ring_latency
 from rehearsal.topologies.graphs.network import GraphError
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray, factorize, segment_sum
 from rehearsal.topologies.graphs.route_table import Routes
-from rehearsal.topologies.units import Seconds
+from rehearsal.topologies.units import Bytes, Seconds
 
 MAX_CACHED_MESSAGES = 20_000  # without repetitions
 # Each message that ends changes the rates of the others, so wide rounds are slow to simulate.
 MIN_WIDE_MESSAGES = 64  # per round
+_BYTES_PER_HOP: Bytes = 60
+_BYTES_PER_ROUND: Bytes = 3000
 
 
 def reduction_tree_routes(
@@ -238,6 +241,13 @@ class RoutedRounds(Sequence[RoutedRound]):
         """The one-way latency of the longest route."""
         return max((float(round_.route_latency.max()) for round_ in self), default=0.0)
 
+    def estimate_memory(self) -> Bytes:
+        """Estimate the memory of the rounds, with the loads and flows derived from them."""
+        num_hops = self.num_distinct_messages  # without their routes, only the loads are kept
+        if self._cached_rounds is not None:
+            num_hops = sum(len(round_.flows.link) for round_ in self._cached_rounds)
+        return _BYTES_PER_HOP * num_hops + _BYTES_PER_ROUND * len(self)
+
     def iter_sends(self) -> Iterator[tuple[IntArray, IntArray, FloatArray]]:
         """Yield each round's sending and receiving endpoints, and the bytes of all repetitions.
 
@@ -328,8 +338,7 @@ class RoutedRounds(Sequence[RoutedRound]):
         if max(sender.max(), receiver.max()) == endpoints.shape[1]:
             return reduction_tree_routes(self.router, endpoints, sender, receiver)
         pairs = np.stack([endpoints[:, sender].ravel(), endpoints[:, receiver].ravel()], 1)
-        route = _route_small_collective if self.is_cached else _route_large_round
-        return route(self.router, pairs.tobytes(), bundled=self._bundled)
+        return _route_pairs(self.router, pairs.tobytes(), bundled=self._bundled)
 
 
 def _validate_endpoints(router: Router, groups: Sequence[Sequence[int]]) -> IntArray:
@@ -365,14 +374,10 @@ def _have_equal_sends(first: Round, second: Round) -> bool:
     return np.array_equal(sends[:, np.lexsort(sends)], other_sends[:, np.lexsort(other_sends)])
 
 
+@NETWORK_TABLE.keep(lambda routes: 2 * routes.link.nbytes + 4 * routes.latency.nbytes)
 def _route_pairs(router: Router, pairs: bytes, *, bundled: bool) -> Routes:
-    """Route the rows of (sender, receiver) in `pairs`."""
+    """Route the rows of (sender, receiver) in `pairs`; a collective has them at all its sizes."""
     return router.routes(np.frombuffer(pairs, np.int64).reshape(-1, 2), bundled=bundled)
-
-
-# A collective has the same routes at all sizes, and in the variants of a plan.
-_route_small_collective = lru_cache(maxsize=16)(_route_pairs)
-_route_large_round = lru_cache(maxsize=1)(_route_pairs)
 
 
 def _routes_to_flows(routes: Routes, route_indices: IntArray, size: FloatArray) -> Flows:

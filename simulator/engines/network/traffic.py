@@ -40,7 +40,8 @@ from typing import Any, Literal, NamedTuple
 import numpy as np
 
 from rehearsal.simulator.cost_models.collectives.rounds import Round
-from rehearsal.simulator.engines.clock import Clock
+from rehearsal.simulator.engines.clock import Callback, Clock
+from rehearsal.simulator.engines.event import SendFn
 from rehearsal.simulator.engines.network.collective_phases import (
     BANDWIDTH_BOUND_TOLERANCE,
     FlowPhase,
@@ -60,11 +61,14 @@ from rehearsal.simulator.engines.network.fluid import FluidNetwork
 from rehearsal.simulator.engines.network.per_message_simulation import PerMessageSimulation
 from rehearsal.simulator.engines.network.routed_rounds import RoutedRound, RoutedRounds
 from rehearsal.simulator.engines.network.router import Router
+from rehearsal.simulator.engines.network.scalar_solver import Flow, FlowRoute
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray, factorize
 from rehearsal.topologies.units import Bytes, Count, Seconds, SecondsPerByte
 
 MAX_EXPANDED_MESSAGES = 20_000  # takes seconds if few of them coincide
 MAX_LOCKSTEP_MESSAGES = 2_000
+MAX_SCALAR_BYTES: Bytes = 64
+"""The size of a loss or a gradient norm, whose all-reduce takes only its latency."""
 _MIN_STEADY_UTILIZATION = 0.9  # of the busiest link
 
 
@@ -340,6 +344,40 @@ class Traffic:
             return arrived
         arrived.callbacks.append(lambda _: _trigger_not_before(clock, done, earliest_end))
         return done
+
+    def bind(self, network: FluidNetwork, *, expanded: bool = False) -> SendFn:
+        """Return a function that runs the traffic on `network`, for a step that sends it often."""
+        if self.is_sequential(expanded=expanded) and len(self._phases) == 1:
+            (phase,) = self._phases
+            if route := network.find_scalar_route(phase.flow[0], phase.max_rate):
+                return self._bind_single_flow(network, phase, route)
+
+        def send(on_arrival: Callback, op_index: int) -> None:
+            self.run(network, expanded=expanded).callbacks.append(lambda _: on_arrival(op_index))
+
+        return send
+
+    def _bind_single_flow(
+        self, network: FluidNetwork, phase: FlowPhase, route: FlowRoute
+    ) -> SendFn:
+        """Return `bind` for the most common traffic, which needs none of the events of `run`."""
+        clock = network.clock
+        size = float(phase.flow[1][0])
+        latency = self.base_latency + phase.latency
+
+        def send(on_arrival: Callback, op_index: int) -> None:
+            earliest_end = clock.now + self.min_time
+
+            def finish(_: Any) -> None:
+                if clock.now < earliest_end:
+                    clock.call_at(earliest_end, on_arrival, op_index)
+                else:
+                    on_arrival(op_index)
+
+            flow = Flow(route, size, finish, weight=phase.weight, cpu_per_byte=self._cpu_per_byte)
+            network.start_scalar_flow(flow, phase.transfer_time, latency)
+
+        return send
 
     @cached_property
     def _link_bytes(self) -> tuple[IntArray, FloatArray]:

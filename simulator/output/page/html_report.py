@@ -22,20 +22,16 @@ from rehearsal.simulator.output.page.what_if_sliders import (
     list_slider_variants,
 )
 from rehearsal.simulator.planning.variants import Variant
-from rehearsal.simulator.prediction.predict import select_engine
-from rehearsal.simulator.prediction.proposals import list_fixed_choices
+from rehearsal.simulator.prediction.proposals import get_baseline, list_fixed_choices
 from rehearsal.simulator.prediction.results.prediction import Prediction, get_resolved_plan
 from rehearsal.simulator.prediction.sweeping.executor import SweepExecutor
 from rehearsal.simulator.prediction.sweeping.methods import (
-    FastEstimate,
-    PredictionMethod,
     extract_metrics,
 )
 from rehearsal.simulator.prediction.sweeping.point_evaluation import PointEvaluator, PointRequest
 from rehearsal.simulator.prediction.sweeping.point_ranges import reading_at_once
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.simulator.process.progress import Progress
-from rehearsal.topologies.units import Ratio
 
 _ASSETS_DIR = Path(__file__).parent
 # The page loads no external resource, whatever text a plan contains.
@@ -47,11 +43,9 @@ _MAX_SENSITIVITY_KEYS = 8
 _MAX_GRID_CELLS = 64
 _MIN_GRID_CELLS = 8
 _MAX_TOTAL_SPANS = 250_000  # timeline spans of all predictions of a grid
-_ESTIMATE_TOLERANCE: Ratio = 0.05  # variants are estimated if the plan's estimate is this close
 _ESTIMATE_CAVEAT = (
-    "The chart and the sliders show estimates, which time each collective alone on the"
-    " network. They assume that contention between collectives costs every variant the"
-    " same share of its step as it costs this plan."
+    'Times with "about" are estimates, which time each collective alone on the network. For the'
+    " unchanged plan, that estimate agrees with the simulation."
 )
 
 
@@ -66,36 +60,23 @@ class PlanVariants(NamedTuple):
 def predict_variants(result: Prediction) -> PlanVariants:
     """Predict the plan with settings changed singly and in combination, for the HTML report."""
     plan = get_resolved_plan(result)
-    prediction_method = choose_variant_method(result)
     num_spans = max(len(result.timeline.spans), 1)
     max_variants = min(max(_MAX_TOTAL_SPANS // num_spans, _MIN_GRID_CELLS), _MAX_GRID_CELLS)
     sliders = choose_sliders(plan, max_variants)
     single_changes = list_single_changes(plan, max_variants)
     variants = [*single_changes, *list_slider_variants(plan, sliders)]
-    points = _predict_points(result, variants, prediction_method)
+    points = _predict_points(result, variants)
+    has_estimates = any(point.measures and point.measures.is_estimate for point in points)
     return PlanVariants(
         rank_sensitivities(
             result, zip(single_changes, points, strict=False), _MAX_SENSITIVITY_KEYS
         ),
         build_slider_grid(plan, sliders, points[len(single_changes) :]),
-        _ESTIMATE_CAVEAT if isinstance(prediction_method, FastEstimate) else "",
+        _ESTIMATE_CAVEAT if has_estimates else "",
     )
 
 
-def choose_variant_method(result: Prediction) -> PredictionMethod:
-    """Return the fastest method for plan variants that reproduces the step time of `result`."""
-    if not result.routed:
-        return select_engine(result, result.plan)
-    if estimate := FastEstimate().try_estimate(get_resolved_plan(result)):
-        correction = result.step_time_s / estimate.step_time_s
-        if abs(correction - 1) <= _ESTIMATE_TOLERANCE:
-            return FastEstimate(correction)
-    return result.engine
-
-
-def _predict_points(
-    result: Prediction, variants: list[Variant], method: PredictionMethod
-) -> list[SweepPoint]:
+def _predict_points(result: Prediction, variants: list[Variant]) -> list[SweepPoint]:
     """Predict the variants as a sweep: in parallel, with a cache, and equal ones only once."""
     plan = result.plan
     unchanged = SweepPoint(
@@ -110,6 +91,7 @@ def _predict_points(
     resolved = get_resolved_plan(result)
     choices = list_fixed_choices(resolved)
     profile = resolved.explicit_profile
+    method = get_baseline(result)
     requests = []
     for variant in pending:
         overrides = variant.overrides(plan)

@@ -274,6 +274,8 @@ def render_sensitivity(sensitivities: Sequence[Sensitivity], caveat: str) -> str
     for sensitivity in sensitivities:
         end = 0.5 + 0.5 * sensitivity.log_change / max_log_change
         change_text = f"{sensitivity.time_change:+.0%}".replace("-", "−")
+        if sensitivity.is_estimate:
+            change_text = f"about {change_text}"
         values_text = f"{sensitivity.before} → {sensitivity.after}"
         if not sensitivity.fits:
             values_text += " (OOM)"

@@ -62,6 +62,7 @@ class Sensitivity:
     after: str
     time_change: Ratio
     fits: bool
+    is_estimate: bool = False
 
     @property
     def log_change(self) -> float:
@@ -141,7 +142,14 @@ def rank_sensitivities(
             after += f", with {format_settings(others)}"
         time_change = result.samples_per_s / point.measures.samples_per_s - 1
         if abs(time_change) >= _MIN_RELATIVE_CHANGE:
-            sensitivity = Sensitivity(variant.label, before, after, time_change, point.is_feasible)
+            sensitivity = Sensitivity(
+                variant.label,
+                before,
+                after,
+                time_change,
+                point.is_feasible,
+                point.measures.is_estimate,
+            )
             candidates_by_key[key].append(sensitivity)
     best = (
         max(candidates, key=lambda s: (s.fits, s.time_change < 0, abs(s.log_change)))

@@ -138,9 +138,10 @@ def _format_variant_metrics(point: SweepPoint, num_metrics: int, remark: str) ->
     if metrics.memory_verdict != "yes":
         verdict = format_verdict(metrics.memory_verdict, is_oom=not point.is_feasible)
         remark = f"{verdict}; {remark}".removesuffix("; ")
+    about = "about " if metrics.is_estimate else ""
     metric_texts = [
-        format_quantity(metrics.step_time_s, "s"),
-        f"{format_rate(metrics.samples_per_s)} samples/s",
+        about + format_quantity(metrics.step_time_s, "s"),
+        f"{about}{format_rate(metrics.samples_per_s)} samples/s",
         format_memory(metrics.memory_peak_bytes),
     ]
     if plan.run:
@@ -149,6 +150,6 @@ def _format_variant_metrics(point: SweepPoint, num_metrics: int, remark: str) ->
             cost = estimate_run_cost(freeze_plan(plan), metrics.step_time_s)
         except Infeasible as error:
             return (*metric_texts, "–", "–", str(error))
-        money = "unknown" if cost.money is None else format_dollars(cost.money)
-        metric_texts += [format_duration(cost.time_s), money]
+        money = "unknown" if cost.money is None else about + format_dollars(cost.money)
+        metric_texts += [about + format_duration(cost.time_s), money]
     return (*metric_texts, remark)

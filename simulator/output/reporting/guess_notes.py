@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Any
 
+from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.output.reporting.vision_notes import omitted_encoder_warnings
 from rehearsal.simulator.planning.calibrated_settings import get_calibrated_settings
 from rehearsal.simulator.planning.guesses import FAST_ETHERNET, LINK_KEY, NICS_KEY, SLOW_ETHERNET
@@ -13,7 +15,7 @@ from rehearsal.simulator.planning.text.toml_writer import toml_comment
 from rehearsal.simulator.planning.variants import Variant
 from rehearsal.simulator.prediction.assumptions.effects import iter_variants
 from rehearsal.simulator.prediction.assumptions.plan_defaults import iter_guesses
-from rehearsal.simulator.prediction.predict import predict_variant
+from rehearsal.simulator.prediction.proposals import predict_proposal, resolve_proposal
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.topologies.units import Seconds
 
@@ -86,6 +88,7 @@ def predict_on_ethernet(result: Prediction) -> dict[str, Seconds]:
     for link in (SLOW_ETHERNET, FAST_ETHERNET):
         variant = Variant({LINK_KEY: link, NICS_KEY: 1, "cluster.network.bandwidth": None}, link)
         # It cannot run on a rail-optimized network, for example, which needs all its NICs.
-        if prediction := predict_variant(result, variant):
-            step_times[variant.label] = prediction.step_time_s
+        with suppress(RehearsalError):
+            other = resolve_proposal(result, variant.overrides(plan))
+            step_times[variant.label] = predict_proposal(result, other).step_time_s
     return step_times

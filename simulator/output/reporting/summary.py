@@ -67,10 +67,10 @@ from rehearsal.simulator.prediction.intervals.kinds import (
 from rehearsal.simulator.prediction.intervals.published import published
 from rehearsal.simulator.prediction.intervals.sensitivity import link_parameters
 from rehearsal.simulator.prediction.outdated_fit import check_fit
-from rehearsal.simulator.prediction.predict import predict_like
 from rehearsal.simulator.prediction.proposals import (
     get_draws,
     predict_draw_ratios,
+    predict_proposal,
     predict_random_start,
     resolve_proposal,
 )
@@ -141,7 +141,7 @@ def _list_slow_cable_lines(result: Prediction) -> list[str]:
     remedy = describe_switching_off(
         result.plan.cluster,
         result.step_time_s,
-        lambda overrides: predict_like(result, resolve_proposal(result, overrides)).step_time_s,
+        lambda overrides: predict_proposal(result, resolve_proposal(result, overrides)).step_time_s,
     )
     return [cable.describe(), *remedy]
 

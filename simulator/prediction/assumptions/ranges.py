@@ -16,8 +16,11 @@ from rehearsal.simulator.planning.libraries.registry import TOOLS
 from rehearsal.simulator.planning.model_setup.model_source import find_longest_context
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.assumptions.record import Assumption
-from rehearsal.simulator.prediction.predict import predict_like
-from rehearsal.simulator.prediction.proposals import list_fixed_choices, resolve_proposal
+from rehearsal.simulator.prediction.proposals import (
+    list_fixed_choices,
+    predict_proposal,
+    resolve_proposal,
+)
 from rehearsal.simulator.prediction.resolve import find_verdict
 from rehearsal.simulator.prediction.results.prediction import Prediction, get_resolved_plan
 from rehearsal.simulator.primitives.threshold_solver import find_threshold
@@ -127,7 +130,9 @@ def find_fit_limit(result: Prediction, assumption: Assumption) -> dict[str, Any]
     def margin(total: float) -> int | None:
         try:
             job = resolve_proposal(result, build_overrides(total))
-            verdict = predict_like(result, job).fits if job.is_run else find_verdict(job)
+            verdict = (
+                predict_proposal(result, job).prediction.fits if job.is_run else find_verdict(job)
+            )
         except RehearsalError as error:  # a length may not be divisible by the TP or CP size
             return None if isinstance(error, PlanError) and first < total < last else -1
         return 1 if verdict == "yes" else -1

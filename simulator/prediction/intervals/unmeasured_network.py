@@ -9,9 +9,10 @@ from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.intervals.host_range import find_closest_measurement
 from rehearsal.simulator.prediction.intervals.sensitivity import step_time_with_profile
 from rehearsal.simulator.prediction.intervals.shared_fabric import count_fitted_nodes
+from rehearsal.simulator.prediction.results.fast_step_estimate import estimate_step
 from rehearsal.simulator.prediction.results.step_breakdown import Breakdown
 from rehearsal.simulator.pricing.transport import node_bandwidth
-from rehearsal.topologies.units import Ratio
+from rehearsal.topologies.units import Ratio, Seconds
 
 MIN_WAITING_SHARE: Ratio = 0.15
 """The share of a step from which the network's error rivals that of the kernels."""
@@ -45,4 +46,11 @@ def waits_for_unmeasured_network(plan: ResolvedPlan, breakdown: Breakdown) -> bo
     half_rate = node_bandwidth(cluster, plan.profile) / 2
     network = replace(cluster.network, bus_bandwidth=((2, half_rate),))
     slower = replace(plan, built_cluster=replace(cluster, network=network))
-    return step_time_with_profile(slower, plan.profile) > (1 + MIN_WAITING_SHARE) * breakdown.total
+    return _estimate_time(slower) > (1 + MIN_WAITING_SHARE) * breakdown.total
+
+
+def _estimate_time(plan: ResolvedPlan) -> Seconds:
+    """Return a step time without contention, which only chooses the advice and is never shown."""
+    if estimate := estimate_step(plan):
+        return estimate.step_time_s
+    return step_time_with_profile(plan, plan.profile)

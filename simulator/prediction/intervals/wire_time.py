@@ -51,7 +51,7 @@ def compute_wire_time(result: Prediction) -> Seconds:
     """Return the least time in which the links can carry the messages of a step."""
     if result.world_size == 1:
         return 0.0
-    if result.plan.cluster.has_graph:
+    if result.plan.cluster.has_graph and not result.job.cost_model.is_sampled:
         return _time_on_graph(result)
     job = result.job
     has_sharp = "in-network" in job.plan.synchronization.algorithm

@@ -94,7 +94,7 @@ def extrapolate_long_step(
         seed: Seed of ECMP routing.
     """
     short_timeline = build_timeline(steady.short_step.job, steady.short_step.times)
-    job = _build_lazy_job(base, seed)
+    job = build_lazy_job(base, seed)
     # `extra_rounds` counts from the longer short step, `num_extra_rounds` from the shorter.
     step_time = short_timeline.step_time + steady.extra_rounds * steady.round_time
     full_timeline = new_lazy(
@@ -104,7 +104,7 @@ def extrapolate_long_step(
         step_time=step_time,
         start_times=short_timeline.start_times,
     )
-    shorter_job = _build_lazy_job(steady.shorter, seed)
+    shorter_job = build_lazy_job(steady.shorter, seed)
     shorter_timeline = new_lazy(_DeferredTimeline, _run=partial(run_job, shorter_job))
     extrapolation = StepExtrapolation(
         (shorter_job, shorter_timeline),
@@ -132,7 +132,8 @@ class _DeferredTimeline(Timeline):
     start_times = cached_property(lambda self: self._simulated.start_times)
 
 
-def _build_lazy_job(base: ScheduledPlan, seed: int) -> Job:
+def build_lazy_job(base: ScheduledPlan, seed: int) -> Job:
+    """Return a plan's job, which is lowered and routed only if its ops are read."""
     return new_lazy(
         _LazyJob,
         _base=base,
@@ -159,7 +160,7 @@ class _LazyJob(Job):
     @gc_disabled()
     def _on_graph(self) -> Job | None:
         """The job routed over the cluster's topology graph, or None without a graph."""
-        return lower_and_time(self, seed=self._seed) if self.resolved.cluster.has_graph else None
+        return lower_and_time(self, seed=self._seed) if self.needs_routes else None
 
     @cached_property
     @gc_disabled()

@@ -1,62 +1,58 @@
-"""A fast step-time estimate on a large network topology, for parameter sweeps."""
+"""Estimate a step on a topology graph quickly, without contention between its messages.
+
+An estimate is a prediction of the user's own plan; only its cost model is another. It may choose
+what to simulate. Whether it may be shown is decided in `prediction/proposals.py`.
+"""
+
+# ruff: noqa: PLC0415 - only graphs need NumPy
 
 from __future__ import annotations
 
+from collections import Counter
 from dataclasses import replace
 
-from rehearsal.simulator.engines.mapping.sampled_cost_model import build_sampled_cost_model
-from rehearsal.simulator.planning.network.non_blocking_network import with_ideal_switch
 from rehearsal.simulator.planning.network.random_draws import has_open_hash
 from rehearsal.simulator.planning.post_training.objectives import is_reinforcement_learning
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.results.prediction import Prediction
+from rehearsal.simulator.prediction.results.step_breakdown import overlap_durations
 from rehearsal.simulator.prediction.results.step_prediction import build_prediction
 from rehearsal.simulator.prediction.results.timed_step import time_step
-from rehearsal.simulator.prediction.results.timeline import Timeline
 from rehearsal.simulator.prediction.simulation_cost import check_simulation_cost
-from rehearsal.simulator.prediction.step.job import place_on_network
+from rehearsal.simulator.prediction.step.job import Job, place_on_network
 from rehearsal.simulator.prediction.step.partitioning import partition_plan
+from rehearsal.simulator.primitives.workload import LAYER_AXES, list_sequence_messages
 from rehearsal.simulator.process.garbage_collection import gc_disabled
-from rehearsal.topologies.units import Ratio
+from rehearsal.topologies.units import Ratio, Seconds
 
 _NUM_SAMPLED_HASHES = 3
 _MAX_GPUS_FOR_TYPICAL_HASH = 2048  # the hashes of larger jobs differ less
 
 
 @gc_disabled()
-def estimate_step(plan: ResolvedPlan, max_overlap: Ratio) -> Prediction | None:
+def estimate_step(plan: ResolvedPlan, seed: int | None = None) -> Prediction | None:
     """Predict a step without link contention, timing collectives on the plan's topology.
 
     Args:
-        max_overlap: Maximum fraction of the step in which messages may be concurrent.
+        seed: The ECMP hash. By default, each message takes its median time on a few.
 
     Returns:
-        None if contention could matter: messages overlap for more than `max_overlap`, or the
-            topology carries traffic other than the plan's collectives.
+        None if the topology carries traffic other than the plan's collectives.
     """
-    ideal = on_ideal_network(plan)
-    if not _has_only_collectives(plan) or ideal.cluster.has_graph:
+    if not _has_only_collectives(plan):
         return None
+    from rehearsal.simulator.engines.mapping.sampled_cost_model import build_sampled_cost_model
+
     check_simulation_cost(plan.source)
     partitioned = partition_plan(plan)
-    num_hashes = 1
-    if has_open_hash(plan.cluster) and plan.world_size <= _MAX_GPUS_FOR_TYPICAL_HASH:
-        num_hashes = _NUM_SAMPLED_HASHES
-    placements = [place_on_network(plan, seed) for seed in range(num_hashes)]
+    seeds = [seed or 0]
+    is_open = seed is None and has_open_hash(plan.cluster)
+    if is_open and plan.world_size <= _MAX_GPUS_FOR_TYPICAL_HASH:
+        seeds = list(range(_NUM_SAMPLED_HASHES))
+    placements = [place_on_network(plan, each) for each in seeds]
     cost_model = build_sampled_cost_model(plan, partitioned.cost_model, placements)
-    timed_step = time_step(replace(partitioned, resolved=ideal, cost_model=cost_model))
-    _, timeline = timed_step.extrapolation.longer
-    # Stages on one node share its NICs, so their messages may overlap at any time.
-    overlap = 1.0 if cost_model.dims.is_pp_before_dp else _message_overlap_fraction(timeline)
-    if overlap > max_overlap:
-        return None
+    timed_step = time_step(replace(partitioned, cost_model=cost_model))
     return build_prediction(timed_step, "analytical", seed=0)
-
-
-def on_ideal_network(plan: ResolvedPlan) -> ResolvedPlan:
-    """Replace a plan's topology by one switch, and keep the automatic defaults already chosen."""
-    cluster = with_ideal_switch(plan.source).cluster
-    return replace(plan, source=plan.source.model_copy(update={"cluster": cluster}))
 
 
 def _has_only_collectives(plan: ResolvedPlan) -> bool:
@@ -70,15 +66,39 @@ def _has_only_collectives(plan: ResolvedPlan) -> bool:
     )
 
 
-def _message_overlap_fraction(timeline: Timeline) -> Ratio:
-    """Return the mean fraction of a step in which a rank's messages overlap.
+def measure_message_overlap(estimate: Prediction) -> Ratio:
+    """Return the mean fraction of an estimated step in which a rank's messages overlap.
 
     Sharing links would delay each of two overlapping messages by at most that time.
     """
-    overlap = 0.0
+    job, timeline = estimate.known_from.longer
+    if job.cost_model.dims.is_pp_before_dp:
+        return 1.0  # stages on one node share its NICs, so their messages may overlap at any time
+    overlap = during_passes = 0.0
     for activity in timeline.activity:
+        busy_intervals = []
         latest_end = 0.0
         for start, end in sorted(activity.comm_spans):
             overlap += max(min(end, latest_end) - start, 0.0)
-            latest_end = max(latest_end, end)
+            if end > latest_end:
+                busy_intervals.append((max(start, latest_end), end))
+                latest_end = end
+        passes = [span[:2] for span in activity.compute_spans]
+        during_passes += sum(overlap_durations(passes, busy_intervals))
+    # The messages of TP, CP and EP have no spans of their own, but lie somewhere in the passes.
+    overlap += min(during_passes, _sum_layer_message_times(job))
     return overlap / (len(timeline.sim_ranks) * timeline.step_time)
+
+
+def _sum_layer_message_times(job: Job) -> Seconds:
+    """Return the time of the TP, CP and EP messages between nodes, summed over simulated ranks."""
+    from rehearsal.simulator.engines.mapping.workload_routing import list_intra_node_axes
+
+    axes = set(LAYER_AXES).difference(list_intra_node_axes(job.cost_model))
+    messages = list_sequence_messages(job.workload.sequences)
+    total = 0.0
+    for index, num_ops in Counter(job.workload.op_table.sequence_indices).items():
+        for message, count in messages[index]:
+            if message.axis in axes:
+                total += num_ops * count * job.cost_model.message_time(message)
+    return total

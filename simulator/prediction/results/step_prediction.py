@@ -4,22 +4,24 @@ from __future__ import annotations
 
 import sys
 from collections import Counter
-from dataclasses import astuple, replace
+from dataclasses import astuple, fields, replace
+from functools import partial
+from typing import Any
 
 from rehearsal.simulator.engines.event import simulate_events
-from rehearsal.simulator.engines.longest_path import compute_longest_path
 from rehearsal.simulator.memory.peak import find_peak
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.intervals.published import classify_interval, step_interval
 from rehearsal.simulator.prediction.intervals.wire_time import compute_wire_time, limit_to_wire
 from rehearsal.simulator.prediction.peak_memory import find_step_peak
+from rehearsal.simulator.prediction.results.extrapolation import build_lazy_job
 from rehearsal.simulator.prediction.results.flops_utilization import (
     count_step_tokens,
     hardware_flop_utilization,
     model_flop_utilization,
 )
 from rehearsal.simulator.prediction.results.lazy_fields import Unread, compute_once
-from rehearsal.simulator.prediction.results.prediction import Engine, Prediction
+from rehearsal.simulator.prediction.results.prediction import Engine, Prediction, Status
 from rehearsal.simulator.prediction.results.step_breakdown import (
     Breakdown,
     comm_table_from_calls,
@@ -60,6 +62,36 @@ def predict_step(
         may_extrapolate=not needs_all_spans,
     )
     return build_prediction(timed_step, engine, seed, is_expanded=is_expanded)
+
+
+def recall_step(plan: ResolvedPlan, step_time: Seconds, engine: Engine) -> Prediction:
+    """Return `predict_step` for a plan whose simulated step time is known, as in a table's row.
+
+    The step is simulated again only if more than its time and its memory are read.
+    """
+    job = build_lazy_job(partition_plan(plan), seed=0)
+    memory = find_step_peak(job).breakdown
+    known = {
+        "engine": engine,
+        "step_time_s": step_time,
+        "job": job,
+        "memory": memory,
+        "memory_peak_bytes": memory.total,
+        "provenance": build_provenance(plan, job, seed=0),
+        "run": None,
+        "rollout": None,
+    }
+    simulate_again = compute_once(partial(predict_step, plan, engine=engine, seed=0))
+
+    def read(name: str, _: Prediction) -> Any:
+        return getattr(simulate_again(), name)
+
+    unread = {field.name: partial(read, field.name) for field in fields(Prediction)}
+    return _LazyPrediction.made(known, {**unread, "status": _judge_status})
+
+
+def _judge_status(result: Prediction) -> Status:
+    return "completed" if result.memory.total <= result.memory_device.memory else "out_of_memory"
 
 
 def simulate_job(job: Job, engine: Engine, seed: int, *, is_expanded: bool = False) -> Prediction:
@@ -105,9 +137,7 @@ def build_prediction(
     return _LazyPrediction.made(
         eager_fields,
         {
-            "status": lambda result: (
-                "completed" if result.memory.total <= job.cluster.device.memory else "out_of_memory"
-            ),
+            "status": _judge_status,
             "mfu": lambda _: model_flop_utilization(job, step_time),
             "hfu": lambda _: hardware_flop_utilization(job, step_time),
             "memory": lambda _: get_peak().breakdown,
@@ -178,10 +208,7 @@ def _run_engine(job: Job, engine: Engine, *, is_expanded: bool = False) -> Simul
         return run_ops(job, simulate_events)
     from rehearsal.simulator.prediction.background_traffic import simulate_contended  # noqa: PLC0415 - NumPy
 
-    # Rule out a deadlock before messages share the network.
-    graph = run_ops(job, lambda graph: compute_longest_path(replace(graph, overlap=None))).graph
-    times = simulate_contended(job, job.routed, graph, is_expanded=is_expanded)
-    return SimulatedStep(job, graph, times)
+    return simulate_contended(job, job.routed, is_expanded=is_expanded)
 
 
 def build_provenance(plan: ResolvedPlan, job: Job, seed: int) -> dict[str, str | int]:

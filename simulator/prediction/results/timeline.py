@@ -114,7 +114,7 @@ class _LazyTimeline(Timeline):
     @override
     def activity(self) -> list[RankActivity]:
         times = self._times
-        if times is None or times.network_time or times.contention_delay:
+        if times is None or times.contention_delay:
             return super().activity
         return _activity_from_times(self._job, times)
 
@@ -132,7 +132,7 @@ def build_timeline(job: Job, times: OpTimes) -> Timeline:
 
 
 def _activity_from_times(job: Job, times: OpTimes) -> list[RankActivity]:
-    """Return each rank's compute and communication intervals for a step without contention."""
+    """Return each rank's compute and communication intervals for a step without shared cores."""
     dependencies = get_workload_order(job.workload).dependencies
     ready = times.ready
     end = times.end
@@ -142,11 +142,14 @@ def _activity_from_times(job: Job, times: OpTimes) -> list[RankActivity]:
     compute_times = [float(timing.compute_time) for timing in timings]
     comm_times = [float(timing.comm_time) for timing in timings]
     delays = times.overlap_delay
+    network_times = times.network_time
     activities = [RankActivity([], [], []) for _ in dependencies.ops_by_rank]
     for activity, program in zip(activities, dependencies.ops_by_rank, strict=True):
         for i in program:
             compute = compute_times[sequence_index[i]]
-            communication = comm_times[sequence_index[i]]
+            communication = (
+                network_times[i] if i in network_times else comm_times[sequence_index[i]]
+            )
             # The slowdown of overlapped kernels is a cost of communication, not of compute.
             if i in delays:
                 communication += delays[i]

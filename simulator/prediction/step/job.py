@@ -109,7 +109,7 @@ def lower_and_time(
 
     # On a graph, each message that may contend for links becomes an op with routes.
     routed_workload = None
-    if placement is not None or plan.cluster.has_graph:
+    if placement is not None or scheduled_plan.needs_routes:
         routed_workload = _route_step(
             scheduled_plan, workload, placement, seed, may_merge=may_merge
         )

@@ -60,7 +60,7 @@ _Port = tuple[int, str]  # a node, and "in" or "out"
 
 def share_nics(job: Job, graph: OpGraph, times: OpTimes) -> OpTimes:
     """Return the op times with shared NICs, given the `times` of messages that have their own."""
-    if job.routed is not None or job.cluster.num_nodes == 1 or not job.cost_model.shares_nics:
+    if job.routed is not None or job.cluster.num_nodes == 1 or job.cost_model.is_sampled:
         return times
     # At worst, the delays of all stages add up.
     max_overload = MAX_IGNORED_DELAY * max(times.end) / job.cost_model.dims.pipeline

@@ -92,7 +92,9 @@ def num_simulated_microbatches(
 
     The count covers both shortened steps that the memory prediction compares.
     """
-    for num_rounds, round_size in _iter_round_counts(cluster, schedule, pp_size, num_microbatches):
+    for num_rounds, round_size in _iter_round_counts(
+        cluster, schedule, pp_size, num_microbatches, is_routed=cluster.has_graph
+    ):
         return min((2 * num_rounds + 1) * round_size, num_microbatches)
     return num_microbatches
 
@@ -132,7 +134,11 @@ def iter_short_steps(
     plan = scheduled_plan.resolved
     parallelism = scheduled_plan.resolved.parallelism
     for num_rounds, round_size in _iter_round_counts(
-        plan.cluster, parallelism.schedule, parallelism.pipeline, plan.num_microbatches
+        plan.cluster,
+        parallelism.schedule,
+        parallelism.pipeline,
+        plan.num_microbatches,
+        is_routed=scheduled_plan.needs_routes,
     ):
         shorter, short = (
             scheduled_plan.with_schedule(
@@ -144,19 +150,19 @@ def iter_short_steps(
 
 
 def _iter_round_counts(
-    cluster: ClusterSection, schedule: str, pp_size: int, num_microbatches: int
+    cluster: ClusterSection, schedule: str, pp_size: int, num_microbatches: int, *, is_routed: bool
 ) -> Iterator[tuple[int, int]]:
     """Yield `(rounds, micro-batches per round)` for increasingly long steps to simulate."""
     get_round_shape = SCHEDULES[schedule].steady_state
     if get_round_shape is None or cluster.background or cluster.shared_cores:
         return
     round_size, num_in_flight = get_round_shape(pp_size)
-    max_fraction = _MAX_SIMULATED_FRACTION_ROUTED if cluster.has_graph else _MAX_SIMULATED_FRACTION
+    max_fraction = _MAX_SIMULATED_FRACTION_ROUTED if is_routed else _MAX_SIMULATED_FRACTION
     max_rounds = max_fraction * (num_microbatches // round_size)
     settling_rounds, min_retry_rounds = (
         ceil(count / round_size) for count in _SETTLING_MICROBATCHES
     )
-    if not cluster.has_graph:  # shared links take longer to settle
+    if not is_routed:  # shared links take longer to settle
         settling_rounds = _SETTLING_MICROBATCHES[0] // round_size
     while (num_rounds := ceil(num_in_flight / round_size) + settling_rounds) + 1 < max_rounds:
         yield num_rounds, round_size

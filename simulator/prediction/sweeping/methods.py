@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from math import nan
 from typing import NamedTuple
 
@@ -17,7 +17,9 @@ from rehearsal.simulator.prediction.intervals.published import needs_further_ste
 from rehearsal.simulator.prediction.intervals.wire_time import compute_wire_time
 from rehearsal.simulator.prediction.intervals.workload_categories import has_measured_hardware
 from rehearsal.simulator.prediction.outdated_fit import cover_misses
-from rehearsal.simulator.prediction.predict import MAX_OVERLAP, estimate_if_large, predict
+from rehearsal.simulator.prediction.predict import predict
+from rehearsal.simulator.prediction.proposals import Baseline
+from rehearsal.simulator.prediction.results.fast_step_estimate import estimate_step
 from rehearsal.simulator.prediction.results.flops_utilization import model_flop
 from rehearsal.simulator.prediction.results.prediction import (
     Engine,
@@ -31,26 +33,11 @@ from rehearsal.simulator.prediction.results.rescaling import find_unexplained_ra
 from rehearsal.simulator.prediction.results.worker_balance import find_imbalance
 from rehearsal.simulator.prediction.sweeping.exchange_measurement import measure_exchange
 from rehearsal.simulator.prediction.sweeping.points import PointMetrics, RunFigures
-from rehearsal.topologies.units import Ratio
 
 
-class FastEstimate(NamedTuple):
-    """A prediction method that ignores link contention on large topologies, to save time.
-
-    Fields:
-        correction: Factor on the estimated times.
-        max_overlap: Simulate in full if messages overlap for more than this fraction of the step.
-    """
-
-    correction: Ratio = 1.0
-    max_overlap: Ratio = MAX_OVERLAP
-
-    def try_estimate(self, plan: ResolvedPlan) -> PointMetrics | None:
-        """Return a plan's quickly estimated metrics, or None if it needs a full simulation."""
-        result = estimate_if_large(plan, self.max_overlap)
-        if result is None:
-            return None
-        return replace(extract_metrics(result).scale_times(self.correction), is_estimate=True)
+@dataclass(frozen=True, slots=True)
+class FastEstimate:
+    """A prediction method that ignores link contention on graphs, to choose what to simulate."""
 
 
 class WithExchange(NamedTuple):
@@ -59,13 +46,16 @@ class WithExchange(NamedTuple):
     engine: Engine
 
 
-PredictionMethod = Engine | FastEstimate | WithExchange
+PredictionMethod = Engine | FastEstimate | Baseline | WithExchange
 
 
 def predict_metrics(plan: ResolvedPlan, method: PredictionMethod) -> PointMetrics:
     """Predict the metrics of a plan by the given method."""
     if isinstance(method, FastEstimate):
-        metrics = method.try_estimate(plan) or extract_metrics(predict(plan))
+        metrics = extract_metrics(estimate_step(plan) or predict(plan))
+    elif isinstance(method, Baseline):
+        result, step_time, _ = method.predict(plan)
+        metrics = extract_metrics(result).scale_times(step_time / result.step_time_s)
     elif isinstance(method, WithExchange):
         result = predict(plan, engine=method.engine)
         metrics = replace(extract_metrics(result), exchange=measure_exchange(result))
@@ -123,6 +113,7 @@ def extract_metrics(result: Prediction) -> PointMetrics:
         breakdown=result.breakdown,
         memory_peak_bytes=result.memory_peak_bytes,
         memory_capacity_bytes=result.memory_device.memory,
+        is_estimate=result.job.cost_model.is_sampled,
         memory_verdict=result.fits,
         allocator_retry_risk=risks_allocator_retries(
             get_memory_plan(result), get_peak_verdict(result)

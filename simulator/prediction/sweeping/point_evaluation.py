@@ -280,7 +280,8 @@ def predict_point(request: PointRequest) -> SweepPoint:
         resolved = resolve_plan(point_plan, request.profile)
         point_plan = resolved.source
         metrics = predict_metrics(resolved, request.method)
-        metrics = add_ranges(metrics, resolved, request.eager_parts, request.engine)
+        if not metrics.is_estimate:  # nobody reads the ranges of an estimate
+            metrics = add_ranges(metrics, resolved, request.eager_parts, request.engine)
         status: PointStatus = "completed" if metrics.fits else "out_of_memory"
     except PlanError as error:
         status = "invalid"

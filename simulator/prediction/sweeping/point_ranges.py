@@ -43,7 +43,7 @@ from rehearsal.simulator.prediction.intervals.shared_fabric import on_shared_fab
 from rehearsal.simulator.prediction.intervals.wire_time import limit_to_wire
 from rehearsal.simulator.prediction.outdated_fit import cover_misses
 from rehearsal.simulator.prediction.predict import predict
-from rehearsal.simulator.prediction.proposals import predict_draw_ratios
+from rehearsal.simulator.prediction.proposals import Baseline, predict_draw_ratios, resolve_proposal
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.results.lazy_fields import Unread, new_lazy
 from rehearsal.simulator.prediction.results.prediction import Engine, Prediction, get_resolved_plan
@@ -88,28 +88,17 @@ def reading_at_once(*, all_ranges: bool = False) -> Iterator[None]:
         reads_all_ranges.reset(token)
 
 
-def _on_estimated_network(plan: ResolvedPlan, metrics: PointMetrics) -> ResolvedPlan:
-    if not metrics.is_estimate:
-        return plan
-    from rehearsal.simulator.prediction.results.fast_step_estimate import on_ideal_network
-
-    return on_ideal_network(plan)
-
-
 def _estimate_host_ratios(plan: ResolvedPlan, metrics: PointMetrics, _: Engine) -> HostRange:
     if plan.is_run or plan.source.rollout:
         return run_time_range(plan, metrics.breakdown)
-    return step_time_range(_on_estimated_network(plan, metrics))
+    return step_time_range(plan)
 
 
 def _estimate_interval(
     plan: ResolvedPlan, metrics: PointMetrics, engine: Engine
 ) -> tuple[Seconds, ...]:
-    estimated = _on_estimated_network(plan, metrics)
-    job = partition_plan(estimated)
-    estimate = partial(
-        step_interval, estimated, job, lambda: metrics.breakdown, metrics.host_ratios
-    )
+    job = partition_plan(plan)
+    estimate = partial(step_interval, plan, job, lambda: metrics.breakdown, metrics.host_ratios)
     run = find_nearest_run(plan)
     if run and (baseline := _predict_run(plan, run, engine)):
         point = _to_point(plan, metrics, engine)
@@ -187,13 +176,17 @@ def _predict_draws(plan: ResolvedPlan, metrics: PointMetrics, engine: Engine) ->
     if has_open_hash(plan.cluster):
         # Without other draws, a ratio of 1 marks this part as known.
         return predict_draw_ratios(predict(plan, engine=engine)) or (1.0,)
-    draws = map(plan.source.replace, list_other_draws(choose_cluster_draws(plan.cluster)))
-    return tuple(predict(draw, engine=engine).step_time_s / metrics.step_time_s for draw in draws)
+    draws = list_other_draws(choose_cluster_draws(plan.cluster))
+    return tuple(_predict_time(plan, draw, engine) / metrics.step_time_s for draw in draws)
 
 
 def _predict_other_algorithm(plan: ResolvedPlan, metrics: PointMetrics, engine: Engine) -> Ratio:
-    other = plan.source.replace({ALGORITHM_KEY: find_other_algorithm(plan)})
-    return predict(other, engine=engine).step_time_s / metrics.step_time_s
+    overrides = {ALGORITHM_KEY: find_other_algorithm(plan)}
+    return _predict_time(plan, overrides, engine) / metrics.step_time_s
+
+
+def _predict_time(plan: ResolvedPlan, overrides: dict[str, Any], engine: Engine) -> Seconds:
+    return Baseline(engine).predict(resolve_proposal(plan, overrides)).step_time_s
 
 
 _ESTIMATORS: dict[str, Callable[[ResolvedPlan, PointMetrics, Engine], Any]] = {
@@ -349,6 +342,14 @@ def get_range_source(point: SweepPoint) -> RangeSource | None:
 
 def _get_parts(point: SweepPoint) -> Collection[str]:
     return getattr(point.measures, "parts", ())
+
+
+def without_ranges(point: SweepPoint) -> SweepPoint:
+    """Return a point as if no host, fabric, noise or draw could change its time."""
+    if (source := get_range_source(point)) is None:
+        return point
+    certain: dict[str, Any] = {HOST: None, FABRIC: None, NOISE: None, DRAWS: ()}
+    return replace(point, measures=replace(source.known, **certain))
 
 
 def without_missing_ranges(point: SweepPoint) -> SweepPoint:
