@@ -92,11 +92,11 @@ def _isolated_cache_dir(tmp_path_factory):
 
 
 def clear_caches():
-    """Clear the `functools` caches of all imported simulator modules."""
+    """Clear the `functools` caches of all imported simulator modules, and the network table."""
     for name, module in list(sys.modules.items()):
         if name.startswith("rehearsal.simulator."):
             for value in vars(module).values():
-                if hasattr(value, "cache_clear"):
+                if hasattr(value, "cache_clear") and not isinstance(value, type):
                     value.cache_clear()
 
 

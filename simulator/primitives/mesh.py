@@ -156,11 +156,12 @@ def list_groups(layout: GroupLayout, ranks_per_stage: int) -> list[tuple[int, ..
     """
     group_size = int(layout.ranks)
     stride = int(layout.stride)
+    span = group_size * stride
     return [
-        tuple(range(first_rank, first_rank + group_size * stride, stride))
-        for first_rank in range(ranks_per_stage)
+        tuple(range(first_rank, first_rank + span, stride))
         # A group starts at each rank whose coordinate on this axis is 0.
-        if first_rank // stride % group_size == 0
+        for block in range(0, ranks_per_stage, span)
+        for first_rank in range(block, min(block + stride, ranks_per_stage))
     ]
 
 

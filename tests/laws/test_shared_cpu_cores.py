@@ -31,9 +31,12 @@ class CpuCostlyMessage(NamedTuple):
 
     cpu_time_per_byte: float
 
-    def run(self, network, *, expanded=False):
-        del expanded
-        return network.start([0], [8.0], cpu_per_byte=self.cpu_time_per_byte)
+    def bind(self, network):
+        def send(on_arrival, op_index):
+            done = network.start([0], [8.0], cpu_per_byte=self.cpu_time_per_byte)
+            done.callbacks.append(lambda _: on_arrival(op_index))
+
+        return send
 
 
 def run_kernels_with_message(cpu_time_per_byte, cores=2):

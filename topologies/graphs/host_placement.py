@@ -7,7 +7,7 @@ This quadratic assignment problem is NP-hard, so a seeded local search solves it
 its work. The search first orders the hosts by the graph's structure alone. Its result therefore
 does not depend on their numbers, which only give the placement to beat.
 
-Limits: on over 64 hosts there is no local search, which leaves the tour of the cables.
+Limits: on more than about 64 hosts, the limit leaves few moves beyond a tour of the cables.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ from functools import cached_property, lru_cache
 import numpy as np
 
 from rehearsal.topologies.graphs.network import PartitionError
+from rehearsal.topologies.graphs.placement_moves import list_moves
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray, segment_sum
 from rehearsal.topologies.graphs.route_table import Routes
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork
 
 MAX_PLACED_HOSTS = 256  # the search routes all pairs
-_MAX_IMPROVED_HOSTS = 64
 _STEPS_PER_HOST = 5
 _MAX_WORK = 12_000_000  # pairs of nodes in all moves that are compared
 _MAX_ROUTED_MOVES = 128  # of each step
@@ -62,12 +62,12 @@ class _Search:
     def run(self) -> IntArray:
         """Return the best placement found."""
         given = np.arange(self.traffic.shape[1])
-        _, sender, receiver = self.traffic.nonzero()
-        given_routes = self.routed.routes(np.stack([sender, receiver], 1))
+        _, sender, receiver = self._pairs
+        given_routes = self.routed.routes(np.stack([sender, receiver], 1), bundled=True)
         if self._measure(given_routes)[0, 0] <= self._port_times()[:, -1].sum() + 10**-_DIGITS:
             return given
         routes, distance, tour = _survey_hosts(self.routed, len(given))
-        found = self._improve(tour, routes, distance) if len(given) <= _MAX_IMPROVED_HOSTS else []
+        found = self._improve(tour, routes, distance)
         return self._select_best(np.array([given, tour, *found]), routes)
 
     def _improve(self, hosts: IntArray, routes: Routes, distance: FloatArray) -> list[IntArray]:
@@ -76,19 +76,18 @@ class _Search:
         From a local optimum it jumps away, unless the only phase is as fast as the hosts' own
         cables allow. Several phases may overlap, so shorter routes still help them.
         """
-        _, sender, receiver = self.traffic.nonzero()
+        _, sender, receiver = self._pairs
         num_steps = min(_MAX_WORK // (len(hosts) ** 2 * len(sender)), _STEPS_PER_HOST * len(hosts))
-        moves = _list_moves(len(hosts) if num_steps else 1)
+        moves = list_moves(len(hosts))
         random = np.random.default_rng(0)
         visited = [hosts]
         lower_bound = self._port_times().max() + 10**-_DIGITS
         for _ in range(num_steps):
-            candidates = hosts[moves]
-            # One flat index is several times as fast as a pair of indices.
-            pairs = (len(hosts) * candidates)[:, sender] + candidates[:, receiver]
-            lengths = distance.ravel()[pairs] @ self._amounts
+            lengths = moves.sum_lengths(
+                distance[np.ix_(hosts, hosts)], sender, receiver, self._amounts
+            )
             shortest = np.argsort(lengths.round(_DIGITS), kind="stable")[:_MAX_ROUTED_MOVES]
-            candidates = np.vstack([hosts, candidates[shortest]])
+            candidates = np.vstack([hosts, hosts[moves.to_permutations(shortest)]])
             busiest, norm, mean = self._measure_hosts(candidates, routes)
             best = (norm + mean).round(_DIGITS).argmin()
             hosts = candidates[best]
@@ -96,14 +95,19 @@ class _Search:
                 break
             if best == 0:
                 hosts = self._select_best(np.array(visited), routes)
-                for move in random.choice(moves, 3):
+                for move in moves.to_permutations(random.choice(len(lengths), 3)):
                     hosts = hosts[move]
             visited.append(hosts)
         return visited
 
     @cached_property
+    def _pairs(self) -> tuple[IntArray, ...]:
+        """The phase, sender and receiver of each pair of nodes that communicates."""
+        return self.traffic.nonzero()
+
+    @cached_property
     def _amounts(self) -> FloatArray:
-        return np.asarray(self.traffic[self.traffic.nonzero()] / self.traffic.max())
+        return np.asarray(self.traffic[self._pairs] / self.traffic.max())
 
     def _port_times(self) -> FloatArray:
         """Return each phase's send times if the k-th busiest node has the k-th best-connected host.
@@ -123,24 +127,24 @@ class _Search:
         `routes` has those of all sending pairs for the first placement, then for the second, and
         so on. All are sums over the phases.
         """
-        phase = self.traffic.nonzero()[0]
+        phase = self._pairs[0]
         num_links = len(self.routed.bandwidth)
         shape = (len(routes.latency) // len(phase), len(self.traffic), num_links)
         rows = np.arange(shape[0])[:, None] * shape[1] + phase
         hops = np.diff(routes.offsets)
-        times = np.repeat(np.tile(self._amounts, shape[0]), hops) * _time_per_byte(
-            self.routed, routes
-        )
+        amounts = np.repeat(np.tile(self._amounts, shape[0]), hops)
+        times = amounts * _time_per_byte(self.routed, routes)
         cells = np.repeat(rows.ravel(), hops) * num_links + routes.link
         loads = segment_sum(cells, times, int(np.prod(shape))).reshape(shape)
+        bundle_sizes = _count_bundled_links(self.routed)
         # Unlike the maximum, the 8-norm falls when one of several busiest links is relieved.
-        norms = np.square(np.square(np.square(loads))).sum(2) ** (1 / 8)
-        means = loads.sum(2) / (num_links - len(self.routed.failed))
+        norms = np.square(np.square(np.square(loads))).dot(bundle_sizes) ** (1 / 8)
+        means = loads.dot(bundle_sizes) / (num_links - len(self.routed.failed))
         return np.asarray(np.sum([loads.max(2), norms, means], 2).round(_DIGITS))
 
     def _measure_hosts(self, placements: IntArray, routes: Routes) -> FloatArray:
         """Return `_measure` for rows of hosts, given the routes between all pairs of hosts."""
-        _, sender, receiver = self.traffic.nonzero()
+        _, sender, receiver = self._pairs
         pairs = placements[:, sender] * placements.shape[1] + placements[:, receiver]
         return self._measure(routes.select(pairs.ravel()))
 
@@ -159,8 +163,9 @@ _search_cached = lru_cache(maxsize=128)(_Search.run)
 @lru_cache(maxsize=4)
 def _survey_hosts(routed: RoutedNetwork, num_hosts: int) -> tuple[Routes, FloatArray, IntArray]:
     """Return the routes and distances between all pairs of hosts, and a tour, for any traffic."""
-    routes = routed.routes(np.stack(np.divmod(np.arange(num_hosts**2), num_hosts), 1))
-    distance = np.diff(np.append(0, _time_per_byte(routed, routes).cumsum())[routes.offsets])
+    routes = routed.routes(np.stack(np.divmod(np.arange(num_hosts**2), num_hosts), 1), bundled=True)
+    times = _time_per_byte(routed, routes) * _count_bundled_links(routed)[routes.link]
+    distance = np.diff(np.append(0, times.cumsum())[routes.offsets])
     distance = (distance / distance.max()).round(6).reshape(num_hosts, -1)
     return routes, distance, order_by_structure(distance + distance.T)
 
@@ -170,13 +175,9 @@ def _time_per_byte(routed: RoutedNetwork, routes: Routes) -> FloatArray:
     return np.asarray(routes.fraction * bandwidth.max() / bandwidth[routes.link])
 
 
-def _list_moves(num_nodes: int) -> IntArray:
-    """Return the permutations that swap two nodes, or that reverse those between the two."""
-    first, last = (ends[:, None] for ends in np.triu_indices(num_nodes, 1))
-    node = np.arange(num_nodes)
-    are_moved = [(node == first) | (node == last), (first <= node) & (node <= last)]
-    moves = [np.where(is_moved, first + last - node, node) for is_moved in are_moved]
-    return np.unique(np.vstack(moves), axis=0)
+def _count_bundled_links(routed: RoutedNetwork) -> IntArray:
+    """Return how many equally loaded links each link of a bundled route stands for."""
+    return np.bincount(routed.representative, minlength=len(routed.bandwidth))
 
 
 def order_by_structure(distance: FloatArray) -> IntArray:

@@ -8,12 +8,7 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import ArrayLike
 
-from rehearsal.topologies.graphs.ragged_arrays import (
-    FloatArray,
-    IntArray,
-    expand_groups,
-    segment_sum,
-)
+from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray, segment_sum
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -45,8 +40,11 @@ class Routes:
 
     def select(self, pairs: IntArray) -> Routes:
         """Return the routes of the given pairs, in that order."""
-        offsets = np.append(0, np.cumsum(self.offsets[pairs + 1] - self.offsets[pairs]))
-        _, position = expand_groups(self.offsets, pairs)
+        starts = self.offsets[pairs]
+        counts = self.offsets[pairs + 1] - starts
+        offsets = np.append(0, np.cumsum(counts))
+        position = np.repeat(starts - offsets[:-1], counts)
+        position += np.arange(len(position))
         return Routes(offsets, self.link[position], self.fraction[position], self.latency[pairs])
 
 

@@ -189,7 +189,8 @@ def _route_single_flows(
     if paths == "dimension-order":
         return _routes_in_dimension_order(network, selection, failed_links)
     if network.layout is None:
-        if table := _route_all_pairs(network, selection.spread, failed_links, paths):
+        # A node's graph blocks other links for each sender, so a table would serve only once.
+        if not failed_links and (table := _route_all_pairs(network, selection.spread, paths)):
             return table.select(selection.sender * network.num_hosts + selection.receiver)
         return _routes_from_search(network, selection, failed_links, paths)
     spread, seed, sender, receiver = selection
@@ -379,16 +380,14 @@ def _route_on_surviving_paths(
 
 
 @lru_cache(maxsize=8)
-def _route_all_pairs(
-    network: Network, spread: MultipathPolicy, failed_links: tuple[int, ...], paths: PathPolicy
-) -> Routes | None:
+def _route_all_pairs(network: Network, spread: MultipathPolicy, paths: PathPolicy) -> Routes | None:
     """Return all routes of a small connected graph, which cost little more than a few."""
     if spread == "hashed" or network.num_nodes > _MAX_TABULATED_NODES:
         return None
     sender, receiver = np.divmod(np.arange(network.num_hosts**2), network.num_hosts)
     selection = PathSelection(spread, np.zeros_like(sender), sender, receiver)
     try:
-        return _routes_from_search(network, selection, failed_links, paths)
+        return _routes_from_search(network, selection, (), paths)
     except PartitionError:  # the job may not need the hosts that are cut off
         return None
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 import numpy as np
@@ -32,7 +32,9 @@ from rehearsal.simulator.engines.mapping.ring_planning import (
     RingPlanner,
 )
 from rehearsal.simulator.engines.mapping.server_rounds import route_server_message
+from rehearsal.simulator.engines.mapping.windows import sum_link_latencies
 from rehearsal.simulator.engines.network import Router, Traffic
+from rehearsal.simulator.engines.network.traffic import MAX_SCALAR_BYTES
 from rehearsal.simulator.lowering.message_ops import SentMessage
 from rehearsal.simulator.pricing.collective_estimates import CollectiveEstimate
 from rehearsal.simulator.pricing.server_exchange import ServerExchange
@@ -97,7 +99,18 @@ class TrafficBuilder:
         )
         if len(groups[0]) < 2:
             return False
-        return not has_switched_nodes or any(map(self.endpoint_costs.is_multi_node, groups))
+        if not has_switched_nodes:
+            return True
+        if self._takes_only_switch_latency(placed_message.message, groups):
+            return False
+        return any(map(self.endpoint_costs.is_multi_node, groups))
+
+    def _takes_only_switch_latency(self, message: Message, groups: Sequence[DeviceGroup]) -> bool:
+        """Return whether a message is a scalar whose routes would add nothing to its time."""
+        if message.num_bytes > MAX_SCALAR_BYTES or self._may_have_unseen_links:
+            return False
+        uses_cpu = self.endpoint_costs.cpu_cost(groups).is_nonzero
+        return not (uses_cpu or sum_link_latencies(self.router))
 
     def build_traffic(self, placed_message: SentMessage) -> Traffic:
         """Route a message of any pattern and return the traffic that it puts on links."""
@@ -162,7 +175,7 @@ class TrafficBuilder:
         message, sim_ranks, _ = placed_message
         groups = self.mesh.groups(message, sim_ranks, whole_stage=True)
         is_fastest = self.dp_algorithm in {FASTEST_ALGORITHM, LIBRARY_FASTEST_ALGORITHM}
-        if is_fastest and any(map(self.has_unseen_links, groups)):
+        if is_fastest and self._may_have_unseen_links and any(map(self.has_unseen_links, groups)):
             # All stages share the links, and they must agree whether or not ranks are folded.
             all_groups = filter(self.has_unseen_links, self.mesh.groups_of_all_stages(message))
             return self.fastest_algorithm(message, tuple(all_groups), self.dp_algorithm)
@@ -170,6 +183,11 @@ class TrafficBuilder:
         if has_switches(self.router) or (required or self.dp_algorithm) in UNNAMED_ALGORITHMS:
             return self.library_algorithm(message)
         return required or _DEFAULT_ALGORITHMS.get(message.pattern, "ring")
+
+    @property
+    def _may_have_unseen_links(self) -> bool:
+        """Whether any group can have them, which saves asking each of thousands."""
+        return bool(self.layouts.message_router.device_sites) or not has_switches(self.router)
 
     def has_unseen_links(self, group: DeviceGroup) -> bool:
         """Return whether a group spans sites, or nodes of a graph without switches."""

@@ -49,8 +49,11 @@ def build_tree_streams(layout: MessageLayout, costs: EndpointCosts) -> TreeStrea
             arrays = np.broadcast_arrays(*ends, step.round.size[:, None], step.blocks(0), index)
             columns.append([array.ravel() for array in arrays])
     senders, receivers, size, tree, level = map(np.concatenate, zip(*columns, strict=True))
-    devices, indices = np.unique(np.append(senders, receivers), return_inverse=True)
-    sender, receiver = indices.reshape(2, -1)
+    takes_part = np.bincount(np.append(senders, receivers)) > 0
+    index_of_device = np.cumsum(takes_part) - 1
+    devices = np.flatnonzero(takes_part)
+    sender = index_of_device[senders]
+    receiver = index_of_device[receivers]
     relays = Relays(_NUM_TREES * sender + tree, _NUM_TREES * receiver + tree, level)
     return TreeStreams(tuple(devices.tolist()), Round(sender, receiver, size, 1), relays)
 

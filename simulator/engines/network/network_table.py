@@ -17,7 +17,7 @@ from rehearsal.topologies.units import Bytes
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
 
-_MAX_BYTES: Bytes = 200e6
+_MAX_BYTES: Bytes = 300e6
 _BYTES_PER_ENTRY: Bytes = 5e3
 
 
@@ -60,7 +60,8 @@ class NetworkTable:
             @wraps(function)
             def call_once(*args: _P.args, **kwargs: _P.kwargs) -> _T:
                 key = (function, args, *kwargs.items())
-                return self.look_up(key, lambda: function(*args, **kwargs), count_bytes)
+                result: _T = self.look_up(key, lambda: function(*args, **kwargs), count_bytes)
+                return result
 
             return call_once
 

@@ -74,6 +74,8 @@ class RelayRouter:
         """Return each pair's route to its relay, followed by the relay's route to the receiver."""
         sender, receiver = np.asarray(pairs, np.int64).reshape(-1, 2).T
         relay = self.find_relays(sender, receiver)
+        if np.array_equal(relay, sender):
+            return self.graph.routes(pairs, bundled=bundled)
 
         # In an all-to-all, many messages share each leg.
         num_gpus = self.num_endpoints

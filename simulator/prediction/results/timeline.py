@@ -147,9 +147,9 @@ def _activity_from_times(job: Job, times: OpTimes) -> list[RankActivity]:
     for activity, program in zip(activities, dependencies.ops_by_rank, strict=True):
         for i in program:
             compute = compute_times[sequence_index[i]]
-            communication = (
-                network_times[i] if i in network_times else comm_times[sequence_index[i]]
-            )
+            communication = comm_times[sequence_index[i]]
+            if i in network_times:
+                communication = network_times[i]
             # The slowdown of overlapped kernels is a cost of communication, not of compute.
             if i in delays:
                 communication += delays[i]
