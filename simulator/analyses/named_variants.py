@@ -24,6 +24,8 @@ from rehearsal.simulator.planning.text.suggestions import unknown_dotted_key_iss
 from rehearsal.simulator.planning.text.swept_values import parse_swept_values
 from rehearsal.simulator.planning.variants import Variant
 
+PLAN_KEY = "plan"
+"""Stands for the base plan in a sweep of several."""
 VARIANT_KEY = "variant"
 Variants = Mapping[str, Overrides]
 """Overrides by the name of their variant."""

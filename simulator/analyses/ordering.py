@@ -6,16 +6,24 @@ of published pairs in the right order are in `docs/measurements.md` and `docs/ac
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Literal
+from collections.abc import Iterable, Mapping
+from typing import Any, Literal
 
+from rehearsal.simulator.analyses.named_variants import PLAN_KEY, VARIANT_KEY
+from rehearsal.simulator.output.reporting.network_caveats import MIN_TCP_LEAD, TCP_LEAD
+from rehearsal.simulator.planning.guesses import LINK_KEY, NICS_KEY
+from rehearsal.simulator.planning.network.unseen_links import has_long_links
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.assumptions.transport_limits import TCP_WINDOW_KEY
 from rehearsal.simulator.prediction.sweeping.point_ranges import without_ranges
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint, is_comparable
 from rehearsal.simulator.prediction.sweeping.ratio_range import error_range, has_other_scheme
-from rehearsal.topologies.units import Ratio
+from rehearsal.topologies import catalogue
+from rehearsal.topologies.hardware import RDMA_KINDS
+from rehearsal.topologies.units import Ratio, Seconds
 
 MIN_LEAD: Ratio = 1.05
+_TRANSPORT_KEYS = frozenset({LINK_KEY, NICS_KEY, TCP_WINDOW_KEY, VARIANT_KEY, PLAN_KEY})
 PairKind = Literal["equal GPUs and scheme", "servers, gossip and all-reduce", "other"]
 
 
@@ -52,6 +60,38 @@ def describe_coin_toss(point: SweepPoint, rivals: Mapping[str, SweepPoint]) -> s
             advice = "time both on your nodes with `simulate validate`"
             return f"Against {name}, such a lead is a coin toss: {advice}."
     return ""
+
+
+def describe_tcp_lead(rows: Iterable[tuple[Mapping[str, Any], Any]]) -> str:
+    """Say that it is unchecked if TCP beats RDMA on a long link, in rows that are otherwise alike.
+
+    Args:
+        rows: The swept values and the point of each row, of a training plan or a collective.
+    """
+    over_tcp = []
+    slowest_over_rdma: dict[str, float] = {}
+    for settings, point in rows:
+        if not (point.is_feasible and (network := point.plan.cluster.network)):
+            continue
+        others = repr([item for item in settings.items() if item[0] not in _TRANSPORT_KEYS])
+        time = _get_time_per_work(point)
+        link = catalogue.get_link(network.link)
+        if link.uses_sockets:
+            over_tcp.append((others, time, point.plan.cluster))
+        elif link.kind in RDMA_KINDS:
+            slowest_over_rdma[others] = max(time, slowest_over_rdma.get(others, 0.0))
+    for others, time, cluster in over_tcp:
+        if MIN_TCP_LEAD * time < slowest_over_rdma.get(others, 0.0) and has_long_links(cluster):
+            return f"{TCP_LEAD}."
+    return ""
+
+
+def _get_time_per_work(point: Any) -> Seconds:
+    """Return the time per token or sample of a training plan, or the time of a collective."""
+    if isinstance(point, SweepPoint):
+        assert point.measures
+        return 1 / point.measures.throughput
+    return float(point.time_s)
 
 
 def _has_open_lead(point: SweepPoint, rival: SweepPoint, kind: PairKind, min_lead: Ratio) -> bool:

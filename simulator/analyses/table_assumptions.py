@@ -12,7 +12,7 @@ from math import log
 from typing import Any, NamedTuple
 
 from rehearsal.simulator.errors import RehearsalError
-from rehearsal.simulator.output.reporting.assumptions import format_time_ratio
+from rehearsal.simulator.output.reporting.assumptions import format_time_ratio, shows_tcp_lead
 from rehearsal.simulator.output.reporting.labels import format_verdict
 from rehearsal.simulator.planning.tables.key_aliases import shortest_name
 from rehearsal.simulator.planning.tables.short_keys import MULTIPATH_KEY, WINDOW_KEY
@@ -37,6 +37,7 @@ from rehearsal.simulator.prediction.assumptions.load_balancing import (
 from rehearsal.simulator.prediction.assumptions.plan_defaults import iter_automatic_choices
 from rehearsal.simulator.prediction.assumptions.record import Assumption
 from rehearsal.simulator.prediction.assumptions.transport_limits import (
+    BUCKET_KEY,
     TCP_LIMIT_KEY,
     TCP_WINDOW_KEY,
     find_tcp_loss,
@@ -51,6 +52,7 @@ from rehearsal.topologies import catalogue
 from rehearsal.topologies.units import Ratio, format_quantity
 
 _MAX_DESCRIBED = 2
+_WEIGHED_KEYS = frozenset({TCP_WINDOW_KEY, WINDOW_KEY, BUCKET_KEY, MULTIPATH_KEY})
 _FIGURE_NAMES = {"time": "time", "cost": "cost", "peak": "peak memory"}
 
 
@@ -173,7 +175,7 @@ def _choose_rows(
             weight = weigh(row)
             if key == TCP_LIMIT_KEY:
                 weight *= find_tcp_loss(row.plan)
-            elif key not in {TCP_WINDOW_KEY, WINDOW_KEY, MULTIPATH_KEY} and row is rows[0]:
+            elif key not in _WEIGHED_KEYS and row is rows[0]:
                 weight = float("inf")
             if key not in chosen or weight > chosen[key][0]:
                 chosen[key] = weight, row, assumption
@@ -201,11 +203,10 @@ def _predict_effects(
                 result = predict(plan, engine=engine)
             else:
                 result = recall_step(plan, point.measures.step_time_s, engine)
-            listed = [
-                a for a in assumptions or list_assumptions(result) if a.key not in skipped_keys
-            ]
+            assumptions = assumptions or list_assumptions(result)
         except RehearsalError:  # a cached row may exceed this process's limits
             return []
+        listed = [each for each in assumptions if each.key not in skipped_keys]
         known[keys] = [_to_effect(result, each) for each in rank_assumptions(result, listed)]
     # The cache does not hold the row, which would then refer to itself.
     return [effect._replace(row=point) for effect in known[keys]]
@@ -254,6 +255,8 @@ def describe_effects(
         alternative = _name_alternative(assumption)
         claim = f"{name_row(effect.row)} rests on an assumption: {assumption.description}."
         notes.append(f"{claim} With {alternative}, {change}.")
+        if shows_tcp_lead(effect.row.plan.cluster, assumption):
+            notes[-1] += " No run has checked that."
     if names := [shortest_name(effect.assumption.key) for effect, _ in decisive[num_described:]]:
         verb = "matter" if names[1:] else "matters"
         notes.append(

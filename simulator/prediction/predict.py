@@ -7,11 +7,7 @@ from functools import partial
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.resolve import resolve_plan
-from rehearsal.simulator.prediction.results.prediction import (
-    ENGINES,
-    Engine,
-    Prediction,
-)
+from rehearsal.simulator.prediction.results.prediction import ENGINES, Engine, Prediction
 from rehearsal.simulator.prediction.results.step_prediction import predict_step
 from rehearsal.simulator.prediction.simulation_cost import check_simulation_cost
 from rehearsal.simulator.process.garbage_collection import gc_disabled

@@ -10,8 +10,6 @@ A variant is simulated, unless an estimate can stand in for it on a large topolo
 Its time is then scaled by the remaining mismatch, and is shown with "about".
 """
 
-# ruff: noqa: PLC0415 - only runs need NumPy
-
 from __future__ import annotations
 
 from collections.abc import Mapping
@@ -27,9 +25,7 @@ from rehearsal.simulator.prediction.intervals.draw_range import (
     choose_cluster_draws,
     list_other_draws,
 )
-from rehearsal.simulator.prediction.predict import (
-    predict,
-)
+from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.resolve import automatic_values, resolve_plan
 from rehearsal.simulator.prediction.results.fast_step_estimate import (
     estimate_step,
@@ -178,7 +174,7 @@ def predict_random_start(result: Prediction) -> Seconds | None:
     """Return the step time from random starts, if the start decides it."""
     if result.run is None or not may_depend_on_start(result.plan, result.breakdown):
         return None
-    from rehearsal.simulator.prediction.runs.standard_error import run_replicates
+    from rehearsal.simulator.prediction.runs.standard_error import run_replicates  # noqa: PLC0415 - NumPy
 
     with show_elapsed_time("simulating random starts"):
         replicates = run_replicates(result.run.resolved, result.step_time_s, result.engine)

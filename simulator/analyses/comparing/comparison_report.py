@@ -15,7 +15,11 @@ from rehearsal.simulator.analyses.comparing.comparison_data import (
     find_winning_scheme,
 )
 from rehearsal.simulator.analyses.learn_command import format_step_warning
-from rehearsal.simulator.analyses.ordering import describe_coin_toss, is_probably_faster
+from rehearsal.simulator.analyses.ordering import (
+    describe_coin_toss,
+    describe_tcp_lead,
+    is_probably_faster,
+)
 from rehearsal.simulator.analyses.point_columns import (
     RESCALED_STEP,
     describe_loading,
@@ -107,9 +111,12 @@ def build_comparison_report(
     """Return the conclusion and each key's effect; `points` are the two plans' predictions."""
     table = _build_table(comparison, explain=explain)
     balance = describe_effects(list_balance_effects(points), (), lambda _: "The plan with RoCE")
+    conclusion = _conclude(comparison, points)
+    if caveat := describe_tcp_lead(({}, point) for point in points):
+        conclusion.append(caveat)
     return TableReport(
         title=format_comparison_title(comparison),
-        conclusion=_conclude(comparison, points),
+        conclusion=conclusion,
         table=table if explain else table.fit(REPORT_WIDTH),
         notes=[*filter(None, _list_notes(comparison, points))],
         assumed=[*balance, *list_guess_notes(comparison.first, comparison.second)],

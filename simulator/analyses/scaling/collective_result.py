@@ -10,13 +10,14 @@ from typing import TYPE_CHECKING, Any
 
 from typing_extensions import override
 
+from rehearsal.simulator.analyses.named_variants import PLAN_KEY
 from rehearsal.simulator.analyses.reported import Reported
 from rehearsal.simulator.analyses.scaling.differing_defaults import (
     list_collective_defaults,
     list_kept_columns,
 )
 from rehearsal.simulator.analyses.scaling.quantities import Quantity
-from rehearsal.simulator.analyses.scaling.sweep_axes import PLAN_KEY, build_grid
+from rehearsal.simulator.analyses.scaling.sweep_axes import build_grid
 from rehearsal.simulator.analyses.scaling.sweep_view import (
     INTERRUPTED,
     SweepView,

@@ -9,7 +9,12 @@ from math import exp, isclose, isfinite, log
 from statistics import fmean
 from typing import Any
 
-from rehearsal.simulator.analyses.ordering import MIN_LEAD, describe_coin_toss, is_probably_faster
+from rehearsal.simulator.analyses.ordering import (
+    MIN_LEAD,
+    describe_coin_toss,
+    describe_tcp_lead,
+    is_probably_faster,
+)
 from rehearsal.simulator.analyses.scaling.curve_comparison import (
     compare_curves,
     describe_open_threshold,
@@ -81,6 +86,9 @@ def conclude(
 ) -> list[str]:
     """Answer the sweep's question, and say where a scheme's lead may mislead."""
     sentences = answer_question(grid, quantity, best, limits, findings)
+    rows = ((grid.settings[position], point) for position, point in grid.points.items())
+    if quantity.name not in _AMOUNTS and (caveat := describe_tcp_lead(rows)):
+        sentences.append(caveat)
     winner = grid.points[best]
     if not isinstance(winner, SweepPoint) or quantity.name in _AMOUNTS:
         return sentences

@@ -83,6 +83,7 @@ def list_step_defaults(
     rows = []
     for point in sorted((p for p in points if p.measures), key=lambda p: -p.measures.mfu):
         defaults = dict(_iter_defaults(point.plan)) | list_implied_defaults(freeze_plan(point.plan))
+        defaults.update(item for item in point.measures.worker_choices if item[0] in defaults)
         if point.plan.cluster.is_partial_node:  # its default NICs follow its GPUs, and are idle
             defaults.pop(NICS_KEY, None)
         rows.append((point, {key: value for key, value in defaults.items() if is_checked(key)}))

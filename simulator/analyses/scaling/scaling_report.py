@@ -11,7 +11,7 @@ from rehearsal.simulator.analyses import point_columns as columns
 from rehearsal.simulator.analyses.baselines import Baselines
 from rehearsal.simulator.analyses.learn_command import format_step_warning
 from rehearsal.simulator.analyses.limits import LIMIT_KINDS
-from rehearsal.simulator.analyses.named_variants import expand_variant
+from rehearsal.simulator.analyses.named_variants import PLAN_KEY, expand_variant
 from rehearsal.simulator.analyses.row_differences import describe_plan_differences
 from rehearsal.simulator.analyses.scaling import exchange_columns
 from rehearsal.simulator.analyses.scaling.baseline_names import describe_baselines
@@ -31,7 +31,6 @@ from rehearsal.simulator.analyses.scaling.scaling_data import (
 )
 from rehearsal.simulator.analyses.scaling.scaling_limit import MIN_SPEEDUP_PER_DOUBLING
 from rehearsal.simulator.analyses.scaling.sweep_axes import (
-    PLAN_KEY,
     Position,
     SweepGrid,
     build_grid,
@@ -82,6 +81,7 @@ from rehearsal.simulator.prediction.sweeping.point_ranges import (
 )
 from rehearsal.simulator.prediction.sweeping.points import (
     SweepPoint,
+    get_chosen_value,
     get_run,
 )
 from rehearsal.simulator.prediction.sweeping.ratio_range import RANGE_HEADING, Range
@@ -289,7 +289,7 @@ def _declare_choice(key: str) -> columns.PointColumn:
     return Column(
         None,
         _CHOICE_HEADINGS[key],
-        lambda point: attrgetter(key)(point.plan) if point.measures else None,
+        lambda point: get_chosen_value(point, key),
         is_redundant=is_constant,
         priority=14,
     )

@@ -16,9 +16,6 @@ from rehearsal.simulator.planning.plan_file import PlanFile
 from rehearsal.simulator.planning.variants import GPUS_KEY, find_kept_nics, list_foreign_keys
 from rehearsal.topologies.units import UnitError, parse_quantity, split_quantity
 
-PLAN_KEY = "plan"
-"""Stands for the base plan in a sweep of several."""
-
 _NODES = ("cluster.nodes",)
 _DEVICE = ("cluster.device",)
 

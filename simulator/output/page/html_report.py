@@ -25,9 +25,7 @@ from rehearsal.simulator.planning.variants import Variant
 from rehearsal.simulator.prediction.proposals import get_baseline, list_fixed_choices
 from rehearsal.simulator.prediction.results.prediction import Prediction, get_resolved_plan
 from rehearsal.simulator.prediction.sweeping.executor import SweepExecutor
-from rehearsal.simulator.prediction.sweeping.methods import (
-    extract_metrics,
-)
+from rehearsal.simulator.prediction.sweeping.methods import extract_metrics
 from rehearsal.simulator.prediction.sweeping.point_evaluation import PointEvaluator, PointRequest
 from rehearsal.simulator.prediction.sweeping.point_ranges import reading_at_once
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint

@@ -11,7 +11,11 @@ from typing import Any
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.variants import Variant
 from rehearsal.simulator.prediction.assumptions.record import format_settings
-from rehearsal.simulator.prediction.results.prediction import Prediction, get_resolved_plan
+from rehearsal.simulator.prediction.results.prediction import (
+    Prediction,
+    get_resolved_plan,
+    list_worker_choices,
+)
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.units import Ratio
@@ -131,12 +135,14 @@ def rank_sensitivities(
     `points` are the variants of `list_single_changes` with their predictions. Changes that fit in
     memory come first. Among the values of one key, one that saves time is preferred.
     """
+    choices = list_worker_choices(result)
     candidates_by_key: dict[str, list[Sensitivity]] = defaultdict(list)
     for variant, point in points:
         if point.measures is None:
             continue
         ((key, value),) = variant.changes.items()
-        before = _format_value(get_plan_value(get_resolved_plan(result), key))
+        # Independent workers may have chosen another value than the whole plan has.
+        before = _format_value(choices.get(key, get_plan_value(get_resolved_plan(result), key)))
         after = _format_value(value)
         if others := {k: v for k, v in point.settings.items() if k != key}:
             after += f", with {format_settings(others)}"

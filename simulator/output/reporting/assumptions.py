@@ -7,8 +7,11 @@ from math import isclose
 
 from rehearsal.simulator.output.reporting.key_words import name_value
 from rehearsal.simulator.output.reporting.labels import format_verdict
+from rehearsal.simulator.output.reporting.network_caveats import MIN_TCP_LEAD, TCP_LEAD
 from rehearsal.simulator.output.reporting.text_layout import wrap_line
 from rehearsal.simulator.planning.network.auto_algorithm import ALGORITHM_KEY
+from rehearsal.simulator.planning.network.unseen_links import has_long_links
+from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.planning.tables.key_aliases import shortest_name
 from rehearsal.simulator.planning.tables.short_keys import MULTIPATH_KEY, WINDOW_KEY
 from rehearsal.simulator.prediction.assumptions.effects import (
@@ -21,11 +24,16 @@ from rehearsal.simulator.prediction.assumptions.effects import (
 from rehearsal.simulator.prediction.assumptions.listing import list_assumptions
 from rehearsal.simulator.prediction.assumptions.ranges import LENGTH_KEYS, count_tokens
 from rehearsal.simulator.prediction.assumptions.record import Assumption, format_settings
+from rehearsal.simulator.prediction.assumptions.transport_limits import (
+    BUCKET_KEY,
+    TCP_LIMIT_KEY,
+)
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.topologies.units import Ratio, format_dollars, format_memory, format_quantity
 
 _MIN_CHANGE: Ratio = 0.005  # smaller changes round to 0 %
 _MIN_COST_GAP: Ratio = 0.05
+_TIMED_KEYS = frozenset({ALGORITHM_KEY, BUCKET_KEY, MULTIPATH_KEY, WINDOW_KEY})
 
 
 def format_alternative(result: Prediction | None, assumption: Assumption) -> str:
@@ -46,7 +54,7 @@ def _format_effect(result: Prediction | None, assumption: Assumption) -> str:
     about = "about " if assumption.is_estimate else ""
     if time_ratio and not isclose(time_ratio, 1, abs_tol=_MIN_CHANGE):
         phrases.append(f"time {about}{format_time_ratio(time_ratio)}")
-        if assumption.key in {ALGORITHM_KEY, MULTIPATH_KEY, WINDOW_KEY} and assumption.step_time_s:
+        if assumption.key in _TIMED_KEYS and assumption.step_time_s:
             phrases[-1] += f" ({format_quantity(assumption.step_time_s, 's')})"
     if result is None:
         return ", ".join(phrases)
@@ -60,6 +68,12 @@ def _format_effect(result: Prediction | None, assumption: Assumption) -> str:
         is_oom = (result.status == "out_of_memory") != assumption.reverses_verdict
         phrases.append(format_verdict(assumption.fits, is_oom=is_oom))
     return ", ".join(phrases) or f"{about}no effect"
+
+
+def shows_tcp_lead(cluster: ClusterSection, assumption: Assumption) -> bool:
+    """Return whether an effect says that RoCE would be slower than TCP on a long link."""
+    is_slower = (assumption.time_ratio or 1.0) > MIN_TCP_LEAD
+    return assumption.key == TCP_LIMIT_KEY and is_slower and has_long_links(cluster)
 
 
 def format_time_ratio(ratio: Ratio) -> str:
@@ -91,6 +105,8 @@ def list_assumption_lines(result: Prediction, assumptions: Iterable[Assumption])
         lines.append(assumption.description)
         if alternative := format_alternative(result, assumption):
             lines.append(f"  {alternative}")
+        if shows_tcp_lead(result.plan.cluster, assumption):
+            lines.append(f"  {TCP_LEAD}")
     return lines
 
 

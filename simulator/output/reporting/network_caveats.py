@@ -13,7 +13,10 @@ from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.measured_networks import FollowedRate, RateOutcome
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.profile_file import load_profile
-from rehearsal.topologies.units import format_quantity
+from rehearsal.topologies.units import Ratio, format_quantity
+
+MIN_TCP_LEAD: Ratio = 1.02
+TCP_LEAD = "TCP's lead over RDMA on a long link rests on a model that no run has checked"
 
 # They name nothing of the plan, so that a sweep gives each only once.
 _OUTCOMES: dict[RateOutcome, str] = {

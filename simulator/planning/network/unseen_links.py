@@ -18,6 +18,7 @@ from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import Ratio, Seconds
 
 _MIN_NOTED_RATIO: Ratio = 1.1
+_MIN_LONG_LATENCY: Seconds = 0.5e-3  # 100 km of fibre
 
 
 def has_several_sites(cluster: ClusterSection) -> bool:
@@ -65,6 +66,14 @@ def find_route_latency(cluster: ClusterSection, profile: Profile | None = None) 
         return max(latency, float(routed.routes(pairs, bundled=True).latency.max()))
     except GraphError:  # the prediction reports it if the job needs a host that is cut off
         return float(routed.network.latency.max())
+
+
+def has_long_links(cluster: ClusterSection) -> bool:
+    """Return whether a cluster has several sites, or the latency of a wide-area network."""
+    if cluster.network is None or cluster.nodes == 1:
+        return False
+    latency = find_route_latency(cluster) + (cluster.network.latency or 0.0)
+    return latency >= _MIN_LONG_LATENCY or has_several_sites(cluster)
 
 
 def find_other_algorithm(plan: LibraryPlan) -> str | None:

@@ -33,6 +33,9 @@ from rehearsal.simulator.prediction.assumptions.load_balancing import has_switch
 from rehearsal.simulator.prediction.assumptions.ranges import find_range
 from rehearsal.simulator.prediction.assumptions.record import Assumption
 from rehearsal.simulator.prediction.assumptions.transport_limits import (
+    BUCKET_KEY,
+    LARGE_BUCKET,
+    ON_LONG_LINK,
     TCP_LIMIT_KEY,
     TCP_WINDOW_KEY,
 )
@@ -40,7 +43,7 @@ from rehearsal.simulator.pricing.transport import NCCL_DEFAULT_WINDOW
 from rehearsal.topologies import catalogue, price_and_carbon
 from rehearsal.topologies.hardware import RDMA_KINDS
 from rehearsal.topologies.kernel_rates.attention import attention_kernels
-from rehearsal.topologies.units import format_exact_quantity, format_memory
+from rehearsal.topologies.units import format_exact_quantity, format_memory, format_quantity
 
 _FLAGS = frozenset(
     {
@@ -149,6 +152,8 @@ def iter_link_alternatives(
     elif key in _LINK_CHOICES:
         if key != MULTIPATH_KEY or has_switch_tiers(cluster):
             yield {key: _LINK_CHOICES[key]}
+    elif key == BUCKET_KEY and assumption.description.endswith(ON_LONG_LINK):
+        yield {key: format_quantity(LARGE_BUCKET, "B", 1)}
     elif key == NICS_KEY:
         yield from ({key: count} for count in (1, cluster.devices_per_node) if count != value)
     elif key == "cluster.fabric" and value in _OLDER_PCIE:

@@ -63,7 +63,10 @@ def iter_automatic_choices(plan: Plan) -> Iterator[Assumption]:
     key = "parallelism.zero"
     # With a library, an unset ZeRO stage is that library's default and no choice of ours.
     if parallelism.zero and not (plan.is_written(key) or plan.training.library):
-        scope = " within each node" if parallelism.shard < parallelism.num_replicas else ""
+        scope = ""
+        if parallelism.shard < parallelism.num_replicas:
+            is_local = parallelism.shard * parallelism.tensor <= plan.cluster.devices_per_node
+            scope = " within each node" if is_local else f" in groups of {parallelism.shard}"
         description = f"{key} = {parallelism.zero}{scope}, the fastest layout that fits"
         yield Assumption(key, parallelism.zero, "automatic", description)
 

@@ -130,9 +130,10 @@ def find_fit_limit(result: Prediction, assumption: Assumption) -> dict[str, Any]
     def margin(total: float) -> int | None:
         try:
             job = resolve_proposal(result, build_overrides(total))
-            verdict = (
-                predict_proposal(result, job).prediction.fits if job.is_run else find_verdict(job)
-            )
+            if job.is_run:
+                verdict = predict_proposal(result, job).prediction.fits
+            else:
+                verdict = find_verdict(job)
         except RehearsalError as error:  # a length may not be divisible by the TP or CP size
             return None if isinstance(error, PlanError) and first < total < last else -1
         return 1 if verdict == "yes" else -1

@@ -1,4 +1,4 @@
-"""The assumed limits of a transport: its window on a long link, and TCP's copies on a fast one."""
+"""The assumed limits of a transport: windows and buckets on a long link, TCP on a fast one."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ from collections.abc import Iterator
 from dataclasses import replace
 from math import inf
 
-from rehearsal.simulator.planning.network.unseen_links import find_route_latency
+from rehearsal.simulator.planning.network.unseen_links import find_route_latency, has_long_links
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.short_keys import BUS_BANDWIDTH_KEY, WINDOW_KEY
-from rehearsal.simulator.prediction.assumptions.record import Assumption
+from rehearsal.simulator.prediction.assumptions.record import Assumption, Origin
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.intervals.host_range import NO_RANGE, tcp_time_range
 from rehearsal.simulator.pricing.link_calibration import nic_bandwidth
@@ -21,6 +21,7 @@ from rehearsal.simulator.pricing.transport import (
 )
 from rehearsal.topologies.hardware import RDMA_KINDS
 from rehearsal.topologies.units import (
+    Bytes,
     BytesPerSecond,
     Ratio,
     Seconds,
@@ -28,6 +29,9 @@ from rehearsal.topologies.units import (
     format_quantity,
 )
 
+BUCKET_KEY = "synchronization.bucket"
+LARGE_BUCKET: Bytes = 1e9
+ON_LONG_LINK = "on a long link"
 TCP_WINDOW_KEY = "cluster.network.sockets"
 TCP_LIMIT_KEY = BUS_BANDWIDTH_KEY
 """A measured bus bandwidth replaces the assumed limit of the host."""
@@ -51,6 +55,21 @@ def iter_rdma_window(plan: Plan | CollectivePlan) -> Iterator[Assumption]:
     if assumes_wide_window(plan):
         description = "NCCL_BUFFSIZE raised from its default to fill the long links"
         yield Assumption(WINDOW_KEY, None, "hardware", description)
+
+
+def iter_bucket_size(plan: Plan | CollectivePlan) -> Iterator[Assumption]:
+    """Yield the default size of gradient buckets, if each of them may wait for a long link."""
+    if not isinstance(plan, Plan) or plan.is_written(BUCKET_KEY):
+        return
+    sync = plan.synchronization
+    is_reduced = sync.spec.reduces_in_step and plan.parallelism.zero < 3  # ZeRO-3 goes by layer
+    has_buckets = is_reduced or sync.spec.pushes_in_step or sync.spec.pushes_buckets
+    if not (has_buckets and sync.overlap) or plan.parallelism.num_replicas == 1:
+        return
+    if sync.bucket < LARGE_BUCKET and has_long_links(plan.cluster):
+        description = f"gradient buckets of {format_quantity(sync.bucket, 'B')} {ON_LONG_LINK}"
+        origin: Origin = "library" if plan.training.library else "default"
+        yield Assumption(BUCKET_KEY, sync.bucket, origin, description)
 
 
 def iter_tcp_limits(plan: Plan | CollectivePlan) -> Iterator[Assumption]:

@@ -74,7 +74,8 @@ def measure_message_overlap(estimate: Prediction) -> Ratio:
     job, timeline = estimate.known_from.longer
     if job.cost_model.dims.is_pp_before_dp:
         return 1.0  # stages on one node share its NICs, so their messages may overlap at any time
-    overlap = during_passes = 0.0
+    overlap = 0.0
+    during_passes = 0.0
     for activity in timeline.activity:
         busy_intervals = []
         latest_end = 0.0

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import asdict, dataclass
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Literal, get_args
 
 from typing_extensions import override
@@ -310,6 +311,19 @@ def get_resolved_plan(result: Prediction) -> ResolvedPlan:
     """Return the whole job's plan with all automatic defaults filled in."""
     record = result.rollout or result.run
     return record.resolved if record else result.job.resolved
+
+
+def list_worker_choices(result: Prediction) -> dict[str, Any]:
+    """Return the automatic choices that independent workers made unlike the whole plan, by key."""
+    plan = get_resolved_plan(result)
+    if not plan.synchronization.spec.has_independent_workers:
+        return {}
+    worker = result.job.resolved
+    keys = ["batch.micro", "parallelism.zero", "parallelism.recompute"]
+    if worker.parallelism.zero:
+        keys.append("parallelism.shard")
+    values = {key: attrgetter(key)(worker) for key in keys}
+    return {key: value for key, value in values.items() if value != attrgetter(key)(plan)}
 
 
 def list_node_hosts(result: Prediction) -> tuple[int, ...]:

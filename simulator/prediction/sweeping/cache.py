@@ -26,6 +26,9 @@ _MIN_SWEEP_TIME: Seconds = 1.0  # faster sweeps write no file
 _SOURCE_ROOT = Path(__file__).parents[3]
 _HASHED_PACKAGES = ("simulator", "models", "topologies")
 
+SharedResults = dict[str, dict[str, Any]]
+"""The contents of several caches by plan, which a worker process can return."""
+
 
 class SweepCache:
     """An on-disk cache of the predictions in sweeps of one plan.
@@ -33,15 +36,26 @@ class SweepCache:
     Args:
         plan_key: Identifies the plan that the results belong to.
         is_fresh: Whether to ignore the results of earlier sweeps.
+        shared: Holds the results too. Those in it count even if `is_fresh`.
     """
 
-    def __init__(self, plan_key: str, *, is_fresh: bool = False) -> None:
+    def __init__(
+        self, plan_key: str, *, is_fresh: bool = False, shared: SharedResults | None = None
+    ) -> None:
         self._directory = user_cache_dir() / f"points-{FORMAT_VERSION}"
         self._plan_hash = hashlib.sha256(plan_key.encode()).hexdigest()[:32]
         self._start_time = time.monotonic()
         self._pending_lines: list[str] = []
         self._results = {} if is_fresh else dict(self._read_entries())
         self._is_writable = not plan_key.startswith(UNSAVED_PREFIX)
+        if shared is not None and self._is_writable:
+            self._results |= shared.get(self._plan_hash, {})
+            shared[self._plan_hash] = self._results
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether the plan has no cached result."""
+        return not self._results
 
     def get(self, key: str) -> Any:
         """Return the cached result for `key`, or None."""

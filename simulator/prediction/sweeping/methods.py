@@ -28,6 +28,7 @@ from rehearsal.simulator.prediction.results.prediction import (
     get_memory_plan,
     get_peak_verdict,
     get_resolved_plan,
+    list_worker_choices,
 )
 from rehearsal.simulator.prediction.results.rescaling import find_unexplained_ratio
 from rehearsal.simulator.prediction.results.worker_balance import find_imbalance
@@ -119,6 +120,7 @@ def extract_metrics(result: Prediction) -> PointMetrics:
             get_memory_plan(result), get_peak_verdict(result)
         ),
         loading_oom_bytes=find_loading_oom(get_memory_plan(result)),
+        worker_choices=tuple(list_worker_choices(result).items()),
         cross_site_bytes=count_cross_site_bytes(result),
         has_measured_rates=has_measured_hardware(result.cluster, result.job.profile),
     )

@@ -21,7 +21,7 @@ from rehearsal.simulator.prediction.results.prediction import Engine
 from rehearsal.simulator.prediction.results.step_breakdown import Breakdown
 from rehearsal.simulator.prediction.results.worker_balance import Imbalance
 from rehearsal.simulator.prediction.simulation_cost import check_simulation_cost
-from rehearsal.simulator.prediction.sweeping.cache import UNSAVED_PREFIX, SweepCache
+from rehearsal.simulator.prediction.sweeping.cache import UNSAVED_PREFIX, SharedResults, SweepCache
 from rehearsal.simulator.prediction.sweeping.executor import SweepExecutor
 from rehearsal.simulator.prediction.sweeping.methods import PredictionMethod, predict_metrics
 from rehearsal.simulator.prediction.sweeping.point_ranges import (
@@ -78,21 +78,27 @@ class PointEvaluator:
     """Predicts the configurations in a sweep of one plan, reusing cached results.
 
     Args:
-        is_fresh: Whether to ignore cached results.
+        is_fresh, shared: As for `SweepCache`.
 
     Fields:
         cache: The plan's file of results.
         num_cached: Number of points served from the cache.
     """
 
-    def __init__(self, plan: Plan, executor: SweepExecutor, *, is_fresh: bool = False) -> None:
+    def __init__(
+        self,
+        plan: Plan,
+        executor: SweepExecutor,
+        *,
+        is_fresh: bool = False,
+        shared: SharedResults | None = None,
+    ) -> None:
         explicit_keys = plan.model_dump(by_alias=True, exclude_unset=True)
         plan_key = f"{plan.content_hash} {json.dumps(explicit_keys, default=repr)}"
-        graphs = (get_written_value(dict(plan), key) for key in GRAPH_KEYS)
-        if plan.synchronization.is_function or any(getattr(g, "function", None) for g in graphs):
+        if has_function(plan):
             plan_key = UNSAVED_PREFIX
         self._executor = executor
-        self.cache = SweepCache(plan_key, is_fresh=is_fresh)
+        self.cache = SweepCache(plan_key, is_fresh=is_fresh, shared=shared)
         self.num_cached = 0
         # By the id of a point's plan, which the entry keeps alive.
         self._requests: dict[int, tuple[Plan | None, PointRequest]] = {}
@@ -162,6 +168,12 @@ class PointEvaluator:
         request = PointRequest(plan, settings, entry["changes"], "event", entry["devices"])
         key = entry["key"]
         return self._defer(_from_cache_entry(request, self.cache.get(key) or entry), request, key)
+
+
+def has_function(plan: Plan) -> bool:
+    """Return whether a plan's scheme or graph is a function, so that its results are not saved."""
+    graphs = (get_written_value(dict(plan), key) for key in GRAPH_KEYS)
+    return plan.synchronization.is_function or any(getattr(g, "function", None) for g in graphs)
 
 
 def _with_file_ranges(request: PointRequest) -> PointRequest:
@@ -254,6 +266,7 @@ def _from_cache_entry(request: PointRequest, cache_entry: Mapping[str, Any]) -> 
             "run": run,
             "exchange": exchange,
             "imbalance": stored_metrics["imbalance"] and Imbalance(*stored_metrics["imbalance"]),
+            "worker_choices": tuple(map(tuple, stored_metrics["worker_choices"])),
             "draw_ratios": tuple(stored_metrics["draw_ratios"]),
             "host_ratios": stored_metrics["host_ratios"] and tuple(stored_metrics["host_ratios"]),
         }

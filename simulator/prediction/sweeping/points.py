@@ -73,6 +73,7 @@ class PointMetrics:
         imbalance: The few workers that take most steps, if there are such.
         random_start_step_time_s: The step time from random starts, if the start decides it.
         loading_oom_bytes: The size of a quantized model that must stay on the host while it loads.
+        worker_choices: The keys and values that independent workers chose unlike the whole plan.
     """
 
     devices: int
@@ -102,6 +103,7 @@ class PointMetrics:
     imbalance: Imbalance | None = None
     random_start_step_time_s: Seconds | None = None
     loading_oom_bytes: Bytes | None = None
+    worker_choices: tuple[tuple[str, Any], ...] = ()
 
     @property
     def rescaled_step_time_s(self) -> Seconds | None:
@@ -191,6 +193,13 @@ def are_comparable(points: Iterable[SweepPoint], *, on_any_size: bool = False) -
     """Return whether `is_comparable` holds for all feasible sweep points."""
     feasible = [point for point in points if point.measures and point.is_feasible]
     return all(is_comparable(feasible[0], other, on_any_size=on_any_size) for other in feasible)
+
+
+def get_chosen_value(point: SweepPoint, key: str) -> Any:
+    """Return the value of a dotted key with which a point ran; None without a prediction."""
+    if point.measures is None:
+        return None
+    return dict(point.measures.worker_choices).get(key, attrgetter(key)(point.plan))
 
 
 def get_run(point: SweepPoint) -> RunFigures | None:

@@ -4,11 +4,11 @@ from dataclasses import replace
 
 import pytest
 
-from rehearsal import Plan, scale, search, simulate
+from rehearsal import Plan, PlanError, scale, search, simulate
 from rehearsal.simulator.analyses.exploring.plan_edits import apply_edits
 from rehearsal.simulator.output.page.html_report import predict_variants
 from rehearsal.simulator.planning.variants import Variant
-from rehearsal.simulator.prediction.predict import predict_variant
+from rehearsal.simulator.prediction.proposals import predict_proposal, resolve_proposal
 from rehearsal.topologies.profile_file import load_profile
 from rehearsal.topologies.units import format_dollars, format_memory
 from tests.oracles.plan_generator import generate_plan
@@ -105,13 +105,14 @@ def test_proposals_give_what_they_promise(seed):
 
 def test_variant_is_predicted_with_the_engine_of_the_result():
     result = simulate(PLAN, engine="analytical")
-    prediction = predict_variant(result, Variant({"batch.micro": 2}))
+    prediction = predict_proposal(result, resolve_proposal(result, {"batch.micro": 2})).prediction
     expected = simulate(PLAN.replace({"batch.micro": 2}), engine="analytical")
     assert (prediction.engine, prediction.step_time_s) == ("analytical", expected.step_time_s)
 
 
 def test_invalid_variant_has_no_prediction():
-    assert predict_variant(simulate(PLAN), Variant({"parallelism.tensor": 3})) is None
+    with pytest.raises(PlanError):
+        resolve_proposal(simulate(PLAN), {"parallelism.tensor": 3})
 
 
 def test_html_report_varies_the_zero_stage_of_a_plan_with_layer_rules():

@@ -10,7 +10,7 @@ from rehearsal import Plan, import_plan, scale, simulate
 from rehearsal.simulator.output.reporting.assumptions import format_alternative
 from rehearsal.simulator.prediction import proposals
 from rehearsal.simulator.prediction.assumptions.effects import select_leading
-from rehearsal.simulator.prediction.predict import predict_like
+from rehearsal.simulator.prediction.predict import predict
 from rehearsal.topologies.units import format_dollars
 from tests.simulator.reports import find_assumption, unwrap
 
@@ -99,7 +99,7 @@ def test_every_assumption_is_in_the_json_and_in_the_explanation(compiled):
 def test_effects_are_predicted_once_and_only_when_read(monkeypatch):
     plans = []
     monkeypatch.setattr(
-        proposals, "predict_like", lambda *args: plans.append(args[1]) or predict_like(*args)
+        proposals, "predict", lambda plan, **options: plans.append(plan) or predict(plan, **options)
     )
     result = simulate(COMPILED)
     result.to_json()
