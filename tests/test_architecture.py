@@ -343,6 +343,7 @@ FREEZE_PLAN_CALLERS = {
     "simulator.analyses.scaling.thresholds.sweeps",
     "simulator.analyses.one_node_baseline",
     "simulator.analyses.table_assumptions",
+    "simulator.analyses.search.saver_search",
     *(
         f"simulator.analyses.search.{name}"
         for name in ("search_input", "layout_estimator", "parallel_layout")

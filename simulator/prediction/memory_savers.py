@@ -1,7 +1,7 @@
 """The plan changes that can save GPU memory, as far as a training library has options for them.
 
 A ladder is one setting at increasing strength, such as ever smaller micro-batches. Each rung is a
-mapping of plan overrides.
+mapping of plan overrides. OOM advice and the layout search both read these ladders.
 """
 
 from __future__ import annotations
@@ -31,6 +31,18 @@ TRAINING_KEYS = frozenset(
     }
 )
 """Keys that change what is learned, and not only how it is computed."""
+LOSS_KEYS = frozenset({"model.kernels", "model.fused_loss"})
+"""The two ways to fuse the loss."""
+KERNEL_KEYS = LOSS_KEYS | {"model.attention", "training.reference_model", "batch.padding"}
+"""Keys that save memory by running other or fewer kernels, which may speed up any layout."""
+SAVER_KEYS = KERNEL_KEYS | {
+    *("parallelism.reshard", "parallelism.reduce_each", "training.expandable_segments"),
+    *("batch.evaluation", "batch.max_tokens"),
+    *("training.offload", "training.offload_fraction"),
+    *("training.offload_activations", "training.offload_parameters"),
+    *("rollout.sleep", "rollout.offload", "rollout.memory_fraction"),
+}
+"""Keys that save memory, and change neither the layout nor what is learned."""
 _LORA_RANK = 16
 _FACTORS = (2, 4, 8)
 _MIN_SEQUENCE_LENGTH = 256

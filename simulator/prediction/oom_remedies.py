@@ -16,6 +16,7 @@ model states alone do not fit.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain
 from math import inf
 from operator import attrgetter
 from typing import Any, NamedTuple
@@ -109,6 +110,15 @@ def find_remedies(result: Prediction) -> list[Remedy]:
 
 def iter_remedies(result: Prediction) -> Iterator[Remedy]:
     """Yield the remedies of `find_remedies`, looking for each group only when it is read."""
+    return chain.from_iterable(_iter_remedy_groups(result))
+
+
+def find_same_job_remedies(result: Prediction) -> list[Remedy]:
+    """Return the first group of `find_remedies`, which keeps the training and the library."""
+    return next(_iter_remedy_groups(result), [])
+
+
+def _iter_remedy_groups(result: Prediction) -> Iterator[list[Remedy]]:
     utilization = find_utilization(get_memory_plan(result))
     if utilization <= _SAFE_UTILIZATION:
         return
@@ -121,7 +131,7 @@ def iter_remedies(result: Prediction) -> Iterator[Remedy]:
             if not any(other.items() <= change.items() for other, _ in remedies)
         )
         remedies += group
-        yield from (remedy for _, remedy in group)
+        yield [remedy for _, remedy in group]
 
 
 def remedies_to_json(result: Prediction) -> dict[str, Any]:

@@ -24,7 +24,8 @@ from rehearsal.simulator.analyses.scaling.curve_comparison import compare_curves
 from rehearsal.simulator.analyses.scaling.sweep_axes import merge_phrases
 from rehearsal.simulator.analyses.scaling.thresholds.record import list_thresholds
 from rehearsal.simulator.analyses.search.layout_columns import PEAK_MEMORY, STEP_TIME
-from rehearsal.simulator.analyses.search.parallel_layout import LAYOUT_KEYS
+from rehearsal.simulator.analyses.search.layout_formatting import format_savers
+from rehearsal.simulator.analyses.search.parallel_layout import LAYOUT_KEYS, Layout
 from rehearsal.simulator.analyses.search.request import SearchRequest
 from rehearsal.simulator.analyses.search.search_data import Curves, SearchData
 from rehearsal.simulator.analyses.table_assumptions import (
@@ -174,6 +175,15 @@ def describe_scope(searches: Sequence[SearchData]) -> str:
     text = f"layouts that {' or '.join(libraries)} can launch" if libraries else "the best layouts"
     names = kept if len(kept) <= _MAX_NAMED_KEYS else [f"{len(kept)} keys"]
     return f"{text}, with {join_names(names, 'and')} kept" if kept else text
+
+
+def describe_savers(winner: SweepPoint) -> str:
+    """Name the settings without which the winner would not fit safely; empty if there are none."""
+    layout = Layout.from_point(winner)
+    if not layout.savers:
+        return ""
+    options = " ".join(f"--keep {shortest_name(key)}" for key, _ in layout.savers)
+    return f"The winner needs {format_savers(layout)} to fit safely; `{options}` rules that out."
 
 
 def describe_incomplete(searches: Sequence[SearchData]) -> str:

@@ -9,10 +9,12 @@ from functools import partial
 from typing import TypedDict, Unpack, overload
 
 from rehearsal.simulator.analyses.limits import SHARE_OF_BEST, parse_limits
-from rehearsal.simulator.analyses.named_variants import Variants, add_variants
+from rehearsal.simulator.analyses.named_variants import Variants, add_variants, expand_variant
 from rehearsal.simulator.analyses.scaling.sweep import (
+    MIN_ANALYSIS_TIME,
     SweepValues,
     check_sweep_size,
+    expand_sweep,
     list_key_groups,
 )
 from rehearsal.simulator.analyses.search.hardware_data import HardwareResult
@@ -20,6 +22,7 @@ from rehearsal.simulator.analyses.search.hardware_result import HardwareSearch
 from rehearsal.simulator.analyses.search.hardware_search import search_hardware
 from rehearsal.simulator.analyses.search.layout_search import Prober, search_layouts
 from rehearsal.simulator.analyses.search.obstacles import explain_failure
+from rehearsal.simulator.analyses.search.parallel_curves import CurveScheduler
 from rehearsal.simulator.analyses.search.parallel_layout import NODES_KEY
 from rehearsal.simulator.analyses.search.request import Objective, SearchOptions
 from rehearsal.simulator.analyses.search.search_input import SearchInput, expand_kept_keys
@@ -31,6 +34,7 @@ from rehearsal.simulator.planning.plan_source import PlanSource
 from rehearsal.simulator.planning.text.builtin_types import to_builtin_types
 from rehearsal.simulator.planning.text.overrides import Overrides
 from rehearsal.simulator.planning.text.swept_values import load_swept_plan, parse_swept_values
+from rehearsal.simulator.prediction.memory_savers import SAVER_KEYS
 from rehearsal.simulator.prediction.sweeping.point_ranges import NOISE, complete_ranges, with_ranges
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.topologies.units import Ratio, Seconds
@@ -95,6 +99,7 @@ def search(  # noqa: PLR0913 - public API
     """Find the best parallel layouts for a plan's model, batch and cluster.
 
     The model, precision, optimizer and scheme do not change, and the batch only for `within`.
+    A layout may get the settings that OOM advice names, such as `reduce_each`, in order to fit.
     With `[rollout]`, the search also chooses `rollout.gpus` and `rollout.tensor`.
 
     Args:
@@ -106,7 +111,7 @@ def search(  # noqa: PLR0913 - public API
             is a `HardwareSearch` that compares their best layouts.
         nodes: node counts to try, or a text such as `"4..64"`. Default: the plan's. With `over`,
             each row shows its best count; sweep `cluster.nodes` instead for a row per count.
-        keep: keys that keep the plan's value, such as `zero`.
+        keep: keys that keep the plan's value, such as `zero` or `reduce_each`.
         margin: fraction of GPU memory to leave free. The best layout is never close to OOM,
             whatever the margin.
         within: limits such as `{"days": 30, "cost": 250000}`; also `energy`, `step` and
@@ -146,13 +151,21 @@ def search(  # noqa: PLR0913 - public API
     )
     deadline = time.monotonic() + (budget or 0)
     over = add_variants(over, variants, plans=[search_input.plan])
+    if over is not None:
+        options = replace(options, swept=_list_swept_savers(over))
     search_input = search_input._replace(plan=with_absolute_paths(search_input.plan))
-    options, fastest = _resolve_throughput_limit(search_input, over, options)
+    fastest = None
+    if _limits_share_of_best(options):
+        # That takes a first search for speed, whose predictions the second one finds in the cache.
+        options = replace(options, budget=options.budget and options.budget / 2)
+        first = _search_for_speed(Prober(search_input, options, deadline), over)
+        if first.is_interrupted:
+            return first
+        options, fastest = _resolve_throughput_limit(options, first)
     series = SearchSeries() if _asks_for_node_count(search_input, over, options) else None
     prober = Prober(search_input, options, deadline, series)
     if over is not None:
-        clusters = search_hardware(search_input, over, options, series)
-        clusters = replace(clusters, shows_energy=energy)
+        clusters = replace(_search_rows(prober, over), shows_energy=energy)
         return add_thresholds(clusters, list_key_groups(over), prober, fastest)
     result = search_layouts(search_input, options, series)
     result = explain_failure(result, prober._replace(series=None))
@@ -174,6 +187,24 @@ def search(  # noqa: PLR0913 - public API
     return replace(result, ranked=tuple(points[: len(result.ranked)]), own=own)
 
 
+def _search_rows(prober: Prober, over: SweepValues) -> HardwareSearch:
+    """Search for every combination of the values in `over`."""
+    options = prober.options
+    rows = expand_sweep(over, point_time=MIN_ANALYSIS_TIME)
+    if options.nodes:  # a search may skip most node counts, so they count as cheap points
+        check_sweep_size({**over, "nodes": options.nodes})
+    scheduler = CurveScheduler(prober, rows, list_key_groups(over))
+    return search_hardware(
+        prober.search_input, rows, options, prober.series, scheduler.search_ahead
+    )
+
+
+def _list_swept_savers(over: SweepValues) -> list[str]:
+    """Return the savers that any row sets. If the other rows took them, nothing would differ."""
+    rows = expand_sweep(over, point_time=MIN_ANALYSIS_TIME)
+    return sorted(SAVER_KEYS.intersection(key for row in rows for key in expand_variant(row)))
+
+
 def _asks_for_node_count(
     search_input: SearchInput, over: SweepValues | None, options: SearchOptions
 ) -> bool:
@@ -186,27 +217,27 @@ def _asks_for_node_count(
     return len(options.nodes or ()) > 1
 
 
-def _resolve_throughput_limit(
-    search_input: SearchInput, over: SweepValues | None, options: SearchOptions
-) -> tuple[SearchOptions, SweepPoint | None]:
-    """Replace a share of the best throughput by its value, and return the layout that has the best.
-
-    That takes a first search for speed, whose predictions the second one finds in the cache.
-    """
+def _limits_share_of_best(options: SearchOptions) -> bool:
     limits, issues = parse_limits(options.within, is_search=True)
-    if issues or SHARE_OF_BEST not in limits:  # the search reports them with all other errors
-        return options, None
-    options = replace(options, budget=options.budget and options.budget / 2)
-    for_speed = replace(options, objective="time", within={})
-    first: Search | HardwareSearch
+    return SHARE_OF_BEST in limits and not issues  # the search reports those with all other errors
+
+
+def _search_for_speed(prober: Prober, over: SweepValues | None) -> Search | HardwareSearch:
+    options = replace(prober.options, objective="time", within={})
     if over is None:
-        first = search_layouts(search_input, for_speed)
+        return search_layouts(prober.search_input, options)
+    return _search_rows(prober._replace(options=options), over)
+
+
+def _resolve_throughput_limit(
+    options: SearchOptions, first: Search | HardwareSearch
+) -> tuple[SearchOptions, SweepPoint | None]:
+    """Replace a share of the best throughput by its value, and return the layout with the best."""
+    limits, _ = parse_limits(options.within, is_search=True)
+    if isinstance(first, Search):
         fastest = next(iter(first.ranked), None)
     else:
-        first = search_hardware(search_input, over, for_speed)
         fastest = next((row.point for row in first.ranked), None)
-    if first.is_interrupted:
-        raise KeyboardInterrupt
     within = dict(options.within)
     del within["throughput"]
     if fastest and fastest.measures:

@@ -12,7 +12,7 @@ from typing import Any
 from rehearsal.simulator.analyses.learn_command import format_step_warning
 from rehearsal.simulator.analyses.limits import is_within_limits
 from rehearsal.simulator.analyses.named_variants import expand_variant
-from rehearsal.simulator.analyses.ordering import describe_coin_toss
+from rehearsal.simulator.analyses.ordering import describe_coin_toss, describe_tcp_lead
 from rehearsal.simulator.analyses.point_columns import (
     STANDARD_ERROR,
     PointColumn,
@@ -36,6 +36,7 @@ from rehearsal.simulator.analyses.search.conclusion import (
     describe_close_rows,
     describe_incomplete,
     describe_rival,
+    describe_savers,
     describe_scope,
     describe_thresholds,
     describe_winner,
@@ -53,7 +54,11 @@ from rehearsal.simulator.analyses.search.hardware_data import (
     get_point,
     list_shown_results,
 )
-from rehearsal.simulator.analyses.search.layout_columns import build_layout_row, build_layout_table
+from rehearsal.simulator.analyses.search.layout_columns import (
+    build_layout_row,
+    build_layout_table,
+    list_saver_columns,
+)
 from rehearsal.simulator.analyses.search.layout_optimizer import NUM_ALTERNATIVES
 from rehearsal.simulator.analyses.search.parallel_layout import NODES_KEY
 from rehearsal.simulator.analyses.search.restriction_report import (
@@ -99,6 +104,7 @@ def build_hardware_rows(search: HardwareSearchData) -> list[dict[str, Any]]:
     defaults += list_kept_columns([(get_point(each), each.kept) for each in search.results])
     defaults += list_worker_columns([*map(get_point, search.results)])
     defaults += list_loading_columns(map(get_point, search.results))
+    defaults += list_saver_columns(map(get_point, search.results))
     return [
         {**result.settings, **build_layout_row(result.search, point), **build_row(columns, result)}
         | build_fabric_row(result.search.fabric)
@@ -126,7 +132,7 @@ def build_hardware_report(
         notes.append(WRITE_HINT)
     return TableReport(
         title=format_hardware_title(search),
-        conclusion=[*filter(None, _conclude(search, goal))],
+        conclusion=[*filter(None, [*_conclude(search, goal), _describe_tcp_lead(search)])],
         table=table,
         notes=notes,
         assumed=assumed,
@@ -252,6 +258,10 @@ def _abbreviate_remedy(result: HardwareResult) -> str:
     return re.sub(r'(model|training|parallelism)\.| = true|"', "", remedy)
 
 
+def _describe_tcp_lead(search: HardwareSearchData) -> str:
+    return describe_tcp_lead((each.settings, get_point(each)) for each in search.results)
+
+
 def _conclude(search: HardwareSearchData, goal: Goal | None) -> list[str]:
     found = describe_thresholds(search.curves, has_winner=bool(search.ranked))
     if not (search.ranked and goal):
@@ -312,7 +322,7 @@ def _list_notes(search: HardwareSearchData, row_notes: Sequence[str]) -> list[st
     rows = {f"row {number}": get_point(result) for number, result in enumerate(results, 1)}
     ranked_rows = dict([*rows.items()][: len(search.ranked)])
     coin_toss = describe_coin_toss(get_point(winner), ranked_rows)
-    notes.append(describe_loading(ranked_rows))
+    notes += [describe_savers(get_point(winner)), describe_loading(ranked_rows)]
     notes += [describe_imbalance(rows), describe_start(ranked_rows), coin_toss]
     # A relaxed scheme also wins if its rivals have no layout.
     is_swept = any("synchronization.scheme" in expand_variant(each.settings) for each in results)
@@ -330,7 +340,19 @@ def _list_notes(search: HardwareSearchData, row_notes: Sequence[str]) -> list[st
     run_notes += list_network_advice([get_point(winner)])
     # With one key, the conclusion has the order of the first two rows.
     order = describe_close_rows(labels, states_order=len(winner.settings) > 1)
-    return [*notes, *row_notes, risk, order, *run_notes]
+    return [*notes, *row_notes, _describe_kernel_gain(results), risk, order, *run_notes]
+
+
+def _describe_kernel_gain(results: Sequence[HardwareResult]) -> str:
+    """Propose other kernels for the best row that gains from them."""
+    for row, result in enumerate(results, 1):
+        if result.search is None:
+            continue
+        for item in result.search.restrictions:
+            if item.kernels:
+                goal = select_goal(result.search.request)
+                return f"Row {row}: {describe_gain(result.search, item, goal)}."
+    return ""
 
 
 def _list_gains(search: HardwareSearchData, goal: Goal) -> list[str]:
@@ -341,7 +363,7 @@ def _list_gains(search: HardwareSearchData, goal: Goal) -> list[str]:
         if result.search is None or result.excluded == "no price":
             continue
         for item in result.search.restrictions:
-            if item.better:
+            if item.better and not item.kernels:
                 key = cluster_sort_key(replace(result, point=item.better))
                 wins = key < to_beat and is_within_limits(item.better, search.limits)
                 is_news = wins and (row > 1 or not search.ranked)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -13,13 +13,7 @@ from rehearsal.simulator.analyses.limits import (
     list_exceeded_limits,
 )
 from rehearsal.simulator.analyses.named_variants import expand_variant, list_point_overrides
-from rehearsal.simulator.analyses.scaling.sweep import (
-    MIN_ANALYSIS_TIME,
-    SweepValues,
-    check_sweep_size,
-    dropped_option_notes,
-    expand_sweep,
-)
+from rehearsal.simulator.analyses.scaling.sweep import dropped_option_notes
 from rehearsal.simulator.analyses.search.conclusion import name_settings
 from rehearsal.simulator.analyses.search.hardware_data import HardwareResult, cluster_sort_key
 from rehearsal.simulator.analyses.search.hardware_result import HardwareSearch
@@ -35,7 +29,7 @@ from rehearsal.simulator.analyses.worker_caveats import is_imbalanced
 from rehearsal.simulator.errors import Infeasible, PlanError, PlanIssue
 from rehearsal.simulator.planning.variants import GPUS_KEY, find_kept_nics
 from rehearsal.simulator.prediction.budget.price_and_power import list_unpriced_devices
-from rehearsal.simulator.prediction.sweeping.point_evaluation import describe_error
+from rehearsal.simulator.prediction.sweeping.point_evaluation import describe_error, has_function
 from rehearsal.simulator.prediction.sweeping.point_ranges import NOISE, complete_ranges, with_ranges
 from rehearsal.simulator.prediction.sweeping.points import format_settings, get_run
 from rehearsal.simulator.process.progress import Progress
@@ -46,28 +40,25 @@ _MIN_BUDGET: Seconds = 1e-3  # for a search that starts after the deadline
 
 def search_hardware(
     search_input: SearchInput,
-    over: SweepValues,
+    all_settings: Sequence[Mapping[str, Any]],
     options: SearchOptions,
     series: SearchSeries | None = None,
+    search_ahead: Callable[[int], None] | None = None,
 ) -> HardwareSearch:
-    """Search the layouts of a plan for every combination of the values in `over`.
+    """Search the layouts of a plan with the swept values of each row.
 
-    The time budget covers all searches together.
+    The time budget covers all searches together. After Ctrl-C, the result has the finished rows.
+
+    Args:
+        search_ahead: Called before each row with its index, to have other processes search.
 
     Raises:
         PlanError: an invalid argument or plan.
     """
     start_time = time.monotonic()
-    all_settings = expand_sweep(over, point_time=MIN_ANALYSIS_TIME)
-    if options.nodes:  # a search may skip most node counts, so they count as cheap points
-        check_sweep_size({**over, "nodes": options.nodes})
     all_changes = [*map(expand_variant, all_settings)]
-    if options.nodes is not None and any(NODES_KEY in changes for changes in all_changes):
-        issue = PlanIssue("nodes", "cannot be both searched and swept", "remove one of the two")
-        raise PlanError([issue], "the request")
-    if options.nodes is not None and any(GPUS_KEY in changes for changes in all_changes):
-        issue = PlanIssue("nodes", f"cannot be searched while {GPUS_KEY} is swept", "remove one")
-        raise PlanError([issue], "the request")
+    if options.nodes is not None:
+        _refuse_swept_sizes(all_changes)
     all_options = [*map(options.with_swept, all_changes)]
     variants = [*map(partial(_apply_settings, search_input), all_changes, all_options)]
     plans = [variant.plan for variant in variants if isinstance(variant, SearchInput)]
@@ -76,6 +67,9 @@ def search_hardware(
     tolerates_no_price = needs_price and any(
         plan.run and not list_unpriced_devices(plan) for plan in plans
     )
+    if any(map(has_function, plans)):  # their searches are not cached
+        search_ahead = None
+    is_stopped = False
     results: list[HardwareResult] = []
     limits: dict[str, float] = {}
     errors: list[Exception] = []
@@ -85,17 +79,18 @@ def search_hardware(
             if isinstance(variant, str):
                 results.append(HardwareResult(settings=settings, search=None, error=variant))
                 continue
-            budget = options.budget
-            if budget is not None and budget > 0:
-                remaining_time = budget - (time.monotonic() - start_time)
-                # Time that earlier searches did not use goes to the remaining ones.
-                budget = max(remaining_time / (len(all_settings) - num_done), _MIN_BUDGET)
+            if search_ahead and not is_stopped:
+                is_stopped = _is_interrupted(partial(search_ahead, num_done))
+            budget = _share_budget(options.budget, start_time, len(all_settings) - num_done)
             lacks_price = tolerates_no_price and bool(list_unpriced_devices(variant.plan))
-            own_options = replace(all_options[num_done], budget=budget)
+            own_options = replace(all_options[num_done], budget=budget, is_stopped=is_stopped)
             own_options = _without_cost(own_options) if lacks_price else own_options
             prober = Prober(variant, own_options, time.monotonic() + (budget or 0))
             try:
                 search = explain_failure(search_layouts(variant, own_options, series), prober)
+            except KeyboardInterrupt:
+                is_stopped = True  # a worker may still have finished a later row
+                continue
             except (PlanError, Infeasible) as error:
                 errors.append(error)
                 results.append(
@@ -111,7 +106,47 @@ def search_hardware(
     if errors and not any(result.search for result in results):
         raise errors[0]  # such as an invalid argument
     notes = tuple(dropped_option_notes(search_input.plan, all_changes))
-    return HardwareSearch(results=_exclude_imbalanced(results), limits=limits, notes=notes)
+    clusters = HardwareSearch(results=_exclude_imbalanced(results), limits=limits, notes=notes)
+    return cut_short(clusters, is_interrupted=True) if is_stopped else clusters
+
+
+def _refuse_swept_sizes(all_changes: Sequence[Mapping[str, Any]]) -> None:
+    """Raise `PlanError` if a row sets the size of a job whose node count is searched."""
+    if any(NODES_KEY in changes for changes in all_changes):
+        issue = PlanIssue("nodes", "cannot be both searched and swept", "remove one of the two")
+        raise PlanError([issue], "the request")
+    if any(GPUS_KEY in changes for changes in all_changes):
+        issue = PlanIssue("nodes", f"cannot be searched while {GPUS_KEY} is swept", "remove one")
+        raise PlanError([issue], "the request")
+
+
+def _is_interrupted(work: Callable[[], None]) -> bool:
+    try:
+        work()
+    except KeyboardInterrupt:
+        return True
+    return False
+
+
+def cut_short(clusters: HardwareSearch, *, is_interrupted: bool) -> HardwareSearch:
+    """Mark a search as incomplete.
+
+    Raises:
+        KeyboardInterrupt: No row has been searched, so there is nothing to show.
+    """
+    first = next((each.search for each in clusters.results if each.search), None)
+    if first is None:
+        raise KeyboardInterrupt
+    cut = replace(first, is_complete=False, is_interrupted=is_interrupted)
+    results = (replace(r, search=cut) if r.search is first else r for r in clusters.results)
+    return replace(clusters, results=(*results,))
+
+
+def _share_budget(budget: Seconds | None, start_time: Seconds, num_left: int) -> Seconds | None:
+    """Return the next row's budget. Time that earlier rows did not use goes to the others."""
+    if budget is None or budget <= 0:
+        return budget
+    return max((budget - (time.monotonic() - start_time)) / num_left, _MIN_BUDGET)
 
 
 def _describe_progress(results: list[HardwareResult], settings: Mapping[str, Any]) -> str:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from itertools import groupby
 from operator import attrgetter
@@ -43,9 +43,13 @@ from rehearsal.simulator.output.table import (
     is_constant,
     membership_column,
 )
+from rehearsal.simulator.planning.tables.key_aliases import shortest_name
 from rehearsal.simulator.planning.variants import BATCH_KEY
+from rehearsal.simulator.prediction.assumptions.record import format_settings
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.topologies.units import format_memory, format_quantity
+
+_SAVERS_KEY = "memory_savers"
 
 
 def _layout_column(
@@ -73,6 +77,20 @@ def _format_stages(point: SweepPoint) -> str | None:
     return " ".join(f"{count}x{size}" if count > 1 else str(size) for size, count in runs) or None
 
 
+def _name_savers(point: SweepPoint) -> str | None:
+    savers = Layout.from_point(point).savers
+    return ", ".join(shortest_name(key) for key, _ in savers) or None
+
+
+def list_saver_columns(points: Iterable[SweepPoint]) -> list[PointColumn]:
+    """Return the column of data with the settings that layouts need to fit, if any needs some."""
+
+    def get_savers(point: SweepPoint) -> str | None:
+        return format_settings(dict(Layout.from_point(point).savers)) or None
+
+    return [Column(_SAVERS_KEY, None, get_savers)] if any(map(get_savers, points)) else []
+
+
 SETTING_COLUMNS: tuple[PointColumn, ...] = (
     _layout_column("nodes", "nodes", is_redundant=is_constant),
     Column(BATCH_KEY, "batch", lambda p: p.plan and p.plan.batch.global_, is_redundant=is_constant),
@@ -89,6 +107,15 @@ SETTING_COLUMNS: tuple[PointColumn, ...] = (
     _layout_column("micro", "micro-batch", priority=26),
     _layout_column("schedule", "schedule", format_schedule, priority=24),
     _layout_column("recompute", "recompute", priority=25),
+    Column(
+        _SAVERS_KEY,
+        "needs",
+        _name_savers,
+        role="answer",
+        is_text=True,
+        is_redundant=all_are(DASH),
+        priority=28,
+    ),
 )
 """The main settings of a layout."""
 _DETAIL_COLUMNS: tuple[PointColumn, ...] = (
@@ -188,5 +215,6 @@ def build_json_rows(search: SearchData, points: Sequence[SweepPoint]) -> list[di
         BREAKDOWN,
         Column("layers_per_stage", None, get_layers_per_stage),
         *list_loading_columns(points),
+        *list_saver_columns(points),
     ]
     return [build_row(columns, point) for point in points]

@@ -66,6 +66,10 @@ class LayoutEvaluator:
         self._min_work = _MIN_ROLLOUT_WORK if request.plan.rollout else MIN_PREDICTION_WORK
         self.work_done: Count = 0
 
+    def is_candidate(self, layout: Layout) -> bool:  # noqa: ARG002 - subclasses read it
+        """Return whether a layout is worth checking."""
+        return True
+
     def check(self, layout: Layout) -> LayoutCheck:
         """Validate a layout and compute its memory, which is faster than timing it."""
         request = self._request

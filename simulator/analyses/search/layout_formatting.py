@@ -1,4 +1,4 @@
-"""Format parallel layouts, GPU counts and step times as text."""
+"""Format parallel layouts and GPU counts as text."""
 
 from __future__ import annotations
 
@@ -6,7 +6,9 @@ from collections.abc import Sequence
 
 from rehearsal.simulator.analyses.search.parallel_layout import Layout, get_resolved_point_plan
 from rehearsal.simulator.output.reporting.labels import pluralize
+from rehearsal.simulator.planning.tables.key_aliases import shortest_name
 from rehearsal.simulator.planning.tables.value_types import RANK_ORDERS
+from rehearsal.simulator.prediction.assumptions.record import format_settings
 from rehearsal.simulator.prediction.step.partitioning import partition_plan
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 
@@ -39,7 +41,8 @@ def partial_shard_size(layout: Layout) -> int | None:
 def name_layout(layout: Layout, peers: Sequence[Layout] | None = None) -> str:
     """Name a layout by its parallel sizes and its other settings, except the layers per stage.
 
-    Given `peers`, it names only the settings that tell it from those with the same sizes.
+    Given `peers`, it names only the settings that tell it from those with the same sizes, and those
+    that it needs in order to fit.
     """
     sizes = format_parallel_sizes(layout)
     phrases = _list_settings(layout)
@@ -52,7 +55,14 @@ def name_layout(layout: Layout, peers: Sequence[Layout] | None = None) -> str:
         if layout.generator_tensor:
             place += f" at TP {layout.generator_tensor}"
         phrases.append(place)
+    if layout.savers:
+        phrases.append(format_savers(layout))
     return f"{sizes} with {', '.join(phrases)}" if phrases else sizes
+
+
+def format_savers(layout: Layout) -> str:
+    """List the settings that a layout needs in order to fit, such as `reduce_each = true`."""
+    return format_settings({shortest_name(key): value for key, value in layout.savers})
 
 
 def _list_settings(layout: Layout) -> list[str]:

@@ -114,6 +114,7 @@ class SearchState:
 
     def record(self, layout: Layout, point: SweepPoint) -> bool:
         """Keep a layout's prediction and return True, or count the layout as unable to run."""
+        layout = layout._replace(savers=Layout.from_point(point).savers)
         if point.measures is None:
             self.points.pop(layout, None)
             self.pruned[f"cannot run: {point.reason}"] += 1
@@ -221,7 +222,8 @@ class LayoutOptimizer:
 
     def _predict_seeds(self) -> None:
         """Predict the seeds that are valid here, so that a probe's winner cannot get lost."""
-        for layout in self._request.seeds:
+        for seed in self._request.seeds:
+            layout = seed._replace(savers=())  # the evaluator chooses them
             if not self._space.has_sizes(layout):
                 continue
             if pool_entry := self._add_candidate(layout, self._candidates.estimator(layout)):
@@ -349,6 +351,8 @@ class LayoutOptimizer:
         if estimate.memory > MEMORY_TOLERANCE * self._request.memory_limit:
             return None
         self._seen.add(layout)
+        if not self._evaluator.is_candidate(layout):
+            return None
         pool_entry = _PendingCandidate(layout, estimate, self._evaluator.estimate_work(layout))
         for predicted_layout, correction in self._corrections:
             _update_nearest(pool_entry, predicted_layout, correction)

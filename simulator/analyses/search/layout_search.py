@@ -55,6 +55,7 @@ from rehearsal.simulator.analyses.search.request import (
     make_search_request,
 )
 from rehearsal.simulator.analyses.search.restrictions import RestrictionChecker, list_restrictions
+from rehearsal.simulator.analyses.search.saver_search import SaverSearch
 from rehearsal.simulator.analyses.search.search_cache import SearchCache
 from rehearsal.simulator.analyses.search.search_input import SearchInput
 from rehearsal.simulator.analyses.search.search_result import Search
@@ -64,6 +65,7 @@ from rehearsal.simulator.analyses.search.speed_limits import is_too_slow_at_peak
 from rehearsal.simulator.analyses.search.split_search import SplitOptimizer
 from rehearsal.simulator.errors import Infeasible, PlanError
 from rehearsal.simulator.planning.variants import Variant
+from rehearsal.simulator.prediction.memory_savers import KERNEL_KEYS
 from rehearsal.simulator.prediction.simulation_cost import check_search_cost
 from rehearsal.simulator.prediction.sweeping.executor import SweepExecutor
 from rehearsal.simulator.prediction.sweeping.methods import (
@@ -190,10 +192,16 @@ def search_layouts(
     if groundwork:
         request = replace(request, seeds=tuple(groundwork.winners))
     with SweepExecutor(options.on) as executor:
-        predictions = PointEvaluator(request.plan, executor, is_fresh=options.fresh)
+        predictions = PointEvaluator(
+            request.plan, executor, is_fresh=options.fresh, shared=options.results
+        )
+        if options.is_stopped and predictions.cache.is_empty:
+            raise KeyboardInterrupt
         user_point = _predict_user_layout(request, search_input.layout_error, predictions)
         cache = SearchCache(request, user_point, predictions, _get_max_work(request))
         result = cache.load()
+        if result is None and options.is_stopped:
+            raise KeyboardInterrupt
         if result is None:
             result = _run_search(request, user_point, predictions, deadline, groundwork)
             # Without a budget, the limits on work stop a search at the same place every time.
@@ -229,16 +237,15 @@ def _run_search(
     state = SearchState(estimators=groundwork.estimators if groundwork else {})
     is_interrupted = True
     with suppress(KeyboardInterrupt):
-        _search_node_counts(request, predictions, state, deadline)
+        _search_node_counts(request, predictions, state, user_point, deadline)
         is_interrupted = False
     if user_point.measures and request.plan.cluster.nodes in request.nodes:
-        layout = get_layout(request.plan)
+        layout = Layout.from_point(user_point)
         state.points.pop(layout, None)
         state.points = {layout: user_point, **state.points}  # first, so that it wins ties
+    rows_deadline = -inf if is_interrupted else deadline
     try:
-        _simulate_shown(
-            request, predictions, state, user_point, -inf if is_interrupted else deadline
-        )
+        _simulate_shown(request, predictions, state, user_point, rows_deadline)
     except KeyboardInterrupt:
         is_interrupted = True
     num_predicted = len(state.points)
@@ -268,7 +275,7 @@ def _run_search(
             fabric_check = check_fabric(request, predictions, [ranked[0], *rivals])
         if checks and (winner := ranked[0] if ranked else closest):
             checker = RestrictionChecker(request, predictions, state, winner, deadline)
-            restrictions = checker.check_all()
+            restrictions = checker.check_all(user_point)
     except KeyboardInterrupt:
         is_interrupted = True
     return Search(
@@ -303,11 +310,18 @@ def _predict_user_layout(
         )
     prediction_request = PointRequest(plan, get_layout(plan).settings, {}, "event", num_devices)
     ((_, user_point),) = predictions.evaluate([prediction_request])
+    if user_point.measures:
+        settings = {**user_point.settings, **dict(user_point.measures.worker_choices)}
+        return replace(user_point, settings=settings)
     return user_point
 
 
 def _search_node_counts(
-    request: SearchRequest, predictions: PointEvaluator, state: SearchState, deadline: Seconds
+    request: SearchRequest,
+    predictions: PointEvaluator,
+    state: SearchState,
+    user_point: SweepPoint,
+    deadline: Seconds,
 ) -> None:
     """Search each node count in turn, splitting the remaining time evenly."""
     with Progress("searching, node counts", len(request.nodes)) as progress:
@@ -337,6 +351,9 @@ def _search_node_counts(
                 for assumed in _iter_offload_assumptions(request, limit.deadline):
                     optimizer = _build_optimizer(request, num_nodes, predictions, state, assumed)
                     optimizer.run(limit, report_progress)
+                same_kernels = replace(request, kept_savers=request.kept_savers | KERNEL_KEYS)
+                savers = SaverSearch(same_kernels, num_nodes, predictions, state)
+                savers.run(user_point, limit, report_progress)
             if request.limits and not request.plan.rollout:
                 winners = map(Layout.from_point, _list_fastest(request, state))
                 request = replace(request, seeds=tuple(winners))

@@ -11,6 +11,7 @@ from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.rules.sharding import overrides_for_zero_stage
 from rehearsal.simulator.planning.tables.value_types import RANK_ORDERS
 from rehearsal.simulator.prediction.freeze import freeze_plan
+from rehearsal.simulator.prediction.memory_savers import SAVER_KEYS
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.simulator.primitives.schedules.registry import SCHEDULES, can_overlap_passes
 
@@ -29,6 +30,7 @@ class Layout(NamedTuple):
         stages: Transformer blocks in each virtual stage.
         generator_gpus: GPUs that only generate; 0 if colocated, None without `[rollout]`.
         generator_tensor: The generators' TP size; None is their default.
+        savers: Further dotted keys and their values, without which the layout would not fit.
     """
 
     nodes: int
@@ -54,20 +56,22 @@ class Layout(NamedTuple):
     site_axis: str | None = None
     generator_gpus: int | None = None
     generator_tensor: int | None = None
+    savers: tuple[tuple[str, Any], ...] = ()
 
     @classmethod
     def from_point(cls, point: SweepPoint) -> Layout:
         """Return the parallel layout stored in a sweep point's settings."""
         values: list[Any] = [point.settings.get(key) for key in LAYOUT_KEYS.values()]
+        values.append(tuple(item for item in point.settings.items() if item[0] in SAVER_KEYS))
         return cls(*values)
 
     @property
     def settings(self) -> dict[str, Any]:
         """The layout's values by dotted plan key; None for a key that does not apply."""
-        settings = dict(zip(LAYOUT_KEYS.values(), self, strict=True))
+        settings = dict(zip(LAYOUT_KEYS.values(), self[:-1], strict=True))
         if self.generator_gpus is None:
-            return {key: settings[key] for key in TRAINER_KEYS}
-        return settings
+            settings = {key: settings[key] for key in TRAINER_KEYS}
+        return settings | dict(self.savers)
 
     @property
     def num_stages(self) -> int:
@@ -123,7 +127,7 @@ LAYOUT_KEYS = {
     "generator_gpus": "rollout.gpus",
     "generator_tensor": "rollout.tensor",
 }
-"""The plan key of each field of a `Layout`."""
+"""The plan key of each field of a `Layout`, except `savers`."""
 NODES_KEY = LAYOUT_KEYS["nodes"]
 GENERATOR_KEYS = (LAYOUT_KEYS["generator_gpus"], LAYOUT_KEYS["generator_tensor"])
 TRAINER_KEYS = tuple(key for key in LAYOUT_KEYS.values() if key not in GENERATOR_KEYS)
@@ -240,7 +244,7 @@ def layout_overrides(plan: Plan, layout: Layout) -> dict[str, Any]:
     worker_count = num_workers(plan, layout.nodes)
     if plan.synchronization.spec.has_independent_workers and worker_count != layout.data:
         overrides["synchronization.workers"] = worker_count
-    return overrides | _rollout_overrides(plan, layout)
+    return overrides | _rollout_overrides(plan, layout) | dict(layout.savers)
 
 
 def _rollout_overrides(plan: Plan, layout: Layout) -> dict[str, Any]:

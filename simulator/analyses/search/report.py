@@ -12,6 +12,7 @@ from rehearsal.simulator.analyses.search.conclusion import (
     describe_close_rows,
     describe_incomplete,
     describe_rival,
+    describe_savers,
     describe_scope,
     describe_thresholds,
     describe_winner,
@@ -214,6 +215,7 @@ def _list_notes(search: SearchData, points: Sequence[SweepPoint]) -> list[str]:
         notes.append(f"Your layout cannot run: {search.own.reason.rstrip('.')}.")
     for winner in search.ranked[:1]:
         rows = {"row 1": winner}
+        notes.append(describe_savers(winner))
         notes += [describe_loading(rows), describe_imbalance(rows), describe_start(rows)]
     if _is_risk_worthwhile(search):
         notes.append(f"The layout near OOM is worth a try, but {RETRY_WARNING}.")

@@ -32,6 +32,8 @@ from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.tables.parallelism import SIZE_NAMES
 from rehearsal.simulator.planning.tables.section_registry import plan_keys
 from rehearsal.simulator.planning.text.suggestions import unknown_dotted_key_issue
+from rehearsal.simulator.prediction.memory_savers import LOSS_KEYS, SAVER_KEYS
+from rehearsal.simulator.prediction.sweeping.cache import SharedResults
 from rehearsal.topologies.moe_software import DEEPEP_DISPATCHERS
 from rehearsal.topologies.units import Bytes, Ratio, Seconds
 
@@ -43,7 +45,12 @@ DISPATCHER_KEY = "training.moe_dispatcher"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SearchOptions:
-    """The arguments of `search` before validation, with full dotted keys."""
+    """The arguments of `search` before validation, with full dotted keys.
+
+    Fields:
+        results: What the searches of one question have cached, also in other processes.
+        is_stopped: Whether the user has interrupted the question, so that no new search starts.
+    """
 
     objective: Objective
     nodes: Sequence[int] | None
@@ -58,6 +65,8 @@ class SearchOptions:
     is_rough: bool = False
     is_probe: bool = False
     wanted: Wanted = "best"
+    results: SharedResults = field(default_factory=dict, repr=False)
+    is_stopped: bool = False
 
     def with_swept(self, changes: Mapping[str, Any]) -> SearchOptions:
         """Return the options for a plan with swept values, which the search must keep."""
@@ -76,6 +85,7 @@ class SearchRequest:
     Fields:
         nodes: Node counts to try.
         pinned: Fields of a `Layout` that keep the plan's value.
+        kept_savers: Those of `SAVER_KEYS` that keep the plan's value.
         margin: Fraction of GPU memory to leave free.
         limits: Maximum `days` [s], `money` [$] or `energy` [J] of the training run.
         library: The training library that must support each layout, if any.
@@ -99,6 +109,7 @@ class SearchRequest:
     library: str | None = None
     budget: Seconds | None = None
     swept: frozenset[str] = frozenset()
+    kept_savers: frozenset[str] = frozenset()
     is_rough: bool = False
     is_probe: bool = False
     wanted: Wanted = "best"
@@ -169,11 +180,15 @@ def make_search_request(
 
     # `keep` names plan keys, whereas the search works with the fields of `Layout`.
     pinned = frozenset(name for name, key in LAYOUT_KEYS.items() if key in keep)
+    kept_savers = SAVER_KEYS.intersection([*keep, *options.swept])
+    if kept_savers & LOSS_KEYS:  # or the other key would undo it
+        kept_savers |= LOSS_KEYS
     return SearchRequest(
         resolved=plan,
         nodes=tuple(sorted(set(nodes))) if nodes else (plan.cluster.nodes,),
         objective=objective,
         pinned=pinned,
+        kept_savers=kept_savers,
         margin=margin,
         limits=limits,
         library=None if options.any_library else plan.training.library,
@@ -220,6 +235,6 @@ def _iter_keep_issues(keep: Sequence[str], searched_keys: Sequence[str]) -> Iter
         elif key == "rollout.max_staleness" and "rollout.gpus" in searched_keys:
             problem = "is a bound that a search never raises; colocated layouts lower it to 0"
             yield PlanIssue(key, problem, "keep rollout.gpus instead")
-        elif key not in LAYOUT_KEYS.values():
+        elif key not in {*LAYOUT_KEYS.values(), *SAVER_KEYS}:
             problem = "is never changed by a search"
             yield PlanIssue(key, problem, f"searched keys: {', '.join(searched_keys)}")

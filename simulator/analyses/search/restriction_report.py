@@ -20,6 +20,7 @@ from rehearsal.simulator.output.table import build_row
 from rehearsal.simulator.planning.libraries.application import check_library_support
 from rehearsal.simulator.planning.libraries.layout_support_check import UNSUPPORTED
 from rehearsal.simulator.planning.tables.key_aliases import shortest_name
+from rehearsal.simulator.planning.text.overrides import format_set_options
 
 _FIGURES = (DEVICES, metric_column("step_time_s"), DURATION, COST, ENERGY)
 
@@ -38,7 +39,12 @@ def describe_gain(search: SearchData, restriction: Restriction, goal: Goal) -> s
         actions.append(f"dropping `{' '.join(options)}`")
     if restriction.dispatcher:
         actions.append(f"`--set {shortest_name(DISPATCHER_KEY)}={restriction.dispatcher}`")
-    text = f"{' and '.join(actions)} would cut the {goal.name} by {100 - 100 / (1 + gain):.0f} %"
+    if restriction.kernels:
+        values = {shortest_name(key): better.settings[key] for key in restriction.kernels}
+        actions.append(f"`{format_set_options(values)}`")
+    # The gain is that of a simulated layout from a quick search, which a full one may beat.
+    saving = 100 - 100 / (1 + gain)
+    text = f"{' and '.join(actions)} would cut the {goal.name} by {saving:.0f} % or more"
     if not restriction.kept and (problems := _list_launch_problems(restriction)):
         features = ", and ".join(problem.partition(UNSUPPORTED)[2] for problem in problems)
         text += f": {search.request.launcher} lacks {features}"
@@ -62,6 +68,7 @@ def build_restriction_json(restriction: Restriction, search: SearchData) -> dict
         "kept": list(restriction.kept),
         "library": restriction.library,
         "dispatcher": restriction.dispatcher,
+        "kernels": list(restriction.kernels),
         "is_checked": restriction.is_checked,
         "gain": restriction.gain,
         "better": better
@@ -75,7 +82,11 @@ def build_restriction_json(restriction: Restriction, search: SearchData) -> dict
 
 def build_restriction_row(restrictions: Sequence[Restriction]) -> dict[str, Any]:
     """Return the last columns of a winner's row; None where no gain was found."""
-    gains = {(bool(item.kept), bool(item.library)): item.gain for item in restrictions}
+    gains = {
+        (bool(item.kept), bool(item.library)): item.gain
+        for item in restrictions
+        if not item.kernels
+    }
     return {
         "gain_without_keep": gains.get((True, False)),
         "gain_with_any_library": gains.get((False, True)),

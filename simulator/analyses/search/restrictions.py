@@ -1,8 +1,11 @@
-"""Find out what a search lost to its restrictions: kept keys, the library and the MoE dispatcher.
+"""Find out what a search lost to its restrictions: kept keys, library, dispatcher and kernels.
 
 The search is repeated without a restriction, but only for layouts whose estimate clearly beats the
 winner. It tries a sample of the schedules and predicts at most a few layouts, so a full search may
 find a larger gain.
+
+Kernels that save memory, such as Liger's, are only proposed. They speed up any layout, so a table
+that gave them only to the rows that need them would favour the GPUs with less memory.
 """
 
 from __future__ import annotations
@@ -30,10 +33,12 @@ from rehearsal.simulator.analyses.search.layout_optimizer import (
 )
 from rehearsal.simulator.analyses.search.parallel_layout import GENERATOR_KEYS, LAYOUT_KEYS, Layout
 from rehearsal.simulator.analyses.search.request import DISPATCHER_KEY, SearchRequest
+from rehearsal.simulator.analyses.search.saver_search import SaverSearch, list_savers
 from rehearsal.simulator.analyses.search.search_input import SearchInput
 from rehearsal.simulator.analyses.search.space import SearchSpace
 from rehearsal.simulator.analyses.search.speed_limits import is_too_slow_at_peak
 from rehearsal.simulator.analyses.search.split_search import SplitOptimizer
+from rehearsal.simulator.prediction.memory_savers import KERNEL_KEYS
 from rehearsal.simulator.prediction.sweeping.point_evaluation import PointEvaluator
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.simulator.process.garbage_collection import gc_disabled
@@ -56,6 +61,8 @@ class Restriction(NamedTuple):
         gain: The objective of the search's winner ÷ that of `better`, minus 1.
         dispatcher: An MoE dispatcher that the plan does not use. A search only proposes it, since
             the user may have to install it.
+        kernels: The keys of kernels that save memory, with which `better` fits. Such a restriction
+            is listed only if it gains over 2 %.
     """
 
     kept: tuple[str, ...]
@@ -64,6 +71,7 @@ class Restriction(NamedTuple):
     better: SweepPoint | None = None
     gain: Ratio | None = None
     dispatcher: str | None = None
+    kernels: tuple[str, ...] = ()
 
 
 def list_restrictions(request: SearchRequest) -> tuple[Restriction, ...]:
@@ -97,17 +105,35 @@ class RestrictionChecker:
         self._request = request
         self._predictions = predictions
         self._winner = winner
+        self._points = state.points
         self._estimators = state.estimators
         self._limit = SearchLimit(deadline, _MAX_WORK)
 
     @gc_disabled()
-    def check_all(self) -> tuple[Restriction, ...]:
-        """Check each restriction."""
+    def check_all(self, own: SweepPoint) -> tuple[Restriction, ...]:
+        """Check each restriction; `own` is the prediction of the plan's own layout."""
         restrictions = list_restrictions(self._request)
         return (
             *self._check_layout_limits([item for item in restrictions if not item.dispatcher]),
             *(self._check(item) for item in restrictions if item.dispatcher),
+            *self._check_kernels(own),
         )
+
+    def _check_kernels(self, own: SweepPoint) -> list[Restriction]:
+        """Return the best layout that fits only with other kernels, if it beats the winner."""
+        request = replace(self._request, is_rough=True)
+        if KERNEL_KEYS.isdisjoint(dict(list_savers(request.plan, request))):
+            return []
+        state = SearchState(dict(self._points), estimators=self._estimators)
+        nodes = Layout.from_point(self._winner).nodes
+        SaverSearch(request, nodes, self._predictions, state).run(own, self._limit, lambda _: None)
+        for layout, point in sorted(state.points.items(), key=lambda pair: step_time(pair[1])):
+            kernels = tuple(key for key, _ in layout.savers if key in KERNEL_KEYS)
+            gain = self._measure_gain(self._winner, point)
+            is_allowed = fits_with_error_margin(point, request) and not is_estimate(point)
+            if kernels and is_allowed and 0 < gain < inf:
+                return [Restriction((), None, True, point, gain, kernels=kernels)]
+        return []
 
     def _check_layout_limits(self, singles: list[Restriction]) -> tuple[Restriction, ...]:
         """Check kept keys and library, and add both if that gains much more than either."""

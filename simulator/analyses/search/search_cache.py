@@ -64,13 +64,13 @@ class SearchCache:
         values |= {name: (*map(self._load_point, outcome[name]),) for name in _POINT_LIST_FIELDS}
         fabric_points = [*map(self._load_point, outcome["fabric"])]
         values["fabric"] = FabricCheck(*fabric_points) if fabric_points else None
-        values["restrictions"] = tuple(
-            Restriction(
-                tuple(kept), library, is_checked, self._load_point(better), gain, dispatcher
-            )
-            for kept, library, is_checked, better, gain, dispatcher in outcome["restrictions"]
-        )
+        values["restrictions"] = tuple(map(self._load_restriction, outcome["restrictions"]))
         return Search(request=self._request, own=self._own, **values)
+
+    def _load_restriction(self, entry: list[Any]) -> Restriction:
+        stored = Restriction(*entry)  # JSON has turned its tuples into lists
+        better = self._load_point(stored.better)
+        return stored._replace(kept=(*stored.kept,), better=better, kernels=(*stored.kernels,))
 
     def _dump_point(self, point: SweepPoint | None) -> Any:
         return _OWN if point is self._own else point and self._predictions.dump_point(point)

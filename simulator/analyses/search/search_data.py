@@ -170,7 +170,8 @@ def list_tool_options(search: SearchData, point: SweepPoint) -> tuple[str, ...]:
     if not (backend and point.plan) or check_library_support(point.plan):
         return ()
     old, new = get_layout(plan).settings, get_layout(point.plan).settings
-    keys = (key for key in new if new[key] != old[key])
+    keys = [key for key in new if new[key] != old[key]]
+    keys += dict(Layout.from_point(point).savers)
     return list_option_changes(search.request.resolved, get_resolved_point_plan(point), keys)
 
 

@@ -10,7 +10,11 @@ from typing_extensions import override
 from rehearsal.simulator.analyses.point_columns import list_loading_columns
 from rehearsal.simulator.analyses.reported import Reported
 from rehearsal.simulator.analyses.search.fabric_report import build_fabric_json, build_fabric_row
-from rehearsal.simulator.analyses.search.layout_columns import build_json_rows, build_layout_row
+from rehearsal.simulator.analyses.search.layout_columns import (
+    build_json_rows,
+    build_layout_row,
+    list_saver_columns,
+)
 from rehearsal.simulator.analyses.search.parallel_layout import (
     LAYOUT_KEYS,
     get_resolved_point_plan,
@@ -60,7 +64,7 @@ class Search(SearchData, Reported):
             plan or its profile states its fabric, or if the best layout has one node.
         restrictions: what was left out, as `kept` keys, a `library` or an MoE `dispatcher`. If
             lifting one gains over 10 %, it has the `better` layout and its `gain`. A full search
-            may gain more.
+            may gain more. It also has the `kernels` that save memory, if they gain over 2 %.
         shows_energy: whether the report has the energy of each run.
         obstacle: if nothing fits, its `cause` and `reason`, and the first `remedy`.
         fastest: the fastest layout on each node count, whatever the limits.
@@ -95,7 +99,7 @@ class Search(SearchData, Reported):
     def rows(self) -> list[dict[str, Any]]:
         """One dictionary per layout in `points`, in SI base units."""
         complete_ranges(self.points)
-        last_columns = list_loading_columns(self.points)
+        last_columns = [*list_loading_columns(self.points), *list_saver_columns(self.points)]
         return [
             build_layout_row(self, point)
             | build_fabric_row(None if index else self.fabric)
@@ -139,7 +143,7 @@ class Search(SearchData, Reported):
             "title": plan_name(request.plan),
             "objective": request.objective,
             "nodes": list(request.nodes),
-            "kept": sorted(LAYOUT_KEYS[name] for name in request.pinned),
+            "kept": sorted([*map(LAYOUT_KEYS.__getitem__, request.pinned), *request.kept_savers]),
             "margin": request.margin,
             "within": dict(request.limits),
             "library": request.library,

@@ -31,7 +31,7 @@ from rehearsal.simulator.analyses.scaling.thresholds.record import Finding
 from rehearsal.simulator.analyses.search.conclusion import select_goal
 from rehearsal.simulator.analyses.search.hardware_data import cluster_sort_key
 from rehearsal.simulator.analyses.search.hardware_result import HardwareSearch
-from rehearsal.simulator.analyses.search.hardware_search import build_result
+from rehearsal.simulator.analyses.search.hardware_search import build_result, cut_short
 from rehearsal.simulator.analyses.search.layout_optimizer import NUM_ALTERNATIVES
 from rehearsal.simulator.analyses.search.layout_search import Prober
 from rehearsal.simulator.analyses.search.parallel_layout import NODES_KEY
@@ -84,12 +84,13 @@ def add_thresholds(
     first = next((each.search for each in clusters.results if each.search), None)
     if clusters.is_interrupted or not (grid.numeric_axis and first):
         return clusters
+    refiner = None
     try:
-        return _Refiner(clusters, grid, grid.numeric_axis, prober).refine(first.request, fastest)
+        refiner = _Refiner(clusters, grid, grid.numeric_axis, prober)
+        return refiner.refine(first.request, fastest)
     except (KeyboardInterrupt, TimeoutError) as error:
-        cut = replace(first, is_complete=False, is_interrupted=isinstance(error, KeyboardInterrupt))
-        results = (replace(r, search=cut) if r.search is first else r for r in clusters.results)
-        return replace(clusters, results=(*results,))
+        clusters = refiner.add_probed() if refiner else clusters
+        return cut_short(clusters, is_interrupted=isinstance(error, KeyboardInterrupt))
 
 
 class _Refiner:
@@ -105,6 +106,7 @@ class _Refiner:
         self._counts_nodes = [*axis.keys] == [NODES_KEY]
         self._batches: dict[tuple[object, ...], dict[str, int]] = {}  # by the swept values
         self._num_searches: dict[object, float] = defaultdict(float)  # by curve and swept pair
+        self._probed: dict[Position, tuple[dict[str, Any], Search]] = {}  # within the limits
         if not self._counts_nodes:  # the values of another key share nothing
             self._prober = prober._replace(series=None)
         points = {each: self._get_swept(each) for each in rows.points if not self._is_skipped(each)}
@@ -152,6 +154,13 @@ class _Refiner:
         }
         grid = replace(grid, points={**grid.points, **remedied})
         return replace(self._clusters, curves=curves._replace(grid=grid, findings=findings))
+
+    def add_probed(self) -> HardwareSearch:
+        """Return the search with each unfinished curve's latest node count within the limits."""
+        clusters = self._clusters
+        for settings, search in self._probed.values():
+            clusters = _add_search(clusters, settings, replace(search, is_complete=False))
+        return clusters
 
     def _is_skipped(self, position: Position) -> bool:
         """Whether the search of a row passed over a node count, as too slow at peak FLOP/s."""
@@ -250,6 +259,8 @@ class _Refiner:
         batch = self._find_other_batch(position, settings[NODES_KEY])
         search = self._run({**settings, **batch}, span, wanted=wanted)
         point = get_shown_layout(search) if search else None
+        if search and search.ranked and self._clusters.limits:
+            self._probed[position] = dict(settings), search
         if search and point:
             if batch and not search.ranked and (own := self._find_within_limits(settings)):
                 return own
@@ -313,6 +324,7 @@ class _Refiner:
             thresholds[threshold.is_minimum] = (
                 replace(threshold, changes={**threshold.changes, **batch}) if batch else threshold
             )
+        self._probed.pop(finding.position, None)
         return finding._replace(thresholds=(*thresholds.values(),))
 
 

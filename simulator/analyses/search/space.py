@@ -675,7 +675,7 @@ class SearchSpace:
             plan = self._request.plan
             overrides = {
                 name: value
-                for name, value in layout_overrides(plan, layout).items()
+                for name, value in layout_overrides(plan, layout._replace(savers=())).items()
                 if name.startswith("parallelism.")
             }
             config_sections = {name: self._sections[name] for name in ("model", "batch", "cluster")}

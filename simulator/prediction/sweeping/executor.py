@@ -40,6 +40,13 @@ _TaskT = TypeVar("_TaskT")
 _ResultT = TypeVar("_ResultT")
 
 
+def needs_workers(cpu_time: Seconds, num_done: int, num_left: int) -> bool:
+    """Return whether worker processes pay off, given the time of the tasks that are done."""
+    time_per_task = (cpu_time - _MIN_SERIAL_TIME) / num_done
+    moved_share = 1 - 1 / (os.cpu_count() or 1)
+    return moved_share * time_per_task * num_left > _MIN_PARALLEL_WORK
+
+
 class SweepExecutor:
     """A context manager that runs sweep tasks serially, on local cores, or on Dask or Ray.
 
@@ -85,11 +92,8 @@ class SweepExecutor:
             self._num_serial_tasks += 1
             yield index, result
             index += 1
-            time_per_task = (self._serial_time - _MIN_SERIAL_TIME) / self._num_serial_tasks
-            moved_share = 1 - 1 / (os.cpu_count() or 1)
-            self._is_parallel = (
-                moved_share * time_per_task * (len(tasks) - index) > _MIN_PARALLEL_WORK
-            )
+            num_left = len(tasks) - index
+            self._is_parallel = needs_workers(self._serial_time, self._num_serial_tasks, num_left)
         if index == len(tasks):
             return
         backend = self._get_backend()
@@ -102,6 +106,10 @@ class SweepExecutor:
         # After an interrupt, cancel the pending tasks instead of waiting for them.
         self._exit_stack.enter_context(closing(results))
         yield from results
+
+    def has_workers(self) -> bool:
+        """Return whether other processes can take tasks, and connect to them if so."""
+        return not hasattr(_worker_state, "task") and self._get_backend() is not None
 
     def _get_backend(self) -> SweepBackend | None:
         """Return the worker pool, connecting on first use; None without joblib or a second core."""

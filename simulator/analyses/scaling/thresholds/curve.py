@@ -13,6 +13,7 @@ from rehearsal.simulator.analyses.scaling.thresholds.record import Kind, LazyThr
 from rehearsal.simulator.output.reporting.key_words import name_key
 from rehearsal.simulator.planning.guesses import get_written_value
 from rehearsal.simulator.planning.variants import GPUS_KEY
+from rehearsal.simulator.prediction.memory_savers import SAVER_KEYS
 from rehearsal.simulator.primitives.threshold_solver import MAX_EVALUATIONS, find_threshold
 from rehearsal.simulator.process.progress import Progress
 
@@ -171,12 +172,20 @@ class Curve:
             "value": self._round(value * self._unit),
         }
         known |= {"at": self.at, "setting": self._to_setting(value), "is_minimum": is_minimum}
-        known |= {"changes": {**self._kept, **self.changes}, "rival": rival and rival.at}
+        changes = {**self._kept, **self.changes}
+        if condition.kind == "memory":
+            changes |= self._list_savers(value)
+        known |= {"changes": changes, "rival": rival and rival.at}
         ends = {
             "low": lambda _: find_end(is_above=False),
             "high": lambda _: find_end(is_above=True),
         }
         return LazyThreshold.made(known, ends)
+
+    def _list_savers(self, value: float) -> dict[str, Any]:
+        """Return the settings that a search has added so that its layout fits at a value."""
+        added_keys = SAVER_KEYS - {self.key, *self.at}
+        return {key: each for key, each in self.get(value).settings.items() if key in added_keys}
 
     def _find_end(
         self, condition: Condition, value: float, *, is_above: bool, is_minimum: bool

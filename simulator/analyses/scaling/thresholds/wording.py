@@ -25,6 +25,7 @@ from rehearsal.simulator.output.reporting.key_words import name_value
 from rehearsal.simulator.output.table import DASH, Column
 from rehearsal.simulator.planning.text.suggestions import join_names
 from rehearsal.simulator.prediction.assumptions.record import format_settings
+from rehearsal.simulator.prediction.memory_savers import SAVER_KEYS
 from rehearsal.simulator.prediction.sweeping.ratio_range import format_uncertainty
 
 
@@ -159,13 +160,24 @@ def _describe_curve(
                 text += format_range(axis, finding, each)
             elif grid.axes[1:] or finding.thresholds[1:]:
                 text += f" ({_describe_safety(axis, line, limits, each)})"
-            word = "with" if finding.kind == "memory" else "at"
-            for key, setting in each.changes.items():
-                if not (grid.axes[1:] and key in grid.kept.get(finding.position, ())):
-                    text += f" {word} {name_value(key, setting)}"
+            text += _describe_changes(grid, finding, each)
     if finding.remedy:
         text += f", or at least {axis.phrases[last]} with {_format_remedy(finding.remedy, finding)}"
     return text
+
+
+def _describe_changes(grid: SweepGrid, finding: Finding, threshold: Threshold) -> str:
+    """Return what follows a threshold that needs further settings; empty if it needs none."""
+    phrases = []
+    for key, setting in threshold.changes.items():
+        if key in SAVER_KEYS:  # as in OOM advice, so that it can be typed
+            phrases.append(format_settings({key: setting}))
+        elif not (grid.axes[1:] and key in grid.kept.get(finding.position, ())):
+            phrases.append(name_value(key, setting))
+    if not phrases:
+        return ""
+    word = "with" if finding.kind == "memory" else "at"
+    return f" {word} {join_names(phrases, 'and')}"
 
 
 def _describe_margin(

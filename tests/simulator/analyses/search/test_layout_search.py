@@ -305,7 +305,7 @@ def test_invalid_search_arguments_raise_plan_error(arguments, message):
 
 
 def test_every_field_of_a_layout_is_a_plan_key():
-    assert tuple(LAYOUT_KEYS) == Layout._fields
+    assert Layout._fields == (*LAYOUT_KEYS, "savers")
     assert set(LAYOUT_KEYS.values()) <= set(plan_keys())
 
 

@@ -60,7 +60,7 @@ def test_a_search_that_was_cut_short_is_not_cached(monkeypatch):
 
     assert not search(PLAN, budget=1e-6).is_complete
     with monkeypatch.context() as patch:
-        patch.setattr(layout_search, "_simulate_best", interrupt)
+        patch.setattr(layout_search, "_simulate_shown", interrupt)
         assert search(PLAN).is_interrupted
     forbid_searching(monkeypatch)
     for budget in (None, 60):

@@ -20,6 +20,7 @@ def build_plan(model, batch, device, gpus=8, library="hf-fsdp", **model_keys):
     )
 
 
+SAVERS = ["reduce_each", "expandable_segments"]  # with which these jobs would have a layout
 QWEN = build_plan("qwen3-8b", 64, "h100", sequence_length=4096)
 WORKSTATION = build_plan("qwen3-8b", 32, "a6000", gpus=4, sequence_length=2048)
 SMALL = build_plan("llama3.2-1b", 16, "h100", gpus=2, library="ddp", sequence_length=1024)
@@ -30,7 +31,7 @@ def read(result):
 
 
 def test_a_batch_that_does_not_divide_is_not_called_memory():
-    result = search(QWEN, over={"nodes": [1, 3]})
+    result = search(QWEN, over={"nodes": [1, 3]}, keep=SAVERS)
     text, reason = read(result), "64 samples do not divide among 24 GPUs"
     assert f"Row 2: {reason}; with batch.global = 72, a layout fits" in text
     assert "65.8 GiB" in text
@@ -62,21 +63,21 @@ def test_an_error_of_one_row_does_not_end_the_search(monkeypatch):
 
 def test_longer_contexts_name_the_option_with_which_they_fit():
     plan = build_plan("llama3-8b", 8, "a100")
-    result = search(plan, over={"sequence_length": [65536, 131072, 262144]})
+    result = search(plan, over={"sequence_length": [65536, 131072, 262144]}, keep=SAVERS)
     assert [row.obstacle.cause for row in result.results[1:]] == ["near OOM", "memory"]
     assert result.text().count("  kernels = liger") == 2
     for row in result.results[1:]:
-        best = search(plan.replace({**row.settings, **row.obstacle.flags})).best
+        best = search(plan.replace({**row.settings, **row.obstacle.flags}), keep=SAVERS).best
         assert simulate(best).step_time_s == row.obstacle.point.measures.step_time_s
 
 
 def test_a_plan_without_a_network_gets_an_option_and_a_second_node():
-    result = search(WORKSTATION)
+    result = search(WORKSTATION, keep=SAVERS)
     assert result.best is None
     assert 'With model.kernels = "liger", a layout fits (' in read(result)
     assert "32 times" not in read(result)
     assert result.relaxations[-1].startswith("with 2 nodes on ethernet-100, a layout fits")
-    assert search(WORKSTATION).to_json() == result.to_json()  # from the cache
+    assert search(WORKSTATION, keep=SAVERS).to_json() == result.to_json()  # from the cache
     assert "need an inter-node network" in search(WORKSTATION, nodes=[2]).obstacle.reason
 
 

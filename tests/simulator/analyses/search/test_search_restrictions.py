@@ -119,7 +119,7 @@ def test_a_cluster_that_misses_the_deadline_only_through_a_kept_key_is_named():
 
 
 def test_a_check_that_was_cut_short_claims_nothing(monkeypatch):
-    def interrupt(_):
+    def interrupt(*_):
         raise KeyboardInterrupt
 
     late = search(SMALL, keep=["zero"], budget=1e-6, fresh=True)

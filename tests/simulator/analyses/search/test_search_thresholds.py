@@ -136,8 +136,10 @@ def test_the_longest_context_has_a_layout_and_a_longer_one_has_none(probes):
     )
     result = search(plan, over={"sequence_length": "65536..1048576"})
     plain, fused = result.thresholds
-    assert (plain.changes, fused.changes) == ({}, {"model.kernels": "liger"})
-    assert 120_000 < plain.value < 131_072
+    assert plain.changes == {"training.expandable_segments": True, "parallelism.reduce_each": True}
+    assert "expandable_segments = true and parallelism.reduce_each = true, or" in result.answer
+    assert fused.changes["model.kernels"] == "liger"
+    assert 190_000 < plain.value < 205_000
     assert fused.value > 400_000
     assert sum("model.sequence_length" in changes for changes in probes) <= 24
     for each in result.thresholds:
