@@ -16,6 +16,7 @@ from random import Random
 from rehearsal import Plan, scale, simulate
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.planning.tables.key_aliases import shortest_name
+from rehearsal.simulator.prediction.sweeping.dominance import bound_speedup
 from tests.oracles.network_bounds import lower_bound_seconds
 from tests.oracles.network_laws import NetworkCase
 from tests.oracles.network_plans import generate_network_plan
@@ -108,6 +109,10 @@ def iter_impossible_ends(sweep, highest, least_time):
         yield f"impossible end: a speedup of {second['speedup_low']:.3f}"
     if second["speedup_high"] > max(highest, second["speedup"]) * SLACK:
         yield f"impossible end: a speedup of {second['speedup_high']:.3f}"
+    # A range ignores bounds that its own prediction breaks, so inverted ones would not show in it.
+    lowest, most = bound_speedup(*(point.plan for point in sweep.points))
+    if most <= 1 or 0 < lowest < 1:
+        yield f"impossible end: the keys bound a gain by {lowest:.3g} and {most:.3g}"
     if first["interval_low_s"] < least_time / SLACK:
         yield f"impossible end: {first['interval_low_s']:.4g} s for {least_time:.4g} s of bytes"
 

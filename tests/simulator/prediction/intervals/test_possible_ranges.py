@@ -68,3 +68,29 @@ def test_local_sgd_does_not_lose_to_a_blocking_all_reduce():
 )
 def test_only_the_keys_with_a_rule_bound_a_speedup(changes, bounds):
     assert bound_speedup(VGG, VGG.replace(changes)) == pytest.approx(bounds)
+
+
+LOCAL_SGD = {"scheme": "local-sgd"}
+
+
+@pytest.mark.parametrize(
+    ("keys", "key", "slow", "fast"),
+    [
+        ({"sites": SITES}, "sites.latency", "8 ms", "2 ms"),
+        ({"sites": SITES}, "sites.bandwidth", "10 Gbit/s", "40 Gbit/s"),
+        ({}, "network.latency", "8 ms", "2 ms"),
+        ({"topology": "ring"}, "hop_latency", "8 ms", "2 ms"),
+        (
+            LOCAL_SGD | {"synchronization.bandwidth": "1 Gbit/s"},
+            "synchronization.latency",
+            "8 ms",
+            "2 ms",
+        ),
+        (LOCAL_SGD, "period", 2, 8),
+    ],
+)
+def test_a_change_by_a_factor_of_four_gains_at_most_that_and_never_loses(keys, key, slow, fast):
+    before, after = (VGG.replace(keys).replace({key: value}) for value in (slow, fast))
+    assert bound_speedup(before, after) == pytest.approx((1, 4))
+    assert bound_speedup(after, before) == pytest.approx((1 / 4, 1))
+    assert 1 < simulate(before).step_time_s / simulate(after).step_time_s <= 4
