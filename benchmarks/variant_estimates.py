@@ -1,7 +1,7 @@
 """Compare the HTML report's fast step-time estimates with full simulations.
 
 It samples plans of 256 to 1,024 GPUs on contended graphs. For each plan whose page would use
-estimates, it compares the one-key changes of the sensitivity chart.
+estimates, it compares the one-key changes of the sensitivity chart that are estimated.
 
     python benchmarks/variant_estimates.py [--plans 20] [--seed 0]
 """
@@ -16,10 +16,9 @@ from typing import Any
 import numpy as np
 
 from rehearsal import Plan, simulate
-from rehearsal.simulator.output.page.html_report import choose_variant_method
 from rehearsal.simulator.output.page.sensitivity import list_single_changes
+from rehearsal.simulator.prediction.proposals import get_baseline
 from rehearsal.simulator.prediction.resolve import resolve_plan
-from rehearsal.simulator.prediction.sweeping.methods import FastEstimate
 from rehearsal.simulator.prediction.sweeping.point_evaluation import PointRequest, predict_point
 
 MODELS_AND_PARALLELISM: tuple[tuple[str, dict[str, Any]], ...] = (
@@ -77,8 +76,8 @@ def main() -> None:
     cpu_time = {"estimate": 0.0, "event": 0.0}
     for plan_index in range(options.plans):
         plan = sample_plan(rng)
-        estimate = choose_variant_method(simulate(plan))
-        if not isinstance(estimate, FastEstimate):
+        estimate = get_baseline(simulate(plan))
+        if estimate.traffic is None:
             continue
         num_estimated += 1
         for variant in list_single_changes(resolve_plan(plan), MAX_CHANGES):
@@ -87,6 +86,8 @@ def main() -> None:
                 start = process_time()
                 request = PointRequest(plan, variant.changes, variant.overrides(plan), method, None)
                 metrics = predict_point(request).measures
+                if name == "estimate" and not (metrics and metrics.is_estimate):
+                    break
                 cpu_time[name] += process_time() - start
                 times += [metrics.step_time_s] if metrics else []
             if times:

@@ -29,6 +29,7 @@ from rehearsal.simulator.output.page.sensitivity import list_single_changes
 from rehearsal.simulator.planning.network.unseen_links import find_other_algorithm
 from rehearsal.simulator.planning.variants import Variant
 from rehearsal.simulator.prediction.assumptions.effects import select_leading
+from rehearsal.simulator.prediction.memory_savers import KERNEL_KEYS
 from rehearsal.simulator.prediction.oom_remedies import find_remedies
 from rehearsal.simulator.prediction.proposals import get_draws, predict_draw_ratios
 from rehearsal.simulator.prediction.results.prediction import get_resolved_plan
@@ -181,9 +182,14 @@ def iter_search_figures(plan, keep=()):
     if found.best:
         yield from iter_effects(found.best, found.assumptions)
         yield Figure("winner among the rows", times[0], min(times))
+    elif found.obstacle and found.obstacle.flags:  # the report names what would make a layout fit
+        times.append(found.obstacle.point.measures.step_time_s)
+    # Other kernels are proposed below the table, with their gain.
+    proposed = [item.better.measures.step_time_s for item in found.restrictions if item.kernels]
     for change, time in iter_advice(plan, keep):
-        best_time = times[0] if times else None
-        yield Figure(f"winner against the advice {change}", best_time, min([time, *times[:1]]))
+        offered = times[:1] if KERNEL_KEYS.isdisjoint(change) else times[:1] + proposed
+        name = f"winner against the advice {change}"
+        yield Figure(name, min(offered, default=None), min([time, *offered]))
 
 
 def iter_advice(plan, keep):
