@@ -68,7 +68,23 @@ def estimate_nic_speed(samples: Sequence[CollectiveSample], profile: Profile) ->
     remainder = evidence.doubt * max(-log_error(evidence.change), 0.0)
     time_range = evidence._replace(fastest=evidence.fastest - remainder).time_range
     gain = exp(implied - evidence.change)
-    return NicSpeed(gain, time_range, _estimate_marginal_rate(samples, largest))
+    limit = max(_estimate_marginal_rate(samples, largest), _find_least_limit(samples, largest))
+    return NicSpeed(gain, time_range, limit)
+
+
+def _find_least_limit(
+    samples: Sequence[CollectiveSample], largest: CollectiveSample
+) -> BytesPerSecond:
+    """Return the highest bus bandwidth of the other patterns, which no limit may be below.
+
+    On two nodes, an all-reduce that runs as a tree can be much faster than an all-gather.
+    """
+    rates = [0.0]
+    for sample in samples:
+        pattern = sample.plan.collective.pattern
+        if pattern in NUM_PASSES and pattern != largest.plan.collective.pattern:
+            rates.append(bus_factor(pattern, sample.plan.num_ranks) * sample.size / sample.time)
+    return max(rates)
 
 
 def _estimate_marginal_rate(
@@ -107,4 +123,5 @@ def with_fabric_limit(
     high = bus_bandwidth * _LIMIT_SPAN
     if error(high) > -_LOG_NOISE or error(low) < 0:
         return dict(links)
-    return with_limit(float(brentq(error, low, high, rtol=_TOLERANCE)))
+    limit = float(brentq(error, low, high, rtol=_TOLERANCE))
+    return with_limit(max(limit, _find_least_limit(samples, largest)))
