@@ -71,7 +71,7 @@ def describe_tcp_lead(rows: Iterable[tuple[Mapping[str, Any], Any]]) -> str:
     over_tcp = []
     slowest_over_rdma: dict[str, float] = {}
     for settings, point in rows:
-        if not (point.is_feasible and (network := point.plan.cluster.network)):
+        if not (point.is_feasible and point.plan and (network := point.plan.cluster.network)):
             continue
         others = repr([item for item in settings.items() if item[0] not in _TRANSPORT_KEYS])
         time = _get_time_per_work(point)

@@ -68,13 +68,13 @@ def test_a_step_simulates_messages_only_where_unlike_collectives_contend(
     }
     sections |= {"synchronization": synchronization, "parallelism": {"pipeline": pipeline}}
     plan = Plan.model_validate(sections | {"batch": {"global": 6, "micro": 1}})
-    expected, forms, run = simulate(plan, is_expanded=True).step_time_s, set(), Traffic.run
+    expected, forms, bind = simulate(plan, is_expanded=True).step_time_s, set(), Traffic.bind
 
     def record_form(traffic, network):
         forms.add(traffic.form)
-        return run(traffic, network)
+        return bind(traffic, network)
 
-    monkeypatch.setattr(Traffic, "run", record_form)
+    monkeypatch.setattr(Traffic, "bind", record_form)
     assert simulate(plan).step_time_s == pytest.approx(expected, rel=1e-3)
     assert ("expanded" in forms) == needs_messages
 

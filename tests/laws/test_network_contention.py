@@ -177,7 +177,9 @@ def test_event_engine_finds_the_same_link_contention_with_one_or_all_ranks_per_s
     plan = make_networked_plan("ring", pipeline=2, data=3, hidden=512).replace(placement="rank")
     folded = predict_step_time(plan, "event")
     assert predict_step_time(plan, is_folded=False) < 0.99 * folded
-    assert predict_step_time(plan, "event", is_folded=False) == pytest.approx(folded, rel=RTOL)
+    # The groups of a gradient norm are one flow each, so their four bytes meet at other times.
+    unfolded = predict_step_time(plan, "event", is_folded=False)
+    assert unfolded == pytest.approx(folded, rel=0, abs=grad_norm_tolerance(simulate(plan)))
 
 
 # -- cross traffic ---------------------------------------------------------------------
