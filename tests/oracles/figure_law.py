@@ -26,6 +26,7 @@ from rehearsal.simulator.analyses.scaling.scaling_report import (
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.output.page.html_report import predict_variants
 from rehearsal.simulator.output.page.sensitivity import list_single_changes
+from rehearsal.simulator.planning.libraries.application import check_library_support
 from rehearsal.simulator.planning.network.unseen_links import find_other_algorithm
 from rehearsal.simulator.planning.variants import Variant
 from rehearsal.simulator.prediction.assumptions.effects import select_leading
@@ -200,8 +201,11 @@ def iter_advice(plan, keep):
             for remedy in find_remedies(result):
                 change = overrides | remedy.change
                 is_other_job = remedy.changes_training or remedy.other_library
-                if remedy.fits == "yes" and not is_other_job and change.keys().isdisjoint(keep):
-                    yield change, simulate(plan.replace(change)).step_time_s
+                if remedy.fits != "yes" or is_other_job or not change.keys().isdisjoint(keep):
+                    continue
+                # The advice keeps a layout that the library cannot launch, with a warning.
+                if not check_library_support(advised := plan.replace(change)):
+                    yield change, simulate(advised).step_time_s
 
 
 def draw_sweep(rng, plan):
