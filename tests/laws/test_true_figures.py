@@ -103,6 +103,13 @@ def test_a_report_on_rails_routes_most_messages_once(monkeypatch):
     assert len(calls) < 6 * num_for_step  # for eleven alternatives and four steps of the interval
 
 
+@pytest.mark.parametrize(("hop_latency", "is_routed"), [("0 s", False), ("1 ms", True)])
+def test_a_gradient_norm_is_routed_only_if_the_links_add_latency(hop_latency, is_routed):
+    routed = simulate(CONGESTED.replace(hop_latency=hop_latency)).job.routed
+    sizes = [routed.messages[sequence].message.num_bytes for sequence in routed.traffic]
+    assert (min(sizes) == 4) == is_routed
+
+
 def test_a_report_surveys_the_hosts_of_each_network_once(monkeypatch):
     forget_networks()
     calls = record_calls(monkeypatch, host_placement, "order_by_structure")

@@ -10,9 +10,9 @@ from rehearsal import Plan, compare, scale, search, simulate
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.network.random_draws import NUM_DRAWS, SEED_KEY
 from rehearsal.simulator.planning.network.routed_graph import build_routed_network
+from rehearsal.simulator.prediction import proposals
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
 from rehearsal.simulator.prediction.intervals.draw_range import choose_cluster_draws
-from rehearsal.simulator.prediction.sweeping import point_ranges
 from rehearsal.simulator.prediction.sweeping.ratio_range import speedup_range
 from tests.simulator.small_graph_jobs import collective_plan, training_plan
 
@@ -129,13 +129,13 @@ def test_runs_comparisons_and_searches_cover_the_other_draws():
 
 
 def test_a_sweep_predicts_other_draws_only_for_the_ranges_that_are_read(monkeypatch):
-    seeds, predict = [], point_ranges.predict
+    seeds, predict = [], proposals.predict
 
     def record_seed(plan, **options):
         seeds.append(plan.cluster.network.seed)
         return predict(plan, **options)
 
-    monkeypatch.setattr(point_ranges, "predict", record_seed)
+    monkeypatch.setattr(proposals, "predict", record_seed)
     sweep = scale(training_plan(topology="random"), {"scheme": ["all-reduce", "gossip"]})
     assert not seeds
     assert sweep.points[0].measures.draw_ratios
