@@ -224,8 +224,8 @@ def draw_sweep(rng, plan):
 def ask_question(seed):
     """Return the kind of a seed's question, and its figures."""
     rng = Random(f"{seed} figures")
-    plan = draw_job(rng)
     kind = ("report", "sweep", "report", "search", "sweep", "page")[seed % 6]
+    plan = draw_job(rng, is_tight=kind == "search" and seed % 4 == 1)
     if kind == "sweep":
         return kind, [*iter_sweep_figures(plan, draw_sweep(rng, plan))]
     if kind == "search":

@@ -1,7 +1,7 @@
 """Draw jobs as users write them, on congested graphs and across sites, with 16 to 320 GPUs.
 
 The models have few layers, so that a question about them is cheap. Long samples make some of the
-jobs run out of memory all the same.
+jobs run out of memory all the same. Tight jobs instead have all layers, so that most need advice.
 """
 
 from rehearsal import Plan, simulate
@@ -10,6 +10,8 @@ from tests.oracles.fitted_profiles import PROFILE_KEY, PROFILE_KINDS, get_profil
 
 MODELS = ("llama3-8b", "llama3-8b", "qwen3-14b", "llama3-70b", "qwen3-30b-a3b", "gpt2-xl")
 LIBRARIES = (None, None, "megatron-lm", "megatron-lm", "torchtitan", "hf-fsdp", "deepspeed", "ddp")
+TIGHT_MODELS = ("llama3-8b", "qwen3-14b", "qwen2.5-32b", "llama3-70b", "qwen3-30b-a3b")
+TIGHT_LIBRARIES = ("hf-fsdp", "hf-fsdp", "deepspeed", "torchtitan", "fsdp", "megatron-lm")
 LINKS = ("infiniband-hdr", "infiniband-ndr", "roce-100", "roce-25", "ethernet-100")
 LAYOUTS = (
     {},
@@ -33,10 +35,11 @@ SCHEMES = (
 )
 
 
-def draw_job(rng):
-    """Return a plan that can be predicted."""
+def draw_job(rng, *, is_tight=False):
+    """Return a plan that can be predicted; a tight one has a whole model on few GPUs."""
+    draw_keys = _draw_tight_keys if is_tight else _draw_keys
     while True:
-        keys = {key: value for key, value in _draw_keys(rng).items() if value is not None}
+        keys = {key: value for key, value in draw_keys(rng).items() if value is not None}
         try:
             simulate(Plan(keys))
         except RehearsalError:
@@ -71,6 +74,22 @@ def _draw_keys(rng):
     if rng.random() < 0.25:
         keys[PROFILE_KEY] = get_profile(rng.choice(list(PROFILE_KINDS)))
     return keys
+
+
+def _draw_tight_keys(rng):
+    nodes = rng.choice([1, 1, 2, 4, 8])
+    return {
+        "model.name": rng.choice(TIGHT_MODELS),
+        "model.sequence_length": rng.choice([2048, 4096, 16384, 32768]),
+        "model.lora_rank": rng.choice([None, None, None, 16]),
+        "batch.global": nodes * 8 * rng.choice([2, 4, 7]),
+        "training.library": rng.choice(TIGHT_LIBRARIES),
+        "training.objective": rng.choice([None, None, None, "dpo"]),
+        "cluster.device": rng.choice(["h100", "a100", "a100-sxm4-40gb", "l40s"]),
+        "cluster.nodes": nodes,
+        "cluster.devices_per_node": 8,
+        "cluster.network.link": "infiniband-hdr",
+    }
 
 
 def _draw_network(rng):

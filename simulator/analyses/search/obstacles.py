@@ -4,14 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
+from math import inf
+from operator import attrgetter
 from typing import Any
 
 from rehearsal.simulator.analyses.search.candidate_queue import find_leanest_layout
+from rehearsal.simulator.analyses.search.layout_evaluation import step_time
 from rehearsal.simulator.analyses.search.layout_search import Prober
 from rehearsal.simulator.analyses.search.parallel_layout import (
     LAYOUT_KEYS,
     layout_overrides,
 )
+from rehearsal.simulator.analyses.search.saver_search import MIN_SAVER_GAIN
 from rehearsal.simulator.analyses.search.search_data import Obstacle, is_short_of_memory
 from rehearsal.simulator.analyses.search.search_result import Search
 from rehearsal.simulator.errors import RehearsalError
@@ -19,7 +23,11 @@ from rehearsal.simulator.planning.guesses import FAST_ETHERNET, LINK_KEY
 from rehearsal.simulator.planning.libraries.application import check_library_support
 from rehearsal.simulator.planning.variants import BATCH_KEY
 from rehearsal.simulator.prediction.assumptions.record import format_settings
-from rehearsal.simulator.prediction.oom_remedies import iter_remedies
+from rehearsal.simulator.prediction.oom_remedies import (
+    Remedy,
+    find_same_job_remedies,
+    iter_remedies,
+)
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.simulator.prediction.sweeping.point_evaluation import describe_error
@@ -54,7 +62,8 @@ def _list_obstacles(search: Search, prober: Prober) -> list[Obstacle]:
     # The cause shows in the predictions of the leanest layout, and of the plan's own.
     lean = None if plan.rollout else find_leanest_layout(request)
     layouts = [layout_overrides(plan, lean)] if lean else []
-    if own.measures and own.devices == num_gpus:
+    has_own = own.measures is not None and own.devices == num_gpus
+    if has_own:
         layouts.append({})
     try:
         results = [predict(plan.replace(overrides)) for overrides in layouts]
@@ -64,6 +73,8 @@ def _list_obstacles(search: Search, prober: Prober) -> list[Obstacle]:
 
     # OOM advice is the first remedy if it keeps the training as it is, and otherwise the last.
     advice = next(_iter_advice(obstacle, results, prober), None)
+    if has_own:
+        advice = _find_faster_advice(obstacle, advice, results[-1], search, prober) or advice
     first = last = None
     if advice and advice.flags:
         first = advice
@@ -105,12 +116,35 @@ def _iter_advice(
 ) -> Iterator[Obstacle]:
     """Yield the options that the reports of some layouts advise, with the best layout for them."""
     for remedy in (remedy for result in results for remedy in iter_remedies(result)):
-        flags = {k: v for k, v in remedy.change.items() if k not in LAYOUT_KEYS.values()}
+        flags = _list_flags(remedy)
         if flags and (point := _find_fit(prober, flags) or _find_fit(prober, flags, margin=0.0)):
             text = format_settings(flags)
             if remedy.changes_training:
                 text += " (changes the training)"
             yield Obstacle(*obstacle[:2], text, point, {} if remedy.changes_training else flags)
+
+
+def _find_faster_advice(
+    obstacle: Obstacle, known: Obstacle | None, own: Prediction, search: Search, prober: Prober
+) -> Obstacle | None:
+    """Return the fastest safe advice for the user's own layout, if it beats the `known` remedy."""
+    max_time = inf
+    if known and known.point and known.flags and "training.library" not in known.flags:
+        max_time = step_time(known.point) / MIN_SAVER_GAIN
+    for remedy in sorted(find_same_job_remedies(own), key=attrgetter("step_time_ratio")):
+        flags = _list_flags(remedy)
+        is_allowed = remedy.fits == "yes" and search.request.kept_savers.isdisjoint(flags)
+        if not (flags and is_allowed and remedy.step_time_ratio * own.step_time_s < max_time):
+            continue
+        point = _find_fit(prober, flags)
+        if point and step_time(point) < max_time:
+            return Obstacle(*obstacle[:2], format_settings(flags), point, flags)
+    return None
+
+
+def _list_flags(remedy: Remedy) -> dict[str, Any]:
+    """Return the part of a remedy that is not its layout, which a search chooses anew."""
+    return {key: value for key, value in remedy.change.items() if key not in LAYOUT_KEYS.values()}
 
 
 def _iter_relaxations(search: Search, prober: Prober) -> Iterator[tuple[str, SweepPoint | None]]:

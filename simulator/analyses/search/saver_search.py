@@ -5,7 +5,7 @@ needs in order to fit safely, and only if it then clearly beats all layouts with
 three sources of such layouts:
 
 1. The faster layouts that the search found close to OOM.
-2. A rough search with the savers turned on. If it finds a gain, a full one follows.
+2. A search with the savers turned on. If another layout fits, it is rough until it finds a gain.
 3. The advice for the plan's own layout, which may also offload.
 
 A search ranks those whose savers only trade time for memory. It merely proposes one that needs
@@ -59,7 +59,7 @@ from rehearsal.simulator.prediction.sweeping.point_evaluation import PointEvalua
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.topologies.units import Ratio, Seconds
 
-_MIN_GAIN: Ratio = 1.02  # a smaller one is not worth a further option
+MIN_SAVER_GAIN: Ratio = 1.02  # a smaller one is not worth a further option
 _SURELY_FITTING: Ratio = 0.9  # of the safe memory, allowing for the error of its estimate
 _MAX_REMEDY_SPEEDUP: Ratio = 1.5  # over the step that would not fit, as from fused kernels
 _NOT_NEEDED = "fits without a memory saver"
@@ -145,7 +145,7 @@ class SaverSearch:
         has_own = own.measures is not None and request.plan.cluster.nodes == self._nodes
         if has_own:
             points.append(own)
-        max_time = self._find_best_time(points) / _MIN_GAIN
+        max_time = self._find_best_time(points) / MIN_SAVER_GAIN
         try:
             self._make_safe([point for point in points if step_time(point) < max_time])
             if assumed := self._assume_savers():
@@ -197,7 +197,7 @@ class SaverSearch:
         limit: SearchLimit,
         on_predict: Callable[[Layout], None],
     ) -> None:
-        """Search roughly with the estimates of `assumed`, and then in full around any gain."""
+        """Search with the estimates of `assumed`, at first roughly if there is a time to beat."""
         request = self._request
         gpus_per_node = request.plan.cluster.devices_per_node
         plain = self._state.build_estimator(SearchSpace(request, self._nodes), gpus_per_node)
@@ -209,6 +209,9 @@ class SaverSearch:
             return LayoutOptimizer(each, estimator, evaluator, state)
 
         max_time = self._find_time_to_beat(max_time)
+        if max_time == inf:  # a rough search passes over the layouts that may only just fit
+            build_optimizer(assumed).run(limit, on_predict)
+            return
         build_optimizer(replace(assumed, is_rough=True)).find_faster(max_time, limit)
         if self._find_time_to_beat(max_time) < max_time and not request.is_rough:
             best = min(state.points, key=lambda layout: step_time(state.points[layout]))

@@ -36,8 +36,26 @@ def test_the_winner_is_as_fast_as_the_advice():
     assert list_false(figures) == []
 
 
+def test_a_search_without_a_winner_names_the_fastest_advice():
+    plan = PLAN.replace(model="qwen3-14b", objective="dpo", nodes=2, global_=112)
+    result = search(plan.replace(sequence_length=32768))
+    assert result.best is None
+    assert result.obstacle.flags["model.kernels"] == "liger"
+    assert result.obstacle.point.measures.step_time_s == pytest.approx(185, rel=0.01)
+
+
+def test_a_layout_that_only_just_fits_with_savers_is_found_and_its_proposal_holds():
+    plan = PLAN.replace(device="a100", nodes=1, global_=32, sequence_length=2048)
+    result = search(plan)
+    assert simulate(result.best).fits == "yes"
+    (better,) = (item.better for item in result.restrictions if item.kernels)
+    proposed = search(plan.replace(kernels="liger")).ranked[0]
+    assert proposed.measures.step_time_s <= 1.02 * better.measures.step_time_s
+
+
 def test_every_output_names_the_saver(found):
     assert found.ranked[0].measures.step_time_s == pytest.approx(16.3, abs=0.05)
+    assert "in groups of 32, reduce_each = true, at 16.3 s per step" in found.answer
     assert "The winner needs reduce_each = true to fit safely" in found.answer
     assert "needs" in found.text().splitlines()[5]
     assert found.best.parallelism.reduce_each
@@ -83,6 +101,7 @@ def test_the_cheapest_cluster_is_the_one_that_needs_the_saver_most():
     result = search(PLAN, over=over)
     assert [round(row["cost_usd"]) for row in result.rows] == [4271, 4994, 4553]
     assert "Row 1: `--set kernels=liger`" in result.answer
+    assert result.rows[2]["robust_layout"].endswith("reduce_each = true")
 
 
 def test_every_adjustment_of_the_advice_is_a_key_that_a_search_may_set():
