@@ -43,7 +43,7 @@ from rehearsal.simulator.pricing.transport import NCCL_DEFAULT_WINDOW
 from rehearsal.topologies import catalogue, price_and_carbon
 from rehearsal.topologies.hardware import RDMA_KINDS
 from rehearsal.topologies.kernel_rates.attention import attention_kernels
-from rehearsal.topologies.units import format_exact_quantity, format_memory, format_quantity
+from rehearsal.topologies.units import format_exact_quantity, format_memory
 
 _FLAGS = frozenset(
     {
@@ -153,7 +153,7 @@ def iter_link_alternatives(
         if key != MULTIPATH_KEY or has_switch_tiers(cluster):
             yield {key: _LINK_CHOICES[key]}
     elif key == BUCKET_KEY and assumption.description.endswith(ON_LONG_LINK):
-        yield {key: format_quantity(LARGE_BUCKET, "B", 1)}
+        yield {key: LARGE_BUCKET}
     elif key == NICS_KEY:
         yield from ({key: count} for count in (1, cluster.devices_per_node) if count != value)
     elif key == "cluster.fabric" and value in _OLDER_PCIE:

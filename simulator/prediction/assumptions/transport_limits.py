@@ -21,16 +21,16 @@ from rehearsal.simulator.pricing.transport import (
 )
 from rehearsal.topologies.hardware import RDMA_KINDS
 from rehearsal.topologies.units import (
-    Bytes,
     BytesPerSecond,
     Ratio,
     Seconds,
     format_memory,
     format_quantity,
+    parse_quantity,
 )
 
 BUCKET_KEY = "synchronization.bucket"
-LARGE_BUCKET: Bytes = 1e9
+LARGE_BUCKET = "1 GB"
 ON_LONG_LINK = "on a long link"
 TCP_WINDOW_KEY = "cluster.network.sockets"
 TCP_LIMIT_KEY = BUS_BANDWIDTH_KEY
@@ -66,7 +66,7 @@ def iter_bucket_size(plan: Plan | CollectivePlan) -> Iterator[Assumption]:
     has_buckets = is_reduced or sync.spec.pushes_in_step or sync.spec.pushes_buckets
     if not (has_buckets and sync.overlap) or plan.parallelism.num_replicas == 1:
         return
-    if sync.bucket < LARGE_BUCKET and has_long_links(plan.cluster):
+    if sync.bucket < parse_quantity(LARGE_BUCKET, "B") and has_long_links(plan.cluster):
         description = f"gradient buckets of {format_quantity(sync.bucket, 'B')} {ON_LONG_LINK}"
         origin: Origin = "library" if plan.training.library else "default"
         yield Assumption(BUCKET_KEY, sync.bucket, origin, description)
