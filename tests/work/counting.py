@@ -58,6 +58,7 @@ class Probe(NamedTuple):
 PROBES = (
     # These tell more simulations from slower ones.
     Probe("simulated steps", "prediction.step.simulated_step:run_ops"),
+    Probe("simulated steps", "prediction.background_traffic:simulate_contended"),
     Probe("queued layouts", "analyses.search.candidate_queue:CandidateQueue.advance"),
     Probe(
         "worker steps",
