@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
-from functools import reduce
+from functools import lru_cache, reduce
 from math import ceil, floor
 from typing import NamedTuple
 
@@ -508,6 +508,7 @@ def _compute_node_spread(
     return NodeSpread(group_size, straddles_nodes, num_sharing)
 
 
+@lru_cache(maxsize=256)
 def _max_inter_node_flows(
     pair: tuple[int, int],
     senders: range,

@@ -38,14 +38,20 @@ def find_best_hosts(routed: RoutedNetwork, traffic: FloatArray) -> IntArray:
         traffic: Bytes by phase, sender and receiver. Phases run one after another. With n senders,
             the first n hosts are used.
     """
-    traffic = traffic[traffic.any((1, 2))]
+    if not (is_used := traffic.any((1, 2))).all():
+        traffic = traffic[is_used]
     num_hosts = traffic.shape[1]
     is_pair = ~np.eye(num_hosts, dtype=bool)
-    if num_hosts == 1 or not np.ptp(traffic[:, is_pair], axis=1).any():  # all nodes are alike
+    if num_hosts == 1 or not any(np.ptp(phase[is_pair]) for phase in traffic):  # all are alike
         return np.arange(num_hosts)
     network = routed.network
-    arrays = network.source, network.bandwidth / network.bandwidth.max(), traffic / traffic.max()
-    key = routed.paths, routed.spread, routed.failed, *(a.round(_DIGITS).tobytes() for a in arrays)
+    # Every variant of a plan builds this key, so it has only the few pairs that communicate.
+    sending = np.flatnonzero(traffic > 0)
+    amounts = traffic.take(sending)
+    rates = network.bandwidth / network.bandwidth.max()
+    arrays = network.source, rates, sending, amounts / amounts.max()
+    contents = (array.round(_DIGITS).tobytes() for array in arrays)
+    key = num_hosts, routed.paths, routed.spread, routed.failed, *contents
     with suppress(PartitionError):  # the prediction reports it if the job needs those hosts
         return _search_cached(_Search(key, routed, traffic))
     return np.arange(num_hosts)

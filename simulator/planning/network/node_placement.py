@@ -75,5 +75,8 @@ def _choose_hosts(plan: SizedPlan, given: NodePlacement) -> tuple[int, ...]:
     # Nodes move only within their site. Spare hosts take part as nodes without traffic.
     for index, site in enumerate(sites):
         nodes = np.flatnonzero(site_of_host == index)
-        hosts[nodes] = nodes[find_best_hosts(site, traffic[:, nodes[:, None], nodes])]
+        site_traffic = traffic
+        if len(nodes) < traffic.shape[1]:
+            site_traffic = traffic.take(nodes, 1).take(nodes, 2)
+        hosts[nodes] = nodes[find_best_hosts(site, site_traffic)]
     return tuple(hosts[:num_used].tolist())
