@@ -42,9 +42,12 @@ def describe_gain(search: SearchData, restriction: Restriction, goal: Goal) -> s
     if restriction.kernels:
         values = {shortest_name(key): better.settings[key] for key in restriction.kernels}
         actions.append(f"`{format_set_options(values)}`")
-    # The gain is that of a simulated layout from a quick search, which a full one may beat.
     saving = 100 - 100 / (1 + gain)
-    text = f"{' and '.join(actions)} would cut the {goal.name} by {saving:.0f} % or more"
+    text = f"{' and '.join(actions)} would cut the {goal.name} by {saving:.0f} %"
+    # The gain is that of a simulated layout from a quick search, which a full one may beat. With
+    # other kernels it may also gain slightly less, if it drops a saver that is worth under 2 %.
+    if not restriction.kernels:
+        text += " or more"
     if not restriction.kept and (problems := _list_launch_problems(restriction)):
         features = ", and ".join(problem.partition(UNSUPPORTED)[2] for problem in problems)
         text += f": {search.request.launcher} lacks {features}"

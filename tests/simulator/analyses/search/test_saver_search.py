@@ -73,7 +73,7 @@ def test_a_layout_has_only_the_savers_that_it_needs(found):
 
 def test_other_kernels_are_proposed_but_not_chosen(found):
     assert all(point.plan.model.kernels != "liger" for point in found.ranked)
-    assert "`--set kernels=liger` would cut the step time by 16 %" in found.answer
+    assert "`--set kernels=liger` would cut the step time by 16 %." in found.answer
     assert found.rows[0]["gain_with_other_dispatcher"] is None
 
 
