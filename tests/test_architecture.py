@@ -350,6 +350,7 @@ FREEZE_PLAN_CALLERS = {
     ),
     "simulator.interop.importing.importer",
     "simulator.output.page.what_if_sliders",
+    "simulator.prediction.assumptions.transport_limits",
     "simulator.output.reporting.narrowing_advice",
     "calibration.from_run.probe_runs",
     "calibration.backend.validating.dry_run",

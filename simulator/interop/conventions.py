@@ -10,7 +10,6 @@ NCCL_DISABLE_VARIABLES: Mapping[str, tuple[str, str]] = {
 }
 """The environment variable and value that correspond to setting a key to false."""
 
-NCCL_BUFFER_VARIABLE = "NCCL_BUFFSIZE"
 NCCL_QUEUE_PAIRS_VARIABLE = "NCCL_IB_QPS_PER_CONNECTION"
 SOCKETS_KEY = "cluster.network.sockets"
 NCCL_SOCKET_VARIABLES = ("NCCL_SOCKET_NTHREADS", "NCCL_NSOCKS_PERTHREAD")

@@ -27,7 +27,7 @@ class MemoryBreakdown:
         workspace: Convolution workspace.
         buffers: Gradient buckets, and all-gathered parameters and tokens.
         allocator: Reserved by the caching allocator but not allocated.
-        overhead: CUDA context and libraries, with the buffers of DeepEP and HybridEP.
+        overhead: CUDA context and libraries, with the buffers of NCCL, DeepEP and HybridEP.
         generator: What an RL generator preallocates for its weights and KV cache.
         host: The rank's host RAM, if the GPU shares its memory with the host.
         updating: Gradients and gradient copies that exist in the optimizer step but not at the

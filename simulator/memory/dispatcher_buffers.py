@@ -7,7 +7,7 @@
 
 DeepEP and HybridEP bypass torch's allocator, so only `nvidia-smi` shows their buffers.
 
-Limits: DeepEP has its default of 20 SMs. The internal memory of NCCL and NVSHMEM is not counted.
+Limits: DeepEP has its default of 20 SMs. The internal memory of NVSHMEM is not counted.
 
 Source: Megatron-Core 0.21, `moe/token_dispatcher.py` and `moe/fused_a2a.py`; deepseek-ai/DeepEP
 @dd758ca, `csrc/legacy/config.hpp` and `deep_ep/buffers/legacy.py`; @94a9f8f, `csrc/hybrid_ep`.

@@ -41,6 +41,7 @@ from rehearsal.simulator.memory.graph_pool import idle_pool_bytes, pin_cached_bl
 from rehearsal.simulator.memory.host_memory import estimate_server_bytes, rank_host_memory
 from rehearsal.simulator.memory.lazy_gradients import frees_gradients, sum_layer_bytes
 from rehearsal.simulator.memory.live_tensors import list_live_snapshots, supports_live_peak
+from rehearsal.simulator.memory.nccl_buffers import estimate_buffer_growth
 from rehearsal.simulator.memory.oom_risk import release_cached_blocks
 from rehearsal.simulator.memory.other_models import find_evaluation_peak
 from rehearsal.simulator.memory.pass_memory import MemorySnapshot
@@ -96,6 +97,9 @@ def find_peak(
         peak = max(peaks, key=lambda peak: peak.breakdown.total)
     else:
         peak = _cached_peak(cache_key, ranks)
+    if nccl_bytes := estimate_buffer_growth(job.resolved):
+        overhead = peak.breakdown.overhead + nccl_bytes
+        peak = peak._replace(breakdown=replace(peak.breakdown, overhead=overhead))
     capacity = job.cluster.device.memory
     if peak.breakdown.total <= capacity or not supports_live_peak(job.resolved):
         return peak

@@ -14,7 +14,7 @@ The rates may be NumPy arrays with one entry per candidate profile during calibr
 However large its buffers are, NCCL's ring over RDMA has only two steps in flight. With a library,
 every step of a ring therefore takes at least the latency of its longest route.
 
-Limits: the memory of larger NCCL buffers is not predicted.
+`memory/nccl_buffers.py` has the memory that larger buffers take.
 """
 
 from __future__ import annotations
@@ -74,9 +74,13 @@ def connection_bandwidth(
     """
     rate = _window_rate(link, profile, route_latency)
     if rate < inf and not link.uses_sockets:
-        num_channels = 2 ** ceil(log2(max(link.bandwidth / _RATE_PER_SEND_CHANNEL, 1)))
-        rate *= num_channels * NCCL_SEND_SHARE
+        rate *= count_send_channels(link) * NCCL_SEND_SHARE
     return rate if rate < link.bandwidth else inf
+
+
+def count_send_channels(link: Link) -> Count:
+    """Return the channels over which NCCL spreads a send through one NIC."""
+    return float(2 ** ceil(log2(max(link.bandwidth / _RATE_PER_SEND_CHANNEL, 1))))
 
 
 def channel_bandwidth(
@@ -86,11 +90,16 @@ def channel_bandwidth(
     rate = _window_rate(link, profile, route_latency)
     if rate >= link.bandwidth:
         return inf
+    return count_channels(link, num_nics) * rate
+
+
+def count_channels(link: Link, num_nics: Count) -> Count:
+    """Return the channels of a collective that leaves each node through `num_nics` NICs."""
     num_channels = CHANNELS_PER_NIC * num_nics
     is_fast = link.bandwidth > _MAX_UNDOUBLED_RATE and not link.uses_sockets
     if is_fast and num_nics <= _MAX_DOUBLED_NICS:
         num_channels *= 2
-    return num_channels * rate
+    return num_channels
 
 
 def _window_rate(link: Link, profile: Profile, route_latency: Seconds) -> BytesPerSecond:

@@ -12,6 +12,7 @@ HSDP |= {"site_axis": "data", "library": "torchtitan-0.4", "device": "h100", "no
 HSDP |= {"gpus_per_node": 8, "network.link": "roce-400", "sites.count": 2}
 HSDP |= {"sites.bandwidth": "400 Gbit/s", "sites.latency": "10 ms"}
 MIB = 2**20
+HUGE_BUFFERS = HSDP | {"sites.bandwidth": "1600 Gbit/s", "sites.latency": "50 ms"}
 
 
 def find_buffer_size(script):
@@ -49,6 +50,47 @@ def test_the_export_sets_the_smallest_buffer_that_its_time_needs():
     assert "BUFFSIZE" not in export_plan(load_short_keys(HSDP | {"sites.latency": "1 us"}))
 
 
+def predict_peak(keys):
+    return simulate(load_short_keys(keys)).memory.total
+
+
+def test_exported_buffers_fit_the_offsets_and_sizes_that_nccl_stores():
+    script = export_plan(load_short_keys(HUGE_BUFFERS))
+    assert "LL128" not in script
+    # The default buffers of LL and LL128 take 5 MiB, and an offset has 29 bits.
+    assert 4 * MIB < find_buffer_size(script) < 2**29 - 5 * MIB
+    # The pool of sends has 16 chunks on each of 16 channels, and its size is an int.
+    chunk = int(re.search(r"NCCL_P2P_NET_CHUNKSIZE=(\d+)", script)[1])
+    assert 16 * 16 * chunk < 2**31
+
+
+def test_the_peak_counts_the_buffers_of_every_communicator():
+    default = predict_peak(HUGE_BUFFERS | {"network.window": "4 MiB"})
+    size = find_buffer_size(export_plan(load_short_keys(HUGE_BUFFERS)))
+    # All ranks have 16 channels, of which each GPU sends on 2. A shard group has 24 on NVLink, and
+    # the two replicas of a shard send and receive on 4.
+    growth = (16 + 2 + 24 + 2 * 4) * (size - 4 * MIB)
+    assert predict_peak(HUGE_BUFFERS) - default == pytest.approx(growth)
+    assert predict_peak(HUGE_BUFFERS | {"network.window": f"{size} B"}) == default + growth
+    assert "which takes 12.3 GiB per GPU" in " ".join(
+        simulate(load_short_keys(HUGE_BUFFERS)).text().split()
+    )
+    assert predict_peak(HSDP | {"sites.latency": "1 us"}) == default
+
+
+def test_the_peak_of_independent_workers_counts_them_too():
+    keys = HUGE_BUFFERS | {"scheme": "local-sgd", "period": 4, "workers": 2, "library": None}
+    assert predict_peak(keys) > predict_peak(keys | {"network.window": "4 MiB"}) + 2**32
+
+
+def test_a_window_that_would_overflow_the_pool_of_sends_is_refused():
+    keys = HUGE_BUFFERS | {"library": "megatron-lm", "zero": 1, "shard": None, "pipeline": 2}
+    keys |= {"site_axis": "pipeline"}
+    assert find_buffer_size(export_plan(load_short_keys(keys))) <= 128 * MIB
+    with pytest.raises(PlanError, match="at most 128 MiB"):
+        export_plan(load_short_keys(keys | {"network.window": "256 MiB"}))
+
+
 def test_a_configuration_file_spells_out_the_variables():
     plan = load_short_keys(HSDP).replace(library="deepspeed", zero=1, shard=None)
     assert find_buffer_size(export_plan(plan)) > 4 * MIB
@@ -62,7 +104,7 @@ def test_a_stated_window_is_exported_and_imported(tmp_path):
     assert f"NCCL_P2P_NET_CHUNKSIZE={MIB // 2}\n" in script.read_text()
     assert import_plan(script).plan.cluster.network.window == 16 * MIB
     assert find_buffer_size(export_plan(plan.replace(window="10 MB"))) == 16 * MIB
-    with pytest.raises(PlanError, match="at most 1 GiB"):
+    with pytest.raises(PlanError, match=r"at most 1\.00 GiB"):
         export_plan(plan.replace(window="2 GiB"))
 
 

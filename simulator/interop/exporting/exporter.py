@@ -32,7 +32,6 @@ from rehearsal.simulator.interop.exporting.lost_keys import (
     find_unread_values,
 )
 from rehearsal.simulator.interop.exporting.nccl_algorithm import choose_nccl_algorithm
-from rehearsal.simulator.interop.exporting.nccl_buffers import check_window
 from rehearsal.simulator.interop.exporting.objective import (
     OBJECTIVE_KEYS,
     TRL_FORMATS,
@@ -40,6 +39,7 @@ from rehearsal.simulator.interop.exporting.objective import (
     refuse_rollout,
 )
 from rehearsal.simulator.lowering.data_parallel.sharding.fsdp_units import describe_release_padding
+from rehearsal.simulator.memory.nccl_buffers import check_window
 from rehearsal.simulator.memory.quantized_loading import describe_loading_oom
 from rehearsal.simulator.planning.libraries.application import (
     check_library_support,
@@ -267,7 +267,7 @@ def create_job(plan: Plan, to: str | None = None, *, slurm: bool = False) -> Exp
     job = ExportJob(resolved, target, _layers_per_stage(resolved), slurm)
 
     # These checks and notes apply to every format. Each writer adds its own later.
-    job.issues.extend(check_window(resolved.built_cluster.network))
+    job.issues.extend(check_window(resolved))
     if target != "verl":  # it has its own layouts
         job.issues.extend(check_library_support(target_plan))
     elif plan.training.tool != VERL.name:

@@ -13,8 +13,8 @@ from rehearsal.simulator.interop.conventions import (
     NCCL_SOCKET_VARIABLES,
 )
 from rehearsal.simulator.interop.exporting.export_job import ExportJob
-from rehearsal.simulator.interop.exporting.nccl_buffers import iter_buffer_variables
 from rehearsal.simulator.interop.exporting.python_source import python_header
+from rehearsal.simulator.memory.nccl_buffers import build_buffer_variables
 from rehearsal.simulator.planning.libraries.families.huggingface import (
     TRAINER_OPTIONS,
 )
@@ -170,7 +170,7 @@ def iter_job_variables(job: ExportJob) -> Iterator[tuple[str, str]]:
     if network and network.queue_pairs:
         yield NCCL_QUEUE_PAIRS_VARIABLE, str(network.queue_pairs)
     if window := job.nccl_algorithm.window:
-        yield from iter_buffer_variables(window)
+        yield from build_buffer_variables(job.plan, window).items()
 
 
 def _master_addr_lines(job: ExportJob) -> list[str]:

@@ -14,18 +14,15 @@ from rehearsal.simulator.cost_models.collectives.algorithm_choice import (
     UNNAMED_ALGORITHMS,
 )
 from rehearsal.simulator.errors import RehearsalError
-from rehearsal.simulator.interop.exporting.nccl_buffers import (
-    find_needed_window,
-    get_stated_window,
-    iter_buffer_variables,
-)
+from rehearsal.simulator.interop.exporting.nccl_window import describe_buffers, find_needed_window
+from rehearsal.simulator.memory.nccl_buffers import find_nccl_window
 from rehearsal.simulator.planning.network.auto_algorithm import ALGORITHM_KEY, has_fixed_algorithms
 from rehearsal.simulator.planning.network.unseen_links import has_several_sites, has_unseen_links
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.tables.short_keys import WINDOW_KEY
 from rehearsal.simulator.prediction.assumptions.transport_limits import assumes_wide_window
 from rehearsal.simulator.prediction.predict import predict
-from rehearsal.simulator.prediction.resolve import find_verdict
+from rehearsal.simulator.prediction.resolve import find_verdict, resolve_plan
 from rehearsal.simulator.pricing.nccl.topology import nccl_generation
 from rehearsal.simulator.pricing.transport import NCCL_DEFAULT_WINDOW
 from rehearsal.topologies.profile import Profile
@@ -62,7 +59,7 @@ def choose_nccl_algorithm(plan: ResolvedPlan, planned: str) -> NcclAlgorithm:
     # Predict the job with the algorithms that it gets by default, and with those of the plan.
     default = LIBRARY_ALGORITHM if has_fixed_algorithms(plan.cluster) else FASTEST_ALGORITHM
     can_differ = planned not in UNNAMED_ALGORITHMS or has_unseen_links(plan.cluster)
-    window = get_stated_window(plan.built_cluster.network)
+    window = find_nccl_window(plan)
     try:
         time = predict_time(default)
         planned_time = predict_time(planned) if can_differ and planned != default else time
@@ -86,9 +83,9 @@ def choose_nccl_algorithm(plan: ResolvedPlan, planned: str) -> NcclAlgorithm:
 
     # On long RDMA links, NCCL's default buffers may be too small to reach that time.
     if assumes_wide_window(plan.source):
-        needed, time = find_needed_window(predict_with_window, time * _MIN_NOTED_RATIO)
-        if needed > NCCL_DEFAULT_WINDOW:
-            window = needed
+        window, time = find_needed_window(predict_with_window, time * _MIN_NOTED_RATIO, window)
+        if window == NCCL_DEFAULT_WINDOW:
+            window = 0.0
 
     comments = _describe_launch(plan, time, value, window)
     if has_other_algorithms:
@@ -101,15 +98,17 @@ def choose_nccl_algorithm(plan: ResolvedPlan, planned: str) -> NcclAlgorithm:
 
 def _describe_launch(plan: ResolvedPlan, time: Seconds, nccl_algo: str, window: Bytes) -> list[str]:
     """Return the header comments on the step time, and on the NCCL settings that it needs."""
-    runs_out_of_memory = find_verdict(plan) == "no"
+    launched = plan
+    if find_nccl_window(plan) != window:
+        size = f"{window or NCCL_DEFAULT_WINDOW:.0f} B"
+        launched = resolve_plan(plan.source.replace({WINDOW_KEY: size}))
+    runs_out_of_memory = find_verdict(launched) == "no"
     caveat = ", but the job is predicted to run out of memory" if runs_out_of_memory else ""
     comments = [f"Predicted step time: {format_quantity(time, 's')}{caveat}."]
     if nccl_algo:
         comments.append(f"That time needs NCCL_ALGO={nccl_algo} (NCCL 2.24 or later).")
     if window:
-        # A configuration file cannot set variables, so the comment spells them out.
-        comments.append("That time needs these buffers, which the predicted memory omits:")
-        comments.append(" ".join(map("=".join, iter_buffer_variables(window))))
+        comments += describe_buffers(plan, window)
     return comments
 
 

@@ -8,7 +8,6 @@ from math import ceil, gcd
 from typing import NamedTuple
 
 from rehearsal.simulator.interop.conventions import (
-    NCCL_BUFFER_VARIABLE,
     NCCL_DISABLE_VARIABLES,
     NCCL_QUEUE_PAIRS_VARIABLE,
     NCCL_SOCKET_VARIABLES,
@@ -17,6 +16,7 @@ from rehearsal.simulator.interop.conventions import (
 from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
 from rehearsal.simulator.interop.importing.value_parsing import parse_int
 from rehearsal.simulator.interop.logs.printed_job import PrintedJob
+from rehearsal.simulator.memory.nccl_buffers import NCCL_BUFFER_VARIABLE
 from rehearsal.simulator.planning.guesses import (
     LINK_KEY,
     NICS_KEY,

@@ -6,11 +6,13 @@ from collections.abc import Iterator
 from dataclasses import replace
 from math import inf
 
+from rehearsal.simulator.memory.nccl_buffers import estimate_buffer_growth
 from rehearsal.simulator.planning.network.unseen_links import find_route_latency, has_long_links
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.short_keys import BUS_BANDWIDTH_KEY, WINDOW_KEY
 from rehearsal.simulator.prediction.assumptions.record import Assumption, Origin
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.intervals.host_range import NO_RANGE, tcp_time_range
 from rehearsal.simulator.pricing.link_calibration import nic_bandwidth
 from rehearsal.simulator.pricing.measured_rates import load_cluster_profile
@@ -54,6 +56,8 @@ def iter_rdma_window(plan: Plan | CollectivePlan) -> Iterator[Assumption]:
     """Yield the assumption that NCCL's buffers were enlarged, if it can matter."""
     if assumes_wide_window(plan):
         description = "NCCL_BUFFSIZE raised from its default to fill the long links"
+        if isinstance(plan, Plan) and (growth := estimate_buffer_growth(freeze_plan(plan))):
+            description += f", which takes {format_memory(growth)} per GPU"
         yield Assumption(WINDOW_KEY, None, "hardware", description)
 
 

@@ -9,6 +9,7 @@ from rehearsal.simulator.engines.mapping.hash_draws import rank_hashes
 from rehearsal.simulator.errors import Infeasible
 from rehearsal.simulator.memory.breakdown import PeakMemory
 from rehearsal.simulator.memory.host_memory import estimate_server_bytes
+from rehearsal.simulator.memory.nccl_buffers import estimate_buffer_growth
 from rehearsal.simulator.planning.hardware.cluster_builder import build_cluster
 from rehearsal.simulator.planning.hardware.node_devices import (
     HOMOGENEOUS_OVERRIDES,
@@ -235,6 +236,9 @@ def _build_run_prediction(
     interval = step_interval(plan, step.job, lambda: step.breakdown, host_range)
     extra_buffer_bytes = scheme.buffer_bytes + context.error_feedback_bytes
     memory = replace(memory, buffers=memory.buffers + extra_buffer_bytes)
+    # A worker's own plan lacks the long links between workers.
+    nccl_bytes = estimate_buffer_growth(plan) - estimate_buffer_growth(step.job.resolved)
+    memory = replace(memory, overhead=memory.overhead + max(nccl_bytes, 0.0))
     padded_tokens = plan.batch.global_ * step.job.model.tokens_per_sample
     padded_tokens *= sequences_per_sample(plan.training)
     fits = memory.total <= device.memory
