@@ -16,7 +16,8 @@ from pathlib import Path
 from cpu_validation import RUN_OPTIONS, sample_plans
 
 from rehearsal import simulate
-from rehearsal.calibration.backend.runner import apply_backend_overrides, run
+from rehearsal.calibration.backend.plan_support.plan_key_support import apply_backend_overrides
+from rehearsal.calibration.backend.runner import run
 from rehearsal.calibration.machine.calibrate import calibrate
 
 CONSTANTS = (

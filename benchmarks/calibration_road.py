@@ -19,7 +19,8 @@ from tempfile import TemporaryDirectory
 
 from rehearsal import Plan, simulate
 from rehearsal.calibration.backend.network.torchrun import start_torchrun
-from rehearsal.calibration.backend.runner import RunOptions, plan_for_backend, run
+from rehearsal.calibration.backend.plan_support.plan_as_run import plan_for_backend
+from rehearsal.calibration.backend.runner import RunOptions, run
 from rehearsal.calibration.backend.timed.runner import create_network
 from rehearsal.simulator.prediction.resolve import resolve_plan
 

@@ -16,7 +16,8 @@ from typing import Any
 
 from rehearsal import Plan, PlanError
 from rehearsal.calibration.backend.plan_support.plan_checks import check_runnable
-from rehearsal.calibration.backend.runner import RunOptions, apply_backend_overrides
+from rehearsal.calibration.backend.plan_support.plan_key_support import apply_backend_overrides
+from rehearsal.calibration.backend.runner import RunOptions
 from rehearsal.calibration.backend.validating.validation import predict_and_run
 from rehearsal.calibration.machine.calibrate import calibrate
 from rehearsal.simulator.prediction.resolve import resolve_plan

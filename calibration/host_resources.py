@@ -21,11 +21,16 @@ def name_cpu_thread() -> str:
     return f"{CPU_THREAD_PREFIX}{platform.machine()}"
 
 
-def count_usable_cores() -> int:
-    """Return the number of CPU cores on which this process may run."""
+def list_usable_cores() -> list[int]:
+    """Return the CPU cores on which this process may run."""
     if hasattr(os, "sched_getaffinity"):
-        return len(os.sched_getaffinity(0))
-    return os.cpu_count() or 1
+        return sorted(os.sched_getaffinity(0))
+    return list(range(os.cpu_count() or 1))
+
+
+def count_usable_cores() -> int:
+    """Return the number of those cores."""
+    return len(list_usable_cores())
 
 
 def free_memory() -> Bytes:

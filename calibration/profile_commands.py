@@ -7,15 +7,14 @@ from __future__ import annotations
 import math
 import os
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from rehearsal.calibration.backend.private_api import name_untested_releases
 from rehearsal.simulator.errors import MissingOptional, PlanError, PlanIssue
-from rehearsal.simulator.planning.text.overrides import Overrides, to_overrides
-from rehearsal.simulator.planning.text.toml_writer import to_written_tables, toml_value
+from rehearsal.simulator.planning.text.overrides import Overrides, to_assignments, to_overrides
 from rehearsal.simulator.process.atomic_write import back_up
 from rehearsal.topologies.units import Seconds
 
@@ -68,7 +67,7 @@ def calibrate_machine(  # noqa: PLR0913 - public API
     from rehearsal.calibration.machine.calibrate import calibrate
     from rehearsal.calibration.machine.link_calibration import calibrate_only_links
 
-    changes = _to_assignments(overrides)
+    changes = to_assignments(overrides)
     if links:
         path = Path(out or "links.toml")
         calibrate_only_links(path, device=device, budget=budget, is_quick=quick, changes=changes)
@@ -107,7 +106,7 @@ def calibrate_links(
     if isinstance(logs, str | os.PathLike):
         logs = [logs]
     paths = [Path(log) for log in logs]
-    changes = _to_assignments(overrides)
+    changes = to_assignments(overrides)
     values = {override.key: override.value for override in to_overrides(changes)}
     base_profile = Path(str(values.get("cluster.profile")))
     if _contains_any(base_profile, _RUNS_HEADER):
@@ -128,16 +127,6 @@ def save_with_backup(calibration: Calibration, out: Path, base_profile: str | No
     if out.resolve() != Path(base_profile or "").resolve():
         _back_up_measurements(out, _KERNELS_HEADER, _RUNS_HEADER, _LINKS_HEADER)
     calibration.save(out)
-
-
-def _to_assignments(overrides: Overrides | None) -> list[str]:
-    """Return overrides as `KEY=VALUE` strings."""
-    if not isinstance(overrides, Mapping):
-        return [overrides] if isinstance(overrides, str) else list(overrides or ())
-    return [
-        f"{key}={'' if value is None else toml_value(to_written_tables(value))}"
-        for key, value, *_ in to_overrides(overrides)
-    ]
 
 
 def _back_up_measurements(out: Path, *headers: bytes) -> None:

@@ -354,6 +354,7 @@ FREEZE_PLAN_CALLERS = {
     "simulator.output.reporting.narrowing_advice",
     "calibration.from_run.probe_runs",
     "calibration.backend.validating.dry_run",
+    "calibration.backend.plan_support.plan_as_run",
     "calibration.backend.shrinking.shrink_plan",
 }
 

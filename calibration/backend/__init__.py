@@ -8,7 +8,7 @@ Before a run:
 
 * `plan_support/` decides what can run, and which plan keys a run has to change.
 * `processes/` starts the ranks. Each is forked from a server that has already imported torch,
-  unless torchrun or srun has started it.
+  also in a job that torchrun, srun or mpirun has started.
 * `network/` emulates a cluster network on one machine.
 
 On each rank:
@@ -23,8 +23,9 @@ On each rank:
 After a run:
 
 * `measuring/` records the ranks, and combines their reports into one measurement.
-* `validating/` compares that with the prediction. `shrinking/` first reduces a plan to fit this
-  machine, and `library_runs/` runs an exported job in its own training library.
+* `validating/` compares that with the prediction, also for each point of a sweep. `shrinking/`
+  first reduces a plan to fit this machine, and `library_runs/` runs an exported job in its own
+  training library.
 
 `private_api/` holds every use of a private name of torch or transformers.
 """

@@ -8,7 +8,7 @@ from typing import Any, Protocol
 
 from rehearsal.calibration.backend.collective_benchmark.runner import run_collective
 from rehearsal.calibration.backend.errors import UnrunnableError
-from rehearsal.calibration.backend.runner import RunOptions
+from rehearsal.calibration.backend.run_options import RunOptions
 from rehearsal.calibration.backend.validating.hardware_match import format_other_hardware
 from rehearsal.calibration.backend.validating.validation import (
     RunComparison,

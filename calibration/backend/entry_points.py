@@ -6,8 +6,9 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
@@ -16,14 +17,17 @@ from typing_extensions import override
 from rehearsal.calibration.backend import runner
 from rehearsal.calibration.backend.private_api import name_untested_releases
 from rehearsal.calibration.backend.processes.gpus import Backend
-from rehearsal.calibration.backend.runner import ComputeMode, NetworkMode, RunOptions
+from rehearsal.calibration.backend.processes.launch import is_first_process
+from rehearsal.calibration.backend.run_options import ComputeMode, NetworkMode, RunOptions
 from rehearsal.calibration.backend.training.training_task import DeviceName
+from rehearsal.calibration.backend.validating.validation_file import Origin, ValidationFile
 from rehearsal.simulator.analyses.reported import Reported
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.output.table_report import TableReport
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_source import PlanSource, list_sources
-from rehearsal.simulator.planning.text.overrides import Overrides
+from rehearsal.simulator.planning.text.overrides import Overrides, to_assignments
+from rehearsal.simulator.planning.text.swept_values import load_swept_plan
 from rehearsal.simulator.prediction.any_plan import AnyPlan, to_any_plan
 from rehearsal.topologies.units import Seconds
 
@@ -60,8 +64,8 @@ class Execution:
         return self._text
 
 
-class EmulatedExecution(Execution, Reported):
-    """Result of `validate` with `shrink` on an emulated network, with one row per point.
+class SweepExecution(Execution, Reported):
+    """Result of `validate` with `over`, with one row per point.
 
     `details` has the `verdict`, the `points`, their `median_error` and the `unchecked_pairs`.
     """
@@ -73,6 +77,22 @@ class EmulatedExecution(Execution, Reported):
     def rows(self) -> list[dict[str, Any]]:
         """One dictionary per point, in SI base units."""
         return list(self.details.rows)
+
+    @override
+    def _draw(self) -> Figure:
+        from rehearsal.calibration.backend.validating.sweep_plot import draw_sweep
+
+        return draw_sweep(self.details)
+
+    @override
+    def _build_report(self) -> TableReport:
+        return cast(TableReport, self.details.build_report())
+
+
+class EmulatedExecution(SweepExecution):
+    """Result of `validate` with `shrink` on an emulated network, whose points are scale models."""
+
+    __slots__ = ()
 
     @override
     def _draw(self) -> Figure:
@@ -88,10 +108,6 @@ class EmulatedExecution(Execution, Reported):
         labels = [", ".join(map(str, point.settings.values())) for point in points]
         return draw_time_groups(f"{self.details.title}: reduced step times", labels, series)
 
-    @override
-    def _build_report(self) -> TableReport:
-        return cast(TableReport, self.details.build_report())
-
 
 @name_untested_releases("torch")
 def run(  # noqa: PLR0913 - public API
@@ -106,7 +122,7 @@ def run(  # noqa: PLR0913 - public API
     seed: int = 0,
     module: str | None = None,
     data: _Path | None = None,
-    timeout: Seconds = 60.0,
+    timeout: Seconds | None = None,
     checkpoint: _Path | None = None,
     resume: _Path | None = None,
 ) -> Execution:
@@ -122,7 +138,8 @@ def run(  # noqa: PLR0913 - public API
         seed: random seed.
         module: `FILE.py:FUNCTION` that builds your own module, of which the plan has a capture.
         data: a token file or a directory of images. Default: synthetic data.
-        timeout: how long a rank waits for another [s].
+        timeout: how long a rank waits for another [s]. Default: ten predicted steps or periods,
+            plus a minute on CPUs or five on GPUs.
         checkpoint, resume: files to save to and to resume from, for schemes that exchange
             parameters.
 
@@ -158,16 +175,17 @@ def validate(  # noqa: PLR0913 - public API
     seed: int = 0,
     module: str | None = None,
     data: _Path | None = None,
-    timeout: Seconds = 60.0,
+    timeout: Seconds | None = None,
     dry_run: bool = False,
     library: bool = False,
     shrink: bool = False,
     profile: _Path | None = None,
     trace: _Path | None = None,
     over: SweepValues | None = None,
-    keep: Callable[[EmulatedExecution], None] | None = None,
+    keep: Callable[[SweepExecution], None] | None = None,
+    out: _Path | None = None,
 ) -> Execution:
-    """Run plans on this machine and compare them with their predictions.
+    """Run plans on this machine or under a launcher, and compare them with their predictions.
 
     The arguments from `overrides` to `timeout` are those of `run`.
 
@@ -178,18 +196,22 @@ def validate(  # noqa: PLR0913 - public API
             memory instead of times.
         library: like `dry_run`, but run the exported job in the plan's own library.
         shrink: first reduce each plan to this machine. With `network="emulated"`, keep its network
-            and time its compute; the result then also has `rows`, `to_csv`, `to_pandas` and `plot`.
+            and time its compute; the result is then like that of `over`.
         profile: with `shrink`, this machine's profile. Default: `machine.toml`.
         trace: save the predicted and measured timelines of one plan as a Chrome trace.
-        over, keep: as for `scale`; they require `shrink` and an emulated network.
+        over, keep: as for `scale`. Under a launcher, each point runs on the job's first GPUs. The
+            result also has `rows`, `to_csv`, `to_pandas` and `plot`.
+        out: a JSON file that gets each run once it is timed, for `calibrate`.
 
     Raises:
         RehearsalError: a plan cannot run on this machine.
     """
+    if overrides is not None and not isinstance(overrides, Mapping | str):
+        overrides = list(overrides)  # they are read several times
     named_plans = [
         (
             os.fspath(source) if isinstance(source, str | os.PathLike) else f"plan {number}",
-            to_any_plan(source, overrides),
+            load_swept_plan(partial(to_any_plan, source), overrides, over),
         )
         for number, source in enumerate(list_sources(plans), 1)
     ]
@@ -210,10 +232,11 @@ def validate(  # noqa: PLR0913 - public API
         ),
         (profile and not shrink, "profile", "requires shrink"),
         (
-            over is not None and not is_scale_model,
+            over is not None and (is_fake or trace or (shrink and not is_scale_model)),
             "over",
-            "requires shrink and an emulated network",
+            "excludes dry_run, library and trace, and with shrink requires an emulated network",
         ),
+        (out and (is_fake or shrink), "out", "requires real runs of plans at their own size"),
         (
             is_scale_model and needs_kernels,
             "shrink",
@@ -221,7 +244,7 @@ def validate(  # noqa: PLR0913 - public API
         ),
         (trace and (is_fake or len(named_plans) > 1), "trace", "requires a real run of one plan"),
         (
-            (is_fake or trace or is_scale_model) and not is_training,
+            (is_fake or trace or is_scale_model or over is not None or out) and not is_training,
             "plans",
             "must be training plans for this mode",
         ),
@@ -236,22 +259,50 @@ def validate(  # noqa: PLR0913 - public API
     elif shrink:
         report = _run_shrunk(named_plans, options, device, profile)
     elif is_training:
-        from rehearsal.calibration.backend.validating import validation
-
-        report = validation.validate(training_plans, options)
+        report = _run_plans(training_plans, over, options, _build_origin(overrides, out), keep)
     else:
         from rehearsal.calibration.backend.benchmarks import validate_benchmarks
 
         report = validate_benchmarks(named_plans, options)
     if trace:
         save_overlay(report, Path(trace))
-    return Execution(report, report.text())
+    return (Execution if over is None else SweepExecution)(report, report.text())
+
+
+def _build_origin(overrides: Overrides | None, out: _Path | None) -> Origin:
+    return Origin(tuple(to_assignments(overrides)), None if out is None else Path(out))
+
+
+def _run_plans(
+    named_plans: list[tuple[str, Plan]],
+    over: SweepValues | None,
+    options: RunOptions,
+    origin: Origin,
+    keep: Callable[[SweepExecution], None] | None,
+) -> Any:
+    """Run plans or a sweep at their own size, and save each run once it is timed."""
+    from rehearsal.calibration.backend.validating import sweep, validation
+
+    file = None
+    if origin.path is not None and is_first_process():
+        file = ValidationFile(origin.path, options.log)
+
+    def save(result: Any) -> Any:
+        result = replace(result, origin=origin)
+        if file is not None and result.comparisons:
+            file.save(result.to_json())
+        if keep is not None and over is not None:
+            keep(SweepExecution(result, result.text()))
+        return result
+
+    if over is None:
+        return save(validation.validate(named_plans, options, save))
+    return save(sweep.validate_sweep(named_plans, over, options, save))
 
 
 def save_overlay(report: Any, path: Path) -> None:
     """Save the timelines of a validation of one plan; under a launcher, on rank 0 only."""
     from rehearsal.calibration.backend.measuring.trace_overlay import write_overlay
-    from rehearsal.calibration.backend.processes.launch import is_first_process
 
     if is_first_process():
         write_overlay(report.comparisons[0], path)
@@ -261,7 +312,15 @@ def _build_options(**values: Any) -> RunOptions:
     for name in ("data", "checkpoint", "resume"):
         if values.get(name) is not None:
             values[name] = Path(values[name])
+    if is_first_process():
+        values["log"] = _log_to_stderr
     return RunOptions(**values)
+
+
+def _log_to_stderr(line: str) -> None:
+    if sys.stderr is not None:  # a shell may have closed it
+        sys.stderr.write(f"{line}\n")
+        sys.stderr.flush()
 
 
 def _validate_without_gpus(named_plans: list[tuple[str, Plan]], *, library: bool) -> Any:
@@ -280,7 +339,7 @@ def _run_emulated(
     named_plans: list[tuple[str, Plan]],
     over: SweepValues | None,
     options: RunOptions,
-    keep: Callable[[EmulatedExecution], None] | None,
+    keep: Callable[[SweepExecution], None] | None,
 ) -> EmulatedExecution:
     from rehearsal.calibration.backend.shrinking.emulated_comparison import compare_emulated
 

@@ -14,6 +14,10 @@ class RunError(RehearsalError):
     """The processes of a run could not start, or one of them failed."""
 
 
+class LostRankError(RunError):
+    """A process that a launcher started has exited, so the job cannot run any further task."""
+
+
 class UnrunnableError(RehearsalError):
     """A plan cannot be run with the requested options."""
 

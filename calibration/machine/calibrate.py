@@ -12,7 +12,6 @@ import multiprocessing
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
-from datetime import timedelta
 from multiprocessing.synchronize import Semaphore
 from pathlib import Path
 from typing import Any
@@ -42,9 +41,9 @@ from rehearsal.calibration.nccl_tests.cluster_inference import match_catalogue_d
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.process.atomic_write import AutosavedFile, back_up
 from rehearsal.simulator.process.child_process import block_termination_signals, run_as_child
-from rehearsal.topologies.units import Count, Ratio, Seconds
+from rehearsal.topologies.units import Count, Ratio, Seconds, parse_quantity
 
-_KERNEL_SWEEP_TIMEOUT = timedelta(days=1)  # other ranks wait this long for rank 0
+_KERNEL_SWEEP_TIMEOUT = parse_quantity("1 d", "s")  # other ranks wait this long for rank 0
 
 _STARTUP_TIMEOUT: Seconds = 60.0  # for importing torch
 _LINK_BUDGET_SHARE: Ratio = 0.5  # at most
@@ -139,7 +138,7 @@ def _wait_for_rank_zero(links: LinkCalibration) -> None:
         links.world.all_gather(None, _KERNEL_SWEEP_TIMEOUT)
         return
     with suppress(RunError):  # a rank may have died, but the profile is written
-        links.world.all_gather(None, timedelta(seconds=TIMEOUT))
+        links.world.all_gather(None, TIMEOUT)
 
 
 def _describe_machine(

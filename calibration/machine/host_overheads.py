@@ -25,11 +25,11 @@ from typing import Any, NamedTuple
 import torch
 import torch.distributed as dist
 
+from rehearsal.calibration.backend.plan_support.plan_key_support import apply_backend_overrides
 from rehearsal.calibration.backend.processes.gpus import assign_gpus, select_gpu_backend
 from rehearsal.calibration.backend.processes.local_world import LocalWorld
 from rehearsal.calibration.backend.processes.rank_loop import RankContext
 from rehearsal.calibration.backend.processes.rank_placement import local_slots
-from rehearsal.calibration.backend.runner import apply_backend_overrides
 from rehearsal.calibration.backend.training.trainer import build_trainer, select_device
 from rehearsal.calibration.backend.training.training_task import DROPOUT, build_task
 from rehearsal.calibration.devices import get_device

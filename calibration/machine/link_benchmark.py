@@ -161,7 +161,7 @@ def benchmark_links(
     try:
         backend = "gloo" if device == "cpu" else select_gpu_backend(assign_gpus(ranks, world))
         if world is not None:
-            overheads = world.run(task, backend, on_publish=collector.add)
+            overheads = world.run(task, backend, timeout=TIMEOUT, on_publish=collector.add)
         else:
             timeouts = WorldTimeouts(collective=TIMEOUT)
             with LocalWorld(local_slots(len(ranks)), timeouts=timeouts) as local_world:

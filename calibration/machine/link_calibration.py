@@ -10,13 +10,12 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from rehearsal.calibration.backend.errors import UnrunnableError
-from rehearsal.calibration.backend.processes.launch import detect_launch
-from rehearsal.calibration.backend.processes.torchrun import LaunchedWorld
+from rehearsal.calibration.backend.processes.launch import is_first_process
+from rehearsal.calibration.backend.processes.torchrun import join_launched_job
 from rehearsal.calibration.devices import get_device
 from rehearsal.calibration.environment import describe_environment
 from rehearsal.calibration.machine.kernel_sweep import LogFn, log_to_stderr
 from rehearsal.calibration.machine.link_benchmark import (
-    TIMEOUT,
     LinkBenchmarkOptions,
     LinkBenchmarkResults,
     benchmark_links,
@@ -123,9 +122,8 @@ class LinkCalibration:
         self._device = device
         self._changes = changes
         self._log = log
-        launch = detect_launch()
-        self.is_rank_zero = launch is None or launch.rank == 0
-        self.world = LaunchedWorld(launch, TIMEOUT) if launch else None
+        self.is_rank_zero = is_first_process()
+        self.world = join_launched_job()
         hardware.set_device(self.world.local_rank if self.world else 0)
         self.gpu_name = "" if device == "cpu" else hardware.name()
         self.groups = build_rank_groups(device, self.world)

@@ -13,11 +13,12 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from rehearsal.calibration.backend.runner import RunOptions
+from rehearsal.calibration.backend.run_options import RunOptions
 from rehearsal.calibration.backend.training.training_task import DeviceName
 from rehearsal.calibration.backend.validating.validation import validate_training
 from rehearsal.calibration.devices import get_device
 from rehearsal.calibration.machine.benchmark_grids import transformer_config
+from rehearsal.calibration.machine.kernel_sweep import log_to_stderr
 from rehearsal.calibration.machine.step_comparison import format_peak_columns
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.topologies.units import format_quantity, parse_quantity
@@ -135,7 +136,7 @@ def validate_plan(
         plan = Plan.from_mapping(_get_plan_sections(plan) | {"cluster": cluster})
     # NCCL cannot run several ranks on one GPU.
     is_shared = shares_gpus(plan, device)
-    options = RunOptions(device=device, backend="gloo" if is_shared else None)
+    options = RunOptions(device=device, backend="gloo" if is_shared else None, log=log_to_stderr)
     comparison = validate_training(name, plan, options)
     measured = comparison.measured
     step_comparison = comparison.metrics[0]

@@ -5,6 +5,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from importlib import import_module
 from pathlib import Path
 from types import ModuleType
@@ -34,8 +35,10 @@ if TYPE_CHECKING:
     from rehearsal.simulator.planning.plan_file import PlanFile
 
 _BACKEND_PACKAGE = "rehearsal.calibration.backend"
+_DEFAULT_OUT = "validation.json"
 _EMULATED_FLAGS = "--shrink --network emulated"
 _UNEQUAL_LEDGER = "the communication that ran differs from the prediction"
+_UNEQUAL_LOSSES = "the losses differ from those of a single process"
 _Function = TypeVar("_Function", bound=Callable[..., Any])
 
 
@@ -48,8 +51,7 @@ def _add_run_options(function: _Function) -> _Function:
         click.option(
             "--timeout",
             type=click.FloatRange(min=1),
-            default=60.0,
-            show_default=True,
+            show_default="ten predicted steps or periods, plus 60 on CPUs or 300 on GPUs",
             help="Timeout in seconds for a rank that waits on another rank.",
         ),
         click.option(
@@ -160,10 +162,17 @@ def run(plan: str, changes: Sequence[str], as_json: bool, **options: Any) -> Non
     "--over",
     metavar="KEY=V1,V2,...",
     multiple=True,
-    help="With --shrink --network emulated: run every point of this sweep, as `scale` takes it.",
+    help="Run every point of this sweep, as `scale` takes it. Under a launcher, each point runs on"
+    " the first GPUs of the job.",
 )
-@click.option("--csv", type=OUTPUT_FILE, help="With --shrink --network emulated: save the table.")
-@click.option("--plot", type=OUTPUT_FILE, help="With --shrink --network emulated: save a plot.")
+@click.option("--csv", type=OUTPUT_FILE, help="With --over: save the table.")
+@click.option("--plot", type=OUTPUT_FILE, help="With --over: save a plot.")
+@click.option(
+    "--out",
+    type=OUTPUT_FILE,
+    show_default=f"{_DEFAULT_OUT} with --over or --device cuda",
+    help="Save each run as JSON once it is timed, for `simulate calibrate --from-run`.",
+)
 @click.option(
     "--profile",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
@@ -182,42 +191,49 @@ def validate(  # noqa: PLR0913, PLR0917 - one parameter per option
     over: Sequence[str],
     csv: Path | None,
     plot: Path | None,
+    out: Path | None,
     profile: Path | None,
     **options: Any,
 ) -> None:
-    """Run plans on this machine and compare them with their predictions.
+    """Run plans on this machine or under a launcher, and compare them with their predictions.
 
     Times are compared only if the run had the plan's device and number of nodes.
 
     Exits with code 4 if the communication that ran differs from the prediction, if the
     losses of an exact scheme differ from those of a single process, if a job that "fits" is
-    OOM on the mock GPU, or if two reduced plans that were predicted 20 % apart run in the
-    other order on an emulated network.
+    OOM on the mock GPU, or if two points that were predicted 20 % apart run in the other
+    order.
     """
     if trace and len(plans) > 1:
         raise click.UsageError("--trace requires exactly one plan")
     if profile and not shrink:
         raise click.UsageError("--profile requires --shrink; else set cluster.device")
-    if shrink and options["network"] == "emulated":
-        _reject_with(_EMULATED_FLAGS, _list_unused_in_emulation(options["compute"]))
-        _validate_emulated(plans, changes, over, (csv, plot), options | {"as_json": as_json})
+    if over or (shrink and options["network"] == "emulated"):
+        options |= _select_sweep_mode(options, out, shrink=shrink)
+        _validate_sweep(plans, changes, over, (csv, plot), options | {"as_json": as_json})
         return
-    if over or csv or plot:
-        raise click.UsageError(f"--over, --csv and --plot require {_EMULATED_FLAGS}")
+    if csv or plot:
+        raise click.UsageError(f"--csv and --plot require --over, or {_EMULATED_FLAGS}")
     is_fake = dry_run or library
     if library:
-        _reject_with("--library", ["dry_run", "trace", "shrink", *options])
+        _reject_with("--library", ["dry_run", "trace", "shrink", "out", *options])
     elif dry_run:
-        _reject_with("--dry-run", ["trace", "shrink", *options])
-    check_output_paths(plans, trace)
+        _reject_with("--dry-run", ["trace", "shrink", "out", *options])
+    elif shrink:
+        _reject_with("--shrink", ["out"])
+    check_output_paths(plans, trace, out)
     loaded_plans = [load_plan(path, changes) for path in plans]
-    if not all(map(_is_training, loaded_plans)) and (is_fake or trace):
-        raise click.UsageError("--library, --dry-run and --trace apply only to training plans")
+    is_training = all(map(_is_training, loaded_plans))
+    if not is_training and (is_fake or trace or out):
+        message = "--library, --dry-run, --out and --trace apply only to training plans"
+        raise click.UsageError(message)
+    if is_training and options["device"] == "cuda" and not shrink:
+        out = out or Path(_DEFAULT_OUT)
     if not _is_explicit_option("device"):
         options["device"] = None
     entry_points = _import_backend("entry_points")
     modes = {"dry_run": dry_run, "library": library, "shrink": shrink, "profile": profile}
-    result = entry_points.validate(plans, overrides=changes, **modes, **options)
+    result = entry_points.validate(plans, overrides=changes, out=out, **modes, **options)
     if not _is_first_process():
         return
     print_report(result, as_json=as_json)
@@ -225,6 +241,11 @@ def validate(  # noqa: PLR0913, PLR0917 - one parameter per option
     if trace:
         with output_file(trace) as file:
             entry_points.save_overlay(report, file)
+    _check_report(report, library=library, shrink=shrink, is_fake=is_fake)
+
+
+def _check_report(report: Any, *, library: bool, shrink: bool, is_fake: bool) -> None:
+    """Raise `ExpectationFailed` if a validation has found a difference that is not one of time."""
     if library and any(run.mock and run.mock.is_unexpected_oom for run in report.runs):
         raise ExpectationFailed("a job that was predicted to fit is OOM")
     if not report.is_comm_as_predicted:
@@ -232,38 +253,61 @@ def validate(  # noqa: PLR0913, PLR0917 - one parameter per option
     if shrink and not report.is_finite:
         raise ExpectationFailed("a loss of the shrunk plan is not finite")
     if not is_fake and report.are_losses_equal is False:
-        raise ExpectationFailed("the losses differ from those of a single process")
+        raise ExpectationFailed(_UNEQUAL_LOSSES)
 
 
-def _validate_emulated(
+def _select_sweep_mode(
+    options: dict[str, Any], out: Path | None, *, shrink: bool
+) -> dict[str, Any]:
+    """Reject the options that a real or a reduced sweep lacks, and return its own."""
+    if not shrink:
+        _reject_with("--over", ["dry_run", "library", "trace"])
+        return {"out": out or Path(_DEFAULT_OUT)}
+    if options["network"] != "emulated":
+        raise click.UsageError("--over with --shrink requires --network emulated")
+    _reject_with(_EMULATED_FLAGS, _list_unused_in_emulation(options["compute"]))
+    return {"shrink": True}
+
+
+def _validate_sweep(
     plans: Sequence[str],
     changes: Sequence[str],
     over: Sequence[str],
     outputs: tuple[Path | None, Path | None],
     options: dict[str, Any],
 ) -> None:
-    """Run the reduced points; print and save those that finish, even after Ctrl-C."""
+    """Run the points, real or reduced; print and save those that finish, even after Ctrl-C."""
+    from rehearsal.simulator.planning.text.swept_values import load_swept_plan
     from rehearsal.simulator.process.atomic_write import AutosavedFile
 
     csv, plot = outputs
     as_json = options.pop("as_json")
+    swept = dict(text.partition("=")[::2] for text in over)
     for path in plans:
-        load_training_plan(path, changes, f"validate {_EMULATED_FLAGS}")
+        load = partial(load_training_plan, path, command="validate --over")
+        load_swept_plan(load, changes, swept)
     sweep_values = parse_over_options(over, allow_joined_keys=True) or None
     check_plot_path(plot)
-    check_output_paths(plans, csv, plot)
-    csv_file = AutosavedFile(csv)
+    check_output_paths(plans, csv, plot, options.get("out"))
+    is_first = _is_first_process()
+    csv_file = AutosavedFile(csv if is_first else None)
     result = _import_backend("entry_points").validate(
-        plans, overrides=changes, shrink=True, over=sweep_values,
-        keep=lambda partial: csv_file.autosave(partial.to_csv), **options,
+        plans, overrides=changes, over=sweep_values,
+        keep=lambda finished: csv_file.autosave(finished.to_csv), **options,
     )  # fmt: skip
+    if not is_first:
+        return  # at an error, a launcher would stop rank 0 before it has saved the results
     print_report(result, as_json=as_json)
     comparison = result.details
     save_result(result, csv_file if csv else None, plot, is_complete=not comparison.is_interrupted)
+    if comparison.lost_rank:
+        raise RehearsalError(f"the job has ended early: {comparison.lost_rank}")
     if comparison.is_interrupted:
         raise KeyboardInterrupt
     if not comparison.is_comm_as_predicted:
         raise ExpectationFailed(_UNEQUAL_LEDGER)
+    if comparison.are_losses_equal is False:
+        raise ExpectationFailed(_UNEQUAL_LOSSES)
     if comparison.reversed_pairs:
         raise ExpectationFailed("two points predicted at least 20 % apart ran in the other order")
     if comparison.has_failed_runs:
@@ -282,13 +326,14 @@ def _is_explicit_option(name: str) -> bool:
 
 
 def _is_first_process() -> bool:
-    """Whether this process prints the results; under torchrun or srun, only rank 0 does."""
+    """Whether this process prints the results; under a launcher, only rank 0 does."""
     return bool(_import_backend("processes.launch").is_first_process())
 
 
 def _list_unused_in_emulation(compute: str) -> list[str]:
     """Return the options of `validate` that do not apply to a comparison on an emulated network."""
-    unused = ["dry_run", "library", "trace", "profile", "device", "backend", "module", "data"]
+    unused = ["dry_run", "library", "trace", "profile", "out"]
+    unused += ["device", "backend", "module", "data"]
     if compute == "real":
         unused.append("compute")
     return unused

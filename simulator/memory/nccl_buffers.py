@@ -29,6 +29,7 @@ from rehearsal.simulator.pricing.transport import (
     count_channels,
     count_send_channels,
 )
+from rehearsal.simulator.primitives.mesh import GroupLayout
 from rehearsal.simulator.primitives.workload import Axis
 from rehearsal.topologies.hardware import RDMA_KINDS
 from rehearsal.topologies.units import Bytes, Count, format_memory, parse_quantity
@@ -53,18 +54,18 @@ def find_nccl_window(plan: ResolvedPlan) -> Bytes:
     if cluster.num_nodes == 1 or link.kind not in RDMA_KINDS or nccl_generation(cluster) is None:
         return 0.0
     if link.has_stated_window:
-        return _round_up_window(link.send_buffer)
+        return _round_up(link.send_buffer)
     if plan.synchronization.has_central_servers:  # whose traffic is not NCCL's
         return 0.0
     needed = _compute_filling_window(plan)
     if needed <= NCCL_DEFAULT_WINDOW:
         return 0.0
-    return min(_round_up_window(needed), MAX_HOST_WINDOW, _find_max_window(plan))
+    return min(_round_up(needed), MAX_HOST_WINDOW, _find_max_window(plan))
 
 
-def _round_up_window(window: Bytes) -> Bytes:
-    """Return the next power of two, with which the slots of a buffer stay aligned."""
-    return float(2 ** ceil(log2(window)))
+def _round_up(value: float) -> float:
+    """Return the next power of two, as NCCL's buffers and the channels of its sends need."""
+    return float(2 ** ceil(log2(value)))
 
 
 def _find_max_window(plan: ResolvedPlan) -> Bytes:
@@ -153,7 +154,7 @@ def _size_chunk(plan: ResolvedPlan, window: Bytes) -> Bytes:
 def _find_max_chunk(plan: ResolvedPlan) -> Bytes:
     """Return the largest chunk of a send with which no communicator's pool overflows."""
     num_channels = _count_group_channels(plan, plan.built_cluster.devices_per_node)
-    return _MAX_INT_BYTES / (_SEND_POOL_SLOTS * 2 ** ceil(log2(num_channels)))
+    return _MAX_INT_BYTES / (_SEND_POOL_SLOTS * _round_up(num_channels))
 
 
 def _count_group_channels(plan: ResolvedPlan, gpus_per_node: Count) -> Count:
@@ -167,7 +168,7 @@ def _iter_buffer_counts(plan: ResolvedPlan) -> Iterator[Count]:
     """Yield the buffers on one GPU for each communicator, of which the first has all ranks."""
     cluster = plan.built_cluster
     node_size = cluster.devices_per_node
-    layouts = [(plan.world_size, 1.0)]
+    layouts = [GroupLayout(plan.world_size, 1)]
     layouts += map(plan.parallelism.parallel_dims.device_layout, _COLLECTIVE_AXES)
     for num_ranks, stride in layouts:
         if num_ranks == 1:

@@ -60,9 +60,14 @@ from rehearsal.calibration.backend.async_training.worker_plans import (
     with_fixed_period,
 )
 from rehearsal.calibration.backend.communication.process_groups import ProcessGroups
-from rehearsal.calibration.backend.measuring.dispatch_recorder import Recorder, RecordingSender
+from rehearsal.calibration.backend.measuring.dispatch_recorder import (
+    Recorder,
+    RecordingSender,
+    get_storage,
+)
 from rehearsal.calibration.backend.parallelism.ddp import ReplicaGroup
 from rehearsal.calibration.backend.parallelism.p2p_all_reduce import GradientTransport
+from rehearsal.calibration.backend.private_api.torch_api import tree_leaves
 from rehearsal.calibration.backend.timed.clock import sleep_until
 from rehearsal.calibration.backend.training.batches import get_local_batch
 from rehearsal.calibration.backend.training.local_model import gather_full_parameters, get_layers
@@ -72,12 +77,14 @@ from rehearsal.calibration.backend.training.mixed_precision import (
 )
 from rehearsal.calibration.backend.training.trainer import Trainer
 from rehearsal.calibration.backend.training.training_task import (
-    ProfiledSpans,
     RankReport,
     TrainingTask,
 )
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.topologies.units import Seconds
+from rehearsal.topologies.units import Seconds, parse_quantity
+
+_MAX_PRELOADED_BYTES = parse_quantity("64 MiB", "B")
+_PROGRESS_INTERVAL: Seconds = 10.0
 
 _OverlappedExchange = PeriodicAverager | LayerwiseAverager | DecentralizedElasticAveraging
 _ClosableExchange = AdPsgdExchange | LayerwiseAverager | DecentralizedElasticAveraging
@@ -113,7 +120,7 @@ class AsyncWorker(Trainer):
             group_pair: The groups across all workers, and those within this worker.
             client: None if the scheme has no servers.
             thread_group: This worker's threads or devices. Defaults to all processes.
-            progress: Heartbeat callback, called while the model is built.
+            progress: Heartbeat callback, called while the model is built and within a period.
             worker_groups: Set only if the worker's devices exchange different parameters.
         """
         global_groups, local_groups = group_pair
@@ -132,6 +139,8 @@ class AsyncWorker(Trainer):
         self._period: float = global_plan.synchronization.cycle_steps
         self.client = client
         self._step_deadline = 0.0
+        self._progress = progress
+        self._next_progress_time = time.monotonic() + _PROGRESS_INTERVAL
         for optimizer in self.local_optimizers():
             if isinstance(optimizer, MixedPrecisionOptimizer):
                 optimizer.reload_changed_weights = True
@@ -221,6 +230,9 @@ class AsyncWorker(Trainer):
     @override
     def step(self, inputs: Any, targets: Any) -> None:
         """Run one training step; under `--compute timed`, sleep out its predicted duration."""
+        if time.monotonic() > self._next_progress_time:  # a period can take many minutes
+            self._next_progress_time = time.monotonic() + _PROGRESS_INTERVAL
+            self._progress(f"local step {self.steps_done}")
         self._step_deadline = time.monotonic() + next(self._target_step_times)
         super().step(inputs, targets)
 
@@ -269,13 +281,31 @@ class AsyncWorker(Trainer):
         """Checkpoint if due, and return a function that runs the next period of local steps."""
         self.maybe_save_checkpoint(step_index)
         steps = range(self.steps_done, self.steps_done + ceil(self._period))
-        return partial(self._run_period, {step: self._load_batch(step) for step in steps})
+        return partial(self._run_period, self._preload_batches(steps))
+
+    def _preload_batches(self, steps: range) -> dict[int, tuple[Any, Any] | None]:
+        """Load a period's batches before it is timed, as far as a limit on their memory allows.
+
+        Later steps repeat the last synthetic batch. With data on disk, they load their own.
+        """
+        batch_by_step: dict[int, tuple[Any, Any] | None] = {}
+        batch = None
+        num_bytes = 0
+        for step in steps:
+            if num_bytes < _MAX_PRELOADED_BYTES:
+                batch = self._load_batch(step)
+                num_bytes += sum(get_storage(tensor).nbytes() for tensor in tree_leaves(batch))
+            elif self.global_task.samples is not None:
+                batch = None
+            batch_by_step[step] = batch
+        return batch_by_step
 
     def _load_batch(self, step: int) -> tuple[Any, Any]:
         return get_local_batch(self.global_task, self.local_model, self._batch_position, step)
 
-    def _run_period(self, batch_by_step: dict[int, tuple[Any, Any]]) -> None:
-        for step, (inputs, targets) in batch_by_step.items():
+    def _run_period(self, batch_by_step: dict[int, tuple[Any, Any] | None]) -> None:
+        for step, batch in batch_by_step.items():
+            inputs, targets = batch or self._load_batch(step)
             with self._shared_weights.step_context() if self._shared_weights else nullcontext():
                 self.step(inputs, targets)
             self.steps_done = step + 1
@@ -319,13 +349,11 @@ class AsyncWorker(Trainer):
         return optimizers_by_name
 
     @override
-    def build_report(
-        self, recorder: Recorder, times: tuple[Seconds, ...], spans: ProfiledSpans
-    ) -> RankReport:
+    def build_report(self, recorder: Recorder, times: tuple[Seconds, ...]) -> RankReport:
         """Build the report: times and FLOPs per step, and communication per period."""
         step_times = tuple(period_time / self._period for period_time in times)
-        report = super().build_report(recorder, step_times, spans)
-        return replace(report, flop=report.flop / self._period)
+        report = super().build_report(recorder, step_times)
+        return replace(report, flop=report.flop / self._period, period=self._period)
 
     def _share_weights(self, thread_group: dist.ProcessGroup | None) -> SharedWeights | None:
         """Move the weights to shared memory, if the scheme has threads.

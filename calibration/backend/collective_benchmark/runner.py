@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from functools import partial
 from math import ceil
 from statistics import median
@@ -18,17 +18,18 @@ from rehearsal.calibration.backend.collective_benchmark.task import (
     OperationTiming,
 )
 from rehearsal.calibration.backend.errors import UnrunnableError, require_torch
+from rehearsal.calibration.backend.measuring.run_cost import estimate_duration, format_duration
 from rehearsal.calibration.backend.processes.gpus import (
     assign_gpus,
     ranks_per_gpu,
     select_gpu_backend,
 )
-from rehearsal.calibration.backend.processes.launch import detect_launch
 from rehearsal.calibration.backend.processes.local_world import LocalWorld, WorldTimeouts
+from rehearsal.calibration.backend.processes.plan_ranks import check_process_count
 from rehearsal.calibration.backend.processes.rank_loop import call_on_rank
 from rehearsal.calibration.backend.processes.rank_placement import local_slots
-from rehearsal.calibration.backend.processes.torchrun import LaunchedWorld
-from rehearsal.calibration.backend.runner import RunOptions, check_process_count, count_nodes
+from rehearsal.calibration.backend.processes.torchrun import LaunchedWorld, join_launched_job
+from rehearsal.calibration.backend.run_options import RunOptions
 from rehearsal.calibration.backend.validating.hardware_match import compare_device, compare_nodes
 from rehearsal.calibration.host_resources import free_memory
 from rehearsal.calibration.mock_gpu import MOCK_NOTE, is_mock_device
@@ -261,6 +262,10 @@ def run_collective(
     )
     if issues := list(_plan_issues(plan, task)):
         raise PlanError(issues)
+    options = replace(options, timeout=options.choose_timeout(predicted.time_s))
+    work_time = (options.warm_up + options.steps) * predicted.time_s
+    duration = estimate_duration(work_time, options.device)
+    options.log(f"expected duration: {format_duration(duration)}")
     reports, num_nodes = _run_on_ranks(task, num_ranks, options)
     timings_by_operation = zip(*(report.operations for report in reports), strict=True)
     measured = tuple(map(MeasuredOperation.from_ranks, task.operations, timings_by_operation))
@@ -303,19 +308,20 @@ def _run_on_ranks(
     task: CollectiveTask, num_ranks: int, options: RunOptions
 ) -> tuple[list[CollectiveRankReport], int | None]:
     """Run the benchmark, and return all ranks' reports and the node count to every process."""
-    launch = detect_launch()
+    launched_world = join_launched_job()
+    timeout = options.choose_timeout()
     rank_fn = partial(call_on_rank, "collective_benchmark.rank", "benchmark_rank", task)
-    if launch is None:
+    if launched_world is None:
         check_process_count(num_ranks)
         backend = _select_backend(task, num_ranks, options, None)
-        timeouts = WorldTimeouts(collective=options.timeout, heartbeat=5 * options.timeout)
+        timeouts = WorldTimeouts.from_collective(timeout)
         with LocalWorld(local_slots(num_ranks), timeouts=timeouts) as world:
-            return world.run(rank_fn, backend=backend), count_nodes(None, options)
-    if launch.world_size != num_ranks:
-        raise UnrunnableError(f"the plan needs {num_ranks} ranks; {launch.world_size} were started")
-    launched_world = LaunchedWorld(launch, options.timeout)
-    reports = launched_world.run(rank_fn, _select_backend(task, num_ranks, options, launched_world))
-    return launched_world.all_gather(reports)[0] or [], count_nodes(launched_world, options)
+            return world.run(rank_fn, backend=backend), None if options.is_shrunk else 1
+    if (num_launched := len(launched_world.nodes)) != num_ranks:
+        raise UnrunnableError(f"the plan needs {num_ranks} ranks; {num_launched} were started")
+    backend = _select_backend(task, num_ranks, options, launched_world)
+    reports = launched_world.run(rank_fn, backend, timeout=timeout)
+    return launched_world.all_gather(reports)[0] or [], len(set(launched_world.nodes))
 
 
 def _select_backend(

@@ -4,26 +4,30 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_right
-from collections.abc import Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from itertools import accumulate
 from statistics import fmean, harmonic_mean, median
 from typing import Any, NamedTuple
 
 from rehearsal.calibration.backend.async_training.worker_plans import devices_per_worker
-from rehearsal.calibration.backend.errors import NO_GPU_KERNELS
+from rehearsal.calibration.backend.plan_support.plan_as_run import JobGap
 from rehearsal.calibration.backend.plan_support.plan_key_support import KeyChange
 from rehearsal.calibration.backend.processes.failures import WorkerExit
 from rehearsal.calibration.backend.training.training_task import (
+    ProfiledSpan,
     ProfiledSpans,
     RankReport,
     build_comm_table,
     num_sequences,
 )
 from rehearsal.calibration.mock_gpu import is_mock_device
+from rehearsal.simulator.analyses.traces.interval_union import IntervalUnion
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.results.step_breakdown import CommTableRow
 from rehearsal.simulator.prediction.rollout.record import Phases
+from rehearsal.topologies.step_components import KernelClass
 from rehearsal.topologies.units import Bytes, Count, Flop, PerSecond, Ratio, Seconds
 
 
@@ -32,9 +36,9 @@ class MeasuredBreakdown(NamedTuple):
 
     Fields:
         compute_s: Time in which a torch operator runs.
-        exposed_communication_s: Time without compute in which a collective or a send of this rank
-            is in flight. Waiting for a receive does not count.
-        other_s: Python overhead, pipeline bubbles and waiting for other ranks.
+        exposed_communication_s: Time without compute in which this rank communicates. With a
+            pipeline, sends and receives do not count.
+        other_s: Python overhead and pipeline bubbles.
     """
 
     compute_s: Seconds
@@ -74,6 +78,8 @@ class RunMeasurement:
         memory_reserved_bytes: The allocator's peak including its cache. None on a CPU and in RL.
         environment: Device name, backend and library versions on rank 0.
         breakdown: The median step time by activity. None if no step was profiled.
+        kernel_times: On GPUs, the time per step of each class of kernels in the profiled step.
+        overlapped_fraction: The share of the compute time that communication overlapped there.
         failures: Why an observation is missing, by its name in a one-rank job.
         spans: Compute and communication intervals of one profiled step, by rank.
         period: Steps between parameter exchanges.
@@ -84,6 +90,8 @@ class RunMeasurement:
             its push; in RL, of the steps between a sample's first token and its update.
         dropped_fraction: Fraction of steps whose gradients the servers dropped.
         changes: Plan keys that were overridden for this run.
+        chosen_keys: The automatic choices with which it ran, such as `batch.micro`.
+        gap: The predictions of the plan as written and as run, if any key was overridden.
         num_nodes: The nodes that ran it. None if this machine stood in for the plan's nodes.
         has_replayed_kernels: Whether ranks waited for the predicted time of their kernels.
     """
@@ -101,6 +109,8 @@ class RunMeasurement:
     memory_reserved_bytes: Bytes | None = None
     environment: Mapping[str, str] = field(default_factory=dict)
     breakdown: MeasuredBreakdown | None = None
+    kernel_times: Mapping[KernelClass, Seconds] = field(default_factory=dict)
+    overlapped_fraction: Ratio = 0.0
     failures: Mapping[str, str] = field(default_factory=dict)
     losses: tuple[float, ...] = ()
     spans: tuple[ProfiledSpans, ...] = ()
@@ -111,6 +121,8 @@ class RunMeasurement:
     staleness: Mapping[int, int] = field(default_factory=dict)
     dropped_fraction: Ratio = 0.0
     changes: tuple[KeyChange, ...] = ()
+    chosen_keys: Mapping[str, Any] = field(default_factory=dict)
+    gap: JobGap | None = None
     rollout: RolloutMeasurement | None = None
     num_nodes: int | None = None
     has_replayed_kernels: bool = False
@@ -164,9 +176,14 @@ class RunMeasurement:
             "breakdown": self.breakdown._asdict() if self.breakdown else None,
             "failures": dict(self.failures),
             "changed_keys": [change._asdict() for change in self.changes],
+            "chosen_keys": dict(self.chosen_keys),
+            "jobs": self.gap.to_json() if self.gap else None,
             "losses": losses_to_json(self.losses),
             "ledger": [asdict(row) for row in self.comm_table],
         }
+        if self.kernel_times:
+            document["kernel_times_s"] = dict(self.kernel_times)
+            document["overlapped_fraction"] = self.overlapped_fraction
         if self.rollout:
             scheme, phases, logprob_gap = self.rollout
             document["phases"] = phases._asdict()
@@ -222,8 +239,12 @@ def aggregate_reports(
         times_by_step = zip(*(report.times for report in reports), strict=True)
         step_times = tuple(max(rank_times) for rank_times in times_by_step)
     losses = next((report.losses for report in reports if report.losses), ())
-    has_failed_profile = any(report.has_failed_profile for report in worker_reports)
-    spans = tuple(report.spans for report in worker_reports)
+    failure = next((each.profile_failure for each in worker_reports if each.profile_failure), "")
+    profiled = worker_reports if all(report.spans for report in worker_reports) else []
+    breakdown = None
+    if profiled:
+        has_pipeline = plan.parallelism.pipeline > 1
+        breakdown = _compute_breakdown(profiled, median(step_times), has_pipeline=has_pipeline)
     return RunMeasurement(
         step_times=step_times,
         warm_up=warm_up,
@@ -239,10 +260,12 @@ def aggregate_reports(
         memory_allocated_bytes=max(report.allocated_peak or 0 for report in worker_reports) or None,
         memory_reserved_bytes=max(report.reserved_peak or 0 for report in worker_reports) or None,
         environment=worker_reports[0].environment,
-        breakdown=None if has_failed_profile else _compute_breakdown(spans, median(step_times)),
-        failures={"kernels": NO_GPU_KERNELS} if has_failed_profile else {},
+        breakdown=breakdown,
+        kernel_times=_average_kernel_times(profiled),
+        overlapped_fraction=_measure_overlap(profiled),
+        failures={"kernels": failure} if failure else {},
         losses=losses,
-        spans=spans,
+        spans=tuple(report.spans for report in worker_reports),
         period=plan.synchronization.cycle_steps,
         failed_workers=failed_workers,
         worker_steps_per_s=step_rates,
@@ -273,32 +296,51 @@ def _periods_completed(times: Sequence[Seconds], deadline: Seconds) -> Count:
 
 
 def _compute_breakdown(
-    spans_by_rank: Sequence[ProfiledSpans], step_time: Seconds
+    reports: Sequence[RankReport], step_time: Seconds, *, has_pipeline: bool
 ) -> MeasuredBreakdown:
     """Split `step_time` into compute, exposed communication and the rest.
 
-    `spans_by_rank` gives only the proportions, because profiling slows a step down.
+    The profiler slows down the host. A GPU's kernels keep their times, so only its waits may be too
+    long. A CPU's operators do not, so its profile gives only proportions.
     """
-    fraction_sums = [0.0, 0.0]
-    for spans in spans_by_rank:
-        profiled_time = max((span.end for span in spans), default=1.0)
-        compute = [(span.start, span.end) for span in spans if span.stream == "compute"]
-        communication = [(span.start, span.end) for span in spans if span.stream == "communication"]
-        compute_time = _union_length(compute)
-        active_time = _union_length([*compute, *communication])
-        fraction_sums[0] += compute_time / profiled_time
-        fraction_sums[1] += (active_time - compute_time) / profiled_time
-    compute_s, exposed_s = (
-        step_time * fraction_sum / len(spans_by_rank) for fraction_sum in fraction_sums
-    )
+    compute_times = []
+    exposed_times = []
+    for report in reports:
+        # A pipeline's bubble is a wait in a receive, which no profile tells from the transfer.
+        spans = [span for span in report.spans if not (has_pipeline and span.kind == "send")]
+        compute_time = _sum_busy_time(span for span in spans if span.stream == "compute")
+        exposed_time = _sum_busy_time(spans) - compute_time
+        scale = 1 / report.period
+        if report.allocated_peak is None:  # a CPU
+            scale = step_time / max(span.end for span in report.spans)
+        compute_times.append(scale * compute_time)
+        exposed_times.append(scale * exposed_time)
+    compute_s = min(fmean(compute_times), step_time)
+    exposed_s = min(fmean(exposed_times), step_time - compute_s)
     return MeasuredBreakdown(compute_s, exposed_s, step_time - compute_s - exposed_s)
 
 
-def _union_length(intervals: Sequence[tuple[Seconds, Seconds]]) -> Seconds:
-    """Return the total length of the union of time intervals [s]."""
-    covered = 0.0
-    max_end = 0.0
-    for start, end in sorted(intervals):
-        covered += max(0.0, end - max(start, max_end))
-        max_end = max(max_end, end)
-    return covered
+def _average_kernel_times(reports: Sequence[RankReport]) -> dict[KernelClass, Seconds]:
+    """Return the time per step and GPU of each class of kernels."""
+    times: dict[KernelClass, Seconds] = defaultdict(float)
+    for report in reports:
+        for name, time in report.kernel_times.items():
+            times[name] += time / report.period / len(reports)
+    return dict(times)
+
+
+def _measure_overlap(reports: Sequence[RankReport]) -> Ratio:
+    """Return the share of the compute time during which the ranks also communicate."""
+    compute_time = 0.0
+    overlapped_time = 0.0
+    for report in reports:
+        compute = _sum_busy_time(span for span in report.spans if span.stream == "compute")
+        communication = _sum_busy_time(span for span in report.spans if span.stream != "compute")
+        compute_time += compute
+        overlapped_time += compute + communication - _sum_busy_time(report.spans)
+    return max(overlapped_time, 0.0) / compute_time if compute_time else 0.0
+
+
+def _sum_busy_time(spans: Iterable[ProfiledSpan]) -> Seconds:
+    """Return the time in which any of the spans runs [s]."""
+    return IntervalUnion((span.start, span.end) for span in spans).length_before(math.inf)

@@ -21,6 +21,14 @@ def format_environment(measured: RunMeasurement) -> list[str]:
     return [*lines, *(f"warning: no breakdown, as {why}" for why in measured.failures.values())]
 
 
+def format_changes(
+    measured: RunMeasurement, scope: str = "both the run and the prediction"
+) -> list[str]:
+    """Format the keys that were changed for a run, and their effect on its prediction."""
+    effect = measured.gap.format_lines() if measured.gap else []
+    return [*format_key_changes(measured.changes, scope), *effect]
+
+
 def format_rollout(measured: RunMeasurement, predicted_staleness: float | None = None) -> list[str]:
     """Format the phases, the staleness and the weight check of an RL run; empty for other runs."""
     if measured.rollout is None or measured.is_mock:
@@ -80,7 +88,7 @@ def format_run_report(measured: RunMeasurement) -> str:
     if measured.losses:
         first_loss, last_loss = measured.losses[0], measured.losses[-1]
         lines.append(f"{'loss':<24}{first_loss:.4g} → {last_loss:.4g}")
-    lines += format_key_changes(measured.changes, "the run")
+    lines += format_changes(measured, "the run")
     interval = f"{period} steps" if period > 1 else "step"
     lines.append(f"communication per {interval}")
     lines += map(format_comm_row, measured.comm_table)

@@ -1,74 +1,141 @@
-"""Profile a step: when a rank computed, and when its collectives were in flight.
+"""Profile a step: when a rank computed, and when it communicated.
 
-On a GPU these are the times of the kernels on the device, not those of their launches.
-
-Limits: a send or receive shows only as waiting, not when its bytes travel, so it counts
-as neither compute nor communication.
+On a GPU these are the times of the kernels on the device, not those of their launches. Events are
+classified by the rules of the trace reader, in `simulator/analyses/traces/kernel_names.py`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from torch.autograd import DeviceType
-from torch.profiler import profile
+from torch.profiler import profile, record_function
 
-from rehearsal.calibration.backend.training.training_task import ProfiledSpan, ProfiledSpans
+from rehearsal.calibration.backend.training.training_task import (
+    ProfiledSpan,
+    ProfiledSpans,
+    StepProfile,
+)
 from rehearsal.calibration.devices import Device
-from rehearsal.topologies.units import parse_quantity
+from rehearsal.simulator.analyses.traces.kernel_names import (
+    BACKEND_CALL,
+    HOST_COPY,
+    WAIT_OPERATOR,
+    classify_traced_kernel,
+    find_collective_kind,
+)
+from rehearsal.simulator.analyses.traces.kineto_events import TraceEvent
+from rehearsal.simulator.analyses.traces.traced_step import classify_collective
+from rehearsal.simulator.prediction.results.kernel_classes import DetailedClass, coarsen_classes
+from rehearsal.topologies.step_components import KernelClass
+from rehearsal.topologies.units import Seconds, parse_quantity
 
-_HOST_COMM_PREFIXES = ("gloo:", "served:")  # the second is from parameter-server workers
-_COLLECTIVE_KERNELS = ("nccl", "rccl", "msccl")
-_HOST_COPIES = ("Memcpy HtoD", "Memcpy DtoH")
-_DEVICE_COPIES = ("Memcpy", "Memset")
-_WAIT_KEYWORDS = ("send", "recv", "barrier")
+_STEP_MARKER = "profiled step"
+_SERVER_PREFIX = "served:"  # of the pushes and pulls of parameter-server workers
+_COPIES = ("Memcpy", "Memset")
 _MICROSECOND = parse_quantity("1 us", "s")
 
 
-def profile_spans(step: Callable[[], None], device: Device = Device()) -> ProfiledSpans:  # noqa: B008 - stateless
-    """Run `step` under the torch profiler; return its compute and communication spans."""
+def profile_step(
+    step: Callable[[], None], barrier: Callable[[], None], device: Device
+) -> StepProfile:
+    """Run `step` under the torch profiler; return its spans and the times of its kernels."""
     device.synchronize()
     with profile(activities=device.activities) as profiler:
-        step()
-        device.synchronize()
-    return events_to_spans(profiler.events(), device)
+        # The profiler takes long to start, and differently long on each rank.
+        barrier()
+        with record_function(_STEP_MARKER):
+            step()
+            device.synchronize()
+    events = profiler.events()
+    markers = (event for event in events if event.name == _STEP_MARKER)
+    start = min(marker.time_range.start for marker in markers)
+    events = [event for event in events if event.time_range.start >= start]
+    return StepProfile(events_to_spans(events, device), sum_kernel_times(events))
 
 
 def lacks_gpu_kernels(spans: ProfiledSpans, device: Device) -> bool:
     """Return whether a GPU's profile has no kernel. Torch raises nothing if CUPTI records none."""
-    kernels = (span for span in spans if not span.name.startswith(_DEVICE_COPIES))
+    kernels = (span for span in spans if not span.name.startswith(_COPIES))
     return device.is_asynchronous and not any(span.stream == "compute" for span in kernels)
 
 
 def events_to_spans(events: Sequence[Any], device: Device) -> ProfiledSpans:
     """Convert the profiler's compute and communication events to sorted spans."""
     start = min((event.time_range.start for event in events), default=0.0)
-    return tuple(
-        ProfiledSpan(
-            event.name.removeprefix("aten::"),
-            stream,
-            _MICROSECOND * (event.time_range.start - start),
-            _MICROSECOND * (event.time_range.end - start),
-        )
-        for event in sorted(events, key=lambda event: event.time_range.start)
-        if (stream := _classify_event(event, device))
-    )
+    gpu_calls = [event for event in events if _is_on_gpu(event) and BACKEND_CALL.match(event.name)]
+    spans = []
+    for event in sorted(events, key=lambda event: event.time_range.start):
+        if _is_on_gpu(event):
+            stream, kind = _classify_gpu_event(event, gpu_calls)
+        else:
+            stream, kind = _classify_host_event(event, device)
+        if stream:
+            begin = _MICROSECOND * (event.time_range.start - start)
+            end = _MICROSECOND * (event.time_range.end - start)
+            spans.append(ProfiledSpan(event.name.removeprefix("aten::"), stream, begin, end, kind))
+    return tuple(spans)
 
 
-def _classify_event(event: Any, device: Device) -> str:
-    """Label a profiler event `compute` or `communication`; empty for nested ops and waits."""
+def sum_kernel_times(events: Sequence[Any]) -> dict[KernelClass, Seconds]:
+    """Return the GPU time of each class of compute kernels; empty on a CPU."""
+    times: dict[DetailedClass, Seconds] = defaultdict(float)
+    for operator in (event for event in events if event.kernels):
+        callers = [caller.name for caller in _iter_callers(operator)][::-1]
+        for launched in operator.kernels:
+            kernel = _to_trace_event(launched.name, callers)
+            # Torch also lists an annotation's range on the GPU among its kernels.
+            is_kernel = launched.name not in callers and not HOST_COPY.search(launched.name)
+            if is_kernel and find_collective_kind(kernel) is None:
+                times[classify_traced_kernel(kernel)] += _MICROSECOND * launched.duration
+    return coarsen_classes(times)
+
+
+def _iter_callers(event: Any) -> Iterator[Any]:
+    """Yield an operator, and then those that enclose it."""
+    while event is not None:
+        yield event
+        event = event.cpu_parent
+
+
+def _is_on_gpu(event: Any) -> bool:
+    return bool(event.device_type != DeviceType.CPU)
+
+
+def _to_trace_event(kernel_name: str, caller_names: Sequence[str] = ()) -> TraceEvent:
+    """Describe a kernel and its callers, outermost first, as the trace reader does."""
+    callers = tuple(TraceEvent(name, "cpu_op", 0.0, 0.0, ("", ""), {}) for name in caller_names)
+    return TraceEvent(kernel_name, "kernel", 0.0, 0.0, ("", ""), {}, callers=callers)
+
+
+def _classify_gpu_event(event: Any, gpu_calls: Sequence[Any]) -> tuple[str, str]:
+    """Return the stream and the kind of collective of a kernel or copy."""
+    if event.is_user_annotation:  # a range around kernels, with its gaps
+        return "", ""
+    if HOST_COPY.search(event.name):  # for Gloo
+        return "communication", ""
+    if find_collective_kind(_to_trace_event(event.name)) is None:
+        return "compute", ""
+    calls = [
+        call.name
+        for call in gpu_calls
+        if call.device_resource_id == event.device_resource_id
+        and call.time_range.start <= event.time_range.start < call.time_range.end
+    ]
+    return "communication", find_collective_kind(_to_trace_event(event.name, calls)) or ""
+
+
+def _classify_host_event(event: Any, device: Device) -> tuple[str, str]:
+    """Return the same for an operator or a call; no stream for nested operators and waits."""
     name: str = event.name
-    comm_stream = (
-        "" if any(keyword in name.lower() for keyword in _WAIT_KEYWORDS) else "communication"
-    )
-    if event.device_type != DeviceType.CPU:
-        if event.is_user_annotation:  # a range around kernels, with its gaps
-            return ""
-        is_communication = name.startswith((*_COLLECTIVE_KERNELS, *_HOST_COPIES))
-        return comm_stream if is_communication else "compute"
-    if name.startswith(_HOST_COMM_PREFIXES):
-        return comm_stream
+    if name.startswith(_SERVER_PREFIX):
+        return "communication", ""
+    if call := BACKEND_CALL.match(name):
+        # Only Gloo communicates on the host. A call of NCCL merely launches its kernel.
+        is_transfer = call[1] == "gloo" and not WAIT_OPERATOR.search(name)
+        return ("communication", classify_collective(call[2])) if is_transfer else ("", "")
     parent = event.cpu_parent.name if event.cpu_parent else ""
     is_top_level_op = name.startswith("aten::") and not parent.startswith("aten::")
-    return "compute" if is_top_level_op and not device.is_asynchronous else ""
+    return "compute" if is_top_level_op and not device.is_asynchronous else "", ""

@@ -13,7 +13,6 @@ import torch.distributed as dist
 
 from rehearsal.calibration.backend.communication.process_groups import ProcessGroups
 from rehearsal.calibration.backend.measuring.dispatch_recorder import Recorder
-from rehearsal.calibration.backend.measuring.step_profiler import profile_spans
 from rehearsal.calibration.backend.parameter_servers.bucket_layout import (
     build_push_pull_layout,
     make_route_builder,
@@ -30,8 +29,8 @@ from rehearsal.calibration.backend.parameter_servers.server import ParameterServ
 from rehearsal.calibration.backend.parameter_servers.tensor_slices import TensorSlices
 from rehearsal.calibration.backend.training.local_model import build_tp_shard
 from rehearsal.calibration.backend.training.training_task import (
-    ProfiledSpans,
     RankReport,
+    StepProfile,
     TrainingTask,
 )
 
@@ -126,19 +125,18 @@ class HostProcess:
             self.prepare_step(step_index)()
         return recorder
 
-    def profile_step(self, step_index: int) -> ProfiledSpans:
-        """Answer one step's pushes and pulls under the torch profiler, and return its spans."""
-        return profile_spans(self.prepare_step(step_index))
+    def profile_step(self, step_index: int) -> StepProfile:
+        """Answer the pushes and pulls of the step that the workers profile."""
+        self.barrier()
+        self.prepare_step(step_index)()
+        return StepProfile()
 
     def close(self) -> None:
-        """Do nothing; a host holds no resources between steps."""
-
-    def build_report(
-        self, recorder: Recorder, times: tuple[float, ...], spans: ProfiledSpans
-    ) -> RankReport:
-        """Answer the workers' last pulls; report this host's communication, memory and times."""
-        # This answers the pulls in the workers' `sync_parameters`, which would otherwise hang.
+        """Answer the pulls in the workers' `sync_parameters`, which would otherwise hang."""
         self.serve_pulls()
+
+    def build_report(self, recorder: Recorder, times: tuple[float, ...]) -> RankReport:
+        """Report this host's communication, memory and times."""
         return RankReport(
             comm_stats=recorder.comm_stats,
             transport_bytes=recorder.transport_bytes,
@@ -146,7 +144,6 @@ class HostProcess:
             parameters=int(sum(server.num_elements for _, server in self._endpoints)),
             memory_peak=recorder.peak_bytes,
             times=times,
-            spans=spans,
         )
 
     def _start_pull(

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from rehearsal.simulator.planning.network.worker_layout import place_servers
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 
 
@@ -66,6 +67,21 @@ def build_process_layout(plan: ResolvedPlan) -> ProcessLayout:
 def num_device_ranks(plan: ResolvedPlan) -> int:
     """Return the number of ranks that compute: the workers, and then any separate generators."""
     return plan.world_size + (plan.source.rollout.gpus if plan.source.rollout else 0)
+
+
+def list_process_nodes(plan: ResolvedPlan) -> list[int]:
+    """Return the node of each process. Dedicated servers have nodes after the plan's."""
+    layout = build_process_layout(plan)
+    sync = plan.synchronization
+    nodes = [rank // layout.devices_per_node for rank in range(num_device_ranks(plan))]
+    if sync.dedicated_servers and layout.num_servers:
+        nodes += range(layout.num_hosts - layout.num_servers)
+        nodes += range(layout.num_nodes, layout.num_nodes + layout.num_servers)
+    elif sync.has_central_servers:
+        nodes += place_servers(layout.num_hosts, layout.num_nodes)
+    else:
+        nodes += range(layout.num_hosts)
+    return nodes
 
 
 def num_processes(plan: ResolvedPlan) -> int:

@@ -28,6 +28,7 @@ from rehearsal.simulator.planning.model_setup.layer_settings import (
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.text.toml_writer import toml_value
 from rehearsal.simulator.prediction.runs.schemes.scheme_registry import SCHEMES
+from rehearsal.simulator.primitives.compression.codecs import MAX_TOP_K_LENGTH
 from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
 
 _LORA_KERNELS = (" adapter sum", " adapter gradient")  # run by the LoRA module
@@ -218,6 +219,12 @@ def _compression_issues(plan: ResolvedPlan) -> Iterator[PlanIssue]:
     parallelism = plan.parallelism
     if sync.compression is None:
         return
+    # Independent workers compress their whole shard as one vector.
+    shard_size = plan.built_model.parameters / (parallelism.tensor * parallelism.pipeline)
+    is_one_vector = sync.spec.has_independent_workers or not sync.overlap
+    if sync.compression == "top-k" and is_one_vector and shard_size > MAX_TOP_K_LENGTH:
+        problem = f"top-k has 32-bit indices, which cannot address {shard_size:,.0f} values per GPU"
+        yield PlanIssue("synchronization.compression", problem, "use more TP or PP, or random-k")
     has_sharded_buckets = parallelism.zero in {1, 2} and not plan.data_parallel.uses_zero_redundancy
     is_power_sgd = sync.compression == "power-sgd"
     conflicts = {

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
+from functools import cache, partial
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
@@ -15,7 +16,7 @@ from typing import Literal, NamedTuple
 
 from rehearsal.calibration.backend.errors import RunError, UnrunnableError
 from rehearsal.calibration.backend.processes.local_world import LocalWorld
-from rehearsal.calibration.backend.processes.rank_loop import RankContext
+from rehearsal.calibration.backend.processes.rank_loop import RankContext, RankFn
 from rehearsal.calibration.backend.processes.rank_placement import local_slots
 from rehearsal.calibration.backend.processes.torchrun import LaunchedWorld
 from rehearsal.topologies.units import Bytes
@@ -29,18 +30,19 @@ _DEVICES_MODULE = "rehearsal.calibration.devices"
 
 
 class GpuInfo(NamedTuple):
-    """A GPU's UUID and its free memory."""
+    """A GPU's UUID, its free memory and its product name."""
 
     uuid: str
     free_bytes: Bytes
+    name: str = ""
 
 
 def assign_gpus(worker_ranks: Sequence[int], world: LaunchedWorld | None = None) -> list[GpuInfo]:
     """Return the GPU of each worker.
 
     Args:
-        worker_ranks: The workers' ranks, as torchrun or srun numbers them if `world` is set.
-        world: The torchrun or srun job. None uses this machine's GPUs.
+        worker_ranks: The workers' ranks, as the launcher numbers them if `world` is set.
+        world: The launched job. None uses this machine's GPUs.
 
     Raises:
         UnrunnableError: A worker has no GPU.
@@ -48,16 +50,26 @@ def assign_gpus(worker_ranks: Sequence[int], world: LaunchedWorld | None = None)
     if world is None:
         gpus = local_gpus()
         return [gpus[rank % len(gpus)] for rank in worker_ranks]
-    # Only workers need a GPU build of torch. Without one they report no GPU, so all ranks stop.
-    local_gpu = query_gpu(world.local_rank) if world.launch.rank in worker_ranks else None
-    gpu_by_rank = world.all_gather(local_gpu)
-    worker_gpus = [gpu for rank in worker_ranks if (gpu := gpu_by_rank[rank])]
-    if len(worker_gpus) < len(worker_ranks):
-        rank = next(rank for rank in worker_ranks if not gpu_by_rank[rank])
-        if world.launch.rank in worker_ranks:
-            _require_gpu_build()
-        raise UnrunnableError(f"--device cuda: torch finds no GPU on rank {rank}")
+    # Only workers need a GPU. All ranks know which one has none, so they stop together.
+    gpu_by_rank = gather_gpus(world)
+    worker_gpus = []
+    for rank in worker_ranks:
+        gpu = gpu_by_rank[rank]
+        if isinstance(gpu, str):
+            raise UnrunnableError(f"rank {rank}: {gpu}")
+        worker_gpus.append(gpu)
     return worker_gpus
+
+
+@cache  # so that a rank which rejects a plan early misses no all-gather
+def gather_gpus(world: LaunchedWorld) -> list[GpuInfo | str]:
+    """Return the GPU of every launched rank, or why it has none."""
+    own_gpu: GpuInfo | str
+    try:
+        (own_gpu,) = _query_in_rank(partial(query_one, world.local_rank))
+    except UnrunnableError as error:
+        own_gpu = str(error)
+    return world.all_gather(own_gpu)
 
 
 def ranks_per_gpu(gpus: Sequence[GpuInfo]) -> int:
@@ -84,15 +96,20 @@ def select_gpu_backend(gpus: Sequence[GpuInfo], requested: Backend | None = None
 
 
 def local_gpus() -> list[GpuInfo]:
-    """List this machine's GPUs from a temporary rank, so that no CUDA context is created here.
+    """List this machine's GPUs.
 
     Raises:
         UnrunnableError: There is no GPU that torch can use.
     """
+    return _query_in_rank(query_all)
+
+
+def _query_in_rank(query: RankFn) -> list[GpuInfo]:
+    """Query GPUs from a temporary rank, so that no CUDA context is created in this process."""
     _require_gpu_build()
     try:
         with LocalWorld(local_slots(1)) as world:
-            gpus: list[GpuInfo] = world.run(query_all)[0]
+            gpus: list[GpuInfo] = world.run(query)[0]
     except RunError as error:
         raise UnrunnableError(f"--device cuda: {error}; use --device cpu") from None
     if not gpus:
@@ -100,19 +117,19 @@ def local_gpus() -> list[GpuInfo]:
     return gpus
 
 
-def query_gpu(local_rank: int) -> GpuInfo | None:
-    """Select and describe the GPU of a local rank; None if there is no GPU."""
+def query_one(local_rank: int, _: RankContext) -> list[GpuInfo]:
+    """Select and describe the GPU of a local rank; the list is empty if there is no GPU."""
     device = import_module(_DEVICES_MODULE).get_device("cuda")
     if not device.device_count():
-        return None
+        return []
     device.set_device(local_rank)
-    return GpuInfo(device.uuid(), device.free_memory())
+    return [GpuInfo(device.uuid(), device.free_memory(), device.name())]
 
 
-def query_all(_: RankContext) -> list[GpuInfo | None]:
-    """Return the UUID and free memory of every visible GPU."""
+def query_all(rank_context: RankContext) -> list[GpuInfo]:
+    """Describe every visible GPU."""
     num_gpus = import_module(_DEVICES_MODULE).get_device("cuda").device_count()
-    return [query_gpu(local_rank) for local_rank in range(num_gpus)]
+    return [gpu for local_rank in range(num_gpus) for gpu in query_one(local_rank, rank_context)]
 
 
 def _require_gpu_build() -> None:

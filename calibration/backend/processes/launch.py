@@ -1,4 +1,4 @@
-"""Read this process's rank and rendezvous address from torchrun's or srun's variables."""
+"""Read this process's rank and rendezvous address from the variables of its launcher."""
 
 from __future__ import annotations
 
@@ -13,6 +13,13 @@ from rehearsal.calibration.backend.errors import UnrunnableError
 
 _PORTS = range(20_000, 30_000)  # below Linux's ephemeral ports
 _PORTS_PER_JOB = 16  # one per Slurm job step
+_TORCH_PORT = 29_500
+# The rank, world size and local rank under Open MPI, MVAPICH, and MPICH or Intel MPI.
+_MPI_VARIABLES = (
+    ("OMPI_COMM_WORLD_RANK", "OMPI_COMM_WORLD_SIZE", "OMPI_COMM_WORLD_LOCAL_RANK"),
+    ("MV2_COMM_WORLD_RANK", "MV2_COMM_WORLD_SIZE", "MV2_COMM_WORLD_LOCAL_RANK"),
+    ("PMI_RANK", "PMI_SIZE", "MPI_LOCALRANKID"),
+)
 
 
 class LaunchInfo(NamedTuple):
@@ -63,7 +70,28 @@ def detect_launch(environment: Mapping[str, str] = os.environ) -> LaunchInfo | N
             read_int("MASTER_PORT"),
         )
     # A batch script has SLURM_PROCID and SLURM_NTASKS too, but only srun sets this one.
-    if environment.get("SLURM_STEP_NUM_TASKS", "1") == "1":
+    has_slurm_ranks = environment.get("SLURM_STEP_NUM_TASKS", "1") != "1"
+    # Within an allocation, mpirun starts its daemons with srun, so its own ranks take precedence.
+    for rank_name, size_name, local_name in _MPI_VARIABLES:
+        is_from_srun = has_slurm_ranks and local_name not in environment  # which sets PMI_RANK too
+        if size_name not in environment or is_from_srun:
+            continue
+        if read_int(size_name) == 1:
+            return None
+        if not environment.get("MASTER_ADDR"):
+            raise UnrunnableError(
+                "mpirun started this process, but MASTER_ADDR is not set; export the address of"
+                " the first node to all ranks, as in `mpirun -x MASTER_ADDR=HOST`"
+            )
+        return LaunchInfo(
+            read_int(rank_name),
+            read_int(size_name),
+            socket.gethostname(),
+            read_int(local_name) if local_name in environment else None,
+            environment["MASTER_ADDR"],
+            read_int("MASTER_PORT") if "MASTER_PORT" in environment else _TORCH_PORT,
+        )
+    if not has_slurm_ranks:
         return None
     job_step_id = _PORTS_PER_JOB * read_int("SLURM_JOB_ID") + read_int("SLURM_STEP_ID")
     return LaunchInfo(

@@ -15,7 +15,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from functools import cache
@@ -41,13 +41,13 @@ from rehearsal.calibration.backend.processes.rank_loop import ProcessGroupConfig
 from rehearsal.calibration.backend.processes.rank_placement import RankSlot
 from rehearsal.topologies.units import Seconds
 
-_FAILURE_GRACE_TIME: Seconds = 1.0  # for other ranks to report their errors
+FAILURE_GRACE_TIME: Seconds = 1.0  # for other ranks to report their errors
 _EXIT_TIMEOUT: Seconds = 5.0  # for ranks to exit on their own
 
 _PACKAGE_ROOT = Path(rehearsal.__file__).parents[1]
 _SERVER_MODULE = "rehearsal.calibration.backend.processes.fork_server"
 _EXITED_MESSAGE = "the fork server has exited"
-_FORK_SERVER_TIMEOUT: Seconds = 60.0  # for importing torch, and for each later reply
+_FORK_SERVER_TIMEOUT: Seconds = 300.0  # importing torch from a shared file system is slow
 
 
 @dataclass
@@ -175,6 +175,12 @@ class WorldTimeouts(NamedTuple):
     collective: Seconds = 60.0
     heartbeat: Seconds = 300.0
 
+    @classmethod
+    def from_collective(cls, collective: Seconds) -> WorldTimeouts:
+        """Return timeouts whose heartbeat is in the default proportion to `collective`."""
+        default = cls()
+        return cls(collective, collective * default.heartbeat / default.collective)
+
 
 class LocalWorld:
     """A context manager that starts local rank processes and runs functions on all of them."""
@@ -222,6 +228,7 @@ class LocalWorld:
         backend: str = "gloo",
         expendable: Collection[int] = (),
         on_publish: Callable[[Any], None] = lambda _: None,
+        on_progress: Callable[[str], None] = lambda _: None,
     ) -> list[Any]:
         """Run a task on all ranks in one process group, and return their results.
 
@@ -230,6 +237,7 @@ class LocalWorld:
             expendable: Ranks that may die while the others continue, as long as one of them
                 survives. The result of a dead rank is a `WorkerExit`.
             on_publish: Receives what a rank passes to `RankContext.publish`.
+            on_progress: Receives the progress messages of rank 0.
 
         Raises:
             RankError: A rank failed, other than as `expendable` allows. All ranks are stopped.
@@ -242,11 +250,8 @@ class LocalWorld:
         try:
             group_config = ProcessGroupConfig(store_path, backend, self._timeouts.collective)
             message = pickle.dumps((task, group_config))
-            monitor = _TaskMonitor(self._ranks, expendable, on_publish)
-            for rank_index, rank in enumerate(self._ranks):
-                with suppress(OSError):  # its exit status is more informative than a broken pipe
-                    rank.connection.send_bytes(message)
-                monitor.progress_by_rank[rank_index] = ""
+            monitor = TaskMonitor(dict(enumerate(self._ranks)), expendable, on_publish, on_progress)
+            monitor.send_task(message)
             return self._collect_results(monitor)
         except BaseException:
             self.close(force=True)
@@ -258,19 +263,9 @@ class LocalWorld:
         """Stop the ranks, without waiting if `force` is set; safe to call twice."""
         ranks = self._ranks
         self._ranks = []
-        for rank in ranks:
-            rank.connection.close()
-        if not force:
-            _wait_for_exit(ranks, _EXIT_TIMEOUT)
-        for rank in ranks:
-            with suppress(OSError):  # the rank has already exited
-                rank.control.send("kill")
-        _wait_for_exit(ranks, _FORK_SERVER_TIMEOUT)
-        for rank in ranks:
-            rank.control.close()
-            rank.output.close()
+        stop_ranks(ranks, force=force)
 
-    def _collect_results(self, monitor: _TaskMonitor) -> list[Any]:
+    def _collect_results(self, monitor: TaskMonitor) -> list[Any]:
         """Wait for the results of all ranks; raise `RankError` if one fails."""
         host_names = [slot.host for slot in self.slots]
         while monitor.progress_by_rank:
@@ -279,7 +274,7 @@ class LocalWorld:
                 # Ranks that started waiting later time out later. A rank that never times out is
                 # the one that hangs.
                 has_timeout = any(failure.is_timeout for failure in monitor.failures.values())
-                timeout = _FAILURE_GRACE_TIME + (self._timeouts.collective if has_timeout else 0)
+                timeout = FAILURE_GRACE_TIME + (self._timeouts.collective if has_timeout else 0)
             if monitor.poll(timeout):
                 continue
             if not monitor.failures:
@@ -300,7 +295,7 @@ class LocalWorld:
         return RankError(f"{error}; {hint}", error.rank, error.trace) if hint else error
 
 
-class _TaskMonitor:
+class TaskMonitor:
     """Collects the progress, results and failures of all ranks while they run one function.
 
     Fields:
@@ -312,11 +307,14 @@ class _TaskMonitor:
 
     def __init__(
         self,
-        ranks: Sequence[RankProcess],
+        ranks: Mapping[int, RankProcess],
         expendable: Collection[int],
         on_publish: Callable[[Any], None],
+        on_progress: Callable[[str], None],
     ) -> None:
+        """Store the processes by rank; the other arguments are those of `LocalWorld.run`."""
         self._on_publish = on_publish
+        self._on_progress = on_progress
         self._ranks = ranks
         self.expendable = frozenset(expendable)
         self.tolerated_exits: dict[int, RankFailure] = {}
@@ -325,13 +323,23 @@ class _TaskMonitor:
         self.failures: dict[int, RankFailure] = {}
         self._last_event_time = time.monotonic()
 
+    def send_task(self, message: bytes) -> None:
+        """Send a pickled task and its `ProcessGroupConfig` to every rank."""
+        for rank_index, rank in self._ranks.items():
+            with suppress(OSError):  # its exit status is more informative than a broken pipe
+                rank.connection.send_bytes(message)
+            self.progress_by_rank[rank_index] = ""
+
     def poll(self, timeout: Seconds) -> bool:
         """Handle the ranks' messages; return False if they were silent for `timeout` seconds."""
-        remaining = self._last_event_time + timeout - time.monotonic()
+        return self.receive(self._last_event_time + timeout - time.monotonic())
+
+    def receive(self, max_wait: Seconds) -> bool:
+        """Handle the messages that arrive first within `max_wait`; return whether any did."""
         rank_by_handle: dict[Any, int] = {}
         for rank_index in self.progress_by_rank:
             rank_by_handle[self._ranks[rank_index].connection] = rank_index
-        ready = wait(list(rank_by_handle), max(0.0, remaining))
+        ready = wait(list(rank_by_handle), max(0.0, max_wait))
         ready_ranks = {rank_by_handle[handle] for handle in ready}
         for rank_index in ready_ranks:
             self._handle_message(rank_index)
@@ -361,6 +369,8 @@ class _TaskMonitor:
             return
         if kind == "progress":
             self.progress_by_rank[rank_index] = content
+            if rank_index == 0:
+                self._on_progress(content)
             return
         self.progress_by_rank.pop(rank_index)
         if kind == "result":
@@ -375,6 +385,21 @@ class _TaskMonitor:
         if not self.failures:
             self._last_event_time = time.monotonic()
         self.failures[rank_index] = failure
+
+
+def stop_ranks(ranks: Sequence[RankProcess], *, force: bool) -> None:
+    """Stop ranks and close their handles. With `force`, do not wait for them to exit first."""
+    for rank in ranks:
+        rank.connection.close()
+    if not force:
+        _wait_for_exit(ranks, _EXIT_TIMEOUT)
+    for rank in ranks:
+        with suppress(OSError):  # the rank has already exited
+            rank.control.send("kill")
+    _wait_for_exit(ranks, _FORK_SERVER_TIMEOUT)
+    for rank in ranks:
+        rank.control.close()
+        rank.output.close()
 
 
 def _wait_for_exit(ranks: Sequence[RankProcess], timeout: Seconds) -> None:

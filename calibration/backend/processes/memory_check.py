@@ -2,7 +2,7 @@
 
 Every rank is assumed to need the predicted peak memory of the largest rank.
 
-Limits: container memory limits are ignored, and each machine checks only its own ranks.
+Limits: container memory limits are ignored.
 """
 
 from __future__ import annotations

@@ -14,7 +14,7 @@ import warnings
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import timedelta
 from functools import partial
 from importlib import import_module
@@ -25,16 +25,26 @@ from rehearsal.calibration.backend.errors import UnrunnableError
 from rehearsal.topologies.units import Seconds
 
 
+class StoreAddress(NamedTuple):
+    """Where a launched job's `TCPStore` is, and the prefix of one task's keys in it."""
+
+    host: str
+    port: int
+    prefix: str
+
+
 class ProcessGroupConfig(NamedTuple):
     """The arguments of `init_process_group` for one task.
 
     Fields:
-        store: The path of a `FileStore`, or a `Store`.
+        store: The path of a `FileStore`, a `StoreAddress` or a `Store`.
+        local_rank: As in `RankContext`.
     """
 
     store: Any
     backend: str
     timeout: Seconds
+    local_rank: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,7 +53,7 @@ class RankContext:
 
     Fields:
         report_progress: Heartbeat; its last message appears in the error on a hang.
-        local_rank: Rank within the node under torchrun or srun, and None otherwise.
+        local_rank: Rank within the node under a launcher, and None otherwise.
         publish: Hands a partial result to the caller of the task, who keeps it if the task fails.
     """
 
@@ -97,6 +107,7 @@ def serve_tasks(connection: Connection, rank: int, world_size: int) -> None:
 def _run_task(message: bytes, rank_context: RankContext) -> tuple[str, Any]:
     try:
         task, group_config = pickle.loads(message)  # noqa: S301 - from our own parent
+        rank_context = replace(rank_context, local_rank=group_config.local_rank)
         return "result", pickle.dumps(run_in_process_group(task, group_config, rank_context))
     except UnrunnableError as error:
         return "unrunnable", str(error)
@@ -125,6 +136,9 @@ def run_in_process_group(
     timeout = timedelta(seconds=group_config.timeout)
     if isinstance(store, str):
         store = dist.FileStore(store, rank_context.world_size)
+    elif isinstance(store, StoreAddress):
+        client = dist.TCPStore(store.host, store.port, timeout=timeout, wait_for_workers=False)
+        store = dist.PrefixStore(store.prefix, client)
     # Since torch 2.15, each new NCCL group binds the GPU of LOCAL_RANK, which only torchrun sets.
     with set_variable("LOCAL_RANK", str(rank_context.device_index)):
         # Without the barrier, a rank that finishes or fails early closes its sockets while another
@@ -147,7 +161,7 @@ def run_in_process_group(
 
 @contextmanager
 def set_variable(name: str, value: str) -> Iterator[None]:
-    """Set an environment variable, and restore it, since a launched rank is the user's process."""
+    """Set an environment variable, and restore it afterwards."""
     previous = os.environ.get(name)
     os.environ[name] = value
     try:

@@ -25,15 +25,19 @@ class RankSlot(NamedTuple):
         namespaces: Linux namespaces to enter. None stays in the current ones.
         interface: The network interface for torch.distributed.
         environment: Additional environment variables.
+        is_launched: Whether a launcher started the job. NCCL then selects its own interfaces.
     """
 
     host: str = "localhost"
     namespaces: NamespacePaths | None = None
     interface: str = LOOPBACK_INTERFACE
     environment: Mapping[str, str] = _EMPTY_ENV
+    is_launched: bool = False
 
     def build_environment(self) -> dict[str, str]:
         """Build the rank's environment variables."""
+        if self.is_launched:
+            return {"GLOO_SOCKET_IFNAME": self.interface, **self.environment}
         interface_variables = {f"{name}_SOCKET_IFNAME": self.interface for name in ("GLOO", "NCCL")}
         return {**_COMMON_ENV, **interface_variables, **self.environment}
 

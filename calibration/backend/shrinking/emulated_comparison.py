@@ -17,8 +17,9 @@ from typing import Any
 from rehearsal.calibration.backend.async_training.step_timing import count_period_steps
 from rehearsal.calibration.backend.errors import require_torch
 from rehearsal.calibration.backend.network.capabilities import require_support
+from rehearsal.calibration.backend.plan_support.plan_as_run import plan_for_backend
 from rehearsal.calibration.backend.processes.cpu_load import check_cpu_load
-from rehearsal.calibration.backend.runner import RunOptions, plan_for_backend
+from rehearsal.calibration.backend.run_options import RunOptions
 from rehearsal.calibration.backend.shrinking.emulated_plan import (
     TIMED_RUN,
     Factors,

@@ -20,8 +20,9 @@ from statistics import median_high
 from typing import Any, NamedTuple
 
 from rehearsal.calibration.backend.async_training.step_timing import count_period_steps
+from rehearsal.calibration.backend.plan_support.plan_as_run import plan_for_backend
 from rehearsal.calibration.backend.plan_support.plan_checks import check_runnable
-from rehearsal.calibration.backend.runner import RunOptions, plan_for_backend
+from rehearsal.calibration.backend.run_options import RunOptions
 from rehearsal.calibration.backend.shrinking.host_layout import (
     HostLayout,
     count_devices_per_host,

@@ -5,16 +5,27 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from itertools import combinations, compress, permutations
+from itertools import compress
 from math import isnan, nan
-from operator import attrgetter, truediv
-from statistics import median
+from operator import attrgetter
 from textwrap import shorten
-from typing import Any, Literal, NamedTuple
+from typing import Any
 
+from typing_extensions import override
+
+from rehearsal.calibration.backend.plan_support.plan_as_run import plan_for_backend
 from rehearsal.calibration.backend.plan_support.plan_key_support import KeyChange
-from rehearsal.calibration.backend.runner import plan_for_backend
 from rehearsal.calibration.backend.shrinking.emulated_plan import TIMED_RUN, Factors
+from rehearsal.calibration.backend.validating.ratio_verdicts import (
+    DECISIVE_RATIO,
+    NOT_RUN,
+    TIE_RATIO,
+    Pair,
+    PairRatios,
+    PointTimes,
+    RatioVerdicts,
+    are_apart,
+)
 from rehearsal.simulator.analyses.point_columns import list_setting_columns
 from rehearsal.simulator.cost_models.collectives.algorithm_choice import UNNAMED_ALGORITHMS
 from rehearsal.simulator.interop.importing.tracked_settings import flatten_config
@@ -26,32 +37,11 @@ from rehearsal.simulator.planning.text.toml_writer import toml_value
 from rehearsal.simulator.version import SCHEMA_VERSION
 from rehearsal.topologies.units import Ratio, Seconds, format_quantity, parse_quantity
 
-NOT_RUN = "a run did not finish"
 _NOT_EMULATED = "not emulated"
-DECISIVE_RATIO = 1.2  # a pair that is predicted this far apart must run in that order
-_TIE_RATIO = 1.05
-_MAX_LISTED = 8
 _MAX_VALUE_WIDTH = 50
 _REPORT_TABLES = {"title", "description", "run", "expect", "imported"}
 _SIZE_KEYS = {"nodes", "workers", "tensor", "context", "pipeline", "expert", "zero", "shard"}
 _MINOR_KEYS = ("recompute", "data", "order", "site_axis", "bucket", "bandwidth")
-
-Pair = tuple[int, int]
-"""The indices of two points, the one that should be faster first."""
-
-
-class _Ratios(NamedTuple):
-    """The step times of a pair's second point ÷ those of its first; NaN if one is unknown."""
-
-    full: Ratio
-    unfitted: Ratio
-    predicted: Ratio
-    measured: Ratio
-
-    @property
-    def is_reordered(self) -> bool:
-        least = _TIE_RATIO if self.full >= DECISIVE_RATIO else 1
-        return self.full >= _TIE_RATIO and self.predicted < least
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,8 +116,9 @@ def _dump(plan: Plan | None, *, is_written: bool = False) -> dict[str, Any]:
     return dict(flatten_config(plan.model_dump(**options))) if plan else {}
 
 
-def _are_apart(first: Ratio, second: Ratio) -> bool:
-    return max(first / second, second / first) > DECISIVE_RATIO
+def _is_reordered(ratios: PairRatios) -> bool:
+    least = TIE_RATIO if ratios.expected >= DECISIVE_RATIO else 1
+    return ratios.expected >= TIE_RATIO and ratios.predicted < least
 
 
 def _time_column(key: str, heading: str) -> Column[EmulatedPoint]:
@@ -152,7 +143,7 @@ _COLUMNS: list[Column[EmulatedPoint]] = [
 
 
 @dataclass(frozen=True)
-class EmulatedComparison:
+class EmulatedComparison(RatioVerdicts):
     """Reduced points with their median factors, and the runs of those that have finished."""
 
     title: str
@@ -160,9 +151,12 @@ class EmulatedComparison:
     factors: Factors
     is_interrupted: bool = False
 
+    subject = "full-size comparison"
+    expectation = "at full size"
+
     @property
+    @override
     def is_comm_as_predicted(self) -> bool:
-        """Whether every run's communication equals its prediction."""
         return all(point.is_ledger_equal is not False for point in self.points)
 
     @property
@@ -171,46 +165,16 @@ class EmulatedComparison:
         return any(point.reduced and point.reason for point in self.points)
 
     @property
-    def median_error(self) -> Ratio | None:
-        """The median absolute error of the finished points."""
-        errors = [abs(point.error) for point in self.points if point.error is not None]
-        return median(errors) if errors else None
-
-    @property
-    def reversed_pairs(self) -> list[Pair]:
-        """The pairs that were predicted at least 20 % apart, and ran in the other order."""
-        ratios = self._ratios.items()
-        return [pair for pair, r in ratios if r.predicted >= DECISIVE_RATIO and r.measured < 1]
-
-    @property
     def reordered_pairs(self) -> list[Pair]:
         """The pairs that the reduction reversed, or made a tie although they were 20 % apart."""
-        return [pair for pair, ratios in self._ratios.items() if ratios.is_reordered]
+        return [pair for pair, ratios in self._ratios.items() if _is_reordered(ratios)]
 
-    @property
-    def unchecked_pairs(self) -> dict[Pair, str]:
-        """The pairs whose runs say nothing about their full-size ratio, and why."""
-        return {pair: why for pair in self._pairs if (why := self._explain_unchecked(pair))}
-
-    @property
-    def contradicted_pairs(self) -> list[Pair]:
-        """The other pairs, if their measured ratio is over 20 % from the predicted one."""
-        checked = (pair for pair in self._pairs if not self._explain_unchecked(pair))
-        return [pair for pair in checked if _are_apart(*self._ratios[pair][2:])]
-
-    @property
-    def verdict(self) -> Literal["confirmed", "contradicted", "not checked"]:
-        """What the runs say of the full-size comparison. It is confirmed only if every pair is."""
-        if self.contradicted_pairs:
-            return "contradicted"
-        return "not checked" if self.unchecked_pairs or not self._pairs else "confirmed"
-
-    @cached_property
-    def _ratios(self) -> dict[Pair, _Ratios]:
-        get_times = attrgetter("full_size_s", "unfitted_s", "predicted_s", "measured_s")
-        times = [[time or nan for time in get_times(point)] for point in self.points]
-        pairs = permutations(range(len(times)), 2)
-        return {(a, b): _Ratios(*map(truediv, times[b], times[a])) for a, b in pairs}
+    @override
+    def _list_times(self) -> list[PointTimes]:
+        return [
+            PointTimes(point.full_size_s, point.predicted_s, point.measured_s)
+            for point in self.points
+        ]
 
     @cached_property
     def _keys(self) -> list[tuple[dict[str, Any], list[str]]]:
@@ -220,21 +184,18 @@ class EmulatedComparison:
             for p in self.points
         ]
 
-    @property
-    def _pairs(self) -> list[Pair]:
-        valid = (index for index, point in enumerate(self.points) if point.plan)
-        return [*combinations(sorted(valid, key=lambda n: self.points[n].full_size_s), 2)]
-
+    @override
     def _explain_unchecked(self, pair: Pair) -> str:
-        full, unfitted, predicted, measured = ratios = self._ratios[pair]
+        full, predicted, measured = ratios = self._ratios[pair]
         if isnan(predicted):
             return "a point has no scale model"
         (first, first_lost), (second, second_lost) = (self._keys[index] for index in pair)
         if lost := [key for key in first_lost + second_lost if first.get(key) != second.get(key)]:
             return f"the points differ in {display_key(lost[0])}, which is not emulated"
-        if ratios.is_reordered or _are_apart(full, predicted):
+        if _is_reordered(ratios) or are_apart(full, predicted):
             return "the scale models do not keep the ratio"
-        if full > DECISIVE_RATIO and unfitted < _TIE_RATIO:
+        faster, slower = (self.points[index].unfitted_s or nan for index in pair)
+        if full > DECISIVE_RATIO and slower / faster < TIE_RATIO:
             return "the scale models differ only by their fitted factors"
         return NOT_RUN if isnan(measured) else ""
 
@@ -247,15 +208,8 @@ class EmulatedComparison:
         """Return the result as JSON-serializable data; pairs are indices into `points`."""
         return {
             "schema_version": SCHEMA_VERSION,
-            "verdict": self.verdict,
-            "conclusion": self._describe_verdict(),
-            "ledger_equal": self.is_comm_as_predicted,
-            "is_interrupted": self.is_interrupted,
-            "median_error": self.median_error,
-            "reversed_pairs": [*map(list, self.reversed_pairs)],
+            **self._verdicts_to_json(),
             "reordered_pairs": [*map(list, self.reordered_pairs)],
-            "contradicted_pairs": [*map(list, self.contradicted_pairs)],
-            "unchecked_pairs": [*map(list, self.unchecked_pairs)],
             "time_factor": self.factors.time,
             "transfer_factor": self.factors.transfer,
             "points": [
@@ -305,44 +259,6 @@ class EmulatedComparison:
             details=[*table.notes, *self._describe_reduction()],
         )
 
-    def _describe_verdict(self) -> str:
-        pairs = self._pairs
-        unchecked = self.unchecked_pairs
-        text = f"The full-size comparison was {self.verdict}"
-        if not pairs:
-            return f"{text}, because a single point has none."
-        if self.verdict == "not checked":
-            if len(unchecked) < len(pairs):
-                text += f" for {len(unchecked)} of {len(pairs)} pairs, and confirmed for the others"
-            return f"{text}: {self._describe_unchecked()}."
-        # The pair that is furthest apart stands for the others.
-        pair = max(self.contradicted_pairs or pairs, key=lambda pair: self._ratios[pair].full)
-        full, *_, measured = self._ratios[pair]
-        tie_note = ", a tie" if full < _TIE_RATIO else ""
-        return (
-            f"{text}: row {pair[1] + 1} takes {full:.2f} times as long as row {pair[0] + 1} at full"
-            f" size{tie_note}, and took {measured:.2f} times in the runs."
-        )
-
-    def _describe_unchecked(self) -> str:
-        pairs_by_reason: dict[str, list[Pair]] = {}
-        for pair, reason in self.unchecked_pairs.items():
-            pairs_by_reason.setdefault(reason, []).append(pair)
-        return "; ".join(f"{why} ({_format_pairs(each)})" for why, each in pairs_by_reason.items())
-
-    def _describe_runs(self) -> Iterator[str]:
-        num_done = sum(point.measured_s is not None for point in self.points)
-        if self.verdict == "contradicted" and self.unchecked_pairs:
-            yield f"Not checked: {self._describe_unchecked()}."
-        if pairs := self.reversed_pairs:
-            yield f"Predicted 20 % apart or more, but REVERSED: {_format_pairs(pairs)}."
-        if self.is_interrupted:
-            yield f"Interrupted after {num_done} of {len(self.points)} points."
-        if self.median_error is not None:
-            subject = f"Median error of {num_done} runs" if num_done > 1 else "Error of the run"
-            ledgers = "; ledgers equal" if self.is_comm_as_predicted else ""
-            yield f"{subject}: {100 * self.median_error:.1f} %{ledgers}."
-
     def _describe_reduction(self) -> Iterator[str]:
         """List each change that matters once, with the values that its key has at any point."""
         changes: dict[str, dict[str, list[KeyChange]]] = {}
@@ -380,12 +296,3 @@ def _format_value(value: Any) -> str:
         return format_quantity(parse_quantity(value, "s"), "s", 2)
     text = "unset" if value in (None, ()) else toml_value(value).strip('"')
     return shorten(text, _MAX_VALUE_WIDTH, placeholder=" …")
-
-
-def _format_pairs(pairs: Sequence[Pair]) -> str:
-    """Name pairs by their rows, as in `3 < 5` if row 3 should have been faster."""
-    listed = [f"{fast + 1} < {slow + 1}" for fast, slow in pairs[:_MAX_LISTED]]
-    text = f"rows {', '.join(listed)}"
-    if len(pairs) > _MAX_LISTED:
-        text += f" and {len(pairs) - _MAX_LISTED} more"
-    return text

@@ -10,11 +10,10 @@ from typing import Any
 
 from rehearsal.calibration.backend.benchmarks import BenchmarkResult, validate_plan
 from rehearsal.calibration.backend.errors import UnrunnableError, require_torch
-from rehearsal.calibration.backend.measuring.run_report import format_environment
-from rehearsal.calibration.backend.plan_support.plan_key_support import format_key_changes
+from rehearsal.calibration.backend.measuring.run_report import format_changes, format_environment
 from rehearsal.calibration.backend.processes.cpu_load import check_cpu_load
 from rehearsal.calibration.backend.processes.launch import detect_launch
-from rehearsal.calibration.backend.runner import RunOptions
+from rehearsal.calibration.backend.run_options import RunOptions
 from rehearsal.calibration.backend.shrinking.local_hardware import (
     DEFAULT_PROFILE,
     Hardware,
@@ -210,7 +209,7 @@ def _format_without_prediction(result: RunComparison | BenchmarkResult) -> list[
         *(() if measured.is_mock else (step_time,)),
         *format_environment(measured),
         *result.format_rollout(),
-        *format_key_changes(measured.changes),
+        *format_changes(measured),
         *result.losses.format_lines(),
         *format_comm_table(measured.comm_table, result.comm_mismatches),
     ]

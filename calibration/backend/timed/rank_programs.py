@@ -99,9 +99,11 @@ def build_rank_programs(job: Job) -> list[RankProgram]:
     """
     if job.cluster.devices_per_node != 1:
         raise UnrunnableError("--compute timed requires one device per node")
-    if job.routed is None:
+    has_peers = job.cluster.num_nodes > 1 or job.resolved.data_parallel.uses_servers
+    if job.routed is None and has_peers:
         raise UnrunnableError(
-            "--compute timed requires several nodes, and no dedicated servers on a switch"
+            "--compute timed requires several nodes for parameter servers, and no dedicated"
+            " servers on a switch"
         )
     message_layouts = [_get_message_layout(job, op) for op in job.workload.ops]
     num_dedicated = place_nodes(job.resolved, job.profile).num_servers
@@ -148,7 +150,8 @@ def count_participants(layout: MessageLayout) -> int:
 
 def _get_message_layout(job: Job, op: Op) -> MessageLayout | None:
     """Return the algorithm and the ranks of an op's message; None if it has none."""
-    assert job.routed is not None, "checked by `build_rank_programs`"
+    if job.routed is None:  # a single GPU
+        return None
     routed_message = job.routed.messages.get(op.sequence)
     if routed_message is None:
         return None
@@ -218,7 +221,7 @@ def _iter_rank_ops(
             )
         call = None
         if message_layout is not None:
-            assert job.routed is not None, "checked by `build_rank_programs`"
+            assert job.routed is not None, "the job has a message"
             message = job.routed.messages[op.sequence].message
             call = CommCall(
                 message_layout,
@@ -247,10 +250,10 @@ def _iter_incoming_sends(
     message_layouts: Sequence[MessageLayout | None],
     receiver_by_op: dict[int, int],
 ) -> Iterator[IncomingSend]:
-    assert job.routed is not None, "checked by `build_rank_programs`"
     for index, receiver in receiver_by_op.items():
         message_layout = message_layouts[index]
         if receiver == rank and message_layout is not None:
+            assert job.routed is not None, "the job has a message"
             sender, _ = message_layout.groups[0]
             op = job.workload.ops[index]
             is_async = job.routed.messages[op.sequence].message.is_async_send

@@ -1,4 +1,4 @@
-"""Replay a job's messages on an emulated network, sleeping in place of its kernels."""
+"""Replay a job's messages on an emulated or real network, sleeping in place of its kernels."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import os
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from statistics import median
@@ -17,6 +18,7 @@ from rehearsal.calibration.backend.network.emulated_cluster import build_emulate
 from rehearsal.calibration.backend.network.network import EmulatedNetwork
 from rehearsal.calibration.backend.network.traffic_shaping import TrafficShaping
 from rehearsal.calibration.backend.processes.local_world import LocalWorld, WorldTimeouts
+from rehearsal.calibration.backend.processes.plan_ranks import PlanRanks
 from rehearsal.calibration.backend.processes.rank_placement import emulated_slots
 from rehearsal.calibration.backend.timed.rank_programs import MessageKind, build_rank_programs
 from rehearsal.calibration.backend.timed.task import (
@@ -69,6 +71,7 @@ def run_timed(  # noqa: PLR0913 - all but the job are options
     timeout: Seconds = _DEFAULT_TIMEOUT,
     run_context: Callable[[EmulatedNetwork, LocalWorld], AbstractContextManager[object]]
     | None = None,
+    on_progress: Callable[[str], None] = lambda _: None,
 ) -> TimedRun:
     """Replay a job on an emulated network: send its messages, and sleep for its kernels.
 
@@ -79,6 +82,7 @@ def run_timed(  # noqa: PLR0913 - all but the job are options
         link_shape: Traffic shaping of the links. Defaults to `default_link_shape`.
         timeout: Per message [s].
         run_context: Builds a context around the run, for example to inject faults.
+        on_progress: Receives the progress messages of rank 0.
 
     Raises:
         UnrunnableError: The job has communication that cannot be executed.
@@ -91,15 +95,37 @@ def run_timed(  # noqa: PLR0913 - all but the job are options
     with create_network(job.resolved, link_shape) as network, TemporaryDirectory() as directory:
         options = ReplayOptions(repeats, timeout, slowdowns, network.max_latency, Path(directory))
         rank_slots = emulated_slots(network, range(len(rank_programs)))
-        timeouts = WorldTimeouts(collective=timeout)
+        timeouts = WorldTimeouts(timeout, max(WorldTimeouts().heartbeat, timeout))
         with LocalWorld(
             rank_slots, timeouts=timeouts, failure_hint=network.describe_down_links
         ) as world:
             context = run_context(network, world) if run_context else nullcontext()
             with context:
                 task = partial(run_rank_program, rank_programs=rank_programs, options=options)
-                results: list[TimedRankResult] = world.run(task)
+                results: list[TimedRankResult] = world.run(task, on_progress=on_progress)
     return _aggregate_results(job, results, load_average)
+
+
+def run_timed_on_ranks(  # noqa: PLR0913 - the options of `run_timed`
+    job: Job,
+    ranks: PlanRanks,
+    *,
+    repeats: Count,
+    slowdowns: Sequence[Sequence[Ratio]],
+    timeout: Seconds,
+    on_progress: Callable[[str], None],
+) -> TimedRun:
+    """Replay a job as `run_timed` does, but on the network of a launched job."""
+    options = ReplayOptions(repeats, timeout, slowdowns)
+    task = partial(run_rank_program, rank_programs=build_rank_programs(job), options=options)
+    load_average = os.getloadavg()[0]
+
+    def summarize(results: Sequence[TimedRankResult]) -> TimedRun:
+        timed_run = _aggregate_results(job, results, load_average)
+        # The spans are too many to send to every process.
+        return timed_run._replace(timeline=replace(timed_run.timeline, spans=()))
+
+    return ranks.combine(ranks.run(task, "gloo", on_progress), summarize)
 
 
 def create_network(plan: ResolvedPlan, shaping: TrafficShaping | None = None) -> EmulatedNetwork:

@@ -8,7 +8,8 @@ launched, and ends when it has really arrived.
 Every stream has its own process group and connections, so messages of two streams share a link
 without waiting for each other. An overlapped send is a plain `isend`, so the sockets decide
 when it leaves and arrives. A blocking send waits for its arrival. Gloo's send ends when the socket
-has buffered the bytes, so the receiver reports that through a local socket, which has no latency.
+has buffered the bytes, so the receiver reports that: through a local socket, which has no latency,
+or in a launched job through the network.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ import time
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import cycle
 from pathlib import Path
 from queue import SimpleQueue
@@ -51,6 +53,7 @@ _DTYPE_BYTES = 4  # float32
 
 _START_DELAY: Seconds = 0.02  # between agreeing on a start time and that time
 _START_DELAY_PER_RANK: Seconds = 0.005  # extra time for each rank to wake up
+_NUM_CLOCK_PROBES = 8
 
 
 class TimedRankResult(NamedTuple):
@@ -75,14 +78,15 @@ class ReplayOptions(NamedTuple):
 
     Fields:
         latency: The longest one-way latency between two ranks.
-        directory: Holds the sockets on which senders learn that their message has arrived.
+        directory: Holds the sockets on which senders learn that their message has arrived. None
+            if the ranks may be on several machines.
     """
 
     repeats: Count
     timeout: Seconds
     slowdowns: Sequence[Sequence[Ratio]]
-    latency: Seconds
-    directory: Path
+    latency: Seconds = 0.0
+    directory: Path | None = None
 
 
 def run_rank_program(
@@ -93,9 +97,12 @@ def run_rank_program(
     factors = cycle(slowdowns[rank_context.rank] if rank_context.rank < len(slowdowns) else [1.0])
     groups = create_stream_groups(list_comm_streams(rank_programs))
     program = rank_programs[rank_context.rank]
-    executor = ProgramExecutor(program=program, groups=groups, timeout=timeout, directory=directory)
+    arrivals: Path | ProcessGroup = directory or new_group()
+    clock_offset = 0.0 if directory else measure_clock_offset(rank_context)
+    wait_for_start = partial(agree_on_start_time, rank_context, latency, clock_offset)
+    executor = ProgramExecutor(program=program, groups=groups, timeout=timeout, arrivals=arrivals)
     executor.allocate_buffers()
-    executor.run_step(executor.post_receives(), agree_on_start_time(rank_context, latency))
+    executor.run_step(executor.post_receives(), wait_for_start())
     data_errors = executor.find_data_errors()
     op_times_by_step = []
     cpu_time = 0.0
@@ -104,7 +111,7 @@ def run_rank_program(
         executor.slowdown = next(factors)
         # Post before the barrier, so that no send has to wait for its receive.
         receives = executor.post_receives()
-        start_time = agree_on_start_time(rank_context, latency)
+        start_time = wait_for_start()
         cpu_start = time.process_time()
         op_times_by_step.append(executor.run_step(receives, start_time))
         cpu_time += time.process_time() - cpu_start
@@ -124,11 +131,34 @@ def list_comm_streams(rank_programs: Sequence[RankProgram]) -> tuple[Stream, ...
     return tuple(sorted(streams))
 
 
-def agree_on_start_time(rank_context: RankContext, latency: Seconds = 0.0) -> Seconds:
-    """Wait for all ranks, and return a common start time in the near future.
+def measure_clock_offset(rank_context: RankContext) -> Seconds:
+    """Return how far rank 0's monotonic clock is ahead of this rank's; all ranks call this.
 
-    All ranks run on one machine, so they share the monotonic clock, and a store that is a file and
-    so has no latency. The start leaves `latency` for the messages that are still on the network.
+    As in NTP, the shortest of several round trips is taken to be symmetric.
+    """
+    clock = torch.zeros(1, dtype=torch.float64)
+    if rank_context.rank == 0:
+        for peer in range(1, rank_context.world_size):
+            for _ in range(_NUM_CLOCK_PROBES):
+                distributed.recv(clock, peer)
+                distributed.send(clock.fill_(time.monotonic()), peer)
+        return 0.0
+    offset_by_round_trip = {}
+    for _ in range(_NUM_CLOCK_PROBES):
+        sent = time.monotonic()
+        distributed.send(clock, 0)
+        distributed.recv(clock, 0)
+        received = time.monotonic()
+        offset_by_round_trip[received - sent] = float(clock) - (sent + received) / 2
+    return offset_by_round_trip[min(offset_by_round_trip)]
+
+
+def agree_on_start_time(
+    rank_context: RankContext, latency: Seconds = 0.0, clock_offset: Seconds = 0.0
+) -> Seconds:
+    """Wait for all ranks, and return a common start time in the near future, on this rank's clock.
+
+    The start leaves `latency` for the messages that are still on the network.
     """
     world = distributed.group.WORLD
     num_ranks = rank_context.world_size
@@ -137,8 +167,8 @@ def agree_on_start_time(rank_context: RankContext, latency: Seconds = 0.0) -> Se
     meeting, num_earlier = divmod(store.add("arrivals", 1) - 1, num_ranks)
     if num_earlier == num_ranks - 1:
         lead = latency + _START_DELAY + _START_DELAY_PER_RANK * num_ranks
-        store.set(f"start {meeting}", repr(time.monotonic() + lead))
-    return float(store.get(f"start {meeting}"))
+        store.set(f"start {meeting}", repr(time.monotonic() + clock_offset + lead))
+    return float(store.get(f"start {meeting}")) - clock_offset
 
 
 class OpTimes(NamedTuple):
@@ -154,7 +184,7 @@ class ProgramExecutor:
 
     Fields:
         timeout: Per message [s].
-        directory: See `ReplayOptions`.
+        arrivals: Where receivers report an arrival: a directory of sockets, or a process group.
         slowdown: The factor on the times of this rank's kernels.
         tensors: Message buffers, by op index.
         wire_bytes: Bytes sent in the last step.
@@ -165,7 +195,7 @@ class ProgramExecutor:
     program: RankProgram
     groups: Mapping[Stream, ProcessGroup]
     timeout: Seconds
-    directory: Path
+    arrivals: Path | ProcessGroup
     slowdown: Ratio = 1.0
     tensors: dict[int, Tensor] = field(default_factory=dict)
     wire_bytes: Bytes = 0.0
@@ -237,8 +267,13 @@ class ProgramExecutor:
                 arrival.set()
                 if receive.is_async:
                     return
+                if not isinstance(self.arrivals, Path):
+                    distributed.send(
+                        torch.zeros(1), receive.sender, self.arrivals, receive.op_index
+                    )
+                    return
                 with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as report:
-                    report.sendto(b"", str(self.directory / str(receive.op_index)))
+                    report.sendto(b"", str(self.arrivals / str(receive.op_index)))
             except (RuntimeError, OSError) as error:
                 arrival.set(error)
 
@@ -247,7 +282,13 @@ class ProgramExecutor:
 
     def send(self, op_index: int, tensor: Tensor, communicator: P2PCommunicator) -> None:
         """Send a tensor, and wait until the receiver reports that it has arrived."""
-        path = self.directory / str(op_index)
+        if not isinstance(self.arrivals, Path):
+            receiver = communicator.group_ranks[1]
+            report = distributed.irecv(torch.zeros(1), receiver, self.arrivals, op_index)
+            assert report is not None, "this rank is in the group"
+            communicator.wait([communicator.isend(1, tensor), report])
+            return
+        path = self.arrivals / str(op_index)
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as arrival:
             arrival.bind(str(path))
             arrival.settimeout(self.timeout)

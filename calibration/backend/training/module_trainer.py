@@ -20,7 +20,7 @@ from rehearsal.calibration.backend.communication.process_groups import (
 )
 from rehearsal.calibration.backend.errors import UnrunnableError
 from rehearsal.calibration.backend.measuring.dispatch_recorder import Recorder
-from rehearsal.calibration.backend.measuring.step_profiler import profile_spans
+from rehearsal.calibration.backend.measuring.step_profiler import profile_step
 from rehearsal.calibration.backend.parallelism.ddp import ReplicaGroup, wrap_in_ddp
 from rehearsal.calibration.backend.parallelism.fsdp import set_gradient_sync
 from rehearsal.calibration.backend.parallelism.gradient_reduction import (
@@ -34,8 +34,8 @@ from rehearsal.calibration.backend.training.mixed_precision import optimizer_ten
 from rehearsal.calibration.backend.training.optimizers import make_optimizer
 from rehearsal.calibration.backend.training.trainer import measure_steps, select_device
 from rehearsal.calibration.backend.training.training_task import (
-    ProfiledSpans,
     RankReport,
+    StepProfile,
     TrainingTask,
 )
 from rehearsal.calibration.capture.errors import CaptureError
@@ -188,16 +188,14 @@ class ModuleTrainer:
             self._step()
         return recorder
 
-    def profile_step(self, _: int) -> ProfiledSpans:
-        """Run one training step under the torch profiler and return its timeline spans."""
-        return profile_spans(self._step, get_device(self._task.device))
+    def profile_step(self, _: int) -> StepProfile:
+        """Run one training step under the torch profiler."""
+        return profile_step(self._step, self.barrier, get_device(self._task.device))
 
     def close(self) -> None:
         """Do nothing; this trainer holds no resources between steps."""
 
-    def build_report(
-        self, recorder: Recorder, times: tuple[float, ...], spans: ProfiledSpans
-    ) -> RankReport:
+    def build_report(self, recorder: Recorder, times: tuple[float, ...]) -> RankReport:
         """Collect this rank's communication, FLOPs, memory, step times and losses in a report."""
         return RankReport(
             comm_stats=recorder.comm_stats,
@@ -207,7 +205,6 @@ class ModuleTrainer:
             ),
             memory_peak=recorder.peak_bytes,
             times=times,
-            spans=spans,
             losses=tuple(self._losses),
             gradient_norm=self._grad_norm,
         )

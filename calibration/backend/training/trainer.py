@@ -18,9 +18,9 @@ from rehearsal.calibration.backend.communication.process_groups import (
     ProcessGroups,
     create_process_groups,
 )
-from rehearsal.calibration.backend.errors import UnrunnableError
+from rehearsal.calibration.backend.errors import NO_GPU_KERNELS, UnrunnableError
 from rehearsal.calibration.backend.measuring.dispatch_recorder import Recorder, RecordingSender
-from rehearsal.calibration.backend.measuring.step_profiler import lacks_gpu_kernels, profile_spans
+from rehearsal.calibration.backend.measuring.step_profiler import lacks_gpu_kernels, profile_step
 from rehearsal.calibration.backend.parallelism.column_parallel_dense import (
     LossFn,
     SampleSliceRunner,
@@ -69,11 +69,11 @@ from rehearsal.calibration.backend.training.optimizers import (
     make_optimizer,
 )
 from rehearsal.calibration.backend.training.training_task import (
-    ProfiledSpans,
     RankReport,
+    StepProfile,
     TrainingTask,
 )
-from rehearsal.calibration.devices import get_device
+from rehearsal.calibration.devices import Device, get_device
 from rehearsal.calibration.environment import reduce_timing_noise
 from rehearsal.simulator.planning.model_setup.layer_settings import first_neuron_split_rule
 from rehearsal.simulator.primitives.workload import Axis
@@ -116,24 +116,34 @@ def measure_steps(
             device.synchronize()  # the barrier is Gloo's, and does not wait for a GPU
             trainer.barrier()
             step_times.append(device.measure_time(run_step))
-        allocated = device.peak_memory()
-        reserved = device.peak_reserved_memory()
-        rank_context.report_progress("the profiled step")
-        profiled_index = task.warm_up + 1 + task.steps
-        spans = trainer.profile_step(profiled_index) if task.is_profiled else ()
-    has_failed_profile = task.is_profiled and lacks_gpu_kernels(spans, device)
+        observations: dict[str, Any] = {
+            "allocated_peak": device.peak_memory(),
+            "reserved_peak": device.peak_reserved_memory(),
+            "environment": _describe_environment(trainer, task, device),
+        }
+        if task.is_profiled:
+            # The profiler can crash a process, so the timed steps leave it first.
+            report = replace(trainer.build_report(recorder, tuple(step_times)), **observations)
+            rank_context.publish((rank_context.rank, report))
+            rank_context.report_progress("the profiled step")
+            profile = trainer.profile_step(task.warm_up + 1 + task.steps)
+            if lacks_gpu_kernels(profile.spans, device):
+                observations["profile_failure"] = NO_GPU_KERNELS
+            else:
+                observations |= profile._asdict()
     rank_context.report_progress("the end")
     trainer.close()
+    if task.return_parameters and isinstance(trainer, Trainer):
+        parameters = gather_full_parameters(trainer.local_model, trainer.groups)
+        observations["trained_parameters"] = parameters
+    return replace(trainer.build_report(recorder, tuple(step_times)), **observations)
+
+
+def _describe_environment(trainer: object, task: TrainingTask, device: Device) -> dict[str, str]:
     environment = {"device": device.name(), "backend": str(dist.get_backend())}
     if isinstance(trainer, Trainer) and (kernel := find_attention_kernel(task)):
         environment["attention"] = kernel
-    return replace(
-        trainer.build_report(recorder, tuple(step_times), () if has_failed_profile else spans),
-        has_failed_profile=has_failed_profile,
-        allocated_peak=allocated,
-        reserved_peak=reserved,
-        environment=environment | device.versions(),
-    )
+    return environment | device.versions()
 
 
 def build_trainer(task: TrainingTask, rank_context: RankContext) -> Trainer | HostProcess:
@@ -324,8 +334,8 @@ class Trainer:
         """Return the objects whose sends bypass the dispatcher and must report to a `Recorder`."""
         return [sender for sender in (self.server_worker, self.transport) if sender is not None]
 
-    def profile_step(self, step_index: int) -> ProfiledSpans:
-        """Run one training step under the torch profiler and return its timeline spans."""
+    def profile_step(self, step_index: int) -> StepProfile:
+        """Run one training step under the torch profiler."""
         start_times: list[Seconds] = []
         step = self.prepare_step(step_index)
 
@@ -334,25 +344,24 @@ class Trainer:
             step()
             self._wait_pending()  # the profiler crashes if it stops while a send is in flight
 
-        spans = profile_spans(timed_step, get_device(self.task.device))
-        return sum((each.spans_since(start_times[0]) for each in self._transports), spans)
+        profile = profile_step(timed_step, self.barrier, get_device(self.task.device))
+        transport_spans = (each.spans_since(start_times[0]) for each in self._transports)
+        return profile._replace(spans=sum(transport_spans, profile.spans))
 
     def _wait_pending(self) -> None:
         """Wait for the messages that outlast a step."""
 
     def close(self) -> None:
-        """Finish the messages in flight, and stop the threads of the custom all-reduces."""
+        """Finish the messages in flight, stop the custom all-reduces, and update the parameters."""
         self._wait_pending()
         for transport in self._transports:
             transport.close()
-
-    def build_report(
-        self, recorder: Recorder, times: tuple[float, ...], spans: ProfiledSpans
-    ) -> RankReport:
-        """Collect this rank's communication, FLOPs, memory, step times and losses in a report."""
         for optimizer in (self.server_worker, self.zero2_optimizer):
             if optimizer is not None:
                 optimizer.sync_parameters()
+
+    def build_report(self, recorder: Recorder, times: tuple[float, ...]) -> RankReport:
+        """Collect this rank's communication, FLOPs, memory, step times and losses in a report."""
         num_parameters = sum(
             to_local_tensor(parameter).numel() for parameter in self.parameters.values()
         )
@@ -363,13 +372,9 @@ class Trainer:
             parameters=num_parameters,
             memory_peak=recorder.peak_bytes,
             times=times,
-            spans=spans,
             python_sends={name for each in self._transports for name in each.gpu_algorithms},
             losses=tuple(self.losses),
             gradient_norm=self.grad_norm,
-            trained_parameters=gather_full_parameters(self.local_model, self.groups)
-            if self.task.return_parameters
-            else {},
         )
 
     def _make_optimizer(self) -> torch.optim.Optimizer | ChainedOptimizer:

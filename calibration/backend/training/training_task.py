@@ -33,6 +33,7 @@ from rehearsal.simulator.prediction.step.job import Job
 from rehearsal.simulator.primitives.schedules.actions import Schedule
 from rehearsal.simulator.primitives.scheme_functions.usage import Storage
 from rehearsal.simulator.primitives.workload import Axis, Pattern
+from rehearsal.topologies.step_components import KernelClass
 from rehearsal.topologies.units import Bytes, Flop, Seconds
 
 DeviceName = Literal["cpu", "cuda"]
@@ -128,15 +129,24 @@ class ProfiledSpan(NamedTuple):
     Fields:
         stream: `compute` or `communication`.
         start, end: Seconds since the start of the step.
+        kind: The type of a collective, such as `all-to-all`, or empty.
     """
 
     name: str
     stream: str
     start: Seconds
     end: Seconds
+    kind: str = ""
 
 
 ProfiledSpans = tuple[ProfiledSpan, ...]
+
+
+class StepProfile(NamedTuple):
+    """The timeline of a profiled step, and on a GPU the time of each class of kernels in it."""
+
+    spans: ProfiledSpans = ()
+    kernel_times: Mapping[KernelClass, Seconds] = {}
 
 
 class CommStats(NamedTuple):
@@ -184,8 +194,9 @@ class RankReport:
         times: Duration of each timed step [s].
         allocated_peak, reserved_peak: GPU allocator peaks in the timed steps [B].
         environment: Device name, backend and library versions.
-        spans: Profiler timeline of one untimed step.
-        has_failed_profile: Whether that timeline was discarded, because it had no GPU kernel.
+        spans, kernel_times: The `StepProfile` of one untimed step, or of one period.
+        period: The steps in that profile.
+        profile_failure: Why there is no profile, although the task asked for one.
         losses: Mean loss of each step; empty on ranks that compute no loss.
         gradient_norm: Global norm in the last step, without other ranks' shards of experts and of
             layers split by output feature.
@@ -206,7 +217,9 @@ class RankReport:
     environment: Mapping[str, str] = field(default_factory=dict)
     transport_bytes: Bytes = 0
     spans: ProfiledSpans = ()
-    has_failed_profile: bool = False
+    kernel_times: Mapping[KernelClass, Seconds] = field(default_factory=dict)
+    period: float = 1
+    profile_failure: str = ""
     losses: tuple[float, ...] = ()
     gradient_norm: float = 0.0
     trained_parameters: Mapping[str, Any] = field(default_factory=dict)

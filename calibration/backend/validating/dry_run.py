@@ -16,6 +16,7 @@ from importlib import import_module
 from typing import Any, Generic, Literal, Protocol, TypeVar
 
 from rehearsal.calibration.backend.errors import require_torch
+from rehearsal.calibration.backend.plan_support.plan_as_run import JobGap, compare_jobs
 from rehearsal.calibration.backend.plan_support.plan_checks import check_runnable
 from rehearsal.calibration.backend.plan_support.plan_key_support import (
     KeyChange,
@@ -34,7 +35,7 @@ from rehearsal.calibration.backend.validating.validation import (
     format_comm_table,
 )
 from rehearsal.simulator.api import simulate
-from rehearsal.simulator.errors import PlanError, PlanIssue
+from rehearsal.simulator.errors import PlanError, PlanIssue, TooExpensive
 from rehearsal.simulator.memory.peak import find_peak
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
@@ -54,6 +55,7 @@ class DryRun:
         model_state_memory: Bytes of parameters, gradients and optimizer state, by pipeline rank.
         peak_memory: Peak tensor memory, by pipeline rank.
         changes: Plan keys overridden in both the run and the prediction.
+        gap: The predictions of the whole plan as written and as run.
     """
 
     name: str
@@ -62,6 +64,7 @@ class DryRun:
     model_state_memory: tuple[MemoryComparison, ...]
     peak_memory: tuple[MemoryComparison, ...]
     changes: tuple[KeyChange, ...]
+    gap: JobGap | None = None
 
     @property
     def is_comm_as_predicted(self) -> bool:
@@ -80,6 +83,7 @@ class DryRun:
                 for states, peak in zip(self.model_state_memory, self.peak_memory, strict=True)
             ],
             "changed_keys": [change._asdict() for change in self.changes],
+            "jobs": self.gap.to_json() if self.gap else None,
         }
 
     def text(self) -> str:
@@ -96,6 +100,7 @@ class DryRun:
             "error = predicted / measured - 1",
             "",
             *format_key_changes(self.changes),
+            *(self.gap.format_lines() if self.gap else ()),
             *format_comm_table(self.measured, mismatches),
         ]
         return "\n".join(lines)
@@ -146,7 +151,13 @@ class DryRunValidation(Generic[RunT]):
 def dry_run_plans(plans: Sequence[tuple[str, Plan]]) -> DryRunValidation[DryRun]:
     """Dry-run named plans, after checking that all of them are supported."""
     resolved_plans = [(name, plan, _resolve_and_check(plan)) for name, plan in plans]
-    return DryRunValidation([_dry_run_resolved(*arguments) for arguments in resolved_plans])
+    runs = []
+    for name, plan, resolved in resolved_plans:
+        run = _dry_run_resolved(name, plan, resolved)
+        with suppress(TooExpensive):  # the run itself has a shorter step
+            run = replace(run, gap=compare_jobs(plan, simulate(resolved.source)))
+        runs.append(run)
+    return DryRunValidation(runs)
 
 
 def dry_run(name: str, plan: Plan) -> DryRun:

@@ -177,7 +177,7 @@ def run_fake_step(task: TrainingTask, rank: int) -> FakeStepResult:
             _init_optimizer_state(optimizer)
             unwrap_optimizer(optimizer).register_step_post_hook(measure_model_states)
         recorder = trainer.record_step(0)
-        return FakeStepResult(trainer.build_report(recorder, (), ()), max(state_bytes))
+        return FakeStepResult(trainer.build_report(recorder, ()), max(state_bytes))
 
 
 def _init_optimizer_state(optimizer: torch.optim.Optimizer) -> None:

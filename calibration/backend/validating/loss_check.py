@@ -7,20 +7,22 @@ their dropout masks depend on the layout, and on new random data a loss hardly m
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from datetime import timedelta
 from functools import partial
 from itertools import accumulate, pairwise
 from statistics import fmean
 from typing import Any
 
 from rehearsal.calibration.backend.measuring.measurement import losses_to_json
+from rehearsal.calibration.backend.measuring.run_cost import estimate_duration
 from rehearsal.calibration.backend.processes.local_world import LocalWorld, WorldTimeouts
 from rehearsal.calibration.backend.processes.memory_check import required_bytes_per_rank
-from rehearsal.calibration.backend.processes.rank_loop import RankContext, call_on_rank
+from rehearsal.calibration.backend.processes.plan_ranks import PlanRanks
+from rehearsal.calibration.backend.processes.rank_loop import call_on_rank
 from rehearsal.calibration.backend.processes.rank_placement import local_slots
 from rehearsal.calibration.backend.processes.torchrun import LaunchedWorld
-from rehearsal.calibration.backend.runner import PlanRanks, RunOptions
+from rehearsal.calibration.backend.run_options import RunOptions
 from rehearsal.calibration.backend.training.datasets import load_dataset
 from rehearsal.calibration.backend.training.training_task import (
     TrainingTask,
@@ -30,7 +32,7 @@ from rehearsal.calibration.backend.training.training_task import (
 from rehearsal.calibration.host_resources import free_memory
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.step.job import Job, build_job
-from rehearsal.topologies.units import Ratio, Seconds
+from rehearsal.topologies.units import Bytes, Ratio, Seconds
 
 _NUM_STEPS = 3  # two updates: the second uses optimizer state, and DDP's rebuilt buckets
 _MAX_SINGLE_PROCESS_TIME: Seconds = 300.0
@@ -43,6 +45,9 @@ _TOLERANCES: dict[str, tuple[Ratio, Ratio]] = {
     "bf16": (3e-3, 0.05),
 }
 """The rounding error allowed, as fractions of the first loss and of how far the loss has moved."""
+
+KnownLosses = dict[str, tuple[float, ...]]
+"""The losses of single processes, which the layouts of one job share."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,14 +130,44 @@ def find_inexact_feature(plan: ResolvedPlan) -> str:
     return next((reason for reason, applies in reasons.items() if applies), "")
 
 
-def compare_losses(plan: ResolvedPlan, options: RunOptions, step_time: Seconds) -> LossComparison:
+def estimate_loss_check_time(
+    runs: Iterable[tuple[ResolvedPlan, Seconds]], options: RunOptions
+) -> Seconds:
+    """Return how long `compare_losses` takes for plans with these predicted step times."""
+    total = 0.0
+    time_alone_by_job: dict[str, Seconds] = {}
+    for plan, step_time in runs:
+        if _find_skip_reason(plan, options, step_time):
+            continue
+        total += estimate_duration(_NUM_STEPS * step_time, options.device)
+        time_alone = estimate_duration(_NUM_STEPS * plan.world_size * step_time, options.device)
+        job = _describe_single_process(plan)
+        time_alone_by_job[job] = min(time_alone, time_alone_by_job.get(job, time_alone))
+    return total + sum(time_alone_by_job.values())
+
+
+def _describe_single_process(plan: ResolvedPlan) -> str:
+    """Return all that the losses of a single process depend on, which is not the layout."""
+    sections = [section.model_dump() for section in (plan.model, plan.batch, plan.training)]
+    # TP may pad the vocabulary, and a library's sharding may change the type of the parameters.
+    return repr((sections, plan.built_model.parameters, plan.param_precision))
+
+
+def compare_losses(
+    plan: ResolvedPlan,
+    options: RunOptions,
+    step_time: Seconds,
+    on_progress: Callable[[str], None] = lambda _: None,
+    known_losses: KnownLosses | None = None,
+) -> LossComparison:
     """Train a plan on its ranks and in a single process, if that is exact and affordable.
 
-    Under torchrun or srun, every rank calls this function and gets the result.
+    Under a launcher, every rank calls this function and gets the result.
 
     Args:
         plan: A plan that has run with these options.
         step_time: Its measured step time [s].
+        known_losses: Those of earlier calls with the same options. The call adds its own.
     """
     if reason := _find_skip_reason(plan, options, step_time):
         return LossComparison(skip_reason=reason)
@@ -147,18 +182,21 @@ def compare_losses(plan: ResolvedPlan, options: RunOptions, step_time: Seconds) 
         steps=_NUM_STEPS,
         seed=options.seed,
         samples=samples,
-        timeout=options.timeout,
+        timeout=options.choose_timeout(),
     )
-    expected = _train_alone(job, task, ranks.launched_world)
+    known_losses = {} if known_losses is None else known_losses
+    key = _describe_single_process(plan)
+    if key not in known_losses:
+        known_losses[key] = _train_alone(job, task, ranks.launched_world, on_progress)
+    expected = known_losses[key]
     if not expected:
         return LossComparison(skip_reason="the model does not fit on one device; use --shrink")
     train_fn = partial(call_on_rank, "validating.single_process", "train_rank", task)
-    losses_by_rank = ranks.run(train_fn, ranks.select_backend(job)) or []
+    losses_by_rank = ranks.run(train_fn, ranks.select_backend(job), on_progress) or []
     # Parameter servers and the ranks of earlier pipeline stages compute no loss.
     reported_losses = [rank_losses for rank_losses in losses_by_rank if rank_losses]
     losses = tuple(fmean(step_losses) for step_losses in zip(*reported_losses, strict=True))
-    if ranks.launched_world is not None:
-        losses = ranks.launched_world.all_gather(losses)[0]
+    losses = ranks.all_gather(losses)[0]
     return LossComparison(losses, expected, _compute_tolerances(plan, expected))
 
 
@@ -175,31 +213,31 @@ def _find_skip_reason(plan: ResolvedPlan, options: RunOptions, step_time: Second
     return ""
 
 
-def _train_alone(job: Job, task: TrainingTask, world: LaunchedWorld | None) -> tuple[float, ...]:
+def _train_alone(
+    job: Job, task: TrainingTask, world: LaunchedWorld | None, on_progress: Callable[[str], None]
+) -> tuple[float, ...]:
     """Return the losses of a single process; empty if the model does not fit."""
     train_fn = partial(call_on_rank, "validating.single_process", "train_alone", task)
+    free_bytes = world.processes[0].free_bytes if world else free_memory()
     # A GPU reports that it is out of memory; a host would kill the process.
-    is_here = (task.device == "cuda" or _fits_in_host_memory(job)) and not (
-        world and world.launch.rank
-    )
-    losses: list[float] = []
-    if is_here and world:
-        losses = train_fn(RankContext(0, 1, lambda _: None, world.local_rank))
-    elif is_here:
+    if task.device != "cuda" and _estimate_host_bytes(job) > free_bytes:
+        return ()
+    if world:
+        results = world.run(train_fn, "gloo", [0], timeout=task.timeout, on_progress=on_progress)
+        losses = world.all_gather(results[0] if results else ())[0]
+    else:
         timeouts = WorldTimeouts(heartbeat=_MAX_SINGLE_PROCESS_TIME)
         with LocalWorld(local_slots(1), timeouts=timeouts) as local_world:
-            (losses,) = local_world.run(train_fn)
-    if world:
-        losses = world.all_gather(losses, timedelta(seconds=4 * _MAX_SINGLE_PROCESS_TIME))[0]
+            (losses,) = local_world.run(train_fn, on_progress=on_progress)
     return tuple(losses)
 
 
-def _fits_in_host_memory(job: Job) -> bool:
-    """Return whether the full model states fit, with the activations of one replica's ranks."""
+def _estimate_host_bytes(job: Job) -> Bytes:
+    """Return the size of the full model states, with the activations of one replica's ranks."""
     parallelism = job.resolved.parallelism
     num_ranks = parallelism.tensor * parallelism.pipeline * parallelism.context
     states = _STATE_BYTES_PER_PARAMETER * job.model.parameters
-    return bool(states + num_ranks * required_bytes_per_rank(job, "cpu") <= free_memory())
+    return states + num_ranks * required_bytes_per_rank(job, "cpu")
 
 
 def _compute_tolerances(plan: ResolvedPlan, expected: tuple[float, ...]) -> tuple[float, ...]:

@@ -71,7 +71,6 @@ def train_alone(task: TrainingTask, rank_context: RankContext) -> list[float]:
             losses = _train_full_model(task, rank_context)
     except torch.OutOfMemoryError:
         losses = []
-    device.empty_cache()  # under torchrun or srun, this process is also a rank
     return losses
 
 

@@ -2,40 +2,42 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
 from rehearsal.calibration.backend.measuring.measurement import RunMeasurement
+from rehearsal.calibration.backend.measuring.run_cost import ProgressLog, format_duration
 from rehearsal.calibration.backend.measuring.run_report import (
+    format_changes,
     format_comm_row,
     format_environment,
     format_rollout,
 )
-from rehearsal.calibration.backend.plan_support.plan_key_support import format_key_changes
 from rehearsal.calibration.backend.rl.task import iter_predicted_rows
-from rehearsal.calibration.backend.runner import (
-    RunOptions,
-    plan_for_backend,
-    replays_messages,
-    run_resolved,
-)
+from rehearsal.calibration.backend.run_options import RunOptions
+from rehearsal.calibration.backend.runner import PreparedRun, predict_for_backend, prepare_run
 from rehearsal.calibration.backend.validating.hardware_match import (
     compare_hardware,
     format_other_hardware,
 )
-from rehearsal.calibration.backend.validating.loss_check import LossComparison, compare_losses
+from rehearsal.calibration.backend.validating.loss_check import (
+    KnownLosses,
+    LossComparison,
+    compare_losses,
+    estimate_loss_check_time,
+)
 from rehearsal.calibration.backend.validating.memory_comparison import (
     MemoryComparison,
     compare_allocator_peaks,
 )
-from rehearsal.simulator.api import Result, simulate
+from rehearsal.calibration.backend.validating.validation_file import Origin, list_stated_keys
+from rehearsal.simulator.api import Result
 from rehearsal.simulator.output.reporting.labels import pluralize
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.results.prediction import get_resolved_plan
 from rehearsal.simulator.prediction.results.step_breakdown import CommTableRow
-from rehearsal.topologies.units import Bytes, Ratio, format_memory, format_quantity
+from rehearsal.topologies.units import Bytes, Ratio, Seconds, format_memory, format_quantity
 
 _RELATIVE_TOLERANCE = 1e-13  # floating-point error from the order of summation
 # Each device of a worker compresses its own shard, which can add a scale or a value and its index.
@@ -82,12 +84,17 @@ class MetricComparison(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class RunComparison:
-    """A plan's simulated result next to the measurements of its real run."""
+    """A plan's simulated result next to the measurements of its real run.
+
+    Fields:
+        written: The plan as the user wrote it.
+    """
 
     name: str
     predicted: Result
     measured: RunMeasurement
     losses: LossComparison = LossComparison(skip_reason="not requested")  # noqa: RUF009 - frozen
+    written: Plan | None = None
 
     @property
     def other_hardware(self) -> list[str]:
@@ -100,6 +107,12 @@ class RunComparison:
     def are_times_compared(self) -> bool:
         """Whether the measured times test the prediction."""
         return not (self.measured.is_mock or self.other_hardware)
+
+    @property
+    def can_calibrate(self) -> bool:
+        """Whether the run shows the plan's hardware, and is of a kind that calibration reads."""
+        is_real = self.are_times_compared and self.measured.num_nodes is not None
+        return is_real and not get_resolved_plan(self.predicted).is_run
 
     @property
     def is_comm_as_predicted(self) -> bool:
@@ -205,8 +218,12 @@ class RunComparison:
     def to_json(self) -> dict[str, Any]:
         """Return the comparison as JSON-serializable data."""
         predicted = self.predicted.to_json()
+        has_common_step = not get_resolved_plan(self.predicted).is_run
+        written = self.written if has_common_step else None
         return {
             "plan": self.name,
+            "has_common_step": has_common_step,
+            "stated_keys": written and list_stated_keys(written),
             "other_hardware": self.other_hardware,
             "ledger_equal": self.is_comm_as_predicted,
             "losses_equal": self.losses.is_equal,
@@ -239,26 +256,60 @@ def _predicted_comm_table(predicted: Result) -> Iterable[CommTableRow]:
     return rows_by_op_and_axis.values()
 
 
+def prepare_comparison(plan: Plan, options: RunOptions) -> PreparedRun:
+    """Predict the backend's job for a plan, and check that it can run here."""
+    return prepare_run(plan, options, predict_for_backend(plan, options))
+
+
 def predict_and_run(name: str, plan: Plan, options: RunOptions) -> RunComparison:
     """Simulate a plan, execute it for real, and return both results."""
-    is_folded = not replays_messages(plan, options)
-    predicted = simulate(plan_for_backend(plan, options), is_folded=is_folded, seed=options.seed)
-    measured = run_resolved(plan, get_resolved_plan(predicted), options)
-    if is_folded and (kernel := measured.environment.get("attention")):
-        # Which kernel SDPA selects depends on the GPU and on torch, so only a rank can tell.
-        as_run = plan_for_backend(plan, options).replace({"training.attention_kernel": kernel})
-        predicted = simulate(as_run, seed=options.seed)
-    return RunComparison(name, predicted, measured)
+    return _compare_run(name, prepare_comparison(plan, options), ProgressLog(options.log))
+
+
+def _compare_run(name: str, run: PreparedRun, progress: ProgressLog) -> RunComparison:
+    measured = run.execute(progress)
+    predicted = run.predict_as_run(measured)
+    assert predicted is not None, "`prepare_comparison` has predicted it"
+    return RunComparison(name, predicted, measured, written=run.written)
+
+
+def announce_runs(runs: Sequence[PreparedRun], options: RunOptions) -> ProgressLog:
+    """Log how long some runs and their loss checks will take, and start the clock."""
+    duration = estimate_validation_time(runs)
+    count = f" for {len(runs)} runs" if len(runs) > 1 else ""
+    options.log(f"expected duration: {format_duration(duration)}{count}")
+    for warning in dict.fromkeys(warning for run in runs for warning in run.iter_warnings()):
+        options.log(warning)
+    return ProgressLog(options.log, duration)
+
+
+def estimate_validation_time(runs: Sequence[PreparedRun]) -> Seconds:
+    """Return how long some runs and their loss checks take on the plans' hardware."""
+    step_times = [(run.plan, run.predicted.step_time_s) for run in runs if run.predicted]
+    check_time = estimate_loss_check_time(step_times, runs[0].options)
+    return sum(run.expected_duration or 0.0 for run in runs) + check_time
+
+
+def iter_comparisons(
+    name: str, run: PreparedRun, progress: ProgressLog, known_losses: KnownLosses
+) -> Iterator[RunComparison]:
+    """Yield a run's comparison once its steps are timed, and again with its losses."""
+    comparison = _compare_run(name, run, progress)
+    measured = run.add_job_gap(comparison.measured, comparison.predicted)
+    if measured.is_mock:
+        skipped = LossComparison(skip_reason="the mock GPU computes none")
+        yield replace(comparison, measured=measured, losses=skipped)
+        return
+    unfinished = LossComparison(skip_reason="the check did not finish")
+    comparison = replace(comparison, measured=measured, losses=unfinished)
+    yield comparison
+    losses = compare_losses(run.plan, run.options, measured.step_time_s, progress, known_losses)
+    yield replace(comparison, losses=losses)
 
 
 def validate_training(name: str, plan: Plan, options: RunOptions) -> RunComparison:
     """Predict and execute a plan, and compare its losses with those of a single process."""
-    comparison = predict_and_run(name, plan, options)
-    as_run = resolve_plan(plan_for_backend(plan, options))
-    if comparison.measured.is_mock:
-        return replace(comparison, losses=LossComparison(skip_reason="the mock GPU computes none"))
-    losses = compare_losses(as_run, options, comparison.measured.step_time_s)
-    return replace(comparison, losses=losses)
+    return validate([(name, plan)], options).comparisons[0]
 
 
 def combine_loss_verdicts(comparisons: Iterable[object]) -> bool | None:
@@ -272,6 +323,7 @@ class Validation:
     """The `simulate validate` results: each training plan's prediction and real run."""
 
     comparisons: Sequence[RunComparison]
+    origin: Origin = Origin()  # noqa: RUF009 - a tuple
 
     @property
     def is_comm_as_predicted(self) -> bool:
@@ -288,10 +340,17 @@ class Validation:
         return {
             "ledger_equal": self.is_comm_as_predicted,
             "losses_equal": self.are_losses_equal,
+            **self.origin.to_json(),
             "plans": [comparison.to_json() for comparison in self.comparisons],
         }
 
     def text(self) -> str:
+        """Format the comparisons, and the command that calibrates from them."""
+        advice, commands = self.origin.advise(self.comparisons)
+        ending = "\n".join([*advice, *commands])
+        return "\n\n".join(filter(None, [self._format_comparisons(), ending]))
+
+    def _format_comparisons(self) -> str:
         """Format a detailed table for a single plan, or one line per plan."""
         lines = []
         for comparison in self.comparisons:
@@ -314,14 +373,32 @@ class Validation:
                 first_line, *series = comparison.losses.format_lines()
                 lines += [f"{comparison.name}, {first_line}", *series]
             scope = f"the run and prediction of {comparison.name}"
-            lines += format_key_changes(comparison.measured.changes, scope)
+            lines += format_changes(comparison.measured, scope)
             environments += format_environment(comparison.measured)
         return "\n".join([*lines, *dict.fromkeys(environments)])
 
 
-def validate(plans: Sequence[tuple[str, Plan]], options: RunOptions) -> Validation:
-    """Simulate and then execute each `(name, plan)` pair, and collect the comparisons."""
-    return Validation([validate_training(name, plan, options) for name, plan in plans])
+def validate(
+    plans: Sequence[tuple[str, Plan]],
+    options: RunOptions,
+    keep: Callable[[Validation], None] = lambda _: None,
+) -> Validation:
+    """Check every `(name, plan)` pair, then execute each, and collect the comparisons.
+
+    Args:
+        keep: Receives the result so far whenever a run has been timed, or has ended.
+    """
+    runs = [prepare_comparison(plan, options) for _, plan in plans]
+    progress = announce_runs(runs, options)
+    result = Validation([])
+    known_losses: KnownLosses = {}
+    for (name, _), run in zip(plans, runs, strict=True):
+        progress.label = f"{name}: " if len(plans) > 1 else ""
+        finished = result.comparisons
+        for comparison in iter_comparisons(name, run, progress, known_losses):
+            result = Validation([*finished, comparison])
+            keep(result)
+    return result
 
 
 def _format_summary_line(comparison: RunComparison, width: int, memory_names: Iterable[str]) -> str:
@@ -349,7 +426,7 @@ def format_comparison_table(comparison: RunComparison) -> str:
         *format_environment(comparison.measured),
         *comparison.format_rollout(),
         "",
-        *format_key_changes(comparison.measured.changes),
+        *format_changes(comparison.measured),
         *comparison.losses.format_lines(),
         *_format_comm_comparison(comparison),
     ]

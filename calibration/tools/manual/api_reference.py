@@ -51,7 +51,7 @@ def api_reference() -> str:
     """Return a Markdown page of the public functions, then the public classes."""
     # Imported by name, because `calibration` is a layer above `simulator`.
     runs = import_module("rehearsal.calibration.backend.entry_points")
-    executions = runs.Execution, runs.EmulatedExecution
+    executions = runs.Execution, runs.SweepExecution, runs.EmulatedExecution
     returned_classes = sorted((*_RETURN_ONLY_CLASSES, *executions), key=lambda cls: cls.__name__)
     public_members = [
         *(getattr(rehearsal, name) for name in rehearsal.__all__),

@@ -19,7 +19,9 @@ from math import sqrt
 from os import getloadavg
 from random import Random
 
-from rehearsal.calibration.backend.runner import RunOptions, apply_backend_overrides, run
+from rehearsal.calibration.backend.plan_support.plan_key_support import apply_backend_overrides
+from rehearsal.calibration.backend.run_options import RunOptions
+from rehearsal.calibration.backend.runner import run
 from rehearsal.calibration.tools.studies.random_networks import TOPOLOGIES, sample_network
 from rehearsal.calibration.tools.studies.study_records import (
     PlanTable,

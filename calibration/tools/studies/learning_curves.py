@@ -25,12 +25,10 @@ import torch
 from rehearsal.calibration.backend.async_training.worker_plans import threads_as_processes
 from rehearsal.calibration.backend.models import build_module, get_loss_function
 from rehearsal.calibration.backend.models.problem import ModuleProblem
+from rehearsal.calibration.backend.plan_support.plan_key_support import apply_backend_overrides
 from rehearsal.calibration.backend.processes.local_world import LocalWorld
-from rehearsal.calibration.backend.runner import (
-    RunOptions,
-    apply_backend_overrides,
-    start_world,
-)
+from rehearsal.calibration.backend.processes.plan_ranks import start_world
+from rehearsal.calibration.backend.run_options import RunOptions
 from rehearsal.calibration.tools.studies import results_file
 from rehearsal.calibration.tools.studies.real_loss_curves import LossPoint, measure_real_curve
 from rehearsal.simulator.analyses.learning.batch_sampler import BatchSampler

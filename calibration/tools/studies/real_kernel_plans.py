@@ -21,7 +21,8 @@ from pathlib import Path
 from random import Random
 from typing import Any, NamedTuple
 
-from rehearsal.calibration.backend.runner import RunOptions, apply_backend_overrides
+from rehearsal.calibration.backend.plan_support.plan_key_support import apply_backend_overrides
+from rehearsal.calibration.backend.run_options import RunOptions
 from rehearsal.calibration.backend.validating.validation import predict_and_run
 from rehearsal.calibration.host_resources import count_usable_cores
 from rehearsal.calibration.machine.calibrate import calibrate

@@ -23,6 +23,9 @@ _Patterns = tuple[tuple[DetailedClass, re.Pattern[str]], ...]
 OPTIMIZER_ANNOTATION = "Optimizer.step#"
 BACKEND_CALL = re.compile(r"(gloo|nccl|mpi|ucc|xccl):(\w+)")
 """The annotation around a call of `torch.distributed`, such as `nccl:all_reduce`."""
+WAIT_OPERATOR = _compile(r"barrier|recv_any")
+"""The calls that only wait for other ranks."""
+HOST_COPY = re.compile(r"HtoD|DtoH|HostToDevice|DeviceToHost|H2D|D2H")
 
 _EXPERT_DISPATCH = _compile(r"::ep::|deep_?ep|hybrid_ep|mori::moe|pplx")
 _COMMUNICATION = _compile(

@@ -19,7 +19,9 @@ from typing import Any
 from rehearsal.simulator.analyses.traces.interval_union import IntervalUnion
 from rehearsal.simulator.analyses.traces.kernel_names import (
     BACKEND_CALL,
+    HOST_COPY,
     OPTIMIZER_ANNOTATION,
+    WAIT_OPERATOR,
     classify_traced_kernel,
     find_collective_argument,
     find_collective_kind,
@@ -44,9 +46,7 @@ from rehearsal.topologies.units import Seconds, format_quantity, parse_quantity
 _NON_COMPUTE_OPERATOR = re.compile(
     rf"(?:gloo|nccl|mpi|ucc|c10d|record_param_comms)\b|{STEP_MARKER}|enumerate\(DataLoader\)"
 )
-_WAIT_OPERATOR = re.compile(r"barrier|recv_any", re.IGNORECASE)
 _DATA_LOADER = "enumerate(DataLoader)"
-_HOST_COPY = re.compile(r"HtoD|DtoH|HostToDevice|DeviceToHost|H2D|D2H")
 _DEVICE_NAME = re.compile(r"[\w ()+-]{1,60}", re.ASCII)
 _MAX_LOST_SHARE = 0.02  # of all kernels; launches of empty grids and graph captures have none
 _MAX_HIDDEN_SHARE = 0.1  # of the step
@@ -105,7 +105,7 @@ def read_kineto_trace(
         for prefix in (_DATA_LOADER, OPTIMIZER_ANNOTATION)
     )
     copies = [event for event in events.gpu if event.category != "kernel"]
-    device_copies = [copy for copy in copies if not _HOST_COPY.search(copy.name)]
+    device_copies = [copy for copy in copies if not HOST_COPY.search(copy.name)]
     kernels = list(_classify(compute if has_kernels else filter(_is_outermost, compute), window))
     # Copies that an operator such as attention launches are part of its work.
     kernels += (c for c in _classify(device_copies, window) if c.kernel_class != "elementwise")
@@ -118,7 +118,7 @@ def read_kineto_trace(
         collectives=collectives,
         kernels=kernels,
         device_copies=[copy.interval for copy in device_copies],
-        host_copies=[copy.interval for copy in copies if _HOST_COPY.search(copy.name)],
+        host_copies=[copy.interval for copy in copies if HOST_COPY.search(copy.name)],
         loading=loading,
         updating=updating,
         is_complete=not gap,
@@ -162,7 +162,7 @@ def _classify(kernels: Iterable[TraceEvent], window: StepWindow) -> Iterator[Tra
 
 def _is_cpu_work(event: TraceEvent) -> bool:
     if BACKEND_CALL.match(event.name):
-        return not _WAIT_OPERATOR.search(event.name)
+        return not WAIT_OPERATOR.search(event.name)
     is_loading = any(caller.name.startswith(_DATA_LOADER) for caller in event.callers)
     return event.category == "cpu_op" and not (
         is_loading or _NON_COMPUTE_OPERATOR.match(event.name)

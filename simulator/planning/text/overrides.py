@@ -27,7 +27,7 @@ from rehearsal.simulator.planning.tables.short_keys import (
 from rehearsal.simulator.planning.tables.value_types import format_value
 from rehearsal.simulator.planning.text.builtin_types import to_builtin_types
 from rehearsal.simulator.planning.text.size_overrides import follow_size_overrides
-from rehearsal.simulator.planning.text.toml_writer import toml_value
+from rehearsal.simulator.planning.text.toml_writer import to_written_tables, toml_value
 
 Overrides: TypeAlias = Mapping[str, Any] | Iterable[str]
 """Values by key, or `KEY=VALUE` strings as for `--set`."""
@@ -112,6 +112,16 @@ def to_overrides(overrides: Overrides | None) -> list[Override]:
         return overrides_from_mapping(overrides)
     texts = [overrides] if isinstance(overrides, str) else overrides or ()
     return [parse_override(text) for text in texts]
+
+
+def to_assignments(overrides: Overrides | None) -> list[str]:
+    """Return overrides as `KEY=VALUE` strings."""
+    if not isinstance(overrides, Mapping):
+        return [overrides] if isinstance(overrides, str) else list(overrides or ())
+    return [
+        f"{key}={'' if value is None else toml_value(to_written_tables(value))}"
+        for key, value, *_ in to_overrides(overrides)
+    ]
 
 
 def _make_override(raw_key: str, value: Any, origin: str = "") -> Override:

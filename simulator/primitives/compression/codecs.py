@@ -26,6 +26,7 @@ from rehearsal.simulator.primitives.compression.encoding import (
 )
 
 FLOAT_DTYPES = {"fp32": "float32", "fp16": "float16", "bf16": "bfloat16"}
+MAX_TOP_K_LENGTH = int(np.iinfo(np.int32).max)
 _MIN_SCALE = float(np.finfo(np.float32).tiny)  # avoids 0 / 0 in a block of zeros
 
 
@@ -63,6 +64,8 @@ class TopKCodec:
 
     def encode(self, values: Array) -> Array:
         """Encode the indices of the k largest magnitudes, followed by their values."""
+        if len(values) > MAX_TOP_K_LENGTH:
+            raise ValueError(f"top-k's 32-bit indices cannot address {len(values):,} values")
         indices = arrays.find_largest(abs(values), self.encoding.count_selected(len(values)))
         return arrays.concat(to_bytes(indices, "int32"), to_bytes(values[indices], self.dtype))
 

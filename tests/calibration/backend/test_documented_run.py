@@ -22,7 +22,7 @@ def test_documented_communication_table_matches_a_run(capsys, monkeypatch):
     name = PLAN.relative_to(ROOT).as_posix()
     code, out, _ = run_cli(capsys, "validate", name, "--steps", "1")
     assert code == 0
-    comm_section = out[out.index("communication: equal") :].strip()
+    comm_section = out[out.index("communication: equal") :].partition("\n\n")[0]
     page = (ROOT / "docs" / "real-runs.md").read_text("utf-8")
     assert f"simulate validate {name}" in page
     assert comm_section in page

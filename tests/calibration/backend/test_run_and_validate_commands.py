@@ -11,8 +11,8 @@ from tests.paths import ROOT
 
 torch = pytest.importorskip("torch")
 
+from rehearsal import simulate  # noqa: E402
 from rehearsal.calibration.backend.validating import validation  # noqa: E402
-from rehearsal.calibration.backend.validating.validation import RunComparison  # noqa: E402
 from rehearsal.simulator.cli import main  # noqa: E402
 from tests.calibration.backend.small_plans import GPT, MLP, make_plan  # noqa: E402
 from tests.calibration.backend.worlds import build_child_environment  # noqa: E402
@@ -61,7 +61,7 @@ def test_validate_reports_matching_communication_and_writes_a_chrome_trace(
     (plan,) = document["plans"]
     assert plan["ledger_equal"] is True
     assert set(plan) == {
-        *("plan", "ledger_equal", "losses_equal", "loss_check"),
+        *("plan", "has_common_step", "stated_keys", "ledger_equal", "losses_equal", "loss_check"),
         *("predicted", "measured", "error", "memory", "other_hardware"),
     }
     assert plan["losses_equal"] is True
@@ -75,15 +75,10 @@ def test_validate_reports_matching_communication_and_writes_a_chrome_trace(
 
 
 def test_communication_mismatch_exits_with_code_4(capsys, plan_file, monkeypatch):
-    original = validation.predict_and_run
+    def predict_smaller_model(run, _measured):
+        return simulate(run.plan.source.replace({"model.widths": (16, 10)}))
 
-    def mismatched_comparison(name, plan, options):
-        small_comparison = original(name, plan.replace({"model.widths": (16, 10)}), options)
-        return RunComparison(
-            name, small_comparison.predicted, original(name, plan, options).measured
-        )
-
-    monkeypatch.setattr(validation, "predict_and_run", mismatched_comparison)
+    monkeypatch.setattr(validation.PreparedRun, "predict_as_run", predict_smaller_model)
     code, out, err = run_cli(capsys, "validate", plan_file, "--steps", "1")
     assert code == 4
     assert "UNEQUAL" in out

@@ -71,7 +71,8 @@ def test_validate_rejects_a_module_that_differs_from_the_traced_one(
     with pytest.raises(SystemExit) as exit_info:
         main(["validate", str(plan), "--module", f"{modules.__file__}:{name}"])
     assert exit_info.value.code == 2
-    (line,) = capsys.readouterr().err.splitlines()
+    *log, line = capsys.readouterr().err.splitlines()
+    assert all(each.startswith(("expected duration", "warning", "[")) for each in log)
     assert message in line
     assert "rank" not in line
 

@@ -17,6 +17,7 @@ from rehearsal import Plan  # noqa: E402
 from rehearsal.calibration.backend import runner  # noqa: E402
 from rehearsal.calibration.backend.async_training.checkpoint import load_checkpoint  # noqa: E402
 from rehearsal.calibration.backend.models import build_module, get_loss_function, make_random_batch  # noqa: E402
+from rehearsal.calibration.backend.processes import plan_ranks  # noqa: E402
 from rehearsal.calibration.backend.validating.validation import Validation, predict_and_run  # noqa: E402
 from rehearsal.simulator.errors import PlanError  # noqa: E402
 from rehearsal.simulator.prediction.resolve import resolve_plan  # noqa: E402
@@ -116,7 +117,10 @@ def run_plan(worlds, plan, **options):
         yield SimpleNamespace(run=run)
 
     run_options = replace(runner.RunOptions(warm_up=2, steps=2, is_profiled=False), **options)
-    with mock.patch.multiple(runner, start_world=start_world, build_task=build_task):
+    with (
+        mock.patch.object(plan_ranks, "start_world", start_world),
+        mock.patch.object(runner, "build_task", build_task),
+    ):
         comparison = predict_and_run("plan", plan, run_options)
     assert comparison.comm_mismatches == []
     return comparison, reports

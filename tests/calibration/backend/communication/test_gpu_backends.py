@@ -12,6 +12,7 @@ import torch.distributed as dist  # noqa: E402
 from rehearsal.calibration.backend import runner  # noqa: E402
 from rehearsal.calibration.backend.measuring.measurement import RunMeasurement  # noqa: E402
 from rehearsal.calibration.backend.plan_support.attention_choice import find_attention_kernel  # noqa: E402
+from rehearsal.calibration.backend.processes import plan_ranks  # noqa: E402
 from rehearsal.calibration.backend.processes.gpus import NCCL_BACKEND  # noqa: E402
 from rehearsal.calibration.backend.processes.rank_loop import RankContext, new_group  # noqa: E402
 from rehearsal.calibration.backend.training.training_task import build_task  # noqa: E402
@@ -34,8 +35,8 @@ def test_only_groups_of_workers_get_nccl():
         with mock.patch.object(dist, "new_group", lambda *_, backend, **__: backend):
             return [backend, *task(RankContext(0, 3, print))]
 
-    ranks = runner.PlanRanks(freeze_plan(make_plan(MLP, **SERVERS)), runner.RunOptions())
-    with mock.patch.object(runner, "start_world") as start_world:
+    ranks = plan_ranks.PlanRanks(freeze_plan(make_plan(MLP, **SERVERS)), runner.RunOptions())
+    with mock.patch.object(plan_ranks, "start_world") as start_world:
         start_world().__enter__().run = run_as_rank_0
         backends = ranks.run(lambda _: list(map(new_group, (None, [0, 2], [0, 1]))), NCCL_BACKEND)
     assert backends == ["gloo", "gloo", "gloo", NCCL_BACKEND]  # the first is the world's
@@ -92,7 +93,7 @@ def test_prediction_uses_the_attention_kernel_that_ran():
 
     def predict(kernel):
         ran = replace(measured, environment={"attention": kernel})
-        with mock.patch.object(validation, "run_resolved", return_value=ran):
+        with mock.patch.object(runner, "_train", return_value=ran):
             return validation.predict_and_run("", plan, runner.RunOptions()).predicted.step_time_s
 
     assert predict("cudnn") < 0.9 * predict("flash-2")

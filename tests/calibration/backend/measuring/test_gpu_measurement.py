@@ -15,7 +15,11 @@ from rehearsal import simulate  # noqa: E402
 from rehearsal.calibration.backend.errors import NO_GPU_KERNELS  # noqa: E402
 from rehearsal.calibration.backend.measuring.measurement import aggregate_reports  # noqa: E402
 from rehearsal.calibration.backend.measuring.run_report import format_run_report  # noqa: E402
-from rehearsal.calibration.backend.measuring.step_profiler import events_to_spans, lacks_gpu_kernels  # noqa: E402
+from rehearsal.calibration.backend.measuring.step_profiler import (  # noqa: E402
+    events_to_spans,
+    lacks_gpu_kernels,
+    sum_kernel_times,
+)
 from rehearsal.calibration.backend.training import trainer  # noqa: E402
 from rehearsal.calibration.backend.training.training_task import (  # noqa: E402
     ProfiledSpan,
@@ -48,9 +52,56 @@ def test_gpu_profiler_spans_include_kernels_but_not_their_cpu_launches():
         for index, (name, details) in enumerate(details_by_event.items())
     ]
     spans = events_to_spans(events, Cuda())
-    assert [span.name for span in spans] == list(details_by_event)[4:]
-    assert [span.stream for span in spans] == ["compute"] * 2 + ["communication"] * 3
-    assert spans[0][2:] == pytest.approx((40e-6, 45e-6))
+    assert [span.name for span in spans] == list(details_by_event)[3:]
+    streams = ["communication", "compute", "compute"] + ["communication"] * 3
+    assert [span.stream for span in spans] == streams
+    assert (spans[1].start, spans[1].end) == pytest.approx((40e-6, 45e-6))
+
+
+def measure_breakdown(events, step_time, **changes):
+    spans = events_to_spans(events, Cuda())
+    report = RankReport(comm_stats=(), flop=1, parameters=1, memory_peak=1, times=(step_time,))
+    report = replace(report, spans=spans, allocated_peak=1)
+    return aggregate_reports(freeze_plan(make_plan(MLP, **changes)), 1, [report] * 2).breakdown
+
+
+@pytest.mark.parametrize(
+    ("call", "pp_size", "exposed_time"),
+    [("all_to_all", 1, 80e-6), ("all_to_all", 2, 80e-6), ("recv", 1, 80e-6), ("recv", 2, 0.0)],
+)
+def test_sendrecv_is_communication_unless_it_may_be_a_bubble(call, pp_size, exposed_time):
+    on_gpu = {"device_type": DeviceType.CUDA}
+    events = [
+        FunctionEvent(1, "gemm", 0, 0, 10, **on_gpu),
+        FunctionEvent(2, f"nccl:{call}", 0, 10, 90, is_user_annotation=True, **on_gpu),
+        FunctionEvent(3, "ncclDevKernel_SendRecv", 0, 10, 90, **on_gpu),
+    ]
+    assert [span.stream for span in events_to_spans(events, Cuda())] == ["compute", "communication"]
+    breakdown = measure_breakdown(events, 100e-6, parallelism__pipeline=pp_size)
+    assert breakdown == pytest.approx((10e-6, exposed_time, 90e-6 - exposed_time))
+
+
+def test_kernels_keep_their_times_although_the_profiler_slows_the_host():
+    starts = (0, 990)
+    events = [FunctionEvent(n, "gemm", 0, n, n + 10, device_type=DeviceType.CUDA) for n in starts]
+    assert measure_breakdown(events, 50e-6) == pytest.approx((20e-6, 0.0, 30e-6))
+
+
+def test_kernel_times_are_classified_by_their_operators():
+    kernels_by_operator = {
+        "aten::cudnn_convolution": "sm90_xmma_gemm_bf16",
+        "aten::mm": "nvjet_tst_256x128",
+        "aten::_scaled_dot_product_cudnn_attention": "cudnn_generated_fort_native",
+        "aten::copy_": "Memcpy HtoD (Pageable -> Device)",
+        "aten::add": "vectorized_elementwise_kernel",
+        "record_param_comms": "ncclDevKernel_AllReduce_Sum_bf16_RING_LL",
+        "profiled step": "profiled step",
+    }
+    events = [FunctionEvent(n, name, 0, n, n + 1) for n, name in enumerate(kernels_by_operator)]
+    for event in events:
+        event.append_kernel(kernels_by_operator[event.name], 0, 5.0)
+    classes = ("convolution", "gemm", "attention", "elementwise")
+    assert sum_kernel_times(events) == pytest.approx(dict.fromkeys(classes, 5e-6))
 
 
 def test_gpu_profile_without_a_kernel_is_a_failed_observation():
@@ -61,7 +112,7 @@ def test_gpu_profile_without_a_kernel_is_a_failed_observation():
     assert not lacks_gpu_kernels((), Device())
 
     report = RankReport(comm_stats=(), flop=1, parameters=1, memory_peak=1, times=(1.0,))
-    reports = [replace(report, spans=spans), replace(report, has_failed_profile=True)]
+    reports = [replace(report, spans=spans), replace(report, profile_failure=NO_GPU_KERNELS)]
     plan = make_plan(MLP)
     measured = aggregate_reports(freeze_plan(plan), 1, reports)
     comparison = RunComparison("plan", simulate(plan), measured)

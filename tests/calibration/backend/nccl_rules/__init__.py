@@ -16,6 +16,8 @@ from typing import NamedTuple
 from unittest import mock
 
 from rehearsal.calibration.backend import runner
+from rehearsal.calibration.backend.parameter_servers.process_layout import num_processes
+from rehearsal.calibration.backend.processes import plan_ranks
 from rehearsal.calibration.backend.validating.validation import RunComparison, predict_and_run
 from tests.calibration.backend.nccl_rules.communication_log import log_messages
 from tests.calibration.backend.nccl_rules.log_replay import find_violations
@@ -39,7 +41,7 @@ def check_nccl_rules(plan, *, worlds=None, inject_bug=ExitStack, backend="nccl",
         backend: The backend that would carry the GPU tensors.
         options: Fields of `RunOptions`.
     """
-    observations, original_start_world = [], runner.start_world
+    observations, original_start_world = [], plan_ranks.start_world
 
     class ObservedWorld(NamedTuple):
         run_all: object
@@ -52,14 +54,14 @@ def check_nccl_rules(plan, *, worlds=None, inject_bug=ExitStack, backend="nccl",
     @contextmanager
     def start_observed_world(plan, options):
         if worlds is not None:
-            yield ObservedWorld(partial(worlds.run, world_size=runner.num_processes(plan)))
+            yield ObservedWorld(partial(worlds.run, world_size=num_processes(plan)))
             return
         with original_start_world(plan, options) as world:
             yield ObservedWorld(world.run)
 
     # DDP rebuilds its buckets in the second step.
     defaults = {"warm_up": 2, "steps": 1, "is_profiled": False}
-    with mock.patch.object(runner, "start_world", start_observed_world):
+    with mock.patch.object(plan_ranks, "start_world", start_observed_world):
         run_options = runner.RunOptions(device=GPU, **defaults | options)
         comparison = predict_and_run("plan", plan, run_options)
     logs = [log for _, log in observations]

@@ -12,7 +12,7 @@ from rehearsal.calibration.backend.network.capabilities import (
     probe_support,
     search_path,
 )
-from rehearsal.calibration.backend.processes.torchrun import select_interface
+from rehearsal.calibration.backend.processes.gloo_interface import select_interface
 from tests.calibration.backend.small_plans import MLP, make_plan
 from tests.calibration.backend.worlds import build_child_environment
 

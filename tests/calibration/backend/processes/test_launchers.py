@@ -21,7 +21,10 @@ from rehearsal.calibration.backend.communication.process_groups import ProcessGr
 from rehearsal.calibration.backend.errors import UnrunnableError
 from rehearsal.calibration.backend.processes.launch import detect_launch
 from rehearsal.calibration.backend.processes.local_world import WorldTimeouts
-from rehearsal.calibration.backend.runner import compute_rank_order, require_shared_files
+from rehearsal.calibration.backend.processes.plan_ranks import (
+    compute_rank_order,
+    require_shared_files,
+)
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.topologies.profile_file import load_profile
@@ -71,8 +74,39 @@ def test_rank_order_keeps_servers_on_their_nodes():
     assert compute_rank_order(freeze_plan(server_plan), "aaabbb") == [0, 1, 3, 4, 2, 5]
     assert compute_rank_order(freeze_plan(server_plan), "ababab") == [0, 2, 1, 3, 4, 5]
     assert compute_rank_order(freeze_plan(server_plan), "aaaaaa") == list(range(6))
-    with pytest.raises(UnrunnableError, match=r"6 ranks \(4 workers and 2 for"):
-        compute_rank_order(freeze_plan(server_plan), "aabb")
+    assert compute_rank_order(freeze_plan(server_plan), "aabb") == [0, 1, 2, 3, 0, 2]
+    for nodes in ("aab", "aaaabbbb"):
+        with pytest.raises(UnrunnableError, match=r"6 ranks \(4 workers and 2 for"):
+            compute_rank_order(freeze_plan(server_plan), nodes)
+
+
+def test_a_point_of_a_sweep_takes_the_first_ranks_of_the_first_nodes():
+    plan = freeze_plan(make_plan(MLP, **TWO_NODES))
+    assert compute_rank_order(plan, "aaaabbbbcccc", is_swept=True) == [0, 1, 4, 5]
+    assert compute_rank_order(plan, "abcabc", is_swept=True) == [0, 3, 1, 4]
+    with pytest.raises(UnrunnableError, match="2 nodes of 2 ranks, but the job has 1 node of 4"):
+        compute_rank_order(plan, "aaaa", is_swept=True)
+
+
+@pytest.mark.parametrize(
+    "names",
+    [
+        ("OMPI_COMM_WORLD_RANK", "OMPI_COMM_WORLD_SIZE", "OMPI_COMM_WORLD_LOCAL_RANK"),
+        ("PMI_RANK", "PMI_SIZE", "MPI_LOCALRANKID"),
+    ],
+)
+def test_mpirun_joins_with_an_address_and_refuses_without(names):
+    environment = dict(zip(names, ("3", "4", "1"), strict=True))
+    with pytest.raises(UnrunnableError, match="mpirun -x MASTER_ADDR"):
+        detect_launch(environment)
+    # Within an allocation, the ranks inherit the variables of their daemon's job step.
+    launch_info = detect_launch(SRUN_ENV | environment | {"MASTER_ADDR": "head"})
+    assert (*launch_info[:2], *launch_info[3:]) == (3, 4, 1, "head", 29500)
+    assert detect_launch(environment | {names[0]: "0", names[1]: "1"}) is None
+
+
+def test_srun_with_pmi_is_not_mpirun():
+    assert detect_launch(SRUN_ENV | {"PMI_RANK": "11", "PMI_SIZE": "16"}) == detect_launch(SRUN_ENV)
 
 
 def test_hogwild_requires_a_single_node():

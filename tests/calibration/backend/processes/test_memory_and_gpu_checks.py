@@ -1,7 +1,7 @@
 """Memory and GPU requirements are checked before any rank starts."""
 
 from functools import partial
-from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
@@ -9,7 +9,11 @@ torch = pytest.importorskip("torch")
 
 from rehearsal.calibration.backend import runner  # noqa: E402
 from rehearsal.calibration.backend.errors import UnrunnableError  # noqa: E402
-from rehearsal.calibration.backend.processes import gpus, memory_check  # noqa: E402
+from rehearsal.calibration.backend.processes import (  # noqa: E402
+    gpus,
+    memory_check,
+    plan_ranks,
+)
 from rehearsal.calibration.backend.processes.local_world import get_fork_client  # noqa: E402
 from rehearsal.simulator.errors import Infeasible  # noqa: E402
 from rehearsal.simulator.memory.peak import peak_breakdown_and_rank  # noqa: E402
@@ -43,7 +47,7 @@ def test_ranks_that_exceed_host_memory_are_rejected(capsys, plan_file, monkeypat
     def fail_on_start(*_):
         raise AssertionError("a rank was started")
 
-    monkeypatch.setattr(runner, "free_memory", lambda: 200.0 * MIB)
+    monkeypatch.setattr(plan_ranks, "free_memory", lambda: 200.0 * MIB)
     monkeypatch.setattr(type(get_fork_client()), "start", fail_on_start)
     code, _, err = run_cli(capsys, "run", plan_file)
     assert code == 3
@@ -54,7 +58,7 @@ def test_ranks_that_exceed_host_memory_are_rejected(capsys, plan_file, monkeypat
 def test_parameter_server_process_counts_towards_the_required_host_memory(monkeypatch):
     """Two ranks and a server exceed the free memory, three times one process's overhead."""
     server_plan = make_plan(MLP, synchronization__scheme="parameter-server")
-    monkeypatch.setattr(runner, "free_memory", lambda: 3 * 127.0 * MIB)
+    monkeypatch.setattr(plan_ranks, "free_memory", lambda: 3 * 127.0 * MIB)
     with pytest.raises(Infeasible, match="2 ranks"):
         runner.run(server_plan)
 
@@ -81,8 +85,8 @@ def selected_backend(monkeypatch, free_bytes_by_gpu, plan, **options):
         for index, free_bytes in enumerate(free_bytes_by_gpu)
     ]
     monkeypatch.setattr(gpus, "local_gpus", lambda: gpu_infos)
-    monkeypatch.setattr(runner.LocalWorld, "__enter__", lambda world: world)
-    monkeypatch.setattr(runner.LocalWorld, "run", raise_backend)
+    monkeypatch.setattr(plan_ranks.LocalWorld, "__enter__", lambda world: world)
+    monkeypatch.setattr(plan_ranks.LocalWorld, "run", raise_backend)
     with pytest.raises(StartedError) as caught:
         runner.run(plan, runner.RunOptions(device="cuda", **options))
     return str(caught.value)
@@ -103,11 +107,11 @@ def test_server_process_needs_no_gpu(monkeypatch):
     worker_backends = []
 
     def record_partial(function, *args):
-        if function is runner.run_with_servers:
+        if function is plan_ranks.run_with_servers:
             worker_backends.append(args[:2])
         return partial(function, *args)
 
-    monkeypatch.setattr(runner, "partial", record_partial)
+    monkeypatch.setattr(plan_ranks, "partial", record_partial)
 
     assert selected_backend(monkeypatch, (1e12, 1e12), server_plan) == "gloo"  # of all processes
     assert worker_backends == [(2, "cuda:nccl,cpu:gloo")]
@@ -143,19 +147,13 @@ def test_gpu_build_without_a_usable_gpu_gives_the_reason(monkeypatch, query, rea
 
 def test_rank_under_a_launcher_queries_only_its_own_gpu(monkeypatch):
     """Under --gpus-per-task every rank sees a GPU 0; UUIDs tell them apart."""
-    queried_ranks, peer_gpu = [], gpus.GpuInfo("GPU-a", 1e9)
-    monkeypatch.setattr(gpus, "_require_gpu_build", list)
+    queries = []
     monkeypatch.setattr(
-        gpus,
-        "query_gpu",
-        lambda local_rank: queried_ranks.append(local_rank) or gpus.GpuInfo("GPU-b", 1),
+        gpus, "_query_in_rank", lambda query: queries.append(query) or [gpus.GpuInfo("GPU-b", 1)]
     )
-    world = SimpleNamespace(
-        launch=SimpleNamespace(rank=2),
-        local_rank=5,
-        all_gather=lambda local_gpu: [peer_gpu, None, local_gpu],
-    )
+    world = mock.Mock(local_rank=5)
+    world.all_gather = lambda own: [gpus.GpuInfo("GPU-a", 1e9), "torch finds no GPU", own]
     assert gpus.select_gpu_backend(gpus.assign_gpus([0, 2], world)) == gpus.NCCL_BACKEND
-    assert queried_ranks == [5]
-    with pytest.raises(UnrunnableError, match="no GPU on rank 1"):
+    with pytest.raises(UnrunnableError, match="rank 1: torch finds no GPU"):
         gpus.assign_gpus([0, 1], world)
+    assert [query.args for query in queries] == [(5,)]

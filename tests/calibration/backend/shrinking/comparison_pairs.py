@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 from rehearsal import Plan, simulate
 from rehearsal.calibration.backend.shrinking.emulated_comparison import reduce_comparison
-from rehearsal.calibration.backend.shrinking.emulated_result import NOT_RUN
+from rehearsal.calibration.backend.validating.ratio_verdicts import NOT_RUN
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.planning.network.non_blocking_network import with_ideal_network
 

@@ -14,8 +14,8 @@ from rehearsal import Plan, PlanError
 from rehearsal.calibration.backend.errors import RunError
 from rehearsal.calibration.backend.network import capabilities
 from rehearsal.calibration.backend.network.emulated_cluster import build_emulated_topology
+from rehearsal.calibration.backend.plan_support.plan_as_run import plan_for_backend
 from rehearsal.calibration.backend.plan_support.plan_checks import check_runnable
-from rehearsal.calibration.backend.runner import plan_for_backend
 from rehearsal.calibration.backend.shrinking import emulated_comparison
 from rehearsal.calibration.backend.shrinking.emulated_comparison import reduce_comparison
 from rehearsal.calibration.backend.shrinking.emulated_plan import TIMED_RUN, PlanReducer
@@ -368,7 +368,7 @@ def test_python_result_has_rows_html_and_a_plot(plan_file, substitute):
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        (SWEEP, "require --shrink --network emulated"),
+        (["--shrink", *SWEEP], "requires --network emulated"),
         ([*FLAGS, "--compute", "real"], "--compute has no effect"),
         ([*FLAGS, "--over", "nodez=2"], "nodez"),
         ([*FLAGS, "--over", "tensor=7,9"], "no point can run"),
@@ -382,7 +382,7 @@ def test_bad_input_exits_with_code_2(capsys, plan_file, arguments, message):
 
 
 def test_sweep_without_an_emulated_network_is_rejected(plan_file):
-    with pytest.raises(PlanError, match="requires shrink and an emulated network"):
+    with pytest.raises(PlanError, match="with shrink requires an emulated network"):
         rehearsal.validate(plan_file, shrink=True, over={"nodes": [2]})
 
 

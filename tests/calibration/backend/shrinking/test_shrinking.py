@@ -3,8 +3,8 @@
 import pytest
 
 from rehearsal import Plan, PlanError, simulate
+from rehearsal.calibration.backend.plan_support.plan_key_support import apply_backend_overrides
 from rehearsal.calibration.backend.processes import cpu_load
-from rehearsal.calibration.backend.runner import apply_backend_overrides
 from rehearsal.calibration.backend.shrinking import local_hardware
 from rehearsal.calibration.backend.shrinking.local_hardware import Hardware
 from rehearsal.calibration.backend.shrinking.shrink_plan import shrink_plan

@@ -12,6 +12,9 @@ torch = pytest.importorskip("torch")
 
 from rehearsal.calibration.backend import runner  # noqa: E402
 from rehearsal.calibration.backend.parallelism import blockwise_attention  # noqa: E402
+from rehearsal.calibration.backend.parameter_servers.process_layout import num_processes  # noqa: E402
+from rehearsal.calibration.backend.plan_support.plan_key_support import apply_backend_overrides  # noqa: E402
+from rehearsal.calibration.backend.processes import plan_ranks  # noqa: E402
 from rehearsal.calibration.backend.training import trainer  # noqa: E402
 from rehearsal.calibration.backend.validating import loss_check  # noqa: E402
 from rehearsal.calibration.backend.validating.loss_check import LossComparison, compare_losses  # noqa: E402
@@ -45,18 +48,18 @@ def use_ranks(worlds, monkeypatch):
     def use(inject_bug=ExitStack):
         @contextmanager
         def start_world(plan, _):
-            size = runner.num_processes(plan)
+            size = num_processes(plan)
             yield SimpleNamespace(
                 run=lambda task, **_: worlds.run(partial(run_with_bug, task, inject_bug), size)
             )
 
-        monkeypatch.setattr(runner, "start_world", start_world)
+        monkeypatch.setattr(plan_ranks, "start_world", start_world)
 
     return use
 
 
 def check(plan, step_time=0.1, **options):
-    resolved = resolve_plan(runner.apply_backend_overrides(plan))
+    resolved = resolve_plan(apply_backend_overrides(plan))
     return compare_losses(resolved, runner.RunOptions(**options), step_time)
 
 

@@ -1,0 +1,189 @@
+"""The plan as it runs on the backend, and how far that job is from the plan as written.
+
+`run` and `validate` derive it from their options, and `calibrate` from the JSON of a run. All of
+them call `adapt_plan`, so they predict the same job.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+from rehearsal.calibration.backend.network.emulated_cluster import list_network_changes
+from rehearsal.calibration.backend.plan_support.plan_key_support import (
+    KeyChange,
+    apply_backend_overrides,
+    iter_gloo_changes,
+    list_backend_overrides,
+)
+from rehearsal.calibration.backend.run_options import RunOptions
+from rehearsal.simulator.api import Result, simulate
+from rehearsal.simulator.errors import RehearsalError
+from rehearsal.simulator.memory.nccl_buffers import build_buffer_variables, find_nccl_window
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.tables.short_keys import WINDOW_KEY
+from rehearsal.simulator.prediction.freeze import freeze_plan
+from rehearsal.simulator.prediction.resolve import automatic_values
+from rehearsal.topologies.units import (
+    Bytes,
+    Ratio,
+    Seconds,
+    convert_to_unit,
+    format_memory,
+    format_quantity,
+)
+
+_TRANSPORT_KEYS = ("cluster.", "synchronization.bandwidth", "synchronization.latency")
+_LARGE_GAP: Ratio = 1.1
+EXPORT_ADVICE = "`simulate export` launches the job as written, in its own library"
+
+
+def adapt_plan(
+    plan: Plan,
+    changed_keys: Mapping[str, Any],
+    *,
+    is_replay: bool,
+    chosen_keys: Mapping[str, Any] | None = None,
+    attention_kernel: str | None = None,
+) -> Plan:
+    """Return the job that the backend runs for a plan.
+
+    Args:
+        changed_keys: The values of `list_run_changes`. Only those of the network are read, since
+            the others follow from the plan.
+        is_replay: Whether the run only replays the plan's own kernels and messages.
+        chosen_keys: The values of `list_chosen_keys`. Another kernel or profile could otherwise
+            lead to another micro-batch size.
+        attention_kernel: The kernel that SDPA selected, which only a rank can tell.
+    """
+    transport = {key: used for key, used in changed_keys.items() if key.startswith(_TRANSPORT_KEYS)}
+    if transport:
+        plan = plan.replace(transport)
+    if not is_replay:
+        plan = apply_backend_overrides(plan)
+    observed = dict(chosen_keys or {})
+    if attention_kernel:
+        observed["training.attention_kernel"] = attention_kernel
+    return plan.replace(observed) if observed else plan
+
+
+def plan_for_backend(plan: Plan, options: RunOptions) -> Plan:
+    """Return the job that the backend will run with these options."""
+    changed_keys = {change.key: change.used for change in _list_transport_changes(plan, options)}
+    return adapt_plan(plan, changed_keys, is_replay=replays_messages(plan, options.compute))
+
+
+def list_run_changes(plan: Plan, options: RunOptions) -> tuple[KeyChange, ...]:
+    """Return the keys in which `plan_for_backend` differs from the plan."""
+    changes = _list_transport_changes(plan, options)
+    if replays_messages(plan, options.compute):
+        return changes
+    return changes + list_backend_overrides(plan)
+
+
+def list_chosen_keys(plan: ResolvedPlan) -> dict[str, Any]:
+    """Return the automatic choices of a synchronous job, such as its micro-batch size."""
+    # Independent workers choose for themselves, and in RL a stated size has another meaning.
+    if plan.synchronization.spec.has_independent_workers or plan.source.rollout:
+        return {}
+    chosen = automatic_values(plan)
+    return {key: value for key, value in chosen.items() if not plan.source.is_written(key)}
+
+
+def replays_messages(plan: Plan, compute: str | None) -> bool:
+    """Return whether the run sends the predicted messages instead of training a model."""
+    has_own_loop = plan.synchronization.spec.has_independent_workers or plan.rollout is not None
+    return compute == "timed" and not has_own_loop
+
+
+def uses_nccl(options: RunOptions) -> bool:
+    """Return whether the workers of a run communicate through NCCL."""
+    return options.device == "cuda" and options.backend != "gloo"
+
+
+def build_nccl_variables(plan: ResolvedPlan, options: RunOptions) -> dict[str, str]:
+    """Return the variables that give NCCL the buffers with which a job is predicted."""
+    if not uses_nccl(options) or not (window := find_nccl_window(plan)):
+        return {}
+    return build_buffer_variables(plan, window)
+
+
+def _list_transport_changes(plan: Plan, options: RunOptions) -> tuple[KeyChange, ...]:
+    if options.network == "emulated":
+        return list_network_changes(plan)
+    if replays_messages(plan, options.compute):
+        return tuple(iter_gloo_changes(plan, "gloo"))
+    if options.device == "cpu":
+        return ()
+    changes = tuple(iter_gloo_changes(plan, options.backend))
+    if not uses_nccl(options) or plan.cluster.network is None:
+        return changes
+    over_nccl = plan.replace({change.key: change.used for change in changes})
+    window = find_nccl_window(freeze_plan(over_nccl))
+    stated = plan.cluster.network.window
+    if not window or window == stated:
+        return changes
+    planned = stated and format_memory(stated)
+    used = f"{convert_to_unit(window, 'MiB'):g} MiB"
+    return *changes, KeyChange(WINDOW_KEY, planned, used, "the run sets NCCL_BUFFSIZE")
+
+
+class JobFigures(NamedTuple):
+    """The predicted step time and peak memory per GPU of a job; the fields are JSON keys."""
+
+    step_time_s: Seconds
+    memory_peak_bytes: Bytes
+
+    def __str__(self) -> str:
+        """Format both figures."""
+        time = format_quantity(self.step_time_s, "s")
+        return f"{time} per step and a peak of {format_memory(self.memory_peak_bytes)}"
+
+
+class JobGap(NamedTuple):
+    """The predictions of a plan as written and as run."""
+
+    as_written: JobFigures
+    as_run: JobFigures
+
+    @property
+    def is_large(self) -> bool:
+        """Whether the jobs differ so much that a run of one says little about the other."""
+        pairs = zip(self.as_written, self.as_run, strict=True)
+        return any(max(pair) > _LARGE_GAP * min(pair) for pair in pairs)
+
+    def describe(self) -> str:
+        """Give the figures of both jobs in a sentence, for a refusal."""
+        text = (
+            f"the backend's job is predicted to have {self.as_run}, and the plan as written"
+            f" {self.as_written}"
+        )
+        return f"{text}; {EXPORT_ADVICE}" if self.is_large else text
+
+    def format_lines(self) -> list[str]:
+        """Format the figures of both jobs for a report."""
+        lines = [
+            f"{'predicted as written':<24}{self.as_written}",
+            f"{'predicted as run':<24}{self.as_run}",
+        ]
+        if self.is_large:
+            lines.append(f"The backend runs another job; {EXPORT_ADVICE}.")
+        return lines
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the figures as JSON-serializable data."""
+        return {name: figures._asdict() for name, figures in self._asdict().items()}
+
+
+def compare_jobs(plan: Plan, as_run: Result, seed: int = 0) -> JobGap | None:
+    """Predict a plan as written too; return None if only the job as run can be predicted."""
+    try:
+        as_written = simulate(plan, seed=seed)
+    except RehearsalError:
+        return None
+    return JobGap(_get_figures(as_written), _get_figures(as_run))
+
+
+def _get_figures(result: Result) -> JobFigures:
+    return JobFigures(result.step_time_s, result.memory.total)

@@ -1,0 +1,367 @@
+"""The result of `validate --over`: predicted and measured scaling, and its verdict."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property
+from math import isnan
+from operator import attrgetter
+from typing import Any
+
+from typing_extensions import override
+
+from rehearsal.calibration.backend.measuring.run_report import format_environment
+from rehearsal.calibration.backend.plan_support.plan_as_run import EXPORT_ADVICE, JobGap
+from rehearsal.calibration.backend.validating.ratio_verdicts import (
+    NOT_RUN,
+    Pair,
+    PointTimes,
+    RatioVerdicts,
+)
+from rehearsal.calibration.backend.validating.validation import (
+    RunComparison,
+    combine_loss_verdicts,
+)
+from rehearsal.calibration.backend.validating.validation_file import Origin
+from rehearsal.simulator.analyses.point_columns import list_setting_columns
+from rehearsal.simulator.api import Result
+from rehearsal.simulator.key_names import usual_key
+from rehearsal.simulator.output.table import Column, Table, build_row
+from rehearsal.simulator.output.table_report import TableReport
+from rehearsal.simulator.planning.variants import GPUS_KEY
+from rehearsal.simulator.prediction.results.prediction import get_resolved_plan
+from rehearsal.simulator.prediction.sweeping.points import format_settings
+from rehearsal.topologies.units import Bytes, Ratio, Seconds, format_memory, format_quantity
+
+
+@dataclass(frozen=True, slots=True)
+class ValidatedPoint:
+    """One point of a sweep, with its run once that has been timed.
+
+    Fields:
+        name: The name of its plan.
+        settings: The swept values, and the plan's name if there are several.
+        overrides: What the sweep changes in the plan, as for `--set`.
+        planned: The prediction of the backend's job before the run; None if it is invalid.
+        reason: Why the point was skipped or has failed, or empty.
+    """
+
+    name: str
+    settings: Mapping[str, Any]
+    overrides: tuple[str, ...] = ()
+    planned: Result | None = None
+    comparison: RunComparison | None = None
+    reason: str = ""
+    is_skipped: bool = False
+
+    @property
+    def label(self) -> str:
+        """The swept values as text."""
+        return format_settings(self.settings)
+
+    @property
+    def predicted(self) -> Result | None:
+        """The prediction of the job as it ran, or else as it was going to."""
+        return self.comparison.predicted if self.comparison else self.planned
+
+    @property
+    def num_gpus(self) -> int | None:
+        """The ranks that compute."""
+        return get_resolved_plan(self.predicted).cluster.num_devices if self.predicted else None
+
+    @property
+    def predicted_s(self) -> Seconds | None:
+        """The predicted step time."""
+        return self.predicted.step_time_s if self.predicted else None
+
+    @property
+    def measured_s(self) -> Seconds | None:
+        """The measured step time; None on the mock GPU."""
+        if self.comparison is None or self.comparison.measured.is_mock:
+            return None
+        return self.comparison.measured.step_time_s
+
+    @property
+    def error(self) -> Ratio | None:
+        """Predicted ÷ measured - 1; None unless the point ran on the plan's hardware."""
+        return self.comparison.metrics[0].error if self.comparison else None
+
+    @property
+    def gap(self) -> JobGap | None:
+        """The predictions as written and as run, if the run changed any key."""
+        return self.comparison.measured.gap if self.comparison else None
+
+    def with_outcome_of(self, other: ValidatedPoint) -> ValidatedPoint:
+        """Return this point with the run of one that has the same job."""
+        return replace(self, comparison=other.comparison, reason=other.reason)
+
+
+def _format_time(time: Seconds) -> str:
+    return format_quantity(time, "s")
+
+
+def _get_measured_peak(point: ValidatedPoint) -> Bytes | None:
+    return point.comparison.measured.memory_reserved_bytes if point.comparison else None
+
+
+def _get_run_value(read: Callable[[RunComparison], Any]) -> Callable[[ValidatedPoint], Any]:
+    return lambda point: read(point.comparison) if point.comparison else None
+
+
+def _get_gap_value(path: str) -> Callable[[ValidatedPoint], Any]:
+    return lambda point: attrgetter(path)(point.gap) if point.gap else None
+
+
+_TIME_COLUMNS: list[Column[ValidatedPoint]] = [
+    Column("predicted_s", "predicted", attrgetter("predicted_s"), _format_time, role="answer"),
+    Column("measured_s", "measured", attrgetter("measured_s"), _format_time, role="answer"),
+    Column(
+        "error", "error", attrgetter("error"), lambda error: f"{100 * error:+.1f} %", role="answer"
+    ),
+]
+_JOB_COLUMNS: list[Column[ValidatedPoint]] = [
+    Column(
+        "as_written_s",
+        "step time\nas written",
+        _get_gap_value("as_written.step_time_s"),
+        _format_time,
+        is_optional=True,
+        role="answer",
+    ),
+    Column(
+        "as_written_peak_bytes",
+        "peak\nas written",
+        _get_gap_value("as_written.memory_peak_bytes"),
+        format_memory,
+        is_optional=True,
+        role="answer",
+    ),
+    Column(
+        "as_run_peak_bytes",
+        "peak\nas run",
+        _get_gap_value("as_run.memory_peak_bytes"),
+        format_memory,
+        is_optional=True,
+        role="answer",
+    ),
+]
+_DATA_COLUMNS: list[Column[ValidatedPoint]] = [
+    Column("measured_reserved_bytes", None, _get_measured_peak),
+    Column("ledger_equal", None, _get_run_value(attrgetter("is_comm_as_predicted"))),
+    Column("losses_equal", None, _get_run_value(attrgetter("losses.is_equal"))),
+    Column("skipped", None, attrgetter("is_skipped")),
+    Column("reason", None, attrgetter("reason")),
+]
+
+
+@dataclass(frozen=True)
+class SweepValidation(RatioVerdicts):
+    """The points of a sweep, and the runs of those that have finished."""
+
+    title: str
+    points: Sequence[ValidatedPoint]
+    is_interrupted: bool = False
+    lost_rank: str = ""
+    origin: Origin = Origin()  # noqa: RUF009 - a tuple
+
+    subject = "predicted comparison"
+    expectation = "in the prediction"
+
+    @property
+    def comparisons(self) -> list[RunComparison]:
+        """The runs of the finished points."""
+        return [point.comparison for point in self.points if point.comparison]
+
+    @property
+    @override
+    def is_comm_as_predicted(self) -> bool:
+        return all(comparison.is_comm_as_predicted for comparison in self.comparisons)
+
+    @property
+    @override
+    def are_losses_equal(self) -> bool | None:
+        return combine_loss_verdicts(self.comparisons)
+
+    @property
+    def has_failed_runs(self) -> bool:
+        """Whether the run of a point failed."""
+        return any(point.reason and not point.is_skipped for point in self.points)
+
+    @cached_property
+    def baseline(self) -> ValidatedPoint | None:
+        """The point that speedups refer to: of those with the fewest GPUs, the fastest predicted.
+
+        It is a measured one if there is any, and None if the points train different models.
+        """
+        points = [point for point in self.points if point.predicted and not point.is_skipped]
+        models = (
+            get_resolved_plan(each.predicted).built_model for each in points if each.predicted
+        )
+        if len({(model.parameters, model.tokens_per_sample) for model in models}) != 1:
+            return None
+        candidates = [point for point in points if point.measured_s] or points
+        return min(candidates, key=lambda point: (point.num_gpus, -_get_predicted_rate(point)))
+
+    def compute_predicted_speedup(self, point: ValidatedPoint) -> Ratio | None:
+        """Return a point's predicted throughput ÷ that of the baseline."""
+        if self.baseline is None or point.predicted is None:
+            return None
+        return _get_predicted_rate(point) / _get_predicted_rate(self.baseline)
+
+    def compute_measured_speedup(self, point: ValidatedPoint) -> Ratio | None:
+        """Return a point's measured throughput ÷ that of the baseline."""
+        baseline = self.baseline
+        if not (baseline and baseline.comparison and point.comparison and point.measured_s):
+            return None
+        return point.comparison.measured.samples_per_s / baseline.comparison.measured.samples_per_s
+
+    @override
+    def _list_times(self) -> list[PointTimes]:
+        return [
+            PointTimes(
+                None if point.is_skipped else point.predicted_s,
+                point.predicted_s,
+                None if point.error is None else point.measured_s,
+            )
+            for point in self.points
+        ]
+
+    @override
+    def _explain_unchecked(self, pair: Pair) -> str:
+        if not isnan(self._ratios[pair].measured):
+            return ""
+        runs = [self.points[index].comparison for index in pair]
+        if any(run and run.measured.is_mock for run in runs):
+            return "the mock GPU has no times"
+        return "a run had other hardware than its plan" if all(runs) else NOT_RUN
+
+    @override
+    def _count_finished(self) -> int:
+        return len(self.comparisons)
+
+    def _list_columns(self) -> list[Column[ValidatedPoint]]:
+        is_swept = GPUS_KEY in self.points[0].settings
+        speedups = {
+            "predicted": self.compute_predicted_speedup,
+            "measured": self.compute_measured_speedup,
+        }
+        return [
+            Column("gpus", None if is_swept else "GPUs", attrgetter("num_gpus")),
+            *_TIME_COLUMNS,
+            *(
+                Column(
+                    f"{name}_speedup",
+                    f"{name}\nspeedup",
+                    compute,
+                    "{:.2f}".format,
+                    is_optional=True,
+                    role="answer",
+                )
+                for name, compute in speedups.items()
+            ),
+            *_JOB_COLUMNS,
+            *_DATA_COLUMNS,
+        ]
+
+    @property
+    def rows(self) -> list[dict[str, Any]]:
+        """One dictionary per point, in SI base units."""
+        columns = self._list_columns()
+        return [{**point.settings, **build_row(columns, point)} for point in self.points]
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the result as JSON-serializable data.
+
+        `points` has every point, and its `run` is an index into `plans`. That has each run once,
+        as a validation without a sweep does.
+        """
+        columns = self._list_columns()
+        runs: dict[int, dict[str, Any]] = {}
+        points = []
+        for point in self.points:
+            index = None
+            if run := point.comparison:
+                if id(run) not in runs:
+                    runs[id(run)] = run.to_json()
+                    runs[id(run)] |= {"label": point.label, "overrides": list(point.overrides)}
+                index = list(runs).index(id(run))
+            points.append({"set": dict(point.settings), **build_row(columns, point), "run": index})
+        return {
+            **self._verdicts_to_json(),
+            "losses_equal": self.are_losses_equal,
+            **self.origin.to_json(),
+            "points": points,
+            "plans": list(runs.values()),
+        }
+
+    def text(self) -> str:
+        """Return the report that the command prints."""
+        return self.build_report().text()
+
+    def build_report(self) -> TableReport:
+        """Return the verdict, one row per point, and the command that calibrates from them."""
+        points = self.points
+        settings = [point.settings for point in points]
+        labels = [str(number) for number in range(1, len(points) + 1)]
+        table = Table.build([Column(None, "#", str, role="label")], labels)
+        table |= Table.build(list_setting_columns(settings), settings)
+        table |= Table.build(self._list_columns(), points)
+        table = table.hide_constants([n for n, point in enumerate(points) if not point.predicted])
+        rows_by_problem: dict[str, list[str]] = {}
+        for label, point in zip(labels, points, strict=True):
+            for problem in _iter_problems(point):
+                rows_by_problem.setdefault(problem, []).append(label)
+        advice, commands = self.origin.advise(self.comparisons)
+        return TableReport(
+            title=f"{self.title}: predicted and measured step time",
+            conclusion=[self._describe_verdict(), *self._describe_runs(), *self._describe_checks()],
+            table=table,
+            notes=[
+                f"{'Rows' if rows[1:] else 'Row'} {', '.join(rows)}: {text}."
+                for text, rows in rows_by_problem.items()
+            ],
+            details=[*table.notes, *self._describe_jobs(), *advice],
+            commands=commands,
+        )
+
+    def _describe_checks(self) -> Iterator[str]:
+        """Yield what the runs show apart from their times."""
+        runs = self.comparisons
+        if runs and self.median_error is None and self.is_comm_as_predicted:
+            yield "All ledgers are equal to their predictions."
+        errors = [run.memory["reserved"].error for run in runs if "reserved" in run.memory]
+        if errors:
+            yield f"The largest error of the reserved peak is {100 * max(errors, key=abs):+.1f} %."
+
+    def _describe_jobs(self) -> Iterator[str]:
+        if self.baseline:
+            number = next(n for n, point in enumerate(self.points, 1) if point is self.baseline)
+            yield f"Speedups are throughputs relative to row {number}."
+        runs = [comparison.measured for comparison in self.comparisons]
+        if keys := dict.fromkeys(usual_key(each.key) for run in runs for each in run.changes):
+            yield f"Changed in both the runs and their predictions: {', '.join(keys)}."
+        if any(run.gap and run.gap.is_large for run in runs):
+            yield f"The backend runs other jobs than the plan describes; {EXPORT_ADVICE}."
+        lines = (line for run in runs for line in format_environment(replace(run, failures={})))
+        for line in dict.fromkeys(lines):
+            text = " ".join(line.split())
+            yield f"{text[0].upper()}{text[1:].rstrip('.')}."
+
+
+def _get_predicted_rate(point: ValidatedPoint) -> float:
+    return point.predicted.samples_per_s if point.predicted else 0.0
+
+
+def _iter_problems(point: ValidatedPoint) -> Iterator[str]:
+    if point.reason:
+        yield f"{'skipped' if point.is_skipped else 'FAILED'} ({point.reason.rstrip('.')})"
+    if (run := point.comparison) is None:
+        return
+    yield from run.other_hardware
+    if not run.is_comm_as_predicted:
+        yield "communication UNEQUAL to the prediction"
+    if run.losses.is_equal is False:
+        yield "losses UNEQUAL to a single process's"
+    if not run.measured.is_mock:
+        yield from (f"no breakdown, as {why}" for why in run.measured.failures.values())
