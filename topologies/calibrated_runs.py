@@ -45,6 +45,7 @@ class CalibratedRun(Section):
         allocated_bytes, components_s, input_wait_s, rank_wait_s, is_profiled, is_one_rank: As in
             `RunMeasurement`.
         phases_s: The measured phases of an RL step [s].
+        is_backend: Whether the real backend ran the job, since format 9.
         is_trusted: Whether the user ruled out faults of this run, so that the fit follows it.
         fault: The fault that the fit suspects, for which it does not follow this run.
         is_fault_certain: Whether that fault has a known mechanism and no likely rival.
@@ -74,6 +75,7 @@ class CalibratedRun(Section):
     rank_wait_s: _NonNegative = 0.0
     is_profiled: bool = False
     is_one_rank: bool = False
+    is_backend: bool = False
     is_trusted: bool = False
     fault: str = ""
     is_fault_certain: bool = False

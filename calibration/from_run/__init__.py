@@ -2,7 +2,8 @@
 
 Start with `calibrate_runs.py`, which drives these steps:
 
-* `measurement_reader.py` reads a step time, a log, a trace or a JSON file.
+* `measurement_reader.py` reads a step time, a log, a trace or a JSON file, after
+  `validation_reader.py` has split a validation into its runs.
 * `responses.py` finds how each plan's times depend on the parameters.
 * `posterior.py` weighs the causes (`causes.py`) and faults (`faults.py`) that could explain the
   errors, and `explanations.py` groups them for the report.

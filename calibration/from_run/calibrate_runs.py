@@ -32,11 +32,13 @@ from rehearsal.calibration.from_run.setting_inference import (
     infer_settings,
     merge_settings,
 )
+from rehearsal.calibration.from_run.validation_reader import ValidatedRun, read_validated_runs
 from rehearsal.calibration.nccl_tests import links
 from rehearsal.calibration.network_record import ask_for_network
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.output.reporting.calibration_notes import describe_peak
 from rehearsal.simulator.output.reporting.guess_notes import describe_guesses
+from rehearsal.simulator.output.reporting.labels import pluralize
 from rehearsal.simulator.planning.plan_source import PlanSource, to_plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.tables.key_aliases import display_key
@@ -86,9 +88,10 @@ def calibrate(  # noqa: PLR0913 - public API
     Args:
         runs: pairs of a plan and a measurement: a step time in seconds,
             a text such as `"4.1 s"` or `"4.1 s, 62 GiB"`, or the path of a training
-            log, a profiler trace, a folder of traces, or the JSON of `simulate run`
-            or of a one-rank job. A plan with `[rollout]` takes a step time or verl's log.
-            The JSON of `validate --library` calibrates only memory.
+            log, a profiler trace, a folder of traces, or the JSON of `run`, of `validate`
+            or of a one-rank job. A validation has the runs of all its points. A plan with
+            `[rollout]` takes a step time or verl's log. The JSON of `validate --library`
+            calibrates only memory.
         overrides: as for `simulate`; they apply to every measured plan.
         target: the job to predict later, for which a next run is suggested. Default:
             the plan of a one-rank job, or else the largest run on 32 times the nodes.
@@ -108,16 +111,14 @@ def calibrate(  # noqa: PLR0913 - public API
             raise PlanError([PlanIssue("refit", "takes no runs or other options")], _ERROR_SOURCE)
         with show_elapsed_time("calibrating"):
             return _refit(Path(refit))
-    plans_and_sources = [
-        (check_and_resolve(to_plan(plan, overrides)), source) for plan, source in runs
-    ]
+    plans_and_sources, skipped = _expand_runs(runs, overrides)
     resolved_target = None if target is None else check_and_resolve(to_plan(target))
     _check_plans([plan for plan, _ in plans_and_sources], resolved_target)
     new_runs = []
     notes = []
     mock_peaks = []
     for plan, source in plans_and_sources:
-        if peak := read_mock_peak(source, plan):
+        if peak := read_mock_peak(str(source), plan):
             mock_peaks.append(peak)
             continue
         measurement = read_measurement(source, plan, num_steps=num_steps)
@@ -150,7 +151,26 @@ def calibrate(  # noqa: PLR0913 - public API
     all_runs = stored._replace(runs=[run for run, _ in runs_and_notes], mock_peaks=mock_peaks)
     guesses = describe_guesses(*(plan.source for plan, _ in plans_and_sources))
     with show_elapsed_time("calibrating"):
-        return _fit_runs(all_runs, resolved_target, [*numbered_notes, *guesses])
+        return _fit_runs(all_runs, resolved_target, [*numbered_notes, *skipped, *guesses])
+
+
+def _expand_runs(
+    runs: Iterable[tuple[PlanSource, MeasurementSource]], overrides: Overrides | None
+) -> tuple[list[tuple[ResolvedPlan, MeasurementSource | ValidatedRun]], list[str]]:
+    """Return every run with its plan, and notes on the points of validations that have no use."""
+    expanded: list[tuple[ResolvedPlan, MeasurementSource | ValidatedRun]] = []
+    notes = []
+    for source_of_plan, source in runs:
+        plan = to_plan(source_of_plan, overrides)
+        validated = read_validated_runs(source, plan, overrides)
+        if validated is None:
+            expanded.append((check_and_resolve(plan), source))
+            continue
+        expanded += [(check_and_resolve(run.plan), run) for run in validated.runs]
+        if validated.num_ignored:
+            count = pluralize(validated.num_ignored, "run")
+            notes.append(f"{source}: ignored {count} without a common step time of all workers")
+    return expanded, notes
 
 
 def refit_with_links(profile: Path, logs: Sequence[Path], changes: Sequence[str]) -> Calibration:
@@ -209,7 +229,14 @@ def _is_rl(run: MeasuredRun) -> bool:
 
 def _number_notes(notes_by_run: Sequence[Sequence[str]], start: int = 1) -> list[str]:
     numbered = enumerate(notes_by_run, start=start)
-    return [f"run {number}: {note}" for number, notes in numbered for note in notes]
+    numbers_by_note: dict[str, list[str]] = {}
+    for number, notes in numbered:
+        for note in notes:
+            numbers_by_note.setdefault(note, []).append(str(number))
+    return [
+        f"{'runs' if numbers[1:] else 'run'} {', '.join(numbers)}: {note}"
+        for note, numbers in numbers_by_note.items()
+    ]
 
 
 class _SiteFit(NamedTuple):

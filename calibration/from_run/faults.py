@@ -149,8 +149,8 @@ def _iter_setting_faults(
     """Yield each candidate setting of the runs once, or once per library if it is of software."""
     candidates = {}
     for response in responses:
-        # A one-rank job is generated from its plan, so it has the plan's settings.
-        if response.run and response.run.is_one_rank:
+        # These jobs are generated from their plans, so they have the plans' settings.
+        if response.run and (response.run.is_one_rank or response.run.is_backend):
             continue
         for candidate in response.candidates:
             library = response.plan.training.library if candidate.kind == "software" else None

@@ -21,6 +21,7 @@ from math import inf, log
 from typing import NamedTuple
 
 from rehearsal.calibration.from_run.causes import NETWORK
+from rehearsal.calibration.from_run.eager_costs import limit_eager_costs
 from rehearsal.calibration.from_run.explanations import Explanation
 from rehearsal.calibration.from_run.faults import CATCH_ALL_FAULTS
 from rehearsal.calibration.from_run.hidden_network import HeldNetwork, find_held_network
@@ -80,6 +81,7 @@ def fit_runs(inference: Inference) -> FollowedRuns:
     fit = with_job_faults(followed.fit, inference.posterior)
     if not (is_trusted or _is_one_job(runs)):  # no run confirms what another shows
         fit = limit_to_measured_workloads(fit, inference.posterior)
+    fit = limit_eager_costs(fit, runs, responses)
     pairs = zip(followed.runs, records, strict=True)
     marked = [_mark(run, is_profiled=given.is_profiled) for run, given in pairs]
     if _is_one_job(runs):

@@ -9,6 +9,7 @@ carries over only partly, like a single run whose cause is unknown.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
 from math import log
 
@@ -21,7 +22,7 @@ from rehearsal.calibration.from_run.parameter_fit import (
     compute_trust,
 )
 from rehearsal.calibration.from_run.posterior import Posterior
-from rehearsal.calibration.from_run.responses import calibrated_parameter_names
+from rehearsal.calibration.from_run.responses import Response, calibrated_parameter_names
 from rehearsal.simulator.planning.guesses import LINK_KEY, NICS_KEY
 from rehearsal.topologies.calibrated_runs import MAX_STORED_FACTOR, Scenario
 from rehearsal.topologies.layers import ParameterValues
@@ -61,11 +62,22 @@ def limit_to_measured_workloads(fit: ParameterFit, diagnosis: Posterior) -> Para
         shift = np.average([log(each.factors.get(name, 1.0)) for each in faults], weights=weights)
         if shift:
             factors[name] = _round_factor(np.exp(-(1 - trust) * shift))
+    return move_to_measured_workloads(fit, factors, diagnosis.responses)
+
+
+def move_to_measured_workloads(
+    fit: ParameterFit, factors: ParameterValues, responses: Sequence[Response]
+) -> ParameterFit:
+    """Take factors out of a fit's values, so that they apply only to workloads like its runs'."""
     values = {name: float(f"{x / factors.get(name, 1.0):.4g}") for name, x in fit.values.items()}
-    times = [each.simulate({**each.prior_values, **values})[0] for each in diagnosis.responses]
+    moved = {
+        name: _round_factor(factor * fit.workload_factors.get(name, 1.0))
+        for name, factor in factors.items()
+    }
+    times = [each.simulate({**each.prior_values, **values})[0] for each in responses]
     return fit._replace(
         values=values,
-        workload_factors=factors,
+        workload_factors=fit.workload_factors | moved,
         cautious_times=times,
         scenarios=[_scale_scenario(scenario, factors) for scenario in fit.scenarios],
     )

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import json
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
+from math import isfinite
+from typing import Any
 
 from rehearsal.calibration.mock_gpu import MOCK_NOTE, is_mock_device
 from rehearsal.calibration.network_record import describe_network
-from rehearsal.simulator.errors import PlanIssue
+from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.interop.logs.step_records import LoggedSetting
 from rehearsal.simulator.planning.guesses import LINK_KEY, NICS_KEY
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
@@ -34,6 +38,26 @@ def reject_mock_device(device_name: str) -> None:
         raise UnusableMeasurementError(MOCK_NOTE, hint)
 
 
+def check_finite(entry: Mapping[str, Any], keys: Sequence[str], prefix: str = "") -> None:
+    """Reject NaN and Infinity, which Python's JSON parser accepts, as a value of these keys."""
+    for key in keys:
+        if isinstance(value := entry.get(key), float) and not isfinite(value):
+            problem = f"{prefix}{key} is {json.dumps(value)}"
+            raise UnusableMeasurementError(problem, "allowed: a finite number")
+
+
+@contextmanager
+def reporting_malformed_entries() -> Iterator[None]:
+    """Turn the errors of reading a JSON document into `UnusableMeasurementError`."""
+    try:
+        yield
+    except PlanError:
+        raise
+    except (TypeError, KeyError, ValueError, AttributeError) as error:
+        message = f"has a missing or malformed entry: {error}"
+        raise UnusableMeasurementError(message, "") from None
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunMeasurement:
     """The measured step time and peak memory of one training run.
@@ -57,6 +81,7 @@ class RunMeasurement:
             component are only upper bounds.
         is_one_rank: Whether one rank ran alone under a fake process group, so that communication
             took no time.
+        is_backend: Whether the real backend ran the job, on the plan's hardware.
         plan: The plan as it ran, if that differs from the user's.
         companions: Further runs of the same file, each with its own `plan`.
         settings: Job settings found in the log, by plan key.
@@ -76,6 +101,7 @@ class RunMeasurement:
     rank_wait: Seconds = 0.0
     is_profiled: bool = False
     is_one_rank: bool = False
+    is_backend: bool = False
     plan: ResolvedPlan | None = None
     companions: Sequence[RunMeasurement] = ()
     settings: Mapping[str, LoggedSetting] = field(default_factory=dict)
@@ -104,8 +130,9 @@ def make_measured_run(
         rank_wait_s=measurement.rank_wait,
         is_profiled=measurement.is_profiled,
         is_one_rank=measurement.is_one_rank,
-        # A one-rank job cannot have a fault: it comes from the plan, and has no loader or network.
-        is_trusted=is_trusted or measurement.is_one_rank,
+        is_backend=measurement.is_backend,
+        # These jobs have no fault of their own: they come from the plan, and have no data loader.
+        is_trusted=is_trusted or measurement.is_one_rank or measurement.is_backend,
         sizes=sizes,
         settings=job_settings(plan),
         network=None if measurement.is_one_rank else _describe_run_network(plan),

@@ -60,6 +60,7 @@ class CalibratedStep(NamedTuple):
         fault: The suspected fault, if it excludes the run from the fit.
         components: The times of the components that the measurement states.
         is_rl: Whether the step is one of RL.
+        is_backend: Whether the real backend ran it, so that it is certainly the plan's job.
     """
 
     gpus: int
@@ -71,6 +72,7 @@ class CalibratedStep(NamedTuple):
     fault: str
     components: Mapping[str, ComponentTimes]
     is_rl: bool = False
+    is_backend: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -190,7 +192,8 @@ class Calibration:
                 )
             elif run.causes and not (run.fault or self.settings):
                 extent = "only in part" if is_unexplained else "as it is"
-                yield f"{opening} The profile follows it {extent}; check that it is the plan's job."
+                advice = "" if run.is_backend else "; check that it is the plan's job"
+                yield f"{opening} The profile follows it {extent}{advice}."
             elif is_unexplained and not run.fault:
                 effect = "" if run.is_rl else ", so intervals are wider"
                 yield (
@@ -223,7 +226,7 @@ class Calibration:
         lines = align_columns([heading, *rows], num_left=1)
         if has_cautious_values:
             lines.append(
-                "The cause is open, so other models and settings get more cautious values."
+                "Other models and settings do not get what may be due to these jobs or kernels."
             )
         return lines
 
@@ -263,6 +266,7 @@ def describe_steps(inference: Inference, fit: ParameterFit) -> tuple[CalibratedS
                 causes=tuple(explanation.description for explanation in causes),
                 fault=fault,
                 components=components,
+                is_backend=run.is_backend,
             )
         )
     return tuple(steps)

@@ -51,8 +51,8 @@ from rehearsal.simulator.cli.options import (
     " is a step time ('4.1 s'; with peak memory, '4.1 s, 62 GiB'), a log of"
     " Megatron-LM, NeMo, torchtitan, DeepSpeed, Lightning, verl or the Hugging Face Trainer,"
     " LLaMA-Factory's trainer_log.jsonl, a profiler trace, a folder"
-    " with the traces of all ranks, or the JSON of `simulate run` or of"
-    " `simulate export PLAN --one-rank`. Repeatable.",
+    " with the traces of all ranks, or the JSON of `simulate run`, of `simulate validate`"
+    " with all its points, or of `simulate export PLAN --one-rank`. Repeatable.",
 )
 @click.option(
     "--trust-runs",
@@ -181,6 +181,7 @@ def calibrate(  # noqa: PLR0913, PLR0917 - one parameter per option
         with Heartbeat("calibrating"):
             calibration = import_module("rehearsal.calibration.from_run.calibrate_runs").calibrate(
                 measured_runs,
+                overrides=changes or None,  # they also replace those of a validation
                 target=target_plan,
                 trust_runs=trust_runs,
                 num_steps=steps,

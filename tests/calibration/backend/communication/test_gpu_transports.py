@@ -5,10 +5,11 @@ import json
 import pytest
 
 from rehearsal.calibration.backend.async_training.step_timing import list_averaging_specs
+from rehearsal.calibration.backend.plan_support.plan_as_run import plan_for_backend
 from rehearsal.calibration.backend.plan_support.plan_key_support import iter_gloo_changes
-from rehearsal.calibration.backend.runner import RunOptions, plan_for_backend
+from rehearsal.calibration.backend.runner import RunOptions
 from rehearsal.calibration.backend.training.training_task import build_task, select_python_sends
-from rehearsal.calibration.from_run.measurement_reader import _parse_run_json
+from rehearsal.calibration.from_run.backend_measurement import measure_backend_run
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.synchronization_schemes import SCHEME_SPECS
@@ -139,7 +140,7 @@ def test_calibration_fits_a_server_run_to_the_links_that_it_used():
     changes = [change._asdict() for change in list_changes({}).values()]
     run = {"engine": "torch", "step_time_s": 2.5, "step_times_s": [2.5], "changed_keys": changes}
     run |= {"world_size": 4, "samples_per_s": 3.2}
-    fitted = _parse_run_json(run, resolve_plan(build_plan({}))).plan
+    fitted = measure_backend_run(run, resolve_plan(build_plan({}))).plan
     assert fitted.built_cluster.network.uses_sockets
 
 
