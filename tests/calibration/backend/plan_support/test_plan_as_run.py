@@ -1,0 +1,136 @@
+"""Reports say how far the backend's job is from the plan, and what running it will cost."""
+
+import shlex
+from itertools import pairwise
+
+import pytest
+
+from rehearsal import Plan, PlanError, load_example, run, simulate, validate
+from rehearsal.calibration.backend import runner
+from rehearsal.calibration.backend.plan_support.plan_as_run import (
+    build_nccl_variables,
+    plan_for_backend,
+)
+from rehearsal.calibration.backend.processes import gpus, plan_ranks
+from rehearsal.calibration.backend.run_options import RunOptions
+from rehearsal.calibration.backend.validating.validation import (
+    estimate_validation_time,
+    prepare_comparison,
+)
+from rehearsal.simulator.errors import Infeasible
+from rehearsal.simulator.prediction.resolve import resolve_plan
+from rehearsal.topologies.units import format_memory, format_quantity
+from tests.calibration.from_run.made_up_backend import Site, use_site
+from tests.laws.test_rdma_window import HUGE_BUFFERS
+from tests.oracles.simulator_access import load_short_keys
+from tests.paths import ROOT
+
+ON_GPUS = RunOptions(device="cuda")
+OTHER_JOB = {"model.name": "llama3-8b", "model.layers": 2, "global": 4, "micro": 4}
+OTHER_JOB |= {"library": "nemo", "device": "h100", "gpus_per_node": 1}
+
+
+@pytest.fixture
+def _made_up_ranks(monkeypatch):
+    use_site(monkeypatch, Site(has_profiler=False))
+
+
+def describe(result):
+    time = format_quantity(result.step_time_s, "s")
+    return f"{time} per step and a peak of {format_memory(result.memory.total)}"
+
+
+def test_a_refusal_blames_the_backend_and_gives_both_jobs(monkeypatch):
+    monkeypatch.setattr(runner, "require_torch", lambda: None)
+    monkeypatch.setattr(gpus, "local_gpus", lambda: [gpus.GpuInfo("GPU-0", 84e9)])
+    plan = load_short_keys(OTHER_JOB)
+    assert simulate(plan).status == "completed"
+    with pytest.raises(Infeasible, match="eager kernels") as caught:
+        validate(plan, device="cuda")
+    as_run = simulate(plan_for_backend(plan, ON_GPUS))
+    for text in (describe(simulate(plan)), describe(as_run), "`simulate export`"):
+        assert text in str(caught.value)
+
+
+@pytest.mark.usefixtures("_made_up_ranks")
+@pytest.mark.parametrize("command", [run, validate])
+@pytest.mark.parametrize(("name", "is_far"), [("llama3-8b-8gpu", True), ("scaling-alexnet", False)])
+def test_a_report_gives_both_jobs_and_points_to_export_if_they_differ(command, name, is_far):
+    plan = load_example(name)
+    result = command(plan, device="cuda")
+    document = result.to_json()
+    measured = document if command is run else document["plans"][0]["measured"]
+    assert measured["jobs"]["as_written"]["step_time_s"] == simulate(plan).step_time_s
+    assert measured["jobs"]["as_run"]["step_time_s"] == measured["step_time_s"]
+    assert f"predicted as written    {describe(simulate(plan))}" in result.text()
+    assert ("simulate export" in result.text()) == is_far
+
+
+@pytest.mark.usefixtures("_made_up_ranks")
+def test_a_run_sets_the_buffers_that_its_prediction_has():
+    plan = load_short_keys(HUGE_BUFFERS)
+    prepared = runner.prepare_run(plan, ON_GPUS)
+    variables = build_nccl_variables(prepared.plan, ON_GPUS)
+    assert int(variables["NCCL_BUFFSIZE"]) == prepared.predicted.plan.cluster.network.window > 2**22
+    assert "NCCL_LL128_BUFFSIZE" not in variables
+    assert "NCCL_BUFFSIZE" in run(plan, device="cuda").text()
+    for options in (RunOptions(), RunOptions(device="cuda", backend="gloo")):
+        assert not build_nccl_variables(resolve_plan(plan_for_backend(plan, options)), options)
+    with pytest.raises(PlanError, match="buffers cannot be that large"):
+        runner.prepare_run(plan.replace(window="2 GiB"), ON_GPUS)
+
+
+def test_local_ranks_start_with_those_buffers(monkeypatch):
+    monkeypatch.setattr(plan_ranks.LocalWorld, "__enter__", lambda world: world)
+    plan = resolve_plan(plan_for_backend(load_short_keys(HUGE_BUFFERS), ON_GPUS))
+    with plan_ranks.start_world(plan, ON_GPUS) as world:
+        assert {slot.build_environment()["NCCL_BUFFSIZE"] for slot in world.slots} == {str(2**28)}
+
+
+@pytest.mark.usefixtures("_made_up_ranks")
+def test_a_long_period_gets_its_duration_and_timeout_and_no_profile(capsys):
+    plan = load_example("diloco-intellect-1")
+    prepared = runner.prepare_run(plan, ON_GPUS)
+    period_time = 100 * prepared.predicted.step_time_s
+    assert prepared.options.timeout > 10 * period_time
+    # One period each warms up, is recorded and is timed.
+    assert 3 * period_time < prepared.expected_duration < 4 * period_time
+    assert runner.prepare_run(plan, RunOptions(device="cuda", timeout=7.0)).options.timeout == 7
+    assert "100 steps is too long to profile" in run(plan, device="cuda").text()
+    assert capsys.readouterr().err.startswith("expected duration: ")
+
+
+@pytest.mark.usefixtures("_made_up_ranks")
+def test_top_k_is_refused_beyond_its_indices():
+    plan = load_example("llama3-8b-8gpu").replace(
+        {"tensor": 1, "sequence": None, "scheme": "asynchronous", "compression": "top-k"}
+    )
+    with pytest.raises(PlanError, match="32-bit indices"):
+        runner.prepare_run(plan, ON_GPUS)
+
+
+def list_manual_sweeps():
+    """Return the arguments of the manual's commands that validate the example."""
+    lines = (ROOT / "docs" / "real-runs.md").read_text("utf-8").splitlines()
+    return [shlex.split(line) for line in lines if "validate llama-480m-validation.toml" in line]
+
+
+@pytest.mark.usefixtures("_made_up_ranks")
+@pytest.mark.parametrize("device", ["l4", "rtx-4090", "h100"])
+def test_the_manuals_example_fits_in_24_gb_and_takes_under_15_minutes(device):
+    total_time = 0.0
+    for words in list_manual_sweeps():
+        pairs = list(pairwise(words))
+        changes = [value for flag, value in pairs if flag == "--set"]
+        over = dict(value.split("=") for flag, value in pairs if flag == "--over")
+        over = {tuple(key.split("+")) if "+" in key else key: text for key, text in over.items()}
+        plan = Plan.load(ROOT / "plans" / "llama-480m-validation.toml", changes)
+        result = validate(plan.replace(device=device), device="cuda", over=over)
+        comparisons = {id(each): each for each in result.details.comparisons}.values()
+        assert not any(point.reason for point in result.details.points)
+        assert all(each.predicted.memory.total < 0.8 * 24e9 for each in comparisons)
+        assert not any(each.measured.failures for each in comparisons)
+        runs = [prepare_comparison(each.written, ON_GPUS) for each in comparisons]
+        total_time += estimate_validation_time(runs)
+    assert len(list_manual_sweeps()) == 2
+    assert total_time < 15 * 60
