@@ -233,7 +233,7 @@ def prepare_run(plan: Plan, options: RunOptions, predicted: Result | None = None
         gap = compare_jobs(plan, predicted, options.seed) if predicted and is_changed else None
         if gap is None:
             raise
-        reason = "The backend runs PyTorch's eager kernels and its own sharding"
+        reason = "Real runs use PyTorch's eager kernels and their own sharding"
         raise Infeasible(f"{error}\n{reason}: {gap.describe()}.") from None
     return PreparedRun(plan, resolved, options, predicted, program)
 

@@ -13,9 +13,10 @@ from rehearsal.calibration.backend.parameter_servers.process_layout import build
 from rehearsal.calibration.backend.training.training_task import DeviceName
 from rehearsal.simulator.errors import Infeasible
 from rehearsal.simulator.memory.peak import peak_breakdown_and_rank
+from rehearsal.simulator.output.reporting.labels import pluralize
 from rehearsal.simulator.planning.precision.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.prediction.step.job import Job
-from rehearsal.topologies.units import Bytes, Count, format_quantity, parse_quantity
+from rehearsal.topologies.units import Bytes, Count, format_memory, parse_quantity
 
 _PROCESS_OVERHEAD_BYTES: Bytes = parse_quantity("127 MiB", "B")
 """A rank's memory besides tensors: its private pages after three steps of a small GPT.
@@ -55,11 +56,14 @@ def check_ranks_fit(job: Job, device: DeviceName, budget: MemoryBudget) -> None:
     total_bytes = num_workers * rank_bytes + num_hosts * host_bytes
     if total_bytes <= budget.free_bytes:
         return
-    rank_text = format_quantity(rank_bytes, "B")
-    total_text = format_quantity(total_bytes, "B")
-    free_text = format_quantity(budget.free_bytes, "B")
+    rank_text = format_memory(rank_bytes)
+    total_text = format_memory(total_bytes)
+    if num_ranks == 1:
+        need = f"a rank needs {total_text}"
+    else:
+        need = f"{pluralize(num_workers, 'rank')} at {rank_text} each need {total_text} in total"
     location = "this machine" if device == "cpu" else "a GPU"
     raise Infeasible(
-        f"{num_workers} ranks at {rank_text} each need {total_text} in total, but {location} has"
-        f" {free_text} free; reduce batch.micro, the model size or the number of ranks"
+        f"{need}, but {location} has {format_memory(budget.free_bytes)} free; reduce batch.micro,"
+        " the model size or the number of ranks"
     )

@@ -460,7 +460,7 @@ def _format_intervals(comparison: RunComparison) -> Iterator[str]:
     if not measured.is_mock:
         interval = " … ".join(format_quantity(end, "s") for end in measured.interval_s)
         num_steps = len(measured.step_times) * measured.period
-        yield f"measured interval       {interval} ({num_steps} steps)"
+        yield f"measured interval       {interval} ({pluralize(num_steps, 'step')})"
 
 
 def _format_memory_rows(comparison: RunComparison) -> Iterator[str]:

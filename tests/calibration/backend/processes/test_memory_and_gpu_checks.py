@@ -52,7 +52,7 @@ def test_ranks_that_exceed_host_memory_are_rejected(capsys, plan_file, monkeypat
     code, _, err = run_cli(capsys, "run", plan_file)
     assert code == 3
     assert "2 ranks at 1" in err
-    assert "in total, but this machine has 210 MB free" in err
+    assert "in total, but this machine has 200 MiB free" in err
 
 
 def test_parameter_server_process_counts_towards_the_required_host_memory(monkeypatch):
@@ -98,7 +98,7 @@ def test_gloo_is_used_on_gpus_only_on_request(monkeypatch):
     assert selected_backend(monkeypatch, (1e12,), plan, backend="gloo") == "gloo"
     with pytest.raises(UnrunnableError, match=r"2 ranks would share 1.*--backend gloo"):
         selected_backend(monkeypatch, (1e12,), plan)
-    with pytest.raises(Infeasible, match="a GPU has"):
+    with pytest.raises(Infeasible, match=r"a rank needs .*iB, but a GPU has 977 KiB free"):
         selected_backend(monkeypatch, (1e12, 1e6), plan)
 
 
