@@ -29,7 +29,7 @@ HEAVY_DEPENDENCIES = {
     "simpy": "simulator/engines simulator/prediction/runs calibration",
     "networkx": "topologies simulator/planning/network/neighbor_graphs.py",
     "matplotlib": "simulator/output/plot simulator/analyses simulator/api.py"
-    " calibration/backend/entry_points.py",
+    " calibration/backend/entry_points.py calibration/backend/validating/sweep_plot.py",
     "pandas": "",
     "ipywidgets": "simulator/analyses/exploring/panel.py",
     "joblib": "simulator/prediction/sweeping",
