@@ -2,7 +2,8 @@
 
 Limits: each fragment is one all-reduce, whereas torchft sends one per tensor by default. Casting a
 `payload` or quantizing it on the host, page faults of host tensors, and hivemind's matchmaking take
-no time. A GPU quantizes with unfused operators, which is slower than torchft's kernels.
+no time. A GPU quantizes with unfused operators, which is slower than torchft's kernels. Their
+temporary tensors are not counted in the peak.
 """
 
 from __future__ import annotations
