@@ -2,8 +2,8 @@
 
 Limits: each fragment is one all-reduce, whereas torchft sends one per tensor by default. Casting a
 `payload` or quantizing it on the host, page faults of host tensors, and hivemind's matchmaking take
-no time. A GPU quantizes with unfused operators, which is slower than torchft's kernels. Their
-temporary tensors are not counted in the peak.
+no time. A GPU quantizes with unfused operators, which is slower than torchft's kernels. The
+peak omits the temporary tensors that encode and decode a `payload`.
 """
 
 from __future__ import annotations
