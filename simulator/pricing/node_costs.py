@@ -6,12 +6,13 @@ finished it.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import groupby
 from math import prod
 from operator import attrgetter
+from typing import NamedTuple
 
 from rehearsal.simulator.planning.hardware.node_devices import NodeKind
 from rehearsal.simulator.planning.hardware.replica_classes import KindShares
@@ -20,18 +21,51 @@ from rehearsal.simulator.pricing.price import OpTiming, concat_timings
 from rehearsal.simulator.primitives.workload import (
     LAYER_AXES,
     KernelSequence,
+    LeafItem,
     OverlappedMessage,
     Phase,
     Repeat,
     SequenceItem,
     SimulatedRank,
     Workload,
+    iter_leaf_items,
     iter_messages,
 )
-from rehearsal.topologies.units import Seconds
+from rehearsal.topologies.units import Count, Seconds
 
 CostModels = tuple[CostModel, ...]
 """The cost models of GPUs that run an op together, that of the slowest GPU first."""
+
+
+class TimedItem(NamedTuple):
+    """A kernel or message of a sequence, with the cost model of the GPU that sets its time.
+
+    Fields:
+        kernel_model: That of the kernels that overlap a message, which may be another GPU's.
+    """
+
+    item: LeafItem | OverlappedMessage
+    phase: Phase
+    num_calls: Count
+    model: CostModel
+    kernel_model: CostModel
+
+    @property
+    def timing(self) -> OpTiming:
+        """The timing of one call."""
+        item = self.item
+        if not isinstance(item, OverlappedMessage):
+            return self.model.item_timing(item, self.phase)
+        message = self.model.item_timing(item.message, self.phase)
+        kernels = self.kernel_model.items_timing(item.kernels, self.phase)
+        return self.model.time_overlap(message, kernels)
+
+
+class _Run(NamedTuple):
+    """Items that each GPU runs at its own pace, or one `meeting` with a message between nodes."""
+
+    items: tuple[SequenceItem, ...]
+    meeting: SequenceItem | None
 
 
 def time_in_lockstep(models: CostModels, sequence: KernelSequence) -> OpTiming:
@@ -48,14 +82,16 @@ def _time_items(models: CostModels, items: tuple[SequenceItem, ...], phase: Phas
 
     One type may have the slower GEMMs, and another the slower attention or links.
     """
-    timings: list[OpTiming] = []
-    for is_meeting, group in groupby(items, key=partial(_crosses_nodes, models[0])):
-        run = tuple(group)
-        if is_meeting:
-            timings += (_time_meeting(models, item, phase) for item in run)
-        else:
-            timings.append(_time_slowest(models, run, phase))
+    timings = [_time_run(models, run, phase) for run in _split_at_meetings(models[0], items)]
     return timings[0] if len(timings) == 1 else concat_timings(timings)
+
+
+def _split_at_meetings(model: CostModel, items: tuple[SequenceItem, ...]) -> Iterator[_Run]:
+    for is_meeting, group in groupby(items, key=partial(_crosses_nodes, model)):
+        if is_meeting:
+            yield from (_Run((item,), item) for item in group)
+        else:
+            yield _Run(tuple(group), None)
 
 
 def _crosses_nodes(model: CostModel, item: SequenceItem) -> bool:
@@ -63,13 +99,14 @@ def _crosses_nodes(model: CostModel, item: SequenceItem) -> bool:
     return any(model.comm_group(message).num_nodes > 1 for message in messages)
 
 
-def _time_meeting(models: CostModels, item: SequenceItem, phase: Phase) -> OpTiming:
+def _time_run(models: CostModels, run: _Run, phase: Phase) -> OpTiming:
+    item = run.meeting
     if isinstance(item, Repeat):
         return _time_items(models, item.items, item.phase or phase).repeat(item.count)
     if isinstance(item, OverlappedMessage):
         message = _time_slowest(models, (item.message,), phase)
         return models[0].time_overlap(message, _time_slowest(models, item.kernels, phase))
-    return _time_slowest(models, (item,), phase)
+    return _time_slowest(models, run.items, phase)
 
 
 def _time_slowest(models: CostModels, items: tuple[SequenceItem, ...], phase: Phase) -> OpTiming:
@@ -84,6 +121,30 @@ def _merge_timings(timings: Sequence[OpTiming]) -> OpTiming:
     if (end_if_idle, host_time) == (slowest.end_if_idle, slowest.host_time):
         return slowest
     return replace(slowest, end_if_idle=end_if_idle, host_time=host_time)
+
+
+def iter_timed_items(
+    models: CostModels, items: tuple[SequenceItem, ...], phase: Phase, count: Count = 1.0
+) -> Iterator[TimedItem]:
+    """Yield the kernels and messages whose times add up to that of `time_in_lockstep`."""
+    runs = _split_at_meetings(models[0], items) if len(models) > 1 else [_Run(items, None)]
+    for run in runs:
+        item = run.meeting
+        if isinstance(item, Repeat):
+            yield from iter_timed_items(models, item.items, item.phase or phase, count * item.count)
+        elif isinstance(item, OverlappedMessage):
+            model = _find_slowest(models, (item.message,), phase)
+            yield TimedItem(item, phase, count, model, _find_slowest(models, item.kernels, phase))
+        else:
+            model = _find_slowest(models, run.items, phase)
+            for leaf in iter_leaf_items(run.items, phase, count):
+                yield TimedItem(*leaf, model, model)
+
+
+def _find_slowest(models: CostModels, items: tuple[SequenceItem, ...], phase: Phase) -> CostModel:
+    if len(models) == 1:
+        return models[0]
+    return max(models, key=lambda model: model.items_timing(items, phase).device_time)
 
 
 def _rank_by_time(sequence: KernelSequence, model: CostModel) -> tuple[Seconds, Seconds]:

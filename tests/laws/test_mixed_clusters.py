@@ -9,8 +9,10 @@ import pytest
 
 from rehearsal import Plan, PlanError, simulate
 from rehearsal.simulator.lowering.stage_balance import StageCost, split_blocks
+from rehearsal.simulator.prediction.results.message_stats import find_main_algorithm
 from rehearsal.simulator.prediction.results.prediction import get_resolved_plan
 from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
+from tests.oracles.mixed_laws import iter_unexplained_times
 
 H100, A100_40GB = "h100-sxm5-80gb", "a100-sxm4-40gb"
 STAGES_BY_TIME = {"parallelism.balance": "time", "parallelism.stages": None}
@@ -188,6 +190,38 @@ def test_classes_of_replicas_agree_with_the_simulation_of_every_rank(layout):
     assert folded.breakdown.compute_s == pytest.approx(unfolded.breakdown.compute_s, rel=1e-6)
     assert folded.ledger == unfolded.ledger
     assert folded.step_time_s < 0.9 * simulate(make_small(layout)).step_time_s
+
+
+@pytest.mark.parametrize("layout", [{"tensor": 8}, {"tensor": 4, "context": 2}], ids=str)
+def test_gpus_in_lockstep_meet_at_each_collective(layout):
+    """One type has the slower GEMMs, and the other the slower attention."""
+    groups = make_groups(("a100", 1), ("mi300x", 1))
+    plan = Plan(
+        model={"name": "llama3.2-1b", "layers": 4, "sequence_length": 32768},
+        batch={"global": 2, "micro": 1},
+        parallelism=layout,
+        cluster={"groups": groups, "gpus_per_node": 4, "network": {"link": "infiniband-hdr"}},
+    )
+    result = simulate(plan)
+    uniform_times = [simulate(plan.replace(device=each["device"])).step_time_s for each in groups]
+    routed = simulate(plan.replace(topology="star"))  # each collective is an op of its own
+
+    assert result.step_time_s > 1.05 * max(uniform_times)
+    assert result.step_time_s == pytest.approx(routed.step_time_s, rel=0.01)
+    assert list(iter_unexplained_times(result)) == []
+
+
+def test_a_collective_has_the_algorithm_of_the_gpus_that_set_its_time():
+    def find_algorithms(*devices):
+        groups = make_groups(*((device, 1) for device in devices))
+        cluster = {"groups": groups, "gpus_per_node": 4, "network": {"link": "ethernet-25"}}
+        result = simulate(Plan(model="llama3.2-1b", global_=8, zero=0, cluster=cluster))
+        messages, _ = result.messages
+        return find_main_algorithm(messages), find_main_algorithm((), result.known_from)
+
+    assert find_algorithms("a100", "a100") == ("double-binary-tree", "double-binary-tree")
+    assert find_algorithms("a100", "mi300x") == find_algorithms("mi300x", "mi300x")
+    assert find_algorithms("a100", "mi300x") == ("ring", "ring")
 
 
 def test_both_balances_leave_the_stages_even_if_only_one_replica_has_a_slow_node():

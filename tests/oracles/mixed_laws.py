@@ -5,6 +5,7 @@
 * No split beats the sum of the groups' compute rates.
 * A balanced split is never slower than an even one that fits, and it fits too.
 * The classes of replicas, simulated one by one, agree with the simulation of all of them together.
+* The critical path adds up to the step, and the messages to its exposed communication.
 * GPipe and 1F1B agree with a recurrence over the stage times of uniform clusters.
 
 Usage: python -m tests.oracles.mixed_laws FIRST_SEED END_SEED
@@ -18,6 +19,7 @@ from itertools import count
 from random import Random
 
 from rehearsal import Plan, simulate
+from rehearsal.simulator.output.reporting.critical_path import compute_contributions
 from rehearsal.simulator.prediction.results.kernel_classes import kernel_class_times
 from tests.oracles.data_sheets import PEAK_TFLOPS
 from tests.oracles.physical_laws import max_convoy_time
@@ -165,12 +167,28 @@ def iter_inconsistent_totals(case):
         return
     if sum(case.json.get("microbatches_per_replica", ())) not in {0, count_microbatches(case)}:
         yield "totals: the shares do not add up to the batch"
+    yield from iter_unexplained_times(result)
     timeline = result.timeline
     joint_time = max(span.end - timeline.start_times[span.rank] for span in timeline.spans)
     # Exception: on a graph, each class has the routes of the worst replica, as in any folded step.
     tolerance = ROUTED_JOINT_RTOL if case.settings.cluster.has_graph else JOINT_RTOL
     if differ(joint_time, timeline.step_time, tolerance):
         yield f"joint: all replicas take {joint_time:.9g} s, the slowest {timeline.step_time:.9g} s"
+
+
+def iter_unexplained_times(result):
+    """Compare the tables that explain a step with the totals that they explain."""
+    path_time = sum(each.time for each in compute_contributions(result))
+    job, _ = result.known_from.longer
+    # Exception: on any cluster, the path misstates the waits at servers and for other jobs.
+    is_exact = not (job.cost_model.servers or job.resolved.cluster.background)
+    if is_exact and differ(path_time, result.step_time_s, 1e-6):
+        yield f"tables: the critical path takes {path_time:.9g} of {result.step_time_s:.9g} s"
+    messages, slowdown_time = result.messages
+    explained = sum(each.exposed_s for each in messages) + slowdown_time
+    exposed = result.breakdown.exposed_communication_s
+    if abs(explained - exposed) > 1e-6 * result.step_time_s:
+        yield f"tables: the messages expose {explained:.9g} of {exposed:.9g} s"
 
 
 def find_utilization(result):

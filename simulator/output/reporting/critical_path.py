@@ -30,6 +30,8 @@ from rehearsal.simulator.prediction.step.job import Job
 from rehearsal.simulator.pricing.collective_estimates import get_cost_formula
 from rehearsal.simulator.pricing.cost_model import CostModel
 from rehearsal.simulator.pricing.nccl.channel_search import corrected_tuner_time
+from rehearsal.simulator.pricing.node_costs import TimedItem
+from rehearsal.simulator.pricing.price import OpTiming
 from rehearsal.simulator.primitives.workload import (
     HostTask,
     KernelSequence,
@@ -38,8 +40,6 @@ from rehearsal.simulator.primitives.workload import (
     Op,
     OverlappedMessage,
     Phase,
-    SequenceItem,
-    iter_leaf_items,
 )
 from rehearsal.topologies.units import Ratio, Seconds, format_quantity
 
@@ -161,10 +161,10 @@ def _critical_path_times(job: Job, timeline: Timeline) -> dict[tuple[str, _Cited
             core_contention += span.compute - float(timing.compute_time)
 
     # The uncontended times are then split by kernel and message, once per distinct sequence.
-    for cost_model, kernel_or_message, phase, count in _iter_item_counts(job, sequence_counts):
-        for leaf, time in _iter_leaf_times(cost_model, kernel_or_message, phase):
+    for timed in _merge_equal_items(job, sequence_counts):
+        for leaf, time in _iter_leaf_times(timed):
             if time > 0:
-                times[leaf.name, _get_formula(job, leaf)] += count * time
+                times[leaf.name, _get_formula(timed.model, leaf)] += timed.num_calls * time
     times["kernel launch overhead", _LAUNCH_FORMULA] += launch_wait
     times["overlap slowdown", _OVERLAP_FORMULA] += overlap_slowdown
     times["CPU core contention", _CORE_CONTENTION_FORMULA] += core_contention
@@ -201,38 +201,34 @@ def build_footnotes(contributions: list[Contribution]) -> tuple[list[str], list[
     return marks, [*notes, f"symbols: {_SYMBOLS}"]
 
 
-def _iter_item_counts(
-    job: Job, sequence_counts: dict[KernelSequence, int]
-) -> Iterator[tuple[CostModel, LeafItem | OverlappedMessage, Phase, float]]:
-    """Yield each distinct kernel or message of the sequences, with cost model, phase and count."""
-    total_counts: dict[tuple[int, int, Phase], float] = defaultdict(float)
-    calls: dict[tuple[int, int, Phase], tuple[CostModel, LeafItem | OverlappedMessage, Phase]] = {}
+def _merge_equal_items(job: Job, sequence_counts: dict[KernelSequence, int]) -> list[TimedItem]:
+    """Return each distinct kernel or message of the sequences, with its total number of calls."""
+    merged: dict[tuple[int, int, int, Phase], TimedItem] = {}
     for sequence, count in sequence_counts.items():
-        cost_model = job.get_cost_model(sequence)
-        for item, phase, repeats in iter_leaf_items(sequence.items, sequence.phase, float(count)):
-            key = (id(cost_model), id(item), phase)
-            calls[key] = (cost_model, item, phase)
-            total_counts[key] += repeats
-    for key, total in total_counts.items():
-        yield *calls[key], total
+        for timed in job.iter_timed_items(sequence, float(count)):
+            key = (id(timed.model), id(timed.kernel_model), id(timed.item), timed.phase)
+            earlier_calls = merged[key].num_calls if key in merged else 0.0
+            merged[key] = timed._replace(num_calls=earlier_calls + timed.num_calls)
+    return list(merged.values())
 
 
-def _iter_leaf_times(
-    cost_model: CostModel, item: LeafItem | OverlappedMessage, phase: Phase
-) -> Iterator[tuple[LeafItem, Seconds]]:
+def _iter_leaf_times(timed: TimedItem) -> Iterator[tuple[LeafItem, Seconds]]:
     """Yield each kernel or message with its device time, or its exposed time if overlapped."""
-    time = _item_time(cost_model, item, phase)
+    item = timed.item
+    time = _get_busy_time(timed.timing)
     if isinstance(item, OverlappedMessage):
-        kernel_times = [(kernel, _item_time(cost_model, kernel, phase)) for kernel in item.kernels]
+        kernel_times = [
+            (kernel, _get_busy_time(timed.kernel_model.item_timing(kernel, timed.phase)))
+            for kernel in item.kernels
+        ]
         yield from kernel_times
         yield item.message, time - sum(kernel_time for _, kernel_time in kernel_times)
     else:
         yield item, time
 
 
-def _item_time(cost_model: CostModel, item: SequenceItem, phase: Phase) -> Seconds:
+def _get_busy_time(timing: OpTiming) -> Seconds:
     """Return an item's device time, without any idle time after a host synchronization."""
-    timing = cost_model.item_timing(item, phase)
     return float(timing.compute_time + timing.comm_time)
 
 
@@ -242,7 +238,7 @@ def _routed_message_formula() -> _CitedFormula:
     return _parse_formula(Traffic.isolated_time)
 
 
-def _get_formula(job: Job, item: LeafItem) -> _CitedFormula:
+def _get_formula(cost_model: CostModel, item: LeafItem) -> _CitedFormula:
     if isinstance(item, HostTask):
         return _HOST_COPY_FORMULA if item.kind == "copy" else _CPU_OPTIMIZER_FORMULA
     if isinstance(item, MeasuredKernels):
@@ -263,13 +259,13 @@ def _get_formula(job: Job, item: LeafItem) -> _CitedFormula:
         case "send" | "neighbour-exchange":
             return _parse_formula(transfer_time)
         case pattern:
-            choice = job.cost_model.collective_estimate(item)
+            choice = cost_model.collective_estimate(item)
     if choice.is_tuner_estimate:
         formula, citation = _parse_formula(corrected_tuner_time)
     else:
         algorithm = COLLECTIVE_ALGORITHMS[pattern, choice.algorithm]
-        group = job.cost_model.comm_group(item)
-        options = job.cost_model.allowed_algorithms(item).options
+        group = cost_model.comm_group(item)
+        options = cost_model.allowed_algorithms(item).options
         formula, citation = _parse_formula(get_cost_formula(algorithm, group, options))
         formula = f"{_parse_formula(collective_time).formula}, {formula}"
     return _CitedFormula(f"{choice.algorithm}, protocol {choice.protocol}: {formula}", citation)

@@ -13,12 +13,7 @@ from rehearsal.simulator.prediction.results.step_breakdown import compute_breakd
 from rehearsal.simulator.prediction.results.timeline import Timeline
 from rehearsal.simulator.prediction.step.job import Job
 from rehearsal.simulator.pricing.host_rates import estimate_host_rates
-from rehearsal.simulator.primitives.workload import (
-    HostTask,
-    Message,
-    OverlappedMessage,
-    iter_leaf_items,
-)
+from rehearsal.simulator.primitives.workload import HostTask, Message, OverlappedMessage
 from rehearsal.topologies.step_components import TimedComponent
 from rehearsal.topologies.units import Seconds
 
@@ -40,10 +35,10 @@ def _sum_component_times(job: Job, timeline: Timeline) -> dict[TimedComponent, S
     rates = estimate_host_rates(job.cluster, job.profile)
     for sequence, ranks, num_ops in job.workload.iter_calls():
         num_calls = num_ops * sum(sim_ranks[rank].multiplicity for rank in ranks) / num_gpus
-        for leaf, _, count in iter_leaf_items(sequence.items, sequence.phase, num_calls):
+        for leaf, _, count, cost_model, _ in job.iter_timed_items(sequence, num_calls):
             item = leaf.message if isinstance(leaf, OverlappedMessage) else leaf
             if isinstance(item, Message):
-                times["collectives"] += count * job.get_cost_model(sequence).message_time(item)
+                times["collectives"] += count * cost_model.message_time(item)
             elif isinstance(item, HostTask) and item.kind in {"update", "copy"}:
                 times["host_copy"] += (
                     count * (item.d2h_bytes + item.h2d_bytes) / rates.copy_bandwidth

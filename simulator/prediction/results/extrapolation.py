@@ -23,8 +23,7 @@ from rehearsal.simulator.prediction.step.op_timings import estimate_timings
 from rehearsal.simulator.prediction.step.schedule_choice import choose_schedule
 from rehearsal.simulator.prediction.step.steady_state import SteadyState, TimeWindow
 from rehearsal.simulator.prediction.step.unequal_nodes import with_all_nodes
-from rehearsal.simulator.pricing.cost_model import CostModel
-from rehearsal.simulator.pricing.node_costs import NodeCosts
+from rehearsal.simulator.pricing.node_costs import CostModels, NodeCosts
 from rehearsal.simulator.pricing.price import OpTiming
 from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
 from rehearsal.simulator.primitives.schedules.actions import Schedule
@@ -219,7 +218,7 @@ class _LazyJob(Job):
 
     @cached_property
     @override
-    def cost_models(self) -> Mapping[KernelSequence, CostModel] | None:
+    def cost_models(self) -> Mapping[KernelSequence, CostModels] | None:
         return self._lowered.cost_models if self.node_costs and self._lowered else None
 
     routed = cached_property(lambda self: self._lowered and self._lowered.routed)

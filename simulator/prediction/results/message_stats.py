@@ -35,7 +35,6 @@ from rehearsal.simulator.primitives.workload import (
     Message,
     OverlappedMessage,
     Pattern,
-    iter_leaf_items,
 )
 from rehearsal.topologies.units import Bytes, Count, Seconds
 
@@ -43,6 +42,7 @@ if TYPE_CHECKING:
     from rehearsal.simulator.prediction.results.extrapolation import StepExtrapolation
     from rehearsal.simulator.prediction.step.job import Job
     from rehearsal.simulator.prediction.step.steady_state import TimeWindow
+    from rehearsal.simulator.pricing.cost_model import CostModel
 
 _ROUNDING_TOLERANCE = 1e-11  # from summing in a different order
 _TIME_DIGITS = 10  # of a time in seconds
@@ -110,7 +110,10 @@ def find_main_algorithm(rows: Iterable[MessageStats], step: StepExtrapolation | 
     The collectives of a `step` count too. That is much faster than listing its `MessageStats`.
     """
     times: dict[str, Seconds] = defaultdict(float)
-    if step is not None:
+    if step is not None and step.longer[0].node_costs:
+        # Each GPU type chooses its own algorithms, and only these rows know whose choice counts.
+        rows = [*step.memoize(extrapolate_message_stats)[0], *rows]
+    elif step is not None:
         times.update(_sum_algorithm_times(step))
     for stats in rows:
         if stats.kind.algorithm:
@@ -129,7 +132,7 @@ def _sum_algorithm_times(step: StepExtrapolation) -> dict[str, Seconds]:
     num_devices = job.resolved.world_size
     times: dict[str, Seconds] = defaultdict(float)
     for message, count in step.extrapolate_totals(_count_job_messages).items():
-        kind = classifier.classify(message, is_routed=message in routed_messages)
+        kind = classifier.classify(message, job.cost_model, is_routed=message in routed_messages)
         if kind.algorithm:
             calls_per_device = count * kind.ranks / num_devices
             times[kind.algorithm] += calls_per_device * cost_model.message_time(message)
@@ -343,7 +346,7 @@ class _MessageClassifier:
 
     def __init__(self, job: Job) -> None:
         self._job = job
-        self._kinds: dict[tuple[Message, bool], MessageKind] = {}
+        self._kinds: dict[tuple[Message, bool, int], MessageKind] = {}
         routed = job.routed
         self._routed_traffic = {} if routed is None else routed.traffic
         choices = () if routed is None else routed.builder.traffic_by_collective
@@ -353,9 +356,9 @@ class _MessageClassifier:
     def totals_by_kind(self, sequence: KernelSequence) -> _TotalsByKind:
         """Return the count and times of a kernel sequence's messages, by message kind."""
         by_kind: _TotalsByKind = {}
-        cost_model = self._job.get_cost_model(sequence)
         is_routed = sequence in self._routed_traffic
-        for item, phase, count in iter_leaf_items(sequence.items, sequence.phase):
+        for timed in self._job.iter_timed_items(sequence):
+            item, _, count, cost_model, _ = timed
             message = item.message if isinstance(item, OverlappedMessage) else item
             if not isinstance(message, Message):
                 continue
@@ -366,10 +369,11 @@ class _MessageClassifier:
                 blocking_time = uncontended_time
             else:
                 uncontended_time = float(cost_model.message_time(message))
-                blocking_time = float(cost_model.item_timing(item, phase).comm_time)
-            if (kind := self._kinds.get((message, is_routed))) is None:
-                kind = self.classify(message, is_routed=is_routed)
-                self._kinds[message, is_routed] = kind
+                blocking_time = float(timed.timing.comm_time)
+            key = (message, is_routed, id(cost_model))
+            if (kind := self._kinds.get(key)) is None:
+                kind = self.classify(message, cost_model, is_routed=is_routed)
+                self._kinds[key] = kind
             if uncontended_time == 0 and kind.ranks < 2:
                 continue
             previous = by_kind.get(kind, _MessageTotals(0.0, 0.0, 0.0))
@@ -380,12 +384,12 @@ class _MessageClassifier:
             )
         return by_kind
 
-    def classify(self, message: Message, *, is_routed: bool) -> MessageKind:
+    def classify(self, message: Message, cost_model: CostModel, *, is_routed: bool) -> MessageKind:
         """Return a message's kind, with the algorithm that was chosen when it was timed."""
         op = message.pattern
         axis = message.axis
         size = float(message.num_bytes)
-        num_ranks = int(self._job.cost_model.comm_group(message).num_ranks)
+        num_ranks = int(cost_model.comm_group(message).num_ranks)
         name = message.name if op == "send" else op
         algorithm = protocol = ""
         if message.time is None and op not in _PATTERNS_WITHOUT_ALGORITHM and num_ranks > 1:
@@ -393,7 +397,7 @@ class _MessageClassifier:
             choice = (
                 self._choice_by_collective[collective]
                 if is_routed
-                else self._job.cost_model.collective_estimate(message)
+                else cost_model.collective_estimate(message)
             )
             algorithm = choice.algorithm
             protocol = choice.protocol

@@ -6,7 +6,7 @@ messages and times them. An engine then runs the job, and returns the start and 
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
 from math import inf
@@ -33,7 +33,12 @@ from rehearsal.simulator.prediction.step.rank_classes import (
 )
 from rehearsal.simulator.prediction.step.unequal_nodes import with_all_nodes
 from rehearsal.simulator.pricing.cost_model import CostModel
-from rehearsal.simulator.pricing.node_costs import time_in_lockstep
+from rehearsal.simulator.pricing.node_costs import (
+    CostModels,
+    TimedItem,
+    iter_timed_items,
+    time_in_lockstep,
+)
 from rehearsal.simulator.pricing.price import OpTiming
 from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
 from rehearsal.simulator.primitives.workload import KernelSequence, SimulatedRank, Workload
@@ -54,17 +59,18 @@ class Job(ScheduledPlan):
 
     Fields:
         routed: The routes of its messages; None if no links are shared.
-        cost_models: On unequal nodes, the cost model that has timed each kernel sequence.
+        cost_models: On unequal nodes, the cost models that have timed each kernel sequence.
     """
 
     workload: Workload
     timings: dict[KernelSequence, OpTiming]
     routed: RoutedWorkload | None = None
-    cost_models: Mapping[KernelSequence, CostModel] | None = None
+    cost_models: Mapping[KernelSequence, CostModels] | None = None
 
-    def get_cost_model(self, sequence: KernelSequence) -> CostModel:
-        """Return the cost model of the slowest GPU that runs a kernel sequence."""
-        return self.cost_models[sequence] if self.cost_models else self.cost_model
+    def iter_timed_items(self, sequence: KernelSequence, count: Count = 1.0) -> Iterator[TimedItem]:
+        """Yield the kernels and messages of `count` calls of a sequence, with their cost models."""
+        models = self.cost_models[sequence] if self.cost_models else (self.cost_model,)
+        return iter_timed_items(models, sequence.items, sequence.phase, count)
 
     def list_gpus(self, sim_rank: SimulatedRank) -> list[tuple[NodeKind, CostModel, Count]]:
         """Return the GPUs that a simulated rank stands for: their nodes, cost model and number."""
@@ -140,6 +146,7 @@ def lower_and_time(
 
     # All ops are timed as on an ideal switch, and routed messages then get their routes' times.
     node_costs = scheduled_plan.node_costs
+    all_models = None
     if node_costs is None:
         cost_models = dict.fromkeys(workload.sequences, cost_model)
         timings = estimate_timings(cost_model, workload)
@@ -162,7 +169,7 @@ def lower_and_time(
         workload,
         timings,
         routed_workload,
-        cost_models if node_costs else None,
+        all_models,
         node_costs=node_costs,
     )
 
@@ -235,6 +242,6 @@ def build_job_graph(job: Job) -> OpGraph:
     cores = job.resolved.cluster.shared_cores or inf
     if not job.cost_models:
         return build_op_graph(job.workload, job.timings, job.profile.overlap_slowdown, cores)
-    models = map(job.cost_models.__getitem__, job.workload.sequences)
+    models = (job.cost_models[sequence][0] for sequence in job.workload.sequences)
     slowdowns = [model.profile.overlap_slowdown for model in models]
     return build_op_graph(job.workload, job.timings, max(slowdowns), cores, slowdowns)

@@ -19,6 +19,7 @@ from rehearsal.simulator.prediction.step.job import Job, build_job_graph
 from rehearsal.simulator.prediction.step.nic_contention import share_nics
 from rehearsal.simulator.prediction.step.step_time import step_time
 from rehearsal.simulator.pricing.cost_model import CostModel
+from rehearsal.simulator.pricing.node_costs import CostModels
 from rehearsal.simulator.pricing.price import OpTiming
 from rehearsal.simulator.primitives.workload import KernelSequence, Workload
 from rehearsal.topologies.units import Count, Seconds
@@ -46,7 +47,7 @@ class _GraphKey:
     workload: Workload
     timings: dict[KernelSequence, OpTiming] = field(hash=False)
     cost_model: CostModel = field(hash=False)
-    cost_models: Mapping[KernelSequence, CostModel] | None = field(hash=False)
+    cost_models: Mapping[KernelSequence, CostModels] | None = field(hash=False)
     shared_cores: Count | None
     job: Job = field(compare=False)
 
@@ -71,7 +72,7 @@ def _needs_event_loop(job: Job) -> bool:
     """Return whether messages run concurrently with kernels, and slow them down."""
     is_serialized = get_workload_order(job.workload).dependencies.is_serialized
     if job.cost_models and not is_serialized:
-        return any(model.profile.overlap_slowdown > 0 for model in job.cost_models.values())
+        return any(each[0].profile.overlap_slowdown > 0 for each in job.cost_models.values())
     return job.profile.overlap_slowdown > 0 and not is_serialized
 
 
