@@ -27,6 +27,7 @@ LARGE = {"model": "llama3-70b", "tensor": 8, "pipeline": 8, "zero": 1, "batch.gl
 DATA = {"model": "llama3.2-1b", "zero": 1, "batch.global": 16384}
 REPLICAS = LARGE | {"order": "tensor-pipeline-data"}
 INTERLEAVED = LARGE | {"schedule": "interleaved", "virtual_stages": 2}
+DILOCO = PIPELINE | {"scheme": "diloco", "workers": 4, "period": 50}
 FSDP = {"model": "llama3-8b", "zero": 3, "batch.global": 4096}
 STAGES = {"parallelism.balance": "time"}
 BATCH = {"batch.balance": "time"}
@@ -39,6 +40,7 @@ CASES: dict[str, tuple[int, dict[str, Any], dict[str, str]]] = {
     "whole replicas, balanced": (128, REPLICAS, BATCH),
     "data parallel, balanced": (128, DATA, BATCH),
     "FSDP": (128, FSDP, {}),
+    "DiLoCo, balanced": (16, DILOCO, STAGES),
 }
 """The nodes of eight GPUs, the job and the balance of each case."""
 
@@ -56,9 +58,12 @@ def time_question(case: str, cluster: str, question: str) -> float:
     if cluster == "uniform":
         keys |= {"cluster.device": "h100", "cluster.nodes": num_nodes}
     else:  # a boundary within a stage gives its replicas two classes
-        num_fast = num_nodes // 2 + num_nodes // 32
-        sizes = {"h100": num_fast, "a100": num_nodes - num_fast}
-        keys |= {"cluster.groups": [{"device": name, "nodes": n} for name, n in sizes.items()]}
+        num_workers = job.get("workers", 1)
+        worker_nodes = num_nodes // num_workers
+        num_fast = worker_nodes // 2 + worker_nodes // 32
+        sizes = {"h100": num_fast, "a100": worker_nodes - num_fast}
+        groups = [{"device": name, "nodes": n} for name, n in sizes.items()]
+        keys |= {"cluster.groups": groups * num_workers}
         keys |= balance
     start = time.process_time()
     result = simulate(Plan.from_mapping({}, keys))

@@ -52,10 +52,11 @@ def needs_work_split(plan: ResolvedPlan) -> bool:
         return False
     if plan.synchronization.spec.has_independent_workers:
         return False
-    return plan.batch.balance == "time" or _balances_stages(plan)
+    return plan.batch.balance == "time" or balances_stages(plan)
 
 
-def _balances_stages(plan: ResolvedPlan) -> bool:
+def balances_stages(plan: ResolvedPlan) -> bool:
+    """Return whether a plan splits its layers by the speed of unequal nodes."""
     parallelism = plan.parallelism
     is_requested = parallelism.balance == "time" and parallelism.pipeline > 1
     return is_requested and plan.cluster.has_unequal_nodes
@@ -70,7 +71,7 @@ def balance_work(plan: ResolvedPlan) -> ResolvedPlan:
         return plan
     classes = find_replica_classes(plan)
     balanced = _fit_safely(_Balancer(plan, classes))
-    if len(classes) == 1 or plan.batch.balance != "time" or not _balances_stages(plan):
+    if len(classes) == 1 or plan.batch.balance != "time" or not balances_stages(plan):
         return balanced
     # Stages can instead suit the most common replicas, while the others get fewer micro-batches.
     most_common = max(classes, key=lambda each: len(each.replicas))
@@ -135,7 +136,7 @@ def _split_evenly(plan: ResolvedPlan) -> ResolvedPlan | None:
     parallelism = plan.parallelism
     if any(check_even_batch(plan.batch, parallelism, parallelism.data)):
         return None
-    if not _balances_stages(plan):
+    if not balances_stages(plan):
         return replace(plan, work_split=WorkSplit())
     model = plan.built_model
     num_extra = num_mtp_layers(model)  # they stay in the last stage
@@ -202,7 +203,7 @@ class _Balancer:
         """Balance the stages for the slowest nodes of `pacing_classes`, without any limits yet."""
         self._plan = plan
         self._classes = find_replica_classes(plan)
-        self._units = _list_stage_units(plan) if _balances_stages(plan) else []
+        self._units = _list_stage_units(plan) if balances_stages(plan) else []
         self._costs = self._time_units(pacing_classes) if self._units else []
         self._unit_blocks = split_blocks(self._costs) if self._units else ()
         self._most_microbatches: dict[str, int] = {}

@@ -9,8 +9,11 @@ import pytest
 
 from rehearsal import Plan, PlanError, simulate
 from rehearsal.simulator.lowering.stage_balance import StageCost, split_blocks
+from rehearsal.simulator.output.reporting.critical_path import compute_contributions
+from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.results.message_stats import find_main_algorithm
 from rehearsal.simulator.prediction.results.prediction import get_resolved_plan
+from rehearsal.simulator.prediction.runs.run_prediction import build_run_context
 from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
 from tests.oracles.mixed_laws import iter_unexplained_times
 
@@ -208,6 +211,7 @@ def test_gpus_in_lockstep_meet_at_each_collective(layout):
 
     assert result.step_time_s > 1.05 * max(uniform_times)
     assert result.step_time_s == pytest.approx(routed.step_time_s, rel=0.01)
+    assert sum(each.step_fraction for each in compute_contributions(result)) == pytest.approx(1)
     assert list(iter_unexplained_times(result)) == []
 
 
@@ -246,6 +250,26 @@ def test_a_relaxed_worker_balances_its_own_stages():
 
     assert balanced.step_time_s == pytest.approx(simulate(one_worker).step_time_s, rel=0.01)
     assert balanced.step_time_s < 0.8 * simulate(plan).step_time_s
+
+
+def test_relaxed_workers_keep_even_stages_if_balanced_ones_exchange_more_slowly():
+    groups = make_groups(("a100", 1), (A100_40GB, 1))
+    network = {"link": "ethernet-1", "nics_per_node": 2}
+    even = Plan(
+        model={"name": "resnet18"},
+        batch={"global": 160, "micro": 16},
+        parallelism={"pipeline": 2},
+        synchronization={"scheme": "local-sgd", "workers": 2, "period": 8},
+        cluster={"groups": groups, "gpus_per_node": 2, "network": network},
+    )
+    balanced = even.replace(STAGES_BY_TIME)
+    result = simulate(balanced)
+    context = build_run_context(resolve_plan(balanced), engine="event", seed=0)
+
+    assert simulate(balanced.replace(device="a100")).step_time_s > 1.02 * result.step_time_s
+    assert result.step_time_s == simulate(even).step_time_s
+    assert result.plan.parallelism.balance == "time"
+    assert context.median_step.job.layers_per_stage == result.job.layers_per_stage
 
 
 def test_jitter_varies_the_balanced_step():

@@ -5,7 +5,7 @@
 * No split beats the sum of the groups' compute rates.
 * A balanced split is never slower than an even one that fits, and it fits too.
 * The classes of replicas, simulated one by one, agree with the simulation of all of them together.
-* The critical path adds up to the step, and the messages to its exposed communication.
+* The parts of each op add up to its time, and the messages to the exposed communication.
 * GPipe and 1F1B agree with a recurrence over the stage times of uniform clusters.
 
 Usage: python -m tests.oracles.mixed_laws FIRST_SEED END_SEED
@@ -19,8 +19,8 @@ from itertools import count
 from random import Random
 
 from rehearsal import Plan, simulate
-from rehearsal.simulator.output.reporting.critical_path import compute_contributions
 from rehearsal.simulator.prediction.results.kernel_classes import kernel_class_times
+from rehearsal.simulator.primitives.workload import SERVER_PATTERNS, iter_messages
 from tests.oracles.data_sheets import PEAK_TFLOPS
 from tests.oracles.physical_laws import max_convoy_time
 from tests.oracles.plan_case import RTOL, SAMPLING_RTOL, PlanCase, differ, is_below
@@ -178,17 +178,25 @@ def iter_inconsistent_totals(case):
 
 def iter_unexplained_times(result):
     """Compare the tables that explain a step with the totals that they explain."""
-    path_time = sum(each.time for each in compute_contributions(result))
-    job, _ = result.known_from.longer
-    # Exception: on any cluster, the path misstates the waits at servers and for other jobs.
-    is_exact = not (job.cost_model.servers or job.resolved.cluster.background)
-    if is_exact and differ(path_time, result.step_time_s, 1e-6):
-        yield f"tables: the critical path takes {path_time:.9g} of {result.step_time_s:.9g} s"
+    job, _ = result.known_from.slowest.longer
+    for sequence, timing in job.timings.items():
+        if job.routed and sequence in job.routed.messages:
+            continue  # its route sets its time
+        if any(each.pattern in SERVER_PATTERNS for each in iter_messages(sequence.items)):
+            continue  # pushes and pulls delay each other
+        items = job.iter_timed_items(sequence)
+        listed_time = sum(each.num_calls * time_busy(each.timing) for each in items)
+        if differ(listed_time, time_busy(timing), 1e-6):
+            yield f"tables: the parts of {sequence.name} take {listed_time:.9g} s of {timing}"
     messages, slowdown_time = result.messages
     explained = sum(each.exposed_s for each in messages) + slowdown_time
     exposed = result.breakdown.exposed_communication_s
     if abs(explained - exposed) > 1e-6 * result.step_time_s:
         yield f"tables: the messages expose {explained:.9g} of {exposed:.9g} s"
+
+
+def time_busy(timing):
+    return timing.compute_time + timing.comm_time
 
 
 def find_utilization(result):

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections import defaultdict
 from dataclasses import astuple, fields, replace
+from math import inf
 from statistics import fmean
 
 from rehearsal.simulator.engines.mapping.hash_draws import rank_hashes
-from rehearsal.simulator.errors import Infeasible
+from rehearsal.simulator.errors import Infeasible, PlanError
 from rehearsal.simulator.memory.host_memory import estimate_server_bytes
 from rehearsal.simulator.memory.nccl_buffers import estimate_buffer_growth
 from rehearsal.simulator.planning.hardware.cluster_builder import build_cluster
@@ -56,6 +57,7 @@ from rehearsal.simulator.prediction.runs.worker_steps import (
     move_worker_to_nodes,
 )
 from rehearsal.simulator.prediction.runs.worker_transfers import build_worker_message_stats
+from rehearsal.simulator.prediction.work_balance import balances_stages
 from rehearsal.topologies.graphs import PartitionError
 from rehearsal.topologies.hardware import Cluster, Device
 from rehearsal.topologies.profile import Profile
@@ -76,9 +78,10 @@ def simulate_run(
     if has_equal_steps(plan.source):
         return _add_run_record(predict_step(plan, engine=engine, seed=seed, **step_options), seed)
     try:
-        return _simulate_context(build_run_context(plan, engine=engine, seed=seed))
+        results = [_simulate_context(each) for each in _list_contexts(plan, engine, seed)]
     except PartitionError as error:
         raise Infeasible(str(error)) from None
+    return min(results, key=_rank_run)
 
 
 def _simulate_context(context: RunContext) -> Prediction:
@@ -119,6 +122,40 @@ def _add_run_record(step: Prediction, seed: int) -> Prediction:
 
 def build_run_context(plan: ResolvedPlan, *, engine: Engine, seed: int) -> RunContext:
     """Assign workers to nodes and predict each one's local step. See `simulate_run`."""
+    contexts = _list_contexts(plan, engine, seed)
+    if len(contexts) == 1:
+        return contexts[0]
+    return min(contexts, key=lambda context: _rank_run(_simulate_context(context)))
+
+
+def _list_contexts(plan: ResolvedPlan, engine: Engine, seed: int) -> list[RunContext]:
+    """Return a run's context, and that with even stages if balanced ones may be slower.
+
+    A worker balances its own step. Only a run shows what its exchanges then cost, which wait for
+    the stage with the most parameters.
+    """
+    context = _build_typical_context(plan, engine, seed)
+    if not (context.sync.spec.has_independent_workers and balances_stages(plan)):
+        return [context]
+    try:
+        source = plan.source.replace({"parallelism.balance": None})
+        even = _build_typical_context(resolve_plan(source, plan.explicit_profile), engine, seed)
+    except PlanError:  # the layers cannot be split evenly
+        return [context]
+    if _list_stage_sizes(even) == _list_stage_sizes(context):
+        return [context]
+    return [context, replace(even, plan=plan)]
+
+
+def _list_stage_sizes(context: RunContext) -> list[list[int]]:
+    return [step.job.layers_per_stage for step in context.worker_steps]
+
+
+def _rank_run(result: Prediction) -> Seconds:
+    return inf if result.status == "out_of_memory" else result.step_time_s
+
+
+def _build_typical_context(plan: ResolvedPlan, engine: Engine, seed: int) -> RunContext:
     context = _build_context(plan, engine, seed, NO_DRAWS)
     is_open = not seed and has_open_hash(plan.cluster)
     if not (is_open and context.sync.spec.has_independent_workers and context.node_links):
