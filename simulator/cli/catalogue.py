@@ -47,11 +47,9 @@ def check(ctx: click.Context, plans: Sequence[str], changes: Sequence[str]) -> N
 
 def _summarize_plan(plan: Plan | CollectivePlan | SimilaritySearchPlan) -> str:
     """Describe a plan's workload and hardware in one phrase."""
-    from collections import Counter
-
     from rehearsal.simulator.planning.hardware.node_devices import (
+        count_nodes_by_device,
         has_mixed_devices,
-        node_device_names,
     )
     from rehearsal.simulator.planning.plan import Plan
     from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
@@ -60,8 +58,10 @@ def _summarize_plan(plan: Plan | CollectivePlan | SimilaritySearchPlan) -> str:
         cluster = plan.cluster
         hardware = f"{plan.world_size} x {cluster.device}"
         if has_mixed_devices(cluster):
-            counts = Counter(node_device_names(cluster)).items()
-            hardware = " + ".join(f"{n * cluster.devices_per_node} x {name}" for name, n in counts)
+            hardware = " + ".join(
+                f"{num_nodes * cluster.devices_per_node} x {device.name}"
+                for device, num_nodes in count_nodes_by_device(cluster)
+            )
         return f"{plan.build_model().name} on {hardware}"
     if isinstance(plan, CollectivePlan):
         return f"{plan.collective.pattern} on {plan.num_ranks} x {plan.cluster.device}"

@@ -96,7 +96,9 @@ def is_group_size_key(key: str) -> bool:
 
 def is_size_key(key: str) -> bool:
     """Return whether a dotted key changes the number of devices."""
-    return is_group_size_key(key) if "[" in key else key in CLUSTER_SIZE_KEYS
+    if "[" in key:
+        return is_group_size_key(key)
+    return key in CLUSTER_SIZE_KEYS
 
 
 def select_size_keys(keys: Iterable[str]) -> set[str]:

@@ -43,6 +43,7 @@ from rehearsal.simulator.planning.rules.batch_balance import (
     BATCH_BALANCE_KEY,
     find_microbatch_steps,
 )
+from rehearsal.simulator.planning.rules.cluster import check_group_nodes, check_stragglers
 from rehearsal.simulator.planning.rules.context_expert_parallelism import (
     check_context_parallelism,
     num_experts,
@@ -64,7 +65,7 @@ from rehearsal.topologies.units import Count, Ratio
 T = TypeVar("T")
 
 _NARROW_SLACK: Ratio = 1.01  # see `SearchSpace.neighbour_slack`
-_HOST_BOUND_FACTOR = 4
+_HOST_BOUND_FACTOR = 4  # on the smallest micro-batch; only a start, which local search improves
 _MAX_CHUNKS = 32
 _MAX_UNEVEN_CHUNKS = 8  # more virtual stages than this must divide the layers almost evenly
 _SHARD_SIZE_RATIO = 4  # between the shard group sizes that are tried first
@@ -819,9 +820,10 @@ class SearchSpace:
 
 def _has_valid_nodes(cluster: ClusterSection) -> bool:
     """Return whether a resized cluster has the nodes that its groups and stragglers name."""
-    if cluster.groups and cluster.num_group_nodes != cluster.nodes:
-        return False
-    return all(node < cluster.nodes for each in cluster.stragglers for node in each.nodes or ())
+    issues = list(check_stragglers(cluster))
+    if cluster.groups:
+        issues += check_group_nodes(cluster)
+    return not any("cluster.nodes" in {issue.key, *issue.related_keys} for issue in issues)
 
 
 def _largest_at_most(values: list[int], limit: int) -> int:

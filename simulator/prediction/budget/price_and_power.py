@@ -49,7 +49,7 @@ def mean_list_price(plan: Plan) -> float | None:
     for _, rate, num_nodes in _list_node_prices(plan):
         if rate is None:
             return None
-        if rate.date:
+        if rate.date:  # the plan's own prices have none
             nodes_by_price[rate.value] += num_nodes
     if not nodes_by_price:
         return None

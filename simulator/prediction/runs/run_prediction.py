@@ -152,10 +152,14 @@ def _list_stage_sizes(context: RunContext) -> list[list[int]]:
 
 
 def _rank_run(result: Prediction) -> Seconds:
-    return inf if result.status == "out_of_memory" else result.step_time_s
+    """Return a sort key that puts the fastest run first, and any that is OOM last."""
+    if result.status == "out_of_memory":
+        return inf
+    return result.step_time_s
 
 
 def _build_typical_context(plan: ResolvedPlan, engine: Engine, seed: int) -> RunContext:
+    """Return a run's context, under a typical ECMP hash unless `seed` chooses one."""
     context = _build_context(plan, engine, seed, NO_DRAWS)
     is_open = not seed and has_open_hash(plan.cluster)
     if not (is_open and context.sync.spec.has_independent_workers and context.node_links):

@@ -109,6 +109,12 @@ def test_check_command_reports_a_result_for_each_valid_invalid_or_missing_file(s
     assert "1 problem in no-such-plan.toml" in err
 
 
+def test_check_names_every_gpu_type(simulate):
+    _, out, _ = simulate("check", str(ROOT / "plans" / "llama2-13b-mixed-gpus.toml"))
+
+    assert out.endswith("on 16 x h100-sxm5-80gb + 16 x a100-sxm4-40gb\n")
+
+
 def test_check_accepts_all_bundled_plans(simulate):
     plans = sorted(str(path) for path in (ROOT / "plans").glob("*.toml"))
     code, out, err = simulate("check", *plans)
