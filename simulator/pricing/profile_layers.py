@@ -148,13 +148,10 @@ def _predicts_gpu_kernels(plan: Plan, device: Device, profile: Profile) -> bool:
     return profile.takes_layers and not is_measured and not device.is_cpu
 
 
-def _default_attention_kernel(plan: Plan, device: Device) -> str:
+def _default_attention_kernel(plan: Plan) -> str:
     """Return the kernel that the library, or else `model.kernels`, asks for."""
-    traits = plan.training.traits
-    if traits.prefers_cudnn_attention and device.architecture == "hopper":
-        return "cudnn"
     uses_transformer_engine = plan.model.kernels in {"engine", "xla"}
-    return traits.attention_kernel or ("cudnn" if uses_transformer_engine else "sdpa")
+    return plan.training.traits.attention_kernel or ("cudnn" if uses_transformer_engine else "sdpa")
 
 
 def resolve_attention_kernel(plan: Plan, device: Device, profile: Profile) -> str:
@@ -164,8 +161,11 @@ def resolve_attention_kernel(plan: Plan, device: Device, profile: Profile) -> st
     requested = (
         training.attention_kernel
         or profile.software.attention_kernel
-        or _default_attention_kernel(plan, device)
+        or _default_attention_kernel(plan)
     )
+    prefers_cudnn = training.traits.prefers_cudnn_attention and device.architecture == "hopper"
+    if requested == "sdpa" and prefers_cudnn:
+        requested = "cudnn"
     return select_attention_kernel(device, requested, training.precision)
 
 

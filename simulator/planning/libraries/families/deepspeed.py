@@ -316,7 +316,12 @@ LIBRARIES = (
     replace(
         _LIBRARY,
         name="deepspeed-0.20",
-        traits=replace(_LIBRARY.traits, binds_hook_arguments=True, flattens_on_device=True),
+        traits=replace(
+            _LIBRARY.traits,
+            binds_hook_arguments=True,
+            flattens_on_device=True,
+            prefers_cudnn_attention=True,
+        ),
         successor=None,
     ),
 )

@@ -350,6 +350,7 @@ LIBRARIES = (
             gathers_whole_reference=True,
             stacks_experts=True,
             enables_input_grads=True,
+            prefers_cudnn_attention=True,
         ),
         support=FSDP_SUPPORT,
         option_names=(TRAINER_OPTIONS, ACCELERATE_OPTIONS),

@@ -408,8 +408,13 @@ LIBRARIES = (
     replace(
         _VERSION_0_2,
         name="torchtitan-0.2.2",
-        # Its `apply_fsdp` shards dimension 1 only under EP, which later commits corrected.
-        traits=replace(_VERSION_0_2.traits, shards_experts_evenly=False, expert_padding_release=""),
+        traits=replace(
+            _VERSION_0_2.traits,
+            # Its `apply_fsdp` shards dimension 1 only under EP, which later commits corrected.
+            shards_experts_evenly=False,
+            expert_padding_release="",
+            prefers_cudnn_attention=True,  # the first of its `sdpa_backends`
+        ),
     ),
     Library(
         name="torchtitan-0.4",
