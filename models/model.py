@@ -142,6 +142,7 @@ class Model:
         unsupported_parallelism: For a captured model, the reason why `tensor`, `expert` or
             `context` parallelism does not apply.
         vision: The images of a sample, if the layers include a vision encoder.
+        dequantized_from: The checkpoint's weight format, if the layers omit it by default.
     """
 
     name: str
@@ -154,6 +155,7 @@ class Model:
     model_type: str = ""
     unsupported_parallelism: Mapping[str, str] = field(default_factory=dict)
     vision: VisionInput | None = None
+    dequantized_from: str = ""
     layer_counts: Counter[Layer] = field(init=False, repr=False)
 
     def __post_init__(self) -> None:

@@ -35,7 +35,6 @@ _OWNER_BY_LEGACY_ID = {
     r"camembert-base": "almanach",
 }
 """The repositories that had no owner until 2024. The Hub still redirects their old ids."""
-_BNB_4_BIT = "-bnb-4bit"
 _FINE_TUNE_SUFFIXES = re.compile(
     r"-(instruct|chat|it|pt|(?<!bert-)base|hf|think(ing)?|preview|pretrained|bf16)(?=-|$)"
 )
@@ -142,8 +141,8 @@ def catalogue_name(repository: str) -> str | None:
     owner, _, name = add_legacy_owner(repository).lower().partition("/")
     if owner not in _TRUSTED_OWNERS:
         return None
-    if is_stored_in_4_bits(repository):
-        name = name.removesuffix(_BNB_4_BIT)
+    if owner == "unsloth":
+        name = name.removesuffix("-bnb-4bit")
     return _normalise_name(name)
 
 
@@ -208,9 +207,3 @@ def _normalise_name(name: str) -> str | None:
     for pattern, replacement in _NAME_REWRITE_RULES:
         name = re.sub(pattern, replacement, name)
     return name if catalogue.is_builtin_model(name) else None
-
-
-def is_stored_in_4_bits(repository: str) -> bool:
-    """Return whether a repository holds an Unsloth checkpoint in double-quantized NF4."""
-    name = repository.lower()
-    return name.startswith("unsloth/") and name.endswith(_BNB_4_BIT)

@@ -11,6 +11,12 @@ from rehearsal.models.fine_tuning.quantization import WeightFormat
 from rehearsal.models.huggingface.config import HfConfig
 
 _QUANTIZATION_CONFIG_KEY = "quantization_config"
+_COMPRESSED_TENSORS = "compressed-tensors"
+_FORMAT_BY_METHOD: dict[str, WeightFormat] = {"fp8": "fp8", "mxfp4": "mxfp4"}
+_FORMAT_BY_NUMBER_TYPE: dict[tuple[str, int], WeightFormat] = {
+    ("int", 4): "int4",
+    ("float", 8): "fp8",
+}
 
 
 class CheckpointFormat(NamedTuple):
@@ -27,17 +33,16 @@ class CheckpointFormat(NamedTuple):
 
     @property
     def is_for_inference(self) -> bool:
-        """Whether the weight format is inference-only, so that training must dequantize it."""
-        return self.weight_format in {"fp8", "mxfp4"}
+        """Whether the format is meant for inference, so that most trainers dequantize it."""
+        return self.method in {*_FORMAT_BY_METHOD, _COMPRESSED_TENSORS}
 
 
-def parse_checkpoint_format(text: str) -> CheckpointFormat | None:
-    """Return the quantization in the text of a `config.json`, if it has any.
+def read_checkpoint_format(root_config: HfConfig) -> CheckpointFormat | None:
+    """Return the quantization in a `config.json`, if it has any.
 
     Raises:
         ConfigError: a value has the wrong type.
     """
-    root_config = HfConfig.parse(text)
     config = root_config.get_subconfig(_QUANTIZATION_CONFIG_KEY)
     if not config.content:
         config = root_config.get_subconfig("text_config").get_subconfig(_QUANTIZATION_CONFIG_KEY)
@@ -49,8 +54,22 @@ def parse_checkpoint_format(text: str) -> CheckpointFormat | None:
     if method in {"gptq", "awq"}:
         bits = config.get_int(config.resolve_key("bits", "w_bit"), 4)
         return CheckpointFormat(method, "int4" if bits == 4 else None)
-    format_by_method: dict[str, WeightFormat] = {"fp8": "fp8", "mxfp4": "mxfp4"}
-    return CheckpointFormat(method, format_by_method.get(method))
+    if method == _COMPRESSED_TENSORS:
+        return CheckpointFormat(method, _parse_compressed_tensors(config))
+    if method == "fp8" and root_config.get_str("expert_dtype") == "fp4":
+        return CheckpointFormat(method, "mxfp4")  # the experts hold nearly all weights
+    return CheckpointFormat(method, _FORMAT_BY_METHOD.get(method))
+
+
+def _parse_compressed_tensors(config: HfConfig) -> WeightFormat | None:
+    """Return the format that all groups of layers share, if it is modelled."""
+    groups = config.get_subconfig("config_groups")
+    formats = set()
+    for name in groups.content:
+        weights = groups.get_subconfig(name).get_subconfig("weights")
+        number_type = (weights.get_str("type"), weights.get_int("num_bits", 16))
+        formats.add(_FORMAT_BY_NUMBER_TYPE.get(number_type))
+    return formats.pop() if len(formats) == 1 else None
 
 
 def _parse_bitsandbytes(config: HfConfig) -> CheckpointFormat:

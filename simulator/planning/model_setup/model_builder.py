@@ -202,6 +202,8 @@ def _apply_quantization(
                 double_quantization = checkpoint.is_double_quantized
             note += f"applied: the frozen weights are stored in {weight_format}"
         model = replace(model, notes=(*model.notes, note))
+        if weight_format is None:
+            model = replace(model, dequantized_from=checkpoint.weight_format or checkpoint.method)
     if double_quantization and weight_format not in BLOCKWISE_4_BIT:
         raise ValueError('double_quantization: requires quantization = "nf4" or "fp4"')
     if weight_format is None or weight_format == "none":

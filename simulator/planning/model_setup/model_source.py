@@ -10,16 +10,16 @@ from rehearsal.models.built_in.hf_model_ids import (
     catalogue_name,
     guess_catalogue_name,
     is_repository_id,
-    is_stored_in_4_bits,
 )
 from rehearsal.models.built_in.open_weight_models import find_context_length
+from rehearsal.models.built_in.stored_formats import find_stored_format
 from rehearsal.models.captured.file_format import MAX_FILE_SIZE, is_capture
 from rehearsal.models.huggingface.config import ConfigError, HfConfig
 from rehearsal.models.huggingface.hub import CONFIG_FILE, fetch_config
 from rehearsal.models.huggingface.model_types import language_model_config
 from rehearsal.models.huggingface.quantization_config import (
     CheckpointFormat,
-    parse_checkpoint_format,
+    read_checkpoint_format,
 )
 from rehearsal.simulator.planning.tables.model import ModelSection
 from rehearsal.topologies.text_files import FileTooLargeError, decode_text, read_bytes
@@ -59,11 +59,9 @@ class ModelSource(NamedTuple):
     @property
     def checkpoint_quantization(self) -> CheckpointFormat | None:
         """The quantization of the checkpoint, if it has any."""
-        if self.config is not None:
-            return parse_checkpoint_format(self.config)
-        if is_stored_in_4_bits(self.repository):
-            return CheckpointFormat("bitsandbytes", "nf4", is_double_quantized=True)
-        return None
+        if self.config is None:
+            return find_stored_format(self.repository)
+        return read_checkpoint_format(HfConfig.parse(self.config))
 
 
 def resolve_model_source(section: ModelSection) -> ModelSource:

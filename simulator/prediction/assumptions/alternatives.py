@@ -80,7 +80,6 @@ _CHOICES: Mapping[str, Sequence[Any]] = {
     "cluster.devices_per_node": (8, 4),
     "batch.padding": ("none", "max-length"),
     "model.adapter_matrices": ("all", "attention"),
-    "model.quantization": ("none",),
     "model.loss_chunks": (1,),
     "model.loss_precision": ("bf16", "fp16"),
     "model.adapter_rank": (64, 16),
@@ -250,6 +249,10 @@ def _list_software(plan: ResolvedPlan, assumption: Assumption) -> Sequence[Any]:
             return USUAL_LIBRARIES
         case "model.kernels", "huggingface" | "huggingface-autocast" | "eager" | "fused-norm":
             return ("liger", "compiled") if plan.traits.runs_hf_trainer else ("compiled",)
+        case "model.quantization", "none":
+            return (plan.built_model.dequantized_from,)
+        case "model.quantization", _:
+            return ("none",)
         case "model.attention", "materialized" | "masked" if "bf16" in device.peak:
             return ("flash",)
         case "training.moe_dispatcher", _:

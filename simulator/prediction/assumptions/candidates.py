@@ -34,7 +34,7 @@ _MISTAKES = {
 _JOB_KEY_PREFIXES = (
     *("batch.", "cluster.", "training.library", "parallelism.schedule", "parallelism.zero"),
     *("rollout.length_spread", "rollout.tensor", "rollout.memory_fraction"),
-    "synchronization.period",
+    *("synchronization.period", "model.quantization"),
 )
 """Defaults that users choose for each job, so that one run says nothing about the next."""
 

@@ -71,6 +71,7 @@ def list_assumptions(result: Prediction) -> list[Assumption]:
     defaults = chain(
         _iter_rollout_defaults(result.rollout) if result.rollout else _iter_sample_lengths(plan),
         _iter_vision_defaults(plan),
+        _iter_stored_format(plan),
         _iter_software_defaults(plan),
         _iter_list_price(plan),
     )
@@ -215,6 +216,12 @@ def _iter_vision_defaults(plan: ResolvedPlan) -> Iterator[_Default]:
     elif not vision.encoder.has_fixed_resolution:
         yield "model.image_pixels", vision.pixels, f"images of {vision.pixels:,} pixels"
     yield "model.freeze_vision_encoder", False, "the vision encoder is not frozen"
+
+
+def _iter_stored_format(plan: ResolvedPlan) -> Iterator[_Default]:
+    if stored_format := plan.built_model.dequantized_from:
+        description = f"the checkpoint's {stored_format} weights are dequantized for training"
+        yield "model.quantization", "none", description
 
 
 def _has_varying_samples(plan: Plan) -> bool:

@@ -69,6 +69,7 @@ def read_lora(
     if settings.get_bool(AXOLOTL.option_names["model.adapter_matrices=all"]):
         targets.append("all")
     quantization = _read_quantization(settings, defaults, builder, is_qlora=method == "qlora")
+    is_dequantized = settings.get_bool("dequantize")
     if method in _OTHER_ADAPTERS:
         builder.warn(settings.describe(*_METHOD_OPTIONS), "this method is modelled as LoRA")
         method = "lora"
@@ -100,6 +101,8 @@ def read_lora(
         "model.adapter_precision", "base" if keeps_fp32 is False else defaults.adapter_precision
     )
     builder.set("model.quantization", quantization)
+    if is_dequantized:
+        builder.set_default("model.quantization", "none", "the job dequantizes the checkpoint")
     mentions_quantization = any(re.search("bit|quant", name) for name in settings.values)
     if (
         not defaults.is_config_driven

@@ -52,6 +52,7 @@ def translate_axolotl(values: dict[str, Any]) -> None:
     if values.get("model_quantization_config_kwargs") == {"dequantize": True}:
         del values["model_quantization_config_kwargs"]
         values.pop("model_quantization_config", None)
+        values["dequantize"] = True
     _translate_frozen_modules(values)
 
 

@@ -12,6 +12,7 @@ from rehearsal.models.built_in.hf_model_ids import (
     catalogue_shapes,
     guess_catalogue_name,
 )
+from rehearsal.models.built_in.stored_formats import find_stored_format
 from rehearsal.models.huggingface.config_parser import build_from_config
 from rehearsal.models.transformer_layers.transformer_shape import TransformerShape
 from rehearsal.simulator.interop.importing.finetuning.spellings import (
@@ -93,7 +94,9 @@ def _set_catalogue_model(shape: TransformerShape, name: str, builder: PlanBuilde
             continue
         # Other architectures have the same sizes, as GPT-Neo has those of GPT-2.
         if candidate in preferred_names or _get_traits(known) == _get_traits(shape):
-            builder.set("model.name", candidate, _NOTE)
+            # Only the repository id tells the format of the weights.
+            is_quantized = candidate == catalogue_name(name) and find_stored_format(name)
+            builder.set("model.name", name if is_quantized else candidate, _NOTE)
             if known.vocabulary != shape.vocabulary:
                 builder.set("model.vocabulary", shape.vocabulary)
             if known.tied != shape.tied:
