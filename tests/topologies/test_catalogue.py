@@ -272,6 +272,10 @@ def test_device_name_is_not_treated_as_a_path(name):
     [
         ("h100-sxm5-80gb", 79.6),
         ("h200-sxm-141gb", 140.4),
+        ("h20-141gb", 140.4),
+        ("gh200-144gb", 143.4),
+        ("h20", 95.6),
+        ("gh200", 95.6),
         ("b200-sxm-180gb", 179.1),
         ("a100-sxm4-40gb", 39.6),
         ("v100-sxm2-32gb", 31.7),

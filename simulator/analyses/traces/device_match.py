@@ -20,7 +20,8 @@ _SM_TOLERANCE = 0.1  # boards of one name can differ: Blackwell Ultra has "up to
 _VENDOR = re.compile(r"\b(nvidia|amd|google|aws|intel|huawei)\b")
 _PRODUCT = re.compile(r"\b(?!pg)([a-z]{1,2}\d+[a-z]?|\d{3,4}[a-z]?|titan)\b")  # PG509 is a board
 _VARIANT = re.compile(
-    r"\b(pcie|nvl|sxm3|mig|3e|ws|active|ada|pro|server|max-q|laptop|ti|super|d|x|xp|v|black)\b"
+    r"\b(pcie|nvl|sxm3|mig|3e|144g|ws|active|ada|pro|server|max-q|laptop"
+    r"|ti|super|d|x|xp|v|black)\b"
 )
 _MEMORY_SIZE = re.compile(r"\b(\d+)gb?\b")
 _VIRTUAL_GPU_SIZE = re.compile(r"-(\d+)(?:[abcq]|cme)$")

@@ -13,6 +13,7 @@ from rehearsal.simulator.interop.conventions import (
     NCCL_SOCKET_VARIABLES,
     SOCKETS_KEY,
 )
+from rehearsal.simulator.interop.importing.device_names import find_mentioned_variant
 from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
 from rehearsal.simulator.interop.importing.value_parsing import parse_int
 from rehearsal.simulator.interop.logs.printed_job import PrintedJob
@@ -98,7 +99,7 @@ def guess_device(builder: PlanBuilder) -> None:
     mentioned = [word for word in found if required_dtype in {None, *devices[word].peak}]
     # Files that mention several GPUs are ambiguous, so they get the default too.
     if len(mentioned) == 1:
-        device = devices[mentioned[0]]
+        device = catalogue.get_device(find_mentioned_variant(devices[mentioned[0]].name, text))
         remark = f"the job mentions {mentioned[0].upper()}"
     else:
         device = catalogue.get_device("b200" if required_dtype == "fp4" else "h100")

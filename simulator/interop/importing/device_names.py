@@ -13,6 +13,15 @@ _BRAND_WORDS = {"nvidia", "tesla", "geforce", "quadro", "amd", "instinct", "gpu"
 _VARIANT = re.compile(r"sxm|pcie|nvl|(?<![a-z\d])(?:\d{2,3}(?=g|-|$)|\d(?=gb))")
 _SMALLER_THAN_NAMESAKE = re.compile(r"\dg\.\d+gb|mig|laptop")
 _MAX_WORDS = 8
+_NAME_REWRITE_RULES = (
+    (r"(?<=\d00)(?=\d\dgb?\b)", "-"),  # as in a10080gb
+    (r"80gb hbm3", "sxm 80gb"),  # CUDA's name for the H100 SXM
+    (r"^nvidia[ _-]h200$", "h200 sxm"),
+    (r"^nvidia[ _-]h20$", "h20 96gb"),
+    (r"h20[ _-]?3e", "h20 141gb"),
+    (r"gh200[ _-](120|480)gb", "gh200 96gb"),  # CUDA gives the size of the CPU's memory
+)
+"""Substitutions that make a name state the variant that it stands for."""
 
 
 def read_device_name(name: str, origin: str, builder: PlanBuilder) -> bool:
@@ -23,9 +32,7 @@ def read_device_name(name: str, origin: str, builder: PlanBuilder) -> bool:
     Args:
         origin: The source of the name, such as "Slurm", for the plan's comment.
     """
-    text = re.sub(r"(?<=\d00)(?=\d\dgb?\b)", "-", name.lower())  # as in a10080gb
-    text = text.replace("80gb hbm3", "sxm 80gb")  # CUDA's name for the H100 SXM
-    text = re.sub(r"^nvidia h200$", "h200 sxm", text)  # and for the H200 SXM
+    text = _rewrite_names(name)
     if _SMALLER_THAN_NAMESAKE.search(text):
         return False
     words = [word for word in re.findall(r"[a-z\d]+", text) if word not in _BRAND_WORDS]
@@ -33,7 +40,7 @@ def read_device_name(name: str, origin: str, builder: PlanBuilder) -> bool:
     for end in range(len(words), 0, -1):  # the longest prefix that names a device wins
         if device := _find_device(words[:end]):
             variants = _list_variants(device, _VARIANT.findall("-".join(words[1:])))
-            chosen = device if device in variants or not variants else variants[0]
+            chosen = _select_variant(device, variants)
             note = f"{origin} names {abbreviate(name)}"
             if len(variants) == 1:
                 builder.set_default("cluster.device", chosen, note)
@@ -41,6 +48,29 @@ def read_device_name(name: str, origin: str, builder: PlanBuilder) -> bool:
                 builder.guess("cluster.device", chosen, f"{note}, which has several variants")
             return True
     return False
+
+
+def find_mentioned_variant(device: str, text: str) -> str:
+    """Return the variant of a GPU whose memory size follows its name in a text, or else `device`.
+
+    >>> find_mentioned_variant("h20-sxm-96gb", "# 8 * H20-3e")
+    'h20-sxm-141gb'
+    """
+    product = device.partition("-")[0]
+    pattern = rf"(?<![a-z\d]){product}[ _(-]{{1,2}}(\d{{2,3}}) ?gb?\b"
+    variants = _list_variants(device, re.findall(pattern, _rewrite_names(text)))
+    return _select_variant(device, variants)
+
+
+def _rewrite_names(text: str) -> str:
+    text = text.lower()
+    for pattern, replacement in _NAME_REWRITE_RULES:
+        text = re.sub(pattern, replacement, text)
+    return text
+
+
+def _select_variant(device: str, variants: list[str]) -> str:
+    return device if device in variants or not variants else variants[0]
 
 
 def _find_device(words: list[str]) -> str | None:

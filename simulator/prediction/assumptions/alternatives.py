@@ -7,6 +7,7 @@ describes how a library is implemented, or which job this is, as the model's nam
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from math import ceil
 from typing import Any
@@ -103,6 +104,7 @@ _LINK_CHOICES: Mapping[str, Any] = {
 _DISPATCHERS_BY_USE = ("nccl", "deepep", "allgather", "hybridep")
 _SMALLER_RENTED_GPUS = ("a100-sxm4-80gb", "a100-sxm4-40gb")
 _LARGER_RENTED_GPUS = ("h200-sxm-141gb", "b200-sxm-180gb")
+_MIN_MEMORY_RATIO = 1.25  # a closer size, as of the H100 with 96 GB, is a rare board
 _OLDER_PCIE = {"pcie-5-x16": "pcie-4-x16", "pcie-4-x16": "pcie-3-x16", "pcie-5-x8": "pcie-4-x8"}
 
 
@@ -231,15 +233,21 @@ def _list_devices(plan: ResolvedPlan, assumption: Assumption, *, is_oom: bool) -
 
 
 def _list_memory_sizes(device_name: str) -> list[str]:
-    """Return the same GPU with half or twice the memory, as the A100 and V100 are sold.
+    """Return the same GPU with much more or less memory, as the A100 and H20 are sold.
 
     >>> _list_memory_sizes("a100-sxm4-80gb"), _list_memory_sizes("h100-sxm5-80gb")
     (['a100-sxm4-40gb'], [])
     """
-    model, _, size = device_name.removesuffix("gb").rpartition("-")
-    sizes = (int(size) // 2, 2 * int(size)) if size.isdecimal() else ()
-    names = (f"{model}-{size}gb" for size in sizes)
-    return [name for name in names if name in catalogue.device_names()]
+    board = device_name.rpartition("-")[0]
+    sizes = {
+        name: int(match[1])
+        for name in catalogue.device_names()
+        if (match := re.fullmatch(rf"{re.escape(board)}-(\d+)gb", name))
+    }
+    if device_name not in sizes:
+        return []
+    ratios = {name: size / sizes[device_name] for name, size in sizes.items()}
+    return [name for name, ratio in ratios.items() if max(ratio, 1 / ratio) >= _MIN_MEMORY_RATIO]
 
 
 def _list_software(plan: ResolvedPlan, assumption: Assumption) -> Sequence[Any]:

@@ -230,12 +230,34 @@ def test_plan_names_the_option_that_it_took_for_another(tmp_path):
         ("--gres=gpu:a100_40gb:4", "a100-sxm4-40gb", True),
         ("--gres=gpu:a100:4", "a100-sxm4-80gb", True),
         ("--gres=gpu:4 --constraint=ib&a40", "a40", False),
+        ("--gres=gpu:h20:4", "h20-sxm-96gb", True),
+        ("--gres=gpu:nvidia_h20:4", "h20-sxm-96gb", False),
+        ("--gres=gpu:nvidia_h20-3e:4", "h20-sxm-141gb", False),
+        ("--gres=gpu:h20_141g:4", "h20-sxm-141gb", False),
+        ("--gres=gpu:gh200:4", "gh200-96gb", True),
+        ("--gres=gpu:nvidia_gh200_120gb:4", "gh200-96gb", False),
+        ("--gres=gpu:nvidia_gh200_144g_hbm3e:4", "gh200-144gb", False),
     ],
 )
 def test_slurm_gpu_type_is_found_in_the_catalogue(tmp_path, options, device, is_guess):
     result = import_script(tmp_path, f"#SBATCH {options}\nsrun deepspeed {PROGRAM}")
     assert (result.plan.cluster.device, result.plan.cluster.devices_per_node) == (device, 4)
     assert has_warning(result, "cluster.device =") == is_guess
+
+
+@pytest.mark.parametrize(
+    ("comment", "device"),
+    [
+        ("8 * H20", "h20-sxm-96gb"),
+        ("8 * H20 (141GB)", "h20-sxm-141gb"),
+        ("GH200 144GB", "gh200-144gb"),
+        ("A100-40G", "a100-sxm4-40gb"),
+        ("A100 65GB per GPU", "a100-sxm4-80gb"),
+    ],
+)
+def test_a_mentioned_gpu_has_the_memory_that_follows_its_name(tmp_path, comment, device):
+    result = import_script(tmp_path, f"# {comment}\ndeepspeed {PROGRAM}")
+    assert result.plan.cluster.device == device
 
 
 @pytest.mark.parametrize("name", ["bert-base-uncased", "google-bert/bert-base-uncased"])

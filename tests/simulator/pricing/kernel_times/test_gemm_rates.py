@@ -62,7 +62,7 @@ def test_cut_down_tensor_cores_are_recognized():
     gpus = [device for device in map(get_device, device_names()) if measured_vendor(device)]
     cut_down = {device.name for device in gpus if has_cut_down_tensor_cores(device)}
     geforce = {name for name in device_names() if name.startswith(("rtx-3", "rtx-4", "rtx-5"))}
-    assert cut_down == {*geforce, "a10g", "l20", "l40", "h20-sxm-96gb"}
+    assert cut_down == {*geforce, "a10g", "l20", "l40", "h20-sxm-96gb", "h20-sxm-141gb"}
 
 
 @pytest.mark.parametrize("device", ["a10g", "l40"])
