@@ -174,6 +174,11 @@ def has_measured_gemms(device: Device) -> bool:
     return bool(gemm_reference_device(with_architecture(device)))
 
 
+def is_grace_hopper(device: Device) -> bool:
+    """Return whether a device is a GH200 of any memory size, also if a file describes it."""
+    return device.host == _GRACE_HOST_LINK and with_architecture(device).architecture == "hopper"
+
+
 def with_measured_links(profile: Profile, device: Device) -> Profile:
     """Add the device's measured NVLink constants to a calibration profile, unless set."""
     if not profile.takes_layers:
@@ -219,6 +224,8 @@ def _compose_profile(
     software_constants = _software_fields(profile, software_stack, parameter_values)
     software_constants |= _host_fields(profile, device, software_stack, parameter_values)
     site_constants = _site_fields(parameter_values)
+    if is_grace_hopper(device):
+        site_constants["in_step"] *= parameter_values["site.gh200"]
     clock_slowdown = 1.0
     site_constants["power_credit"] = 0.0
     if is_power_limited(device):

@@ -90,7 +90,11 @@ from rehearsal.simulator.prediction.results.slow_cable import (
     find_step_slow_cable,
 )
 from rehearsal.simulator.prediction.results.worker_balance import find_imbalance
-from rehearsal.simulator.pricing.profile_layers import has_measured_gemms, resolve_attention_kernel
+from rehearsal.simulator.pricing.profile_layers import (
+    has_measured_gemms,
+    is_grace_hopper,
+    resolve_attention_kernel,
+)
 from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
 from rehearsal.topologies.calibrated_runs import CalibratedRuns
 from rehearsal.topologies.hardware import Cluster
@@ -498,4 +502,5 @@ def _describe_rate_sources(job: ScheduledPlan) -> str:
     experts = "" if grouped_gemm == "fused" else f", {grouped_gemm} grouped GEMMs"
     is_customized = job.profile.parameters != default_parameter_values()
     site = "the profile's" if is_customized else "typical"
-    return f"kernels from microbenchmarks{attention}{experts}; {site} software and site"
+    fit = " of H100 and H200, slowed by a fit to GH200 runs" if is_grace_hopper(device) else ""
+    return f"kernels from microbenchmarks{fit}{attention}{experts}; {site} software and site"

@@ -209,6 +209,28 @@ def test_launch_bound_megatron_step_is_slower_in_fp8_and_on_grace():
     assert step_time({**small, "cluster.device": "gh200"}) == pytest.approx(1.4 * on_xeon, rel=0.1)
 
 
+MEGATRON_NODE = {"model.layers": 32, "batch.global": 32, "training.library": "megatron-bridge"}
+MEGATRON_NODE |= {"parallelism.tensor": 2, "parallelism.zero": 1, "cluster.devices_per_node": 4}
+
+
+@pytest.mark.parametrize(
+    ("device", "low", "high"), [("gh200", 1.12, 1.2), ("gh200-144gb", 1.12, 1.2), ("gb200", 1, 1)]
+)
+def test_a_fitted_constant_slows_the_kernels_of_gh200_alone(tmp_path, device, low, high):
+    job = {**MEGATRON_NODE, "cluster.device": device}
+    path = tmp_path / "unfitted.toml"
+    base = get_device(device).profile
+    path.write_text(f'basis = "no fit"\nbase = "{base}"\n[parameters]\n"site.gh200" = 1.0\n')
+    assert low <= step_time(job) / step_time({**job, "cluster.profile": str(path)}) <= high
+
+
+def test_reports_call_the_constant_of_gh200_a_fit():
+    text = predict({"cluster.device": "gh200"}).text(explain=True, sources=True)
+    assert "slowed by a fit to GH200 runs" in " ".join(text.split())
+    assert "site.gh200 = 1.20: further time of kernels on a GH200; a fit" in text
+    assert "GH200" not in predict({}).text(explain=True)
+
+
 def test_step_times_set_at_most_eight_constants_and_each_within_measured_bounds():
     fitted = [parameter for parameter in layer_parameters().values() if parameter.spread]
     assert 0 < len(fitted) <= 8
