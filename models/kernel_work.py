@@ -183,6 +183,7 @@ class AttentionWork:
         exposed_bytes: Memory traffic that does not overlap with the matmuls.
         head_dim: Query and key features per head.
         masked_fraction: Fraction of the calls that pass a mask tensor, and so skip no scores.
+        v_head_dim: Value features per head.
     """
 
     heads: float
@@ -193,6 +194,7 @@ class AttentionWork:
     is_backward: bool = False
     head_dim: float = 128
     masked_fraction: float = 0.0
+    v_head_dim: int = 128
 
 
 @record()

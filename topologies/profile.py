@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
+from rehearsal.topologies.attention_call import AttentionCall
 from rehearsal.topologies.bus_bandwidths import BusBandwidths
 from rehearsal.topologies.calibrated_runs import CalibratedRuns
 from rehearsal.topologies.layers import ParameterValues, SoftwareVersion
@@ -186,6 +187,8 @@ class Profile:
         attention_backward_192, attention_backward_256: The same above 128 and above 192. By
             default, tiles of 64 x 64 instead of 64 x 128 read 4 / 3 as much.
         attention_masked: Relative speed of the attention kernel that takes a mask tensor.
+        attention_fallbacks: For each call whose heads the plan's kernel does not take, a profile
+            with the attention rates of the kernel that runs it; not stored.
         attention_padding: Attention pads its head dimension to a multiple of this.
         attention_sustained: Fraction of peak that attention can sustain under the power limit. 0
             means no limit.
@@ -300,6 +303,7 @@ class Profile:
     attention_backward_192: Ratio = 0.75
     attention_backward_256: Ratio = 0.75
     attention_masked: Ratio = 1.0
+    attention_fallbacks: Mapping[AttentionCall, Profile] = field(default_factory=dict)
     attention_padding: Count = 1.0
     attention_sustained: Ratio = 0.0
     attention_tail: Ratio = 0.5

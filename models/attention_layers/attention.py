@@ -57,6 +57,7 @@ _UNFUSED_SOFTMAX_MIN_DTYPE_BYTES = {
     "huggingface-autocast": 4,
 }
 """By kernel backend, the smallest dtype size at which softmax and mask are not fused."""
+_MAX_GQA_HEAD_DIM = 256  # `use_gqa_in_sdpa` in transformers 5.27
 
 
 def build_attention(shape: TransformerShape) -> tuple[Operator, ...]:
@@ -219,7 +220,7 @@ def build_qkv_layout(shape: TransformerShape, qkv_width: int) -> Elementwise:
     )
     hf_impl = shape.hf_implementation
     layout = _apply_hf_layout(layout, shape, hf_impl) if hf_impl else layout
-    return _add_dense_mask(layout, shape) if shape.attention == "masked" else layout
+    return _add_sdpa_copies(layout, shape) if shape.has_fused_attention else layout
 
 
 def _masked_fraction(shape: TransformerShape) -> float:
@@ -232,17 +233,24 @@ def _masked_fraction(shape: TransformerShape) -> float:
     return shape.masked_block_fraction if shape.window else 1.0
 
 
-def _add_dense_mask(layout: Elementwise, shape: TransformerShape) -> Elementwise:
-    """Add the bytes of SDPA's dense mask, averaged over blocks, to the QKV split operator.
+def _add_sdpa_copies(layout: Elementwise, shape: TransformerShape) -> Elementwise:
+    """Add the bytes of SDPA's dense mask and of repeated heads, averaged over blocks.
 
-    The masked kernel does not support GQA, so k and v are copied to all heads. Falcon's single
+    The memory-efficient kernel does not support GQA. Transformers therefore copies k and v to all
+    heads if it passes a mask, or if the heads are too wide for the other kernels. Falcon's single
     key-value head is broadcast instead.
     """
+    masked_fraction = _masked_fraction(shape)
+    repeated_fraction = masked_fraction
+    if shape.hf_implementation and shape.head_dim > _MAX_GQA_HEAD_DIM:
+        repeated_fraction = 1.0
+    if not repeated_fraction:
+        return layout
     seq_len = shape.sequence_length
     is_broadcast = shape.kv_heads == 1
     repeated_heads = 0 if is_broadcast else shape.heads - shape.kv_heads
-    elements = seq_len * (seq_len + repeated_heads * (shape.head_dim + shape.v_head_dim))
-    extra_bytes = 2.0 * elements * _masked_fraction(shape)
+    repeated_elements = seq_len * repeated_heads * (shape.head_dim + shape.v_head_dim)
+    extra_bytes = 2.0 * (masked_fraction * seq_len**2 + repeated_fraction * repeated_elements)
     return replace(
         layout,
         forward_bytes=layout.forward_bytes + extra_bytes,

@@ -63,6 +63,7 @@ def build_compressed_attention(
         is_causal=True,
         kv_heads=1,
         window_fraction=_attended_fraction(shape, compression),
+        has_own_kernel=True,
     )
     return (
         Linear("q", seq_len, hidden, rank, bias=False),

@@ -61,6 +61,7 @@ class FlashAttention(ParameterFree):
         window_fraction: Fraction of the unmasked scores inside the sliding window.
         masked_fraction: Fraction of the blocks that pass their mask as a tensor. The kernel then
             computes every score.
+        has_own_kernel: Whether the model brings a kernel, to which no library's limits apply.
     """
 
     name: str
@@ -72,6 +73,7 @@ class FlashAttention(ParameterFree):
     kv_heads: int = 0
     window_fraction: float = 1.0
     masked_fraction: float = 0.0
+    has_own_kernel: bool = False
 
     split = Split.INNER
     is_core_attention = True
@@ -105,6 +107,7 @@ class FlashAttention(ParameterFree):
             is_backward=attention_pass is _BACKWARD,
             head_dim=self.head_dim,
             masked_fraction=self.masked_fraction,
+            v_head_dim=v_head_dim,
         )
         return KernelWork(
             name,

@@ -31,8 +31,11 @@ _QWEN3_NEXT = replace(_FP32_GAIN, concatenates_rope=True)
 
 _IMPLEMENTATION_BY_TYPE: Mapping[str, HfImplementation] = {
     **dict.fromkeys(("cohere", "cohere2", "cohere2_moe", "cohere_compass"), _COHERE),
-    **dict.fromkeys(("deepseek_v2", "deepseek_v3", "deepseek_v32"), DEEPSEEK),
-    **dict.fromkeys(("ernie4_5_moe", "glm_moe_dsa", "kimi_k2", "kimi_linear"), DEEPSEEK),
+    **dict.fromkeys(("deepseek_v2", "deepseek_v3"), DEEPSEEK),
+    **dict.fromkeys(("ernie4_5_moe", "kimi_k2", "kimi_linear"), DEEPSEEK),
+    # The mask holds the indexer's selection, and T5's position bias.
+    **dict.fromkeys(("deepseek_v32", "glm_moe_dsa"), replace(DEEPSEEK, always_masks=True)),
+    **dict.fromkeys(("mt5", "t5", "umt5"), HfImplementation(always_masks=True)),
     **dict.fromkeys(("gemma", "gemma3", "gemma4", "gemma4_unified"), _FP32_GAIN),
     **dict.fromkeys(("flex_olmo", "olmo2", "olmo3"), replace(_FP32_GAIN, has_post_norms=True)),
     **dict.fromkeys(("dots1", "exaone_moe", "glm4_moe_lite", "hy_v3", "kolibri1"), DEEPSEEK),
@@ -69,7 +72,7 @@ _IMPLEMENTATION_BY_TYPE: Mapping[str, HfImplementation] = {
     "nanochat": HfImplementation(norm="rms-no-gain", activation="relu2", caps_logits=True),
     "nemotron": replace(_LAYER_NORM, activation="relu2", concatenates_rope=True),
     "olmo": HfImplementation(norm="native-fp32"),
-    "openai-gpt": replace(GPT2, activation="native"),
+    "openai-gpt": replace(GPT2, activation="native", has_sdpa=False),
     "opt": replace(_LAYER_NORM, activation="relu"),
     "phi": replace(_LAYER_NORM, activation="gelu_new", concatenates_rope=True),
     "phi3": HfImplementation(fuses_qkv=True, fuses_gate_up=True, concatenates_rope=True),

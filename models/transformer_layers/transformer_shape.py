@@ -6,6 +6,7 @@ in export messages.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from typing import Any, Literal, NamedTuple, get_args
 
@@ -342,7 +343,17 @@ class TransformerShape:
 
     def block_shape(self, kind: BlockKind) -> TransformerShape:
         """Return the dimensions of the blocks of one of `kinds`."""
+        block = self._apply_kind(kind)
+        # On its own, a block without a window would read `masked` as a mask for padding.
+        if self.attention == "masked" and not block.masked_block_fraction and self.has_window:
+            return replace(block, attention="flash")
+        return block
+
+    def _apply_kind(self, kind: BlockKind) -> TransformerShape:
         return replace(self, kinds=(), **dict(kind.overrides))
+
+    def _iter_distinct_blocks(self) -> Iterator[TransformerShape]:
+        return map(self._apply_kind, dict.fromkeys(self.kinds)) if self.kinds else iter([self])
 
     @property
     def is_decoder_block(self) -> bool:
@@ -366,10 +377,25 @@ class TransformerShape:
 
     @property
     def masked_block_fraction(self) -> float:
-        """Fraction of the blocks in which Hugging Face gives SDPA a dense mask."""
+        """Fraction of one kind of blocks in which Hugging Face gives SDPA a dense mask."""
         if self.modeling and self.modeling.always_masks:
             return 1.0
         return self.windowed if 0 < self.window <= self.sequence_length else 0.0
+
+    @property
+    def has_masked_blocks(self) -> bool:
+        """Whether Hugging Face gives SDPA a dense mask in any block, even without padding."""
+        return any(block.masked_block_fraction for block in self._iter_distinct_blocks())
+
+    @property
+    def mixers(self) -> list[MixerShape]:
+        """The `recurrence` of each kind of block that has one."""
+        return [block.recurrence for block in self._iter_distinct_blocks() if block.recurrence]
+
+    @property
+    def has_window(self) -> bool:
+        """Whether any block attends only to a window, a chunk or a selection of the keys."""
+        return any(block.window for block in self._iter_distinct_blocks())
 
     @property
     def hf_implementation(self) -> HfImplementation | None:

@@ -16,14 +16,17 @@ from rehearsal.models.transformer_layers.transformer_shape import HF_KERNELS
 from rehearsal.simulator.planning.model_setup.moe_implementation import resolve_moe_software
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.profile_selection import select_profile
+from rehearsal.simulator.pricing.attention_choice import (
+    FallbackKernels,
+    find_fallback_kernels,
+    resolve_attention_kernel,
+)
 from rehearsal.simulator.pricing.cache import IdentityKey
 from rehearsal.simulator.pricing.library_host import select_call_costs
 from rehearsal.simulator.pricing.machine_measurements import select_machine_measurements
 from rehearsal.simulator.pricing.measured_workloads import workload_factors
 from rehearsal.topologies.hardware import Device
-from rehearsal.topologies.kernel_rates.attention import (
-    select_attention_kernel,
-)
+from rehearsal.topologies.kernel_rates.attention import fallback_fields
 from rehearsal.topologies.kernel_rates.elementwise import memory_pass_rates
 from rehearsal.topologies.kernel_rates.gemm import (
     POWER_CREDIT,
@@ -64,6 +67,7 @@ class _SoftwareStack(NamedTuple):
 
     precision: str
     attention_kernel: str
+    fallback_kernels: FallbackKernels
     is_eager: bool
     is_plain_pytorch: bool
     has_zero_3_hooks: bool
@@ -99,6 +103,7 @@ def build_layered_profile(
     software_stack = _SoftwareStack(
         precision=training.precision,
         attention_kernel=resolve_attention_kernel(plan, device, profile),
+        fallback_kernels=find_fallback_kernels(plan, model, device, profile),
         is_eager=plan.model.kernels in _EAGER_KERNELS,
         is_plain_pytorch=plan.model.kernels == "eager",
         has_zero_3_hooks=training.traits.has_zero_3_hooks and parallelism.zero == 3,
@@ -146,27 +151,6 @@ def uses_profile_layers(plan: Plan, model: Model, device: Device, profile: Profi
 def _predicts_gpu_kernels(plan: Plan, device: Device, profile: Profile) -> bool:
     is_measured = plan.device_step is not None or plan.stage_times is not None
     return profile.takes_layers and not is_measured and not device.is_cpu
-
-
-def _default_attention_kernel(plan: Plan) -> str:
-    """Return the kernel that the library, or else `model.kernels`, asks for."""
-    uses_transformer_engine = plan.model.kernels in {"engine", "xla"}
-    return plan.training.traits.attention_kernel or ("cudnn" if uses_transformer_engine else "sdpa")
-
-
-def resolve_attention_kernel(plan: Plan, device: Device, profile: Profile) -> str:
-    """Return the name of the plan's attention kernel; empty if the device lists none."""
-    device = with_architecture(device)
-    training = plan.training
-    requested = (
-        training.attention_kernel
-        or profile.software.attention_kernel
-        or _default_attention_kernel(plan)
-    )
-    prefers_cudnn = training.traits.prefers_cudnn_attention and device.architecture == "hopper"
-    if requested == "sdpa" and prefers_cudnn:
-        requested = "cudnn"
-    return select_attention_kernel(device, requested, training.precision)
 
 
 def has_measured_gemms(device: Device) -> bool:
@@ -220,6 +204,10 @@ def _compose_profile(
         software_stack.attention_kernel,
         grouped_gemm=software_stack.moe.grouped_gemm,
     )
+    hardware_constants["attention_fallbacks"] = {
+        call: _with_hardware(profile, fallback_fields(device, kernel, call))
+        for call, kernel in software_stack.fallback_kernels
+    }
     profile = _with_hardware(profile, hardware_constants)
     software_constants = _software_fields(profile, software_stack, parameter_values)
     software_constants |= _host_fields(profile, device, software_stack, parameter_values)

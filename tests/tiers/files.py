@@ -41,6 +41,7 @@ EXTRAS_FILES = REAL_RUN_FILES + find_files(
     "calibration/capture/test_*.py",
     "simulator/interop/exporting/test_exported_accelerate_training.py",
     "simulator/interop/exporting/test_exported_transformers_script.py",
+    "models/attention_layers/test_default_kernels.py",
     "models/fine_tuning/test_against_peft.py",
     "notebooks/test_conclusions.py",
     "notebooks/test_fresh_kernel.py",

@@ -5,17 +5,19 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from rehearsal.topologies.attention_call import AttentionCall
 from rehearsal.topologies.hardware import FULL_PRECISIONS, Device
 from rehearsal.topologies.kernel_rates.gemm import sustained_efficiency
 from rehearsal.topologies.kernel_rates.references import (
     KernelRates,
+    load_kernel_rates,
     measured_vendor,
     merge_section,
     nearest_with_section,
     peak_16_bit,
     reference_devices,
 )
-from rehearsal.topologies.units import Ratio
+from rehearsal.topologies.units import FlopPerSecond, Ratio, parse_quantity
 
 FP32_KERNEL = "efficient-fp32"
 """PyTorch's memory-efficient kernel on fp32 tensors, the only fused one on NVIDIA GPUs.
@@ -49,6 +51,14 @@ _BASELINE_BY_KERNEL = {
     "triton": "ck",
 }
 """For each kernel that was timed on few GPUs, one with the same instructions that was on many."""
+_WIDE_FORWARD_PER_SM: FlopPerSecond = parse_quantity("1.2 TFLOP/s", "FLOP/s")
+_WIDE_FORWARD_EFFICIENCY: Ratio = 0.49
+_WIDE_BACKWARD_PER_SM: FlopPerSecond = parse_quantity("0.33 TFLOP/s", "FLOP/s")
+"""The memory-efficient kernel above `MAX_HEAD_DIM`, whose speed depends little on the tensor cores.
+
+These three are fitted to causal attention with heads of 512 on L20, H20, H200 and B200
+(xlite-dev/ffpa-attn @92e1d3b, bench/README.md).
+"""
 _HEAD_DIM_PADDING = 32
 """Kernels are compiled for multiples of it (Dao-AILab/flash-attention @0251105, HEADDIM_SWITCH)."""
 
@@ -79,6 +89,43 @@ def select_attention_kernel(device: Device, requested: str, precision: str = "bf
         return "cudnn"  # PyTorch's own copy of FlashAttention 2 predates Blackwell
     kernel = _COUNTERPARTS[measured_vendor(device)].get(requested, requested)
     return kernel if kernel in available else available[0]
+
+
+def select_fallback_kernel(
+    device: Device, kernel: str, call: AttentionCall, *, is_plain_sdpa: bool
+) -> str:
+    """Return the kernel that runs a call whose heads `kernel` does not take; empty if it does.
+
+    Args:
+        kernel: The result of `select_attention_kernel`.
+        is_plain_sdpa: Whether SDPA gets the heads as they are, and selects among all its kernels.
+    """
+    if kernel in {"", FP32_KERNEL, "triton"}:
+        return ""
+    if call.is_too_wide:  # the memory-efficient kernel has a slower variant for these too
+        return select_attention_kernel(device, "efficient")
+    if not is_plain_sdpa:
+        return ""
+    if kernel == "cudnn" and not call.fits_sdpa_cudnn:
+        return "flash-2" if call.fits_sdpa_flash and not call.has_mask else "efficient"
+    if kernel == "flash-2" and not call.fits_sdpa_flash:
+        return "efficient"
+    return ""
+
+
+def fallback_fields(device: Device, kernel: str, call: AttentionCall) -> dict[str, Any]:
+    """Return the `Profile` fields of a kernel that `select_fallback_kernel` has chosen."""
+    fields = attention_fields(device, kernel, load_kernel_rates())
+    if kernel != "efficient" or not call.is_too_wide:
+        return fields
+    peak = peak_16_bit(device)
+    forward_rate = min(_WIDE_FORWARD_PER_SM * device.num_units, _WIDE_FORWARD_EFFICIENCY * peak)
+    backward_rate = min(_WIDE_BACKWARD_PER_SM * device.num_units, forward_rate)
+    return fields | {
+        "attention_efficiency": forward_rate / peak,
+        "attention_backward": backward_rate / forward_rate,
+        "attention_backward_256": 1.0,
+    }
 
 
 def attention_fields(

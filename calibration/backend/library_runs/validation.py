@@ -37,8 +37,8 @@ from rehearsal.calibration.mock_gpu.build import find_missing_prerequisite
 from rehearsal.calibration.one_rank.memory_check import check_memory
 from rehearsal.calibration.one_rank.requirements import check_requirements
 from rehearsal.simulator.errors import PlanError, RehearsalError
-from rehearsal.simulator.interop.exporting import export_plan
 from rehearsal.simulator.interop.exporting.export_job import get_plan_value
+from rehearsal.simulator.interop.exporting.exporter import build_file
 from rehearsal.simulator.interop.exporting.mock_support import can_check_on_mock, match_script
 from rehearsal.simulator.interop.exporting.one_rank import OneRankJob, build_full_depth_job
 from rehearsal.simulator.output.reporting.text_layout import wrap_line
@@ -59,9 +59,9 @@ from rehearsal.topologies.units import Bytes, format_memory, format_quantity
 
 _PEAK_TOLERANCE = 0.05
 _NO_ALLOCATOR_NOTE = "fake tensors have no allocator and cannot be OOM"
-_SCAN_FALLBACK_NOTE = (
-    "the peaks are not comparable. The prediction assumes the fused GPU kernels of Mamba and linear"
-    " attention. Without them, as here, Transformers runs a fallback that saves far more."
+_FALLBACK_NOTE = (
+    "the peaks are not comparable. The prediction assumes the GPU kernels of {packages}. Without"
+    " them, as here, Transformers runs a fallback that saves far more."
 )
 
 
@@ -286,7 +286,7 @@ def _export_for_fake_tensors(plan: Plan, resolved: ResolvedPlan, hint: str = "")
         overrides = {change.key: change.used for change in changes}
         resolved = resolve_plan(plan.replace({**automatic_values(resolved), **overrides}))
     short_plan, batch_changes = shorten_step(resolved)
-    script = export_plan(short_plan.source, runner.export_format)
+    script = build_file(short_plan.source, runner.export_format, runs_kernels=False)
     job = _FakeTensorJob(script, runner.module, find_versions(resolved, runner))
     return _ExportedJob(short_plan, changes + batch_changes, job)
 
@@ -318,7 +318,7 @@ def _run(name: str, exported: _ExportedJob) -> LibraryRun:
         mock = compare_memory(plan, memory, prediction.fits, check)
         notes += tuple(iter_notes(plan, mock, check))
     if _has_scan(plan):
-        notes += (_SCAN_FALLBACK_NOTE,)
+        notes += (_FALLBACK_NOTE.format(packages=" and ".join(prediction.required_packages)),)
     elif abs(peak.error) > _PEAK_TOLERANCE:
         size = f"{100 * abs(peak.error):.1f} % too {'high' if peak.error > 0 else 'low'}"
         notes += (f"the predicted peak is {size} for these releases; rely on the measured one.",)

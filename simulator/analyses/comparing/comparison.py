@@ -22,6 +22,7 @@ from rehearsal.simulator.analyses.point_columns import (
 from rehearsal.simulator.analyses.reported import Reported
 from rehearsal.simulator.output.reporting.calibration_notes import describe_fit_caveats
 from rehearsal.simulator.output.reporting.guess_notes import describe_guesses
+from rehearsal.simulator.output.reporting.kernel_notes import list_kernel_notes
 from rehearsal.simulator.output.table import Column, build_row
 from rehearsal.simulator.output.table_report import TableReport
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint, get_run
@@ -108,7 +109,11 @@ class Comparison(ComparisonData, Reported):
             content["costs"] = [cost.to_json() for cost in costs]
         return content | {
             "learn_command": self.learn_command,
-            "notes": [*describe_fit_caveats(*plans), *describe_guesses(*plans)],
+            "notes": [
+                *describe_fit_caveats(*plans),
+                *describe_guesses(*plans),
+                *list_kernel_notes(*plans),
+            ],
             "totals": [
                 build_row([interval, *list_verdict_columns(has_run=bool(get_run(point)))], point)
                 | build_row(list_loading_columns(self._totals), point)

@@ -10,6 +10,7 @@ from rehearsal.simulator.analyses.exploring.controls import find_run_length
 from rehearsal.simulator.errors import Infeasible
 from rehearsal.simulator.output.reporting.calibration_notes import iter_calibration_rows
 from rehearsal.simulator.output.reporting.guess_notes import describe_guesses
+from rehearsal.simulator.output.reporting.kernel_notes import describe_packages
 from rehearsal.simulator.output.reporting.labels import (
     COMPONENT_LABELS,
     device_noun,
@@ -86,6 +87,8 @@ def predict_figures(plan: Plan) -> Figures:
         **run_headlines,
     }
     facts = {**_describe_job(result), "price": price}
+    if packages := describe_packages(plan):
+        facts["needs"] = packages
     facts["run length"] += "" if plan.run else " (assumed)"
     breakdown = {COMPONENT_LABELS[name]: time for name, time in asdict(result.breakdown).items()}
     # The indented lines of the advice are a library's flags, which no control takes.

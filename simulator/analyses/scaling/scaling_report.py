@@ -54,6 +54,7 @@ from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.output.reporting.calibration_notes import list_fit_notes
 from rehearsal.simulator.output.reporting.default_notes import node_size_warnings
 from rehearsal.simulator.output.reporting.guess_notes import list_guess_notes
+from rehearsal.simulator.output.reporting.kernel_notes import format_kernel_notes
 from rehearsal.simulator.output.reporting.key_words import name_hardware
 from rehearsal.simulator.output.reporting.labels import cluster_noun, plan_name
 from rehearsal.simulator.output.reporting.narrowing_advice import list_network_advice
@@ -332,6 +333,7 @@ def _iter_notes(
     feasible = [point for point in points if point.is_feasible]
     if not explain:  # the details have it among the notes of each sweep
         yield from list_fit_notes(*(point.plan for point in points))
+        yield from format_kernel_notes(*(point.plan for point in points if point.plan))
     if scalings[-1].is_interrupted:
         yield INTERRUPTED
     oom = [each for each, point in grid.points.items() if point.status == "out_of_memory"]

@@ -23,6 +23,7 @@ from rehearsal.simulator.analyses.scaling.scaling_result import Scaling
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.output.reporting.calibration_notes import describe_fit_caveats
 from rehearsal.simulator.output.reporting.guess_notes import describe_guesses
+from rehearsal.simulator.output.reporting.kernel_notes import list_kernel_notes
 from rehearsal.simulator.output.reporting.plan_notes import automatic_default_notes
 from rehearsal.simulator.planning.guesses import NICS_KEY, get_written_value
 from rehearsal.simulator.planning.parallelism_kinds import (
@@ -163,7 +164,7 @@ def sweep_plan(  # noqa: PLR0913 - the arguments of `scale`
             points.update({i: without_missing_ranges(point) for i, point in points.items()})
     plans = [point.plan for point in points.values() if point.plan]
     notes += [*automatic_default_notes(*plans), *describe_guesses(*plans)]
-    notes += describe_fit_caveats(*plans)
+    notes += [*describe_fit_caveats(*plans), *list_kernel_notes(*plans)]
     result = build_result(is_interrupted=is_interrupted)
     known = {each.name: getattr(result, each.name) for each in fields(result)}
     del known["notes"]

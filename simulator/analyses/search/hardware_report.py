@@ -78,6 +78,7 @@ from rehearsal.simulator.output.reporting.guess_notes import (
     describe_guesses,
     list_guess_notes,
 )
+from rehearsal.simulator.output.reporting.kernel_notes import format_kernel_notes
 from rehearsal.simulator.output.reporting.key_words import name_hardware, name_key, name_value
 from rehearsal.simulator.output.reporting.labels import pluralize
 from rehearsal.simulator.output.reporting.narrowing_advice import list_network_advice
@@ -313,8 +314,9 @@ def _is_tie(first: HardwareResult, second: HardwareResult) -> bool:
 def _list_notes(search: HardwareSearchData, row_notes: Sequence[str]) -> list[str]:
     results = list_shown_results(search)
     searches = _list_searches(search)
-    outdated = list_fit_notes(*(each.request.plan for each in searches))
-    notes = [*outdated, describe_incomplete(searches)]
+    plans = [each.request.plan for each in searches]
+    caveats = [*list_fit_notes(*plans), *format_kernel_notes(*plans)]
+    notes = [*caveats, describe_incomplete(searches)]
     run_notes = format_run_notes(map(get_point, results))
     run_notes += [f"Note: {note}." for note in search.notes if _PRICE_KEY in note]
     if not search.ranked:

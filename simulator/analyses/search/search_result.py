@@ -34,6 +34,7 @@ from rehearsal.simulator.analyses.search.search_data import SearchData
 from rehearsal.simulator.output.reporting.labels import plan_name
 from rehearsal.simulator.output.table import build_row
 from rehearsal.simulator.output.table_report import TableReport
+from rehearsal.simulator.planning.model_setup.kernel_packages import list_kernel_packages
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.assumptions.record import Assumption
 from rehearsal.simulator.prediction.budget.run_cost import RunCost, estimate_run_cost
@@ -154,6 +155,7 @@ class Search(SearchData, Reported):
             "margin": request.margin,
             "within": dict(request.limits),
             "library": request.library,
+            "required_packages": [package.name for package in list_kernel_packages(request.plan)],
             "budget_s": request.budget,
             "is_complete": self.is_complete and not self.is_interrupted,
             "is_interrupted": self.is_interrupted,

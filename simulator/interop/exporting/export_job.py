@@ -21,12 +21,17 @@ from rehearsal.simulator.planning.hardware.node_devices import (
 from rehearsal.simulator.planning.libraries.memory_options import ALLOCATOR_VARIABLES, EXPANDABLE
 from rehearsal.simulator.planning.libraries.record import Library
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES
+from rehearsal.simulator.planning.model_setup.kernel_packages import (
+    KernelPackage,
+    list_kernel_packages,
+)
 from rehearsal.simulator.planning.network.sites import locate_sites
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.text.short_toml import to_short_toml
 from rehearsal.simulator.planning.text.toml_writer import toml_value
 from rehearsal.simulator.prediction.budget.run_cost import count_run_steps
+from rehearsal.simulator.pricing.attention_choice import describe_head_limit
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.hardware import Device
 from rehearsal.topologies.kernel_rates.attention import attention_kernels
@@ -58,6 +63,7 @@ class ExportJob:
         target: The name of the export format.
         layers_per_stage: Transformer layers in each virtual pipeline stage.
         has_slurm: Whether a script gets a Slurm header.
+        runs_kernels: False on the mock GPU, which needs no kernel package and compiles no kernel.
         issues: Settings that the format cannot express.
         notes: Comments for the exported file.
         assumed_values: The plan keys that no option states, which the comments list for import.
@@ -67,6 +73,7 @@ class ExportJob:
     target: str
     layers_per_stage: tuple[int, ...]
     has_slurm: bool = False
+    runs_kernels: bool = True
     nccl_algorithm: NcclAlgorithm = field(default_factory=NcclAlgorithm)
     issues: list[PlanIssue] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
@@ -97,6 +104,11 @@ class ExportJob:
     def model(self) -> Model:
         """The model, with its layers and operators, that the exported plan trains."""
         return self.plan.built_model
+
+    @property
+    def kernel_packages(self) -> tuple[KernelPackage, ...]:
+        """The optional packages without which the job is not the predicted one."""
+        return list_kernel_packages(self.plan.source) if self.runs_kernels else ()
 
     @property
     def gpus_per_node(self) -> int:
@@ -155,7 +167,9 @@ class ExportJob:
             self.reject(key, f"use {' or '.join(map(toml_value, allowed))}")
 
     def require_attention_kernel(self, kernel: str) -> None:
-        """Record an export error if one of several GPU types cannot run a fused kernel."""
+        """Record an export error if a head or one of several GPU types rules out a kernel."""
+        if problem := describe_head_limit(self.plan):
+            self.reject("training.attention_kernel", f'{problem}; use "sdpa"')
         devices = self.devices
         if len(devices) == 1:
             return
@@ -186,6 +200,10 @@ class ExportJob:
             f"Exported by Rehearsal: {self.model.name} on {nodes}, with the settings of"
             f' library = "{plan.training.library}".'
         )
+        if packages := self.kernel_packages:
+            names = " and ".join(package.name for package in packages)
+            lines.append(f"Needs {names}, whose kernels the prediction assumes:")
+            lines += [f"  {package.remedy}" for package in packages]
         if len(self.layers_per_stage) > 1:
             counts = ", ".join(map(str, self.layers_per_stage))
             lines += wrap(f"Layers per stage: {counts}.", _COMMENT_WIDTH)

@@ -188,8 +188,15 @@ def export_plan(
 
     >>> print(export_plan("plan.toml", "deepspeed"))  # doctest: +SKIP
     """
-    source = with_fixed_sizes(to_plan(plan, overrides))
-    job = create_job(source, to, slurm=slurm)
+    return build_file(to_plan(plan, overrides), to, slurm=slurm)
+
+
+def build_file(
+    plan: Plan, to: str | None, *, slurm: bool = False, runs_kernels: bool = True
+) -> str:
+    """Return the text of `export_plan`; without `runs_kernels`, it needs no kernel package."""
+    source = with_fixed_sizes(plan)
+    job = replace(create_job(source, to, slurm=slurm), runs_kernels=runs_kernels)
 
     # Writers find errors as they write, so a trial run checks the plan. Its text is discarded.
     checked_job = replace(job, notes=[])

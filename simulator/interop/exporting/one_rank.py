@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.interop.exporting.export_job import ExportJob
-from rehearsal.simulator.interop.exporting.exporter import create_job, export_plan
+from rehearsal.simulator.interop.exporting.exporter import build_file, create_job
 from rehearsal.simulator.interop.exporting.lost_keys import find_changed_values
 from rehearsal.simulator.interop.exporting.objective import refuse_rollout
 from rehearsal.simulator.interop.exporting.one_rank_plans import (
@@ -84,7 +84,7 @@ def export_one_rank(
 
     Args:
         plan, overrides: as for `simulate`.
-        to: the library, as for `export_plan`. Default: the plan's library.
+        to: the library, as for `build_file`. Default: the plan's library.
         module: `FILE.py:FUNCTION` that builds your own module, of which the plan has a capture.
 
     Raises:
@@ -160,9 +160,9 @@ def build_one_rank_job(plan: Plan, to: str | None = None, module: str | None = N
 
 def build_full_depth_job(stage_plan: ResolvedPlan) -> OneRankJob:
     """Return a one-rank job with one program of all layers, which only the mock GPU can afford."""
-    export = _create_library_job(stage_plan.source, None)
-    text = _export(stage_plan)
-    requirements = list_requirements(export, runs_kernels=False)
+    export = replace(_create_library_job(stage_plan.source, None), runs_kernels=False)
+    text = _export(stage_plan, runs_kernels=False)
+    requirements = list_requirements(export)
     description = _describe_rank(export, stage_plan)
     description |= {"requirements": requirements, "layers": count_layers(stage_plan)}
     # The allocator is configured before the program starts, by the plan and not by the caller.
@@ -204,10 +204,10 @@ def _create_module_job(plan: Plan, to: str | None) -> ExportJob:
     return ExportJob(resolved, "module", ())
 
 
-def _export(plan: ResolvedPlan) -> str:
+def _export(plan: ResolvedPlan, *, runs_kernels: bool = True) -> str:
     source = plan.source.replace({"run.steps": _PROGRAM_STEPS})
     is_config = create_job(source).target in _CONFIG_FORMATS
-    return export_plan(source, "transformers" if is_config else None)
+    return build_file(source, "transformers" if is_config else None, runs_kernels=runs_kernels)
 
 
 def _write_module_program(plan: ResolvedPlan, module: str, device: str) -> str:

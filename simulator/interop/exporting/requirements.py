@@ -86,12 +86,8 @@ _TORCHAO_MODULES = {
 """What torchtitan 0.4 imports for each precision, and torchao 0.18 lacks."""
 
 
-def list_requirements(export: ExportJob, *, runs_kernels: bool = True) -> list[Requirement]:
-    """Return what the programs of a plan's one-rank job need, besides Rehearsal and torch.
-
-    Args:
-        runs_kernels: False on the mock GPU, for which no kernel is compiled.
-    """
+def list_requirements(export: ExportJob) -> list[Requirement]:
+    """Return what the programs of a plan's one-rank job need, besides Rehearsal and torch."""
     if export.target == "module":
         return []
     iter_requirements = {
@@ -102,7 +98,11 @@ def list_requirements(export: ExportJob, *, runs_kernels: bool = True) -> list[R
     # Reading a program's settings adds notes to its job.
     scratch = replace(export, issues=[], notes=[], assumed_values={})
     requirements = list(iter_requirements(scratch))
-    if runs_kernels:
+    requirements += [
+        _require(package.name, package.remedy, f"module {package.module}")
+        for package in export.kernel_packages
+    ]
+    if export.runs_kernels:
         return requirements
     build_tools = [tool["name"] for tool in _BUILD_TOOLS]
     return [requirement for requirement in requirements if requirement["name"] not in build_tools]

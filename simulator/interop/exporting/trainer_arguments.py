@@ -22,6 +22,7 @@ from rehearsal.simulator.interop.exporting.export_job import ExportJob
 from rehearsal.simulator.interop.exporting.launch_script import format_option, format_trainer_option
 from rehearsal.simulator.interop.exporting.objective import objective_arguments
 from rehearsal.simulator.interop.exporting.transformers_config import get_class_suffix
+from rehearsal.simulator.planning.libraries.computed_defaults import SDPA_KERNELS
 from rehearsal.simulator.planning.model_setup.model_customization import stacks_experts
 from rehearsal.simulator.planning.model_setup.moe_implementation import has_experts
 
@@ -32,7 +33,7 @@ SCRIPT_NOTE = (
 )
 DTYPES = {"bf16": "bfloat16", "fp16": "float16", "fp32": "float32", "tf32": "float32"}
 ATTENTION_IMPLEMENTATIONS = {
-    **dict.fromkeys(("sdpa", "cudnn", "efficient"), "sdpa"),
+    **dict.fromkeys(SDPA_KERNELS, "sdpa"),
     **dict.fromkeys(("flash-2", "ck"), "flash_attention_2"),
     "flash-3": "flash_attention_3",
     "triton": "flex_attention",

@@ -88,6 +88,7 @@ def script_settings(job: ExportJob) -> dict[str, Any]:
         **dict(_optimizer_settings(job)),
         **dict(_parallel_settings(job)),
         "environment": dict(iter_job_variables(job)),
+        "kernel_packages": {package.module: package.remedy for package in job.kernel_packages},
     }
     # TRL's arguments are a translation of the other settings, so they come last.
     settings["trl"] = build_trl_settings(job, settings) if uses_trl(job.plan) else {}

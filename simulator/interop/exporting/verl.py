@@ -128,7 +128,14 @@ def render(job: ExportJob) -> str:
         # Without a hybrid engine, this trainer passes an invalid argument to `logger.info`.
         environment["VERL_LOGGING_LEVEL"] = "WARN"
     program = f"python3 -m {_EXPERIMENTAL_PROGRAMS.get(mode, _MAIN_PROGRAM)}"
-    return build_ray_script(job, program, arguments, environment, _format_model_path(job))
+    setup = [*_format_package_check(job), *_format_model_path(job)]
+    return build_ray_script(job, program, arguments, environment, setup)
+
+
+def _format_package_check(job: ExportJob) -> list[str]:
+    """Return a command that stops the script where Transformers would fall back to PyTorch code."""
+    modules = ", ".join(package.module for package in job.kernel_packages)
+    return [f'python3 -c "import {modules}"'] if modules else []
 
 
 def _uses_megatron(job: ExportJob) -> bool:

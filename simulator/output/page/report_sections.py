@@ -23,6 +23,7 @@ from rehearsal.simulator.output.reporting.assumptions import (
 )
 from rehearsal.simulator.output.reporting.calibration_notes import iter_calibration_rows
 from rehearsal.simulator.output.reporting.citations import format_sources
+from rehearsal.simulator.output.reporting.kernel_notes import describe_packages
 from rehearsal.simulator.output.reporting.labels import (
     COMPONENT_LABELS,
     MEMORY_LABELS,
@@ -151,6 +152,8 @@ def _iter_key_metrics(result: Prediction) -> Iterator[tuple[str, ...]]:
 
 
 def _iter_context_rows(result: Prediction) -> Iterator[tuple[str, ...]]:
+    if packages := describe_packages(result.plan):
+        yield "needs", packages
     yield from label_lines("advice", list_memory_advice(result))
     if advice := suggest_memory_check(result):
         yield "check it", advice

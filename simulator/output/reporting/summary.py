@@ -22,6 +22,7 @@ from rehearsal.simulator.output.reporting.default_notes import (
     hardware_default_warnings,
     launch_warnings,
 )
+from rehearsal.simulator.output.reporting.kernel_notes import describe_packages, list_head_warnings
 from rehearsal.simulator.output.reporting.labels import (
     COMPONENT_LABELS,
     RETRY_WARNING,
@@ -90,10 +91,10 @@ from rehearsal.simulator.prediction.results.slow_cable import (
     find_step_slow_cable,
 )
 from rehearsal.simulator.prediction.results.worker_balance import find_imbalance
+from rehearsal.simulator.pricing.attention_choice import resolve_attention_kernel
 from rehearsal.simulator.pricing.profile_layers import (
     has_measured_gemms,
     is_grace_hopper,
-    resolve_attention_kernel,
 )
 from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
 from rehearsal.topologies.calibrated_runs import CalibratedRuns
@@ -116,6 +117,7 @@ def format_summary(result: Prediction) -> str:
     """Format the verdict, time and cost, then any warnings, the layout and the accuracy."""
     rows = [
         ("memory", format_memory_fit(result)),
+        ("needs", describe_packages(result.plan)),
         ("check it", suggest_memory_check(result)),
         ("host RAM", _format_host_memory(result)),
         ("step time", format_step_time_interval(result)),
@@ -199,6 +201,7 @@ def collect_warnings(result: Prediction) -> list[str]:
     warnings = [
         *describe_fit_caveats(plan),
         *launch_warnings(plan),
+        *list_head_warnings(plan),
         *hardware_default_warnings(plan),
     ]
     if loading := describe_loading_oom(get_memory_plan(result)):

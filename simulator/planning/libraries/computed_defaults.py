@@ -16,6 +16,9 @@ SectionValues = Mapping[str, Mapping[str, Any]]
 LibraryDefaults = Mapping[str, object]
 """Defaults by dotted key. A function gets the values so far; None means no default."""
 
+SDPA_KERNELS = ("sdpa", "cudnn", "efficient")
+"""The values of `training.attention_kernel` that Transformers reaches through SDPA."""
+
 RL_OBJECTIVES = ("grpo", "ppo")
 """The objectives whose policy trains on its own responses."""
 
@@ -62,15 +65,16 @@ def fused_attention(values: SectionValues) -> str | None:
 def transformers_attention(values: SectionValues) -> str:
     """Return the `model.attention` that Hugging Face transformers uses for the model.
 
-    "materialized" without SDPA support, "masked" if SDPA needs a sliding-window mask, else "flash".
+    That is "materialized" without SDPA support, and "masked" if SDPA gets a mask tensor for a
+    sliding window, selected keys or a position bias. Otherwise it is "flash".
     """
     shape = build_model(ModelSection.model_construct(**values["model"])).shape
     kernel = values["training"].get("attention_kernel")
-    if shape is None or kernel not in {None, "sdpa"}:
+    if shape is None or kernel not in {None, *SDPA_KERNELS}:
         return "flash"
     if shape.modeling and not shape.modeling.has_sdpa:
         return "materialized"
-    is_masked = shape.masked_block_fraction and values["parallelism"]["context"] == 1
+    is_masked = shape.has_masked_blocks and values["parallelism"]["context"] == 1
     return "masked" if is_masked else "flash"
 
 

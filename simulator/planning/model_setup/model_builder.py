@@ -33,6 +33,7 @@ from rehearsal.models.transformer_layers.vision_shape import VisionInput
 from rehearsal.simulator.planning.model_setup.captured_models import build_captured_model
 from rehearsal.simulator.planning.model_setup.model_source import ModelSource, resolve_model_source
 from rehearsal.simulator.planning.tables.model import ModelSection
+from rehearsal.topologies.attention_call import AttentionCall
 
 _ADAPTER_KEYS = {
     "adapter_precision": "LoRA adapters",
@@ -246,6 +247,21 @@ def materializes_attention_scores(model: Model) -> bool:
         for layer in set(model.layers)
         for operator in layer.operators
     )
+
+
+@lru_cache(maxsize=256)
+def list_attention_calls(model: Model) -> tuple[AttentionCall, ...]:
+    """Return the distinct calls of a library's fused attention in the language model."""
+    calls = []
+    for op in _distinct_layer_operators(model):
+        if not isinstance(op, FlashAttention) or op.has_own_kernel:
+            continue
+        head_dims = op.head_dim, op.v_head_dim or op.head_dim
+        if op.masked_fraction < 1:
+            calls.append(AttentionCall(*head_dims))
+        if op.masked_fraction > 0:
+            calls.append(AttentionCall(*head_dims, has_mask=True))
+    return tuple(dict.fromkeys(calls))
 
 
 def count_recurrent_heads(model: Model) -> int:

@@ -21,7 +21,7 @@ from rehearsal.models.fine_tuning.objective_heads import (
 from rehearsal.models.model import Model
 from rehearsal.models.non_transformers.lstm import apply_lstm_kernels
 from rehearsal.models.transformer_layers.selective_recompute import set_recompute_modules
-from rehearsal.models.transformer_layers.transformer_shape import HF_KERNELS
+from rehearsal.models.transformer_layers.transformer_shape import HF_KERNELS, HF_MODULE_KERNELS
 from rehearsal.models.transformer_layers.vision_encoder import skip_frozen_backward
 from rehearsal.simulator.planning.libraries.registry import TOOLS
 from rehearsal.simulator.planning.model_setup.block_selection import with_block_selection
@@ -93,6 +93,11 @@ def build_customized_model(
     )
     key = _ModelCacheKey(model, fusions, layer_settings, head, parallelism, has_input_grads)
     return _customize_model(key)
+
+
+def runs_transformers(section: ModelSection, training: TrainingSection) -> bool:
+    """Return whether the job runs the modules of Transformers, also if patched or compiled."""
+    return section.kernels in HF_MODULE_KERNELS or training.traits.runs_hf_trainer
 
 
 def stacks_experts(section: ModelSection, training: TrainingSection) -> bool:

@@ -160,9 +160,9 @@ class TrainingSection(Section):
         default=None,
         description="Fused attention kernel. NVIDIA: FlashAttention 1, 2 or 3, `cudnn`, or"
         " PyTorch's memory-`efficient` kernel, which fp32 and tf32 always use. AMD: `aiter`, `ck`"
-        " (Composable Kernel) or `triton`. `sdpa` is PyTorch's choice: FlashAttention 2, cuDNN on"
-        " B200 and later, `triton` on AMD. A GPU that lacks the kernel uses [its"
-        " counterpart](how-it-works.md#kernel-and-link-rates). For eager attention, set"
+        " (Composable Kernel) or `triton`. `sdpa` is PyTorch's choice for each layer, which"
+        " [depends on the GPU and the library](how-it-works.md#attention-kernels). A GPU that lacks"
+        " the kernel uses its counterpart. For eager attention, set"
         ' model.attention = "materialized". Default: the library\'s.',
         examples=["flash-3"],
     )

@@ -20,6 +20,7 @@ from rehearsal.simulator.planning.guesses import (
     describe_unknown_nodes,
 )
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES, USUAL_LIBRARIES
+from rehearsal.simulator.planning.model_setup.model_builder import list_attention_calls
 from rehearsal.simulator.planning.model_setup.moe_implementation import list_other_dispatchers
 from rehearsal.simulator.planning.network.auto_algorithm import ALGORITHM_KEY
 from rehearsal.simulator.planning.network.unseen_links import find_other_algorithm
@@ -40,6 +41,7 @@ from rehearsal.simulator.prediction.assumptions.transport_limits import (
     TCP_LIMIT_KEY,
     TCP_WINDOW_KEY,
 )
+from rehearsal.simulator.pricing.attention_choice import calls_sdpa
 from rehearsal.simulator.pricing.transport import NCCL_DEFAULT_WINDOW
 from rehearsal.topologies import catalogue, price_and_carbon
 from rehearsal.topologies.hardware import RDMA_KINDS
@@ -267,9 +269,19 @@ def _list_software(plan: ResolvedPlan, assumption: Assumption) -> Sequence[Any]:
             others = list_other_dispatchers(plan.source, plan.built_cluster)
             return [name for name in _DISPATCHERS_BY_USE if name in others]
         case "training.attention_kernel", _:
-            # FlashAttention 2 is the most widespread; the others are listed fastest first.
-            kernels = attention_kernels(device, plan.training.precision)
-            return sorted(kernels, key=lambda kernel: kernel != "flash-2")
+            return _list_attention_kernels(plan)
         case "parallelism.zero", _ if assumption.origin != "library":
             return (3, 2) if assumption.origin == "guess" else (0,)
     return ()
+
+
+def _list_attention_kernels(plan: ResolvedPlan) -> list[str]:
+    """Return the GPU's attention kernels, first those that another release would select."""
+    available = attention_kernels(plan.built_cluster.device, plan.training.precision)
+    likely = ["flash-2"]  # the most widespread; the others are listed fastest first
+    if calls_sdpa(plan.source, plan.profile):
+        calls = list_attention_calls(plan.built_model)
+        # Before SDPA preferred cuDNN, it gave these calls to its memory-efficient kernel.
+        needs_efficient = any(call.has_mask or not call.fits_sdpa_flash for call in calls)
+        likely = ["cudnn", "efficient" if needs_efficient else "flash-2"]
+    return list(dict.fromkeys(each for each in (*likely, *available) if each in available))

@@ -53,8 +53,11 @@ from rehearsal.simulator.prediction.results.message_stats import find_main_algor
 from rehearsal.simulator.prediction.results.prediction import Prediction, get_resolved_plan
 from rehearsal.simulator.prediction.rollout.lengths import DEFAULT_SPREAD
 from rehearsal.simulator.prediction.rollout.record import RolloutRecord
+from rehearsal.simulator.pricing.attention_choice import (
+    find_fallback_kernels,
+    resolve_attention_kernel,
+)
 from rehearsal.simulator.pricing.nccl.topology import name_collective_library
-from rehearsal.simulator.pricing.profile_layers import resolve_attention_kernel
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.units import format_quantity
 
@@ -86,7 +89,7 @@ def list_assumptions(result: Prediction) -> list[Assumption]:
         (
             Assumption(key, value, "library" if key in from_library else "default", description)
             for key, value, description in defaults
-            if not source.is_written(key)
+            if _is_left_open(source, key)
         ),
         iter_library_defaults(source),
     )
@@ -94,6 +97,13 @@ def list_assumptions(result: Prediction) -> list[Assumption]:
     for assumption in assumptions:
         by_key.setdefault(assumption.key, assumption)
     return list(by_key.values())
+
+
+def _is_left_open(plan: Plan, key: str) -> bool:
+    """Return whether a key is unset, or is `sdpa`, whose kernel depends on PyTorch's release."""
+    if key == "training.attention_kernel" and plan.training.attention_kernel == "sdpa":
+        return True
+    return not plan.is_written(key)
 
 
 def list_link_assumptions(plan: Plan | CollectivePlan) -> list[Assumption]:
@@ -235,6 +245,15 @@ def _has_varying_samples(plan: Plan) -> bool:
     return plan.run.epochs is not None or (plan.run.samples is not None and is_finetuning)
 
 
+def _describe_attention(plan: ResolvedPlan, kernel: str) -> str:
+    """Name the attention kernel, and those of the heads that it does not take."""
+    device = plan.built_cluster.device
+    fallbacks = find_fallback_kernels(plan.source, plan.built_model, device, plan.profile)
+    others = dict.fromkeys(f"{other} for heads of {call.head_dim}" for call, other in fallbacks)
+    text = f"the {kernel} attention kernel"
+    return f"{text} ({', '.join(others)})" if others else text
+
+
 def _iter_software_defaults(plan: ResolvedPlan) -> Iterator[_Default]:
     """Yield the settings of a transformer that depend on launch flags or the software's release."""
     model = plan.built_model
@@ -250,7 +269,7 @@ def _iter_software_defaults(plan: ResolvedPlan) -> Iterator[_Default]:
     if materializes_attention_scores(model):
         yield "model.attention", "materialized", "no FlashAttention (model.attention)"
     elif kernel := resolve_attention_kernel(plan.source, device, plan.profile):
-        yield "training.attention_kernel", kernel, f"the {kernel} attention kernel"
+        yield "training.attention_kernel", kernel, _describe_attention(plan, kernel)
     if has_experts(model):
         yield from _iter_moe_defaults(plan)
     if plan.traits.has_zero_3_hooks and parallelism.zero == 3 and device.profile == "a100":

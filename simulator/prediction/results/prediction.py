@@ -17,6 +17,7 @@ from rehearsal.simulator.memory.oom_risk import (
 from rehearsal.simulator.memory.quantized_loading import find_loading_oom
 from rehearsal.simulator.planning.calibrated_settings import get_calibrated_settings
 from rehearsal.simulator.planning.hardware.node_devices import mean_peak_flops
+from rehearsal.simulator.planning.model_setup.kernel_packages import list_kernel_packages
 from rehearsal.simulator.planning.network.random_draws import NO_DRAWS, Draws
 from rehearsal.simulator.planning.network.sites import list_site_nodes, locate_sites
 from rehearsal.simulator.planning.plan import Plan
@@ -166,6 +167,11 @@ class Prediction:
         return qualify_verdict(get_memory_plan(self), get_peak_verdict(self))
 
     @property
+    def required_packages(self) -> tuple[str, ...]:
+        """The optional kernel packages without which the time and memory do not hold."""
+        return tuple(package.name for package in list_kernel_packages(self.plan))
+
+    @property
     def rescaled_step_time_s(self) -> Seconds | None:
         """The step time if a calibration run's large, unexplained miss recurs, or None [s]."""
         ratio = find_unexplained_ratio(get_resolved_plan(self))
@@ -232,6 +238,7 @@ class Prediction:
             "schema_version": SCHEMA_VERSION,
             "status": self.status,
             "fits": self.fits,
+            "required_packages": list(self.required_packages),
             "allocator_retry_risk": risks_allocator_retries(
                 get_memory_plan(self), get_peak_verdict(self)
             ),

@@ -8,6 +8,7 @@ from rehearsal.models.kernel_work import AttentionWork, KernelWork
 from rehearsal.simulator.cost_models.formulas.attention import attention_time
 from rehearsal.simulator.cost_models.formulas.scalar_or_array import ceil, maximum, minimum, where
 from rehearsal.simulator.pricing.kernel_times.device_rates import DeviceRates
+from rehearsal.topologies.attention_call import AttentionCall
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import Ratio, Seconds
 
@@ -20,19 +21,36 @@ def fused_attention_time(
     kernel: KernelWork, attention: AttentionWork, device_rates: DeviceRates
 ) -> Seconds:
     """Return the time of a fused attention kernel, without its launches."""
-    time = _time_with_mask_density(kernel, attention, device_rates, attention.unmasked_fraction)
+    profile = _select_profile(attention, device_rates, has_mask=False)
+    density = attention.unmasked_fraction
+    time = _time_with_mask_density(kernel, attention, device_rates, profile, density)
     if not attention.masked_fraction:
         return time
     # A kernel cannot see which tiles a mask tensor leaves empty.
-    masked_time = _time_with_mask_density(kernel, attention, device_rates, 1.0)
-    masked_time /= device_rates.profile.attention_masked
+    profile = _select_profile(attention, device_rates, has_mask=True)
+    masked_time = _time_with_mask_density(kernel, attention, device_rates, profile, 1.0)
+    masked_time /= profile.attention_masked
     return time + attention.masked_fraction * (masked_time - time)
 
 
-def _time_with_mask_density(
-    kernel: KernelWork, attention: AttentionWork, device_rates: DeviceRates, mask_density: Ratio
-) -> Seconds:
+def _select_profile(
+    attention: AttentionWork, device_rates: DeviceRates, *, has_mask: bool
+) -> Profile:
+    """Return the profile with the rates of the kernel that takes a call's heads."""
     profile = device_rates.profile
+    if not profile.attention_fallbacks:
+        return profile
+    call = AttentionCall(int(attention.head_dim), attention.v_head_dim, has_mask)
+    return profile.attention_fallbacks.get(call, profile)
+
+
+def _time_with_mask_density(
+    kernel: KernelWork,
+    attention: AttentionWork,
+    device_rates: DeviceRates,
+    profile: Profile,
+    mask_density: Ratio,
+) -> Seconds:
     backward_factor = profile.attention_backward if attention.is_backward else 1.0
     ramp_factor = profile.attention_backward_ramp if attention.is_backward else 1.0
     matmul_factor = backward_factor * _head_dim_factor(attention, profile)

@@ -2,17 +2,21 @@
 
 import subprocess
 import sys
+from itertools import product
 
 import pytest
 
 torch = pytest.importorskip("torch")
 
+from torch.nn.attention import SDPBackend, sdpa_kernel  # noqa: E402
 from torch.utils.flop_counter import FlopCounterMode  # noqa: E402
 
 from rehearsal.calibration.devices import Cuda  # noqa: E402
 from rehearsal.calibration.machine.kernel_sweep import KernelSweep  # noqa: E402
 from rehearsal.calibration.machine.timer import BenchmarkTimer  # noqa: E402
 from rehearsal.topologies import catalogue  # noqa: E402
+from rehearsal.topologies.attention_call import AttentionCall  # noqa: E402
+from rehearsal.topologies.kernel_rates.attention import select_fallback_kernel  # noqa: E402
 
 pytestmark = pytest.mark.mock_gpu
 
@@ -167,3 +171,29 @@ def test_function_runs_on_a_side_stream(gpu):
     future = gpu.run_on_side_stream(lambda: streams.append(gpu.current_stream()), tensor)
     assert future.wait() is tensor
     assert streams != [gpu.current_stream()]
+
+
+@pytest.mark.skipif(
+    (torch.backends.cudnn.version() or 0) < 92300, reason="cuDNN takes heads of 256 since 9.23"
+)
+@pytest.mark.parametrize("prefers_cudnn", [True, False])
+def test_sdpa_selects_the_predicted_kernel_for_every_head_size(gpu, prefers_cudnn):
+    names = {"cudnn": "CUDNN", "flash-2": "FLASH", "efficient": "EFFICIENT"}
+    if not prefers_cudnn:
+        del names["cudnn"]
+    backends = {name: getattr(SDPBackend, f"{word}_ATTENTION") for name, word in names.items()}
+    first = next(iter(names))
+    h100 = catalogue.get_device("h100")
+    sizes = (64, 96, 128, 160, 192, 256, 512)
+    for head_dim, v_head_dim, has_mask in product(sizes, sizes, (False, True)):
+        call = AttentionCall(head_dim, v_head_dim, has_mask)
+        kernel = select_fallback_kernel(h100, first, call, is_plain_sdpa=True) or first
+        if has_mask and kernel == "flash-2":  # `attention_masked` has the speed of this fallback
+            kernel = "efficient"
+        options = {"device": "cuda", "dtype": torch.bfloat16, "requires_grad": True}
+        queries = torch.empty(1, 2, 256, head_dim, **options)
+        values = torch.empty(1, 2, 256, v_head_dim, **options)
+        mask = torch.empty(256, 256, device="cuda", dtype=torch.bool) if has_mask else None
+        with sdpa_kernel(list(backends.values())):
+            choice = torch._fused_sdp_choice(queries, queries, values, mask, 0.0, not has_mask)
+        assert SDPBackend(choice) == backends[kernel], call

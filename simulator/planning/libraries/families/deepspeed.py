@@ -10,11 +10,13 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any
 
+from rehearsal.models.transformer_layers.transformer_shape import HF_MODULE_KERNELS
 from rehearsal.simulator.planning.libraries.computed_defaults import (
     LibraryDefaults,
     SectionValues,
     compute_dtype,
     is_transformer,
+    lookup_shape,
     transformers_attention,
     uses_tensor_parallelism,
 )
@@ -42,10 +44,16 @@ from rehearsal.topologies.units import parse_quantity
 
 
 def _deepspeed_attention(values: SectionValues) -> str | None:
-    """Return transformers' attention default for a `config.json` model it runs, else None."""
+    """Return transformers' attention default if the job is taken to run its code, else None."""
     model = values["model"]
-    is_transformers = model["file"] and model["kernels"] == "huggingface"
-    return transformers_attention(values) if is_transformers else None
+    if model["kernels"] not in HF_MODULE_KERNELS:
+        return None
+    if model["file"]:
+        return transformers_attention(values)
+    # A name does not say whose code runs. Any code gives SDPA a mask for a window, but need not
+    # do so for plain causal attention.
+    shape = lookup_shape(values)
+    return transformers_attention(values) if shape and shape.has_window else None
 
 
 def _deepspeed_kernels(values: SectionValues) -> str:

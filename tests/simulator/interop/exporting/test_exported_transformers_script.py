@@ -145,3 +145,18 @@ def test_exported_script_trains_with_trl(objective, tmp_path):
     assert process.returncode == 0, process.stderr
     assert "'train_loss'" in process.stdout
     assert ("rewards/margins" in process.stdout) == (objective == "dpo")
+
+
+@pytest.mark.skipif(bool(find_spec("fla")), reason="flash-linear-attention is installed")
+def test_exported_script_stops_before_it_builds_a_model_without_its_kernels(monkeypatch):
+    plan = make_plan("hf-ddp-5", {"name": "qwen3.5-0.8b", "sequence_length": 512})
+    script = load_script(export_plan(plan, "transformers"))
+    monkeypatch.setattr("torch.cuda.is_available", lambda: True)
+    monkeypatch.setitem(sys.modules, "causal_conv1d", SimpleNamespace())
+    script.create_accelerator = script.build_model = MagicMock()
+
+    with pytest.raises(SystemExit, match="pip install flash-linear-attention") as error:
+        script.main(script.JOB)
+
+    assert "causal-conv1d" not in str(error.value)
+    script.build_model.assert_not_called()

@@ -8,7 +8,7 @@ from rehearsal import Plan, simulate
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.results.kernel_classes import kernel_class_times
 from rehearsal.simulator.prediction.step.job import build_job
-from rehearsal.simulator.pricing.profile_layers import resolve_attention_kernel
+from rehearsal.simulator.pricing.attention_choice import resolve_attention_kernel
 from rehearsal.topologies.catalogue import device_names, get_device
 from rehearsal.topologies.kernel_rates.attention import attention_kernels, kernel_coefficients
 from rehearsal.topologies.kernel_rates.references import load_kernel_rates
