@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+from rehearsal.models.built_in.stored_formats import find_stored_format
 from rehearsal.models.fine_tuning.quantization import BLOCKWISE_4_BIT
 from rehearsal.simulator.interop.importing.finetuning.spellings import (
     LORA_RANK_OPTIONS,
@@ -262,3 +263,7 @@ def guess_quantization(settings: TrackedSettings, builder: PlanBuilder) -> None:
     elif formats:
         reason = "its quantization is ignored; with LoRA, use --set model.quantization=…"
         builder.warn(abbreviate(name), reason)
+    elif "model.adapter_rank" in builder.values and (stored := find_stored_format(f"/{name}")):
+        reason = f"it is published in {stored.weight_format} and counts as dequantized; to keep the"
+        reason += f" format, use --set model.quantization={stored.weight_format}"
+        builder.warn(abbreviate(name), reason, key="model.quantization")

@@ -11,7 +11,7 @@ from rehearsal.models.built_in.open_weight_models import build_config
 from rehearsal.models.built_in.stored_formats import DATA_FILE, find_stored_format
 from rehearsal.simulator.output.reporting.plan_notes import model_notes
 from rehearsal.simulator.prediction.freeze import freeze_plan
-from tests.simulator.interop.importing.helpers import import_files
+from tests.simulator.interop.importing.helpers import has_warning, import_files
 
 MINIMAX = "MiniMaxAI/MiniMax-M2"
 FP8 = {"quantization_config": {"quant_method": "fp8", "weight_block_size": [128, 128]}}
@@ -120,6 +120,20 @@ def test_an_import_gives_the_same_notes_for_a_repository_id_and_a_folder(tmp_pat
     )
     assert by_folder.model.file
     assert list_notes(by_id) == list_notes(by_folder) != []
+
+
+def test_a_log_that_prints_the_config_keeps_the_repository_id(tmp_path):
+    config = json.dumps(build_config("minimax-m2") | FP8, indent=2)
+    log = "TrainingArguments(\nadam_epsilon=1e-08,\nper_device_train_batch_size=1,\n)\n"
+    log += f"[INFO] Model config MiniMaxM2Config {config}\n"
+    files = {"job.yaml": AXOLOTL_JOB.format(model=MINIMAX), "job.log": log}
+    result = import_files(tmp_path, files)
+    assert (result.plan.model.name, "printed" in result.text) == (MINIMAX, True)
+
+
+def test_a_missing_folder_that_is_named_after_a_repository_warns_of_its_format(tmp_path):
+    job = AXOLOTL_JOB.format(model="/models/MiniMax-M2")
+    assert has_warning(import_files(tmp_path, {"job.yaml": job}), "model.quantization=fp8")
 
 
 def test_a_job_that_dequantizes_its_checkpoint_leaves_nothing_to_assume(tmp_path):
