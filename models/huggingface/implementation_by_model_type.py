@@ -122,6 +122,11 @@ _TYPES_BY_TP_PLAN: Mapping[TpPlan | None, tuple[str, ...]] = {
 """Other types have the TP plan of their implementation."""
 _TP_PLAN_BY_TYPE = {name: plan for plan, names in _TYPES_BY_TP_PLAN.items() for name in names}
 
+_WITHOUT_FLASH_ATTENTION = (
+    *("bloom", "deepseek_v32", "deepseek_v4", "glm_moe_dsa", "llama4", "minimax_m3", "mllama"),
+    *("mt5", "openai-gpt", "step3p5", "switch_transformers", "t5", "umt5"),
+)
+
 _ACTIVATION_KEYS = ("hidden_activation", "hidden_act", "activation_function")
 _COMPOSITE_ACTIVATIONS: Mapping[str, ActivationKernels] = {
     "gelu_fast": "gelu_fast",
@@ -146,6 +151,8 @@ def apply_hf_implementation(
     )
     if model_type in _TP_PLAN_BY_TYPE:
         implementation = replace(implementation, tp_plan=_TP_PLAN_BY_TYPE[model_type])
+    if model_type in _WITHOUT_FLASH_ATTENTION:
+        implementation = replace(implementation, has_flash_attention=False)
     activation = config.get_str(config.resolve_key(*_ACTIVATION_KEYS))
     if activation and implementation.activation not in {"bloom", "clamped", "fp32-gate", "gpt-oss"}:
         implementation = replace(

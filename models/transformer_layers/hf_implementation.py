@@ -60,6 +60,7 @@ class HfImplementation:
             and `fp32-scores` also computes Q Kᵀ in fp32. `fp32-logsumexp` reads the scores again
             for attention sinks.
         has_sdpa: If False, attention defaults to eager.
+        has_flash_attention: If False, Transformers refuses FlashAttention's packages.
         caps_logits, caps_scores: Whether a tanh caps the logits, and the scores of eager attention.
         always_masks: Whether SDPA gets a mask tensor even for plain causal attention.
         fuses_qkv, fuses_gate_up: Whether these projections are one Linear.
@@ -79,6 +80,7 @@ class HfImplementation:
     activation: ActivationKernels = "native"
     softmax: SoftmaxKind = "fp32"
     has_sdpa: bool = True
+    has_flash_attention: bool = True
     caps_logits: bool = False
     caps_scores: bool = False
     always_masks: bool = False

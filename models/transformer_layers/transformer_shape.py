@@ -388,6 +388,11 @@ class TransformerShape:
         return any(block.masked_block_fraction for block in self._iter_distinct_blocks())
 
     @property
+    def has_hf_flash_attention(self) -> bool:
+        """Whether Hugging Face's code for this type can call FlashAttention's packages."""
+        return self.modeling is None or self.modeling.has_flash_attention
+
+    @property
     def mixers(self) -> list[MixerShape]:
         """The `recurrence` of each kind of block that has one."""
         return [block.recurrence for block in self._iter_distinct_blocks() if block.recurrence]

@@ -19,6 +19,7 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.post_training.objectives import has_reference
 from rehearsal.simulator.planning.precision.low_precision import supports_precision
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.pricing.attention_choice import has_kernel_limits
 from rehearsal.topologies.hardware import FULL_PRECISIONS
 
 Change = Mapping[str, Any]
@@ -101,7 +102,7 @@ class MemorySavers:
                 yield [{"model.fused_loss": True}]
         if plan.training.objective == "dpo" and has_reference(plan.training):
             yield [{"training.reference_model": "precomputed"}]
-        if shape and shape.attention == "materialized":
+        if shape and shape.attention == "materialized" and self._can_fuse_attention():
             yield [{"model.attention": "flash"}]
         if parallelism.tensor > 1 and not parallelism.sequence and self._library:
             yield [{"parallelism.sequence": True}]
@@ -125,6 +126,13 @@ class MemorySavers:
             for n in sorted(sizes, reverse=True)
             if per_replica % n == 0
         ]
+
+    def _can_fuse_attention(self) -> bool:
+        """Return whether the model's code has a fused attention that a setting could select."""
+        shape = self._resolved.built_model.shape
+        if shape and shape.modeling and not shape.modeling.has_sdpa:
+            return not has_kernel_limits(self._resolved.source)
+        return True
 
     def _defers_gradient_reduction(self) -> bool:
         """Return whether unsharded gradients accumulate, now or after the switch of library."""

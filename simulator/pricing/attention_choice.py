@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 from rehearsal.models.model import Model
-from rehearsal.simulator.planning.libraries.computed_defaults import SDPA_KERNELS
+from rehearsal.simulator.planning.libraries.computed_defaults import (
+    FLASH_PACKAGE_KERNELS,
+    SDPA_KERNELS,
+)
 from rehearsal.simulator.planning.model_setup.model_builder import build_model, list_attention_calls
 from rehearsal.simulator.planning.model_setup.model_customization import runs_transformers
 from rehearsal.simulator.planning.plan import Plan
@@ -80,15 +83,35 @@ def find_fallback_kernels(
     return tuple((call, fallback) for call, fallback in kernels.items() if fallback)
 
 
-def describe_head_limit(plan: ResolvedPlan) -> str:
-    """Say that the job asks for a kernel that cannot run its widest heads; empty if it can."""
-    if calls_sdpa(plan.source, plan.profile):
+def has_kernel_limits(plan: Plan) -> bool:
+    """Return whether FlashAttention cannot run all of the plan's attention layers."""
+    model = build_model(plan.model)
+    if _refuses_flash_attention(plan, model):
+        return True
+    return any(call.is_too_wide for call in list_attention_calls(model))
+
+
+def _refuses_flash_attention(plan: Plan, model: Model) -> bool:
+    if model.shape is None or model.shape.has_hf_flash_attention:
+        return False
+    return runs_transformers(plan.model, plan.training)
+
+
+def describe_unusable_kernel(plan: ResolvedPlan) -> str:
+    """Say why the job cannot run the attention kernel that it asks for; empty if it can."""
+    source = plan.source
+    stated = source.training.attention_kernel
+    if stated in FLASH_PACKAGE_KERNELS and _refuses_flash_attention(source, plan.built_model):
+        return "Transformers has no FlashAttention for this type of model"
+    # Libraries on top of Transformers replace their own default where it cannot run.
+    is_free = stated is None and runs_transformers(source.model, source.training)
+    if is_free or calls_sdpa(source, plan.profile):
         return ""
     device = plan.built_cluster.device
-    kernel = resolve_attention_kernel(plan.source, device, plan.profile)
-    fallbacks = find_fallback_kernels(plan.source, plan.built_model, device, plan.profile)
+    fallbacks = find_fallback_kernels(source, plan.built_model, device, plan.profile)
     if not fallbacks:
         return ""
+    kernel = resolve_attention_kernel(source, device, plan.profile)
     widest = max(call.head_dim for call, _ in fallbacks)
     return (
         f"the {kernel} attention kernel stops at a head size of {MAX_HEAD_DIM}, but some layers"

@@ -31,7 +31,7 @@ from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.text.short_toml import to_short_toml
 from rehearsal.simulator.planning.text.toml_writer import toml_value
 from rehearsal.simulator.prediction.budget.run_cost import count_run_steps
-from rehearsal.simulator.pricing.attention_choice import describe_head_limit
+from rehearsal.simulator.pricing.attention_choice import describe_unusable_kernel
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.hardware import Device
 from rehearsal.topologies.kernel_rates.attention import attention_kernels
@@ -167,8 +167,8 @@ class ExportJob:
             self.reject(key, f"use {' or '.join(map(toml_value, allowed))}")
 
     def require_attention_kernel(self, kernel: str) -> None:
-        """Record an export error if a head or one of several GPU types rules out a kernel."""
-        if problem := describe_head_limit(self.plan):
+        """Record an export error if the model or one of several GPU types rules out a kernel."""
+        if problem := describe_unusable_kernel(self.plan):
             self.reject("training.attention_kernel", f'{problem}; use "sdpa"')
         devices = self.devices
         if len(devices) == 1:

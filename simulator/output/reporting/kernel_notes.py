@@ -1,16 +1,15 @@
-"""Notes on kernels that a job may not get: optional packages, and heads that are too wide."""
+"""Notes on kernels that a job may not get: optional packages, and unusable attention."""
 
 from __future__ import annotations
 
 from rehearsal.simulator.planning.model_setup.kernel_packages import list_kernel_packages
-from rehearsal.simulator.planning.model_setup.model_builder import build_model, list_attention_calls
 from rehearsal.simulator.planning.model_setup.model_customization import runs_transformers
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.freeze import freeze_plan
-from rehearsal.simulator.pricing.attention_choice import describe_head_limit
+from rehearsal.simulator.pricing.attention_choice import describe_unusable_kernel, has_kernel_limits
 
-_HEAD_LIMIT_ADVICE = (
-    "The job fails unless they run another kernel, and the prediction gives them that of"
+_UNUSABLE_KERNEL_ADVICE = (
+    "The job fails unless it selects another kernel there, as this prediction does. Set"
     ' training.attention_kernel = "sdpa"'
 )
 
@@ -26,13 +25,10 @@ def describe_packages(plan: Plan) -> str:
     return f"{text}; otherwise Transformers runs slower PyTorch code, which may be OOM"
 
 
-def list_head_warnings(plan: Plan) -> list[str]:
-    """Return a warning if the job asks for an attention kernel that some heads exceed."""
-    calls = list_attention_calls(build_model(plan.model))
-    if not any(call.is_too_wide for call in calls):
-        return []
-    if problem := describe_head_limit(freeze_plan(plan)):
-        return [f"{problem}. {_HEAD_LIMIT_ADVICE}"]
+def list_attention_warnings(plan: Plan) -> list[str]:
+    """Return a warning if the job asks for an attention kernel that cannot run its model."""
+    if has_kernel_limits(plan) and (problem := describe_unusable_kernel(freeze_plan(plan))):
+        return [f"{problem}. {_UNUSABLE_KERNEL_ADVICE}"]
     return []
 
 
@@ -44,7 +40,7 @@ def list_kernel_notes(*plans: Plan) -> list[str]:
     for plan in distinct.values():
         if packages := describe_packages(plan):
             notes.append(f"the job needs {packages}")
-        notes += list_head_warnings(plan)
+        notes += list_attention_warnings(plan)
     return list(dict.fromkeys(notes))
 
 

@@ -22,7 +22,10 @@ from rehearsal.simulator.output.reporting.default_notes import (
     hardware_default_warnings,
     launch_warnings,
 )
-from rehearsal.simulator.output.reporting.kernel_notes import describe_packages, list_head_warnings
+from rehearsal.simulator.output.reporting.kernel_notes import (
+    describe_packages,
+    list_attention_warnings,
+)
 from rehearsal.simulator.output.reporting.labels import (
     COMPONENT_LABELS,
     RETRY_WARNING,
@@ -201,7 +204,7 @@ def collect_warnings(result: Prediction) -> list[str]:
     warnings = [
         *describe_fit_caveats(plan),
         *launch_warnings(plan),
-        *list_head_warnings(plan),
+        *list_attention_warnings(plan),
         *hardware_default_warnings(plan),
     ]
     if loading := describe_loading_oom(get_memory_plan(result)):

@@ -18,6 +18,8 @@ LibraryDefaults = Mapping[str, object]
 
 SDPA_KERNELS = ("sdpa", "cudnn", "efficient")
 """The values of `training.attention_kernel` that Transformers reaches through SDPA."""
+FLASH_PACKAGE_KERNELS = ("flash-1", "flash-2", "flash-3", "ck")
+"""Those that it reaches through FlashAttention's own packages."""
 
 RL_OBJECTIVES = ("grpo", "ppo")
 """The objectives whose policy trains on its own responses."""
@@ -70,7 +72,10 @@ def transformers_attention(values: SectionValues) -> str:
     """
     shape = build_model(ModelSection.model_construct(**values["model"])).shape
     kernel = values["training"].get("attention_kernel")
-    if shape is None or kernel not in {None, *SDPA_KERNELS}:
+    if shape is None:
+        return "flash"
+    is_refused = kernel in FLASH_PACKAGE_KERNELS and not shape.has_hf_flash_attention
+    if kernel not in {None, *SDPA_KERNELS} and not is_refused:
         return "flash"
     if shape.modeling and not shape.modeling.has_sdpa:
         return "materialized"

@@ -19,6 +19,7 @@ from rehearsal.simulator.planning.guesses import (
     SLOW_ETHERNET,
     describe_unknown_nodes,
 )
+from rehearsal.simulator.planning.libraries.computed_defaults import FLASH_PACKAGE_KERNELS
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES, USUAL_LIBRARIES
 from rehearsal.simulator.planning.model_setup.model_builder import list_attention_calls
 from rehearsal.simulator.planning.model_setup.moe_implementation import list_other_dispatchers
@@ -41,7 +42,7 @@ from rehearsal.simulator.prediction.assumptions.transport_limits import (
     TCP_LIMIT_KEY,
     TCP_WINDOW_KEY,
 )
-from rehearsal.simulator.pricing.attention_choice import calls_sdpa
+from rehearsal.simulator.pricing.attention_choice import calls_sdpa, has_kernel_limits
 from rehearsal.simulator.pricing.transport import NCCL_DEFAULT_WINDOW
 from rehearsal.topologies import catalogue, price_and_carbon
 from rehearsal.topologies.hardware import RDMA_KINDS
@@ -264,7 +265,7 @@ def _list_software(plan: ResolvedPlan, assumption: Assumption) -> Sequence[Any]:
         case "model.quantization", _:
             return ("none",)
         case "model.attention", "materialized" | "masked" if "bf16" in device.peak:
-            return ("flash",)
+            return () if has_kernel_limits(plan.source) else ("flash",)
         case "training.moe_dispatcher", _:
             others = list_other_dispatchers(plan.source, plan.built_cluster)
             return [name for name in _DISPATCHERS_BY_USE if name in others]
@@ -278,6 +279,8 @@ def _list_software(plan: ResolvedPlan, assumption: Assumption) -> Sequence[Any]:
 def _list_attention_kernels(plan: ResolvedPlan) -> list[str]:
     """Return the GPU's attention kernels, first those that another release would select."""
     available = attention_kernels(plan.built_cluster.device, plan.training.precision)
+    if has_kernel_limits(plan.source):
+        available = tuple(each for each in available if each not in FLASH_PACKAGE_KERNELS)
     likely = ["flash-2"]  # the most widespread; the others are listed fastest first
     if calls_sdpa(plan.source, plan.profile):
         calls = list_attention_calls(plan.built_model)

@@ -24,6 +24,7 @@ from rehearsal.models.attention_layers.flash_attention import FlashAttention
 from rehearsal.models.huggingface.config import HfConfig
 from rehearsal.models.huggingface.model_types import MODEL_TYPES, detect_model_type
 from rehearsal.simulator.planning.model_setup.kernel_packages import list_kernel_packages
+from rehearsal.simulator.planning.model_setup.model_builder import has_attention
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from tests.calibration.backend.library_runs.library_architectures import build_config
 
@@ -176,3 +177,5 @@ def test_kernels_are_those_that_transformers_calls(tmp_path, model_type):
         assert predict_sdpa_calls(plan) == pytest.approx(record_sdpa_calls(reference, length))
     modules = {package.module for package in list_kernel_packages(plan.source)}
     assert modules == find_optional_modules(reference)
+    if has_attention(plan.built_model):
+        assert plan.built_model.shape.has_hf_flash_attention == reference._supports_flash_attn

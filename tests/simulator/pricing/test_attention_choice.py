@@ -112,12 +112,28 @@ def test_wide_heads_reproduce_the_timings_that_they_are_fitted_to(device, forwar
         ({"training.library": "megatron-bridge"}, True),
         ({}, False),
         ({KERNEL: "cudnn"}, False),
+        ({"training.library": "unsloth"}, False),
         ({KERNEL: "flash-2", "model.name": "gemma3-27b"}, False),
     ],
 )
 def test_kernel_that_cannot_run_a_head_gets_a_warning(changes, is_warned):
     notes = simulate(GEMMA_4.replace(changes), engine="analytical").notes
     assert any("head size of 256, but some layers have 512" in n for n in notes) == is_warned
+
+
+def test_type_without_flash_attention_keeps_its_masks_and_gets_a_warning():
+    plan = GEMMA_4.replace({"model.name": "deepseek-v3.2", "model.layers": 4, KERNEL: "flash-2"})
+    assert count_masked_blocks(plan) == 4
+    assert "Transformers has no FlashAttention" in simulate(plan, engine="analytical").text()
+
+
+@pytest.mark.parametrize(
+    ("name", "is_advised"), [("deepseek-v4-flash", False), ("gpt-oss-20b", True)]
+)
+def test_oom_advice_has_flash_attention_only_where_transformers_does(name, is_advised):
+    changes = {"model.name": name, "model.layers": 2, "model.sequence_length": 16384}
+    remedies = simulate(GEMMA_4.replace(changes), engine="analytical").to_json()["remedies"]
+    assert any("model.attention" in remedy["change"] for remedy in remedies) == is_advised
 
 
 def test_export_refuses_a_kernel_that_cannot_run_a_head():

@@ -138,7 +138,8 @@ def test_a_posted_zero_3_run_with_looped_experts_takes_about_166_seconds():
     assert step_time("deepspeed", model | job) == pytest.approx(166, rel=0.35)
 
 
-def test_deepspeed_0_20_differs_only_in_its_slower_zero_3_hooks():
-    assert step_time("deepspeed-0.20", {}) == step_time("deepspeed", {})
+def test_deepspeed_0_20_differs_only_in_its_attention_and_its_slower_zero_3_hooks():
+    cudnn = {"training.attention_kernel": "cudnn"}
+    assert step_time("deepspeed-0.20", {}) == step_time("deepspeed", cudnn)
     ratio = block_host_time("deepspeed-0.20", ZERO_3) / block_host_time("deepspeed", ZERO_3)
     assert 1.2 < ratio < 1.5

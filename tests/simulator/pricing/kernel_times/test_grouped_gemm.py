@@ -107,6 +107,7 @@ def test_stacked_loop_under_fsdp_takes_over_half_of_a_measured_step():
     changes |= {"model.layers": 48, "model.sequence_length": 16384}
     changes |= {"parallelism.zero": 3, "parallelism.recompute": "full"}
     changes |= {"cluster.nodes": 2, "cluster.devices_per_node": 8}
+    changes["training.attention_kernel"] = "flash-2"  # which SDPA selected before cuDNN 9.15.1
     assert 16.8 < predict(changes).step_time_s < 30.7
 
 
