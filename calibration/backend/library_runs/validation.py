@@ -318,7 +318,8 @@ def _run(name: str, exported: _ExportedJob) -> LibraryRun:
         mock = compare_memory(plan, memory, prediction.fits, check)
         notes += tuple(iter_notes(plan, mock, check))
     if _has_scan(plan):
-        notes += (_FALLBACK_NOTE.format(packages=" and ".join(prediction.required_packages)),)
+        packages_text = " and ".join(prediction.required_packages) or "Mamba and linear attention"
+        notes += (_FALLBACK_NOTE.format(packages=packages_text),)
     elif abs(peak.error) > _PEAK_TOLERANCE:
         size = f"{100 * abs(peak.error):.1f} % too {'high' if peak.error > 0 else 'low'}"
         notes += (f"the predicted peak is {size} for these releases; rely on the measured one.",)
