@@ -1,6 +1,6 @@
 """Compare predicted memory and kernel launches with Hugging Face models on fake tensors.
 
-    python benchmarks/transformers_memory.py [MODEL_TYPE ...]
+    python -m benchmarks.transformers_memory [MODEL_TYPE ...]
 
 Each model type has its default dimensions and only a few blocks. The comparison covers a block's
 saved activations and kernel launches, and the peak of live tensors on one of eight FSDP2 ranks,
@@ -12,6 +12,7 @@ with and without activation checkpointing.
 from __future__ import annotations
 
 import argparse
+import copy
 import json
 import tempfile
 import warnings
@@ -34,6 +35,7 @@ from torch.testing._internal.distributed.fake_pg import FakeStore
 from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
 from torch.utils._pytree import tree_leaves
 
+from benchmarks.linear_attention_kernels import use_linear_attention_kernels
 from rehearsal.calibration.capture.blocks import find_blocks
 from rehearsal.calibration.capture.fused_kernels import attention
 from rehearsal.calibration.capture.recorder import build_without_data, record_trace
@@ -97,17 +99,25 @@ def load_config(model_type: str, num_blocks: int = _NUM_BLOCKS) -> HfConfig:
 
 
 def _seq_len(config: HfConfig) -> int:
+    config = config.get("text_config", config)
     max_positions = config.get("max_position_embeddings", config.get("n_positions", _MAX_SEQ_LEN))
     return min(_MAX_SEQ_LEN, 2 ** (int(max_positions).bit_length() - 1))
 
 
-def _build_module(config: HfConfig) -> Any:
-    settings = dict(config, use_cache=False)
-    model_type = settings.pop("model_type")
-    kind = "MaskedLM" if model_type in _MASKED_LM_TYPES else "CausalLM"
-    return getattr(transformers, f"AutoModelFor{kind}").from_config(
-        transformers.AutoConfig.for_model(model_type, **settings)
+def build_module(config: HfConfig, **options: Any) -> Any:
+    """Build the language model of a config with its head, and without any encoders."""
+    settings = copy.deepcopy(config)
+    settings.get("text_config", settings)["use_cache"] = False
+    kind = "MaskedLM" if settings["model_type"] in _MASKED_LM_TYPES else "CausalLM"
+    if "text_config" in settings:
+        kind = "ImageTextToText"
+    module = getattr(transformers, f"AutoModelFor{kind}").from_config(
+        transformers.AutoConfig.for_model(**settings), **options
     )
+    if "text_config" in settings:
+        for name in dict(module.model.named_children()).keys() - {"language_model"}:
+            delattr(module.model, name)
+    return module
 
 
 def _example_inputs(config: HfConfig) -> dict[str, torch.Tensor]:
@@ -138,9 +148,10 @@ def _equivalent_plan(
 def block_errors(config: HfConfig, *, is_autocast: bool = False) -> BlockErrors:
     """Return the relative errors in a block's saved activations and kernel launches."""
     module, inputs = build_without_data(
-        lambda _: (_build_module(config), _example_inputs(config)), _MICRO_BATCH
+        lambda _: (build_module(config), _example_inputs(config)), _MICRO_BATCH
     )
-    trace = record_trace(module, inputs, "autocast" if is_autocast else "bf16")
+    with use_linear_attention_kernels(module):
+        trace = record_trace(module, inputs, "autocast" if is_autocast else "bf16")
     block_indices = {index for index, segment in enumerate(trace.segments) if segment.path}
     saved_bytes = sum(size for i, size in enumerate(trace.saved_bytes()) if i in block_indices)
     launches = sum(call.segment in block_indices and call.kind != "view" for call in trace.calls)
@@ -202,11 +213,11 @@ class StorageTracker(TorchDispatchMode):
 def _fsdp_peak(config: HfConfig, *, is_checkpointed: bool) -> int:
     """Return rank 0's peak bytes, with FP32 shards, Adam state and BF16 compute."""
     with torch.device("meta"):
-        module = _build_module(config).train()
+        module = build_module(config).train()
     if is_checkpointed:
         module.activation_checkpointing_enable()
     tracker = StorageTracker()
-    with _fake_distributed(tracker) as mesh:
+    with _fake_distributed(tracker) as mesh, use_linear_attention_kernels(module):
         _make_fake(module)
         _apply_fsdp(module, mesh)
         with tracker:

@@ -24,6 +24,7 @@ from rehearsal.models.elementwise.elementwise_costs import (
     TRANSFORMERS_NORM,
     TRANSFORMERS_ROPE,
     ZERO_COST,
+    ElementwiseCost,
 )
 from rehearsal.models.elementwise.elementwise_functions import (
     HeadGains,
@@ -41,6 +42,7 @@ from rehearsal.models.transformer_layers.transformer_elementwise import (
     build_norm,
     build_parameter,
     build_residual,
+    build_weightless_norm,
     inner_norm_cost,
 )
 from rehearsal.models.transformer_layers.transformer_shape import (
@@ -89,12 +91,22 @@ def build_attention(shape: TransformerShape) -> tuple[Operator, ...]:
         *_build_qk_norms(shape),
         build_qkv_layout(shape, sum(split_sizes)),
         *(build_indexer(shape, shape.indexer) if shape.indexer else ()),
-        *((build_parameter("sinks", shape.heads, Split.INNER),) if traits.has_sinks else ()),
+        *_build_sinks(shape),
         *((position_bias,) if shape.buckets else ()),
         *build_core_attention(shape, shape.head_dim, shape.v_head_dim),
+        *((_build_context_norm(shape),) if traits.has_context_norm else ()),
         *((build_output_gate(shape, shape.v_head_dim),) if gates_per_head else ()),
         *build_output_projection(shape, shape.heads * shape.v_head_dim),
     )
+
+
+def _build_sinks(shape: TransformerShape) -> tuple[Operator, ...]:
+    return (build_parameter("sinks", shape.heads, Split.INNER),) if shape.traits.has_sinks else ()
+
+
+def _build_context_norm(shape: TransformerShape) -> Elementwise:
+    elements = shape.sequence_length * shape.heads * shape.v_head_dim
+    return build_weightless_norm("context norm", elements, shape, Split.INNER)
 
 
 def build_output_gate(shape: TransformerShape, v_head_dim: int) -> Elementwise:
@@ -157,6 +169,8 @@ def _build_qk_norms(shape: TransformerShape) -> tuple[Operator, ...]:
     has_keys = shape.kv_products > 0
     heads = shape.heads + shape.kv_heads if has_keys else shape.heads
     elements = shape.sequence_length * heads * shape.head_dim
+    if not shape.traits.has_inner_norm_weight:
+        return (build_weightless_norm("head norms", elements, shape, Split.INNER),)
     cost = inner_norm_cost(shape)
     if shape.hf_implementation and has_keys:  # one module for queries, one for keys
         cost = cost._replace(launches=cost.followed_by(cost).launches)
@@ -400,11 +414,20 @@ def build_latent_attention(shape: TransformerShape, latent: MlaShape) -> tuple[O
         *_build_down_and_q_projections(shape, latent),
         *_build_kv_up_projection(shape, latent),
         _build_mla_layout(shape, latent),
+        *((_build_query_scales(shape, latent),) if shape.traits.has_query_scales else ()),
         *(build_indexer(shape, shape.indexer) if shape.indexer else ()),
+        *_build_sinks(shape),
         *build_core_attention(shape, latent.qk_head_dim, latent.value_width),
         *(_build_mla_gate(shape, latent) if shape.traits.output_gate == "feature" else ()),
         *build_output_projection(shape, shape.heads * latent.value_width),
     )
+
+
+def _build_query_scales(shape: TransformerShape, latent: MlaShape) -> Elementwise:
+    """Build the product of the queries and a * log(position) + b, with a and b for each head."""
+    elements = shape.sequence_length * shape.heads * latent.qk_head_dim
+    cost = ElementwiseCost(4.0, 12.0, 2.0, (7, 6), wgrad_saved_bytes=2.0)
+    return cost.to_operator("query scales", elements, parameters=2 * shape.heads, split=Split.INNER)
 
 
 def _build_mla_gate(shape: TransformerShape, latent: MlaShape) -> tuple[Operator, ...]:
@@ -425,13 +448,16 @@ def _build_down_and_q_projections(
     hidden = shape.hidden
     query_rank = latent.query_rank
     query_features = shape.heads * latent.qk_head_dim
-    down_features = query_rank + latent.kv_rank + latent.rotary_width
+    kv_features = latent.kv_rank + latent.rotary_width if shape.kv_products else 0
+    down_features = query_rank + kv_features
     bias = shape.traits.qkv_bias
     down_projection = Linear("down projection", seq_len, hidden, down_features, bias=bias)
     if not query_rank:
         q_projection = Linear(
             "q", seq_len, hidden, query_features, bias=False, split=Split.COLUMN, saves_input=False
         )
+        if not down_features:
+            return (replace(q_projection, saves_input=True),)
         return down_projection, q_projection
     rms_norm = Normalisation("rms", query_rank)
     cost = inner_norm_cost(shape)
@@ -446,10 +472,13 @@ def _build_kv_up_projection(shape: TransformerShape, latent: MlaShape) -> tuple[
     seq_len = shape.sequence_length
     kv_rank = latent.kv_rank
     kv_features = shape.heads * (latent.plain_width + latent.value_width)
+    up_projection = Linear("kv up", seq_len, kv_rank, kv_features, bias=False, split=Split.COLUMN)
+    if not shape.kv_products:  # the block that computes the latent normalises and saves it
+        return (replace(up_projection, saves_input=False),)
     rms_norm = Normalisation("rms", kv_rank, start=latent.query_rank)
     return (
         build_norm("kv norm", seq_len * kv_rank, kv_rank, rms_norm, cost=inner_norm_cost(shape)),
-        Linear("kv up", seq_len, kv_rank, kv_features, bias=False, split=Split.COLUMN),
+        up_projection,
     )
 
 
@@ -467,7 +496,7 @@ def _build_mla_layout(shape: TransformerShape, latent: MlaShape) -> Elementwise:
     is_fused = shape.hf_implementation is None
     copy = STRIDED_COPY if shape.kernels in UNFUSED_BACKENDS else STRIDED_COPY.as_fused()
     saved_features = written_features if is_fused else written_features + heads * latent.plain_width
-    return Elementwise(
+    layout = Elementwise(
         "qkv layout",
         forward_bytes=bytes_accessed,
         backward_bytes=bytes_accessed,
@@ -477,6 +506,7 @@ def _build_mla_layout(shape: TransformerShape, latent: MlaShape) -> Elementwise:
         passes=copy.passes(bytes_accessed / copy.forward_bytes),
         function=LatentHeads(latent.plain_width, latent.rotary_width, latent.value_width),
     )
+    return _add_sdpa_copies(layout, shape) if shape.has_fused_attention else layout
 
 
 def _build_rectangular_attention(shape: TransformerShape, num_keys: int) -> tuple[Operator, ...]:

@@ -8,13 +8,9 @@ small. For s tokens, the fraction of the causal triangle is
 
 The head outputs are projected in groups to a low rank, and then to the hidden size.
 
-There are several residual streams (hyper-connections). Each sublayer reads a weighted sum of them
-and writes to all, with weights from a linear layer.
-
 Limits: V4 blocks do not support tensor parallelism.
 
-Source: the tensors of DeepseekV4ForCausalLM in huggingface/transformers, which the tests count; Zhu
-et al., Hyper-Connections, arXiv:2409.19606, from memory.
+Source: the tensors of DeepseekV4ForCausalLM in huggingface/transformers, which the tests count.
 """
 
 from __future__ import annotations
@@ -23,9 +19,8 @@ from dataclasses import dataclass, replace
 
 from rehearsal.models.attention_layers.context_parallel import full_score_block
 from rehearsal.models.attention_layers.flash_attention import FlashAttention
-from rehearsal.models.elementwise.elementwise_costs import TRANSFORMERS_NORM
 from rehearsal.models.elementwise.elementwise_functions import Normalisation
-from rehearsal.models.kernel_work import KernelWork, ShardSpec
+from rehearsal.models.kernel_work import KernelWork, ShardSpec, memory_kernel
 from rehearsal.models.operators import Elementwise, Linear, Operator, ParameterFree, Split
 from rehearsal.models.transformer_layers.transformer_elementwise import build_norm, build_parameter
 from rehearsal.models.transformer_layers.transformer_shape import (
@@ -144,52 +139,12 @@ def _build_compressor_projection(
     )
 
 
-def build_hyper_connections(name: str, shape: TransformerShape) -> tuple[Operator, ...]:
-    """Build the hyper-connections that mix residual streams before and after a sublayer.
-
-    The streams are read three times (to compute the mixing weights, to mix and to update them) and
-    written once: 4 `num_streams` + 2 values per feature.
-    """
-    num_streams = shape.streams
-    seq_len = shape.sequence_length
-    hidden = shape.hidden
-    elements = seq_len * hidden
-    return (
-        *_build_stream_norm(f"{name} norm", shape),
-        Linear(f"{name} weights", seq_len, num_streams * hidden, num_streams**2 + 2 * num_streams),
-        build_parameter(f"{name} scales", 3),
-        Elementwise(
-            name,
-            forward_bytes=2.0 * (3 * num_streams + 2) * elements,
-            backward_bytes=4.0 * (3 * num_streams + 2) * elements,
-            activation_bytes=2.0 * elements,
-        ),
-    )
-
-
-def _build_stream_norm(name: str, shape: TransformerShape) -> tuple[Operator, ...]:
-    """Build the fp32 norm of all streams, which only Transformers does not fuse."""
-    elements = shape.sequence_length * shape.hidden * shape.streams
-    norm = build_norm(name, elements, 0, None, cost=TRANSFORMERS_NORM["rms-fp32-gain"])
-    return (norm,) if shape.hf_implementation else ()
-
-
-def build_stream_merge(shape: TransformerShape) -> tuple[Operator, ...]:
-    """Build the merge of the residual streams after the last block."""
-    num_streams = shape.streams
-    seq_len = shape.sequence_length
-    hidden = shape.hidden
-    bytes_accessed = 2.0 * (num_streams + 1) * seq_len * hidden
-    return (
-        *_build_stream_norm("stream norm", shape),
-        Linear("stream weights", seq_len, num_streams * hidden, num_streams),
-        build_parameter("stream scale", 1),
-        Elementwise("streams", bytes_accessed, 2 * bytes_accessed),
-    )
-
-
 _INDEX_BYTES = 4
 _FP32_BYTES = 4
+_EAGER_SCORE_PASSES = 5
+"""Transformers scales each head's fp32 score, applies a ReLU, and reads it again for the sum."""
+_EAGER_INDEXER_LAUNCHES = 60
+"""With its norms, RoPE, masks and top-k: 37 to 88 in Mistral Large 4, Hy4, GLM-5.3 and Qwen4."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -230,8 +185,16 @@ class IndexerScores(ParameterFree):
         )
 
     def forward(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
-        """Return the kernel for the scores, which runs one matmul."""
-        return (self._kernel("F", shard, 1),)
+        """Return the kernel for the scores, which runs one matmul, and any unfused kernels."""
+        matmul = self._kernel("F", shard, 1)
+        if not self.is_eager:
+            return (matmul,)
+        num_bytes = _EAGER_SCORE_PASSES * _FP32_BYTES * self.heads * self._count_pairs(shard)
+        name = f"{self.name} sum F"
+        return matmul, memory_kernel(name, num_bytes, launches=_EAGER_INDEXER_LAUNCHES)
+
+    def _count_pairs(self, shard: ShardSpec) -> float:
+        return shard.samples * self.seq_len**2 / self.compression_ratio
 
     def backward_input(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
         """Return the kernel for dQ and dK, which runs two matmuls."""
@@ -241,13 +204,16 @@ class IndexerScores(ParameterFree):
         """Return the peak bytes of the scores, which only the eager code materializes."""
         if not self.is_eager:
             return 0.0
-        num_pairs = shard.samples * self.seq_len**2 / self.compression_ratio
-        # `matmul` copies the keys for each query. Scaling and ReLU then copy the scores twice.
-        elements_per_pair = self.heads + max(self.head_dim, 2 * self.heads)
-        return _FP32_BYTES * elements_per_pair * num_pairs
+        # With several samples, `matmul` copies the keys for each query. Scaling and ReLU then copy
+        # the scores twice.
+        copied_key = self.head_dim if shard.samples > 1 else 0
+        elements_per_pair = self.heads + max(copied_key, 2 * self.heads)
+        return _FP32_BYTES * elements_per_pair * self._count_pairs(shard)
 
     def saved_bytes(self, shard: ShardSpec) -> float:
-        """Return the bytes of the top-k key indices that are saved for backward."""
+        """Return the bytes of the saved top-k key indices; Transformers saves a mask instead."""
+        if self.is_eager:
+            return 0.0
         num_queries = self.seq_len * shard.samples / shard.sp_size
         return _INDEX_BYTES * num_queries * min(self.top_k, self.seq_len)
 
@@ -264,16 +230,34 @@ def build_indexer(shape: TransformerShape, indexer: IndexerShape) -> tuple[Opera
     """
     seq_len = shape.sequence_length
     hidden = shape.hidden
-    query_rank = shape.latent.query_rank if shape.latent else hidden
-    heads, head_dim, has_weights = indexer
-    query_projection = Linear("index queries", seq_len, query_rank, heads * head_dim, bias=False)
-    out_features = head_dim + heads if has_weights else head_dim
-    key_projection = Linear(
-        "index keys", seq_len, hidden, out_features, bias=False, saves_input=False
-    )
-    return (
-        query_projection,
-        key_projection,
-        build_parameter("index norm", 2 * head_dim),
-        IndexerScores("index scores", heads, seq_len, head_dim, shape.window),
-    )
+    heads = indexer.heads
+    head_dim = indexer.head_dim
+    operators: list[Operator] = [*_build_index_projections(shape, indexer)]
+    operators.append(build_parameter("index norm", 2 * head_dim))
+    if indexer.has_head_weights:
+        operators.append(
+            Linear("index weights", seq_len, hidden, heads, bias=False, saves_input=False)
+        )
+    if indexer.has_pool_gates:
+        operators += [
+            Linear("index pool gates", seq_len, hidden, head_dim, bias=False, saves_input=False),
+            build_parameter("index pool places", indexer.pool_size * head_dim),
+        ]
+    if shape.traits.has_query_scales:
+        operators.append(build_parameter("index input norm and scales", 2 * (hidden + heads)))
+    top_k = shape.window // indexer.pool_size
+    scores = IndexerScores("index scores", heads, seq_len, head_dim, top_k, indexer.pool_size)
+    return *operators, scores
+
+
+def _build_index_projections(shape: TransformerShape, indexer: IndexerShape) -> tuple[Linear, ...]:
+    """Build the indexer's queries, from MLA's query latent if there is one, and its single key."""
+    seq_len = shape.sequence_length
+    hidden = shape.hidden
+    query_features = indexer.heads * indexer.head_dim
+    keys = Linear("index keys", seq_len, hidden, indexer.head_dim, bias=False, saves_input=False)
+    if indexer.is_fused:
+        out_features = query_features + indexer.head_dim
+        return (replace(keys, name="index queries and keys", out_features=out_features),)
+    query_rank = shape.latent.query_rank if shape.latent else 0
+    return Linear("index queries", seq_len, query_rank or hidden, query_features, bias=False), keys

@@ -75,7 +75,6 @@ def _has_mixer(block: TransformerShape) -> bool:
 
 def _iter_block_costs(block: TransformerShape, tp_size: int) -> Iterator[CachedTokens]:
     heads = block.heads / tp_size
-    stored: float
     read: float
     if block.compression:  # one vector is the key and the value of all heads
         flop = 4.0 * heads * block.head_dim
@@ -84,16 +83,16 @@ def _iter_block_costs(block: TransformerShape, tp_size: int) -> Iterator[CachedT
             yield CachedTokens(block.head_dim / ratio, block.head_dim / ratio, flop / ratio)
         return
     if latent := block.latent:
-        stored = read = latent.kv_rank + latent.rotary_width
+        read = latent.kv_rank + latent.rotary_width
         flop = 2.0 * heads * (read + latent.kv_rank)
     else:
         features = block.head_dim + block.v_head_dim
         read = max(block.kv_heads / tp_size, 1) * features
         flop = 2.0 * heads * features
-        stored = read if block.kv_products else 0.0  # else it reads an earlier block's cache
+    stored = read if block.kv_products else 0.0  # else it reads an earlier block's cache
     if indexer := block.indexer:
-        index_flop = 2.0 * indexer.heads * indexer.head_dim
-        yield CachedTokens(stored + indexer.head_dim, indexer.head_dim, index_flop)
+        key_elements = indexer.head_dim / indexer.pool_size
+        yield CachedTokens(stored + key_elements, key_elements, 2.0 * indexer.heads * key_elements)
         yield CachedTokens(0.0, read, flop, block.window)
         return
     windowed = block.windowed if block.window else 0.0

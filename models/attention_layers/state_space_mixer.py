@@ -18,7 +18,12 @@ from rehearsal.models.attention_layers.state_space_scan import (
     SelectiveScanShape,
     ShortConvShape,
 )
-from rehearsal.models.elementwise.elementwise_costs import GATING, STRIDED_COPY
+from rehearsal.models.elementwise.elementwise_costs import (
+    GATING,
+    STRIDED_COPY,
+    TRANSFORMERS_NORM,
+    ElementwiseCost,
+)
 from rehearsal.models.elementwise.memory_passes import MemoryPass, scale_passes
 from rehearsal.models.operators import Elementwise, Linear, Operator, Split
 from rehearsal.models.transformer_layers.transformer_elementwise import (
@@ -30,6 +35,14 @@ from rehearsal.models.transformer_layers.transformer_shape import TransformerSha
 
 _SCAN_BYTES = 10.0
 """Per feature, the Mamba-1 scan reads the input, time step and gate, and writes two outputs."""
+
+# Transformers writes these parts of linear attention in PyTorch, even if the scan has a kernel.
+# After the norm: upcast the gate (6), activate it (8), multiply (10) and downcast (6). It saves the
+# norm's output, and the gate before and after its activation.
+_EAGER_GATED_NORM = TRANSFORMERS_NORM["rms"].followed_by(ElementwiseCost(30.0, 52.0, 10.0, (4, 6)))
+# A decay per feature: upcast (6), then add, scale, activate and scale in fp32 (32). Two of these
+# tensors are saved, and the scan saves their cumulative sum.
+_EAGER_DECAY = ElementwiseCost(38.0, 54.0, 12.0, (8, 10))
 
 
 def build_state_space_mixer(
@@ -63,9 +76,16 @@ def build_state_space_mixer(
         parameters=0 if is_delta else num_norm_weights,
         split=Split.INNER,
     )
+    decays: tuple[Operator, ...] = ()
+    if is_delta and shape.hf_implementation and not shape.has_liger:
+        elements = seq_len * inner_dim
+        norm = _EAGER_GATED_NORM.to_operator("state norm", elements, split=Split.INNER)
+        if recurrence.decay_rank:
+            decays = (_EAGER_DECAY.to_operator("state decays", elements, split=Split.INNER),)
     return (
         _build_input_projection(shape, out_features, recurrence),
         *_build_low_rank_projection("state decay", shape, recurrence.decay_rank, inner_dim),
+        *decays,
         *_build_low_rank_projection("state gate", shape, recurrence.gate_rank, inner_dim),
         _build_causal_conv(seq_len, conv_features, recurrence),
         build_parameter("state gates", num_gate_parameters, Split.INNER),

@@ -219,6 +219,12 @@ RESIDUAL: dict[Kernels, ElementwiseCost] = {
     "huggingface-autocast": ElementwiseCost(10.0, 10.0, 0.0, (1, 1), forward_passes=_strided(10)),
 }
 
+# a * residual + b * output, with fp32 weights: two products (6 each), their sum (12) and a downcast
+# (6). Backward upcasts (6); for each product it computes and casts the input's gradient (14), and
+# computes and sums the weight's (14). Only the weights' gradients need the two saved inputs.
+GATED_RESIDUAL = ElementwiseCost(30.0, 62.0, 4.0, (12, 22), wgrad_saved_bytes=4.0)
+FUSED_GATED_RESIDUAL = ElementwiseCost(6.0, 10.0, 4.0, (1, 2), wgrad_saved_bytes=4.0).as_fused()
+
 _FUSED_LOSS_PASSES = build_passes("fused-loss", 2), build_passes("fused-loss", 4)
 # library: upcast (6), max (4), subtract (8), exp (8), sum (4), divide (8) and ten small kernels.
 # Backward scales (8) and downcasts (6). The fp32 probabilities are saved. eager: upcast (6) and a

@@ -40,6 +40,12 @@ _LLAMA: ModuleNames = {
     "down projection": "q_a_proj kv_a_proj_with_mqa",
     "q up": "q_b_proj",
     "kv up": "kv_b_proj",
+    "gates": "gate_proj",
+    "index queries": "wq_b",
+    "index keys": "wk",
+    "index weights": "weights_proj",
+    # These weights are bare parameters, and not modules.
+    **dict.fromkeys(("index pool gates", "streams weights"), ""),
     "gate": "shared_expert_gate",
     "router": "gate",
     "experts gate up": "gate_proj up_proj",
@@ -83,9 +89,35 @@ _STACKED_MOE = {**_STACKED_EXPERTS, "router": ""}
 _STACKED_MOE_TYPES = (
     *("aria", "axk1", "deepseek_v4", "flint", "gpt_oss", "granitemoe", "hy_v3", "jamba"),
     *("kolibri1", "mimo_v2_flash", "mistral3", "mistral4", "param2moe", "qwen3_vl_moe"),
-    "sarvam_moe",
+    *("hy_v4", "mistral_large4", "sarvam_moe"),
 )
 _GRANITE_MOE = {**_STACKED_MOE, "gate up": "input_linear", "down": "output_linear"}
+_GATED_ATTENTION: ModuleNames = {"qkv": "q_proj k_proj v_proj gate_proj"}
+_KIMI_DELTA_MOE: ModuleNames = {
+    **_STACKED_MOE,
+    "state projection": "q_proj k_proj v_proj b_proj g_proj",
+    "state decay down": "f_a_proj",
+    "state decay up": "f_b_proj",
+    "state gate down": "g_a_proj",
+    "state gate up": "g_b_proj",
+    "state output": "o_proj",
+}
+_MUSE: ModuleNames = {
+    **_GATED_ATTENTION,
+    **_STACKED_MOE,
+    "latent down": "pre_expert_proj",
+    "latent up": "post_expert_proj",
+}
+_QWEN4: ModuleNames = {
+    **_QWEN3_5,
+    **_STACKED_MOE,
+    "index queries and keys": "index_qk_proj",
+    "streams gate down": "input_mix_weight_down",
+    "streams gate up": "input_mix_weight_up",
+    "streams injection": "block_inject_weight",
+    "ngram keys": "key_proj",
+    "ngram values": "value_proj",
+}
 _ARCHITECTURES: Mapping[str, ModuleNames] = {
     **dict.fromkeys(("gpt", "gpt2", "gpt_bigcode", "openai-gpt"), _GPT2),
     **dict.fromkeys(("gpt_neox", "falcon", "bloom"), _NEOX),
@@ -93,7 +125,10 @@ _ARCHITECTURES: Mapping[str, ModuleNames] = {
     **dict.fromkeys(("bert", "roberta", "xlm-roberta", "camembert"), _BERT),
     **dict.fromkeys(("t5", "mt5", "umt5", "switch_transformers"), _T5),
     **dict.fromkeys(("glm", "glm4"), {"gate up": "gate_up_proj"}),  # noqa: RUF024
-    **dict.fromkeys(("afmoe", "beam"), {"qkv": "q_proj k_proj v_proj gate_proj"}),  # noqa: RUF024
+    **dict.fromkeys(("afmoe", "beam"), _GATED_ATTENTION),
+    **dict.fromkeys(("glm5_next", "kimi_linear"), _KIMI_DELTA_MOE),
+    **dict.fromkeys(("muse_glimmer", "muse_spark"), _MUSE),
+    **dict.fromkeys(("qwen4", "qwen4_exp", "qwen4_moe"), _QWEN4),
     "codegen": {"qkv": "qkv_proj", "projection": "out_proj", "fc1": "fc_in", "fc2": "fc_out"},
     "laguna": {**_STACKED_MOE, "qkv": "q_proj k_proj v_proj g_proj"},
     "minicpm5_moe": {**_STACKED_MOE, "qkv": "q_gate_proj k_proj v_proj"},
@@ -107,14 +142,18 @@ _ARCHITECTURES: Mapping[str, ModuleNames] = {
     **dict.fromkeys(_STACKED_MOE_TYPES, _STACKED_MOE),
     "gemma4": {**_STACKED_EXPERTS, "router": "proj"},
     **dict.fromkeys(("granitemoe_swa", "granitemoehybrid", "granitemoeshared"), _GRANITE_MOE),
-    "kimi_linear": {**_STACKED_MOE, "state output": "o_proj"},
     "lara_mini": {**_QWEN3_5, **_STACKED_MOE},
     "lfm2": _LFM2,
     "lfm2_moe": {**_LFM2, **_STACKED_MOE},
     "lfm3": {**_LFM_MLP, "qkv": "q_proj k_proj v_proj g_proj"},
     "nanochat": {"fc1": "fc1", "fc2": "fc2"},
     **dict.fromkeys(("llama4", "phimoe"), {**_STACKED_EXPERTS, "router": "router"}),  # noqa: RUF024
-    "minimax_m3": {**_STACKED_MOE, "gate up": "gate_up_proj"},
+    "minimax_m3": {
+        **_STACKED_MOE,
+        "gate up": "gate_up_proj",
+        "index queries": "q_proj",
+        "index keys": "k_proj",
+    },
     "mixtral": {"experts gate up": "w1 w3", "experts down": "w2"},
     "qwen3_next": {"state projection": "in_proj_qkvz in_proj_ba"},
     **dict.fromkeys(("qwen3_5", "qwen3_5_moe"), {**_QWEN3_5, **_STACKED_MOE}),  # noqa: RUF024
@@ -133,13 +172,24 @@ MEGATRON_MODULE_NAMES: ModuleNames = {
 }
 """Megatron-Core fuses QKV, and gate and up, into one module each."""
 
-FEED_FORWARD_KINDS = frozenset({"gate up", "down", "fc1", "fc2", "gate", "router"})
-"""Kinds of the linear layers outside attention."""
+_FEED_FORWARD_KINDS = frozenset(
+    {"gate up", "down", "fc1", "fc2", "gate", "router", "latent down", "latent up"}
+)
 
 
 def linear_kind(linear: Linear | ExpertLinear) -> str:
-    """Return the operator's name without its `cross` or `shared` prefix."""
+    """Return the operator's name without the prefix that says which of several it is."""
+    if " streams " in linear.name:
+        return linear.name.partition(" ")[2]
     return linear.name.removeprefix("cross ").removeprefix("shared ")
+
+
+def find_sublayer(linear: Linear | ExpertLinear) -> str | None:
+    """Return the LoRA group `attention` or `mlp` of a block's linear layer, if it is in either."""
+    kind = linear_kind(linear)
+    if isinstance(linear, ExpertLinear) or kind in _FEED_FORWARD_KINDS:
+        return "mlp"
+    return None if kind.startswith(("streams ", "ngram ")) else "attention"
 
 
 def get_module_names(linear: Linear | ExpertLinear, model: Model) -> list[str]:
@@ -179,9 +229,7 @@ def get_linear_modules(linear: Linear, model: Model) -> tuple[LinearModule, ...]
         )
         recurrence = next(recurrences, model.shape.recurrence)
         assert isinstance(recurrence, ChunkedScanShape)
-        gate_features = [recurrence.heads * recurrence.head_dim, recurrence.heads, recurrence.heads]
-        gate_features = gate_features if len(names) > 2 else [2 * recurrence.heads]
-        split_sizes = [linear.out_features - sum(gate_features), *gate_features]
+        split_sizes = _split_state_projection(linear, recurrence, len(names))
     if len(names) < 2 or not split_sizes:
         return tuple(LinearModule(name, linear.out_features) for name in names[:1])
     if len(split_sizes) > len(names):  # q_proj also computes the attention's output gate
@@ -191,3 +239,12 @@ def get_linear_modules(linear: Linear, model: Model) -> tuple[LinearModule, ...]
         for name, out_features in zip(names, split_sizes, strict=False)
         if out_features
     )
+
+
+def _split_state_projection(linear: Linear, scan: ChunkedScanShape, num_modules: int) -> list[int]:
+    """Return the output features of each module that projects linear attention's input."""
+    inner_dim = scan.heads * scan.head_dim
+    if scan.decay_rank:  # q, k, v, the step size, and an output gate of full rank
+        return [inner_dim, inner_dim, inner_dim, scan.heads, 0 if scan.gate_rank else inner_dim]
+    gate_features = [inner_dim, scan.heads, scan.heads] if num_modules > 2 else [2 * scan.heads]
+    return [linear.out_features - sum(gate_features), *gate_features]

@@ -43,9 +43,9 @@ from rehearsal.models.elementwise.elementwise_costs import GATE, ElementwiseCost
 from rehearsal.models.elementwise.memory_passes import build_passes
 from rehearsal.models.experts.moe import ExpertLinear, build_expert_adapter
 from rehearsal.models.fine_tuning.linear_module_names import (
-    FEED_FORWARD_KINDS,
     MEGATRON_MODULE_NAMES,
     LinearModule,
+    find_sublayer,
     get_linear_modules,
     get_module_names,
     get_vision_modules,
@@ -93,7 +93,10 @@ _FUSED_DROPOUT_COST = _DROPOUT_COST.followed_by(ElementwiseCost(0.0, 6.0, 2.0, (
 
 ALL_LINEAR_GROUPS = ("all", "all-linear")
 """The groups that target every linear layer of a block."""
-_TARGETS_OUTSIDE_BLOCKS = ("mlm transform", "projector fc1", "projector fc2")
+_TARGETS_OUTSIDE_BLOCKS = (
+    *("mlm transform", "projector fc1", "projector fc2"),
+    *("streams gate down", "streams gate up"),
+)
 _EXPERTS = "experts"
 _EMBEDDING = "embed_tokens"
 _SAVED_MODULES = {"word embedding": _EMBEDDING, "logits": "lm_head"}
@@ -252,8 +255,8 @@ class _LoraInjector:
         if kind == "router" and self.is_fused:
             return []
         groups = set(ALL_LINEAR_GROUPS)
-        if layer.is_block:
-            groups.add("mlp" if kind in FEED_FORWARD_KINDS else "attention")
+        if layer.is_block and (sublayer := find_sublayer(linear)):
+            groups.add(sublayer)
         fused_names = set()
         if megatron_name := MEGATRON_MODULE_NAMES.get(kind):
             fused_names.add(megatron_name)

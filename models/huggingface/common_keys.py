@@ -11,11 +11,11 @@ from rehearsal.models.transformer_layers.transformer_traits import (
     TransformerTraits,
 )
 
-_MAX_LAYERS = 1_048_576
+MAX_LAYERS = 1_048_576
 
 
 class ParsedConfig(NamedTuple):
-    """A transformer's dimensions and maximum sequence length, and notes on what they omit."""
+    """A transformer's dimensions and maximum sequence length, and notes on unapplied keys."""
 
     shape: TransformerShape
     max_positions: int
@@ -47,7 +47,7 @@ def parse_common_keys(  # noqa: PLR0913 - what architectures differ in
     depth_key = config.resolve_key("num_hidden_layers", "num_layers")
     shape = TransformerShape(
         family=family,
-        layers=config.get_int(depth_key, maximum=_MAX_LAYERS),
+        layers=config.get_int(depth_key, maximum=MAX_LAYERS),
         hidden=config.get_int("hidden_size"),
         heads=config.get_int("num_attention_heads"),
         sequence_length=1,

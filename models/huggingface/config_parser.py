@@ -145,8 +145,9 @@ def _require_model_type(config: HfConfig) -> str:
             f" not read directly; {_CAPTURE_HINT}, or choose one from `simulate list models`"
         )
     raise ConfigError(
-        f"model_type: {declared_type[:40]!r} is not supported; {_CAPTURE_HINT}, set its"
-        f' dimensions with family = "llama" or "gpt", or use the closest of {supported}'
+        f"model_type: {declared_type[:40]!r} is not supported; {_CAPTURE_HINT}. If it has only"
+        f' the layers of Llama or GPT-2, set family = "llama" or "gpt" and its dimensions.'
+        f" Supported types: {supported}"
     )
 
 

@@ -8,7 +8,12 @@ from dataclasses import replace
 from rehearsal.models.attention_layers.state_space_scan import ChunkedScanShape, SelectiveScanShape
 from rehearsal.models.huggingface.common_keys import ParsedConfig, num_heads, parse_common_keys
 from rehearsal.models.huggingface.config import ConfigError, HfConfig
-from rehearsal.models.huggingface.llama_like import LLAMA_TRAITS, parse_llama_variant, parse_moe
+from rehearsal.models.huggingface.llama_like import (
+    LLAMA_TRAITS,
+    parse_indexer,
+    parse_llama_variant,
+    parse_moe,
+)
 from rehearsal.models.huggingface.per_block_overrides import (
     BlockOverrides,
     apply_block_overrides,
@@ -19,7 +24,7 @@ from rehearsal.models.huggingface.per_block_overrides import (
 from rehearsal.models.transformer_layers.transformer_shape import (
     BlockKind,
     CompressedAttentionShape,
-    IndexerShape,
+    ConnectionShape,
 )
 from rehearsal.models.transformer_layers.transformer_traits import TRAITS_BY_FAMILY
 
@@ -263,7 +268,7 @@ def parse_deepseek_v4(config: HfConfig) -> ParsedConfig:
     attention_keys = {"index_topk", "index_n_heads", "kv_lora_rank", "layer_types"}
     # Hide the keys that would make the Llama parser build MLA or V3.2's sparse attention.
     parsed = parse_llama_variant("deepseek_v4", config.without_keys(*attention_keys))
-    indexer = IndexerShape(config.get_int("index_n_heads"), config.get_int("index_head_dim"))
+    indexer = parse_indexer(config)
     compression = CompressedAttentionShape(
         query_rank=config.get_int("q_lora_rank"),
         output_groups=config.get_int("o_groups"),
@@ -292,7 +297,13 @@ def parse_deepseek_v4(config: HfConfig) -> ParsedConfig:
     block_overrides: list[BlockOverrides] = [
         {"compression": compression_by_ratio[ratio]} for ratio in ratios[:num_layers]
     ]
-    shape = replace(parsed.shape, windowed=1.0, streams=config.get_int("hc_mult", 4), kinds=())
+    shape = replace(
+        parsed.shape,
+        windowed=1.0,
+        streams=config.get_int("hc_mult", 4),
+        connections=ConnectionShape(sinkhorn_iterations=config.get_int("hc_sinkhorn_iters", 20)),
+        kinds=(),
+    )
     shape = apply_block_overrides(shape, block_overrides)
     if not shape.kinds:  # only blocks with a kind output several streams
         shape = replace(shape, kinds=(BlockKind("block"),))
@@ -324,23 +335,7 @@ def parse_kimi_linear(config: HfConfig) -> ParsedConfig:
     """
     parsed = parse_llama_variant("kimi_linear", config.without_keys(*_PER_LAYER_KEYS))
     shape = parsed.shape
-    # The linear attention's dimensions are in a table of their own, or else at the top level.
-    linear_attn_config = config.get_subconfig("linear_attn_config")
-    heads = linear_attn_config.get_int("num_heads", config.get_int("linear_num_heads", 32))
-    head_dim = linear_attn_config.get_int("head_dim", config.get_int("linear_head_dim", 128))
-    default_conv_kernel = config.get_int("linear_conv_kernel_dim", 4)
-    conv_kernel = linear_attn_config.get_int("short_conv_kernel_size", default_conv_kernel)
-    has_full_rank_gate = linear_attn_config.get_bool("use_full_rank_gate", default=False)
-    recurrence = ChunkedScanShape(
-        rule="delta",
-        heads=heads,
-        head_dim=head_dim,
-        num_groups=heads,
-        state_dim=head_dim,
-        conv_kernel=conv_kernel,
-        decay_rank=head_dim,
-        gate_rank=0 if has_full_rank_gate else head_dim,
-    )
+    recurrence = parse_kimi_delta_attention(config)
     if config.get_bool("mla_use_output_gate", default=False):
         shape = replace(shape, variant=replace(shape.traits, output_gate="feature"))
     if residual_block_size := config.get_int("attn_res_block_size", 0, minimum=0):
@@ -352,7 +347,7 @@ def parse_kimi_linear(config: HfConfig) -> ParsedConfig:
         shape = replace(shape, experts=experts)
 
     # Blocks differ in two independent ways: linear or full attention, and dense or MoE.
-    layer_types = _parse_kimi_layer_types(config, linear_attn_config, shape.layers)
+    layer_types = _parse_kimi_layer_types(config, shape.layers)
     mixer_overrides: list[BlockOverrides] = [
         {"recurrence": recurrence} if name == "linear_attention" else {} for name in layer_types
     ]
@@ -365,13 +360,31 @@ def parse_kimi_linear(config: HfConfig) -> ParsedConfig:
     return parsed._replace(shape=apply_block_overrides(shape, *block_overrides))
 
 
-def _parse_kimi_layer_types(
-    config: HfConfig, linear_attn_config: HfConfig, num_layers: int
-) -> list[str]:
+def parse_kimi_delta_attention(config: HfConfig) -> ChunkedScanShape:
+    """Read the dimensions of Kimi's linear attention, from their own table or the top level."""
+    linear_attn_config = config.get_subconfig("linear_attn_config")
+    heads = linear_attn_config.get_int("num_heads", config.get_int("linear_num_heads", 32))
+    head_dim = linear_attn_config.get_int("head_dim", config.get_int("linear_head_dim", 128))
+    default_conv_kernel = config.get_int("linear_conv_kernel_dim", 4)
+    conv_kernel = linear_attn_config.get_int("short_conv_kernel_size", default_conv_kernel)
+    has_full_rank_gate = linear_attn_config.get_bool("use_full_rank_gate", default=False)
+    return ChunkedScanShape(
+        rule="delta",
+        heads=heads,
+        head_dim=head_dim,
+        num_groups=heads,
+        state_dim=head_dim,
+        conv_kernel=conv_kernel,
+        decay_rank=head_dim,
+        gate_rank=0 if has_full_rank_gate else head_dim,
+    )
+
+
+def _parse_kimi_layer_types(config: HfConfig, num_layers: int) -> list[str]:
     """Return each block's type; by default every fourth has full attention."""
     if names := config.get_str_list("layer_types"):
         return names
-    layer_numbers = linear_attn_config.get_int_list("full_attn_layers")
+    layer_numbers = config.get_subconfig("linear_attn_config").get_int_list("full_attn_layers")
     full_attention_indices = [n - 1 for n in layer_numbers] or [
         i for i in range(num_layers) if i and i % 4 == 0
     ]

@@ -28,13 +28,15 @@ _STACKED = replace(_FP32_GAIN, stacks_experts=True)
 _GEMMA2 = replace(_FP32_GAIN, has_sdpa=False, caps_scores=True, caps_logits=True)
 _GRANITE_SWA = HfImplementation(softmax="fp32-logsumexp", has_sdpa=False)
 _QWEN3_NEXT = replace(_FP32_GAIN, concatenates_rope=True)
+_SPARSE_MLA = replace(DEEPSEEK, always_masks=True)
+_MUSE = replace(_FP32_GAIN, caps_logits=True)
 
 _IMPLEMENTATION_BY_TYPE: Mapping[str, HfImplementation] = {
     **dict.fromkeys(("cohere", "cohere2", "cohere2_moe", "cohere_compass"), _COHERE),
     **dict.fromkeys(("deepseek_v2", "deepseek_v3"), DEEPSEEK),
     **dict.fromkeys(("ernie4_5_moe", "kimi_k2", "kimi_linear"), DEEPSEEK),
     # The mask holds the indexer's selection, and T5's position bias.
-    **dict.fromkeys(("deepseek_v32", "glm_moe_dsa"), replace(DEEPSEEK, always_masks=True)),
+    **dict.fromkeys(("deepseek_v32", "glm_moe_dsa"), _SPARSE_MLA),
     **dict.fromkeys(("mt5", "t5", "umt5"), HfImplementation(always_masks=True)),
     **dict.fromkeys(("gemma", "gemma3", "gemma4", "gemma4_unified"), _FP32_GAIN),
     **dict.fromkeys(("flex_olmo", "olmo2", "olmo3"), replace(_FP32_GAIN, has_post_norms=True)),
@@ -46,6 +48,7 @@ _IMPLEMENTATION_BY_TYPE: Mapping[str, HfImplementation] = {
     **dict.fromkeys(("glm", "glm4", "glm4v"), _GLM),
     **dict.fromkeys(("glm4_moe", "glm4v_moe", "param2moe", "sarvam_moe"), _GLM_MOE),
     **dict.fromkeys(("qwen3_5", "qwen3_5_moe", "qwen3_next"), _QWEN3_NEXT),
+    **dict.fromkeys(("qwen4", "qwen4_exp", "qwen4_moe"), replace(_QWEN3_NEXT, always_masks=True)),
     "apertus": HfImplementation(activation="xielu"),
     "arcee": HfImplementation(activation="relu2"),
     "bamba": HfImplementation(concatenates_rope=True),
@@ -56,12 +59,14 @@ _IMPLEMENTATION_BY_TYPE: Mapping[str, HfImplementation] = {
     "exaone4": HfImplementation(has_post_norms=True),
     "falcon": replace(_FUSED_QKV, always_masks=True),
     "flint": replace(_FP32_GAIN, softmax="fp32-scores", has_fp32_router=True, has_sdpa=False),
+    "glm5_next": replace(_SPARSE_MLA, activation="clamped"),
     "gpt2": GPT2,
     "gpt_bigcode": _FUSED_QKV,
     "gpt_neo": replace(_LAYER_NORM, activation="gelu_new", softmax="fp32-scores", has_sdpa=False),
     "gpt_neox": replace(_FUSED_QKV, concatenates_rope=True),
     "gpt_oss": replace(_STACKED, activation="gpt-oss", softmax="native", has_sdpa=False),
     "gptj": replace(_LAYER_NORM, activation="gelu_new"),
+    "hy_v4": replace(_SPARSE_MLA, activation="clamped", softmax="native", has_sdpa=False),
     "jais2": replace(_LAYER_NORM, activation="relu2"),
     "laguna": HfImplementation(concatenates_rope=True),
     "lara_mini": replace(_FP32_GAIN, has_fp32_router=True),
@@ -69,6 +74,9 @@ _IMPLEMENTATION_BY_TYPE: Mapping[str, HfImplementation] = {
     "mimo_v2_flash": replace(DEEPSEEK, softmax="native", has_sdpa=False),
     "minimax_m2": HfImplementation(concatenates_rope=True),
     "minimax_m3": replace(_QWEN3_NEXT, activation="gpt-oss", fuses_gate_up=True),
+    "mistral_large4": replace(_SPARSE_MLA, caps_logits=True),
+    "muse_glimmer": _MUSE,
+    "muse_spark": replace(_MUSE, has_fp32_router=True),
     "nanochat": HfImplementation(norm="rms-no-gain", activation="relu2", caps_logits=True),
     "nemotron": replace(_LAYER_NORM, activation="relu2", concatenates_rope=True),
     "olmo": HfImplementation(norm="native-fp32"),
@@ -96,7 +104,10 @@ _TYPES_BY_TP_PLAN: Mapping[TpPlan | None, tuple[str, ...]] = {
     TpPlan(mlp="gathered"): ("glm", "glm4", "glm4v"),
     TpPlan(attention="gathered", mlp="gathered"): ("phi3",),
     TpPlan(recurrence="gathered"): ("qwen3_5", "qwen3_5_moe", "qwen3_next"),
-    TpPlan(attention="replicated"): ("deepseek_v4", "flint", "kimi_linear", "youtu"),
+    TpPlan(attention="replicated"): (
+        *("deepseek_v4", "flint", "kimi_linear", "mistral_large4", "muse_spark", "youtu"),
+    ),
+    TpPlan(attention="replicated", recurrence="gathered"): ("qwen4", "qwen4_exp", "qwen4_moe"),
     TpPlan(shared_experts="replicated"): (
         "afmoe",
         "cohere2_moe",
@@ -115,6 +126,7 @@ _TYPES_BY_TP_PLAN: Mapping[TpPlan | None, tuple[str, ...]] = {
     None: (
         *("bloom", "falcon", "gpt_bigcode", "gpt_neo", "mamba", "mamba2", "opt", "stablelm"),
         *("mt5", "switch_transformers", "t5", "umt5"),
+        "glm5_next",  # it shards the output projection of linear attention, but not its input
         "llama4",  # its MoE layer adds in place to a TP output, which autograd forbids
         "minicpm5_moe",  # K and V get a mesh of their own, which FSDP rejects
     ),

@@ -20,6 +20,7 @@ from rehearsal.models.huggingface.per_block_overrides import (
     dense_block_overrides,
     parse_layer_types,
     parse_moe_layers,
+    shared_indexer_overrides,
 )
 from rehearsal.models.transformer_layers.transformer_shape import (
     IndexerShape,
@@ -46,7 +47,7 @@ class LlamaVariant(NamedTuple):
         required_keys: Config keys that must be set, because their default fits only one model.
         flags: Boolean config keys, each with the traits that it enables.
         supported_values: Config keys whose other values change the architecture.
-        notes: How the modelled layers differ from the real ones.
+        approximations: How the modelled layers differ from the real ones.
     """
 
     traits: Mapping[str, Any] = {}
@@ -57,7 +58,7 @@ class LlamaVariant(NamedTuple):
     required_keys: tuple[str, ...] = ()
     flags: Mapping[str, Mapping[str, Any]] = {}
     supported_values: Mapping[str, tuple[object, ...]] = {}
-    notes: tuple[str, ...] = ()
+    approximations: tuple[str, ...] = ()
 
 
 _KV_HEADS_KEY = ("num_key_value_heads",)
@@ -78,6 +79,31 @@ _LFM3_FLAGS: Mapping[str, Mapping[str, Any]] = {
     "use_attention_gate": {"output_gate": "head"},
 }
 _GLM_MOE = LlamaVariant({"projection_bias": False}, flags={"use_qk_norm": _HEAD_NORMS})
+_INDEXER_TIME = (
+    "the indexer's top-k selection takes no time, and its fp32 GEMM runs at the training precision"
+)
+_ROPE_TIME = "RoPE is timed in every layer, although some have none"
+_QWEN4 = _GATED_DELTA._replace(approximations=(_INDEXER_TIME,))
+_QWEN4_MOE = _QWEN4._replace(required_keys=("num_experts", "shared_expert_intermediate_size"))
+_SPARSE_MLA = LlamaVariant(
+    defaults={"n_shared_experts": 1},
+    required_keys=("q_lora_rank", "kv_lora_rank", "moe_intermediate_size"),
+    supported_values=_NO_ATTENTION_BIAS,
+    approximations=(_INDEXER_TIME,),
+)
+_MUSE = LlamaVariant(
+    {
+        **_HEAD_NORMS,
+        "norms": 4,
+        "output_gate": "feature",
+        "has_embedding_norm": True,
+        "has_inner_norm_weight": False,
+    },
+    {"sliding_window": 2048},
+    required_keys=(*_KV_HEADS_KEY, "head_dim"),
+    supported_values=_NO_ATTENTION_BIAS,
+    approximations=(_ROPE_TIME,),
+)
 
 LLAMA_VARIANTS: Mapping[str, LlamaVariant] = {
     "afmoe": LlamaVariant(
@@ -160,6 +186,7 @@ LLAMA_VARIANTS: Mapping[str, LlamaVariant] = {
     "glm4v_moe": LlamaVariant(
         {"label": "glm4_moe", "projection_bias": False}, {"attention_bias": True}
     ),
+    "glm5_next": _SPARSE_MLA,
     "glm_moe_dsa": LlamaVariant(),
     "gpt_oss": LlamaVariant(
         {"has_sinks": True}, full_attention_period=2, moe_fields={"has_bias": True}
@@ -174,6 +201,10 @@ LLAMA_VARIANTS: Mapping[str, LlamaVariant] = {
     "hunyuan_v1_dense": LlamaVariant(_HEAD_NORMS),
     "hunyuan_v1_moe": LlamaVariant(_HEAD_NORMS, {"n_shared_experts": 1}),
     "hy_v3": LlamaVariant(_HEAD_NORMS, _ONE_DENSE_LAYER),
+    "hy_v4": _SPARSE_MLA._replace(
+        traits={"has_sinks": True, "output_gate": "feature"},
+        approximations=(_INDEXER_TIME, "the fp32 LM head is modelled at the training precision"),
+    ),
     "hyperclovax": LlamaVariant(
         defaults={"use_post_norm": True}, flags={"use_post_norm": {"norms": 4}}
     ),
@@ -223,13 +254,26 @@ LLAMA_VARIANTS: Mapping[str, LlamaVariant] = {
     "ministral3": LlamaVariant(),
     "mistral": LlamaVariant({"label": "llama"}, required_keys=_KV_HEADS_KEY),
     "mistral4": LlamaVariant({"label": "llama"}, {"n_shared_experts": 1}),
+    "mistral_large4": _SPARSE_MLA._replace(
+        traits={"has_query_scales": True},
+        required_keys=("kv_lora_rank", "moe_intermediate_size"),
+        supported_values={"q_lora_rank": (None,), **_NO_ATTENTION_BIAS},
+    ),
     "mixtral": LlamaVariant(
         {"label": "llama"}, required_keys=(*_KV_HEADS_KEY, "num_local_experts")
     ),
     "mllama": LlamaVariant(
         {"label": "llama"},
         required_keys=_KV_HEADS_KEY,
-        notes=("cross-attention to the image is modelled as self-attention over the text",),
+        approximations=(
+            "cross-attention to the image is modelled as self-attention over the text",
+        ),
+    ),
+    "muse_glimmer": _MUSE,
+    "muse_spark": _MUSE._replace(
+        traits={**_MUSE.traits, "has_context_norm": True, "has_residual_gates": True},
+        moe_fields={"has_expert_norms": True},
+        required_keys=(*_MUSE.required_keys, "num_local_experts", "moe_hidden_size"),
     ),
     "nanochat": LlamaVariant(
         {**_HEAD_NORMS, "is_gated": False, "has_norm_weight": False, "has_embedding_norm": True}
@@ -260,6 +304,9 @@ LLAMA_VARIANTS: Mapping[str, LlamaVariant] = {
         required_keys=_KV_HEADS_KEY,
     ),
     "qwen3_next": _GATED_DELTA,
+    "qwen4": _QWEN4,
+    "qwen4_exp": _QWEN4_MOE,
+    "qwen4_moe": _QWEN4_MOE,
     "sarvam_moe": _GLM_MOE._replace(defaults={"use_qk_norm": True}),
     "seed_oss": LlamaVariant(),
     "smollm3": LlamaVariant(defaults=_TIED),
@@ -273,6 +320,17 @@ LLAMA_VARIANTS: Mapping[str, LlamaVariant] = {
 
 def parse_llama_variant(model_type: str, raw_config: HfConfig) -> ParsedConfig:
     """Parse the config of an architecture in `LLAMA_VARIANTS`."""
+    variant = LLAMA_VARIANTS[model_type]
+    parsed = parse_equal_blocks(model_type, raw_config)
+    config = raw_config.with_defaults(variant.defaults)
+    shape, block_overrides = parse_attention_pattern(parsed.shape, config, variant)
+    if shape.experts:
+        block_overrides.append(dense_block_overrides(shape, parse_moe_layers(config, shape.layers)))
+    return parsed._replace(shape=apply_block_overrides(shape, *block_overrides))
+
+
+def parse_equal_blocks(model_type: str, raw_config: HfConfig) -> ParsedConfig:
+    """Parse an architecture in `LLAMA_VARIANTS` as if all blocks were equal and had no window."""
     variant = LLAMA_VARIANTS[model_type]
     # `get_int` raises if a required key is missing.
     for key in variant.required_keys:
@@ -310,13 +368,9 @@ def parse_llama_variant(model_type: str, raw_config: HfConfig) -> ParsedConfig:
     shape = parsed.shape
     if is_mla:
         shape = replace(shape, latent=parse_mla(config), head_width=0)
-    shape, block_overrides = parse_attention_pattern(shape, config, variant)
     if has_experts:
         shape = replace(shape, experts=parse_moe(config, **variant.moe_fields))
-        block_overrides.append(dense_block_overrides(shape, parse_moe_layers(config, shape.layers)))
-    return parsed._replace(
-        shape=apply_block_overrides(shape, *block_overrides), notes=variant.notes
-    )
+    return parsed._replace(shape=replace(shape, approximations=variant.approximations))
 
 
 def parse_hunyuan_moe(config: HfConfig) -> ParsedConfig:
@@ -419,19 +473,10 @@ def _parse_sparse_attention(
         top_k = block_size * config.get_int("index_topk_blocks", 16)
     else:
         top_k = config.get_int("index_topk")
-    heads = config.get_int("index_n_heads")
-    head_dim = config.get_int("index_head_dim")
-    indexer = IndexerShape(heads, head_dim, has_head_weights=not selects_blocks)
+    indexer = parse_indexer(config)._replace(has_head_weights=not selects_blocks)
     sparse_overrides: BlockOverrides = {"indexer": indexer, "window": top_k}
     if not selects_blocks:
-        layer_types = config.get_str_list("indexer_types") or _parse_indexer_types(
-            config, shape.layers
-        )
-        # A `shared` layer reuses the previous selection, so it has no indexer.
-        sparse_shape = replace(shape, **sparse_overrides)
-        return sparse_shape, [
-            [{"indexer": None} if layer_type == "shared" else {} for layer_type in layer_types]
-        ]
+        return replace(shape, **sparse_overrides), [shared_indexer_overrides(config, shape.layers)]
 
     # With blocks of keys, only the listed layers are sparse.
     sparse_flags = sparse_config.get_int_list("sparse_attention_freq")
@@ -441,15 +486,9 @@ def _parse_sparse_attention(
     return shape, [overrides]
 
 
-def _parse_indexer_types(config: HfConfig, num_layers: int) -> list[str]:
-    """Return whether each layer runs the indexer or reuses the previous selection."""
-    if pattern := config.get_str("index_topk_pattern"):
-        return ["shared" if letter == "S" else "full" for letter in pattern]
-    step = config.get_int("index_topk_freq", 1)
-    offset = config.get_int("index_skip_topk_offset", 2, minimum=0)
-    return [
-        "shared" if max(index - offset + 1, 0) % step else "full" for index in range(num_layers)
-    ]
+def parse_indexer(config: HfConfig) -> IndexerShape:
+    """Parse the dimensions of DeepSeek's indexer."""
+    return IndexerShape(config.get_int("index_n_heads"), config.get_int("index_head_dim"))
 
 
 _SPARSE_CONFIG_KEYS = {
@@ -507,6 +546,7 @@ def parse_moe(config: HfConfig, **extra_fields: Any) -> MoeShape:
         expert_feed_forward=parse_expert_ffn_hidden(config),
         shared_experts=config.get_int(config.resolve_key(*_SHARED_EXPERTS_KEYS), 0, minimum=0),
         shared_width=config.get_int(config.resolve_key(*_SHARED_FFN_KEYS), 0, minimum=0),
+        latent=config.get_int("moe_hidden_size", 0, minimum=0),
         node_limit=chosen_groups if chosen_groups < config.get_int("n_group", 0, minimum=0) else 0,
     )
     return replace(moe, **extra_fields)

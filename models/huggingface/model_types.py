@@ -11,6 +11,7 @@ from rehearsal.models.huggingface import (
     gpt_like,
     hybrid_models,
     interleaved_mixers,
+    sparse_mla_models,
 )
 from rehearsal.models.huggingface.common_keys import ParsedConfig
 from rehearsal.models.huggingface.config import HfConfig
@@ -20,6 +21,8 @@ from rehearsal.models.huggingface.llama_like import (
     parse_hunyuan_moe,
     parse_llama_variant,
 )
+from rehearsal.models.huggingface.muse import MUSE_TYPES, parse_muse
+from rehearsal.models.huggingface.qwen4 import QWEN4_TYPES, parse_qwen4
 from rehearsal.models.transformer_layers.transformer_shape import Task
 
 _TEXT_CONFIG_KEYS = ("text_config", "llm_config", "language_config")
@@ -51,14 +54,18 @@ PARSERS: Mapping[str, Callable[[HfConfig], ParsedConfig]] = {
     **{name: partial(parse_llama_variant, name) for name in LLAMA_VARIANTS},
     **{name: partial(parse_gpt_variant, name) for name in GPT_VARIANTS},
     **{name: partial(encoder_decoders.parse_bart, name) for name in encoder_decoders.BART_VARIANTS},
+    **{name: partial(parse_muse, name) for name in MUSE_TYPES},
+    **{name: partial(parse_qwen4, name) for name in QWEN4_TYPES},
     **dict.fromkeys(("t5", "mt5", "umt5", "switch_transformers"), encoder_decoders.parse_t5),
     "bamba": interleaved_mixers.parse_bamba,
     "deepseek_v4": hybrid_models.parse_deepseek_v4,
     "falcon_h1": hybrid_models.parse_falcon_h1,
     "gemma4": hybrid_models.parse_gemma4,
     "gemma4_unified": hybrid_models.parse_gemma4_unified,
+    "glm5_next": sparse_mla_models.parse_glm5_next,
     "granitemoehybrid": hybrid_models.parse_granite_hybrid,
     "hunyuan_v1_moe": parse_hunyuan_moe,
+    "hy_v4": sparse_mla_models.parse_hy_v4,
     "jamba": interleaved_mixers.parse_jamba,
     "kimi_linear": hybrid_models.parse_kimi_linear,
     "lara_mini": interleaved_mixers.parse_lara_mini,
@@ -67,6 +74,7 @@ PARSERS: Mapping[str, Callable[[HfConfig], ParsedConfig]] = {
     "mamba": hybrid_models.parse_mamba,
     "mamba2": hybrid_models.parse_mamba2,
     "mimo_v2_flash": hybrid_models.parse_mimo_v2,
+    "mistral_large4": sparse_mla_models.parse_mistral_large4,
     "nemotron-nas": hybrid_models.parse_nemotron_nas,
     "nemotron_h": hybrid_models.parse_nemotron_h,
 }
@@ -96,18 +104,14 @@ _MISSING_LAYERS = {
     "doge": "learned dynamic attention masks",
     "dots3_note": "MLA layers with a norm on the rotary key",
     "gemma3n": "AltUp's parallel residual streams and LAuReL's low-rank residual branch",
-    "hy_v4": "MLA with attention sinks and hyper-connections without stream mixing",
     "kolibri1_1": "indexers that reuse the attention's queries and keys",
     "longcat_flash": "zero-computation experts and shortcut-connected MoE layers",
     "minimax": "lightning attention layers",
+    "muse_glimmer_assistant": "draft layers that attend to another model's hidden states",
     **dict.fromkeys(("dory", "hrm"), "loops over blocks with shared weights"),
     **dict.fromkeys(
         ("inkling", "inkling2", "inkling2_loop"),
         "convolutions of keys and values and input-dependent position biases",
-    ),
-    **dict.fromkeys(
-        ("qwen4", "qwen4_exp", "qwen4_moe"),
-        "residual streams with low-rank gates and indexers over pooled keys",
     ),
 }
 _LLAMA_7B = {

@@ -10,6 +10,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
+from rehearsal.models.attention_layers.state_space_scan import MixerShape
 from rehearsal.models.huggingface.config import ConfigError, HfConfig
 from rehearsal.models.transformer_layers.transformer_shape import (
     BlockKind,
@@ -80,6 +81,29 @@ def dense_block_overrides(
             f"mlp_layer_types: has {len(is_moe_layer)} entries for {shape.layers} layers"
         )
     return [{} if is_moe else _DENSE_OVERRIDES for is_moe in is_moe_layer]
+
+
+def recurrent_block_overrides(
+    config: HfConfig, num_layers: int, recurrence: MixerShape
+) -> list[BlockOverrides]:
+    """Return overrides for the linear-attention blocks, by default all but every fourth."""
+    layer_types = parse_layer_types(config, num_layers, 4)
+    attention_types = {"full_attention", "indexed_attention", "deepseek_sparse_attention"}
+    return [{} if name in attention_types else {"recurrence": recurrence} for name in layer_types]
+
+
+def shared_indexer_overrides(config: HfConfig, num_layers: int) -> list[BlockOverrides]:
+    """Return overrides that remove the indexer from the blocks that reuse an earlier selection."""
+    key = config.resolve_key("indexer_types", "index_topk_pattern")
+    pattern = config.get_str(key) or config.get_str_list(key)
+    shared_flags = [entry in {"S", "shared"} for entry in pattern[:num_layers]]
+    if not shared_flags:
+        step = config.get_int("index_topk_freq", 1)
+        offset = config.get_int("index_skip_topk_offset", 2, minimum=0)
+        shared_flags = [max(index - offset + 1, 0) % step > 0 for index in range(num_layers)]
+    if len(shared_flags) != num_layers:
+        raise ConfigError(f"{key}: has {len(shared_flags)} entries for {num_layers} layers")
+    return [{"indexer": None} if is_shared else {} for is_shared in shared_flags]
 
 
 def apply_block_overrides(

@@ -246,5 +246,6 @@ _PARSERS: Mapping[str, Callable[[HfConfig, HfConfig], VisionShape | None]] = {
     "qwen2_5_vl": _parse_qwen2_5,
     **dict.fromkeys(("qwen3_vl", "qwen3_vl_moe"), _parse_qwen3),
     **dict.fromkeys(("qwen3_5", "qwen3_5_moe"), _parse_qwen3_5),
+    **dict.fromkeys(("qwen4", "qwen4_exp", "qwen4_moe"), _parse_qwen3_5),
 }
 VISION_MODEL_TYPES = tuple(_PARSERS)

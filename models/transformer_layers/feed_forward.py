@@ -19,6 +19,7 @@ from rehearsal.models.transformer_layers.transformer_elementwise import (
     build_norm,
     build_parameter,
     build_swiglu,
+    inner_norm_cost,
 )
 from rehearsal.models.transformer_layers.transformer_shape import MoeShape, TransformerShape
 
@@ -120,6 +121,8 @@ def build_moe(shape: TransformerShape, experts: MoeShape) -> tuple[Operator, ...
     ]
     if experts.latent:
         operators.append(latent_down)
+    if experts.has_expert_norms:
+        operators.append(_build_latent_norm("latent input norm", seq_len, expert_features, shape))
     operators += [
         TokenExchange("dispatch", "dispatch", *exchange_dims, permutation),
         *_build_routed_experts(shape, experts, expert_features),
@@ -202,7 +205,14 @@ def _build_routed_experts(
         activation = build_swiglu("experts swiglu", padded_rows, ffn_hidden, shape)
     else:
         activation = build_activation("experts gelu", padded_rows * ffn_hidden, Split.INNER, shape)
-    return up_proj, activation, down_proj
+    if not experts.has_expert_norms:
+        return up_proj, activation, down_proj
+    output_norm = _build_latent_norm("experts output norm", padded_rows, in_features, shape)
+    return up_proj, activation, down_proj, output_norm
+
+
+def _build_latent_norm(name: str, rows: int, features: int, shape: TransformerShape) -> Elementwise:
+    return build_norm(name, rows * features, features, None, cost=inner_norm_cost(shape))
 
 
 def _build_shared_experts(shape: TransformerShape, experts: MoeShape) -> tuple[Operator, ...]:

@@ -25,11 +25,7 @@ from rehearsal.models.attention_layers.attention import (
     build_latent_attention,
     prefix_operator_names,
 )
-from rehearsal.models.attention_layers.compressed_attention import (
-    build_compressed_attention,
-    build_hyper_connections,
-    build_stream_merge,
-)
+from rehearsal.models.attention_layers.compressed_attention import build_compressed_attention
 from rehearsal.models.attention_layers.state_space_mixer import build_state_space_mixer
 from rehearsal.models.dataflow import (
     FIRST_TOKEN,
@@ -44,6 +40,11 @@ from rehearsal.models.model import Layer, Model
 from rehearsal.models.non_transformers.cross_entropy import build_cross_entropy
 from rehearsal.models.operators import Elementwise, Embedding, Linear, Operator, Split
 from rehearsal.models.transformer_layers.feed_forward import build_dense_mlp, build_moe
+from rehearsal.models.transformer_layers.ngram_embedding import build_ngram_embedding
+from rehearsal.models.transformer_layers.residual_streams import (
+    build_stream_merge,
+    connect_to_streams,
+)
 from rehearsal.models.transformer_layers.transformer_elementwise import (
     build_activation,
     build_dropout,
@@ -51,6 +52,7 @@ from rehearsal.models.transformer_layers.transformer_elementwise import (
     build_norm,
     build_residual,
     build_swiglu,
+    build_weightless_norm,
 )
 from rehearsal.models.transformer_layers.transformer_shape import Family, TransformerShape
 
@@ -76,7 +78,7 @@ def build_block(shape: TransformerShape) -> tuple[Operator, ...]:
     attention_half = (
         build_hidden_norm("attention norm", shape, num_readers=num_norm_readers),
         *_build_token_mixer(shape),
-        *(_build_output_norm("attention output norm", shape) if num_norms == 4 else ()),
+        *((_build_attention_output_norm(shape),) if num_norms == 4 else ()),
         build_residual("attention residual", shape),
     )
     if shape.is_decoder_block:
@@ -93,7 +95,7 @@ def build_block(shape: TransformerShape) -> tuple[Operator, ...]:
     mlp_half = (
         *((mlp_norm,) if num_norms > 1 else ()),
         *_build_mlp(shape),
-        *(_build_output_norm("mlp output norm", shape) if num_norms == 4 else ()),
+        *((_build_output_norm("mlp output norm", shape),) if num_norms == 4 else ()),
         build_residual("mlp residual", shape),
     )
     if hf_impl and hf_impl.has_post_norms:
@@ -103,11 +105,11 @@ def build_block(shape: TransformerShape) -> tuple[Operator, ...]:
         residuals = _build_attention_residuals("attention residuals", shape)
         attention_half = (*residuals, *attention_half)
         mlp_half = (*_build_attention_residuals("mlp residuals", shape), *mlp_half)
-    # Hyper-connections replace the residual addition that ends each half.
     if shape.streams > 1:
-        connections = build_hyper_connections("attention streams", shape)
-        attention_half = (*attention_half[:-1], *connections)
-        mlp_half = (*mlp_half[:-1], *build_hyper_connections("mlp streams", shape))
+        attention_half = connect_to_streams("attention", attention_half, shape)
+        mlp_half = connect_to_streams("mlp", mlp_half, shape)
+    if shape.ngrams:
+        attention_half = (*build_ngram_embedding(shape, shape.ngrams), *attention_half)
     if shape.layer_inputs:
         mlp_half = (*mlp_half, *_build_per_layer_input(shape))
     halves = {"mixer": attention_half, "feed forward": mlp_half}
@@ -198,9 +200,16 @@ def block_operator_inputs(shape: TransformerShape) -> OperatorInputs:
     return inputs
 
 
-def _build_output_norm(name: str, shape: TransformerShape) -> tuple[Operator, ...]:
+def _build_output_norm(name: str, shape: TransformerShape) -> Elementwise:
     """Build a norm whose output goes to a residual addition."""
-    return (build_hidden_norm(name, shape, is_cast=False, num_readers=0),)
+    return build_hidden_norm(name, shape, is_cast=False, num_readers=0)
+
+
+def _build_attention_output_norm(shape: TransformerShape) -> Elementwise:
+    name = "attention output norm"
+    if shape.traits.has_residual_gates:
+        return build_weightless_norm(name, shape.sequence_length * shape.hidden, shape)
+    return _build_output_norm(name, shape)
 
 
 def _build_square_linear(name: str, shape: TransformerShape) -> Linear:
@@ -322,10 +331,17 @@ def _build_embedding_operators(
             Elementwise("embedding sum", sum_bytes, 0.0, launches=(1, 0), function=Addition())
         )
     if shape.traits.has_embedding_norm:
-        operators.append(build_hidden_norm("embedding norm", shape))
+        operators.append(_build_embedding_norm(shape))
     if shape.traits.has_dropout:
         operators.append(build_dropout("embedding dropout", seq_len * hidden, Split.NONE))
     return tuple(operators), embedding_names
+
+
+def _build_embedding_norm(shape: TransformerShape) -> Elementwise:
+    name = "embedding norm"
+    if shape.traits.has_inner_norm_weight:
+        return build_hidden_norm(name, shape)
+    return build_weightless_norm(name, shape.sequence_length * shape.hidden, shape)
 
 
 def _build_per_layer_embeddings(shape: TransformerShape) -> tuple[Operator, ...]:
@@ -339,14 +355,18 @@ def _build_per_layer_embeddings(shape: TransformerShape) -> tuple[Operator, ...]
     )
 
 
+def _build_final_norm(shape: TransformerShape) -> tuple[Operator, ...]:
+    if shape.streams > 1:
+        return build_stream_merge(shape)
+    return (build_hidden_norm("final norm", shape),) if shape.traits.has_final_norm else ()
+
+
 def _build_head(shape: TransformerShape) -> Layer:
     seq_len = shape.sequence_length
     hidden = shape.hidden
     vocabulary = shape.vocabulary
     is_bert = shape.family == "bert"
-    final_norm = (build_hidden_norm("final norm", shape),) if shape.traits.has_final_norm else ()
-    if shape.streams > 1:  # several residual streams merge into one first
-        final_norm = (*build_stream_merge(shape), *final_norm)
+    final_norm = _build_final_norm(shape)
     if shape.is_classifier:
         before_classifier = () if is_bert else final_norm
         operators = (*before_classifier, *_build_classifier(shape))

@@ -9,7 +9,9 @@ from rehearsal.models.attention_layers.attention_softmax import scores_kernel_ki
 from rehearsal.models.elementwise.elementwise_costs import (
     ACTIVATION,
     AUTOCAST_ACTIVATION,
+    FUSED_GATED_RESIDUAL,
     GATE,
+    GATED_RESIDUAL,
     GATING,
     INPUT_CAST,
     LAYER_NORM,
@@ -80,6 +82,14 @@ def inner_norm_cost(shape: TransformerShape) -> ElementwiseCost:
     """Return the bytes per element of a norm inside a sublayer, such as a query-key norm."""
     hf_impl = shape.hf_implementation
     return TRANSFORMERS_NORM[hf_impl.norm] if hf_impl else LAYER_NORM["library"]
+
+
+def build_weightless_norm(
+    name: str, elements: int, shape: TransformerShape, split: Split = Split.NONE
+) -> Elementwise:
+    """Build an RMSNorm without weights, in a model whose other norms have them."""
+    cost = TRANSFORMERS_NORM["rms-no-gain"] if shape.hf_implementation else inner_norm_cost(shape)
+    return build_norm(name, elements, 0, None, split, cost=cost)
 
 
 def build_norm(  # noqa: PLR0913 - dimensions, function and cost
@@ -177,6 +187,9 @@ def build_residual(name: str, shape: TransformerShape) -> Elementwise:
     write) and adds the gradients of both branches (two reads, one write).
     """
     elements = shape.sequence_length * shape.hidden
+    if shape.traits.has_residual_gates:
+        cost = GATED_RESIDUAL if shape.kernels in UNFUSED_BACKENDS else FUSED_GATED_RESIDUAL
+        return cost.to_operator(name, elements, parameters=shape.hidden)
     if not shape.traits.has_dropout:
         return RESIDUAL[shape.kernels].to_operator(name, elements, function=Addition())
     is_fused = shape.hf_implementation is None

@@ -26,12 +26,14 @@ __all__ = [
     "AttentionKind",
     "BlockKind",
     "CompressedAttentionShape",
+    "ConnectionShape",
     "Family",
     "IndexerShape",
     "Kernels",
     "LossPrecision",
     "MlaShape",
     "MoeShape",
+    "NgramShape",
     "PatchedKernels",
     "Task",
     "TransformerShape",
@@ -85,6 +87,7 @@ class MoeShape:
         latent: Dimension to which tokens are projected for the experts; 0 for none.
         has_latent_norm: Whether a norm precedes the projection from `latent` back to the hidden
             size.
+        has_expert_norms: Whether the latent input and each expert's output are normalised.
         has_bias: Whether the router and the experts have biases.
         has_norms: Whether the experts' input and output and the shared MLP's output are normalised
             (Gemma 4).
@@ -102,6 +105,7 @@ class MoeShape:
     has_shared_gate: bool = False
     latent: int = 0
     has_latent_norm: bool = False
+    has_expert_norms: bool = False
     has_bias: bool = False
     has_norms: bool = False
     has_output_norm: bool = False
@@ -156,12 +160,46 @@ class MlaShape:
 class IndexerShape(NamedTuple):
     """The dimensions of the indexer that selects keys for sparse attention.
 
+    Fields:
+        has_head_weights: Whether a linear layer weights the heads' scores.
+        pool_size: Tokens whose keys are averaged into one, and selected together.
+        has_pool_gates: Whether that average has learned weights.
+        is_fused: Whether one linear layer computes queries and keys.
+
     Source: DeepSeek-V3.2, arXiv:2512.02556, section 2.1, from memory.
     """
 
     heads: int
     head_dim: int
     has_head_weights: bool = True
+    pool_size: int = 1
+    has_pool_gates: bool = False
+    is_fused: bool = False
+
+
+class ConnectionShape(NamedTuple):
+    """How a sublayer reads and writes several residual streams.
+
+    Fields:
+        gate_rank: Rank of the gates on each feature that is read; 0 for one weight per stream.
+        sinkhorn_iterations: They normalise the matrix that mixes the streams; 0 without one.
+        norms_input: Whether the streams are normalised before the weights are computed from them.
+        has_merge_weights: Whether the final sum of the streams has learned weights.
+    """
+
+    gate_rank: int = 0
+    sinkhorn_iterations: int = 0
+    norms_input: bool = True
+    has_merge_weights: bool = True
+
+
+class NgramShape(NamedTuple):
+    """The dimensions of a block's n-gram embedding, in which each hash selects one row."""
+
+    hashes: int
+    rows: int
+    row_width: int
+    conv_kernel: int
 
 
 class CompressedAttentionShape(NamedTuple):
@@ -221,7 +259,7 @@ class TransformerShape:
             slide.
         value_width: Value head dimension; 0 if equal to the key's.
         kv_products: Number of K and V projections: 1 if the values are the keys, 0 if both come
-            from an earlier block.
+            from an earlier block. With MLA, 0 reuses an earlier block's KV latent.
         indexer: Selects `window` keys per query for sparse attention.
         recurrence: A state-space, linear-attention or convolution layer that replaces attention.
         has_both_mixers: Whether attention runs in parallel with `recurrence` instead.
@@ -230,7 +268,8 @@ class TransformerShape:
         matrices: Sublayers (`mixer`, `feed forward`) that are replaced by one linear layer.
         layer_inputs: Dimension of an extra token embedding for each block; 0 for none.
         layer_vocabulary: Rows of the table of those embeddings.
-        streams: Parallel residual streams (hyper-connections).
+        streams: Parallel residual streams, which sublayers reach through `connections`.
+        ngrams: An embedding of the latest tokens, which the block first adds to the streams.
         mixed_residuals: Earlier blocks' outputs that each sublayer of the last block sums with
             learned weights; 0 for ordinary residuals.
         buckets: Relative-position buckets whose biases this block owns.
@@ -242,6 +281,7 @@ class TransformerShape:
             equal.
         vision: The checkpoint's vision encoder, if it is supported. `add_vision_encoder` builds it.
         unmodelled_encoders: The checkpoint's other encoders: `vision`, `audio` or both.
+        approximations: How the modelled layers differ from the real ones, for a report's warnings.
     """
 
     family: Family
@@ -282,6 +322,8 @@ class TransformerShape:
     layer_vocabulary: int = 0
     compression: CompressedAttentionShape | None = None
     streams: int = 1
+    connections: ConnectionShape = ConnectionShape()  # noqa: RUF009 - a tuple
+    ngrams: NgramShape | None = None
     mixed_residuals: int = 0
     buckets: int = 0
     side: Literal["source", "first target", "target"] | None = None
@@ -290,6 +332,7 @@ class TransformerShape:
     kinds: tuple[BlockKind, ...] = ()
     vision: VisionShape | None = None
     unmodelled_encoders: tuple[str, ...] = ()
+    approximations: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
         """Raise `ValueError` if a dimension is out of range or inconsistent with another."""

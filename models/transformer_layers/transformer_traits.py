@@ -19,8 +19,14 @@ class TransformerTraits:
             normalise their output.
         token_types: Rows of the token-type embedding table; 0 for none.
         has_pooler: Whether there is a next-sentence head on the first token.
+        has_inner_norm_weight: False if the norms of the embedding and of the heads have no weights.
         has_head_norms: Whether queries and keys are normalised per head.
         has_wide_norms: Whether queries and keys are normalised across all heads.
+        has_context_norm: Whether each head's output is normalised, without weights.
+        has_query_scales: Whether each head learns to scale its queries by their position. The
+            indexer's heads then do so too, on an input with a norm of its own.
+        has_residual_gates: Whether each feature has a learned ratio of residual to sublayer output.
+            The norm of the attention output then has no weights.
         output_gate: Granularity of the gate on the attention output.
         has_sinks: Whether each head has a learned attention sink.
         is_gated: Whether the MLP is gated, as in SwiGLU.
@@ -38,8 +44,12 @@ class TransformerTraits:
     has_pooler: bool = False
     has_norm_weight: bool = True
     has_norm_bias: bool = True
+    has_inner_norm_weight: bool = True
     has_head_norms: bool = False
     has_wide_norms: bool = False
+    has_context_norm: bool = False
+    has_query_scales: bool = False
+    has_residual_gates: bool = False
     output_gate: Literal["none", "head", "feature"] = "none"
     has_sinks: bool = False
     is_gated: bool = False

@@ -13,6 +13,7 @@ _COMMON_FIELDS = {
     "has_both_mixers",  # `recurrence` stands for it
     "node_limit",  # it changes where tokens go, but no layer
     *("vision", "unmodelled_encoders"),  # only `model.images_per_sample` adds their layers
+    "approximations",  # they describe the prediction
     "loss_precision",  # the exporter checks its key
     *("modeling", "label"),  # only transformers reads them
     *("family", "layers", "hidden", "heads", "sequence_length", "vocabulary"),

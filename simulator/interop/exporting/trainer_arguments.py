@@ -6,13 +6,12 @@ Source: `TrainingArguments` of transformers 5.27; `ModelConfig` and `SFTConfig` 
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 
 from rehearsal.models.experts.moe import ExpertLinear
 from rehearsal.models.fine_tuning.linear_module_names import (
-    FEED_FORWARD_KINDS,
+    find_sublayer,
     get_module_names,
-    linear_kind,
 )
 from rehearsal.models.fine_tuning.lora import ALL_LINEAR_GROUPS
 from rehearsal.models.fine_tuning.quantization import BLOCKWISE_4_BIT, find_dequantization
@@ -84,8 +83,18 @@ def lora_targets(job: ExportJob) -> list[str]:
             continue
         for operator in layer.operators:
             if isinstance(operator, Linear | ExpertLinear) and groups & _lora_groups(operator):
-                names |= dict.fromkeys(get_module_names(operator, job.model))
+                names |= dict.fromkeys(_list_peft_names(operator, job, groups))
     return list(names)
+
+
+def _list_peft_names(
+    operator: Linear | ExpertLinear, job: ExportJob, groups: Container[str]
+) -> list[str]:
+    """Return a layer's module names, with a path where the MLP has a module of the same name."""
+    names = get_module_names(operator, job.model)
+    if "mlp" in groups:
+        return names
+    return [f"self_attn.{name}" if name == "gate_proj" else name for name in names]
 
 
 def lora_parameters(job: ExportJob) -> list[str]:
@@ -103,10 +112,8 @@ def lora_parameters(job: ExportJob) -> list[str]:
     return []
 
 
-def _lora_groups(operator: Linear | ExpertLinear) -> set[str]:
-    if isinstance(operator, ExpertLinear) or linear_kind(operator) in FEED_FORWARD_KINDS:
-        return {"mlp"}
-    return {"attention", "qkv"} if operator.name == "qkv" else {"attention"}
+def _lora_groups(operator: Linear | ExpertLinear) -> set[str | None]:
+    return {"attention", "qkv"} if operator.name == "qkv" else {find_sublayer(operator)}
 
 
 def common_arguments(job: ExportJob) -> Iterator[str]:

@@ -37,10 +37,13 @@ def list_guess_notes(*plans: Plan) -> list[str]:
 
 
 def _describe_omissions(plan: Plan) -> list[str]:
-    """Return a line for each encoder and each imported setting that the plan leaves out."""
+    """Return a line for each approximated layer, omitted encoder and dropped setting."""
     guessed_keys = {guess.key for guess in iter_guesses(plan)}
     guessed_keys |= get_calibrated_settings(dict(plan)).keys()
-    lines = list(omitted_encoder_warnings(build_model(plan.model)))
+    model = build_model(plan.model)
+    lines = list(omitted_encoder_warnings(model))
+    if model.shape:
+        lines += model.shape.approximations
     if plan.imported:
         for entry in plan.imported.dropped:
             if entry.key not in guessed_keys:

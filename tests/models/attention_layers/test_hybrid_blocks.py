@@ -9,7 +9,7 @@ from rehearsal.models.attention_layers.flash_attention import FlashAttention
 from rehearsal.models.attention_layers.state_space_scan import ChunkedScan, ChunkedScanShape
 from rehearsal.models.huggingface import build_from_config
 from rehearsal.models.huggingface.config import HfConfig
-from rehearsal.models.huggingface.llama_like import _parse_indexer_types
+from rehearsal.models.huggingface.per_block_overrides import shared_indexer_overrides
 from rehearsal.models.kernel_work import ShardSpec
 from tests.paths import TESTS_DIR
 
@@ -163,4 +163,5 @@ def test_shared_indexer_layers_match_the_glm_config_class_of_transformers():
     transformers = pytest.importorskip("transformers")
     keys = {"num_hidden_layers": 9, "index_topk_freq": 3}
     expected = transformers.GlmMoeDsaConfig(**keys).indexer_types
-    assert _parse_indexer_types(HfConfig(keys), 9) == expected
+    overrides = shared_indexer_overrides(HfConfig(keys), 9)
+    assert ["shared" if changes else "full" for changes in overrides] == expected

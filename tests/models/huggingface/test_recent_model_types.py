@@ -128,7 +128,7 @@ def test_omni_model_is_read_as_its_thinker():
     ("keys", "message"),
     [
         ({"model_type": "gemma3n_text"}, "AltUp"),
-        ({"model_type": "qwen4_moe_text"}, "low-rank gates"),
+        ({"model_type": "muse_glimmer_assistant"}, "draft layers"),
         ({"model_type": "lfm2", **LFM2, "layer_types": ["mamba"]}, "'mamba' is not one of"),
         ({"model_type": "hunyuan_v1_moe", "moe_topk": [1, 2]}, "moe_topk: must be the same"),
     ],

@@ -58,6 +58,13 @@ COMPLETIONS = {
     "llama4_text": {"moe_layers": [1, 2]},
     "ministral": {"head_dim": 128},
     "nemotron": {"num_key_value_heads": 8},
+    "qwen4_exp_text": {
+        "indexer_n_heads": 4,
+        "indexer_kv_heads": 1,
+        "indexer_head_dim": 256,
+        "indexer_budget": 2048,
+        "indexer_compress_ratio": 4,
+    },
 }
 """For classes whose defaults are incomplete, lack a kind of layer, or refer to later layers."""
 

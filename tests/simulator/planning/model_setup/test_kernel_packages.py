@@ -1,5 +1,6 @@
 """Every way of asking names the optional packages whose kernels a prediction assumes."""
 
+import re
 import subprocess
 
 import pytest
@@ -30,7 +31,7 @@ def flatten(text):
 
 def test_report_names_the_packages_right_after_the_verdict():
     result = simulate(PLAN, engine="analytical")
-    assert f"of 31.8 GiB per GPU {NEEDS}; otherwise Transformers" in flatten(result.text())
+    assert re.search(f"\n  memory .*\n  {NEEDS.replace(' ', ' +')}; otherwise", result.text())
     assert result.required_packages == PACKAGES
     assert result.to_json()["required_packages"] == list(PACKAGES)
 

@@ -1,0 +1,20 @@
+"""Parse the configs of Muse Glimmer and Muse Spark."""
+
+from __future__ import annotations
+
+from rehearsal.models.huggingface.common_keys import MAX_LAYERS, ParsedConfig
+from rehearsal.models.huggingface.config import HfConfig
+from rehearsal.models.huggingface.llama_like import parse_llama_variant
+
+MUSE_TYPES = ("muse_glimmer", "muse_spark")
+_FULL_ATTENTION_PERIOD = 4
+
+
+def parse_muse(model_type: str, config: HfConfig) -> ParsedConfig:
+    """Read a Muse config.json, whose pattern of sliding windows is aligned to the last block."""
+    num_layers = config.get_int("num_hidden_layers", maximum=MAX_LAYERS)
+    layer_types = [
+        "sliding_attention" if num_later % _FULL_ATTENTION_PERIOD else "full_attention"
+        for num_later in reversed(range(num_layers))
+    ]
+    return parse_llama_variant(model_type, config.with_defaults({"layer_types": layer_types}))
