@@ -11,6 +11,7 @@ from rehearsal.models.built_in.open_weight_models import OPEN_WEIGHT_MODELS, bui
 from rehearsal.models.huggingface import build_from_config
 from rehearsal.models.huggingface.config import HfConfig
 from rehearsal.models.huggingface.model_types import language_model_config
+from rehearsal.models.huggingface.qwen4 import QWEN4_TYPES
 from rehearsal.models.model import Model
 from rehearsal.models.transformer_layers.transformer import build_transformer
 from rehearsal.models.transformer_layers.transformer_shape import TransformerShape
@@ -48,12 +49,16 @@ _MODEL_TYPES = {
     "glm4v_moe_text": "glm4_moe",
     "mllama_text_model": "llama",
     "qwen3_vl_text": "qwen3",
+    **{name: f"{name}_text" for name in QWEN4_TYPES},
+    **dict.fromkeys(("hy_v4_vl", "hy_v4_vl_text"), "hy_v4"),
     **dict.fromkeys(("kimi_k2", "mistral4"), "deepseek_v3"),
     **dict.fromkeys(("phi4_multimodal", "phi4mm"), "phi3"),
     **dict.fromkeys(("qwen2_vl_text", "qwen2_5_vl_text", "qwen2_5_omni_text"), "qwen2"),
     **dict.fromkeys(("qwen3_vl_moe_text", "qwen3_omni_moe_text"), "qwen3_moe"),
 }
 """The types with which `AutoModelForCausalLM` builds the modelled layers of other types."""
+_MULTIMODAL_ONLY_TYPES = ("glm5_next", "mistral_large4", "muse_glimmer", "muse_spark")
+"""Only their multimodal class has an LM head. The script builds it and removes the encoders."""
 _DROPOUT_KEYS = {
     "gpt2": ("resid_pdrop", "attn_pdrop", "embd_pdrop"),
     "bert": ("hidden_dropout_prob", "attention_probs_dropout_prob"),
@@ -95,7 +100,10 @@ def build_transformers_config(section: ModelSection, model: Model) -> Config:
 
     # A class may ignore a key or lack a feature, so the result is parsed again and compared.
     _check_same_model(_parse(config, shape), shape)
-    return _with_explicit_defaults(config, shape)
+    config = _with_explicit_defaults(config, shape)
+    if shape.traits.label in _MULTIMODAL_ONLY_TYPES:
+        return _as_multimodal_config(config, shape)
+    return config
 
 
 def get_class_suffix(shape: TransformerShape) -> str:
@@ -106,7 +114,24 @@ def get_class_suffix(shape: TransformerShape) -> str:
         return "Seq2SeqLM"
     if shape.traits.has_pooler:
         return "PreTraining"
+    if shape.traits.label in _MULTIMODAL_ONLY_TYPES:
+        return "ImageTextToText"
     return "CausalLM" if shape.traits.is_causal else "MaskedLM"
+
+
+def _as_multimodal_config(text_config: Config, shape: TransformerShape) -> Config:
+    """Return the config of a multimodal class with this language model and default encoders."""
+    model_type = shape.traits.label
+    if shape.is_classifier:
+        raise ValueError(f"Transformers has no classifier for {model_type}")
+    config = {
+        "model_type": model_type,
+        "text_config": text_config | {"model_type": f"{model_type}_text"},
+        "tie_word_embeddings": shape.tied,
+    }
+    if model_type == "muse_spark":  # its class checks that the audio encoder fits
+        config["audio_config"] = {"out_hidden_size": shape.hidden}
+    return config
 
 
 def _decode_float(value: Config) -> Config | float:
@@ -212,8 +237,11 @@ def _changed_dimensions(
         changes |= {
             key: [value[index % len(value)] for index in range(shape.layers)]
             for key, value in config.items()
-            if isinstance(value, list) and len(value) == original.layers and "layer" in key
+            if isinstance(value, list) and len(value) == original.layers
+            if "layer" in key or key == "indexer_types"
         }
+        if layer_numbers := config.get("ple_layer_ids"):
+            changes["ple_layer_ids"] = [n for n in layer_numbers if n <= shape.layers]
     return changes
 
 
@@ -242,8 +270,10 @@ def _with_explicit_defaults(config: Config, shape: TransformerShape) -> Config:
         config.setdefault("head_dim", shape.head_dim)
     if shape.latent:  # None, and not 0, stands for uncompressed queries
         config["q_lora_rank"] = shape.latent.query_rank or None
-    if config["model_type"] == "phi3":
+    if shape.traits.label in {"glm5_next", "hy_v4"} or config["model_type"] == "phi3":
         config.setdefault("pad_token_id", None)
+    if config.get("ple_layer_ids"):  # n-grams end at this token
+        config.setdefault("eos_token_id", 0)
     for key in _TOKEN_KEYS:  # a smaller vocabulary may no longer contain them
         if isinstance(config.get(key), int) and config[key] >= shape.vocabulary:
             config[key] = 0

@@ -23,7 +23,7 @@ def build_trl_settings(job: ExportJob, script: Mapping[str, Any]) -> dict[str, A
     training = job.plan.training
     if job.model.shape is None:  # the model is already rejected
         return {}
-    if script["model_class"] != "AutoModelForCausalLM":
+    if script["model_class"] not in {"AutoModelForCausalLM", "AutoModelForImageTextToText"}:
         job.reject("model.fused_loss", "TRL fuses only the loss of a causal language model")
     job.add_note("It trains with TRL 1.20.")
     job.require("parallelism.tensor", 1)
