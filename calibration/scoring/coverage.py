@@ -12,7 +12,12 @@ from rehearsal.calibration.scoring.file_scores import FileScore
 from rehearsal.calibration.scoring.first_score_errors import first_score_bounds
 from rehearsal.simulator.output.reporting.table_formatting import align_columns
 from rehearsal.simulator.prediction.intervals.kinds import WORDS, IntervalKind
-from rehearsal.simulator.prediction.intervals.published import Interval, compose_interval, published
+from rehearsal.simulator.prediction.intervals.published import (
+    Interval,
+    compose_interval,
+    cover_launch_bound,
+    published,
+)
 from rehearsal.simulator.prediction.intervals.workload_categories import REGIMES
 from rehearsal.topologies.units import Ratio
 
@@ -62,7 +67,7 @@ def interval_without_source(interval: Interval, source: str) -> Interval:
         interval.kind, *_bounds_without_source(interval.kind, source), interval.is_measured
     )
     return compose_interval(
-        base,
+        cover_launch_bound(base, interval.launch_weight),
         widening=interval.widening,
         host_range=interval.host_range,
         shared_fabric=interval.shared_fabric,

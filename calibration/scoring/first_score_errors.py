@@ -33,6 +33,9 @@ _KINDS_WITHOUT_TABLES = frozenset(
     {"unmeasured-device", "measured-device", "other-hardware", "assumed"}
 )
 """Kinds of whole-step predictions that no first score resembles. They take those of all kinds."""
+_MIN_LAUNCH_BOUND_HIGH: Ratio = 0.9
+"""Chosen after later scores, and so a fit. The first scores of launch-bound jobs end at +50 %, but
+14 of 31 such runs in seven tables were slower than that, and none was faster than the interval."""
 
 
 def _time_ratios(bias: float, scatter: Ratio) -> list[Ratio]:
@@ -70,4 +73,7 @@ def first_score_bounds(kind: IntervalKind) -> tuple[float, float]:
         table: errors for other in scores for table, errors in reconstruct_errors(other).items()
     }
     errors = reconstruct_errors(job_kind) if job_kind else pool
-    return shortest_interval(errors, pool, _MIN_TABLES, COVERAGE_LEVEL)
+    low, high = shortest_interval(errors, pool, _MIN_TABLES, COVERAGE_LEVEL)
+    if kind == "launch-bound":
+        high = max(high, _MIN_LAUNCH_BOUND_HIGH)
+    return low, high

@@ -26,6 +26,7 @@ from rehearsal.simulator.prediction.intervals.kinds import (
     IntervalKind,
     ProfilesByFamily,
     classify_prediction,
+    has_measured_compute_time,
 )
 from rehearsal.simulator.prediction.intervals.router_range import router_time_range
 from rehearsal.simulator.prediction.intervals.scenarios import calibrated_bounds
@@ -33,6 +34,7 @@ from rehearsal.simulator.prediction.intervals.sensitivity import step_time_with_
 from rehearsal.simulator.prediction.intervals.shared_fabric import at_wire_rate
 from rehearsal.simulator.prediction.intervals.workload_categories import (
     has_workload_category,
+    weigh_launch_bound,
 )
 from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
 from rehearsal.topologies.units import Ratio, Seconds
@@ -59,6 +61,7 @@ class Interval:
         shared_fabric: The time on a shared fabric ÷ the predicted time, if the upper bound must
             reach it; otherwise 1.
         router_range: As `host_range`, for a well and a badly balanced MoE router.
+        launch_weight: How far the bounds have moved towards those of launch-bound jobs, 0 to 1.
     """
 
     kind: IntervalKind
@@ -69,6 +72,7 @@ class Interval:
     host_range: tuple[Ratio, Ratio] = NO_RANGE
     shared_fabric: Ratio = 1.0
     router_range: tuple[Ratio, Ratio] = NO_RANGE
+    launch_weight: Ratio = 0.0
 
     @property
     def basis(self) -> str:
@@ -170,6 +174,17 @@ def compose_interval(
     )
 
 
+def cover_launch_bound(interval: Interval, weight: Ratio) -> Interval:
+    """Widen an interval by a share of what it lacks to include that of launch-bound jobs.
+
+    A job that waits for its host keeps the errors of its own kind, so no bound moves inwards.
+    """
+    launch_bound = published().intervals["launch-bound"]
+    low = interval.low + weight * min(launch_bound.low - interval.low, 0.0)
+    high = interval.high + weight * max(launch_bound.high - interval.high, 0.0)
+    return replace(interval, low=low, high=high, launch_weight=weight)
+
+
 def add_spread(interval: Interval, spread: tuple[Ratio, Ratio]) -> Interval:
     """Add an independent range of times ÷ the predicted one, in quadrature on a log scale."""
     if spread == NO_RANGE:
@@ -197,6 +212,9 @@ def step_interval(
         narrows: Whether the runs of a calibrated profile narrow it.
     """
     interval = _base_interval(plan, job)
+    # A measured step and a profile's own range include the launches.
+    if not (has_measured_compute_time(plan) or job.profile.error):
+        interval = cover_launch_bound(interval, weigh_launch_bound(job))
     if doubling_fraction := published().twice_at.get(interval.kind):
         widening = widening_factor(doubling_fraction, get_breakdown())
         interval = compose_interval(interval, widening=widening)

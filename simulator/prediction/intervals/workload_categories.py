@@ -44,6 +44,7 @@ REGIMES: Mapping[Regime, str] = {
 
 _LONG_CONTEXT_TOKENS = 32_768
 _LAUNCH_BOUND_RATIO: Ratio = 0.8  # host ÷ device time; hosts vary by more than 20 %
+_UNAFFECTED_RATIO: Ratio = 0.6  # assumed: up to here, a slower host rarely stalls the GPU
 
 
 def has_workload_category(plan: ResolvedPlan, profile: Profile) -> bool:
@@ -71,6 +72,13 @@ def list_workloads(job: ScheduledPlan) -> list[Regime]:
         "very-large": plan.world_size >= 1024,
     }
     return [category for category, applies in conditions.items() if applies]
+
+
+def weigh_launch_bound(job: ScheduledPlan) -> Ratio:
+    """Return 1 for a launch-bound job, 0 for one far from it, and a linear weight in between."""
+    excess = _host_to_device_ratio(job) - _UNAFFECTED_RATIO
+    weight = excess / (_LAUNCH_BOUND_RATIO - _UNAFFECTED_RATIO)
+    return min(max(weight, 0.0), 1.0)
 
 
 def has_measured_hardware(cluster: Cluster, profile: Profile) -> bool:
