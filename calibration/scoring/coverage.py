@@ -72,6 +72,7 @@ def interval_without_source(interval: Interval, source: str) -> Interval:
         host_range=interval.host_range,
         shared_fabric=interval.shared_fabric,
         router_range=interval.router_range,
+        offload_range=interval.offload_range,
     )
 
 

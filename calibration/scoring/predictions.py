@@ -20,9 +20,8 @@ from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
 from rehearsal.simulator.prediction.freeze import build_plan_profile
-from rehearsal.simulator.prediction.intervals.host_range import run_time_range
-from rehearsal.simulator.prediction.intervals.published import Interval, step_interval
-from rehearsal.simulator.prediction.intervals.rollout import rollout_interval
+from rehearsal.simulator.prediction.intervals.published import Interval, run_interval, step_interval
+from rehearsal.simulator.prediction.intervals.rollout import cover_hosts, rollout_interval
 from rehearsal.simulator.prediction.intervals.wire_time import compute_wire_time, limit_to_wire
 from rehearsal.simulator.prediction.measured_peak import judge_peak
 from rehearsal.simulator.prediction.peak_memory import find_step_peak
@@ -191,8 +190,10 @@ def predict_training(
     interval = None
     if has_interval:
         simulated = result or _simulate(plan, engine)
-        host_range = run_time_range(plan, simulated.breakdown) if plan.is_run else None
-        interval = step_interval(plan, job, lambda: simulated.breakdown, host_range)
+        if plan.is_run:
+            interval = run_interval(plan, job, lambda: simulated.breakdown, simulated.breakdown)
+        else:
+            interval = step_interval(plan, job, lambda: simulated.breakdown)
         interval = limit_to_wire(interval, step_time, compute_wire_time(simulated))
     return TrainingPrediction(
         step_time_s=step_time,
@@ -236,7 +237,7 @@ def _predict_rl_step(
         staleness_mean=record.staleness.mean,
         fits=result.status == "completed",
         verdict=result.fits,
-        interval=rollout_interval() if has_interval else None,
+        interval=cover_hosts(rollout_interval(), record) if has_interval else None,
         phases=dict(zip(PHASE_QUANTITIES, phase_times, strict=True)),
     )
 

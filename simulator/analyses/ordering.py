@@ -16,9 +16,14 @@ from rehearsal.simulator.planning.hardware.node_devices import count_nodes_by_de
 from rehearsal.simulator.planning.network.unseen_links import has_long_links
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.assumptions.transport_limits import TCP_WINDOW_KEY
+from rehearsal.simulator.prediction.intervals.omni_path import crosses_unmeasured_omni_path
 from rehearsal.simulator.prediction.sweeping.point_ranges import without_ranges
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint, is_comparable
-from rehearsal.simulator.prediction.sweeping.ratio_range import error_range, has_other_scheme
+from rehearsal.simulator.prediction.sweeping.ratio_range import (
+    compare_hosts,
+    error_range,
+    has_other_scheme,
+)
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.hardware import RDMA_KINDS
 from rehearsal.topologies.units import Ratio, Seconds
@@ -53,7 +58,21 @@ def _exchanges_in_every_step(plan: Plan) -> bool:
 
 def is_probably_faster(point: SweepPoint, rival: SweepPoint) -> bool:
     """Return whether a lead is of the kind that usually holds, although its range includes 1."""
-    return _has_open_lead(point, rival, "equal GPUs and scheme", MIN_LEAD)
+    has_lead = _has_open_lead(point, rival, "equal GPUs and scheme", MIN_LEAD)
+    return has_lead and not _may_lose_lead(point, rival)
+
+
+def _may_lose_lead(point: SweepPoint, rival: SweepPoint) -> bool:
+    """Return whether the host of offloading or the rate of Omni-Path can reverse a lead.
+
+    Few of the published pairs depend on either, so their record does not apply.
+    """
+    leader, other = point.measures, rival.measures
+    assert point.plan and leader and other  # noqa: PT018 - narrows types
+    slowdown = compare_hosts(other.offload_ratios, leader.offload_ratios)
+    if crosses_unmeasured_omni_path(point.plan.cluster):
+        slowdown *= compare_hosts(other.host_ratios, leader.host_ratios)
+    return leader.throughput / slowdown < other.throughput
 
 
 def describe_coin_toss(point: SweepPoint, rivals: Mapping[str, SweepPoint]) -> str:

@@ -16,6 +16,7 @@ model states alone do not fit.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from functools import cached_property
 from itertools import chain
 from math import inf
 from operator import attrgetter
@@ -34,6 +35,7 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.post_training.rollout_layout import get_token_budget
 from rehearsal.simulator.planning.variants import Variant, list_written_defaults
 from rehearsal.simulator.prediction.freeze import freeze_plan
+from rehearsal.simulator.prediction.intervals.offload_range import find_offload_range
 from rehearsal.simulator.prediction.memory_savers import (
     TRAINING_KEYS,
     Change,
@@ -71,6 +73,8 @@ class Remedy(NamedTuple):
         step_time_ratio: The new step time over the one that the plan would have if it fit. An RL
             step includes generation.
         is_estimate: Whether that ratio is estimated, as on a large topology graph.
+        slow_host_ratio: `step_time_ratio` on a slow host. It differs only if either plan offloads
+            to a host that nobody has measured.
     """
 
     change: dict[str, Any]
@@ -80,6 +84,7 @@ class Remedy(NamedTuple):
     fits: FitVerdict
     step_time_ratio: Ratio
     is_estimate: bool
+    slow_host_ratio: Ratio
 
     @property
     def changes_training(self) -> bool:
@@ -320,15 +325,23 @@ class _RemedySearch:
             if not can_load_on_host(plan):
                 return None
             options += (spell_host_loading(plan),)
+        time_ratio = step_time / result.step_time_s
+        _, slow_host = find_offload_range(other)
         return Remedy(
             overrides,
             options,
             other.memory_peak_bytes,
             other.host_memory.total if plan.training.offloads else 0.0,
             other.fits,
-            step_time / result.step_time_s,
+            time_ratio,
             is_estimate,
+            time_ratio * slow_host / self._slow_host,
         )
+
+    @cached_property
+    def _slow_host(self) -> Ratio:
+        """The slowdown of the user's own plan on a slow host."""
+        return find_offload_range(self._result)[1]
 
     def _list_overrides(self, change: Change) -> dict[str, Any]:
         """Return a change's overrides, which also unset the written defaults that it replaces."""

@@ -23,7 +23,8 @@ from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.profile_file import default_host_fit
 from rehearsal.topologies.units import BytesPerSecond, Ratio, parse_quantity
 
-_OPTIMIZER_EFFICIENCY: Ratio = 0.5
+OPTIMIZER_EFFICIENCY: Ratio = 0.5
+"""The share of the host's peak memory bandwidth that a typical CPU optimizer reaches."""
 
 
 class _CpuSocket(NamedTuple):
@@ -71,7 +72,7 @@ def estimate_host_rates(cluster: Cluster, profile: Profile) -> HostRates:
         if cluster.device.shares_host_memory:
             memory_bandwidth = min(memory_bandwidth, cluster.device.memory_bandwidth)
         copy_bandwidth = min(link.bandwidth * link.efficiency / gpus_per_uplink, memory_bandwidth)
-        optimizer_bandwidth = _OPTIMIZER_EFFICIENCY * memory_bandwidth
+        optimizer_bandwidth = OPTIMIZER_EFFICIENCY * memory_bandwidth
     slowdowns = profile.components
     return HostRates(
         copy_bandwidth / slowdowns.host_copy, optimizer_bandwidth / slowdowns.cpu_optimizer

@@ -24,7 +24,7 @@ from rehearsal.simulator.planning.variants import CLUSTER_SIZE_KEYS
 from rehearsal.simulator.prediction.freeze import build_plan_profile
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.sweeping.methods import predict_metrics
-from rehearsal.simulator.prediction.sweeping.point_ranges import FABRIC, HOST, add_ranges
+from rehearsal.simulator.prediction.sweeping.point_ranges import FABRIC, HOST_PARTS, add_ranges
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.simulator.prediction.sweeping.ratio_range import SERIES_SIZE_RATIO, has_other_scheme
 
@@ -103,7 +103,7 @@ def predict_run(file: ScoreFile, run: PublishedRun) -> tuple[SweepPoint, float]:
     quantity = timed_quantity(file, run.row)
     if not plan.is_run and (values := load_held_out_values().get(file.organisation)):
         plan = plan.with_profile(build_plan_profile(plan, values))
-    metrics = add_ranges(predict_metrics(plan, "analytical"), plan, [FABRIC, HOST])
+    metrics = add_ranges(predict_metrics(plan, "analytical"), plan, [FABRIC, *HOST_PARTS])
     assert quantity
     measured = run.row.measured[quantity]
     if quantity == "tokens_per_s_per_device":

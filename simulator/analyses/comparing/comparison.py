@@ -22,6 +22,7 @@ from rehearsal.simulator.analyses.point_columns import (
 from rehearsal.simulator.analyses.reported import Reported
 from rehearsal.simulator.output.reporting.calibration_notes import describe_fit_caveats
 from rehearsal.simulator.output.reporting.guess_notes import describe_guesses
+from rehearsal.simulator.output.reporting.host_caveats import list_table_host_warnings
 from rehearsal.simulator.output.reporting.kernel_notes import list_kernel_notes
 from rehearsal.simulator.output.table import Column, build_row
 from rehearsal.simulator.output.table_report import TableReport
@@ -113,6 +114,7 @@ class Comparison(ComparisonData, Reported):
                 *describe_fit_caveats(*plans),
                 *describe_guesses(*plans),
                 *list_kernel_notes(*plans),
+                *list_table_host_warnings(self._totals),
             ],
             "totals": [
                 build_row([interval, *list_verdict_columns(has_run=bool(get_run(point)))], point)

@@ -34,6 +34,7 @@ from rehearsal.simulator.output.reporting.guess_notes import (
     describe_guesses,
     list_guess_notes,
 )
+from rehearsal.simulator.output.reporting.host_caveats import list_host_notes
 from rehearsal.simulator.output.reporting.kernel_notes import format_kernel_notes
 from rehearsal.simulator.output.reporting.labels import (
     COMPONENT_LABELS,
@@ -271,6 +272,7 @@ def _describe_order(before: SweepPoint, after: SweepPoint) -> str:
 def _list_notes(comparison: ComparisonData, points: Sequence[SweepPoint]) -> list[str]:
     notes = list_fit_notes(comparison.first, comparison.second)
     notes += format_kernel_notes(comparison.first, comparison.second)
+    notes += list_host_notes(points)
     for name, point in zip(("Before", "After"), points, strict=False):
         if (metrics := point.measures) and metrics.memory_verdict != "yes":
             verdict = "close to OOM" if metrics.fits else "out of memory"

@@ -173,7 +173,7 @@ def _describe_best(grid: SweepGrid, quantity: Quantity, best: Position) -> list[
         subject = f"Otherwise, {subject[0].lower()}{subject[1:]}"
     value = quantity.name_figure(quantity.get(point))
     comparison, has_range = _describe_rival(grid, quantity, best, axes)
-    if not has_range and (interval := quantity.get_interval(point)):
+    if not has_range and (interval := _cover_ties(grid, quantity, best, ties)):
         value += format_uncertainty(*map(quantity.column.format, interval))
     if names:
         # Alternatives come last, and `and` then sets them apart from the other values.
@@ -190,6 +190,21 @@ def _describe_best(grid: SweepGrid, quantity: Quantity, best: Position) -> list[
         if limit := find_final_limit([*line.values()]):
             claim += f", but scaling stops paying beyond {_name_size(size, line, limit.before)}"
     return [f"{subject} {quantity.name} is {claim}.", *causes, *filter(None, [comparison])]
+
+
+def _cover_ties(
+    grid: SweepGrid, quantity: Quantity, best: Position, ties: Sequence[Sequence[str]]
+) -> tuple[float, float] | None:
+    """Return the best point's interval, extended to those of ties that are much less certain."""
+    interval = quantity.get_interval(grid.points[best])
+    if not interval:
+        return None
+    low, high = interval
+    for position in product(*ties):
+        tie_low, tie_high = quantity.get_interval(grid.points[position]) or interval
+        if MIN_LEAD * tie_low < low or tie_high > MIN_LEAD * high:
+            low, high = min(low, tie_low), max(high, tie_high)
+    return low, high
 
 
 def _describe_scaling(grid: SweepGrid, findings: Sequence[Finding]) -> list[str]:

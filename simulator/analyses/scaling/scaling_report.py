@@ -54,6 +54,7 @@ from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.output.reporting.calibration_notes import list_fit_notes
 from rehearsal.simulator.output.reporting.default_notes import node_size_warnings
 from rehearsal.simulator.output.reporting.guess_notes import list_guess_notes
+from rehearsal.simulator.output.reporting.host_caveats import list_host_notes
 from rehearsal.simulator.output.reporting.kernel_notes import format_kernel_notes
 from rehearsal.simulator.output.reporting.key_words import name_hardware
 from rehearsal.simulator.output.reporting.labels import cluster_noun, plan_name
@@ -83,7 +84,7 @@ from rehearsal.simulator.prediction.sweeping.point_ranges import (
     ALGORITHM,
     DRAWS,
     FABRIC,
-    HOST,
+    HOST_PARTS,
     complete_ranges,
 )
 from rehearsal.simulator.prediction.sweeping.points import (
@@ -181,7 +182,8 @@ def build_scaling_report(
     if explain:
         complete_ranges([*view.grid.points.values()])
     elif view.grid.size_axis and (len(view.grid.axes) == 1 or view.quantity.name == "efficiency"):
-        complete_ranges([*view.grid.points.values()], [HOST, FABRIC, DRAWS])  # of the efficiency
+        parts = [*HOST_PARTS, FABRIC, DRAWS]  # of the efficiency
+        complete_ranges([*view.grid.points.values()], parts)
     figures = _list_columns(scalings, view, has_energy=has_energy, explain=explain)
     has_rows = explain or len(view.grid.axes) < 2
     defaults = list_sweep_defaults(scalings, _CHOICE_HEADINGS if has_rows else ())
@@ -334,6 +336,7 @@ def _iter_notes(
     if not explain:  # the details have it among the notes of each sweep
         yield from list_fit_notes(*(point.plan for point in points))
         yield from format_kernel_notes(*(point.plan for point in points if point.plan))
+        yield from list_host_notes(points)
     if scalings[-1].is_interrupted:
         yield INTERRUPTED
     oom = [each for each, point in grid.points.items() if point.status == "out_of_memory"]

@@ -23,6 +23,7 @@ from rehearsal.simulator.analyses.scaling.scaling_result import Scaling
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.output.reporting.calibration_notes import describe_fit_caveats
 from rehearsal.simulator.output.reporting.guess_notes import describe_guesses
+from rehearsal.simulator.output.reporting.host_caveats import list_table_host_warnings
 from rehearsal.simulator.output.reporting.kernel_notes import list_kernel_notes
 from rehearsal.simulator.output.reporting.plan_notes import automatic_default_notes
 from rehearsal.simulator.planning.guesses import NICS_KEY, get_written_value
@@ -171,11 +172,15 @@ def sweep_plan(  # noqa: PLR0913 - the arguments of `scale`
     return new_lazy(_LazyScaling, **known, _plain_notes=result.notes)
 
 
+def _list_range_notes(points: Sequence[SweepPoint]) -> list[str]:
+    return [*list_table_host_warnings(points), *list_fabric_notes(points)]
+
+
 class _LazyScaling(Unread, Scaling):
-    """A result whose note on shared fabrics waits until it is read, since it covers all points."""
+    """A result whose notes on hosts and fabrics wait until read, since they cover all points."""
 
     __slots__ = ("_plain_notes",)
-    _unread = {"notes": lambda self: (*self._plain_notes, *list_fabric_notes(self.points))}  # noqa: RUF012 - a constant
+    _unread = {"notes": lambda self: (*self._plain_notes, *_list_range_notes(self.points))}  # noqa: RUF012 - a constant
 
 
 def _has_names(values: Collection[Any]) -> bool:

@@ -1,7 +1,8 @@
 """Check whether the winner of a search needs a tuned fabric, and find a layout that does not.
 
 Layouts are ranked on a tuned fabric. Only the winner and a few rivals are predicted again on a
-shared one, so the layout that is named there is good, but not always the best.
+shared one, so the layout that is named there is good, but not always the best. On Omni-Path,
+the lowest rate that NCCL has reached there takes the place of the shared fabric.
 """
 
 from __future__ import annotations
@@ -25,9 +26,14 @@ from rehearsal.simulator.analyses.search.parallel_layout import (
 )
 from rehearsal.simulator.analyses.search.request import SearchRequest
 from rehearsal.simulator.analyses.search.space import SearchSpace
+from rehearsal.simulator.planning.variants import Variant
+from rehearsal.simulator.prediction.intervals.omni_path import (
+    SLOW_OMNI_PATH,
+    has_unmeasured_omni_path,
+)
 from rehearsal.simulator.prediction.intervals.shared_fabric import (
-    on_shared_fabric,
     shared_fabric_variant,
+    with_network,
 )
 from rehearsal.simulator.prediction.sweeping.point_evaluation import PointEvaluator
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
@@ -76,6 +82,8 @@ def check_fabric(
     best = points[0]
     plan = get_resolved_point_plan(points[0])
     variant = shared_fabric_variant(plan.cluster, plan.built_cluster, plan.profile)
+    if has_unmeasured_omni_path(plan.built_cluster, plan.profile):
+        variant = SLOW_OMNI_PATH
     if variant is None:
         return None
     tuned = LayoutEvaluator(request, predictions)
@@ -96,7 +104,7 @@ def check_fabric(
         is_allowed = fits_with_error_margin(point, request) and is_launchable(point, request)
         return is_allowed and objective_sort_key(point, request) < to_beat
 
-    for layout in _list_rivals(request, [best, *hopeful]):
+    for layout in _list_rivals(request, [best, *hopeful], variant):
         point = shared.predict(layout, may_win=is_better)
         if is_better(point):
             to_beat = objective_sort_key(point, request)
@@ -104,17 +112,19 @@ def check_fabric(
     return check
 
 
-def _list_rivals(request: SearchRequest, points: Sequence[SweepPoint]) -> list[Layout]:
+def _list_rivals(
+    request: SearchRequest, points: Sequence[SweepPoint], variant: Variant
+) -> list[Layout]:
     """Return the layouts that are most likely to beat the first of `points` on a shared fabric.
 
     Estimates choose among those on the winner's nodes, with other ZeRO settings too. They cover
     neither other node counts nor generators, so the best-ranked of those layouts are added.
     """
     best, *others = dict.fromkeys(map(Layout.from_point, points))
-    plan = on_shared_fabric(get_resolved_point_plan(points[0]))
-    if plan is None or request.plan.rollout:  # there are no estimates, so the ranking decides
+    if request.plan.rollout:  # there are no estimates, so the ranking decides
         return first_of_each_family([best, *others])[1 : 1 + _MAX_RIVALS] or others[:_MAX_RIVALS]
 
+    plan = with_network(get_resolved_point_plan(points[0]), variant)
     space = SearchSpace(replace(request, resolved=plan), best.nodes)
     layouts = [layout for layout in (best, *others) if layout.nodes == best.nodes]
     resharded = [

@@ -78,6 +78,7 @@ from rehearsal.simulator.output.reporting.guess_notes import (
     describe_guesses,
     list_guess_notes,
 )
+from rehearsal.simulator.output.reporting.host_caveats import list_host_notes
 from rehearsal.simulator.output.reporting.kernel_notes import format_kernel_notes
 from rehearsal.simulator.output.reporting.key_words import name_hardware, name_key, name_value
 from rehearsal.simulator.output.reporting.labels import pluralize
@@ -317,6 +318,7 @@ def _list_notes(search: HardwareSearchData, row_notes: Sequence[str]) -> list[st
     plans = [each.request.plan for each in searches]
     caveats = [*list_fit_notes(*plans), *format_kernel_notes(*plans)]
     notes = [*caveats, describe_incomplete(searches)]
+    notes += list_host_notes(map(get_point, results))
     run_notes = format_run_notes(map(get_point, results))
     run_notes += [f"Note: {note}." for note in search.notes if _PRICE_KEY in note]
     if not search.ranked:

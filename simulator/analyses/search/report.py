@@ -47,6 +47,7 @@ from rehearsal.simulator.output.reporting.guess_notes import (
     describe_guesses,
     list_guess_notes,
 )
+from rehearsal.simulator.output.reporting.host_caveats import list_host_notes
 from rehearsal.simulator.output.reporting.kernel_notes import format_kernel_notes
 from rehearsal.simulator.output.reporting.key_words import name_hardware
 from rehearsal.simulator.output.reporting.labels import RETRY_WARNING, plan_name, pluralize
@@ -218,6 +219,7 @@ def _list_notes(search: SearchData, points: Sequence[SweepPoint]) -> list[str]:
     goal = select_goal(search.request)
     notes = [*list_fit_notes(search.request.plan), describe_incomplete([search])]
     notes += format_kernel_notes(search.request.plan)
+    notes += list_host_notes(points)
     if search.own.reason and _has_own_layout(search):
         notes.append(f"Your layout cannot run: {search.own.reason.rstrip('.')}.")
     for winner in search.ranked[:1]:

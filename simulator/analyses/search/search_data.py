@@ -32,6 +32,7 @@ from rehearsal.simulator.analyses.search.restrictions import Restriction
 from rehearsal.simulator.planning.libraries.application import check_library_support
 from rehearsal.simulator.planning.libraries.registry import find_backend
 from rehearsal.simulator.planning.variants import BATCH_KEY
+from rehearsal.simulator.prediction.intervals.offload_range import MIN_NOTED_SLOWDOWN
 from rehearsal.simulator.prediction.option_changes import list_option_changes
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.topologies.units import format_memory, format_quantity
@@ -84,10 +85,13 @@ class Obstacle(NamedTuple):
         """Give the change and its result; empty if there is none."""
         if not (metrics := self.point and self.point.measures):
             return ""
-        step = format_quantity(metrics.step_time_s, "s")
+        step = f"{format_quantity(metrics.step_time_s, 's')} per step"
+        if metrics.offload_ratios and metrics.offload_ratios[1] > MIN_NOTED_SLOWDOWN:
+            slow_time = metrics.offload_ratios[1] * metrics.step_time_s
+            step += f", or {format_quantity(slow_time, 's')} on a slow host"
         peak = metrics.memory_peak_bytes
         risk = "" if metrics.memory_verdict == "yes" else ", OOM risk"
-        return f"with {self.remedy}, a layout fits ({step} per step, {format_memory(peak)}{risk})"
+        return f"with {self.remedy}, a layout fits ({step}, {format_memory(peak)}{risk})"
 
 
 class FastestType(NamedTuple):

@@ -9,7 +9,9 @@ from rehearsal.simulator.planning.network.sites import count_sites
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.intervals.calibration_narrowing import get_calibration_runs
+from rehearsal.simulator.prediction.intervals.offload_range import offloads_to_unmeasured_host
 from rehearsal.simulator.prediction.intervals.unmeasured_network import (
+    MIN_WAITING_SHARE,
     has_bounded_network,
     has_unmeasured_network,
     waits_for_unmeasured_network,
@@ -27,6 +29,7 @@ _LAUNCHERS = ", under torchrun or srun"
 _NETWORK_ADVICE = f"measure two nodes: simulate calibrate --links{_LAUNCHERS}"
 _EXPOSING_ADVICE = "calibrate on two nodes with one micro-batch per step, which exposes the network"
 _SITES_ADVICE = "measure two nodes, one at each site: simulate calibrate --from-run"
+_HOST_ADVICE = "measure the job on one full node: simulate calibrate --from-run"
 _MOCK_ADVICE = "run it in the real library, without a GPU: simulate validate PLAN --library"
 
 
@@ -62,6 +65,9 @@ def suggest_measurement(plan: ResolvedPlan, breakdown: Breakdown) -> str:
     """Return the measurement that helps most: of the network, one GPU or the job; or nothing."""
     if advice := _suggest_two_nodes(plan, breakdown):
         return advice
+    offload_time = breakdown.cpu_optimizer_s + breakdown.host_copies_s
+    if offload_time >= MIN_WAITING_SHARE * breakdown.total and offloads_to_unmeasured_host(plan):
+        return _HOST_ADVICE  # one rank would have the host to itself
     if not can_measure_one_rank(plan):
         return ""
     calibration = get_calibration_runs(plan.profile, plan.built_cluster.device)

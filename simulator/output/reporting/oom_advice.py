@@ -5,6 +5,7 @@ from __future__ import annotations
 from rehearsal.simulator.output.reporting.labels import cluster_noun
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.assumptions.record import format_settings
+from rehearsal.simulator.prediction.intervals.offload_range import MIN_NOTED_SLOWDOWN
 from rehearsal.simulator.prediction.oom_remedies import Remedy, find_remedies
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.resolve import fits_in_memory
@@ -41,6 +42,8 @@ def _format_remedy(remedy: Remedy, result: Prediction) -> str:
         details.append(f"{format_memory(remedy.host_memory_bytes)} of host RAM per node")
     about = "about " if remedy.is_estimate else ""
     details.append(f"step time {about}x {remedy.step_time_ratio:.2f}")
+    if remedy.slow_host_ratio > MIN_NOTED_SLOWDOWN * remedy.step_time_ratio:
+        details.append(f"or x {remedy.slow_host_ratio:.1f} on a slow host")
     if remedy.changes_training:
         details.append("changes the training")
     if remedy.other_library:

@@ -14,6 +14,10 @@ from rehearsal.simulator.lowering.data_parallel.sharding.fsdp_units import (
 )
 from rehearsal.simulator.output.reporting.calibration_notes import calibration_warnings
 from rehearsal.simulator.output.reporting.guess_notes import guess_warnings
+from rehearsal.simulator.output.reporting.host_caveats import (
+    list_host_warnings,
+    list_omni_path_warnings,
+)
 from rehearsal.simulator.output.reporting.network_caveats import (
     iter_profile_caveats,
     iter_stated_rate_caveats,
@@ -128,7 +132,11 @@ def plausibility_warnings(result: Prediction) -> list[str]:
 
         step = result.rollout.update if result.rollout else result
         warnings += filter(None, [format_oversubscription(step)])
-    warnings += [*_pcie_warnings(result), *calibration_warnings(result.job)]
+    warnings += [
+        *_pcie_warnings(result),
+        *list_host_warnings(result),
+        *calibration_warnings(result.job),
+    ]
     return [*warnings, *capture_notes(result)]
 
 
@@ -212,6 +220,7 @@ def collective_warnings(result: CollectiveResult) -> list[str]:
     profile = result.profile
     warnings += iter_profile_caveats(cluster, profile)
     warnings += iter_stated_rate_caveats(cluster, profile)
+    warnings += list_omni_path_warnings(cluster, profile)
     is_unmeasured = crosses_unmeasured_pcie(cluster, profile)
     if is_unmeasured and _depends_on_pcie_host(cluster, profile, result.plan.num_ranks):
         warnings.append(_format_pcie_warning())

@@ -20,6 +20,7 @@ from rehearsal.simulator.prediction.intervals.host_range import (
     NO_RANGE,
     HostRange,
     find_transfer_ranges,
+    run_time_range,
     step_time_range,
 )
 from rehearsal.simulator.prediction.intervals.kinds import (
@@ -27,6 +28,12 @@ from rehearsal.simulator.prediction.intervals.kinds import (
     ProfilesByFamily,
     classify_prediction,
     has_measured_compute_time,
+)
+from rehearsal.simulator.prediction.intervals.offload_range import (
+    has_suspected_run,
+    offloads_to_unmeasured_host,
+    run_offload_range,
+    step_offload_range,
 )
 from rehearsal.simulator.prediction.intervals.router_range import router_time_range
 from rehearsal.simulator.prediction.intervals.scenarios import calibrated_bounds
@@ -61,6 +68,7 @@ class Interval:
         shared_fabric: The time on a shared fabric ÷ the predicted time, if the upper bound must
             reach it; otherwise 1.
         router_range: As `host_range`, for a well and a badly balanced MoE router.
+        offload_range: As `host_range`, for the host that a job offloads to.
         launch_weight: How far the bounds have moved towards those of launch-bound jobs, 0 to 1.
     """
 
@@ -72,6 +80,7 @@ class Interval:
     host_range: tuple[Ratio, Ratio] = NO_RANGE
     shared_fabric: Ratio = 1.0
     router_range: tuple[Ratio, Ratio] = NO_RANGE
+    offload_range: tuple[Ratio, Ratio] = NO_RANGE
     launch_weight: Ratio = 0.0
 
     @property
@@ -148,22 +157,24 @@ def widening_factor(doubling_fraction: Ratio, breakdown: Breakdown) -> Ratio:
     return 1 + breakdown.exposed_communication_s / (breakdown.total * doubling_fraction)
 
 
-def compose_interval(
+def compose_interval(  # noqa: PLR0913 - one for each field of the interval
     base: Interval,
     *,
     widening: Ratio = 1.0,
     host_range: tuple[Ratio, Ratio] = NO_RANGE,
     shared_fabric: Ratio = 1.0,
     router_range: tuple[Ratio, Ratio] = NO_RANGE,
+    offload_range: tuple[Ratio, Ratio] = NO_RANGE,
 ) -> Interval:
     """Return the interval of one prediction, from the `base` interval of its kind.
 
     The bounds are first multiplied by `widening`. The spreads between hosts and between
-    routers are independent of other errors, so `add_spread` then adds both. Last, the upper bound
+    routers are independent of other errors, so `add_spread` then adds each. Last, the upper bound
     is raised to `shared_fabric`.
     """
     widened = replace(base, low=widening * base.low, high=widening * base.high)
-    widened = add_spread(add_spread(widened, host_range), router_range)
+    for spread in (host_range, router_range, offload_range):
+        widened = add_spread(widened, spread)
     return replace(
         widened,
         high=max(widened.high, shared_fabric - 1),
@@ -171,6 +182,7 @@ def compose_interval(
         host_range=host_range,
         shared_fabric=shared_fabric,
         router_range=router_range,
+        offload_range=offload_range,
     )
 
 
@@ -194,11 +206,12 @@ def add_spread(interval: Interval, spread: tuple[Ratio, Ratio]) -> Interval:
     return replace(interval, low=low, high=high)
 
 
-def step_interval(
+def step_interval(  # noqa: PLR0913 - a step and the ranges that are already known
     plan: ResolvedPlan,
     job: ScheduledPlan,
     get_breakdown: Callable[[], Breakdown],
     host_range: HostRange | None = None,
+    offload_range: HostRange | None = None,
     *,
     narrows: bool = True,
 ) -> Interval:
@@ -208,33 +221,52 @@ def step_interval(
         plan: The whole plan, even in an asynchronous run.
         job: The simulated job, which is one worker's in an asynchronous run.
         get_breakdown: Called only if the width depends on the time breakdown.
-        host_range: The range of the step time over hosts, if it is known.
+        host_range, offload_range: Those fields of the interval, if they are known.
         narrows: Whether the runs of a calibrated profile narrow it.
     """
     interval = _base_interval(plan, job)
-    # A measured step and a profile's own range include the launches.
-    if not (has_measured_compute_time(plan) or job.profile.error):
+    # A measured step and a profile's own range include the launches; early GPUs vary far more.
+    if not (has_measured_compute_time(plan) or interval.kind in {"profile", "early-device"}):
         interval = cover_launch_bound(interval, weigh_launch_bound(job))
     if doubling_fraction := published().twice_at.get(interval.kind):
         widening = widening_factor(doubling_fraction, get_breakdown())
         interval = compose_interval(interval, widening=widening)
     if plan.is_run:
-        return compose_interval(interval, host_range=host_range or NO_RANGE)
+        return compose_interval(
+            interval, host_range=host_range or NO_RANGE, offload_range=offload_range or NO_RANGE
+        )
     runs = get_calibration_runs(job.profile, job.cluster.device)
     if runs and narrows:
         bounds = interval.low, interval.high
         bounds = calibrated_bounds(plan, job.profile.parameters, runs, bounds)
         interval = Interval("calibrated", *bounds, interval.is_measured)
+        if has_suspected_run(plan):
+            offload_range = NO_RANGE
     # Measured runs and steps had the user's own router.
     has_router = runs or interval.kind in {"profile", "measured-step"}
     router_range = NO_RANGE if has_router else router_time_range(job.resolved)
     host_range = host_range or step_time_range(job.resolved)
-    composed = compose_interval(interval, host_range=host_range, router_range=router_range)
+    offload_range = offload_range or step_offload_range(job.resolved)
+    composed = compose_interval(
+        interval, host_range=host_range, router_range=router_range, offload_range=offload_range
+    )
     if slower := at_wire_rate(job.resolved):
         slow = step_time_with_profile(slower, job.profile)
         fast = step_time_with_profile(job.resolved, job.profile)
         composed = add_spread(composed, (1.0, max(slow / fast, 1.0)))
     return replace(composed, widening=interval.widening)
+
+
+def run_interval(
+    plan: ResolvedPlan,
+    job: ScheduledPlan,
+    get_step_breakdown: Callable[[], Breakdown],
+    breakdown: Breakdown,
+) -> Interval:
+    """Return the interval of a simulated run with a `breakdown`, given one worker's job."""
+    host_range = run_time_range(plan, breakdown, job.resolved)
+    offload_range = run_offload_range(plan, breakdown)
+    return step_interval(plan, job, get_step_breakdown, host_range, offload_range)
 
 
 def classify_interval(plan: ResolvedPlan, job: ScheduledPlan) -> tuple[IntervalKind, bool]:
@@ -252,6 +284,7 @@ def needs_further_steps(plan: ResolvedPlan) -> bool:
         or at_wire_rate(plan)
         or get_calibration_runs(plan.profile, plan.built_cluster.device)
         or find_transfer_ranges(plan) != (NO_RANGE, NO_RANGE)
+        or offloads_to_unmeasured_host(plan)
     )
 
 

@@ -10,7 +10,15 @@ from math import exp, expm1, hypot, log, log1p
 
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.intervals.calibration_narrowing import job_distance
-from rehearsal.simulator.prediction.intervals.published import Interval
+from rehearsal.simulator.prediction.intervals.host_range import (
+    NO_RANGE,
+    HostRange,
+    predict_omni_path_ratio,
+)
+from rehearsal.simulator.prediction.intervals.offload_range import rollout_offload_range
+from rehearsal.simulator.prediction.intervals.omni_path import find_omni_path_slowdown
+from rehearsal.simulator.prediction.intervals.published import Interval, compose_interval
+from rehearsal.simulator.prediction.results.prediction import RolloutPrediction
 from rehearsal.simulator.prediction.rollout.record import RolloutRecord
 from rehearsal.topologies.calibrated_runs import CalibratedRun
 from rehearsal.topologies.units import Ratio
@@ -24,7 +32,7 @@ _MEASURED_JOB_WIDTH: Ratio = 0.25  # of the uncalibrated interval, on a log scal
 _CORRELATION_LENGTH = 8.0  # in doublings of a job size
 
 
-def rollout_interval(record: RolloutRecord | None = None) -> Interval:
+def rollout_interval(record: RolloutPrediction | None = None) -> Interval:
     """Return the 90 % interval of a step, by default of an uncalibrated one with known lengths.
 
     It counts as assumed, because three sources cannot establish it.
@@ -42,7 +50,30 @@ def rollout_interval(record: RolloutRecord | None = None) -> Interval:
     if imported and any(guess.key == "rollout.response_length" for guess in imported.guesses):
         low = -hypot(low, log(_estimate_time_ratio(record, 1 / _GUESS_ERROR)))
         high = hypot(high, log(_estimate_time_ratio(record, _GUESS_ERROR)))
-    return Interval("rollout", expm1(low), expm1(high), is_measured=False)
+    return cover_hosts(Interval("rollout", expm1(low), expm1(high), is_measured=False), record)
+
+
+def cover_hosts(interval: Interval, record: RolloutPrediction) -> Interval:
+    """Widen the interval of an RL step for offloading to an unmeasured host, and Omni-Path."""
+    return compose_interval(
+        interval,
+        host_range=rollout_omni_path_range(record),
+        offload_range=rollout_offload_range(record),
+    )
+
+
+def rollout_omni_path_range(record: RolloutPrediction) -> HostRange:
+    """Estimate the range of an RL step on Omni-Path. Scoring slows down as an update does."""
+    plan = record.resolved
+    slowdown = find_omni_path_slowdown(plan.built_cluster, plan.profile)
+    if slowdown == 1:
+        return NO_RANGE
+    update_ratio = predict_omni_path_ratio(record.update.job.resolved)
+    sync = record.weight_sync
+    sync_ratio = 1 + (slowdown - 1) * sync.communication_time / sync.time
+    step = record.step
+    slow = step.scale({"logprob": update_ratio, "update": update_ratio, "weight_sync": sync_ratio})
+    return 1.0, slow.step_time / step.step_time
 
 
 def _find_nearest_phase_run(plan: ResolvedPlan) -> CalibratedRun | None:

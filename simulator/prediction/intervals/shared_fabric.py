@@ -122,8 +122,11 @@ def on_shared_fabric(plan: ResolvedPlan) -> ResolvedPlan | None:
     Returns None where `shared_fabric_variant` does.
     """
     variant = shared_fabric_variant(plan.cluster, plan.built_cluster, plan.profile)
-    if variant is None:
-        return None
+    return None if variant is None else with_network(plan, variant)
+
+
+def with_network(plan: ResolvedPlan, variant: Variant) -> ResolvedPlan:
+    """Return a training plan with a change to its network, and the defaults already chosen."""
     varied = plan.source.replace(variant.changes)
     source = plan.source.model_copy(update={"cluster": varied.cluster})
     return replace(plan, source=source, built_cluster=source.build_cluster())

@@ -36,11 +36,20 @@ class Phases(NamedTuple):
     weight_sync_s: Seconds
 
 
+class HostWaits(NamedTuple):
+    """The parts of the trainer's phases in which it waits for offloading, over all models."""
+
+    scoring_copies: Seconds
+    update_copies: Seconds
+    optimizer: Seconds
+
+
 class TrainerPhases(NamedTuple):
     """The time of each model's scoring pass and updates in one RL step, by role."""
 
     scoring: dict[str, Seconds]
     updates: dict[str, Seconds]
+    host_waits: HostWaits
 
 
 class IdleShares(NamedTuple):

@@ -34,7 +34,7 @@ from rehearsal.simulator.prediction.rollout.micro_batches import (
     get_padding,
     shape_micro_batch,
 )
-from rehearsal.simulator.prediction.rollout.record import TrainerPhases
+from rehearsal.simulator.prediction.rollout.record import HostWaits, TrainerPhases
 from rehearsal.simulator.pricing.generation import get_parameter
 from rehearsal.simulator.pricing.host_rates import estimate_host_rates
 from rehearsal.topologies.units import Seconds, parse_quantity
@@ -115,26 +115,35 @@ def time_trainer_phases(
     num_sequences = num_updates * trainer.batch.global_ / micro_batches.imbalance
     batch_time = profile.components.host * _time_batch_transfer(plan)
     copy_bandwidth = estimate_host_rates(trainer.built_cluster, profile).copy_bandwidth
-    phases = TrainerPhases({}, {})
 
     # A scoring pass needs only the weights of an offloaded model.
+    scoring: dict[str, Seconds] = {}
+    scoring_copies = 0.0
+    slowdown = get_parameter(profile, "software.rl_scoring")
     for role in scoring_roles(trainer):
         time = batch_time + time_scoring_pass(trainer, role, num_sequences)
-        time += _count_copies(plan, role) * memory.host_states[role].weights / copy_bandwidth
-        phases.scoring[role] = get_parameter(profile, "software.rl_scoring") * time
+        copy_time = _count_copies(plan, role) * memory.host_states[role].weights / copy_bandwidth
+        scoring[role] = slowdown * (time + copy_time)
+        scoring_copies += slowdown * copy_time
 
     # An update also needs its other states. The fitted slowdown excludes the overhead per update.
     host_time = profile.components.host * _time_update_overhead(update)
+    updates: dict[str, Seconds] = {}
+    update_copies = optimizer_time = 0.0
+    slowdown = get_parameter(profile, "software.rl_update")
     for role in trained_roles(trainer):
         if role == "policy":
             step_time = update.step_time_s + _time_logit_slices(plan, update, micro_batches)
         else:
             step_time = simulate_update(trainer, role).step_time
         time = batch_time + num_updates * step_time
-        time += _count_copies(plan, role) * sum(memory.host_states[role]) / copy_bandwidth
-        time *= get_parameter(profile, "software.rl_update")
-        phases.updates[role] = time + num_updates * host_time
-    return phases
+        copy_time = _count_copies(plan, role) * sum(memory.host_states[role]) / copy_bandwidth
+        updates[role] = slowdown * (time + copy_time) + num_updates * host_time
+        update_copies += slowdown * copy_time
+        if trainer.training.offloads:  # a critic is taken to wait as long as the policy does
+            update_copies += slowdown * num_updates * update.breakdown.host_copies_s
+            optimizer_time += slowdown * num_updates * update.breakdown.cpu_optimizer_s
+    return TrainerPhases(scoring, updates, HostWaits(scoring_copies, update_copies, optimizer_time))
 
 
 def _time_update_overhead(update: Prediction) -> Seconds:

@@ -32,8 +32,7 @@ from rehearsal.simulator.planning.post_training.objectives import sequences_per_
 from rehearsal.simulator.planning.precision.low_precision import peak_flops
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sample_lengths import non_padding_work_fractions
-from rehearsal.simulator.prediction.intervals.host_range import run_time_range
-from rehearsal.simulator.prediction.intervals.published import step_interval
+from rehearsal.simulator.prediction.intervals.published import run_interval, step_interval
 from rehearsal.simulator.prediction.intervals.wire_time import compute_wire_time, limit_to_wire
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.results.gpu_types import GpuType, list_gpu_types, sum_busy_times
@@ -305,8 +304,7 @@ def _bound_step_time(
     plan: ResolvedPlan, step: Prediction, result: Prediction
 ) -> tuple[Seconds, Seconds]:
     """Return the interval of a run's step time, given the step of one worker."""
-    host_range = run_time_range(plan, result.breakdown)
-    interval = step_interval(plan, step.job, lambda: step.breakdown, host_range)
+    interval = run_interval(plan, step.job, lambda: step.breakdown, result.breakdown)
     step_time = result.step_time_s
     return limit_to_wire(interval, step_time, compute_wire_time(result)).around(step_time)
 

@@ -13,6 +13,10 @@ from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.budget.price_and_power import list_unpriced_devices
 from rehearsal.simulator.prediction.budget.run_cost import estimate_run_cost
 from rehearsal.simulator.prediction.intervals.host_range import NO_RANGE, find_transfer_ranges
+from rehearsal.simulator.prediction.intervals.offload_range import (
+    find_offload_range,
+    offloads_to_unmeasured_host,
+)
 from rehearsal.simulator.prediction.intervals.published import needs_further_steps
 from rehearsal.simulator.prediction.intervals.wire_time import compute_wire_time
 from rehearsal.simulator.prediction.intervals.workload_categories import has_measured_hardware
@@ -87,6 +91,11 @@ def with_run_figures(metrics: PointMetrics, plan: ResolvedPlan) -> PointMetrics:
     return replace(metrics, run=run)
 
 
+def _has_costly_offload_range(plan: ResolvedPlan) -> bool:
+    """Return whether that range takes further predictions, and so waits until it is read."""
+    return not (plan.is_run or plan.source.rollout) and offloads_to_unmeasured_host(plan)
+
+
 def extract_metrics(result: Prediction) -> PointMetrics:
     """Extract the metrics that a sweep keeps from a prediction; `with_ranges` adds the rest."""
     plan = get_resolved_plan(result)
@@ -104,6 +113,7 @@ def extract_metrics(result: Prediction) -> PointMetrics:
         wire_share=wire_share,
         imbalance=find_imbalance(result),
         host_ratios=NO_RANGE if find_transfer_ranges(plan) == (NO_RANGE, NO_RANGE) else None,
+        offload_ratios=None if _has_costly_offload_range(plan) else find_offload_range(result),
         unexplained_ratio=find_unexplained_ratio(plan),
         samples_per_s=result.samples_per_s,
         tokens_per_s=result.tokens_per_s if has_tokens else None,

@@ -271,6 +271,8 @@ def _from_cache_entry(request: PointRequest, cache_entry: Mapping[str, Any]) -> 
             "draw_ratios": tuple(stored_metrics["draw_ratios"]),
             "host_ratios": stored_metrics["host_ratios"] and tuple(stored_metrics["host_ratios"]),
         }
+        if offload_ratios := stored_metrics["offload_ratios"]:
+            restored["offload_ratios"] = tuple(offload_ratios)
         if split := stored_metrics["work_split"]:
             restored["work_split"] = WorkSplit(*(counts and tuple(counts) for counts in split))
         metrics = PointMetrics(**{**stored_metrics, **restored})

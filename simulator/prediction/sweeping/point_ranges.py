@@ -38,7 +38,10 @@ from rehearsal.simulator.prediction.intervals.host_range import (
     run_time_range,
     step_time_range,
 )
+from rehearsal.simulator.prediction.intervals.offload_range import step_offload_range
+from rehearsal.simulator.prediction.intervals.omni_path import has_unmeasured_omni_path
 from rehearsal.simulator.prediction.intervals.published import step_interval
+from rehearsal.simulator.prediction.intervals.rollout import rollout_omni_path_range
 from rehearsal.simulator.prediction.intervals.sensitivity import step_time_with_profile
 from rehearsal.simulator.prediction.intervals.shared_fabric import on_shared_fabric
 from rehearsal.simulator.prediction.intervals.wire_time import limit_to_wire
@@ -76,8 +79,10 @@ NOISE = "standard_error_s"
 DRAWS = "draw_ratios"
 ALGORITHM = "algorithm_ratio"
 HOST = "host_ratios"
+OFFLOAD = "offload_ratios"
 _RANDOM_START = "random_start_step_time_s"  # comes with the noise
-RANGE_PARTS = (HOST, INTERVAL, FABRIC, NOISE, DRAWS)
+HOST_PARTS = (HOST, OFFLOAD)
+RANGE_PARTS = (*HOST_PARTS, INTERVAL, FABRIC, NOISE, DRAWS)
 ALL_PARTS = (*RANGE_PARTS, ALGORITHM)
 
 reads_all_ranges: ContextVar[bool | None] = ContextVar("reads_all_ranges", default=None)
@@ -94,17 +99,28 @@ def reading_at_once(*, all_ranges: bool = False) -> Iterator[None]:
         reads_all_ranges.reset(token)
 
 
-def _estimate_host_ratios(plan: ResolvedPlan, metrics: PointMetrics, _: Engine) -> HostRange:
-    if plan.is_run or plan.source.rollout:
+def _estimate_host_ratios(plan: ResolvedPlan, metrics: PointMetrics, engine: Engine) -> HostRange:
+    if not (plan.is_run or plan.source.rollout):
+        return step_time_range(plan)
+    if not has_unmeasured_omni_path(plan.built_cluster, plan.profile):
         return run_time_range(plan, metrics.breakdown)
-    return step_time_range(plan)
+    result = predict(plan, engine=engine)  # the metrics lack the step whose messages overlap
+    if result.rollout:
+        return rollout_omni_path_range(result.rollout)
+    return run_time_range(plan, metrics.breakdown, result.job.resolved)
+
+
+def _estimate_offload_ratios(plan: ResolvedPlan, *_: object) -> HostRange:
+    """Return those of a synchronous step; the metrics of any other job already have them."""
+    return step_offload_range(plan)
 
 
 def _estimate_interval(
     plan: ResolvedPlan, metrics: PointMetrics, engine: Engine
 ) -> tuple[Seconds, ...]:
     job = partition_plan(plan)
-    estimate = partial(step_interval, plan, job, lambda: metrics.breakdown, metrics.host_ratios)
+    ranges = metrics.host_ratios, metrics.offload_ratios
+    estimate = partial(step_interval, plan, job, lambda: metrics.breakdown, *ranges)
     run = find_nearest_run(plan)
     if run and (baseline := _predict_run(plan, run, engine)):
         point = _to_point(plan, metrics, engine)
@@ -145,7 +161,7 @@ def _predict_stored_run(
 
 def _to_point(plan: ResolvedPlan, metrics: PointMetrics, engine: Engine) -> SweepPoint:
     """Return a point with the parts that the range of a ratio reads."""
-    metrics = add_ranges(metrics, plan, (HOST, FABRIC), engine)
+    metrics = add_ranges(metrics, plan, (*HOST_PARTS, FABRIC), engine)
     return SweepPoint(
         settings={}, devices=metrics.devices, plan=plan.source, status="completed", measures=metrics
     )
@@ -197,6 +213,7 @@ def _predict_time(plan: ResolvedPlan, overrides: dict[str, Any], engine: Engine)
 
 _ESTIMATORS: dict[str, Callable[[ResolvedPlan, PointMetrics, Engine], Any]] = {
     HOST: _estimate_host_ratios,
+    OFFLOAD: _estimate_offload_ratios,
     INTERVAL: _estimate_interval,
     FABRIC: _estimate_fabric_slowdown,
     DRAWS: _predict_draws,
@@ -220,7 +237,7 @@ def add_ranges(
 ) -> PointMetrics:
     """Return plain metrics with those of `parts` that they lacked."""
     if INTERVAL in parts:  # the interval includes the hosts, and a measured job's also the fabric
-        parts = (HOST, FABRIC, *parts) if find_nearest_run(plan) else (HOST, *parts)
+        parts = (*HOST_PARTS, FABRIC, *parts) if find_nearest_run(plan) else (*HOST_PARTS, *parts)
     for part in parts:
         if not _is_missing(part, plan.source, metrics):
             continue
@@ -305,6 +322,7 @@ class _LazyMetrics(Unread, PointMetrics):
     source: RangeSource
     _unread = {  # noqa: RUF012 - a constant
         HOST: lambda self: self.source.read(HOST),
+        OFFLOAD: lambda self: self.source.read(OFFLOAD),
         FABRIC: lambda self: self.source.read(FABRIC),
         NOISE: lambda self: self.source.read(NOISE) if NOISE in self.parts else None,
         DRAWS: lambda self: self.source.read(DRAWS) if DRAWS in self.parts else (),
@@ -337,7 +355,7 @@ def with_ranges(
             return point
         parts = (*parts, *_get_parts(point))
     known = {name: getattr(source.known, name) for name in _PLAIN_FIELDS}
-    parts = [part for part in ALL_PARTS if part in (HOST, INTERVAL, FABRIC, *parts)]
+    parts = [part for part in ALL_PARTS if part in (*HOST_PARTS, INTERVAL, FABRIC, *parts)]
     return replace(point, measures=new_lazy(_LazyMetrics, **known, parts=parts, source=source))
 
 
@@ -354,7 +372,7 @@ def without_ranges(point: SweepPoint) -> SweepPoint:
     """Return a point as if no host, fabric, noise or draw could change its time."""
     if (source := get_range_source(point)) is None:
         return point
-    certain: dict[str, Any] = {HOST: None, FABRIC: None, NOISE: None, DRAWS: ()}
+    certain: dict[str, Any] = {HOST: None, OFFLOAD: None, FABRIC: None, NOISE: None, DRAWS: ()}
     return replace(point, measures=replace(source.known, **certain))
 
 

@@ -71,6 +71,7 @@ class PointMetrics:
         algorithm_ratio: The step time under the other meaning of `algorithm = "auto"` ÷ this one.
             None unless it can differ and was estimated.
         host_ratios: The step times on a fast and a slow unmeasured host ÷ this one, if estimated.
+        offload_ratios: The same for the host that the job offloads to.
         wire_share: The least time on the wire ÷ the step time, for an interval that is read later.
         imbalance: The few workers that take most steps, if there are such.
         random_start_step_time_s: The step time from random starts, if the start decides it.
@@ -108,6 +109,7 @@ class PointMetrics:
     loading_oom_bytes: Bytes | None = None
     worker_choices: tuple[tuple[str, Any], ...] = ()
     work_split: WorkSplit | None = None
+    offload_ratios: tuple[Ratio, Ratio] | None = None
 
     @property
     def rescaled_step_time_s(self) -> Seconds | None:

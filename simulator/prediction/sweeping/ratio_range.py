@@ -11,11 +11,12 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import astuple
 from math import exp, fsum, hypot, inf, isclose, log, log2, sqrt
-from operator import attrgetter, itemgetter, truediv
+from operator import attrgetter, itemgetter
 from typing import Literal, NamedTuple
 
 from rehearsal.simulator.planning.hardware.node_devices import count_nodes_by_device
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.intervals.host_range import HostRange
 from rehearsal.simulator.prediction.intervals.wire_time import SLACK
 from rehearsal.simulator.prediction.sweeping.dominance import bound_speedup
 from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPoint
@@ -257,13 +258,23 @@ def has_other_scheme(*plans: Plan | None) -> bool:
 
 def _find_site_slowdowns(baseline: SweepPoint, point: SweepPoint) -> dict[str, float]:
     """Return the log of how much each unknown of a site slows `point` against `baseline`."""
-    before = (baseline.measures and baseline.measures.host_ratios) or ()
-    after = (point.measures and point.measures.host_ratios) or ()
+    before, after = baseline.measures, point.measures
+    assert before and after  # noqa: PT018 - narrows types
     fabric = _get_fabric_slowdown(point) / _get_fabric_slowdown(baseline)
+    hosts = compare_hosts(before.host_ratios, after.host_ratios)
+    offloading = compare_hosts(before.offload_ratios, after.offload_ratios)
     return {
         "a shared fabric": log(max(1, fabric)),
-        "hosts or NICs whose rate is unmeasured": log(max([1, *map(truediv, after, before)])),
+        "hosts or NICs whose rate is unmeasured": log(hosts),
+        "the unmeasured speed of the host in offloading": log(offloading),
     }
+
+
+def compare_hosts(before: HostRange | None, after: HostRange | None) -> Ratio:
+    """Return the most by which a fast or a slow host slows one step against another."""
+    if before is None or after is None:
+        return 1.0
+    return max(1.0, after[0] / before[0], after[1] / before[1])
 
 
 def _find_draw_slowdown(baseline: SweepPoint, point: SweepPoint) -> Ratio:
