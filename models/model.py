@@ -17,7 +17,7 @@ from rehearsal.models.captured.layer_measurements import LayerMeasurements
 from rehearsal.models.dataflow import PREVIOUS_OUTPUT, SEQUENTIAL, OperatorInputs
 from rehearsal.models.experts.moe import ExpertLinear
 from rehearsal.models.kernel_work import ShardSpec
-from rehearsal.models.operators import Elementwise, LocallyConnected, Operator, Split
+from rehearsal.models.operators import Elementwise, Embedding, LocallyConnected, Operator, Split
 from rehearsal.models.transformer_layers.transformer_shape import TransformerShape
 from rehearsal.models.transformer_layers.vision_shape import VisionInput
 from rehearsal.renamed_members import keep_old_names
@@ -93,10 +93,11 @@ class Layer:
 
     @property
     def active_parameters(self) -> int:
-        """Number of parameters used per token, which excludes unchosen experts."""
+        """Number of parameters used per token: no unchosen experts, and no table within a block."""
         return sum(
             op.active_parameters if isinstance(op, ExpertLinear) else op.parameters
             for op in self.operators
+            if not (self.role == "block" and isinstance(op, Embedding))
         )
 
     @property

@@ -22,6 +22,7 @@ _TRUSTED_OWNERS = frozenset(
         *("codellama", "microsoft", "nousresearch", "unsloth"),
         *("allenai", "baidu", "eleutherai", "huggingfacetb", "llava-hf", "minimaxai"),
         *("nvidia", "opengvlab", "openlm-research", "thudm", "tiiuae", "zai-org"),
+        *("meta-models", "tencent"),
         # On ModelScope.
         *("ai-modelscope", "llm-research", "minimax", "nv-community", "openai-mirror", "zhipuai"),
     }
@@ -36,7 +37,7 @@ _OWNER_BY_LEGACY_ID = {
 }
 """The repositories that had no owner until 2024. The Hub still redirects their old ids."""
 _FINE_TUNE_SUFFIXES = re.compile(
-    r"-(instruct|chat|it|pt|(?<!bert-)base|hf|think(ing)?|preview|pretrained|bf16)(?=-|$)"
+    r"-(instruct|chat|it|pt|(?<!bert-)base|hf|think(ing)?|(?<!hy4-)preview|pretrained|bf16)(?=-|$)"
 )
 _NAME_REWRITE_RULES = (
     (r"^deepseek-r1-distill-llama-(8b|70b)$", r"llama3-\1"),
@@ -71,6 +72,8 @@ _NAME_REWRITE_RULES = (
     (r"^kimi-k2\.(6|7-code)$", "kimi-k2.5"),
     (r"^glm4\.7$", "glm4.5"),
     (r"^glm5\.1$", "glm5"),
+    (r"^glm5\.3$", "glm5.2"),  # NVIDIA-NeMo/Megatron-Bridge, pull request 6117
+    (r"^muse-spark-open-", "muse-spark-"),
     (r"^minimax-m2\.[157]$", "minimax-m2"),
     (r"^nemotron3\.5-lightning-(30b-a3b)$", r"nemotron3-nano-\1"),
     (r"^olmo3(\.1)?(-1[01]25)?-(7b|32b)(-sft|-dpo)?$", r"olmo3-\3"),
@@ -94,6 +97,7 @@ _FUZZY_NAME_REWRITE_RULES = (
     (r"glm4\.6v[-_]flash", "glm4.1v-9b"),
     (r"glm4\.6", "glm4.5"),
     (r"(magistral|devstral)-small-250[5-7]", "mistral-small-24b"),
+    (r"mistral[-_]large[-_]4", "mistral-large4"),
     (r"magistral-small-2509", "mistral-small3.1-24b"),
     (r"(?<!code)(?<!code[-_])(llama|vicuna)[-_]?(7b|13b)", r"llama2-\2"),
     (r"(llama|vicuna)[-_]?3[03]b", "llama-30b"),

@@ -21,7 +21,10 @@ from rehearsal.models.built_in.open_weight_models import DATA_FILE, OPEN_WEIGHT_
 from rehearsal.models.catalogue import create_model
 from rehearsal.models.huggingface.config import HfConfig
 from rehearsal.models.huggingface.model_types import language_model_config
-from rehearsal.simulator.interop.exporting.transformers_config import build_transformers_config
+from rehearsal.simulator.interop.exporting.transformers_config import (
+    build_transformers_config,
+    get_class_suffix,
+)
 from rehearsal.simulator.planning.model_setup.model_builder import (
     build_model,
     tp_sharded_dimensions,
@@ -87,6 +90,8 @@ def test_parameter_count_matches_transformers(name):
     if cross_attention_layers := config.get("cross_attention_layers"):
         # Embeddings of 8 special tokens; two gates and two head norms in each such block.
         not_modelled = 8 * config["hidden_size"] + len(cross_attention_layers) * (2 + 2 * 128)
+    if name == "mistral-large4":  # a learned change of each RoPE frequency
+        not_modelled = config["qk_rope_head_dim"] // 2
     assert count_parameters(name) + not_modelled == STORED_COUNTS[name]
 
 
@@ -123,6 +128,13 @@ def test_lazy_loader_finds_every_table_of_the_data_file():
         ("ZhipuAI/GLM-4.5-Air", "glm4.5-air"),
         ("zai-org/GLM-4.7-Flash", "glm4.7-flash"),
         ("zai-org/GLM-5", "glm5"),
+        ("zai-org/GLM-5.3", "glm5.2"),
+        ("zai-org/GLM-5.3-Flash", "glm5.3-flash"),
+        ("Qwen/Qwen3.8-Flash-Next", "qwen3.8-flash-next"),
+        ("meta-models/Muse-Glimmer-30B", "muse-glimmer-30b"),
+        ("meta-models/Muse-Spark-Open-816B-A42B", "muse-spark-816b-a42b"),
+        ("tencent/Hy4", "hy4"),
+        ("tencent/Hy4-preview", "hy4-preview"),
         ("deepseek-ai/DeepSeek-V3.2-Exp", "deepseek-v3.2"),
         ("moonshotai/Kimi-K2.5", "kimi-k2.5"),
         ("LLM-Research/Llama-4-Maverick-17B-128E-Instruct", "llama4-maverick"),
@@ -152,6 +164,12 @@ def test_repository_and_its_folder_name_the_same_model(repository, name):
     assert catalogue_name(repository) == guess_catalogue_name(folder) == name
 
 
+def test_repository_whose_layers_differ_from_the_catalogue_is_only_guessed():
+    repository = "mistralai/Mistral-Large-4-1T-A52B"
+    assert catalogue_name(repository) is None
+    assert guess_catalogue_name(repository) == "mistral-large4"
+
+
 def test_name_with_underscores_is_never_taken_for_another_model():
     guesses = {name: guess_catalogue_name(f"/runs/{re.sub('[.-]', '_', name)}") for name in NAMES}
     assert {name: guess for name, guess in guesses.items() if guess not in {name, None}} == {}
@@ -172,10 +190,15 @@ def test_lora_targets_have_the_names_of_the_model_type():
 
 @pytest.mark.extras
 @pytest.mark.parametrize("name", NAME_BY_TYPE.values())
-def test_exported_language_model_is_a_causal_lm_of_transformers(name):
+def test_exported_language_model_has_a_class_in_transformers(name):
     auto = pytest.importorskip("transformers.models.auto.modeling_auto")
-    config = build_transformers_config(ModelSection(name=name), create_model(name))
-    assert config["model_type"] in auto.MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
+    types_by_suffix = {
+        "CausalLM": auto.MODEL_FOR_CAUSAL_LM_MAPPING_NAMES,
+        "ImageTextToText": auto.MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING_NAMES,
+    }
+    model = create_model(name)
+    config = build_transformers_config(ModelSection(name=name), model)
+    assert config["model_type"] in types_by_suffix[get_class_suffix(model.shape)]
 
 
 @pytest.mark.parametrize("attention", ["flash", "materialized"])
