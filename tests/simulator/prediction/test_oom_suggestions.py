@@ -108,9 +108,9 @@ def test_ddp_is_told_that_sharding_needs_another_library():
 
     first_line, options, *_ = list_oom_advice(predict(plan))
 
-    assert first_line.startswith('it would fit with training.library = "deepspeed"')
+    assert first_line.startswith('it would fit with training.library = "hf-fsdp"')
     assert "needs another library" in first_line
-    assert "zero_optimization.stage: 1" in options
+    assert "distributed_type: FSDP" in options
 
 
 def test_one_gpu_is_told_to_offload_before_it_is_told_to_use_lora():
