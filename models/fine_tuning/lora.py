@@ -292,7 +292,7 @@ class _LoraInjector:
                 saves_input = index == 0 and linear_kind(linear) != "down"
                 yield from self._fused_adapter(base_linear, saves_input=saves_input)
             else:
-                is_saved = index > 0 or (linear.split is Split.ROW and not linear.saves_input)
+                is_saved = index > 0 or _is_input_saved(linear)
                 yield from self._unfused_adapter(base_linear, is_first_reader=not is_saved)
 
     def _fused_adapter(self, base_linear: Linear, *, saves_input: bool) -> Iterator[Operator]:
@@ -315,6 +315,13 @@ class _LoraInjector:
         yield from _build_adapter_adds(
             base_linear, *((_COMPILED_OUTPUT_COST, None) if is_compiled else costs)
         )
+
+
+def _is_input_saved(linear: Linear) -> bool:
+    """Return whether attention or a gate saves a layer's input, even in a frozen model."""
+    if linear.saves_input:
+        return False
+    return linear.split is Split.ROW or linear_kind(linear).startswith("streams ")
 
 
 def freeze_layer(layer: Layer) -> Layer:

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from rehearsal.models.huggingface.config import HfConfig
+from rehearsal.models.huggingface.qwen4 import QWEN4_TYPES
 from rehearsal.models.transformer_layers.hf_implementation import (
     BERT,
     DEEPSEEK,
@@ -48,7 +49,7 @@ _IMPLEMENTATION_BY_TYPE: Mapping[str, HfImplementation] = {
     **dict.fromkeys(("glm", "glm4", "glm4v"), _GLM),
     **dict.fromkeys(("glm4_moe", "glm4v_moe", "param2moe", "sarvam_moe"), _GLM_MOE),
     **dict.fromkeys(("qwen3_5", "qwen3_5_moe", "qwen3_next"), _QWEN3_NEXT),
-    **dict.fromkeys(("qwen4", "qwen4_exp", "qwen4_moe"), replace(_QWEN3_NEXT, always_masks=True)),
+    **dict.fromkeys(QWEN4_TYPES, replace(_QWEN3_NEXT, always_masks=True)),
     "apertus": HfImplementation(activation="xielu"),
     "arcee": HfImplementation(activation="relu2"),
     "bamba": HfImplementation(concatenates_rope=True),
@@ -105,9 +106,18 @@ _TYPES_BY_TP_PLAN: Mapping[TpPlan | None, tuple[str, ...]] = {
     TpPlan(attention="gathered", mlp="gathered"): ("phi3",),
     TpPlan(recurrence="gathered"): ("qwen3_5", "qwen3_5_moe", "qwen3_next"),
     TpPlan(attention="replicated"): (
-        *("deepseek_v4", "flint", "kimi_linear", "mistral_large4", "muse_spark", "youtu"),
+        "deepseek_v4",
+        "flint",
+        "kimi_linear",
+        "mistral_large4",
+        "youtu",
     ),
-    TpPlan(attention="replicated", recurrence="gathered"): ("qwen4", "qwen4_exp", "qwen4_moe"),
+    TpPlan(attention="replicated", head="replicated", split_inputs=("latent down", "latent up")): (
+        "muse_spark",
+    ),
+    TpPlan(
+        attention="replicated", recurrence="gathered", split_inputs=("streams gate down",)
+    ): QWEN4_TYPES,
     TpPlan(shared_experts="replicated"): (
         "afmoe",
         "cohere2_moe",

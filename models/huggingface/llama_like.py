@@ -82,6 +82,7 @@ _GLM_MOE = LlamaVariant({"projection_bias": False}, flags={"use_qk_norm": _HEAD_
 _INDEXER_TIME = (
     "the indexer's top-k selection takes no time, and its fp32 GEMM runs at the training precision"
 )
+_FP32_HEAD = "the fp32 LM head is modelled at the training precision, so its cost is too low"
 _ROPE_TIME = "RoPE is timed in every layer, although some have none"
 _QWEN4 = _GATED_DELTA._replace(approximations=(_INDEXER_TIME,))
 _QWEN4_MOE = _QWEN4._replace(required_keys=("num_experts", "shared_expert_intermediate_size"))
@@ -203,7 +204,7 @@ LLAMA_VARIANTS: Mapping[str, LlamaVariant] = {
     "hy_v3": LlamaVariant(_HEAD_NORMS, _ONE_DENSE_LAYER),
     "hy_v4": _SPARSE_MLA._replace(
         traits={"has_sinks": True, "output_gate": "feature"},
-        approximations=(_INDEXER_TIME, "the fp32 LM head is modelled at the training precision"),
+        approximations=(_INDEXER_TIME, _FP32_HEAD),
     ),
     "hyperclovax": LlamaVariant(
         defaults={"use_post_norm": True}, flags={"use_post_norm": {"norms": 4}}

@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 
 from rehearsal.models.huggingface.config import ConfigError, HfConfig
+from rehearsal.models.huggingface.qwen4 import QWEN4_TYPES
 from rehearsal.models.transformer_layers.hf_implementation import BERT, HfImplementation
 from rehearsal.models.transformer_layers.transformer_traits import TransformerTraits
 from rehearsal.models.transformer_layers.vision_shape import VisionShape
@@ -245,7 +246,6 @@ _PARSERS: Mapping[str, Callable[[HfConfig, HfConfig], VisionShape | None]] = {
     "qwen2_vl": _parse_qwen2,
     "qwen2_5_vl": _parse_qwen2_5,
     **dict.fromkeys(("qwen3_vl", "qwen3_vl_moe"), _parse_qwen3),
-    **dict.fromkeys(("qwen3_5", "qwen3_5_moe"), _parse_qwen3_5),
-    **dict.fromkeys(("qwen4", "qwen4_exp", "qwen4_moe"), _parse_qwen3_5),
+    **dict.fromkeys(("qwen3_5", "qwen3_5_moe", *QWEN4_TYPES), _parse_qwen3_5),
 }
 VISION_MODEL_TYPES = tuple(_PARSERS)

@@ -38,6 +38,8 @@ class TpPlan:
     because it splits a fused projection or normalises across heads. Modules that the plan omits are
     `replicated`, as routed experts always are. `recurrence` is Mamba, linear attention or a short
     convolution; `recurrence_output` is set if its output projection has another style.
+    `split_inputs` names further kinds of linear layers, each rank of which reads a slice of a
+    replicated input.
     """
 
     attention: TpStyle = "sharded"
@@ -46,6 +48,7 @@ class TpPlan:
     recurrence: TpStyle = "replicated"
     recurrence_output: TpStyle | None = None
     head: TpStyle = "sharded"
+    split_inputs: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

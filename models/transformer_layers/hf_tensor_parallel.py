@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import replace
 from functools import lru_cache
+from typing import TypeGuard
 
 from rehearsal.models.experts.moe import ExpertLinear
-from rehearsal.models.fine_tuning.linear_module_names import get_linear_modules
+from rehearsal.models.fine_tuning.linear_module_names import get_linear_modules, linear_kind
 from rehearsal.models.fine_tuning.quantization import Dequantize
 from rehearsal.models.model import Layer, Model
 from rehearsal.models.operators import Elementwise, Embedding, Linear, Operator, Split
@@ -38,7 +39,7 @@ def apply_tp_plan(model: Model) -> Model:
 def _apply_to_layer(layer: Layer, tp_plan: TpPlan, model: Model) -> Layer:
     styles = dict(_iter_styles(layer, tp_plan))
     operators, frozen_operators = (
-        tuple(_apply_style(op, styles[op.name], model) for op in group)
+        tuple(_apply_style(op, styles[op.name], tp_plan, model) for op in group)
         for group in (layer.operators, layer.frozen_operators)
     )
     replicated = frozenset(name for name, style in styles.items() if style == "replicated")
@@ -62,11 +63,20 @@ def _iter_styles(layer: Layer, tp_plan: TpPlan) -> Iterator[tuple[str, TpStyle]]
     for operator in layer.operators:
         owner = operator.linear if isinstance(operator, Dequantize) else operator
         style = style_by_first_operator.get(owner.name, style)
+        if _has_split_input(owner, tp_plan):
+            yield operator.name, "sharded"
+            continue
         is_between_gathers = style == "gathered" and owner.split is Split.INNER
         yield operator.name, "replicated" if is_between_gathers else style
 
 
-def _apply_style(operator: Operator, style: TpStyle, model: Model) -> Operator:
+def _has_split_input(operator: Operator, tp_plan: TpPlan) -> TypeGuard[Linear]:
+    return isinstance(operator, Linear) and linear_kind(operator) in tp_plan.split_inputs
+
+
+def _apply_style(operator: Operator, style: TpStyle, tp_plan: TpPlan, model: Model) -> Operator:
+    if _has_split_input(operator, tp_plan):
+        return replace(operator, split=Split.ROW, is_gathered=True)
     if style == "replicated":
         return _replicate(operator)
     if not isinstance(operator, Linear) or operator.name not in _GATHERING_LINEARS:

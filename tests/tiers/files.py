@@ -43,6 +43,7 @@ EXTRAS_FILES = REAL_RUN_FILES + find_files(
     "simulator/interop/exporting/test_exported_transformers_script.py",
     "models/attention_layers/test_default_kernels.py",
     "models/fine_tuning/test_against_peft.py",
+    "models/huggingface/test_newest_model_types.py",
     "notebooks/test_conclusions.py",
     "notebooks/test_fresh_kernel.py",
     "test_benchmarks.py",

@@ -12,7 +12,7 @@ import torch
 from torch.utils.flop_counter import FlopCounterMode
 
 from benchmarks import transformers_memory
-from rehearsal import simulate
+from rehearsal import Plan, export_plan, simulate
 from rehearsal.models.attention_layers.hf_indexer import freeze_indexers
 from rehearsal.models.huggingface import build_from_config
 from rehearsal.simulator.planning.model_setup.model_builder import build_model
@@ -23,6 +23,7 @@ from tests.models.huggingface.newest_configs import (
     build_config,
     complete_config,
 )
+from tests.simulator.interop.exporting.helpers import load_script
 
 pytestmark = pytest.mark.filterwarnings("ignore")
 each_type = pytest.mark.parametrize("model_type", TEXT_CONFIGS)
@@ -114,6 +115,28 @@ def test_lora_has_the_parameters_of_peft(tmp_path, model_type):
     for name in {path.rpartition(".")[2] for path in reference.targeted_module_names}:
         count = sum(w.numel() for path, w in weights.items() if f".{name}.lora_" in path)
         assert count_adapters([name]) == count, name
+
+
+@each_type
+def test_exported_script_builds_the_predicted_weights_and_adapters(tmp_path, model_type):
+    peft = pytest.importorskip("peft")
+    (tmp_path / "config.json").write_text(json.dumps(build_config(model_type)))
+    section = {"file": str(tmp_path), "sequence_length": 64, "layers": 3}
+    plan = Plan.from_mapping(
+        {
+            "model": section | {"lora_rank": 4, "lora_targets": "attention"},
+            "batch": {"global": 1, "micro": 1},
+            "training": {"library": "hf-ddp-5"},
+            "cluster": {"device": "h100", "gpus_per_node": 1},
+        }
+    )
+    script = load_script(export_plan(plan, "transformers"))
+    lora_config = peft.LoraConfig(r=4, target_modules=script.JOB["lora"]["target_modules"])
+    reference = peft.get_peft_model(script.build_model(script.JOB), lora_config)
+
+    model = build_model(plan.model)
+    total = model.parameters + model.frozen_parameters + UNCOUNTED_PARAMETERS.get(model_type, 0)
+    assert reference.get_nb_trainable_parameters() == (model.parameters, total)
 
 
 def test_default_qwen4_moe_is_predicted_with_lora_and_a_warning(tmp_path):
