@@ -147,6 +147,7 @@ _TP_PLAN_BY_TYPE = {name: plan for plan, names in _TYPES_BY_TP_PLAN.items() for 
 _WITHOUT_FLASH_ATTENTION = (
     *("bloom", "deepseek_v32", "deepseek_v4", "glm_moe_dsa", "llama4", "minimax_m3", "mllama"),
     *("mt5", "openai-gpt", "step3p5", "switch_transformers", "t5", "umt5"),
+    *("glm5_next", "hy_v4", "mistral_large4", *QWEN4_TYPES),
 )
 
 _ACTIVATION_KEYS = ("hidden_activation", "hidden_act", "activation_function")

@@ -273,8 +273,7 @@ LLAMA_VARIANTS: Mapping[str, LlamaVariant] = {
     "muse_glimmer": _MUSE,
     "muse_spark": _MUSE._replace(
         traits={**_MUSE.traits, "has_context_norm": True, "has_residual_gates": True},
-        moe_fields={"has_expert_norms": True},
-        required_keys=(*_MUSE.required_keys, "num_local_experts", "moe_hidden_size"),
+        required_keys=(*_MUSE.required_keys, "num_local_experts"),
     ),
     "nanochat": LlamaVariant(
         {**_HEAD_NORMS, "is_gated": False, "has_norm_weight": False, "has_embedding_norm": True}
@@ -547,7 +546,6 @@ def parse_moe(config: HfConfig, **extra_fields: Any) -> MoeShape:
         expert_feed_forward=parse_expert_ffn_hidden(config),
         shared_experts=config.get_int(config.resolve_key(*_SHARED_EXPERTS_KEYS), 0, minimum=0),
         shared_width=config.get_int(config.resolve_key(*_SHARED_FFN_KEYS), 0, minimum=0),
-        latent=config.get_int("moe_hidden_size", 0, minimum=0),
         node_limit=chosen_groups if chosen_groups < config.get_int("n_group", 0, minimum=0) else 0,
     )
     return replace(moe, **extra_fields)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from rehearsal.models.huggingface.common_keys import MAX_LAYERS, ParsedConfig
 from rehearsal.models.huggingface.config import HfConfig
 from rehearsal.models.huggingface.llama_like import parse_llama_variant
@@ -17,4 +19,9 @@ def parse_muse(model_type: str, config: HfConfig) -> ParsedConfig:
         "sliding_attention" if num_later % _FULL_ATTENTION_PERIOD else "full_attention"
         for num_later in reversed(range(num_layers))
     ]
-    return parse_llama_variant(model_type, config.with_defaults({"layer_types": layer_types}))
+    parsed = parse_llama_variant(model_type, config.with_defaults({"layer_types": layer_types}))
+    if parsed.shape.experts is None:
+        return parsed
+    latent = config.get_int("moe_hidden_size")
+    experts = replace(parsed.shape.experts, latent=latent, has_expert_norms=True)
+    return parsed._replace(shape=replace(parsed.shape, experts=experts))
