@@ -1,7 +1,7 @@
 """Which of its communication buffers FSDP2 has in use at each moment of a pass.
 
 * An all-gather fills a flat buffer, which is copied out into the parameters. The forward pass keeps
-  it until the next unit's copy-out. The backward pass frees it before it prefetches.
+  it until the next unit's all-gather. The backward pass frees it before it prefetches.
 * The root and then each unit prefetch the next units of the backward pass. A block that runs twice
   in a row does not prefetch itself. A block without a backward pass leaves its buffer unused.
 * TRL's tiled loss never calls the head, so the last block is prefetched before the loss's backward.
@@ -104,7 +104,8 @@ def iter_fsdp2_buffers(
         kept_bytes = 0.0
         for segment, base_bytes in parts:
             flat_bytes = _flat_buffer_bytes(sharding, get_gathered_unit(segment))
-            during_copy_out = base_bytes + kept_bytes + flat_bytes
+            # The previous buffer is freed after this all-gather, but before its copy-out.
+            during_copy_out = base_bytes + max(kept_bytes, flat_bytes)
             kept_bytes = flat_bytes or kept_bytes
             live_bytes = base_bytes + kept_bytes
             yield LiveBuffers(live_bytes, live_bytes, live_bytes, during_copy_out)

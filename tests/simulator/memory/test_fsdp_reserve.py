@@ -42,6 +42,12 @@ def test_peaks_match_the_mock_gpu(name):
     assert memory.reserved / GIB == pytest.approx(reserved, rel=0.03)
 
 
+def test_fsdp2_frees_the_previous_all_gather_before_it_copies_out_a_frozen_layer():
+    lora = {"model.lora_rank": 8, "model.adapter_matrices": "attention"}
+    memory = predict("mixtral-8x22b", 1024, 1, 1, 8, lora).memory
+    assert memory.allocated / GIB == pytest.approx(43.3, rel=0.02)
+
+
 @pytest.mark.parametrize(
     ("job", "gathered_bytes"),
     [
