@@ -19,6 +19,7 @@ from contextlib import suppress
 from functools import partial
 from importlib import import_module
 from importlib.util import find_spec
+from math import prod
 from typing import Any
 from unittest.mock import MagicMock
 
@@ -34,6 +35,7 @@ from rehearsal.calibration.backend.private_api.torch_api import (
 _MAX_INTEGERS = 2**22  # elements: more than the tokens of a micro-batch, fewer than a 4-D mask
 _MAX_HOST_FLOATS = 4096  # elements: more than any list of norms or losses
 _MIN_MAPPED_ELEMENTS = 2**29
+_MIN_MAPPED_TABLE_ELEMENTS = 2**32  # such as n-gram embeddings; a mapping cannot be resized
 _MAP_NORESERVE = 0x4000  # on Linux; `mmap` has it from Python 3.13
 _COMPUTED_OPS = """
     arange fill zero add sub mul div floor_divide remainder eq ne lt le gt ge bitwise_and bitwise_or
@@ -183,9 +185,11 @@ def _skip_large_gemm(op: Any, kernel: Any, *args: Any, **kwargs: Any) -> Any:
 
 
 def _allocate_lazily(_op: Any, kernel: Any, size: list[int], *args: Any, **options: Any) -> Any:
-    """Map a flat host buffer without reserving RAM, since `malloc` refuses more than there is."""
-    if len(size) != 1 or size[0] < _MIN_MAPPED_ELEMENTS:
+    """Map a large host tensor without reserving RAM, since `malloc` refuses more than there is."""
+    num_elements = prod(size)
+    if num_elements < (_MIN_MAPPED_ELEMENTS if len(size) == 1 else _MIN_MAPPED_TABLE_ELEMENTS):
         return kernel(size, *args, **options)
     dtype = options.get("dtype") or torch.get_default_dtype()
-    memory = mmap.mmap(-1, size[0] * dtype.itemsize, mmap.MAP_PRIVATE | _MAP_NORESERVE)
-    return torch.frombuffer(memory, dtype=dtype)
+    memory = mmap.mmap(-1, num_elements * dtype.itemsize, mmap.MAP_PRIVATE | _MAP_NORESERVE)
+    flat = torch.frombuffer(memory, dtype=dtype)
+    return flat if len(size) == 1 else flat.view(size).detach()

@@ -16,6 +16,7 @@ from rehearsal.simulator.planning.libraries.families.huggingface import (
 )
 from rehearsal.simulator.planning.libraries.families.pytorch import TORCH_CP_METHODS
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.topologies.units import parse_quantity
 
 SUPPORTED_KEYS = (
@@ -80,6 +81,12 @@ def _yaml_lines(config: Mapping[str, Any], indent: str = "") -> Iterator[str]:
             yield from _yaml_lines(value, f"{indent}  ")
         else:
             yield f"{indent}{name}: {json.dumps(value)}"  # JSON scalars are valid YAML
+
+
+def needs_torchao_adam(plan: ResolvedPlan) -> bool:
+    """Return whether a plan's 8-bit Adam updates DTensors, on which that of bitsandbytes fails."""
+    is_split = plan.parallelism.zero > 0 or plan.parallelism.tensor > 1
+    return plan.training.optimizer == "adam-8bit" and plan.has_dtensor_parameters and is_split
 
 
 def is_sharded(job: ExportJob) -> bool:
@@ -205,6 +212,8 @@ def _trainer_arguments(job: ExportJob) -> Iterator[str]:
     training = job.plan.training
     yield from trainer_arguments.common_arguments(job)
     optimizer = job.library_value("training.optimizer", _OPTIMIZERS)
+    if needs_torchao_adam(job.plan):
+        optimizer = "adamw_torch_8bit"
     if training.foreach:  # on GPUs, torch's AdamW uses the foreach kernels unless it is fused
         optimizer = optimizer.removesuffix("_fused")
     yield format_trainer_option("training.optimizer", optimizer)

@@ -6,6 +6,7 @@ from contextlib import suppress
 from typing import Any
 
 from rehearsal.simulator.errors import PlanError, PlanIssue
+from rehearsal.simulator.interop.exporting.accelerate import needs_torchao_adam
 from rehearsal.simulator.interop.exporting.one_rank import build_full_depth_job
 from rehearsal.simulator.interop.exporting.one_rank_plans import build_stage_plan, predict_peak
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES, TOOLS
@@ -77,6 +78,9 @@ def match_script(plan: ResolvedPlan) -> tuple[ResolvedPlan, dict[str, Any]]:
     for key, value, needs_change in (
         ("model.fused_lora", False, plan.model.fused_lora),
         ("model.loss_metrics", 0, plan.model.loss_metrics),
+        ("model.loss_chunks", None, shape.has_liger and plan.model.loss_chunks),
+        # torchao compiles its optimizers, which needs a driver.
+        ("training.optimizer", "adam", needs_torchao_adam(plan)),
         # PyTorch has a copy of FlashAttention's kernel, so its package is not needed.
         ("training.attention_kernel", "sdpa", "flash" in (training.attention_kernel or "")),
     ):
@@ -89,5 +93,6 @@ def match_script(plan: ResolvedPlan) -> tuple[ResolvedPlan, dict[str, Any]]:
 
 
 def _refuse(key: str, value: object, feature: str) -> PlanError:
-    hint = f"to check the nearest job that it can run, use {toml_value(value)}"
+    change = "remove the key" if value is None else f"use {toml_value(value)}"
+    hint = f"to check the nearest job that it can run, {change}"
     return PlanError([PlanIssue(key, f"--library cannot run {feature}", hint)])

@@ -243,6 +243,8 @@ def _optimizer_settings(job: ExportJob) -> _Settings:
     training = job.plan.training
     job.require("training.optimizer", *_OPTIMIZERS)
     optimizer = {**_OPTIMIZERS.get(training.optimizer, {}), "lr": _LEARNING_RATE}
+    if accelerate.needs_torchao_adam(job.plan):
+        optimizer["class"] = "torchao.optim.AdamW8bit"
     if optimizer.get("fused"):
         is_fsdp1 = job.plan.parallelism.zero > 1 and not job.plan.has_dtensor_parameters
         # Fused Adam fails on the flags of FSDP1's loss scaler.

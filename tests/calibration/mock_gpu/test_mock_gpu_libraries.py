@@ -55,6 +55,7 @@ def compute(device):
 expected = compute("cpu")
 install_values(has_deepspeed=False)
 assert compute("cuda") == expected, compute("cuda")
+assert torch.empty(2**28, 2**8).shape == (2**28, 2**8)  # a table of 256 GiB on the host
 """
 
 

@@ -11,6 +11,7 @@ from unittest.mock import MagicMock
 import pytest
 
 from rehearsal import Plan, export_plan
+from tests.models.huggingface.newest_configs import build_config, complete_config
 from tests.releases import needs_transformers_tp
 from tests.simulator.interop.exporting.helpers import load_script, loopback_environment, make_plan
 
@@ -129,6 +130,16 @@ def test_exported_script_builds_a_model_with_the_predicted_parameters(model):
     parameters = script.build_model(script.JOB).parameters()
 
     assert sum(tensor.numel() for tensor in parameters) == plan.build_model().parameters
+
+
+def test_exported_script_gives_fsdp1_parameters_of_one_dtype(tmp_path):
+    config = complete_config(build_config("hy_v4"))  # which keeps its routers in fp32
+    (tmp_path / "config.json").write_text(json.dumps(config))
+    model = {"file": str(tmp_path), "sequence_length": 64, "lora_rank": 8}
+    plan = make_plan("hf-fsdp", model, parallelism={"fsdp_version": 1})
+    script = load_script(export_plan(plan, "transformers"))
+
+    assert len({tensor.dtype for tensor in script.build_model(script.JOB).parameters()}) == 1
 
 
 @pytest.mark.parametrize("objective", ["supervised", "dpo"])

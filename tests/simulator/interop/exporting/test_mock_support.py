@@ -132,3 +132,23 @@ def test_script_takes_the_adam_of_deepspeed():
 
     assert not settings["optimizer"]
     assert settings["deepspeed"]["optimizer"]["type"].startswith("Adam")
+
+
+def test_8_bit_adam_under_fsdp2_is_exported_as_that_of_torchao_and_replaced_on_the_mock():
+    plan = LORA.replace({**FSDP, "training.optimizer": "adam-8bit"})
+    fsdp1 = plan.replace({"parallelism.fsdp_version": 1})
+
+    assert "torchao.optim.AdamW8bit" in export_plan(plan, "transformers")
+    assert "adamw_torch_8bit" in export_plan(plan, "accelerate")
+    assert "bitsandbytes.optim.AdamW8bit" in export_plan(fsdp1, "transformers")
+    assert match_script(resolve_plan(plan))[1] == {"training.optimizer": "adam"}
+
+
+def test_loss_chunks_under_liger_are_dropped_only_if_the_peak_stays():
+    plan = LORA.replace({"model.kernels": "liger", "model.fused_loss": True})
+    chunked = plan.replace({"model.loss_chunks": 64})
+    evaluated = chunked.replace({"batch.evaluation": 4})  # its logits then set the peak
+
+    assert match_script(resolve_plan(chunked))[1] == {"model.loss_chunks": None}
+    with pytest.raises(PlanError, match="nearest job that it can run, remove the key"):
+        match_script(resolve_plan(evaluated))
