@@ -12,6 +12,8 @@ from rehearsal.models.huggingface.config import HfConfig
 
 _QUANTIZATION_CONFIG_KEY = "quantization_config"
 _COMPRESSED_TENSORS = "compressed-tensors"
+_MODELOPT = "modelopt"
+_EXPERT_COUNT_KEYS = frozenset({"num_experts", "n_routed_experts", "num_local_experts"})
 _FORMAT_BY_METHOD: dict[str, WeightFormat] = {"fp8": "fp8", "mxfp4": "mxfp4"}
 _FORMAT_BY_NUMBER_TYPE: dict[tuple[str, int], WeightFormat] = {
     ("int", 4): "int4",
@@ -34,7 +36,7 @@ class CheckpointFormat(NamedTuple):
     @property
     def is_for_inference(self) -> bool:
         """Whether the format is meant for inference, so that most trainers dequantize it."""
-        return self.method in {*_FORMAT_BY_METHOD, _COMPRESSED_TENSORS}
+        return self.method in {*_FORMAT_BY_METHOD, _COMPRESSED_TENSORS, _MODELOPT}
 
 
 def read_checkpoint_format(root_config: HfConfig) -> CheckpointFormat | None:
@@ -56,6 +58,8 @@ def read_checkpoint_format(root_config: HfConfig) -> CheckpointFormat | None:
         return CheckpointFormat(method, "int4" if bits == 4 else None)
     if method == _COMPRESSED_TENSORS:
         return CheckpointFormat(method, _parse_compressed_tensors(config))
+    if method == _MODELOPT:
+        return CheckpointFormat(method, _parse_modelopt(config, root_config))
     if method == "fp8" and root_config.get_str("expert_dtype") == "fp4":
         return CheckpointFormat(method, "mxfp4")  # the experts hold nearly all weights
     return CheckpointFormat(method, _FORMAT_BY_METHOD.get(method))
@@ -70,6 +74,18 @@ def _parse_compressed_tensors(config: HfConfig) -> WeightFormat | None:
         number_type = (weights.get_str("type"), weights.get_int("num_bits", 16))
         formats.add(_FORMAT_BY_NUMBER_TYPE.get(number_type))
     return formats.pop() if len(formats) == 1 else None
+
+
+def _parse_modelopt(config: HfConfig, root_config: HfConfig) -> WeightFormat | None:
+    """Return the closest format. Experts in NVFP4 take 4.5 bits per weight, and in MXFP4 4.25."""
+    layers = config.get_subconfig("quantized_layers")
+    algorithms = {layers.get_subconfig(name).get_str("quant_algo") for name in layers.content}
+    algorithms = algorithms or {config.get_str("quant_algo")}
+    if all(algorithm.startswith("FP8") for algorithm in algorithms):
+        return "fp8"
+    keys = {*root_config.content, *root_config.get_subconfig("text_config").content}
+    has_nvfp4 = any("NVFP4" in algorithm for algorithm in algorithms)
+    return "mxfp4" if has_nvfp4 and keys & _EXPERT_COUNT_KEYS else None
 
 
 def _parse_bitsandbytes(config: HfConfig) -> CheckpointFormat:

@@ -18,7 +18,7 @@ _PATTERNS = {
     "training.precision": r"(^|_)(bf16|fp16|fp8|bfloat16|float16|amp|half|precision|dtype)$",
     "parallelism.recompute": r"(grad|gradient|activation)s?_(checkpoint|ckpt)|recompute$",
     "parallelism.zero": r"(^|_)(zero\d?|zero_stage|deepspeed|ds_config|fsdp|sharding)$|^strategy$",
-    "training.offload": r"^(?!.*activation).*offload",
+    "training.offload": r"^(?!.*activation|ple_).*offload",
     "model.adapter_rank": r"(^|_)q?lora(_(r|rank|dim|enabled?))?$|(^|_)peft($|_)",
     "model.quantization": r"quant(ize|ization)?(_bits?)?$|(^|_)([48]_?bit|k?bits|int[48]|qlora)$",
     "cluster.devices_per_node": r"(^|_)(n|num)_?(gpus?|devices|procs?|processes)($|_)|world_size",

@@ -14,7 +14,7 @@ from rehearsal.simulator.interop.importing.value_parsing import parse_int
 from rehearsal.simulator.key_names import usual_key
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES
 from rehearsal.simulator.planning.libraries.traits import Traits
-from rehearsal.simulator.planning.model_setup.model_builder import build_model
+from rehearsal.simulator.planning.model_setup.model_builder import FINETUNING_KEYS, build_model
 from rehearsal.simulator.planning.rules.model import check_model
 from rehearsal.simulator.planning.tables.imported import DroppedSetting, Guess, Transport
 from rehearsal.simulator.planning.tables.model import ModelSection
@@ -192,6 +192,8 @@ class PlanBuilder:
         # A config.json needs a length, which an RL plan leaves to its rollout.
         keys: dict[str, Any] = {"sequence_length": 1, **self.to_mapping().get("model", {})}
         keys.pop("images_per_sample", None)  # they may not fit that length
+        for key in FINETUNING_KEYS:  # `--set` may state one before the job's LoRA rank is read
+            keys.pop(key, None)
         try:
             section = ModelSection(**keys)
             return None if any(check_model(section)) else build_model(section).shape

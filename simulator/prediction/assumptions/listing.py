@@ -230,7 +230,7 @@ def _iter_vision_defaults(plan: ResolvedPlan) -> Iterator[_Default]:
 
 def _iter_stored_format(plan: ResolvedPlan) -> Iterator[_Default]:
     if stored_format := plan.built_model.dequantized_from:
-        description = f"the checkpoint's {stored_format} weights are dequantized for training"
+        description = f"the checkpoint is dequantized for training, not kept in {stored_format}"
         yield "model.quantization", "none", description
 
 

@@ -30,6 +30,7 @@ _UNMODELLED_PATTERNS: Mapping[str, str] = {
     ),
     "these plugins are not modelled": "plugins",
     "KTransformers is not modelled; the experts stay on the GPU": "use_kt kt_*",
+    "the n-gram table is modelled on the GPU, so the peak is too high": "ple_cpu_offload",
     "these tensors are modelled in the compute precision": (
         "upcast_* fp32_norms bnb_4bit_compute_dtype=float32"
     ),
@@ -101,6 +102,7 @@ _HARMLESS_PATTERNS: Mapping[str, str] = {
         " gptq_disable_exllama model_config={?output_router_logits?:?true} optimizer.fused"
         " quantizer.groupsize mm_vision_select_layer=-[12] mm_use_im_*"
     ),
+    "layers that FlashAttention cannot run get SDPA anyway": "gemma4_hybrid_attn_impl",
     "samples are assumed to have no video": "video_*",
     "has no effect with these settings": (
         "bnb_4bit_* double_quant* use_bnb_nested_quant use_nested_quant offload_*_device"

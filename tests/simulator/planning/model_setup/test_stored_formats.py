@@ -141,3 +141,23 @@ def test_a_job_that_dequantizes_its_checkpoint_leaves_nothing_to_assume(tmp_path
     job += "model_quantization_config: Mxfp4Config\n"
     job += "model_quantization_config_kwargs: {dequantize: true}\n"
     assert import_files(tmp_path, {"job.yaml": job}).plan.model.quantization == "none"
+
+
+def test_keeping_the_format_in_an_import_keeps_the_length_of_the_job(tmp_path):
+    job = AXOLOTL_JOB.format(model="/models/MiniMax-M2").replace("2048", "1536")
+    plan = import_files(tmp_path, {"job.yaml": job}, "model.quantization=fp8").plan
+    assert (plan.model.quantization, plan.model.sequence_length) == ("fp8", 1536)
+
+
+@pytest.mark.parametrize(
+    ("settings", "weight_format"),
+    [
+        ({"quant_algo": "FP8"}, "fp8"),
+        ({"quant_algo": "NVFP4"}, "mxfp4"),
+        ({"quantized_layers": {"q": {"quant_algo": "FP8"}, "e": {"quant_algo": "NVFP4"}}}, "mxfp4"),
+    ],
+)
+def test_a_modelopt_checkpoint_is_offered_in_its_closest_format(tmp_path, settings, weight_format):
+    keys = {"quantization_config": {"quant_method": "modelopt", **settings}}
+    notes = list_notes(make_plan(file=str(write_config(tmp_path, MINIMAX, keys))))
+    assert notes[-1].endswith(f'unless you set model.quantization = "{weight_format}"')
