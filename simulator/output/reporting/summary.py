@@ -8,6 +8,7 @@ from dataclasses import asdict
 
 from rehearsal.models.model import Model
 from rehearsal.simulator.memory.breakdown import EVALUATION_PASS
+from rehearsal.simulator.memory.kept_activations import list_offloading_warnings
 from rehearsal.simulator.memory.oom_risk import peak_interval, risks_allocator_retries
 from rehearsal.simulator.memory.quantized_loading import describe_loading_oom
 from rehearsal.simulator.output.reporting import rollout as rollout_text
@@ -205,6 +206,7 @@ def collect_warnings(result: Prediction) -> list[str]:
         *describe_fit_caveats(plan),
         *launch_warnings(plan),
         *list_attention_warnings(plan),
+        *list_offloading_warnings(plan),
         *hardware_default_warnings(plan),
     ]
     if loading := describe_loading_oom(get_memory_plan(result)):
