@@ -352,6 +352,7 @@ FREEZE_PLAN_CALLERS = {
     "simulator.output.page.what_if_sliders",
     "simulator.prediction.assumptions.transport_limits",
     "simulator.output.reporting.narrowing_advice",
+    "simulator.output.reporting.kernel_notes",  # no automatic choice changes the kernel
     "calibration.from_run.probe_runs",
     "calibration.backend.validating.dry_run",
     "calibration.backend.plan_support.plan_as_run",
@@ -378,6 +379,7 @@ def test_lowering_cost_model_and_engine_modules_do_not_import_the_unresolved_pla
     # Building the profile is a part of resolving.
     assert {name for name in importers if name.startswith(prefixes)} == {
         "simulator.pricing.profile_layers",
+        "simulator.pricing.attention_choice",
         "simulator.pricing.measured_workloads",
         "simulator.pricing.scheduled_plan",  # only returns it, as the public `Result.job.plan`
     }

@@ -179,3 +179,5 @@ def test_kernels_are_those_that_transformers_calls(tmp_path, model_type):
     assert modules == find_optional_modules(reference)
     if has_attention(plan.built_model):
         assert plan.built_model.shape.has_hf_flash_attention == reference._supports_flash_attn
+    shape = plan.built_model.shape
+    assert bool(shape.has_window or shape.mixers) != reference.supports_context_parallel

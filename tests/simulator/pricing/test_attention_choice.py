@@ -5,6 +5,7 @@ import pytest
 from rehearsal import Plan, PlanError, export_plan, simulate
 from rehearsal.models.attention_layers.flash_attention import FlashAttention
 from rehearsal.models.kernel_work import ShardSpec
+from rehearsal.simulator.planning.libraries.application import check_library_support
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.results.kernel_classes import kernel_class_times
 from rehearsal.simulator.prediction.step.job import build_job
@@ -134,6 +135,14 @@ def test_oom_advice_has_flash_attention_only_where_transformers_does(name, is_ad
     changes = {"model.name": name, "model.layers": 2, "model.sequence_length": 16384}
     remedies = simulate(GEMMA_4.replace(changes), engine="analytical").to_json()["remedies"]
     assert any("model.attention" in remedy["change"] for remedy in remedies) == is_advised
+
+
+@pytest.mark.parametrize(("name", "is_refused"), [("gemma3-27b", True), ("llama3-8b", False)])
+def test_context_parallelism_cannot_avoid_the_mask_of_a_window(name, is_refused):
+    plan = GEMMA_4.replace({"model.name": name, "parallelism.context": 2})
+    assert (
+        any("sliding-window" in each.problem for each in check_library_support(plan)) == is_refused
+    )
 
 
 def test_export_refuses_a_kernel_that_cannot_run_a_head():

@@ -36,6 +36,7 @@ from rehearsal.simulator.planning.libraries.layout_rules import (
 from rehearsal.simulator.planning.libraries.layout_support_check import (
     LayoutConflict,
     LibrarySupport,
+    PlanSections,
 )
 from rehearsal.simulator.planning.libraries.memory_options import MemoryOptions, Spelling
 from rehearsal.simulator.planning.libraries.option_names import OptionNames
@@ -46,6 +47,7 @@ from rehearsal.simulator.planning.model_setup.model_builder import (
     tp_sharded_dimensions,
 )
 from rehearsal.simulator.planning.tables.model import ModelSection
+from rehearsal.simulator.planning.tables.parallelism import ParallelismSection
 
 _UNSLOTH_MIN_OFFLOADED_LENGTH = 512
 
@@ -95,6 +97,21 @@ def _unsloth_offloads_checkpoints(values: SectionValues) -> bool | None:
     if values["parallelism"]["recompute"] != "full" or not is_transformer(model):
         return None
     return build_model(model).tokens_per_sample >= _UNSLOTH_MIN_OFFLOADED_LENGTH or None
+
+
+def _shards_windowed_attention(plan: PlanSections, layout: ParallelismSection) -> bool:
+    if layout.context == 1 or layout.context_method == "ulysses":
+        return False
+    shape = build_model(plan.model).shape
+    return shape is not None and shape.has_window
+
+
+CP_WITH_WINDOWS = LayoutConflict(
+    "context",
+    "context parallelism of sliding-window or sparse attention",  # accelerate drops every mask
+    "remove the key",
+    _shards_windowed_attention,
+)
 
 
 def _lacks_tp_plan(model: Model) -> bool:
@@ -243,6 +260,7 @@ FSDP_SUPPORT = replace(
         ZERO_2_WITH_OTHER_PARALLELISM,
         SHARD_GROUP_SPLITS_CP,
         FSDP_WITH_INT8,
+        CP_WITH_WINDOWS,
         LayoutConflict(
             "tensor",
             "tensor parallelism of this architecture, which has no working TP plan in Transformers",

@@ -9,6 +9,7 @@ from dataclasses import replace
 
 from rehearsal.simulator.planning.libraries.computed_defaults import LibraryDefaults, SectionValues
 from rehearsal.simulator.planning.libraries.families.huggingface import (
+    CP_WITH_WINDOWS,
     TRAINER_OPTIONS,
     spell_8_bit_adam,
 )
@@ -168,6 +169,7 @@ _COMMON = Backend(
     },
 )
 # `monkeypatch/fsdp2_qlora.py` teaches FSDP2 to shard int8 weights.
+_REPLACED_CONFLICTS = (FSDP_WITH_INT8, CP_WITH_WINDOWS)  # its CP calls ring-flash-attn instead
 _FSDP1_WITH_INT8 = FSDP_WITH_INT8._replace(
     name="sharding bitsandbytes' int8 weights with FSDP1",
     hint="use zero = 3 and fsdp_version = 2",
@@ -185,7 +187,7 @@ _FSDP = Backend(
         features=(*TRAINER_FSDP_SUPPORT.features, "expert"),
         context_methods=("ring",),
         conflicts=(
-            *(each for each in TRAINER_FSDP_SUPPORT.conflicts if each is not FSDP_WITH_INT8),
+            *(each for each in TRAINER_FSDP_SUPPORT.conflicts if each not in _REPLACED_CONFLICTS),
             _FSDP1_WITH_INT8,
             *_CONFLICTS,
         ),
