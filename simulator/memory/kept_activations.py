@@ -9,10 +9,10 @@ Source: TRL 1.20, `pack_tensor` in `models/activation_offloading.py`, which Axol
 
 from __future__ import annotations
 
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 
 
-def list_offloading_warnings(plan: Plan) -> list[str]:
+def list_offloading_warnings(plan: ResolvedPlan) -> list[str]:
     """Return a warning if a job under the Trainer offloads activations without checkpointing."""
     training = plan.training
     is_affected = training.offload_activations and training.traits.runs_hf_trainer

@@ -206,7 +206,7 @@ def collect_warnings(result: Prediction) -> list[str]:
         *describe_fit_caveats(plan),
         *launch_warnings(plan),
         *list_attention_warnings(plan),
-        *list_offloading_warnings(plan),
+        *list_offloading_warnings(get_resolved_plan(result)),
         *hardware_default_warnings(plan),
     ]
     if loading := describe_loading_oom(get_memory_plan(result)):
