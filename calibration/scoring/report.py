@@ -123,6 +123,8 @@ def _format_file(file_score: FileScore, *, has_rows: bool) -> str:
     lines = [file_score.file.title, f"  {file_score.file.path}"]
     if file_score.file.composed:
         lines.append(f"  summed from parts, not measured end to end: {file_score.file.composed}")
+    if names := ", ".join(file_score.file.fitted_constants):
+        lines.append(f"  a fit, not a test: no row is held out of {names}, which these runs set")
 
     # The first table has the error statistics, by subset of rows and by baseline.
     table_rows = [_FILE_HEADER, _format_errors("held out", file_score.errors)]
@@ -269,6 +271,7 @@ def _file_score_to_json(file_score: FileScore, *, has_rows: bool) -> dict[str, A
             {"id": row_score.row.id, "reason": row_score.reason} for row_score in file_score.invalid
         ],
         "notes": dict(file_score.file.notes),
+        "fitted_constants": file_score.file.fitted_constants,
         "composed": file_score.file.composed,
         "groups": {
             group: {"rows": stats.rows, **_error_stats_to_json(stats)}

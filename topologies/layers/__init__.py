@@ -41,6 +41,7 @@ class LayerParameter:
         needs: Whether it matters only with several `gpus`, `nodes` or `sites`, MoE `experts`, or
             a `rollout`.
         reason: Justification of the prior.
+        fitted_to: The addresses of tables that set its value, but are not part of the joint fit.
     """
 
     meaning: str
@@ -53,6 +54,7 @@ class LayerParameter:
     unit: Literal["1", "s"] = "1"
     needs: Literal["", "gpus", "nodes", "sites", "experts", "rollout"] = ""
     reason: str
+    fitted_to: Sequence[str] = ()
 
 
 class SoftwareVersion(NamedTuple):

@@ -74,12 +74,11 @@ def test_command_reports_the_collectives_of_transformers(plan_path):
 
 @needs_transformers_tp
 def test_a_job_that_sends_other_collectives_fails(plan_path, monkeypatch):
-    export_plan = validation.export_plan
-    monkeypatch.setattr(
-        validation,
-        "export_plan",
-        lambda plan, to: export_plan(plan.replace({"parallelism.reshard": False}), to),
-    )
+    def build_other_file(plan, to, **options):
+        return build_file(plan.replace({"parallelism.reshard": False}), to, **options)
+
+    build_file = validation.build_file
+    monkeypatch.setattr(validation, "build_file", build_other_file)
 
     result = CliRunner().invoke(validate, [str(plan_path), "--library"])
 
@@ -176,7 +175,8 @@ def test_a_missing_or_old_library_names_the_install_command(plan_path, monkeypat
 
 
 def test_a_failure_of_the_library_is_one_message(plan_path, monkeypatch):
-    monkeypatch.setattr(validation, "export_plan", lambda *_: "raise ValueError('first\\nsecond')")
+    script = "raise ValueError('first\\nsecond')"
+    monkeypatch.setattr(validation, "build_file", lambda *_, **__: script)
     without_tp = PLAN.replace("tensor = 2", "").replace("global = 4", "global = 8")
     plan_path.write_text(without_tp)  # as the oldest transformers has no TP
 
