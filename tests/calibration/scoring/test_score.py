@@ -10,6 +10,7 @@ from rehearsal import Plan, simulate
 from rehearsal.calibration.scoring.predictions import predict_quantities
 from rehearsal.calibration.scoring.score import score_files
 from rehearsal.simulator.errors import PlanError
+from rehearsal.topologies.layers import layer_parameters
 
 PLAN = {
     "model": {"family": "mlp", "widths": [784, 4096, 4096, 10]},
@@ -379,3 +380,16 @@ def test_scoring_picks_the_same_automatic_defaults_and_step_time_as_simulate():
     scored, simulated = predict_quantities(plan), simulate(plan, engine="analytical")
     assert scored.step_time_s == simulated.step_time_s
     assert scored.fits
+
+
+def test_table_that_set_a_constant_is_called_a_fit(tmp_path, score_text):
+    rows = row_toml("one", "step_time_s", 1.0)
+    url = layer_parameters()["site.gh200"].fitted_to[0]
+    path = tmp_path / "fitted.toml"
+    path.write_text(SCORE_FILE_HEADER.replace("[meta]", f'[meta]\nurl = "{url}"') + rows)
+
+    report = score_files([path])
+
+    assert "a fit, not a test: no row is held out of site.gh200" in report.text()
+    assert report.to_json()["files"][0]["fitted_constants"] == ["site.gh200"]
+    assert "not a test" not in score_text(rows).text()
