@@ -129,9 +129,9 @@ class MemorySavers:
 
     def _can_fuse_attention(self) -> bool:
         """Return whether the model's code has a fused attention that a setting could select."""
-        shape = self._resolved.built_model.shape
-        if shape and shape.modeling and not shape.modeling.has_sdpa:
-            return not has_kernel_limits(self._resolved.source)
+        model = self._resolved.built_model
+        if model.shape and model.shape.modeling and not model.shape.modeling.has_sdpa:
+            return not has_kernel_limits(self._resolved.source, model)
         return True
 
     def _defers_gradient_reduction(self) -> bool:

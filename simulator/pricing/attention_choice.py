@@ -7,7 +7,7 @@ from rehearsal.simulator.planning.libraries.computed_defaults import (
     FLASH_PACKAGE_KERNELS,
     SDPA_KERNELS,
 )
-from rehearsal.simulator.planning.model_setup.model_builder import build_model, list_attention_calls
+from rehearsal.simulator.planning.model_setup.model_builder import list_attention_calls
 from rehearsal.simulator.planning.model_setup.model_customization import runs_transformers
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
@@ -36,7 +36,7 @@ def _find_requested_kernel(plan: Plan, profile: Profile) -> str:
     )
 
 
-def resolve_attention_kernel(plan: Plan, device: Device, profile: Profile) -> str:
+def resolve_attention_kernel(plan: Plan, model: Model, device: Device, profile: Profile) -> str:
     """Return the name of the plan's attention kernel; empty if the device lists none."""
     device = with_architecture(device)
     training = plan.training
@@ -45,11 +45,10 @@ def resolve_attention_kernel(plan: Plan, device: Device, profile: Profile) -> st
     if requested == "sdpa" and prefers_cudnn:
         requested = "cudnn"
     kernel = select_attention_kernel(device, requested, training.precision)
-    if kernel == "cudnn" and _is_plain_sdpa(plan, profile):
-        # SDPA gives cuDNN only dropout rates that are multiples of 1/16, which 0.1 is not.
-        shape = build_model(plan.model).shape
-        if shape and shape.traits.has_dropout:
-            return "flash-2"
+    # SDPA gives cuDNN only dropout rates that are multiples of 1/16, which the usual 0.1 is not.
+    has_dropout = model.shape is not None and model.shape.traits.has_dropout
+    if kernel == "cudnn" and has_dropout and _is_plain_sdpa(plan, profile):
+        return "flash-2"
     return kernel
 
 
@@ -74,7 +73,7 @@ def find_fallback_kernels(
     if not calls:
         return ()
     device = with_architecture(device)
-    kernel = resolve_attention_kernel(plan, device, profile)
+    kernel = resolve_attention_kernel(plan, model, device, profile)
     is_plain_sdpa = _is_plain_sdpa(plan, profile)
     kernels = {
         call: select_fallback_kernel(device, kernel, call, is_plain_sdpa=is_plain_sdpa)
@@ -83,9 +82,8 @@ def find_fallback_kernels(
     return tuple((call, fallback) for call, fallback in kernels.items() if fallback)
 
 
-def has_kernel_limits(plan: Plan) -> bool:
+def has_kernel_limits(plan: Plan, model: Model) -> bool:
     """Return whether FlashAttention cannot run all of the plan's attention layers."""
-    model = build_model(plan.model)
     if _refuses_flash_attention(plan, model):
         return True
     return any(call.is_too_wide for call in list_attention_calls(model))
@@ -111,7 +109,7 @@ def describe_unusable_kernel(plan: ResolvedPlan) -> str:
     fallbacks = find_fallback_kernels(source, plan.built_model, device, plan.profile)
     if not fallbacks:
         return ""
-    kernel = resolve_attention_kernel(source, device, plan.profile)
+    kernel = resolve_attention_kernel(source, plan.built_model, device, plan.profile)
     widest = max(call.head_dim for call, _ in fallbacks)
     return (
         f"the {kernel} attention kernel stops at a head size of {MAX_HEAD_DIM}, but some layers"

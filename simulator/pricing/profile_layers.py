@@ -102,7 +102,7 @@ def build_layered_profile(
     training = plan.training
     software_stack = _SoftwareStack(
         precision=training.precision,
-        attention_kernel=resolve_attention_kernel(plan, device, profile),
+        attention_kernel=resolve_attention_kernel(plan, model, device, profile),
         fallback_kernels=find_fallback_kernels(plan, model, device, profile),
         is_eager=plan.model.kernels in _EAGER_KERNELS,
         is_plain_pytorch=plan.model.kernels == "eager",

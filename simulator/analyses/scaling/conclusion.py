@@ -203,7 +203,8 @@ def _cover_ties(
     for position in product(*ties):
         tie_low, tie_high = quantity.get_interval(grid.points[position]) or interval
         if MIN_LEAD * tie_low < low or tie_high > MIN_LEAD * high:
-            low, high = min(low, tie_low), max(high, tie_high)
+            low = min(low, tie_low)
+            high = max(high, tie_high)
     return low, high
 
 

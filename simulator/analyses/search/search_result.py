@@ -144,6 +144,7 @@ class Search(SearchData, Reported):
             first_change = {"set": dict(change.settings), "step_time_s": step_time}
         best_cost = self.cost
         cost_entry = {"cost": best_cost.to_json()} if best_cost else {}
+        packages = list_kernel_packages(request.plan, request.resolved.built_model)
         alone = self.fastest_type
         mixed_entry = {"fastest_type": build_fastest_type_json(alone)} if alone else {}
         return {
@@ -155,7 +156,7 @@ class Search(SearchData, Reported):
             "margin": request.margin,
             "within": dict(request.limits),
             "library": request.library,
-            "required_packages": [package.name for package in list_kernel_packages(request.plan)],
+            "required_packages": [package.name for package in packages],
             "budget_s": request.budget,
             "is_complete": self.is_complete and not self.is_interrupted,
             "is_interrupted": self.is_interrupted,

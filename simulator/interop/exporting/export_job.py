@@ -108,7 +108,7 @@ class ExportJob:
     @property
     def kernel_packages(self) -> tuple[KernelPackage, ...]:
         """The optional packages without which the job is not the predicted one."""
-        return list_kernel_packages(self.plan.source) if self.runs_kernels else ()
+        return list_kernel_packages(self.plan.source, self.model) if self.runs_kernels else ()
 
     @property
     def gpus_per_node(self) -> int:

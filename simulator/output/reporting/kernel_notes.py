@@ -3,20 +3,21 @@
 from __future__ import annotations
 
 from rehearsal.simulator.planning.model_setup.kernel_packages import list_kernel_packages
+from rehearsal.simulator.planning.model_setup.model_builder import build_model
 from rehearsal.simulator.planning.model_setup.model_customization import runs_transformers
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.pricing.attention_choice import describe_unusable_kernel, has_kernel_limits
 
 _UNUSABLE_KERNEL_ADVICE = (
-    "The job fails unless it selects another kernel there, as this prediction does. Set"
+    "The job fails unless it selects another kernel, as this prediction does. Set"
     ' training.attention_kernel = "sdpa"'
 )
 
 
 def describe_packages(plan: Plan) -> str:
     """Name the optional packages that a prediction assumes; empty if there are none."""
-    names = [package.name for package in list_kernel_packages(plan)]
+    names = [package.name for package in list_kernel_packages(plan, build_model(plan.model))]
     if not names:
         return ""
     text = " and ".join(names)
@@ -27,9 +28,10 @@ def describe_packages(plan: Plan) -> str:
 
 def list_attention_warnings(plan: Plan) -> list[str]:
     """Return a warning if the job asks for an attention kernel that cannot run its model."""
-    if has_kernel_limits(plan) and (problem := describe_unusable_kernel(freeze_plan(plan))):
-        return [f"{problem}. {_UNUSABLE_KERNEL_ADVICE}"]
-    return []
+    if not has_kernel_limits(plan, build_model(plan.model)):  # this spares most plans a profile
+        return []
+    problem = describe_unusable_kernel(freeze_plan(plan))
+    return [f"{problem}. {_UNUSABLE_KERNEL_ADVICE}"] if problem else []
 
 
 def list_kernel_notes(*plans: Plan) -> list[str]:

@@ -504,7 +504,7 @@ def _describe_rate_sources(job: ScheduledPlan) -> str:
     device = job.cluster.device
     if not has_measured_gemms(device):
         return "no microbenchmarks of this device; typical software and site"
-    kernel = resolve_attention_kernel(job.plan, device, job.profile)
+    kernel = resolve_attention_kernel(job.plan, job.model, device, job.profile)
     attention = "" if materializes_attention_scores(job.model) else f", {kernel} attention"
     grouped_gemm = job.profile.moe.grouped_gemm
     experts = "" if grouped_gemm == "fused" else f", {grouped_gemm} grouped GEMMs"

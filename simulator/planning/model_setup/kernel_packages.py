@@ -16,7 +16,7 @@ from rehearsal.models.attention_layers.state_space_scan import (
     MixerShape,
     ShortConvShape,
 )
-from rehearsal.simulator.planning.model_setup.model_builder import build_model
+from rehearsal.models.model import Model
 from rehearsal.simulator.planning.model_setup.model_customization import runs_transformers
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.topologies import catalogue
@@ -39,9 +39,9 @@ _CONVOLUTION = KernelPackage(
 )
 
 
-def list_kernel_packages(plan: Plan) -> tuple[KernelPackage, ...]:
+def list_kernel_packages(plan: Plan, model: Model) -> tuple[KernelPackage, ...]:
     """Return the packages that a plan's linear-attention, Mamba and convolution layers need."""
-    shape = build_model(plan.model).shape
+    shape = model.shape
     if shape is None:
         return ()
     is_transformers = runs_transformers(plan.model, plan.training)

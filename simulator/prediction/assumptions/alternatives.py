@@ -265,7 +265,7 @@ def _list_software(plan: ResolvedPlan, assumption: Assumption) -> Sequence[Any]:
         case "model.quantization", _:
             return ("none",)
         case "model.attention", "materialized" | "masked" if "bf16" in device.peak:
-            return () if has_kernel_limits(plan.source) else ("flash",)
+            return () if has_kernel_limits(plan.source, plan.built_model) else ("flash",)
         case "training.moe_dispatcher", _:
             others = list_other_dispatchers(plan.source, plan.built_cluster)
             return [name for name in _DISPATCHERS_BY_USE if name in others]
@@ -279,7 +279,7 @@ def _list_software(plan: ResolvedPlan, assumption: Assumption) -> Sequence[Any]:
 def _list_attention_kernels(plan: ResolvedPlan) -> list[str]:
     """Return the GPU's attention kernels, first those that another release would select."""
     available = attention_kernels(plan.built_cluster.device, plan.training.precision)
-    if has_kernel_limits(plan.source):
+    if has_kernel_limits(plan.source, plan.built_model):
         available = tuple(each for each in available if each not in FLASH_PACKAGE_KERNELS)
     likely = ["flash-2"]  # the most widespread; the others are listed fastest first
     if calls_sdpa(plan.source, plan.profile):

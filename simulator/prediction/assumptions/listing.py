@@ -268,7 +268,7 @@ def _iter_software_defaults(plan: ResolvedPlan) -> Iterator[_Default]:
         yield "parallelism.recompute", "none", "no activation checkpointing"
     if materializes_attention_scores(model):
         yield "model.attention", "materialized", "no FlashAttention (model.attention)"
-    elif kernel := resolve_attention_kernel(plan.source, device, plan.profile):
+    elif kernel := resolve_attention_kernel(plan.source, model, device, plan.profile):
         yield "training.attention_kernel", kernel, _describe_attention(plan, kernel)
     if has_experts(model):
         yield from _iter_moe_defaults(plan)

@@ -169,7 +169,8 @@ class Prediction:
     @property
     def required_packages(self) -> tuple[str, ...]:
         """The optional kernel packages without which the time and memory do not hold."""
-        return tuple(package.name for package in list_kernel_packages(self.plan))
+        packages = list_kernel_packages(self.plan, get_resolved_plan(self).built_model)
+        return tuple(package.name for package in packages)
 
     @property
     def rescaled_step_time_s(self) -> Seconds | None:

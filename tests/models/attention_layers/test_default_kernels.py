@@ -175,7 +175,7 @@ def test_kernels_are_those_that_transformers_calls(tmp_path, model_type):
     for length in (SHORT, LONG):
         plan = build_plan(tmp_path, settings, length)
         assert predict_sdpa_calls(plan) == pytest.approx(record_sdpa_calls(reference, length))
-    modules = {package.module for package in list_kernel_packages(plan.source)}
+    modules = {package.module for package in list_kernel_packages(plan.source, plan.built_model)}
     assert modules == find_optional_modules(reference)
     if has_attention(plan.built_model):
         assert plan.built_model.shape.has_hf_flash_attention == reference._supports_flash_attn

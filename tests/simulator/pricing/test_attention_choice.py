@@ -34,7 +34,7 @@ def list_kernels(plan):
     device = resolved.built_cluster.device
     fallbacks = find_fallback_kernels(plan, resolved.built_model, device, resolved.profile)
     others = {call.head_dim: kernel for call, kernel in fallbacks}
-    return resolve_attention_kernel(plan, device, resolved.profile), others
+    return resolve_attention_kernel(plan, resolved.built_model, device, resolved.profile), others
 
 
 def count_masked_blocks(plan):

@@ -154,7 +154,7 @@ def test_default_attention_kernel_depends_on_library_and_gpu(library, device, ke
     plan = library_plan(library, cluster={"device": device, "devices_per_node": 8})
     job = partition_plan(freeze_plan(plan))
 
-    assert resolve_attention_kernel(plan, job.cluster.device, job.profile) == kernel
+    assert resolve_attention_kernel(plan, job.model, job.cluster.device, job.profile) == kernel
 
 
 @pytest.mark.parametrize(("nodes", "size"), [(1, 160e6), (32, 1024e6)])

@@ -1,5 +1,6 @@
 """Every way of asking names the optional packages whose kernels a prediction assumes."""
 
+import json
 import re
 import subprocess
 
@@ -7,6 +8,7 @@ import pytest
 
 import rehearsal
 from rehearsal import Plan, export_plan, simulate
+from rehearsal.models.built_in.open_weight_models import build_config
 from rehearsal.simulator.interop.exporting.exporter import create_job
 from rehearsal.simulator.interop.exporting.one_rank import build_full_depth_job
 from rehearsal.simulator.interop.exporting.requirements import list_requirements
@@ -50,6 +52,15 @@ def test_packages_follow_from_the_layers_the_library_and_the_device(changes, pac
     result = simulate(PLAN.replace(changes), engine="analytical")
     assert result.required_packages == packages
     assert ("\n  needs " in result.text()) == bool(packages)
+
+
+def test_json_of_a_result_does_not_read_its_config_again(tmp_path):
+    path = tmp_path / "config.json"
+    path.write_text(json.dumps(build_config("qwen3.5-0.8b")))
+    changes = {"model.name": None, "model.file": str(path), "cluster.device": "h100"}
+    result = simulate(PLAN.replace(changes), engine="analytical")
+    path.unlink()
+    assert result.to_json()["required_packages"] == list(PACKAGES)
 
 
 def test_tables_name_the_packages():

@@ -61,7 +61,7 @@ def attention_time(changes):
 def test_kernel_follows_from_gpu_library_and_precision(device, settings, kernel):
     changes = {f"training.{key}": value for key, value in settings.items()}
     job = build({"cluster.device": device, **changes})
-    assert resolve_attention_kernel(job.plan, job.cluster.device, job.profile) == kernel
+    assert resolve_attention_kernel(job.plan, job.model, job.cluster.device, job.profile) == kernel
 
 
 def test_every_kernel_that_a_gpu_offers_has_rates():
