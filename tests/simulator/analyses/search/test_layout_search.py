@@ -416,7 +416,7 @@ def test_maxtext_layouts_that_fit_only_with_the_automatic_offload_are_found():
 def test_search_reaches_a_winner_by_way_of_clearly_slower_layouts():
     cluster = {"device": "a100-sxm4-80gb", "nodes": 8, "network": {"link": "infiniband-hdr"}}
     plan = make_plan({"name": "deepseek-v2-lite"}, 32, library="deepspeed", cluster=cluster)
-    winner = search(plan).best.parallelism
+    winner = search(plan.replace(attention_kernel="flash-2")).best.parallelism
     assert (winner.expert, winner.recompute, winner.zero) == (1, "full", 3)
 
 

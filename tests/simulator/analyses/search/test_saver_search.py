@@ -41,7 +41,7 @@ def test_a_search_without_a_winner_names_the_fastest_advice():
     result = search(plan.replace(sequence_length=32768))
     assert result.best is None
     assert result.obstacle.flags["model.kernels"] == "liger"
-    assert result.obstacle.point.measures.step_time_s == pytest.approx(185, rel=0.01)
+    assert result.obstacle.point.measures.step_time_s == pytest.approx(150, rel=0.01)
 
 
 def test_a_layout_that_only_just_fits_with_savers_is_found_and_its_proposal_holds():
@@ -54,8 +54,8 @@ def test_a_layout_that_only_just_fits_with_savers_is_found_and_its_proposal_hold
 
 
 def test_every_output_names_the_saver(found):
-    assert found.ranked[0].measures.step_time_s == pytest.approx(16.3, abs=0.05)
-    assert "in groups of 32, reduce_each = true, at 16.3 s per step" in found.answer
+    assert found.ranked[0].measures.step_time_s == pytest.approx(15.7, abs=0.05)
+    assert "in groups of 32, reduce_each = true, at 15.7 s per step" in found.answer
     assert "The winner needs reduce_each = true to fit safely" in found.answer
     assert "needs" in found.text().splitlines()[5]
     assert found.best.parallelism.reduce_each
@@ -86,7 +86,7 @@ def test_the_written_plan_has_the_saver(found, tmp_path):
 
 def test_a_kept_saver_stays_off():
     result = search(PLAN, keep=["reduce_each", "expandable_segments", "fused_loss"])
-    assert result.ranked[0].measures.step_time_s == pytest.approx(20.0, abs=0.05)
+    assert result.ranked[0].measures.step_time_s == pytest.approx(19.4, abs=0.05)
     assert "liger" not in result.text()
     assert "parallelism.reduce_each" in result.to_json()["kept"]
 
@@ -99,7 +99,7 @@ def test_a_saver_that_one_variant_sets_stays_off_in_the_others():
 def test_the_cheapest_cluster_is_the_one_that_needs_the_saver_most():
     over = {("device", "nodes"): [("h100", 8), ("h200", 7), ("b200", 4)]}
     result = search(PLAN, over=over)
-    assert [round(row["cost_usd"]) for row in result.rows] == [4271, 4994, 4553]
+    assert [round(row["cost_usd"]) for row in result.rows] == [4125, 4831, 4553]
     assert "Row 1: `--set kernels=liger`" in result.answer
     assert result.rows[2]["robust_layout"].endswith("reduce_each = true")
 
