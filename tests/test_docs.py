@@ -18,7 +18,6 @@ from rehearsal.simulator.memory.oom_risk import PEAK_ERROR
 from rehearsal.simulator.output.reporting.accuracy_figures import BLIND_TESTS, KIND_SCORES
 from rehearsal.simulator.version import VERSION
 from tests.golden.hints import REGENERATE_HINT
-from tests.golden.quoted_output import write_misspelled_plan
 
 ROOT = Path(__file__).parents[1]
 DOCS = ROOT / "docs"
@@ -204,14 +203,6 @@ def test_custom_device_example_in_the_docs_can_be_simulated(tmp_path):
     (tmp_path / "h20.toml").write_text(device, "utf-8")
     (tmp_path / "plan.toml").write_text(plan, "utf-8")
     assert simulate(Plan.load(tmp_path / "plan.toml")).step_time_s > 0
-
-
-def test_plan_errors_are_printed_as_documented(tmp_path, monkeypatch, capsys):
-    monkeypatch.chdir(tmp_path)
-    write_misspelled_plan()
-    with pytest.raises(SystemExit):
-        main(["bad.toml"])
-    assert capsys.readouterr().err in code_blocks(DOCS / "questions.md", "text"), REGENERATE_HINT
 
 
 def read_table(text: str, first_heading: str) -> dict[str, list[str]]:

@@ -1,92 +1,95 @@
-"""Compare the `text` blocks of the manual with the output that they quote, and update them."""
+"""Run the examples of the manual, and update the output and the pictures that its pages show.
+
+A page's examples run in order in an empty folder, as they do for a user who installed a wheel.
+
+* A `toml` or `python` block whose first line is a comment such as `# ring.toml` is saved as that
+  file. Every `simulate init` runs too.
+* A `text` block is an excerpt of the output of the `sh` or `python` block before it. An empty one
+  gets the whole output.
+* A block also runs if it names an SVG file that the page shows. That file is copied to `docs/`.
+* A command must exit with 0, unless it ends in a comment such as `# exit code 3`.
+
+Real runs are not repeated, so their output goes into `console` blocks.
+"""
 
 import io
 import re
 import shlex
-import shutil
-from contextlib import chdir, redirect_stderr, redirect_stdout, suppress
+from argparse import ArgumentParser
+from contextlib import chdir, redirect_stderr, redirect_stdout
 from difflib import SequenceMatcher
-from functools import cache, partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from typing import NamedTuple
 
-from rehearsal import simulate
-from rehearsal.calibration.backend.validating.validation import format_comm_table
 from rehearsal.simulator.cli import main
 
 ROOT = Path(__file__).parents[2]
-TEXT_BLOCK = re.compile(r"(?<=^```text\n).*?(?=^```$)", re.MULTILINE | re.DOTALL)
-README_PLAN, GPT_PLAN = "plans/llama3-70b-64gpu.toml", "plans/gpt-175b-512gpu.toml"
+DOCS = ROOT / "docs"
+CODE_BLOCK = re.compile(r"^```(\w+)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
+FILE_NAME = re.compile(r"# ([\w.-]+\.(?:toml|py))\n")
+PICTURE = re.compile(r"^!\[.*\]\((?:docs/)?([\w.-]+\.svg)\)$", re.MULTILINE)
+# Their blocks are signatures, usage lines and diagrams.
+PAGES_WITHOUT_EXAMPLES = {"api.md", "commands.md", "architecture.md"}
+PAGES = [
+    page
+    for page in [ROOT / "README.md", *sorted(DOCS.glob("*.md"))]
+    if page.name not in PAGES_WITHOUT_EXAMPLES
+]
 
 
-def run_command(arguments):
-    """Run `simulate` in the current folder, and return everything that it prints."""
+class UpdatedPage(NamedTuple):
+    """A page's text with today's output, and the pictures that its examples drew, by name."""
+
+    text: str
+    pictures: dict[str, bytes]
+
+
+def list_commands(code):
+    """Return the `simulate` commands of a shell block."""
+    return re.findall(r"^simulate .*$", code.replace("\\\n", ""), re.MULTILINE)
+
+
+def run_command(command):
+    """Run a `simulate` command in the current folder, and return everything that it prints."""
+    arguments = shlex.split(command, comments=True)[1:]
     output = io.StringIO()
-    with redirect_stdout(output), redirect_stderr(output), suppress(SystemExit):
-        main(shlex.split(arguments, comments=True))
+    stdout = output
+    target = None
+    if ">" in arguments:
+        *arguments, _, target = arguments
+        stdout = io.StringIO()
+    exit_code = 0
+    with redirect_stdout(stdout), redirect_stderr(output):
+        try:
+            main(arguments)
+        except SystemExit as exit_info:
+            exit_code = exit_info.code or 0
+    if target is not None:
+        Path(target).write_text(stdout.getvalue(), "utf-8")
+    expected = re.search(r"# exit code (\d)", command)
+    assert exit_code == (int(expected[1]) if expected else 0), f"{command}\n{output.getvalue()}"
     return output.getvalue()
 
 
-def run_last_command(preceding_text):
-    """Run the last `simulate` command that a page shows before a block."""
-    arguments = re.findall(r"(?:^|`)simulate ([^`\n]+)", preceding_text, re.MULTILINE)[-1]
-    return run_command_once(arguments.partition(" --plot ")[0], Path.cwd())
+def run_block(language, code, variables):
+    """Run a shell or Python block, and return what it prints."""
+    if language == "sh":
+        return "".join(run_command(command) for command in list_commands(code))
+    output = io.StringIO()
+    with redirect_stdout(output):
+        exec(code, variables)
+    return output.getvalue()
 
 
-@cache
-def run_command_once(arguments, _folder):
-    """Run a command once per page, which has its own folder and may quote it several times."""
-    return run_command(arguments)
-
-
-def write_misspelled_plan():
-    plan = (ROOT / GPT_PLAN).read_text("utf-8")
-    misspelled = plan.replace("micro = 2", "mirco = 2").replace("infiniband", "infinband")
-    Path("bad.toml").write_text(misspelled, "utf-8")
-
-
-def predict_misspelled_plan(_):
-    write_misspelled_plan()
-    return run_command("bad.toml")
-
-
-def predict_rl_plan(preceding_text):
-    """Predict the last plan that a page shows before a block."""
-    plan = re.findall(r"^```toml\n(.*?)^```$", preceding_text, re.MULTILINE | re.DOTALL)[-1]
-    Path("grpo.toml").write_text(plan, "utf-8")
-    return run_last_command(preceding_text)
-
-
-def predict_last_example(preceding_text):
-    """Run the last command on the example plan that `simulate init` would have written."""
-    return run_last_command(preceding_text.replace(" scale ", " scale plans/"))
-
-
-def format_predicted_ledger(_):
-    """Format what `validate` prints for the example. A real run checks the same block."""
-    return "\n".join(format_comm_table(simulate("plans/gpt-small-2cpu.toml").ledger, [])) + "\n"
-
-
-def run_fixed_command(arguments, _):
-    return run_command(arguments)
-
-
-# For each block of a page, a function from the text before the block to the quoted output.
-SOURCES = {
-    "README.md": [run_last_command] * 3,
-    "docs/tutorial.md": [run_last_command] * 4,
-    "docs/report.md": [partial(run_fixed_command, README_PLAN), run_last_command],
-    "docs/calibration.md": [run_last_command] * 2,
-    "docs/mixed-gpus.md": [run_last_command],
-    "docs/post-training.md": [predict_rl_plan],
-    "docs/questions.md": [predict_last_example, predict_last_example, predict_misspelled_plan],
-    "docs/real-runs.md": [format_predicted_ledger],
-    "docs/similarity-search.md": [run_last_command],
-}
+def is_real_run(code):
+    return bool(re.search(r"^(simulate (run|validate)|torchrun|srun|mpirun) ", code, re.MULTILINE))
 
 
 def update_excerpt(excerpt, output):
     """Return the lines of `output` from the excerpt's first line to its last, or their like."""
+    if not excerpt:
+        return output
     if excerpt in output:
         return excerpt
     old, lines = excerpt.splitlines(keepends=True), output.splitlines(keepends=True)
@@ -103,22 +106,56 @@ def rate_similarity(first, second):
     ).ratio()
 
 
-def update_quotes(page):
-    """Return the text of a page with the current output in each of its blocks."""
-    text, sources = (ROOT / page).read_text("utf-8"), iter(SOURCES[page])
+def run_examples(text, *, run_all=False):
+    """Run a page's examples in the current folder, and return the page with their output.
+
+    With `run_all`, the blocks whose output the page does not show run too, except for real runs.
+    """
+    blocks = list(CODE_BLOCK.finditer(text))
+    pictures = PICTURE.findall(text)
+    next_languages = [block[1] for block in blocks[1:]] + [None]
+    variables = {}
+    output = None
+    parts = []
+    position = 0
+    for block, next_language in zip(blocks, next_languages, strict=False):
+        language, code = block.groups()
+        if language == "text":
+            assert output, f"no example before this block prints anything:\n{code}"
+            parts += [text[position : block.start(2)], update_excerpt(code, output)]
+            position = block.end(2)
+            continue
+        output = None
+        file_name = FILE_NAME.match(code)
+        is_shown = next_language == "text" or any(name in code for name in pictures)
+        if file_name:
+            Path(file_name[1]).write_text(code, "utf-8")
+        elif language in {"sh", "python"} and (is_shown or run_all) and not is_real_run(code):
+            output = run_block(language, code, variables)
+        else:
+            for command in re.findall(r"^simulate init\b.*$", code, re.MULTILINE):
+                run_command(command)
+    return "".join([*parts, text[position:]])
+
+
+def update_page(page):
+    """Run the examples that a page shows in an empty folder."""
+    text = page.read_text("utf-8")
     with TemporaryDirectory() as folder, chdir(folder):
-        shutil.copytree(ROOT / "plans", "plans")
-        shutil.copy(README_PLAN, ".")  # as after `simulate init`
-        return TEXT_BLOCK.sub(
-            lambda block: update_excerpt(block[0], next(sources)(text[: block.start()])), text
-        )
+        updated = run_examples(text)
+        drawn = [Path(name) for name in PICTURE.findall(text) if Path(name).exists()]
+        return UpdatedPage(updated, {path.name: path.read_bytes() for path in drawn})
 
 
-def write_quotes():
-    for page in SOURCES:
-        text = update_quotes(page)
-        if page == "README.md" and text != (ROOT / page).read_text("utf-8"):
-            run_command(
-                shlex.join([str(ROOT / README_PLAN), "--plot", f"{ROOT}/docs/breakdown.svg"])
-            )
-        (ROOT / page).write_text(text, "utf-8")
+def write_quotes(pages=PAGES):
+    for page in pages:
+        updated = update_page(page)
+        page.write_text(updated.text, "utf-8")
+        for name, picture in updated.pictures.items():
+            (DOCS / name).write_bytes(picture)
+
+
+if __name__ == "__main__":
+    parser = ArgumentParser(description=__doc__.splitlines()[0])
+    parser.add_argument("pages", nargs="*", type=Path, help="default: all pages")
+    write_quotes([page.resolve() for page in parser.parse_args().pages] or PAGES)

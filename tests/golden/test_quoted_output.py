@@ -3,22 +3,34 @@
 import pytest
 
 from tests.golden.hints import REGENERATE_HINT
-from tests.golden.quoted_output import ROOT, SOURCES, TEXT_BLOCK, update_excerpt, update_quotes
+from tests.golden.quoted_output import PAGES, PICTURE, run_examples, update_excerpt, update_page
 
-# Their blocks are signatures, usage lines and a diagram.
-PAGES_WITHOUT_OUTPUT = {"api.md", "commands.md", "architecture.md"}
-
-
-@pytest.mark.parametrize("page", SOURCES)
-def test_quoted_output_is_current(page):
-    assert update_quotes(page) == (ROOT / page).read_text("utf-8"), REGENERATE_HINT
+# A real run drew this one.
+MEASURED_PICTURES = {"validation.svg"}
 
 
-def test_every_text_block_of_the_manual_has_a_source():
-    for path in [ROOT / "README.md", *ROOT.glob("docs/*.md")]:
-        if path.name not in PAGES_WITHOUT_OUTPUT:
-            sources = SOURCES.get(path.relative_to(ROOT).as_posix(), [])
-            assert len(TEXT_BLOCK.findall(path.read_text("utf-8"))) == len(sources), path.name
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
+def test_quoted_output_is_current_and_every_plot_is_drawn(page):
+    text = page.read_text("utf-8")
+    updated = update_page(page)
+    assert updated.text == text, REGENERATE_HINT
+    assert set(updated.pictures) == set(PICTURE.findall(text)) - MEASURED_PICTURES
+
+
+def test_examples_save_their_files_and_fill_an_empty_block(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    code = "from pathlib import Path\nprint(Path('a.toml').read_text(), end='')"
+    examples = f"```toml\n# a.toml\nx = 1\n```\n```python\n{code}\n```\n"
+    updated = run_examples(f"{examples}```text\n```\n")
+    assert updated == f"{examples}```text\n# a.toml\nx = 1\n```\n"
+
+
+def test_an_example_with_an_unexpected_exit_code_fails(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    page = "```sh\nsimulate missing.toml{}\n```\n```text\n```\n"
+    assert "missing.toml" in run_examples(page.format("  # exit code 2")).partition("```text")[2]
+    with pytest.raises(AssertionError, match=r"simulate missing\.toml"):
+        run_examples(page.format(""))
 
 
 @pytest.mark.parametrize(
