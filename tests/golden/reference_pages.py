@@ -11,7 +11,7 @@ ROOT = Path(__file__).parents[2]
 
 def write_reference_pages():
     texts = {
-        "plans/plan.schema.json": run_command("schema"),
+        "plans/plan.schema.json": run_command("simulate schema"),
         "docs/plan-keys.md": run_command("simulate schema --markdown"),
         "docs/commands.md": command_reference(),
         "docs/api.md": api_reference(),
