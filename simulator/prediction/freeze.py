@@ -29,8 +29,8 @@ def freeze_plan(
     """Build a plan's model, cluster and calibration profile without choosing any defaults.
 
     Use it only if micro-batch size, ZeRO stage and recomputation are already decided, as for a
-    search candidate. A user's plan needs `resolve_plan`. `tests/test_architecture.py` lists the
-    modules that may call this.
+    search candidate. A user's plan needs `resolve_plan`. `tests/source/test_architecture.py`
+    lists the modules that may call this.
 
     Args:
         profile: Replaces the plan's own profile.

@@ -6,12 +6,12 @@ The draws have their own random streams, so the plans without them stay those of
 from random import Random
 from typing import NamedTuple
 
-from tests import published_schemes, scheme_functions
 from tests.oracles.base_plans import draw_keys
 from tests.oracles.data_sheets import MACHINE_FILE
 from tests.oracles.fitted_profiles import PROFILE_KEY, PROFILE_KINDS, get_profile
 from tests.oracles.network_plans import generate_network_plan
 from tests.oracles.plan_generator import generate_plan, is_valid_plan
+from tests.samples import published_schemes, scheme_functions
 
 PROFILE_PROBABILITY, FUNCTION_PROBABILITY = 0.5, 0.7
 # Below a data sheet's, within most logs, within some, and far above all but Gloo's.

@@ -44,8 +44,8 @@ PUBLIC_IMPORTS = {
     "rehearsal.scale",
     "rehearsal.simulate",
     "rehearsal.simulator.cli.main",
-    "tests.published_schemes",
-    "tests.scheme_functions",
+    "tests.samples.published_schemes",
+    "tests.samples.scheme_functions",
 }
 HSDP = {
     "model.family": "mlp",

@@ -11,8 +11,8 @@ from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.simulator.pricing.price import kernel_timing
 from rehearsal.simulator.primitives.workload import KernelSequence, Op, SimulatedRank, Workload
-from tests.laws.small_plans import random_plans
 from tests.oracles.reference_engine import simulate_reference
+from tests.samples.small_plans import random_plans
 
 STREAMS = ["compute", "data", "send-forward"]
 durations = st.integers(0, 40).map(lambda quarter: quarter / 4)

@@ -46,24 +46,24 @@ EXTRAS_FILES = REAL_RUN_FILES + find_files(
     "models/huggingface/test_newest_model_types.py",
     "notebooks/test_conclusions.py",
     "notebooks/test_fresh_kernel.py",
-    "test_benchmarks.py",
-    "test_imported_names.py",
-    "test_install.py",
-    "test_jupyterlab.py",
+    "programs/test_benchmarks.py",
+    "source/test_imported_names.py",
+    "installation/test_install.py",
+    "notebooks/test_jupyterlab.py",
 )
 
 # These check the whole source tree, or compare with stored files and lists. A change anywhere can
 # break them, so they never rotate. They run in this order, with the cheap ones first.
 GATE_FILES = find_files(
-    "test_key_spelling.py",
+    "source/test_key_spelling.py",
     "simulator/interop/exporting/test_lost_keys.py",
     "simulator/lowering/test_hybrid_lora.py",
     "calibration/tools/studies/test_emulated_study.py",
-    "test_architecture.py",
-    "test_docstrings.py",
-    "test_imported_names.py",
-    "test_reference_pages.py",
-    "test_unit_literals.py",
+    "source/test_architecture.py",
+    "source/test_docstrings.py",
+    "source/test_imported_names.py",
+    "manual/test_reference_pages.py",
+    "source/test_unit_literals.py",
     "tiers/test_*.py",
     "ledgers/test_*.py",
     "oracles/test_regression_plans.py",
@@ -92,7 +92,7 @@ OLDEST_RELEASE_FILES = _TORCH_RELEASE_FILES + find_files(
     "simulator/interop/exporting/test_exported_accelerate_training.py",
     "simulator/interop/exporting/test_exported_transformers_script.py",
     "simulator/prediction/sweeping/test_sweeping.py",
-    "test_jupyterlab.py",
+    "notebooks/test_jupyterlab.py",
     "calibration/backend/library_runs/test_library_validation.py",
     "calibration/one_rank/test_one_rank_job.py",
 )

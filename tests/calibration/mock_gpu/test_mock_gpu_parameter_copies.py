@@ -10,7 +10,7 @@ from rehearsal.calibration.backend.runner import RunOptions
 from rehearsal.calibration.backend.validating.validation import predict_and_run
 from rehearsal.simulator.primitives.compression.encoding import METHODS
 from tests.calibration.backend.small_plans import MLP, make_plan
-from tests.scheme_functions import (
+from tests.samples.scheme_functions import (
     compressed_diloco,
     compressed_gossip,
     d_psgd,

@@ -9,7 +9,7 @@ import pytest
 from rehearsal import compare
 from rehearsal.simulator.analyses.comparing.shapley import MAX_EXACT_CHANGES, shapley_values
 from rehearsal.simulator.api import simulate as predict
-from tests.laws.small_plans import make_small_plan
+from tests.samples.small_plans import make_small_plan
 from tests.simulator.output.label_overlap import find_overlaps
 
 CHOICES = {

@@ -12,7 +12,7 @@ from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.simulator.pricing.price import kernel_timing
 from rehearsal.simulator.primitives.workload import KernelSequence, Op, SimulatedRank, Workload
-from tests.laws.small_plans import make_small_plan
+from tests.samples.small_plans import make_small_plan
 
 for_each_engine = pytest.mark.parametrize("engine", [compute_longest_path, simulate_events])
 

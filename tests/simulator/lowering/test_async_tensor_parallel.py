@@ -20,7 +20,7 @@ from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.results.step_prediction import simulate_timeline
 from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.simulator.primitives.workload import Message, OverlappedMessage, flatten_items
-from tests.laws.small_plans import make_networked_plan, make_small_plan, small_plan_sections
+from tests.samples.small_plans import make_networked_plan, make_small_plan, small_plan_sections
 
 BLOCK = make_small_plan().build_model().layers[1]
 SHARD = ShardSpec(samples=2, tp_size=4, sp_size=4)

@@ -7,7 +7,7 @@ local KV block has K = 2 · e · b · (s / c) · (g / t) · w bytes.
 
 import pytest
 
-from tests.laws.cp_ep_plans import (
+from tests.samples.cp_ep_plans import (
     DTYPE_BYTES,
     FFN_HIDDEN,
     GRAD_BYTES,

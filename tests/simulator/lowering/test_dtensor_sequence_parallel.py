@@ -10,7 +10,7 @@ from rehearsal.models.kernel_work import KernelWork, QuantizationSpec, ShardSpec
 from rehearsal.simulator.lowering.layers.layer_passes import build_layer_passes
 from rehearsal.simulator.lowering.layers.pass_options import PassOptions
 from rehearsal.simulator.primitives.workload import Message, OverlappedMessage, flatten_items
-from tests.laws.cp_ep_plans import DTYPE_BYTES, HIDDEN, SEQ_LEN, make_cp_ep_plan
+from tests.samples.cp_ep_plans import DTYPE_BYTES, HIDDEN, SEQ_LEN, make_cp_ep_plan
 
 TP, MICRO_BATCH = 4, 2
 SHARD = ShardSpec(samples=MICRO_BATCH, tp_size=TP, sp_size=TP)

@@ -14,7 +14,7 @@ from rehearsal.simulator.memory.peak import peak_breakdown_and_rank
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import build_job
-from tests.laws.cp_ep_plans import comm_totals
+from tests.samples.cp_ep_plans import comm_totals
 
 BATCH_SIZE, EMBEDDING_DIM = 1024, CRITEO_KAGGLE.bottom_mlp[-1]
 TABLE_SIZES = sorted(CRITEO_KAGGLE.table_sizes, reverse=True)

@@ -10,7 +10,7 @@ import pytest
 from rehearsal.models.kernel_work import KernelWork
 from rehearsal.simulator.lowering.stage_lowering import lower_layer
 from rehearsal.simulator.prediction.freeze import freeze_plan
-from tests.laws.cp_ep_plans import (
+from tests.samples.cp_ep_plans import (
     DTYPE_BYTES,
     FFN_HIDDEN,
     GRAD_BYTES,

@@ -7,7 +7,7 @@ from rehearsal.models.operators import Linear
 from rehearsal.simulator.lowering.layers.layer_passes import build_layer_passes
 from rehearsal.simulator.lowering.layers.saved_activations import saved_activation_bytes
 from rehearsal.simulator.primitives.workload import Message, flatten_items
-from tests.laws.small_plans import make_small_plan
+from tests.samples.small_plans import make_small_plan
 
 BLOCK = make_small_plan().build_model().layers[1]
 UNSHARDED = ShardSpec(samples=1)

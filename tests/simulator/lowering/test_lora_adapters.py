@@ -10,7 +10,7 @@ from rehearsal.simulator.memory.peak import peak_breakdown_and_rank
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import build_job
-from tests.laws.cp_ep_plans import comm_totals
+from tests.samples.cp_ep_plans import comm_totals
 
 HIDDEN, FFN_HIDDEN, VOCAB, LAYERS, LORA_RANK = 64, 96, 1000, 3, 4
 # Inputs and outputs of q, k, v and o, and of gate, up and down.

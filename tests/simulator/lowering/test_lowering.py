@@ -12,7 +12,7 @@ from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.simulator.prediction.step.partitioning import schedule_plan
 from rehearsal.simulator.primitives.workload import Message, Workload, flatten_items
-from tests.laws.small_plans import make_small_plan, random_plans
+from tests.samples.small_plans import make_small_plan, random_plans
 
 
 def lowered_ops(**options):

@@ -12,7 +12,7 @@ from rehearsal.simulator.prediction.results.step_breakdown import build_comm_tab
 from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.simulator.primitives.mesh import ParallelDims
 from rehearsal.simulator.primitives.workload import Message, OverlappedMessage, flatten_items
-from tests.laws.small_plans import make_networked_plan, make_small_plan, random_parallel_options
+from tests.samples.small_plans import make_networked_plan, make_small_plan, random_parallel_options
 
 property_settings = settings(derandomize=True, deadline=None, max_examples=20, database=None)
 

@@ -19,7 +19,7 @@ from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.results.step_prediction import simulate_timeline
 from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.simulator.primitives.workload import Message
-from tests.laws.cp_ep_plans import (
+from tests.samples.cp_ep_plans import (
     DTYPE_BYTES,
     HIDDEN,
     MOE_KEYS,

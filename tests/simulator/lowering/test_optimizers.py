@@ -17,7 +17,7 @@ from rehearsal.simulator.prediction.step.partitioning import schedule_plan
 from rehearsal.simulator.prediction.unused_keys import find_unused_keys
 from rehearsal.simulator.pricing.host_rates import estimate_host_rates
 from rehearsal.simulator.primitives.workload import Message
-from tests.laws.small_plans import make_small_plan
+from tests.samples.small_plans import make_small_plan
 
 LBFGS_HISTORY = 5
 

@@ -10,7 +10,7 @@ from rehearsal.simulator.lowering.layers.recompute_early_stop import uses_early_
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.results.flops_utilization import hardware_flop
 from rehearsal.simulator.prediction.step.job import build_job
-from tests.laws.small_plans import make_small_plan, step_time
+from tests.samples.small_plans import make_small_plan, step_time
 
 GPIPE = {"schedule": "gpipe", "micro": 64, "precision": "fp16", "hidden": 1024}
 EARLY_RECOMPUTE = {

@@ -15,7 +15,7 @@ from rehearsal.simulator.memory.peak import peak_breakdown_and_rank
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.results.flops_utilization import hardware_flop, model_flop
 from rehearsal.simulator.prediction.step.job import build_job
-from tests.laws.cp_ep_plans import (
+from tests.samples.cp_ep_plans import (
     DTYPE_BYTES,
     FFN_HIDDEN,
     HEAD_DIM,

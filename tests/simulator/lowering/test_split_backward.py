@@ -15,7 +15,7 @@ from rehearsal.simulator.memory.peak import peak_breakdown_and_rank
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.simulator.primitives.workload import Message, flatten_items
-from tests.laws.small_plans import make_small_plan, random_plans, step_time
+from tests.samples.small_plans import make_small_plan, random_plans, step_time
 
 BLOCK = make_small_plan().build_model().layers[1]
 SHARD_SPECS = [

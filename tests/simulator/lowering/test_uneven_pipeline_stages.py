@@ -11,7 +11,7 @@ from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.lowering.stage_balance import balance_stages
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import build_job
-from tests.laws.small_plans import make_small_plan, step_time
+from tests.samples.small_plans import make_small_plan, step_time
 from tests.simulator.reports import explained_report
 
 block_time_lists = st.lists(st.integers(1, 9).map(float), min_size=1, max_size=8)

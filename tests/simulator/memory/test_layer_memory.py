@@ -10,7 +10,7 @@ from rehearsal.simulator.memory.peak import find_peak
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.partitioning import schedule_plan
-from tests.laws.cp_ep_plans import (
+from tests.samples.cp_ep_plans import (
     DTYPE_BYTES,
     FFN_HIDDEN,
     HEAD_DIM,
@@ -20,7 +20,7 @@ from tests.laws.cp_ep_plans import (
     VOCAB,
     make_cp_ep_plan,
 )
-from tests.laws.small_plans import make_small_plan
+from tests.samples.small_plans import make_small_plan
 
 FLASH = {"attention": "flash"}
 VGG_PLAN_SECTIONS = {

@@ -10,7 +10,7 @@ from rehearsal.simulator.lowering.layers.saved_activations import (
 from rehearsal.simulator.memory.tracker import estimate_memory_by_layer
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.partitioning import schedule_plan
-from tests.laws.cp_ep_plans import (
+from tests.samples.cp_ep_plans import (
     DTYPE_BYTES,
     FFN_HIDDEN,
     HEAD_DIM,

@@ -10,7 +10,7 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.simulator.prediction.step.partitioning import schedule_plan
-from tests.laws.small_plans import make_small_plan, random_plans, small_plan_sections
+from tests.samples.small_plans import make_small_plan, random_plans, small_plan_sections
 
 SEQ_LEN, HIDDEN, VOCAB, NUM_HEADS = 32, 64, 128, 8
 FP16_BYTES = 2

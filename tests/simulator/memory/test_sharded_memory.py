@@ -7,7 +7,7 @@ from rehearsal.simulator.memory.peak import peak_breakdown_and_rank
 from rehearsal.simulator.output.reporting.plan_notes import model_state_notes
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import build_job
-from tests.laws.small_plans import make_small_plan
+from tests.samples.small_plans import make_small_plan
 
 SEQ_LEN, HIDDEN, VOCAB, LAYERS = 32, 64, 128, 4
 BLOCK_PARAMETERS = 12 * HIDDEN**2 + 13 * HIDDEN

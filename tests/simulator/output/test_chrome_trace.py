@@ -7,7 +7,7 @@ import pytest
 
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.output.reporting.chrome_trace import build_trace_events, write_trace
-from tests.laws.small_plans import make_networked_plan, make_small_plan
+from tests.samples.small_plans import make_networked_plan, make_small_plan
 
 
 @pytest.fixture(scope="module")

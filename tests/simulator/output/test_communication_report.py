@@ -13,7 +13,7 @@ from rehearsal.simulator.engines.network import traffic
 from rehearsal.simulator.output.reporting.communication_table import format_communication_table
 from rehearsal.simulator.prediction.results.message_stats import mean_message_count
 from rehearsal.simulator.pricing.algorithm_selection import select_algorithm
-from tests.laws.small_plans import make_networked_plan, make_small_plan, random_plans
+from tests.samples.small_plans import make_networked_plan, make_small_plan, random_plans
 from tests.simulator.reports import explained_report
 
 LARGE_MODEL_OPTIONS = {"hidden": 512, "data": 8}

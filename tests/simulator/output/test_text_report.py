@@ -9,8 +9,8 @@ from rehearsal.simulator.memory.breakdown import MemoryBreakdown
 from rehearsal.simulator.output.reporting.plan_notes import engine_notes
 from rehearsal.simulator.output.reporting.report import text_report
 from rehearsal.simulator.planning.plan import Plan
-from tests.laws.small_plans import make_small_plan
 from tests.paths import ROOT
+from tests.samples.small_plans import make_small_plan
 from tests.simulator.reports import explained_report
 
 

@@ -12,8 +12,8 @@ import pytest
 from rehearsal import Plan, PlanError, compare, explore, learn, scale, search, simulate
 from rehearsal.simulator.cli.plan_json_schema import json_schema
 from rehearsal.simulator.prediction.sweeping import cache
-from tests import scheme_functions
-from tests.scheme_functions import d_psgd, diloco, local_sgd
+from tests.samples import scheme_functions
+from tests.samples.scheme_functions import d_psgd, diloco, local_sgd
 
 PLAN = Plan(
     model={"name": "resnet50"},

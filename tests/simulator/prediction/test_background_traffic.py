@@ -15,7 +15,7 @@ from rehearsal.simulator.output.reporting.critical_path import (
 )
 from rehearsal.simulator.output.reporting.report import text_report
 from rehearsal.simulator.planning.plan import Plan
-from tests.laws.small_plans import make_networked_plan
+from tests.samples.small_plans import make_networked_plan
 
 TOLERANCE = 1e-9
 CROSS_TRAFFIC = {"from": 0, "to": 1, "rate": "5 Gbit/s"}

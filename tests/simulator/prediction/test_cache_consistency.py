@@ -16,8 +16,8 @@ from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import build_job, build_job_graph
 from rehearsal.simulator.prediction.step.simulated_step import run_ops
 from tests.conftest import clear_caches
-from tests.laws.small_plans import small_plan_sections
 from tests.oracles.plan_generator import generate_plan
+from tests.samples.small_plans import small_plan_sections
 from tests.simulator.planning.plan_fuzzer import random_value, schemas_by_key
 
 SECTIONS = {"model", "batch", "parallelism", "training", "synchronization", "cluster"}

@@ -5,7 +5,7 @@ import pytest
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import build_job
-from tests.laws.small_plans import make_small_plan, step_time
+from tests.samples.small_plans import make_small_plan, step_time
 
 PP_SIZE, NUM_MICROBATCHES = 4, 8
 STAGE_TIMES = {"forward": "3 s", "backward_input": "2 s", "backward_weight": "1 s"}

@@ -11,7 +11,7 @@ from rehearsal.simulator.prediction import oom_remedies
 from rehearsal.simulator.prediction.oom_remedies import find_remedies
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.proposals import predict_proposal
-from tests.laws.small_plans import small_plan_sections
+from tests.samples.small_plans import small_plan_sections
 
 GIB = 2**30
 

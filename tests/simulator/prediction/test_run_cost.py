@@ -26,7 +26,7 @@ from rehearsal.topologies import price_and_carbon
 from rehearsal.topologies.catalogue import get_device
 from rehearsal.topologies.units import format_duration
 from tests.golden.hints import REGENERATE_HINT
-from tests.laws.small_plans import make_small_plan
+from tests.samples.small_plans import make_small_plan
 
 MINUTE, HOUR, DAY = 60.0, 3600.0, 86400.0
 LLAMA_PLAN = "plans/llama3-8b-8gpu.toml"

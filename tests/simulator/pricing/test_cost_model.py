@@ -18,7 +18,7 @@ from rehearsal.simulator.primitives.workload import (
 )
 from rehearsal.topologies.profile_file import load_profile
 from rehearsal.topologies.profile_schema import CONSTANT_UNITS
-from tests.laws.small_plans import make_small_plan
+from tests.samples.small_plans import make_small_plan
 
 
 @pytest.fixture(scope="module")

@@ -11,7 +11,7 @@ from rehearsal.simulator.pricing.link_calibration import get_link_fit
 from rehearsal.simulator.primitives.mesh import ParallelDims
 from rehearsal.topologies.catalogue import get_link
 from rehearsal.topologies.profile_file import load_profile
-from tests.laws.small_plans import make_small_plan
+from tests.samples.small_plans import make_small_plan
 
 
 @pytest.fixture(scope="module")

@@ -6,7 +6,7 @@ from rehearsal.simulator.api import simulate
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
-from tests.laws.small_plans import small_plan_sections
+from tests.samples.small_plans import small_plan_sections
 
 EXPECTED_SELECTIONS = [  # from the sources that `select_mpi_algorithm` cites
     ("open-mpi", "all-reduce", "4 kB", 16, 8, "tree"),

@@ -12,7 +12,7 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.pricing.parameter_servers import effective_num_servers, variable_sizes
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.profile_file import load_profile
-from tests.laws.small_plans import small_plan_sections
+from tests.samples.small_plans import small_plan_sections
 
 NUM_PARAMETERS = 3 * 64 * 64 + 3 * 64  # three layers of 64 x 64 with bias
 BASE_CONFIG = {

@@ -9,10 +9,10 @@ from rehearsal.simulator.engines.longest_path import compute_longest_path
 from rehearsal.simulator.engines.op_graph import build_op_graph
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.primitives.schedules.registry import SCHEDULES, ScheduleConfig
-from tests.laws.small_plans import make_small_plan
 from tests.oracles.reference_engine import simulate_reference
 from tests.oracles.schedule_checks import check_schedule, max_in_flight
 from tests.oracles.schedule_formulas import build_schedule_workload
+from tests.samples.small_plans import make_small_plan
 
 PAIRED_SCHEDULES = [name for name, design in SCHEDULES.items() if design.find_pairs]
 

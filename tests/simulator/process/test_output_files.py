@@ -9,7 +9,7 @@ import pytest
 from rehearsal import simulate as predicted
 from rehearsal.simulator.output.plot import plot_breakdown
 from rehearsal.simulator.output.reporting.chrome_trace import write_trace
-from tests.laws.small_plans import make_small_plan
+from tests.samples.small_plans import make_small_plan
 
 PLAN = """
 [model]

@@ -11,7 +11,7 @@ from statistics import median
 
 from rehearsal import Plan, validate
 from tests.calibration.backend.network.long_link_runs import JOB
-from tests.published_schemes import choco_sgd, distributed_lion, motef
+from tests.samples.published_schemes import choco_sgd, distributed_lion, motef
 
 HOSTS = {"model.widths": [320] * 5, "nodes": 6, "batch.global": 6}
 NETWORKS = {

@@ -29,7 +29,7 @@ from tests.calibration.backend.async_training.test_scheme_function_runs import (
 from tests.calibration.backend.nccl_rules import check_nccl_rules  # noqa: E402
 from tests.calibration.backend.socket_bytes import count_written_bytes  # noqa: E402
 from tests.oracles.compressed_training import train_reference  # noqa: E402
-from tests.scheme_functions import (  # noqa: E402
+from tests.samples.scheme_functions import (  # noqa: E402
     compressed_diloco,
     compressed_gossip,
     compressed_sgd,

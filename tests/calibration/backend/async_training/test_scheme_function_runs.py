@@ -23,13 +23,13 @@ from rehearsal.simulator.errors import PlanError  # noqa: E402
 from rehearsal.simulator.prediction.resolve import resolve_plan  # noqa: E402
 from rehearsal.simulator.prediction.runs.scheme_recording import record_scheme  # noqa: E402
 from rehearsal.simulator.primitives.scheme_functions.execution import Execution  # noqa: E402
-from tests import scheme_functions  # noqa: E402
 from tests.calibration.backend.nccl_rules import check_nccl_rules  # noqa: E402
 from tests.calibration.backend.processes.test_launchers import free_port, run_concurrently  # noqa: E402
 from tests.calibration.backend.small_plans import GPT, MLP, make_plan  # noqa: E402
 from tests.calibration.backend.test_run_and_validate_commands import run_cli  # noqa: E402
 from tests.calibration.backend.timed.timed_plans import make_plan_mapping, needs_emulation  # noqa: E402
-from tests.scheme_functions import d_psgd, diloco, gradient_tracking, local_sgd, sgp  # noqa: E402
+from tests.samples import scheme_functions  # noqa: E402
+from tests.samples.scheme_functions import d_psgd, diloco, gradient_tracking, local_sgd, sgp  # noqa: E402
 
 TOLERANCE = 1e-6
 NUM_WORKERS = 6

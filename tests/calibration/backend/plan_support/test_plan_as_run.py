@@ -24,7 +24,7 @@ from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.results.prediction import get_resolved_plan
 from rehearsal.topologies.units import format_memory, format_quantity
 from tests.calibration.from_run.made_up_backend import Site, use_site
-from tests.laws.test_rdma_window import HUGE_BUFFERS
+from tests.laws.transports.test_rdma_window import HUGE_BUFFERS
 from tests.oracles.simulator_access import load_short_keys
 from tests.paths import ROOT
 

@@ -25,8 +25,8 @@ from rehearsal.simulator.prediction.results.step_breakdown import Breakdown
 from rehearsal.simulator.prediction.sweeping import point_evaluation
 from rehearsal.simulator.prediction.sweeping.methods import predict_metrics
 from rehearsal.simulator.prediction.sweeping.points import short_names
-from tests.laws.small_plans import make_small_plan
 from tests.paths import ROOT
+from tests.samples.small_plans import make_small_plan
 
 NODES_KEY = "cluster.nodes"
 LINKS = ["ethernet-10", "infiniband-hdr"]

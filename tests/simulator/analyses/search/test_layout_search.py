@@ -15,8 +15,8 @@ from rehearsal.simulator.api import simulate as predict
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.libraries.application import check_library_support
 from rehearsal.simulator.planning.tables.section_registry import plan_keys
-from tests.laws.small_plans import make_small_plan
 from tests.oracles.search_claims import Report
+from tests.samples.small_plans import make_small_plan
 from tests.simulator.output.label_overlap import find_overlaps
 from tests.simulator.reports import unwrap
 

@@ -7,7 +7,7 @@ from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.topologies.profile_file import load_profile
 from tests.conftest import disable_nccl_model
-from tests.laws.cp_ep_plans import MOE_KEYS, make_cp_ep_plan
+from tests.samples.cp_ep_plans import MOE_KEYS, make_cp_ep_plan
 
 NODES = 8
 

@@ -11,7 +11,7 @@ from rehearsal.simulator.api import simulate
 from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.prediction.results.prediction import get_link_load
 from rehearsal.simulator.primitives.workload import Message
-from tests.laws.small_plans import make_networked_plan, random_parallel_options
+from tests.samples.small_plans import make_networked_plan, random_parallel_options
 from tests.simulator.reports import explained_report
 
 TOLERANCE = 1e-12

@@ -10,7 +10,7 @@ from rehearsal.simulator.engines.mapping.ring_planning import iter_grid_layouts
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import build_job
 from tests.conftest import disable_nccl_model
-from tests.laws.small_plans import make_networked_plan
+from tests.samples.small_plans import make_networked_plan
 
 RTOL = 1e-9
 

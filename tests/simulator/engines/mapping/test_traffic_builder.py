@@ -16,7 +16,7 @@ from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.topologies.graphs import build_topology
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork
 from tests.conftest import disable_nccl_model
-from tests.laws.small_plans import make_networked_plan
+from tests.samples.small_plans import make_networked_plan
 from tests.simulator.reports import explained_report
 
 RTOL = 1e-9

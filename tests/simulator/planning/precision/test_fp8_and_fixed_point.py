@@ -13,7 +13,7 @@ from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.results.step_prediction import simulate_timeline
 from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.simulator.primitives.workload import flatten_items
-from tests.laws.small_plans import make_small_plan, small_plan_sections
+from tests.samples.small_plans import make_small_plan, small_plan_sections
 
 H100 = "h100-sxm5-80gb"
 

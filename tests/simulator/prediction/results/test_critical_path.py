@@ -12,8 +12,8 @@ from rehearsal.simulator.output.reporting.critical_path import (
     find_critical_path,
     format_critical_path,
 )
-from tests.laws.cp_ep_plans import MOE_KEYS, make_cp_ep_plan, random_cp_ep_plans
-from tests.laws.small_plans import make_networked_plan, make_small_plan, random_plans
+from tests.samples.cp_ep_plans import MOE_KEYS, make_cp_ep_plan, random_cp_ep_plans
+from tests.samples.small_plans import make_networked_plan, make_small_plan, random_plans
 
 
 @given(random_plans(max_degree=3))

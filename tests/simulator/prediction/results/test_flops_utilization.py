@@ -9,7 +9,7 @@ from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.results.flops_utilization import hardware_flop, model_flop
 from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.simulator.primitives.workload import OverlappedMessage, flatten_items
-from tests.laws.small_plans import make_small_plan, random_plans
+from tests.samples.small_plans import make_small_plan, random_plans
 
 
 def executed_flop(job):

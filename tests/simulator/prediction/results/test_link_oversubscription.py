@@ -9,7 +9,7 @@ from rehearsal.simulator.output.reporting.network import (
     find_oversubscribed_link,
 )
 from rehearsal.simulator.output.reporting.report import text_report
-from tests.laws.small_plans import make_networked_plan
+from tests.samples.small_plans import make_networked_plan
 
 LARGE_MODEL = {"hidden": 512, "length": 128}
 

@@ -16,7 +16,12 @@ from rehearsal.simulator.primitives.compression.encoding import METHODS, Encodin
 from rehearsal.simulator.primitives.scheme_functions.extents import WHOLE
 from rehearsal.simulator.primitives.scheme_functions.usage import VectorUsage
 from rehearsal.simulator.primitives.scheme_functions.vector import Vector, concat
-from tests.scheme_functions import compressed_gossip, compressed_sgd, local_sgd, relayed_slices
+from tests.samples.scheme_functions import (
+    compressed_gossip,
+    compressed_sgd,
+    local_sgd,
+    relayed_slices,
+)
 
 PLAN = Plan(
     model={"name": "resnet50"},

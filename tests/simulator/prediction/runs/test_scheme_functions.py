@@ -10,8 +10,8 @@ import pytest
 from rehearsal import Plan, PlanError, learn, simulate
 from rehearsal.simulator.primitives.scheme_functions.usage import VectorUsage
 from rehearsal.simulator.primitives.scheme_functions.vector import Vector
-from tests import scheme_functions
-from tests.scheme_functions import d_psgd, diloco, gradient_tracking, local_sgd, sgp
+from tests.samples import scheme_functions
+from tests.samples.scheme_functions import d_psgd, diloco, gradient_tracking, local_sgd, sgp
 
 PLAN = Plan(
     model={"name": "resnet50"},

@@ -18,8 +18,8 @@ from rehearsal import Plan, scale
 from rehearsal.simulator.errors import MissingOptional, PlanError
 from rehearsal.simulator.prediction.sweeping import cache, executor, point_evaluation
 from rehearsal.simulator.prediction.sweeping.executor import NoCluster, SweepExecutor
-from tests.laws.small_plans import make_small_plan
 from tests.paths import ROOT
+from tests.samples.small_plans import make_small_plan
 
 SWEEP_GRID = {"batch.micro": [1, 2], "parallelism.tensor": [1, 2, 3, 4]}
 LAYERS = "model.layers"
