@@ -8,7 +8,6 @@ with several NICs against `fabric_laws.py`; `--fabric` checks only the latter. T
 fitted profiles that a violation names stay in the folder for temporary files.
 """
 
-import argparse
 import gc
 import json
 import os
@@ -19,6 +18,7 @@ from functools import partial
 from pathlib import Path
 from tempfile import gettempdir
 
+from tests.oracles.arguments import build_parser, get_seeds
 from tests.oracles.command_checks import find_command_failures
 from tests.oracles.comparison_laws import choose_laws
 from tests.oracles.default_laws import choose_default_laws
@@ -147,9 +147,8 @@ def load_finished(log, *, of_commands=False, of_network=False):
 
 
 def main(arguments=None):
-    parser = argparse.ArgumentParser("python -m tests.oracles", description=__doc__)
-    parser.add_argument("first", type=int, help="first seed")
-    parser.add_argument("stop", type=int, nargs="?", help="end of the range, excluded")
+    parser = build_parser(__doc__)
+    parser.prog = "python -m tests.oracles"
     parser.add_argument("--log", type=Path, help="JSON Lines file to append to")
     kinds = parser.add_mutually_exclusive_group()
     kinds.add_argument("--commands", action="store_true", help="check commands instead of laws")
@@ -166,7 +165,7 @@ def main(arguments=None):
     options = parser.parse_args(arguments)
     options.network |= options.fabric
     gc.set_threshold(200_000, 50, 50)  # as in the CLI
-    seeds = range(options.first, options.stop or options.first + 1)
+    seeds = get_seeds(parser, options)
     finished = load_finished(options.log, of_commands=options.commands, of_network=options.network)
     records, check = [], check_commands if options.commands else check_seed
     if options.network:

@@ -3,7 +3,7 @@
 No range has an impossible end, and no default that moves the first row by a quarter is hidden. The
 bounds come from the drawn change and from `network_bounds.py`, the effects from single predictions.
 
-Usage: python -m tests.oracles.conclusion_laws FIRST_SEED END_SEED
+Usage: python -m tests.oracles.conclusion_laws FIRST STOP
 """
 
 # ruff: noqa: T201 - a script
@@ -17,6 +17,7 @@ from rehearsal import Plan, scale, simulate
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.planning.tables.key_aliases import shortest_name
 from rehearsal.simulator.prediction.sweeping.dominance import bound_speedup
+from tests.oracles.arguments import parse_seeds
 from tests.oracles.network_bounds import lower_bound_seconds
 from tests.oracles.network_laws import NetworkCase
 from tests.oracles.network_plans import generate_network_plan
@@ -137,9 +138,10 @@ def check_seed(seed):
 
 if __name__ == "__main__":
     counts = Counter()
-    for seed in range(*map(int, sys.argv[1:])):
+    for seed in parse_seeds(__doc__):
         result, violations = check_seed(seed)
         counts.update({violation.partition(":")[0] for violation in violations})
         if violations:
             print(f"seed {seed}: {violations}\n{result.text()}\n", flush=True)
     print(f"comparisons that break a law: {dict(counts)}")
+    sys.exit(int(counts.total() > 0))

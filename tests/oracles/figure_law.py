@@ -35,6 +35,7 @@ from rehearsal.simulator.prediction.oom_remedies import find_remedies
 from rehearsal.simulator.prediction.proposals import get_draws, predict_draw_ratios
 from rehearsal.simulator.prediction.results.prediction import get_resolved_plan
 from rehearsal.topologies.units import parse_quantity
+from tests.oracles.arguments import parse_seeds
 from tests.oracles.figure_plans import LINKS, draw_job
 from tests.oracles.proposal_law import parse_settings
 
@@ -240,9 +241,9 @@ def list_false(figures):
     return [figure for figure in figures if not figure.is_true]
 
 
-def main(first, stop):
+def main(seeds):
     asked, failed = Counter(), Counter()
-    for seed in range(first, stop):
+    for seed in seeds:
         kind, figures = ask_question(seed)
         false = list_false(figures)
         asked[kind] += 1
@@ -255,4 +256,4 @@ def main(first, stop):
 
 
 if __name__ == "__main__":
-    sys.exit(main(*map(int, sys.argv[1:])))
+    sys.exit(main(parse_seeds(__doc__)))

@@ -6,6 +6,7 @@ The command prints, for every topology, the time of `auto` over the graph's cut 
 of the best named algorithm, and what one more cable multiplies it by.
 """
 
+import argparse
 import json
 import sys
 from contextlib import suppress
@@ -108,7 +109,11 @@ def iter_lines(topology, node_counts, folder):
 
 
 if __name__ == "__main__":
-    counts = [int(nodes) for nodes in sys.argv[1:]] or [4, 6, 8, 16, 27, 64]
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument(
+        "nodes", metavar="NODES", type=int, nargs="*", default=[4, 6, 8, 16, 27, 64]
+    )
+    counts = parser.parse_args().nodes
     with TemporaryDirectory() as directory:
         for name in (*SWITCHLESS, *SWITCHED):
             sys.stdout.writelines(iter_lines(name, counts, directory))

@@ -3,6 +3,7 @@
 The command prints a new value for `COVERING_SEEDS`.
 """
 
+import argparse
 import sys
 
 from rehearsal.simulator.cli.plan_json_schema import json_schema
@@ -63,5 +64,6 @@ def choose_covering_seeds(keys_by_seed):
 
 
 if __name__ == "__main__":
+    argparse.ArgumentParser(description=__doc__).parse_args()
     drawn = {seed: list_plan_keys(generate_plan(seed)[0]) for seed in range(NUM_SEARCHED_SEEDS)}
     sys.stdout.write(f"{choose_covering_seeds(drawn)}\n")

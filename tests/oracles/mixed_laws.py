@@ -8,7 +8,7 @@
 * The parts of each op add up to its time, and the messages to the exposed communication.
 * GPipe and 1F1B agree with a recurrence over the stage times of uniform clusters.
 
-Usage: python -m tests.oracles.mixed_laws FIRST_SEED END_SEED
+Usage: python -m tests.oracles.mixed_laws FIRST STOP
 """
 
 # ruff: noqa: T201 - a script
@@ -21,6 +21,7 @@ from random import Random
 from rehearsal import Plan, simulate
 from rehearsal.simulator.prediction.results.kernel_classes import kernel_class_times
 from rehearsal.simulator.primitives.workload import SERVER_PATTERNS, iter_messages
+from tests.oracles.arguments import parse_seeds
 from tests.oracles.data_sheets import PEAK_TFLOPS
 from tests.oracles.physical_laws import max_convoy_time
 from tests.oracles.plan_case import RTOL, SAMPLING_RTOL, PlanCase, differ, is_below
@@ -302,7 +303,7 @@ def check_seed(seed):
 
 if __name__ == "__main__":
     counts = Counter()
-    for seed in range(*map(int, sys.argv[1:])):
+    for seed in parse_seeds(__doc__):
         try:
             violations = check_seed(seed)
         except Exception as error:  # noqa: BLE001 - the run goes on
@@ -312,3 +313,4 @@ if __name__ == "__main__":
         if violations:
             print(f"seed {seed}: {violations}", flush=True)
     print(dict(counts))
+    sys.exit(int(counts["seeds that break a law"] > 0))

@@ -4,7 +4,7 @@
 * Of two layouts on the same GPUs, the faster never has the lower efficiency.
 * The conclusion names the fastest kind, and the screen explains every point without a prediction.
 
-Usage: python -m tests.oracles.parallelism_laws FIRST_SEED END_SEED
+Usage: python -m tests.oracles.parallelism_laws FIRST STOP
 """
 
 # ruff: noqa: T201 - a script
@@ -17,6 +17,7 @@ from random import Random
 from typing import NamedTuple
 
 from rehearsal import Plan, PlanError, scale, simulate
+from tests.oracles.arguments import parse_seeds
 from tests.oracles.sweep_claims import check_explanations
 
 DENSE = {"family": "llama", "layers": 8, "hidden": 1024, "heads": 16, "sequence_length": 2048}
@@ -191,7 +192,7 @@ def check_seed(seed):
 
 if __name__ == "__main__":
     counts = Counter()
-    for seed in range(*map(int, sys.argv[1:])):
+    for seed in parse_seeds(__doc__):
         try:
             result, violations = check_seed(seed)
             counts.update(point.status for point in result.points)
@@ -201,3 +202,4 @@ if __name__ == "__main__":
             counts["sweeps that break a law"] += 1
             print(f"seed {seed}: {violations[:3]}\n{generate_question(seed)}\n", flush=True)
     print(dict(counts))
+    sys.exit(int(counts["sweeps that break a law"] > 0))

@@ -23,6 +23,7 @@ from rehearsal.simulator.output.reporting.oom_advice import list_oom_advice
 from rehearsal.simulator.planning.variants import Variant
 from rehearsal.simulator.prediction.oom_remedies import find_remedies
 from rehearsal.topologies.units import format_dollars, format_memory, format_quantity
+from tests.oracles.arguments import parse_seeds
 from tests.oracles.plan_generator import generate_plan
 from tests.oracles.simulator_access import is_benchmark, load
 from tests.twins.suggested_runs import iter_promises, predict_as_printed
@@ -129,9 +130,9 @@ def check_proposals(seed):
             return
 
 
-def main(first, stop):
+def main(seeds):
     counts, failed_seeds = Counter(), set()
-    for seed in range(first, stop):
+    for seed in seeds:
         counts["plan", True] += not is_benchmark(generate_plan(seed)[0])
         try:
             for kind, text, actual, promised in check_proposals(seed):
@@ -150,4 +151,4 @@ def main(first, stop):
 
 
 if __name__ == "__main__":
-    sys.exit(main(*map(int, sys.argv[1:])))
+    sys.exit(main(parse_seeds(__doc__)))

@@ -1,6 +1,6 @@
 """Check the conclusions of generated searches and comparisons against their printed tables.
 
-Usage: python -m tests.oracles.search_claims FIRST_SEED END_SEED
+Usage: python -m tests.oracles.search_claims FIRST STOP
 """
 
 # ruff: noqa: T201 - a script
@@ -11,6 +11,7 @@ from math import isclose
 
 from rehearsal.simulator.output.reporting.key_words import name_key, name_value
 from rehearsal.topologies.units import parse_quantity
+from tests.oracles.arguments import parse_seeds
 from tests.oracles.generated_questions import VALUES, generate_comparison, generate_search
 
 ROUNDING = 0.012  # of the ratio of two cells with three digits
@@ -188,10 +189,15 @@ def check_comparison(text):
 CHECKS = {generate_search: check_search, generate_comparison: check_comparison}
 
 if __name__ == "__main__":
+    seeds = parse_seeds(__doc__)
+    num_failed = 0
     for generate, check in CHECKS.items():
-        for seed in range(*map(int, sys.argv[1:])):
+        for seed in seeds:
             output = generate(seed).text()
             try:
                 check(output)
             except Exception as error:  # noqa: BLE001 - report every seed
+                num_failed += 1
                 print(f"seed {seed}: {error!r}\n{output}\n")
+    print(f"{num_failed} of {len(CHECKS) * len(seeds)} conclusions are false")
+    sys.exit(int(num_failed > 0))

@@ -16,6 +16,7 @@ from tempfile import TemporaryDirectory
 from rehearsal import Plan, PlanError, simulate
 from rehearsal.simulator.planning.text.overrides import format_set_options
 from rehearsal.simulator.planning.variants import Variant
+from tests.oracles.arguments import parse_seeds
 from tests.oracles.command_checks import CommandRunner
 from tests.oracles.plan_generator import generate_plan
 from tests.oracles.simulator_access import is_benchmark, to_toml
@@ -113,7 +114,7 @@ def _compare_with_prediction(path, overrides, promise):
 
 if __name__ == "__main__":
     checked, failed = Counter(), Counter()
-    for number in range(*map(int, sys.argv[1:])):
+    for number in parse_seeds(__doc__):
         checks = check_search(number)
         violations = [(law, text) for law, text in checks if text]
         checked.update([law for law, _ in checks] + ["plans"] * bool(checks))
@@ -122,3 +123,4 @@ if __name__ == "__main__":
             sys.stdout.write(f"seed {number}, {law}: {text}\n")
     counts = "".join(f" {law} {failed[law]}/{count}," for law, count in checked.items())
     sys.stdout.write(f"failed:{counts}\n")
+    sys.exit(int(failed["plans"] > 0))

@@ -1,6 +1,6 @@
 """Generate sweeps, and check each claim of their conclusions against the printed table.
 
-Usage: python -m tests.oracles.sweep_claims FIRST_SEED END_SEED
+Usage: python -m tests.oracles.sweep_claims FIRST STOP
 """
 
 # ruff: noqa: T201 - a script
@@ -19,6 +19,7 @@ from rehearsal import scale
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.output.reporting import key_words
 from rehearsal.topologies.units import UnitError, parse_quantity
+from tests.oracles.arguments import parse_seeds
 from tests.oracles.generated_questions import VALUES, draw_plan
 
 SWEPT_VALUES = VALUES | {
@@ -339,9 +340,14 @@ def check_sweep(sweep):
 
 
 if __name__ == "__main__":
-    for seed in range(*map(int, sys.argv[1:])):
+    seeds = parse_seeds(__doc__)
+    num_failed = 0
+    for seed in seeds:
         result = generate_sweep(seed)
         try:
             check_sweep(result)
         except Exception as error:  # noqa: BLE001 - the run goes on
+            num_failed += 1
             print(f"seed {seed}: {error!r}\n{result.text()}\n", flush=True)
+    print(f"{num_failed} of {len(seeds)} sweeps have a false claim")
+    sys.exit(int(num_failed > 0))

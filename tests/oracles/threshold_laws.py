@@ -3,7 +3,7 @@
 The plan at a threshold must meet its condition. The next valid value beyond it, or the one 2 %
 beyond, must not. A search's row without a layout must not fit with a single report's advice.
 
-Usage: python -m tests.oracles.threshold_laws FIRST_SEED END_SEED
+Usage: python -m tests.oracles.threshold_laws FIRST STOP
 """
 
 # ruff: noqa: T201 - a script
@@ -18,6 +18,7 @@ from typing import NamedTuple
 
 from rehearsal import Plan, scale, search, simulate
 from rehearsal.simulator.errors import RehearsalError
+from tests.oracles.arguments import parse_seeds
 
 DAY = 24 * 60 * 60
 BANDWIDTH, NODES, LENGTH = "cluster.network.bandwidth", "cluster.nodes", "model.sequence_length"
@@ -256,7 +257,7 @@ def check_seed(seed, layers=None):
 
 if __name__ == "__main__":
     kinds, num_broken = Counter(), 0
-    for seed in range(*map(int, sys.argv[1:])):
+    for seed in parse_seeds(__doc__):
         try:
             result, violations = check_seed(seed)
             kinds.update(each.kind for each in result.thresholds)
@@ -267,3 +268,4 @@ if __name__ == "__main__":
             num_broken += 1
             print(f"seed {seed}: {violations}\n{text}\n", flush=True)
     print(f"{num_broken} break a law; thresholds: {dict(kinds)}")
+    sys.exit(int(num_broken > 0))

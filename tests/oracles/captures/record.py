@@ -3,6 +3,7 @@
 Run `python -m tests.oracles.captures.record`. Storing them lets the checker run without torch.
 """
 
+import argparse
 import json
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -21,6 +22,7 @@ LLAMA = {
 }
 
 if __name__ == "__main__":
+    argparse.ArgumentParser(description=__doc__).parse_args()
     captures_dir = Path(__file__).parent
     for name in ("unet", "lstm", "encoder_decoder", "recommender", "preference"):
         capture(getattr(modules, name)).save(captures_dir / f"{name}.json")
