@@ -96,17 +96,9 @@ class EmulatedExecution(SweepExecution):
 
     @override
     def _draw(self) -> Figure:
-        from rehearsal.simulator.analyses.plot_elements import draw_time_groups
+        from rehearsal.calibration.backend.validating.sweep_plot import draw_scale_models
 
-        points = sorted((p for p in self.details.points if p.reduced), key=lambda p: p.full_size_s)
-        factor = self.details.factors.time
-        series = {
-            "measured": [point.measured_s for point in points],
-            "predicted": [point.predicted_s for point in points],
-            f"full size × {factor:g}": [factor * point.full_size_s for point in points],
-        }
-        labels = [", ".join(map(str, point.settings.values())) for point in points]
-        return draw_time_groups(f"{self.details.title}: reduced step times", labels, series)
+        return draw_scale_models(self.details)
 
 
 @name_untested_releases("torch")

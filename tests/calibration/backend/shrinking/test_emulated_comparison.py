@@ -403,7 +403,21 @@ def test_python_result_has_rows_html_and_a_plot(plan_file, substitute):
     assert [row["measured_s"] for row in result.rows] == [None, None, 2.0, 1.0]
     assert result.rows[2]["error"] == result.rows[2]["predicted_s"] / 2.0 - 1
     assert "only one host" in result._repr_html_()
-    assert [bar.get_width() for bar in result.plot().axes[0].containers[0]] == [1.0, 2.0]
+    axes = result.plot().axes[0]
+    assert [bar.get_width() for bar in axes.containers[0]] == [1.0, 2.0]
+    labels = [label.get_text() for label in axes.get_yticklabels()]
+    assert labels == ["link = ethernet-25", "link = ethernet-10"]
+
+
+def test_plot_over_nodes_has_curves_and_says_that_the_network_is_emulated(plan_file, substitute):
+    substitute(1.0, 2.0)
+    over = {("nodes", "global"): [(2, 4), (4, 8)]}
+    result = rehearsal.validate(plan_file, shrink=True, network="emulated", over=over)
+    figure = result.plot()
+    predicted, measured = figure.axes[0].lines
+    assert list(predicted.get_ydata()) == [row["predicted_s"] for row in result.rows]
+    assert list(measured.get_ydata()) == [1.0, 2.0]
+    assert any("emulated network" in text.get_text() for text in figure.texts)
 
 
 @pytest.mark.parametrize(
