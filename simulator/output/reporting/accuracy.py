@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-
 from rehearsal.simulator.output.reporting.accuracy_figures import (
     BLIND_TESTS,
     KIND_SCORES,
     MIXED_GPU_SCORE,
+    KindScore,
 )
-from rehearsal.simulator.output.reporting.labels import pluralize
 from rehearsal.simulator.prediction.intervals.calibration_narrowing import MIN_MEASURED_SHARE
 from rehearsal.simulator.prediction.intervals.shared_fabric import (
     count_fitted_nodes,
@@ -18,7 +16,7 @@ from rehearsal.simulator.prediction.intervals.shared_fabric import (
 from rehearsal.simulator.prediction.intervals.workload_categories import list_workloads
 from rehearsal.simulator.prediction.results.prediction import Prediction, get_resolved_plan
 from rehearsal.simulator.prediction.sweeping.nearest_run import find_nearest_run
-from rehearsal.topologies.units import Ratio, parse_quantity
+from rehearsal.topologies.units import parse_quantity
 
 _MIN_FAST_RATE = parse_quantity("100 Gbit/s", "B/s")  # of a node's NICs together
 
@@ -55,62 +53,48 @@ def list_job_kinds(result: Prediction) -> list[str]:
     return ["dense"] if result.interval_kind in {"dense", "very-large"} else []
 
 
-def list_accuracy_lines(result: Prediction) -> list[str]:
-    """State the errors of scaling and step time in two lines, or what a calibration gives."""
+def format_accuracy(result: Prediction) -> str:
+    """Say in one sentence how far off this kind of job is, or what a calibration gives."""
     if result.interval_kind == "profile":
-        qualifier = "" if result.is_interval_measured else ", measured on other model types"
-        return [f"the interval is the profile's own error range{qualifier}"]
+        models = "" if result.is_interval_measured else ", which trained other types of model"
+        return f"the interval is the range of errors on the profile's own test runs{models}"
     if result.interval_kind == "calibrated":
-        if find_nearest_run(get_resolved_plan(result)):
-            return _describe_run_interval(result)
-        spans = "the interval spans each explanation of the measured runs"
-        return [f"{spans}, and narrows as far as they resemble this job"]
-    step_errors = _join_errors(test.step_error for test in BLIND_TESTS)
-    kind_error = _describe_kind_error(result)
-    if result.cluster.num_nodes == 1 or result.cluster.device.is_cpu:
-        return [f"step time: {step_errors} median error in two blind tests", kind_error]
-    return [_describe_scaling_error(), f"step time: {step_errors}; {kind_error}"]
+        return _describe_calibrated_interval(result)
+    score = _select_score(result)
+    if score is None:
+        errors = [test.step_error for test in BLIND_TESTS]
+        return (
+            "no job of this kind was scored; for other kinds, the step time was typically"
+            f" {min(errors):.0%} to {max(errors):.0%} off in blind tests"
+        )
+    basis = "one published benchmark"
+    if score.num_tables > 1:
+        basis = f"median of {score.num_tables} published benchmarks"
+    claim = f"for {score.title}, the step time is typically {score.error:.0%} off"
+    return f"{claim} ({basis}; {score.caveat})"
 
 
-def _describe_run_interval(result: Prediction) -> list[str]:
-    """Say where a measured workload's interval starts, and why it is wide far from the runs."""
+def _describe_calibrated_interval(result: Prediction) -> str:
+    """Say whether the profile has measured this job, and why the interval is wide far from it."""
     plan = get_resolved_plan(result)
-    lines = ["the interval starts from the nearest measured run"]
+    if not find_nearest_run(plan):
+        return (
+            "calibrated on other jobs, so the interval is narrow only as far as they resemble"
+            " this one"
+        )
+    text = "calibrated on this job, so the interval is narrow near the measured runs"
     num_measured = count_fitted_nodes(plan.built_cluster, plan.profile)
     is_far = num_measured < MIN_MEASURED_SHARE * plan.cluster.nodes
     if is_far and not plan.cluster.has_graph and on_shared_fabric(plan):
-        lines.append("it allows for a shared fabric until a run spans a quarter of the nodes")
-    return lines
+        text += (
+            "; here it is wide, because runs on under a quarter of the nodes cannot show"
+            " congestion in the switches"
+        )
+    return text
 
 
-def _describe_scaling_error() -> str:
-    errors = _join_errors(test.scaling_error for test in BLIND_TESTS)
-    poor_errors = _join_errors(test.poor_scaling_error for test in BLIND_TESTS)
-    overall = f"{errors} median error in two blind tests"
-    return f"scaling over nodes: {overall} ({poor_errors} where it is poor)"
-
-
-def _describe_kind_error(result: Prediction) -> str:
-    """State the largest error in step time among the job's kinds."""
-    kinds = list_job_kinds(result)
+def _select_score(result: Prediction) -> KindScore | None:
+    """Return the score with the largest error among the job's kinds, if it has any."""
     if len(result.gpu_types) > 1 and result.plan.synchronization.scheme == "all-reduce":
-        score = MIXED_GPU_SCORE
-        basis = "no balanced run"
-    elif kinds:
-        score = max(KIND_SCORES[kind] for kind in kinds)
-        basis = "not blind"
-    else:
-        return "no job of this kind was scored"
-    tables = pluralize(score.num_tables, "table")
-    return f"{score.title}: {score.error:.0%} ({tables}, {basis})"
-
-
-def _join_errors(errors: Iterable[Ratio]) -> str:
-    """Format the errors of several tests; equal ones are given once."""
-    distinct_errors = dict.fromkeys(f"{error:.0%}" for error in errors)
-    return " and ".join(distinct_errors)
-
-
-def format_accuracy(result: Prediction) -> str:
-    """Join the accuracy lines for outputs that have one field for them."""
-    return "; ".join(list_accuracy_lines(result))
+        return MIXED_GPU_SCORE
+    return max((KIND_SCORES[kind] for kind in list_job_kinds(result)), default=None)

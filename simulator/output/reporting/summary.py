@@ -12,7 +12,7 @@ from rehearsal.simulator.memory.kept_activations import list_offloading_warnings
 from rehearsal.simulator.memory.oom_risk import peak_interval, risks_allocator_retries
 from rehearsal.simulator.memory.quantized_loading import describe_loading_oom
 from rehearsal.simulator.output.reporting import rollout as rollout_text
-from rehearsal.simulator.output.reporting.accuracy import list_accuracy_lines
+from rehearsal.simulator.output.reporting.accuracy import format_accuracy
 from rehearsal.simulator.output.reporting.assumptions import format_fit_limits
 from rehearsal.simulator.output.reporting.calibration_notes import (
     describe_fit_caveats,
@@ -138,7 +138,7 @@ def format_summary(result: Prediction) -> str:
         *label_lines("layout", list_layout_lines(result)),
         *iter_mixed_rows(result),
         *label_lines("vision", describe_vision(get_resolved_plan(result).built_model)),
-        *label_lines("accuracy", list_accuracy_lines(result)),
+        ("accuracy", format_accuracy(result)),
         ("narrow it", suggest_measurement(get_resolved_plan(result), result.breakdown)),
     ]
     if _has_unusual_calibration(result):

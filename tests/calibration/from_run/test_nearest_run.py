@@ -39,7 +39,7 @@ def test_measured_run_has_a_narrow_interval_around_its_time(plan, nodes, measure
     result = simulate(plan.replace({"nodes": nodes, "global": 16 * nodes}))
     assert result.interval_s == pytest.approx((0.95 * measured, 1.05 * measured), rel=0.01)
     assert result.interval_kind == "calibrated"
-    assert "starts from the nearest measured run" in result.text()
+    assert "calibrated on this job" in result.text()
 
 
 def test_more_nodes_get_the_range_of_the_sweep_in_every_output(plan):
@@ -62,7 +62,7 @@ def test_another_layout_is_less_certain_than_more_nodes(plan):
 
 def test_another_workload_does_not_start_from_the_run(plan):
     text = simulate(plan.replace({"model.name": "llama3.2-1b"})).text()
-    assert "spans each explanation" in text
+    assert "calibrated on other jobs" in text
 
 
 def test_older_profile_also_spans_its_explanations_until_it_is_refitted(tmp_path):

@@ -1,11 +1,12 @@
-"""The accuracy line quotes both blind tests, and the error of the job's own kind."""
+"""The accuracy line is one sentence, with the error of the job's own kind."""
 
 import pytest
 
 from rehearsal import simulate
-from rehearsal.simulator.output.reporting.accuracy import format_accuracy, list_accuracy_lines
+from rehearsal.simulator.output.reporting.accuracy import format_accuracy
 from rehearsal.simulator.output.reporting.accuracy_figures import BLIND_TESTS, KIND_SCORES
 from rehearsal.simulator.output.reporting.citations import format_sources
+from rehearsal.simulator.output.reporting.text_layout import format_labelled_rows
 
 JOB = {"model": "llama3-8b", "batch": {"global": 16, "micro": 1}, "device": "h100"}
 JOB |= {"gpus_per_node": 8, "model.layers": 2}
@@ -37,48 +38,40 @@ KINDS = {
 
 @pytest.mark.parametrize(("changes", "kind"), KINDS.values(), ids=KINDS)
 def test_line_names_the_least_accurate_kind_of_the_job(changes, kind):
-    first_line, last_line = list_accuracy_lines(simulate(JOB | changes))
-    assert "two blind tests" in first_line
+    line = format_accuracy(simulate(JOB | changes))
     if kind is None:
-        assert last_line.endswith("no job of this kind was scored")
+        assert line.startswith("no job of this kind was scored")
     else:
         score = KIND_SCORES[kind]
-        assert f"{score.title}: {score.error:.0%} ({score.num_tables} table" in last_line
-        assert last_line.endswith(", not blind)")  # most of these tables have shaped the model
+        assert line.startswith(f"for {score.title}, the step time is typically {score.error:.0%}")
+        assert line.endswith(f"; {score.caveat})")
 
 
 def test_every_output_has_the_same_line():
     result = simulate(JOB | {"gpus_per_node": 1, "device": "mi300x"})
     line = result.to_json()["accuracy"]
-    assert line.endswith("AMD and TPU: 6% (3 tables, not blind)")
-    for text in (result.to_html(), result._repr_html_(), format_sources(result)):
-        assert line in text
-    for part in list_accuracy_lines(result):
-        assert part in result.text()
+    assert line.endswith("6% off (median of 3 published benchmarks; a newer one was 30% off)")
+    for text in (result.to_html(), result._repr_html_(), format_sources(result), result.text()):
+        assert line in " ".join(text.split())
 
 
 @pytest.mark.parametrize("nodes", [1, 2])
-def test_line_quotes_the_step_time_of_both_blind_tests(nodes):
-    first, second = BLIND_TESTS
+def test_line_says_that_the_score_of_a_kind_is_not_blind(nodes):
     line = format_accuracy(simulate(JOB | {"nodes": nodes}))
-    assert f"step time: {first.step_error:.0%} and {second.step_error:.0%}" in line
-    assert line.startswith("scaling over nodes") == (nodes > 1)
+    assert line.endswith("10% off (median of 17 published benchmarks; not a blind test)")
 
 
-def test_line_of_a_job_on_several_nodes_quotes_the_scaling_of_both_blind_tests():
-    scaling, _ = list_accuracy_lines(simulate(JOB | {"nodes": 2}))
-    for test in BLIND_TESTS:
-        assert f" {test.scaling_error:.0%} " in scaling
-        assert f"{test.poor_scaling_error:.0%} " in scaling
+def test_line_of_an_unscored_kind_spans_all_blind_tests():
+    line = format_accuracy(simulate(JOB | {"device": "gaudi3"}))
+    assert line.endswith("typically 16% to 31% off in blind tests")
 
 
 def test_longest_line_takes_two_lines_of_the_report():
-    result = simulate(JOB | SITES)
-    for part in list_accuracy_lines(result):
-        assert f"  {part}\n" in result.text()
+    line = format_accuracy(simulate(JOB | SITES))
+    assert len(format_labelled_rows([("accuracy", line)]).splitlines()) == 2
 
 
-def test_sources_give_the_coverage_of_both_blind_tests():
+def test_sources_give_the_coverage_of_all_blind_tests():
     sources = format_sources(simulate(JOB))
     for test in BLIND_TESTS:
         assert f"{test.num_tables} published tables, {test.coverage:.0%} inside" in sources

@@ -147,7 +147,7 @@ def test_custom_calibration_profile_inherits_or_overrides_the_error_range(text, 
     if kind == "profile":
         bounds = (0.97 * result.step_time_s, 1.04 * result.step_time_s)
         assert result.interval_s == pytest.approx(bounds)
-        assert "the profile's own error range" in text_report(result)
+        assert "errors on the profile's own test runs" in text_report(result)
 
 
 def test_predicted_collective_time_lies_inside_its_prediction_interval():
