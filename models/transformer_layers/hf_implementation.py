@@ -4,7 +4,7 @@ Two types with the same architecture can save different tensors for the backward
 because their `modeling_*.py` files use different PyTorch operators. These choices apply
 only to the `huggingface` kernels. Fused kernels, such as Megatron-LM's, ignore them.
 
-Source: transformers 5.27, run on fake tensors by `benchmarks/transformers_memory.py`.
+Source: transformers 5.27, run on fake tensors by `benchmarks/libraries/transformers_memory.py`.
 """
 
 from __future__ import annotations

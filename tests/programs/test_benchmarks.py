@@ -1,4 +1,4 @@
-"""Smoke tests of the network and engine benchmarks. Nothing is timed."""
+"""Smoke tests of the benchmarks. Nothing is timed."""
 
 import json
 import subprocess
@@ -8,34 +8,45 @@ import pytest
 
 from tests.paths import ROOT
 
-BENCHMARKS = ROOT / "benchmarks"
 SMALL_RUNS = {
-    "algorithm_selection": ("--repeats 1 --hosts 16", "auto / ring"),
-    "collectives": ("--repeats 1 --ranks 8", "ring of 8"),
-    "mixed_runs": ("--predict-only", "6/6/2/2"),
-    "mixed_predictions": ("--repeats 1 FSDP", "FSDP: report"),
-    "mixed_search": ("--repeats 1 4-gpus", "mixed ÷ uniform"),
-    "first_answers": ("--repeats 1 report", "report"),
-    "same_answers": ("record 1 2", "sweep_workers"),
-    "max_min_fairness": ("--repeats 1 --flows 50 --ports 4", "round ÷ product"),
-    "notebook_questions": ("--repeats 1 explore-median", "ratio"),
-    "new_layouts": ("--repeats 1 --against .", "the other checkout"),
-    "heterogeneous_links": ("--repeats 1 --ranks 16", "random of 16"),
-    "rl_step": ("--repeats 1 --nodes 2 --schemes colocated", "search, colocated"),
-    "scheme_functions": ("--repeats 1 --workers 8", "÷ built-in"),
-    "variant_estimates": ("--plans 1", "error: median"),
+    "algorithm_selection": ("speed.calls --repeats 1 selection/small", "÷ ring"),
+    "collectives": ("simgrid.ring_all_reduce --repeats 1 --ranks 8", "ring of 8"),
+    "mixed_runs": ("real_runs.mixed_runs --predict-only", "6/6/2/2"),
+    "mixed_predictions": ("speed.calls --repeats 1 mixed-report/fsdp", "÷ uniform"),
+    "mixed_search": ("speed.commands --repeats 1 mixed-4", "÷ reference"),
+    "first_answers": ("speed.commands --repeats 1 report --against .", "÷ other checkout"),
+    "same_answers": ("changes.same_answers record 1 2 --checkout .", "sweep_workers"),
+    "max_min_fairness": (
+        "speed.max_min_fairness --repeats 1 --flows 50 --ports 4",
+        "round ÷ product",
+    ),
+    "notebook_questions": ("speed.calls --repeats 1 explore", "the slowest change"),
+    "new_layouts": ("speed.new_layouts --repeats 1 --against .", "the other checkout"),
+    "heterogeneous_links": (
+        "simgrid.ring_all_reduce --repeats 1 --ranks 16",
+        "unequal random of 16",
+    ),
+    "rl_step": ("speed.calls --repeats 1 rl-steps", "colocated"),
+    "scheme_functions": ("speed.calls --repeats 1 scheme-function/switch", "÷ built-in"),
+    "variant_estimates": ("shortcuts.variant_estimates --plans 1", "error: median"),
+    "engines": ("speed.engines --repeats 1 updates", "updates / bare loop"),
 }
+
+
+def run_benchmark(name, *arguments):
+    """Return the output of a script, which must succeed."""
+    command = [sys.executable, "-m", f"benchmarks.{name}", *arguments]
+    completed = subprocess.run(
+        command, cwd=ROOT, capture_output=True, encoding="utf-8", check=False
+    )
+    assert completed.returncode == 0, completed.stderr
+    return completed.stdout
 
 
 @pytest.mark.parametrize("name", SMALL_RUNS)
 def test_benchmark_runs_to_completion(name):
-    arguments, expected = SMALL_RUNS[name]
-    command = [sys.executable, str(BENCHMARKS / f"{name}.py"), *arguments.split()]
-    completed = subprocess.run(
-        command, cwd=BENCHMARKS.parent, capture_output=True, encoding="utf-8", check=False
-    )
-    assert completed.returncode == 0, completed.stderr
-    assert expected in completed.stdout
+    command, expected = SMALL_RUNS[name]
+    assert expected in run_benchmark(*command.split())
 
 
 def test_tool_examples_counts_refusals_oom_verdicts_and_unread_options(tmp_path):
@@ -49,21 +60,19 @@ def test_tool_examples_counts_refusals_oom_verdicts_and_unread_options(tmp_path)
     (tmp_path / "examples").mkdir()
     for name, text in examples.items():
         (tmp_path / "examples" / name).write_text(text)
-    command = [sys.executable, str(BENCHMARKS / "tool_examples.py"), str(tmp_path)]
-    output = subprocess.check_output(command, encoding="utf-8")
+    output = run_benchmark("public_jobs.tool_examples", tmp_path)
     assert "    1 tiled_mlp\n" in output
     assert "3 examples: 1 OOM on its GPUs, 1 unsupported objective, 1 imported" in output
     assert "1 of 2 with a supported model and objective are fully read" in output
 
 
 def test_measured_order_keeps_stored_runs_and_counts_a_reversed_pair(tmp_path):
-    stored = (BENCHMARKS / "results" / "measured-order-seed-1.jsonl").read_text("utf-8")
+    stored = (ROOT / "benchmarks" / "results" / "measured-order-seed-1.jsonl").read_text("utf-8")
     pairs = [json.loads(line) for line in stored.splitlines()]
     assert all(slow >= 1.2 * fast for fast, slow in (pair["full_size_s"] for pair in pairs))
     pairs[0]["measured_s"].reverse()
     path = tmp_path / "pairs.jsonl"
     path.write_text("\n".join(map(json.dumps, pairs)), "utf-8")
-    command = [sys.executable, str(BENCHMARKS / "measured_order.py"), str(path)]
-    completed = subprocess.run(command, capture_output=True, encoding="utf-8", check=False)
-    assert "11 of 15 pairs have the order" in completed.stdout, completed.stderr
-    assert "11 of the 12 that are 20 % apart" in completed.stdout
+    output = run_benchmark("real_runs.measured_order", path)
+    assert "11 of 15 pairs have the order" in output
+    assert "11 of the 12 that are 20 % apart" in output

@@ -11,7 +11,7 @@ three smallest runs, and predicts up to eight of the others. The largest run is 
 calibration.
 
 The intervals are those that span the explanations, which a job without a run of its own gets.
-`benchmarks/two_runs.py` scores the intervals of measured jobs.
+`benchmarks/public_jobs/two_runs.py` scores the intervals of measured jobs.
 """
 
 from __future__ import annotations

@@ -16,7 +16,7 @@
 * whole: all the traffic is one constant-rate flow with the same time on an idle network. Used on
   request: where that changes no time, and for steps with very many collectives.
 
-The errors against a simulation of every message (`benchmarks/flow_classes.py`) are:
+The errors against a simulation of every message (`benchmarks/shortcuts/flow_classes.py`) are:
 
 * none for one flow per collective if collectives never overlap, and about 0.1 % in trials if they
   are bandwidth-bound and load the same links alike;

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from benchmarks import search_quality
+from benchmarks.shortcuts import search_quality
 from rehearsal import Plan, export_plan, search
 from rehearsal.calibration.score_files.parser import read_score_files
 from rehearsal.calibration.scoring.score import build_row_plan

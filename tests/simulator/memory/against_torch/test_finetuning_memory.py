@@ -10,7 +10,7 @@ pytest.importorskip("peft")
 import peft
 import transformers
 
-from benchmarks.transformers_memory import StorageTracker
+from benchmarks.libraries.transformers_memory import StorageTracker
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.specs.optimizer import get_update_rule
 from rehearsal.simulator.prediction.peak_memory import find_step_peak

@@ -4,7 +4,7 @@ import pytest
 
 pytest.importorskip("trl")
 
-from benchmarks.trl_dpo import Case, compare
+from benchmarks.libraries.trl_dpo import Case, compare
 
 
 @pytest.mark.filterwarnings("ignore")

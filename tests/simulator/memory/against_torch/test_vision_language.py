@@ -10,7 +10,7 @@ pytest.importorskip("transformers")
 import torch
 import transformers
 
-from benchmarks.vision_language import compare_step
+from benchmarks.libraries.vision_language import compare_step
 from rehearsal.models.built_in.open_weight_models import build_config
 from rehearsal.models.catalogue import create_model
 from rehearsal.simulator.planning.model_setup.model_builder import build_model

@@ -1,0 +1,1 @@
+"""Whether a change alters answers, and whether the tests would notice."""

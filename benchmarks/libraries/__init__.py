@@ -1,0 +1,1 @@
+"""FLOP and memory, compared with Transformers and TRL."""

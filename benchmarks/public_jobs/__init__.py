@@ -1,0 +1,1 @@
+"""Import and calibration, tried on other people's jobs and traces."""

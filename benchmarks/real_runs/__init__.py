@@ -1,0 +1,1 @@
+"""Predictions, compared with real runs on this machine."""

@@ -1,0 +1,1 @@
+"""What the simulator's approximations and the search's heuristics lose."""

@@ -1,0 +1,1 @@
+"""The network model, compared with SimGrid's."""

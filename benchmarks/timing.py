@@ -1,0 +1,117 @@
+"""Shared helpers for interleaved benchmark runs and their statistics.
+
+Variants alternate (a b a b ...), so that a drift in machine speed affects all of them. Each round
+gives one ratio, and the median ratio is reported.
+"""
+
+from __future__ import annotations
+
+import gc
+import os
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from statistics import median
+
+from benchmarks import ROOT
+
+BASELINE = "import numpy, simpy"
+
+
+@dataclass(frozen=True, slots=True)
+class BenchmarkSample:
+    """CPU and wall seconds, units of work and peak RSS [B] of one repetition."""
+
+    cpu: float
+    wall: float
+    count: float = 1.0
+    peak_rss: int = 0
+
+
+def time_function(function: Callable[[], float]) -> BenchmarkSample:
+    """Time one call of `function`, which returns how many units of work it did."""
+    gc.collect()
+    wall = time.perf_counter()
+    cpu = time.process_time()
+    work_count = function()
+    cpu = time.process_time() - cpu
+    wall = time.perf_counter() - wall
+    return BenchmarkSample(cpu, wall, work_count)
+
+
+def time_process(command: Sequence[str], *, environment: Mapping[str, str]) -> BenchmarkSample:
+    """Time a child process. Its CPU time is user plus system time."""
+    wall = time.perf_counter()
+    child = subprocess.Popen(command, stdout=subprocess.DEVNULL, env={**os.environ, **environment})
+    # Unlike `child.wait`, `wait4` also returns the resource usage of this one child.
+    _, status, usage = os.wait4(child.pid, 0)
+    wall = time.perf_counter() - wall
+    child.returncode = os.waitstatus_to_exitcode(status)
+    if child.returncode:
+        raise subprocess.CalledProcessError(child.returncode, command)
+    # macOS reports ru_maxrss in bytes, Linux in KiB.
+    rss_unit = 1 if sys.platform == "darwin" else 1024
+    return BenchmarkSample(
+        usage.ru_utime + usage.ru_stime, wall, peak_rss=rss_unit * usage.ru_maxrss
+    )
+
+
+def checkout_environment(root: Path) -> dict[str, str]:
+    """Return the environment in which `python -P` runs these benchmarks on a checkout's code."""
+    loader_dir = root.resolve() / ".editable"
+    # Python would silently fall back to the installed package.
+    if not (loader_dir / "rehearsal").is_dir():
+        raise SystemExit(f"{root} is not a checkout of Rehearsal")
+    return {"PYTHONPATH": f"{loader_dir}{os.pathsep}{ROOT}", "PYTHONDONTWRITEBYTECODE": ""}
+
+
+def time_baseline() -> BenchmarkSample:
+    """Time a process that runs `BASELINE`.
+
+    It gets one BLAS thread, because idle ones spin during the import and would flatter each ratio.
+    """
+    threads = dict.fromkeys(("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS"), "1")
+    environment = {**threads, "PYTHONDONTWRITEBYTECODE": ""}
+    return time_process([sys.executable, "-c", BASELINE], environment=environment)
+
+
+def run_interleaved(
+    runs: Mapping[str, Callable[[], BenchmarkSample]], repeats: int
+) -> dict[str, list[BenchmarkSample]]:
+    """Run all variants round-robin: one warm-up round, then `repeats` timed ones."""
+    samples: dict[str, list[BenchmarkSample]] = {name: [] for name in runs}
+    for repeat in range(repeats + 1):
+        for name, run in runs.items():
+            sample = run()
+            if repeat:
+                samples[name].append(sample)
+    return samples
+
+
+def format_median_range(values: Sequence[float], format_spec: str = ".3g") -> str:
+    """Format the median and the range of `values`."""
+    low = min(values)
+    median_value = median(values)
+    high = max(values)
+    return f"{median_value:{format_spec}}  ({low:{format_spec}} … {high:{format_spec}})"
+
+
+def throughputs(samples: Sequence[BenchmarkSample]) -> list[float]:
+    """Return each sample's work count per CPU second."""
+    return [sample.count / sample.cpu for sample in samples]
+
+
+def format_ratio(
+    numerators: Sequence[float], denominators: Sequence[float], format_spec: str = ".3g"
+) -> str:
+    """Format the median and the range of the ratios of measurements from the same round."""
+    ratios = [a / b for a, b in zip(numerators, denominators, strict=True)]
+    return format_median_range(ratios, format_spec)
+
+
+def cpu_times_by_run(samples: Mapping[str, Sequence[BenchmarkSample]]) -> dict[str, list[float]]:
+    """Return the CPU time of every sample of each run [s]."""
+    return {name: [sample.cpu for sample in run_samples] for name, run_samples in samples.items()}
