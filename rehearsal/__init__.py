@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from rehearsal.simulator.interop.exporting import export_plan
     from rehearsal.simulator.interop.exporting.one_rank import export_one_rank
     from rehearsal.simulator.interop.importing.importer import import_plan
-    from rehearsal.simulator.output.plot import plot_breakdown, plot_timeline
+    from rehearsal.simulator.output.plot import plot_breakdown, plot_timeline, plot_topologies
     from rehearsal.simulator.output.reporting.catalogue_listing import catalog
     from rehearsal.simulator.planning.plan import Plan
     from rehearsal.simulator.prediction.any_plan import load_example
@@ -68,6 +68,7 @@ else:
         "load_example": "rehearsal.simulator.prediction.any_plan",
         "plot_breakdown": "rehearsal.simulator.output.plot",
         "plot_timeline": "rehearsal.simulator.output.plot",
+        "plot_topologies": "rehearsal.simulator.output.plot",
         "run": "rehearsal.calibration.backend.entry_points",
         "scale": "rehearsal.simulator.analyses.scaling",
         "score": "rehearsal.calibration.scoring.entry_point",
@@ -116,6 +117,7 @@ __all__ = [
     "load_example",
     "plot_breakdown",
     "plot_timeline",
+    "plot_topologies",
     "run",
     "scale",
     "score",

@@ -9,7 +9,12 @@ and `network_plot.py` each draw one kind of figure.
 """
 
 from rehearsal.simulator.output.plot.breakdown import plot_breakdown
-from rehearsal.simulator.output.plot.network_plot import NoNetwork, check_network, plot_network
+from rehearsal.simulator.output.plot.network_plot import (
+    NoNetwork,
+    check_network,
+    plot_network,
+    plot_topologies,
+)
 from rehearsal.simulator.output.plot.style import UnknownFormat, check_format
 from rehearsal.simulator.output.plot.timeline import plot_timeline
 
@@ -21,4 +26,5 @@ __all__ = [
     "plot_breakdown",
     "plot_network",
     "plot_timeline",
+    "plot_topologies",
 ]

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from math import ceil
 from pathlib import Path
+from textwrap import fill
 from typing import Any
 
 import numpy as np
@@ -14,12 +15,18 @@ from matplotlib import colormaps
 from matplotlib.axes import Axes
 from matplotlib.collections import LineCollection
 from matplotlib.figure import Figure
+from matplotlib.lines import Line2D
 from matplotlib.text import Text
 from matplotlib.transforms import Bbox
 from numpy.typing import ArrayLike
 
 from rehearsal.simulator.errors import RehearsalError
-from rehearsal.simulator.output.plot.style import ALERT_COLOUR, TEXT_COLOUR, render_figure
+from rehearsal.simulator.output.plot.style import (
+    ALERT_COLOUR,
+    MUTED_COLOUR,
+    TEXT_COLOUR,
+    render_figure,
+)
 from rehearsal.simulator.output.reporting.labels import pluralize
 from rehearsal.simulator.planning.network.cluster_graph import build_cluster_graph
 from rehearsal.simulator.planning.network.inter_node_graph import count_hosts_per_node
@@ -48,6 +55,9 @@ _LINK_COLOUR = "#c3c9d4"
 _RAIL_TIERS = {"server": -1, "host": 0, "leaf": 1, "spine": 2}
 _WRAPAROUND_BEND = 0.1
 _POINTS_PER_LINK = 13
+_MAX_PANEL_COLUMNS = 4
+_PANEL_SIZE = 2.5  # inches
+_PANEL_TITLE_WIDTH = 30  # characters
 
 
 def draw_network(
@@ -329,6 +339,51 @@ def plot_network(
         span = "collective" if isinstance(plan, CollectivePlan) else "step"
         label = f"link utilization over the {span}"
     return draw_network(network, loads, file, label=label, failed=failed)
+
+
+def plot_topologies(plans: Sequence[Plan], path: str | os.PathLike[str] | None = None) -> Figure:
+    """Draw the cables of several plans' networks side by side, and save them to `path` if given.
+
+    Raises:
+        NoNetwork: there is no plan, or a plan has only one node or no topology graph.
+        UnknownFormat: `path` does not end in `.svg` or `.png`.
+    """
+    if not plans or any(plan.cluster.nodes == 1 for plan in plans):
+        raise NoNetwork("only plans with several nodes have a topology to plot; set cluster.nodes")
+    for plan in plans:
+        check_network(plan)
+    routed_networks = [build_routed_network(one_site(plan.cluster), seed=0) for plan in plans]
+
+    def draw() -> Figure:
+        num_columns = min(len(plans), _MAX_PANEL_COLUMNS)
+        num_rows = ceil(len(plans) / num_columns)
+        size = (_PANEL_SIZE * num_columns, (_PANEL_SIZE + 0.3) * num_rows + 0.3)
+        figure = Figure(figsize=size, layout="constrained")
+        for index, routed_network in enumerate(routed_networks):
+            _draw_cables(figure.add_subplot(num_rows, num_columns, index + 1), routed_network)
+        handles = [
+            Line2D([], [], color=_HOST_COLOUR, marker="o", linestyle="", label="host"),
+            Line2D([], [], color=_SWITCH_COLOUR, marker="s", linestyle="", label="switch"),
+            Line2D([], [], color=MUTED_COLOUR, label="cable"),
+        ]
+        figure.legend(handles=handles, loc="outside lower center", ncols=len(handles))
+        return figure
+
+    return render_figure(draw, path)
+
+
+def _draw_cables(axes: Axes, routed_network: RoutedNetwork) -> None:
+    """Draw a network without labels or loads, with one line for both directions of a cable."""
+    network = routed_network.cabling or routed_network.network
+    axes.set_axis_off()
+    title = "\n".join(fill(part, _PANEL_TITLE_WIDTH) for part in network.name.split(", ", 1))
+    axes.set_title(title, loc="center")
+    coordinates = node_positions(network)
+    polylines = _link_polylines(network, coordinates)
+    cables = list(polylines[network.source < network.target])
+    axes.add_collection(LineCollection(cables, colors=MUTED_COLOUR, linewidths=1.2))
+    _draw_failed_links(axes, list(polylines[sorted(routed_network.failed)]))
+    _draw_nodes(axes, network, coordinates)
 
 
 def _label_hosts(network: Network, plan: Plan | CollectivePlan, hosts: Sequence[int]) -> Network:

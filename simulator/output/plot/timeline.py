@@ -201,12 +201,13 @@ def _label_pass(
 def _label_ranks(axes: Axes, result: Prediction, num_ranks: int) -> None:
     sim_ranks = result.timeline.sim_ranks
     noun = cluster_noun(result.plan.cluster)
+    num_stages = len({sim_rank.pipeline for sim_rank in sim_ranks})
     names = []
     for sim_rank in sim_ranks[:num_ranks]:
         name = f"stage {sim_rank.pipeline}"
         if sim_rank.multiplicity > 1:
             name += f" ({pluralize(sim_rank.multiplicity, noun)})"
-        elif len(sim_ranks) > 1:
+        elif len(sim_ranks) > num_stages:
             name += f", DP rank {sim_rank.data}, TP rank {sim_rank.tensor}"
         names.append(name + name_rank_nodes(result.job, sim_rank))
     axes.set_yticks([rank + _LABEL_OFFSET for rank in range(num_ranks)], names)

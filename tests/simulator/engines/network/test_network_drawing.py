@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from rehearsal.simulator.api import simulate
-from rehearsal.simulator.output.plot import NoNetwork, plot_network
+from rehearsal.simulator.output.plot import NoNetwork, plot_network, plot_topologies
 from rehearsal.simulator.output.plot.network_plot import draw_network, node_positions
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.results.links import utilization
@@ -82,6 +82,22 @@ def test_plan_network_is_drawn_with_its_ring_load(tmp_path, family):
     figure = plot_network(plan, path)
     assert "ring over all nodes" in figure.axes[1].get_ylabel()
     assert path.stat().st_size > 0
+
+
+def test_topologies_side_by_side_have_one_line_per_cable():
+    ring, wheel = (
+        Plan.from_mapping(PLAN, {"cluster.network.topology": name}) for name in ("ring", "wheel")
+    )
+    nodes = ring.cluster.nodes
+    figure = plot_topologies([ring, wheel])
+    cables = [len(axes.collections[0].get_segments()) for axes in figure.axes]
+    assert cables == [nodes, 2 * (nodes - 1)]
+
+
+@pytest.mark.parametrize("overrides", [{}, {"cluster.nodes": 1}])
+def test_topologies_side_by_side_need_a_graph_between_nodes(overrides):
+    with pytest.raises(NoNetwork):
+        plot_topologies([Plan.from_mapping(PLAN, overrides)])
 
 
 def test_inter_node_plot_accepts_utilization_that_includes_intra_node_links():
