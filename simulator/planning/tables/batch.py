@@ -39,7 +39,8 @@ class BatchSection(Section):
         " `even` gives each the same number, and `time` gives more to those on faster GPUs."
         " Gradients are then weighted by samples, and `global` need not be a multiple of the DP"
         " size. Replicas with a common collective in every micro-batch, as under FSDP, get equal"
-        " shares. Under a relaxed scheme, it applies within each worker.",
+        " shares. Under a relaxed scheme, it applies within each worker. All workers keep equal"
+        " batches. An export balances the batch for the kernels of the exported job.",
     )
     max_tokens: Dimension | None = Field(
         default=None,

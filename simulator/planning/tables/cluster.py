@@ -89,24 +89,31 @@ class NetworkSection(Section):
 
     topology: Annotated[Topology, OrOwnGraph] = Field(
         default="switch",
-        description="Network topology (`simulate list topologies`). `switch` is an"
-        " ideal non-blocking switch with no shared links. The sizes of the others, such as"
-        " `leaves` or `degree`, default to values that fit the number of nodes. Your own graph is a"
-        " table of `edges`, or in Python a NetworkX graph or a function of the node count.",
+        description="Network topology (`simulate list topologies`). `switch` is an ideal"
+        " non-blocking switch with no shared links. The sizes of the others, such as `leaves` or"
+        " `degree`, default to values that fit the number of nodes. Your own graph is a table of"
+        " `edges`, or in Python a NetworkX graph or a function of the node count. Hosts are"
+        " numbered in the order of your graph's vertices, which are sorted if they are integers."
+        " An edge's `bandwidth` is the line rate of the whole cable, over all its NICs, and"
+        " messages reach the same share of it as on `link`. Numbers without a unit are B/s and"
+        " seconds. Cables are full duplex, so a graph with `directed = true` must list both"
+        " directions, whose rates may differ. A saved plan holds only the edges.",
     )
     link: str = Field(
         default_factory=str,  # derived by the cluster; a factory keeps it out of the schema
-        description="Link type of each NIC (`simulate list links`). Default: the link named for"
-        " the profile's measurements, or else that of the GPU's usual node.",
+        description="Link type of each NIC (`simulate list links`). Default: the link that the"
+        " calibration profile was measured on, or else the usual link of nodes with this GPU.",
         examples=["infiniband-hdr"],
         json_schema_extra={"catalogue": "links"},
     )
     adapters_per_node: PositiveCount = Field(
         default=1,
-        description="NICs per node. Default: as many as the profile was fitted with. Without a fit,"
-        " as many as the GPU's usual node has (`simulate list devices --json`) if the link has"
-        " RDMA and at least 100 Gbit/s, and otherwise 1. Such a link has up to one per GPU if"
-        " `bus_bandwidth` needs them.",
+        description="NICs per node. On a topology graph, every cable of a host has this many NICs."
+        " All NICs of a host share its PCIe slots and its TCP limit, and so do the bytes that it"
+        " forwards. Default: the number that the calibration profile was measured with. Without"
+        " such a profile, a link with RDMA and at least 100 Gbit/s gets the usual number of nodes"
+        " with this GPU (`simulate list devices --json`), or up to one per GPU if `bus_bandwidth`"
+        " needs them. Any other link gets 1.",
         json_schema_extra=remove_schema_default,
     )
     bandwidth: Annotated[float | None, Quantity("B/s")] = Field(
@@ -115,7 +122,13 @@ class NetworkSection(Section):
     )
     latency: Annotated[float | None, Quantity("s", is_positive=False)] = Field(
         default=None,
-        description="Latency of a zero-byte message. Default: the link type's latency.",
+        description="Latency of a zero-byte message. Default: the link type's latency. With a"
+        " profile that measured small messages, each hop between nodes gets only the part of this"
+        " value that exceeds the shortest measured time. If that profile was calibrated with"
+        " `--set cluster.network.latency`, that latency becomes the default, and a hop gets the"
+        " difference from it. With any other profile, a hop gets the difference from the link"
+        " type's latency. Point-to-point sends always take at least this value, because logs do"
+        " not measure them.",
     )
     sockets: Annotated[int, Field(ge=1, le=MAX_SOCKETS)] | None = Field(
         default=None,
@@ -133,8 +146,13 @@ class NetworkSection(Section):
     )
     window: Annotated[float | None, Quantity("B")] = Field(
         default=None,
-        description="Bytes in flight on a long link: NCCL_BUFFSIZE over RDMA, and a socket's send"
-        " buffer over TCP. Default: enough to fill the link over RDMA, and 4 MiB over TCP.",
+        description="Bytes in flight on a long link. Over TCP, it is the send buffer of each"
+        " socket. Default: 4 MiB, or no limit if a profile was calibrated on the link. Over RDMA,"
+        " it is NCCL_BUFFSIZE, of which a send fills a quarter per channel. Default: enough to"
+        " fill the link. The peak memory then counts buffers that hold one round trip, also on"
+        " NVLink, of at most 256 MiB each, which is NCCL's limit without GPUDirect RDMA. Within"
+        " that limit, an export sets the smallest buffers that come within 2 % of the predicted"
+        " time, and states their time and memory.",
         examples=["4 MiB"],
     )
     ring_step: Annotated[float | None, Quantity("s")] = Field(
@@ -147,7 +165,9 @@ class NetworkSection(Section):
         default=None,
         description="Bus bandwidth of a large all-reduce as nccl-tests prints it, by the number of"
         " nodes, or one value for all. It is interpolated between counts, and limits all traffic"
-        " between nodes. Default: the profile's, or that of a tuned fabric.",
+        " between nodes. Default: the profile's, or that of a tuned fabric. On Omni-Path without"
+        " this key or a measurement, intervals reach down to 5.06 GB/s per node, and `search`"
+        " names a layout that is faster at that rate.",
         examples=[{"2": "362 GB/s", "8": "100 GB/s"}],
     )
     hop_latency: Annotated[float, Quantity("s", is_positive=False)] = Field(
@@ -162,12 +182,18 @@ class NetworkSection(Section):
         default="split",
         description="How traffic uses equal-cost paths. `split` divides it by their rates, as"
         " adaptive routing or packet spraying does. `hashed` is plain ECMP, which gives each queue"
-        " pair or socket one path. `one` sends everything over a single path.",
+        " pair or socket one path. `one` sends everything over a single path. NCCL connects two"
+        " nodes twice per NIC, and each connection has `queue_pairs` or `sockets` flows. Under"
+        " `hashed`, an uplink has the rate of one NIC by default, because faster uplinks would"
+        " hide the collisions. A dragonfly and your own graph keep their cables.",
     )
     placement: Annotated[RingOrder, RingOrderParser("a placement", "each node's host")] = Field(
         default="auto",
         description="Hosts of the nodes, and then of dedicated servers: `auto` (chosen by link"
-        " load, unless `ring_order` is a list), `rank` (node k on host k), or a list of hosts.",
+        " load, unless `ring_order` is a list), `rank` (node k on host k), or a list of hosts."
+        " `auto` does not search on rails or for over 256 nodes. On rails, a host is a node's"
+        " position, counted group by group. `failed`, `degraded` and background traffic name"
+        " hosts, whereas `ring_order` and `stragglers` name the job's nodes.",
     )
     spare_hosts: _NonNegative = Field(
         default=0,
@@ -193,11 +219,16 @@ class NetworkSection(Section):
     )
     hosts_per_leaf: PositiveCount | None = Field(
         default=None,
-        description="Nodes per leaf switch (leaf-spine, clos, rail-optimized). Default on rails: at"
-        " most 32, as with switches of 64 ports.",
+        description="Nodes per leaf switch (leaf-spine, clos, rail-optimized). Default on rails:"
+        " at most 32, which fill half of a switch with 64 ports. The last group of rails need not"
+        " be full.",
     )
     spines: _NonNegative | None = Field(
-        default=None, description="Number of spine switches (leaf-spine, rail-optimized)."
+        default=None,
+        description="Number of spine switches (leaf-spine, rail-optimized). On rails, a message"
+        " also crosses a spine if the local GPU on the receiver's rail is outside its process"
+        " group. With 0 spines, all nodes form one group, and every message changes rails within"
+        " its sender's node.",
     )
     pods: PositiveCount | None = Field(default=None, description="Number of pods (clos).")
     leaves_per_pod: PositiveCount | None = Field(
@@ -238,8 +269,11 @@ class NetworkSection(Section):
     )
     seed: _NonNegative | None = Field(
         default=None,
-        description="Random seed for generating the graph (random, random-regular), or else of the"
-        " ECMP hash. Default: that of a typical draw.",
+        description="Random seed of the graph (random, random-regular), or of the ECMP hash on any"
+        " other topology. `--seed` with a value other than 0 also selects one hash, and only"
+        " `--seed` does on a random graph. Default: the median of up to 16 draws; hashes are"
+        " ranked by the load on the job's busiest links. A job with over 262,144 flows takes the"
+        " first hash, and its interval covers no other.",
     )
     file: str | None = Field(
         default=None,
@@ -251,7 +285,11 @@ class NetworkSection(Section):
     failed: Annotated[tuple[Annotated[Cable, EndpointsParser()], ...], Field(strict=False)] = Field(
         default=(),
         max_length=_MAX_LIST_LENGTH,
-        description="Failed links, each given by its two endpoints.",
+        description="Failed links, each given by its two endpoints. A link's name must mean the"
+        " same in every stored plan. With `failed` or `degraded`, a network therefore has one"
+        ' group of rails by default, and the default uplinks of `multipath = "split"` even under'
+        " `hashed`. `--explain` gives the resulting sizes. On a random graph, state the `seed` of"
+        " the graph whose links you name.",
         examples=[[["host 3", "host 4"]]],
     )
     degraded: Annotated[tuple[DegradedSection, ...], Field(strict=False)] = Field(
@@ -291,7 +329,9 @@ class SitesSection(SettledSection):
         examples=[[16, 8]],
     )
     bandwidth: Annotated[float, Quantity("B/s")] = Field(
-        description="One-way bandwidth between any two sites, shared by all their traffic.",
+        description="One-way bandwidth between any two sites, shared by all their traffic. To give"
+        " each pair of sites its own link, write your own `topology` with a long cable between"
+        " their switches.",
         examples=["400 Gbit/s"],
     )
     latency: Annotated[float, Quantity("s", is_positive=False)] = Field(
@@ -351,10 +391,10 @@ class BackgroundSection(Section):
     """Background traffic on the same network: a single flow or another job."""
 
     from_: _NonNegative | None = Field(
-        default=None, alias="from", description="Source node of the flow, counted from 0."
+        default=None, alias="from", description="Source host of the flow, counted from 0."
     )
     to: _NonNegative | None = Field(
-        default=None, description="Destination node of the flow, counted from 0."
+        default=None, description="Destination host of the flow, counted from 0."
     )
     rate: Annotated[float | None, Quantity("B/s")] = Field(
         default=None, description="Maximum rate of a continuous flow."
@@ -485,10 +525,11 @@ class ClusterSection(SizedSection):
     )
     nvlink_domain: PositiveCount | None = Field(
         default=None,
-        description="GPUs of the job that share one NVLink domain across consecutive"
-        " nodes, such as 64 of the 72 in an NVL72 rack. Set it to `gpus_per_node`"
-        " if NVLink ends at the node. Default: one node; for GB200 and GB300 nodes of"
-        " 2 to 4 GPUs, equal shares of racks of 72 GPUs.",
+        description="GPUs of the job that share one NVLink domain across consecutive nodes, such"
+        " as 64 of the 72 in an NVL72 rack. Set it to `gpus_per_node` if NVLink ends at the node."
+        " Default: one node; for GB200 and GB300 nodes of 2 to 4 GPUs, equal shares of racks of 72"
+        " GPUs. NVLink always ends at the node with a scheme other than all-reduce, a background"
+        " job or a graph in `[cluster.node]`. In those plans, write each domain as one large node.",
         examples=[64],
     )
     cores: PositiveCount | None = Field(
@@ -525,7 +566,12 @@ class ClusterSection(SizedSection):
         max_length=_MAX_LIST_LENGTH,
         description="The nodes of each GPU type in rank order, instead of `device` and `nodes`."
         " The first group with nodes sets the default network. An override of `device` replaces"
-        " the groups, and one of `nodes` or `gpus` resizes them in proportion.",
+        " the groups, and one of `nodes` or `gpus` resizes them in proportion. Each GPU type uses"
+        " its own calibration profile. `topology_file`, `[device_step]` and `[stage_times]`"
+        " describe the first group, and the times of the other types are scaled by their estimated"
+        " speed. On a topology graph, every node has the slowest intra-node link of any type."
+        " Under a relaxed scheme, compression and the outer step take the time that they take on"
+        " the median worker's GPU.",
     )
     stragglers: Annotated[tuple[StragglerSection, ...], Field(strict=False)] = Field(
         default=(),

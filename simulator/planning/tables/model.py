@@ -70,8 +70,9 @@ class ModelSection(Section):
     file: str | None = Field(
         default=None,
         description="Path of a Hugging Face config.json or checkpoint folder, or of a"
-        " [capture](capture.md), relative to the plan. Any dimension set below"
-        " overrides a config's value; a capture takes only `sequence_length` and `kernels`.",
+        " [capture](capture.md), relative to the plan. Any dimension set below overrides a"
+        " config's value; a capture takes only `sequence_length` and `kernels`. The config of a"
+        " multimodal model is read with or without its wrapper.",
     )
     layers: Annotated[int, Field(ge=1, le=MAX_LAYERS)] | None = Field(
         default=None, description="Number of transformer layers."
@@ -233,7 +234,7 @@ class ModelSection(Section):
         default=None,
         description="Images in each sample of a vision-language model. Their tokens are part of"
         " `sequence_length`. With 0, the encoder is loaded but does not run. Default: only the"
-        " language model is counted.",
+        " language model is counted. Real runs and exported scripts cannot build the encoder.",
         examples=[1],
     )
     image_pixels: Dimension | None = Field(
@@ -272,11 +273,14 @@ class ModelSection(Section):
     )
     adapter_matrices: Annotated[LoraTargets, _LoraTargetsParser()] | None = Field(
         default=None,
-        description="Linear layers that get LoRA adapters: `all` in the transformer"
-        " layers (PEFT's `all-linear`), those of `attention` or the `mlp`, one adapter"
-        " on the fused `qkv` projection (as in NeMo's performance recipes), or a list"
-        " of module names as in PEFT's `target_modules`. A list may include `lm_head`,"
-        " `embed_tokens` and `experts` (the routed experts). Default: all.",
+        description="Linear layers that get LoRA adapters: `all` in the transformer layers (PEFT's"
+        " `all-linear`), those of `attention` or the `mlp`, one adapter on the fused `qkv`"
+        " projection (as in NeMo's performance recipes), or a list of module names as in PEFT's"
+        " `target_modules`. A list may include `lm_head`, `embed_tokens` and `experts` (the routed"
+        " experts). Default: all. In Qwen4, only `all` includes the gates of the residual streams"
+        " and the n-gram projections. In Muse and Hy4, `gate_proj` also matches a layer in"
+        " attention. Adapters on the indexer of sparse attention get no gradient in transformers,"
+        " so they do not count as trainable.",
         examples=[["q_proj", "v_proj"]],
     )
     adapter_precision: AdapterPrecision | None = Field(
@@ -318,7 +322,12 @@ class ModelSection(Section):
         default=None,
         description="Storage format of the frozen weights under LoRA: bitsandbytes' `nf4` (QLoRA),"
         " `fp4` or `int8`; `int4` (GPTQ, AWQ); block-scaled `fp8`; or `mxfp4` (routed experts"
-        " only). Default: the checkpoint's `quantization_config`.",
+        " only). Default: the checkpoint's `quantization_config`. FP8, MXFP4, compressed-tensors"
+        " and ModelOpt checkpoints are [dequantized](fine-tuning.md#lora-and-qlora) by default. A"
+        " catalogue name such as `minimax-m2` does not tell the checkpoint's format, but a"
+        " repository id does. For experts in NVFP4, `mxfp4` is closest, and 6 % too small. Under"
+        " ZeRO-3, all 4-bit weights stay gathered unless `parallelism.recompute_stops` is false."
+        " The peak omits the fp32 embeddings of PEFT's `prepare_model_for_kbit_training`.",
     )
     double_quantization: bool | None = Field(
         default=None,

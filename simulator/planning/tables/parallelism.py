@@ -265,7 +265,8 @@ class ParallelismSection(SizedSection):
         default=None,
         description="Token load of a layer's busiest EP rank relative to the mean; the other ranks"
         " wait for it. 1 means forced balance. Default: that of a trained router, which grows with"
-        " the EP size, or 1 if model.capacity_factor is set.",
+        " the EP size, or 1 if model.capacity_factor is set. Models with few experts or with a"
+        " node limit, such as DeepSeek-V3, are assumed to be better balanced.",
         examples=[1.2],
     )
     expert_neighbours: PositiveCount = Field(
@@ -314,8 +315,11 @@ class ParallelismSection(SizedSection):
     balance: StageBalance = Field(
         default="layers",
         description="How layers are assigned to pipeline stages if `stages` is unset: `layers`"
-        " gives each stage the same number, and `time` minimizes the time of the slowest stage."
-        " On unequal nodes, `time` takes each stage's GPU, slowdown and memory into account.",
+        " gives each stage the same number, and `time` minimizes the time of the slowest stage. On"
+        " unequal nodes, `time` takes each stage's GPU, slowdown and memory into account. It"
+        " avoids a risk of OOM if possible. The even split stays if it is predicted to be faster,"
+        " including the exchanges of a relaxed scheme. On a topology graph, that comparison"
+        " ignores contention and other jobs.",
     )
     overlap_sends: bool | None = Field(
         default=None,

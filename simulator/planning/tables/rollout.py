@@ -109,8 +109,9 @@ class RolloutSection(Section):
     )
     offload: Annotated[tuple[OffloadedState, ...], Field(strict=False)] | None = Field(
         default=None,
-        description="The trainer's states that are in host memory outside the phases that use them:"
-        " weights, optimizer, reference. Default: those that would not fit otherwise.",
+        description="The trainer's states that are in host memory outside the phases that use"
+        " them: weights, optimizer, reference. Default: those that would not fit otherwise. The"
+        " interval includes the time of these copies on [a slow host](fine-tuning.md#cpu-offload).",
         examples=[["optimizer", "reference"]],
     )
     gpus: Annotated[int, Field(ge=0, le=MAX_DEVICES)] = Field(

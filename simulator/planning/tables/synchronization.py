@@ -62,13 +62,16 @@ class SynchronizationSection(Section):
     )
     servers: PositiveCount | None = Field(
         default=None,
-        description="Number of parameter servers, each on its own host. Default: one on"
-        " every node.",
+        description="Number of parameter servers, each on its own host. Default: one on every"
+        ' node. With `library = "tensorflow"`, workers reach them through gRPC, which gets only'
+        " about a quarter of a fast link's bandwidth.",
     )
     dedicated_servers: bool = Field(
         default=False,
-        description="Whether parameter servers run on additional hosts, with the same"
-        " NICs as a training node. If false, they run on the training nodes.",
+        description="Whether parameter servers run on additional hosts, with the same NICs as a"
+        " training node. If false, they run on the training nodes. A worker on the node of its"
+        " server then needs no network, so under an asynchronous scheme it may take nearly all"
+        " steps.",
     )
     server_device: str | None = Field(
         default=None,
@@ -169,15 +172,18 @@ class SynchronizationSection(Section):
     )
     payload: PayloadDtype | None = Field(
         default=None,
-        description="Data type in which parameter deltas are sent. Default: that of the"
-        " stored parameters (`training.parameter_precision`), not the compute precision.",
+        description="Data type in which parameter deltas are sent. Default: that of the stored"
+        " parameters (`training.parameter_precision`), not the compute precision. The predicted"
+        " peak omits the temporary tensors that encode them. In real runs on the mock GPU, those"
+        " took up to 10 bytes per parameter of a fragment.",
     )
     outer_step: OuterStepLocation | None = Field(
         default=None,
         description="Where the outer step runs. `device`: on the GPU (PyTorch's model averaging)."
         " `host-backup`: on the GPU, with the last common parameters in host memory (torchft's"
         " DiLoCo). `host`: on the CPU, which also all-reduces (prime, hivemind). Default:"
-        " host-backup for DiLoCo without `by_layer`, and otherwise device.",
+        " host-backup for DiLoCo without `by_layer`, and otherwise device. With `host`, the"
+        " interval includes [a slow host](fine-tuning.md#cpu-offload).",
     )
     fragments: PositiveCount = Field(
         default=1,
@@ -245,8 +251,9 @@ class SynchronizationSection(Section):
     )
     compression: Compression | None = Field(
         default=None,
-        description="Gradient compression method. All methods except the 16-bit casts"
-        " use error feedback.",
+        description="Gradient compression method. All methods except the 16-bit casts use error"
+        " feedback. Methods without a PyTorch hook are timed as unfused operators, so a library"
+        " with fused kernels is faster than predicted.",
     )
     compression_rank: PositiveCount = Field(
         default=1, description="Rank of the PowerSGD approximation of each gradient matrix."

@@ -187,7 +187,7 @@ class TrainingSection(Section):
         description="MoE token dispatcher: NCCL's all-to-all, Megatron-LM's all-gather of all"
         " tokens, DeepEP or HybridEP. The last two make parallelism.expert_neighbours default to"
         " the GPUs of an NVLink domain. Default: deepep if expert_neighbours is above 1, else"
-        " nccl.",
+        " nccl. An imported Megatron-LM script that names no dispatcher gets allgather.",
         examples=["deepep"],
     )
     permute_fusion: bool | None = Field(
@@ -244,7 +244,8 @@ class TrainingSection(Section):
     offload: bool = Field(
         default=False,
         description="Whether the optimizer state and step are offloaded to the CPU, which copies"
-        " updated parameters back after each step (DeepSpeed ZeRO-Offload).",
+        " updated parameters back after each step (DeepSpeed ZeRO-Offload). If the GPU shares the"
+        " host's memory, offloaded tensors still count towards its peak.",
     )
     offload_fraction: Annotated[float, Field(gt=0, le=1)] = Field(
         default=1.0,

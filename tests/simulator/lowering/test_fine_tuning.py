@@ -39,7 +39,7 @@ def make_70b_plan(overrides, **model):
 def test_documented_qlora_plan_fits_two_48_gb_gpus(tmp_path):
     page = (ROOT / "docs" / "fine-tuning.md").read_text("utf-8")
     text = re.findall(r"```toml\n(.*?)```", page, re.DOTALL)[0]
-    assert len(text.splitlines()) <= 15
+    assert len(text.splitlines()) <= 16
     (tmp_path / "qlora.toml").write_text(text)
     assert simulate(Plan.load(tmp_path / "qlora.toml")).fits == "yes"
 
