@@ -133,8 +133,8 @@ def _find_node_index(network: Network, endpoint: Endpoint) -> int:
     if isinstance(endpoint, int):
         if endpoint < network.num_nodes:
             return endpoint
-        hint = f"node indices are 0 to {network.num_nodes - 1}"
-        raise GraphError(f"there is no node {format_value(endpoint)}; {hint}")
+        hint = f"hosts and switches are numbered 0 to {network.num_nodes - 1}"
+        raise GraphError(f"there is no host or switch {format_value(endpoint)}; {hint}")
     # Plans call a machine a node, and graphs call it a host.
     for label in (endpoint, endpoint.replace("node", "host")):
         if label in network.labels:
@@ -143,7 +143,7 @@ def _find_node_index(network: Network, endpoint: Endpoint) -> int:
     suggestion = f"did you mean {close_matches[0]!r}? " if close_matches else ""
     names = ", ".join(list_vertex_names(network))
     raise GraphError(
-        f"there is no node {format_value(endpoint)}; {suggestion}the graph has {names}"
+        f"there is no host or switch {format_value(endpoint)}; {suggestion}the graph has {names}"
     )
 
 

@@ -114,11 +114,11 @@ def _check_flow_rate(key: str, flow_keys: list[str]) -> Iterator[PlanIssue]:
 def _check_flow(key: str, traffic: BackgroundSection, num_hosts: int) -> Iterator[PlanIssue]:
     for name, node in (("from", traffic.from_), ("to", traffic.to)):
         if node is not None and node >= num_hosts:
-            hint = f"node indices are 0 to {num_hosts - 1}"
-            yield PlanIssue(f"{key}.{name}", f"there is no node {node}", hint)
+            hint = f"the network has hosts 0 to {num_hosts - 1}"
+            yield PlanIssue(f"{key}.{name}", f"there is no host {node}", hint)
     if traffic.from_ == traffic.to:
-        problem = f"node {traffic.from_} is both the source and the destination"
-        yield PlanIssue(f"{key}.to", problem, "choose a different node")
+        problem = f"host {traffic.from_} is both the source and the destination"
+        yield PlanIssue(f"{key}.to", problem, "choose a different host")
     if traffic.size and traffic.period and traffic.period < _MIN_PERIOD:
         rate = format_quantity(traffic.size / traffic.period, "B/s")
         problem = "a period below 10 us is equivalent to a continuous flow"

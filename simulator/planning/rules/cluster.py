@@ -104,9 +104,9 @@ def check_cluster(cluster: ClusterSection) -> Iterator[PlanIssue]:
     if cluster.num_devices > MAX_DEVICES:
         problem = (
             f"the cluster is too large: {num_nodes} x {devices_per_node} = {cluster.num_devices}"
-            " GPUs"
+            f" GPUs, and the limit is {MAX_DEVICES}"
         )
-        yield PlanIssue("cluster.nodes", problem, f"the limit is {MAX_DEVICES}")
+        yield PlanIssue("cluster.nodes", problem, "use fewer nodes")
     if cluster.fabric is not None:
         default_fabric = _default_fabric(cluster)
         yield from check_catalogue_name("cluster.fabric", "link", cluster.fabric, default_fabric)

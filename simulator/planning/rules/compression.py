@@ -92,12 +92,14 @@ def check_inter_node_compression(
         ranks_per_node_group % devices_per_node and devices_per_node % ranks_per_stage
     ):
         problem = (
-            f"data-parallel groups with TP size {parallelism.tensor} do not align"
-            f" with nodes of {devices_per_node} GPUs"
+            "gradients are first reduced within each node, so all nodes must hold equally many"
+            f" whole replicas, but DP {num_replicas} x TP {parallelism.tensor} does not divide"
+            f" that way into nodes of {devices_per_node} GPUs"
         )
         related_keys = ("parallelism.tensor", "cluster.devices_per_node")
         key = "synchronization.compression_between_nodes"
-        yield PlanIssue(key, problem, "remove it", related_keys=related_keys)
+        hint = "change the parallel sizes, or remove compression_between_nodes"
+        yield PlanIssue(key, problem, hint, related_keys=related_keys)
 
 
 def replicas_per_node(

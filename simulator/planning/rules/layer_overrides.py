@@ -286,8 +286,12 @@ def _check_neuron_split_layers(
     # The ranks exchange activations once, from the data-parallel layers to the split ones.
     num_split_layers = len(split_layers)
     if num_split_layers == len(model.layers):
-        problem = f'split = "neurons" cannot apply to every layer of {model.name}'
-        yield PlanIssue(f"{key}.match", problem, "exclude the first layers from the pattern")
+        problem = (
+            f'split = "neurons" cannot apply to every layer of {model.name}, because the split'
+            " layers get their inputs from a data-parallel layer"
+        )
+        hint = f"use a pattern that does not match the first layer, {model.layers[0].name}"
+        yield PlanIssue(f"{key}.match", problem, hint)
     elif model.layers[-num_split_layers:] != split_layers:
         dp_layer = next(other for other in reversed(model.layers) if other not in split_layers)
         problem = (

@@ -37,6 +37,7 @@ from rehearsal.simulator.planning.tables.own_graphs import OwnGraph
 from rehearsal.simulator.planning.tables.value_types import format_value
 
 _SECTION_KEY = "cluster.network"
+_TOO_LARGE_HINT = 'use a smaller graph, or topology = "switch", which needs no graph'
 _TOPOLOGY_KEY = f"{_SECTION_KEY}.topology"
 _PLACEMENT_KEY = f"{_SECTION_KEY}.placement"
 
@@ -124,7 +125,7 @@ def _check_parameters_of_other_families(network: NetworkSection) -> Iterator[Pla
                 other for other in NETWORK_FAMILIES if name in get_family_parameters(other)
             ]
             problem = f"is a parameter of {' and '.join(accepting_families)}, not of {family}"
-            hint = f"{family} takes {accepted_text}"
+            hint = f"remove it or change the topology, since {family} takes {accepted_text}"
             yield PlanIssue(f"{_SECTION_KEY}.{name}", problem, hint, related_keys=(_TOPOLOGY_KEY,))
 
 
@@ -165,15 +166,17 @@ def _check_network_size(cluster: ClusterSection, network: NetworkSection) -> Ite
     if family == "rail-optimized":
         num_hosts *= cluster.devices_per_node
     if num_hosts > MAX_HOSTS:
-        problem = f"the topology is too large: {num_hosts} hosts"
-        yield PlanIssue(key, problem, f"the limit is {MAX_HOSTS}", related_keys=related_keys)
+        problem = (
+            f"the topology is too large to simulate: it has {num_hosts:,} hosts, and the limit is"
+            f" {MAX_HOSTS:,}"
+        )
+        yield PlanIssue(key, problem, _TOO_LARGE_HINT, related_keys=related_keys)
     elif (num_cables := estimate_num_cables(family, num_hosts, parameters)) > MAX_CABLES:
         problem = (
-            f"the topology is too large: {family} with {num_hosts} hosts has up to {num_cables}"
-            " links"
+            f'the topology is too large to simulate: "{family}" with {num_hosts:,} hosts has up to'
+            f" {num_cables:,} links, and the limit is {MAX_CABLES:,}"
         )
-        hint = f"the limit is {MAX_CABLES}"
-        yield PlanIssue(key, problem, hint, related_keys=related_keys)
+        yield PlanIssue(key, problem, _TOO_LARGE_HINT, related_keys=related_keys)
 
 
 def _suggest_size(family: str, num_nodes: int, parameters: dict[str, Any]) -> str:

@@ -112,7 +112,10 @@ def check_node_topology(cluster: ClusterSection) -> Iterator[PlanIssue]:
         ]
         accepted_keys = [name for name in accepted_parameters if name in type(node).model_fields]
         problem = f"is a parameter of {' and '.join(accepting_families)}, not of {node.topology}"
-        hint = f"{node.topology} takes {', '.join(accepted_keys)}"
+        hint = (
+            f"remove it or change the topology, since {node.topology} takes"
+            f" {', '.join(accepted_keys)}"
+        )
         yield PlanIssue(f"{_SECTION_KEY}.{name}", problem, hint, related_keys=(_TOPOLOGY_KEY,))
     if accepted_parameters.get("pcie") is Parameter.empty and node.pcie is None:
         problem = f"is required, because GPUs in a {node.topology} node reach the NICs over PCIe"

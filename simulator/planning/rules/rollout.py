@@ -117,7 +117,7 @@ def _check_samples(rollout: RolloutSection, batch: Any) -> Iterator[PlanIssue]:
     num_generated = rollout.num_generated_prompts * rollout.samples_per_prompt
     if num_generated > MAX_GENERATED_SAMPLES:
         problem = f"a step would generate {num_generated:,} responses"
-        hint = f"the limit is {MAX_GENERATED_SAMPLES:,}"
+        hint = f"the limit is {MAX_GENERATED_SAMPLES:,}, so lower prompts or samples_per_prompt"
         yield PlanIssue("rollout.prompts", problem, hint, related_keys=related_keys)
     elif batch and rollout.num_samples % batch.global_:
         problem = (

@@ -89,7 +89,8 @@ def check_parameter_precision(training: TrainingSection) -> Iterator[PlanIssue]:
         problem = (
             f"parameters cannot be stored in {precision} when the compute precision is {dtype}"
         )
-        hint = "use fp32, or remove it" if dtype == "tf32" else f"use {dtype} or fp32, or remove it"
+        allowed = "fp32" if dtype == "tf32" else f"{dtype} or fp32"
+        hint = f"use {allowed}, or remove parameter_precision"
         yield PlanIssue(key, problem, hint, related_keys=("training.precision",))
 
 

@@ -105,7 +105,7 @@ def check_run_section(run: RunSection) -> Iterator[PlanIssue]:
     """Check that `[run]` sets exactly one run length and a valid electricity grid region."""
     length_keys = [name for name in RUN_LENGTH_KEYS if getattr(run, name) is not None]
     if not length_keys:
-        hint = f"add one of {', '.join(RUN_LENGTH_KEYS)}; any value will do if you sweep it"
+        hint = f"add one of {', '.join(RUN_LENGTH_KEYS)}, even if --over sets it"
         yield PlanIssue("run", "the length of the run is not set", hint)
     if len(length_keys) > 1:
         first_key, *other_keys = (f"run.{name}" for name in length_keys)

@@ -27,9 +27,9 @@ class BatchSection(Section):
     micro: Dimension = Field(
         default=DERIVED,
         description="Micro-batch size: samples per forward pass on each data-parallel rank."
-        " Default: the fastest size that fits in memory, without OOM risk if possible, and leaves"
-        " at least four micro-batches per pipeline rank (the largest such size if it needs less"
-        " than 16 GiB and adds no padding).",
+        " Default: the fastest size that fits in memory, without a risk of OOM if possible. It"
+        " must leave at least four micro-batches per pipeline rank. If the largest size that meets"
+        " these conditions needs less than 16 GiB and adds no padding, that size is used.",
         examples=[2],
         json_schema_extra=remove_schema_default,
     )

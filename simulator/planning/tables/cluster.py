@@ -622,8 +622,9 @@ class ClusterSection(SizedSection):
     )
     profile: str | None = Field(
         default=None,
-        description="Calibration profile (`simulate list profiles`), or the path of a file written"
-        " by `simulate calibrate`, relative to the plan. Default: the device's profile.",
+        description="Calibration profile: the constants that say how fast kernels and links are in"
+        " practice. It is a name from `simulate list profiles`, or the path of a file written by"
+        " `simulate calibrate`, relative to the plan. Default: the device's profile.",
         json_schema_extra={"catalogue": "profiles"},
     )
 

@@ -322,12 +322,9 @@ class ModelSection(Section):
         default=None,
         description="Storage format of the frozen weights under LoRA: bitsandbytes' `nf4` (QLoRA),"
         " `fp4` or `int8`; `int4` (GPTQ, AWQ); block-scaled `fp8`; or `mxfp4` (routed experts"
-        " only). Default: the checkpoint's `quantization_config`. FP8, MXFP4, compressed-tensors"
-        " and ModelOpt checkpoints are [dequantized](fine-tuning.md#lora-and-qlora) by default. A"
-        " catalogue name such as `minimax-m2` does not tell the checkpoint's format, but a"
-        " repository id does. For experts in NVFP4, `mxfp4` is closest, and 6 % too small. Under"
-        " ZeRO-3, all 4-bit weights stay gathered unless `parallelism.recompute_stops` is false."
-        " The peak omits the fp32 embeddings of PEFT's `prepare_model_for_kbit_training`.",
+        " only). For experts in NVFP4, `mxfp4` is closest, and 6 % too small. Default: the"
+        " checkpoint's `quantization_config`, [with exceptions](fine-tuning.md#lora-and-qlora). A"
+        " repository id tells that format, but a catalogue name such as `minimax-m2` does not.",
     )
     double_quantization: bool | None = Field(
         default=None,

@@ -366,9 +366,10 @@ class ParallelismSection(SizedSection):
     )
     recompute_stops: bool | None = Field(
         default=None,
-        description="Whether full or selective recomputation stops as soon as all saved"
-        " tensors are restored, which skips each layer's last GEMM (non-reentrant"
-        " checkpointing in PyTorch since 2.1). Default: true if framework = torch.",
+        description="Whether full or selective recomputation stops as soon as all saved tensors"
+        " are restored, which skips each layer's last GEMM (non-reentrant checkpointing in PyTorch"
+        " since 2.1). Default: true if framework = torch. If it is true under ZeRO-3, all 4-bit"
+        " weights stay gathered.",
     )
     recompute_divided: bool = Field(
         default=False,

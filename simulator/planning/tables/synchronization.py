@@ -54,11 +54,11 @@ class SynchronizationSection(Section):
     )
     workers: PositiveCount | None = Field(
         default=None,
-        description="Number of workers. A worker is a group of consecutive"
-        " data-parallel ranks that all-reduce gradients among themselves in every step."
-        " Default: one worker per data-parallel rank. Across sites, DiLoCo and local SGD without"
-        " `groups` default to one per site, or to the fewest that unequal sites allow, except for"
-        " local SGD with a period of 1.",
+        description="Number of workers. A worker is a group of consecutive data-parallel ranks"
+        " that all-reduce gradients among themselves in every step. Default: one worker per"
+        " data-parallel rank. Across sites, DiLoCo and local SGD default to one worker per site"
+        " instead, or to the fewest equal workers that unequal sites allow. Local SGD with"
+        " `groups` or with a period of 1 keeps one worker per rank.",
     )
     servers: PositiveCount | None = Field(
         default=None,
