@@ -19,6 +19,16 @@ from statistics import median
 from benchmarks import ROOT
 
 BASELINE = "import numpy, simpy"
+# A child's peak RSS starts at its parent's, so a small process must start it.
+_LAUNCHER = """
+import os, sys, time
+start = time.perf_counter()
+silence = [(os.POSIX_SPAWN_OPEN, 1, os.devnull, os.O_WRONLY, 0)]
+pid = os.posix_spawn(sys.argv[1], sys.argv[1:], os.environ, file_actions=silence)
+_, status, usage = os.wait4(pid, 0)
+print(usage.ru_utime + usage.ru_stime, time.perf_counter() - start, usage.ru_maxrss)
+sys.exit(os.waitstatus_to_exitcode(status))
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,20 +53,18 @@ def time_function(function: Callable[[], float]) -> BenchmarkSample:
 
 
 def time_process(command: Sequence[str], *, environment: Mapping[str, str]) -> BenchmarkSample:
-    """Time a child process. Its CPU time is user plus system time."""
-    wall = time.perf_counter()
-    child = subprocess.Popen(command, stdout=subprocess.DEVNULL, env={**os.environ, **environment})
-    # Unlike `child.wait`, `wait4` also returns the resource usage of this one child.
-    _, status, usage = os.wait4(child.pid, 0)
-    wall = time.perf_counter() - wall
-    child.returncode = os.waitstatus_to_exitcode(status)
-    if child.returncode:
-        raise subprocess.CalledProcessError(child.returncode, command)
+    """Time a child process, and show its messages only if it fails."""
+    launcher = [sys.executable, "-S", "-P", "-c", _LAUNCHER, *command]
+    completed = subprocess.run(
+        launcher, env={**os.environ, **environment}, capture_output=True, text=True, check=False
+    )
+    if completed.returncode:
+        sys.stderr.write(completed.stderr)
+        raise subprocess.CalledProcessError(completed.returncode, command)
+    cpu, wall, max_rss = completed.stdout.split()
     # macOS reports ru_maxrss in bytes, Linux in KiB.
     rss_unit = 1 if sys.platform == "darwin" else 1024
-    return BenchmarkSample(
-        usage.ru_utime + usage.ru_stime, wall, peak_rss=rss_unit * usage.ru_maxrss
-    )
+    return BenchmarkSample(float(cpu), float(wall), peak_rss=rss_unit * int(max_rss))
 
 
 def checkout_environment(root: Path) -> dict[str, str]:

@@ -7,7 +7,7 @@ Each run is a new process on one core, with an empty cache of predictions. The b
 shared machine changes even within one run.
 
 A case of `ecmp` or `mixed` also has a reference: the same question with an even split over the
-paths, or on one GPU type. The default group takes about a minute for each repeat.
+paths, or on one GPU type. Without a name, it runs the group `everyday`.
 """
 
 from __future__ import annotations
@@ -90,7 +90,7 @@ def measure_case(name: str, repeats: int, other_checkout: Path | None) -> str:
     for label, other_runs in runs.items():
         other_ratios = [run.ratio for run in other_runs]
         comparisons.append(f"÷ {label} {format_ratio(ratios, other_ratios, '.2f')}")
-    cpu_time = f"{median(run.cpu for run in own_runs):.1f} s"
+    cpu_time = f"{median(run.cpu for run in own_runs):.2f} s"
     memory = f"{max(run.peak_rss for run in own_runs) / 1e6:.0f} MB"
     return ROW.format(name, cpu_time, memory, format_median_range(ratios), "   ".join(comparisons))
 

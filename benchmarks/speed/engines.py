@@ -161,7 +161,8 @@ def compare_updates(repeats: int, *, is_on_graph: bool) -> None:
     )
     update_rates = throughputs(samples["updates"])
     baseline_rates = [rate / TIMEOUTS_PER_UPDATE for rate in throughputs(samples["bare"])]
-    print(f"{num_updates:,} updates, {repeats} repeats, median (min … max)")
+    network = "a fat-tree" if is_on_graph else "a switch"
+    print(f"{num_updates:,} updates on {network}, {repeats} repeats, median (min … max)")
     print(f"  bare loop, 1,000 processes  {format_median_range(baseline_rates, ',.0f')} /s of CPU")
     print(f"  updates                     {format_median_range(update_rates, ',.0f')} /s of CPU")
     print(f"  updates / bare loop         {format_ratio(update_rates, baseline_rates)}")
