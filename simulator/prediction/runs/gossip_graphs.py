@@ -29,8 +29,9 @@ def gossip_rounds(exchange: GossipAlgorithm, graph: NeighborLists) -> Sequence[N
         exchange: D-PSGD sends to all neighbours at once, the others to one in turn.
         graph: The receivers of each worker.
 
+    >>> from rehearsal.simulator.planning.network.neighbor_graphs import build_neighbor_graph
     >>> gossip_rounds("sgp", build_neighbor_graph("exponential", 4))
-    [[[3], [0],, [2]], [[2], [3], [0], [1]]]
+    [[[3], [0], [1], [2]], [[2], [3], [0], [1]]]
     """
     if exchange == "d-psgd":
         return [reverse_graph(graph)]
@@ -65,6 +66,7 @@ def list_swap_partners(graph: NeighborLists) -> NeighborLists:
     Workers either initiate or respond, which prevents deadlock. The roles alternate along a
     spanning tree, so that the exchanges connect all workers.
 
+    >>> from rehearsal.simulator.planning.network.neighbor_graphs import build_ring
     >>> list_swap_partners(build_ring([0, 2, 1, 3]))
     [[], [], [1, 0], [0, 1]]
     """
@@ -103,6 +105,7 @@ def spectral_gap(graph: NeighborLists) -> Ratio:
 
     Source: Lian et al., arXiv:1705.09056.
 
+    >>> from rehearsal.simulator.planning.network.neighbor_graphs import build_neighbor_graph
     >>> round(spectral_gap(build_neighbor_graph("complete", 8)), 9)
     1.0
     """
