@@ -239,8 +239,8 @@ def layer_has_attention(layer: Layer) -> bool:
 def materializes_attention_scores(model: Model) -> bool:
     """Return whether attention saves its score matrix for the backward pass.
 
-    Selective recomputation saves almost no memory otherwise: FlashAttention stores only the softmax
-    row sums.
+    Otherwise, recomputing only the core attention saves almost no memory, because FlashAttention
+    stores only the softmax row sums. Other `recompute_modules` save memory with any kernel.
     """
     return any(
         operator.is_core_attention and not isinstance(operator, FlashAttention)

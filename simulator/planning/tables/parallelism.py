@@ -342,8 +342,10 @@ class ParallelismSection(SizedSection):
     )
     recompute: Recompute = Field(
         default="none",
-        description="Activation checkpointing mode. `selective` recomputes core attention, mainly"
-        " the scores. `elementwise` recomputes norms, RoPE, activations and the experts' first"
+        description="Activation checkpointing mode. `selective` recomputes `recompute_modules`, by"
+        " default core attention. That default saves much memory if attention stores its scores,"
+        " and almost none with FlashAttention."
+        " `elementwise` recomputes norms, RoPE, activations and the experts' first"
         " GEMM (the default of torchtitan 0.4)."
         " `operators` saves only the outputs of attention and of every second GEMM"
         " (torchtitan's per-op checkpointing); `compiled-operators` also drops the last of these,"
