@@ -13,6 +13,7 @@ from pathlib import Path
 import nbformat
 from nbclient import NotebookClient
 from PIL import Image
+import argparse
 
 MAX_WIDTH = 720  # pixels
 
@@ -61,6 +62,11 @@ def regenerate_notebook(path: Path) -> None:
 
 
 if __name__ == "__main__":
-    for name in sys.argv[1:]:
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("notebooks", metavar="NOTEBOOK", nargs="+")
+    options = parser.parse_args()
+    for name in options.notebooks:
         print(name, flush=True)
         regenerate_notebook(Path(name))

@@ -309,11 +309,12 @@ def main() -> None:
     """Print the memory and kernel-launch prediction errors of each model type."""
     parser = build_parser(__doc__)
     parser.add_argument("types", nargs="*", default=MODEL_TYPES, metavar="MODEL_TYPE")
+    options = parser.parse_args()
     warnings.filterwarnings("ignore", "FSDP2-wrapped module")
     transformers.logging.set_verbosity_error()
     header = ("saved", "launches", "FSDP peak", "checkpointed")
     print(f"{'model type':12}", *(f"{name:>12}" for name in header))
-    for model_type in parser.parse_args().types:
+    for model_type in options.types:
         config = load_config(model_type)
         peaks = (fsdp_error(config, recompute) for recompute in ("none", "full"))
         errors = (*block_errors(config), *peaks)

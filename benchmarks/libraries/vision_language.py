@@ -162,9 +162,10 @@ def main() -> None:
     """Print the errors of each model type."""
     parser = build_parser(__doc__)
     parser.add_argument("types", nargs="*", default=CONFIGS, metavar="MODEL_TYPE")
+    options = parser.parse_args()
     transformers.logging.set_verbosity_error()
     print(f"{'model type':12}{'encoder':9}{'recompute':9}{'FLOP':>8}{'peak':>8}")
-    cases = product(parser.parse_args().types, ("none", "full"), ("trained", "frozen"))
+    cases = product(options.types, ("none", "full"), ("trained", "frozen"))
     for model_type, recompute, encoder in cases:
         flop, peak = compare_step(model_type, is_frozen=encoder == "frozen", recompute=recompute)
         print(f"{model_type:12}{encoder:9}{recompute:9}{flop:+8.1%}{peak:+8.1%}", flush=True)

@@ -7,6 +7,7 @@ Its environment holds the job's description, and the descriptor of a connection 
 
 from __future__ import annotations
 
+import argparse
 import json
 import os
 import runpy
@@ -86,5 +87,9 @@ def _adopt_arguments(arguments: Sequence[str]) -> Namespace:
 
 
 if __name__ == "__main__":
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.parse_known_args(sys.argv[1:2])  # a later `--help` is the program's
     descriptor = int(os.environ[CONNECTION_VARIABLE])
     run_rank(json.loads(os.environ[JOB_VARIABLE]), sys.argv[1:], Connection(descriptor))

@@ -7,6 +7,8 @@ prints what `simulate score calibration/components` prints, from any directory.
 
 from __future__ import annotations
 
+import argparse
+
 from rehearsal.calibration.data_folders import COMPONENTS_DIR
 from rehearsal.calibration.scoring.score import score_files
 
@@ -17,4 +19,8 @@ def format_component_scores() -> str:
 
 
 if __name__ == "__main__":
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.parse_args()
     print(format_component_scores())  # noqa: T201

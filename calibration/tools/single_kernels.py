@@ -8,6 +8,8 @@ what `simulate score calibration/components` prints.
 
 from __future__ import annotations
 
+import argparse
+
 from rehearsal.calibration.tools.component_scores import format_component_scores
 from rehearsal.calibration.tools.fitting.kernels import KERNEL_FITS_DIR, load_kernel_problem
 
@@ -31,4 +33,8 @@ def format_gemm_errors() -> str:
 
 
 if __name__ == "__main__":
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.parse_args()
     print(format_gemm_errors(), format_component_scores(), sep="\n\n")  # noqa: T201

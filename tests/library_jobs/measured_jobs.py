@@ -9,7 +9,6 @@ Only a real run writes `measured.json`, with the packages of `make test-cuda` an
 # ruff: noqa: T201 - it is also a script
 
 import json
-import sys
 from pathlib import Path
 from statistics import fmean
 from typing import NamedTuple
@@ -18,6 +17,7 @@ from rehearsal import Plan, simulate, validate_in_library
 from rehearsal.calibration.from_run.one_rank_traffic import predict_traffic
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from tests.library_jobs.random_jobs import draw_job
+from tests.programs.command_line import build_parser
 
 PATH = Path(__file__).with_name("measured.json")
 
@@ -80,7 +80,7 @@ def format_summary(scores):
 
 
 def main(arguments):
-    names = [str(seed) for seed in range(*map(int, arguments))] if arguments else read_jobs()
+    names = [str(seed) for seed in range(*arguments)] if arguments else read_jobs()
     scores = []
     for name in names:
         if name not in read_jobs():
@@ -96,4 +96,13 @@ def main(arguments):
 
 
 if __name__ == "__main__":
-    main(sys.argv[1:])
+    parser = build_parser(__doc__)
+    parser.add_argument(
+        "seeds",
+        metavar="SEED",
+        type=int,
+        nargs="*",
+        help="the first seed, and the one after the last",
+    )
+    options = parser.parse_args()
+    main(options.seeds)

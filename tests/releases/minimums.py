@@ -1,5 +1,6 @@
 """Print pip constraints that pin each dependency to the minimum that pyproject.toml declares."""
 
+import argparse
 import re
 import sys
 import tomllib
@@ -17,4 +18,5 @@ def read_minimums():
 
 
 if __name__ == "__main__":
+    argparse.ArgumentParser(description=__doc__).parse_args()
     sys.stdout.writelines(f"{name}=={release}\n" for name, release in sorted(read_minimums()))

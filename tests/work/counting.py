@@ -25,6 +25,7 @@ from pkgutil import resolve_name
 from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
+from tests.programs.command_line import build_parser
 from tests.work.notebook_questions import QUESTIONS
 
 ROOT = Path(__file__).parents[2]
@@ -159,6 +160,9 @@ def _map_in_forks(function, commands):
 
 
 if __name__ == "__main__":
+    parser = build_parser(__doc__)
+    parser.add_argument("commands", metavar="COMMAND", nargs="*")
+    options = parser.parse_args()
     gc.disable()  # the processes are short-lived
     start_up = _map_in_forks(_count_calls_of_command, ["simulate tests/work/small-gpt.toml"])
     for module_name in _PRELOADED_MODULES:
@@ -166,4 +170,4 @@ if __name__ == "__main__":
     # Matplotlib scores every installed font for each style of text, so it keeps only its own.
     fonts = resolve_name("matplotlib.font_manager:fontManager")
     fonts.ttflist = [font for font in fonts.ttflist if "mpl-data" in font.fname]
-    json.dump(start_up + _map_in_forks(_count_with_probes, sys.argv[1:]), sys.stdout)
+    json.dump(start_up + _map_in_forks(_count_with_probes, options.commands), sys.stdout)

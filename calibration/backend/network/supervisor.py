@@ -7,6 +7,7 @@ kernel kills every process in its PID namespace and the networks disappear, so n
 
 from __future__ import annotations
 
+import argparse
 import ctypes
 import json
 import os
@@ -180,4 +181,9 @@ def _reap_orphans() -> None:
 
 
 if __name__ == "__main__":
-    serve(Supervisor(sys.argv[1], sys.argv[2]), int(sys.argv[3]))
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("ip", help="the path of the program `ip`")
+    parser.add_argument("tc", help="the path of the program `tc`")
+    parser.add_argument("parent_pidfd", type=int, help="an inherited pidfd of the parent")
+    options = parser.parse_args()
+    serve(Supervisor(options.ip, options.tc), options.parent_pidfd)

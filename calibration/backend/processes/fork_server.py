@@ -9,6 +9,7 @@ It uses only POSIX calls, because macOS has neither pidfds nor sockets of type `
 
 from __future__ import annotations
 
+import argparse
 import gc
 import os
 import signal
@@ -131,7 +132,9 @@ class ForkServer:
 
 def main() -> None:
     """Import the modules that ranks need, then serve requests."""
-    request_socket = socket.socket(fileno=int(sys.argv[1]))
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("descriptor", type=int, help="the inherited socket for requests")
+    request_socket = socket.socket(fileno=parser.parse_args().descriptor)
     with gc_disabled():  # collections would take a fifth of the import time
         for name in PRELOADED_MODULES:
             import_module(name)

@@ -13,7 +13,7 @@ are those of full predictions. The loss is robust, and each parameter has a log-
 
 from __future__ import annotations
 
-import sys
+import argparse
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
@@ -161,4 +161,9 @@ def main(paths: Sequence[str]) -> None:
 
 
 if __name__ == "__main__":
-    main(sys.argv[1:])
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("files", metavar="SCORE_FILE", nargs="*", help="default: the bundled runs")
+    options = parser.parse_args()
+    main(options.files)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 from collections.abc import Iterator
 from inspect import cleandoc
 
@@ -54,4 +55,5 @@ def _escape_cell(text: str) -> str:
 
 
 if __name__ == "__main__":
+    argparse.ArgumentParser(description=__doc__).parse_args()
     click.echo(command_reference(), nl=False)

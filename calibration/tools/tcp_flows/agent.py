@@ -6,6 +6,7 @@ time, runs the flows and replies with the completion time of each incoming one. 
 clock.
 """
 
+import argparse
 import json
 import os
 import signal
@@ -112,4 +113,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
+    argparse.ArgumentParser(description=__doc__).parse_args()
     main()

@@ -28,6 +28,7 @@ from tests.calibration.tools.host_time.fsdp_charge import (
     charge_fsdp,
     to_seconds,
 )
+from tests.programs.command_line import build_parser
 
 NUM_ROUNDS, NUM_SHORT_ROUNDS = 30, 200  # a pass of a few milliseconds is noisy
 
@@ -107,4 +108,5 @@ def main():
 
 
 if __name__ == "__main__":
+    build_parser(__doc__).parse_args()
     main()

@@ -14,6 +14,7 @@ from torch.nn.parallel import DistributedDataParallel
 from rehearsal.calibration.devices import Device
 from rehearsal.calibration.one_rank.fake_collectives import FAKE_COLLECTIVES
 from rehearsal.calibration.one_rank.fake_group import join_fake_group
+from tests.programs.command_line import build_parser
 
 WORLD_SIZE = 4
 LOCAL = torch.arange(1.0, 9.0)
@@ -90,6 +91,7 @@ def check_ddp_gets_its_gradients():
 
 
 if __name__ == "__main__":
+    build_parser(__doc__).parse_args()
     join_fake_group(WORLD_SIZE, WORLD_SIZE)
     check_outputs_repeat_the_local_data()
     check_messages_without_local_data_are_random()

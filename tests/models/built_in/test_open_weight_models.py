@@ -30,6 +30,7 @@ from rehearsal.simulator.planning.model_setup.model_builder import (
     tp_sharded_dimensions,
 )
 from rehearsal.simulator.planning.tables.model import ModelSection
+from tests.programs.command_line import build_parser
 
 NAMES = [record.name for record in OPEN_WEIGHT_MODELS]
 NAME_BY_TYPE = {build_config(name)["model_type"]: name for name in reversed(NAMES)}
@@ -209,5 +210,6 @@ def test_tp_splits_the_kv_heads_that_all_blocks_have(name, kv_heads, attention):
 
 
 if __name__ == "__main__":
+    build_parser(__doc__).parse_args()
     counts = {name: count_in_transformers(name) for name in NAMES}
     COUNTS_FILE.write_text(json.dumps(counts, indent=2) + "\n", "utf-8")

@@ -29,6 +29,7 @@ from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.similarity_search.plan import SimilaritySearchPlan
 from rehearsal.simulator.prediction.similarity_search.search_prediction import predict_search
 from tests.paths import ROOT
+from tests.programs.command_line import build_parser
 
 PLANS = ROOT / "plans"
 # Plans of every kind that are quick to predict.
@@ -154,8 +155,11 @@ def check_mutated_plan(seed):
 
 
 if __name__ == "__main__":
-    first, count = map(int, sys.argv[1:])
-    for number in range(first, first + count):
+    parser = build_parser(__doc__)
+    parser.add_argument("first", type=int, help="the first seed")
+    parser.add_argument("count", type=int, help="the number of seeds")
+    options = parser.parse_args()
+    for number in range(options.first, options.first + options.count):
         if fault := check_mutated_plan(number):
             sys.stdout.write(f"{number} {fault}\n")
             sys.stdout.flush()

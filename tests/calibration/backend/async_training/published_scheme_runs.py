@@ -11,6 +11,7 @@ from statistics import median
 
 from rehearsal import Plan, validate
 from tests.calibration.backend.network.long_link_runs import JOB
+from tests.programs.command_line import build_parser
 from tests.samples.published_schemes import choco_sgd, distributed_lion, motef
 
 HOSTS = {"model.widths": [320] * 5, "nodes": 6, "batch.global": 6}
@@ -40,4 +41,5 @@ def main():
 
 
 if __name__ == "__main__":
+    build_parser(__doc__).parse_args()
     main()

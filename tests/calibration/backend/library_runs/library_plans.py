@@ -10,6 +10,7 @@ from rehearsal import Plan, PlanError, export_plan
 from rehearsal.calibration.backend.library_runs.support import select_runner
 from rehearsal.calibration.backend.library_runs.validation import validate_in_library
 from rehearsal.simulator.prediction.resolve import resolve_plan
+from tests.programs.command_line import build_parser
 
 MAX_MEMORY_ERROR = 0.05
 DENSE_MODELS = {
@@ -73,7 +74,7 @@ def is_as_predicted(run):
 
 def main(library, first_seed, end_seed):
     num_misses = 0
-    for seed in range(int(first_seed), int(end_seed)):
+    for seed in range(first_seed, end_seed):
         tables = generate_tables(library, seed)
         run = validate_in_library(Plan.from_mapping(tables))
         verdict = "equal" if run.is_comm_as_predicted else "UNEQUAL"
@@ -85,4 +86,9 @@ def main(library, first_seed, end_seed):
 
 
 if __name__ == "__main__":
-    sys.exit(main(*sys.argv[1:]))
+    parser = build_parser(__doc__)
+    parser.add_argument("library", help="such as hf-fsdp")
+    parser.add_argument("first", type=int, help="the first seed")
+    parser.add_argument("stop", type=int, help="the seed after the last one")
+    options = parser.parse_args()
+    sys.exit(main(options.library, options.first, options.stop))

@@ -8,10 +8,10 @@ At first score, the median step time was 0.6 % off. A tree on a wheel was up to 
 because small chunks kept the CPUs busy; with larger ones, three other wheels are within 14 %.
 """
 
-import sys
 from statistics import median
 
 from rehearsal import Plan, validate
+from tests.programs.command_line import build_parser
 
 JOB = {"model.family": "mlp", "model.widths": [256] * 5, "batch.micro": 1, "bucket": "500 kB"}
 JOB |= {"optimizer": "sgd", "training.precision": "fp32", "device_step.time": "0.3 s"}
@@ -67,4 +67,7 @@ def main(kinds):
 
 
 if __name__ == "__main__":
-    main(sys.argv[1:] or KINDS)
+    parser = build_parser(__doc__)
+    parser.add_argument("kinds", metavar="KIND", nargs="*", help=", ".join(KINDS))
+    options = parser.parse_args()
+    main(options.kinds or KINDS)

@@ -9,7 +9,6 @@ On three new sets of 40 pairs, the ratio was kept within 20 % for 34, 36 and 37.
 reported as not checked.
 """
 
-import sys
 from collections import Counter
 from itertools import count
 from random import Random
@@ -20,6 +19,7 @@ from rehearsal.calibration.backend.shrinking.emulated_comparison import reduce_c
 from rehearsal.calibration.backend.validating.ratio_verdicts import NOT_RUN
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.planning.network.non_blocking_network import with_ideal_network
+from tests.programs.command_line import build_parser
 
 MAX_RATIO = 1.2
 _MAX_DRAWS_OF_ONE_KEY = 6
@@ -201,4 +201,8 @@ def main(first: int, last: int) -> None:
 
 
 if __name__ == "__main__":
-    main(*map(int, sys.argv[1:]))
+    parser = build_parser(__doc__)
+    parser.add_argument("first", type=int, help="the first seed")
+    parser.add_argument("last", type=int, help="the seed after the last one")
+    options = parser.parse_args()
+    main(options.first, options.last)

@@ -19,6 +19,7 @@ from rehearsal.calibration.tools.fitting.microbenchmarks.scans import (
 from rehearsal.calibration.tools.fitting.published_tables import read_csv_rows
 from rehearsal.models.attention_layers.state_space_scan import ChunkedScan, ChunkedScanShape
 from rehearsal.models.kernel_work import ShardSpec
+from tests.programs.command_line import build_parser
 
 SIZES = ("heads", "head_dim", "num_groups", "state_dim", "chunk_size", "decay_rank")
 SHAPE, GPU = ("heads", "num_groups", "lengths"), ("device",)
@@ -58,4 +59,7 @@ def iter_report(path):
 
 
 if __name__ == "__main__":
-    sys.stdout.writelines(f"{line}\n" for line in iter_report(Path(sys.argv[1])))
+    parser = build_parser(__doc__)
+    parser.add_argument("table", metavar="TABLE.csv", type=Path)
+    options = parser.parse_args()
+    sys.stdout.writelines(f"{line}\n" for line in iter_report(options.table))

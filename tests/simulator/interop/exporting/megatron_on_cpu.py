@@ -6,6 +6,7 @@ have no ring attention, so a CP rank attends only to its own tokens.
 
 # ruff: noqa: PLC0415 - CUDA must be replaced before Megatron is imported
 
+import argparse
 import copy
 import runpy
 import sys
@@ -155,4 +156,6 @@ def main():
 
 
 if __name__ == "__main__":
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.parse_known_args(sys.argv[1:2])  # all other arguments are Megatron's
     main()

@@ -8,7 +8,8 @@ import torch
 from transformers import HfArgumentParser, LlamaConfig, LlamaForCausalLM, Trainer, TrainingArguments
 
 if __name__ == "__main__":
-    (arguments,) = HfArgumentParser(TrainingArguments).parse_args_into_dataclasses()
+    parser = HfArgumentParser(TrainingArguments, description=__doc__)
+    (arguments,) = parser.parse_args_into_dataclasses()
     torch.manual_seed(0)
     model = LlamaForCausalLM(
         LlamaConfig(

@@ -3,10 +3,10 @@
 Each repeats one batch, so its loss must fall. The first then runs again as a program.
 """
 
+import argparse
 import json
 import os
 import runpy
-import sys
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -38,7 +38,12 @@ def train(name):
 
 
 if __name__ == "__main__":
-    names = sys.argv[1:]
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument(
+        "names", metavar="NAME", nargs="+", help="a script in the current folder, without .py"
+    )
+    options = parser.parse_args()
+    names = options.names
     results = {name: train(name) for name in names}
     Path(f"rank{os.environ['RANK']}.json").write_text(json.dumps(results))
     runpy.run_path(f"{names[0]}.py", run_name="__main__")

@@ -3,6 +3,7 @@
 Each line of the input names a job and a library, as in `moe nemo`, and gets one line of output.
 """
 
+import argparse
 import gc
 import json
 import sys
@@ -64,6 +65,7 @@ def answer_under_both_names(model, library):
 
 
 if __name__ == "__main__":
+    argparse.ArgumentParser(description=__doc__).parse_args()
     gc.set_threshold(200_000, 50, 50)  # as in the CLI
     with TemporaryDirectory() as folder:
         Path(folder, "copies.py").write_text(NEW_FAMILY)

@@ -1,5 +1,6 @@
 """Run a Dask scheduler or worker on loopback: `dask_node.py [SCHEDULER]`."""
 
+import argparse
 import asyncio
 import sys
 
@@ -21,5 +22,8 @@ async def serve(scheduler):
 
 
 if __name__ == "__main__":
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("scheduler", nargs="?", help="its address, to run a worker")
+    options = parser.parse_args()
     dask.config.set({"distributed.worker.memory.terminate": False})
-    asyncio.run(serve(*sys.argv[1:] or [None]))
+    asyncio.run(serve(options.scheduler))
