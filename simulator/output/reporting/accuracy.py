@@ -41,12 +41,14 @@ def list_job_kinds(result: Prediction) -> list[str]:
     network = cluster.network
     node_rate = cluster.network.bandwidth * cluster.adapters_per_node
     is_slow = cluster.num_nodes > 1 and (network.kind == "tcp" or node_rate < _MIN_FAST_RATE)
+    # A single replica exchanges no gradients, and so compresses none.
+    is_compressed = sync.compression and plan.parallelism.num_replicas > 1
     further = {
         "fine-tuning": "long-context" in kinds,
         "pcie": "launch-bound" in kinds,
         "vision": model.vision,
         "rl": objective != "supervised",
-        "slow": is_slow or is_relaxed or sync.compression or plan.cluster.sites,
+        "slow": is_slow or is_relaxed or is_compressed or plan.cluster.sites,
     }
     if scored_kinds := [kind for kind in KIND_SCORES if kind in kinds or further.get(kind)]:
         return scored_kinds

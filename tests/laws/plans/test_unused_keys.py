@@ -19,6 +19,7 @@ from rehearsal.simulator.planning.tables.section_registry import SECTIONS, plan_
 from rehearsal.simulator.prediction import unused_keys as module
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.unused_keys import find_unused_keys
+from tests.programs.command_line import build_parser
 
 GPT = {"family": "gpt", "layers": 4, "hidden": 256, "heads": 4}
 GPT |= {"sequence_length": 256, "vocabulary": 1024}
@@ -47,6 +48,7 @@ NAMED_VALUES = {
     "batch.evaluation": [3, 64],  # only a large batch sets the peak
     "cluster.device": ["a100-sxm4-80gb"],
     "cluster.fabric": ["nvlink-2"],
+    "cluster.gpus": [2, 4, 8],
     "cluster.nvlink_domain": [2, 4],
     "parallelism.recompute_modules": [["layernorm"], ["mlp"]],
     "cluster.profile": ["generic"],
@@ -104,6 +106,13 @@ def candidate_values(key):
     return NAMED_VALUES.get(key) or [2, 3, 0.5, *QUANTITIES]
 
 
+def restates_value(job_name, key, plan):
+    """Return whether a plan only writes out what the job has without the key."""
+    if key == "cluster.gpus":  # the job states its size in nodes
+        return plan.cluster.num_devices == make_plan(job_name).cluster.num_devices
+    return get_value(plan, key) == get_value(make_plan(job_name), key)
+
+
 def find_violation(job_name, key, rng):
     """Change one key, and describe any mismatch between its effect and its "no effect" note.
 
@@ -116,7 +125,7 @@ def find_violation(job_name, key, rng):
     for value in values:
         try:
             plan = make_plan(job_name).replace({key: value})
-            if get_value(plan, key) == get_value(make_plan(job_name), key):
+            if restates_value(job_name, key, plan):
                 continue
             is_same = rounded_prediction(plan) == baseline_prediction(job_name)
         except RehearsalError:
@@ -153,6 +162,18 @@ def test_each_set_key_changes_the_prediction_or_is_reported_as_unused(job_name):
     problems = [find_violation(job_name, key, rng) for key in rng.sample(TRAINING_KEYS, 25)]
     assert [problem for problem in problems if problem] == []
     assert problems.count("") >= 3
+
+
+@pytest.mark.parametrize(
+    ("job_name", "key"),
+    [
+        ("one device", "synchronization.compression"),
+        ("3d", "synchronization.compression"),
+        ("nodes of one", "cluster.gpus"),
+    ],
+)
+def test_key_that_the_sample_misses_has_an_effect_or_a_note(job_name, key):
+    assert find_violation(job_name, key, random.Random(key)) == ""
 
 
 @pytest.mark.parametrize("library", LIBRARIES)
@@ -299,13 +320,6 @@ def test_default_and_derived_values_are_not_reported_as_unused():
     assert find_unused_keys(freeze_plan(Plan.from_mapping(tomllib.loads(plan.dump())))) == {}
 
 
-if __name__ == "__main__":
-    for job_name in PLAN_SECTIONS_BY_NAME:
-        for plan_key in TRAINING_KEYS:
-            if problem := find_violation(job_name, plan_key, random.Random(plan_key)):
-                sys.stdout.write(f"{problem}\n")
-
-
 def test_unused_key_check_does_not_rerun_predictions_for_a_deep_dualpipe_plan(monkeypatch):
     plan = Plan.from_mapping(
         {
@@ -318,3 +332,19 @@ def test_unused_key_check_does_not_rerun_predictions_for_a_deep_dualpipe_plan(mo
     )
     monkeypatch.delattr("rehearsal.simulator.prediction.unused_keys.predict")
     assert list(find_unused_keys(freeze_plan(plan))) == ["parallelism.context_balanced"]
+
+
+def try_all_keys():
+    """Try every key on every job, and return 1 if one breaks the law."""
+    build_parser(__doc__).parse_args()
+    exit_code = 0
+    for job_name in PLAN_SECTIONS_BY_NAME:
+        for key in TRAINING_KEYS:
+            if problem := find_violation(job_name, key, random.Random(key)):
+                sys.stdout.write(f"{problem}\n")
+                exit_code = 1
+    return exit_code
+
+
+if __name__ == "__main__":
+    sys.exit(try_all_keys())
