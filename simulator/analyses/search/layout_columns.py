@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
 from functools import partial
 from itertools import groupby
 from operator import attrgetter
@@ -51,6 +52,7 @@ from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.topologies.units import format_memory, format_quantity
 
 _SAVERS_KEY = "memory_savers"
+_TELLING_PRIORITY = 30  # that of the parallel sizes
 
 
 def _layout_column(
@@ -183,6 +185,7 @@ def build_layout_table(
     """Put the settings that vary and the figures of layouts next to the labels of their rows."""
     swept_keys = {column.declaration.key for column in labels.columns}
     settings = [column for column in SETTING_COLUMNS if column.key not in swept_keys]
+    settings = _favour_telling_columns(settings, points)
     columns = [*settings, *figures]
     if explain:
         columns += _DETAIL_COLUMNS
@@ -190,6 +193,32 @@ def build_layout_table(
     failed_rows = [row for row, point in enumerate(points) if point.measures is None]
     table = table.hide_constants(failed_rows)
     return table if explain else table.fit(REPORT_WIDTH)
+
+
+def _favour_telling_columns(
+    settings: Sequence[PointColumn], points: Sequence[SweepPoint]
+) -> list[PointColumn]:
+    """Raise the priority of a few columns that tell all different layouts apart.
+
+    A table that is too wide would otherwise show two layouts with the same settings.
+    """
+
+    def count_layouts(columns: Sequence[PointColumn]) -> int:
+        return len({tuple(column.format_cell(point) for column in columns) for point in points})
+
+    num_layouts = count_layouts(settings)
+    telling = list(settings)
+    optional = [column for column in settings if column.priority]
+    for column in sorted(optional, key=attrgetter("priority")):
+        others = [each for each in telling if each is not column]
+        if count_layouts(others) == num_layouts:
+            telling = others
+    return [
+        replace(column, priority=_TELLING_PRIORITY)
+        if column.priority and column in telling
+        else column
+        for column in settings
+    ]
 
 
 def _setting_column(key: str) -> PointColumn:

@@ -7,7 +7,7 @@ from contextlib import redirect_stderr
 import pytest
 from click.testing import CliRunner
 
-from rehearsal import Plan, search, simulate
+from rehearsal import Plan, load_example, search, simulate
 from rehearsal.simulator.analyses.search import layout_search
 from rehearsal.simulator.analyses.search.search_input import SearchInput
 from rehearsal.simulator.analyses.search.speed_limits import find_max_step_time
@@ -265,3 +265,11 @@ def test_a_swept_layout_key_takes_no_winner_from_another_of_its_values():
     for row in (*result.results, *result.refined):
         assert row.point.plan.parallelism.recompute == row.settings["parallelism.recompute"]
     assert result.refined
+
+
+def test_rows_of_a_wide_table_show_the_setting_in_which_they_differ():
+    plan = load_example("llama3-8b-128gpu-fsdp").replace(tokens=1e12)
+    lines = search(plan, "devices", within={"days": 30}, nodes=[6, 8]).text().splitlines()
+    end_of_settings = next(line for line in lines if "  DP  " in line).index("  step") - 2
+    rows = [line[len("yours") : end_of_settings] for line in lines if line[:5].strip().isdigit()]
+    assert len(set(rows)) == len(rows) > 2
