@@ -292,14 +292,21 @@ def format_next_run(next_run: NextRun | None, target_gpus: int) -> Iterator[str]
     yield f"Most useful next run ({next_run.purpose}):"
     yield f"  {next_run.base} with {format_set_options(next_run.changes)}"
     expected = [
-        f"{format_quantity(next_run.expected_s[cause], 's')} ({cause.replace('_', ' ')})"
+        f"{format_quantity(next_run.expected_s[cause], 's')} ({_label_cause(cause)})"
         for cause in next_run.leading_causes
     ]
     if len(expected) > 1:
-        yield f"  Without a slow node it takes, by cause: {', '.join(expected)}."
+        yield f"  Its step time will tell the cause: {', '.join(expected)}."
     if next_run.width < 1 - _MIN_WIDTH_CHANGE:
         gpus = _format_gpus(target_gpus)
         yield f"  It narrows the interval on {gpus} by {1 - next_run.width:.0%}."
+
+
+def _label_cause(cause: str) -> str:
+    """Name a cause. The time that is expected of the next run leaves out a slow node."""
+    if cause == "slow_node":
+        return "a slow node, if this run avoids it"
+    return cause.replace("_", " ")
 
 
 def diagnosis_json(explanations: Sequence[Explanation], next_run: NextRun | None) -> dict[str, Any]:
