@@ -1,6 +1,6 @@
 """The package version, read by both reports and packaging."""
 
-VERSION = "0.8.0"
+VERSION = "0.9.0"
 
 SCHEMA_VERSION = 1
 """Version of the JSON that commands print. A later version may remove keys."""
