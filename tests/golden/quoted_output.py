@@ -23,11 +23,12 @@ from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
 from rehearsal.simulator.cli import main
+from tests.paths import ROOT
 
-ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
 CODE_BLOCK = re.compile(r"^```(\w+)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 FILE_NAME = re.compile(r"# ([\w.-]+\.(?:toml|py))\n")
+LAUNCH = re.compile(r"^(simulate (run|validate)|torchrun|srun|mpirun) ", re.MULTILINE)
 PICTURE = re.compile(r"^!\[.*\]\((?:docs/)?([\w.-]+\.svg)\)$", re.MULTILINE)
 # Their blocks are signatures, usage lines and diagrams.
 PAGES_WITHOUT_EXAMPLES = {"api.md", "commands.md", "architecture.md"}
@@ -83,7 +84,8 @@ def run_block(language, code, variables):
 
 
 def is_real_run(code):
-    return bool(re.search(r"^(simulate (run|validate)|torchrun|srun|mpirun) ", code, re.MULTILINE))
+    """Return whether a block starts ranks, or reads the file that they wrote."""
+    return bool(LAUNCH.search(code)) or "validation.json" in code
 
 
 def update_excerpt(excerpt, output):

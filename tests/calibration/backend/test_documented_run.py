@@ -24,7 +24,7 @@ def test_documented_communication_table_matches_a_run(capsys, monkeypatch):
     assert code == 0
     comm_section = out[out.index("communication: equal") :].partition("\n\n")[0]
     page = (ROOT / "docs" / "real-runs.md").read_text("utf-8")
-    assert f"simulate validate {name}" in page
+    assert f"simulate validate {PLAN.name}" in page
     assert comm_section in page
 
 

@@ -44,7 +44,7 @@ def test_init_defaults_to_the_readme_plan(simulate, work_dir):
     assert simulate("init")[0] == 0
     (written,) = work_dir.glob("*.toml")
     assert f"simulate plans/{written.name}" in (PLANS_DIR.parent / "Makefile").read_text()
-    assert f"`plans/{written.name}`" in (PLANS_DIR.parent / "README.md").read_text()
+    assert f"`{written.name}`" in (PLANS_DIR.parent / "README.md").read_text()
 
 
 def test_init_does_not_overwrite_existing_plan(simulate, work_dir):

@@ -1,9 +1,7 @@
 """Whole-run cost: closed forms against sampled failures and published figures."""
 
 import json
-import re
 from math import inf, sqrt
-from pathlib import Path
 from statistics import fmean
 
 import pytest
@@ -25,7 +23,6 @@ from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.topologies import price_and_carbon
 from rehearsal.topologies.catalogue import get_device
 from rehearsal.topologies.units import format_duration
-from tests.golden.hints import REGENERATE_HINT
 from tests.samples.small_plans import make_small_plan
 
 MINUTE, HOUR, DAY = 60.0, 3600.0, 86400.0
@@ -272,14 +269,6 @@ def test_cli_reports_run_steps_and_cost(simulate):
     assert cost["money"] == pytest.approx(cost["price"] * cost["device_hours"])
     code, stdout, _ = simulate(LLAMA_PLAN, "--set", "run.tokens=300e9")
     assert f"for {cost['steps']:,} steps" in stdout
-
-
-def test_run_report_in_docs_matches_cli_output(simulate):
-    page = Path("docs/report.md").read_text("utf-8")
-    command = re.search(r"`simulate (plans/\S+ --set [^`]*run\.[^`]*)`", page)
-    (documented,) = re.findall(r"```text\n(  full run.*?)```", page, re.DOTALL)
-    assert command
-    assert documented in simulate(*command[1].split())[1], REGENERATE_HINT
 
 
 def test_monte_carlo_run_times_vary_with_seed_around_expected_time(simulate):

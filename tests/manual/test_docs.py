@@ -2,26 +2,29 @@
 
 import re
 import shlex
-import shutil
 import tomllib
 from collections import Counter
 from collections.abc import Iterator
+from itertools import pairwise, product
 from pathlib import Path
 
 import pytest
 
 from rehearsal import Plan, catalog, simulate
-from rehearsal.simulator.cli import main
 from rehearsal.simulator.cli.commands import cli
 from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.memory.oom_risk import PEAK_ERROR
 from rehearsal.simulator.output.reporting.accuracy_figures import BLIND_TESTS, KIND_SCORES
 from rehearsal.simulator.version import VERSION
 from tests.golden.hints import REGENERATE_HINT
+from tests.golden.quoted_output import CODE_BLOCK, is_real_run, run_block, run_examples
+from tests.paths import ROOT
 
-ROOT = Path(__file__).parents[1]
 DOCS = ROOT / "docs"
 PAGES = [*sorted(ROOT.glob("*.md")), *sorted(DOCS.glob("*.md"))]
+# The others are generated references, and the page for those who change the code.
+REFERENCES = {"api.md", "architecture.md", "commands.md", "measurements.md", "plan-keys.md"}
+GUIDES = [page for page in sorted(DOCS.glob("*.md")) if page.name not in REFERENCES]
 FOLDERS = "models|topologies|simulator|calibration|tests|plans|benchmarks|notebooks"
 
 
@@ -112,41 +115,19 @@ def test_documented_commands_parse_and_their_files_exist(page, monkeypatch):
             command.make_context("simulate", arguments)
 
 
-def test_sample_report_in_the_docs_matches_the_expected_output():
-    expected = ROOT / "tests" / "plans" / "expected" / "llama3-70b-64gpu.txt"
-    assert code_blocks(DOCS / "report.md", "text")[0] in expected.read_text("utf-8"), (
-        REGENERATE_HINT
-    )
+@pytest.mark.parametrize("page", GUIDES, ids=lambda page: page.stem)
+def test_page_starts_with_a_question_a_command_and_its_output(page):
+    introduction = page.read_text("utf-8").split("\n## ")[0]
+    assert "?" in introduction.split("\n\n")[1]
+    languages = [block[1] for block in CODE_BLOCK.finditer(introduction)]
+    examples = set(pairwise(languages))
+    assert examples & set(product(["sh", "python"], ["text", "console"]))
 
 
 def test_readme_plan_matches_the_example_file():
     (readme_toml,) = code_blocks(ROOT / "README.md", "toml")
     example = Plan.load(ROOT / "plans" / "llama3-70b-64gpu.toml")
     assert Plan.from_mapping({"title": example.title, **tomllib.loads(readme_toml)}) == example
-
-
-def run_page_examples(text: str, capsys) -> None:
-    """Run a page's examples in order; a text block must be in the preceding output."""
-    output = ""
-    for language, code in re.findall(r"^```(\w+)\n(.*?)^```$", text, re.MULTILINE | re.DOTALL):
-        if language == "text":
-            assert code in output, REGENERATE_HINT
-            continue
-        if language == "python":
-            exec(code, {})
-        elif language == "sh":
-            for line in re.findall(r"^simulate (.*)$", code, re.MULTILINE):
-                expected_code = re.search(r"# exit code (\d)", line)
-                assert exit_code(line) == (int(expected_code[1]) if expected_code else 0), line
-        output = capsys.readouterr().out
-
-
-def exit_code(arguments: str) -> int:
-    try:
-        main(shlex.split(arguments, comments=True))
-    except SystemExit as exit_info:
-        return exit_info.code or 0
-    return 0
 
 
 @pytest.fixture
@@ -156,44 +137,36 @@ def work_dir(tmp_path, monkeypatch):
     return tmp_path
 
 
-def tutorial_sections(*, needs_torch: bool) -> str:
-    sections = read_page("tutorial.md").split("\n## ")
-    return "\n".join(
-        section for section in sections if ("simulate validate" in section) == needs_torch
-    )
+def test_readme_examples_run_in_an_empty_folder(work_dir):
+    readme = (ROOT / "README.md").read_text("utf-8")
+    assert run_examples(readme, run_all=True) == readme, REGENERATE_HINT
+    assert (work_dir / "site.toml").exists()
 
 
-def test_readme_examples_run_and_print_the_documented_output(work_dir, capsys):
-    shutil.copytree(ROOT / "plans", work_dir / "plans")
-    (work_dir / "docs").mkdir()
-    run_page_examples((ROOT / "README.md").read_text("utf-8"), capsys)
-    assert {path.name for path in (work_dir / "docs").iterdir()} == {
-        "breakdown.svg",
-        "curves.svg",
-        "parallelism.svg",
-        "threshold.svg",
-    }
-
-
-def test_tutorial_examples_run_and_print_the_documented_output(work_dir, capsys):
-    run_page_examples(tutorial_sections(needs_torch=False), capsys)
+def test_tutorial_examples_run_in_an_empty_folder(work_dir):
+    tutorial = read_page("tutorial.md")
+    assert run_examples(tutorial, run_all=True) == tutorial, REGENERATE_HINT
     original, best = (simulate(name) for name in ("llama3-70b-64gpu.toml", "best.toml"))
-    # "The original layout is within a few percent of the best."
+    # "It is within a few percent of the best."
     assert best.step_time_s <= original.step_time_s < 1.05 * best.step_time_s
 
 
-def test_two_small_runs_of_the_calibration_page_are_followed(work_dir, capsys):
-    run_page_examples(read_page("calibration.md").split("\n## ")[1], capsys)
+def test_two_small_runs_of_the_calibration_page_are_followed(work_dir):
+    run_examples(read_page("calibration.md").split("\n## ")[0])
     overrides = {"profile": "site.toml", "nodes": 2, "global": 32}
     result = simulate("llama3-8b-128gpu-fsdp.toml", overrides=overrides)
     assert result.step_time_s == pytest.approx(3.6, rel=0.02)
 
 
 @pytest.mark.extras
-def test_real_run_of_the_tutorial_matches_its_prediction(work_dir, capsys):
+def test_real_run_of_the_tutorial_matches_its_prediction(work_dir):
     pytest.importorskip("torch.distributed")
-    run_page_examples(tutorial_sections(needs_torch=True), capsys)
-    assert (work_dir / "gpt-small-2cpu.toml").exists()
+    page = DOCS / "tutorial.md"
+    real_runs = filter(is_real_run, code_blocks(page, "sh"))
+    output = "".join(run_block("sh", code, {}) for code in real_runs)
+    (ledger,) = code_blocks(page, "console")
+    assert ledger in output
+    assert (work_dir / "cpu.toml").exists()
 
 
 def test_custom_device_example_in_the_docs_can_be_simulated(tmp_path):
@@ -216,20 +189,13 @@ def percent(share: float) -> str:
     return f"{100 * share:.0f} %"
 
 
-@pytest.mark.parametrize("page", [ROOT / "README.md", DOCS / "accuracy.md"], ids=lambda p: p.stem)
-def test_pages_quote_both_blind_tests_as_reports_do(page):
-    text = page.read_text("utf-8")
-    rows = read_table(text, "quantity")
-    for column, test in enumerate(BLIND_TESTS):
-        errors = {
-            "throughput per GPU at another number of nodes": test.scaling_error,
-            "the same, where it changed by over 20 %": test.poor_scaling_error,
-            "step time": test.step_error,
-        }
-        for quantity, error in errors.items():
-            assert rows[quantity][column].startswith(percent(error)), quantity
-    coverages = " and ".join(percent(test.coverage) for test in BLIND_TESTS)
-    assert f"{coverages} of the runs" in text
+def test_accuracy_page_quotes_the_blind_tests_as_reports_do():
+    page = read_page("accuracy.md")
+    step_errors = read_table(page, "quantity")["step time"]
+    for cell, test in zip(step_errors, BLIND_TESTS, strict=True):
+        assert cell.startswith(percent(test.step_error))
+    first, second, third = (percent(test.coverage) for test in BLIND_TESTS)
+    assert f"{first}, {second} and {third} of the runs" in page
 
 
 def test_accuracy_page_describes_the_samples_that_reports_quote():
@@ -244,20 +210,26 @@ def test_accuracy_page_describes_the_samples_that_reports_quote():
     }
 
 
+def format_span(cells: list[str]) -> str:
+    """Format the lowest and the highest error in a row, without the figures in parentheses."""
+    errors = [int(error) for cell in cells for error in re.findall(r"(?<!\()\b(\d+) %", cell)]
+    if min(errors) == max(errors):
+        return f"{min(errors)} %"
+    return f"{min(errors)} to {max(errors)} %"
+
+
 def test_readme_quotes_the_figures_of_the_accuracy_page():
     readme = (ROOT / "README.md").read_text("utf-8")
     page = read_page("accuracy.md")
-    quoted = read_table(readme, "quantity")
-    errors = read_table(page, "quantity")
-    assert quoted == {
-        quantity: [cell.partition(", ")[0] for cell in cells] for quantity, cells in errors.items()
-    }
-    run_counts = " and ".join(str(test.num_runs) for test in BLIND_TESTS)
-    assert f"on {run_counts} published runs" in readme
-    wrong_orders = [cells[-1] for cells in read_table(page, "what changes").values()]
-    assert re.findall(r"(\d+ of \d+) for", readme) == wrong_orders
-    calibrated = read_table(page, "calibration")
-    assert f"more nodes from {calibrated['none'][0]} to {calibrated['two runs'][0]}" in readme
+    spans = {name: format_span(cells) for name, cells in read_table(page, "quantity").items()}
+    poor_scaling = spans.pop("the same, where it changed by over 20 %")
+    assert [error for error, _ in read_table(readme, "question").values()] == [*spans.values()]
+    assert f"Where scaling is poor, the error is {poor_scaling}" in readme
+    assert f"{sum(test.num_runs for test in BLIND_TESTS)} published runs" in readme
+    coverages = [percent(test.coverage) for test in BLIND_TESTS]
+    assert f"{format_span(coverages)} of the runs" in readme
+    errors = read_table(page, "prediction")
+    assert f"from {errors['uncalibrated'][0]} to {errors['calibrated'][0]}" in readme
 
 
 def test_report_page_states_the_usual_interval_of_a_peak():
@@ -275,4 +247,4 @@ def test_reports_quote_the_documented_score_on_mixed_gpus():
     mean_error = re.search(r"own GPU \| [\d.]+ % \| ([\d.]+) %", section)[1]
     report = simulate(ROOT / "plans" / "llama2-13b-mixed-gpus.toml").to_json()
 
-    assert f"mixed GPUs: {float(mean_error):.0f}% (1 table" in report["accuracy"]
+    assert f"mixed GPUs, the step time is typically {float(mean_error):.0f}%" in report["accuracy"]
