@@ -569,9 +569,8 @@ class ClusterSection(SizedSection):
         " the groups, and one of `nodes` or `gpus` resizes them in proportion. Each GPU type uses"
         " its own calibration profile. `topology_file`, `[device_step]` and `[stage_times]`"
         " describe the first group, and the times of the other types are scaled by their estimated"
-        " speed. On a topology graph, every node has the slowest intra-node link of any type."
-        " Under a relaxed scheme, compression and the outer step take the time that they take on"
-        " the median worker's GPU.",
+        " speed. Under a relaxed scheme, compression and the outer step are timed on the median"
+        " worker's GPU.",
     )
     stragglers: Annotated[tuple[StragglerSection, ...], Field(strict=False)] = Field(
         default=(),

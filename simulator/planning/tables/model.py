@@ -72,7 +72,16 @@ class ModelSection(Section):
         description="Path of a Hugging Face config.json or checkpoint folder, or of a"
         " [capture](capture.md), relative to the plan. Any dimension set below overrides a"
         " config's value; a capture takes only `sequence_length` and `kernels`. The config of a"
-        " multimodal model is read with or without its wrapper.",
+        " multimodal model is read with or without its wrapper. Among the newest values of"
+        " `model_type`, `qwen4`, `qwen4_moe` and `qwen4_exp` have linear attention, sparse"
+        " attention over pooled keys, residual streams with low-rank gates, and n-gram embeddings."
+        " Qwen3.8-Flash-Next is a `qwen4_exp` with an n-gram table of 51 billion parameters in its"
+        " second block, which FSDP gathers whole on each GPU. `glm5_next` (GLM-5.3-Flash) has"
+        " linear attention, sparse MLA over pooled keys and hyper-connections, whereas GLM-5.3 has"
+        " the layers of `glm5.2`. `mistral_large4` has sparse MLA, partly without RoPE or with a"
+        " shared KV latent. `muse_glimmer` and `muse_spark` have gated attention with sliding"
+        " windows, and Spark also has gated residuals and a latent MoE. `hy_v4` and `hy_v4_vl`"
+        " have sparse MLA with gates and sinks, and hyper-connections.",
     )
     layers: Annotated[int, Field(ge=1, le=MAX_LAYERS)] | None = Field(
         default=None, description="Number of transformer layers."
