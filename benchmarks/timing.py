@@ -101,6 +101,8 @@ def run_interleaved(
 
 def format_median_range(values: Sequence[float], format_spec: str = ".3g") -> str:
     """Format the median and the range of `values`."""
+    if len(values) == 1:
+        return f"{values[0]:{format_spec}}"
     low = min(values)
     median_value = median(values)
     high = max(values)
