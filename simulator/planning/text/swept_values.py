@@ -33,15 +33,30 @@ def parse_swept_values(over: Any, tables: Collection[str] | None = None) -> Any:
 
 
 def load_swept_plan(load: Callable[[Any], T], overrides: Overrides | None, over: Any) -> T:
-    """Call `load(overrides)`. If the plan needs a swept key, such as its run's length, add that."""
+    """Call `load(overrides)`. If the plan needs a swept key, add a value of that key.
+
+    It may need the length of its run, or the scheme that an override such as `period` belongs to.
+    """
     try:
         return load(overrides)
     except PlanError:
         with suppress(PlanError, TypeError, IndexError, AttributeError):  # report the first error
-            swept = parse_swept_values(over).items()
-            first = {key: values[0] for key, values in swept if isinstance(key, str)}
-            return load({each.raw_key: each.value for each in to_overrides(overrides)} | first)
+            stated = {each.raw_key: each.value for each in to_overrides(overrides)}
+            for settings in _iter_first_settings(over):
+                with suppress(PlanError):
+                    return load(stated | settings)
         raise
+
+
+def _iter_first_settings(over: Any) -> Iterator[dict[str, Any]]:
+    """Yield the first value of every swept key, and then each other scheme or topology too."""
+    swept = parse_swept_values(over)
+    first = {key: values[0] for key, values in swept.items() if isinstance(key, str)}
+    yield first
+    for key in first:
+        if key.rpartition(".")[2] in {"scheme", "topology"}:
+            for value in swept[key][1:]:
+                yield first | {key: value}
 
 
 def _iter_values(keys: Sequence[str], text: str, tables: Collection[str] | None) -> Iterator[Any]:

@@ -165,3 +165,17 @@ def test_search_accepts_a_tool_without_a_library_and_a_batch_that_needs_a_layout
 def test_search_passes_over_a_node_count_with_fewer_gpus_than_workers():
     result = search(SMALL.replace(scheme="local-sgd", workers=4), nodes=[2, 4])
     assert {point.devices for point in result.ranked} == {4}
+
+
+@pytest.mark.parametrize(
+    ("overrides", "key", "values"),
+    [
+        ({"period": 8}, "scheme", ["all-reduce", "local-sgd"]),
+        ({"degree": 3}, "network.topology", ["ring", "random-regular"]),
+    ],
+)
+def test_an_override_may_belong_to_a_later_scheme_or_topology(overrides, key, values):
+    plan = SMALL.replace(link="ethernet-10")
+    rows = scale(plan, {key: values}, overrides=overrides).rows
+    expected = [plan.replace({key: values[0]}), plan.replace({key: values[1], **overrides})]
+    assert [row["step_time_s"] for row in rows] == [simulate(each).step_time_s for each in expected]
