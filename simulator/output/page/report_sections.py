@@ -172,7 +172,7 @@ def _iter_context_rows(result: Prediction) -> Iterator[tuple[str, ...]]:
         yield "also guessed", guesses
     yield "accuracy", format_accuracy(result)
     if advice := suggest_measurement(get_resolved_plan(result), result.breakdown):
-        yield "narrow it", advice
+        yield "next step", advice
 
 
 def render_assumptions(result: Prediction) -> str:

@@ -67,6 +67,9 @@ def _format_effect(result: Prediction | None, assumption: Assumption) -> str:
     if assumption.reverses_verdict or assumption.fits != result.fits:
         is_oom = (result.status == "out_of_memory") != assumption.reverses_verdict
         phrases.append(format_verdict(assumption.fits, is_oom=is_oom))
+        has_room = bool(peak and peak < result.memory_device.memory)
+        if is_oom and has_room and assumption.key.startswith("rollout."):
+            phrases[-1] += " because a generator's share of the memory is too small"
     return ", ".join(phrases) or f"{about}no effect"
 
 

@@ -62,6 +62,12 @@ def list_network_advice(points: Iterable[SweepPoint]) -> list[str]:
 
 
 def suggest_measurement(plan: ResolvedPlan, breakdown: Breakdown) -> str:
+    """Return the advice on how to narrow the step time's interval; empty if there is none."""
+    advice = _select_measurement(plan, breakdown)
+    return f"to narrow the interval, {advice}" if advice else ""
+
+
+def _select_measurement(plan: ResolvedPlan, breakdown: Breakdown) -> str:
     """Return the measurement that helps most: of the network, one GPU or the job; or nothing."""
     if advice := _suggest_two_nodes(plan, breakdown):
         return advice

@@ -139,7 +139,7 @@ def format_summary(result: Prediction) -> str:
         *iter_mixed_rows(result),
         *label_lines("vision", describe_vision(get_resolved_plan(result).built_model)),
         ("accuracy", format_accuracy(result)),
-        ("narrow it", suggest_measurement(get_resolved_plan(result), result.breakdown)),
+        ("next step", suggest_measurement(get_resolved_plan(result), result.breakdown)),
     ]
     if _has_unusual_calibration(result):
         rows.append(("calibration", format_calibration(result)))

@@ -264,3 +264,18 @@ def test_frozen_weights_have_the_dtype_in_which_the_model_is_loaded(tool, precis
     memory = find_memory(LORA, {"training.tool": tool, "training.parameter_precision": precision})
     expected = size * LORA.build_model().frozen_parameters
     assert memory.peaks["update"].breakdown.weights == pytest.approx(expected, rel=0.05)
+
+
+def test_an_alternative_that_starves_the_generator_says_why_it_is_oom():
+    plan = Plan(
+        model={"name": "llama3-8b", "lora_rank": 32, "quantization": "nf4"},
+        batch={"global": 6},
+        training={"library": "unsloth", "objective": "grpo", "precision": "fp16"},
+        rollout={"prompts": 1, "samples_per_prompt": 6, "prompt_length": 100},
+        cluster={"gpu": "t4"},
+        response_length=150,
+        max_response_length=256,
+    )
+    text = " ".join(simulate(plan).text().split())
+    assert "GiB, OOM because a generator's share of the memory is too small" in text
+    assert text.count("because a generator's share") == 1
