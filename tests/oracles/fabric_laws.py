@@ -45,7 +45,21 @@ def _check_no_slower(case, other, factor=1.0):
         alone, other_alone = (each.json["messages"][-1]["alone_s"] for each in (case, other))
         if alone <= factor * other_alone * (1 + TIGHT_RTOL):
             return None
+    if violation and _favours_some_workers(other):
+        # Exception: workers with slow paths leave more of the servers' NICs to the others, which
+        # then take more steps and no longer push in lockstep. The law then holds for each message.
+        rows = zip(case.json["messages"], other.json["messages"], strict=True)
+        if all(a["alone_s"] <= factor * b["alone_s"] * (1 + TIGHT_RTOL) for a, b in rows):
+            return None
     return violation
+
+
+def _favours_some_workers(case):
+    """Return whether workers share servers without a barrier, and take unequal numbers of steps."""
+    if case.result.run is None or "synchronization.servers" not in case.plan:
+        return False
+    num_workers = len(case.json["run"]["by_worker"]["steps_per_s"])
+    return case.busiest_worker_share * num_workers > 1 + TIGHT_RTOL
 
 
 @law(FABRIC_LAWS)

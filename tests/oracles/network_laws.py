@@ -294,6 +294,27 @@ def check_equal(case, other, rtol, slack=0.0):
     )
 
 
+def _have_equal_algorithms(first, second):
+    """Return whether two cases agree on the algorithms of the messages that take time."""
+    min_bytes = 0 if first.has_long_links else 1e5
+    choices = []
+    for case in (first, second):
+        rows = [row for row in case.json["messages"] if row["bytes"] > min_bytes]
+        choices.append({(row["op"], row["axis"], row["algorithm"]) for row in rows})
+    return choices[0] == choices[1]
+
+
+def _with_informed_algorithms(first, second):
+    """Return two cases without their library, if it gives them different algorithms.
+
+    A library does not see the latency of a graph's cables, so a better network can make it choose
+    a slower algorithm. Without one, a graph without switches gets the fastest.
+    """
+    if "training.library" not in first.plan or _have_equal_algorithms(first, second):
+        return first, second
+    return first.vary({"training.library": None}), second.vary({"training.library": None})
+
+
 def _with_equal_algorithms(first, second):
     """Return two cases whose algorithms agree, and the factor on their bytes if they cannot.
 
@@ -301,16 +322,12 @@ def _with_equal_algorithms(first, second):
     A plan can name the algorithm of gradients, but not that of TP. Between two nodes, a ring sends
     up to twice the bytes of a tree.
     """
-
-    def agree():
-        rows = ([row for row in c.json["messages"] if row["bytes"] > 1e5] for c in (first, second))
-        choices = [{(row["op"], row["axis"], row["algorithm"]) for row in each} for each in rows]
-        return choices[0] == choices[1]
-
-    if not first.has_switches or agree():
+    if not first.has_switches:
+        return *_with_informed_algorithms(first, second), 1
+    if _have_equal_algorithms(first, second):
         return first, second, 1
     first, second = (case.vary({"synchronization.algorithm": "ring"}) for case in (first, second))
-    return first, second, 1 if agree() else 2
+    return first, second, 1 if _have_equal_algorithms(first, second) else 2
 
 
 @law(NETWORK_LAWS)
@@ -333,7 +350,7 @@ def included_latency_changes_nothing(case, _):
 def long_latency_costs_time(case, _):
     if find_profile_kind(case.plan):
         far = case.vary(latency=f"{FAR_LATENCY} s")
-        yield check_at_most(case, far, TIGHT_RTOL)
+        yield check_at_most(*_with_informed_algorithms(case, far), TIGHT_RTOL)
         # Runs amortize a message over several steps, or overlap it.
         if case.result.run is None:
             yield None if far.time >= FAR_LATENCY else f"{far}, which is less than that latency"
@@ -536,7 +553,8 @@ def complete_graph_is_never_slower(case, _):
     # Gossip along the cables has more neighbors there.
     if case["topology"] not in {"full", "switch"} and not case.gossips_along_cables:
         single = case.vary(multipath="one")
-        yield check_at_most(single.on_topology("full"), single, LOOSE_RTOL)
+        complete, single = _with_informed_algorithms(single.on_topology("full"), single)
+        yield check_at_most(complete, single, LOOSE_RTOL)
 
 
 @law(NETWORK_LAWS)
@@ -551,7 +569,8 @@ def leaf_spine_costs_at_most_its_oversubscription(case, _):
 
 @law(NETWORK_LAWS)
 def two_sites_equal_a_file(case, _):
-    case = case.with_stated_site_link
+    # A fit within one site corrects every cable of this file, but not the link between sites.
+    case = case.vary({PROFILE_KEY: None})
     nodes, stages = case.plan["cluster.nodes"], case.get("parallelism.pipeline", 1)
     outermost = case.get(
         "synchronization.workers", stages if stages > 1 else count_replicas(case.plan)

@@ -174,3 +174,25 @@ def test_fabric_generator_draws_up_to_eight_nics_on_each_topology():
         for plan in plans
     }
     assert drawn == {(topology, nics) for topology in FABRICS for nics in (1, 2, 4, 8)}
+
+
+@pytest.mark.parametrize(
+    ("seed", "name"),
+    [
+        (129005, "complete_graph_is_never_slower"),  # a library does not see long cables
+        (129015, "renumbering_costs_nothing"),  # a function sends to the next rank by number
+        (129067, "two_half_rate_nics_equal_one"),  # as 129005, for small messages
+        (129075, "two_sites_equal_a_file"),  # a fit corrects cables, but no link between sites
+        (129157, "long_latency_costs_time"),  # as 129005
+    ],
+)
+def test_rare_plan_with_a_library_function_or_profile_obeys_its_law(seed, name, tmp_path):
+    record = check_network_seed(seed, tmp_path, [name])
+    assert name in record["checked"]
+    assert not record["violations"], format_failure(record)
+
+
+@pytest.mark.parametrize("seed", [129120, 129180])
+def test_laws_of_fabrics_hold_where_slow_paths_favour_some_workers(seed, tmp_path):
+    record = check_fabric_seed(seed, tmp_path)
+    assert not record["violations"], format_failure(record)

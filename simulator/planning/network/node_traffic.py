@@ -21,6 +21,7 @@ from rehearsal.simulator.planning.network.neighbor_graphs import build_neighbor_
 from rehearsal.simulator.planning.network.worker_layout import place_servers
 from rehearsal.simulator.planning.post_training.rollout_layout import trainer_cluster
 from rehearsal.simulator.planning.tables.section_registry import BatchSection, RolloutSection
+from rehearsal.simulator.primitives.scheme_functions.function import SchemeFunction
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray
 from rehearsal.topologies.units import Count
 
@@ -141,6 +142,9 @@ class _TrafficEstimate:
             yield pairs, pairs[::-1], size / count
         elif "neighbors" not in sync.spec.keys:
             yield self._all_reduce(workers, rank_size / sync.global_period, sync.algorithm)
+        elif sync.neighbors == "ring" and isinstance(sync.scheme, SchemeFunction):
+            # It may send to the next rank by number, which no ring order brings closer.
+            yield self._collective(workers, rank_size, "all-reduce", "bidirectional-ring")
         elif sync.neighbors in {"ring", "topology"}:
             yield self._all_reduce(workers, rank_size)
         else:
