@@ -15,6 +15,8 @@ from tests.oracles.simulator_access import is_benchmark, load
 TARGETS = "megatron-lm torchtitan torchtitan-0.4 deepspeed accelerate transformers verl".split()  # noqa: SIM905
 MAX_RETRIES = 6
 TOLERANCE = 1e-6
+WINDOW_KEY = "cluster.network.window"
+WINDOW_TOLERANCE = 0.02
 NAMED_KEY = re.compile(r'^(?:# | +")  (\w+(?:\.\w+)+) = ', re.MULTILINE)
 HEADLINE_LIBRARY = re.compile(r'with the settings of library = \\?"([\w.-]+)')
 
@@ -78,6 +80,12 @@ def check_export(plan, text, folder):
         # The importer names the program that the file starts, which the plan left open.
         imported = imported.replace({"training.tool": None})
     expected, found = _predict(source), _predict(imported)
+    window = imported.cluster.network and imported.cluster.network.window
+    if window and expected and found and WINDOW_KEY not in plan:
+        # On a long link, an export sets the smallest buffers that cost at most 2 % of the time.
+        if found[0] > (1 + WINDOW_TOLERANCE) * expected[0]:
+            yield f"the exported buffers take {found[0]} s instead of {expected[0]} s"
+        expected = _predict(source.replace({WINDOW_KEY: f"{window:.0f} B"}))
     if not _is_same(expected, found):
         yield (
             f"step time and memory are {expected}, but {found} after the import,"

@@ -31,3 +31,8 @@ def test_planted_internal_error_is_reported_with_its_command(monkeypatch):
     failures, outcomes = find_command_failures(SMALL_PLAN, seed=0)
     assert "internal error: ZeroDivisionError" in dict(failures)["calibrate"]
     assert (outcomes["calibrate failed"], outcomes["report ran"]) == (1, 1)
+
+
+def test_export_over_a_long_link_imports_with_its_smaller_buffers():
+    record = check_commands(129075)
+    assert not record["violations"], format_failure(record)

@@ -16,6 +16,7 @@ from typing import Any
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.interop.importing.importer import import_plan
 from rehearsal.simulator.interop.importing.tracked_settings import flatten_config
+from rehearsal.simulator.planning.model_setup.model_customization import stacks_experts
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.section_registry import SECTIONS
 
@@ -135,8 +136,16 @@ def _find_added_keys(
         if key in values or key in _DEFAULT_SOURCES:
             continue
         with_key = _try_replace(plan, key, value)
-        if with_key and write_plan(with_key) != write_plan(plan):
+        if with_key is None:
+            continue
+        if write_plan(with_key) != write_plan(plan) or _has_other_experts(with_key, plan):
             yield key
+
+
+def _has_other_experts(plan: Plan, other: Plan) -> bool:
+    """Return whether only one plan stacks its experts, which no file's options say."""
+    is_stacked = stacks_experts(plan.model, plan.training)
+    return is_stacked != stacks_experts(other.model, other.training)
 
 
 def _has_same_shape(plan: Plan, imported: Plan) -> bool:

@@ -136,3 +136,12 @@ def test_dpo_export_keeps_the_fused_loss_of_unsloth():
     )
 
     assert "  model.fused_loss = true" in export_plan(plan)
+
+
+def test_experts_of_transformers_4_are_not_stacked_after_the_import(tmp_path):
+    plan = Plan.from_mapping(FOUR_LAYERS).replace(library="hf-ddp", experts=4, top_k=2)
+
+    config = export_plan(plan, "accelerate")
+
+    assert "#   training.stacked_experts = (unset)" in config
+    assert import_text(config, tmp_path / "job.yaml").training.stacked_experts is None
