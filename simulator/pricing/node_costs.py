@@ -22,6 +22,7 @@ from rehearsal.simulator.primitives.workload import (
     LAYER_AXES,
     KernelSequence,
     LeafItem,
+    Message,
     OverlappedMessage,
     Phase,
     Repeat,
@@ -161,12 +162,14 @@ class NodeCosts:
         peer_kinds: If only one class of replicas is simulated, the nodes of each pipeline rank in
             all classes. The gradient reduction, and all that follows it, waits for these too.
         lockstep_ranks: The consecutive ranks of a stage that never leave such a class.
+        class_ranks: The largest aligned groups of consecutive ranks that are each within one class.
     """
 
     models: Mapping[NodeKind, CostModel]
     find_kinds: Callable[[SimulatedRank], KindShares]
     peer_kinds: Sequence[tuple[NodeKind, ...]] = ()
     lockstep_ranks: int = 0
+    class_ranks: int = 1
 
     def bind(self, workload: Workload) -> tuple[Workload, dict[KernelSequence, CostModels]]:
         """Return the cost models of each kernel sequence.
@@ -221,6 +224,13 @@ class NodeCosts:
     def _waits_for_peers(self, sequence: KernelSequence) -> bool:
         if sequence.phase != "message":
             return sequence.phase == "step"
+        return any(map(self._leaves_class, iter_messages(sequence.items)))
+
+    def _leaves_class(self, message: Message) -> bool:
+        """Return whether a message involves other classes of replicas, or follows one that does."""
         dims = next(iter(self.models.values())).dims
-        spans = (prod(dims.group_layout(each.axis)) for each in iter_messages(sequence.items))
-        return any(span > self.lockstep_ranks for span in spans)
+        span = prod(dims.group_layout(message.axis))
+        # A reduce-scatter within one class comes before the all-reduce in which the classes meet.
+        if message.pattern == "reduce-scatter" and self.class_ranks % span == 0:
+            return False
+        return span > self.lockstep_ranks

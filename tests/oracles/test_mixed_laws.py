@@ -5,7 +5,7 @@ import pytest
 from rehearsal.simulator.pricing.node_costs import NodeCosts
 from tests.oracles.mixed_laws import RECURRENCE_RTOL, check_seed, compare_with_recurrence
 
-REGRESSION_SEEDS = [12, 45, 148, 157, 159, 237, 287, 2064, 4144, 4156]
+REGRESSION_SEEDS = [12, 45, 148, 157, 159, 237, 287, 2064, 4144, 4156, 129043, 129188]
 
 
 @pytest.mark.parametrize("seed", [*range(10), *REGRESSION_SEEDS])

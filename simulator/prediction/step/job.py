@@ -21,6 +21,7 @@ from rehearsal.simulator.planning.hardware.node_devices import NodeKind
 from rehearsal.simulator.planning.network.random_draws import has_open_hash
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.step.op_timings import (
+    add_routed_times,
     estimate_routed_timings,
     estimate_timings,
     share_server_links,
@@ -59,7 +60,8 @@ class Job(ScheduledPlan):
 
     Fields:
         routed: The routes of its messages; None if no links are shared.
-        cost_models: On unequal nodes, the cost models that have timed each kernel sequence.
+        cost_models: The cost models that have timed each kernel sequence, on unequal nodes or
+            where host copies overlap routed messages.
     """
 
     workload: Workload
@@ -155,10 +157,17 @@ def lower_and_time(
         routed_workload = routed_workload and replace(routed_workload, workload=workload)
         cost_models = {sequence: models[0] for sequence, models in all_models.items()}
         timings = {each: time_in_lockstep(models, each) for each, models in all_models.items()}
+    if routed_workload and plan.training.offloads:
+        # Host copies hide behind a layer's messages, for as long as their routes take.
+        all_models = all_models or dict.fromkeys(workload.sequences, (cost_model,))
+        all_models = add_routed_times(all_models, routed_workload)
+        cost_models = {sequence: models[0] for sequence, models in all_models.items()}
+        timings = timings | {
+            sequence: time_in_lockstep(all_models[sequence], sequence)
+            for sequence in timings.keys() - routed_workload.messages.keys()
+        }
     if routed_workload:
-        timings = estimate_routed_timings(
-            cost_models, routed_workload, timings, offloads=plan.training.offloads
-        )
+        timings = estimate_routed_timings(cost_models, routed_workload, timings)
     if cost_model.servers:
         timings = share_server_links(cost_model.servers, workload, routed_workload, timings)
     return Job(

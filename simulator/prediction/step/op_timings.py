@@ -11,6 +11,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from rehearsal.simulator.pricing.cost_model import CostModel
+from rehearsal.simulator.pricing.node_costs import CostModels
 from rehearsal.simulator.pricing.price import OpTiming, concat_timings, message_timing
 from rehearsal.simulator.pricing.server_exchange import ServerExchange
 from rehearsal.simulator.primitives.workload import (
@@ -41,12 +42,22 @@ def with_routed_times(cost_model: CostModel, routed: RoutedWorkload | None) -> C
     return replace(cost_model, routed_times=times)
 
 
+def add_routed_times(
+    all_models: Mapping[KernelSequence, CostModels], routed: RoutedWorkload
+) -> dict[KernelSequence, CostModels]:
+    """Apply `with_routed_times` to the cost models of every sequence, once for each model."""
+    distinct = {id(model): model for models in all_models.values() for model in models}
+    by_id = {key: with_routed_times(model, routed) for key, model in distinct.items()}
+    return {
+        sequence: tuple(by_id[id(model)] for model in models)
+        for sequence, models in all_models.items()
+    }
+
+
 def estimate_routed_timings(
     cost_models: Mapping[KernelSequence, CostModel],
     routed: RoutedWorkload,
     unrouted_timings: Mapping[KernelSequence, OpTiming],
-    *,
-    offloads: bool = False,
 ) -> dict[KernelSequence, OpTiming]:
     """Return the op timings with each message's uncontended time on its network route.
 
@@ -63,12 +74,6 @@ def estimate_routed_timings(
             message, time, sequence.phase, traffic.flight_time
         )
         timings[sequence] = timing_per_call[sequence].repeat(num_calls)
-    if offloads:  # host copies hide behind a layer's messages, for as long as their routes take
-        models = {id(model): model for model in cost_models.values()}
-        routed_models = {key: with_routed_times(model, routed) for key, model in models.items()}
-        cost_models = {each: routed_models[id(model)] for each, model in cost_models.items()}
-        for sequence in timings.keys() - routed.messages.keys():
-            timings[sequence] = cost_models[sequence].sequence_timing(sequence)
     for sequence, merged_parts in routed.merged_passes:
         timing_by_message_id = {
             id(routed.messages[part].message): timing_per_call[part]

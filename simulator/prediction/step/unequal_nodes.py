@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
+from math import gcd
 
 from rehearsal.simulator.lowering.stage_lowering import lower_layer
 from rehearsal.simulator.planning.hardware.cluster_builder import with_one_device
@@ -126,13 +127,23 @@ def split_by_replicas(job: ScheduledPlan) -> list[tuple[ReplicaClass, ScheduledP
     peer_kinds = list_stage_kinds(classes)
     num_tied = count_lockstep_replicas(plan.parallelism, plan.training, plan.built_model)
     lockstep_ranks = num_tied * int(dims.tensor * dims.context)
+    class_ranks = _count_aligned_replicas(classes) * int(dims.tensor * dims.context)
     jobs = []
     for replicas in classes:
         find_kinds = partial(_get_stage_kinds, replicas.kinds)
-        costs = NodeCosts(models, find_kinds, peer_kinds, lockstep_ranks)
+        costs = NodeCosts(models, find_kinds, peer_kinds, lockstep_ranks, class_ranks)
         class_plan = base.resolved.with_microbatch_count(replicas.num_microbatches)
         jobs.append((replicas, replace(base, resolved=class_plan, node_costs=costs)))
     return jobs
+
+
+def _count_aligned_replicas(classes: Sequence[ReplicaClass]) -> int:
+    """Return the largest size of equal blocks of consecutive replicas that never mix classes."""
+    ends = []
+    for each in classes:
+        members = set(each.replicas)
+        ends += [replica + 1 for replica in members if replica + 1 not in members]
+    return gcd(*ends)
 
 
 def with_all_nodes(job: ScheduledPlan) -> ScheduledPlan:
