@@ -11,7 +11,7 @@ pytest.importorskip("transformers")
 import torch
 from torch.utils.flop_counter import FlopCounterMode
 
-from benchmarks import transformers_memory
+from benchmarks.libraries import transformers_memory
 from rehearsal import Plan, export_plan, simulate
 from rehearsal.models.attention_layers.hf_indexer import freeze_indexers
 from rehearsal.models.huggingface import build_from_config

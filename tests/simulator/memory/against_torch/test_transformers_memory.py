@@ -4,7 +4,7 @@ import pytest
 
 pytest.importorskip("transformers")
 
-from benchmarks import transformers_memory
+from benchmarks.libraries import transformers_memory
 
 pytestmark = pytest.mark.filterwarnings("ignore:FSDP2-wrapped module")
 MODEL_TYPES = (
