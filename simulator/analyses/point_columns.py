@@ -13,7 +13,11 @@ from rehearsal.simulator.analyses.baselines import Baselines
 from rehearsal.simulator.memory.quantized_loading import describe_loading_oom
 from rehearsal.simulator.output.reporting.key_words import label_value, name_key
 from rehearsal.simulator.output.reporting.labels import RETRY_WARNING
-from rehearsal.simulator.output.reporting.table_formatting import format_rate, format_seconds
+from rehearsal.simulator.output.reporting.table_formatting import (
+    format_mfu,
+    format_rate,
+    format_seconds,
+)
 from rehearsal.simulator.output.table import Column, all_are, is_constant
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.sweeping.points import (
@@ -121,7 +125,7 @@ STEP_TIME = metric_column("step_time_s", "step time", format=format_seconds, rol
 TOKENS_PER_S = metric_column(
     "tokens_per_s", "tokens/s", format=format_rate, is_optional=True, priority=10
 )
-MFU = metric_column("mfu", "MFU", format=_format_percent, priority=9)
+MFU = metric_column("mfu", "MFU", format=format_mfu, priority=9)
 COMMUNICATION_SHARE = _share_column(
     "exposed_communication_share", "comm", "exposed_communication_s", priority=8
 )

@@ -64,7 +64,7 @@ FIGURE = re.compile(
 # `threshold_laws.py` checks these sentences, whose figures are not in the table.
 THRESHOLD = re.compile(
     r"(?:It fits|It is near or|Doubling|That changes again|That point is uncertain"
-    r"|[^.]* is (?:lower|higher) with )"
+    r"|(?:[^.]|\.\S)* is (?:lower|higher) with )"
     r".*?\.(?: |$)"
 )
 THRESHOLD_HEADINGS = {"fits", "best", "stops paying"}
@@ -116,7 +116,7 @@ def read_table(result):
 
 def read_number(text):
     """Return a cell's value in base units; None for `OOM` and the like."""
-    text = re.sub(r"[$,*]| (tokens|samples)/s", "", text)
+    text = re.sub(r"[$,*]| (tokens|samples)/s| \(\d+…\d+\)", "", text)
     for unit in ("1", "s", "B", "B/s", "J"):
         try:
             return parse_quantity(text, unit)
@@ -206,11 +206,14 @@ def check_limit(rates, limit):
     assert place == 0 or gains[place - 1] > 1.5 * (1 - ROUNDING)
 
 
+def read_rate(row, nodes):
+    """Return a figure that is proportional to a row's throughput, from its most exact cell."""
+    rate = read_number(row.get("tokens/s") or row.get("samples/s", ""))
+    return rate or read_number(row["efficiency"]) * int(nodes)
+
+
 def check_scaling(table, match):
-    rates = {
-        k: read_number(row.get("tokens/s", "")) or read_number(row["efficiency"]) * int(k)
-        for k, row in table.rows.items()
-    }
+    rates = {nodes: read_rate(row, nodes) for nodes, row in table.rows.items()}
     before, after = (
         read_label(each) for each in (match["limit"] or match["before"], match["after"])
     )

@@ -31,7 +31,11 @@ from rehearsal.simulator.output.reporting.summary import (
     memory_verdict,
     scale_interval,
 )
-from rehearsal.simulator.output.reporting.table_formatting import format_rate, format_seconds
+from rehearsal.simulator.output.reporting.table_formatting import (
+    format_mfu,
+    format_rate,
+    format_seconds,
+)
 from rehearsal.simulator.planning.network.nic_counts import count_node_nics, format_count_range
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.predict import predict
@@ -161,5 +165,5 @@ def _describe_job(result: Prediction) -> dict[str, str]:
         "training": f"{plan.training.precision}, {checkpointing}, {plan.synchronization.scheme}",
         "run length": f"{format_count(length) if length >= 1e6 else f'{length:,g}'} {length_name}",
         "peak memory": format_memory(result.memory_peak_bytes),
-        "throughput": f"{format_rate(rate)} {unit}, MFU {result.mfu:.1%}",
+        "throughput": f"{format_rate(rate)} {unit}, MFU {format_mfu(result.mfu)}",
     }

@@ -34,6 +34,7 @@ from rehearsal.simulator.analyses.search.parallel_layout import (
 )
 from rehearsal.simulator.analyses.search.search_data import SearchData, get_rank
 from rehearsal.simulator.analyses.search.validated_layouts import is_unvalidated
+from rehearsal.simulator.output.reporting.table_formatting import format_mfu
 from rehearsal.simulator.output.reporting.text_layout import REPORT_WIDTH
 from rehearsal.simulator.output.table import (
     DASH,
@@ -169,7 +170,7 @@ _DETAIL_COLUMNS: tuple[PointColumn, ...] = (
     _layout_column("order", "rank order"),
     _layout_column("recompute_modules", "modules", format=" ".join),
     Column(None, "stages x layers", _format_stages),
-    metric_column(None, "MFU", attrgetter("mfu"), format="{:.1%}".format),
+    metric_column(None, "MFU", attrgetter("mfu"), format=format_mfu),
     GOODPUT,
     RELATIVE_ERROR,
     Column(None, "validated", lambda point: point.plan and not is_unvalidated(point)),

@@ -59,7 +59,11 @@ from rehearsal.simulator.output.reporting.summary import (
     memory_verdict,
     scale_interval,
 )
-from rehearsal.simulator.output.reporting.table_formatting import format_rate, format_seconds
+from rehearsal.simulator.output.reporting.table_formatting import (
+    format_mfu,
+    format_rate,
+    format_seconds,
+)
 from rehearsal.simulator.output.reporting.text_layout import label_lines
 from rehearsal.simulator.output.reporting.vision_notes import describe_vision
 from rehearsal.simulator.planning.hardware.node_devices import has_equal_steps
@@ -148,7 +152,7 @@ def _iter_key_metrics(result: Prediction) -> Iterator[tuple[str, ...]]:
         format_rate(throughput / result.world_size),
         f"{format_rate(throughput)} total",
     )
-    yield "MFU", f"{result.mfu:.1%}", format_causal_mfu(result)
+    yield "MFU", format_mfu(result.mfu), format_causal_mfu(result)
 
 
 def _iter_context_rows(result: Prediction) -> Iterator[tuple[str, ...]]:

@@ -48,7 +48,7 @@ from rehearsal.simulator.output.reporting.oom_advice import list_oom_advice
 from rehearsal.simulator.output.reporting.plausibility_warnings import plausibility_warnings
 from rehearsal.simulator.output.reporting.run_cost_report import describe_price
 from rehearsal.simulator.output.reporting.sites import crosses_sites, iter_site_rows
-from rehearsal.simulator.output.reporting.table_formatting import format_rate
+from rehearsal.simulator.output.reporting.table_formatting import format_mfu, format_rate
 from rehearsal.simulator.output.reporting.text_layout import (
     format_labelled_rows,
     label_lines,
@@ -131,7 +131,7 @@ def format_summary(result: Prediction) -> str:
         *_iter_run_rows(result),
         *(("WARNING", text) for text in collect_warnings(result)),
         ("throughput", _format_throughput(result)),
-        ("MFU", _format_mfu(result)),
+        ("MFU", _describe_mfu(result)),
         ("bottleneck", format_bottleneck(result)),
         *label_lines("slow cable", _list_slow_cable_lines(result)),
         *iter_site_rows(result),
@@ -413,11 +413,11 @@ def format_causal_mfu(result: Prediction) -> str:
     causal_mfu = result.causal_mfu
     if causal_mfu > (1 - _MIN_CAUSAL_MFU_GAP) * result.mfu:
         return ""
-    return f"{causal_mfu:.1%} with causal attention FLOPs halved"
+    return f"{format_mfu(causal_mfu)} with causal attention FLOPs halved"
 
 
-def _format_mfu(result: Prediction) -> str:
-    text = f"{result.mfu:.1%}"
+def _describe_mfu(result: Prediction) -> str:
+    text = format_mfu(result.mfu)
     if low_precision_format := LOW_PRECISION_FORMATS.get(result.job.plan.training.precision):
         text += f" of the {low_precision_format.peak_dtype.upper()} peak"
     flop_rate = format_quantity(result.device_flop_per_s, "FLOP/s")

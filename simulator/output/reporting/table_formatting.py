@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from math import floor, log10
 
-from rehearsal.topologies.units import PerSecond, Seconds, format_quantity
+from rehearsal.topologies.units import PerSecond, Ratio, Seconds, format_quantity
 
 
 def align_columns(rows: Sequence[Sequence[str]], *, num_left: int) -> list[str]:
@@ -28,6 +29,18 @@ def align_columns(rows: Sequence[Sequence[str]], *, num_left: int) -> list[str]:
 def format_seconds(time: Seconds) -> str:
     """Format a time with a suitable unit."""
     return format_quantity(time, "s")
+
+
+def format_mfu(mfu: Ratio) -> str:
+    """Format an MFU in percent, with at least two significant digits.
+
+    >>> format_mfu(0.4972), format_mfu(0.00042)
+    ('49.7%', '0.042%')
+    """
+    if not 0 < mfu < 0.01:
+        return f"{mfu:.1%}"
+    decimals = 1 - floor(log10(100 * mfu))
+    return f"{mfu:.{decimals}%}"
 
 
 def format_rate(value: PerSecond) -> str:

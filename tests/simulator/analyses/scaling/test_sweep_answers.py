@@ -32,6 +32,11 @@ def test_conclusions_of_generated_sweeps_are_true(first_seed):
         assert find_overlaps(sweep.plot()) == []
 
 
+@pytest.mark.parametrize("seed", [129065, 129083, 129098, 129166, 129177])
+def test_conclusions_about_tiny_figures_and_grids_with_ranges_are_true(seed):
+    check_sweep(generate_sweep(seed))
+
+
 @pytest.mark.parametrize(
     ("true", "false"),
     [("with ethernet-1 it", "with ethernet-10 it"), ("infiniband-ndr and", "ethernet-10 and")],
