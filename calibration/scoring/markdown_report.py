@@ -24,7 +24,14 @@ from rehearsal.simulator.prediction.results.prediction import Engine
 _INTRODUCTION = """\
 # Published measurements
 
-`simulate score --markdown` writes this page. Transformer tables are cross-validated:
+How well does Rehearsal predict each published benchmark that it bundles? This command prints the
+answer, which is this page:
+
+```sh
+simulate score --markdown
+```
+
+A *table* holds the runs of one benchmark. Transformer tables are cross-validated:
 each is predicted with parameters that were fitted without its organisation. The others
 show errors after tuning. [Accuracy](accuracy.md) has the errors on new jobs,
 which are larger.
