@@ -4,6 +4,7 @@
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
 
 import click
@@ -22,9 +23,7 @@ def init(name: str | None, is_list: bool) -> None:
     if is_list:
         if name:
             raise click.UsageError("--list does not take an example name")
-        from rehearsal.simulator.output.reporting.catalogue_listing import catalog
-
-        click.echo(f"{catalog('examples')}\n\n{catalog('notebooks')}")
+        click.echo(_format_examples())
         return
     examples = find_example_plans() | find_notebooks()
     stem = _DEFAULT_EXAMPLE if name is None else name.removesuffix(".toml").removesuffix(".ipynb")
@@ -69,3 +68,14 @@ def _copy_example_file(source: Path, target: Path) -> None:
         target.parent.mkdir(exist_ok=True)
         with target.open("xb") as file:  # fails if the file appeared in the meantime
             file.write(content)
+
+
+def _format_examples() -> str:
+    """Format the tables of the example plans and notebooks."""
+    from rehearsal.simulator.output.reporting.catalogue_listing import Catalog, catalog
+
+    rows = catalog("notebooks").rows
+    # People need only today's names, but a script that reads the list may look for a retired one.
+    if sys.stdout.isatty():
+        rows = [row for row in rows if row["name"] == Path(row["path"]).stem]
+    return f"{catalog('examples')}\n\n{Catalog('notebooks', rows)}"

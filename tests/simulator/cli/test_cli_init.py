@@ -1,12 +1,15 @@
 """`simulate init` writes example plans that run in the target directory."""
 
 import re
+from contextlib import redirect_stdout
 
 import pytest
 
 from rehearsal import Plan, PlanError, load_example
 from rehearsal import simulate as predicted
+from rehearsal.simulator.cli import main
 from tests.paths import ROOT
+from tests.simulator.process.test_progress import FakeTerminal
 
 PLANS_DIR = ROOT / "plans"
 EXAMPLE_NAMES = sorted(path.stem for path in PLANS_DIR.glob("*.toml"))
@@ -83,6 +86,13 @@ def test_init_list_prints_the_plans_and_then_the_notebooks(simulate):
     assert notebooks.pop("claims-of-the-first-talks") == "(now early-cluster-claims)"
     assert (sorted(plans), sorted(notebooks)) == (EXAMPLE_NAMES, NOTEBOOK_NAMES)
     assert not plans.keys() & notebooks.keys()
+
+
+def test_list_hides_retired_names_on_a_terminal():
+    with redirect_stdout(FakeTerminal()) as terminal, pytest.raises(SystemExit, match=r"^0$"):
+        main(["init", "--list"])
+    notebooks = terminal.getvalue().split("\n\n")[1]
+    assert sorted(re.findall(r"^\S+", notebooks, re.MULTILINE)[1:]) == NOTEBOOK_NAMES
 
 
 @pytest.mark.parametrize("name", ["quickstart", "quickstart.ipynb"])
