@@ -67,7 +67,7 @@ def draw_scale_models(comparison: EmulatedComparison) -> Figure:
         return _draw_curves(title, curve_points, x_label, "step time of the scale model [s]")
 
     factor = comparison.factors.time
-    series = {
+    series: dict[str, list[float | None]] = {
         "measured": [point.measured_s for point in points],
         "predicted": [point.predicted_s for point in points],
         f"full size × {factor:g}": [factor * point.full_size_s for point in points],

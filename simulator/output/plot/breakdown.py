@@ -94,8 +94,8 @@ def _draw_step_bar(axes: Axes, result: Prediction) -> None:
     ]
     unit = extract_unit(format_quantity(result.step_time_s, "s"))
     low, high = result.interval_s
-    step_time = format_step_time_interval(result)
-    axes.set_title(f"step time {step_time}  ·  MFU {format_mfu(result.mfu)}")
+    time_text = format_step_time_interval(result)
+    axes.set_title(f"step time {time_text}  ·  MFU {format_mfu(result.mfu)}")
     bar = _StackedBar(bar_segments, result.step_time_s, unit, format_seconds)
     _draw_bar(axes, bar, end=high)
     step_time = convert_to_unit(result.step_time_s, unit)
