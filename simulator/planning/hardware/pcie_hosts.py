@@ -5,7 +5,8 @@
 Larger groups share more PCIe switches, root complexes and sockets. The constants are medians over
 the hosts of public nccl-tests logs, which differ far more than their GPUs do.
 
-Limits: peer-to-peer over PCIe 3 and older keeps the link's own efficiency, as no log covers it.
+Limits: GPUs of the time of PCIe 3 keep that link's own efficiency, as no log covers them. A newer
+GPU in such a slot gets the same share of it as of its own slot, which is assumed.
 """
 
 from __future__ import annotations
@@ -37,9 +38,17 @@ def get_transport(device: Device, fabric: Link) -> str:
     """Return `host_memory`, `peer_to_peer` or `patched_driver`; empty if no log covers the link."""
     if fabric.kind == HOST_MEMORY_LINK_NAME:
         return "" if is_on_nvlink_board(device) else "host_memory"
-    if fabric.kind != "pcie" or fabric.bandwidth <= _MAX_OLD_PCIE_BANDWIDTH or device.is_cpu:
+    if fabric.kind != "pcie" or device.is_cpu:
+        return ""
+    if fabric.bandwidth <= _MAX_OLD_PCIE_BANDWIDTH and not _has_new_slot(device):
         return ""
     return "peer_to_peer" if device.peer_to_peer else "patched_driver"
+
+
+def _has_new_slot(device: Device) -> bool:
+    """Return whether a GPU's own slot is faster than PCIe 3, like those in the logs."""
+    name = device.pcie_link_name
+    return bool(name) and catalogue.get_link(name).bandwidth > _MAX_OLD_PCIE_BANDWIDTH
 
 
 def slot_efficiency(constants: Mapping[str, Any], transport: str, num_gpus: Count) -> Ratio:

@@ -93,3 +93,11 @@ def test_slow_link_hides_the_host():
 )
 def test_no_range_without_an_unmeasured_tcp_host(changes):
     assert host_range(GPT.replace(changes)) == NO_RANGE
+
+
+@pytest.mark.parametrize("device", ["l40s", "a100-pcie-80gb", "h100-pcie-80gb"])
+def test_a_newer_generation_of_pcie_is_faster(device):
+    plan = Plan(model="gpt2", global_=8, micro=1, zero=3, device=device, gpus_per_node=8)
+    fabrics = ("pcie-3-x16", "pcie-4-x16", "pcie-5-x16")
+    old, middle, new = (simulate(plan.replace(fabric=name)).step_time_s for name in fabrics)
+    assert old > middle > new
