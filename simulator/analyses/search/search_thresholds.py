@@ -138,7 +138,9 @@ class _Refiner:
         view = curves.build_view()
         self._limits = limits = view.limits
         findings = find_thresholds(grid, view.quantity, limits, self._predict, self._advise)
-        if limits and self._counts_nodes:
+        # The fewest nodes that a job fits on may lie between the given counts too.
+        is_sizing = request.objective == "devices" and all(f.kind == "memory" for f in findings)
+        if self._counts_nodes and (limits or is_sizing):
             with Progress("layouts at the thresholds", len(findings)) as progress:
                 adopted = []
                 for num_done, finding in enumerate(findings):

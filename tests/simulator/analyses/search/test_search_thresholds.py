@@ -273,3 +273,15 @@ def test_rows_of_a_wide_table_show_the_setting_in_which_they_differ():
     end_of_settings = next(line for line in lines if "  DP  " in line).index("  step") - 2
     rows = [line[len("yours") : end_of_settings] for line in lines if line[:5].strip().isdigit()]
     assert len(set(rows)) == len(rows) > 2
+
+
+def test_the_smallest_cluster_is_the_first_that_fits_even_between_the_given_counts():
+    plan = Plan(
+        model={"name": "llama3.1-70b", "sequence_length": 4096},
+        batch={"global": 96},
+        training={"library": "deepspeed"},
+        cluster={"device": "a100-80gb", "nodes": 1, "gpus_per_node": 8},
+    )
+    result = search(plan, "devices", nodes=[2, 4])
+    (threshold,) = result.thresholds
+    assert result.best.cluster.nodes == threshold.value == 3
