@@ -33,6 +33,13 @@ def test_planted_internal_error_is_reported_with_its_command(monkeypatch):
     assert (outcomes["calibrate failed"], outcomes["report ran"]) == (1, 1)
 
 
-def test_export_over_a_long_link_imports_with_its_smaller_buffers():
-    record = check_commands(129075)
+@pytest.mark.parametrize(
+    "seed",
+    [
+        129075,  # on a long link, an export sets smaller buffers
+        129113,  # the kernels imply a fused loss for DPO
+    ],
+)
+def test_rare_export_imports_as_the_same_job(seed):
+    record = check_commands(seed)
     assert not record["violations"], format_failure(record)

@@ -13,12 +13,16 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
+from rehearsal.models.model import Model
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.interop.importing.importer import import_plan
 from rehearsal.simulator.interop.importing.tracked_settings import flatten_config
-from rehearsal.simulator.planning.model_setup.model_customization import stacks_experts
+from rehearsal.simulator.lowering.stage_lowering import lower_layer
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.section_registry import SECTIONS
+from rehearsal.simulator.prediction.resolve import resolve_plan
+from rehearsal.simulator.prediction.step.cost_model_builder import build_cost_model
+from rehearsal.topologies.units import Seconds
 
 PlanValues = dict[str, Any]
 """TOML values by dotted key. None stands for a key that must stay unset."""
@@ -129,7 +133,8 @@ def _find_added_keys(
 ) -> Iterator[str]:
     """Yield the keys that only the import sets, unless the file spells out the plan's own choice.
 
-    Setting a key to the value that the plan chooses anyway leaves the file unchanged.
+    Setting a key to the value that the plan chooses anyway leaves the file unchanged. So does a
+    key for which the file has no option, such as a kernel, but that changes what the job computes.
     """
     values = list_values(plan, with_defaults=True)
     for key, value in list_values(imported).items():
@@ -138,14 +143,22 @@ def _find_added_keys(
         with_key = _try_replace(plan, key, value)
         if with_key is None:
             continue
-        if write_plan(with_key) != write_plan(plan) or _has_other_experts(with_key, plan):
+        is_code = key.startswith(("model.", "training."))
+        if write_plan(with_key) != write_plan(plan) or (
+            is_code and _describe_compute(with_key) != _describe_compute(plan)
+        ):
             yield key
 
 
-def _has_other_experts(plan: Plan, other: Plan) -> bool:
-    """Return whether only one plan stacks its experts, which no file's options say."""
-    is_stacked = stacks_experts(plan.model, plan.training)
-    return is_stacked != stacks_experts(other.model, other.training)
+def _describe_compute(plan: Plan) -> tuple[Model, list[Seconds]]:
+    """Return a plan's model and the time of each distinct layer, which depends on its kernels."""
+    resolved = resolve_plan(plan)
+    model = resolved.built_model
+    cost_model = build_cost_model(resolved)
+    passes = [
+        lower_layer(resolved, each, resolved.timing_shard_spec) for each in model.layer_counts
+    ]
+    return model, [cost_model.layer_time(each) for each in passes]
 
 
 def _has_same_shape(plan: Plan, imported: Plan) -> bool:

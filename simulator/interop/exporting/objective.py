@@ -47,9 +47,14 @@ def check_objective(job: ExportJob) -> None:
         job.issues.append(PlanIssue("training.objective", problem, hint))
         return
 
-    # Unset, it would take the default of the newest TRL on import.
-    is_fused = (job.model.shape or model).fused_loss  # Unsloth's kernels imply it
-    job.assumed_values["model.fused_loss"] = bool(is_fused or model.kernels == "liger")
+    shape = job.model.shape
+    # Unsloth's kernels set the shape's `fused_loss`.
+    is_chunked = bool((shape or model).fused_loss or model.kernels == "liger")
+    # Other kernels may fuse the loss in their own way, which neither value of the key describes.
+    is_fused = is_chunked or bool(shape and shape.has_fused_loss)
+    if is_chunked == is_fused:
+        # Unset, it would take the default of the newest TRL on import.
+        job.assumed_values["model.fused_loss"] = is_fused
     # TRL's reference is the initial model. Under LoRA, it is the policy with its adapters off.
     is_copy = training.reference_model == "copy" and model.adapter_rank is not None
     if training.reference_model is False or is_copy or other_reference_name(training):
@@ -57,7 +62,7 @@ def check_objective(job: ExportJob) -> None:
         job.reject("training.reference_model", hint)
     if job.plan.batch.padding == "packed":
         job.reject("batch.padding", "TRL does not pack pairs")
-    if not job.assumed_values["model.fused_loss"]:
+    if not is_fused:
         job.add_note("TRL 1.15 and later need less memory: predict with model.fused_loss = true.")
 
 
