@@ -7,6 +7,7 @@ Usage: python -m tests.oracles.search_claims FIRST STOP
 
 import re
 import sys
+from collections import ChainMap
 from math import isclose
 
 from rehearsal.simulator.output.reporting.key_words import name_key, name_value
@@ -24,6 +25,13 @@ RIVAL = re.compile(
     r"With (?P<name>.+), the (?P<goal>[\w ]+) is"
     r" (?:(?P<percent>\d+) % higher|(?P<ratio>[\d.,]+) times as high|about the same)"
     r"(?:, so the winner is probably faster)?\."
+)
+CURVES = re.compile(r"At every (?P<key>.+?), (?P<name>.+) is (?:faster|fastest)\.")
+LEADS = re.compile(r"Against (?P<name>.+), it is (?:probably faster: )?(?P<leads>.+)\.")
+LEAD = re.compile(r"(?P<ratio>\S+) times(?: as fast)? at (?P<label>\S+)")
+ONE_TYPE = re.compile(
+    r"On the .+ alone, (?:no layout fits safely|the fastest is .+, at (?P<step>.+?) per step.*, so"
+    r" (?:the other GPUs add (?P<gain>[\d,]+) % to the throughput|(?P<verdict>.+)))\."
 )
 STEP_CHANGE = re.compile(
     rf"The step goes from (.+) to (.+), which gives (\S+) times the samples/s{INTERVAL}"
@@ -50,8 +58,10 @@ class Report:
         self.title, conclusion, *others = text.split("\n\n")
         self.sentences = re.split(r"(?<=\.) (?=[A-Z])", " ".join(conclusion.split()))
         tables = [block for block in others if re.search(r"\S  +\S", block)]
-        self.rows = _read_rows(tables[0].splitlines()) if tables else []
-        self.num_tables = len(tables)
+        blocks = [_read_rows(table.splitlines()) for table in tables]
+        # A table that is too wide continues in another block, which repeats the rows' numbers.
+        self.num_tables = len({tuple(row.get("") for row in block) for block in blocks})
+        self.rows = [dict(ChainMap(*parts)) for parts in zip(*blocks, strict=False)]
         self.notes = "\n".join(block for block in others if block not in tables).splitlines()
 
     def check_form(self):
@@ -86,6 +96,9 @@ def _rate(row, heading):
 def check_search(text):
     """Assert that a search's report has the form, and that its table supports its conclusion."""
     report = Report(text)
+    if one_type := ONE_TYPE.fullmatch(report.sentences[-1]):  # only on mixed GPUs
+        report.sentences.pop()
+        _check_one_type(one_type, report.rows[0])
     report.check_form()
     ranked = [
         row
@@ -98,6 +111,9 @@ def check_search(text):
         first, second = second[0], []
     if first.startswith("No ") or " is missed " in first:
         assert not ranked
+        return
+    if claim := CURVES.fullmatch(first):
+        _check_curves(claim, LEADS.fullmatch(second[0]), ranked)
         return
     claim, best = WINNER.fullmatch(first), ranked[0]
     _check_figures(claim["figures"], best)
@@ -113,6 +129,34 @@ def check_search(text):
         assert best[""] == "yours"
     elif second and not second[0].startswith("Your layout "):
         _check_rival(RIVAL.fullmatch(second[0]), best, ranked)
+
+
+def _check_one_type(claim, best):
+    if not claim["step"]:
+        return
+    gain = read_number(claim["step"]) / read_number(best["step"])
+    if claim["gain"]:
+        assert isclose(gain, 1 + read_number(claim["gain"]) / 100, rel_tol=0.005 + ROUNDING)
+    elif "hardly" in claim["verdict"]:
+        assert 1 - ROUNDING < gain < 1.05 + ROUNDING
+    else:
+        assert gain < 1 + ROUNDING
+
+
+def _check_curves(claim, rival, ranked):
+    """Check that the named curve leads at every value of a key, and by the stated ratios."""
+
+    def read_times(name):
+        rows = [row for row in ranked if _split_phrases(name) <= {*_name_cells(row).values()}]
+        return {row[claim["key"]]: read_number(row["step"]) for row in rows}
+
+    times = read_times(claim["name"])
+    for row in ranked:
+        assert times[row[claim["key"]]] <= read_number(row["step"]) * (1 + ROUNDING)
+    rival_times = read_times(rival["name"])
+    for text in re.sub(INTERVAL, "", rival["leads"]).split(", and "):
+        ratio, label = LEAD.fullmatch(text).groups()
+        assert isclose(read_number(ratio), rival_times[label] / times[label], rel_tol=ROUNDING)
 
 
 def _check_figures(figures, row):

@@ -33,3 +33,15 @@ def test_a_false_claim_is_found(true, false):
     check_search(text)
     with pytest.raises(AssertionError):
         check_search(text.replace(true, false))
+
+
+@pytest.mark.parametrize(
+    "seed",
+    [
+        129035,  # a table in two blocks of columns
+        129052,  # mixed GPUs
+        129181,  # curves over a numeric key
+    ],
+)
+def test_rarer_conclusions_follow_from_their_tables(seed):
+    check_search(generate_search(seed).text())
