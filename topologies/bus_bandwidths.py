@@ -29,7 +29,10 @@ TREE_GAIN: Ratio = 2.0
 
 _BANDWIDTH = Quantity("B/s")
 _NODE_COUNT = r"^([2-9]|[1-9][0-9]{1,6})$"
-_HINT = 'write node counts from 2 on, such as {2 = "362 GB/s", 8 = "100 GB/s"}'
+_HINT = (
+    'write node counts from 2 on, such as {2 = "362 GB/s", 8 = "100 GB/s"}; for one node, pass the'
+    " log to `simulate calibrate --from-nccl-tests`"
+)
 
 
 def interpolate_bus_bandwidth(table: BusBandwidths, num_nodes: Count) -> BytesPerSecond:

@@ -66,8 +66,8 @@ def format_accuracy(result: Prediction) -> str:
     if score is None:
         errors = [test.step_error for test in BLIND_TESTS]
         return (
-            "no job of this kind was scored; for other kinds, the step time was typically"
-            f" {min(errors):.0%} to {max(errors):.0%} off in blind tests"
+            "this kind of job has no figure of its own; in blind tests of several kinds, the step"
+            f" time was typically {min(errors):.0%} to {max(errors):.0%} off"
         )
     basis = "one published benchmark"
     if score.num_tables > 1:

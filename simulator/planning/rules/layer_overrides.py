@@ -323,7 +323,7 @@ def _check_neuron_split_sizes(
         indivisible = next(linear for linear in linears if linear.out_features % dp_size)
         features = f"{indivisible.out_features} output features of {indivisible.name}"
         problem = f"the {features} are not divisible by DP size {dp_size}"
-        hint = f"the DP size must divide {common_divisor}"
+        hint = f"it must divide those of all split layers, so use a divisor of {common_divisor}"
         related_keys = ("parallelism.data", "cluster.nodes")
         yield PlanIssue(f"{key}.split", problem, hint, related_keys=related_keys)
 

@@ -209,8 +209,12 @@ def check_stages(
     if num_blocks % num_virtual_stages == 0:
         max_pp_size = exact_quotient_or_zero(num_devices, parallelism.tensor * parallelism.context)
         common_divisor = gcd(num_blocks // num_virtual_stages, max_pp_size)
-        hint = f"try pipeline = {nearest_divisor(common_divisor, pp_size)}"
-        if num_blocks >= num_stages:
+        even_pp_size = nearest_divisor(common_divisor, pp_size)
+        hint = f"try pipeline = {even_pp_size}"
+        if num_blocks >= num_stages and 2 * even_pp_size < pp_size:
+            # A far shorter pipeline would probably not fit in memory.
+            hint = f'set balance = "time" for uneven stages, or {hint}'
+        elif num_blocks >= num_stages:
             hint += ', or balance = "time"'
     else:
         hint = (

@@ -96,6 +96,9 @@ BOOLEAN_ALIASES: Mapping[str, Mapping[bool, str]] = {
 }
 """Keys that also accept `true` and `false`, and the values that these stand for."""
 
+UNSET_BY_NONE = "synchronization.compression"
+"""The key that `"none"` unsets, so that a sweep can include the job without it."""
+
 _KEY_BY_ALIAS = {
     f"{key.rpartition('.')[0]}.{alias}": key
     for key, aliases in ALIASES.items()
@@ -211,6 +214,8 @@ def resolve_aliases(content: Mapping[str, Any], table: str = "") -> dict[str, An
             ]
         elif key in BOOLEAN_ALIASES and isinstance(value, bool):
             renamed[name] = BOOLEAN_ALIASES[key][value]
+        elif key == UNSET_BY_NONE and value == "none":
+            continue
         else:
             renamed[name] = value
     return renamed

@@ -253,7 +253,7 @@ class SynchronizationSection(Section):
         default=None,
         description="Gradient compression method. All methods except the 16-bit casts use error"
         " feedback. Methods without a PyTorch hook are timed as unfused operators, so a library"
-        " with fused kernels is faster than predicted.",
+        " with fused kernels is faster than predicted. In a sweep, `none` turns compression off.",
     )
     compression_rank: PositiveCount = Field(
         default=1, description="Rank of the PowerSGD approximation of each gradient matrix."

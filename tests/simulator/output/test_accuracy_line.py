@@ -40,7 +40,7 @@ KINDS = {
 def test_line_names_the_least_accurate_kind_of_the_job(changes, kind):
     line = format_accuracy(simulate(JOB | changes))
     if kind is None:
-        assert line.startswith("no job of this kind was scored")
+        assert line.startswith("this kind of job has no figure of its own")
     else:
         score = KIND_SCORES[kind]
         assert line.startswith(f"for {score.title}, the step time is typically {score.error:.0%}")
@@ -63,7 +63,7 @@ def test_line_says_that_the_score_of_a_kind_is_not_blind(nodes):
 
 def test_line_of_an_unscored_kind_spans_all_blind_tests():
     line = format_accuracy(simulate(JOB | {"device": "gaudi3"}))
-    assert line.endswith("typically 16% to 31% off in blind tests")
+    assert line.endswith("typically 16% to 31% off")
 
 
 def test_longest_line_takes_two_lines_of_the_report():

@@ -42,6 +42,7 @@ SCHEMA_VALID_MALFORMED_PLANS = {
     "batch-not-whole",
     "order-of-divided-tokens",
     "blocks-against-chunks",
+    "blocks-far-from-whole",
     "blocks-not-whole",
     "context-against-tokens",
     "context-of-images",

@@ -184,3 +184,10 @@ def test_an_override_may_belong_to_a_later_scheme_or_topology(overrides, key, va
     rows = scale(plan, {key: values}, overrides=overrides).rows
     expected = [plan.replace({key: values[0]}), plan.replace({key: values[1], **overrides})]
     assert [row["step_time_s"] for row in rows] == [simulate(each).step_time_s for each in expected]
+
+
+def test_a_sweep_of_compression_can_include_none():
+    plan = SMALL.replace(link="ethernet-10")
+    rows = scale(plan.replace(compression="top-k"), {"compression": ["none", "fp16"]}).rows
+    expected = [plan, plan.replace(compression="fp16")]
+    assert [row["step_time_s"] for row in rows] == [simulate(each).step_time_s for each in expected]
