@@ -29,7 +29,7 @@ from rehearsal.simulator.pricing.transport import (
     count_channels,
     count_send_channels,
 )
-from rehearsal.simulator.primitives.mesh import GroupLayout
+from rehearsal.simulator.primitives.mesh import GroupLayout, ParallelDims
 from rehearsal.simulator.primitives.workload import Axis
 from rehearsal.topologies.hardware import RDMA_KINDS
 from rehearsal.topologies.units import Bytes, Count, format_memory, parse_quantity
@@ -164,12 +164,22 @@ def _count_group_channels(plan: ResolvedPlan, gpus_per_node: Count) -> Count:
     return count_channels(cluster.network, num_nics)
 
 
+def _find_dims(plan: ResolvedPlan) -> ParallelDims:
+    """Return the sizes of a plan's process groups. A shard group stays within its worker."""
+    parallelism = plan.parallelism
+    sync = plan.synchronization
+    if not sync.spec.has_independent_workers:
+        return parallelism.parallel_dims
+    worker_replicas = parallelism.num_replicas // (sync.workers or parallelism.data)
+    return parallelism.with_derived(shard=min(parallelism.shard, worker_replicas)).parallel_dims
+
+
 def _iter_buffer_counts(plan: ResolvedPlan) -> Iterator[Count]:
     """Yield the buffers on one GPU for each communicator, of which the first has all ranks."""
     cluster = plan.built_cluster
     node_size = cluster.devices_per_node
     layouts = [GroupLayout(plan.world_size, 1)]
-    layouts += map(plan.parallelism.parallel_dims.device_layout, _COLLECTIVE_AXES)
+    layouts += map(_find_dims(plan).device_layout, _COLLECTIVE_AXES)
     for num_ranks, stride in layouts:
         if num_ranks == 1:
             continue

@@ -39,3 +39,7 @@ def test_proposals_for_generated_plans_hold_as_printed(seed):
     checks = check_search(seed)
     assert [text for _, text in checks if text] == []
     assert {"kept", "row"} <= {law for law, _ in checks}
+
+
+def test_stating_a_workers_shard_size_keeps_the_buffers_of_a_long_link():
+    assert [text for _, text in check_search(129075) if text] == []
