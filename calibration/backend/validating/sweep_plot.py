@@ -17,7 +17,8 @@ from rehearsal.simulator.planning.variants import BATCH_KEY, CLUSTER_SIZE_KEYS
 from rehearsal.simulator.prediction.sweeping.points import format_settings
 
 _STYLES: dict[str, dict[str, Any]] = {
-    "predicted": {"linestyle": "--", "marker": "o", "markerfacecolor": "none"},
+    # The larger ring stays visible around a measurement that matches it.
+    "predicted": {"linestyle": "--", "marker": "o", "markerfacecolor": "none", "markersize": 12},
     "measured": {"linestyle": "-", "marker": "o"},
 }
 
