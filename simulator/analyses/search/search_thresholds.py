@@ -27,7 +27,7 @@ from rehearsal.simulator.analyses.scaling.sweep_axes import (
 )
 from rehearsal.simulator.analyses.scaling.thresholds.conditions import Limit, measure_slack
 from rehearsal.simulator.analyses.scaling.thresholds.finder import find_thresholds
-from rehearsal.simulator.analyses.scaling.thresholds.record import Finding
+from rehearsal.simulator.analyses.scaling.thresholds.record import Finding, Threshold
 from rehearsal.simulator.analyses.search.conclusion import select_goal
 from rehearsal.simulator.analyses.search.hardware_data import cluster_sort_key
 from rehearsal.simulator.analyses.search.hardware_result import HardwareSearch
@@ -315,11 +315,15 @@ class _Refiner:
     def _adopt(self, finding: Finding) -> Finding:
         """Search in full at a curve's thresholds, and add those layouts to the results."""
         thresholds = {}
-        for threshold in finding.thresholds:
+        for found in finding.thresholds:
+            threshold = found
             settings = {**self._grid.settings[finding.position], NODES_KEY: threshold.value}
             batch = self._batches.get((*settings.values(),), {})
             if batch and self._find_within_limits(settings):
                 batch = {}  # the user's batch size changes only if it has to
+            if batch and threshold.is_minimum:
+                threshold = self._lower_threshold(threshold, settings | batch)
+                settings[NODES_KEY] = threshold.value
             is_new = batch or threshold.value not in self._axis.numbers.values()
             if is_new and (search := self._run(settings | batch, None, is_probe=False)):
                 self._clusters = _add_search(self._clusters, settings, search)
@@ -328,6 +332,16 @@ class _Refiner:
             )
         self._probed.pop(finding.position, None)
         return finding._replace(thresholds=(*thresholds.values(),))
+
+    def _lower_threshold(self, threshold: Threshold, settings: Mapping[str, Any]) -> Threshold:
+        """Lower the fewest nodes while the other batch size that they need meets the limits."""
+        nodes = threshold.setting
+        while nodes > 1 and self._find_within_limits({**settings, NODES_KEY: nodes - 1}):
+            nodes -= 1
+        if nodes == threshold.setting:
+            return threshold
+        low = threshold.low and min(threshold.low, nodes)
+        return replace(threshold, value=nodes, setting=nodes, low=low)
 
 
 def _should_meet(limits: Sequence[Limit], nodes: int, swept: Mapping[float, SweepPoint]) -> bool:
