@@ -130,6 +130,7 @@ class _TrafficEstimate:
         stride = len(self.node_of_rank) // self.num_workers
         workers = (self.num_workers, stride)
         rank_size = size / self.dims.replicas
+        calls_send = isinstance(sync.scheme, SchemeFunction) and sync.scheme.calls_send
         if sync.groups:
             groups = self.num_workers // sync.groups, stride
             yield self._all_reduce(groups, rank_size, sync.algorithm)
@@ -142,7 +143,7 @@ class _TrafficEstimate:
             yield pairs, pairs[::-1], size / count
         elif "neighbors" not in sync.spec.keys:
             yield self._all_reduce(workers, rank_size / sync.global_period, sync.algorithm)
-        elif sync.neighbors == "ring" and isinstance(sync.scheme, SchemeFunction):
+        elif sync.neighbors == "ring" and calls_send:
             # It may send to the next rank by number, which no ring order brings closer.
             yield self._collective(workers, rank_size, "all-reduce", "bidirectional-ring")
         elif sync.neighbors in {"ring", "topology"}:

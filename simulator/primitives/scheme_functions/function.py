@@ -60,6 +60,12 @@ class SchemeFunction(str):
         snapshot = _pickle_by_value(function, inner.__module__)
         return cls(f"{inner.__name__}({arguments})", snapshot, parameters)
 
+    @property
+    def calls_send(self) -> bool:
+        """Whether the function or one of its helpers refers to `send`, and so names its peers."""
+        # The snapshot holds each name of the code with its length, after a byte for its type.
+        return marshal.dumps("send", 2)[1:] in self.snapshot
+
     def load(self) -> Callable[..., Generator[Any, Any, Any]]:
         """Return a copy of the function with its own globals, as a separate process has them."""
         return pickle.loads(self.snapshot)  # type: ignore[no-any-return]  # noqa: S301 - pickled here

@@ -417,7 +417,7 @@ def test_plot_over_nodes_has_curves_and_says_that_the_network_is_emulated(plan_f
     predicted, measured = figure.axes[0].lines
     assert list(predicted.get_ydata()) == [row["predicted_s"] for row in result.rows]
     assert list(measured.get_ydata()) == [1.0, 2.0]
-    assert any("emulated network" in text.get_text() for text in figure.texts)
+    assert "emulated network" in " ".join(figure.get_suptitle().split())
 
 
 @pytest.mark.parametrize(
