@@ -37,9 +37,14 @@ _SETTINGS_BY_SCHEME = {
 SWEEP_BY_SCHEME = {
     scheme: f"{command} --set scheme={scheme}" for scheme, command in _SETTINGS_BY_SCHEME.items()
 }
-README_COMMANDS = re.findall(
-    r"^simulate [^#\n]*plans/[^#\n]*[^#\s]", (ROOT / "README.md").read_text("utf-8"), re.MULTILINE
+# These predict an example, which a user first writes with `simulate init`.
+_README_PREDICTION = re.compile(
+    r"^(simulate (?:scale |search )?)(\S+\.toml(?! --set profile)[^#\n]*?) *(?:#.*)?$", re.MULTILINE
 )
+README_COMMANDS = [
+    f"{verb}plans/{arguments}"
+    for verb, arguments in _README_PREDICTION.findall((ROOT / "README.md").read_text("utf-8"))
+]
 COMMANDS = (
     *README_COMMANDS,
     "simulate tests/work/stale-workers.toml",

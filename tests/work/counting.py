@@ -139,7 +139,6 @@ def _count_calls_of_command(command):
         os.environ["XDG_CACHE_HOME"] = folder
         for source in ("plans", "tests/work"):
             shutil.copytree(ROOT / source, source)
-        Path("docs").mkdir()  # for the README's plots
         if command in QUESTIONS:
             return _count_question(QUESTIONS[command])
         return {CALLS: count_calls(_run_command_line, command)}
