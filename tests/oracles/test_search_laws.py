@@ -2,7 +2,7 @@
 
 import pytest
 
-from rehearsal import Plan, search
+from rehearsal import Plan, search, simulate
 from tests.oracles.command_checks import CommandRunner
 from tests.oracles.search_laws import check_search, iter_checks
 
@@ -43,3 +43,14 @@ def test_proposals_for_generated_plans_hold_as_printed(seed):
 
 def test_stating_a_workers_shard_size_keeps_the_buffers_of_a_long_link():
     assert [text for _, text in check_search(129075) if text] == []
+
+
+def test_a_winning_own_layout_is_written_with_its_automatic_choices(tmp_path):
+    plan = Plan(model="llama3.2-1b", global_=64, sequence_length=8192, device="h100")
+    plan.save(tmp_path / "plan.toml")
+    runner = CommandRunner(tmp_path)
+    runner.run("search", "search", tmp_path / "plan.toml", "--write", tmp_path / "best.toml")
+    result = search(plan)
+    assert result.ranked[0] is result.own
+    for best in (result.best, tmp_path / "best.toml"):
+        assert simulate(best).memory_peak_bytes == simulate(plan).memory_peak_bytes

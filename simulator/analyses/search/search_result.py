@@ -38,6 +38,7 @@ from rehearsal.simulator.planning.model_setup.kernel_packages import list_kernel
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.assumptions.record import Assumption
 from rehearsal.simulator.prediction.budget.run_cost import RunCost, estimate_run_cost
+from rehearsal.simulator.prediction.resolve import automatic_values
 from rehearsal.simulator.prediction.sweeping.point_ranges import complete_ranges
 from rehearsal.simulator.version import SCHEMA_VERSION
 
@@ -83,6 +84,9 @@ class Search(SearchData, Reported):
             return None
         best_plan = self.ranked[0].plan
         assert best_plan is not None
+        if self.ranked[0] is self.own:
+            # A copy would drop what was chosen for the user's plan, such as the micro-batch size.
+            best_plan = best_plan.replace(automatic_values(get_resolved_point_plan(self.ranked[0])))
         if best_plan.cluster.nodes == self.request.plan.cluster.nodes:
             return best_plan.replace({"expect": None})
         # The title may name the old GPU count; `expect` is about the old layout.
