@@ -34,7 +34,7 @@ from rehearsal.simulator.analyses.search.hardware_result import HardwareSearch
 from rehearsal.simulator.analyses.search.hardware_search import build_result, cut_short
 from rehearsal.simulator.analyses.search.layout_optimizer import NUM_ALTERNATIVES
 from rehearsal.simulator.analyses.search.layout_search import Prober
-from rehearsal.simulator.analyses.search.parallel_layout import NODES_KEY
+from rehearsal.simulator.analyses.search.parallel_layout import NODES_KEY, Layout
 from rehearsal.simulator.analyses.search.request import SearchRequest, Wanted
 from rehearsal.simulator.analyses.search.search_data import (
     Curves,
@@ -53,6 +53,7 @@ from rehearsal.simulator.process.progress import Progress
 from rehearsal.topologies.units import Ratio
 
 _MAX_BATCH_CHANGE: Ratio = 0.1
+_NARROW_MISS = 0.1  # the log of a figure over its limit
 _QUICK_SEARCH_COST: Ratio = 0.2  # of one that predicts layouts
 _EFFICIENCY_LIMITS = frozenset({"cost", "energy"})  # more nodes do not help to meet them
 _INVALID = SweepPoint(settings={}, devices=None, plan=None, status="invalid")
@@ -238,13 +239,27 @@ class _Refiner:
         line = self._grid.get_line(self._axis, position)
         swept = {self._axis.numbers[label]: each for label, each in line.items() if each.measures}
         if self._is_half_spent(span) or not _should_meet(self._limits, nodes, swept):
-            return self._probe(settings, position, span, "closest")
+            point = self._probe(settings, position, span, "closest")
+            if _is_doubtful_miss(self._limits, point, nodes, swept):
+                return self._search_from_scratch(settings) or point
+            return point
         # A miss needs no figures here, unless it may be an OOM, which rules out smaller counts.
         may_be_oom = nodes < min(swept)
         point = self._probe(settings, position, span, "closest" if may_be_oom else "verdict")
         if point.measures and is_within_limits(point, self._clusters.limits):
             return point
         return point if may_be_oom and not point.measures else _INVALID
+
+    def _search_from_scratch(self, settings: Mapping[str, Any]) -> SweepPoint | None:
+        """Return a layout within the limits, without staying near the winners of other counts."""
+        search = self._prober._replace(series=None).search(expand_variant(settings))
+        if not (search and search.ranked):
+            return None
+        winner = search.ranked[0]
+        if series := self._prober.series:
+            series.get_groundwork(search.request).winners.append(Layout.from_point(winner))
+        self._batches.pop((*settings.values(),), None)
+        return winner
 
     def _is_half_spent(self, span: object) -> bool:
         """Whether the solver needs all remaining searches, so that no count is passed over."""
@@ -342,6 +357,20 @@ class _Refiner:
             return threshold
         low = threshold.low and min(threshold.low, nodes)
         return replace(threshold, value=nodes, setting=nodes, low=low)
+
+
+def _is_doubtful_miss(
+    limits: Sequence[Limit], point: SweepPoint, nodes: int, swept: Mapping[float, SweepPoint]
+) -> bool:
+    """Return whether a probe narrowly misses the limits, and does worse than fewer nodes.
+
+    It may then have overlooked a good layout, far from the winners of other counts.
+    """
+    slack = measure_slack(limits, point) if limits and point.measures else None
+    if slack is None or not -_NARROW_MISS < slack < 0:
+        return False
+    smaller = (measure_slack(limits, each) for count, each in swept.items() if count < nodes)
+    return any(each is not None and slack < each < 0 for each in smaller)
 
 
 def _should_meet(limits: Sequence[Limit], nodes: int, swept: Mapping[float, SweepPoint]) -> bool:

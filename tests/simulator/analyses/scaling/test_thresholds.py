@@ -298,15 +298,6 @@ def test_batches_that_allow_only_small_micro_batches_do_not_end_the_search():
     assert violations == []
 
 
-def test_fewer_nodes_are_tried_with_the_other_batch_size_of_a_threshold():
-    result, violations = check_seed(129054)
-
-    (threshold,) = result.thresholds
-    assert threshold.changes == {"batch.global": 252}
-    assert threshold.value == result.best.cluster.nodes < 7
-    assert violations == []
-
-
 def test_knee_at_a_jump_of_the_curve_is_found_to_two_percent():
     result, violations = check_seed(71126)
 

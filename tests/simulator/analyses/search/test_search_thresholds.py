@@ -13,6 +13,7 @@ from rehearsal.simulator.analyses.search.search_input import SearchInput
 from rehearsal.simulator.analyses.search.speed_limits import find_max_step_time
 from rehearsal.simulator.cli.search import search as search_command
 from rehearsal.simulator.process import progress
+from tests.oracles.threshold_laws import generate_question
 from tests.simulator.process.test_progress import FakeTerminal
 
 DAY = 86400
@@ -285,3 +286,28 @@ def test_the_smallest_cluster_is_the_first_that_fits_even_between_the_given_coun
     result = search(plan, "devices", nodes=[2, 4])
     (threshold,) = result.thresholds
     assert result.best.cluster.nodes == threshold.value == 3
+
+
+def test_fewer_nodes_are_tried_with_the_other_batch_size_of_a_threshold():
+    plan = Plan(
+        model={"name": "llama3.2-1b", "sequence_length": 1024},
+        batch={"global": 240},
+        parallelism={"tensor": 2},
+        training={"library": "megatron-lm"},
+        cluster={"device": "h100", "nodes": 2, "gpus_per_node": 4},
+        run={"tokens": 1e11},
+        link="ethernet-100",
+        nics_per_node=1,
+    )
+    keep = ["tensor", "context", "schedule"]
+    result = search(plan, "devices", over={"nodes": [4, 8]}, within={"days": 6.31}, keep=keep)
+    # Only on 7 nodes is the batch of 252 tried at first, because 28 GPUs divide it.
+    (threshold,) = result.thresholds
+    assert threshold.changes == {"batch.global": 252}
+    assert threshold.value == result.best.cluster.nodes < 7
+
+
+def test_a_count_whose_best_layout_is_unlike_those_of_its_neighbours_is_not_passed_over():
+    question = generate_question(129159)
+    (threshold,) = question.ask().thresholds
+    assert threshold.value == 3
