@@ -13,7 +13,6 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from rehearsal.models.model import Model
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.interop.importing.importer import import_plan
 from rehearsal.simulator.interop.importing.tracked_settings import flatten_config
@@ -143,22 +142,21 @@ def _find_added_keys(
         with_key = _try_replace(plan, key, value)
         if with_key is None:
             continue
-        is_code = key.startswith(("model.", "training."))
-        if write_plan(with_key) != write_plan(plan) or (
-            is_code and _describe_compute(with_key) != _describe_compute(plan)
-        ):
+        if write_plan(with_key) != write_plan(plan):
+            yield key
+            continue
+        may_select_kernels = key.startswith(("model.", "training."))
+        if may_select_kernels and _time_layers(with_key) != _time_layers(plan):
             yield key
 
 
-def _describe_compute(plan: Plan) -> tuple[Model, list[Seconds]]:
-    """Return a plan's model and the time of each distinct layer, which depends on its kernels."""
+def _time_layers(plan: Plan) -> list[Seconds]:
+    """Return the time of each distinct layer of a plan's model, which depends on its kernels."""
     resolved = resolve_plan(plan)
-    model = resolved.built_model
     cost_model = build_cost_model(resolved)
-    passes = [
-        lower_layer(resolved, each, resolved.timing_shard_spec) for each in model.layer_counts
-    ]
-    return model, [cost_model.layer_time(each) for each in passes]
+    shard = resolved.timing_shard_spec
+    layers = resolved.built_model.layer_counts
+    return [cost_model.layer_time(lower_layer(resolved, layer, shard)) for layer in layers]
 
 
 def _has_same_shape(plan: Plan, imported: Plan) -> bool:
