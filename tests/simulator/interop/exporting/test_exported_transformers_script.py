@@ -133,6 +133,7 @@ def test_exported_script_builds_a_model_with_the_predicted_parameters(model):
 
 
 def test_exported_script_gives_fsdp1_parameters_of_one_dtype(tmp_path):
+    pytest.importorskip("transformers.models.hy_v4", reason="this transformers has no Hy4")
     config = complete_config(build_config("hy_v4"))  # which keeps its routers in fp32
     (tmp_path / "config.json").write_text(json.dumps(config))
     model = {"file": str(tmp_path), "sequence_length": 64, "lora_rank": 8}
