@@ -82,7 +82,7 @@ def events_to_spans(events: Sequence[Any], device: Device) -> ProfiledSpans:
 def sum_kernel_times(events: Sequence[Any]) -> dict[KernelClass, Seconds]:
     """Return the GPU time of each class of compute kernels; empty on a CPU."""
     times: dict[DetailedClass, Seconds] = defaultdict(float)
-    for operator in (event for event in events if event.kernels):
+    for operator in _iter_launching_operators(events):
         callers = [caller.name for caller in _iter_callers(operator)][::-1]
         for launched in operator.kernels:
             kernel = _to_trace_event(launched.name, callers)
@@ -91,6 +91,25 @@ def sum_kernel_times(events: Sequence[Any]) -> dict[KernelClass, Seconds]:
             if is_kernel and find_collective_kind(kernel) is None:
                 times[classify_traced_kernel(kernel)] += _MICROSECOND * launched.duration
     return coarsen_classes(times)
+
+
+def _iter_launching_operators(events: Sequence[Any]) -> Iterator[Any]:
+    """Yield the events that launched kernels, so that each kernel is listed once.
+
+    A record of CUPTI's own overhead, such as "Command Buffer Full", inherits the id of the
+    operator during which it starts, and torch 2.13 gives it that operator's kernels too. Its name
+    may be "Unrecognized". Torch also merges nested operators of one name, after which the record
+    has another id than the operator that holds the kernels.
+
+    Source: torch 2.13, `autograd/profiler.py` and `_remove_dup_nodes` in `profiler_util.py`.
+    """
+    seen_ids = set()
+    launchers = (event for event in events if event.kernels)
+    for event in sorted(launchers, key=lambda each: (each.time_range.start, -each.time_range.end)):
+        is_merged = any(each.kernels == event.kernels for each in _iter_callers(event.cpu_parent))
+        if event.id not in seen_ids and not is_merged:
+            yield event
+        seen_ids.add(event.id)
 
 
 def _iter_callers(event: Any) -> Iterator[Any]:

@@ -169,3 +169,37 @@ def test_last_stage_does_not_keep_logits_of_all_microbatches():
     small_batch_peak, large_batch_peak = launch(partial(measure_peaks, tasks), 2)[1]
     logits_bytes = 8 * 2048 * 4
     assert large_batch_peak - small_batch_peak < logits_bytes
+
+
+class KinetoRecord:
+    """A record as CUPTI gives it to torch's parser; all other fields are 0."""
+
+    def __init__(self, name, start_us, end_us, device=DeviceType.CPU, **ids):
+        times = {"start_ns": 1000 * start_us, "end_ns": 1000 * end_us}
+        self.values = {"name": name, "device_type": device, "stack": [], **times, **ids}
+
+    def __getattr__(self, key):
+        return lambda: self.values.get(key, 0)
+
+
+FULL = "Command Buffer Full"
+
+
+@pytest.mark.parametrize(
+    "others",
+    [
+        [(FULL, 10, 40, 7)],
+        [("Unrecognized", 10, 20, 7), (FULL, 25, 40, 7)],
+        [(FULL, 40, 55, 7)],  # ends after its operator
+        [("aten::mm", 1, 52, 6), (FULL, 10, 40, 7)],  # torch merges both operators
+    ],
+)
+def test_records_of_the_profilers_overhead_repeat_no_kernel(others):
+    host = [*others, ("aten::mm", 2, 50, 7), ("aten::mm", 56, 58, 8)]
+    records = [KinetoRecord(*fields, correlation_id=number) for *fields, number in host]
+    for start, number in [(60, 7), (160, 8)]:  # equal kernels, which both count
+        ids = {"correlation_id": 900 + number, "linked_correlation_id": number}
+        records.append(KinetoRecord("kernel", start, start + 100, DeviceType.CUDA, **ids))
+    profiler = torch.autograd.profiler.profile()
+    profiler.kineto_results = mock.Mock(events=lambda: records, trace_start_ns=lambda: 0)
+    assert sum_kernel_times(profiler.function_events) == pytest.approx({"gemm": 200e-6})
