@@ -46,7 +46,11 @@ def read_own_trace(document: Mapping[str, Any], events: Sequence[_Event]) -> Tra
         and isinstance(args := event.get("args"), Mapping)
     }
     spans = [event for event in events if event.get("ph") == "X"]
-    processes = {name: pid for (kind, pid, _), name in names.items() if kind == "process_name"}
+    processes = {
+        name.partition(";")[0]: pid  # a remark on the hardware may follow
+        for (kind, pid, _), name in names.items()
+        if kind == "process_name"
+    }
     if processes.keys() == {"predicted", "measured"}:
         pid = processes["measured"]
         return _read_validation(

@@ -20,6 +20,12 @@ from typing import Any
 from rehearsal.simulator.engines.rollout_schemes import SchemeRun
 from rehearsal.simulator.output.reporting.labels import name_rank_nodes
 from rehearsal.simulator.output.reporting.rollout import list_timeline_spans
+from rehearsal.simulator.output.reporting.trace_slices import (
+    Slice,
+    Track,
+    build_slice_events,
+    metadata_event,
+)
 from rehearsal.simulator.prediction.results.phased_step import PHASE_LABELS
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.simulator.prediction.results.step_summary import (
@@ -52,9 +58,7 @@ def build_trace_events(result: Prediction) -> list[dict[str, Any]]:
     time, memory = (num_ops * cost for cost in _COST_PER_EVENT)
     check_limits([SimulationCost(time, "batch.global", cause, hint, memory)])
 
-    # In the trace format, each simulated rank is a process, and each stream one of its threads.
-    events: list[dict[str, Any]] = []
-    streams = sorted({span.stream for span in result.timeline.spans})
+    events = []
     for rank, sim_rank in enumerate(result.timeline.sim_ranks):
         first_replica = f" from data {sim_rank.data}" if sim_rank.data else ""
         name = f"stage {sim_rank.pipeline}{first_replica} (x{sim_rank.multiplicity})"
@@ -62,49 +66,28 @@ def build_trace_events(result: Prediction) -> list[dict[str, Any]]:
             name = f"pipeline {sim_rank.pipeline} data {sim_rank.data} tensor {sim_rank.tensor}"
         name += name_rank_nodes(result.job, sim_rank)
         events.append(metadata_event("process_name", rank, 0, name))
-        events += [
-            metadata_event("thread_name", rank, thread, stream)
-            for thread, stream in enumerate(streams)
-        ]
 
-    # Each op is a complete event ("X"), whose times are in microseconds.
+    slices = []
     for span in result.timeline.spans:
-        events.append(
-            {
-                "name": span.op.name,
-                "cat": span.op.sequence.phase,
-                "ph": "X",
-                "pid": span.rank,
-                "tid": streams.index(span.stream),
-                "ts": convert_to_unit(span.start, "us"),
-                "dur": convert_to_unit(span.end - span.start, "us"),
-                "args": {
-                    "body": span.op.sequence.name,
-                    "compute_us": convert_to_unit(span.compute, "us"),
-                    "communication_us": convert_to_unit(span.communication, "us"),
-                    **_uncontended_time_args(result, span.op.sequence),
-                },
-            }
-        )
-    return events
+        args = {
+            "body": span.op.sequence.name,
+            "compute_us": convert_to_unit(span.compute, "us"),
+            "communication_us": convert_to_unit(span.communication, "us"),
+            **_uncontended_time_args(result, span.op.sequence),
+        }
+        fields = {"name": span.op.name, "cat": span.op.sequence.phase, "args": args}
+        slices.append(Slice(Track(span.rank, 0, span.stream), span.start, span.end, fields))
+    return events + build_slice_events(slices)
 
 
 def _build_rollout_events(run: SchemeRun) -> list[dict[str, Any]]:
     names = ["trainer", *(f"generator {index}" for index in range(run.num_generators))]
     events = [metadata_event("process_name", row, 0, name) for row, name in enumerate(names)]
-    return events + [
-        {
-            "name": f"{PHASE_LABELS[phase]} {step}",
-            "cat": phase,
-            "ph": "X",
-            "pid": row,
-            "tid": 0,
-            "ts": convert_to_unit(start, "us"),
-            "dur": convert_to_unit(end - start, "us"),
-            "args": {"step": step},
-        }
-        for row, phase, step, start, end in list_timeline_spans(run)
-    ]
+    slices = []
+    for row, phase, step, start, end in list_timeline_spans(run):
+        fields = {"name": f"{PHASE_LABELS[phase]} {step}", "cat": phase, "args": {"step": step}}
+        slices.append(Slice(Track(row, 0, "phases"), start, end, fields))
+    return events + build_slice_events(slices)
 
 
 def _uncontended_time_args(result: Prediction, sequence: KernelSequence) -> dict[str, float]:
@@ -144,8 +127,3 @@ def write_trace_json(document: Mapping[str, Any], path: Path) -> None:
         content = gzip.compress(content, mtime=0)
     with atomic_write(path) as file:
         file.write_bytes(content)
-
-
-def metadata_event(kind: str, rank: int, thread: int, name: str) -> dict[str, Any]:
-    """Return the Chrome trace metadata event that names a process or thread."""
-    return {"name": kind, "ph": "M", "pid": rank, "tid": thread, "args": {"name": name}}

@@ -20,8 +20,8 @@ def test_every_timeline_op_becomes_a_trace_event_with_times_in_microseconds(resu
     for event, span in zip(events, result.timeline.spans, strict=True):
         assert event["name"] == span.op.name
         assert event["pid"] == span.rank
-        assert event["ts"] == pytest.approx(span.start * 1e6)
-        assert event["dur"] == pytest.approx((span.end - span.start) * 1e6)
+        assert event["ts"] == pytest.approx(span.start * 1e6, abs=2e-3)
+        assert event["dur"] == pytest.approx((span.end - span.start) * 1e6, abs=2e-3)
         assert event["args"]["compute_us"] == pytest.approx(span.compute * 1e6)
 
 

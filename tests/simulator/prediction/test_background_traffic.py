@@ -82,7 +82,7 @@ def test_last_chrome_trace_event_ends_at_the_step_time(name):
     result = simulate(make_plan(name))
     events = [event for event in build_trace_events(result) if event["ph"] == "X"]
     end = max(event["ts"] + event["dur"] for event in events)
-    assert end / 1e6 == pytest.approx(result.step_time_s, rel=TOLERANCE)
+    assert end / 1e6 == pytest.approx(result.step_time_s, abs=1e-9)  # whole nanoseconds
     assert all(event["dur"] >= 0 for event in events)
 
 
