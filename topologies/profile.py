@@ -348,21 +348,28 @@ class Profile:
     stated: frozenset[str] = frozenset()
 
 
-def with_graph_launch(profile: Profile) -> Profile:
-    """Return the calibration profile with CUDA graphs: one launch per captured pass or step."""
+def scale_host_times(profile: Profile, factor: Ratio) -> Profile:
+    """Return the calibration profile of a host that takes `factor` times as long to launch work."""
     return replace(
         profile,
-        host_forward=0.0,
-        host_backward=0.0,
-        host_message=0.0,
-        host_collective=0.0,
-        host_gemm=0.0,
-        host_narrow_gemm=0.0,
-        host_sharded=0.0,
-        host_moe=0.0,
-        host_pass=profile.host_forward,
-        host_step=profile.host_forward,
+        host_forward=factor * profile.host_forward,
+        host_backward=factor * profile.host_backward,
+        host_wait=factor * profile.host_wait,
+        host_message=factor * profile.host_message,
+        host_collective=factor * profile.host_collective,
+        host_gemm=factor * profile.host_gemm,
+        host_narrow_gemm=factor * profile.host_narrow_gemm,
+        host_sharded=factor * profile.host_sharded,
+        host_moe=factor * profile.host_moe,
+        host_pass=factor * profile.host_pass,
+        host_step=factor * profile.host_step,
     )
+
+
+def with_graph_launch(profile: Profile) -> Profile:
+    """Return the calibration profile with CUDA graphs: one launch per captured pass or step."""
+    launch_time = profile.host_forward
+    return replace(scale_host_times(profile, 0.0), host_pass=launch_time, host_step=launch_time)
 
 
 def with_blocking_launch(profile: Profile) -> Profile:

@@ -127,7 +127,7 @@ class ComputeOnlyPasses(NamedTuple):
     stop: int
     prior_deps: tuple[Hashable, ...]
     has_blocking_sends: bool
-    is_only_rank: bool
+    reads_each_loss: bool
 
     @property
     def next_deps(self) -> tuple[Hashable, ...]:
@@ -159,12 +159,12 @@ class ComputeOnlyPasses(NamedTuple):
 
         `sequence_indices` lists each distinct pass, followed by its send if it has one.
         """
-        pass_graph, rank, start, stop, prior_keys, has_blocking_sends, is_only_rank = self
+        pass_graph, rank, start, stop, prior_keys, has_blocking_sends, reads_each_loss = self
         index_iter = iter(sequence_indices)
         templates = {
             action[:2]: (
                 next(index_iter),
-                has_blocking_sends or (is_only_rank and action.kind == "F"),
+                has_blocking_sends or (reads_each_loss and action.kind == "F"),
                 None if receiver is None else next(index_iter),
                 build_send(action, is_blocking=has_blocking_sends),
                 action.stage - 1 if action.kind == "F" else action.stage + 1,

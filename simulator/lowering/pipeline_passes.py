@@ -86,14 +86,14 @@ def emit_passes(
 ) -> None:
     """Emit a rank's forward and backward passes and the sends that follow them.
 
-    Without a pipeline, the host synchronizes once per micro-batch to read the loss.
+    Without a pipeline, a library may make the host wait for the loss of each micro-batch.
     """
     parallelism = step.plan.parallelism
     chunk_cache = PassChunkCache(step.plan, step.stages)
     has_blocking_sends = parallelism.pipeline > 1 and not parallelism.overlaps_sends
-    is_only_rank = parallelism.pipeline == 1
+    reads_each_loss = parallelism.pipeline == 1 and step.plan.traits.reads_each_loss
     rank_emitter = _RankEmitter(
-        emitter, step, rank, pass_emitter, chunk_cache, has_blocking_sends, is_only_rank
+        emitter, step, rank, pass_emitter, chunk_cache, has_blocking_sends, reads_each_loss
     )
     rank_schedule = step.schedule[rank]
     position = 0
@@ -128,7 +128,7 @@ class _RankEmitter(NamedTuple):
     pass_emitter: PassEmitter
     chunk_cache: PassChunkCache
     has_blocking_sends: bool
-    is_only_rank: bool
+    reads_each_loss: bool
 
     def emit_compute_only(
         self, start: int, stop: int, prior_deps: tuple[Hashable, ...]
@@ -148,7 +148,7 @@ class _RankEmitter(NamedTuple):
             stop,
             prior_deps,
             self.has_blocking_sends,
-            self.is_only_rank,
+            self.reads_each_loss,
         )
         self.emitter.emit_compute_only(passes, sequences)
         return passes.next_deps
@@ -158,7 +158,7 @@ class _RankEmitter(NamedTuple):
         step = self.step
         is_forward = action.kind == "F"
         deps = (*step.pass_graph.input_deps(action, self.rank), *prior_deps)
-        host_waits = self.has_blocking_sends or (self.is_only_rank and is_forward)
+        host_waits = self.has_blocking_sends or (self.reads_each_loss and is_forward)
         dense_chunks = step.stages[action.stage].dense_chunks
         if dense_chunks is not None and action.kind in {"B", "I"}:
             deps = (*deps, *dense_chunk_deps(dense_chunks, action))

@@ -31,6 +31,7 @@ from rehearsal.calibration.backend.training.training_task import (
 )
 from rehearsal.calibration.host_resources import free_memory
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.rules.context_expert_parallelism import num_experts
 from rehearsal.simulator.prediction.step.job import Job, build_job
 from rehearsal.topologies.units import Bytes, Ratio, Seconds
 
@@ -146,9 +147,17 @@ def estimate_loss_check_time(
     return total + sum(time_alone_by_job.values())
 
 
+def depends_on_micro_batches(plan: ResolvedPlan) -> bool:
+    """Return whether their size may change the losses, as with batch norm or routed experts."""
+    model = plan.built_model
+    has_plain_loss = plan.training.objective == "supervised"
+    return model.shape is None or num_experts(model) > 0 or not has_plain_loss
+
+
 def _describe_single_process(plan: ResolvedPlan) -> str:
     """Return all that the losses of a single process depend on, which is not the layout."""
-    batch = plan.batch.model_dump(exclude={"balance"})
+    layout_keys = {"balance"} if depends_on_micro_batches(plan) else {"balance", "micro"}
+    batch = plan.batch.model_dump(exclude=layout_keys)
     sections = [plan.model.model_dump(), batch, plan.training.model_dump()]
     # TP may pad the vocabulary, and a library's sharding may change the type of the parameters.
     return repr((sections, plan.built_model.parameters, plan.param_precision))

@@ -6,6 +6,8 @@ but no mesh, schedule, gradient reduction or training loop.
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 import torch
 
 from rehearsal.calibration.backend.models import StageModule, build_module, get_loss_function
@@ -32,6 +34,7 @@ from rehearsal.calibration.backend.training.objective_training import (
 from rehearsal.calibration.backend.training.optimizers import make_optimizer
 from rehearsal.calibration.backend.training.trainer import Trainer, build_trainer, select_device
 from rehearsal.calibration.backend.training.training_task import TrainingTask
+from rehearsal.calibration.backend.validating.loss_check import depends_on_micro_batches
 from rehearsal.calibration.devices import get_device
 
 
@@ -66,15 +69,17 @@ def train_alone(task: TrainingTask, rank_context: RankContext) -> list[float]:
     """Train on all of the first batch in this process; return its losses, or none after an OOM."""
     select_device(task, rank_context, task.plan.world_size)
     device = get_device(task.device)
-    try:
-        with device.tf32(enabled=task.plan.training.precision == "tf32"):
-            losses = _train_full_model(task, rank_context)
-    except torch.OutOfMemoryError:
-        losses = []
-    return losses
+    is_tf32 = task.plan.training.precision == "tf32"
+    sizes = [task.plan.batch.micro]
+    if sizes[0] > 1 and not depends_on_micro_batches(task.plan):
+        sizes.append(1)  # a micro-batch that the ranks share may not fit on one GPU
+    for micro in sizes:
+        with suppress(torch.OutOfMemoryError), device.tf32(enabled=is_tf32):
+            return _train_full_model(task, rank_context, micro)
+    return []
 
 
-def _train_full_model(task: TrainingTask, rank_context: RankContext) -> list[float]:
+def _train_full_model(task: TrainingTask, rank_context: RankContext, micro: int) -> list[float]:
     plan = task.plan
     model = task.plan.built_model
     module = _build_full_model(task)
@@ -89,8 +94,7 @@ def _train_full_model(task: TrainingTask, rank_context: RankContext) -> list[flo
         ReferenceHooks(module, reference_task and _build_full_model(reference_task, is_frozen=True))
     inputs, targets = get_global_batch(task, model, 0)
     inputs = cast_inputs(inputs, TORCH_DTYPES[plan.training.precision])
-    # The same micro-batches as the ranks', because batch norm depends on them.
-    num_microbatches = plan.batch.global_ // plan.batch.micro
+    num_microbatches = plan.batch.global_ // micro
     losses: list[float] = []
     while (step := len(losses)) < task.steps:
         optimizer.zero_grad()

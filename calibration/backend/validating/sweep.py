@@ -25,17 +25,24 @@ from rehearsal.calibration.backend.validating.validation import (
 )
 from rehearsal.simulator.analyses.named_variants import list_point_overrides
 from rehearsal.simulator.analyses.scaling.sweep import MIN_ANALYSIS_TIME, SweepValues, expand_sweep
+from rehearsal.simulator.api import Result
 from rehearsal.simulator.errors import PlanError, PlanIssue, RehearsalError
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.text.argument_names import resolve_swept_keys
 from rehearsal.simulator.planning.text.overrides import to_assignments
 from rehearsal.simulator.planning.text.swept_values import parse_swept_values
+from rehearsal.simulator.prediction.predict import predict
+from rehearsal.simulator.prediction.results.prediction import get_resolved_plan
 from rehearsal.simulator.prediction.stored_plans import describe_plan
 from rehearsal.simulator.prediction.sweeping.point_evaluation import describe_error
 from rehearsal.simulator.process.progress import Progress
-from rehearsal.topologies.units import format_quantity
+from rehearsal.topologies.profile import scale_host_times
+from rehearsal.topologies.units import Ratio, format_quantity
 
 Keep = Callable[[SweepValidation], None]
+
+_SLOW_HOST: Ratio = 1.3  # assumed: how far the host of a GPU node may be from the profile's
+_MAX_HOST_EFFECT: Ratio = 1.1  # half of what contradicts a ratio
 
 
 def validate_sweep(
@@ -125,7 +132,18 @@ def _check_point(
         return replace(point, reason=describe_error(error), is_skipped=True), None
     assert run.predicted is not None, "a comparison needs one"
     overrides = tuple(to_assignments(changes))
-    return replace(point, overrides=overrides, planned=run.predicted), run
+    point = replace(point, overrides=overrides, planned=run.predicted)
+    return replace(point, is_launch_bound=_is_launch_bound(run.predicted, options)), run
+
+
+def _is_launch_bound(predicted: Result, options: RunOptions) -> bool:
+    """Return whether the step time of a run on GPUs depends on how fast its host runs Python."""
+    if options.device != "cuda" or options.compute == "timed":
+        return False
+    plan = get_resolved_plan(predicted)
+    profiles = (scale_host_times(plan.profile, factor) for factor in (1.0, _SLOW_HOST))
+    usual, slow = (predict(plan.with_profile(each), seed=options.seed) for each in profiles)
+    return slow.step_time_s > _MAX_HOST_EFFECT * usual.step_time_s
 
 
 def _group_equal_runs(runs: Mapping[int, PreparedRun]) -> list[list[int]]:

@@ -45,6 +45,7 @@ class ValidatedPoint:
         overrides: What the sweep changes in the plan, as for `--set`.
         planned: The prediction of the backend's job before the run; None if it is invalid.
         reason: Why the point was skipped or has failed, or empty.
+        is_launch_bound: Whether the speed of the host decides its step time.
     """
 
     name: str
@@ -54,6 +55,7 @@ class ValidatedPoint:
     comparison: RunComparison | None = None
     reason: str = ""
     is_skipped: bool = False
+    is_launch_bound: bool = False
 
     @property
     def label(self) -> str:
@@ -184,6 +186,11 @@ class SweepValidation(RatioVerdicts):
         return combine_loss_verdicts(self.comparisons)
 
     @property
+    @override
+    def reversed_pairs(self) -> list[Pair]:
+        return [pair for pair in super().reversed_pairs if not self._explain_unchecked(pair)]
+
+    @property
     def has_failed_runs(self) -> bool:
         """Whether the run of a point failed."""
         return any(point.reason and not point.is_skipped for point in self.points)
@@ -230,7 +237,8 @@ class SweepValidation(RatioVerdicts):
     @override
     def _explain_unchecked(self, pair: Pair) -> str:
         if not isnan(self._ratios[pair].measured):
-            return ""
+            is_launch_bound = any(self.points[index].is_launch_bound for index in pair)
+            return "a point is launch-bound" if is_launch_bound else ""
         runs = [self.points[index].comparison for index in pair]
         if any(run and run.measured.is_mock for run in runs):
             return "the mock GPU has no times"
@@ -359,6 +367,8 @@ def _iter_problems(point: ValidatedPoint) -> Iterator[str]:
     if (run := point.comparison) is None:
         return
     yield from run.other_hardware
+    if point.is_launch_bound and point.error is not None:
+        yield "launch-bound, so its time depends on the host's speed; use a larger micro-batch"
     if not run.is_comm_as_predicted:
         yield "communication UNEQUAL to the prediction"
     if run.losses.is_equal is False:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from functools import cache
 from importlib import import_module
 from pkgutil import iter_modules
@@ -55,4 +56,6 @@ def resolve_traits(library: str | None, framework: str, *, gradient_copies: bool
     traits = LIBRARIES[library].traits if library else _TRAITS_WITHOUT_LIBRARY
     if framework == "torch":
         traits = with_native_pytorch(traits)
+        if not library:  # PyTorch itself never reads a loss
+            traits = replace(traits, reads_each_loss=False)
     return with_gradient_copies(traits) if gradient_copies else traits

@@ -68,6 +68,8 @@ class Traits:
     """Whether its jobs run the Trainer of transformers, on samples of varying length."""
     gathers_whole_reference: bool = False
     """Whether DPO under FSDP2 gathers the whole reference model at once."""
+    reads_each_loss: bool = True
+    """Whether the host waits for the GPU between micro-batches, to check or log their losses."""
     uses_grpc: bool = False
     """Whether its workers reach parameter servers through gRPC."""
 

@@ -1,6 +1,7 @@
 """Run `validate` without ranks: each of its jobs takes the time that a made-up site gives it."""
 
 from collections.abc import Mapping
+from dataclasses import fields, replace
 from types import SimpleNamespace
 from typing import NamedTuple, get_args
 
@@ -24,14 +25,22 @@ class Site(NamedTuple):
         keys: The plan keys that describe it.
         factors: On the site's parameters.
         has_profiler: Whether its runs report the time of each class of kernels.
+        host_slowdown: On all times of its hosts.
     """
 
     keys: Mapping = {}
     factors: Mapping = {}
     has_profiler: bool = True
+    host_slowdown: float = 1.0
 
     def run(self, plan):
         plan = plan.replace(self.keys) if plan.cluster.nodes > 1 and self.keys else plan
+        if self.host_slowdown != 1:
+            profile = resolve_plan(plan).profile
+            names = [each.name for each in fields(profile) if each.name.startswith("host_")]
+            names.remove("host_calls")  # multiples of `host_forward`
+            times = {name: self.host_slowdown * getattr(profile, name) for name in names}
+            return simulate(plan, profile=replace(profile, **times))
         if not self.factors:
             return simulate(plan)
         resolved = resolve_plan(plan)
@@ -40,10 +49,10 @@ class Site(NamedTuple):
         return simulate(plan, profile=profile_with_parameters(resolved, values))
 
 
-def with_half_the_rate(plan, **fields):
+def with_half_the_rate(plan, **options):
     cluster = plan.build_cluster()
     keys = {"cluster.network.bandwidth": f"{cluster.network.bandwidth / 2} B/s"}
-    return Site(keys | {"nics_per_node": int(cluster.adapters_per_node)}, **fields)
+    return Site(keys | {"nics_per_node": int(cluster.adapters_per_node)}, **options)
 
 
 def use_site(monkeypatch, site):

@@ -16,9 +16,11 @@ from rehearsal.calibration.backend.parameter_servers.process_layout import num_p
 from rehearsal.calibration.backend.plan_support.plan_key_support import apply_backend_overrides  # noqa: E402
 from rehearsal.calibration.backend.processes import plan_ranks  # noqa: E402
 from rehearsal.calibration.backend.training import trainer  # noqa: E402
-from rehearsal.calibration.backend.validating import loss_check  # noqa: E402
+from rehearsal.calibration.backend.training.training_task import build_task  # noqa: E402
+from rehearsal.calibration.backend.validating import loss_check, single_process  # noqa: E402
 from rehearsal.calibration.backend.validating.loss_check import LossComparison, compare_losses  # noqa: E402
 from rehearsal.simulator.prediction.resolve import resolve_plan  # noqa: E402
+from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402
 from tests.calibration.backend.small_plans import GPT, LLAMA, MLP, MOE, make_plan  # noqa: E402
 from tests.calibration.backend.test_run_and_validate_commands import run_cli  # noqa: E402
 
@@ -142,3 +144,21 @@ def test_losses_that_are_equally_broken_on_both_sides_fail(losses):
     comparison = LossComparison(losses, losses, (0.1, 0.1))
     assert comparison.is_equal is False
     json.dumps(comparison.to_json(), allow_nan=False)
+
+
+def test_a_micro_batch_that_only_fits_on_the_ranks_is_split_for_the_single_process(monkeypatch):
+    plan = make_plan(LLAMA, batch__global=4, batch__micro=4, cluster__devices_per_node=1)
+    task = build_task(build_job(resolve_plan(apply_backend_overrides(plan))), steps=2)
+    context = SimpleNamespace(rank=0, device_index=0, report_progress=lambda _: None)
+    monkeypatch.setattr(single_process, "select_device", lambda *_: None)
+    expected = single_process.train_alone(task, context)
+    split_batch = single_process.split_batch
+
+    def split_on_a_small_gpu(values, count):
+        if count < 4:
+            raise torch.OutOfMemoryError
+        return split_batch(values, count)
+
+    monkeypatch.setattr(single_process, "split_batch", split_on_a_small_gpu)
+    assert len(expected) == 2
+    assert single_process.train_alone(task, context) == pytest.approx(expected, rel=1e-5)
