@@ -7,9 +7,11 @@ from math import inf
 from typing import NamedTuple
 
 from rehearsal.simulator.errors import PlanIssue
+from rehearsal.simulator.planning.hardware.node_devices import count_nodes_by_device
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.tables.value_types import format_value
 from rehearsal.simulator.prediction.budget.price_and_power import (
+    list_unpriced_devices,
     mean_device_power,
     mean_device_price,
 )
@@ -177,8 +179,10 @@ def iter_run_issues(plan: ResolvedPlan, names: Sequence[str]) -> Iterator[PlanIs
         yield PlanIssue("rollout", problem, "add [rollout] with the length of the responses")
         return
     if "money" in names and mean_device_price(plan) is None:
-        problem = f"no price is known for {plan.cluster.device}"
+        problem = f"no price is known for {', '.join(list_unpriced_devices(plan.source))}"
         yield PlanIssue("run.price", problem, "add it or [run.prices], in dollars per GPU-hour")
     if "energy" in names and mean_device_power(plan) is None:
-        problem = f"no power draw is known for {plan.cluster.device}"
+        devices = (device for device, _ in count_nodes_by_device(plan.cluster))
+        unknown = sorted(device.name for device in devices if not device.power)
+        problem = f"no power draw is known for {', '.join(unknown)}"
         yield PlanIssue("run.power", problem, 'add it, such as "700 W"')

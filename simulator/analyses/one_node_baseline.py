@@ -50,7 +50,7 @@ def predict_on_one_node(point: SweepPoint) -> SweepPoint | None:
     """Predict a point's layout and work per GPU without a network, whether or not it fits.
 
     If one copy of the model spans several nodes, they are joined into a larger one. On a mixed
-    cluster, the node has the first GPU type.
+    cluster, the node has the type of `cluster.device`.
     """
     if not (plan := point.plan) or plan.cluster.nodes == 1:
         return point
@@ -109,8 +109,8 @@ def _find_baseline(plan: Plan, engine: Engine, device: str | None = None) -> Swe
     choices = list_fixed_choices(freeze_plan(plan))
     micro = choices.pop("batch.micro", None)
     changes = choices | list_fixed_sizes(plan) | dict.fromkeys(_KEYS_BETWEEN_NODES)
-    if device:
-        changes["cluster.device"] = device
+    if device or cluster.groups:
+        changes["cluster.device"] = device or cluster.device
     for num_nodes in (n for n in range(1, cluster.nodes + 1) if cluster.nodes % n == 0):
         num_gpus = num_nodes * cluster.devices_per_node
         sizes = {key: rate * num_gpus for key, rate in list_weak_scaling_rates(plan).items()}

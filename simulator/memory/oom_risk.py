@@ -88,4 +88,6 @@ def risks_allocator_retries(plan: ResolvedPlan, verdict: FitVerdict) -> bool:
     and a CUDA graph of the whole step assign their memory once, so they either fit or fail.
     """
     is_static = plan.training.cuda_graph or plan.model.kernels == "xla"
-    return verdict == "close" and plan.built_cluster.device.is_cuda and not is_static
+    if verdict != "close" or is_static:
+        return False
+    return any(device.is_cuda for device in plan.cluster.list_devices())

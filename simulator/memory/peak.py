@@ -277,7 +277,7 @@ def _build_breakdown(
     unallocated_grads = lazy_grad_bytes - snapshot.gradients
     breakdown = MemoryBreakdown(
         weights=states.weights,
-        gradients=states.gradients - unallocated_grads,
+        gradients=max(states.gradients - unallocated_grads, 0.0),  # these round differently
         optimizer=states.optimizer,
         activations=snapshot.activations,
         working=snapshot.working + placeholder_bytes,

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
-from rehearsal.simulator.planning.tables.cluster import find_first_device
-from rehearsal.simulator.planning.tables.default_nics import count_default_nics
+from rehearsal.simulator.planning.tables.cluster import list_group_devices
+from rehearsal.simulator.planning.tables.default_nics import count_common_nics
 from rehearsal.simulator.planning.tables.imported import Guess, ImportedSection, Transport
 from rehearsal.simulator.planning.tables.profile_networks import (
     find_stated_network,
@@ -47,12 +47,12 @@ def guess_network(cluster: Mapping[str, Any], transport: Transport | None) -> li
     if count_nodes(cluster) in (None, 1) or not isinstance(network, Mapping):
         return []
     try:
-        name = cluster.get("device") or find_first_device(cluster.get("groups"))
-        device = catalogue.get_device(str(name))
+        names = list_group_devices(cluster.get("groups")) or [str(cluster.get("device"))]
+        devices = list(map(catalogue.get_device, names))
         # What was measured sets the plan's defaults, which a guess must not override.
         profile = cluster.get("profile")
-        measured = load_measured_networks(profile if isinstance(profile, str) else None, device)
-        link = Guess(LINK_KEY, *_guess_link(device, transport, measured))
+        measured = load_measured_networks(profile if isinstance(profile, str) else None, *devices)
+        link = Guess(LINK_KEY, *_guess_link(devices[0], transport, measured))
         nic = catalogue.get_link(str(network.get("link", link.value)))
     except UnknownHardwareError:
         return []  # validation reports it
@@ -60,7 +60,7 @@ def guess_network(cluster: Mapping[str, Any], transport: Transport | None) -> li
     if measured or _COUNT_KEYS & network.keys() or "topology_file" in cluster:
         return guesses
     num_gpus = min(gpus_per_node, 2**31) if type(gpus_per_node) is int else 1
-    num_nics = count_default_nics(device, num_gpus, nic)
+    num_nics = count_common_nics(devices, num_gpus, nic, None)
     return [*guesses, Guess(NICS_KEY, num_nics, "typical of nodes with this GPU and link")]
 
 

@@ -70,6 +70,7 @@ from rehearsal.simulator.planning.text.file_references import has_files, with_fi
 from rehearsal.simulator.planning.text.overrides import Overrides, apply_overrides, to_overrides
 from rehearsal.simulator.planning.text.parser import PlanKind, load_toml, parse_sections
 from rehearsal.simulator.planning.text.toml_writer import to_toml
+from rehearsal.topologies.device_file import UnknownHardwareError
 from rehearsal.topologies.hardware import Cluster
 
 __all__ = ["Plan"]
@@ -173,6 +174,10 @@ class Plan(PlanFile):
         """Validate the sections against each other, and derive unset values."""
         tables: Mapping[str, Any] = dict(vars(self))
         object.__setattr__(self, "read_tables", tables)
+        if self.cluster.groups and (self.device_step or self.stage_times):
+            with suppress(UnknownHardwareError):  # validation reports it
+                measured = self.cluster.with_reference(self.cluster.first_device)
+                tables = {**tables, "cluster": measured}
         # The defaults of a library depend on the sizes.
         tables = settle_job_defaults(with_all_size(tables), _check_with_defaults)
         sections = with_calibrated_settings(tables, _add_defaults, check_sections)

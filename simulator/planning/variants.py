@@ -26,6 +26,7 @@ from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.planning.tables.network_value_types import Topology
 from rehearsal.simulator.planning.tables.own_graphs import OwnGraph
 from rehearsal.simulator.planning.tables.parallelism import ALL
+from rehearsal.simulator.planning.tables.reference_device import describes_site
 from rehearsal.simulator.planning.tables.short_keys import ARGUMENTS_KEY, parse_indexed_key
 from rehearsal.simulator.planning.tables.synchronization_schemes import (
     SCHEME_KEYS,
@@ -36,7 +37,6 @@ from rehearsal.simulator.planning.text.overrides import apply_overrides, overrid
 from rehearsal.simulator.primitives.scheme_functions.function import SchemeFunction
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.device_file import UnknownHardwareError
-from rehearsal.topologies.profile_file import is_toml_path, load_profile
 
 DP_SIZE_KEY = "parallelism.data"
 _DEVICE_KEY = "cluster.device"
@@ -165,7 +165,7 @@ def find_dependent_overrides(
             stale.append("rollout.max_staleness")
         if key in OBSOLETE_KEYS and not is_correction and _is_new_value(plan, key, value):
             stale += OBSOLETE_KEYS[key]
-        if _PROFILE_KEY in stale and _describes_site(tables["cluster"].profile):
+        if _PROFILE_KEY in stale and describes_site(tables["cluster"].profile):
             stale.remove(_PROFILE_KEY)
         dependents: dict[str, Any] = {
             other: None for other in stale if get_written_value(tables, other) is not None
@@ -276,6 +276,10 @@ def find_kept_nics(plan: PlanFile, changes: Mapping[str, Any]) -> dict[str, int]
     others = Variant(others).overrides(plan)
     written = cluster.model_dump(exclude_unset=True, exclude_none=True, include=_NIC_DECIDING_KEYS)
     node = {**written, "device": cluster.device, "nodes": 2, "devices_per_node": gpus_per_node}
+    if cluster.groups and _DEVICE_KEY not in changes:
+        node |= {"device": cluster.first_device, "groups": cluster.groups}
+    elif _DEVICE_KEY not in changes:
+        node["stragglers"] = cluster.stragglers
     node.setdefault("network", {})
     tables, _ = apply_overrides({"cluster": node}, overrides_from_mapping(others))
     try:
@@ -295,11 +299,6 @@ def _list_foreign_arguments(plan: Plan, changes: Mapping[str, Any]) -> list[str]
         for k, (table, _, name) in parts.items()
         if table == ARGUMENTS_KEY and name not in own_names
     ]
-
-
-def _describes_site(profile: str | None) -> bool:
-    """Return whether a profile was fitted on top of a GPU's own, and carries over to other GPUs."""
-    return bool(profile and is_toml_path(profile) and load_profile(profile).bases)
 
 
 def _is_new_value(plan: PlanFile, key: str, value: Any) -> bool:

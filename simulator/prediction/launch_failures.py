@@ -5,6 +5,7 @@ from __future__ import annotations
 from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.planning.libraries.application import check_library_support
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.prediction.step.unequal_nodes import list_device_plans
 from rehearsal.simulator.pricing.attention_choice import describe_unusable_kernel, has_kernel_limits
 
 
@@ -17,5 +18,5 @@ def list_kernel_failures(plan: ResolvedPlan) -> list[PlanIssue]:
     """Return an issue if the job asks for an attention kernel that cannot run its model."""
     if not has_kernel_limits(plan.source, plan.built_model):  # this spares most plans a profile
         return []
-    problem = describe_unusable_kernel(plan)
+    problem = next(filter(None, map(describe_unusable_kernel, list_device_plans(plan))), "")
     return [PlanIssue("training.attention_kernel", problem, 'use "sdpa"')] if problem else []

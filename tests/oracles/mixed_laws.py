@@ -7,6 +7,7 @@
 * The classes of replicas, simulated one by one, agree with the simulation of all of them together.
 * The parts of each op add up to its time, and the messages to the exposed communication.
 * GPipe and 1F1B agree with a recurrence over the stage times of uniform clusters.
+* No result depends on which group is first, with fitted profiles too (`group_order_law.py`).
 
 Usage: python -m tests.oracles.mixed_laws FIRST STOP
 """
@@ -24,6 +25,7 @@ from rehearsal.simulator.prediction.results.prediction import is_out_of_memory
 from rehearsal.simulator.primitives.workload import SERVER_PATTERNS, iter_messages
 from tests.oracles.arguments import parse_seeds
 from tests.oracles.data_sheets import PEAK_TFLOPS
+from tests.oracles.group_order_law import iter_order_effects
 from tests.oracles.physical_laws import max_convoy_time
 from tests.oracles.plan_case import RTOL, SAMPLING_RTOL, PlanCase, differ, is_below
 from tests.oracles.plan_generator import draw_plan_with, is_valid_plan
@@ -302,6 +304,7 @@ def check_seed(seed):
         violations += iter_worse_splits(mixed, case)
     for case in (mixed, *balanced[-1:]):
         violations += [*iter_beaten_rates(plan, devices, case), *iter_inconsistent_totals(case)]
+    violations += iter_order_effects(seed, mixed.plan, devices)
     if abs((ratio := compare_with_recurrence(seed)) - 1) > RECURRENCE_RTOL:
         violations.append(f"recurrence: the prediction is {ratio:.4f} times as long")
     return violations

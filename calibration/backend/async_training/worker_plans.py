@@ -10,7 +10,7 @@ from typing import Any
 from rehearsal.calibration.backend.plan_support.plan_key_support import UNSUPPORTED_MESSAGE
 from rehearsal.calibration.backend.plan_support.uneven_split import find_uneven_split
 from rehearsal.simulator.errors import PlanError, PlanIssue
-from rehearsal.simulator.planning.hardware.node_devices import HOMOGENEOUS_OVERRIDES
+from rehearsal.simulator.planning.hardware.node_devices import with_equal_nodes
 from rehearsal.simulator.planning.network.worker_layout import (
     even_worker_layout,
     is_model_parallel,
@@ -98,7 +98,7 @@ def _derive_local_plan(global_plan: Plan) -> Plan:
     workers = even_worker_layout(global_plan.cluster, sync.workers or global_plan.parallelism.data)
     has_optimizer = SCHEMES[sync.implementation].has_optimizer
     local_plan = build_worker_plan(
-        global_plan.replace(HOMOGENEOUS_OVERRIDES), workers, has_optimizer=has_optimizer
+        with_equal_nodes(global_plan), workers, has_optimizer=has_optimizer
     )
     return _derive_local_plan(local_plan) if sync.threads else local_plan
 

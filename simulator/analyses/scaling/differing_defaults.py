@@ -16,7 +16,7 @@ from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.output.table import Column
 from rehearsal.simulator.planning.guesses import NICS_KEY
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.tables.default_nics import count_default_nics
+from rehearsal.simulator.planning.tables.default_nics import count_common_nics
 from rehearsal.simulator.planning.tables.key_aliases import display_key, shortest_name
 from rehearsal.simulator.planning.tables.section import Section
 from rehearsal.simulator.planning.text.toml_writer import toml_value
@@ -60,10 +60,10 @@ def list_kept_columns(rows: Sequence[tuple[Any, Mapping[str, Any]]]) -> list[Col
     counts = {id(point): kept[NICS_KEY] for point, kept in rows if point.plan and kept}
     defaults = set()
     for cluster in (point.plan.cluster for point, _ in rows if id(point) in counts):
-        device = catalogue.get_device(cluster.device)
+        devices = cluster.list_devices()
         link = catalogue.get_link(cluster.network.link)
         defaults.add(
-            count_default_nics(device, cluster.devices_per_node, link, cluster.network.bandwidth)
+            count_common_nics(devices, cluster.devices_per_node, link, cluster.network.bandwidth)
         )
     return [_declare_column(NICS_KEY, counts)] if len(defaults) > 1 else []
 

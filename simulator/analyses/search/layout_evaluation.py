@@ -17,7 +17,7 @@ from rehearsal.simulator.analyses.search.parallel_layout import (
 )
 from rehearsal.simulator.analyses.search.request import SearchRequest
 from rehearsal.simulator.errors import PlanError, RehearsalError
-from rehearsal.simulator.planning.hardware.node_devices import HOMOGENEOUS_OVERRIDES
+from rehearsal.simulator.planning.hardware.node_devices import with_equal_nodes
 from rehearsal.simulator.planning.libraries.application import check_library_support
 from rehearsal.simulator.planning.network.worker_layout import even_worker_layout
 from rehearsal.simulator.planning.plan import Plan
@@ -167,9 +167,7 @@ def _single_worker_plan(plan: Plan) -> Plan:
         return plan
     worker_layout = even_worker_layout(plan.cluster, sync_config.workers or plan.parallelism.data)
     # Schemes differ in where the optimizer is; the prediction decides.
-    return build_worker_plan(
-        plan.replace(HOMOGENEOUS_OVERRIDES), worker_layout, has_optimizer=False
-    )
+    return build_worker_plan(with_equal_nodes(plan), worker_layout, has_optimizer=False)
 
 
 def step_time(point: SweepPoint) -> Seconds:

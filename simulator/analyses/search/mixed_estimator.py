@@ -4,8 +4,8 @@ A pipeline rank runs at the speed of its slowest GPU, and has the memory of its 
 even batch, the slowest replica of each rank decides. With a balanced batch, each class of equal
 replicas is a pipeline with its own number of micro-batches.
 
-Memory is stated for the plan's first GPU type: a rank that fills half of a smaller GPU counts as
-half of `SearchRequest.capacity`.
+Memory is stated for `cluster.device`: a rank that fills half of another GPU counts as half of
+`SearchRequest.capacity`.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ class _ReplicaClass(NamedTuple):
     Fields:
         kinds: The index of the rank's slowest kind.
         model_times: The time of a micro-batch through the whole model on that kind [s].
-        capacity_ratios: The memory of the plan's first GPU type ÷ that of the rank's smallest.
+        capacity_ratios: The memory of `cluster.device` ÷ that of the rank's smallest.
     """
 
     size: int

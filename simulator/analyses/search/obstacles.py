@@ -105,7 +105,7 @@ def _find_cause(search: Search, results: Sequence[Prediction]) -> Obstacle:
     for result in results:
         if request.library and (issues := check_library_support(result.plan)):
             return Obstacle("library", issues[0].problem)
-        sizes = map(format_memory, (result.memory_peak_bytes, request.capacity))
+        sizes = map(format_memory, (result.memory_peak_bytes, result.memory_device.memory))
         cause = "memory" if is_out_of_memory(result) else "near OOM"
         if result.memory_when == LOADING:
             return Obstacle(cause, f"loading takes {' of '.join(sizes)}")

@@ -59,7 +59,7 @@ class RankMemory(NamedTuple):
     """The activations, trainable parameters and frozen weights of a pipeline rank.
 
     Fields:
-        capacity_ratio: The memory of the plan's first GPU type ÷ that of the rank's own GPUs.
+        capacity_ratio: The memory of `cluster.device` ÷ that of the rank's own GPUs.
     """
 
     activation_bytes: Bytes

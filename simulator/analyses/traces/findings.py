@@ -52,7 +52,10 @@ def iter_trace_notes(trace: TracedStep, plan: ResolvedPlan) -> Iterator[str]:
     yield from trace.notes
     planned = plan.built_cluster.device
     difference = describe_other_device(trace.device, planned)
-    if difference and is_same_product(trace.device, planned):
+    is_planned = not all(
+        describe_other_device(trace.device, d) for d in plan.cluster.list_devices()
+    )
+    if difference and is_same_product(trace.device, planned) and not is_planned:
         yield f"the trace ran on {difference}; check cluster.device"
     yield from _describe_communication(trace, plan)
     if trace.is_profiled and trace.device.is_gpu and trace.idle_s is not None:

@@ -31,7 +31,7 @@ from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.text.short_toml import to_short_toml
 from rehearsal.simulator.planning.text.toml_writer import toml_value
 from rehearsal.simulator.prediction.budget.run_cost import count_run_steps
-from rehearsal.simulator.pricing.attention_choice import describe_unusable_kernel
+from rehearsal.simulator.prediction.launch_failures import list_kernel_failures
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.hardware import Device
 from rehearsal.topologies.kernel_rates.attention import attention_kernels
@@ -175,12 +175,12 @@ class ExportJob:
 
     def require_attention_kernel(self, kernel: str) -> None:
         """Record an export error if the model or one of several GPU types rules out a kernel."""
-        if problem := describe_unusable_kernel(self.plan):
-            self.reject("training.attention_kernel", f'{problem}; use "sdpa"')
+        for issue in list_kernel_failures(self.plan):
+            self.reject("training.attention_kernel", f"{issue.problem}; {issue.hint}")
         devices = self.devices
         if len(devices) == 1:
             return
-        for device in devices:
+        for device in sorted(devices, key=lambda device: device.name):
             available = attention_kernels(device)
             # The packages of the other kernels have a build for every GPU that has any.
             if not available or (kernel == "flash-3" and kernel not in available):

@@ -284,7 +284,7 @@ def _iter_notes(
 def _iter_omitted_differences(plan: Plan) -> Iterator[str]:
     """Yield the header's sentences on the differences between ranks that one rank cannot show."""
     measured = catalogue.resolve_device_name(plan.cluster.device)
-    others = [name for name in dict.fromkeys(node_device_names(plan.cluster)) if name != measured]
+    others = sorted(set(node_device_names(plan.cluster)) - {measured})
     if others:
         yield f"It does not measure the job's {' and '.join(others)}."
         yield f"For that, export again with --set cluster.device={others[0]}."

@@ -21,6 +21,7 @@ from math import ceil, gcd, lcm
 from typing import Any
 
 from rehearsal.simulator.errors import PlanError, PlanIssue
+from rehearsal.simulator.planning.hardware.node_devices import has_mixed_devices, list_kept_network
 from rehearsal.simulator.planning.libraries.families.torchtitan import FLEX_BLOCK_TOKENS
 from rehearsal.simulator.planning.model_setup.model_builder import TEXT_ONLY
 from rehearsal.simulator.planning.plan import Plan
@@ -126,6 +127,8 @@ def list_uniform_overrides(plan: Plan) -> dict[str, Any]:
     overrides: dict[str, Any] = automatic_values(resolved)
     if plan.cluster.groups:
         overrides["cluster.device"] = plan.cluster.device
+    if has_mixed_devices(plan.cluster):
+        overrides |= list_kept_network(plan.cluster)
     if plan.cluster.stragglers:
         overrides["cluster.stragglers"] = None
     if plan.batch.balance == "time":

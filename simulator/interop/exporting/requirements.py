@@ -183,10 +183,10 @@ def _iter_torchtitan_recipe(export: ExportJob) -> Iterator[Requirement]:
         "torch", "2.15", "distributed.pipelining", "analyze_pipeline_activation_liveness"
     )
     # Its variable-length attention selects these, and has no fallback.
-    architecture = export.plan.built_cluster.device.architecture
-    flash = {"hopper": _FLASH_3, "blackwell": _FLASH_4}.get(architecture)
-    if flash and job["attn_backend"] == "varlen":
-        yield flash
+    architectures = {device.architecture for device in export.devices}
+    for architecture, flash in {"hopper": _FLASH_3, "blackwell": _FLASH_4}.items():
+        if architecture in architectures and job["attn_backend"] == "varlen":
+            yield flash
     if job["converters"]:
         module = _TORCHAO_MODULES[export.plan.training.precision]
         yield _require("torchao", "install its nightly build", f"module {module}")

@@ -36,7 +36,7 @@ def format_sources(result: Prediction) -> str:
     rate_sources = [cost.price_source, cost.carbon_source] if cost else []
     lines = [
         *dict.fromkeys(line for job in jobs for line in _iter_hardware_sources(job)),
-        *_format_grouped_gemm(result),
+        *dict.fromkeys(line for job in jobs for line in _format_grouped_gemm(job)),
         *_format_profile_parameters(result),
         f"accuracy: {format_accuracy(result)}",
         f"interval: {_interval_source(result)}",
@@ -68,10 +68,10 @@ def get_profile_origins(profile: Profile) -> list[tuple[str, str]]:
     return bases
 
 
-def _format_grouped_gemm(result: Prediction) -> list[str]:
+def _format_grouped_gemm(job: ScheduledPlan) -> list[str]:
     """Cite the benchmarks of the experts' grouped GEMM, unless it runs dense GEMMs in a loop."""
-    name = result.job.profile.moe.grouped_gemm
-    source = grouped_source(result.job.cluster.device, name)
+    name = job.profile.moe.grouped_gemm
+    source = grouped_source(job.cluster.device, name)
     return [f"grouped GEMM {name}, {source}"] if source else []
 
 

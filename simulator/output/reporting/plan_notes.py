@@ -123,7 +123,7 @@ def automatic_default_notes(*plans: Plan) -> list[str]:
 def profile_notes(plan: ResolvedPlan) -> list[str]:
     """Return notes on unknown keys in calibration profile files."""
     notes = []
-    profile_names = (plan.cluster.profile, plan.built_cluster.device.profile)
+    profile_names = (plan.cluster.profile, *(each.profile for each in plan.cluster.list_devices()))
     for name in dict.fromkeys(filter(None, profile_names)):
         if unknown_keys := find_unknown_profile_keys(name):
             ellipsis = ", ..." if len(unknown_keys) > _MAX_LISTED_KEYS else ""

@@ -131,7 +131,7 @@ def plausibility_warnings(result: Prediction) -> list[str]:
     warnings += [
         *_pcie_warnings(result),
         *list_host_warnings(result),
-        *calibration_warnings(result.job),
+        *(warning for job in list_device_jobs(result) for warning in calibration_warnings(job)),
     ]
     return [*warnings, *capture_notes(result)]
 

@@ -76,14 +76,13 @@ def with_one_device(cluster: ClusterSection, name: str) -> ClusterSection:
     changes: dict[str, Any] = {"groups": (), "stragglers": (), "nodes": cluster.nodes}
     if name == catalogue.resolve_device_name(cluster.device):
         return cluster.model_copy(update={**changes, "device": cluster.device})
-    changes["device"] = name
-    if cluster.fabric and "fabric" not in cluster.model_fields_set:
-        changes["fabric"] = catalogue.get_device(name).fabric or cluster.fabric
+    cluster = cluster.with_reference(name)
+    changes |= {"device": name, "fabric": cluster.fabric}
     if cluster.topology_file:
         changes |= {"topology_file": None, "devices_per_node": cluster.devices_per_node}
         if "node" not in cluster.model_fields_set:
             changes["node"] = None
-    if network := cluster.network:  # its defaults are those of `cluster.device`
+    if network := cluster.network:  # its defaults are those of the whole job
         nics = {"link": network.link, "adapters_per_node": network.adapters_per_node}
         changes["network"] = network.model_copy(update=nics)
     return cluster.model_copy(update=changes)

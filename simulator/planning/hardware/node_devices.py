@@ -12,7 +12,7 @@ from rehearsal.simulator.planning.precision.low_precision import peak_flops
 from rehearsal.simulator.planning.tables.cluster import ClusterSection, StragglerSection
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.hardware import Device
-from rehearsal.topologies.units import FlopPerSecond, Ratio
+from rehearsal.topologies.units import FlopPerSecond, Ratio, format_exact_quantity
 
 NOISELESS_OVERRIDES = {"cluster.jitter": None, "cluster.pauses": None}
 """Changes to a plan that make all of its steps equal."""
@@ -106,6 +106,33 @@ def mean_peak_flops(plan: Plan) -> FlopPerSecond:
     )
 
 
+def list_uniform_cluster(cluster: ClusterSection, device_name: str) -> dict[str, Any]:
+    """Return the overrides that give all nodes one GPU type, and keep the job's network."""
+    changes: dict[str, Any] = {**HOMOGENEOUS_OVERRIDES, "cluster.device": device_name}
+    if cluster.profile and with_one_device(cluster, device_name).profile is None:
+        changes["cluster.profile"] = None
+    return changes | list_kept_network(cluster)
+
+
+def list_kept_network(cluster: ClusterSection) -> dict[str, Any]:
+    """Return the overrides that state the NICs, whose defaults depend on the job's GPU types."""
+    network = cluster.network
+    if network is None:
+        return {}
+    values: dict[str, Any] = {"link": network.link, "adapters_per_node": network.adapters_per_node}
+    if network.bandwidth:
+        values["bandwidth"] = format_exact_quantity(network.bandwidth, "B/s")
+    return {f"cluster.network.{name}": value for name, value in values.items()}
+
+
+def with_equal_nodes(plan: Plan) -> Plan:
+    """Return the plan on identical, noiseless nodes of `cluster.device`."""
+    cluster = plan.cluster
+    if not has_mixed_devices(cluster):
+        return plan.replace(HOMOGENEOUS_OVERRIDES)
+    return plan.replace(list_uniform_cluster(cluster, cluster.device))
+
+
 def with_uniform_device(plan: Plan, device_name: str, reference_plan: Plan | None = None) -> Plan:
     """Return the plan on identical nodes of one device type, with the same settings.
 
@@ -118,8 +145,7 @@ def with_uniform_device(plan: Plan, device_name: str, reference_plan: Plan | Non
     source_plan = reference_plan or plan
     parallelism = source_plan.parallelism
     changes: dict[str, Any] = {
-        **HOMOGENEOUS_OVERRIDES,
-        "cluster.device": device_name,
+        **list_uniform_cluster(plan.cluster, device_name),
         "batch.micro": source_plan.batch.micro,
         "parallelism.recompute": parallelism.recompute,
     }
@@ -129,14 +155,11 @@ def with_uniform_device(plan: Plan, device_name: str, reference_plan: Plan | Non
         changes |= {"parallelism.zero": parallelism.zero, "parallelism.shard": shard_size}
     if "training.offload_activations" in plan.automatic_keys:
         changes["training.offload_activations"] = source_plan.training.offload_activations
-    if plan.cluster.topology_file and device_name != plan.cluster.device:
+    is_own = catalogue.get_device(device_name) == catalogue.get_device(plan.cluster.device)
+    if plan.cluster.topology_file and not is_own:
         # The file describes a node of `cluster.device`; another GPU may lack its links.
         gpus_per_node = plan.cluster.devices_per_node
         changes |= {"cluster.topology_file": None, "cluster.devices_per_node": gpus_per_node}
-    network = plan.cluster.network
-    if network:  # its defaults are those of `cluster.device`; another may have none
-        changes["cluster.network.link"] = network.link
-        changes["cluster.network.adapters_per_node"] = network.adapters_per_node
     return plan.replace(changes)
 
 
@@ -153,7 +176,7 @@ def with_smallest_devices(worker_plan: Plan, cluster: ClusterSection) -> Plan:
     nodes_per_worker = worker_plan.cluster.nodes
     memory_by_device = {name: build_device(cluster, name).memory for name in set(names)}
     smallest_devices = [
-        min(names[node::nodes_per_worker], key=memory_by_device.__getitem__)
+        min(sorted(names[node::nodes_per_worker]), key=memory_by_device.__getitem__)
         for node in range(nodes_per_worker)
     ]
     kinds = [NodeKind(name) for name in smallest_devices]

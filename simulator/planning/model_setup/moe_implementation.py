@@ -13,7 +13,11 @@ from __future__ import annotations
 from rehearsal.models.kernel_work import MoePermutation
 from rehearsal.models.model import Model, find_experts
 from rehearsal.models.transformer_layers.transformer_shape import HF_KERNELS, HF_MODULE_KERNELS
-from rehearsal.simulator.planning.hardware.node_devices import count_nodes_by_device
+from rehearsal.simulator.planning.hardware.cluster_builder import build_cluster, with_one_device
+from rehearsal.simulator.planning.hardware.node_devices import (
+    count_nodes_by_device,
+    node_device_names,
+)
 from rehearsal.simulator.planning.model_setup.model_customization import stacks_experts
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.topologies.hardware import Cluster, Device
@@ -63,7 +67,9 @@ def list_other_dispatchers(plan: Plan, cluster: Cluster) -> list[MoeDispatcher]:
     has_rdma = plan.cluster.nodes == 1 or cluster.network.kind in {"infiniband", "rdma"}
     devices = (with_architecture(device) for device, _ in count_nodes_by_device(plan.cluster))
     is_recent = all(device.architecture in {"hopper", "blackwell"} for device in devices)
-    runs_deepep = is_recent and has_rdma and cluster.fabric.kind == "nvlink"
+    nodes = (with_one_device(plan.cluster, name) for name in set(node_device_names(plan.cluster)))
+    has_nvlink = all(build_cluster(each).fabric.kind == "nvlink" for each in nodes)
+    runs_deepep = is_recent and has_rdma and has_nvlink
     return [
         name
         for name in plan.training.traits.moe_dispatchers

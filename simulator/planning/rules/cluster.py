@@ -15,7 +15,7 @@ from rehearsal.simulator.planning.rules.background_traffic import (
 )
 from rehearsal.simulator.planning.rules.network import check_network, num_network_nodes
 from rehearsal.simulator.planning.rules.node_topology import check_node_topology
-from rehearsal.simulator.planning.tables.cluster import ClusterSection, find_first_device
+from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.planning.tables.value_types import MAX_DEVICES, format_value
 from rehearsal.simulator.planning.text.suggestions import (
     closest_catalogue_name,
@@ -77,7 +77,7 @@ def check_group_nodes(cluster: ClusterSection) -> Iterator[PlanIssue]:
     if not total:
         yield PlanIssue(_GROUPS_KEY, "no group has any nodes", "give one at least 1")
         return
-    if cluster.device != find_first_device(cluster.groups):
+    if "device" in cluster.model_fields_set and cluster.device != cluster.first_device:
         problem = "cannot be combined with [[cluster.groups]], which names each node's GPU"
         yield PlanIssue("cluster.device", problem, "remove it", related_keys=related_keys)
     unit = total // gcd(*(group.nodes for group in cluster.groups))
@@ -113,10 +113,10 @@ def check_cluster(cluster: ClusterSection) -> Iterator[PlanIssue]:
     if cluster.network is not None:
         if cluster.network.link or "link" in cluster.network.model_fields_set:
             yield from check_catalogue_name("cluster.network.link", "link", cluster.network.link)
-        elif _is_in_catalogue("device", cluster.device):
-            problem = f"is missing, and {cluster.device} has no usual network"
+        elif _has_known_devices(cluster):
+            problem = f"is missing, and {cluster.first_device} has no usual network"
             yield PlanIssue("cluster.network.link", problem, 'add link = "infiniband-hdr"')
-    elif num_nodes > 1 and _is_in_catalogue("device", cluster.device):
+    elif num_nodes > 1 and _has_known_devices(cluster):
         problem = f"the table is missing, but {num_nodes} nodes need an inter-node network"
         hint = 'add [cluster.network] with link = "infiniband-hdr"'
         yield PlanIssue("cluster.network", problem, hint, related_keys=("cluster.nodes",))
@@ -149,7 +149,7 @@ def check_cluster_topology(cluster: ClusterSection, load_job: JobLoader) -> Iter
     device_issues = [*_check_device_options(cluster)]
     names = [group.device for group in cluster.groups if group.nodes]
     names += [straggler.device for straggler in cluster.stragglers if straggler.device]
-    for name in dict.fromkeys(names):
+    for name in sorted(set(names)):
         if not device_issues:
             device_issues = [*_check_device_options(with_one_device(cluster, name))]
     yield from device_issues
@@ -314,6 +314,14 @@ def check_catalogue_name(
     matcher = closest_catalogue_name if kind == "device" else closest_name
     hint = format_choices(name, names, f"`simulate list {kind}s`", suggestion, matcher)
     yield PlanIssue(key, f"unknown {kind} {format_value(name)}", hint)
+
+
+def _has_known_devices(cluster: ClusterSection) -> bool:
+    try:
+        cluster.list_devices()
+    except UnknownHardwareError:
+        return False
+    return True
 
 
 def _is_in_catalogue(kind: str, name: str) -> bool:

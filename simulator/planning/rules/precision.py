@@ -70,12 +70,12 @@ def check_precision_support(
     training: TrainingSection, cluster: ClusterSection
 ) -> Iterator[PlanIssue]:
     """Yield an issue for each device type that does not support the precision."""
-    device_by_key = {"cluster.device": cluster.device}
+    device_by_key = {} if cluster.groups else {"cluster.device": cluster.device}
     for index, group in enumerate(cluster.groups):
         if group.nodes and group.device not in device_by_key.values():
             device_by_key[f"cluster.groups[{index}].device"] = group.device
     for index, straggler in enumerate(cluster.stragglers):
-        if straggler.device is not None and straggler.device != cluster.device:
+        if straggler.device is not None and straggler.device not in device_by_key.values():
             device_by_key[f"cluster.stragglers[{index}].device"] = straggler.device
     for key, device_name in device_by_key.items():
         try:

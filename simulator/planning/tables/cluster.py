@@ -37,6 +37,7 @@ from rehearsal.simulator.planning.tables.profile_networks import (
     has_measured_peer_access,
     load_measured_networks,
 )
+from rehearsal.simulator.planning.tables.reference_device import applies_to, choose_reference_device
 from rehearsal.simulator.planning.tables.section import (
     DERIVED,
     PositiveCount,
@@ -49,7 +50,7 @@ from rehearsal.simulator.planning.tables.value_types import MAX_AMOUNT, MAX_DEVI
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.bus_bandwidths import BusBandwidths, BusBandwidthsParser
 from rehearsal.topologies.device_file import UnknownHardwareError
-from rehearsal.topologies.hardware import MAX_QUEUE_PAIRS, MAX_SOCKETS
+from rehearsal.topologies.hardware import MAX_QUEUE_PAIRS, MAX_SOCKETS, Device
 from rehearsal.topologies.node_files.node_topology import NodeFileError
 from rehearsal.topologies.toml_section import InvalidValueError
 
@@ -437,16 +438,28 @@ class GroupSection(Section):
     )
 
 
-def find_first_device(groups: object) -> str | None:
-    """Return the device of the first group that has nodes, in a list that may be invalid."""
+def list_group_devices(groups: object) -> list[str]:
+    """Return the devices of the groups that have nodes, in a list that may be invalid."""
     if not isinstance(groups, list | tuple):
-        return None
+        return []
     tables = [dict(group) for group in groups if isinstance(group, Mapping | GroupSection)]
     with_nodes = [table for table in tables if table.get("nodes")]
-    for table in with_nodes or tables:
-        if isinstance(device := table.get("device"), str):
-            return device
-    return None
+    names = (table.get("device") for table in with_nodes or tables)
+    return [name for name in names if isinstance(name, str)]
+
+
+def find_first_device(groups: object) -> str | None:
+    """Return the first of `list_group_devices`, if any."""
+    return next(iter(list_group_devices(groups)), None)
+
+
+def _find_reference_device(cluster: Mapping[str, Any]) -> str:
+    """Return the `device` of a table with groups, which may be invalid."""
+    names = list_group_devices(cluster["groups"]) or [""]
+    if len(names) == 1 or cluster.get("topology_file"):  # the file describes the first group
+        return names[0]
+    profile = cluster.get("profile")
+    return choose_reference_device(names, profile if isinstance(profile, str) else None)
 
 
 class StragglerSection(Section):
@@ -566,7 +579,7 @@ class ClusterSection(SizedSection):
         default=(),
         max_length=_MAX_LIST_LENGTH,
         description="The nodes of each GPU type in rank order, instead of `device` and `nodes`."
-        " The first group with nodes sets the default network. An override of `device` replaces"
+        " The first group with nodes sets the default link. An override of `device` replaces"
         " the groups, and one of `nodes` or `gpus` resizes them in proportion. Each GPU type uses"
         " its own calibration profile. `topology_file`, `[device_step]` and `[stage_times]`"
         " describe the first group, and the times of the other types are scaled by their estimated"
@@ -635,7 +648,7 @@ class ClusterSection(SizedSection):
         # `device` is required, so that a plan with neither key is told that it is missing.
         if not isinstance(data, Mapping) or "device" in data or not data.get("groups"):
             return validate(data)
-        cluster = validate({**data, "device": find_first_device(data["groups"]) or ""})
+        cluster = validate({**data, "device": _find_reference_device(data)})
         cluster.model_fields_set.discard("device")
         return cluster
 
@@ -731,15 +744,16 @@ class ClusterSection(SizedSection):
         if not (num_linked_devices > 1 or network or self.nodes > 1):
             return
         try:
-            device = catalogue.get_device(self.device)
+            device, *others = self.list_devices()
         except UnknownHardwareError:
             return  # validation reports it, with all other errors
         if needs_fabric and device.fabric:
             object.__setattr__(self, "fabric", device.fabric)
         if self.peer_to_peer is None and has_measured_peer_access(self.profile, device):
             object.__setattr__(self, "peer_to_peer", True)
-        measured = find_stated_network(load_measured_networks(self.profile, device))
-        link = measured.link if measured else device.network
+        measured = find_stated_network(load_measured_networks(self.profile, device, *others))
+        first = catalogue.get_device(self.first_device) if others else device
+        link = measured.link if measured else first.network
         if link and network is None and self.nodes > 1:
             network = NetworkSection(link=link)
         elif link and network and "link" not in network.model_fields_set:
@@ -754,7 +768,7 @@ class ClusterSection(SizedSection):
     def with_default_network(self) -> Self:
         """Return a single node with the NICs that it would have among others."""
         try:
-            link = catalogue.get_device(self.device).network or _FALLBACK_LINK
+            link = catalogue.get_device(self.first_device).network or _FALLBACK_LINK
         except UnknownHardwareError:
             return self  # validation reports it
         cluster = self.with_derived(network=NetworkSection(link=link))
@@ -767,21 +781,56 @@ class ClusterSection(SizedSection):
         if network is None or "adapters_per_node" in network.model_fields_set:
             return self
         try:
-            device = catalogue.get_device(self.device)
+            devices = self.list_devices()
             link = catalogue.get_link(network.link)
         except UnknownHardwareError:
             return self  # validation reports it
-        measured = load_measured_networks(self.profile, device)
-        num_nics = count_nics(measured, device, self.devices_per_node, link, network.bandwidth)
+        measured = load_measured_networks(self.profile, *devices)
+        num_nics = count_nics(measured, devices, self.devices_per_node, link, network.bandwidth)
         is_count_known = any(each.is_nic_count_stated for each in measured)
         # The bus bandwidth of an NVLink domain is that of all its nodes.
-        has_domains = self.nvlink_domain or device.nvlink_domain > self.devices_per_node
+        rack_size = min(device.nvlink_domain for device in devices)
+        has_domains = self.nvlink_domain or rack_size > self.devices_per_node
         if network.bus_bandwidth and not (is_count_known or has_domains):
             rate = max(bandwidth for _, bandwidth in network.bus_bandwidth)
             num_nics = count_nics_for_stated_rate(
                 num_nics, rate, self.devices_per_node, link, network.bandwidth
             )
         return self.model_copy(update={"network": network.with_derived(adapters_per_node=num_nics)})
+
+    def with_reference(self, name: str) -> Self:
+        """Return the cluster with another of its GPU types as `device`, on the same network.
+
+        The links within a node and the profile become that type's, unless they hold for all types.
+        """
+        device = catalogue.get_device(name)
+        values: dict[str, Any] = {"device": name}
+        if self.fabric and "fabric" not in self.model_fields_set:
+            values["fabric"] = device.fabric or self.fabric
+        if self.fabric and "peer_to_peer" not in self.model_fields_set:
+            values["peer_to_peer"] = has_measured_peer_access(self.profile, device) or None
+        if self.profile and not applies_to(self.profile, catalogue.get_device(self.device), device):
+            values["profile"] = None
+        return self.with_derived(**values)
+
+    def list_devices(self) -> list[Device]:
+        """Return `device`, and then the other GPU types that the plan names, by name.
+
+        Raises:
+            UnknownHardwareError: If one is not in the catalogue.
+        """
+        device = catalogue.get_device(self.device)
+        if not (self.groups or self.stragglers):
+            return [device]
+        names = [group.device for group in self.groups if group.nodes]
+        names += [straggler.device for straggler in self.stragglers if straggler.device]
+        by_name = {each.name: each for each in map(catalogue.get_device, names)}
+        return [device, *(by_name[name] for name in sorted(by_name) if name != device.name)]
+
+    @property
+    def first_device(self) -> str:
+        """The GPU type of the first group, or of a cluster without groups."""
+        return find_first_device(self.groups) or self.device
 
     @property
     def num_devices(self) -> int:

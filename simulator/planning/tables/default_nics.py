@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.hardware import RDMA_KINDS, Device, Link
 from rehearsal.topologies.units import BytesPerSecond, parse_quantity
@@ -28,6 +30,13 @@ def count_default_nics(
     if not is_fast or (usual.kind in RDMA_KINDS and link.kind not in RDMA_KINDS):
         return 1
     return max(round(min(device.adapters_per_device, link.max_nics_per_gpu) * gpus_per_node), 1)
+
+
+def count_common_nics(
+    devices: Iterable[Device], gpus_per_node: int, link: Link, bandwidth: BytesPerSecond | None
+) -> int:
+    """Return the default NICs of a job's nodes, which all have equally many: the fewest."""
+    return min(count_default_nics(device, gpus_per_node, link, bandwidth) for device in devices)
 
 
 def is_gpu_fabric(link: Link) -> bool:

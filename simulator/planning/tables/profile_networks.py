@@ -6,7 +6,11 @@ from collections.abc import Sequence
 from math import ceil
 
 from rehearsal.simulator.planning.current_profile import load_current_profile
-from rehearsal.simulator.planning.tables.default_nics import count_default_nics, is_gpu_fabric
+from rehearsal.simulator.planning.tables.default_nics import (
+    count_common_nics,
+    count_default_nics,
+    is_gpu_fabric,
+)
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.bus_bandwidths import TREE_GAIN
 from rehearsal.topologies.device_file import UnknownHardwareError
@@ -48,9 +52,16 @@ def _select_nics(networks: Sequence[MeasuredNetwork]) -> list[MeasuredNetwork]:
     return selected
 
 
-def load_measured_networks(profile_name: str | None, device: Device) -> list[MeasuredNetwork]:
-    """Return all networks that a plan's profile was measured on with its device."""
-    profile = _load_user_profile(profile_name, device)
+def load_measured_networks(profile_name: str | None, *devices: Device) -> list[MeasuredNetwork]:
+    """Return all networks that a plan's profile was measured on with any of its GPU types."""
+    networks: list[MeasuredNetwork] = []
+    for device in devices:
+        networks += [each for each in _load_networks(profile_name, device) if each not in networks]
+    return networks
+
+
+def _load_networks(profile_name: str | None, device: Device) -> list[MeasuredNetwork]:
+    profile = load_user_profile(profile_name, device)
     if profile is None:
         return []
     networks = [*list_run_networks(profile), *list_benchmarked_networks(profile)]
@@ -59,7 +70,7 @@ def load_measured_networks(profile_name: str | None, device: Device) -> list[Mea
 
 def has_measured_peer_access(profile_name: str | None, device: Device) -> bool:
     """Return whether a plan's profile was fitted with peer-to-peer access that its GPU lacks."""
-    profile = None if device.peer_to_peer else _load_user_profile(profile_name, device)
+    profile = None if device.peer_to_peer else load_user_profile(profile_name, device)
     if profile is None:
         return False
     if any(each.device == device.name and each.nodes == 1 for each in profile.networks):
@@ -68,7 +79,8 @@ def has_measured_peer_access(profile_name: str | None, device: Device) -> bool:
     return device.name == _DEVICE_WITH_OPTIONAL_PEERS and f"links.{device.fabric}" in profile.stated
 
 
-def _load_user_profile(profile_name: str | None, device: Device) -> Profile | None:
+def load_user_profile(profile_name: str | None, device: Device) -> Profile | None:
+    """Return a plan's profile, or else its device's, if that is a valid file."""
     name = profile_name or device.profile
     try:
         return load_current_profile(name) if is_toml_path(name) else None
@@ -100,18 +112,19 @@ def count_measured_nics(network: MeasuredNetwork, device: Device, gpus_per_node:
 
 def count_nics(
     networks: Sequence[MeasuredNetwork],
-    device: Device,
+    devices: Sequence[Device],
     gpus_per_node: int,
     link: Link,
     bandwidth: BytesPerSecond | None,
 ) -> int:
     """Return the NICs of a plan that states no count: those of its fit, or else the default."""
+    by_name = {device.name: device for device in devices}
     counts = {
-        count_measured_nics(network, device, gpus_per_node)
+        count_measured_nics(network, by_name.get(network.device or "", devices[0]), gpus_per_node)
         for network in networks
         if _has_same_nics(network, link, bandwidth)
     }
-    default = count_default_nics(device, gpus_per_node, link, bandwidth)
+    default = count_common_nics(devices, gpus_per_node, link, bandwidth)
     if counts:
         return default if default in counts else max(counts)
     # The plan may name the link of a measurement that did not. A default must not contradict that.

@@ -262,7 +262,7 @@ def _list_memory_sizes(device_name: str) -> list[str]:
 
 
 def _list_software(plan: ResolvedPlan, assumption: Assumption) -> Sequence[Any]:
-    device = plan.built_cluster.device
+    devices = plan.cluster.list_devices()
     match assumption.key, assumption.value:
         case "training.library", None:
             return USUAL_LIBRARIES
@@ -272,7 +272,7 @@ def _list_software(plan: ResolvedPlan, assumption: Assumption) -> Sequence[Any]:
             return (plan.built_model.dequantized_from,)
         case "model.quantization", _:
             return ("none",)
-        case "model.attention", "materialized" | "masked" if "bf16" in device.peak:
+        case "model.attention", "materialized" | "masked" if all("bf16" in d.peak for d in devices):
             return () if has_kernel_limits(plan.source, plan.built_model) else ("flash",)
         case "training.moe_dispatcher", _:
             others = list_other_dispatchers(plan.source, plan.built_cluster)
@@ -285,8 +285,11 @@ def _list_software(plan: ResolvedPlan, assumption: Assumption) -> Sequence[Any]:
 
 
 def _list_attention_kernels(plan: ResolvedPlan) -> list[str]:
-    """Return the GPU's attention kernels, first those that another release would select."""
-    available = attention_kernels(plan.built_cluster.device, plan.training.precision)
+    """Return the attention kernels of all GPUs, first those that another release would select."""
+    own, *others = (
+        attention_kernels(d, plan.training.precision) for d in plan.cluster.list_devices()
+    )
+    available = tuple(kernel for kernel in own if all(kernel in each for each in others))
     if has_kernel_limits(plan.source, plan.built_model):
         available = tuple(each for each in available if each not in FLASH_PACKAGE_KERNELS)
     likely = ["flash-2"]  # the most widespread; the others are listed fastest first

@@ -6,7 +6,8 @@ from collections.abc import Iterator
 
 from rehearsal.simulator.planning.calibrated_settings import get_calibrated_settings
 from rehearsal.simulator.planning.guesses import LINK_KEY, NICS_KEY
-from rehearsal.simulator.planning.hardware.cluster_builder import build_cluster
+from rehearsal.simulator.planning.hardware.cluster_builder import build_cluster, with_one_device
+from rehearsal.simulator.planning.hardware.node_devices import has_mixed_devices, node_device_names
 from rehearsal.simulator.planning.hardware.nvlink_domains import nodes_per_domain
 from rehearsal.simulator.planning.hardware.shm_transport import HOST_MEMORY_LINK_NAME
 from rehearsal.simulator.planning.libraries.application import library_defaults
@@ -112,8 +113,12 @@ def iter_default_hardware(plan: Plan | CollectivePlan) -> Iterator[Assumption]:
     """Yield the links that were taken from the GPU's usual node."""
     cluster = plan.cluster
     network = plan.cluster.network
+    nodes = [cluster]
+    if has_mixed_devices(cluster):
+        nodes = [with_one_device(cluster, name) for name in sorted(set(node_device_names(cluster)))]
     if cluster.fabric and not (cluster.topology_file or plan.is_written("cluster.fabric")):
-        description = f"{cluster.fabric} within a node"
+        fabrics = dict.fromkeys(each.fabric for each in nodes if each.fabric)
+        description = f"{' or '.join(fabrics)} within a node"
         yield Assumption("cluster.fabric", cluster.fabric, "hardware", description)
     is_by_host = isinstance(plan, Plan) and plan.host_level_key
     num_domain_nodes = 1 if is_by_host else nodes_per_domain(cluster)
@@ -121,9 +126,14 @@ def iter_default_hardware(plan: Plan | CollectivePlan) -> Iterator[Assumption]:
         size = num_domain_nodes * cluster.devices_per_node
         description = f"NVLink domains of {size} GPUs across nodes (cluster.nvlink_domain)"
         yield Assumption("cluster.nvlink_domain", size, "hardware", description)
-    has_default_p2p = cluster.peer_to_peer is None and cluster.devices_per_node > 1
-    if has_default_p2p and build_cluster(cluster).fabric.name == HOST_MEMORY_LINK_NAME:
-        description = f"no P2P on {cluster.device}: traffic goes through host memory"
+    without_p2p = [
+        each.device
+        for each in nodes
+        if each.peer_to_peer is None and each.devices_per_node > 1
+        if build_cluster(each).fabric.name == HOST_MEMORY_LINK_NAME
+    ]
+    if without_p2p:
+        description = f"no P2P on {' and '.join(without_p2p)}: traffic goes through host memory"
         yield Assumption("cluster.peer_to_peer", False, "hardware", description)
     if network is None or cluster.topology_file:
         return

@@ -45,7 +45,7 @@ def mean_device_price(plan: ResolvedPlan) -> price_and_carbon.CitedRate | None:
             return None
         mean_price += rate.value * (num_nodes / plan.cluster.nodes)
         cited_rates += [rate] if rate.date else []
-    citations = "; ".join(dict.fromkeys(rate.source for rate in cited_rates))
+    citations = "; ".join(sorted({rate.source for rate in cited_rates}))
     date = min((rate.date for rate in cited_rates), default="")
     return price_and_carbon.CitedRate(mean_price, date, citations)
 
@@ -80,7 +80,7 @@ def list_type_prices(plan: Plan) -> dict[str, float | None]:
 def list_unpriced_devices(plan: Plan) -> list[str]:
     """Return the names of the plan's devices that neither it nor the catalogue prices."""
     names = (name for name, price in list_type_prices(plan).items() if price is None)
-    return [catalogue.get_device(name).name for name in names]
+    return sorted(catalogue.get_device(name).name for name in names)
 
 
 def _list_node_prices(plan: Plan) -> list[tuple[str, price_and_carbon.CitedRate | None, int]]:

@@ -275,7 +275,8 @@ def _find_fullest_step(context: RunContext) -> Prediction:
     if not context.plan.cluster.has_unequal_nodes:
         return context.median_step
     steps = dict.fromkeys(context.worker_steps)
-    return max(steps, key=lambda step: step.memory.total / step.memory_device.memory)
+    by_name = sorted(steps, key=lambda step: step.memory_device.name)  # so that ties have no order
+    return max(by_name, key=lambda step: step.memory.total / step.memory_device.memory)
 
 
 def _describe_gpu_types(

@@ -16,9 +16,9 @@ from rehearsal.simulator.engines.mapping.workload_routing import (
     find_library_order,
 )
 from rehearsal.simulator.planning.hardware.node_devices import (
-    HOMOGENEOUS_OVERRIDES,
     NodeKind,
     format_node_kinds,
+    with_equal_nodes,
     with_uniform_device,
 )
 from rehearsal.simulator.planning.hardware.nvlink_domains import requested_nodes_per_domain
@@ -80,7 +80,7 @@ def build_placed_worker_plan(
             gradients to their parameters.
     """
     single_worker_plan = build_worker_plan(
-        plan.source.replace(HOMOGENEOUS_OVERRIDES), workers, has_optimizer=has_optimizer
+        with_equal_nodes(plan.source), workers, has_optimizer=has_optimizer
     )
     network = plan.cluster.network
     if workers.nodes_per_worker == 1 or network is None or network.topology == "switch":

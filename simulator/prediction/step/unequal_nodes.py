@@ -19,6 +19,7 @@ from rehearsal.simulator.lowering.stage_lowering import lower_layer
 from rehearsal.simulator.planning.hardware.cluster_builder import with_one_device
 from rehearsal.simulator.planning.hardware.node_devices import (
     NodeKind,
+    has_mixed_devices,
     list_node_kinds,
     node_device_names,
 )
@@ -31,7 +32,6 @@ from rehearsal.simulator.planning.hardware.replica_classes import (
 )
 from rehearsal.simulator.planning.lockstep import count_lockstep_replicas
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.variants import find_dependent_overrides
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.cost_model_builder import build_cost_model
 from rehearsal.simulator.prediction.step.partitioning import partition_plan
@@ -49,13 +49,16 @@ def build_device_plan(plan: ResolvedPlan, device_name: str) -> ResolvedPlan:
     cluster = with_one_device(plan.cluster, device_name)
     if device_name == catalogue.resolve_device_name(plan.cluster.device):
         return replace(plan, source=plan.source.model_copy(update={"cluster": cluster}))
-    if cluster.profile:
-        dependents = find_dependent_overrides(plan.source, {"cluster.device": device_name})
-        if "cluster.profile" in dependents["cluster.device"]:
-            cluster = cluster.model_copy(update={"profile": None})
     source = plan.source.model_copy(update={"cluster": cluster})
     frozen = freeze_plan(source, plan.explicit_profile, model=plan.built_model)
     return replace(frozen, work_split=plan.work_split)
+
+
+def list_device_plans(plan: ResolvedPlan) -> list[ResolvedPlan]:
+    """Return the job on each of its GPU types, by name, for facts that any of them can decide."""
+    if not has_mixed_devices(plan.cluster):
+        return [plan]
+    return [build_device_plan(plan, name) for name in sorted(set(node_device_names(plan.cluster)))]
 
 
 def build_node_jobs(job: ScheduledPlan) -> dict[NodeKind, ScheduledPlan]:
@@ -96,7 +99,7 @@ def rank_devices_by_speed(plan: ResolvedPlan) -> list[str]:
         return list(names)
     jobs = build_node_jobs(partition_plan(plan))
     models = {kind.device: replace(job.cost_model, slowdown=1.0) for kind, job in jobs.items()}
-    return sorted(names, key=lambda name: _time_block(plan, models[name]))
+    return sorted(names, key=lambda name: (_time_block(plan, models[name]), name))
 
 
 def _time_block(plan: ResolvedPlan, cost_model: CostModel) -> Seconds:
@@ -162,9 +165,11 @@ def _build_models(job: ScheduledPlan) -> tuple[ScheduledPlan, dict[NodeKind, Cos
     return base, {kind: each.cost_model for kind, each in jobs.items()}
 
 
-def _rank_links(job: ScheduledPlan) -> tuple[float, ...]:
+def _rank_links(job: ScheduledPlan) -> tuple[float, float, float, float, str]:
+    """Return a sort key that puts the slowest links first, and among equal ones the slowest GPU."""
     cluster = job.cluster
-    return cluster.fabric.bandwidth, cluster.network.bandwidth, job.cost_model.slowdown
+    links = cluster.fabric.bandwidth, cluster.network.bandwidth
+    return *links, job.cost_model.slowdown, job.cost_model.peak_flops, cluster.device.name
 
 
 def _get_stage_kinds(kinds: Sequence[KindShares], sim_rank: SimulatedRank) -> KindShares:

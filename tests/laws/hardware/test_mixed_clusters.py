@@ -393,8 +393,8 @@ def test_groups_survive_saving_and_dumping(tmp_path):
 @pytest.mark.parametrize(
     ("changes", "device", "sizes", "num_nodes"),
     [
-        ({"nodes": 4}, "rtx-4090", [2, 2], 4),
-        ({"gpus": 8}, "rtx-4090", [2, 2], 4),
+        ({"nodes": 4}, "rtx-3090", [2, 2], 4),
+        ({"gpus": 8}, "rtx-3090", [2, 2], 4),
         ({"device": "l4"}, "l4", [], 2),
         ({"cluster.groups": None}, "rtx-4090", [], 2),
         ({"cluster.groups[0].nodes": 0}, "rtx-3090", [0, 1], 1),

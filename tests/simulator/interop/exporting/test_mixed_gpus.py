@@ -118,10 +118,10 @@ def test_one_rank_job_says_which_gpu_it_measures_and_that_its_batch_is_even():
     job = build_one_rank_job(make_plan("megatron-lm", UNEVEN_BATCH))
     header = " ".join(job.comments)
 
-    assert f"on one {H100}" in header
-    assert f"--set cluster.device={A100}" in header
+    assert f"on one {A100}" in header  # the slower type, wherever it is listed
+    assert f"--set cluster.device={H100}" in header
     assert "unequal numbers of micro-batches" in header
-    assert not any(A100 in program for program in job.programs.values())
+    assert not any(H100 in program for program in job.programs.values())
 
 
 def test_one_rank_job_names_the_overrides_with_which_calibrate_accepts_it():
