@@ -30,7 +30,7 @@ NAMED_PROFILES = ("generic", "a100-2024", "h100-nemo")
 LINKS = ("infiniband-hdr", "roce-100", "roce-25", "ethernet-10")
 SEARCH_PROBABILITY = 0.3
 _GROUP_INDEX = re.compile(r"(?<=groups\[)\d(?=\])")
-_NODE_RANGES = re.compile(r"(?<=: )\d+(-\d+)?(?=\"?$)", re.MULTILINE)  # of each GPU type
+_NODE_RANGES = re.compile(r"(?<=: )\d+(-\d+)?(?=\"?,?$)", re.MULTILINE)  # of each GPU type
 
 
 def draw_profile(rng):
@@ -150,6 +150,8 @@ def prediction(plan):
 
 def report(plan):
     result = simulate(plan)
+    if result.fits != "yes":  # a remedy may be a pipeline, whose placement matters
+        return result.to_json() | {"remedy": None}
     return {"json": result.to_json(assumptions=True), "text": count_words(result.text())}
 
 
@@ -169,7 +171,8 @@ def one_rank(plan):
 
 def cheapest(plan):
     result = search(plan, objective="cost" if plan.run else "time", keep=["parallelism.pipeline"])
-    return {"rows": result.rows[:1]}
+    # The gains are those of pipelines, whose placement matters.
+    return [{k: v for k, v in row.items() if not k.startswith("gain_")} for row in result.rows[:1]]
 
 
 def iter_order_effects(seed, plan, devices):

@@ -304,17 +304,22 @@ def check_seed(seed):
         violations += iter_worse_splits(mixed, case)
     for case in (mixed, *balanced[-1:]):
         violations += [*iter_beaten_rates(plan, devices, case), *iter_inconsistent_totals(case)]
-    violations += iter_order_effects(seed, mixed.plan, devices)
     if abs((ratio := compare_with_recurrence(seed)) - 1) > RECURRENCE_RTOL:
         violations.append(f"recurrence: the prediction is {ratio:.4f} times as long")
     return violations
+
+
+def check_order(seed):
+    """Return the results of a seed's plans that change if their groups are reversed."""
+    plan, devices = generate_mixed_plan(seed)
+    return list(iter_order_effects(seed, with_groups(plan, devices), devices))
 
 
 if __name__ == "__main__":
     counts = Counter()
     for seed in parse_seeds(__doc__):
         try:
-            violations = check_seed(seed)
+            violations = [*check_seed(seed), *check_order(seed)]
         except Exception as error:  # noqa: BLE001 - the run goes on
             violations = [f"error: {error!r}"]
         counts.update({violation.partition(":")[0] for violation in violations})

@@ -3,7 +3,12 @@
 import pytest
 
 from rehearsal.simulator.pricing.node_costs import NodeCosts
-from tests.oracles.mixed_laws import RECURRENCE_RTOL, check_seed, compare_with_recurrence
+from tests.oracles.mixed_laws import (
+    RECURRENCE_RTOL,
+    check_order,
+    check_seed,
+    compare_with_recurrence,
+)
 
 REGRESSION_SEEDS = [12, 45, 148, 157, 159, 237, 287, 2064, 4144, 4156, 129043, 129188]
 
@@ -11,6 +16,11 @@ REGRESSION_SEEDS = [12, 45, 148, 157, 159, 237, 287, 2064, 4144, 4156, 129043, 1
 @pytest.mark.parametrize("seed", [*range(10), *REGRESSION_SEEDS])
 def test_generated_mixed_plans_obey_the_laws(seed):
     assert check_seed(seed) == []
+
+
+@pytest.mark.parametrize("seed", [*range(8), 36])
+def test_no_result_depends_on_which_group_is_first(seed):
+    assert check_order(seed) == []
 
 
 def test_the_recurrence_finds_stages_that_are_all_timed_on_the_slowest_gpu(monkeypatch):

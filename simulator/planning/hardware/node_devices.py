@@ -11,7 +11,7 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.precision.low_precision import peak_flops
 from rehearsal.simulator.planning.tables.cluster import ClusterSection, StragglerSection
 from rehearsal.topologies import catalogue
-from rehearsal.topologies.hardware import Device
+from rehearsal.topologies.hardware import Cluster, Device
 from rehearsal.topologies.units import FlopPerSecond, Ratio, format_exact_quantity
 
 NOISELESS_OVERRIDES = {"cluster.jitter": None, "cluster.pauses": None}
@@ -94,6 +94,11 @@ def count_nodes_by_device(cluster: ClusterSection) -> list[tuple[Device, int]]:
         return [(build_cluster(cluster).device, cluster.nodes)]
     counts = Counter(node_device_names(cluster))
     return [(build_device(cluster, name), num_nodes) for name, num_nodes in counts.items()]
+
+
+def rank_links(cluster: Cluster) -> tuple[float, ...]:
+    """Return a sort key that puts the GPU type with the slowest links first."""
+    return cluster.fabric.bandwidth, cluster.network.bandwidth, cluster.network.slot_rate
 
 
 def mean_peak_flops(plan: Plan) -> FlopPerSecond:

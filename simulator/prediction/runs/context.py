@@ -51,6 +51,11 @@ def slice_worker_nodes(workers: WorkerLayout, worker_index: int) -> slice:
     return slice(first_node, first_node + workers.nodes_per_worker)
 
 
+def _rank_step(step: Prediction) -> tuple[Seconds, str]:
+    """Return a sort key by time, in which the order of the workers breaks no tie of GPU types."""
+    return step.step_time_s, step.job.cluster.device.name
+
+
 @dataclass(frozen=True, kw_only=True, eq=False)
 class RunContext:
     """The plan, cluster and worker step times from which a multi-worker run is simulated.
@@ -83,7 +88,7 @@ class RunContext:
     def median_step(self) -> Prediction:
         """The local step of the worker with the median step time."""
         # The lower median, so that the result is always the step of a real worker.
-        by_time = sorted(self.worker_steps, key=lambda step: step.step_time_s)
+        by_time = sorted(self.worker_steps, key=_rank_step)
         return by_time[(len(by_time) - 1) // 2]
 
     @property

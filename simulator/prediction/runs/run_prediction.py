@@ -11,7 +11,7 @@ from rehearsal.simulator.engines.mapping.hash_draws import rank_hashes
 from rehearsal.simulator.errors import Infeasible, PlanError
 from rehearsal.simulator.memory.host_memory import HostMemory, estimate_server_bytes
 from rehearsal.simulator.memory.nccl_buffers import estimate_buffer_growth
-from rehearsal.simulator.planning.hardware.cluster_builder import build_cluster
+from rehearsal.simulator.planning.hardware.cluster_builder import build_cluster, with_one_device
 from rehearsal.simulator.planning.hardware.domain_plan import merge_domains
 from rehearsal.simulator.planning.hardware.node_devices import (
     NodeKind,
@@ -21,6 +21,7 @@ from rehearsal.simulator.planning.hardware.node_devices import (
     list_node_kinds,
     mean_peak_flops,
     node_device_names,
+    rank_links,
     with_smallest_devices,
     with_uniform_device,
 )
@@ -179,7 +180,16 @@ def _build_typical_context(plan: ResolvedPlan, engine: Engine, seed: int) -> Run
 
 
 def _build_host_cluster(plan: ResolvedPlan) -> Cluster:
-    return build_cluster(plan.cluster, has_grpc=plan.source.has_grpc, by_host=True)
+    """Return the hosts over which workers exchange: those of the type with the slowest links."""
+    sections = [plan.cluster]
+    if has_mixed_devices(plan.cluster):
+        names = sorted(set(node_device_names(plan.cluster)))
+        sections = [with_one_device(plan.cluster, name) for name in names]
+    clusters = (
+        build_cluster(each, has_grpc=plan.source.has_grpc, by_host=True) for each in sections
+    )
+    precision = plan.training.precision
+    return min(clusters, key=lambda each: (rank_links(each), peak_flops(each.device, precision)))
 
 
 def _build_common_context(plan: ResolvedPlan, step: Prediction, seed: int) -> RunContext:

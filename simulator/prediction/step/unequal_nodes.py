@@ -22,6 +22,7 @@ from rehearsal.simulator.planning.hardware.node_devices import (
     has_mixed_devices,
     list_node_kinds,
     node_device_names,
+    rank_links,
 )
 from rehearsal.simulator.planning.hardware.replica_classes import (
     KindShares,
@@ -165,11 +166,15 @@ def _build_models(job: ScheduledPlan) -> tuple[ScheduledPlan, dict[NodeKind, Cos
     return base, {kind: each.cost_model for kind, each in jobs.items()}
 
 
-def _rank_links(job: ScheduledPlan) -> tuple[float, float, float, float, str]:
+def _rank_links(job: ScheduledPlan) -> tuple[tuple[float, ...], float, float, str]:
     """Return a sort key that puts the slowest links first, and among equal ones the slowest GPU."""
     cluster = job.cluster
-    links = cluster.fabric.bandwidth, cluster.network.bandwidth
-    return *links, job.cost_model.slowdown, job.cost_model.peak_flops, cluster.device.name
+    return (
+        rank_links(cluster),
+        job.cost_model.slowdown,
+        job.cost_model.peak_flops,
+        cluster.device.name,
+    )
 
 
 def _get_stage_kinds(kinds: Sequence[KindShares], sim_rank: SimulatedRank) -> KindShares:
