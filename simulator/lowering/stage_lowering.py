@@ -25,6 +25,7 @@ from rehearsal.simulator.lowering.layers.pass_options import PassOptions
 from rehearsal.simulator.lowering.layers.per_layer_sharding import apply_layer_overrides
 from rehearsal.simulator.lowering.layers.recompute_early_stop import uses_early_stop
 from rehearsal.simulator.lowering.layers.shared_experts import overlap_shared_experts
+from rehearsal.simulator.lowering.layers.split_backward import add_weight_recomputation
 from rehearsal.simulator.lowering.layers.tensor_parallel import activation_all_gather
 from rehearsal.simulator.lowering.library_parallelism import (
     resends_moe_tokens,
@@ -306,6 +307,7 @@ def lower_layer(
             backward=overlap_shared_experts(passes.backward),
             backward_input=overlap_shared_experts(passes.backward_input),
         )
+    passes = add_weight_recomputation(plan, layer, recompute, passes)
     passes = add_offload_copies(plan, layer, shard, passes)
     return add_library_calls(plan, layer, recompute, passes)
 

@@ -18,6 +18,10 @@ from rehearsal.simulator.memory.quantized_loading import (
 )
 from rehearsal.simulator.planning.hardware.node_devices import count_nodes_by_device
 from rehearsal.simulator.planning.libraries.registry import TOOLS, resolve_library
+from rehearsal.simulator.planning.libraries.torch_limits import (
+    RECOMPUTE_PER_WEIGHT,
+    splits_backward,
+)
 from rehearsal.simulator.planning.model_setup.model_builder import materializes_attention_scores
 from rehearsal.simulator.planning.model_setup.moe_implementation import has_experts
 from rehearsal.simulator.planning.plan import Plan
@@ -72,6 +76,16 @@ class MemorySavers:
         self._accumulating = (
             {"training.optimizer_in_backward": False} if plan.training.optimizer_in_backward else {}
         )
+        conflicts = self._library.support.conflicts if self._library else ()
+        self._has_torch_pipeline = (
+            plan.parallelism.pipeline > 1 and RECOMPUTE_PER_WEIGHT in conflicts
+        )
+        # PyTorch can neither checkpoint nor reshard while it splits the backward pass.
+        self._unsplit: dict[str, Any] = {}
+        if self._has_torch_pipeline and splits_backward(plan.parallelism):
+            self._unsplit["parallelism.schedule"] = "1f1b"
+            if plan.is_written("parallelism.stages"):  # their number depends on the schedule
+                self._unsplit["parallelism.stages"] = None
         self.alternatives = self._options.alternatives if self._options else ()
 
     def _supported(self, ladders: Iterable[Iterable[Change]]) -> list[Ladder]:
@@ -114,13 +128,16 @@ class MemorySavers:
         if parallelism.tensor > 1 and not parallelism.sequence and self._library:
             yield [{"parallelism.sequence": True}]
         if not parallelism.reshard:
-            yield [{"parallelism.reshard": True}]
+            yield [{"parallelism.reshard": True, **self._unsplit}]
         if parallelism.zero and parallelism.shard != parallelism.num_replicas:
             yield [{"parallelism.shard": parallelism.num_replicas}]
-        if self._defers_gradient_reduction():
+        if self._defers_gradient_reduction() and not self._has_torch_pipeline:
             yield [{"parallelism.reduce_each": True}]
         yield self._list_smaller_micro_batches()
-        yield [{"parallelism.recompute": mode} for mode in self._iter_recompute_modes()]
+        yield [
+            {"parallelism.recompute": mode, **self._unsplit}
+            for mode in self._iter_recompute_modes()
+        ]
 
     def _list_smaller_micro_batches(self) -> Ladder:
         micro = self._resolved.batch.micro

@@ -20,16 +20,16 @@ from rehearsal.models.elementwise.elementwise_functions import HeadGains, Heads,
 from rehearsal.models.model import Model
 from rehearsal.models.operators import Elementwise, Linear
 from rehearsal.simulator.errors import PlanError, PlanIssue
+from rehearsal.simulator.planning.libraries.layout_support_check import UNSUPPORTED, qualify_key
+from rehearsal.simulator.planning.libraries.torch_limits import REAL_RUN_LIMITS
 from rehearsal.simulator.planning.model_setup.layer_settings import (
     balances_context,
     neuron_split_layers,
-    resolve_layer_settings,
 )
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.text.toml_writer import toml_value
 from rehearsal.simulator.prediction.runs.schemes.scheme_registry import SCHEMES
 from rehearsal.simulator.primitives.compression.codecs import MAX_TOP_K_LENGTH
-from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
 
 _LORA_KERNELS = (" adapter sum", " adapter gradient")  # run by the LoRA module
 
@@ -171,30 +171,10 @@ def _plan_issues(plan: ResolvedPlan) -> Iterator[PlanIssue]:
     yield from _tensor_parallel_issues(plan)
     yield from _zero_issues(plan)
     yield from _simulation_only_issues(plan)
-    yield from _fsdp_pipeline_issues(plan)
+    yield from _torch_issues(plan)
     if parallelism.num_replicas == 1 and neuron_split_layers(parallelism, plan.built_model):
         problem = "splitting a layer by neurons needs more than one data-parallel rank"
         yield PlanIssue("parallelism.layers", problem, 'remove split = "neurons"')
-    layers = plan.built_model.layers
-    has_full_recompute = any(
-        resolve_layer_settings(parallelism, layer).recompute == "full" for layer in layers
-    )
-    splits_backward = parallelism.pipeline > 1 and SCHEDULES[parallelism.schedule].splits_backward
-    if has_full_recompute and splits_backward:
-        problem = (
-            "with a split backward pass, PyTorch would recompute a layer for each weight gradient"
-        )
-        hint = 'set recompute = "none", or use a schedule that does not split the backward pass'
-        yield PlanIssue("parallelism.recompute", problem, hint)
-    is_model_unsharded = parallelism.tensor * parallelism.pipeline * parallelism.expert == 1
-    has_full_gradient = (
-        is_model_unsharded and not parallelism.zero and not plan.data_parallel.uses_servers
-    )
-    has_neuron_sharding = bool(neuron_split_layers(parallelism, plan.built_model))
-    has_full_gradient |= plan.synchronization.has_central_servers  # which run the optimizer
-    if plan.training.optimizer == "lbfgs" and (has_neuron_sharding or not has_full_gradient):
-        problem = "PyTorch's L-BFGS needs the full gradient, but each rank holds only a shard"
-        yield PlanIssue("training.optimizer", problem, "choose another optimizer")
 
 
 def _parameter_server_issues(plan: ResolvedPlan) -> Iterator[PlanIssue]:
@@ -454,23 +434,12 @@ def _zero_issues(plan: ResolvedPlan) -> Iterator[PlanIssue]:
         yield PlanIssue("parallelism.shard", problem, "set zero = 0")
 
 
-def _fsdp_pipeline_issues(plan: ResolvedPlan) -> Iterator[PlanIssue]:
-    parallelism = plan.parallelism
-    if parallelism.zero < 3 or parallelism.pipeline == 1 or parallelism.num_replicas == 1:
-        return
-    if parallelism.reduce_each:
-        problem = "PyTorch pipelines reduce-scatter FSDP gradients only once per step"
-        yield PlanIssue("parallelism.reduce_each", problem, "remove the key")
-    reshards = parallelism.reshard or any(rule.reshard for rule in parallelism.layers)
-    if reshards and SCHEDULES[parallelism.schedule].splits_backward:
-        problem = (
-            "PyTorch cannot compute deferred weight gradients after the parameters are resharded"
-        )
-        yield PlanIssue("parallelism.reshard", problem, "set it to false")
-    is_tied = any(layer.tied_to is not None for layer in plan.built_model.layers)
-    if is_tied and set(parallelism.placement[0]) & set(parallelism.placement[-1]):
-        problem = "two stages on one rank share tied embeddings, which FSDP would shard twice"
-        yield PlanIssue("parallelism.zero", problem, "set zero = 0 or 1")
+def _torch_issues(plan: ResolvedPlan) -> Iterator[PlanIssue]:
+    """Yield PyTorch's own limits. A new one belongs in that table, which libraries share."""
+    for limit in REAL_RUN_LIMITS:
+        if limit.applies(plan.source, plan.parallelism):
+            problem = f"PyTorch{UNSUPPORTED}{limit.name}"
+            yield PlanIssue(qualify_key(limit.key), problem, limit.hint)
 
 
 def _simulation_only_issues(plan: ResolvedPlan) -> Iterator[PlanIssue]:

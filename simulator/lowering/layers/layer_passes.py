@@ -86,7 +86,7 @@ class LayerPasses:
     Fields:
         backward: The full backward pass (B), preceded by any recomputation.
         backward_input: The same without the weight gradients (I).
-        backward_weight: The weight gradients (W). They need no communication.
+        backward_weight: The weight gradients (W), which need no communication of their own.
         operator_backwards: The full backward pass, grouped by operator.
     """
 

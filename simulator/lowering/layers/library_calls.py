@@ -200,10 +200,10 @@ def _count_modules(layer: Layer) -> _BlockModules:
     linears = [op for op in owners if isinstance(op, Linear)]
     num_experts = max((op.num_experts for op in owners if isinstance(op, ExpertLinear)), default=0)
     return _BlockModules(
-        modules=sum(map(_count_projections, owners)),
+        modules=sum(map(count_projections, owners)),
         parameters=sum(map(_count_tensors, owners)),
         frozen_parameters=sum(map(_count_tensors, layer.frozen_operators)),
-        tp_linears=sum(_count_projections(op) for op in linears if op.split is not Split.NONE),
+        tp_linears=sum(count_projections(op) for op in linears if op.split is not Split.NONE),
         expert_linears=3 * num_experts,
         adapters=sum(map(is_lora_a, linears)),
         has_head_norms=any(op.name == "head norms" for op in layer.operators),
@@ -212,11 +212,11 @@ def _count_modules(layer: Layer) -> _BlockModules:
 
 def _count_tensors(operator: Operator) -> int:
     """Return the number of an operator's parameter tensors, all of which a capture lists."""
-    num_copies = 1 if isinstance(operator, CapturedWithWeights) else _count_projections(operator)
+    num_copies = 1 if isinstance(operator, CapturedWithWeights) else count_projections(operator)
     return num_copies * len(operator_parameter_shapes(operator))
 
 
-def _count_projections(operator: Operator) -> int:
+def count_projections(operator: Operator) -> int:
     """Return the number of modules that an operator stands for, such as three for Q, K and V."""
     if isinstance(operator, Linear) and operator.is_unfused:
         return len(operator.split_sizes)

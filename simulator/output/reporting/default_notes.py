@@ -12,6 +12,7 @@ from rehearsal.simulator.planning.libraries.application import (
     check_library_support,
 )
 from rehearsal.simulator.planning.libraries.layout_support_check import UNSUPPORTED
+from rehearsal.simulator.planning.libraries.registry import resolve_library
 from rehearsal.simulator.planning.network.sites import one_site
 from rehearsal.simulator.planning.network.worker_layout import even_worker_layout, is_model_parallel
 from rehearsal.simulator.planning.plan import Plan
@@ -39,15 +40,24 @@ def describe_automatic_defaults(*plans: Plan) -> list[str]:
 
 
 def launch_warnings(plan: Plan) -> list[str]:
-    """Remark on the settings that `training.library` runs only with code of the user's own."""
+    """Remark on the settings that `training.library` runs only slowly, or with the user's code."""
     issues = check_library_support(plan)
-    failures = check_library_support(plan, is_extended=True) if issues else []
-    return [
-        f"{issue.problem.replace(UNSUPPORTED, ' has no option for ')}, so the prediction assumes"
-        " that your training code provides it"
-        for issue in issues
-        if issue not in failures
-    ]
+    if not (issues and plan.training.library):
+        return []
+    failures = check_library_support(plan, is_extended=True)
+    conflicts = resolve_library(plan.training.library, plan.training.tool).support.conflicts
+    slowdowns = {conflict.name: conflict.slowdown for conflict in conflicts}
+    warnings = []
+    for issue in (issue for issue in issues if issue not in failures):
+        library, _, feature = issue.problem.partition(UNSUPPORTED)
+        if slowdown := slowdowns.get(feature):
+            warnings.append(f"under {feature}, {slowdown}, as predicted here; {issue.hint}")
+        else:
+            warnings.append(
+                f"{library} has no option for {feature}, so the prediction assumes that your"
+                " training code provides it"
+            )
+    return warnings
 
 
 def _domain_warnings(plan: Plan) -> list[str]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 
 from rehearsal.models.fine_tuning.quantization import WeightFormat, find_dequantization
+from rehearsal.models.model import Model
 from rehearsal.simulator.planning.libraries.layout_support_check import (
     LayoutConflict,
     PlanSections,
@@ -75,6 +76,11 @@ def _has_indivisible_kv_heads(plan: PlanSections) -> bool:
     # MLA has no grouped heads to split.
     kv_heads = tp_sharded_dimensions(build_model(plan.model)).get("kv_heads", 0)
     return kv_heads % (parallelism.tensor * parallelism.context) > 0
+
+
+def splits_kv_head(model: Model, tp_size: int) -> bool:
+    """Return whether DTensor's TP would split a KV head, which Megatron-LM replicates instead."""
+    return tp_size > 1 and tp_sharded_dimensions(model).get("kv_heads", tp_size) < tp_size
 
 
 def find_weight_format(plan: PlanSections) -> WeightFormat:

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple, Protocol
 
 from rehearsal.models.attention_layers.state_space_scan import ChunkedScanShape
 from rehearsal.simulator.errors import PlanIssue
+from rehearsal.simulator.planning.libraries.traits import Traits
 from rehearsal.simulator.planning.model_setup.model_builder import (
     build_model,
 )
@@ -49,6 +50,14 @@ class TrainingKeys(Protocol):
     @property
     def objective(self) -> str:
         """What is optimized."""
+
+    @property
+    def optimizer(self) -> str:
+        """The update rule."""
+
+    @property
+    def traits(self) -> Traits:
+        """How the library and the framework behave."""
 
 
 class PlanSections(Protocol):
@@ -138,10 +147,11 @@ class LayoutConflict(NamedTuple):
     """A combination of features that a library rejects although it supports each.
 
     Fields:
-        key: The key in `[parallelism]` to change.
+        key: The key to change; without its section if that is `[parallelism]`.
         name: The combination as named in the error "<library> does not support <name>".
         applies: Returns whether a plan uses the combination.
         is_fatal: False if real jobs come close to it, so that only searches and exports avoid it.
+        slowdown: Why a job that launches with it is slow, if it is. Predictions include that.
     """
 
     key: str
@@ -149,6 +159,12 @@ class LayoutConflict(NamedTuple):
     hint: str
     applies: Callable[[PlanSections, ParallelismSection], bool]
     is_fatal: bool = True
+    slowdown: str = ""
+
+
+def qualify_key(key: str) -> str:
+    """Return the dotted form of a conflict's key."""
+    return key if "." in key else f"parallelism.{key}"
 
 
 def _no_overrides(_: ParallelismSection) -> bool:
@@ -216,7 +232,7 @@ class LibrarySupport:
         """Yield an issue for each setting of `plan` that `library` cannot launch."""
         for key, name, hint in self._iter_unsupported(plan, lambda _: True):
             problem = f"{library}{UNSUPPORTED}{name}"
-            yield PlanIssue(f"parallelism.{key}", problem, hint, related_keys=("training.library",))
+            yield PlanIssue(qualify_key(key), problem, hint, related_keys=("training.library",))
 
     def allows(self, plan: PlanSections, keys: Collection[str]) -> bool:
         """Return whether `check` finds no issue with these keys of `[parallelism]`."""

@@ -32,6 +32,7 @@ from rehearsal.simulator.planning.libraries.layout_rules import (
     SHARD_GROUP_SPLITS_CP,
     ZERO_2_WITH_OTHER_PARALLELISM,
     find_weight_format,
+    splits_kv_head,
 )
 from rehearsal.simulator.planning.libraries.layout_support_check import (
     LayoutConflict,
@@ -44,7 +45,6 @@ from rehearsal.simulator.planning.libraries.record import Library
 from rehearsal.simulator.planning.libraries.traits import Traits
 from rehearsal.simulator.planning.model_setup.model_builder import (
     build_model,
-    tp_sharded_dimensions,
 )
 from rehearsal.simulator.planning.tables.model import ModelSection
 from rehearsal.simulator.planning.tables.parallelism import ParallelismSection
@@ -119,10 +119,8 @@ def _lacks_tp_plan(model: Model) -> bool:
 
 
 def _splits_kv_head(model: Model, tp_size: int) -> bool:
-    """Return whether TP would split a KV head, which Megatron-LM replicates instead."""
     tp_plan = find_tp_plan(model)
-    kv_heads = tp_sharded_dimensions(model).get("kv_heads", tp_size)
-    return tp_plan is not None and tp_plan.attention == "sharded" and kv_heads < tp_size
+    return tp_plan is not None and tp_plan.attention == "sharded" and splits_kv_head(model, tp_size)
 
 
 _HF_DDP_5: LibraryDefaults = {

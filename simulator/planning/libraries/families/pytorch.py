@@ -21,6 +21,7 @@ from rehearsal.simulator.planning.libraries.layout_rules import (
 from rehearsal.simulator.planning.libraries.layout_support_check import LibrarySupport
 from rehearsal.simulator.planning.libraries.memory_options import MemoryOptions, Spelling
 from rehearsal.simulator.planning.libraries.record import Library
+from rehearsal.simulator.planning.libraries.torch_limits import TORCH_LIMITS
 from rehearsal.simulator.planning.libraries.traits import Traits
 from rehearsal.topologies.units import parse_quantity
 
@@ -98,7 +99,7 @@ LIBRARIES = (
     Library(
         name="ddp",
         defaults=DDP_DEFAULTS,
-        support=replace(DDP_SUPPORT, extensions=(*_COMPOSABLE, "zero=1")),
+        support=replace(DDP_SUPPORT, conflicts=TORCH_LIMITS, extensions=(*_COMPOSABLE, "zero=1")),
         # Under `no_sync`, a pass has no collective, so each rank decides how many it runs.
         allows_uneven_batches=True,
         memory_options=MemoryOptions(
@@ -118,7 +119,7 @@ LIBRARIES = (
             zero_stages=(2, 3),
             features=("shard", "reshard"),
             allows_overrides=overrides_only_recompute,
-            conflicts=(ZERO_2_WITH_OTHER_PARALLELISM, FSDP_WITH_INT8),
+            conflicts=(ZERO_2_WITH_OTHER_PARALLELISM, FSDP_WITH_INT8, *TORCH_LIMITS),
             extensions=_COMPOSABLE,
         ),
         memory_options=MemoryOptions(

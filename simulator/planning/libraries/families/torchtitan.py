@@ -22,6 +22,7 @@ from rehearsal.simulator.planning.libraries.layout_rules import (
     has_experts,
     is_model_parallel,
     sequence_length,
+    splits_kv_head,
 )
 from rehearsal.simulator.planning.libraries.layout_support_check import (
     LayoutConflict,
@@ -31,6 +32,10 @@ from rehearsal.simulator.planning.libraries.layout_support_check import (
 from rehearsal.simulator.planning.libraries.memory_options import MemoryOptions, Spelling
 from rehearsal.simulator.planning.libraries.option_names import OptionNames
 from rehearsal.simulator.planning.libraries.record import Library
+from rehearsal.simulator.planning.libraries.torch_limits import (
+    COMPILED_SPLIT_BACKWARD,
+    TORCH_LIMITS,
+)
 from rehearsal.simulator.planning.libraries.traits import Traits
 from rehearsal.simulator.planning.model_setup.model_builder import build_model
 
@@ -98,7 +103,14 @@ _TORCHTITAN: LibraryDefaults = {
     "parallelism.recompute_stops": False,
 }
 _TORCHTITAN_CONFLICTS = (
+    *TORCH_LIMITS,
     SHARD_GROUP_SPLITS_CP,
+    LayoutConflict(
+        "tensor",
+        "more tensor-parallel ranks than key-value heads",
+        "lower tensor",
+        lambda plan, layout: splits_kv_head(build_model(plan.model), layout.tensor),
+    ),
     LayoutConflict(
         "shard",
         "a shard group that does not contain whole expert-parallel groups",
@@ -242,7 +254,8 @@ _SUPPORT_0_4 = replace(
     sharded_scans=("decay", "delta"),
     recompute_modes=("none", "elementwise", "full"),
     conflicts=(
-        *_SUPPORT_2026_08.conflicts,
+        # It compiles only functions without weights, which a split backward pass runs once.
+        *(each for each in _SUPPORT_2026_08.conflicts if each is not COMPILED_SPLIT_BACKWARD),
         ULYSSES_SPLITS_KV_HEADS,
         LayoutConflict(
             "expert",
@@ -345,6 +358,7 @@ _OPTIONS: Mapping[str, Spelling] = {
         f"parallelism.{axis}": _option(f"parallelism.{axis}")
         for axis in ("tensor", "pipeline", "context", "expert")
     },
+    "parallelism.schedule": {"1f1b": _option("parallelism.schedule", '"1F1B"')},
     "training.offload_parameters": _option("training.offload", "true"),
 }
 _MEMORY_OPTIONS_0_2 = MemoryOptions(
