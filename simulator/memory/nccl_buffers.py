@@ -17,16 +17,20 @@ from functools import lru_cache
 from math import ceil, inf, log2
 
 from rehearsal.simulator.errors import PlanIssue
+from rehearsal.simulator.planning.network.nccl_channels import (
+    CHANNELS_PER_NIC,
+    count_channels,
+    count_group_gpus,
+    count_group_nics,
+)
 from rehearsal.simulator.planning.network.unseen_links import find_route_latency
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.tables.short_keys import WINDOW_KEY
 from rehearsal.simulator.pricing.nccl.topology import nccl_generation
 from rehearsal.simulator.pricing.transport import (
-    CHANNELS_PER_NIC,
     NCCL_DEFAULT_WINDOW,
     NCCL_SEND_SHARE,
     NCCL_SLOTS,
-    count_channels,
     count_send_channels,
 )
 from rehearsal.simulator.primitives.mesh import GroupLayout, ParallelDims
@@ -160,8 +164,7 @@ def _find_max_chunk(plan: ResolvedPlan) -> Bytes:
 def _count_group_channels(plan: ResolvedPlan, gpus_per_node: Count) -> Count:
     """Return the channels of a communicator between nodes, with that many GPUs on each."""
     cluster = plan.built_cluster
-    num_nics = ceil(cluster.adapters_per_node * gpus_per_node / cluster.devices_per_node)
-    return count_channels(cluster.network, num_nics)
+    return count_channels(cluster.network, count_group_nics(cluster, gpus_per_node))
 
 
 def _find_dims(plan: ResolvedPlan) -> ParallelDims:
@@ -177,15 +180,14 @@ def _find_dims(plan: ResolvedPlan) -> ParallelDims:
 def _iter_buffer_counts(plan: ResolvedPlan) -> Iterator[Count]:
     """Yield the buffers on one GPU for each communicator, of which the first has all ranks."""
     cluster = plan.built_cluster
-    node_size = cluster.devices_per_node
     layouts = [GroupLayout(plan.world_size, 1)]
     layouts += map(_find_dims(plan).device_layout, _COLLECTIVE_AXES)
-    for num_ranks, stride in layouts:
-        if num_ranks == 1:
+    for layout in layouts:
+        if layout.ranks == 1:
             continue
-        gpus_per_node = min(num_ranks, max(node_size // stride, 1))
+        gpus_per_node = count_group_gpus(cluster, layout)
         # A GPU has one buffer per channel to receive. Over PCIe, they are in host memory.
-        if gpus_per_node == num_ranks:
+        if gpus_per_node == layout.ranks:
             yield _NVLINK_CHANNELS if cluster.fabric.kind == "nvlink" else 0
         else:
             # Each channel has another buffer on the GPU that sends to the next node.

@@ -39,10 +39,10 @@ from rehearsal.simulator.cost_models.formulas.collectives import (
 )
 from rehearsal.simulator.cost_models.formulas.gather_scatter_broadcast import chain_over_nodes
 from rehearsal.simulator.cost_models.formulas.scalar_or_array import is_scalar, maximum, minimum
+from rehearsal.simulator.planning.network.nccl_channels import CHANNELS_PER_NIC
 from rehearsal.simulator.pricing.group_placement import CommGroup, ProtocolParams
 from rehearsal.simulator.pricing.nccl.topology import nccl_generation
 from rehearsal.simulator.pricing.nccl.tuning_constants import CHUNK_BYTES
-from rehearsal.simulator.pricing.transport import CHANNELS_PER_NIC
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.profile import LinkFit, Profile
 from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Ratio, Seconds

@@ -29,25 +29,20 @@ from rehearsal.simulator.planning.hardware.pcie_hosts import (
     has_new_slot,
     on_typical_host,
 )
+from rehearsal.simulator.planning.network.nccl_channels import count_channels
 from rehearsal.simulator.pricing.link_calibration import get_bus_bandwidths, nic_bandwidth
 from rehearsal.topologies.bus_bandwidths import interpolate_bus_bandwidth
 from rehearsal.topologies.hardware import Cluster, Link
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Ratio, Seconds, parse_quantity
 
-CHANNELS_PER_NIC = 2
-"""Connections of a collective per NIC: NCCL gives each ring two channels (NVIDIA/nccl#438)."""
-
-# Source: NVIDIA/nccl v2.30.7, src/init.cc (`computeBuffSizes`), src/graph/paths.cc
-# (`ncclTopoGetNchannels`) and src/graph/search.cc (`ncclTopoDupChannels`).
+# Source: NVIDIA/nccl v2.30.7, src/init.cc (`computeBuffSizes`) and src/graph/paths.cc
+# (`ncclTopoGetNchannels`).
 NCCL_DEFAULT_WINDOW = parse_quantity("4 MiB", "B")
 NCCL_SLOTS = 8
 NCCL_SEND_SHARE: Ratio = 0.25
 """The share of a channel's buffer that a send fills: eight slots of 128 KiB, by default."""
 _RATE_PER_SEND_CHANNEL = parse_quantity("14 GB/s", "B/s")
-# NCCL doubles the channels of a group that has few NICs, each above this rate.
-_MAX_UNDOUBLED_RATE = parse_quantity("25 GB/s", "B/s")
-_MAX_DOUBLED_NICS = 4
 
 
 def limit_to_benchmarked_nics(cluster: Cluster, profile: Profile) -> Cluster:
@@ -92,15 +87,6 @@ def channel_bandwidth(
     if rate >= link.bandwidth:
         return inf
     return count_channels(link, num_nics) * rate
-
-
-def count_channels(link: Link, num_nics: Count) -> Count:
-    """Return the channels of a collective that leaves each node through `num_nics` NICs."""
-    num_channels = CHANNELS_PER_NIC * num_nics
-    is_fast = link.bandwidth > _MAX_UNDOUBLED_RATE and not link.uses_sockets
-    if is_fast and num_nics <= _MAX_DOUBLED_NICS:
-        num_channels *= 2
-    return num_channels
 
 
 def _window_rate(link: Link, profile: Profile, route_latency: Seconds) -> BytesPerSecond:

@@ -1,31 +1,54 @@
 """How the communication library connects two nodes: by how many flows, and over which NICs.
 
-Source: NVIDIA/nccl v2.30.7 (5067397c). `graph/connect.cc` duplicates the channels that the search
-found, and `transport/net_ib/connect.cc` opens the queue pairs of each. `ncclTopoGetNetDev` in
-`graph/search.cc` has the conditions of PXN. ROCm/rccl (0cbce2a7) disables PXN in `graph/paths.cc`.
+Source: NVIDIA/nccl v2.30.7 (5067397c). `transport/net_ib/connect.cc` opens the queue pairs of each
+channel. `ncclTopoGetNetDev` in `graph/search.cc` has the conditions of PXN. ROCm/rccl (0cbce2a7)
+disables PXN in `graph/paths.cc`.
 
-Limits: every kind of message has a ring's flows. NCCL may open more channels on fast NICs, and for
-an all-to-all, which then collide less than predicted.
+Limits: every message of a job has the flows of a ring of its widest group between nodes. Narrower
+groups and an all-to-all may have more channels per NIC, and then collide less than predicted.
 """
 
 from __future__ import annotations
 
 from rehearsal.simulator.planning.hardware.cluster_builder import build_cluster
+from rehearsal.simulator.planning.network.nccl_channels import (
+    count_channels,
+    count_group_gpus,
+    count_group_nics,
+)
 from rehearsal.simulator.planning.network.topology_defaults import count_host_nics
 from rehearsal.simulator.planning.tables.cluster import ClusterSection, NetworkSection
+from rehearsal.simulator.primitives.mesh import ParallelDims
+from rehearsal.simulator.primitives.workload import Axis
 from rehearsal.topologies.hardware import RDMA_KINDS, Cluster
+from rehearsal.topologies.units import Count
 
-_CHANNELS_PER_NIC = 2
+_COLLECTIVE_AXES: tuple[Axis, ...] = ("tensor", "context", "expert", "data")
 
 
-def count_hashed_flows(cluster: ClusterSection, network: NetworkSection) -> int:
-    """Return the flows between two hosts of the graph that ECMP hashes separately."""
+def count_widest_group_gpus(cluster: ClusterSection, dims: ParallelDims) -> Count:
+    """Return the most GPUs that a job's group between nodes has on one node; 1 for a pipeline."""
+    hardware = build_cluster(cluster)
+    layouts = map(dims.device_layout, _COLLECTIVE_AXES)
+    sizes = ((count_group_gpus(hardware, layout), layout.ranks) for layout in layouts)
+    return max((on_node for on_node, total in sizes if on_node < total), default=1)
+
+
+def count_hashed_flows(
+    cluster: ClusterSection, network: NetworkSection, group_gpus: Count | None
+) -> int:
+    """Return the flows between two hosts of the graph that ECMP hashes separately.
+
+    Args:
+        group_gpus: The GPUs of a process group on one node; None for all.
+    """
     if network.multipath != "hashed":
         return 1
     hardware = build_cluster(cluster)
     num_flows = count_host_nics(cluster, network)
     if not (hardware.device.is_cpu or hardware.backend):  # Gloo and MPI have no channels
-        num_flows *= _CHANNELS_PER_NIC
+        num_nics = count_group_nics(hardware, group_gpus or hardware.devices_per_node)
+        num_flows *= round(count_channels(hardware.network, num_nics) / num_nics)
     if hardware.network.kind in RDMA_KINDS:
         num_flows *= network.queue_pairs or 1
     elif hardware.network.uses_sockets:

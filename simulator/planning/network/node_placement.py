@@ -12,7 +12,10 @@ from __future__ import annotations
 import numpy as np
 
 from rehearsal.simulator.planning.hardware.nvlink_domains import nodes_per_domain
-from rehearsal.simulator.planning.network.connections import without_hashing
+from rehearsal.simulator.planning.network.connections import (
+    count_widest_group_gpus,
+    without_hashing,
+)
 from rehearsal.simulator.planning.network.inter_node_graph import RAIL_OPTIMIZED
 from rehearsal.simulator.planning.network.node_traffic import SizedPlan, estimate_node_traffic
 from rehearsal.simulator.planning.network.routed_graph import NodePlacement, build_routed_network
@@ -25,7 +28,8 @@ from rehearsal.topologies.profile import Profile
 def place_nodes(plan: SizedPlan, profile: Profile) -> NodePlacement:
     """Return the placement of a training plan's nodes and servers."""
     num_servers = count_dedicated_servers(plan.synchronization, plan.cluster)
-    in_rank_order = NodePlacement(locate_sites(plan, profile), num_servers)
+    group_gpus = count_widest_group_gpus(plan.cluster, plan.parallelism.parallel_dims)
+    in_rank_order = NodePlacement(locate_sites(plan, profile), num_servers, group_gpus=group_gpus)
     hosts = _choose_hosts(plan, in_rank_order)
     if hosts == tuple(range(len(hosts))):
         return in_rank_order

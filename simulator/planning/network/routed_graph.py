@@ -26,6 +26,7 @@ from rehearsal.topologies.cluster_graph import single_node_network
 from rehearsal.topologies.graphs.network import Network
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork, default_path_policy
 from rehearsal.topologies.graphs.site_network import SiteNetwork, connect_sites
+from rehearsal.topologies.units import Count
 
 
 class NodePlacement(NamedTuple):
@@ -36,14 +37,23 @@ class NodePlacement(NamedTuple):
         num_servers: Dedicated parameter servers, whose endpoints follow the job's nodes.
         hosts: The host of each node and dedicated server. Empty for the plan's own list or, without
             one, for node k on host k.
+        group_gpus: The GPUs of a process group on one node, for ECMP's flows; None for all.
     """
 
     sites: Sites | None = None
     num_servers: int = 0
     hosts: tuple[int, ...] = ()
+    group_gpus: Count | None = None
 
 
 DEFAULT_PLACEMENT = NodePlacement()
+
+
+class _Hashing(NamedTuple):
+    """What decides the paths of ECMP, apart from the cluster."""
+
+    seed: int
+    group_gpus: Count | None
 
 
 def build_routed_network(
@@ -65,10 +75,11 @@ def build_routed_network(
     if section is None or cluster.nodes < 2:
         return single_node_network()
     bandwidths = bandwidths or datasheet_bandwidths(cluster)
+    hashing = _Hashing(seed, placement.group_gpus)
     if (sites := placement.sites or locate_cluster_sites(cluster)) is None:
-        routed = _route_network(cluster, section, bandwidths, seed)
+        routed = _route_network(cluster, section, bandwidths, hashing)
     else:
-        routed = _build_site_network(cluster, section, bandwidths, sites, seed)
+        routed = _build_site_network(cluster, section, bandwidths, sites, hashing)
     hosts = placement.hosts or section.placement
     if isinstance(hosts, str) or hosts == tuple(range(len(hosts))):  # node k is on host k
         return routed
@@ -89,7 +100,7 @@ def _build_site_network(
     section: NetworkSection,
     bandwidths: LinkBandwidths,
     sites: Sites,
-    seed: int,
+    hashing: _Hashing,
 ) -> SiteNetwork:
     site_clusters = list_site_clusters(cluster)
     if section.topology == "switch":  # a star, with as many hosts as are needed
@@ -99,7 +110,8 @@ def _build_site_network(
     # Sites of equal size share one graph.
     site_by_size = {site.nodes: site for site in site_clusters}
     networks = {
-        size: _route_network(site, section, bandwidths, seed) for size, site in site_by_size.items()
+        size: _route_network(site, section, bandwidths, hashing)
+        for size, site in site_by_size.items()
     }
     return _connect_sites_cached(
         tuple(networks[site.nodes] for site in site_clusters),
@@ -114,13 +126,15 @@ _connect_sites_cached = lru_cache(maxsize=8)(connect_sites)
 
 
 def _route_network(
-    cluster: ClusterSection, section: NetworkSection, bandwidths: LinkBandwidths, seed: int
+    cluster: ClusterSection, section: NetworkSection, bandwidths: LinkBandwidths, hashing: _Hashing
 ) -> RoutedNetwork:
-    """Build the routed network of one site. A hash that the plan states overrides `seed`."""
+    """Build the routed network of one site. A hash that the plan states overrides the given one."""
+    seed, group_gpus = hashing
     if section.seed is not None and not is_random_graph(section):
         seed = section.seed
     network = build_network(cluster, section, bandwidths)
-    return _route_network_cached(network, section, seed, count_hashed_flows(cluster, section))
+    num_flows = count_hashed_flows(cluster, section, group_gpus)
+    return _route_network_cached(network, section, seed, num_flows)
 
 
 @lru_cache(maxsize=8)

@@ -9,8 +9,11 @@ import pytest
 
 from rehearsal import Plan, PlanError, compare, scale, search, simulate
 from rehearsal.simulator.errors import Infeasible
+from rehearsal.simulator.planning.network.node_placement import place_nodes
+from rehearsal.simulator.planning.network.routed_graph import build_routed_network
 from rehearsal.simulator.prediction.any_plan import to_any_plan
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
+from rehearsal.simulator.prediction.resolve import resolve_plan
 
 MULTIPATH = "cluster.network.multipath"
 SEED = "cluster.network.seed"
@@ -338,3 +341,39 @@ def test_plan_that_names_cables_is_told_how_to_get_the_default_groups():
         build_mlp(**keys, failed=[["leaf 1.0", "spine 0"]])
     kept = build_mlp(**keys, failed=[["leaf 0.0", "spine 0"]])
     assert any("set hosts_per_leaf = 32" in note for note in simulate(kept).notes)
+
+
+@pytest.mark.parametrize(
+    ("changes", "channels_per_nic"),
+    [
+        ({}, 2),
+        ({"tensor": 2}, 4),
+        ({"tensor": 8}, 4),
+        ({"tensor": 8, "link": "roce-200"}, 2),
+        ({"tensor": 8, "pipeline": 4}, 4),
+        ({"nics_per_node": 4}, 4),
+    ],
+    ids=str,
+)
+@pytest.mark.parametrize("fabric", [RACKS, RAILS], ids=["racks", "rails"])
+def test_ecmp_hashes_nccls_channels_which_double_on_few_fast_nics(
+    fabric, changes, channels_per_nic
+):
+    cluster = build_cluster(nodes=4, multipath="hashed", **fabric)
+    model = {"name": "llama3-8b", "layers": 4}
+    plan = Plan.from_mapping({"model": model, "batch": {"global": 32}, "cluster": cluster})
+    resolved = resolve_plan(plan.replace(changes))
+    placement = place_nodes(resolved, resolved.profile)
+    network = build_routed_network(resolved.cluster, placement=placement)
+    num_nics = 1 if fabric == RAILS else resolved.built_cluster.adapters_per_node
+    assert network.num_flows == channels_per_nic * num_nics
+
+
+def test_the_messages_of_a_job_with_tp_8_take_the_paths_of_four_flows():
+    plan = build_mlp(gpus=8, nodes=4, **ECMP).replace({"tensor": 8, SEED: 3})
+    doubled = plan.replace(link="roce-200", queue_pairs=2)
+    routers = [simulate(each).job.routed.builder.router for each in (plan, doubled)]
+    first, second = (router.routes([(0, 16)]) for router in routers)
+    assert first.link.tolist() == second.link.tolist()
+    assert first.fraction.tolist() == second.fraction.tolist()
+    assert min(first.fraction) == 1 / 4
