@@ -14,6 +14,7 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import AfterValidator, Field, ValidationInfo, field_validator
 
+from rehearsal.models.printable_text import is_printable, replace_unprintable
 from rehearsal.topologies.step_components import KernelClass
 from rehearsal.topologies.toml_section import InvalidValueError, Section, format_value
 from rehearsal.topologies.units import Seconds
@@ -38,12 +39,11 @@ _REPAIR_HINT = "restore the file, or run the one-rank job again"
 
 def to_one_line(text: str) -> str:
     """Return the start of a program's message, in a form that the file can hold."""
-    printable = "".join(character if character.isprintable() else " " for character in text)
-    return shorten(printable, _MAX_ERROR_LENGTH)
+    return shorten(replace_unprintable(text, " "), _MAX_ERROR_LENGTH)
 
 
 def _check_printable(text: str) -> str:
-    if not text.isprintable():
+    if not is_printable(text):
         raise InvalidValueError(f"expected one line of text, got {format_value(text)}")
     return text
 

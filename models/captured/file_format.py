@@ -14,6 +14,7 @@ from functools import lru_cache
 from typing import Any, Literal
 
 from rehearsal.models.integer_parsing import explain_json_error
+from rehearsal.models.printable_text import replace_unprintable
 
 CAPTURE_FORMAT_NAME = "rehearsal-capture"
 VERSION = 1
@@ -57,14 +58,10 @@ def parse_capture(text: str) -> dict[str, Any]:
     return dict(content)
 
 
-def _replace_unprintable(character: str) -> str:
-    return " " if character.isspace() else "?"
-
-
 def _make_printable(value: Any) -> Any:
     """Replace the control characters in all strings, since reports print names and notes."""
     if isinstance(value, str):
-        return "".join(c if c.isprintable() else _replace_unprintable(c) for c in value)
+        return replace_unprintable(value, "?")
     if isinstance(value, dict):
         return {_make_printable(key): _make_printable(item) for key, item in value.items()}
     return [*map(_make_printable, value)] if isinstance(value, list) else value

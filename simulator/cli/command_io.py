@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from rehearsal.models.printable_text import replace_unprintable
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.version import SCHEMA_VERSION
 
@@ -23,7 +24,7 @@ if TYPE_CHECKING:
     from rehearsal.simulator.prediction.similarity_search.plan import SimilaritySearchPlan
     from rehearsal.simulator.process.atomic_write import AutosavedFile
 
-_CONTROL_CHARACTER = re.compile(r"[\0-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f]|\r(?!\n)")
+_LONE_RETURN = re.compile(r"\r(?!\n)")  # which would overwrite the line
 
 
 def load_plan(path: str, changes: Sequence[str]) -> Plan | CollectivePlan | SimilaritySearchPlan:
@@ -81,7 +82,7 @@ def print_table(result: Any, *, as_json: bool, **options: bool) -> bool:
 
 def _to_terminal_line(text: str) -> str:
     """End a line, and replace the control characters that a user's file may have put into it."""
-    return _CONTROL_CHARACTER.sub("?", f"{text}\n")
+    return _LONE_RETURN.sub("?", replace_unprintable(f"{text}\n", "?", keep="\t\r\n"))
 
 
 def print_stderr(text: str) -> None:

@@ -10,6 +10,7 @@ from textwrap import wrap
 from typing import Any
 
 from rehearsal.models.model import Model
+from rehearsal.models.printable_text import replace_unprintable
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.interop.conventions import ASSUMED_KEYS_HEADER, UNSET_VALUE
 from rehearsal.simulator.interop.exporting.nccl_algorithm import NcclAlgorithm
@@ -301,4 +302,4 @@ def differs_from_default(plan: Plan, key: str) -> bool:
 
 def one_line(text: str) -> str:
     """Replace line breaks and control characters, which would end a comment, with spaces."""
-    return "".join(char if char.isprintable() else " " for char in text)
+    return replace_unprintable(text, " ")

@@ -11,6 +11,7 @@ from typing import Any, get_args
 
 from typing_extensions import override
 
+from rehearsal.models.printable_text import replace_unprintable
 from rehearsal.simulator.planning.tables.network_value_types import Topology
 from rehearsal.simulator.planning.tables.value_types import NeighborGraph
 from rehearsal.topologies.toml_section import OrParsed
@@ -65,7 +66,7 @@ class OwnGraph(str):  # noqa: SLOT000 - it has attributes
 
 
 def _new_graph(label: object, **fields: Any) -> OwnGraph:
-    text = "".join(filter(str.isprintable, str(label)))
+    text = replace_unprintable(str(label), "")
     graph = OwnGraph(f"{text} graph" if text in _BUILT_IN_NAMES else text)
     vars(graph).update(fields)
     return graph

@@ -14,6 +14,7 @@ from pydantic import ValidationError
 
 from rehearsal.models import catalogue as model_catalogue
 from rehearsal.models.integer_parsing import coerce_integer
+from rehearsal.models.printable_text import replace_unprintable
 from rehearsal.renamed_members import keep_old_names
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.guesses import update_guesses
@@ -116,7 +117,7 @@ def strip_control_characters(text: str) -> str:
     >>> strip_control_characters("a\x1b[31m b")
     'a[31m b'
     """
-    return "".join(char for char in text if char.isprintable() or char in "\n\t")
+    return replace_unprintable(text.replace("\r\n", "\n"), "", keep="\n\t")
 
 
 def normalize_model_name(name: str) -> str:

@@ -10,6 +10,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from rehearsal.models.printable_text import replace_unprintable
 from rehearsal.simulator.planning.tables.own_graphs import OwnGraph
 
 
@@ -69,8 +70,8 @@ def iter_toml_lines(
 
 def toml_comment(text: str) -> str:
     """Format a one-line comment, without the control characters that TOML forbids."""
-    single_line = " ".join(text.splitlines()).replace("\t", " ")
-    return f"# {''.join(char if char.isprintable() else '?' for char in single_line)}".rstrip()
+    single_line = " ".join(text.splitlines())
+    return f"# {replace_unprintable(single_line, '?')}".rstrip()
 
 
 def _is_array_of_tables(value: object) -> bool:
