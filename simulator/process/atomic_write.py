@@ -63,12 +63,13 @@ def write_text(path: str | os.PathLike[str], text: str) -> None:
         file.write_text(text, encoding="utf-8")
 
 
-def _log_to_stderr(line: str) -> None:
+def log_to_stderr(line: str) -> None:
+    """Write a line to stderr, if there is one."""
     if sys.stderr is not None:  # a shell may have closed it
         sys.stderr.write(f"{line}\n")
 
 
-def back_up(path: Path, log: Callable[[str], None] = _log_to_stderr) -> None:
+def back_up(path: Path, log: Callable[[str], None] = log_to_stderr) -> None:
     """Copy a file to the first free `NAME.1.bak`, `NAME.2.bak`, ..., and log it.
 
     Does nothing unless `path` is a non-empty regular file.

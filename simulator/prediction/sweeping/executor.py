@@ -2,6 +2,9 @@
 
 Each of joblib's worker processes takes seconds to start and to fill its caches. Tasks therefore
 start in this process, and move to workers only if these would save more time than that.
+
+If a worker is lost, as when the system runs out of memory, the unfinished tasks start again on
+fewer workers. They do not move to this process, because a task itself may be the cause.
 """
 
 # ruff: noqa: PLC0415 - joblib is imported only when it pays off
@@ -14,6 +17,7 @@ import signal
 import threading
 import time
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import CancelledError
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -26,6 +30,7 @@ from warnings import catch_warnings
 
 from rehearsal.simulator.errors import MissingOptional, PlanError, PlanIssue, RehearsalError
 from rehearsal.simulator.prediction.sweeping.cache import code_version
+from rehearsal.simulator.process.atomic_write import log_to_stderr
 from rehearsal.simulator.process.garbage_collection import RARE_THRESHOLDS, gc_rarely
 from rehearsal.topologies.units import Seconds
 
@@ -33,6 +38,8 @@ _MIN_SERIAL_TIME: Seconds = 1.0  # goes into imports and caches, which later tas
 _MIN_PARALLEL_WORK: Seconds = 6.0  # that other cores must take over for workers to pay off
 _TARGET_CHUNK_TIME: Seconds = 0.25
 _MAX_CHUNK_SIZE = 64
+_MAX_RESTARTS = 2
+_MIN_WORKERS = 2  # joblib would run the tasks of a single worker in this process
 
 _worker_state = threading.local()  # `task` is set in workers; nested tasks stay serial
 
@@ -65,6 +72,7 @@ class SweepExecutor:
         self._serial_time: Seconds = 0.0
         self._num_serial_tasks = 0
         self._backend: SweepBackend | None = None
+        self._max_workers = -1  # joblib's value for all cores
         self._exit_stack = ExitStack()
 
     def __enter__(self) -> Self:
@@ -83,6 +91,10 @@ class SweepExecutor:
 
         Args:
             function: A module-level function, so that other processes can import it.
+
+        Raises:
+            KeyboardInterrupt: Also if workers are lost again and again, so that the caller keeps
+                the finished results.
         """
         index = 0
         while index < len(tasks) and (hasattr(_worker_state, "task") or not self._is_parallel):
@@ -101,8 +113,8 @@ class SweepExecutor:
             for task_index in range(index, len(tasks)):
                 yield task_index, function(tasks[task_index])
             return
-        indexed_tasks = list(enumerate(tasks))[index:]
-        results = self._run_parallel(backend, function, indexed_tasks)
+        unfinished = dict(enumerate(tasks[index:], start=index))
+        results = self._run_with_restarts(backend, function, unfinished)
         # After an interrupt, cancel the pending tasks instead of waiting for them.
         self._exit_stack.enter_context(closing(results))
         yield from results
@@ -121,6 +133,31 @@ class SweepExecutor:
             return None
         return self._backend if self._backend.num_cores > 1 or self._has_address else None
 
+    def _run_with_restarts(
+        self,
+        backend: SweepBackend,
+        function: Callable[[_TaskT], _ResultT],
+        unfinished: dict[int, _TaskT],
+    ) -> Generator[tuple[int, _ResultT]]:
+        """Yield each task's result once, and remove the task, even if workers are lost."""
+        num_losses = 0
+        while unfinished:
+            try:
+                with closing(self._run_parallel(backend, function, [*unfinished.items()])) as done:
+                    for index, result in done:
+                        del unfinished[index]
+                        yield index, result
+            except backend.lost_worker_errors:
+                num_losses += 1
+                lost = "a worker process was lost, perhaps for lack of memory"
+                if num_losses > _MAX_RESTARTS:
+                    log_to_stderr(f"{lost}; stopping, since that has happened {num_losses} times")
+                    raise KeyboardInterrupt from None
+                log_to_stderr(f"{lost}; starting the unfinished tasks again")
+                if not self._has_address:  # a cluster has the memory of many machines
+                    num_workers = max(self._max_workers, 0) or backend.num_cores
+                    self._max_workers = max(num_workers // 2, _MIN_WORKERS)
+
     def _run_parallel(
         self,
         backend: SweepBackend,
@@ -135,7 +172,7 @@ class SweepExecutor:
         chunks_per_round = len(chunks) if backend.can_stream else 2 * backend.num_cores
         return_as = "generator_unordered" if backend.can_stream else "list"
         for round_start in range(0, len(chunks), chunks_per_round):
-            with parallel_config(n_jobs=-1, **backend.joblib_options):
+            with parallel_config(n_jobs=self._max_workers, **backend.joblib_options):
                 parallel = Parallel(return_as=return_as, batch_size=1)
             round_chunks = chunks[round_start : round_start + chunks_per_round]
             chunk_results = parallel(delayed(_run_chunk)(function, chunk) for chunk in round_chunks)
@@ -180,11 +217,13 @@ class SweepBackend:
 
     Fields:
         can_stream: Whether results arrive one by one rather than all together.
+        lost_worker_errors: What joblib raises if a worker has died.
     """
 
     num_cores: int
     joblib_options: Mapping[str, Any]
     can_stream: bool = True
+    lost_worker_errors: tuple[type[BaseException], ...] = ()
 
 
 def get_backend_factory(address: str) -> Callable[[], AbstractContextManager[SweepBackend]]:
@@ -211,7 +250,9 @@ def local_backend() -> Iterator[SweepBackend]:
     """
     joblib = _import_joblib()
     options = {"backend": "loky", "initializer": _initialize_worker, "initargs": (os.getpid(),)}
-    yield SweepBackend(joblib.cpu_count(), options)
+    loky = import_module("joblib.externals.loky.process_executor")
+    errors = (loky.TerminatedWorkerError,)
+    yield SweepBackend(joblib.cpu_count(), options, lost_worker_errors=errors)
 
 
 def _initialize_worker(parent_pid: int) -> None:
@@ -246,7 +287,10 @@ def _dask_backend(address: str) -> Iterator[SweepBackend]:
         if not num_cores:
             raise NoCluster(f"the Dask cluster at {address} has no workers")
         _check_worker_versions(address, lambda: client.run(code_version).values())
-        yield SweepBackend(num_cores, {"backend": "dask", "client": client})
+        # Dask itself repeats a task a few times. It cancels those whose input a worker has lost.
+        errors = (distributed.KilledWorker, CancelledError)
+        options = {"backend": "dask", "client": client}
+        yield SweepBackend(num_cores, options, lost_worker_errors=errors)
 
 
 @contextmanager
@@ -262,7 +306,9 @@ def _ray_backend(address: str) -> Iterator[SweepBackend]:
         _check_worker_versions(address, lambda: [_ray_version(ray, address)])
         import_module("ray.util.joblib").register_ray()
         num_cores = int(ray.cluster_resources().get("CPU", 1))
-        yield SweepBackend(num_cores, {"backend": "ray"}, can_stream=False)
+        errors = (ray.exceptions.RayActorError,)  # joblib's workers are actors
+        options = {"backend": "ray"}
+        yield SweepBackend(num_cores, options, can_stream=False, lost_worker_errors=errors)
     finally:
         ray.shutdown()
 

@@ -254,6 +254,7 @@ def test_ray_backend_returns_all_results_although_it_cannot_stream_them(monkeypa
         init=lambda **options: calls.append(options["address"]),
         remote=lambda function: SimpleNamespace(remote=function),
         get=lambda value: value,
+        exceptions=SimpleNamespace(RayActorError=OSError),
         cluster_resources=lambda: {"CPU": 2.0},
         shutdown=lambda: calls.append("shutdown"),
     )
