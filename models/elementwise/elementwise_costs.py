@@ -37,6 +37,7 @@ class ElementwiseCost(NamedTuple):
         forward_passes, backward_passes: The kernels among those bytes that do not stream.
         wgrad_saved_bytes: The part of `saved_bytes` that only a norm's weight gradient needs.
         twice_saved_bytes: The part that two kernels save, as `pow` and `mul` do a norm's input.
+        forward_temporary_bytes: Allocated only during forward.
     """
 
     forward_bytes: float
@@ -48,6 +49,7 @@ class ElementwiseCost(NamedTuple):
     backward_passes: MemoryPasses = ()
     wgrad_saved_bytes: float = 0.0
     twice_saved_bytes: float = 0.0
+    forward_temporary_bytes: float = 0.0
 
     def passes(self, elements: float) -> tuple[MemoryPasses, MemoryPasses]:
         """Return the forward and the backward passes over `elements`."""
@@ -70,6 +72,7 @@ class ElementwiseCost(NamedTuple):
             temporary_bytes=self.temporary_bytes * elements,
             wgrad_activation_bytes=self.wgrad_saved_bytes * elements,
             twice_saved_bytes=self.twice_saved_bytes * elements,
+            forward_temporary_bytes=self.forward_temporary_bytes * elements,
             launches=self.launches,
             passes=self.passes(elements),
             **fields,
@@ -94,6 +97,7 @@ class ElementwiseCost(NamedTuple):
             self.backward_passes + other.backward_passes,
             self.wgrad_saved_bytes + other.wgrad_saved_bytes,
             self.twice_saved_bytes + other.twice_saved_bytes,
+            max(self.forward_temporary_bytes, other.forward_temporary_bytes),
         )
 
 

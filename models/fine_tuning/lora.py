@@ -76,10 +76,20 @@ _INPUT_COST: dict[AdapterPrecision, ElementwiseCost] = {
 }
 # Per output element: scale (4) and add (6); backward scales (4). In fp32: scale (8), add tensors of
 # two dtypes (10) and downcast (6); backward upcasts (6), downcasts (6) and scales (8).
+# The scaled product and the sum are live beside the frozen layer's output (4, or 8 in fp32).
 _OUTPUT_COST: dict[AdapterPrecision, ElementwiseCost] = {
-    "base": ElementwiseCost(10.0, 4.0, 0.0, (2, 1)),
-    "autocast": ElementwiseCost(10.0, 4.0, 0.0, (2, 1)),
-    "fp32": ElementwiseCost(24.0, 20.0, 0.0, (3, 3), 0.0, build_passes("strided", 10), _UPCAST),
+    "base": ElementwiseCost(10.0, 4.0, 0.0, (2, 1), forward_temporary_bytes=4.0),
+    "autocast": ElementwiseCost(10.0, 4.0, 0.0, (2, 1), forward_temporary_bytes=4.0),
+    "fp32": ElementwiseCost(
+        24.0,
+        20.0,
+        0.0,
+        (3, 3),
+        0.0,
+        build_passes("strided", 10),
+        _UPCAST,
+        forward_temporary_bytes=8.0,
+    ),
 }
 _COMPILED_OUTPUT_COST = ElementwiseCost(6.0, 0.0, 0.0, (1, 0))
 # `addmm_` also reads the tensor that it adds to. The launches cast A and B, in both passes.

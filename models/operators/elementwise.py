@@ -28,6 +28,8 @@ class Elementwise:
         sliding_window: The input window of each output position; None for pointwise operators.
         function: What the operator computes; None if it has no torch implementation.
         temporary_bytes: Allocated only during backward.
+        forward_temporary_bytes: Allocated only during forward, beside the last frozen GEMM's input
+            and output.
         passes: The parts of the forward and of the backward traffic that do not stream.
         wgrad_activation_bytes: The part of `activation_bytes` that frozen weights do not need.
         twice_saved_bytes: The part of `activation_bytes` that two of its kernels save.
@@ -51,6 +53,7 @@ class Elementwise:
     passes: tuple[MemoryPasses, MemoryPasses] = ((), ())
     wgrad_activation_bytes: float = 0.0
     twice_saved_bytes: float = 0.0
+    forward_temporary_bytes: float = 0.0
 
     def _dtype_scale(self, shard: ShardSpec) -> float:
         return shard.dtype_bytes / 2.0 if self.scales_with_dtype else 1.0
@@ -105,6 +108,10 @@ class Elementwise:
         """Return the bytes that are allocated only during backward."""
         # The second term cancels the mask bytes, which `_local_bytes` always adds.
         return self._local_bytes(self.temporary_bytes, shard) - self._local_bytes(0.0, shard)
+
+    def forward_transient_bytes(self, shard: ShardSpec) -> float:
+        """Return the bytes that are allocated only during forward."""
+        return self._local_share(self.forward_temporary_bytes * self._dtype_scale(shard), shard)
 
     def saved_bytes(self, shard: ShardSpec) -> float:
         """Return the activation bytes saved for backward."""

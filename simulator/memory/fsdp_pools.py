@@ -54,8 +54,12 @@ def estimate_fsdp_reserve(
     reference_pool = whole_reference_bytes(plan)
     steady_bytes = states.weights + states.optimizer + resident.dispatcher.tensors
     is_deferred = not sharding.reduces_every_microbatch
+    forward_bytes = gather_pool
     if plan.has_dtensor_parameters:
         prefetched_bytes = sizes[len(sizes) // 2] if len(units) > 1 else 0.0  # one block
+        if not plan.parallelism.reshard:  # all other buffers are copied-out parameters
+            forward_bytes = max(sizes)
+            prefetched_bytes = 0.0
         if is_deferred:  # the buffers count only what unsharded gradients take beyond their shards
             steady_bytes += states.gradients
     else:
@@ -63,13 +67,13 @@ def estimate_fsdp_reserve(
         gather_pool += sum(grad_sizes) + max(grad_sizes) if is_deferred else _sum_cached(grad_sizes)
         if copies_offloaded_shards(plan):
             gather_pool += 2 * sum(set(sizes)) / sharding.num_shards
-        prefetched_bytes = gather_pool
+        prefetched_bytes = forward_bytes = gather_pool
 
     def on_compute_stream(snapshot: MemorySnapshot) -> Bytes:
         if snapshot.layer == OBJECTIVE_LAYER:
             return snapshot.total - min(snapshot.buffers, prefetched_bytes) - reference_pool
         is_forward = snapshot.action and snapshot.action.kind == "F"
-        gathered_bytes = min(snapshot.buffers, gather_pool if is_forward else prefetched_bytes)
+        gathered_bytes = min(snapshot.buffers, forward_bytes if is_forward else prefetched_bytes)
         return snapshot.total - snapshot.gradients - gathered_bytes
 
     # The tracker's peak also has the freed blocks that are not reused, such as 16-bit logits.

@@ -7,8 +7,8 @@ buffers, and the loss adds temporaries.
 
 Limits: a layer's saved tensors, including logits, stay until its backward pass ends. The dense
 gradient of an embedding table is not counted, because everything else is freed by then. Forward
-passes need less than backward passes and are not counted either. An element-wise operator's
-gradient is as large as its saved tensors.
+passes need less than backward passes, so they count only where FSDP's buffers make up for that. An
+element-wise operator's gradient is as large as its saved tensors.
 """
 
 from __future__ import annotations
@@ -233,6 +233,28 @@ def no_grad_peak_bytes(
         activation_grad_bytes(operator, operator_shard, cp_method)
         for operator, operator_shard in iter_operator_shards(layer, shard)
     )
+
+
+def block_forward_peak_bytes(layer: Layer, shard: ShardSpec, saved_bytes: Bytes) -> Bytes:
+    """Return the peak of a block's forward pass with autograd, which saves `saved_bytes` in all.
+
+    The residual stream is live throughout. Under checkpointing, an operator's tensors are freed
+    once the next one has read them.
+    """
+    hidden_bytes = block_input_bytes(layer, shard)
+    saved_so_far = frozen_gemm_bytes = peak_bytes = 0.0
+    for operator, operator_shard in iter_operator_shards(layer, shard):
+        own_bytes = operator.saved_bytes(operator_shard)
+        working_bytes = own_bytes + hidden_bytes  # the sublayer's normalized input
+        if isinstance(operator, Linear):
+            working_bytes = _linear_grad_bytes(operator, operator_shard)  # its input and output
+            if operator.is_frozen:
+                frozen_gemm_bytes = working_bytes
+        elif isinstance(operator, Elementwise) and operator.forward_temporary_bytes:
+            working_bytes = frozen_gemm_bytes + operator.forward_transient_bytes(operator_shard)
+        peak_bytes = max(peak_bytes, min(saved_so_far, saved_bytes) + working_bytes)
+        saved_so_far += own_bytes
+    return hidden_bytes + peak_bytes
 
 
 def _captured_layer_memory(layer: Layer, shard: ShardSpec, saved: Bytes) -> LayerMemory:

@@ -37,9 +37,14 @@ from rehearsal.simulator.lowering.layers.per_layer_sharding import (
 from rehearsal.simulator.lowering.library_parallelism import is_fsdp_block
 from rehearsal.simulator.lowering.stage_partition import count_layer_params, count_operator_params
 from rehearsal.simulator.memory.buffers import build_segment_table
-from rehearsal.simulator.memory.fsdp2_buffers import accumulates_in_place, is_captured_fsdp
+from rehearsal.simulator.memory.fsdp2_buffers import (
+    accumulates_in_place,
+    is_captured_fsdp,
+    runs_torch_fsdp,
+)
 from rehearsal.simulator.memory.layer_memory import (
     activation_grad_bytes,
+    block_forward_peak_bytes,
     weight_grad_bytes,
 )
 from rehearsal.simulator.memory.lazy_gradients import frees_gradients, sum_layer_bytes
@@ -187,6 +192,7 @@ def _iter_snapshots(
         layer: _backward_peaks(plan, layer, new_grad_bytes.get(layer, 0.0))
         for layer in memory_by_layer
     }
+    forward_peaks = _forward_peaks_by_layer(tracker)
     max_buffer_bytes = _max_buffer_bytes(plan, layers)
     # The output of the previous layer, or its gradient, waits while a unit is all-gathered.
     hidden_bytes = block_input_bytes(layers[0], plan.shard_spec)
@@ -208,9 +214,9 @@ def _iter_snapshots(
             snapshot = snapshot._replace(buffers=buffers.during_compute)
             for layer in layers[first_layer : last_layer + 1]:
                 memory = memory_by_layer[layer]
-                if memory.forward_peak:  # measured in a capture, or without a backward pass
+                if working := forward_peaks[layer]:
                     yield snapshot._replace(
-                        activations=saved_bytes, working=memory.forward_peak, layer=layer.name
+                        activations=saved_bytes, working=working, layer=layer.name
                     )
                 saved_bytes += memory.saved
                 if working := peaks_by_layer[layer].loss_forward_bytes:
@@ -257,6 +263,22 @@ def _iter_snapshots(
             layer=layers[first_layer].name,
             gradients=allocated_grads,
         )
+
+
+def _forward_peaks_by_layer(tracker: MemoryTracker) -> dict[Layer, Bytes]:
+    """Return the peak of each layer's forward pass; 0 where its backward pass needs more.
+
+    Without resharding, FSDP2 holds an all-gather buffer only in the forward pass. A frozen block
+    has no weight gradients that would outweigh it in the backward pass.
+    """
+    plan = tracker.plan
+    is_gathered_once = runs_torch_fsdp(plan) and not plan.parallelism.reshard
+    peaks = {}
+    for layer, memory in tracker.layer_memory.items():
+        peaks[layer] = memory.forward_peak  # measured in a capture, or without a backward pass
+        if is_gathered_once and layer.is_block and not memory.forward_peak:
+            peaks[layer] = block_forward_peak_bytes(layer, plan.shard_spec, memory.saved)
+    return peaks
 
 
 def _max_buffer_bytes(plan: ResolvedPlan, layers: tuple[Layer, ...]) -> Bytes:

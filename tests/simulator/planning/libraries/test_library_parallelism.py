@@ -197,9 +197,33 @@ def test_unsharded_experts_are_copied_in_place_of_a_reduce_scatter(accumulation,
     assert find_peak(job).breakdown.allocated == pytest.approx(megabytes * MB, rel=0.03)
 
 
-def test_forward_pass_holds_one_all_gather_buffer_as_on_the_mock_gpu():
-    """The mock has 1,815 MB. The prediction omits LoRA's forward temporaries, about 200 MB."""
-    options = {"recompute": "full", "reshard": False, "reduce_each": True}
-    model = ("llama3-8b", {"adapter_rank": 64, **SHORT})
-    job = make_job("hf-fsdp", model, micro=2, accumulation=2, **options)
-    assert 0.87 * 1815 * MB < find_peak(job).breakdown.allocated <= 1815 * MB
+LORA = {"adapter_rank": 64, **SHORT}
+
+
+@pytest.mark.parametrize(
+    ("name", "model", "options", "allocated", "reserved"),
+    [
+        ("llama3-8b", LORA, {}, 1815, 2712),
+        ("llama3-8b", LORA, {"recompute": "none"}, 2374, 3108),
+        ("llama3-8b", LORA, {"reshard": True}, 1582, 2202),
+        ("llama3-8b", LORA | {"lora_targets": "attention"}, {}, 1721, 2596),
+        ("llama3-8b", LORA | {"lora_dropout": 0.1}, {}, 1815, 2837),
+        (
+            "qwen3-8b",
+            {"adapter_rank": 16, "layers": 3, "sequence_length": 512},
+            {"micro": 3, "accumulation": 1},
+            1960,
+            2697,
+        ),
+        ("llama3.2-1b", {"adapter_rank": 32, "layers": 6, **SHORT}, {"micro": 1}, 1116, 1378),
+    ],
+)
+def test_lora_under_fsdp2_has_the_peaks_of_the_mock_gpu(name, model, options, allocated, reserved):
+    """Without resharding, the forward pass has the peak, beside one all-gather buffer."""
+    usual = {"micro": 2, "accumulation": 2, "recompute": "full", "reshard": False}
+    job = make_job("hf-fsdp", (name, model), reduce_each=True, **usual | options)
+
+    memory = find_peak(job).breakdown
+
+    assert memory.allocated == pytest.approx(allocated * MB, rel=0.02)
+    assert memory.reserved == pytest.approx(reserved * MB, rel=0.05)
