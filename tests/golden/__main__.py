@@ -11,6 +11,7 @@ from tempfile import TemporaryDirectory
 
 from tests.calibration.scoring.measurements_page import write_measurements_page
 from tests.golden.library_table import write_library_table
+from tests.golden.mixed_plans import write_mixed_reports
 from tests.golden.plot_images import write_changed_images
 from tests.golden.predictions import write_golden_file
 from tests.golden.quoted_output import write_quotes
@@ -26,6 +27,7 @@ WRITERS = {
     "library table": write_library_table,
     "reference plans": write_golden_file,
     "small plans": write_reports,
+    "mixed plans": write_mixed_reports,
     "published tables": write_measurements_page,
     "example reports": write_expected_output,
     "quoted output": write_quotes,

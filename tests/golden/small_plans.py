@@ -27,6 +27,11 @@ def predict_report(plan):
         report = result.to_json()
         if isinstance(result, Result):
             report["totals"] = sum_hidden_quantities(result)
+    return format_report(report)
+
+
+def format_report(report):
+    """Return the lines of JSON data."""
     pinned = {key: value for key, value in report.items() if key not in UNPINNED_KEYS}
     return list(_format_table("report", pinned))
 

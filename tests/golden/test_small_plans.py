@@ -18,9 +18,7 @@ def parse_words(line):
             yield word
 
 
-@pytest.mark.parametrize("name", PLANS)
-def test_report_of_a_small_plan_matches_its_golden_values(name):
-    lines, golden_lines = predict_report(PLANS[name]), load_reports()[name]
+def assert_same_lines(lines, golden_lines):
     for line, golden_line in zip(lines, golden_lines, strict=False):
         if line != golden_line:
             # Only the last digits may differ between machines.
@@ -30,6 +28,11 @@ def test_report_of_a_small_plan_matches_its_golden_values(name):
             ]
             assert list(parse_words(line)) == expected, f"{REGENERATE_HINT}\n{golden_line}\n{line}"
     assert len(lines) == len(golden_lines), REGENERATE_HINT
+
+
+@pytest.mark.parametrize("name", PLANS)
+def test_report_of_a_small_plan_matches_its_golden_values(name):
+    assert_same_lines(predict_report(PLANS[name]), load_reports()[name])
 
 
 def test_every_golden_report_belongs_to_a_plan():

@@ -122,7 +122,7 @@ def _rank_leaf(value):
 
 def count_words(text):
     """Count the words of a text, which lists the GPU types in rank order."""
-    return dict(Counter(word.strip(",.;:()[]{}'") for word in text.split()))
+    return dict(Counter(word.strip(",.;:()[]{}'\"") for word in text.split()))
 
 
 def is_equal(first, second):
@@ -151,7 +151,7 @@ def prediction(plan):
 def report(plan):
     result = simulate(plan)
     if result.fits != "yes":  # a remedy may be a pipeline, whose placement matters
-        return result.to_json() | {"remedy": None}
+        return result.to_json() | {"remedy": None, "remedies": None}
     return {"json": result.to_json(assumptions=True), "text": count_words(result.text())}
 
 

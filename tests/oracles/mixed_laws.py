@@ -7,6 +7,9 @@
 * The classes of replicas, simulated one by one, agree with the simulation of all of them together.
 * The parts of each op add up to its time, and the messages to the exposed communication.
 * GPipe and 1F1B agree with a recurrence over the stage times of uniform clusters.
+* On groups of unequal size, with fast and slow networks: the bill and the energy follow from each
+  node's own figures, a GPU is busy as long as on equal nodes, the balanced stages are as fast as
+  the even ones or faster, and the fastest type alone keeps the GPUs per worker.
 * No result depends on which group is first, with fitted profiles too (`group_order_law.py`).
 
 Usage: python -m tests.oracles.mixed_laws FIRST STOP
@@ -20,6 +23,7 @@ from itertools import count
 from random import Random
 
 from rehearsal import Plan, simulate
+from rehearsal.simulator.prediction.mixed_options import predict_alone
 from rehearsal.simulator.prediction.results.kernel_classes import kernel_class_times
 from rehearsal.simulator.prediction.results.prediction import is_out_of_memory
 from rehearsal.simulator.primitives.workload import SERVER_PATTERNS, iter_messages
@@ -29,12 +33,14 @@ from tests.oracles.group_order_law import iter_order_effects
 from tests.oracles.physical_laws import max_convoy_time
 from tests.oracles.plan_case import RTOL, SAMPLING_RTOL, PlanCase, differ, is_below
 from tests.oracles.plan_generator import draw_plan_with, is_valid_plan
+from tests.samples.mixed_plans import make_mixed
 
 RECURRENCE_RTOL = 0.02
 JOINT_RTOL = 0.02
 ROUTED_JOINT_RTOL = 0.1
 BALANCES = ("parallelism.balance", "batch.balance")
 UNEQUAL_NODE_KEYS = ("cluster.stragglers", "cluster.jitter", "cluster.pauses")
+POWER_LIMITS = {"h100-sxm5-80gb": 700, "a100-sxm4-80gb": 400, "a40": 300, "rtx-4090": 450}  # W
 FAVORED_FEATURES = [(), ("pipeline",), ("pipeline", "rank_order"), ("zero",), ("scheme",)]
 
 
@@ -293,6 +299,63 @@ def compare_with_recurrence(seed):
     return simulate(mixed).step_time_s / expected
 
 
+def generate_unequal_plan(seed):
+    """Return a small job on priced groups of unequal size, and these groups."""
+    rng = Random(f"{seed} unequal")
+    sizes = rng.choice([(1, 3), (3, 1), (2, 4), (4, 2), (1, 2, 3)])
+    devices = rng.sample(list(POWER_LIMITS), len(sizes))
+    groups = [(d, n, rng.randrange(1, 9)) for d, n in zip(devices, sizes, strict=True)]
+    changes = {"gpus_per_node": 2, "tensor": rng.choice([1, 2]), "run.steps": 1000}
+    changes["batch.global"] = 4 * sum(sizes)
+    changes["link"] = rng.choice(["infiniband-ndr", "roce-25", "ethernet-1"])
+    changes["sequence_length"] = rng.choice([512, 2048])
+    return make_mixed(changes, groups), groups
+
+
+def iter_wrong_accounts(plan, groups):
+    """Compare the cost, energy and idle times of a job without a pipeline with sums by hand."""
+    result = simulate(plan)
+    cost = result.cost
+    bill = sum(2 * nodes * price for _, nodes, price in groups) * cost.time_s / 3600
+    if differ(result.cost_usd, bill):
+        yield f"bill: {result.cost_usd:.9g} instead of {bill:.9g} dollars"
+    # A waiting GPU draws a fifth of its limit; hosts add half, and cooling a fifth.
+    load = 0.2 + 0.8 * cost.goodput * result.breakdown.compute_s / result.step_time_s
+    limit = sum(2 * nodes * POWER_LIMITS[device] for device, nodes, _ in groups)
+    if differ(cost.energy_j, energy := 1.5 * 1.2 * load * limit * cost.time_s, 1e-3):
+        yield f"energy: {cost.energy_j:.9g} instead of {energy:.9g} J"
+    for gpus in result.gpu_types:
+        busy_time = sum_busy_time(simulate(plan.replace(device=gpus.name)))
+        if differ(result.step_time_s - gpus.idle_s, busy_time, 1e-6):
+            yield f"idle: {gpus.name} is busy for {busy_time:.9g} s, and idle for {gpus.idle_s:.9g}"
+
+
+def sum_busy_time(result):
+    """Return the time of a GPU's kernels and of the collectives between them, on equal nodes."""
+    spans = [span for span in result.timeline.spans if span.stream == "compute"]
+    return sum(time_busy(result.job.timings[span.op.sequence]) for span in spans)
+
+
+def iter_wrong_choices(plan, groups):
+    """Check the balanced stages of a job, and its relaxed workers on the fastest type alone."""
+    even = simulate(plan.replace(pipeline=2))
+    balanced = simulate(even.plan.replace({"parallelism.balance": "time"}))
+    if is_below(even.step_time_s, balanced.step_time_s):
+        yield f"balance: {balanced.step_time_s:.9g} s, and the even split {even.step_time_s:.9g} s"
+    num_nodes = sum(nodes for _, nodes, _ in groups)
+    relaxed = simulate(plan.replace(scheme="local-sgd", period=4, workers=num_nodes))
+    for device, nodes, _ in groups:
+        alone = predict_alone(relaxed, device)
+        if alone and alone.outcome.prediction.plan.synchronization.workers != nodes:
+            yield f"alone: {nodes} nodes of {device} have the overrides {alone.overrides}"
+
+
+def check_unequal_groups(seed):
+    """Return the laws that a seed's job on groups of unequal size breaks."""
+    plan, groups = generate_unequal_plan(seed)
+    return [*iter_wrong_accounts(plan, groups), *iter_wrong_choices(plan, groups)]
+
+
 def check_seed(seed):
     """Return the ways in which the plans of a seed break the laws."""
     plan, devices = generate_mixed_plan(seed)
@@ -319,7 +382,7 @@ if __name__ == "__main__":
     counts = Counter()
     for seed in parse_seeds(__doc__):
         try:
-            violations = [*check_seed(seed), *check_order(seed)]
+            violations = [*check_seed(seed), *check_unequal_groups(seed), *check_order(seed)]
         except Exception as error:  # noqa: BLE001 - the run goes on
             violations = [f"error: {error!r}"]
         counts.update({violation.partition(":")[0] for violation in violations})

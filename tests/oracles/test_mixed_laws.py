@@ -7,6 +7,7 @@ from tests.oracles.mixed_laws import (
     RECURRENCE_RTOL,
     check_order,
     check_seed,
+    check_unequal_groups,
     compare_with_recurrence,
 )
 
@@ -21,6 +22,11 @@ def test_generated_mixed_plans_obey_the_laws(seed):
 @pytest.mark.parametrize("seed", [*range(8), 36])
 def test_no_result_depends_on_which_group_is_first(seed):
     assert check_order(seed) == []
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_groups_of_unequal_size_obey_the_laws(seed):
+    assert check_unequal_groups(seed) == []
 
 
 def test_the_recurrence_finds_stages_that_are_all_timed_on_the_slowest_gpu(monkeypatch):

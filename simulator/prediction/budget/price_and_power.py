@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
+from math import fsum
 from statistics import fmean
 
 from rehearsal.simulator.planning.hardware.node_devices import (
@@ -38,16 +39,17 @@ def mean_device_price(plan: ResolvedPlan) -> price_and_carbon.CitedRate | None:
     assert plan.run
     if plan.run.price is not None and not (plan.run.prices or plan.cluster.groups):
         return price_and_carbon.CitedRate(plan.run.price, "", "")
-    mean_price = 0.0
+    shares = []
     cited_rates = []
     for _, rate, num_nodes in _list_node_prices(plan.source):
         if rate is None:
             return None
-        mean_price += rate.value * (num_nodes / plan.cluster.nodes)
+        shares.append(rate.value * (num_nodes / plan.cluster.nodes))
         cited_rates += [rate] if rate.date else []
     citations = "; ".join(sorted({rate.source for rate in cited_rates}))
     date = min((rate.date for rate in cited_rates), default="")
-    return price_and_carbon.CitedRate(mean_price, date, citations)
+    # An exact sum rounds to the same cent in any order of the groups.
+    return price_and_carbon.CitedRate(fsum(shares), date, citations)
 
 
 def mean_list_price(plan: Plan) -> float | None:
@@ -61,7 +63,7 @@ def mean_list_price(plan: Plan) -> float | None:
     if not nodes_by_price:
         return None
     total = nodes_by_price.total()
-    return sum(price * (num_nodes / total) for price, num_nodes in nodes_by_price.items())
+    return fsum(price * (num_nodes / total) for price, num_nodes in nodes_by_price.items())
 
 
 def list_type_prices(plan: Plan) -> dict[str, float | None]:

@@ -1,0 +1,160 @@
+"""The report's choices on mixed GPUs: their overrides, and the words and figures of their lines."""
+
+import pytest
+
+from rehearsal import simulate
+from rehearsal.simulator.output.reporting.mixed_gpus import iter_mixed_rows
+from rehearsal.simulator.prediction.mixed_options import (
+    find_fastest_device,
+    list_useful_balances,
+    predict_alone,
+    predict_balanced,
+)
+from rehearsal.simulator.prediction.resolve import resolve_plan
+from tests.samples.mixed_plans import (
+    A100,
+    BATCH_BY_TIME,
+    H100,
+    ONE_FAST,
+    REPLICAS_ON_NODES,
+    STAGES_BY_TIME,
+    make_mixed,
+    make_slowed,
+)
+
+STAGES, BATCH = "parallelism.balance", "batch.balance"
+WITHOUT_SLOW = {"cluster.groups[1].nodes": 0}
+TWO_FAST = ((H100, 2), (A100, 4))
+LOCAL_SGD = {"scheme": "local-sgd", "period": 4}
+
+
+def format_rows(plan):
+    return [text for _, text in iter_mixed_rows(simulate(plan))]
+
+
+@pytest.mark.parametrize(
+    ("groups", "changes", "overrides"),
+    [
+        (ONE_FAST, {}, {}),
+        (ONE_FAST, {"data": 4}, {"parallelism.data": None}),
+        (TWO_FAST, {"pipeline": 2}, {}),
+        (
+            ((H100, 2), (A100, 2)),
+            {"pipeline": 4, "stages": [3, 3, 1, 1]},
+            {"parallelism.pipeline": 2, "parallelism.stages": None},
+        ),
+        (((H100, 2), (A100, 2)), {"pipeline": 2, "tensor": 2}, {"parallelism.pipeline": 1}),
+        (ONE_FAST, {"gpus_per_node": 2, "pipeline": 4}, {"parallelism.pipeline": 2}),
+        (TWO_FAST, LOCAL_SGD | {"workers": 6}, {"synchronization.workers": 2}),
+        (((H100, 4), (A100, 2)), LOCAL_SGD | {"workers": 3}, {"synchronization.workers": 2}),
+        (ONE_FAST, LOCAL_SGD | {"workers": 2}, {"synchronization.workers": 1}),
+        (((H100, 3), (A100, 1)), {"batch.global": 16}, BATCH_BY_TIME),
+    ],
+    ids=str,
+)
+def test_the_fastest_type_alone_has_fewer_replicas_stages_or_workers(groups, changes, overrides):
+    plan = make_mixed(changes, groups)
+    alone = predict_alone(simulate(plan), H100)
+
+    assert alone.overrides == WITHOUT_SLOW | overrides
+    assert alone.outcome.step_time_s == simulate(plan.replace(alone.overrides)).step_time_s
+
+
+def test_the_fastest_type_keeps_all_its_groups_and_its_slow_nodes():
+    groups = (("a100", 1), ("h100", 1), ("a40", 0), ("a40", 2), (H100, 2))
+    plan = make_mixed(groups=groups)
+    slowed = plan.replace(stragglers=[{"nodes": [0, 4], "slowdown": 9}])
+    kept = predict_alone(simulate(slowed), H100).outcome.prediction.plan.cluster
+
+    assert find_fastest_device(resolve_plan(slowed)) == H100
+    assert list(predict_alone(simulate(plan), H100).overrides) == [
+        "cluster.groups[0].nodes",
+        "cluster.groups[3].nodes",
+    ]
+    assert (kept.device, kept.nodes) == (H100, 3)
+    assert {each.slowdown: each.nodes for each in kept.stragglers} == {1: (0, 2), 9: (1,)}
+
+
+def test_the_fastest_type_is_judged_without_its_slowdown():
+    plan = make_mixed({"stragglers": [{"nodes": [0], "slowdown": 9}]})
+
+    assert find_fastest_device(resolve_plan(plan)) == H100
+    assert find_fastest_device(resolve_plan(make_slowed([1, 2]))) is None
+
+
+@pytest.mark.parametrize(
+    ("groups", "changes", "keys"),
+    [
+        (ONE_FAST, {}, [BATCH]),
+        (ONE_FAST, BATCH_BY_TIME, []),
+        (ONE_FAST, {"pipeline": 4}, [STAGES]),
+        (ONE_FAST, {"pipeline": 4} | STAGES_BY_TIME, []),
+        (ONE_FAST, {"pipeline": 2}, [STAGES, BATCH]),
+        (ONE_FAST, {"tensor": 4}, []),
+        (((H100, 2), (A100, 2)), {"pipeline": 2} | REPLICAS_ON_NODES, [BATCH]),
+        (ONE_FAST, LOCAL_SGD, []),
+        (ONE_FAST, LOCAL_SGD | {"workers": 2}, [BATCH]),
+        ([(A100, 2)], {"pipeline": 2, "stages": [6, 2]}, [STAGES]),
+        ([(A100, 2)], {"pipeline": 2, "stages": [6, 2], "schedule": "naive"}, []),
+        ([(A100, 2)], {"pipeline": 2}, []),
+    ],
+    ids=str,
+)
+def test_a_balance_is_useful_where_stages_or_replicas_differ(groups, changes, keys):
+    assert list_useful_balances(simulate(make_mixed(changes, groups))) == keys
+
+
+def test_the_balance_replaces_stated_stages_and_omits_what_the_library_cannot_launch():
+    plan = make_mixed({"pipeline": 2, "stages": [3, 5], "library": "megatron-lm"})
+    obstacle = (
+        "megatron-lm cannot launch the unequal micro-batch counts that would balance the work"
+    )
+
+    assert predict_balanced(simulate(plan)).overrides == {
+        STAGES: "time",
+        "parallelism.stages": None,
+    }
+    assert obstacle in format_rows(plan)
+
+
+def test_the_lines_have_the_figures_of_the_three_predictions():
+    plan = make_mixed({"gpus_per_node": 2, "batch.global": 96}, ((H100, 1, 5), (A100, 3, 1.5)))
+    result = simulate(plan)
+    even = result.step_time_s
+    balanced, alone = (simulate(plan.replace(c)).step_time_s for c in (BATCH_BY_TIME, WITHOUT_SLOW))
+    fast, slow = (f"idle {gpus.idle_s / even:.0%}" for gpus in result.gpu_types)
+    peak = f"peak {result.memory_peak_bytes / 2**30:.1f} GiB"
+    *types, choice, split, fastest, gain = format_rows(plan)
+
+    assert types == [
+        f"2 x {H100}: {peak} of 79.6 GiB, {fast}, $10.00 per hour",
+        f"6 x {A100}: {peak} of 79.2 GiB, {slow}, $9.00 per hour",
+    ]
+    assert choice.endswith(f"(time {balanced / even - 1:+.0%}) with --set batch.balance=time")
+    assert split.startswith("micro-batches: 2")
+    assert fastest.startswith(f"2 x {H100}: {1000 * alone:.0f} ms (time {alone / even - 1:+.0%})")
+    gains = f"{alone / even - 1:+.0%}, or {alone / balanced - 1:+.0%} if balanced"
+    assert gain == f"throughput with the other 6 GPUs: {gains}"
+
+
+def test_the_lines_say_that_a_balance_gains_nothing_on_a_slow_network():
+    changes = {"pipeline": 2, "link": "ethernet-1", "sequence_length": 512}
+    rows = format_rows(make_mixed(changes, ((H100, 2), (A100, 2))))
+
+    assert "no faster with --set parallelism.balance=time" in rows
+    assert "if balanced" not in rows[-1]
+
+
+def test_the_lines_say_that_the_fastest_type_cannot_run_the_layout():
+    rows = format_rows(make_mixed({"tensor": 4}))
+
+    assert rows[-1].startswith(f"1 x {H100} cannot run this layout")
+
+
+def test_the_lines_compare_no_throughput_with_a_job_that_is_oom():
+    changes = {"pipeline": 2, "model.layers": 24}
+    *_, balanced, split, alone = format_rows(make_mixed(changes, (("rtx-4080", 1), ("a40", 1))))
+
+    assert ", fits)" in balanced
+    assert split.startswith("layers per stage")
+    assert alone.startswith("1 x a40: ")
