@@ -17,6 +17,7 @@ from rehearsal.simulator.planning.hardware.shm_transport import (
     uses_host_memory,
 )
 from rehearsal.simulator.planning.hardware.topology_file import TopologyFile
+from rehearsal.simulator.planning.tables.reference_device import applies_to
 from rehearsal.simulator.planning.tables.section_registry import ClusterSection, NetworkSection
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.hardware import Cluster, Device, Link
@@ -76,6 +77,9 @@ def with_one_device(cluster: ClusterSection, name: str) -> ClusterSection:
     changes: dict[str, Any] = {"groups": (), "stragglers": (), "nodes": cluster.nodes}
     if name == catalogue.resolve_device_name(cluster.device):
         return cluster.model_copy(update={**changes, "device": cluster.device})
+    devices = map(catalogue.get_device, (cluster.device, name))
+    if cluster.profile and not applies_to(cluster.profile, *devices):
+        changes["profile"] = None
     cluster = cluster.with_reference(name)
     changes |= {"device": name, "fabric": cluster.fabric}
     if cluster.topology_file:

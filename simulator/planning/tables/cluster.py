@@ -37,7 +37,7 @@ from rehearsal.simulator.planning.tables.profile_networks import (
     has_measured_peer_access,
     load_measured_networks,
 )
-from rehearsal.simulator.planning.tables.reference_device import applies_to, choose_reference_device
+from rehearsal.simulator.planning.tables.reference_device import choose_reference_device
 from rehearsal.simulator.planning.tables.section import (
     DERIVED,
     PositiveCount,
@@ -801,7 +801,7 @@ class ClusterSection(SizedSection):
     def with_reference(self, name: str) -> Self:
         """Return the cluster with another of its GPU types as `device`, on the same network.
 
-        The links within a node and the profile become that type's, unless they hold for all types.
+        The links within a node become that type's, unless the plan states them for all types.
         """
         device = catalogue.get_device(name)
         values: dict[str, Any] = {"device": name}
@@ -809,8 +809,6 @@ class ClusterSection(SizedSection):
             values["fabric"] = device.fabric or self.fabric
         if self.fabric and "peer_to_peer" not in self.model_fields_set:
             values["peer_to_peer"] = has_measured_peer_access(self.profile, device) or None
-        if self.profile and not applies_to(self.profile, catalogue.get_device(self.device), device):
-            values["profile"] = None
         return self.with_derived(**values)
 
     def list_devices(self) -> list[Device]:

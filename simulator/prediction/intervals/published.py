@@ -272,7 +272,8 @@ def run_interval(
 def classify_interval(plan: ResolvedPlan, job: ScheduledPlan) -> tuple[IntervalKind, bool]:
     """Return the `kind` and `is_measured` of a synchronous step's interval, without its bounds."""
     interval = _base_interval(plan, job)
-    if get_calibration_runs(job.profile, job.cluster.device):
+    # Runs on equal nodes do not narrow the interval of unequal ones.
+    if not plan.is_run and get_calibration_runs(job.profile, job.cluster.device):
         return "calibrated", interval.is_measured
     return interval.kind, interval.is_measured
 

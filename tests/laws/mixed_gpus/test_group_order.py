@@ -43,6 +43,7 @@ def test_the_measured_nics_are_those_of_all_nodes(h100_site, order):
 
     assert result.plan.cluster.network.adapters_per_node == 1
     assert result.plan.cluster.device == "h100"
+    assert result.interval_kind != "calibrated"  # no run had an A100
     assert [job.profile.name for job in list_device_jobs(result)] == ["h100-site"] * 2
     assert result.step_time_s == pytest.approx(3.5, rel=0.05)
 
@@ -121,10 +122,18 @@ def test_measured_times_describe_the_first_group(order):
 
 
 def test_the_assumptions_cover_the_links_of_every_type(order):
-    result = simulate(make_plan(["a10", "rtx-4090", "h100"], order, {"batch.global": 24}))
+    result = simulate(
+        make_plan(
+            ["a10", "rtx-4090", "h100"], order, {"batch.global": 24, "library": "megatron-lm"}
+        )
+    )
     descriptions = {each.key: each.description for each in result.assumptions}
 
     assert descriptions["cluster.fabric"] == "pcie-4-x16 or nvlink-4 within a node"
+    assert (
+        descriptions["training.attention_kernel"]
+        == "the flash-2 attention kernel or the cudnn attention kernel"
+    )
     assert "rtx-4090" in descriptions["cluster.peer_to_peer"]
     assert "h100" not in descriptions["cluster.peer_to_peer"]
 
