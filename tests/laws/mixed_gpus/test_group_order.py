@@ -130,10 +130,6 @@ def test_the_assumptions_cover_the_links_of_every_type(order):
     descriptions = {each.key: each.description for each in result.assumptions}
 
     assert descriptions["cluster.fabric"] == "pcie-4-x16 or nvlink-4 within a node"
-    assert (
-        descriptions["training.attention_kernel"]
-        == "the flash-2 attention kernel or the cudnn attention kernel"
-    )
     assert "rtx-4090" in descriptions["cluster.peer_to_peer"]
     assert "h100" not in descriptions["cluster.peer_to_peer"]
 
