@@ -55,6 +55,11 @@ PREDICTED = {
     "fsdp": (PAIRS | {"zero": 3}, THREE_TYPES),
     "hsdp": (PAIRS | HSDP | BATCH_BY_TIME, THREE_TYPES),
     "hsdp-across-nodes": (PAIRS | HSDP | {"shard": 4}, ONE_FAST),
+    "sharded-gradients": (
+        {"gpus_per_node": 4, "zero": 2, "shard": 4, "tensor": 2, "all_reduce_each": False},
+        ((H100, 2), ("rtx-4090", 2)),
+    ),
+    "hsdp-within-nodes": (PAIRS | HSDP, ((A100, 1), ("rtx-4090", 2))),
     "gathers-in-forward": (PAIRS | {"zero": 1, "overlap_gather": True} | BATCH_BY_TIME, ONE_SLOW),
     "compressed": ({"compression": "powersgd"} | BATCH_BY_TIME, ONE_SLOW),
     "tensor": (PAIRS | LONG | {"tensor": 4}, CROSSED),
@@ -76,10 +81,26 @@ PREDICTED = {
     ),
     "large-head": ({"pipeline": 4, "vocabulary": 64000} | STAGES_BY_TIME, THREE_TYPES),
     "mtp": ({"pipeline": 2, "mtp_layers": 1, "link": "ethernet-1"} | STAGES_BY_TIME, ONE_SLOW),
+    "most-common-replicas": (
+        {"pipeline": 2, "model.layers": 16, "batch.global": 96} | BOTH,
+        ((H100, 4), (A100, 3), (H100, 1)),
+    ),
+    "gpipe-by-memory": (
+        {"pipeline": 2, "schedule": "gpipe", "batch.global": 44} | BATCH_BY_TIME,
+        (("rtx-4090", 1), ("a40", 3)),
+    ),
     "automatic-micro": ({"batch.micro": None, "batch.global": 64} | BATCH_BY_TIME, ONE_FAST),
     **{
         f"tight-{layers}": (TIGHT | {"model.layers": layers} | STAGES_BY_TIME, SMALL_AND_FAST)
-        for layers in (24, 28, 32, 44, 48, 64)
+        for layers in (24, 26, 28, 32, 44, 48)
+    },
+    **{
+        f"tight-on-{link}-{layers}": (
+            PAIRS | TIGHT | {"model.layers": layers, "link": link} | STAGES_BY_TIME,
+            (("rtx-4090", 1), ("rtx-3090", 1)),
+        )
+        for link in ("ethernet-1", "infiniband-hdr")
+        for layers in (20, 24, 26)
     },
     "measured-step": ({"device_step.time": "1 s", "batch.global": 4}, THREE_TYPES),
     "measured-stages": (
@@ -92,6 +113,13 @@ PREDICTED = {
     "ring": (PAIRS | {"topology": "ring", "batch.global": 8}, THREE_TYPES),
     "jitter": ({"jitter": 0.1, "pipeline": 2}, ONE_FAST),
     "diloco": (PAIRS | {"scheme": "diloco", "period": 4, "workers": 4}, THREE_TYPES),
+    "pipelined-servers": (
+        {"scheme": "parameter-server", "pipeline": 2, "stages": [6, 2]},
+        ONE_FAST,
+    ),
+    "tensor-workers": (LOCAL_SGD | PAIRS | {"tensor": 2}, THREE_TYPES),
+    "workers-on-two-types": (LOCAL_SGD | PAIRS | {"tensor": 4, "workers": 2}, THREE_TYPES),
+    "routed-tensor": (PAIRS | {"tensor": 4, "topology": "star", "batch.global": 4}, THREE_TYPES),
     "mixed-workers": (LOCAL_SGD | {"workers": 2, "pipeline": 2} | STAGES_BY_TIME, ONE_FAST),
     "asynchronous": ({"scheme": "asynchronous", "model.layers": 2}, THREE_TYPES),
 }
@@ -103,6 +131,23 @@ ESTIMATED = {
     "large-head": ({"pipeline": 2, "vocabulary": 64000}, ONE_SLOW),
     "pipelines": ({"pipeline": 2} | REPLICAS_ON_NODES | BATCH_BY_TIME, THREE_TYPES),
     "interleaved": ({"pipeline": 2, "model.layers": 16} | INTERLEAVED | BOTH, ONE_FAST),
+    **{
+        f"shares-{name}-{size}": (
+            {"pipeline": 4, "batch.global": size, "micro": 2}
+            | changes
+            | REPLICAS_ON_NODES
+            | BATCH_BY_TIME,
+            ((H100, 8), (A100, 4), ("rtx-3090", 4), ("rtx-4090", 4)),
+        )
+        for name, changes in (("1f1b", {}), ("interleaved", INTERLEAVED))
+        for size in (48, 104, 136, 264)
+    },
+    "slow-tensor-group": (PAIRS | {"tensor": 2} | SLOW_NODE, ONE_FAST),
+    "uneven-cells": (PAIRS | {"tensor": 2, "context": 2, "pipeline": 2}, THREE_TYPES),
+    "even-batch-of-pipelines": ({"pipeline": 2}, ((H100, 1), (A100, 2), (H100, 1))),
+    "few-blocks": ({"pipeline": 4, "model.layers": 4}, THREE_TYPES),
+    "refitted": (TIGHT | {"pipeline": 4, "model.layers": 60}, (("rtx-4090", 2), ("a40", 2))),
+    "equal-memory": (TIGHT | {"model.layers": 26}, (("rtx-4090", 1), ("rtx-3090", 1))),
     "dualpipe": ({"pipeline": 4, "schedule": "dualpipe"}, ONE_FAST),
     "launch-bound": ({"pipeline": 2, "sequence_length": 128} | SLOW_NODE, ONE_FAST),
     "equal-speed": (TIGHT | {"model.layers": 56}, ((H100, 1), ("h100-sxm5-96gb", 1))),

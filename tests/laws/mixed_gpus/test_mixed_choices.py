@@ -2,10 +2,12 @@
 
 import pytest
 
-from rehearsal import simulate
-from rehearsal.simulator.output.reporting.mixed_gpus import iter_mixed_rows
+from rehearsal import search, simulate
+from rehearsal.simulator.analyses.search.mixed_report import describe_work_split
+from rehearsal.simulator.output.reporting.mixed_gpus import iter_mixed_rows, mixed_options_to_json
 from rehearsal.simulator.prediction.mixed_options import (
     find_fastest_device,
+    has_unequal_lockstep,
     list_useful_balances,
     predict_alone,
     predict_balanced,
@@ -45,6 +47,7 @@ def format_rows(plan):
         ),
         (((H100, 2), (A100, 2)), {"pipeline": 2, "tensor": 2}, {"parallelism.pipeline": 1}),
         (ONE_FAST, {"gpus_per_node": 2, "pipeline": 4}, {"parallelism.pipeline": 2}),
+        (((H100, 2), (A100, 2)), {"pipeline": 2, "context": 2}, {"parallelism.pipeline": 1}),
         (TWO_FAST, LOCAL_SGD | {"workers": 6}, {"synchronization.workers": 2}),
         (((H100, 4), (A100, 2)), LOCAL_SGD | {"workers": 3}, {"synchronization.workers": 2}),
         (ONE_FAST, LOCAL_SGD | {"workers": 2}, {"synchronization.workers": 1}),
@@ -97,6 +100,8 @@ def test_the_fastest_type_is_judged_without_its_slowdown():
         ([(A100, 2)], {"pipeline": 2, "stages": [6, 2]}, [STAGES]),
         ([(A100, 2)], {"pipeline": 2, "stages": [6, 2], "schedule": "naive"}, []),
         ([(A100, 2)], {"pipeline": 2}, []),
+        ([(A100, 2)], {"pipeline": 2, "stages": [6, 2], "batch.global": 2}, [STAGES]),
+        ([(A100, 2)], {"pipeline": 2, "vocabulary": 2048, "batch.global": 4096}, []),
     ],
     ids=str,
 )
@@ -158,3 +163,61 @@ def test_the_lines_compare_no_throughput_with_a_job_that_is_oom():
     assert ", fits)" in balanced
     assert split.startswith("layers per stage")
     assert alone.startswith("1 x a40: ")
+
+
+def test_one_stage_of_one_replica_on_two_types_is_an_unequal_lockstep():
+    changes = {"zero": 3, "shard": 2, "all_reduce_each": False}
+    result = simulate(make_mixed(changes))
+
+    assert has_unequal_lockstep(result)
+    assert not has_unequal_lockstep(simulate(make_mixed()))
+    assert has_unequal_lockstep(simulate(make_mixed({"pipeline": 2, "tensor": 2})))
+
+
+def test_slow_nodes_of_one_type_get_a_balance_but_no_lines_on_types():
+    choice, split = format_rows(make_slowed([1, 3]))
+
+    assert choice.endswith("with --set batch.balance=time")
+    assert split == "micro-batches: 18 on 1 replica, 6 on 1 replica"
+
+
+def test_the_json_has_both_choices():
+    result = simulate(make_mixed())
+    choices = mixed_options_to_json(result)
+    alone_time = simulate(make_mixed(WITHOUT_SLOW)).step_time_s
+
+    assert choices["balanced"]["overrides"] == BATCH_BY_TIME
+    assert choices["fastest_type_alone"] == {
+        "device": H100,
+        "overrides": WITHOUT_SLOW,
+        "step_time_s": alone_time,
+        "fits": "yes",
+    }
+    assert mixed_options_to_json(simulate(make_mixed(WITHOUT_SLOW))) == {}
+
+
+@pytest.mark.parametrize(
+    ("changes", "text"),
+    [
+        ({"batch.global": 96, "gpus_per_node": 3}, "its replicas run {} to {} micro-batches."),
+        ({"batch.global": 4}, ""),
+    ],
+    ids=["many replicas", "even"],
+)
+def test_a_search_gives_the_range_of_many_shares(changes, text):
+    kept = ["tensor", "context", "micro", "recompute", "schedule", "zero", "pipeline"]
+    plan = make_mixed(changes)
+    shares = resolve_plan(plan.replace(BATCH_BY_TIME)).microbatches_per_replica
+    description = describe_work_split(search(plan, keep=kept).ranked[0])
+
+    assert description.rpartition(": ")[2] == text.format(min(shares), max(shares))
+    assert bool(description) == bool(text)
+
+
+def test_the_lines_give_each_type_its_part_of_the_bill():
+    plan = make_mixed({"run.steps": 100_000}, ((H100, 1, 6), (A100, 3, 1)))
+    hours = simulate(plan).cost.time_s / 3600
+    fast, slow, *_ = format_rows(plan)
+
+    assert fast.endswith(f"${6 * hours:.2f} for the run")
+    assert slow.endswith(f"${3 * hours:.2f} for the run")

@@ -3,6 +3,7 @@
 import pytest
 
 from rehearsal import scale, simulate
+from rehearsal.simulator.analyses.one_node_baseline import compare_capacity
 from rehearsal.simulator.planning.hardware.node_devices import list_node_kinds
 from rehearsal.simulator.prediction.budget.price_and_power import (
     list_unpriced_devices,
@@ -11,7 +12,7 @@ from rehearsal.simulator.prediction.budget.price_and_power import (
 from rehearsal.simulator.prediction.runs.step_time_noise import compute_node_loads
 from rehearsal.topologies.price_and_carbon import hourly_price
 from tests.oracles.data_sheets import PEAK_TFLOPS
-from tests.oracles.mixed_laws import sum_busy_time
+from tests.oracles.mixed_laws import iter_unexplained_times, sum_busy_time
 from tests.samples.mixed_plans import (
     A100,
     BATCH_BY_TIME,
@@ -183,3 +184,66 @@ def test_efficiency_counts_gpus_if_the_mix_stays_the_same():
     small, large = scale(make_mixed({"batch.global": 96}), {"cluster.nodes": [4, 8]}).rows
 
     assert large["efficiency"] / small["efficiency"] == pytest.approx(large["speedup"] / 2)
+
+
+def test_the_capacity_of_a_mix_is_the_sum_over_its_gpus():
+    changes = {"gpus_per_node": 2, "batch.global": 96}
+    over = {"cluster.groups[1].nodes": [1, 3], "cluster.devices_per_node": [2, 4]}
+    baseline, *_, largest = scale(make_mixed(changes), over).points
+    fast, slow = (
+        simulate(make_mixed(changes | {"batch.global": 48}, [(name, 1)])).samples_per_s
+        for name in (H100, A100)
+    )
+
+    assert compare_capacity(baseline, largest) == pytest.approx(
+        (fast + slow) / (2 * fast + 6 * slow)
+    )
+
+
+def test_one_type_of_a_sweep_over_devices_counts_by_its_gpus():
+    over = {"cluster.device": [H100, A100]}
+    first, second = scale(make_mixed(groups=[(A100, 4)]).replace(device=A100), over).points
+    grouped = scale(make_mixed(groups=[(A100, 4)]), {"cluster.groups[0].device": [H100, A100]})
+
+    assert compare_capacity(first, second) == 1
+    assert compare_capacity(*grouped.points) > 2
+
+
+@pytest.mark.parametrize(
+    "layout",
+    [{}, {"parallelism.sequence": True, "async_tensor": True}, {"recompute": "full"}],
+    ids=str,
+)
+def test_the_tables_of_gpus_in_lockstep_add_up_to_their_times(layout):
+    changes = {"gpus_per_node": 2, "tensor": 4, "sequence_length": 16384, "batch.global": 2}
+    result = simulate(make_mixed(changes | layout, ((A100, 1), ("mi300x", 1))))
+
+    assert list(iter_unexplained_times(result)) == []
+
+
+def test_the_parts_of_a_pass_in_lockstep_have_the_times_of_the_slowest_gpu():
+    def time_parts(slowdowns):
+        job = simulate(
+            make_slowed(slowdowns, {"gpus_per_node": 2, "tensor": 4})
+        ).known_from.slowest.longer[0]
+        sequence = next(each for each in job.timings if each.phase == "forward")
+        return sum(
+            item.num_calls * item.timing.compute_time for item in job.iter_timed_items(sequence)
+        )
+
+    assert time_parts([1, 3]) == pytest.approx(3 * time_parts([1, 1]))
+
+
+def test_gpus_in_lockstep_wait_for_the_slowest_host_even_if_its_gpu_is_fast():
+    """GH200 has the faster GPU, but its CPU launches kernels more slowly."""
+    plan = make_mixed({"tensor": 2, "sequence_length": 128}, ((A100, 1), ("gh200", 1)))
+
+    def time_host(each):
+        job, _ = simulate(each).known_from.slowest.longer
+        return sum(
+            t.host_time for sequence, t in job.timings.items() if sequence.phase == "forward"
+        )
+
+    slow_host, fast_host = (time_host(plan.replace(device=name)) for name in ("gh200", A100))
+    assert time_host(plan) == pytest.approx(slow_host)
+    assert slow_host > fast_host

@@ -6,11 +6,14 @@ from itertools import product
 import pytest
 
 from rehearsal import PlanError, simulate
+from rehearsal.simulator.planning.hardware.replica_classes import find_replica_classes
 from rehearsal.simulator.planning.rules.batch_balance import find_microbatch_steps
 from rehearsal.simulator.planning.work_split import WorkSplit
+from rehearsal.simulator.prediction import resolve
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.results.prediction import get_resolved_plan
+from rehearsal.simulator.prediction.work_balance import _split_evenly, _time_microbatches
 from tests.samples.mixed_plans import (
     A100,
     A100_40GB,
@@ -117,7 +120,7 @@ def test_the_shares_of_the_batch_minimize_the_time_of_the_slowest(slowdowns, num
     [({}, 3, 1), ({"schedule": "gpipe"}, 3, 1), (INTERLEAVED, 1.5, 4)],
     ids=["1f1b", "gpipe", "interleaved"],
 )
-@pytest.mark.parametrize("total", [16, 40])
+@pytest.mark.parametrize("total", [16, 20, 32, 40, 48])
 def test_the_shares_of_pipelines_allow_for_their_bubbles(changes, bubble, step, total):
     """A pipeline of p ranks with v stages each takes m + (p - 1) / v times a micro-batch."""
     changes = changes | {"pipeline": 4, "batch.global": total} | REPLICAS_ON_NODES | BATCH_BY_TIME
@@ -230,3 +233,64 @@ def test_a_batch_with_nothing_to_share_runs_as_the_even_one(changes):
     even, balanced = make_mixed(changes), make_mixed(changes | BATCH_BY_TIME)
 
     assert simulate(balanced).step_time_s == simulate(even).step_time_s
+
+
+@pytest.mark.parametrize(
+    ("changes", "num_stages"),
+    [({}, 1), (INTERLEAVED, 2), ({"schedule": "dualpipe"}, 1)],
+    ids=["1f1b", "interleaved", "dualpipe"],
+)
+def test_the_pace_of_a_replica_is_that_of_its_slowest_rank(changes, num_stages):
+    changes = changes | {"pipeline": 2, "vocabulary": 128} | REPLICAS_ON_NODES
+    plan = resolve_plan(make_slowed([1, 1, 1, 3], changes))
+    rank_time = simulate(make_slowed([1] * 4, changes)).breakdown.compute_s / 12
+    fast, slow = _time_microbatches(plan, find_replica_classes(plan))
+
+    # The compute time also has the optimizer.
+    assert fast.slowest == pytest.approx(rank_time, rel=0.1)
+    assert [*fast, *slow] == pytest.approx(
+        [each * fast.slowest for each in (1, 1 / num_stages, 3, 1 / num_stages)], rel=0.02
+    )
+
+
+@pytest.mark.parametrize("layers", [24, 26, 28, 36])
+@pytest.mark.parametrize("small", ["rtx-4090", "rtx-3090"], ids=["faster", "slower"])
+def test_no_split_that_fits_safely_is_faster_than_the_balanced_one(small, layers):
+    changes = {"pipeline": 2, "batch.global": 8, "model.layers": layers}
+    plan = make_mixed(changes, ((small, 1), ("a40", 1)))
+    results = [simulate(plan.replace(stages=[n, layers - n])) for n in range(7, 14)]
+    balanced = simulate(plan.replace(STAGES_BY_TIME))
+
+    assert balanced.fits == "yes"
+    assert balanced.step_time_s <= 1.01 * min(r.step_time_s for r in results if r.fits == "yes")
+
+
+def test_the_even_split_leaves_the_layers_of_multi_token_prediction_in_the_last_stage():
+    changes = {"pipeline": 2, "mtp_layers": 2, "link": "ethernet-1", "sequence_length": 512}
+    plan = make_mixed(changes, ((A100, 2), (H100, 2)))
+
+    assert _split_evenly(resolve_plan(plan.replace(STAGES_BY_TIME))).work_split == ((4, 6), None)
+    assert get_stages(plan) == [4, 6]
+
+
+@pytest.mark.parametrize(("micro", "sizes"), [(None, [12, 6, 3, 1]), (12, [12])])
+def test_only_an_automatic_micro_batch_is_halved_for_finer_shares(monkeypatch, micro, sizes):
+    tried = []
+
+    def record(plans):
+        tried.extend(plan.batch.micro for plan in plans)
+        return plans[0]
+
+    monkeypatch.setattr(resolve, "choose_work_split", record)
+    changes = {"batch.micro": micro, "batch.global": 48, "sequence_length": 512}
+    resolve_plan(make_mixed(changes | BATCH_BY_TIME))
+
+    assert tried == sizes
+
+
+def test_gpipe_keeps_the_shares_by_speed_if_no_shares_fit():
+    changes = {"pipeline": 2, "schedule": "gpipe", "batch.global": 128} | REPLICAS_ON_NODES
+    plan = make_mixed(changes | BATCH_BY_TIME, (("rtx-4090", 2), ("rtx-3090", 2)))
+    fast, slow = get_shares(plan)
+
+    assert (fast + slow, simulate(plan).fits) == (128, "no")

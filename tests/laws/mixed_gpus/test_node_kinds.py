@@ -5,10 +5,14 @@ from itertools import product
 
 import pytest
 
+from rehearsal import Plan
+from rehearsal.simulator.analyses.search.parallel_layout import get_layout
+from rehearsal.simulator.analyses.search.replica_kinds import ReplicaKinds
 from rehearsal.simulator.planning.hardware.node_devices import (
     NodeKind,
     count_nodes_by_device,
     has_mixed_devices,
+    list_kept_network,
     list_node_kinds,
     node_device_names,
     with_smallest_devices,
@@ -21,6 +25,8 @@ from rehearsal.simulator.planning.hardware.replica_classes import (
 from rehearsal.simulator.planning.lockstep import count_lockstep_replicas
 from rehearsal.simulator.planning.variants import Variant
 from rehearsal.simulator.prediction.resolve import resolve_plan
+from rehearsal.simulator.prediction.step.partitioning import partition_plan
+from rehearsal.simulator.prediction.step.unequal_nodes import split_by_replicas
 from tests.samples.mixed_plans import A100, A100_40GB, H100, REPLICAS_ON_NODES, make_mixed
 
 HSDP = {"zero": 3, "shard": 4, "all_reduce_each": False}
@@ -87,6 +93,8 @@ def test_the_price_of_a_group_describes_its_gpu(device, price):
         ({"zero": 2, "reduce_each": False}, 1),
         ({"zero": 3}, 8),
         ({"zero": 3, "context": 2}, 4),
+        ({"zero": 3, "shard": 4, "library": "torchtitan"}, 8),
+        ({"zero": 3, "context": 2, "all_reduce_each": False}, 4),
         (HSDP, 4),
         (HSDP | {"context": 2}, 2),
         (HSDP | {"all_reduce_each": True}, 8),
@@ -151,3 +159,65 @@ def test_one_type_keeps_the_settings_that_were_chosen_for_all():
     assert (uniform.batch.micro, uniform.parallelism) == (chosen.batch.micro, chosen.parallelism)
     assert (uniform.cluster.nodes, uniform.cluster.fabric) == (4, "nvlink-4")
     assert uniform.cluster.network == chosen.cluster.network
+
+
+@pytest.mark.parametrize(
+    ("model", "layers"),
+    [("dlrm-criteo-kaggle", []), ("alexnet", [{"match": "fc*", "split": "neurons"}])],
+)
+def test_layers_that_are_split_across_the_replicas_keep_them_in_lockstep(model, layers):
+    plan = Plan(
+        model=model, global_=64, device="a100", gpus_per_node=4, parallelism={"layers": layers}
+    )
+
+    assert count_lockstep_replicas(plan.parallelism, plan.training, plan.build_model()) == 4
+
+
+@pytest.mark.parametrize(("shard", "expected"), [(None, 16), (2, 2)])
+def test_one_type_keeps_a_stated_shard_group_and_line_rate(shard, expected):
+    changes = {"zero": 3, "shard": shard, "gpus_per_node": 2, "batch.global": 32}
+    plan = make_mixed(changes | {"network.bandwidth": "80 Gbit/s"})
+    larger = with_uniform_device(plan, H100).replace(nodes=8)
+
+    assert larger.parallelism.shard == expected
+    assert make_mixed(list_kept_network(plan.cluster)).cluster.network.bandwidth == 1e10
+
+
+CLASS_SPANS = [
+    ({"tensor": 2}, 2, 4),
+    ({"context": 2}, 2, 4),
+    ({"tensor": 2, "context": 2}, 4, 4),
+    ({"tensor": 2, "zero": 3, "shard": 2, "all_reduce_each": False}, 4, 4),
+    ({"gpus_per_node": 6}, 1, 6),
+    ({"pipeline": 2} | REPLICAS_ON_NODES, 1, 2),
+]
+
+
+@pytest.mark.parametrize(("changes", "lockstep_ranks", "class_ranks"), CLASS_SPANS, ids=str)
+def test_the_ranks_that_stay_within_a_class_of_replicas(changes, lockstep_ranks, class_ranks):
+    plan = make_mixed({"gpus_per_node": 4} | changes, ((H100, 2), (A100, 1), (H100, 1)))
+    classes = split_by_replicas(partition_plan(resolve_plan(plan)))
+    spans = {(job.node_costs.lockstep_ranks, job.node_costs.class_ranks) for _, job in classes}
+
+    assert spans == {(lockstep_ranks, class_ranks)}
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"tensor": 4},
+        {"tensor": 2, "context": 2},
+        {"pipeline": 2},
+        {"pipeline": 2} | REPLICAS_ON_NODES,
+    ],
+    ids=str,
+)
+def test_a_search_finds_the_same_classes_of_replicas_as_a_prediction(changes):
+    plan = make_mixed({"gpus_per_node": 2} | changes, ((H100, 1), (A100, 2), (H100, 3)))
+    kinds = ReplicaKinds(list_node_kinds(plan.cluster), 2)
+    expected = Counter()
+    for each in find_replica_classes(resolve_plan(plan)):
+        cells = (frozenset(kinds.kinds.index(kind) for kind, _ in cell) for cell in each.kinds)
+        expected[tuple(cells)] += len(each.replicas)
+
+    assert kinds.count_replicas(get_layout(plan)) == expected

@@ -1,5 +1,7 @@
 """A real run and its scale model keep the uneven shares and speeds of a mixed plan."""
 
+from dataclasses import replace
+
 import pytest
 
 from rehearsal.calibration.backend.plan_support.uneven_split import (
@@ -59,6 +61,7 @@ def test_a_variant_keeps_the_split_that_other_speeds_would_change():
 
     assert find_uneven_split(with_split_of(equal, slowed)).blocks_per_stage == (6, 2)
     assert with_split_of(slowed, equal).work_split.blocks_per_stage == (4, 4)
+    assert with_split_of(slowed, replace(equal, work_split=None)).work_split == ((4, 4), None)
 
 
 def test_a_change_of_the_shares_lists_both():
@@ -109,6 +112,25 @@ def shrink(plan, **sizes):
             {"pipeline": 2, "data": 2},
             [1, 1, 3, 1],
             (),
+        ),
+        ([1, 1, 1, 3], {"context": 2}, {"context": 2, "data": 2}, [1, 1, 3, 3], ()),
+        ([1, 3], {"gpus_per_node": 2}, {"data": 2}, [1, 3], ()),
+        ([1, 1, 3, 1], {"pipeline": 4, "gpus_per_node": 1}, {"pipeline": 2}, [1, 3], ()),
+        ([1, 1, 1, 1, 1, 3, 1, 1], {"pipeline": 4}, {"pipeline": 2, "data": 2}, [1, 1, 1, 3], ()),
+        ([1] * 4, {"pipeline": 4, "stages": [3, 2, 1, 2]}, {"pipeline": 2}, [1, 1], [3, 1]),
+        (
+            [1, 1],
+            {"pipeline": 4, "gpus_per_node": 2, "stages": [3, 3, 1, 1]},
+            {"pipeline": 2},
+            [1, 1.33],
+            [4, 1],
+        ),
+        (
+            [1, 1],
+            {"pipeline": 4, "gpus_per_node": 2, "stages": [3, 1, 2, 2]},
+            {"pipeline": 2},
+            [1, 1],
+            [2, 2],
         ),
         ([1, 1, 1, 3], {"pipeline": 4}, {"pipeline": 2}, [1, 3], ()),
         ([1, 3], {"pipeline": 2, "stages": [6, 2]}, {"pipeline": 2}, [1, 4], [4, 1]),
