@@ -154,7 +154,8 @@ def start_program(
     ours, theirs = Pipe()
     variables = {JOB_VARIABLE: json.dumps(run), CONNECTION_VARIABLE: str(theirs.fileno())}
     # What the scripts of several nodes, and of torchtitan 0.2.2, ask of their caller.
-    variables |= {"MASTER_ADDR": "127.0.0.1", "NODE_RANK": "0", **environment}
+    variables |= {"MASTER_ADDR": "127.0.0.1", "NODE_RANK": "0", "PYTHON": sys.executable}
+    variables |= environment
     defaults = {"CONFIG_FILE": os.devnull, "OMP_NUM_THREADS": "1"}  # the second as under torchrun
     defaults |= {"PYTHONUNBUFFERED": "1", "PYTHONFAULTHANDLER": "1"}  # for the log of a crash
     if run["device"] == "cpu":

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import sys
 import tomllib
@@ -52,6 +53,14 @@ def _has_release(package: str, minimum: str = "") -> bool:
         return False
 
 
+def _is_of_series(package: str, prefix: str) -> bool:
+    try:
+        version = metadata.version(package)
+    except metadata.PackageNotFoundError:
+        return True
+    return re.match(rf"{re.escape(prefix)}(?!\d)", version) is not None
+
+
 def _has_program(*names: str) -> bool:
     commands = (os.path.expandvars(name).partition(" ")[0] for name in names)  # CXX="ccache g++"
     return any(map(shutil.which, commands))
@@ -68,6 +77,7 @@ def _has_required_python(pyproject: str) -> bool:
 _CONDITIONS: dict[str, Callable[..., bool]] = {
     "module": _has_module,
     "release": _has_release,
+    "series": _is_of_series,
     "program": _has_program,
     "file": os.path.isfile,
     "python": _has_required_python,

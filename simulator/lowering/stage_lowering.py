@@ -282,6 +282,7 @@ def lower_layer(
         is_balanced=parallelism.context_balanced,
         is_eager=plan.traits.uses_torch_cp,
         exchanges_states=plan.traits.uses_torch_cp,
+        num_samples=1.0 if parallelism.context_balanced else _count_joined_samples(plan, shard),
     )
     is_transformers_tp = plan.uses_transformers_tp
     has_fp32_stream = is_transformers_tp and plan.model.kernels == "huggingface-autocast"
@@ -310,6 +311,14 @@ def lower_layer(
     passes = add_weight_recomputation(plan, layer, recompute, passes)
     passes = add_offload_copies(plan, layer, shard, passes)
     return add_library_calls(plan, layer, recompute, passes)
+
+
+def _count_joined_samples(plan: ResolvedPlan, shard: ShardSpec) -> Count:
+    """Return how many samples one sequence of the batch holds, weighted by their attention."""
+    if plan.batch.padding not in {"none", "packed"}:
+        return 1.0
+    relative_length = shard.samples if plan.batch.padding == "none" else 1.0
+    return max(relative_length / shard.attended_fraction, 1.0)
 
 
 def _build_receive_items(plan: ResolvedPlan) -> tuple[SequenceItem, ...]:

@@ -31,18 +31,16 @@ def draw_plan(seed):
     }
     if library in _COMPILATION and rng.random() < 0.5:
         model["kernels"] = "compiled"
+    batch_size = rng.choice([8, 16, 32])
+    cluster = {
+        "device": rng.choice(["a100-sxm4-40gb", "a100-sxm4-80gb", "l40s"]),
+        "nodes": rng.choice([2, 4]),
+        "gpus_per_node": rng.choice([1, 2, 4]),
+        "network": {"link": rng.choice(["roce-25", "roce-100"]), "nics_per_node": 1},
+    }
+    batch = {"global": max(batch_size, cluster["nodes"] * cluster["gpus_per_node"])}
     return Plan.from_mapping(
-        {
-            "model": model,
-            "batch": {"global": rng.choice([8, 16, 32])},
-            "training": {"library": library},
-            "cluster": {
-                "device": rng.choice(["a100-sxm4-40gb", "a100-sxm4-80gb", "l40s"]),
-                "nodes": rng.choice([2, 4]),
-                "gpus_per_node": rng.choice([1, 2, 4]),
-                "network": {"link": rng.choice(["roce-25", "roce-100"]), "nics_per_node": 1},
-            },
-        }
+        {"model": model, "batch": batch, "training": {"library": library}, "cluster": cluster}
     )
 
 

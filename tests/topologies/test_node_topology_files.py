@@ -3,6 +3,7 @@
 import numpy as np
 import pytest
 
+from rehearsal import simulate
 from rehearsal.topologies.graphs.node_from_file import NodeBandwidths, build_node_from_topology
 from rehearsal.topologies.graphs.node_graph import compute_nic_fractions, compute_node_routes
 from rehearsal.topologies.graphs.topology_registry import build_node
@@ -162,7 +163,7 @@ def test_keep_nearest_nics_drops_the_nic_farthest_from_all_gpus(tmp_path):
         cells = row.split("\t")
         text += "\t".join([*cells[:5], "SYS", *cells[5:]]) + "\n"
     node = load_node_topology(write_topology(tmp_path, text))
-    assert (node.num_nics, node.count_nearest_nics()) == (3, 2)
+    assert (node.num_nics, node.list_used_nics()) == (3, [1, 2])
     trimmed = node.keep_nearest_nics(2)
     assert [row[4:] for row in trimmed.distance[:4]] == [(1, 5), (1, 5), (5, 1), (5, 1)]
 
@@ -190,3 +191,67 @@ def test_invalid_topology_file_reports_its_problem(tmp_path, text, message):
     with pytest.raises(NodeFileError) as caught:
         load_node_topology(write_topology(tmp_path, text))
     assert message in str(caught.value)
+
+
+def format_matrix(nics, between_gpus):
+    """Return a node's matrix, given each NIC's distances to the GPUs, as in `PIX NODE`."""
+    columns = [distances.split() for distances in nics.values()]
+    gpus = [f"GPU{index}" for index in range(len(columns[0]))]
+    rows = [
+        [gpu, *("X" if gpu == other else between_gpus for other in gpus), *cells]
+        for gpu, cells in zip(gpus, zip(*columns, strict=True), strict=True)
+    ]
+    return "\n".join("\t".join(row) for row in [["", *gpus, *nics, "CPU Affinity"], *rows])
+
+
+@pytest.mark.parametrize(
+    ("between_gpus", "nics", "expected"),
+    [
+        pytest.param("NV18", ["PIX NODE", "NODE NODE"], [0], id="NVLink relays"),
+        pytest.param("NODE", ["PIX NODE", "NODE NODE"], [0, 1], id="no ring without the CPU"),
+        pytest.param("SYS", ["PXB PXB SYS SYS", "SYS SYS NODE NODE"], [0], id="PCIe only"),
+        pytest.param("SYS", ["PIX SYS", "SYS PIX", "NODE SYS"], [0, 1], id="in and out"),
+        pytest.param("NV12", ["PIX SYS", "PXB SYS", "SYS PHB"], [0, 1], id="PXB counts as PIX"),
+        pytest.param("NV12", ["PHB PHB", "NODE NODE", "SYS SYS"], [0, 1], id="no PCIe switch"),
+        pytest.param("NV12", ["NODE SYS", "SYS NODE"], [0, 1], id="one per socket"),
+        pytest.param("NV12", ["SYS SYS", "SYS SYS"], [0, 1], id="virtual machine"),
+        pytest.param("X", ["NODE", "PIX"], [1], id="one GPU"),
+    ],
+)
+def test_nics_are_those_at_which_nccls_search_stops(between_gpus, nics, expected, tmp_path):
+    text = format_matrix({f"NIC{i}": each for i, each in enumerate(nics)}, between_gpus)
+
+    assert load_node_topology(write_topology(tmp_path, text)).list_used_nics() == expected
+
+
+def test_front_end_nics_carry_no_collective(tmp_path):
+    first, second = "{} {} {} {} SYS SYS SYS SYS", "SYS SYS SYS SYS {} {} {} {}"
+    nics = {
+        "mlx5_0": first.format("NODE", "PIX", "NODE", "NODE"),
+        "mlx5_1": first.format(*["NODE"] * 4),
+        "mlx5_bond_0": first.format(*["NODE"] * 4),
+        "mlx5_3": first.format("NODE", "NODE", "NODE", "PIX"),
+        "mlx5_4": second.format("NODE", "PIX", "NODE", "NODE"),
+        "mlx5_bond_1": second.format("NODE", "NODE", "NODE", "PIX"),
+    }
+    path = write_topology(tmp_path, format_matrix(nics, "NV18"))
+    collective = {"pattern": "all-gather", "size": "4 GiB"}
+    cluster = {"device": "h100", "nodes": 4, "topology_file": path}
+
+    result = simulate({"collective": collective, "cluster": cluster})
+
+    assert result.plan.cluster.network.adapters_per_node == 4
+    assert result.to_json()["busbw_bytes_per_s"] == pytest.approx(183e9, rel=0.03)
+
+
+def test_speed_of_a_storage_nic_does_not_hide_that_of_the_others(tmp_path):
+    nic = '<nic><net name="mlx5_{}" dev="{}" speed="{}"/></nic>'
+    text = f"""<system version="1"><cpu numaid="0">
+      <pci busid="0000:01:00.0" class="0x060400">
+        <pci busid="0000:02:00.0" class="0x030200"><gpu dev="0" rank="0"/></pci>
+        <pci busid="0000:03:00.0" class="0x020700">{nic.format(0, 0, 200000)}</pci>
+      </pci>
+      <pci busid="0000:04:00.0" class="0x020700">{nic.format(1, 1, 25000)}</pci>
+    </cpu></system>"""
+
+    assert load_node_topology(write_topology(tmp_path, text)).nic_bandwidth == 25e9

@@ -64,9 +64,10 @@ def parse_nccl_xml(text: str) -> NodeTopology:
         raise NodeFileError(f"has more than {MAX_ENDPOINTS} GPUs and NICs")
     endpoints = [*devices, *(_build_endpoint(net, parents) for net in nets)]
     distance = tuple(tuple(_pcie_distance(a, b) for b in endpoints) for a in endpoints)
-    speeds = {_int_attribute(net, "speed") for net in nets}
+    topology = NodeTopology(len(devices), distance, _count_nvlinks(devices))
+    speeds = {_int_attribute(nets[nic], "speed") for nic in topology.list_used_nics()}
     nic_bandwidth = parse_quantity(f"{speeds.pop()} Mbit/s", "B/s") if len(speeds) == 1 else 0.0
-    return NodeTopology(len(devices), distance, _count_nvlinks(devices), nic_bandwidth)
+    return topology._replace(nic_bandwidth=nic_bandwidth)
 
 
 def _build_endpoint(element: Element, parents: dict[Element, Element]) -> _XmlEndpoint:

@@ -27,7 +27,7 @@ class NodeTopology(NamedTuple):
     Fields:
         distance: Index into `PCIE_DISTANCES` for each pair of endpoints, devices before NICs.
         nvlinks: NVLinks between each pair of devices, directly or through a switch.
-        nic_bandwidth: 0 if the file does not give it or the NICs differ.
+        nic_bandwidth: 0 if the file does not give it or the used NICs differ.
     """
 
     num_devices: int
@@ -45,18 +45,23 @@ class NodeTopology(NamedTuple):
         """Whether any two devices are connected by NVLink."""
         return any(map(any, self.nvlinks))
 
-    def count_nearest_nics(self) -> int:
-        """Count the NICs that are the nearest NIC of at least one device."""
-        nic_distances_by_device = [
-            nic_distances[self.num_devices :] for nic_distances in self.distance[: self.num_devices]
-        ]
-        nearest_nics = {
-            nic
-            for nic_distances in nic_distances_by_device
-            for nic, distance in enumerate(nic_distances)
-            if distance == min(nic_distances)
-        }
-        return len(nearest_nics)
+    def list_used_nics(self) -> list[int]:
+        """Return the NICs that NCCL's rings use, numbered from 0.
+
+        NCCL takes all NICs that share PCIe switches with a GPU. It goes on to those of the GPUs'
+        sockets, and then to all, only while it cannot close a ring. That leaves out NICs on the
+        CPUs, as for storage. A bond is one NIC.
+
+        Source: NVIDIA/nccl @5067397c, `typeInter` in `src/graph/search.cc`; PXN in `paths.cc`.
+        """
+        rows = [row[self.num_devices :] for row in self.distance[: self.num_devices]]
+        for limit in (PXB, NODE):  # NCCL does not tell PHB from NODE
+            near = [gpu for gpu, row in enumerate(rows) if min(row, default=SYS) <= limit]
+            # A ring enters and leaves a node at different GPUs, unless NVLink relays it (PXN).
+            has_relay = limit == PXB and any(any(self.nvlinks[gpu]) for gpu in near)
+            if has_relay or len(near) >= min(2, self.num_devices):
+                return [nic for nic in range(self.num_nics) if any(r[nic] <= limit for r in rows)]
+        return list(range(self.num_nics))
 
     def keep_first_devices(self, num_devices: int) -> NodeTopology:
         """Keep the first `num_devices` devices, and all NICs."""

@@ -793,7 +793,7 @@ class SearchSpace:
         """Return a cached plan with the library defaults that apply to a layout."""
         # The key must hold every setting that a library's defaults can depend on.
         cache_key = (
-            *(layout.tensor > 1, layout.pipeline > 1, layout.expert > 1),
+            *(layout.tensor > 1, layout.pipeline > 1, layout.expert > 1, layout.context > 1),
             *(layout.sequence, layout.zero, layout.schedule),
             *(layout.recompute == "full", layout.recompute == "selective"),
             *(layout.context_method, layout.overlap_passes, layout.recompute_modules),

@@ -299,6 +299,9 @@ def create_job(plan: Plan, to: str | None = None, *, slurm: bool = False) -> Exp
         job.add_note('For the timing of verl\'s own loop, predict with training.tool = "verl".')
     if plan.training.tool and resolved.training.master_weights > plan.training.master_weights:
         job.add_note(f"Unlike {plan.training.tool}, this job keeps fp32 master weights.")
+    is_balanced = resolved.parallelism.context_balanced
+    if plan.training.tool and is_balanced and not plan.parallelism.context_balanced:
+        job.add_note(f"Unlike {plan.training.tool}, this job balances the load of its CP ranks.")
     if not export_format.is_script:  # the user's own code builds the model
         job.add_note(*_model_notes(job))
     if warning := describe_release_padding(resolved):

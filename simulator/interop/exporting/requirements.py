@@ -28,7 +28,8 @@ class Requirement(TypedDict):
     Fields:
         remedy: How to get it.
         any_of: Conditions, of which one must hold: `module NAME [TEXT IN ITS SOURCE]`,
-            `release PACKAGE [MINIMUM]`, `program NAME...`, `file PATH` or `python PYPROJECT`.
+            `release PACKAGE [MINIMUM]`, `series PACKAGE PREFIX` (if it has a version at all),
+            `program NAME...`, `file PATH` or `python PYPROJECT`.
     """
 
     name: str
@@ -160,12 +161,15 @@ def _iter_deepspeed(export: ExportJob) -> Iterator[Requirement]:
     yield from (_unless(tool, f"module deepspeed.ops.adam.{extension}") for tool in tools)
 
 
+def _pin_torchtitan(series: str, release: str, *modules: str) -> Iterator[Requirement]:
+    """Require one series of releases. Only its modules can tell whether a checkout is of it."""
+    conditions = [f"series torchtitan {series}", *(f"module torchtitan.{m}" for m in modules)]
+    for condition in conditions:
+        yield _require(f"torchtitan {series}", f"pip install torchtitan=={release}", condition)
+
+
 def _iter_torchtitan(export: ExportJob) -> Iterator[Requirement]:
-    yield _require(
-        "torchtitan 0.2.2",
-        "pip install torchtitan==0.2.2",
-        "module torchtitan.protocols.train_spec",
-    )
+    yield from _pin_torchtitan("0.2.2", "0.2.2", "protocols.train_spec")
     if export.plan.training.precision in LOW_PRECISION_FORMATS:
         yield _require_package("torchao")
     if export.plan.traits.compiles_blocks:
@@ -174,10 +178,11 @@ def _iter_torchtitan(export: ExportJob) -> Iterator[Requirement]:
 
 def _iter_torchtitan_recipe(export: ExportJob) -> Iterator[Requirement]:
     job = recipe_settings(export)
-    yield _require(
-        "torchtitan 0.4",
-        "pip install torchtitan==0.4.0",
-        "module torchtitan.distributed.activation_remat",
+    yield from _pin_torchtitan(
+        "0.4",
+        "0.4.0",
+        "distributed.activation_remat",
+        "models.deepseek_v3.mtp get_mtp_token_counts",
     )
     yield _require_release(
         "torch", "2.15", "distributed.pipelining", "analyze_pipeline_activation_liveness"

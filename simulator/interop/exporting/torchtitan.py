@@ -24,6 +24,16 @@ SUPPORTED_KEYS = (
 )
 """Keys that this format expresses, in addition to the layout."""
 _QUANTIZATION_RECIPES = {"fp8": "float8", "mxfp8": "mx"}
+_RELEASE_CHECK = (
+    "",
+    "# A checkout has no version, and passes.",
+    """query='import importlib.metadata as m; print(m.version("torchtitan"))'""",
+    'found=$("${PYTHON:-python}" -c "$query" 2>/dev/null || true)',
+    'if [[ -n "$found" && "$found" != 0.2.2* ]]; then',
+    '    echo "This needs torchtitan 0.2.2, but found $found: pip install torchtitan==0.2.2" >&2',
+    "    exit 1",
+    "fi",
+)
 
 
 def render(job: ExportJob) -> str:
@@ -35,7 +45,9 @@ def render(job: ExportJob) -> str:
         *_pipeline_options(job),
         *_checkpointing_options(job),
     )
-    return build_launch_script(job, "-m torchtitan.train", {"OVERRIDES": overrides}, {})
+    return build_launch_script(
+        job, "-m torchtitan.train", {"OVERRIDES": overrides}, {}, _RELEASE_CHECK
+    )
 
 
 def dp_shard_degree(job: ExportJob) -> int:

@@ -60,12 +60,14 @@ class ContextParallelOptions(NamedTuple):
         is_balanced: Whether each GPU has a chunk from both ends of the sequence.
         is_eager: Whether eager PyTorch merges the ring steps, in fp32.
         exchanges_states: Whether recurrent layers exchange their states instead of their tokens.
+        num_samples: The samples that lie end to end in the sequence that the ranks divide.
     """
 
     method: ContextMethod = "ring"
     is_balanced: bool = True
     is_eager: bool = False
     exchanges_states: bool = False
+    num_samples: float = 1.0
 
 
 def cp_attention_forward(
@@ -217,6 +219,7 @@ def _all_gather_tile(
         shard.cp_size,
         is_causal=attention.is_causal,
         is_balanced=options.is_balanced,
+        num_samples=options.num_samples,
     )
 
 
@@ -228,6 +231,7 @@ def _ring_tiles(
         shard.cp_size,
         is_causal=attention.is_causal,
         is_balanced=options.is_balanced,
+        num_samples=options.num_samples,
     )
 
 

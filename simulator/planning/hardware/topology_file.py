@@ -57,8 +57,8 @@ class TopologyFile(NamedTuple):
 
     @property
     def num_nics(self) -> int:
-        """Number of NICs that are nearest to a GPU; 0 if the file lists none."""
-        return self.node_topology.count_nearest_nics()
+        """Number of NICs that NCCL uses; 0 if the file lists none."""
+        return len(self.node_topology.list_used_nics())
 
     def nic_bandwidth_override(self, link_name: str) -> BytesPerSecond | None:
         """Return the file's NIC bandwidth if it differs from the named link's [B/s]."""

@@ -36,6 +36,16 @@ def uses_tensor_parallelism(values: SectionValues) -> bool:
     return bool(values["parallelism"]["tensor"] > 1)
 
 
+def _default_context_balance(values: SectionValues) -> bool | None:
+    parallelism = values["parallelism"]
+    has_chunks = parallelism["context"] > 1 and parallelism["context_method"] != "ulysses"
+    return False if has_chunks else None
+
+
+CONTIGUOUS_CP: LibraryDefaults = {"parallelism.context_balanced": _default_context_balance}
+"""The default of a library that gives each CP rank one contiguous chunk of the sequence."""
+
+
 def lookup_devices(values: SectionValues) -> list[Device]:
     """Return the plan's device types; none if one is invalid, which validation reports.
 

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import re
+from dataclasses import replace
 
 from rehearsal.models.fine_tuning.quantization import WeightFormat, find_dequantization
 from rehearsal.models.model import Model
 from rehearsal.simulator.planning.libraries.layout_support_check import (
     LayoutConflict,
+    LibrarySupport,
     PlanSections,
+    attends_to_own_chunks,
     is_hybrid_sharded,
     only_recomputes,
 )
@@ -142,3 +145,19 @@ TP_WITH_EXPERTS = LayoutConflict(
     "remove the key",
     lambda plan, layout: layout.tensor > 1 and has_experts(plan),
 )
+_BALANCED_CP = LayoutConflict(
+    "context_balanced",
+    "load-balanced context parallelism",
+    "remove the key",
+    lambda _, layout: attends_to_own_chunks(layout) and layout.context_balanced,
+    is_fatal=False,  # ring-flash-attn has zigzag kernels
+)
+
+
+def with_only_contiguous_cp(support: LibrarySupport) -> LibrarySupport:
+    """Return the support of a library that has `CONTIGUOUS_CP`, and no other cut."""
+    return replace(
+        support,
+        features=(*support.features, "context_balanced"),
+        conflicts=(*support.conflicts, _BALANCED_CP),
+    )

@@ -91,6 +91,11 @@ def is_hybrid_sharded(parallelism: ParallelismSection) -> bool:
     return parallelism.zero > 0 and parallelism.shard < parallelism.num_replicas
 
 
+def attends_to_own_chunks(parallelism: ParallelismSection) -> bool:
+    """Return whether the cut of the sequence decides a CP rank's work, unlike in Ulysses."""
+    return parallelism.context > 1 and parallelism.context_method != "ulysses"
+
+
 LAYOUT_FEATURES: Mapping[str, LayoutFeature] = {
     "tensor": LayoutFeature("tensor parallelism", lambda layout: layout.tensor > 1),
     "pipeline": LayoutFeature("pipeline parallelism", lambda layout: layout.pipeline > 1),
@@ -108,7 +113,7 @@ LAYOUT_FEATURES: Mapping[str, LayoutFeature] = {
     ),
     "context_balanced": LayoutFeature(
         "context parallelism without load balancing",
-        lambda layout: layout.context > 1 and not layout.context_balanced,
+        lambda layout: attends_to_own_chunks(layout) and not layout.context_balanced,
     ),
     "shard": LayoutFeature("hybrid sharding (HSDP)", is_hybrid_sharded),
     "reshard": LayoutFeature("keeping parameters gathered", lambda layout: not layout.reshard),

@@ -9,10 +9,12 @@ from typing import Any
 from rehearsal.models.fine_tuning.lora import AdapterPrecision, LoraTargets
 from rehearsal.models.transformer_layers.transformer_shape import TransformerShape
 from rehearsal.simulator.planning.libraries.computed_defaults import (
+    CONTIGUOUS_CP,
     RL_OBJECTIVES,
     LibraryDefaults,
     SectionValues,
 )
+from rehearsal.simulator.planning.libraries.layout_rules import with_only_contiguous_cp
 from rehearsal.simulator.planning.libraries.layout_support_check import LibrarySupport, PlanSections
 from rehearsal.simulator.planning.libraries.memory_options import MemoryOptions, Spelling
 from rehearsal.simulator.planning.libraries.option_names import OptionNames
@@ -52,6 +54,16 @@ class Backend:
             return self.defaults
         defaults = {**self.defaults, **self.rl_defaults}
         return {k: v for k, v in defaults.items() if sections.get(k.partition(".")[0])}
+
+    def with_contiguous_cp(self) -> Backend:
+        """Return this backend for a tool that cuts sequences itself, into contiguous chunks."""
+        assert self.support is not None
+        return replace(
+            self,
+            defaults={**self.defaults, **CONTIGUOUS_CP},
+            patched_keys=self.patched_keys.union(CONTIGUOUS_CP),
+            support=with_only_contiguous_cp(self.support),
+        )
 
     def extend_options(self, options: MemoryOptions, plan: PlanSections) -> MemoryOptions:
         """Return the options that save memory in this tool, given those of the library."""

@@ -259,7 +259,8 @@ class ParallelismSection(SizedSection):
     context_balanced: bool = Field(
         default=True,
         description="Whether each CP rank gets one chunk from each end of the sequence,"
-        " which balances the load of causal attention.",
+        " which balances the load of causal attention. If false, each gets one contiguous chunk,"
+        " as by default in Axolotl, OpenRLHF, nanotron and torchtitan 0.4. Ulysses ignores it.",
     )
     expert_imbalance: Annotated[float, Field(ge=1, le=MAX_CAPACITY_FACTOR)] | None = Field(
         default=None,

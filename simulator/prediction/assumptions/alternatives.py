@@ -34,6 +34,7 @@ from rehearsal.simulator.planning.tables.short_keys import (
     QUEUE_PAIRS_KEY,
     WINDOW_KEY,
 )
+from rehearsal.simulator.prediction.assumptions.gpu_boards import list_pcie_cards
 from rehearsal.simulator.prediction.assumptions.load_balancing import has_switch_tiers
 from rehearsal.simulator.prediction.assumptions.ranges import find_range
 from rehearsal.simulator.prediction.assumptions.record import Assumption
@@ -59,6 +60,7 @@ _FLAGS = frozenset(
         *("synchronization.overlap", "rollout.cuda_graph"),
         *(
             "training.permute_fusion",
+            "parallelism.context_balanced",
             *("training.stacked_experts", "model.quantize_experts"),
             "rollout.sleep",
             "model.freeze_vision_encoder",
@@ -138,8 +140,10 @@ def iter_alternatives(
     elif key == "parallelism.zero" and not value and library and library.sharded_recipe:
         yield {"training.library": library.sharded_recipe}
     else:
-        values = _list_values(plan, assumption, is_oom=is_oom)
-        yield from ({key: other} for other in values if other != value)
+        card = list_pcie_cards(plan.cluster).get(key) if key.startswith("cluster.") else None
+        for other in _list_values(plan, assumption, is_oom=is_oom):
+            if other != value:
+                yield {key: other} | (_keep_network(plan.cluster) if card and other == card else {})
 
 
 def iter_link_alternatives(
@@ -168,12 +172,25 @@ def iter_link_alternatives(
         yield {key: LARGE_BUCKET}
     elif key == NICS_KEY:
         yield from ({key: count} for count in (1, cluster.devices_per_node) if count != value)
-    elif key == "cluster.fabric" and value in _OLDER_PCIE:
-        yield {key: _OLDER_PCIE[value]}
+    elif key == "cluster.fabric":
+        if cards := list_pcie_cards(cluster):
+            yield cards | _keep_network(cluster)
+        if value in _OLDER_PCIE:
+            yield {key: _OLDER_PCIE[value]}
     elif key == "cluster.nvlink_domain" and value != cluster.devices_per_node:
         yield {key: cluster.devices_per_node}
     elif key == "cluster.peer_to_peer":
         yield {key: not value}
+
+
+def _keep_network(cluster: ClusterSection) -> dict[str, Any]:
+    """Return the overrides that keep a default network, which PCIe cards do not come with."""
+    network = cluster.network
+    if network is None or (
+        "network" in cluster.model_fields_set and "link" in network.model_fields_set
+    ):
+        return {}
+    return {LINK_KEY: network.link, NICS_KEY: network.adapters_per_node}
 
 
 def _replace_tcp_by_roce(cluster: ClusterSection) -> dict[str, Any]:
@@ -230,17 +247,25 @@ def _list_values(plan: ResolvedPlan, assumption: Assumption, *, is_oom: bool) ->
         return sorted(scaled, reverse=key.startswith("cluster.")) if is_oom else scaled
     if key in _CHOICES:
         return _CHOICES[key]
-    if key == "cluster.device":
+    if key == "cluster.device" or key.startswith("cluster.groups"):
         return _list_devices(plan, assumption, is_oom=is_oom)
-    if key.startswith("cluster.groups"):
-        return _list_memory_sizes(str(value))
     return _list_software(plan, assumption)
 
 
 def _list_devices(plan: ResolvedPlan, assumption: Assumption, *, is_oom: bool) -> Sequence[str]:
+    cluster = plan.cluster
+    key = assumption.key
+    is_only_type = key == "cluster.device"
+    sizes = _list_memory_sizes(
+        plan.built_cluster.device.name if is_only_type else str(assumption.value)
+    )
     rented = _LARGER_RENTED_GPUS if is_oom else _SMALLER_RENTED_GPUS
-    others = rented if assumption.origin == "guess" else ()
-    return (*_list_memory_sizes(plan.built_cluster.device.name), *others)
+    others = rented if is_only_type and assumption.origin == "guess" else ()
+    card = list_pcie_cards(cluster).get(key)
+    if card and (cluster.topology_file or plan.source.is_written("cluster.fabric")):
+        return (card, *sizes, *others)  # the stated link is no NVLink, which suggests the card
+    # Between several GPUs of a node, the card is the alternative to the default fabric.
+    return (*sizes, *([card] if card and not cluster.fabric else []), *others)
 
 
 def _list_memory_sizes(device_name: str) -> list[str]:

@@ -15,7 +15,8 @@ from rehearsal.simulator.planning.libraries.application import (
     describe_default_source,
     library_defaults,
 )
-from rehearsal.simulator.planning.libraries.registry import LIBRARIES
+from rehearsal.simulator.planning.libraries.layout_support_check import attends_to_own_chunks
+from rehearsal.simulator.planning.libraries.registry import LIBRARIES, resolve_library
 from rehearsal.simulator.planning.model_setup.model_builder import (
     has_attention,
     materializes_attention_scores,
@@ -32,6 +33,7 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.specs.expert_shard import assumes_real_router
 from rehearsal.simulator.planning.tables.value_types import CAST_COMPRESSIONS
+from rehearsal.simulator.prediction.assumptions.gpu_boards import list_written_devices
 from rehearsal.simulator.prediction.assumptions.load_balancing import iter_load_balancing
 from rehearsal.simulator.prediction.assumptions.plan_defaults import (
     iter_automatic_choices,
@@ -76,6 +78,7 @@ def list_assumptions(result: Prediction) -> list[Assumption]:
         _iter_vision_defaults(plan),
         _iter_stored_format(plan),
         _iter_software_defaults(plan),
+        _iter_context_split(plan),
         _iter_list_price(plan),
     )
     assumptions = chain(
@@ -141,11 +144,7 @@ def list_implied_defaults(plan: ResolvedPlan) -> dict[str, object]:
 
 def _iter_device_variant(plan: ResolvedPlan) -> Iterator[Assumption]:
     """Yield the variant of the GPU that a short name such as `a100` stands for."""
-    written_by_key = {"cluster.device": plan.cluster.device}
-    if plan.cluster.groups:
-        groups = enumerate(plan.cluster.groups)
-        written_by_key = {f"cluster.groups[{i}].device": g.device for i, g in groups if g.nodes}
-    for key, written in written_by_key.items():
+    for key, written in list_written_devices(plan.cluster).items():
         name = catalogue.resolve_device_name(written)
         if "-" not in written and name.startswith(f"{written}-"):
             yield Assumption(key, name, "hardware", f"{written} stands for the {name}")
@@ -237,6 +236,20 @@ def _iter_stored_format(plan: ResolvedPlan) -> Iterator[_Default]:
     if stored_format := plan.built_model.dequantized_from:
         description = f"the checkpoint is dequantized for training, not kept in {stored_format}"
         yield "model.quantization", "none", description
+
+
+def _iter_context_split(plan: ResolvedPlan) -> Iterator[_Default]:
+    """Yield how CP cuts a causal sequence, unless the library has only the balanced cut."""
+    parallelism = plan.parallelism
+    training = plan.training
+    if not attends_to_own_chunks(parallelism) or plan.built_model.attention != "causal":
+        return
+    library = resolve_library(training.library, training.tool) if training.library else None
+    key = "parallelism.context_balanced"
+    if not parallelism.context_balanced:
+        yield key, False, "CP with one contiguous chunk per rank, so the last rank is the slowest"
+    elif library is None or "context_balanced" in library.support.features:
+        yield key, True, "load-balanced CP, with an early and a late chunk on each rank"
 
 
 def _has_varying_samples(plan: Plan) -> bool:

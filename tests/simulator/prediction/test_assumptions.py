@@ -184,7 +184,12 @@ def test_first_screen_has_the_unknowns_and_the_layout_has_the_choices():
     text, price = unwrap(result.text()), find_assumption(result, "run.price")
     keys = {each.key for each in select_leading(result)}
 
-    assert keys == {"run.price", "cluster.network.link", "training.moe_dispatcher"}
+    assert keys == {
+        "run.price",
+        "cluster.network.link",
+        "cluster.fabric",
+        "training.moe_dispatcher",
+    }
     assert price.cost_usd == pytest.approx(4 * result.cost_usd)
     assert f"with run.price = 10.76: cost {format_dollars(price.cost_usd)}" in text
     assert f"x {result.job.model.tokens_per_sample:,} tokens" in text

@@ -99,7 +99,12 @@ LIBRARIES = (
     Library(
         name="ddp",
         defaults=DDP_DEFAULTS,
-        support=replace(DDP_SUPPORT, conflicts=TORCH_LIMITS, extensions=(*_COMPOSABLE, "zero=1")),
+        support=replace(
+            DDP_SUPPORT,
+            features=("context_balanced",),
+            conflicts=TORCH_LIMITS,
+            extensions=(*_COMPOSABLE, "zero=1"),
+        ),
         # Under `no_sync`, a pass has no collective, so each rank decides how many it runs.
         allows_uneven_batches=True,
         memory_options=MemoryOptions(
@@ -117,7 +122,7 @@ LIBRARIES = (
             version="torch 2.13",
             source="torch/distributed/fsdp/",
             zero_stages=(2, 3),
-            features=("shard", "reshard"),
+            features=("shard", "reshard", "context_balanced"),
             allows_overrides=overrides_only_recompute,
             conflicts=(ZERO_2_WITH_OTHER_PARALLELISM, FSDP_WITH_INT8, *TORCH_LIMITS),
             extensions=_COMPOSABLE,

@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from rehearsal.simulator.planning.libraries.computed_defaults import (
+    CONTIGUOUS_CP,
     LibraryDefaults,
     SectionValues,
     uses_tensor_parallelism,
@@ -438,6 +439,7 @@ LIBRARIES = (
             "model.kernels": "compiled",
             "model.fused_loss": True,
             "model.loss_chunks": 8,
+            **CONTIGUOUS_CP,  # its `context_parallel_load_balancer` is None
             "parallelism.recompute": "elementwise",
             "training.cuda_graph": _has_no_expert_parallelism,
             "training.fused_accumulation": lambda values: not values["parallelism"]["async_tensor"],

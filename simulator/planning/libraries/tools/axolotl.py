@@ -236,9 +236,11 @@ _DEEPSPEED = Backend(
         "training.library": _spell_deepspeed,
     },
 )
+_BACKENDS = list_trainer_backends(_COMMON, ddp=_DDP, fsdp=_FSDP, deepspeed=_DEEPSPEED)
 AXOLOTL = Tool(
     name="axolotl",
-    backends=list_trainer_backends(_COMMON, ddp=_DDP, fsdp=_FSDP, deepspeed=_DEEPSPEED),
+    # `utils/ctx_managers/sequence_parallel.py` cuts the sequence, and zigzag kernels are off.
+    backends={name: backend.with_contiguous_cp() for name, backend in _BACKENDS.items()},
     option_names=_OPTIONS,
     option_defaults={_OPTIONS["model.sequence_length"]: 512},
     host_loading=join_options(  # `_build_model` in `loaders/model.py`

@@ -175,7 +175,8 @@ def _list_backends(names: OptionNames, sft_checkpointing: str) -> dict[str, Back
             },
         },
     )
-    return dict.fromkeys(("deepspeed", "deepspeed-0.20"), backend)
+    # `models/ring_attn_utils.py` cuts the packed sequence.
+    return dict.fromkeys(("deepspeed", "deepspeed-0.20"), backend.with_contiguous_cp())
 
 
 OPENRLHF = Tool(

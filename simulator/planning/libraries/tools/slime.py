@@ -142,7 +142,8 @@ SLIME = Tool(
     name="slime",
     version="624b824a",
     rl=RlTraits(serializes_batch=False),
-    backends={"megatron-lm": _MEGATRON, "hf-fsdp": _FSDP},
+    # Until January 2026, `fsdp_utils/actor.py` had CP, with ring-flash-attn.
+    backends={"megatron-lm": _MEGATRON, "hf-fsdp": _FSDP.with_contiguous_cp()},
     option_names=SLIME_OPTIONS,
     option_defaults={SLIME_OPTIONS[key]: value for key, value in _DEFAULTS.items()},
 )

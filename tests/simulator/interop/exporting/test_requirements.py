@@ -1,16 +1,24 @@
 """A one-rank job names all the software that it lacks, and accepts unusual installations."""
 
 import json
+import os
+import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
+from rehearsal import export_plan
 from rehearsal.calibration.backend.errors import UnrunnableError
 from rehearsal.calibration.one_rank.requirements import check_requirements
 from rehearsal.simulator.interop.exporting.exporter import create_job
 from rehearsal.simulator.interop.exporting.requirements import list_requirements
 from tests.simulator.interop.exporting.helpers import make_plan
+
+TORCHTITAN_0_4 = {
+    "torchtitan/distributed/activation_remat.py": "",
+    "torchtitan/models/deepseek_v3/mtp.py": "get_mtp_token_counts",
+}
 
 
 def requirements_of(library, changes=()):
@@ -96,11 +104,64 @@ def test_megatron_checkout_with_built_helpers_needs_only_its_python(python, num_
     ],
 )
 def test_torch_is_recognized_by_its_version_or_its_source(version, source, unmet, find_unmet):
-    names = ("torchtitan/distributed/activation_remat.py", "triton.py", "bin/gcc")
-    files = dict.fromkeys(names, "") | {
-        "torch-0.dist-info/METADATA": f"Name: torch\nVersion: {version}\n",
-        "torch/distributed/pipelining.py": source,
-    }
+    files = (
+        dict.fromkeys(("triton.py", "bin/gcc"), "")
+        | TORCHTITAN_0_4
+        | {
+            "torch-0.dist-info/METADATA": f"Name: torch\nVersion: {version}\n",
+            "torch/distributed/pipelining.py": source,
+        }
+    )
 
     assert find_unmet(requirements_of("torchtitan-0.4"), files) == [*unmet, "FlashAttention 3"]
     assert find_unmet(requirements_of("torchtitan"), files) == ["torchtitan 0.2.2"]
+
+
+def installed_as(version):
+    return {"torchtitan-0.dist-info/METADATA": f"Name: torchtitan\nVersion: {version}\n"}
+
+
+@pytest.mark.parametrize(
+    ("files", "is_met"),
+    [
+        ({}, True),
+        (installed_as("0.4.0"), True),
+        (installed_as("0.4.1.dev20261201"), True),
+        (installed_as("0.5.0"), False),
+        (installed_as("0.40.0"), False),
+        ({"torchtitan/models/deepseek_v3/mtp.py": ""}, False),  # a checkout of 0.5
+    ],
+)
+def test_one_rank_job_notices_another_torchtitan(files, is_met, find_unmet):
+    unmet = find_unmet(requirements_of("torchtitan-0.4"), TORCHTITAN_0_4 | files)
+
+    assert unmet.count("torchtitan 0.4") == (not is_met)
+
+
+@pytest.mark.parametrize(
+    ("library", "release", "other"),
+    [("torchtitan-0.4", "0.4.0", "0.5.0"), ("torchtitan", "0.2.2", "0.4.0")],
+)
+def test_export_stops_with_one_line_under_another_torchtitan(library, release, other, tmp_path):
+    text = export_plan(make_plan(library, {"name": "llama3-8b"}, nodes=1))
+    (tmp_path / "job").write_text(text)
+    (tmp_path / "torch.py").write_text("raise SystemExit('started')")
+    (tmp_path / "torchrun").write_text("#!/bin/sh\necho started >&2; exit 1")
+    (tmp_path / "torchrun").chmod(0o755)
+    variables = {"PYTHON": sys.executable, "PYTHONPATH": str(tmp_path), "CONFIG_FILE": "unread"}
+    variables["PATH"] = f"{tmp_path}{os.pathsep}{os.environ['PATH']}"
+
+    def run_under(version):
+        for name, metadata in installed_as(version).items():
+            (tmp_path / name).parent.mkdir(exist_ok=True)
+            (tmp_path / name).write_text(metadata)
+        command = ["bash" if text.startswith("#!/bin/bash") else sys.executable, tmp_path / "job"]
+        process = subprocess.run(
+            command, env=variables, capture_output=True, text=True, check=False
+        )
+        assert process.returncode == 1
+        return process.stderr.splitlines()
+
+    (line,) = run_under(other)
+    assert line.endswith(f"found {other}: pip install torchtitan=={release}")
+    assert run_under(release) == ["started"]

@@ -119,6 +119,6 @@ def test_catalog_lists_what_each_library_supports(capsys):
 
     assert set(rows) == set(LIBRARIES)
     assert (rows["fsdp"]["zero"], rows["fsdp"]["schedules"]) == ("2, 3", None)
-    assert rows["fsdp"]["features"] == "shard, reshard"
+    assert rows["fsdp"]["features"] == "shard, reshard, context_balanced"
     assert run_command(["list", "libraries"]) == 0
     assert "DeepSpeed 0.20.3" in capsys.readouterr().out

@@ -136,10 +136,8 @@ def test_megatron_sends_the_projection_of_linear_attention_to_its_heads():
 
 
 def test_torchtitan_all_gathers_the_state_maps_of_linear_attention():
-    # 4 ranks have 2 chunks each, with an fp32 map for each of 32 heads.
-    assert ("all-gather", 4 * 2 * 32 * (128 + 128) * 128 * 4) in context_message_sizes(
-        "torchtitan-0.4"
-    )
+    # 4 ranks have one contiguous chunk each, with an fp32 map for each of 32 heads.
+    assert ("all-gather", 4 * 32 * (128 + 128) * 128 * 4) in context_message_sizes("torchtitan-0.4")
 
 
 def test_context_parallelism_of_linear_attention_needs_whole_heads_and_a_library_that_has_it():
