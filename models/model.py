@@ -39,7 +39,8 @@ class Layer:
         passthrough_elements: Those of `output_elements` that come unchanged from an earlier layer.
         role: `block` layers are divided among the pipeline stages. `embedding` and `head` layers
             join the first and last stage.
-        tied_to: Name of the layer whose weight this one shares.
+        tied_to: Name of the layer whose trained weight this one shares.
+        frozen_tied_to: The same for a frozen weight, which has no gradients to sum.
         operator_inputs: By operator name, the tensors it reads, if not the previous operator's
             output.
         num_skip_inputs: Tensors popped from the stack of skip connections that layers pass along.
@@ -75,6 +76,7 @@ class Layer:
     has_forward: bool = True
     has_backward: bool = True
     tp_replicated: frozenset[str] = frozenset()
+    frozen_tied_to: str | None = None
 
     @property
     def is_vision(self) -> bool:

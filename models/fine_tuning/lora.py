@@ -240,8 +240,13 @@ class _LoraInjector:
         frozen_operators = tuple(
             op for op in layer.operators if op.parameters and op.name != "classifier"
         )
+        is_tied = any(isinstance(op, Linear) and not op.owns_weight for op in operators)
         return replace(
-            layer, operators=tuple(operators), frozen_operators=frozen_operators, tied_to=None
+            layer,
+            operators=tuple(operators),
+            frozen_operators=frozen_operators,
+            tied_to=None,
+            frozen_tied_to=layer.tied_to if is_tied else None,
         )
 
     def _has_fused_layers(self, layer: Layer) -> bool:
@@ -342,6 +347,7 @@ def freeze_layer(layer: Layer) -> Layer:
         operators=tuple(map(_freeze, _with_saved_output(layer.operators))),
         frozen_operators=layer.frozen_operators + owners,
         tied_to=None,
+        frozen_tied_to=layer.tied_to or layer.frozen_tied_to,
     )
 
 

@@ -144,10 +144,11 @@ def tie_weights(layers: Sequence[nn.Module]) -> None:
     embedding_weights: dict[str, nn.Parameter] = {}
     for layer in layers:
         assert isinstance(layer, LayerModule)
+        owner_name = layer.layer.tied_to or layer.layer.frozen_tied_to or ""
         for module in layer.children():
             if isinstance(module, EmbeddingModule):
                 embedding_weights.setdefault(layer.layer.name, cast("nn.Parameter", module.weight))
-            tied_weight = embedding_weights.get(layer.layer.tied_to or "")
+            tied_weight = embedding_weights.get(owner_name)
             is_tied = isinstance(module, LinearModule) and not module.operator.owns_weight
             if is_tied and tied_weight is not None:
                 module.weight = tied_weight

@@ -166,7 +166,7 @@ def _build_unit_spans(key: _SpansKey) -> Mapping[int, tuple[UnitSpan, ...]]:
         return {0: _keep_last_units(_per_weight_spans(plan, stages[0]))}
     spans = {lowered.stage.index: _layer_spans(plan, lowered) for lowered in stages}
     # Tied layers share one tensor, and so one unit, unless each stage has its own copy.
-    return spans if plan.has_tied_embedding_copy else _merge_tied_units(spans, stages)
+    return spans if plan.has_tied_embedding_copy else _merge_tied_units(plan, spans, stages)
 
 
 def _whole_stage_span(plan: ResolvedPlan, lowered: LoweredStage) -> UnitSpan:
@@ -193,7 +193,7 @@ def _layer_spans(plan: ResolvedPlan, lowered: LoweredStage) -> tuple[UnitSpan, .
         unit = replace(units[layer])  # units compare by identity
         # A layer without parameters joins the previous span. A leading one joins the next.
         starts_span = unit.num_gathered_params and (not spans or spans[-1].unit.num_gathered_params)
-        if spans and not starts_span and layer.tied_to is None:
+        if spans and not starts_span and _find_tied_layer(plan, layer) is None:
             previous_unit = spans[-1].unit
             name = layer.name if unit.num_gathered_params else previous_unit.name
             spans[-1] = UnitSpan(previous_unit.merge(unit, name), spans[-1].first_layer, index)
@@ -211,7 +211,7 @@ def _per_weight_spans(plan: ResolvedPlan, lowered: LoweredStage) -> tuple[UnitSp
     spans = _layer_spans(plan, lowered)
     shape = plan.built_model.shape
     if shape is None or not shape.tied or lowered.stage.layers[0].is_vision:
-        return _merge_tied_units({0: spans}, (lowered,))[0]
+        return _merge_tied_units(plan, {0: spans}, (lowered,))[0]
     embedding, *blocks, head = spans
     distance = sum(span.unit.num_gathered_params for span in blocks)
     num_passes = 2 if plan.parallelism.recompute == "full" else 1
@@ -338,8 +338,16 @@ def _pad_bucket(plan: ResolvedPlan, unit: ShardingUnit) -> ShardingUnit:
     return replace(unit, padding=num_padded)
 
 
+def _find_tied_layer(plan: ResolvedPlan, layer: Layer) -> str | None:
+    """Return the name of the layer whose table this one shares, also if FSDP shards it frozen."""
+    shares_unit = plan.parallelism.gather == "layer" and not plan.has_tied_embedding_copy
+    return layer.tied_to or (layer.frozen_tied_to if shares_unit else None)
+
+
 def _merge_tied_units(
-    spans_by_stage: Mapping[int, tuple[UnitSpan, ...]], stages: Iterable[LoweredStage]
+    plan: ResolvedPlan,
+    spans_by_stage: Mapping[int, tuple[UnitSpan, ...]],
+    stages: Iterable[LoweredStage],
 ) -> Mapping[int, tuple[UnitSpan, ...]]:
     """Merge the units of each pair of tied layers into a root unit."""
     location_by_name = {
@@ -350,7 +358,7 @@ def _merge_tied_units(
     merged_spans = {stage: list(stage_spans) for stage, stage_spans in spans_by_stage.items()}
     for lowered in stages:
         for span_index, span in enumerate(spans_by_stage[lowered.stage.index]):
-            tied_name = lowered.stage.layers[span.last_layer].tied_to
+            tied_name = _find_tied_layer(plan, lowered.stage.layers[span.last_layer])
             if tied_name not in location_by_name:
                 continue
             stage, owner_index = location_by_name[tied_name]
@@ -379,7 +387,7 @@ def _layer_unit(plan: ResolvedPlan, layer: Layer) -> ShardingUnit:
     ep_size = settings.ep_size
     dtype_bytes = plan.dtype_bytes
     # A frozen head all-gathers the tied embedding table separately, unless they share a unit.
-    is_separate = not has_root_embeddings(plan)
+    is_separate = not (has_root_embeddings(plan) or _find_tied_layer(plan, layer))
     num_frozen = num_frozen_expert = 0.0
     if settings.zero_stage == 3:
         frozen_bytes, frozen_expert_bytes = frozen_weight_bytes(

@@ -17,6 +17,7 @@ from tests.oracles.reference_training import max_relative_error, params_to_numpy
 LORA = {"model__adapter_rank": 4}
 LORA_QV = LORA | {"model__adapter_matrices": ["q_proj", "v_proj"]}
 CHUNKED_LOSS = {"model__loss_chunks": 3}
+TIED = {"model__tied_embeddings": True}
 CASES = {
     "DDP": (LLAMA, LORA | {"synchronization__bucket": "3 kB"}),
     "ZeRO-1": (LLAMA, LORA | {"parallelism__zero": 1}),
@@ -30,6 +31,10 @@ CASES = {
     "TP": (LLAMA, LORA | {"parallelism__tensor": 2}),
     "SP": (LLAMA, LORA | {"parallelism__tensor": 2, "parallelism__sequence": True}),
     "EP, frozen experts": (MOE, LORA | {"parallelism__expert": 2}),
+    "tied": (LLAMA, LORA | TIED),
+    "tied, FSDP": (LLAMA, LORA | TIED | {"parallelism__zero": 3}),
+    "tied, TP": (LLAMA, LORA | TIED | {"parallelism__tensor": 2}),
+    "tied, PP": (LLAMA, LORA | TIED | {"parallelism__pipeline": 2}),
     "chunked loss, frozen head": (LLAMA, LORA_QV | CHUNKED_LOSS),
     "chunked loss, tied head": (GPT, CHUNKED_LOSS),
     "chunked loss, FSDP": (LLAMA, CHUNKED_LOSS | {"parallelism__zero": 3}),
