@@ -47,6 +47,7 @@ _LSE_ALIGNMENT = 32  # queries, in the memory-efficient attention kernel
 _KERNEL_BY_SDPA_BACKEND = {
     SDPBackend.FLASH_ATTENTION.value: "flash-2",
     SDPBackend.CUDNN_ATTENTION.value: "cudnn",
+    SDPBackend.EFFICIENT_ATTENTION.value: "efficient",
 }
 
 QKV = tuple[Tensor, Tensor, Tensor]
@@ -161,9 +162,9 @@ class Device:
         future.set_result(tensor)
         return future
 
-    def attention_kernel(self, queries: Tensor) -> str:
-        """Return the `training.attention_kernel` that SDPA runs on such queries."""
-        del queries
+    def attention_kernel(self, queries: Tensor, values: Tensor, *, is_causal: bool = True) -> str:
+        """Return the `training.attention_kernel` that SDPA runs on such heads."""
+        del queries, values, is_causal
         return "sdpa"
 
     def attention(self, qkv: QKV, *, is_causal: bool, scale: float) -> AttentionOutput:
@@ -328,9 +329,11 @@ class Cuda(Device):
         return future
 
     @override
-    def attention_kernel(self, queries: Tensor) -> str:
-        backend = choose_sdpa_backend(queries, queries, queries, is_causal=True)
-        return "sdpa" if torch.version.hip else _KERNEL_BY_SDPA_BACKEND.get(backend, "sdpa")
+    def attention_kernel(self, queries: Tensor, values: Tensor, *, is_causal: bool = True) -> str:
+        if torch.version.hip or queries.dtype == torch.float32:
+            return "sdpa"  # which has only one kernel for these
+        backend = choose_sdpa_backend(queries, queries, values, is_causal=is_causal)
+        return _KERNEL_BY_SDPA_BACKEND.get(backend, "sdpa")
 
     @override
     def attention(self, qkv: QKV, *, is_causal: bool, scale: float) -> AttentionOutput:

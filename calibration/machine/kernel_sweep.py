@@ -188,7 +188,7 @@ class KernelSweep:
         for operator in iter_attention(grid):
             shape = 1, operator.heads, operator.seq_len, operator.head_dim
             qkv = tuple(torch.randn(shape, **options._asdict()).requires_grad_() for _ in "qkv")
-            self.attention_kernel = get_device(options.device).attention_kernel(qkv[0])
+            self.attention_kernel = get_device(options.device).attention_kernel(*qkv[1:])
             module = build_operator_module(operator, ModuleOptions(options, 0.0))
             yield OperatorReplay(operator, module, (qkv,), 1)
 

@@ -151,10 +151,8 @@ def test_attention_runs_the_kernel_that_torch_selects(gpu, dtype, head_dim, kern
 
 def test_attention_kernel_is_named_as_in_a_plan(gpu):
     queries = torch.empty(1, 2, 64, 128, device="cuda")
-    assert (gpu.attention_kernel(queries.bfloat16()), gpu.attention_kernel(queries)) == (
-        "cudnn",
-        "sdpa",
-    )
+    assert gpu.attention_kernel(queries.bfloat16(), queries.bfloat16()) == "cudnn"
+    assert gpu.attention_kernel(queries, queries) == "sdpa"
 
 
 def test_graph_replays_a_step_without_calling_it(gpu):
