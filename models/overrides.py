@@ -208,6 +208,9 @@ def _apply_overrides(shape: TransformerShape, dims: dict[str, Any]) -> Transform
     dims = _apply_task(shape, dims)
     if dims.get("kernels") in get_args(PatchedKernels):
         dims = _apply_liger_defaults(shape, dims)
+    if dims.get("attention") == "full":
+        shape = _remove_window(shape)
+        dims["attention"] = "flash"
     if "tied_embeddings" in dims:
         dims["tied"] = dims.pop("tied_embeddings")
     if "dropout" in dims:
@@ -231,6 +234,12 @@ def _apply_overrides(shape: TransformerShape, dims: dict[str, Any]) -> Transform
         latent=_override_mla_shape(shape.latent, latent_overrides),
         **dims,
     )
+
+
+def _remove_window(shape: TransformerShape) -> TransformerShape:
+    if shape.has_sparse_attention:
+        raise ValueError('attention: "full" does not apply to sparse attention; use "flash"')
+    return shape.without_window()
 
 
 def _apply_task(shape: TransformerShape, dims: dict[str, Any]) -> dict[str, Any]:

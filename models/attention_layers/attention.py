@@ -224,7 +224,7 @@ def build_qkv_layout(shape: TransformerShape, qkv_width: int) -> Elementwise:
         passes = (rope.as_fused() if shape.kernels == "compiled" else rope).passes(rotated_elements)
         saved_bytes = 2.0 * seq_len * qkv_width if supports_gqa else saved_bytes
     is_standard_qkv = shape.kv_products == 2 and shape.v_head_dim == shape.head_dim
-    heads_per_group = shape.heads // shape.kv_heads
+    function = Heads(shape.heads // shape.kv_heads, shape.head_dim, is_rotary, shape.rotary_fraction)
     layout = Elementwise(
         "qkv layout",
         forward_bytes=rotated_bytes,
@@ -233,7 +233,7 @@ def build_qkv_layout(shape: TransformerShape, qkv_width: int) -> Elementwise:
         split=Split.INNER,
         launches=(3, 3) if is_rotary else (0, 1),
         passes=passes,
-        function=Heads(heads_per_group, shape.head_dim, is_rotary) if is_standard_qkv else None,
+        function=function if is_standard_qkv else None,
     )
     hf_impl = shape.hf_implementation
     layout = _apply_hf_layout(layout, shape, hf_impl) if hf_impl else layout

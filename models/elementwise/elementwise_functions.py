@@ -92,11 +92,16 @@ class Heads:
     Columns are ordered by KV head: the queries of its group, the key, the value. A column-parallel
     shard therefore holds complete groups. Keys and values are repeated for all heads of their
     group.
+
+    Fields:
+        rotary_fraction: The fraction of the blocks that apply RoPE. All blocks are one layer, which
+            does their mean work by rotating this fraction of each head.
     """
 
     heads_per_group: int
     head_dim: int
     is_rotary: bool
+    rotary_fraction: float = 1.0
 
 
 @dataclass(frozen=True, slots=True)

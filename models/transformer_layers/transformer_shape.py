@@ -446,6 +446,25 @@ class TransformerShape:
         return any(block.window for block in self._iter_distinct_blocks())
 
     @property
+    def has_sparse_attention(self) -> bool:
+        """Whether any block selects or compresses its keys."""
+        return any(block.indexer or block.compression for block in self._iter_distinct_blocks())
+
+    @property
+    def has_short_window(self) -> bool:
+        """Whether a sliding window or a chunk is shorter than the sequence."""
+        is_short = (0 < each.window < self.sequence_length for each in self._iter_distinct_blocks())
+        return any(is_short) and not self.has_sparse_attention
+
+    def without_window(self) -> TransformerShape:
+        """Return the shape in which every block attends to all keys."""
+        kinds = tuple(
+            kind._replace(overrides=tuple(item for item in kind.overrides if item[0] != "window"))
+            for kind in self.kinds
+        )
+        return replace(self, window=0, windowed=1.0, is_chunked=False, kinds=kinds)
+
+    @property
     def hf_implementation(self) -> HfImplementation | None:
         """The Hugging Face implementation, if its kernels are selected."""
         if self.kernels not in HF_KERNELS:

@@ -28,17 +28,18 @@ QkvTensors = tuple[Tensor, Tensor, Tensor]
 """Queries, keys and values, each of shape (batch, heads, tokens, head_dim)."""
 
 
-def apply_rope(heads: Tensor, positions: Tensor) -> Tensor:
-    """Apply RoPE to a tensor of shape (batch, tokens, heads, head_dim)."""
-    half = heads.shape[-1] // 2
+def apply_rope(heads: Tensor, positions: Tensor, fraction: float = 1.0) -> Tensor:
+    """Apply RoPE to a fraction of each head; the shape is (batch, tokens, heads, head_dim)."""
+    half = round(fraction * (heads.shape[-1] // 2))
     exponents = torch.arange(half, device=heads.device, dtype=torch.float32) / half
     angles = positions.float()[:, None] * ROTARY_BASE**-exponents
     cosine = angles.cos()[:, None, :].to(heads.dtype)
     sine = angles.sin()[:, None, :].to(heads.dtype)
     first_half, second_half = heads[..., :half], heads[..., half : 2 * half]
-    return torch.cat(
-        (first_half * cosine - second_half * sine, second_half * cosine + first_half * sine), dim=-1
-    )
+    parts = [first_half * cosine - second_half * sine, second_half * cosine + first_half * sine]
+    if 2 * half < heads.shape[-1]:
+        parts.append(heads[..., 2 * half :])
+    return torch.cat(parts, dim=-1)
 
 
 class QkvLayout(nn.Module):
@@ -60,8 +61,8 @@ class QkvLayout(nn.Module):
         values = groups[..., heads_per_group + 1, :]
         if function.is_rotary:
             position_ids = get_position_ids(qkv, self.positions)
-            queries = apply_rope(queries, position_ids)
-            keys = apply_rope(keys, position_ids)
+            queries = apply_rope(queries, position_ids, function.rotary_fraction)
+            keys = apply_rope(keys, position_ids, function.rotary_fraction)
         if heads_per_group > 1:
             keys = keys.repeat_interleave(heads_per_group, dim=2)
             values = values.repeat_interleave(heads_per_group, dim=2)

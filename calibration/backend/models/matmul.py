@@ -33,7 +33,9 @@ class LinearModule(nn.Linear):
 
     @override
     def forward(self, inputs: Tensor) -> Tensor:
-        flat_inputs = inputs.flatten(1) if self.operator.rows_per_sample == 1 else inputs
+        is_one_token = inputs.shape[1:-1] == (1,)
+        is_flattened = self.operator.rows_per_sample == 1 and not is_one_token
+        flat_inputs = inputs.flatten(1) if is_flattened else inputs
         # Cast in this order, the bias gets its gradient first, as without autocast.
         weight = _cast_for_autocast(self.weight)
         bias = _cast_for_autocast(self.bias) if self.operator.bias else None

@@ -95,6 +95,10 @@ def build_transformers_config(section: ModelSection, model: Model) -> Config:
     if section.dropout is not None:
         rate = _DEFAULT_DROPOUT if section.dropout else 0.0
         config |= dict.fromkeys(_DROPOUT_KEYS.get(config["model_type"], ()), rate)
+    if original.has_window and not shape.has_window:
+        # Some classes cannot do without a window, so it gets longer than the sequence.
+        key = "attention_chunk_size" if original.is_chunked else "sliding_window"
+        config[key] = shape.sequence_length + 1
     if shape.is_classifier or original.is_classifier:
         config = _with_head(config, shape)
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Annotated, Any, cast, get_args
+from typing import Annotated, Any, Literal, cast, get_args
 
 from pydantic import Field
 from typing_extensions import override
@@ -125,9 +125,10 @@ class ModelSection(Section):
         " the config, or 2.",
         examples=[5],
     )
-    attention: AttentionKind | None = Field(
+    attention: Literal[AttentionKind, "full"] | None = Field(
         default=None,
         description="Attention implementation: `flash` (FlashAttention);"
+        " `full`, which is the same without the model's sliding window;"
         " `materialized`, which stores the full score matrix; or `masked`, which is"
         " SDPA with a dense mask tensor, as transformers passes for sliding windows and"
         " padded batches, and computes every score. Default: what the model was originally"
