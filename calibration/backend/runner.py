@@ -76,9 +76,9 @@ from rehearsal.calibration.backend.training.training_task import (
     build_task,
     list_worker_shares,
     num_sequences,
-    select_python_sends,
     total_num_steps,
 )
+from rehearsal.calibration.backend.plan_support.all_reduce_choice import select_python_sends
 from rehearsal.calibration.backend.validating.hardware_match import compare_hardware
 from rehearsal.simulator.api import Result, simulate, wrap_prediction
 from rehearsal.simulator.errors import Infeasible, PlanError, RehearsalError

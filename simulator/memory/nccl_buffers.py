@@ -90,8 +90,10 @@ def build_buffer_variables(plan: ResolvedPlan, window: Bytes) -> dict[str, str]:
     """Return the variables that give collectives a window, and sends their usual share of it.
 
     LL128 keeps its default, as NVIDIA advises (NVIDIA/nccl#1739). Its buffer precedes the other
-    one, whose offset would overflow.
+    one, whose offset would overflow. A window of 0 keeps all defaults.
     """
+    if not window:
+        return {}
     return {
         NCCL_BUFFER_VARIABLE: f"{window:.0f}",
         "NCCL_P2P_NET_CHUNKSIZE": f"{_size_chunk(plan, window):.0f}",

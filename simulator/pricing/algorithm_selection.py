@@ -16,7 +16,10 @@ from dataclasses import replace
 from functools import lru_cache, reduce
 
 from rehearsal.simulator.cost_models.collectives.algorithm import CollectivePattern
-from rehearsal.simulator.cost_models.collectives.algorithm_choice import AUTO_ALGORITHM
+from rehearsal.simulator.cost_models.collectives.algorithm_choice import (
+    AUTO_ALGORITHM,
+    NVLS_ALGORITHMS,
+)
 from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.cost_models.formulas.scalar_or_array import is_scalar, maximum, minimum
 from rehearsal.simulator.pricing.collective_estimates import (
@@ -49,9 +52,8 @@ from rehearsal.simulator.pricing.nccl.tuning_constants import (
 from rehearsal.topologies.bus_bandwidths import MIN_WIRE_RATE_NODES
 from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Seconds, parse_quantity
 
-_NVLS_ALGORITHMS = frozenset({"in-network", "nvls-tree"})
 _DOUBLE_TREE_ALGORITHMS = frozenset({"double-binary-tree", "nvls-tree"})
-_TREE_OR_SWITCH_ALGORITHMS = _NVLS_ALGORITHMS | _DOUBLE_TREE_ALGORITHMS
+_TREE_OR_SWITCH_ALGORITHMS = NVLS_ALGORITHMS | _DOUBLE_TREE_ALGORITHMS
 _RING_ALGORITHMS = frozenset({"ring", "bidirectional-ring", "multi-ring"})
 _SWITCHLESS_ALGORITHMS = ("ring", "tree")
 _ROUNDING_MARGIN = 1.001
@@ -271,11 +273,7 @@ def _tuner_time(
     """Return the time that NCCL's or RCCL's tuner predicts for one algorithm."""
     algorithm = estimates[0].algorithm
     topology = group.nccl_topology
-    if (
-        not topology
-        or not communicator
-        or (algorithm in _NVLS_ALGORITHMS and not topology.has_nvls)
-    ):
+    if not topology or not communicator or (algorithm in NVLS_ALGORITHMS and not topology.has_nvls):
         return INFINITY
     if topology.rccl_architecture is not None:
         return rccl_tuner_time(pattern, algorithm, size, communicator, topology.rccl_architecture)

@@ -14,8 +14,9 @@ from statistics import fmean
 from rehearsal.calibration.backend.training.training_task import (
     TrainingTask,
     WorkerScript,
-    iter_all_reduce_specs,
 )
+from rehearsal.calibration.backend.plan_support.all_reduce_choice import iter_all_reduce_specs
+from rehearsal.simulator.cost_models.collectives.algorithm_choice import UNNAMED_ALGORITHMS
 from rehearsal.simulator.engines.mapping.message_layout import MessageLayout
 from rehearsal.simulator.lowering.message_ops import SentMessage
 from rehearsal.simulator.planning.network.worker_layout import is_model_parallel
@@ -115,8 +116,8 @@ def dynamic_worker_periods(plan: ResolvedPlan, seed: int) -> tuple[int, ...]:
 def list_averaging_specs(plan: ResolvedPlan, seed: int) -> tuple[MessageLayout, ...]:
     """Return the algorithm and rank order of each collective within and between workers."""
     sync = plan.synchronization
-    has_links = plan.cluster.has_graph or sync.bandwidth
-    if not (has_links and (sync.all_reduces_parameters or sync.is_function)):
+    is_fixed = plan.cluster.has_graph or sync.bandwidth or sync.algorithm not in UNNAMED_ALGORITHMS
+    if not (is_fixed and (sync.all_reduces_parameters or sync.is_function)):
         return ()
     context = build_run_context(plan, engine="event", seed=seed)
     job = context.median_step.job

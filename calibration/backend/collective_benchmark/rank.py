@@ -20,6 +20,7 @@ from rehearsal.calibration.backend.communication.p2p_collectives import (
     P2PCommunicator,
     run_collective_algorithm,
 )
+from rehearsal.calibration.backend.processes.rank_environment import describe_environment
 from rehearsal.calibration.backend.processes.rank_loop import RankContext
 from rehearsal.calibration.devices import get_device
 from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
@@ -38,8 +39,7 @@ def benchmark_rank(task: CollectiveTask, rank_context: RankContext) -> Collectiv
     measurements = tuple(
         _measure_operation(task, operation, rank_context) for operation in task.operations
     )
-    environment = {"device": device.name(), "backend": str(dist.get_backend())}
-    return CollectiveRankReport(measurements, environment | device.versions())
+    return CollectiveRankReport(measurements, describe_environment(device))
 
 
 def _measure_operation(

@@ -19,6 +19,12 @@ from rehearsal.calibration.backend.collective_benchmark.task import (
 )
 from rehearsal.calibration.backend.errors import UnrunnableError, require_torch
 from rehearsal.calibration.backend.measuring.run_cost import estimate_duration, format_duration
+from rehearsal.calibration.backend.plan_support.plan_as_run import uses_nccl
+from rehearsal.calibration.backend.plan_support.plan_key_support import (
+    NO_MPI,
+    KeyChange,
+    iter_nccl_removals,
+)
 from rehearsal.calibration.backend.processes.gpus import (
     assign_gpus,
     ranks_per_gpu,
@@ -40,8 +46,11 @@ from rehearsal.simulator.cost_models.collectives.algorithm_choice import (
 )
 from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.errors import Infeasible, PlanError, PlanIssue
+from rehearsal.simulator.interop.nccl_variables import build_nccl_variables
+from rehearsal.simulator.memory.nccl_buffers import NCCL_BUFFER_VARIABLE
 from rehearsal.simulator.planning.network.auto_algorithm import LIBRARY_CHOICES, resolve_auto
-from rehearsal.simulator.planning.network.unseen_links import has_several_sites
+from rehearsal.simulator.planning.network.unseen_links import has_long_links, has_several_sites
+from rehearsal.simulator.planning.tables.short_keys import WINDOW_KEY
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.plan_validation import (
     collective_options,
@@ -52,7 +61,16 @@ from rehearsal.simulator.prediction.collective_benchmark.result import (
     bus_factor,
     predict_collective,
 )
-from rehearsal.topologies.units import Bytes, Ratio, Seconds, convert_to_unit, format_quantity
+from rehearsal.simulator.pricing.transport import NCCL_DEFAULT_WINDOW
+from rehearsal.topologies.hardware import RDMA_KINDS
+from rehearsal.topologies.units import (
+    Bytes,
+    Ratio,
+    Seconds,
+    convert_to_unit,
+    format_memory,
+    format_quantity,
+)
 
 _DEFAULT_OPTIONS = RunOptions()
 _BUFFERS_PER_RANK = 5  # input, output, the expected result and temporaries
@@ -252,6 +270,9 @@ def run_collective(
     plan = plan.replace(
         {"collective.size": f"{num_elements * DTYPE_BYTES * collective_section.calls} B"}
     )
+    for change in _iter_changes(plan, options):
+        options.log(f"changed in both the run and the prediction: {change}")
+        plan = plan.replace({change.key: change.used})
     predicted = predict_collective(plan, seed=options.seed)
     has_native = not all(operation.algorithm for operation in _select_operations(predicted))
     if has_native and predicted.network and collective_section.ring_order == "auto":
@@ -272,10 +293,35 @@ def run_collective(
     work_time = (options.warm_up + options.steps) * predicted.time_s
     duration = estimate_duration(work_time, options.device)
     options.log(f"expected duration: {format_duration(duration)}")
-    reports, num_nodes = _run_on_ranks(task, num_ranks, options)
+    reports, num_nodes = _run_on_ranks(task, num_ranks, options, _build_variables(plan, options))
     timings_by_operation = zip(*(report.operations for report in reports), strict=True)
     measured = tuple(map(MeasuredOperation.from_ranks, task.operations, timings_by_operation))
     return MeasuredCollective(predicted, measured, reports[0].environment, num_nodes)
+
+
+def _iter_changes(plan: CollectivePlan, options: RunOptions) -> Iterator[KeyChange]:
+    """Yield the settings of the library that the benchmark cannot have."""
+    cluster = plan.cluster
+    if cluster.backend:
+        yield KeyChange("cluster.backend", cluster.backend, None, NO_MPI)
+    if not uses_nccl(options):
+        yield from iter_nccl_removals(plan)
+    elif _uses_rdma(plan) and has_long_links(cluster) and not plan.is_written(WINDOW_KEY):
+        default = format_memory(NCCL_DEFAULT_WINDOW, 1)
+        yield KeyChange(WINDOW_KEY, None, default, "NCCL's default; state it for larger buffers")
+
+
+def _uses_rdma(plan: CollectivePlan) -> bool:
+    return plan.cluster.nodes > 1 and plan.build_cluster().network.kind in RDMA_KINDS
+
+
+def _build_variables(plan: CollectivePlan, options: RunOptions) -> dict[str, str]:
+    """Return the environment with which NCCL runs as predicted."""
+    if not uses_nccl(options):
+        return {}
+    window = plan.cluster.network.window if plan.cluster.network and _uses_rdma(plan) else None
+    buffer_variables = {NCCL_BUFFER_VARIABLE: f"{window:.0f}"} if window else {}
+    return build_nccl_variables(plan.cluster, "", buffer_variables)
 
 
 def _select_operations(predicted: CollectiveResult) -> Iterator[CollectiveOperation]:
@@ -314,7 +360,7 @@ def _plan_issues(plan: CollectivePlan, task: CollectiveTask) -> Iterator[PlanIss
 
 
 def _run_on_ranks(
-    task: CollectiveTask, num_ranks: int, options: RunOptions
+    task: CollectiveTask, num_ranks: int, options: RunOptions, variables: Mapping[str, str]
 ) -> tuple[list[CollectiveRankReport], int | None]:
     """Run the benchmark, and return all ranks' reports and the node count to every process."""
     launched_world = join_launched_job()
@@ -324,12 +370,13 @@ def _run_on_ranks(
         check_process_count(num_ranks)
         backend = _select_backend(task, num_ranks, options, None)
         timeouts = WorldTimeouts.from_collective(timeout)
-        with LocalWorld(local_slots(num_ranks), timeouts=timeouts) as world:
+        slots = tuple(slot._replace(environment=variables) for slot in local_slots(num_ranks))
+        with LocalWorld(slots, timeouts=timeouts) as world:
             return world.run(rank_fn, backend=backend), None if options.is_shrunk else 1
     if (num_launched := len(launched_world.nodes)) != num_ranks:
         raise UnrunnableError(f"the plan needs {num_ranks} ranks; {num_launched} were started")
     backend = _select_backend(task, num_ranks, options, launched_world)
-    reports = launched_world.run(rank_fn, backend, timeout=timeout)
+    reports = launched_world.run(rank_fn, backend, timeout=timeout, environment=variables)
     return launched_world.all_gather(reports)[0] or [], len(set(launched_world.nodes))
 
 

@@ -19,6 +19,11 @@ from rehearsal.calibration.backend.communication.process_groups import ProcessGr
 from rehearsal.calibration.backend.compression import reductions
 from rehearsal.calibration.backend.compression.codecs import build_gradient_encoder
 from rehearsal.calibration.backend.compression.reductions import Reduction, ReductionSteps
+from rehearsal.calibration.backend.parallelism.p2p_all_reduce import (
+    FutureWork,
+    GradientTransport,
+    TransportedGroup,
+)
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.tables.section_registry import SynchronizationSection
 
@@ -51,7 +56,7 @@ class _HookBucket(NamedTuple):
 
 def sum_by_cast_hook(method: str, group: dist.ProcessGroup, values: Tensor) -> ReductionSteps:
     """All-reduce in fp16 or bf16 with torch's compression hook."""
-    is_dry_run = dist.get_backend(group) == "fake"  # its futures hold no tensors
+    is_dry_run = dist.get_backend() == "fake"  # its futures hold no tensors
     bucket = _HookBucket(values.mul_(group.size()))
     yield _CAST_HOOKS[method](_BlockingGroup(group) if is_dry_run else group, bucket)
 
@@ -101,32 +106,31 @@ class _BlockingGroup:
     def allreduce(self, tensors: list[Tensor], options: Any) -> Any:
         if tensors[0].numel():  # a bucket may lack matrices or vectors
             self._group.allreduce(tensors, options).wait()
-        return _CompletedWork(tensors)
-
-
-class _CompletedWork(NamedTuple):
-    """The `dist.Work` of a finished collective."""
-
-    tensors: list[Tensor]
-
-    def get_future(self) -> torch.futures.Future[list[Tensor]]:
         future: torch.futures.Future[list[Tensor]] = torch.futures.Future()
-        future.set_result(self.tensors)
-        return future
+        future.set_result(tensors)
+        return FutureWork(future)
 
 
 def build_compressed_reduction(
-    plan: ResolvedPlan, groups: ProcessGroups, dtype: torch.dtype, bucket: Sequence[nn.Parameter]
+    plan: ResolvedPlan,
+    groups: ProcessGroups,
+    transport: GradientTransport | None,
+    dtype: torch.dtype,
+    bucket: Sequence[nn.Parameter],
 ) -> Reduction:
     """Build the compressed all-reduce of one gradient bucket, with its own error feedback."""
     sync = plan.synchronization
+    is_flat = sync.compression == "power-sgd" or plan.data_parallel.uncompressed_group_size == 1
+    group: Any = groups.group("data" if is_flat else "replicate")
+    if transport is not None and transport.handles(group):
+        group = TransportedGroup(group, transport)
     if sync.compression == "power-sgd":
         shapes = [parameter.shape for parameter in bucket]
-        return PowerSgdReduction(sync.compression_rank, shapes, groups.group("data"))
-    if plan.data_parallel.uncompressed_group_size == 1:
-        return _build_group_reduction(groups.group("data"), sync, dtype)
-    inter_node = _build_group_reduction(groups.group("replicate"), sync, dtype)
-    return partial(reductions.sum_hierarchically, inter_node, groups.group("shard"))
+        return PowerSgdReduction(sync.compression_rank, shapes, group)
+    reduction = _build_group_reduction(group, sync, dtype)
+    if is_flat:
+        return reduction
+    return partial(reductions.sum_hierarchically, reduction, groups.group("shard"))
 
 
 def _build_group_reduction(

@@ -24,7 +24,14 @@ from rehearsal.topologies.graphs.site_network import SiteNetwork
 
 def list_network_changes(plan: Plan) -> tuple[KeyChange, ...]:
     """Return the keys that change because the plan runs on an emulated network."""
-    return _list_moved_latency(plan) + _list_unemulated_ties(plan)
+    return _list_moved_latency(plan) + _list_unemulated_ties(plan) + _list_background(plan)
+
+
+def _list_background(plan: Plan) -> tuple[KeyChange, ...]:
+    if not plan.cluster.background:
+        return ()
+    planned = plan.cluster.model_dump(by_alias=True, exclude_none=True)["background"]
+    return (KeyChange("cluster.background", planned, None, "only the job uses the links"),)
 
 
 def _list_moved_latency(plan: Plan) -> tuple[KeyChange, ...]:

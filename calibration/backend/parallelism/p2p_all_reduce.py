@@ -1,8 +1,8 @@
 """All-reduce gradients or parameters with the predicted algorithm and rank order.
 
-On a network topology, the run must send the simulated messages, so point-to-point sends replace the
-backend's all-reduce, unless NCCL's own was predicted. They overlap with the backward pass on a
-background thread, or on a separate GPU stream.
+On a network topology or with a named algorithm, the run must send the simulated messages, so
+point-to-point sends replace the backend's all-reduce, unless NCCL can run it. They overlap with the
+backward pass on a background thread, or on a separate GPU stream.
 
 Limits: one all-reduce runs at a time. A size that was not simulated, such as one of DDP's initial
 buckets, runs like the nearest one. The backend still handles a ring that is split over NICs.
@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -157,6 +157,42 @@ class GradientTransport:
         if self.recorder is not None:
             axis = self._groups.axis_by_group_name[group.group_name]
             self.recorder.record_message("all-reduce", axis, group.size(), tensor.nbytes)
+
+
+class TransportedGroup:
+    """A process group whose all-reduces a transport runs, for code that takes only a group."""
+
+    def __init__(self, group: dist.ProcessGroup, transport: GradientTransport) -> None:
+        self._group = group
+        self._transport = transport
+
+    def __getattr__(self, name: str) -> Any:
+        """Leave all other collectives to the group."""
+        return getattr(self._group, name)
+
+    def allreduce(self, tensors: list[Tensor], _options: Any) -> FutureWork:
+        """Start summing the one tensor of `dist.all_reduce`."""
+        future = self._transport.start_all_reduce(tensors[0].view(-1), self._group)
+        return FutureWork(future.then(partial(_replace_result, tensors)))
+
+
+class FutureWork(NamedTuple):
+    """The `dist.Work` of a collective that completes with a future."""
+
+    future: Future[Any]
+
+    def wait(self) -> None:
+        """Wait for the collective."""
+        self.future.wait()
+
+    def get_future(self) -> Future[Any]:
+        """Return the future of the collective's tensors."""
+        return self.future
+
+
+def _replace_result(tensors: list[Tensor], future: Future[Tensor]) -> list[Tensor]:
+    future.value()  # which raises the error of a failed collective
+    return tensors
 
 
 def _get_ranks(group: dist.ProcessGroup) -> frozenset[int]:

@@ -6,14 +6,16 @@ them call `adapt_plan`, so they predict the same job.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
 from rehearsal.calibration.backend.network.emulated_cluster import list_network_changes
+from rehearsal.calibration.backend.plan_support.all_reduce_choice import select_nccl_all_reduce
 from rehearsal.calibration.backend.plan_support.plan_key_support import (
     KeyChange,
     apply_backend_overrides,
     iter_gloo_changes,
+    iter_nccl_removals,
     list_backend_overrides,
 )
 from rehearsal.calibration.backend.plan_support.uneven_split import (
@@ -22,8 +24,15 @@ from rehearsal.calibration.backend.plan_support.uneven_split import (
 )
 from rehearsal.calibration.backend.run_options import RunOptions
 from rehearsal.simulator.api import Result, simulate
+from rehearsal.simulator.cost_models.collectives.algorithm_choice import (
+    LIBRARY_ALGORITHM,
+    NVLS_ALGORITHMS,
+    UNNAMED_ALGORITHMS,
+)
 from rehearsal.simulator.errors import RehearsalError
+from rehearsal.simulator.interop.nccl_variables import build_nccl_variables
 from rehearsal.simulator.memory.nccl_buffers import build_buffer_variables, find_nccl_window
+from rehearsal.simulator.planning.network.auto_algorithm import ALGORITHM_KEY
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_file import with_absolute_paths
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
@@ -40,7 +49,12 @@ from rehearsal.topologies.units import (
     format_quantity,
 )
 
-_TRANSPORT_KEYS = ("cluster.", "synchronization.bandwidth", "synchronization.latency")
+_TRANSPORT_KEYS = (
+    "cluster.",
+    "synchronization.bandwidth",
+    "synchronization.latency",
+    ALGORITHM_KEY,
+)
 _LARGE_GAP: Ratio = 1.1
 EXPORT_ADVICE = "`simulate export` launches the job as written, in its own library"
 
@@ -141,14 +155,41 @@ def uses_nccl(options: RunOptions) -> bool:
     return options.device == "cuda" and options.backend != "gloo"
 
 
-def build_nccl_variables(plan: ResolvedPlan, options: RunOptions) -> dict[str, str]:
-    """Return the variables that give NCCL the buffers with which a job is predicted."""
-    if not uses_nccl(options) or not (window := find_nccl_window(plan)):
+def build_rank_variables(plan: ResolvedPlan, options: RunOptions) -> dict[str, str]:
+    """Return the environment with which the ranks run a job as it is predicted."""
+    if not uses_nccl(options):
         return {}
-    return build_buffer_variables(plan, window)
+    buffer_variables = build_buffer_variables(plan, find_nccl_window(plan))
+    return build_nccl_variables(plan.cluster, select_nccl_all_reduce(plan.source), buffer_variables)
 
 
 def _list_transport_changes(plan: Plan, options: RunOptions) -> tuple[KeyChange, ...]:
+    """Return the changes that depend on how the ranks communicate."""
+    changes = (*_list_link_changes(plan, options), *_iter_algorithm_changes(plan, options))
+    if options.network == "emulated" or uses_nccl(options):
+        return changes
+    changed_keys = {change.key for change in changes}
+    return *changes, *(each for each in iter_nccl_removals(plan) if each.key not in changed_keys)
+
+
+def _iter_algorithm_changes(plan: Plan, options: RunOptions) -> Iterator[KeyChange]:
+    """Yield the change to the library's all-reduce, if the run cannot have the named one."""
+    algorithm = plan.synchronization.algorithm
+    if algorithm in UNNAMED_ALGORITHMS or (uses_nccl(options) and select_nccl_all_reduce(plan)):
+        return
+    is_replay = replays_messages(plan, options.compute)
+    is_gloo_on_gpus = options.device == "cuda" and not uses_nccl(options)
+    reasons = {
+        "only NCCL's own choice reduces in a switch": algorithm in NVLS_ALGORITHMS,
+        "Gloo cannot send GPU tensors": is_gloo_on_gpus and not is_replay,
+        "RL calls torch's own all-reduce": plan.rollout is not None,
+        "a module calls torch's own all-reduce": options.module is not None,
+    }
+    if reason := next((reason for reason, applies in reasons.items() if applies), ""):
+        yield KeyChange(ALGORITHM_KEY, algorithm, LIBRARY_ALGORITHM, reason)
+
+
+def _list_link_changes(plan: Plan, options: RunOptions) -> tuple[KeyChange, ...]:
     if options.network == "emulated":
         return list_network_changes(plan)
     if replays_messages(plan, options.compute):

@@ -6,7 +6,10 @@ Each key is one of:
 * `RejectedKey`: any value but the default is an error.
 * `OverriddenKey`: it selects an optimization that this backend lacks. It is replaced in both the
   run and the prediction, and the report lists the change.
-* `DescriptiveKey`: it describes the hardware or the report, not the job.
+* `HardwareKey`: it describes the hardware, which a run cannot change.
+* `ReportKey`: it changes neither the job nor its predicted step.
+
+`tests/oracles/run_law.py` holds each key to its row.
 """
 
 from __future__ import annotations
@@ -15,25 +18,36 @@ from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
+from rehearsal.calibration.backend.plan_support.library_defaults import (
+    SOFTWARE_KEYS,
+    state_library_defaults,
+)
 from rehearsal.simulator.cost_models.collectives.algorithm_choice import (
     LIBRARY_ALGORITHM,
     UNNAMED_ALGORITHMS,
 )
 from rehearsal.simulator.errors import PlanIssue
+from rehearsal.simulator.interop.conventions import NCCL_DISABLE_VARIABLES, SOCKETS_KEY
+from rehearsal.simulator.interop.nccl_variables import build_nccl_variables
 from rehearsal.simulator.key_names import usual_key
 from rehearsal.simulator.planning.model_setup.model_builder import VISION_KEYS
 from rehearsal.simulator.planning.network.unseen_links import has_unseen_links
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.precision.dtype_sizes import get_dtype_bytes
+from rehearsal.simulator.planning.plan_file import PlanFile
+from rehearsal.simulator.planning.post_training.objectives import is_reinforcement_learning
 from rehearsal.simulator.planning.specs.outer_step import locate_outer_step
+from rehearsal.simulator.planning.tables.cluster import NetworkSection
+from rehearsal.simulator.planning.tables.short_keys import WINDOW_KEY
 from rehearsal.simulator.planning.tables.value_types import (
     CAST_COMPRESSIONS,
     PER_OP_RECOMPUTE_MODES,
 )
 from rehearsal.simulator.planning.text.toml_writer import toml_value
-from rehearsal.simulator.prediction.resolve import resolve_plan
+from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
+from rehearsal.simulator.prediction.resolve import fits_in_memory, resolve_plan
 from rehearsal.simulator.prediction.runs.scheme_recording import record_scheme
 from rehearsal.simulator.primitives.compression.encoding import INTEGER_BITS
+from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
 from rehearsal.topologies.catalogue import get_link, link_names
 from rehearsal.topologies.units import format_quantity
 
@@ -69,11 +83,16 @@ class OverriddenKey:
 
 
 @dataclass(frozen=True, slots=True)
-class DescriptiveKey:
-    """A plan key that does not affect a real run: only predictions and reports read it."""
+class HardwareKey:
+    """A plan key that describes the hardware: it changes the prediction, but not the run."""
 
 
-KeyHandling = ExecutedKey | RejectedKey | OverriddenKey | DescriptiveKey
+@dataclass(frozen=True, slots=True)
+class ReportKey:
+    """A plan key that only reports read."""
+
+
+KeyHandling = ExecutedKey | RejectedKey | OverriddenKey | HardwareKey | ReportKey
 
 
 def _override_kernels(plan: Plan, kernels: str | None) -> str | None:
@@ -115,6 +134,8 @@ def _runs_torch_collectives(plan: Plan) -> bool:
 def _override_algorithm(plan: Plan, requested: str) -> str:
     if _averages_by_shard_on_graph(plan):
         return LIBRARY_ALGORITHM
+    if plan.training.precision.startswith("fixed") and requested not in UNNAMED_ALGORITHMS:
+        return LIBRARY_ALGORITHM
     if not _runs_torch_collectives(plan):
         return requested
     if plan.synchronization.all_reduces_parameters:
@@ -145,6 +166,24 @@ def _override_gather(plan: Plan, requested: str) -> str:
     return "model" if requested == "model" and is_plain and not plan.parallelism.layers else "layer"
 
 
+def _override_attention(plan: Plan, requested: str | None) -> str | None:
+    """Select attention without the mask, and without a window that the sequence reaches."""
+    shape = plan.build_model().shape
+    if shape is None:
+        return requested
+    # Unfused attention computes every score anyway, but in RL a window also limits the KV cache.
+    if shape.has_short_window and (shape.has_fused_attention or plan.rollout):
+        return "full"
+    return "flash" if shape.attention == "masked" else requested
+
+
+def _override_autocast(plan: Plan, _: bool) -> bool:
+    training = plan.training
+    has_fsdp = plan.parallelism.zero == 3 and plan.parallelism.num_replicas > 1
+    is_mixed = training.parameter_precision == "fp32" and training.precision in {"fp16", "bf16"}
+    return is_mixed and not has_fsdp
+
+
 def _override_padding_mask(plan: Plan, requested: bool | None) -> bool | None:
     shape = plan.build_model().shape
     is_masked = shape and shape.traits.has_padding_mask and not shape.traits.is_causal
@@ -153,6 +192,22 @@ def _override_padding_mask(plan: Plan, requested: bool | None) -> bool | None:
 
 def _override_recompute(_: Plan, recompute: str | None) -> str | None:
     return "full" if recompute in PER_OP_RECOMPUTE_MODES else recompute
+
+
+def _override_schedule(plan: Plan, requested: str) -> str:
+    """Keep a schedule that splits the backward pass only in a pipeline."""
+    is_idle = plan.parallelism.pipeline == 1 and SCHEDULES[requested].splits_backward
+    return "1f1b" if is_idle else requested
+
+
+def _override_overlap_sends(plan: Plan, requested: bool | None) -> bool | None:
+    parallelism = plan.parallelism
+    return True if parallelism.pipeline > 1 and not parallelism.overlaps_sends else requested
+
+
+def _override_scatter_sends(plan: Plan, requested: bool | None) -> bool | None:
+    """Turn it off, unless sequence parallelism leaves each rank only its slice anyway."""
+    return False if requested and not plan.parallelism.sequence else requested
 
 
 def _override_overlap_passes(plan: Plan, requested: bool | None) -> bool | None:
@@ -182,38 +237,42 @@ def _override_overlap_gather(plan: Plan, requested: bool) -> bool:
     return requested and plan.parallelism.pipeline * plan.parallelism.expert == 1 and not is_relaxed
 
 
-def _override_gradient_buffers(plan: Plan, requested: str | None) -> str | None:
-    """Return the dtype of the gradient all-reduce buckets, or None to leave the key unset."""
-    parallelism = plan.parallelism
-    training = plan.training
-    overlaps_gather = _override_overlap_gather(plan, parallelism.overlap_gather)
-    has_full_gradients = parallelism.zero == 0 or (parallelism.zero == 1 and not overlaps_gather)
-    overlaps = _override_overlap(plan, plan.synchronization.overlap)
-    has_buckets = parallelism.num_replicas > 1 and has_full_gradients and overlaps
-    if not has_buckets or (requested is None and training.library is None):
-        return None
-    param_precision = training.parameter_precision or training.precision
-    return max(training.gradient_precision, param_precision, key=get_dtype_bytes)
+def _is_rl_update(plan: Plan) -> bool:
+    return plan.rollout is None and is_reinforcement_learning(plan.training)
 
 
 def _assign_handling(section: str, names: str, handling: KeyHandling) -> dict[str, KeyHandling]:
     return {f"{section}.{name}": handling for name in names.split()}
 
 
+NO_MPI = "the run uses NCCL or Gloo"
+_RECOMPUTE_KEY = "parallelism.recompute"
+_NO_ROLLOUT = "without [rollout], there are no advantages, so the loss is cross-entropy"
 _NO_TP_OVERLAP = "TP collectives do not overlap with GEMMs"
 _TORCH_COLLECTIVES = "this plan trains with torch's own collectives, in rank order"
 _GLOO_IN_NODE = "Gloo uses TCP within a node"
 _NCCL_IN_NODE = "kept for NCCL; Gloo's TCP within a node is predicted as copies over PCIe"
 _GLOO_RATE = "Gloo's TCP between workers and servers; NCCL within a worker keeps its link"
+_NCCL_KEYS = (*NCCL_DISABLE_VARIABLES, SOCKETS_KEY, "cluster.network.queue_pairs")
 
 KEY_HANDLING: Mapping[str, KeyHandling] = {
-    "title": DescriptiveKey(),
-    "description": DescriptiveKey(),
-    "cluster": DescriptiveKey(),  # a table stands for all of its keys
-    "device_step": DescriptiveKey(),
-    "run": DescriptiveKey(),
-    "expect": DescriptiveKey(),
-    "imported": DescriptiveKey(),
+    **dict.fromkeys(("title", "description", "run", "expect", "imported"), ReportKey()),
+    "device_step": HardwareKey(),  # a table stands for all of its keys
+    **_assign_handling("cluster", "nodes devices_per_node gpus", ExecutedKey()),
+    **dict.fromkeys(_NCCL_KEYS, ExecutedKey()),
+    **_assign_handling(
+        "cluster",
+        """device groups stragglers jitter pauses cores shared_cores profile fabric nvlink_domain
+        topology_file node sites background""",
+        HardwareKey(),
+    ),
+    **{
+        key: HardwareKey()
+        for name in NetworkSection.model_fields
+        if (key := f"cluster.network.{name}") not in _NCCL_KEYS
+    },
+    "cluster.backend": OverriddenKey(None, NO_MPI),
+    "cluster.read_rate": OverriddenKey(None, "batches are loaded before a step is timed"),
     "stage_times": RejectedKey("a plan with fixed stage times"),
     **_assign_handling("batch", "global micro balance", ExecutedKey()),
     **_assign_handling(
@@ -230,11 +289,12 @@ KEY_HANDLING: Mapping[str, KeyHandling] = {
     **_assign_handling(
         "model",
         """name family file layers hidden heads kv_heads head_width feed_forward
-        sequence_length vocabulary attention dropout experts top_k expert_feed_forward
+        sequence_length vocabulary dropout experts top_k expert_feed_forward
         shared_experts dense_layers query_rank kv_rank plain_width rotary_width
         value_width tied_embeddings widths image thinning""",
         ExecutedKey(),
     ),
+    "model.attention": OverriddenKey(_override_attention, "SDPA gets no window and no mask"),
     "model.mtp_layers": ExecutedKey((0,)),
     "model.task": ExecutedKey(("language-modeling",)),
     "model.num_labels": RejectedKey("a classification head"),
@@ -262,6 +322,7 @@ KEY_HANDLING: Mapping[str, KeyHandling] = {
     ),
     "model.loss_metrics": OverriddenKey(_override_if_set(0), "no metrics are computed"),
     "model.padding_mask": OverriddenKey(_override_padding_mask, "samples have no padding"),
+    **dict.fromkeys(SOFTWARE_KEYS, OverriddenKey(None, "its defaults apply, but not its code")),
     "training.framework": OverriddenKey("torch", "the run uses native PyTorch"),
     "parallelism.fsdp_version": OverriddenKey(2, "the run uses FSDP2"),
     "parallelism.root_embeddings": OverriddenKey(None, "each layer is an FSDP unit"),
@@ -279,12 +340,12 @@ KEY_HANDLING: Mapping[str, KeyHandling] = {
         ExecutedKey(),
     ),
     "parallelism.layers.recompute": ExecutedKey(("none", "selective", "full")),
-    "parallelism.schedule": ExecutedKey(),
+    "parallelism.schedule": OverriddenKey(_override_schedule, "there is no pipeline"),
     "parallelism.order": RejectedKey("a non-default rank order"),
-    "parallelism.site_axis": DescriptiveKey(),  # where the nodes are, not what they run
+    "parallelism.site_axis": HardwareKey(),  # where the nodes are, not what they run
     "parallelism.expert_neighbours": RejectedKey("hierarchical MoE dispatch"),
     "parallelism.expert_nodes": RejectedKey("node-limited routing"),
-    "parallelism.recompute": OverriddenKey(_override_recompute, "whole layers are checkpointed"),
+    _RECOMPUTE_KEY: OverriddenKey(_override_recompute, "whole layers are checkpointed"),
     "parallelism.recompute_modules": RejectedKey("checkpointing of single modules"),
     "parallelism.recompute_early": OverriddenKey(False, "backward passes recompute"),
     "parallelism.recompute_all": OverriddenKey(True, "every micro-batch is checkpointed"),
@@ -300,22 +361,31 @@ KEY_HANDLING: Mapping[str, KeyHandling] = {
     "parallelism.async_tensor": OverriddenKey(False, _NO_TP_OVERLAP),
     "parallelism.expert_imbalance": OverriddenKey(1.0, "routing is balanced"),
     "parallelism.overlap_sends": OverriddenKey(
-        _override_if_set(value=True), "pipeline sends are asynchronous"
+        _override_overlap_sends, "pipeline sends are asynchronous"
     ),
     "parallelism.scatter_sends": OverriddenKey(
-        _override_if_set(value=False), "each TP rank sends the full activation"
+        _override_scatter_sends,
+        "each TP rank sends the full activation",
     ),
     "parallelism.overlap_passes": OverriddenKey(
         _override_overlap_passes, "passes run one after the other"
     ),
     **_assign_handling(
         "training",
-        """library tool precision fraction gradient_precision parameter_precision
-        master_weights autocast history projection_rank foreach set_to_none post_validation""",
+        """precision fraction gradient_precision parameter_precision
+        master_weights history projection_rank foreach set_to_none post_validation""",
         ExecutedKey(),
     ),
+    "training.autocast": OverriddenKey(
+        _override_autocast, "autocast casts fp32 weights, but FSDP casts its own"
+    ),
     "training.entropy_bonus": OverriddenKey("none", "the loss has no entropy term"),
-    **_assign_handling("training", "objective reference_model", ExecutedKey()),
+    "training.objective": OverriddenKey(
+        lambda plan, requested: "supervised" if _is_rl_update(plan) else requested, _NO_ROLLOUT
+    ),
+    "training.reference_model": OverriddenKey(
+        lambda plan, requested: None if _is_rl_update(plan) else requested, _NO_ROLLOUT
+    ),
     "training.optimizer": ExecutedKey(("adam", "adagrad", "lbfgs", "momentum", "muon", "sgd")),
     "training.optimizer_in_backward": OverriddenKey(False, "the optimizer runs after backward"),
     "training.ema": RejectedKey("a moving average of the weights"),
@@ -344,9 +414,7 @@ KEY_HANDLING: Mapping[str, KeyHandling] = {
     "training.precision_aware_optimizer": OverriddenKey(False, "PyTorch's Adam runs"),
     "training.fused_accumulation": OverriddenKey(False, "autograd accumulates gradients"),
     "training.gradient_copies": OverriddenKey(False, "the optimizer has no flat buffers"),
-    "training.gradient_buffers": OverriddenKey(
-        _override_gradient_buffers, "only all-reduce buckets copy gradients"
-    ),
+    "training.gradient_buffers": OverriddenKey(None, "only all-reduce buckets copy gradients"),
     "training.permute_fusion": OverriddenKey(None, "tokens are permuted by PyTorch's operators"),
     "training.router_fusion": OverriddenKey(False, "the router runs PyTorch's operators"),
     "model.load_encoders": OverriddenKey(
@@ -379,7 +447,7 @@ KEY_HANDLING: Mapping[str, KeyHandling] = {
         "the outer step keeps its state on the device",
     ),
     "synchronization.support": OverriddenKey(1.0, "updates are dense"),
-    **_assign_handling("synchronization", "server_device bandwidth latency", DescriptiveKey()),
+    **_assign_handling("synchronization", "server_device bandwidth latency", HardwareKey()),
     **_assign_handling(
         "rollout",
         """prompts samples_per_prompt prompt_length response_length max_response_length
@@ -423,12 +491,24 @@ class KeyChange(NamedTuple):
 
 def apply_backend_overrides(plan: Plan) -> Plan:
     """Return the plan with each `OverriddenKey` set to the value that real runs use."""
+    stated = state_library_defaults(plan)
     changes: dict[str, Any] = {}
     if plan.training.framework != "torch":
         # Its default depends on the framework, but the run can follow the plan.
         changes["training.gradient_precision"] = plan.training.gradient_precision
-    changes |= {change.key: change.used for change in iter_key_overrides(plan, KEY_HANDLING)}
-    return plan.replace(changes)
+    changes |= {change.key: change.used for change in iter_key_overrides(stated, KEY_HANDLING)}
+    overridden = stated.replace(changes)
+    if _RECOMPUTE_KEY in plan.automatic_keys and _needs_recomputation(plan, overridden):
+        return overridden.replace({_RECOMPUTE_KEY: "full"})
+    return overridden
+
+
+def _needs_recomputation(plan: Plan, overridden: Plan) -> bool:
+    """Return whether a library's job is checkpointed to fit, or the backend's job has to be."""
+    if resolve_plan(plan).parallelism.recompute == "full":
+        return True
+    has_layers = plan.build_model().attention != "none"
+    return has_layers and not fits_in_memory(resolve_plan(overridden))
 
 
 def iter_key_overrides(plan: Plan, keys: Container[str]) -> Iterator[KeyChange]:
@@ -494,6 +574,26 @@ def iter_gloo_changes(plan: Plan, backend: str | None) -> Iterator[KeyChange]:
         yield from _iter_changes(plan, "cluster.network", nic, reason)
 
 
+def iter_nccl_removals(plan: Plan | CollectivePlan) -> Iterator[KeyChange]:
+    """Yield the changes that remove NCCL's settings from a job that does not use NCCL."""
+    variables = build_nccl_variables(plan.cluster, "", {})
+    for key in filter(plan.is_written, _NCCL_KEYS):
+        without_key = plan.replace({key: None})
+        if build_nccl_variables(without_key.cluster, "", {}) != variables:
+            yield KeyChange(key, _get_key_value(plan, key), None, "only NCCL has this setting")
+
+
+def list_hardware_values(plan: Plan) -> dict[str, Any]:
+    """Return the value of each `HardwareKey` in the tables that a plan has."""
+    network = plan.cluster.network
+    keys = [key for key, handling in KEY_HANDLING.items() if isinstance(handling, HardwareKey)]
+    if network is None or plan.cluster.nodes == 1:
+        keys = [key for key in keys if not key.startswith("cluster.network.")]
+    elif not get_link(network.link).uses_sockets:
+        keys.remove(WINDOW_KEY)  # NCCL_BUFFSIZE, whereas TCP's window is the kernel's
+    return {key: _get_key_value(plan, key) for key in keys}
+
+
 def _iter_changes(
     plan: Plan, table: str, values: Mapping[str, Any], why: str
 ) -> Iterator[KeyChange]:
@@ -513,7 +613,7 @@ def format_key_changes(
 def unsupported_key_issues(plan: Plan) -> Iterator[PlanIssue]:
     """Yield an issue for each `RejectedKey` that is set and each unsupported value."""
     for key, handling in _iter_handlings(plan):
-        if isinstance(handling, OverriddenKey | DescriptiveKey):
+        if not isinstance(handling, ExecutedKey | RejectedKey):
             continue
         if isinstance(handling, ExecutedKey) and not handling.allowed_values:
             continue
@@ -537,7 +637,7 @@ def _iter_handlings(plan: Plan) -> Iterator[tuple[str, KeyHandling]]:
             yield key, handling
 
 
-def _locate_key(plan: Plan, key: str) -> Iterator[tuple[str, Any, str]]:
+def _locate_key(plan: PlanFile, key: str) -> Iterator[tuple[str, Any, str]]:
     """Yield `(full key, section, attribute)` for a dotted key, once per TOML array element."""
     *path, name = key.split(".")
     section: Any = plan
@@ -550,6 +650,6 @@ def _locate_key(plan: Plan, key: str) -> Iterator[tuple[str, Any, str]]:
         yield key, section, name
 
 
-def _get_key_value(plan: Plan, key: str) -> Any:
+def _get_key_value(plan: PlanFile, key: str) -> Any:
     ((_, section, name),) = _locate_key(plan, key)
     return getattr(section, name)

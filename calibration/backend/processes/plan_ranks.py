@@ -26,7 +26,7 @@ from rehearsal.calibration.backend.parameter_servers.process_layout import (
     num_device_ranks,
     num_processes,
 )
-from rehearsal.calibration.backend.plan_support.plan_as_run import build_nccl_variables
+from rehearsal.calibration.backend.plan_support.plan_as_run import build_rank_variables
 from rehearsal.calibration.backend.processes.gpus import (
     assign_gpus,
     ranks_per_gpu,
@@ -159,7 +159,7 @@ class PlanRanks:
                 backend,
                 self._rank_order,
                 timeout=options.choose_timeout(),
-                environment=build_nccl_variables(plan, options),
+                environment=build_rank_variables(plan, options),
                 on_publish=on_publish,
                 on_progress=on_progress,
             )
@@ -341,7 +341,7 @@ def start_world(plan: ResolvedPlan, options: RunOptions) -> Iterator[LocalWorld]
     timeouts = WorldTimeouts.from_collective(options.choose_timeout())
     if options.network == "host":
         host_label = "server on" if plan.synchronization.has_central_servers else "host of"
-        variables = build_nccl_variables(plan, options)
+        variables = build_rank_variables(plan, options)
         rank_slots = (
             *(slot._replace(environment=variables) for slot in local_slots(num_device_ranks(plan))),
             *host_slots(build_process_layout(plan).num_hosts, host_label),

@@ -22,6 +22,7 @@ from rehearsal.calibration.backend.communication.process_groups import (
 )
 from rehearsal.calibration.backend.measuring.dispatch_recorder import Recorder
 from rehearsal.calibration.backend.private_api.torch_api import get_default_store
+from rehearsal.calibration.backend.processes.rank_environment import describe_environment
 from rehearsal.calibration.backend.processes.rank_loop import RankContext, new_group
 from rehearsal.calibration.backend.rl.generation import Generator, Sample, TimedGenerator
 from rehearsal.calibration.backend.rl.policy import Policy
@@ -196,7 +197,7 @@ class _Rank:
                 memory_peak=recorder.peak_bytes,
                 times=tuple(times["step"]),
                 allocated_peak=allocated_peak,
-                environment={"device": self._device.name(), **self._device.versions()},
+                environment=describe_environment(self._device),
             ),
             generation_times=times["generation"],
         )

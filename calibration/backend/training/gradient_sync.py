@@ -170,7 +170,9 @@ class GradientReducer:
     def _make_reduction(self, bucket: list[nn.Parameter]) -> Reduction:
         if self._rounding is not None:
             return partial(fixed_point_all_reduce, self._rounding, self.groups.group("data"))
-        return build_compressed_reduction(self.plan, self.groups, self.grad_dtype, bucket)
+        return build_compressed_reduction(
+            self.plan, self.groups, self.transport, self.grad_dtype, bucket
+        )
 
     def _reduce_expert_gradients(self) -> None:
         """Average expert gradients, with one all-reduce per stage if overlap is on."""

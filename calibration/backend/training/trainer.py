@@ -40,6 +40,7 @@ from rehearsal.calibration.backend.parameter_servers.host import HostProcess
 from rehearsal.calibration.backend.parameter_servers.worker import ParameterServerWorker
 from rehearsal.calibration.backend.plan_support.attention_choice import find_attention_kernel
 from rehearsal.calibration.backend.private_api.torch_api import tree_leaves
+from rehearsal.calibration.backend.processes.rank_environment import describe_environment
 from rehearsal.calibration.backend.processes.rank_loop import RankContext
 from rehearsal.calibration.backend.training.batches import get_local_batch
 from rehearsal.calibration.backend.training.chunked_loss import build_chunked_loss
@@ -140,10 +141,10 @@ def measure_steps(
 
 
 def _describe_environment(trainer: object, task: TrainingTask, device: Device) -> dict[str, str]:
-    environment = {"device": device.name(), "backend": str(dist.get_backend())}
+    environment = describe_environment(device)
     if isinstance(trainer, Trainer) and (kernel := find_attention_kernel(task)):
         environment["attention"] = kernel
-    return environment | device.versions()
+    return environment
 
 
 def build_trainer(task: TrainingTask, rank_context: RankContext) -> Trainer | HostProcess:

@@ -12,6 +12,7 @@ from statistics import fmean
 from typing import Any, Literal, NamedTuple, cast
 
 from rehearsal.calibration.backend.async_training.checkpoint import TrainingCheckpoint
+from rehearsal.calibration.backend.plan_support.all_reduce_choice import iter_all_reduce_specs, select_python_sends
 from rehearsal.calibration.backend.training.datasets import DiskDataset
 from rehearsal.simulator.cost_models.collectives.algorithm_choice import (
     FASTEST_ALGORITHM,
@@ -331,38 +332,3 @@ def layer_ranges(stages: tuple[LoweredStage, ...]) -> tuple[tuple[int, int], ...
 def num_sequences(plan: ResolvedPlan) -> int:
     """Return the rows of a global batch: its samples, or both sequences of each DPO pair."""
     return plan.batch.global_ * sequences_per_sample(plan.training)
-
-
-def select_python_sends(
-    layouts: Iterable[MessageLayout], plan: ResolvedPlan, device: DeviceName
-) -> tuple[MessageLayout, ...]:
-    """Leave out the collectives for which a GPU run is predicted with NCCL's own algorithm."""
-    sync = plan.synchronization
-    sites = locate_sites(plan)
-    is_prescribed = sync.algorithm not in UNNAMED_ALGORITHMS or isinstance(sync.ring_order, tuple)
-    if device == "cpu" or is_prescribed or (sync.bandwidth and sync.groups):
-        return tuple(layouts)
-    algorithm = resolve_algorithm(plan)
-    if algorithm == LIBRARY_ALGORITHM:
-        return ()
-    # The library's fastest algorithm differs from its own choice only across sites.
-    can_differ = has_unseen_links if algorithm == FASTEST_ALGORITHM else has_several_sites
-    if can_differ(one_site(plan.cluster)):
-        return tuple(layouts)
-    return tuple(e for e in layouts if sites and len({*map(sites.site_of, e.groups[0])}) > 1)
-
-
-def iter_all_reduce_specs(job: Job) -> Iterator[MessageLayout]:
-    """Yield the algorithm and rank order of each gradient all-reduce on a network topology.
-
-    A ring that is split over several NICs is left to the backend.
-    """
-    if job.routed is None:
-        return
-    builder = job.routed.builder
-    for routed_message in job.routed.messages.values():
-        message = routed_message.message
-        if is_gradient_all_reduce(message):
-            message_layout = builder.message_layout(routed_message)
-            group_layouts = message_layout.split_groups() if message_layout else ()
-            yield from (layout for layout in group_layouts if layout.has_disjoint_groups)

@@ -12,16 +12,20 @@ from collections.abc import Sequence
 
 from rehearsal.calibration.backend.async_training.worker_plans import threads_as_processes
 from rehearsal.calibration.backend.parameter_servers.process_layout import build_process_layout
+from rehearsal.calibration.backend.plan_support.plan_key_support import list_hardware_values
 from rehearsal.calibration.host_resources import CPU_THREAD_PREFIX
 from rehearsal.simulator.analyses.traces.device_match import describe_other_device
 from rehearsal.simulator.analyses.traces.traced_step import TracedDevice
 from rehearsal.simulator.output.reporting.labels import pluralize
 from rehearsal.simulator.planning.hardware.node_devices import build_device, node_device_names
+from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.topologies.hardware import Device
 
 _MAX_NAMED_NODES = 4
+_CHECKED_KEYS = ("cluster.device", "cluster.groups")  # by `compare_hardware`
+_NETWORK_KEYS = ("cluster.network.", "cluster.sites", "cluster.background", "synchronization.")
 
 
 def compare_device(name: str, planned: Device) -> list[str]:
@@ -65,6 +69,22 @@ def compare_hardware(
     if plan.synchronization.dedicated_servers:
         num_planned += build_process_layout(plan).num_servers
     return differences + compare_nodes(num_nodes, num_planned)
+
+
+def find_described_difference(plans: Sequence[Plan], *, is_timed: bool) -> str | None:
+    """Return a key with which plans describe different hardware, although no run can tell.
+
+    Args:
+        is_timed: Whether the ranks sleep for their kernels, and so follow all but the network.
+    """
+    descriptions = [list_hardware_values(plan) for plan in plans]
+    for key in descriptions[0]:
+        is_followed = is_timed and not key.startswith(_NETWORK_KEYS)
+        if key in _CHECKED_KEYS or is_followed or not any(plan.is_written(key) for plan in plans):
+            continue
+        if len({repr(values[key]) for values in descriptions if key in values}) > 1:
+            return key
+    return None
 
 
 def _compare_rank_devices(device_names: Sequence[str], cluster: ClusterSection) -> list[str]:

@@ -13,6 +13,7 @@ from typing_extensions import override
 
 from rehearsal.calibration.backend.measuring.run_report import format_environment
 from rehearsal.calibration.backend.plan_support.plan_as_run import EXPORT_ADVICE, JobGap
+from rehearsal.calibration.backend.validating.hardware_match import find_described_difference
 from rehearsal.calibration.backend.validating.ratio_verdicts import (
     NOT_RUN,
     Pair,
@@ -237,12 +238,22 @@ class SweepValidation(RatioVerdicts):
     @override
     def _explain_unchecked(self, pair: Pair) -> str:
         if not isnan(self._ratios[pair].measured):
+            if key := self._find_described_difference(pair):
+                return f"the same machines ran both, so {usual_key(key)} is wrong for one of them"
             is_launch_bound = any(self.points[index].is_launch_bound for index in pair)
             return "a point is launch-bound" if is_launch_bound else ""
         runs = [self.points[index].comparison for index in pair]
         if any(run and run.measured.is_mock for run in runs):
             return "the mock GPU has no times"
         return "a run had other hardware than its plan" if all(runs) else NOT_RUN
+
+    def _find_described_difference(self, pair: Pair) -> str | None:
+        runs = [run for index in pair if (run := self.points[index].comparison)]
+        plans = [run.written for run in runs if run.written]
+        measured = runs[0].measured
+        if measured.num_nodes is None:  # an emulated network is built as each plan describes it
+            return None
+        return find_described_difference(plans, is_timed=measured.has_replayed_kernels)
 
     @override
     def _count_finished(self) -> int:

@@ -19,6 +19,8 @@ UNNAMED_ALGORITHMS = frozenset(
 )
 NCCL_ALL_REDUCES = {"double-binary-tree": "Tree", "ring": "Ring"}
 """The all-reduces that NCCL can be told to run on any network, with their names in NCCL_ALGO."""
+NVLS_ALGORITHMS = frozenset({"in-network", "nvls-tree"})
+"""The all-reduces in which a switch adds."""
 
 _REPLICA_AXES: frozenset[Axis] = frozenset({"data", "expert-data", "replicate", "expert-shard"})
 _SCALAR_BYTES: Bytes = 8

@@ -9,7 +9,10 @@ from typing import Literal, NamedTuple
 
 from rehearsal.simulator.cost_models.collectives.algorithm import CollectivePattern
 from rehearsal.simulator.cost_models.collectives.options import DEFAULT_OPTIONS, CollectiveOptions
-from rehearsal.simulator.engines.mapping.device_groups import DeviceGroup
+from rehearsal.simulator.engines.mapping.device_groups import DeviceGroup, PlacedMesh
+from rehearsal.simulator.pricing.cost_model import CostModel
+from rehearsal.simulator.primitives.workload import Message
+from rehearsal.simulator.cost_models.collectives.algorithm_choice import UNNAMED_ALGORITHMS
 from rehearsal.topologies.units import Bytes
 
 RING_ALGORITHMS = frozenset({"ring", "bidirectional-ring"})
@@ -62,3 +65,14 @@ class MessageLayout(NamedTuple):
             size=self.size / len(rings_by_group[0]),
             options=replace(self.options, num_rings=1),
         )
+
+
+def list_switch_layouts(cost_model: CostModel, message: Message) -> list[MessageLayout]:
+    """Return each group's layout of an all-reduce on the ideal switch, if the plan names it."""
+    if cost_model.dp_algorithm in UNNAMED_ALGORITHMS:
+        return []
+    allowed = cost_model.allowed_algorithms(message)
+    groups = tuple(PlacedMesh(cost_model.dims).groups_of_all_stages(message))
+    size = message.num_bytes
+    layout = MessageLayout("all-reduce", allowed.algorithm, groups, size, allowed.options)
+    return layout.split_groups() if len(groups[0]) > 1 else []

@@ -14,6 +14,7 @@ from rehearsal.simulator.interop.conventions import (
 )
 from rehearsal.simulator.interop.exporting.export_job import ExportJob
 from rehearsal.simulator.interop.exporting.python_source import python_header
+from rehearsal.simulator.interop.nccl_variables import build_nccl_variables
 from rehearsal.simulator.memory.nccl_buffers import build_buffer_variables
 from rehearsal.simulator.planning.libraries.families.huggingface import (
     TRAINER_OPTIONS,
@@ -26,7 +27,6 @@ _ONE_NODE_OPTIONS = "--rdzv-backend c10d --rdzv-conf store_type=file --local-add
 # torchrun's store listens on all interfaces. Without it, our Python programs host one on loopback.
 _NO_TORCHRUN_STORE = "TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1"
 _RAY_ON_LOOPBACK = {"RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0"}  # Ray reads it on Linux too
-_SOCKET_THREADS = 4  # what NCCL's manual suggests for 100 Gbit/s
 
 
 def format_option(name: str, *values: object) -> str:
@@ -168,20 +168,9 @@ def iter_job_variables(job: ExportJob) -> Iterator[tuple[str, str]]:
     """Yield the environment variables that configure NCCL and the allocator as the plan does."""
     yield from job.allocator_variables.items()
     yield from job.socket_variables.items()
-    if algorithm := job.nccl_algorithm.value:
-        yield "NCCL_ALGO", algorithm
-    for key, variable in NCCL_DISABLE_VARIABLES.items():
-        if job.plan.source.is_written(key) and job.get_value(key) is False:
-            yield variable
-    if (network := job.plan.cluster.network) and network.sockets:
-        # NCCL opens threads x sockets per thread, so the thread count must divide the total.
-        num_threads = gcd(network.sockets, _SOCKET_THREADS)
-        counts = map(str, (num_threads, network.sockets // num_threads))
-        yield from zip(NCCL_SOCKET_VARIABLES, counts, strict=True)
-    if network and network.queue_pairs:
-        yield NCCL_QUEUE_PAIRS_VARIABLE, str(network.queue_pairs)
-    if window := job.nccl_algorithm.window:
-        yield from build_buffer_variables(job.plan, window).items()
+    all_reduce, _, window = job.nccl_algorithm
+    buffer_variables = build_buffer_variables(job.plan, window)
+    yield from build_nccl_variables(job.plan.cluster, all_reduce, buffer_variables).items()
 
 
 def _master_addr_lines(job: ExportJob) -> list[str]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
+from math import inf
 from typing import NamedTuple
 
 from rehearsal.simulator.cost_models.collectives.algorithm_choice import (
@@ -15,6 +16,7 @@ from rehearsal.simulator.cost_models.collectives.algorithm_choice import (
 )
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.interop.exporting.nccl_window import describe_buffers, find_needed_window
+from rehearsal.simulator.interop.nccl_variables import format_nccl_algo
 from rehearsal.simulator.memory.nccl_buffers import find_nccl_window
 from rehearsal.simulator.planning.network.auto_algorithm import ALGORITHM_KEY, has_fixed_algorithms
 from rehearsal.simulator.planning.network.unseen_links import has_several_sites, has_unseen_links
@@ -33,19 +35,19 @@ _MIN_NOTED_RATIO = 1.02
 
 
 class NcclAlgorithm(NamedTuple):
-    """A value of NCCL_ALGO, empty if NCCL should choose, and comments on it and the step time.
+    """The all-reduce that NCCL_ALGO selects, if any, and comments on it and the step time.
 
     Fields:
         window: The NCCL_BUFFSIZE that the plan states or its step time needs; 0 for the default.
     """
 
-    value: str = ""
+    all_reduce: str = ""
     comments: tuple[str, ...] = ()
     window: Bytes = 0.0
 
 
 def choose_nccl_algorithm(plan: ResolvedPlan, planned: str) -> NcclAlgorithm:
-    """Return NCCL_ALGO if it shortens the whole step, with the time of the launched job.
+    """Return the all-reduce that the plan names or that shortens its step, and the job's time.
 
     Args:
         planned: The algorithm with which the user's plan is predicted.
@@ -61,23 +63,23 @@ def choose_nccl_algorithm(plan: ResolvedPlan, planned: str) -> NcclAlgorithm:
     default = LIBRARY_ALGORITHM if has_fixed_algorithms(plan.cluster) else FASTEST_ALGORITHM
     can_differ = planned not in UNNAMED_ALGORITHMS or has_unseen_links(plan.cluster)
     window = find_nccl_window(plan)
+    candidates = _list_candidates(plan, planned)
     try:
         time = predict_time(default)
         planned_time = predict_time(planned) if can_differ and planned != default else time
     except RehearsalError:  # a job that is too large to simulate can still be launched
-        return NcclAlgorithm(window=window)
+        return NcclAlgorithm(planned if planned in candidates else "", window=window)
 
-    # NCCL_ALGO is set only if it beats NCCL's own choice by a clear margin.
-    value = ""
-    to_beat = time / _MIN_NOTED_RATIO
+    # Unless the plan names it, an algorithm must beat NCCL's own choice by a clear margin.
+    all_reduce = ""
+    to_beat = inf if planned in candidates else time / _MIN_NOTED_RATIO
     predict_with_window = partial(predict_time, default, None)
-    for name in _list_candidates(plan, planned):
+    for name in candidates:
         # The variable applies to every communicator, so TP's all-reduces lose NVLS.
         profile = replace(plan.profile, forced_all_reduce=name)
         with suppress(RehearsalError):  # some compression methods allow only a ring
             if (forced_time := predict_time(name, profile)) < to_beat:
-                # Without the prefix, a tree would leave all-gathers with no algorithm.
-                value = f"allreduce:{NCCL_ALL_REDUCES[name]}"
+                all_reduce = name
                 time = to_beat = forced_time
                 predict_with_window = partial(predict_time, name, profile)
     has_other_algorithms = max(time / planned_time, planned_time / time) > _MIN_NOTED_RATIO
@@ -88,16 +90,16 @@ def choose_nccl_algorithm(plan: ResolvedPlan, planned: str) -> NcclAlgorithm:
         if window == NCCL_DEFAULT_WINDOW:
             window = 0.0
 
-    comments = _describe_launch(plan, time, value, window)
+    comments = _describe_launch(plan, time, all_reduce, window)
     if has_other_algorithms:
         planned_text = format_quantity(planned_time, "s")
         comments.append(
             f"With the plan's algorithms, which this job does not run, it is {planned_text}."
         )
-    return NcclAlgorithm(value, tuple(comments), window)
+    return NcclAlgorithm(all_reduce, tuple(comments), window)
 
 
-def _describe_launch(plan: ResolvedPlan, time: Seconds, nccl_algo: str, window: Bytes) -> list[str]:
+def _describe_launch(plan: ResolvedPlan, time: Seconds, all_reduce: str, window: Bytes) -> list[str]:
     """Return the header comments on the step time, and on the NCCL settings that it needs."""
     launched = plan
     if find_nccl_window(plan) != window:
@@ -106,7 +108,8 @@ def _describe_launch(plan: ResolvedPlan, time: Seconds, nccl_algo: str, window: 
     runs_out_of_memory = find_verdict(launched) == "no"
     caveat = ", but the job is predicted to run out of memory" if runs_out_of_memory else ""
     comments = [f"Predicted step time: {format_quantity(time, 's')}{caveat}."]
-    if nccl_algo:
+    if all_reduce:
+        nccl_algo = format_nccl_algo(all_reduce)
         comments.append(f"That time needs NCCL_ALGO={nccl_algo} (NCCL 2.24 or later).")
     if window:
         comments += describe_buffers(plan, window)

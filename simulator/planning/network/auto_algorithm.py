@@ -8,6 +8,7 @@ from rehearsal.simulator.cost_models.collectives.algorithm_choice import (
     LIBRARY_ALGORITHM,
     LIBRARY_FASTEST_ALGORITHM,
     NCCL_ALL_REDUCES,
+    NVLS_ALGORITHMS,
 )
 from rehearsal.simulator.planning.network.sites import PlacedPlan
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
@@ -15,7 +16,7 @@ from rehearsal.topologies import catalogue
 
 ALGORITHM_KEY = "synchronization.algorithm"
 LIBRARY_CHOICES = frozenset({LIBRARY_ALGORITHM, LIBRARY_FASTEST_ALGORITHM})
-_NCCL_ALGORITHMS = frozenset({*NCCL_ALL_REDUCES, "nvls-tree", "in-network"})
+_NCCL_ALGORITHMS = frozenset({*NCCL_ALL_REDUCES, *NVLS_ALGORITHMS})
 
 
 def has_fixed_algorithms(cluster: ClusterSection) -> bool:

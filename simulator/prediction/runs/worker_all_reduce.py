@@ -16,7 +16,7 @@ import numpy as np
 from rehearsal.simulator.cost_models.collectives.algorithm_choice import LIBRARY_ALGORITHM
 from rehearsal.simulator.cost_models.collectives.options import CollectiveOptions
 from rehearsal.simulator.engines.mapping.device_groups import DeviceGroup
-from rehearsal.simulator.engines.mapping.message_layout import MessageLayout
+from rehearsal.simulator.engines.mapping.message_layout import MessageLayout, list_switch_layouts
 from rehearsal.simulator.engines.mapping.traffic_builder import TrafficBuilder
 from rehearsal.simulator.engines.mapping.workload_routing import (
     build_network_placement,
@@ -96,13 +96,14 @@ class WorkerAllReduce:
         return self._cost_model.collective_estimate(message).algorithm
 
     def list_layouts(self, size: Bytes) -> list[MessageLayout]:
-        """Return the algorithm and device order of each group's all-reduce, if it has links."""
+        """Return the algorithm and device order of each group's all-reduce, if they are fixed."""
         if self.pattern == "all-to-all":  # its sends are direct, whatever the order
             return []
         if not self.within_groups and self.context.sync.bandwidth is not None:
             return [self._uplink_layout(size)]
         if not self.context.plan.cluster.has_graph:
-            return []
+            is_sum = self.pattern == "all-reduce"
+            return list_switch_layouts(self._cost_model, self._shard_message(size)) if is_sum else []
         if self._library_parts:
             return [layout for part in self._library_parts for layout in part.list_layouts(size)]
         shard_bytes = self._shard_message(size).num_bytes

@@ -255,3 +255,22 @@ def test_host_probe_of_a_one_rank_job_takes_its_steps(tmp_path, monkeypatch):
     assert run.is_host_probe
     assert run.failures == {}
     assert len(run.step_times_s) == 1
+
+
+def test_ranks_start_with_the_nccl_settings_of_their_plan():
+    keys = {"p2p": False, "nvls": False, "algorithm": "ring", "device": "h100", "fabric": None}
+    result = rehearsal.validate(make_plan(GPT).replace(keys), device="cuda", steps=1).to_json()
+    assert result["ledger_equal"]
+    environment = result["plans"][0]["measured"]["environment"]
+    expected = {"NCCL_ALGO": "allreduce:Ring", "NCCL_P2P_DISABLE": "1", "NCCL_NVLS_ENABLE": "0"}
+    assert expected.items() <= environment.items()
+
+
+@pytest.mark.parametrize(("device", "kernel"), [("h100", "cudnn"), ("a100", "efficient")])
+def test_latent_attention_is_predicted_with_the_kernel_that_takes_its_heads(device, kernel):
+    model = {"name": "deepseek-v2-lite", "layers": 1, "sequence_length": 1024, "vocabulary": 1024}
+    Plan(model=model, batch={"global": 1}, cluster={"device": device}).save("plan.toml")
+    options = ["validate", "plan.toml", "--device", "cuda", "--steps", "1", "--json"]
+    command = [sys.executable, *MOCK, "--device", device, sys.executable, "-m", "rehearsal"]
+    (run,) = json.loads(subprocess.check_output([*command, *options]))["plans"]
+    assert run["measured"]["environment"]["attention"] == kernel

@@ -66,15 +66,15 @@ def test_gpus_of_a_node_exchange_parameters_over_nccl(worlds, changes, operation
 
 
 @pytest.mark.parametrize("scheme", ["all-reduce", "local-sgd"])
-@pytest.mark.parametrize("algorithm", ["auto", "ring"])
-def test_gpus_behind_switches_send_only_a_named_algorithm_from_python(worlds, scheme, algorithm):
+@pytest.mark.parametrize("algorithm", ["auto", "ring", "tree"])
+def test_gpus_behind_switches_send_only_what_nccl_lacks_from_python(worlds, scheme, algorithm):
     cluster = {"cluster__network__topology": "leaf-spine"}
     plan_toml, overrides = scheme_case(scheme, 2, 2, cluster, algorithm=algorithm)
     result = check_nccl_rules(make_plan(plan_toml, **overrides), worlds=worlds)
     assert (result.violations, result.comparison.comm_mismatches) == ([], [])
     has_sends = any(call.op == "send" for call in result.logs[0] if isinstance(call, LoggedCall))
     is_listed = any("send/recv calls" in each.reason for each in result.comparison.measured.changes)
-    assert has_sends == is_listed == (algorithm == "ring")
+    assert has_sends == is_listed == (algorithm == "tree")
 
 
 def test_ranks_report_the_attention_kernel_only_if_torch_selects_a_named_one():

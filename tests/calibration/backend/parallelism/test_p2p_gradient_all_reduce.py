@@ -9,10 +9,8 @@ import pytest
 torch = pytest.importorskip("torch")
 
 from rehearsal import simulate  # noqa: E402
-from rehearsal.calibration.backend.training.training_task import (  # noqa: E402
-    build_comm_table,
-    iter_all_reduce_specs,
-)
+from rehearsal.calibration.backend.plan_support.all_reduce_choice import iter_all_reduce_specs  # noqa: E402
+from rehearsal.calibration.backend.training.training_task import build_comm_table  # noqa: E402
 from rehearsal.simulator.prediction.freeze import freeze_plan  # noqa: E402
 from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402
 from tests.calibration.backend.small_plans import MLP, make_plan  # noqa: E402

@@ -5,7 +5,7 @@ import pytest
 from rehearsal import Plan, PlanError, load_example, run, simulate, validate
 from rehearsal.calibration.backend import runner
 from rehearsal.calibration.backend.plan_support.plan_as_run import (
-    build_nccl_variables,
+    build_rank_variables,
     list_split_changes,
     plan_for_backend,
 )
@@ -71,12 +71,12 @@ def test_a_report_gives_both_jobs_and_points_to_export_if_they_differ(command, n
 def test_a_run_sets_the_buffers_that_its_prediction_has():
     plan = load_short_keys(HUGE_BUFFERS)
     prepared = runner.prepare_run(plan, ON_GPUS)
-    variables = build_nccl_variables(prepared.plan, ON_GPUS)
+    variables = build_rank_variables(prepared.plan, ON_GPUS)
     assert int(variables["NCCL_BUFFSIZE"]) == prepared.predicted.plan.cluster.network.window > 2**22
     assert "NCCL_LL128_BUFFSIZE" not in variables
     assert "NCCL_BUFFSIZE" in run(plan, device="cuda").text()
     for options in (RunOptions(), RunOptions(device="cuda", backend="gloo")):
-        assert not build_nccl_variables(resolve_plan(plan_for_backend(plan, options)), options)
+        assert not build_rank_variables(resolve_plan(plan_for_backend(plan, options)), options)
     with pytest.raises(PlanError, match="buffers cannot be that large"):
         runner.prepare_run(plan.replace(window="2 GiB"), ON_GPUS)
 
