@@ -507,8 +507,9 @@ def _needs_recomputation(plan: Plan, overridden: Plan) -> bool:
     """Return whether a library's job is checkpointed to fit, or the backend's job has to be."""
     if resolve_plan(plan).parallelism.recompute == "full":
         return True
-    has_layers = plan.build_model().attention != "none"
-    return has_layers and not fits_in_memory(resolve_plan(overridden))
+    splits_backward = SCHEDULES[overridden.parallelism.schedule].splits_backward
+    can_recompute = plan.build_model().attention != "none" and not splits_backward
+    return can_recompute and not fits_in_memory(resolve_plan(overridden))
 
 
 def iter_key_overrides(plan: Plan, keys: Container[str]) -> Iterator[KeyChange]:
