@@ -41,7 +41,6 @@ def run_microbatches(  # noqa: PLR0913 - independent inputs of a step
     *,
     loss_divisor: float,
     sharding: ShardingConfig | None = None,
-    reads_each_loss: bool = False,
 ) -> list[Tensor]:
     """Run the forward and backward passes in `schedule`; return each micro-batch's loss.
 
@@ -49,18 +48,15 @@ def run_microbatches(  # noqa: PLR0913 - independent inputs of a step
         inputs, targets: One entry per micro-batch.
         loss_divisor: Divides each loss before its backward pass.
         sharding: Says in which backward passes FSDP reduces gradients; by default the last.
-        reads_each_loss: Whether to wait for the GPU between micro-batches, as a library may.
     """
     last_backward = [action for action in schedule if action.kind == "B"][-1]
     pending_losses: dict[int, Tensor] = {}
-    losses: list[Tensor] = []
+    losses = []
     for action in schedule:
         microbatch = action.microbatch
         is_last_microbatch = microbatch == last_backward.microbatch
         with _maybe_no_sync(module, is_synced=is_last_microbatch):
             if action.kind == "F":
-                if reads_each_loss and losses:
-                    losses[-1].item()
                 args = as_tuple(inputs[microbatch])
                 pending_losses[microbatch] = loss_fn(module(*args), targets[microbatch])
                 losses.append(pending_losses[microbatch].detach())
@@ -137,7 +133,6 @@ def _run_without_pipeline(  # noqa: PLR0913 - a partial binds all but the batch
         loss_fn,
         loss_divisor=task.loss_divisor,
         sharding=task.plan.sharding,
-        reads_each_loss=task.plan.traits.reads_each_loss,
     )
 
 

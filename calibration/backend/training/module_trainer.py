@@ -151,11 +151,10 @@ class ModuleTrainer:
     def _step(self) -> None:
         num_microbatches = self._num_microbatches
         self._optimizer.zero_grad()
-        losses: list[torch.Tensor] = []
-        for index in range(num_microbatches):
-            if losses and self._task.plan.traits.reads_each_loss:
-                losses[-1].item()
-            losses.append(self._forward_backward(is_last=index == num_microbatches - 1))
+        losses = [
+            self._forward_backward(is_last=n == num_microbatches - 1)
+            for n in range(num_microbatches)
+        ]
         is_sharded = self._sharding is not None and self._groups.group_size("shard") > 1
         norm_groups = [self._groups.group("shard")] if is_sharded else []
         gradients = [parameter.grad for parameter in self._trainable_parameters]

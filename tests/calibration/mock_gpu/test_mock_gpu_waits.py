@@ -25,7 +25,8 @@ LAYOUTS = {
     "data": ({}, None),
     "fsdp": ({"zero": 3}, None),
     "tensor": ({"tensor": 2}, None),
-    "pipeline": ({"pipeline": 2, "overlap_sends": True}, None),
+    "pipeline": ({"pipeline": 2}, None),
+    "megatron's pipeline": ({"pipeline": 2}, "megatron-lm"),
     "hf-ddp": ({}, "hf-ddp"),
     "hf-fsdp": ({"zero": 3}, "hf-fsdp"),
 }
