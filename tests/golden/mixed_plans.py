@@ -59,6 +59,7 @@ PREDICTED = {
         {"gpus_per_node": 4, "zero": 2, "shard": 4, "tensor": 2, "all_reduce_each": False},
         ((H100, 2), ("rtx-4090", 2)),
     ),
+    "zero-1-within-nodes": (PAIRS | {"zero": 1, "shard": 2}, ((A100, 1), ("rtx-4090", 2))),
     "hsdp-within-nodes": (PAIRS | HSDP, ((A100, 1), ("rtx-4090", 2))),
     "gathers-in-forward": (PAIRS | {"zero": 1, "overlap_gather": True} | BATCH_BY_TIME, ONE_SLOW),
     "compressed": ({"compression": "powersgd"} | BATCH_BY_TIME, ONE_SLOW),
@@ -94,6 +95,17 @@ PREDICTED = {
         f"tight-{layers}": (TIGHT | {"model.layers": layers} | STAGES_BY_TIME, SMALL_AND_FAST)
         for layers in (24, 26, 28, 32, 44, 48)
     },
+    **{
+        f"tight-beside-slow-{layers}": (
+            TIGHT | {"model.layers": layers} | SLOW_NODE | STAGES_BY_TIME,
+            (("rtx-4090", 1), ("rtx-3090", 1)),
+        )
+        for layers in (16, 22, 26)
+    },
+    "tight-large-layers": (
+        TIGHT | {"hidden": 4096, "model.layers": 12} | STAGES_BY_TIME,
+        SMALL_AND_FAST,
+    ),
     **{
         f"tight-on-{link}-{layers}": (
             PAIRS | TIGHT | {"model.layers": layers, "link": link} | STAGES_BY_TIME,

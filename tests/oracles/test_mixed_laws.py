@@ -11,7 +11,7 @@ from tests.oracles.mixed_laws import (
     compare_with_recurrence,
 )
 
-REGRESSION_SEEDS = [12, 45, 148, 157, 159, 237, 287, 2064, 4144, 4156, 129043, 129188]
+REGRESSION_SEEDS = [12, 45, 148, 157, 159, 237, 287, 2064, 4144, 4156, 5026, 129043, 129188]
 
 
 @pytest.mark.parametrize("seed", [*range(10), *REGRESSION_SEEDS])

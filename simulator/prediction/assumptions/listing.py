@@ -55,6 +55,7 @@ from rehearsal.simulator.prediction.results.message_stats import find_main_algor
 from rehearsal.simulator.prediction.results.prediction import Prediction, get_resolved_plan
 from rehearsal.simulator.prediction.rollout.lengths import DEFAULT_SPREAD
 from rehearsal.simulator.prediction.rollout.record import RolloutRecord
+from rehearsal.simulator.prediction.step.unequal_nodes import list_device_plans
 from rehearsal.simulator.pricing.attention_choice import (
     find_fallback_kernels,
     resolve_attention_kernel,
@@ -263,9 +264,12 @@ def _has_varying_samples(plan: Plan) -> bool:
     return plan.run.epochs is not None or (plan.run.samples is not None and is_finetuning)
 
 
-def _describe_attention(plan: ResolvedPlan, kernel: str) -> str:
+def _describe_attention(plan: ResolvedPlan) -> str:
     """Name the attention kernel, and those of the heads that it does not take."""
     device = plan.built_cluster.device
+    kernel = resolve_attention_kernel(plan.source, plan.built_model, device, plan.profile)
+    if not kernel:
+        return ""
     fallbacks = find_fallback_kernels(plan.source, plan.built_model, device, plan.profile)
     others = dict.fromkeys(f"{other} for heads of {call.head_dim}" for call, other in fallbacks)
     text = f"the {kernel} attention kernel"
@@ -287,11 +291,13 @@ def _iter_software_defaults(plan: ResolvedPlan) -> Iterator[_Default]:
     if materializes_attention_scores(model):
         yield "model.attention", "materialized", "no FlashAttention (model.attention)"
     elif kernel := resolve_attention_kernel(plan.source, model, device, plan.profile):
-        yield "training.attention_kernel", kernel, _describe_attention(plan, kernel)
+        descriptions = filter(None, map(_describe_attention, list_device_plans(plan)))
+        yield "training.attention_kernel", kernel, " or ".join(dict.fromkeys(descriptions))
     if has_experts(model):
         yield from _iter_moe_defaults(plan)
-    if plan.traits.has_zero_3_hooks and parallelism.zero == 3 and device.profile == "a100":
-        yield "cluster.profile", device.profile, "a recent release of DeepSpeed's ZeRO-3"
+    has_a100 = any(each.profile == "a100" for each in plan.cluster.list_devices())
+    if plan.traits.has_zero_3_hooks and parallelism.zero == 3 and has_a100:
+        yield "cluster.profile", "a100", "a recent release of DeepSpeed's ZeRO-3"
     library = LIBRARIES.get(plan.training.library or "")
     if library and library.sharded_recipe and parallelism.num_replicas > 1:
         yield "parallelism.zero", 0, "no distributed optimizer"

@@ -29,6 +29,7 @@ from rehearsal.simulator.planning.network.worker_layout import WorkerLayout
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.tables.cluster import NIC_KEYS
+from rehearsal.simulator.planning.tables.reference_device import choose_reference_device
 from rehearsal.simulator.planning.variants import list_fixed_sizes
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.results.prediction import Engine, Prediction
@@ -98,8 +99,10 @@ def move_worker_to_nodes(
     """Return the plan of a worker whose nodes are of the given kinds."""
     cluster = job_plan.cluster
     own_device = catalogue.resolve_device_name(cluster.device)
-    device, *other_devices = dict.fromkeys(kind.device for kind in kinds)
-    if other_devices:
+    names = list(dict.fromkeys(kind.device for kind in kinds))
+    device = choose_reference_device(names, cluster.profile)
+    # A measured step and a topology file describe `cluster.device`; other types follow from it.
+    if job_plan.device_step or (cluster.topology_file and len(names) > 1):
         device = own_device
     if device != own_device:
         plan = placed_plan.plan

@@ -113,15 +113,16 @@ def test_a_built_in_profile_stays_with_the_type_that_it_was_made_for(profile, na
     assert {job.profile.name for job in jobs} == names
 
 
-def test_measured_times_describe_the_first_group(order):
-    result = simulate(make_plan(["h100", "a100"], order, {"device_step.time": "1 s"}))
+@pytest.mark.parametrize("scheme", [{}, {"scheme": "local-sgd", "period": 8}])
+def test_measured_times_describe_the_first_group(scheme, order):
+    result = simulate(make_plan(["h100", "a100"], order, {"device_step.time": "1 s"} | scheme))
     first, second = (result.step_time_s - gpus.idle_s for gpus in result.gpu_types)
 
     assert first == pytest.approx(1, rel=0.05)
-    assert (second > first) == (order == 1)
+    assert (second / first) ** order > 1.5
 
 
-def test_the_assumptions_cover_the_links_of_every_type(order):
+def test_the_assumptions_cover_every_type(order):
     result = simulate(
         make_plan(
             ["a10", "rtx-4090", "h100"], order, {"batch.global": 24, "library": "megatron-lm"}
@@ -130,6 +131,7 @@ def test_the_assumptions_cover_the_links_of_every_type(order):
     descriptions = {each.key: each.description for each in result.assumptions}
 
     assert descriptions["cluster.fabric"] == "pcie-4-x16 or nvlink-4 within a node"
+    assert "flash-2 attention kernel or the cudnn" in descriptions["training.attention_kernel"]
     assert "rtx-4090" in descriptions["cluster.peer_to_peer"]
     assert "h100" not in descriptions["cluster.peer_to_peer"]
 

@@ -132,6 +132,13 @@ def shrink(plan, **sizes):
             [1, 1],
             [2, 2],
         ),
+        (
+            [1, 1, 1, 1, 1, 1, 2, 1],
+            {"pipeline": 4, "stages": [1, 3, 2, 2]},
+            {"pipeline": 2, "data": 2},
+            [1, 1, 2, 1],
+            [1, 2],
+        ),
         ([1, 1, 1, 3], {"pipeline": 4}, {"pipeline": 2}, [1, 3], ()),
         ([1, 3], {"pipeline": 2, "stages": [6, 2]}, {"pipeline": 2}, [1, 4], [4, 1]),
         ([1] * 4, {"pipeline": 4, "stages": [2, 2, 3, 1]}, {"pipeline": 2}, [1, 1], [3, 1]),
