@@ -26,7 +26,7 @@ SLACK = 1.0501
 BANDWIDTH = "cluster.network.bandwidth"
 # What a sweep may call a key, besides its name.
 OTHER_NAMES = {"bus_bandwidth": "TCP", "algorithm": "send/recv", "zero": "ZeRO"}
-OTHER_NAMES |= {"recompute": "checkpointing", "nics_per_node": "NIC"}
+OTHER_NAMES |= {"recompute": "checkpointing", "nics_per_node": "NIC", "fabric": "within a node"}
 
 
 def draw_job(rng):

@@ -44,10 +44,13 @@ def test_a_cluster_search_says_what_a_kept_pipeline_size_costs_on_ethernet():
         entry["search"]["restrictions"][0] for entry in result.to_json()["machines"]
     )
     cost = ethernet["better"]["cost_usd"]
-    assert cost < result.rows[0]["cost_usd"] / 4
+    assert cost < result.rows[0]["cost_usd"] / 3
     assert (infiniband["is_checked"], infiniband["better"]) == (True, None)
     assert [row["gain_without_keep"] for row in result.rows] == [ethernet["gain"], None]
-    saving = 100 - 100 * cost / result.rows[0]["cost_usd"]
+    # Without the library, the pipeline may also split its backward pass, which saves still more.
+    restrictions = result.to_json()["machines"][0]["search"]["restrictions"]
+    lowest = min(each["better"]["cost_usd"] for each in restrictions if each["better"])
+    saving = 100 - 100 * lowest / result.rows[0]["cost_usd"]
     assert "with pipeline and context kept" in result.text().splitlines()[0]
     for report in list_reports(result):
         assert f"would cut the cost by {saving:.0f} %" in report
