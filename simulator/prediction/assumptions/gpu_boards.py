@@ -41,7 +41,9 @@ def list_pcie_cards(cluster: ClusterSection) -> dict[str, str]:
     fabric = cluster.fabric if has_stated_fabric else None
     has_nvlink = cluster.nvlink_domain or (fabric and catalogue.get_link(fabric).kind == "nvlink")
     is_measured = cluster.profile and is_toml_path(cluster.profile)
-    if has_nvlink or is_measured:
+    # Traffic changes rails over NVLink, so such fabrics are built with SXM boards.
+    has_rails = cluster.network and cluster.network.topology == "rail-optimized"
+    if has_nvlink or has_rails or is_measured:
         return {}
     cards = {key: find_pcie_card(name) for key, name in list_written_devices(cluster).items()}
     return {key: card for key, card in cards.items() if card}

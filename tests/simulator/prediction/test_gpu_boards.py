@@ -58,7 +58,12 @@ def test_card_is_listed_without_a_default_fabric(cluster):
 
 @pytest.mark.parametrize(
     "cluster",
-    [{"device": "a100-sxm4-80gb"}, {"device": "a100", "fabric": "nvlink-3"}, {"device": "b200"}],
+    [
+        {"device": "a100-sxm4-80gb"},
+        {"device": "a100", "fabric": "nvlink-3"},
+        {"device": "b200"},
+        {"device": "h100", "nodes": 2, "network": {"topology": "rail-optimized"}},
+    ],
 )
 def test_settled_board_has_no_alternative(cluster):
     assert list_cards(make_plan(**cluster)) == []
