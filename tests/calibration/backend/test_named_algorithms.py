@@ -6,8 +6,10 @@ import pytest
 
 pytest.importorskip("torch")
 
-from rehearsal import simulate
+from rehearsal import Plan, simulate
+from rehearsal.calibration.backend.run_options import RunOptions
 from rehearsal.calibration.backend.training.training_task import build_comm_table
+from rehearsal.calibration.backend.validating.validation import predict_and_run
 from rehearsal.simulator.cost_models.collectives.algorithm_choice import (
     NVLS_ALGORITHMS,
     UNNAMED_ALGORITHMS,
@@ -16,6 +18,7 @@ from rehearsal.simulator.planning.tables.value_types import AllReduceAlgorithm
 from tests.calibration.backend.nccl_rules import check_nccl_rules
 from tests.calibration.backend.nccl_rules.communication_log import LoggedCall
 from tests.calibration.backend.small_plans import GPT, MLP, MOE, make_plan
+from tests.calibration.backend.timed.timed_plans import make_plan_mapping, needs_emulation
 from tests.oracles.reference_training import max_relative_error
 
 ALGORITHMS = sorted(set(get_args(AllReduceAlgorithm)) - UNNAMED_ALGORITHMS - NVLS_ALGORITHMS)
@@ -64,3 +67,17 @@ def test_an_algorithm_does_not_change_what_compressed_gradients_learn(worlds, co
     for report in reports:
         assert max_relative_error(report.trained_parameters, expected.trained_parameters) < 1e-2
     assert simulate(plan).ledger == build_comm_table(reports)
+
+
+@needs_emulation
+def test_algorithms_run_in_their_predicted_order_on_an_emulated_switch():
+    plan = Plan(make_plan_mapping("switch", 4, "10 Mbit/s", 4)).replace(multipath=None)
+    plan = plan.replace(widths=[256, 256])
+    options = RunOptions(network="emulated", steps=2, warm_up=2, is_profiled=False)
+    times = []
+    for algorithm in ("ring", "tree", "parameter-server"):
+        comparison = predict_and_run("", plan.replace(algorithm=algorithm), options)
+        measured = min(comparison.measured.step_times)  # a busy machine only lengthens a step
+        assert measured > 0.8 * comparison.predicted.step_time_s
+        times.append(measured)
+    assert times == sorted(times)
