@@ -38,16 +38,20 @@ BASE_PLANS = {
 }
 """The device of each plan's run, and its keys."""
 
-WORKERS = MLP | ONE_PER_NODE | {"stragglers": [{"nodes": [0], "slowdown": 3}]}
+SLOW_NODE = {"stragglers": [{"nodes": [0], "slowdown": 3}]}
+WORKERS = MLP | ONE_PER_NODE | SLOW_NODE
+ON_CPUS = WORKERS | {"device": "xeon-e5-2670", "cores": 2, "precision": "fp32", "global": 32}
+ONE_CPU = {"nodes": 1, "stragglers": None}
 LOCAL_GROUPS = WORKERS | {"scheme": "local-sgd", "period": 2, "global_period": 2}
 LOCAL_GROUPS |= {"synchronization.groups": 2}
-DEDICATED = {"dedicated_servers": True, "servers": 2}
+DEDICATED = {"dedicated_servers": True, "servers": 2, "copies": 1}
 LEAF_SPINE = {"network.topology": "leaf-spine", "leaves": 4, "spines": 4, "multipath": "hashed"}
 LEAF_SPINE |= {"oversubscription": 4}
 NARROW_PLANS = {
     "synchronization.": [
         *(WORKERS | {"scheme": name} for name in ("downpour", "sandblaster")),
-        WORKERS | {"scheme": "project-adam", "server_device": "xeon-e5-2670"} | DEDICATED,
+        ON_CPUS | {"scheme": "project-adam", "server_device": "xeon-e5-2670"} | DEDICATED,
+        ON_CPUS | ONE_CPU | {"scheme": "hogwild", "overlap": None, "optimizer": "sgd"},
         WORKERS | {"scheme": "stale-synchronous", "bound": 8},
         WORKERS | {"scheme": "backup-workers", "backups": 1},
         WORKERS | {"scheme": "elastic-averaging", "period": 2},
@@ -60,7 +64,8 @@ NARROW_PLANS = {
     "parallelism.": [
         LLAMA | {"model.layers": 8, "pipeline": 2, "schedule": "interleaved", "virtual_stages": 2},
         LLAMA | {"model.layers": 2, "pipeline": 2, "schedule": "zb-auto"},
-        LLAMA | {"context": 2, "parallelism.recompute": "full"},
+        LLAMA | {"context": 2, "sequence_length": 1024, "global": 2, "micro": 1},
+        LLAMA | SLOW_NODE | {"model.layers": 4, "pipeline": 2, "global": 8},
     ],
     "model.": [LLAMA | MOE | {"model.layers": 2}],
     "batch.": [WORKERS],
@@ -72,7 +77,7 @@ NARROW_PLANS = {
 SCOPES = {}
 for prefix, plans in NARROW_PLANS.items():
     for index, plan in enumerate(plans):
-        BASE_PLANS[f"{prefix}{index}"] = ("cuda", plan)
+        BASE_PLANS[f"{prefix}{index}"] = ("cpu" if "cores" in plan else "cuda", plan)
         SCOPES[f"{prefix}{index}"] = prefix
 
 FURTHER_VALUES = {

@@ -174,12 +174,17 @@ def _list_transport_changes(plan: Plan, options: RunOptions) -> tuple[KeyChange,
 
 def _iter_algorithm_changes(plan: Plan, options: RunOptions) -> Iterator[KeyChange]:
     """Yield the change to the library's all-reduce, if the run cannot have the named one."""
-    algorithm = plan.synchronization.algorithm
+    sync = plan.synchronization
+    algorithm = sync.algorithm
     if algorithm in UNNAMED_ALGORITHMS or (uses_nccl(options) and select_nccl_all_reduce(plan)):
         return
     is_replay = replays_messages(plan, options.compute)
     is_gloo_on_gpus = options.device == "cuda" and not uses_nccl(options)
+    is_averaging = sync.all_reduces_parameters or sync.is_function
     reasons = {
+        "these workers call torch's own all-reduce": (
+            sync.spec.has_independent_workers and not is_averaging
+        ),
         "only NCCL's own choice reduces in a switch": algorithm in NVLS_ALGORITHMS,
         "Gloo cannot send GPU tensors": is_gloo_on_gpus and not is_replay,
         "RL calls torch's own all-reduce": plan.rollout is not None,

@@ -30,11 +30,14 @@ from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.interop.conventions import NCCL_DISABLE_VARIABLES, SOCKETS_KEY
 from rehearsal.simulator.interop.nccl_variables import build_nccl_variables
 from rehearsal.simulator.key_names import usual_key
-from rehearsal.simulator.planning.model_setup.model_builder import VISION_KEYS
+from rehearsal.simulator.planning.model_setup.model_builder import VISION_KEYS, build_model
 from rehearsal.simulator.planning.network.unseen_links import has_unseen_links
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_file import PlanFile
-from rehearsal.simulator.planning.post_training.objectives import is_reinforcement_learning
+from rehearsal.simulator.planning.post_training.objectives import (
+    build_reference_section,
+    is_reinforcement_learning,
+)
 from rehearsal.simulator.planning.specs.outer_step import locate_outer_step
 from rehearsal.simulator.planning.tables.cluster import NetworkSection
 from rehearsal.simulator.planning.tables.short_keys import WINDOW_KEY
@@ -171,9 +174,11 @@ def _override_attention(plan: Plan, requested: str | None) -> str | None:
     shape = plan.build_model().shape
     if shape is None:
         return requested
+    reference = build_model(build_reference_section(plan.model, plan.training)).shape or shape
     # Unfused attention computes every score anyway, but in RL a window also limits the KV cache.
-    if shape.has_short_window and (shape.has_fused_attention or plan.rollout):
-        return "full"
+    for each in (shape, reference):
+        if each.has_short_window and (each.has_fused_attention or plan.rollout):
+            return "full"
     return "flash" if shape.attention == "masked" else requested
 
 

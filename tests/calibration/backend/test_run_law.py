@@ -18,6 +18,7 @@ WITHOUT_EFFECT = {
     # They need what no base plan has: fixed point, many steps, a function, a file or a long queue.
     *("training.fraction", "training.history", "synchronization.arguments"),
     *("rollout.lengths_file", "rollout.in_flight_updates"),
+    "synchronization.copies",  # servers make them in the background
 }
 
 

@@ -5,6 +5,7 @@ import re
 import pytest
 
 from rehearsal import PlanError, simulate, validate
+from rehearsal.calibration.backend.collective_benchmark import runner as benchmark_runner
 from rehearsal.calibration.backend.plan_support.plan_as_run import (
     build_rank_variables,
     list_run_changes,
@@ -13,6 +14,7 @@ from rehearsal.calibration.backend.plan_support.plan_as_run import (
 from rehearsal.calibration.backend.run_options import RunOptions
 from rehearsal.simulator.interop.exporting.exporter import export_plan
 from rehearsal.simulator.interop.exporting.transformers_config import build_transformers_config
+from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from tests.calibration.from_run.made_up_backend import Site, use_site
 from tests.oracles.simulator_access import load_short_keys
@@ -82,6 +84,12 @@ def test_nccl_algo_is_not_set_where_it_would_run_another_job(keys):
             "synchronization.algorithm",
             "library",
         ),
+        (
+            {"algorithm": "tree", "scheme": "gossip"},
+            ON_GPUS,
+            "synchronization.algorithm",
+            "library",
+        ),
         ({"sockets": 16}, RunOptions(), "cluster.network.sockets", None),
         ({"p2p": False}, RunOptions(), "cluster.peer_to_peer", None),
         ({"schedule": "zb-h1"}, ON_GPUS, "parallelism.schedule", "1f1b"),
@@ -93,6 +101,25 @@ def test_what_a_run_cannot_do_is_listed_and_not_predicted(keys, options, key, us
     plan = load_short_keys(TWO_NODES | keys)
     assert list_changes(plan, options)[key] == used
     assert predict_as_run(plan, options) == predict_as_run(plan.replace({key: used}), options)
+
+
+@pytest.mark.parametrize("device", ["cuda", "cpu"])
+def test_a_collective_benchmark_gets_nccls_settings_or_is_predicted_without(monkeypatch, device):
+    def take_variables(_task, _num_ranks, _options, variables):
+        raise InterruptedError(variables)
+
+    monkeypatch.setattr(benchmark_runner, "require_torch", lambda: None)
+    monkeypatch.setattr(benchmark_runner, "_run_on_ranks", take_variables)
+    cluster = NODE | {"p2p": False, "backend": "open-mpi"}
+    plan = CollectivePlan.from_mapping(
+        {"collective": {"pattern": "all-reduce", "size": "1 MiB"}, "cluster": cluster}
+    )
+    lines = []
+    with pytest.raises(InterruptedError) as caught:
+        benchmark_runner.run_collective(plan, RunOptions(device=device, log=lines.append))
+    assert caught.value.args[0] == ({"NCCL_P2P_DISABLE": "1"} if device == "cuda" else {})
+    assert "cluster.backend" in lines[0]
+    assert ("only NCCL" in lines[1]) == (device == "cpu")
 
 
 def test_a_run_keeps_the_defaults_of_a_library_but_not_its_router():
@@ -114,6 +141,12 @@ def test_a_sliding_window_is_predicted_as_the_full_attention_that_runs():
     assert predict_as_run(plan) == predict_as_run(plan.replace({"model.name": "mistral-7b-v0.2"}))
     assert predict_as_run(plan) == pytest.approx(1.72, rel=0.02)
     assert "model.attention" not in list_changes(plan.replace(sequence_length=4096))
+
+
+def test_the_window_of_a_teacher_is_removed_too():
+    keys = {"model.name": "mistral-7b-v0.2", "objective": "distillation"}
+    plan = load_short_keys(MISTRAL | keys | {"reference_model": "mistral-7b-v0.1"})
+    assert predict_as_run(plan) == predict_as_run(plan.replace(reference_model="mistral-7b-v0.2"))
 
 
 def test_a_mask_is_predicted_as_the_causal_attention_that_runs():
