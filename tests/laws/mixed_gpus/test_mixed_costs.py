@@ -141,6 +141,7 @@ def test_a_node_has_a_load_in_proportion_to_its_slowdown():
     loads = compute_node_loads(result, list_node_kinds(result.plan.cluster))
 
     assert loads == pytest.approx([0.5, 1, 0.5, 0.5])
+    assert compute_node_loads(result, list_node_kinds(result.plan.cluster)[2:]) == [1, 1]
 
 
 @pytest.mark.parametrize(

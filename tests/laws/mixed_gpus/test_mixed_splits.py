@@ -9,7 +9,7 @@ from rehearsal import PlanError, simulate
 from rehearsal.simulator.planning.hardware.replica_classes import find_replica_classes
 from rehearsal.simulator.planning.rules.batch_balance import find_microbatch_steps
 from rehearsal.simulator.planning.work_split import WorkSplit
-from rehearsal.simulator.prediction import resolve
+from rehearsal.simulator.prediction import resolve, work_balance
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.results.prediction import get_resolved_plan
@@ -294,3 +294,24 @@ def test_gpipe_keeps_the_shares_by_speed_if_no_shares_fit():
     fast, slow = get_shares(plan)
 
     assert (fast + slow, simulate(plan).fits) == (128, "no")
+
+
+@pytest.mark.parametrize(
+    ("layers", "fastest", "gain", "chosen"),
+    [(22, 11, 2, 11), (22, 14, 2, 12), (26, 14, 2, 14), (26, 14, 1.001, 12), (30, 15, 2, 12)],
+    ids=["even", "safe stays safe", "much faster", "hardly faster", "even is OOM"],
+)
+def test_a_split_risks_oom_only_if_the_even_one_does_and_it_gains_much(
+    monkeypatch, layers, fastest, gain, chosen
+):
+    """The first GPU holds 12 layers safely, and 14 at most."""
+
+    def time_split(plan):
+        first, _ = plan.work_split.blocks_per_stage
+        return 100 / gain if first == fastest else 100 + abs(first - 12) / 100
+
+    monkeypatch.setattr(work_balance, "_time_split", time_split)
+    changes = {"pipeline": 2, "batch.global": 8, "model.layers": layers} | STAGES_BY_TIME
+    plan = resolve_plan(make_mixed(changes, (("rtx-4090", 1), ("a40", 1))))
+
+    assert plan.work_split.blocks_per_stage == (chosen, layers - chosen)

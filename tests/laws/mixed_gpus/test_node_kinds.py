@@ -71,9 +71,9 @@ def test_only_nodes_of_another_type_make_a_cluster_mixed(groups, is_mixed):
     ("changes", "sizes"), [({"nodes": 12}, [3, 9]), ({"gpus": 16, "gpus_per_node": 2}, [2, 6])]
 )
 def test_groups_are_resized_in_proportion(changes, sizes):
-    plan = make_mixed({"batch.global": 48}).replace(changes)
+    plan = make_mixed({"batch.global": 48}, ((H100, 1), (A100, 3), ("l4", 0))).replace(changes)
 
-    assert [group.nodes for group in plan.cluster.groups] == sizes
+    assert [group.nodes for group in plan.cluster.groups] == [*sizes, 0]
 
 
 @pytest.mark.parametrize(("device", "price"), [("a100", 1.5), ("h200", None)])
