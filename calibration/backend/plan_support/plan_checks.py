@@ -439,7 +439,9 @@ def _torch_issues(plan: ResolvedPlan) -> Iterator[PlanIssue]:
     for limit in REAL_RUN_LIMITS:
         if limit.applies(plan.source, plan.parallelism):
             problem = f"PyTorch{UNSUPPORTED}{limit.name}"
-            yield PlanIssue(qualify_key(limit.key), problem, limit.hint)
+            # A search picks the schedule last, but a scale model keeps it and drops this key.
+            key = "recompute" if limit.key == "schedule" else limit.key
+            yield PlanIssue(qualify_key(key), problem, limit.hint)
 
 
 def _simulation_only_issues(plan: ResolvedPlan) -> Iterator[PlanIssue]:

@@ -46,7 +46,7 @@ UNSUPPORTED_PLANS = {
         {"context": 4, "context_balanced": False, "expert": 2}, EXPERTS
     ),
     "parallelism.tensor": make_plan({"tensor": 4}, {"kv_heads": 2}),
-    "parallelism.schedule": make_plan({"pipeline": 4, "schedule": "zb-h1", "recompute": "full"}),
+    "parallelism.recompute": make_plan({"pipeline": 4, "schedule": "zb-h1", "recompute": "full"}),
     "training.optimizer": make_plan({"zero": 1}, training={"optimizer": "lbfgs"}),
     "synchronization.scheme": make_plan({"pipeline": 2}).replace(
         {"synchronization.scheme": "parameter-server"}
