@@ -7,7 +7,7 @@ Reversing the groups also moves their ranks, so the law takes two kinds of plan:
 * Jobs with any features, in which `cluster.stragglers` keeps each node's GPU in its place.
 
 Exceptions, which the manual states: the default link is the first group's, and a topology file and
-measured times describe the first group.
+measured times describe the first group. OOM remedies are not compared: they may be pipelines.
 """
 
 import re
@@ -157,6 +157,8 @@ def report(plan):
 
 def sweep(plan):
     result = scale(plan, {"cluster.network.bandwidth": ["10 Gbit/s", "100 Gbit/s"]})
+    if not all(point.is_feasible for point in result.points):  # the text has a remedy
+        return result.rows
     return {"rows": result.rows, "text": count_words(result.text())}
 
 
