@@ -173,6 +173,18 @@ def test_each_type_has_the_peak_of_its_own_stages_and_micro_batches():
         assert gpus.memory_peak_bytes == simulate(uniform).memory_peak_bytes
 
 
+@pytest.mark.parametrize("slow_nodes", [[0, 1], [2, 3]])
+def test_a_type_has_the_peak_of_its_replica_with_the_most_micro_batches(slow_nodes):
+    changes = {"pipeline": 2, "schedule": "gpipe"} | REPLICAS_ON_NODES
+    stragglers = {"stragglers": [{"nodes": slow_nodes, "slowdown": 2}]}
+    result = simulate(make_mixed(changes | BATCH_BY_TIME | stragglers, [(H100, 4)]))
+    fewest, most = sorted(get_resolved_plan(result).microbatches_per_replica)
+    uniform = make_mixed(changes | {"batch.global": 2 * most}, [(H100, 4)])
+
+    assert fewest < most
+    assert result.memory_peak_bytes == simulate(uniform).memory_peak_bytes
+
+
 @pytest.mark.parametrize(
     "scheme", [{}, {"scheme": "local-sgd", "period": 4}], ids=["sync", "local"]
 )
