@@ -57,8 +57,9 @@ class Group:
         self.messages.append((pattern, tensor.nbytes))
         if pattern != "all-reduce":  # the output must not hold arbitrary indices
             ctypes.memset(tensor.data_ptr(), 0, tensor.nbytes)
-        work = backend._CompletedWork([tensor])
-        return SimpleNamespace(get_future=work.get_future, wait=lambda: None)
+        future = torch.futures.Future()
+        future.set_result([tensor])
+        return SimpleNamespace(get_future=lambda: future, wait=lambda: None)
 
 
 class OperatorLog(TorchDispatchMode):
