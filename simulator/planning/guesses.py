@@ -47,8 +47,7 @@ def guess_network(cluster: Mapping[str, Any], transport: Transport | None) -> li
     if count_nodes(cluster) in (None, 1) or not isinstance(network, Mapping):
         return []
     try:
-        names = list_group_devices(cluster.get("groups")) or [str(cluster.get("device"))]
-        devices = list(map(catalogue.get_device, names))
+        devices = list(map(catalogue.get_device, _list_device_names(cluster)))
         # What was measured sets the plan's defaults, which a guess must not override.
         profile = cluster.get("profile")
         measured = load_measured_networks(profile if isinstance(profile, str) else None, *devices)
@@ -62,6 +61,16 @@ def guess_network(cluster: Mapping[str, Any], transport: Transport | None) -> li
     num_gpus = min(gpus_per_node, 2**31) if type(gpus_per_node) is int else 1
     num_nics = count_common_nics(devices, num_gpus, nic, None)
     return [*guesses, Guess(NICS_KEY, num_nics, "typical of nodes with this GPU and link")]
+
+
+def _list_device_names(cluster: Mapping[str, Any]) -> list[str]:
+    """Return the GPU types of a `[cluster]` table as written, which may be invalid."""
+    names = list_group_devices(cluster.get("groups")) or [str(cluster.get("device"))]
+    stragglers = cluster.get("stragglers")
+    if not isinstance(stragglers, list | tuple):
+        return names
+    tables = [dict(each) for each in stragglers if isinstance(each, Mapping | Section)]
+    return [*names, *(str(table["device"]) for table in tables if table.get("device"))]
 
 
 def _guess_link(

@@ -146,3 +146,14 @@ def test_damaged_entries_are_errors_with_a_line(tmp_path, entry):
 def test_stored_text_cannot_control_the_terminal(tmp_path):
     text = import_script(tmp_path).text.replace('reason = "', 'reason = "\\u001b[2J')
     assert "\x1b" not in text_report(simulate(load(tmp_path, text)))
+
+
+@pytest.mark.parametrize("which", [{"nodes": [1]}, {"share": 0.5}])
+def test_guessed_nics_are_the_default_if_stragglers_have_another_gpu(which):
+    cluster = {"device": "a100-sxm4-40gb", "nodes": 2, "gpus_per_node": 4}
+    cluster |= {"network": {"link": "roce-400"}, "stragglers": [{**which, "device": "rtx-4090"}]}
+    tables = {"model": {"name": "gpt2-xl"}, "batch": {"global": 8}, "cluster": cluster}
+    written = Plan.from_mapping(tables)
+    imported = Plan.from_mapping(tables | {"imported": {"format": 3}})
+    assert imported.cluster.network.adapters_per_node == 1
+    assert written.cluster.network.adapters_per_node == 1
