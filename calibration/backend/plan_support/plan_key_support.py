@@ -51,7 +51,7 @@ from rehearsal.simulator.prediction.resolve import fits_in_memory, resolve_plan
 from rehearsal.simulator.prediction.runs.scheme_recording import record_scheme
 from rehearsal.simulator.primitives.compression.encoding import INTEGER_BITS
 from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
-from rehearsal.topologies.catalogue import get_link, link_names
+from rehearsal.topologies.catalogue import get_device, get_link, link_names
 from rehearsal.topologies.units import format_quantity
 
 UNSUPPORTED_MESSAGE = "is not supported in real runs yet (only in simulation)"
@@ -206,8 +206,15 @@ def _override_schedule(plan: Plan, requested: str) -> str:
 
 
 def _override_overlap_sends(plan: Plan, requested: bool | None) -> bool | None:
+    """Turn it on for a pipeline on GPUs, whose hosts never wait for a send."""
     parallelism = plan.parallelism
-    return True if parallelism.pipeline > 1 and not parallelism.overlaps_sends else requested
+    if parallelism.pipeline == 1:
+        return requested
+    # On CPUs the host is the device. Overlapped sends predict those runs up to 25 % too fast.
+    device = get_device(plan.cluster.device)
+    if device.is_cpu or not device.architecture:
+        return None
+    return requested if parallelism.overlaps_sends else True
 
 
 def _override_scatter_sends(plan: Plan, requested: bool | None) -> bool | None:
@@ -366,7 +373,8 @@ KEY_HANDLING: Mapping[str, KeyHandling] = {
     "parallelism.async_tensor": OverriddenKey(False, _NO_TP_OVERLAP),
     "parallelism.expert_imbalance": OverriddenKey(1.0, "routing is balanced"),
     "parallelism.overlap_sends": OverriddenKey(
-        _override_overlap_sends, "pipeline sends are asynchronous"
+        _override_overlap_sends,
+        "pipeline sends are asynchronous on GPUs, and fixed on CPUs",
     ),
     "parallelism.scatter_sends": OverriddenKey(
         _override_scatter_sends,

@@ -94,6 +94,12 @@ def test_nccl_algo_is_not_set_where_it_would_run_another_job(keys):
         ({"p2p": False}, RunOptions(), "cluster.peer_to_peer", None),
         ({"schedule": "zb-h1"}, ON_GPUS, "parallelism.schedule", "1f1b"),
         ({"pipeline": 2}, ON_GPUS, "parallelism.overlap_sends", True),
+        (
+            {"pipeline": 2, "overlap_sends": True, "device": "xeon-8480", "gpus_per_node": 1},
+            RunOptions(),
+            "parallelism.overlap_sends",
+            None,
+        ),
         ({"objective": "grpo"}, ON_GPUS, "training.objective", "supervised"),
     ],
 )
