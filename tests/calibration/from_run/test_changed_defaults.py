@@ -221,7 +221,7 @@ def test_a_run_keeps_the_choices_that_only_its_own_fit_would_change(path):
 
 def test_a_run_keeps_its_number_of_nics(path, monkeypatch):
     measured = fit(make_plan(link="roce-100"), path)
-    monkeypatch.setattr(profile_networks, "count_default_nics", lambda *_: 1)
+    monkeypatch.setattr(profile_networks, "count_common_nics", lambda *_: 1)
     assert make_plan(link="roce-100").cluster.network.adapters_per_node == 1
     assert check(make_plan(link="roce-100"), path, measured) == (False, "")
 
