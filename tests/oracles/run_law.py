@@ -53,7 +53,7 @@ from rehearsal.simulator.prediction.stored_plans import describe_plan
 from tests.oracles.run_law_plans import BASE_PLANS, FURTHER_VALUES, SCOPES
 from tests.paths import ROOT
 
-VALUES_PER_PLAN = 3
+VALUES_PER_PLAN = 4
 OPTIONS = {"steps": 0, "warm_up": 0, "is_profiled": False}
 BACKEND = ROOT / "calibration" / "backend"
 RANK_FOLDERS = ("async_training", "parameter_servers", "compression", "rl", "training")

@@ -64,6 +64,7 @@ NARROW_PLANS = {
     "parallelism.": [
         LLAMA | {"model.layers": 8, "pipeline": 2, "schedule": "interleaved", "virtual_stages": 2},
         LLAMA | {"model.layers": 2, "pipeline": 2, "schedule": "zb-auto"},
+        LLAMA | {"recompute": "full"},
         LLAMA | {"context": 2, "sequence_length": 1024, "global": 2, "micro": 1},
         LLAMA | SLOW_NODE | {"model.layers": 4, "pipeline": 2, "global": 8},
     ],
@@ -98,6 +99,7 @@ FURTHER_VALUES = {
     "synchronization.ring_order": [[0, 2, 1, 3]],
     "synchronization.compression_share": [0.5],
     "synchronization.grace": ["1 s"],
+    "synchronization.portions": [8],
     "rollout.prompts": [8],
     "rollout.samples_per_prompt": [8],
     "cluster.read_rate": [1e-3],
