@@ -8,7 +8,7 @@ from rehearsal.calibration.backend.plan_support.plan_key_support import KEY_HAND
 from rehearsal.models.catalogue import model_names
 from tests.oracles.run_law import check_key, check_model, list_checked_keys
 
-NUM_PARTS = 8
+NUM_PARTS = 16
 WITHOUT_EFFECT = {
     # They select a model or its size, whose operators the ranks build.
     *("model.name", "model.file", "model.image", "model.thinning"),
