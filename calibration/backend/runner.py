@@ -43,6 +43,7 @@ from rehearsal.calibration.backend.network.emulated_cluster import (
     build_emulated_topology,
     with_switch_as_star,
 )
+from rehearsal.calibration.backend.plan_support.all_reduce_choice import select_python_sends
 from rehearsal.calibration.backend.plan_support.plan_as_run import (
     adapt_plan,
     compare_jobs,
@@ -78,7 +79,6 @@ from rehearsal.calibration.backend.training.training_task import (
     num_sequences,
     total_num_steps,
 )
-from rehearsal.calibration.backend.plan_support.all_reduce_choice import select_python_sends
 from rehearsal.calibration.backend.validating.hardware_match import compare_hardware
 from rehearsal.simulator.api import Result, simulate, wrap_prediction
 from rehearsal.simulator.errors import Infeasible, PlanError, RehearsalError

@@ -224,7 +224,9 @@ def build_qkv_layout(shape: TransformerShape, qkv_width: int) -> Elementwise:
         passes = (rope.as_fused() if shape.kernels == "compiled" else rope).passes(rotated_elements)
         saved_bytes = 2.0 * seq_len * qkv_width if supports_gqa else saved_bytes
     is_standard_qkv = shape.kv_products == 2 and shape.v_head_dim == shape.head_dim
-    function = Heads(shape.heads // shape.kv_heads, shape.head_dim, is_rotary, shape.rotary_fraction)
+    function = Heads(
+        shape.heads // shape.kv_heads, shape.head_dim, is_rotary, shape.rotary_fraction
+    )
     layout = Elementwise(
         "qkv layout",
         forward_bytes=rotated_bytes,

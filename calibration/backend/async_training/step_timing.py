@@ -11,11 +11,11 @@ from dataclasses import replace
 from itertools import chain, islice, product
 from statistics import fmean
 
+from rehearsal.calibration.backend.plan_support.all_reduce_choice import iter_all_reduce_specs
 from rehearsal.calibration.backend.training.training_task import (
     TrainingTask,
     WorkerScript,
 )
-from rehearsal.calibration.backend.plan_support.all_reduce_choice import iter_all_reduce_specs
 from rehearsal.simulator.cost_models.collectives.algorithm_choice import UNNAMED_ALGORITHMS
 from rehearsal.simulator.engines.mapping.message_layout import MessageLayout
 from rehearsal.simulator.lowering.message_ops import SentMessage

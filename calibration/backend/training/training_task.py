@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from fractions import Fraction
 from itertools import accumulate, pairwise
@@ -12,20 +12,14 @@ from statistics import fmean
 from typing import Any, Literal, NamedTuple, cast
 
 from rehearsal.calibration.backend.async_training.checkpoint import TrainingCheckpoint
-from rehearsal.calibration.backend.plan_support.all_reduce_choice import iter_all_reduce_specs, select_python_sends
-from rehearsal.calibration.backend.training.datasets import DiskDataset
-from rehearsal.simulator.cost_models.collectives.algorithm_choice import (
-    FASTEST_ALGORITHM,
-    LIBRARY_ALGORITHM,
-    UNNAMED_ALGORITHMS,
-    is_gradient_all_reduce,
+from rehearsal.calibration.backend.plan_support.all_reduce_choice import (
+    iter_all_reduce_specs,
+    select_python_sends,
 )
+from rehearsal.calibration.backend.training.datasets import DiskDataset
 from rehearsal.simulator.engines.mapping.message_layout import MessageLayout
 from rehearsal.simulator.lowering.cache import get_role_stages
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage
-from rehearsal.simulator.planning.network.auto_algorithm import resolve_algorithm
-from rehearsal.simulator.planning.network.sites import locate_sites, one_site
-from rehearsal.simulator.planning.network.unseen_links import has_several_sites, has_unseen_links
 from rehearsal.simulator.planning.post_training.objectives import (
     runs_reference_in_step,
     sequences_per_sample,

@@ -5,13 +5,7 @@ from __future__ import annotations
 import re
 import shlex
 from collections.abc import Iterable, Iterator, Mapping
-from math import gcd
 
-from rehearsal.simulator.interop.conventions import (
-    NCCL_DISABLE_VARIABLES,
-    NCCL_QUEUE_PAIRS_VARIABLE,
-    NCCL_SOCKET_VARIABLES,
-)
 from rehearsal.simulator.interop.exporting.export_job import ExportJob
 from rehearsal.simulator.interop.exporting.python_source import python_header
 from rehearsal.simulator.interop.nccl_variables import build_nccl_variables

@@ -99,7 +99,9 @@ def choose_nccl_algorithm(plan: ResolvedPlan, planned: str) -> NcclAlgorithm:
     return NcclAlgorithm(all_reduce, tuple(comments), window)
 
 
-def _describe_launch(plan: ResolvedPlan, time: Seconds, all_reduce: str, window: Bytes) -> list[str]:
+def _describe_launch(
+    plan: ResolvedPlan, time: Seconds, all_reduce: str, window: Bytes
+) -> list[str]:
     """Return the header comments on the step time, and on the NCCL settings that it needs."""
     launched = plan
     if find_nccl_window(plan) != window:

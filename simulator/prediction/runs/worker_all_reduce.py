@@ -103,7 +103,9 @@ class WorkerAllReduce:
             return [self._uplink_layout(size)]
         if not self.context.plan.cluster.has_graph:
             is_sum = self.pattern == "all-reduce"
-            return list_switch_layouts(self._cost_model, self._shard_message(size)) if is_sum else []
+            return (
+                list_switch_layouts(self._cost_model, self._shard_message(size)) if is_sum else []
+            )
         if self._library_parts:
             return [layout for part in self._library_parts for layout in part.list_layouts(size)]
         shard_bytes = self._shard_message(size).num_bytes
