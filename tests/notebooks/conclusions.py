@@ -45,7 +45,7 @@ def check_ethernet_or_infiniband(  # noqa: PLR0917 - three sweeps of each job
         return [point.measures.step_time_s for point in sweep.points]
 
     for links, pairs, spines, ecmp_slowdown, enough_pairs, scattered_loss in (
-        (dense_links, dense_pairs, dense_spines, 1.13, 4, 0.03),
+        (dense_links, dense_pairs, dense_spines, 1.06, 2, 0.03),
         (moe_links, moe_pairs, moe_spines, 1.5, 8, 0.6),
     ):
         infiniband, *others, ecmp_in_racks = list_times(links)
