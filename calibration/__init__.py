@@ -6,10 +6,3 @@ or to training runs (`from_run/`), and `simulate score` is in `scoring/`. `captu
 module, `one_rank/` runs an exported job on one GPU, and `mock_gpu/` runs CUDA code without a GPU.
 `tools/` holds the maintainers' programs, and `data_folders.py` describes the folders of data.
 """
-
-from rehearsal.old_names import redirect_submodules, stand_in
-
-if __name__ == "calibration":  # imported by its old top-level name
-    stand_in(__name__)
-else:
-    redirect_submodules(__name__)

@@ -9,7 +9,3 @@ operator returns the FLOP and bytes of its kernels (`kernel_work.py`), but no ti
 `convolutional/` and `non_transformers/`. `fine_tuning/` adds LoRA, quantized weights and the heads
 of post-training.
 """
-
-from rehearsal.old_names import redirect_submodules
-
-redirect_submodules(__name__)

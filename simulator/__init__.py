@@ -6,10 +6,3 @@ and searches from many predictions, `interop/` imports and exports other librari
 `output/` and `cli/` face the user. Nothing here runs a model: the real backend is
 `calibration/backend/`.
 """
-
-from rehearsal.old_names import redirect_submodules, stand_in
-
-if __name__ == "simulator":  # imported by its legacy top-level name
-    stand_in(__name__)
-else:
-    redirect_submodules(__name__)

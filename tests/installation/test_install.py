@@ -90,19 +90,10 @@ def test_wheel_does_not_conflict_with_user_modules_of_the_same_name(wheel_site, 
     run_python(tmp_path, "-c", NOTEBOOK, site=wheel_site)
 
 
-def test_wheel_has_every_moved_module_and_program_under_its_old_name(wheel_site, tmp_path):
-    names = (ROOT / "tests/releases/moved_modules.txt").read_text().split()
-    old_names = [f"rehearsal.{name}" for name in names]
-    old_names += [name for name in names if not name.startswith("models.")]
-    program = f"""
-from importlib.util import find_spec
-for name in {old_names!r}:
-    spec = find_spec(name)
-    assert spec.origin.startswith({str(wheel_site)!r}), name
-    assert spec.loader.get_code(name), name  # what `python -m` runs
-"""
-    run_python(tmp_path, "-c", program, site=wheel_site)
-    run_python(tmp_path, "-m", "rehearsal.calibration.studies", "--help", site=wheel_site)
+def test_wheel_adds_only_the_package_rehearsal_and_its_command(wheel_site):
+    (metadata,) = wheel_site.glob("rehearsal-*.dist-info")
+    assert {path.name for path in wheel_site.iterdir()} == {"rehearsal", metadata.name, "bin"}
+    assert [path.stem for path in (wheel_site / "bin").iterdir()] == ["simulate"]
 
 
 def test_wheel_includes_the_data_files(wheel_site, tmp_path):
@@ -187,11 +178,10 @@ def test_install_without_symlinks_works_from_another_folder(source, checkout, tm
 
     install_root = checkout if source == "editable" else environment
     program = f"""
-import pathlib, rehearsal, simulator
-import calibration.scoring
+import importlib.util, pathlib, rehearsal
 from rehearsal.simulator import api
 assert pathlib.Path(api.__file__).is_relative_to({str(install_root)!r}), api.__file__
-assert simulator.simulate is rehearsal.simulate
+assert not any(map(importlib.util.find_spec, {PACKAGE_NAMES!r}))
 assert rehearsal.simulate("alexnet-k20.toml").step_time_s > 0
 """
     run_python(tmp_path, "-m", "rehearsal", "init", "alexnet-k20", python=python)

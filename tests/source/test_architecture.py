@@ -302,7 +302,7 @@ def test_name_scanner_finds_each_way_to_test_a_name(source):
 def test_every_import_is_a_declared_dependency():
     """Every import is from the project, the standard library or pyproject.toml."""
     project = read_source(ROOT / "pyproject.toml").replace("-", "_")
-    builtin_names = PROJECT_PACKAGES | set(sys.stdlib_module_names) | {"old_names", "rehearsal"}
+    builtin_names = PROJECT_PACKAGES | set(sys.stdlib_module_names) | {"rehearsal"}
     builtin_names |= {"renamed_members", "typing_extensions", "pydantic_core"}
     for package in sorted(PROJECT_PACKAGES):
         for path in package_files(package):

@@ -1,5 +1,0 @@
-"""The import name of `rehearsal.calibration` in the first release."""
-
-from rehearsal.old_names import stand_in
-
-stand_in(__name__)
