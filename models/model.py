@@ -20,7 +20,6 @@ from rehearsal.models.kernel_work import ShardSpec
 from rehearsal.models.operators import Elementwise, Embedding, LocallyConnected, Operator, Split
 from rehearsal.models.transformer_layers.transformer_shape import TransformerShape
 from rehearsal.models.transformer_layers.vision_shape import VisionInput
-from rehearsal.renamed_members import keep_old_names
 
 _Number = TypeVar("_Number", int, float)
 LayerRole = Literal["embedding", "block", "head"]
@@ -29,7 +28,6 @@ _ONE_SAMPLE = ShardSpec(samples=1)
 
 
 # Layers compare and hash by identity, which keeps `layer_counts` and per-layer caches cheap.
-@keep_old_names
 @dataclass(frozen=True, slots=True, eq=False)
 class Layer:
     """Consecutive operators that always run on the same pipeline stage.
@@ -126,7 +124,6 @@ class Layer:
         return sum(kernel.flop for kernel in kernels)
 
 
-@keep_old_names
 @dataclass(frozen=True, slots=True, eq=False)
 class Model:
     """A model and the size of its training samples.

@@ -28,7 +28,6 @@ from typing import ClassVar
 
 from typing_extensions import override
 
-from rehearsal.renamed_members import keep_old_names
 from rehearsal.simulator.key_names import usual_key
 
 _OWN_MODULES = ("rehearsal.", "contextlib")  # the latter wraps decorated functions
@@ -41,7 +40,6 @@ class RehearsalError(Exception):
     exit_code: ClassVar[int] = 1
 
 
-@keep_old_names
 @dataclass(frozen=True, slots=True)
 class PlanIssue:
     """One error in a plan.

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
-from rehearsal.renamed_members import keep_old_names
 from rehearsal.topologies.bus_bandwidths import BusBandwidths
 from rehearsal.topologies.units import Bytes, BytesPerSecond, FlopPerSecond, Ratio, Seconds, Watts
 
@@ -26,7 +25,6 @@ MAX_SOCKETS = 64
 """The most TCP sockets of one connection (NVIDIA/nccl v2.30.7, src/transport/net_socket.cc)."""
 
 
-@keep_old_names
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Device:
     """The data sheet of one accelerator.
@@ -98,7 +96,6 @@ class Device:
         return not (self.is_cpu or self.has_compiler or self.architecture == "ascend")
 
 
-@keep_old_names
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Link:
     """The specification of one link.
@@ -181,7 +178,6 @@ class Link:
         return self.kind in RDMA_KINDS or self.uses_sockets
 
 
-@keep_old_names
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Cluster:
     """Identical nodes of identical devices, connected by an ideal non-blocking network.

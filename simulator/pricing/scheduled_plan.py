@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from rehearsal.models.model import Model
-from rehearsal.renamed_members import keep_old_names
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
@@ -16,7 +15,6 @@ from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.profile import Profile
 
 
-@keep_old_names
 @dataclass(frozen=True, slots=True, eq=False)
 class ScheduledPlan:
     """A plan with its pipeline stages and schedule, but without ops or timings.

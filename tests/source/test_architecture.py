@@ -303,7 +303,7 @@ def test_every_import_is_a_declared_dependency():
     """Every import is from the project, the standard library or pyproject.toml."""
     project = read_source(ROOT / "pyproject.toml").replace("-", "_")
     builtin_names = PROJECT_PACKAGES | set(sys.stdlib_module_names) | {"rehearsal"}
-    builtin_names |= {"renamed_members", "typing_extensions", "pydantic_core"}
+    builtin_names |= {"typing_extensions", "pydantic_core"}
     for package in sorted(PROJECT_PACKAGES):
         for path in package_files(package):
             for name in top_level_imports(read_source(path)) - builtin_names:

@@ -7,7 +7,6 @@ from dataclasses import asdict, dataclass
 from functools import cached_property
 from typing import Any
 
-from rehearsal.renamed_members import keep_old_names
 from rehearsal.simulator.analyses.learn_command import UNSAVED, PlanOrigin, build_learn_command
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.budget.run_cost import RunCost, estimate_run_cost
@@ -79,7 +78,6 @@ class RunTotals:
     goodput: Ratio = 0.0
 
 
-@keep_old_names
 @dataclass(frozen=True, slots=True)
 class Difference:
     """Plan keys that change together, and their share of the time and memory change.

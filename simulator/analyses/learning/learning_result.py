@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any
 
 from typing_extensions import override
 
-from rehearsal.renamed_members import keep_old_names
 from rehearsal.simulator.analyses.learning.loss_curve import LossCurve
 from rehearsal.simulator.analyses.point_columns import format_label
 from rehearsal.simulator.analyses.reported import Reported
@@ -55,7 +54,6 @@ _COLUMNS = [
 ]
 
 
-@keep_old_names
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
 class TrainingResult:
     """The loss curves from training under one plan, one per learning rate.

@@ -7,7 +7,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from rehearsal.renamed_members import keep_old_names
 from rehearsal.topologies.units import PerSecond, Seconds
 
 _FINAL_LOSS_DIVISOR = 20  # the final loss averages the last 1/20 of the points
@@ -28,7 +27,6 @@ class LossPoint(NamedTuple):
     loss: float
 
 
-@keep_old_names
 @dataclass(frozen=True, slots=True, eq=False)
 class LossCurve:
     """The loss curve and throughput of a training run.

@@ -26,7 +26,6 @@ from itertools import pairwise
 from math import log, log2
 from operator import attrgetter
 
-from rehearsal.renamed_members import keep_old_names
 from rehearsal.simulator.analyses.one_node_baseline import compare_capacity, has_other_gpu_mix
 from rehearsal.simulator.output.reporting.labels import COMPONENT_LABELS
 from rehearsal.simulator.prediction.results.step_breakdown import Breakdown
@@ -49,7 +48,6 @@ _get_throughput = attrgetter("measures.throughput")
 TIME_COMPONENTS = tuple(field.name for field in fields(Breakdown))
 
 
-@keep_old_names
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SizeIncrease:
     """The speedup and bottleneck between two device counts of a scaling curve.

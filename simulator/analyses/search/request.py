@@ -7,7 +7,6 @@ from dataclasses import dataclass, field, replace
 from math import inf
 from typing import Any, Literal, get_args
 
-from rehearsal.renamed_members import keep_old_names
 from rehearsal.simulator.analyses.limits import (
     RUN_METRIC_NAMES,
     iter_run_issues,
@@ -77,7 +76,6 @@ class SearchOptions:
         return replace(self, keep=[*self.keep, *kept], swept=[*self.swept, *swept])
 
 
-@keep_old_names
 @dataclass(frozen=True, kw_only=True)
 class SearchRequest:
     """The validated arguments of `search`.

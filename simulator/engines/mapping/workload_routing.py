@@ -15,7 +15,6 @@ from functools import partial
 from math import inf
 from typing import NamedTuple
 
-from rehearsal.renamed_members import keep_old_names
 from rehearsal.simulator.cost_models.collectives.options import DEFAULT_OPTIONS, CollectiveOptions
 from rehearsal.simulator.engines.mapping.device_groups import PlacedMesh
 from rehearsal.simulator.engines.mapping.endpoint_costs import EndpointCosts
@@ -148,7 +147,6 @@ def _ops_per_sequence(workload: Workload) -> dict[KernelSequence, int]:
     return {workload.sequences[sequence_index]: count for sequence_index, count in counts.items()}
 
 
-@keep_old_names
 @dataclass(frozen=True, slots=True, eq=False)
 class RoutedWorkload:
     """A workload with the network traffic of its messages.

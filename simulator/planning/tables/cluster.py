@@ -12,7 +12,6 @@ from typing import Annotated, Any, Literal, Self
 from pydantic import ConfigDict, Field, ModelWrapValidatorHandler, model_validator
 from typing_extensions import override
 
-from rehearsal.renamed_members import keep_old_names
 from rehearsal.simulator.planning.hardware.topology_file import TopologyFile, load_topology_file
 from rehearsal.simulator.planning.tables.network_value_types import (
     Cable,
@@ -512,7 +511,6 @@ def _require_device_or_groups(schema: dict[str, Any]) -> None:
     schema["anyOf"] = [{"required": ["device"]}, {"required": ["groups"]}]
 
 
-@keep_old_names
 class ClusterSection(SizedSection):
     """The hardware that the plan runs on."""
 

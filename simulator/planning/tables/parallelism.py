@@ -7,7 +7,6 @@ from typing import Annotated, Literal
 from pydantic import Field
 from typing_extensions import override
 
-from rehearsal.renamed_members import keep_old_names
 from rehearsal.simulator.planning.tables.network_value_types import SiteAxis
 from rehearsal.simulator.planning.tables.section import (
     DERIVED,
@@ -136,7 +135,6 @@ class LayerSection(Section):
         return self.blocks is not None or self.stage_blocks is not None
 
 
-@keep_old_names
 class ParallelismSection(SizedSection):
     """The parallel layout: group sizes, sharding, pipeline and checkpointing."""
 

@@ -15,7 +15,6 @@ from pydantic import ValidationError
 from rehearsal.models import catalogue as model_catalogue
 from rehearsal.models.integer_parsing import coerce_integer
 from rehearsal.models.printable_text import replace_unprintable
-from rehearsal.renamed_members import keep_old_names
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.guesses import update_guesses
 from rehearsal.simulator.planning.tables.key_aliases import canonical_key, key_and_aliases
@@ -147,7 +146,6 @@ def _set_nested(values: Any, location: Sequence[int | str], value: object) -> No
     values[last] = value
 
 
-@keep_old_names
 class PlanKind(NamedTuple):
     """The sections that a plan type (training, collective, search) requires and forbids.
 

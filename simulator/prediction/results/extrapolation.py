@@ -14,7 +14,6 @@ from typing import Any, TypeVar
 
 from typing_extensions import override
 
-from rehearsal.renamed_members import keep_old_names
 from rehearsal.simulator.lowering.cache import get_workload
 from rehearsal.simulator.prediction.results.lazy_fields import new_lazy
 from rehearsal.simulator.prediction.results.timeline import Timeline, build_timeline
@@ -37,7 +36,6 @@ JobTimeline = tuple[Job, Timeline]
 """A job and its simulated timeline."""
 
 
-@keep_old_names
 @dataclass(frozen=True, slots=True, eq=False)
 class StepExtrapolation:
     """Two short simulated steps, from which one with more micro-batches is extrapolated.

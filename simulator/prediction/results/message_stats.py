@@ -20,7 +20,6 @@ from dataclasses import dataclass
 from operator import itemgetter
 from typing import TYPE_CHECKING, NamedTuple
 
-from rehearsal.renamed_members import keep_old_names
 from rehearsal.simulator.cost_models.collectives.algorithm_choice import Collective
 from rehearsal.simulator.prediction.results.step_breakdown import (
     count_messages,
@@ -77,7 +76,6 @@ class RankMessageCount:
     count: Count
 
 
-@keep_old_names
 @dataclass(frozen=True, slots=True)
 class MessageStats:
     """The count, uncontended time and exposed time of one kind of message in a step.

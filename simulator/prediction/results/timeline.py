@@ -8,7 +8,6 @@ from typing import NamedTuple
 
 from typing_extensions import override
 
-from rehearsal.renamed_members import keep_old_names
 from rehearsal.simulator.engines.op_dependencies import get_workload_order
 from rehearsal.simulator.engines.op_graph import OpTimes
 from rehearsal.simulator.prediction.results.lazy_fields import new_lazy
@@ -64,7 +63,6 @@ class RankActivity(NamedTuple):
     launch_starts: list[Seconds]
 
 
-@keep_old_names
 @dataclass(frozen=True, slots=True, eq=False)
 class Timeline:
     """The start and end of every op in one step, in program order per rank and stream.

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any
 
 from typing_extensions import override
 
-from rehearsal.renamed_members import keep_old_names
 from rehearsal.simulator.memory.host_memory import HostMemory
 from rehearsal.simulator.planning.network.neighbor_graphs import NeighborLists
 from rehearsal.simulator.planning.network.random_draws import NO_DRAWS, Draws
@@ -73,7 +72,6 @@ class RunLinkUsage:
         }
 
 
-@keep_old_names
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
 class RunRecord:
     """The outcome of a simulated multi-worker run.

@@ -12,7 +12,6 @@ from functools import partial
 from math import inf
 from typing import TYPE_CHECKING
 
-from rehearsal.renamed_members import keep_old_names
 from rehearsal.simulator.engines.op_graph import OpGraph, build_op_graph
 from rehearsal.simulator.lowering.cache import get_workload
 from rehearsal.simulator.lowering.expand_ranks import unfold_workload
@@ -53,7 +52,6 @@ if TYPE_CHECKING:
     )
 
 
-@keep_old_names
 @dataclass(frozen=True, slots=True, eq=False)
 class Job(ScheduledPlan):
     """A scheduled plan with the ops of one step and their timings.

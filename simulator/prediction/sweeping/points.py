@@ -8,7 +8,6 @@ from math import isclose
 from operator import attrgetter
 from typing import Any, Literal, NamedTuple
 
-from rehearsal.renamed_members import keep_old_names
 from rehearsal.simulator.memory.oom_risk import FitVerdict
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
@@ -47,7 +46,6 @@ class RunFigures(NamedTuple):
     run_note: str = ""
 
 
-@keep_old_names
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PointMetrics:
     """The step time, throughput and memory predicted for one configuration in a sweep.
