@@ -245,17 +245,17 @@ define install_release
 	$(BIN)/python -m venv --clear --without-pip $(1)
 	$(2) >$(1)/constraints.txt
 	$(BIN)/python -m pip --python $(1) install --quiet --disable-pip-version-check --no-compile \
-	  -c $(1)/constraints.txt -r tests/releases/requirements.txt $(3)
+	  -c $(1)/constraints.txt -r tests/installation/requirements.txt $(3)
 	$(1)/bin/python -c 'import rehearsal.calibration.backend.training.trainer'
 endef
 
-$(VENV)/newest.stamp: tests/releases/requirements-newest.txt $(BIN)/python pyproject.toml \
+$(VENV)/newest.stamp: tests/installation/requirements-newest.txt $(BIN)/python pyproject.toml \
   constraints.txt
 	$(call install_release,$(VENV)/newest,$(OTHER_PINS),-r $< -e '.[$(TORCH_EXTRAS)]')
 	touch $@
 
 ALL_EXTRAS := cluster,diffusers,faiss,mock-gpu,notebook,quick-test
-$(VENV)/oldest.stamp: tests/releases/minimums.py $(BIN)/python pyproject.toml
+$(VENV)/oldest.stamp: tests/installation/minimums.py $(BIN)/python pyproject.toml
 	$(call install_release,$(VENV)/oldest,$(BIN)/python $<,peft playwright -e '.[$(ALL_EXTRAS)]')
 	touch $@
 

@@ -8,8 +8,8 @@ from itertools import chain
 from packaging.requirements import Requirement
 from packaging.specifiers import SpecifierSet
 
+from tests.installation.minimums import read_minimums
 from tests.paths import ROOT
-from tests.releases.minimums import read_minimums
 
 
 def test_pinned_versions_satisfy_the_declared_ranges():

@@ -15,7 +15,7 @@ from rehearsal.calibration.backend.errors import RankError, RunError, Unrunnable
 from rehearsal.calibration.backend.private_api import TESTED_RELEASES, parse_release, torch_api
 from rehearsal.calibration.backend.validating import fake_ranks
 from tests.calibration.backend.layout_plans import build_named_plan
-from tests.releases.minimums import read_minimums
+from tests.installation.minimums import read_minimums
 
 LIBRARIES = ("torch", "transformers", "accelerate")
 OTHER_PRIVATE_NAMES = {
@@ -85,7 +85,7 @@ def test_missing_private_name_is_an_import_error_that_names_it(monkeypatch):
 def test_declared_and_pinned_releases_are_the_ends_of_the_tested_range(package):
     oldest, newest = TESTED_RELEASES[package]
     assert {release for name, release in read_minimums() if name == package} == {oldest}
-    pins = (ROOT / "tests/releases/requirements-newest.txt").read_text()
+    pins = (ROOT / "tests/installation/requirements-newest.txt").read_text()
     assert f"\n{package}=={newest}." in pins
 
 

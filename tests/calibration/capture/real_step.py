@@ -7,7 +7,7 @@ from torch.utils.flop_counter import FlopCounterMode
 
 from rehearsal import Plan
 from rehearsal.calibration.capture.user_module import call_build, compute_loss
-from tests.releases import has_recent_transformers
+from tests.installation.releases import has_recent_transformers
 
 aten = torch.ops.aten
 

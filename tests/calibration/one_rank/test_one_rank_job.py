@@ -16,7 +16,7 @@ from rehearsal import Plan, PlanError, calibrate, capture, export_one_rank, simu
 from rehearsal.calibration.from_run.measurement_reader import read_measurement
 from rehearsal.simulator.interop.torchtitan_models import DEBUG_MODEL
 from rehearsal.simulator.prediction.resolve import resolve_plan
-from tests.releases import needs_transformers_tp
+from tests.installation.releases import needs_transformers_tp
 
 CLUSTER = {"device": "epyc-7742", "devices_per_node": 8}
 MOE_PLAN = {

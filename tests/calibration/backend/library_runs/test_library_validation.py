@@ -13,7 +13,7 @@ from rehearsal.calibration.backend.library_runs import validation
 from rehearsal.simulator.cli.run import validate
 from rehearsal.simulator.errors import ExpectationFailed, MissingOptional
 from tests.calibration.backend.library_runs.library_plans import generate_tables, is_as_predicted
-from tests.releases import needs_transformers_tp
+from tests.installation.releases import needs_transformers_tp
 
 PLAN = """
 [model]

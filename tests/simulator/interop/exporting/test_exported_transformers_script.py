@@ -11,8 +11,8 @@ from unittest.mock import MagicMock
 import pytest
 
 from rehearsal import Plan, export_plan
+from tests.installation.releases import needs_transformers_tp
 from tests.models.huggingface.newest_configs import build_config, complete_config
-from tests.releases import needs_transformers_tp
 from tests.simulator.interop.exporting.helpers import load_script, loopback_environment, make_plan
 
 pytestmark = pytest.mark.skipif(not find_spec("peft"), reason="needs accelerate and PEFT")
