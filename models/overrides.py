@@ -211,6 +211,8 @@ def _apply_overrides(shape: TransformerShape, dims: dict[str, Any]) -> Transform
     if dims.get("attention") == "full":
         shape = _remove_window(shape)
         dims["attention"] = "flash"
+    if "head_width" in dims:
+        dims["stated_head_dim"] = dims.pop("head_width")
     if "tied_embeddings" in dims:
         dims["tied"] = dims.pop("tied_embeddings")
     if "dropout" in dims:

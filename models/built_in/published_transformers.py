@@ -133,7 +133,7 @@ def qwen3_moe_shape(
     """Return a Qwen3 MoE shape: top-8 routing over 128 experts."""
     dense = llama_shape(layers, hidden, heads, 4, ffn_hidden, 4096, 151936)
     experts = MoeShape(experts=128, top_k=8, expert_feed_forward=expert_ffn_hidden)
-    return replace(dense, head_width=128, experts=experts, variant=QWEN3_TRAITS)
+    return replace(dense, stated_head_dim=128, experts=experts, variant=QWEN3_TRAITS)
 
 
 _DEEPSEEK_V2_LITE_EXPERTS = MoeShape(

@@ -57,7 +57,7 @@ def parse_common_keys(  # noqa: PLR0913 - what architectures differ in
         positions=max_positions + (extra_positions or 0) if has_learned_positions else 0,
         tied=config.get_bool("tie_word_embeddings", default=is_tied),
         attention="materialized" if has_learned_positions else "flash",
-        head_width=head_dim,
+        stated_head_dim=head_dim,
         # None for the family's own traits, so that equal architectures have equal shapes.
         variant=None if traits == TRAITS_BY_FAMILY[family] else traits,
     )

@@ -203,7 +203,9 @@ def parse_mimo_v2(config: HfConfig) -> ParsedConfig:
     num_dense = shape.experts.dense_layers if shape.experts else 0
     dense_overrides: list[BlockOverrides] = [{"experts": None}] * num_dense
     moe_overrides: list[BlockOverrides] = [{}] * (shape.layers - num_dense)
-    base_shape = replace(shape, window=0, value_width=config.get_int("v_head_dim", shape.head_dim))
+    base_shape = replace(
+        shape, window=0, stated_v_head_dim=config.get_int("v_head_dim", shape.head_dim)
+    )
     return parsed._replace(
         shape=apply_block_overrides(base_shape, block_overrides, dense_overrides + moe_overrides)
     )
@@ -234,7 +236,7 @@ def parse_gemma4(config: HfConfig) -> ParsedConfig:
     global_kv_heads = config.get_int("num_global_key_value_heads", shape.kv_heads)
     local_overrides = {"window": parsed.shape.window}
     global_overrides = {
-        "head_width": config.get_int("global_head_dim", 512),
+        "stated_head_dim": config.get_int("global_head_dim", 512),
         "kv_heads": global_kv_heads if shares_key_value else shape.kv_heads,
         "kv_products": 1 if shares_key_value else 2,
     }
@@ -312,7 +314,7 @@ def parse_deepseek_v4(config: HfConfig) -> ParsedConfig:
 
 def _per_layer_overrides(per_layer_config: HfConfig, index: int) -> BlockOverrides:
     """Return the head size and KV head count that a Gemma 4 config sets for one layer."""
-    field_by_key = {"head_dim": "head_width", "num_key_value_heads": "kv_heads"}
+    field_by_key = {"head_dim": "stated_head_dim", "num_key_value_heads": "kv_heads"}
     spellings = f"{index}", f"{index:02d}"
     layer_key = next((key for key in per_layer_config.content if key in spellings), "")
     layer_config = per_layer_config.get_subconfig(layer_key)

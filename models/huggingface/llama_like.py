@@ -362,7 +362,7 @@ def parse_equal_blocks(model_type: str, raw_config: HfConfig) -> ParsedConfig:
     )
     shape = parsed.shape
     if is_mla:
-        shape = replace(shape, latent=parse_mla(config), head_width=0)
+        shape = replace(shape, latent=parse_mla(config), stated_head_dim=0)
     if has_experts:
         shape = replace(shape, experts=parse_moe(config, **variant.moe_fields))
     return parsed._replace(shape=shape)

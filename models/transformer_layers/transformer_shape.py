@@ -249,7 +249,7 @@ class TransformerShape:
         loss_metrics: Extra cross-entropy passes over the logits, for logged metrics.
         task: What the output head predicts.
         num_labels: Outputs of a classification head.
-        head_width: Head dimension; 0 for hidden / heads.
+        stated_head_dim: Head dimension; 0 for hidden / heads.
         variant: Norms, biases and other architectural choices; None for the defaults of `family`.
         modeling: The operators that Hugging Face uses; None for Llama's, or for a GPT or BERT of
             unknown model type.
@@ -258,7 +258,7 @@ class TransformerShape:
         is_chunked: Whether tokens attend within fixed chunks of `window` tokens, which do not
             slide.
         rotary_fraction: Fraction of the blocks that apply RoPE, if the model has it.
-        value_width: Value head dimension; 0 if equal to the key's.
+        stated_v_head_dim: Value head dimension; 0 if equal to the key's.
         kv_products: Number of K and V projections: 1 if the values are the keys, 0 if both come
             from an earlier block. With MLA, 0 reuses an earlier block's KV latent.
         indexer: Selects `window` keys per query for sparse attention.
@@ -303,7 +303,7 @@ class TransformerShape:
     loss_metrics: int = 0
     task: Task = "language-modeling"
     num_labels: int = 2
-    head_width: int = 0
+    stated_head_dim: int = 0
     experts: MoeShape | None = None
     latent: MlaShape | None = None
     variant: TransformerTraits | None = None
@@ -312,7 +312,7 @@ class TransformerShape:
     windowed: float = 1.0
     is_chunked: bool = False
     rotary_fraction: float = 1.0
-    value_width: int = 0
+    stated_v_head_dim: int = 0
     kv_products: int = 2
     indexer: IndexerShape | None = None
     recurrence: MixerShape | None = None
@@ -343,7 +343,8 @@ class TransformerShape:
             choices = ", ".join(get_args(AttentionKind))
             raise ValueError(f"attention: {self.attention!r} is not one of {choices}")
         _check_minimum(self, _POSITIVE_FIELDS, 1)
-        _check_minimum(self, ("head_width",), 0)
+        if self.stated_head_dim < 0:
+            raise ValueError(f"head_dim: {self.stated_head_dim} is below 0")
         self._check_heads()
         self._check_moe_and_mla()
         if 0 < self.positions < self.sequence_length:
@@ -494,7 +495,7 @@ class TransformerShape:
         return not hf_impl.fuses_gate_up if hf_impl else self.has_unfused_qkv
 
     def _check_heads(self) -> None:
-        if not self.head_width and self.latent is None and self.hidden % self.heads:
+        if not self.stated_head_dim and self.latent is None and self.hidden % self.heads:
             raise ValueError(
                 f"heads: hidden size {self.hidden} is not divisible by {self.heads} attention heads"
             )
@@ -540,12 +541,12 @@ class TransformerShape:
     @property
     def head_dim(self) -> int:
         """Query and key head dimension, except for MLA."""
-        return self.head_width or self.hidden // self.heads
+        return self.stated_head_dim or self.hidden // self.heads
 
     @property
     def v_head_dim(self) -> int:
         """Value head dimension, except for MLA."""
-        return self.value_width or self.head_dim
+        return self.stated_v_head_dim or self.head_dim
 
     @property
     def label(self) -> str:

@@ -233,7 +233,7 @@ def _iter_block_operators(
     heads = round(shape.heads * shape.sequence_length / num_keys)
     head_dim = shape.head_dim
     windows = replace(
-        shape, sequence_length=num_keys, heads=heads, kv_heads=heads, head_width=head_dim
+        shape, sequence_length=num_keys, heads=heads, kv_heads=heads, stated_head_dim=head_dim
     )
     elements = shape.sequence_length * shape.hidden
     for op in build_block(shape):

@@ -278,7 +278,7 @@ def _shrink_transformer(
             overrides["kv_heads"] = num_heads // 2
         elif plan.model.kv_heads:
             overrides["kv_heads"] = num_heads
-        if shape.latent is None and shape.head_width:
+        if shape.latent is None and shape.stated_head_dim:
             overrides["head_width"] = width // num_heads
     # MLA and MoE have dimensions of their own, which shrink with the width but never grow.
     if latent := shape.latent:

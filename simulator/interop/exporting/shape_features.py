@@ -18,7 +18,7 @@ _COMMON_FIELDS = {
     *("modeling", "label"),  # only transformers reads them
     *("family", "layers", "hidden", "heads", "sequence_length", "vocabulary"),
     *("feed_forward", "kv_heads", "tied", "positions", "attention", "kernels"),
-    *("fused_loss", "loss_chunks", "loss_metrics", "head_width", "experts", "latent"),
+    *("fused_loss", "loss_chunks", "loss_metrics", "stated_head_dim", "experts", "latent"),
     *("variant", "window", "has_head_norms", "qkv_bias", "has_padding_mask"),
     *("top_k", "expert_feed_forward", "shared_experts", "dense_layers", "shared_width"),
 }
@@ -29,6 +29,7 @@ _FEATURE_NAMES = {
     "windowed": "alternating attention windows",
     "norms": "placement of norms",
     "is_chunked": "chunked attention",
+    "stated_v_head_dim": "value head dimension",
     "has_liger": "Liger or Unsloth kernels",
     "task": "classification head",
     "has_wide_norms": "QK norms across heads",

@@ -25,7 +25,7 @@ _CONFIG_KEYS = {
     "hidden": ("hidden_size", "n_embd", "d_model", "dim"),
     "heads": ("num_attention_heads", "n_head", "n_heads", "num_heads"),
     "kv_heads": ("num_key_value_heads", "num_kv_heads"),
-    "head_width": ("head_dim", "d_kv"),
+    "stated_head_dim": ("head_dim", "d_kv"),
     "feed_forward": ("intermediate_size", "n_inner", "ffn_dim", "d_ff", "hidden_dim"),
     "vocabulary": ("vocab_size",),
     "positions": ("max_position_embeddings", "n_positions"),
@@ -197,7 +197,7 @@ def _config_of_family(shape: TransformerShape) -> Config:
     is_mixtral = config["model_type"] == "mixtral"
     for name, value in _dimensions(shape):
         # Where these are 0, the class derives the value or has no such key.
-        is_implied = name in {"head_width", "positions"} or (is_mixtral and "experts." in name)
+        is_implied = name in {"stated_head_dim", "positions"} or (is_mixtral and "experts." in name)
         if is_implied and not value:
             continue
         if name == "kv_heads" and shape.family != "llama":  # GPT-2 and BERT have no GQA
@@ -235,7 +235,7 @@ def _changed_dimensions(
     for name, value in _dimensions(shape):
         if value != before.get(name):
             key = _config_key(config, name, is_mixtral=is_mixtral)
-            changes[key] = shape.head_dim if name == "head_width" else value  # which may be 0
+            changes[key] = shape.head_dim if name == "stated_head_dim" else value  # which may be 0
     if shape.layers != original.layers:
         # A list with one item per layer, such as `layer_types`, is cut or repeated to the depth.
         changes |= {
