@@ -28,10 +28,10 @@ def describe_network(cluster: ClusterSection, stated_keys: Collection[str]) -> M
         link=link,
         device=device.name,
         nodes=cluster.nodes,
-        gpus_per_node=cluster.devices_per_node,
-        nics_per_node=network.adapters_per_node,
+        gpus_per_node=cluster.gpus_per_node,
+        nics_per_node=network.nics_per_node,
         is_link_stated=LINK_KEY in stated_keys or any(each.is_link_stated for each in earlier),
-        is_nic_count_stated=NICS_KEY in stated_keys or network.adapters_per_node in stated_counts,
+        is_nic_count_stated=NICS_KEY in stated_keys or network.nics_per_node in stated_counts,
     )
     return record.with_derived(bandwidth=network.bandwidth, latency=network.latency)
 

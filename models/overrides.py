@@ -67,7 +67,7 @@ _DIMENSION_KEYS = (
     "hidden",
     "heads",
     "kv_heads",
-    "head_width",
+    "head_dim",
     "feed_forward",
     "sequence_length",
     "decoder_length",
@@ -100,7 +100,13 @@ TRANSFORMER_KEYS = (
     "num_labels",
 )
 _REQUIRED_KEYS = ("layers", "hidden", "heads", "sequence_length", "vocabulary")
-_KEYS_ALLOWING_ZERO = ("loss_metrics", "shared_experts", "dense_layers", "node_limit", "query_rank")
+_KEYS_ALLOWING_ZERO = (
+    "loss_metrics",
+    "shared_experts",
+    "dense_layers",
+    "node_limit",
+    "q_lora_rank",
+)
 
 
 def required_keys(family: str) -> tuple[str, ...]:
@@ -211,8 +217,8 @@ def _apply_overrides(shape: TransformerShape, dims: dict[str, Any]) -> Transform
     if dims.get("attention") == "full":
         shape = _remove_window(shape)
         dims["attention"] = "flash"
-    if "head_width" in dims:
-        dims["stated_head_dim"] = dims.pop("head_width")
+    if "head_dim" in dims:
+        dims["stated_head_dim"] = dims.pop("head_dim")
     if "tied_embeddings" in dims:
         dims["tied"] = dims.pop("tied_embeddings")
     if "dropout" in dims:
@@ -289,6 +295,6 @@ def _override_mla_shape(latent: MlaShape | None, overrides: dict[str, Any]) -> M
         return replace(latent, **overrides)
     if not overrides:
         return None
-    required = [key for key in _MLA_KEYS if key != "query_rank"]
+    required = [key for key in _MLA_KEYS if key != "q_lora_rank"]
     check_required_keys("latent attention", overrides, required)
-    return MlaShape(**{"query_rank": 0, **overrides})
+    return MlaShape(**{"q_lora_rank": 0, **overrides})

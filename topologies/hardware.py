@@ -185,16 +185,16 @@ class Cluster:
     Fields:
         fabric: Intra-node link of one device.
         network: Inter-node link of one NIC.
-        adapters_per_node: NICs per node.
+        nics_per_node: NICs per node.
         backend: MPI library that runs collectives. Empty for the device's own library.
     """
 
     device: Device
     num_nodes: int
-    devices_per_node: int
+    gpus_per_node: int
     fabric: Link
     network: Link
-    adapters_per_node: float
+    nics_per_node: float
     backend: str = ""
 
     @property
@@ -205,4 +205,4 @@ class Cluster:
     @property
     def num_devices(self) -> int:
         """The total number of accelerators."""
-        return self.num_nodes * self.devices_per_node
+        return self.num_nodes * self.gpus_per_node

@@ -139,7 +139,7 @@ def _equivalent_plan(
                 "batch": {"micro": _MICRO_BATCH, "global": _MICRO_BATCH * _WORLD_SIZE},
                 "parallelism": {"recompute": recompute},
                 "training": {"library": library},
-                "cluster": {"device": "h100", "devices_per_node": _WORLD_SIZE},
+                "cluster": {"device": "h100", "gpus_per_node": _WORLD_SIZE},
             }
         )
         yield resolve_plan(plan)

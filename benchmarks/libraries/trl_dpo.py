@@ -88,7 +88,7 @@ def _build_plan(case: Case, folder: Path, *, is_tiled: bool) -> Plan:
         {
             "model": model
             | {"fused_loss": is_tiled}
-            | ({"adapter_rank": _RANK} if case.has_lora else {}),
+            | ({"lora_rank": _RANK} if case.has_lora else {}),
             "batch": {"global": _PAIRS, "micro": _PAIRS},
             "parallelism": {"recompute": "full" if case.is_checkpointed else "none"},
             "training": {

@@ -89,7 +89,7 @@ def compare_step(model_type: str, *, is_frozen: bool, recompute: str = "none") -
             "batch": {"micro": _MICRO_BATCH, "global": _MICRO_BATCH},
             "parallelism": {"recompute": recompute},
             "training": {"library": "hf-ddp-5"},
-            "cluster": {"device": "h100", "devices_per_node": 1},
+            "cluster": {"device": "h100", "gpus_per_node": 1},
         }
         job = partition_plan(resolve_plan(Plan.from_mapping(tables)))
         flop = hardware_flop(job)

@@ -91,7 +91,7 @@ RESNET = {
     "model": {"name": "resnet50"},
     "batch": {"global": 32, "micro": 32},
     "training": {"precision": "fp32", "optimizer": "momentum"},
-    "cluster": {"device": "v100-sxm2-32gb", "devices_per_node": 1},
+    "cluster": {"device": "v100-sxm2-32gb", "gpus_per_node": 1},
 }
 GPT = {  # without the job's FP8 output layer, sliding windows and extra embeddings
     "model": {
@@ -109,7 +109,7 @@ GPT = {  # without the job's FP8 output layer, sliding windows and extra embeddi
     "batch": {"global": 128, "micro": 16},
     "parallelism": {"zero": 1},
     "training": {"precision": "bf16", "optimizer": "muon", "attention_kernel": "flash-3"},
-    "cluster": {"device": "h100-sxm5-80gb", "devices_per_node": 8},
+    "cluster": {"device": "h100-sxm5-80gb", "gpus_per_node": 8},
 }
 CALIBRATIONS = (
     (RESNET, "resnet50-v100-loader-stalls.json.gz", {1: 96.15}),

@@ -56,7 +56,7 @@ def iter_series(runs: Iterable[Observation]) -> Iterator[list[Observation]]:
     for run in runs:
         plan = run.plan
         cluster = plan.cluster
-        hardware = (cluster.device, cluster.devices_per_node, plan.built_cluster.network.name)
+        hardware = (cluster.device, cluster.gpus_per_node, plan.built_cluster.network.name)
         job = describe_job(job_sizes(plan), job_settings(plan))
         for batch in (("weak", plan.num_microbatches), ("strong", plan.batch.global_)):
             key = (job, hardware, plan.synchronization, plan.training, batch)

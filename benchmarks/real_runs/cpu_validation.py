@@ -73,7 +73,7 @@ def sample_plans(seed: int, device: str) -> list[tuple[str, Plan]]:
         micro_batch_size = rng.choice(micro_batch_sizes)
         num_microbatches = rng.choice([2, 4] if parallel_strategy == "PP" else [1, 2])
         num_ranks = 2 if parallelism else 1
-        cluster = {"device": device, "devices_per_node": num_ranks, "fabric": "loopback"}
+        cluster = {"device": device, "gpus_per_node": num_ranks, "fabric": "loopback"}
         plan_sections = {
             "model": model,
             "batch": {

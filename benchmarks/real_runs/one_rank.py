@@ -70,12 +70,12 @@ FLOP_PER_RANK = (5e9, 10e9)  # steps of about 0.2 s
 SLOW_LINK = "ethernet-1"
 SLOW_CLUSTER = {
     "cluster.nodes": 2,
-    "cluster.devices_per_node": 1,
+    "cluster.gpus_per_node": 1,
     "cluster.fabric": None,
     "cluster.network.link": SLOW_LINK,
     "cluster.network.multipath": "one",
 }
-TOY_SIZES = {"hidden": 32, "head_width": 8, "feed_forward": 64, "layers": 6, "sequence_length": 16}
+TOY_SIZES = {"hidden": 32, "head_dim": 8, "feed_forward": 64, "layers": 6, "sequence_length": 16}
 TARGETS = {  # the bounds on the median and on the worst absolute error
     "compute": (0.03, 0.08),
     "compute of real ranks": (None, None),
@@ -101,11 +101,11 @@ def draw_job(rng: Random, layout: str) -> dict[str, Any]:
         "vocabulary": rng.choice([1024, 2048, 4096]),
     }
     if name != "gpt2":
-        model |= {"kv_heads": rng.choice([2, 4]), "head_width": hidden // 4}
+        model |= {"kv_heads": rng.choice([2, 4]), "head_dim": hidden // 4}
     if MODEL_TYPES[name] == "qwen3_moe":
         model |= {"experts": 4, "top_k": 2, "expert_feed_forward": hidden}
     elif layout != "TP" and rng.random() < 0.25:
-        model["adapter_rank"] = 8
+        model["lora_rank"] = 8
     parallelism = {"DDP": {"zero": 0}, "FSDP": {"zero": 3}, "TP": {"tensor": 2}}[layout]
     micro = rng.choice([1, 2, 4])
     num_microbatches = rng.choice([1, 1, 2])
@@ -115,7 +115,7 @@ def draw_job(rng: Random, layout: str) -> dict[str, Any]:
         "batch": {"micro": micro, "global": micro * num_microbatches * dp_size},
         "parallelism": parallelism | {"recompute": rng.choice(["none", "none", "full"])},
         "training": {"library": "hf-ddp" if layout == "DDP" else "hf-fsdp", "precision": "fp32"},
-        "cluster": {"devices_per_node": 2, "fabric": "loopback"},
+        "cluster": {"gpus_per_node": 2, "fabric": "loopback"},
     }
 
 
@@ -269,7 +269,7 @@ def print_job(index: int, sections: dict[str, Any], result: dict[str, Any]) -> N
     """Print a job's measurements and errors."""
     model = sections["model"]
     features = ""
-    if "adapter_rank" in model:
+    if "lora_rank" in model:
         features += ", LoRA"
     if sections["parallelism"]["recompute"] == "full":
         features += ", checkpointing"

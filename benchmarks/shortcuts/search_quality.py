@@ -108,10 +108,10 @@ def sample_job(seed: int) -> Plan:
     cluster = {
         "device": rng.choice(["h100-sxm5-80gb", "a100-sxm4-80gb"]),
         "nodes": num_gpus // 8,
-        "devices_per_node": 8,
+        "gpus_per_node": 8,
     }
     if num_gpus > 8:
-        cluster["network"] = {"link": link, "adapters_per_node": num_nics}
+        cluster["network"] = {"link": link, "nics_per_node": num_nics}
     return Plan.from_mapping(
         {
             "model": model,

@@ -83,7 +83,7 @@ def iter_layout_groups(file: ScoreFile) -> Iterator[list[tuple[float, Plan]]]:
         except RehearsalError:
             continue
         if isinstance(plan, Plan) and not plan.is_run:
-            if plan.cluster.nodes == 1 < plan.cluster.devices_per_node:
+            if plan.cluster.nodes == 1 < plan.cluster.gpus_per_node:
                 plan = plan.replace(NODE_OVERRIDES.get(stem, {}))
             non_layout_keys = {k: v for k, v in row.overrides.items() if k not in VARYING_KEYS}
             groups_by_config[repr(sorted(non_layout_keys.items()))].append((cost, plan))

@@ -48,7 +48,7 @@ def sample_plan(rng: Random) -> Plan:
     """Sample a plan of 256 to 1,024 GPUs on a network topology with shared links."""
     model, parallelism = rng.choice(MODELS_AND_PARALLELISM)
     num_nodes = rng.choice((32, 64, 128))
-    nics = {"link": rng.choice(LINKS), "adapters_per_node": 8}
+    nics = {"link": rng.choice(LINKS), "nics_per_node": 8}
     return Plan.model_validate(
         {
             "model": {"name": model},
@@ -57,7 +57,7 @@ def sample_plan(rng: Random) -> Plan:
             "cluster": {
                 "device": "h100-sxm5-80gb",
                 "nodes": num_nodes,
-                "devices_per_node": 8,
+                "gpus_per_node": 8,
                 "network": nics | rng.choice(NETWORKS),
             },
         }

@@ -219,7 +219,7 @@ def build_algorithm_selection(size: str) -> Runs:
     def predict(algorithm: str) -> None:
         network = {"link": "infiniband-hdr", "topology": "random-regular", "degree": 6}
         network["seed"] = next(SERIAL_NUMBERS)  # a graph's routes and ring orders are cached
-        cluster = {"device": "a100", "nodes": 1024, "devices_per_node": 1, "network": network}
+        cluster = {"device": "a100", "nodes": 1024, "gpus_per_node": 1, "network": network}
         collective = {"pattern": "all-reduce", "size": size, "algorithm": algorithm}
         plan = CollectivePlan.from_mapping({"collective": collective, "cluster": cluster})
         predict_collective(plan)

@@ -96,7 +96,7 @@ def measure_capture(name: str, folder: Path) -> str:
         {
             "model": {"file": str(capture_path)},
             "batch": {"global": 256},
-            "cluster": {"device": "h100", "nodes": 4, "devices_per_node": 8},
+            "cluster": {"device": "h100", "nodes": 4, "gpus_per_node": 8},
         }
     )
     result = simulate(plan)

@@ -53,7 +53,7 @@ def build_gpt3_replica_plan() -> Plan:
 def build_overlapping_plan() -> Plan:
     """Return a Llama 3.1 405B plan whose pipeline sends overlap almost every kernel."""
     plan = load_plan("llama3-405b-2048gpu")
-    link = {"link": "infiniband-ndr", "adapters_per_node": 8}
+    link = {"link": "infiniband-ndr", "nics_per_node": 8}
     return plan.replace({"cluster.network": link})
 
 

@@ -38,9 +38,9 @@ def build_h100_plan(
             "cluster": {
                 "device": "h100-sxm5-80gb",
                 "nodes": num_nodes,
-                "devices_per_node": 8,
+                "gpus_per_node": 8,
                 "fabric": "nvlink-4",
-                "network": {"link": "infiniband-ndr", "adapters_per_node": 8} | network,
+                "network": {"link": "infiniband-ndr", "nics_per_node": 8} | network,
             },
         }
     )

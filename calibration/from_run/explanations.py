@@ -215,7 +215,7 @@ def _explain(
         changes = run.bus_bandwidth_changes(rate)
         cluster = run.plan.cluster
         if (network := cluster.network) and not (network.bandwidth or cluster.topology_file):
-            changes |= {LINK_KEY: network.link, NICS_KEY: network.adapters_per_node}
+            changes |= {LINK_KEY: network.link, NICS_KEY: network.nics_per_node}
         sentences.append(f"the network between nodes has a bus bandwidth of only {gbits:g} Gbit/s")
         site_cause = NO_CAUSE if site_cause == NETWORK else site_cause
     if fault:

@@ -263,7 +263,7 @@ def _slow_node_changes(_response: Response, size: int) -> PlanChanges:
 
 def _pcie_shifts(response: Response) -> FloatArray | None:
     cluster = response.plan.built_cluster
-    has_nvlink = cluster.devices_per_node > 1 and cluster.fabric.kind == "nvlink"
+    has_nvlink = cluster.gpus_per_node > 1 and cluster.fabric.kind == "nvlink"
     return _simulate_shifts(response, _PCIE) if has_nvlink else None
 
 

@@ -90,7 +90,7 @@ def solve_network_factor(
         return log(time / response.measured[0])
 
     cluster = plan.built_cluster
-    line_rate = cluster.adapters_per_node * cluster.network.bandwidth
+    line_rate = cluster.nics_per_node * cluster.network.bandwidth
     profile = profile_with_parameters(plan, values, follows_runs=False)
     fastest = log(node_bandwidth(cluster, profile) / line_rate)
     slowest = log(_MAX_FACTOR)

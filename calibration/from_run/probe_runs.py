@@ -76,14 +76,14 @@ def iter_probes(plan: ResolvedPlan, max_nodes: int) -> Iterator[Probe]:
 def _iter_smaller_jobs(plan: ResolvedPlan, max_nodes: int) -> Iterator[Probe]:
     """Yield the job at the two smallest sizes that fit, also with few micro-batches."""
     gpus_per_replica = plan.world_size // plan.parallelism.data
-    nodes = -(-gpus_per_replica // plan.cluster.devices_per_node)
+    nodes = -(-gpus_per_replica // plan.cluster.gpus_per_node)
     num_sizes = 0
     for _ in range(_MAX_NODE_DOUBLINGS):
         if nodes > max_nodes or num_sizes == 2:
             return
         changes = {
             "cluster.nodes": nodes,
-            "cluster.devices_per_node": plan.cluster.devices_per_node,
+            "cluster.gpus_per_node": plan.cluster.gpus_per_node,
         }
         whole = _make_probe(plan, changes, SAME_JOB, plan.num_microbatches)
         short = _make_probe(plan, changes, "few micro-batches expose communication")
@@ -99,7 +99,7 @@ def _iter_stress_tests(plan: ResolvedPlan, max_nodes: int) -> Iterator[Probe]:
     one_node |= {f"parallelism.{key}": None for key in _UNSHARDED_KEYS}
     if plan.training.offload:
         one_node["training.offload"] = False
-    one_gpu = one_node | {"cluster.devices_per_node": 1}
+    one_gpu = one_node | {"cluster.gpus_per_node": 1}
     has_tokens = plan.built_model.attention != "none"
 
     def sized(length: int, micro: int = 1) -> _Changes:
@@ -121,8 +121,8 @@ def _iter_stress_tests(plan: ResolvedPlan, max_nodes: int) -> Iterator[Probe]:
         unfused = large | {"model.attention": "materialized", "batch.micro": 4}
         tests.append((one_gpu | sized(_LONG_SEQUENCE), "long sequences expose attention", 1))
         tests.append((one_gpu | unfused, "unfused attention exposes memory-bound kernels", 4))
-        if plan.cluster.devices_per_node > 1:
-            tensor = {"parallelism.tensor": plan.cluster.devices_per_node, "batch.micro": 8}
+        if plan.cluster.gpus_per_node > 1:
+            tensor = {"parallelism.tensor": plan.cluster.gpus_per_node, "batch.micro": 8}
             tests.append((one_node | large | tensor, "TP exposes the links within a node", 2))
     if plan.training.offloads:
         offloaded = one_node | {"training.offload": plan.training.offload}
@@ -154,7 +154,7 @@ def _make_probe(
         if key in changes and changes[key] is None:
             del changes[key]
     try:
-        num_gpus = changes.get("cluster.devices_per_node", plan.cluster.devices_per_node)
+        num_gpus = changes.get("cluster.gpus_per_node", plan.cluster.gpus_per_node)
         parallelism = plan.parallelism
         degrees = {
             name: changes.get(f"parallelism.{name}", getattr(parallelism, name)) or 1

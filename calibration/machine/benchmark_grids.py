@@ -32,7 +32,7 @@ class BenchmarkGrid(NamedTuple):
     kernels_and_strides: tuple[tuple[int, int], ...]
     models: tuple[ModelCase, ...]
     attention: tuple[tuple[int, int], ...] = ()
-    head_widths: tuple[int, ...] = (64, 128)
+    head_dims: tuple[int, ...] = (64, 128)
 
 
 def transformer_config(family: str, *sizes: int, **other_keys: Any) -> dict[str, Any]:
@@ -72,7 +72,7 @@ TOY_GRID = BenchmarkGrid(
         (_block_config("gpt", 32, 2, 8, 50), (2, 8)),
     ),
     attention=((32, 2),),
-    head_widths=(8,),
+    head_dims=(8,),
 )
 QUICK_GRID = BenchmarkGrid(
     gemm_rows=(8, 64, 512),
@@ -176,7 +176,7 @@ def iter_gemms(grid: BenchmarkGrid) -> Iterator[tuple[Linear, int]]:
 
 def iter_attention(grid: BenchmarkGrid) -> Iterator[FlashAttention]:
     """Yield the causal attention of one sample for each length, head count and head width."""
-    for (length, num_heads), width in itertools.product(grid.attention, grid.head_widths):
+    for (length, num_heads), width in itertools.product(grid.attention, grid.head_dims):
         yield FlashAttention("attention", num_heads, length, width, is_causal=True)
 
 

@@ -75,7 +75,7 @@ class OverheadProbe(NamedTuple):
     constants: tuple[str, ...]
 
 
-_TWO_RANKS = {"cluster.devices_per_node": 2}
+_TWO_RANKS = {"cluster.gpus_per_node": 2}
 _DATA_PARALLEL = _TWO_RANKS | {"batch.global": 6}
 PROBES = (
     OverheadProbe({}, ("host_forward", "host_backward")),

@@ -94,7 +94,7 @@ def _check_changes(changes: Sequence[str], cluster: TomlTable) -> None:
             hint = "benchmark first, and then give its profile to --from-run as cluster.profile"
             issue = PlanIssue(override.key, "cannot be extended by a benchmark", hint)
             raise PlanError([issue], "the command line")
-        if name in {"nodes", "devices_per_node"} and override.value != cluster[name]:
+        if name in {"nodes", "gpus_per_node"} and override.value != cluster[name]:
             issue = PlanIssue(override.key, f"is {cluster[name]} in this benchmark", "remove it")
             raise PlanError([issue], "the command line")
 

@@ -42,7 +42,7 @@ _PLACEHOLDER_DEVICE = "a100-pcie-80gb"  # for unknown devices; only its links ar
 _CPU_LINK_OVERRIDES = (
     f"cluster.fabric={LOOPBACK}",
     "cluster.network.link=ethernet-100",
-    "cluster.network.adapters_per_node=1",
+    "cluster.network.nics_per_node=1",
 )
 _ETHERNET_LINKS = ("ethernet-1", "ethernet-10", "ethernet-25")
 _SIGNIFICANT_DIGITS = 4
@@ -71,7 +71,7 @@ def assumed_cluster(
     empty_run = NcclTestRun((), num_ranks, num_nodes, "")
     cluster = infer_cluster(empty_run, all_overrides, "the command line")
     cluster.pop("profile", None)  # a benchmark starts a new one
-    cluster |= {"nodes": num_nodes, "devices_per_node": num_ranks // num_nodes}
+    cluster |= {"nodes": num_nodes, "gpus_per_node": num_ranks // num_nodes}
     _collective_plan("all-reduce", 1, cluster).build_cluster()  # fail before benchmarking
     return cluster
 
@@ -119,7 +119,7 @@ def device_links(cluster: TomlTable) -> TomlTable:
         }
         device_fields["peer_to_peer"] = cluster.get("peer_to_peer", device.peer_to_peer)
     if hardware.num_nodes > 1:
-        nics_per_gpu = hardware.adapters_per_node / hardware.devices_per_node
+        nics_per_gpu = hardware.nics_per_node / hardware.gpus_per_node
         device_fields |= {"network": hardware.network.name, "adapters_per_device": nics_per_gpu}
     return {"fabric": cluster.get("fabric", device.fabric), **device_fields}
 

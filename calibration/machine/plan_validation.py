@@ -107,7 +107,7 @@ def built_in_plans(device: str, *, is_toy: bool) -> Iterator[tuple[str, Plan]]:
             "batch": {"global": 4 * num_ranks, "micro": 1},
             "parallelism": parallelism,
             "training": {"precision": hardware.supported_dtypes()[0], "optimizer": "adam"},
-            "cluster": {"device": "h200", "devices_per_node": num_ranks},
+            "cluster": {"device": "h200", "gpus_per_node": num_ranks},
         }
         yield name, Plan.from_mapping(plan_sections, _OVERRIDES_BY_LAYOUT.get(name, {}))
 
@@ -132,7 +132,7 @@ def validate_plan(
     """
     num_ranks = _count_ranks(plan)
     if profile is not None:
-        cluster = {"device": str(profile.absolute()), "devices_per_node": num_ranks}
+        cluster = {"device": str(profile.absolute()), "gpus_per_node": num_ranks}
         plan = Plan.from_mapping(_get_plan_sections(plan) | {"cluster": cluster})
     # NCCL cannot run several ranks on one GPU.
     is_shared = shares_gpus(plan, device)
@@ -164,7 +164,7 @@ def validate_plan(
         measurements["memory_allocated_bytes"] = measured.memory_peak_bytes
         measurements["memory_reserved_bytes"] = measured.memory_reserved_bytes
     plan_sections = _get_plan_sections(comparison.predicted.plan)
-    plan_sections["cluster"] = {"devices_per_node": num_ranks}
+    plan_sections["cluster"] = {"gpus_per_node": num_ranks}
     return ValidationOutcome(result, {"id": name, "set": plan_sections, "measured": measurements})
 
 

@@ -86,7 +86,7 @@ def find_similar_network(
     has_one_size = all(sample.plan.cluster == section for sample in samples)
     if not (is_plain and has_one_size and 1 < section.nodes <= _MAX_MEASURED_NODES):
         return None
-    all_nics = int(cluster.adapters_per_node)
+    all_nics = int(cluster.nics_per_node)
     fewest = int(min(min_nics, all_nics))
     counts = [fewest, *(n for n in range(fewest + 1, all_nics + 1) if all_nics % n == 0)]
     networks = [_throttle(largest, profile, count, gain) for count in counts]

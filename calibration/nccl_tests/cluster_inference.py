@@ -42,16 +42,16 @@ def infer_cluster(run: NcclTestRun, overrides: Sequence[str], source: str) -> di
                 message = "the log has no header with the GPU name and the number of ranks"
                 hint = f"{_RANKS_HINT} --set cluster.device=NAME"
             raise PlanError([PlanIssue("cluster.device", message, hint, run.line)], source)
-    if not run.num_ranks and not {"nodes", "devices_per_node"} <= cluster_config.keys():
+    if not run.num_ranks and not {"nodes", "gpus_per_node"} <= cluster_config.keys():
         message = "the log does not state the number of ranks"
         raise PlanError([PlanIssue("cluster.nodes", message, _RANKS_HINT, run.line)], source)
-    gpus_per_node = cluster_config.get("devices_per_node")
+    gpus_per_node = cluster_config.get("gpus_per_node")
     num_gpus = run.num_ranks * run.groups_per_node
     default_nodes = run.num_nodes or _num_groups(num_gpus, DEFAULT_GPUS_PER_NODE)
     num_nodes = cluster_config.setdefault(
         "nodes", _num_groups(num_gpus, gpus_per_node) if gpus_per_node else default_nodes
     )
-    cluster_config.setdefault("devices_per_node", _num_groups(num_gpus, num_nodes))
+    cluster_config.setdefault("gpus_per_node", _num_groups(num_gpus, num_nodes))
     if num_nodes != 1:
         # The number of NICs is left to the plan's own default.
         stated = cluster_config.get("network", {})
@@ -131,6 +131,6 @@ def describe_cluster(cluster: Mapping[str, Any]) -> str:
     """Describe the assumed cluster in one line."""
     num_nodes = cluster["nodes"]
     device = cluster["device"]
-    description = f"{num_nodes} x {cluster['devices_per_node']} {device}"
+    description = f"{num_nodes} x {cluster['gpus_per_node']} {device}"
     network = cluster.get("network")
     return f"{description}, {network.get('link')} between nodes" if network else description

@@ -47,7 +47,7 @@ def estimate_nic_speed(samples: Sequence[CollectiveSample], profile: Profile) ->
     cluster = largest.plan.build_cluster()
     # Several node counts give a bus bandwidth for each, and a lone GPU has no other link.
     has_one_size = len({sample.plan.cluster.nodes for sample in samples}) == 1
-    has_two_links = cluster.num_nodes > 1 and cluster.devices_per_node > 1
+    has_two_links = cluster.num_nodes > 1 and cluster.gpus_per_node > 1
     if not (has_one_size and has_two_links and is_bandwidth_bound(largest)):
         return NicSpeed()
 

@@ -262,12 +262,12 @@ def _build_samples(
                 message = "the run's groups share an NVLink domain (allowed: one group on it)"
                 raise PlanError([PlanIssue("file", message, "", run.line)], str(path))
             # One group gets its share of each node. Groups on one NIC act as one larger message.
-            num_nics = int(hardware.adapters_per_node)
+            num_nics = int(hardware.nics_per_node)
             num_rails = math.gcd(num_groups, num_nics)
             share = {
                 "collective.size": f"{row.size * num_groups / num_rails:.0f} B",
-                "cluster.devices_per_node": plan.cluster.devices_per_node // num_groups,
-                "cluster.network.adapters_per_node": num_nics // num_rails,
+                "cluster.gpus_per_node": plan.cluster.gpus_per_node // num_groups,
+                "cluster.network.nics_per_node": num_nics // num_rails,
             }
             plan = plan.replace(share)
         samples.append(CollectiveSample(plan, row.time, whole_cluster))

@@ -151,7 +151,7 @@ def bottleneck_link(plan: CollectivePlan) -> Link:
 
 def required_line_rate_fraction(sample: CollectiveSample, profile: Profile) -> Ratio:
     """Return the fraction of the link's line rate needed to reach the measured time."""
-    num_nics = sample.plan.build_cluster().adapters_per_node
+    num_nics = sample.plan.build_cluster().nics_per_node
     fitter = _ProtocolFitter(bottleneck_link(sample.plan), profile, num_nics)
     return fitter.implied_efficiency(sample)
 
@@ -239,17 +239,17 @@ class _ProtocolFitter(NamedTuple):
         """
         cluster = largest.plan.build_cluster()
         # One GPU per node says nothing about the RDMA NICs of the node's other GPUs.
-        is_one_gpu = cluster.devices_per_node == cluster.adapters_per_node == 1
+        is_one_gpu = cluster.gpus_per_node == cluster.nics_per_node == 1
         is_one_rail = largest.is_one_rail or (is_one_gpu and not self.link.uses_sockets)
         if cluster.num_nodes == 1 or is_one_rail:
             return self
-        all_nics = self._replace(num_nics=cluster.adapters_per_node)
+        all_nics = self._replace(num_nics=cluster.nics_per_node)
         error = relative_error(largest, self.profile)
         is_as_expected = may_be_healthy or error > _IDLE_NIC_THRESHOLD - 1
         if is_as_expected or largest.time < 2 * latency or self.site.bus_bandwidth:
             return all_nics
         transfer_only = largest._replace(time=largest.time - latency)
-        for num_nics in range(1, int(cluster.adapters_per_node)):
+        for num_nics in range(1, int(cluster.nics_per_node)):
             candidate = self._replace(num_nics=num_nics)
             efficiency = candidate.implied_efficiency(transfer_only)
             if efficiency <= self.link.efficiency * _NIC_RATE_MARGIN:
@@ -322,8 +322,8 @@ class _ProtocolFitter(NamedTuple):
         protocols[0] = replace(protocols[0], **self.site._asdict())
         cluster = sample.plan.build_cluster()
         # Over TCP, a count of NICs also replaces the assumed limit of the host.
-        if self.num_nics < cluster.adapters_per_node or self.link.uses_sockets:
-            num_nics = min(self.num_nics, cluster.adapters_per_node)
+        if self.num_nics < cluster.nics_per_node or self.link.uses_sockets:
+            num_nics = min(self.num_nics, cluster.nics_per_node)
             hop = self._mean_hop(protocols[0], cluster)
             protocols[0] = replace(protocols[0], nics=num_nics, hop=hop)
         names = [self.link.name, *(f"{self.link.name}.{fit.protocol}" for fit in protocols[1:])]
@@ -367,7 +367,7 @@ class _ProtocolFitter(NamedTuple):
         if fit.nics < math.inf:
             return fit.hop
         intra_node_hop = get_link_fit(cluster.fabric, self.profile).hop
-        return intra_node_hop + (fit.hop - intra_node_hop) / cluster.devices_per_node
+        return intra_node_hop + (fit.hop - intra_node_hop) / cluster.gpus_per_node
 
     def fit_protocols(
         self,

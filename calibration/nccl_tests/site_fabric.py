@@ -143,7 +143,7 @@ def _bound_fabric_rate(series: _Series, profile: Profile) -> BytesPerSecond:
     largest = series[-1]
     cluster = largest.plan.build_cluster()
     algorithm = predict_collective(largest.plan, profile).parts[0].algorithm
-    if cluster.devices_per_node == 1 or algorithm not in {"ring", "double-binary-tree"}:
+    if cluster.gpus_per_node == 1 or algorithm not in {"ring", "double-binary-tree"}:
         return 0.0
     num_passes = 2 if largest.plan.collective.pattern == "all-reduce" else 1
     rate = num_passes * largest.size / largest.time  # a tree's; a ring needs (n - 1) / n of it
@@ -160,7 +160,7 @@ def _bound_fabric_hop(smallest: CollectiveSample, profile: Profile) -> Seconds:
     """
     cluster = smallest.plan.build_cluster()
     (part,) = predict_collective(smallest.plan, profile).parts
-    if cluster.devices_per_node == 1 or part.algorithm != "double-binary-tree":
+    if cluster.gpus_per_node == 1 or part.algorithm != "double-binary-tree":
         return inf
     hop = _MAX_FABRIC_SHARE * smallest.time / part.steps
     return hop if hop < get_link_fit(cluster.fabric, profile).hop else inf

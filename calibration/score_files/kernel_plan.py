@@ -156,7 +156,7 @@ def build_kernel_plan(mapping: Mapping[str, Any], overrides: Mapping[str, Any]) 
     }
     kernel = _parse_kernel(tables.pop("kernel") | kernel_overrides)
     tables["model"] = _model_table(kernel) | tables["model"]
-    tables["cluster"] = {"devices_per_node": 1} | tables["cluster"]
+    tables["cluster"] = {"gpus_per_node": 1} | tables["cluster"]
     tables["batch"] = {"global": 1, "micro": 1}
     step_overrides = {key: value for key, value in overrides.items() if key not in KERNEL_KEYS}
     return KernelPlan(kernel, Plan.from_mapping(tables, step_overrides))
@@ -199,7 +199,7 @@ def _check_keys(table: Mapping[str, Any]) -> Iterator[PlanIssue]:
 
 def _model_table(kernel: KernelSection) -> dict[str, Any]:
     """Return the `[model]` table of a small model that contains the kernel's operator."""
-    row_wise = _SMALL_MODEL | {"sequence_length": kernel.rows, "head_width": 128}
+    row_wise = _SMALL_MODEL | {"sequence_length": kernel.rows, "head_dim": 128}
     match kernel.operator:
         case "model":
             return {}

@@ -170,7 +170,7 @@ def _iter_unsupported_settings(plan: SimilaritySearchPlan) -> Iterator[PlanIssue
     section = "similarity_search"
     if num_devices > MAX_DEVICES:
         message = f"real runs of a similarity search support up to {MAX_DEVICES} devices"
-        name = "nodes" if plan.cluster.nodes > 1 else "devices_per_node"
+        name = "nodes" if plan.cluster.nodes > 1 else "gpus_per_node"
         yield PlanIssue(f"cluster.{name}", f"{message}, got {num_devices}", "use fewer devices")
     if search.vectors > MAX_VECTORS:
         message = f"real runs of a similarity search support at most {MAX_VECTORS:,} vectors"

@@ -130,7 +130,7 @@ def build_output_projection(shape: TransformerShape, in_features: int) -> tuple[
     hf_impl = shape.hf_implementation if shape.has_fused_attention else None
     # MLA concatenates its queries too, but only SDPA's flash kernel keeps their layout.
     latent = None if shape.window else shape.latent
-    is_flash_mla = latent is not None and latent.qk_head_dim == latent.value_width
+    is_flash_mla = latent is not None and latent.qk_head_dim == latent.v_head_dim
     is_saved_twice = hf_impl is not None and (hf_impl.concatenates_rope or is_flash_mla)
     is_view = hf_impl is not None and not is_saved_twice
     is_unfused = shape.kernels in UNFUSED_BACKENDS
@@ -424,9 +424,9 @@ def build_latent_attention(shape: TransformerShape, latent: MlaShape) -> tuple[O
         *((_build_query_scales(shape, latent),) if shape.traits.has_query_scales else ()),
         *(build_indexer(shape, shape.indexer) if shape.indexer else ()),
         *_build_sinks(shape),
-        *build_core_attention(shape, latent.qk_head_dim, latent.value_width),
+        *build_core_attention(shape, latent.qk_head_dim, latent.v_head_dim),
         *(_build_mla_gate(shape, latent) if shape.traits.output_gate == "feature" else ()),
-        *build_output_projection(shape, shape.heads * latent.value_width),
+        *build_output_projection(shape, shape.heads * latent.v_head_dim),
     )
 
 
@@ -441,11 +441,11 @@ def _build_mla_gate(shape: TransformerShape, latent: MlaShape) -> tuple[Operator
     """Build a per-feature gate on the attention output."""
     seq_len = shape.sequence_length
     hidden = shape.hidden
-    gate_features = shape.heads * latent.value_width
+    gate_features = shape.heads * latent.v_head_dim
     gate_projection = Linear(
         "gates", seq_len, hidden, gate_features, bias=False, split=Split.COLUMN, saves_input=False
     )
-    return gate_projection, build_output_gate(shape, latent.value_width)
+    return gate_projection, build_output_gate(shape, latent.v_head_dim)
 
 
 def _build_down_and_q_projections(
@@ -453,38 +453,42 @@ def _build_down_and_q_projections(
 ) -> tuple[Operator, ...]:
     seq_len = shape.sequence_length
     hidden = shape.hidden
-    query_rank = latent.query_rank
+    q_lora_rank = latent.q_lora_rank
     query_features = shape.heads * latent.qk_head_dim
-    kv_features = latent.kv_rank + latent.rotary_width if shape.kv_products else 0
-    down_features = query_rank + kv_features
+    kv_features = latent.kv_lora_rank + latent.qk_rope_head_dim if shape.kv_products else 0
+    down_features = q_lora_rank + kv_features
     bias = shape.traits.qkv_bias
     down_projection = Linear("down projection", seq_len, hidden, down_features, bias=bias)
-    if not query_rank:
+    if not q_lora_rank:
         q_projection = Linear(
             "q", seq_len, hidden, query_features, bias=False, split=Split.COLUMN, saves_input=False
         )
         if not down_features:
             return (replace(q_projection, saves_input=True),)
         return down_projection, q_projection
-    rms_norm = Normalisation("rms", query_rank)
+    rms_norm = Normalisation("rms", q_lora_rank)
     cost = inner_norm_cost(shape)
     return (
         down_projection,
-        build_norm("q norm", seq_len * query_rank, query_rank, rms_norm, cost=cost),
-        Linear("q up", seq_len, query_rank, query_features, bias=False, split=Split.COLUMN),
+        build_norm("q norm", seq_len * q_lora_rank, q_lora_rank, rms_norm, cost=cost),
+        Linear("q up", seq_len, q_lora_rank, query_features, bias=False, split=Split.COLUMN),
     )
 
 
 def _build_kv_up_projection(shape: TransformerShape, latent: MlaShape) -> tuple[Operator, ...]:
     seq_len = shape.sequence_length
-    kv_rank = latent.kv_rank
-    kv_features = shape.heads * (latent.plain_width + latent.value_width)
-    up_projection = Linear("kv up", seq_len, kv_rank, kv_features, bias=False, split=Split.COLUMN)
+    kv_lora_rank = latent.kv_lora_rank
+    kv_features = shape.heads * (latent.qk_nope_head_dim + latent.v_head_dim)
+    up_projection = Linear(
+        "kv up", seq_len, kv_lora_rank, kv_features, bias=False, split=Split.COLUMN
+    )
     if not shape.kv_products:  # the block that computes the latent normalises and saves it
         return (replace(up_projection, saves_input=False),)
-    rms_norm = Normalisation("rms", kv_rank, start=latent.query_rank)
+    rms_norm = Normalisation("rms", kv_lora_rank, start=latent.q_lora_rank)
     return (
-        build_norm("kv norm", seq_len * kv_rank, kv_rank, rms_norm, cost=inner_norm_cost(shape)),
+        build_norm(
+            "kv norm", seq_len * kv_lora_rank, kv_lora_rank, rms_norm, cost=inner_norm_cost(shape)
+        ),
         up_projection,
     )
 
@@ -497,12 +501,14 @@ def _build_mla_layout(shape: TransformerShape, latent: MlaShape) -> Elementwise:
     """
     seq_len = shape.sequence_length
     heads = shape.heads
-    read_features = heads * (latent.qk_head_dim + latent.plain_width + latent.value_width)
-    written_features = heads * (2 * latent.qk_head_dim + latent.value_width)
-    bytes_accessed = 2.0 * seq_len * (read_features + latent.rotary_width + written_features)
+    read_features = heads * (latent.qk_head_dim + latent.qk_nope_head_dim + latent.v_head_dim)
+    written_features = heads * (2 * latent.qk_head_dim + latent.v_head_dim)
+    bytes_accessed = 2.0 * seq_len * (read_features + latent.qk_rope_head_dim + written_features)
     is_fused = shape.hf_implementation is None
     copy = STRIDED_COPY if shape.kernels in UNFUSED_BACKENDS else STRIDED_COPY.as_fused()
-    saved_features = written_features if is_fused else written_features + heads * latent.plain_width
+    saved_features = (
+        written_features if is_fused else written_features + heads * latent.qk_nope_head_dim
+    )
     layout = Elementwise(
         "qkv layout",
         forward_bytes=bytes_accessed,
@@ -511,7 +517,7 @@ def _build_mla_layout(shape: TransformerShape, latent: MlaShape) -> Elementwise:
         split=Split.INNER,
         launches=(3, 3) if is_fused else (18, 26),
         passes=copy.passes(bytes_accessed / copy.forward_bytes),
-        function=LatentHeads(latent.plain_width, latent.rotary_width, latent.value_width),
+        function=LatentHeads(latent.qk_nope_head_dim, latent.qk_rope_head_dim, latent.v_head_dim),
     )
     return _add_sdpa_copies(layout, shape) if shape.has_fused_attention else layout
 

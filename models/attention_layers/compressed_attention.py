@@ -40,7 +40,7 @@ def build_compressed_attention(
     seq_len = shape.sequence_length
     hidden = shape.hidden
     head_dim = shape.head_dim
-    rank = compression.query_rank
+    rank = compression.q_lora_rank
     query_features = shape.heads * head_dim
     low_rank_features = compression.output_groups * compression.output_rank
     group_features = query_features // compression.output_groups
@@ -106,7 +106,7 @@ def _build_compressor(
         )
     index_head_dim = indexer.head_dim
     query_features = indexer.heads * index_head_dim
-    query_rank = compression.query_rank
+    q_lora_rank = compression.q_lora_rank
     head_weights = Linear("index weights", seq_len, shape.hidden, indexer.heads, bias=False)
     return (
         *_build_compressor_projection(
@@ -115,7 +115,9 @@ def _build_compressor(
         *_build_compressor_projection(
             "index compressor", shape, compression_ratio, 2 * index_head_dim, index_head_dim
         ),
-        Linear("index queries", seq_len, query_rank, query_features, bias=False, saves_input=False),
+        Linear(
+            "index queries", seq_len, q_lora_rank, query_features, bias=False, saves_input=False
+        ),
         replace(head_weights, saves_input=False),
         IndexerScores(
             "index scores",
@@ -267,5 +269,5 @@ def _build_index_projections(shape: TransformerShape, indexer: IndexerShape) -> 
     if indexer.is_fused:
         out_features = query_features + indexer.head_dim
         return (replace(keys, name="index queries and keys", out_features=out_features),)
-    query_rank = shape.latent.query_rank if shape.latent else 0
-    return Linear("index queries", seq_len, query_rank or hidden, query_features, bias=False), keys
+    q_lora_rank = shape.latent.q_lora_rank if shape.latent else 0
+    return Linear("index queries", seq_len, q_lora_rank or hidden, query_features, bias=False), keys

@@ -83,8 +83,8 @@ def _iter_block_costs(block: TransformerShape, tp_size: int) -> Iterator[CachedT
             yield CachedTokens(block.head_dim / ratio, block.head_dim / ratio, flop / ratio)
         return
     if latent := block.latent:
-        read = latent.kv_rank + latent.rotary_width
-        flop = 2.0 * heads * (read + latent.kv_rank)
+        read = latent.kv_lora_rank + latent.qk_rope_head_dim
+        flop = 2.0 * heads * (read + latent.kv_lora_rank)
     else:
         features = block.head_dim + block.v_head_dim
         read = max(block.kv_heads / tp_size, 1) * features

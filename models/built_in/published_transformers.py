@@ -116,13 +116,17 @@ def deepseek_shape(  # noqa: PLR0913 - the dimensions of a configuration, in its
     ffn_hidden: int,
     vocabulary: int,
     *,
-    query_rank: int,
+    q_lora_rank: int,
     experts: MoeShape,
 ) -> TransformerShape:
     """Return a DeepSeek-V2 or V3 shape: MLA and fine-grained experts."""
     dense = llama_shape(layers, hidden, heads, heads, ffn_hidden, 4096, vocabulary)
     latent = MlaShape(
-        query_rank=query_rank, kv_rank=512, plain_width=128, rotary_width=64, value_width=128
+        q_lora_rank=q_lora_rank,
+        kv_lora_rank=512,
+        qk_nope_head_dim=128,
+        qk_rope_head_dim=64,
+        v_head_dim=128,
     )
     return replace(dense, latent=latent, experts=experts, modeling=DEEPSEEK)
 
@@ -183,18 +187,22 @@ PUBLISHED_TRANSFORMERS: tuple[PublishedTransformer, ...] = (
     PublishedTransformer(
         "deepseek-v2-lite",
         deepseek_shape(
-            27, 2048, 16, 10944, 102400, query_rank=0, experts=_DEEPSEEK_V2_LITE_EXPERTS
+            27, 2048, 16, 10944, 102400, q_lora_rank=0, experts=_DEEPSEEK_V2_LITE_EXPERTS
         ),
         *_DEEPSEEK,
     ),
     PublishedTransformer(
         "deepseek-v2",
-        deepseek_shape(60, 5120, 128, 12288, 102400, query_rank=1536, experts=_DEEPSEEK_V2_EXPERTS),
+        deepseek_shape(
+            60, 5120, 128, 12288, 102400, q_lora_rank=1536, experts=_DEEPSEEK_V2_EXPERTS
+        ),
         *_DEEPSEEK,
     ),
     PublishedTransformer(
         "deepseek-v3",
-        deepseek_shape(61, 7168, 128, 18432, 129280, query_rank=1536, experts=_DEEPSEEK_V3_EXPERTS),
+        deepseek_shape(
+            61, 7168, 128, 18432, 129280, q_lora_rank=1536, experts=_DEEPSEEK_V3_EXPERTS
+        ),
         *_DEEPSEEK,
     ),
     PublishedTransformer("qwen3-30b-a3b", qwen3_moe_shape(48, 2048, 32, 6144, 768), *_QWEN3),

@@ -220,8 +220,8 @@ def get_linear_modules(linear: Linear, model: Model) -> tuple[LinearModule, ...]
     names = get_module_names(linear, model)
     split_sizes = list(linear.split_sizes)
     if kind == "down projection" and model.shape.latent:
-        query_rank = model.shape.latent.query_rank
-        split_sizes = [query_rank, linear.out_features - query_rank]
+        q_lora_rank = model.shape.latent.q_lora_rank
+        split_sizes = [q_lora_rank, linear.out_features - q_lora_rank]
     if kind == "state projection" and len(names) > 1:
         layer_overrides = (dict(layer_kind.overrides) for layer_kind in model.shape.kinds)
         recurrences = (

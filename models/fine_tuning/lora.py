@@ -167,7 +167,7 @@ def apply_lora(model: Model, rank: int, target_modules: LoraTargets, options: Lo
         ValueError: The model is not a transformer, or no module matches.
     """
     if model.shape is None:
-        raise ValueError(f"adapter_rank: LoRA is supported only for transformers, not {model.name}")
+        raise ValueError(f"lora_rank: LoRA is supported only for transformers, not {model.name}")
     targets = (target_modules,) if isinstance(target_modules, str) else target_modules
     lora = _LoraInjector(model, rank, frozenset(targets), options)
     lora_model = model.map_layers(lora.adapt_layer)
@@ -179,7 +179,7 @@ def apply_lora(model: Model, rank: int, target_modules: LoraTargets, options: Lo
         f" {', '.join(lora.seen_modules)}"
     )
     if not lora.matched_targets or not lora_model.parameters:
-        raise ValueError(f"adapter_matrices: {error_message}")
+        raise ValueError(f"lora_targets: {error_message}")
     notes = [error_message] if unmatched_targets else []
     has_expert_adapters = any(layer.expert_parameters for layer in lora_model.layer_counts)
     if _EXPERTS in lora.seen_modules and not has_expert_adapters and target_modules == "all":

@@ -272,7 +272,7 @@ def parse_deepseek_v4(config: HfConfig) -> ParsedConfig:
     parsed = parse_llama_variant("deepseek_v4", config.without_keys(*attention_keys))
     indexer = parse_indexer(config)
     compression = CompressedAttentionShape(
-        query_rank=config.get_int("q_lora_rank"),
+        q_lora_rank=config.get_int("q_lora_rank"),
         output_groups=config.get_int("o_groups"),
         output_rank=config.get_int("o_lora_rank"),
     )

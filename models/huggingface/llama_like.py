@@ -397,11 +397,11 @@ def parse_dense_ffn_hidden(config: HfConfig, variant: LlamaVariant) -> int:
 def parse_mla(config: HfConfig) -> MlaShape:
     """Parse the dimensions of multi-head latent attention."""
     return MlaShape(
-        query_rank=config.get_int("q_lora_rank", 0, minimum=0),
-        kv_rank=config.get_int("kv_lora_rank"),
-        plain_width=config.get_int("qk_nope_head_dim"),
-        rotary_width=config.get_int("qk_rope_head_dim", minimum=0),
-        value_width=config.get_int("v_head_dim"),
+        q_lora_rank=config.get_int("q_lora_rank", 0, minimum=0),
+        kv_lora_rank=config.get_int("kv_lora_rank"),
+        qk_nope_head_dim=config.get_int("qk_nope_head_dim"),
+        qk_rope_head_dim=config.get_int("qk_rope_head_dim", minimum=0),
+        v_head_dim=config.get_int("v_head_dim"),
     )
 
 

@@ -61,7 +61,9 @@ def parse_mistral_large4(config: HfConfig) -> ParsedConfig:
     period = config.get_int("no_rope_layer_interval", 4)
     default_flags = [(index + 1) % period for index in indices]
     rope_flags = _get_layer_list(config, "no_rope_layers", default_flags)
-    without_rope = {"latent": replace(latent, plain_width=latent.qk_head_dim, rotary_width=0)}
+    without_rope = {
+        "latent": replace(latent, qk_nope_head_dim=latent.qk_head_dim, qk_rope_head_dim=0)
+    }
     positions: list[BlockOverrides] = [{} if flag else without_rope for flag in rope_flags]
     sources = _get_layer_list(config, "kv_source_layers", list(indices))
     sharing: list[BlockOverrides] = [

@@ -187,7 +187,7 @@ def block_operator_inputs(shape: TransformerShape) -> OperatorInputs:
         "mlp residual": (PREVIOUS_OUTPUT, "attention residual"),
     }
     if shape.latent:
-        query_operator = "q up" if shape.latent.query_rank else "q"
+        query_operator = "q up" if shape.latent.q_lora_rank else "q"
         inputs["q"] = ("attention norm",)
         inputs["kv norm"] = ("down projection",)
         inputs["qkv layout"] = (query_operator, "kv up", "down projection")

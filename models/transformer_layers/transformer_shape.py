@@ -131,30 +131,30 @@ class MlaShape:
     """The dimensions of multi-head latent attention (MLA), with their Hugging Face names.
 
     Fields:
-        query_rank: `q_lora_rank`; 0 for a full-rank query projection.
-        kv_rank: `kv_lora_rank`.
-        plain_width: `qk_nope_head_dim`.
-        rotary_width: `qk_rope_head_dim`. All heads share this part of the key.
-        value_width: `v_head_dim`.
+        q_lora_rank: `q_lora_rank`; 0 for a full-rank query projection.
+        kv_lora_rank: `kv_lora_rank`.
+        qk_nope_head_dim: `qk_nope_head_dim`.
+        qk_rope_head_dim: `qk_rope_head_dim`. All heads share this part of the key.
+        v_head_dim: `v_head_dim`.
 
     Source: DeepSeek-V2, arXiv:2405.04434, section 2.1, from memory.
     """
 
-    query_rank: int
-    kv_rank: int
-    plain_width: int
-    rotary_width: int
-    value_width: int
+    q_lora_rank: int
+    kv_lora_rank: int
+    qk_nope_head_dim: int
+    qk_rope_head_dim: int
+    v_head_dim: int
 
     def __post_init__(self) -> None:
         """Raise `ValueError` if a latent rank or head dimension is too small."""
-        _check_minimum(self, ("query_rank", "rotary_width"), 0)
-        _check_minimum(self, ("kv_rank", "plain_width", "value_width"), 1)
+        _check_minimum(self, ("q_lora_rank", "qk_rope_head_dim"), 0)
+        _check_minimum(self, ("kv_lora_rank", "qk_nope_head_dim", "v_head_dim"), 1)
 
     @property
     def qk_head_dim(self) -> int:
         """Head dimension of queries and keys."""
-        return self.plain_width + self.rotary_width
+        return self.qk_nope_head_dim + self.qk_rope_head_dim
 
 
 class IndexerShape(NamedTuple):
@@ -212,7 +212,7 @@ class CompressedAttentionShape(NamedTuple):
         top_k: Compressed keys that the indexer selects per query; 0 for all.
     """
 
-    query_rank: int
+    q_lora_rank: int
     output_groups: int
     output_rank: int
     compression_ratio: int = 0
@@ -517,7 +517,7 @@ class TransformerShape:
             return
         if not self.traits.is_rotary:
             raise ValueError(
-                f"kv_rank: latent attention (MLA) is not supported for the {self.family} family"
+                f"kv_lora_rank: latent attention (MLA) is not supported for the {self.family} family"
             )
         if self.kv_heads != self.heads:
             raise ValueError(

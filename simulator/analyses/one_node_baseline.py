@@ -101,7 +101,7 @@ def compare_capacity(baseline: SweepPoint, point: SweepPoint) -> Ratio:
 def _count_gpus(plan: Plan) -> dict[str, int]:
     """Return the number of GPUs of each type."""
     nodes = Counter(node_device_names(plan.cluster))
-    return {name: count * plan.cluster.devices_per_node for name, count in nodes.items()}
+    return {name: count * plan.cluster.gpus_per_node for name, count in nodes.items()}
 
 
 def _find_baseline(plan: Plan, engine: Engine, device: str | None = None) -> SweepPoint | None:
@@ -112,12 +112,12 @@ def _find_baseline(plan: Plan, engine: Engine, device: str | None = None) -> Swe
     if device or cluster.groups:
         changes["cluster.device"] = device or cluster.device
     for num_nodes in (n for n in range(1, cluster.nodes + 1) if cluster.nodes % n == 0):
-        num_gpus = num_nodes * cluster.devices_per_node
+        num_gpus = num_nodes * cluster.gpus_per_node
         sizes = {key: rate * num_gpus for key, rate in list_weak_scaling_rates(plan).items()}
         if any(size.denominator != 1 for size in sizes.values()):
             continue
         changes |= {key: int(size) for key, size in sizes.items()}
-        changes |= {"cluster.nodes": 1, "cluster.devices_per_node": num_gpus}
+        changes |= {"cluster.nodes": 1, "cluster.gpus_per_node": num_gpus}
         if num_nodes > 1:  # these describe a smaller node
             changes |= {"cluster.topology_file": None, "cluster.node": None}
         with suppress(RehearsalError):

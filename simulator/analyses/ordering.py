@@ -45,7 +45,7 @@ def classify_pair(first: Plan, second: Plan) -> PairKind:
 
 
 def _count_gpus(plan: Plan) -> dict[str, int]:
-    node_size = plan.cluster.devices_per_node
+    node_size = plan.cluster.gpus_per_node
     return {device.name: n * node_size for device, n in count_nodes_by_device(plan.cluster)}
 
 

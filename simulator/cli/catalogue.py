@@ -59,7 +59,7 @@ def _summarize_plan(plan: Plan | CollectivePlan | SimilaritySearchPlan) -> str:
         hardware = f"{plan.world_size} x {cluster.device}"
         if has_mixed_devices(cluster):
             hardware = " + ".join(
-                f"{num_nodes * cluster.devices_per_node} x {device.name}"
+                f"{num_nodes * cluster.gpus_per_node} x {device.name}"
                 for device, num_nodes in count_nodes_by_device(cluster)
             )
         return f"{plan.build_model().name} on {hardware}"

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 NCCL_DISABLE_VARIABLES: Mapping[str, tuple[str, str]] = {
     "cluster.peer_to_peer": ("NCCL_P2P_DISABLE", "1"),
-    "cluster.switch_sums": ("NCCL_NVLS_ENABLE", "0"),
+    "cluster.nvls": ("NCCL_NVLS_ENABLE", "0"),
 }
 """The environment variable and value that correspond to setting a key to false."""
 

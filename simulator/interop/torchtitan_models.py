@@ -79,7 +79,7 @@ _QWEN3_DEBUG_MODEL = {
     "hidden": 256,
     "heads": 16,
     "kv_heads": 8,
-    "head_width": 128,
+    "head_dim": 128,
     "feed_forward": 3072,
     "vocabulary": 2048,
 }

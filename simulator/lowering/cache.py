@@ -80,7 +80,7 @@ def get_lowered_stages(
         # A file may define the reference model too.
         other_reference_name(plan.training) and derive_role_plan(plan, "reference").built_model,
     )
-    cluster_shape = (plan.cluster.nodes, plan.cluster.devices_per_node)
+    cluster_shape = (plan.cluster.nodes, plan.cluster.gpus_per_node)
     return _cached_stages(
         _StagesKey(plan.built_model, blocks_per_stage, sections, cluster_shape, plan)
     )

@@ -57,7 +57,7 @@ def without_unused_input_gradient(plan: ResolvedPlan, model: Model) -> Model:
     Limits: without TP, supervised plans keep these GEMMs.
     """
     embeddings = [*takewhile(lambda layer: layer.role == "embedding", model.layers)]
-    is_frozen = plan.model.adapter_rank and not any(layer.parameters for layer in embeddings)
+    is_frozen = plan.model.lora_rank and not any(layer.parameters for layer in embeddings)
     is_single_gpu_layer = plan.parallelism.tensor == 1 and plan.training.objective != "supervised"
     is_dropped = is_single_gpu_layer or plan.uses_transformers_tp
     if not is_frozen or plan.parallelism.recompute != "none" or not is_dropped:

@@ -292,7 +292,7 @@ def lower_layer(
         parallelism.async_tensor,
         plan.traits.uses_torch_tp,
         uses_early_stop(plan),
-        parallelism.recompute_divided,
+        parallelism.distribute_saved_activations,
         reduces_each_projection=is_transformers_tp,
         input_grad_ratio=get_dtype_bytes("fp32") / shard.dtype_bytes if has_fp32_stream else 1.0,
         gathers_logits=plan.training.loss_parallel is False and parallelism.tensor > 1,

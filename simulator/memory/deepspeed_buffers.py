@@ -120,7 +120,7 @@ def build_zero_table(
     reserved_bytes = 0.0
     if plan.sharding and plan.sharding.zero_stage == 3:
         gathered, largest_bytes = _estimate_gathered_bytes(plan, layers)
-        if runs_reference_in_step(plan.training) and not plan.model.adapter_rank:
+        if runs_reference_in_step(plan.training) and not plan.model.lora_rank:
             reference_bytes = min(max(gathered), plan.dtype_bytes * MAX_LIVE_PARAMS)
         # Each engine gathers and reduces on streams of its own, whose blocks serve nothing else.
         # Several weights are gathered into one buffer, and then copied out of it.

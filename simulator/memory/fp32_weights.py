@@ -88,7 +88,7 @@ def _iter_widened_bytes(layer: Layer, shard: ShardSpec) -> Iterator[Bytes]:
 
 def _cast_head_bytes(plan: ResolvedPlan, layer: Layer, shard: ShardSpec) -> Bytes:
     """Return the 16-bit copy that autocast makes of an fp32 head."""
-    model_bytes = plan.frozen_dtype_bytes if plan.model.adapter_rank else plan.param_dtype_bytes
+    model_bytes = plan.frozen_dtype_bytes if plan.model.lora_rank else plan.param_dtype_bytes
     is_kept = _HEAD in _list_fp32_modules(plan) and model_bytes < _FP32_BYTES
     if plan.traits.casts_parameters or not (is_kept or plan.has_upcast_frozen_weights):
         return 0.0

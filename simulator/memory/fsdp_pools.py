@@ -100,7 +100,7 @@ def _wrapping_bytes(plan: ResolvedPlan, num_params: Count) -> Bytes:
     shape = plan.built_model.shape
     if plan.has_dtensor_parameters or not plan.traits.runs_hf_trainer or shape is None:
         return 0.0
-    dtype_bytes = plan.frozen_dtype_bytes if plan.model.adapter_rank else plan.param_dtype_bytes
+    dtype_bytes = plan.frozen_dtype_bytes if plan.model.lora_rank else plan.param_dtype_bytes
     # The flat parameter reuses the broadcast's memory only if that is one segment.
     num_copies = 2 if shape.tied or plan.training.expandable_segments else 3
     return num_copies * dtype_bytes * num_params

@@ -54,7 +54,7 @@ def estimate_host_memory(job: ScheduledPlan) -> HostMemory:
         return HostMemory()
     rank_memories = (rank_host_memory(job, rank) for rank in range(plan.parallelism.pipeline))
     largest_memory = max(rank_memories, key=lambda memory: memory.total)
-    gpus_per_node = min(plan.cluster.devices_per_node, plan.world_size)
+    gpus_per_node = min(plan.cluster.gpus_per_node, plan.world_size)
     return HostMemory(*(gpus_per_node * size for size in astuple(largest_memory)))
 
 
@@ -64,7 +64,7 @@ def estimate_server_bytes(plan: ResolvedPlan) -> Bytes:
     if servers.is_dedicated:
         return 0.0
     share = ceil(len(servers.shard_fractions) / plan.cluster.nodes) / servers.effective_servers
-    num_params = min(share, 1.0) * plan.built_model.parameters / plan.cluster.devices_per_node
+    num_params = min(share, 1.0) * plan.built_model.parameters / plan.cluster.gpus_per_node
     return num_params * (get_dtype_bytes("fp32") + plan.optimizer.rule.state_bytes("fp32"))
 
 

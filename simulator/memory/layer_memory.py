@@ -91,7 +91,7 @@ def get_layer_memory(plan: ResolvedPlan, layer: Layer, recompute: str | None = N
         recompute=recompute or settings.recompute,
         loss_copies=training.loss_copies,
         cp_method=settings.context_method,
-        shards_saved_input=plan.parallelism.recompute_divided,
+        shards_saved_input=plan.parallelism.distribute_saved_activations,
         loss=get_loss_setup(plan),
     )
     memory = estimate(layer, shard)
@@ -336,9 +336,9 @@ def _attention_grad_bytes(operator: FlashAttention, shard: ShardSpec, cp_method:
     A ring holds the current and the incoming KV block, and an all-gather holds all of them. Each
     block also has a gradient.
     """
-    value_width = operator.v_head_dim or operator.head_dim
+    v_head_dim = operator.v_head_dim or operator.head_dim
     heads = operator.heads / shard.tp_size
-    width = 2 * (operator.head_dim + value_width)
+    width = 2 * (operator.head_dim + v_head_dim)
     local_bytes = shard.dtype_bytes * shard.samples * heads * operator.seq_len * width
     if shard.cp_size <= 1:
         return local_bytes

@@ -129,7 +129,7 @@ def _compute_filling_window(plan: ResolvedPlan) -> Bytes:
     sites = plan.cluster.sites
     site_rate = sites.bandwidth if sites and sites.count > 1 else inf
     shared_rate = min(site_rate, sync.bandwidth or inf)
-    rate = min(link.bandwidth, shared_rate / cluster.adapters_per_node) / CHANNELS_PER_NIC
+    rate = min(link.bandwidth, shared_rate / cluster.nics_per_node) / CHANNELS_PER_NIC
     if _has_sends(plan):
         send_rate = min(link.bandwidth, shared_rate / _count_sending_gpus(plan))
         rate = max(rate, send_rate / (count_send_channels(link) * NCCL_SEND_SHARE))
@@ -146,7 +146,7 @@ def _has_sends(plan: ResolvedPlan) -> bool:
 def _count_sending_gpus(plan: ResolvedPlan) -> int:
     """Return the GPUs per node of a communicator that sends: an all-to-all's, or else one."""
     parallelism = plan.parallelism
-    node_size = plan.built_cluster.devices_per_node
+    node_size = plan.built_cluster.gpus_per_node
     group_size = parallelism.tensor * max(parallelism.context, parallelism.expert)
     if group_size == parallelism.tensor or group_size <= node_size:
         return 1
@@ -159,7 +159,7 @@ def _size_chunk(plan: ResolvedPlan, window: Bytes) -> Bytes:
 
 def _find_max_chunk(plan: ResolvedPlan) -> Bytes:
     """Return the largest chunk of a send with which no communicator's pool overflows."""
-    num_channels = _count_group_channels(plan, plan.built_cluster.devices_per_node)
+    num_channels = _count_group_channels(plan, plan.built_cluster.gpus_per_node)
     return _MAX_INT_BYTES / (_SEND_POOL_SLOTS * _round_up(num_channels))
 
 

@@ -64,7 +64,7 @@ def reference_weight_bytes(
 
 def _is_trl_fsdp_copy(plan: ResolvedPlan) -> bool:
     """Return whether TRL loads the reference as it loads the policy, and wraps it in FSDP."""
-    is_copy = plan.training.reference_model in {None, True, "copy"} and not plan.model.adapter_rank
+    is_copy = plan.training.reference_model in {None, True, "copy"} and not plan.model.lora_rank
     return is_copy and plan.training.objective == "dpo" and plan.traits.gathers_whole_reference
 
 
@@ -104,7 +104,7 @@ def uncast_head_bytes(plan: ResolvedPlan, rank_stages: tuple[LoweredStage, ...])
 def _is_cast(plan: ResolvedPlan) -> bool:
     """Return whether the policy, and so its reference, has fp32 weights under autocast."""
     training = plan.training
-    is_fp32 = training.parameter_precision == "fp32" and plan.model.adapter_rank is None
+    is_fp32 = training.parameter_precision == "fp32" and plan.model.lora_rank is None
     return training.autocast and is_fp32 and plan.dtype_bytes < 4
 
 

@@ -155,7 +155,7 @@ def _resident_frozen_bytes(plan: ResolvedPlan, layer: Layer) -> Bytes:
     if plan.training.offload_parameters:
         return separate_scale_bytes(plan, layer) + whole_int8_bytes(plan, layer)
     dtype_bytes = plan.frozen_dtype_bytes
-    if plan.training.autocast and not plan.model.adapter_rank:
+    if plan.training.autocast and not plan.model.lora_rank:
         dtype_bytes = get_dtype_bytes(plan.param_precision)
     return frozen_shard_bytes(plan, layer, dtype_bytes)
 

@@ -25,10 +25,10 @@ from rehearsal.topologies.hardware import Device
 from rehearsal.topologies.measured_networks import MeasuredNetwork
 
 LINK_KEY = "cluster.network.link"
-NICS_KEY = "cluster.network.adapters_per_node"
+NICS_KEY = "cluster.network.nics_per_node"
 SLOW_ETHERNET = "ethernet-10"
 FAST_ETHERNET = "ethernet-100"
-_COUNT_KEYS = frozenset({"adapters_per_node", "bandwidth", "bus_bandwidth"})  # they decide the NICs
+_COUNT_KEYS = frozenset({"nics_per_node", "bandwidth", "bus_bandwidth"})  # they decide the NICs
 
 
 def describe_unknown_nodes(num_gpus: int) -> str:
@@ -43,7 +43,7 @@ def guess_network(cluster: Mapping[str, Any], transport: Transport | None) -> li
         cluster: The `[cluster]` table as written. If it is invalid, nothing is guessed.
     """
     network = cluster.get("network", {})
-    gpus_per_node = cluster.get("devices_per_node", 1)
+    gpus_per_node = cluster.get("gpus_per_node", 1)
     if count_nodes(cluster) in (None, 1) or not isinstance(network, Mapping):
         return []
     try:

@@ -45,8 +45,10 @@ def iter_locksteps(
     if _shards_each_microbatch(parallelism) and all_reduces_each_microbatch(parallelism, training):
         cause = "HSDP all-reduces the gradient shards"
         yield Lockstep(dp_size, "parallelism.all_reduce_each", cause)
-    if training.scale_group == "stage":
-        yield Lockstep(dp_size, "training.scale_group", "FP8 training all-reduces its scales")
+    if training.amax_reduction_group == "stage":
+        yield Lockstep(
+            dp_size, "training.amax_reduction_group", "FP8 training all-reduces its scales"
+        )
     if any(isinstance(op, EmbeddingBag) for layer in model.layer_counts for op in layer.operators):
         yield Lockstep(dp_size, "model.name", "the embedding tables exchange their lookups")
 

@@ -45,7 +45,7 @@ _SYNONYMS = {
     "ep": "expert",
 }
 _SIZE_OPTIONS = frozenset(
-    {"shard", "order", "site_axis", "sequence", "async_tensor", "recompute_divided"}
+    {"shard", "order", "site_axis", "sequence", "async_tensor", "distribute_saved_activations"}
     | {"schedule", "virtual_stages", "stages", "memory_limit", "overlap_passes", "scatter_sends"}
     | {"expert_tensor", "expert_imbalance", "expert_neighbours", "expert_nodes"}
 )

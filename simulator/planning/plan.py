@@ -399,7 +399,7 @@ class Plan(PlanFile):
             tables["parallelism"].pop("recompute", None)
         if self.cluster.topology_file:  # the file is the topology, and excludes that key
             tables["cluster"].get("node", {}).pop("topology", None)
-        for key in ("link", "adapters_per_node", "bandwidth"):
+        for key in ("link", "nics_per_node", "bandwidth"):
             if not self.is_written(f"cluster.network.{key}"):
                 tables["cluster"].get("network", {}).pop(key, None)
         return self.written(tables)

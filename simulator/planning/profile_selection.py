@@ -72,7 +72,7 @@ def without_profile(plan: Plan) -> Plan:
     with suppress(PlanError):  # the device may have no default link
         if (bare := plan.replace(changes)).cluster.network == network:
             return bare
-    values = network.model_dump(include={"link", "adapters_per_node", "bandwidth"})
+    values = network.model_dump(include={"link", "nics_per_node", "bandwidth"})
     return plan.replace(changes | {f"cluster.network.{key}": each for key, each in values.items()})
 
 

@@ -163,7 +163,7 @@ class ResolvedPlan:
     def has_upcast_frozen_weights(self) -> bool:
         """Whether LoRA's unquantized frozen weights are fp32 in a 16-bit job."""
         training = self.training
-        if not self.model.adapter_rank or self.dtype_bytes == get_dtype_bytes("fp32"):
+        if not self.model.lora_rank or self.dtype_bytes == get_dtype_bytes("fp32"):
             return False
         if training.frozen_precision:
             return training.frozen_precision == "fp32"
@@ -189,7 +189,7 @@ class ResolvedPlan:
     def uses_bitsandbytes(self) -> bool:
         """Whether bitsandbytes holds the quantized frozen weights."""
         tool = TOOLS.get(self.training.tool or "")
-        if not self.model.adapter_rank or (tool and tool.quantizes_with_torchao):
+        if not self.model.lora_rank or (tool and tool.quantizes_with_torchao):
             return False
         dequantize = find_dequantization(self.built_model)
         return dequantize is not None and dequantize.format in BITSANDBYTES_FORMATS

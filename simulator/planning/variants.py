@@ -49,7 +49,7 @@ GROUPS_KEY = "cluster.groups"
 COUNT_KEYS = (GPUS_KEY, "cluster.nodes")
 """The two ways to give the size of a job. An override of one replaces the other."""
 CLUSTER_SIZE_KEYS = frozenset(
-    {GPUS_KEY, "cluster.nodes", "cluster.devices_per_node", "cluster.sites.nodes"}
+    {GPUS_KEY, "cluster.nodes", "cluster.gpus_per_node", "cluster.sites.nodes"}
 )
 """Keys that change the number of devices; `is_size_key` adds the nodes of each group."""
 _DP_DECIDING_KEYS = CLUSTER_SIZE_KEYS | {
@@ -59,10 +59,10 @@ _DP_DECIDING_KEYS = CLUSTER_SIZE_KEYS | {
 _ARCHITECTURE_KEYS = tuple(
     f"model.{name}"
     for name in (
-        *("family", "file", "layers", "hidden", "heads", "kv_heads", "head_width", "feed_forward"),
+        *("family", "file", "layers", "hidden", "heads", "kv_heads", "head_dim", "feed_forward"),
         *("decoder_length", "vocabulary", "tied_embeddings", "experts", "top_k", "node_limit"),
-        *("expert_feed_forward", "shared_experts", "dense_layers", "query_rank", "kv_rank"),
-        *("plain_width", "rotary_width", "value_width", "mtp_layers", "widths", "thinning"),
+        *("expert_feed_forward", "shared_experts", "dense_layers", "q_lora_rank", "kv_lora_rank"),
+        *("qk_nope_head_dim", "qk_rope_head_dim", "v_head_dim", "mtp_layers", "widths", "thinning"),
     )
 )
 _NIC_DECIDING_KEYS = {
@@ -171,7 +171,7 @@ def find_dependent_overrides(
             other: None for other in stale if get_written_value(tables, other) is not None
         }
         if "cluster.topology_file" in dependents:  # the file also gave the size of a node
-            dependents["cluster.devices_per_node"] = tables["cluster"].node_size
+            dependents["cluster.gpus_per_node"] = tables["cluster"].node_size
         if key == "parallelism.zero" and type(value) is int and isinstance(plan, Plan):
             dependents |= overrides_for_zero_stage(plan.parallelism, value)
         if key == _DEVICE_KEY and tables["cluster"].groups and tables.get("run"):
@@ -237,7 +237,7 @@ def list_fixed_sizes(plan: Plan) -> dict[str, Any]:
         sizes[GPUS_KEY] = None
         sizes["cluster.nodes"] = cluster.nodes
     if cluster.is_partial_node:
-        sizes["cluster.devices_per_node"] = cluster.devices_per_node
+        sizes["cluster.gpus_per_node"] = cluster.gpus_per_node
         if cluster.topology_file:  # it describes a larger node
             sizes |= {"cluster.topology_file": None, "cluster.fabric": cluster.fabric}
     return sizes
@@ -268,14 +268,14 @@ def find_kept_nics(plan: PlanFile, changes: Mapping[str, Any]) -> dict[str, int]
     cluster = dict(plan)["cluster"]
     if cluster.topology_file or get_written_value(dict(plan), NICS_KEY) is not None:
         return {}
-    gpus_per_node = changes.get("cluster.devices_per_node", cluster.node_size)
+    gpus_per_node = changes.get("cluster.gpus_per_node", cluster.node_size)
     if not isinstance(gpus_per_node, int) or gpus_per_node < 2:
         return {}
     # The whole plan may be invalid without further overrides, such as those of weak scaling.
     others = {k: v for k, v in changes.items() if k in {_DEVICE_KEY, _PROFILE_KEY, LINK_KEY}}
     others = Variant(others).overrides(plan)
     written = cluster.model_dump(exclude_unset=True, exclude_none=True, include=_NIC_DECIDING_KEYS)
-    node = {**written, "device": cluster.device, "nodes": 2, "devices_per_node": gpus_per_node}
+    node = {**written, "device": cluster.device, "nodes": 2, "gpus_per_node": gpus_per_node}
     if cluster.groups and _DEVICE_KEY not in changes:
         node |= {"device": cluster.first_device, "groups": cluster.groups}
     elif _DEVICE_KEY not in changes:
@@ -286,7 +286,7 @@ def find_kept_nics(plan: PlanFile, changes: Mapping[str, Any]) -> dict[str, int]
         network = type(cluster).model_validate(tables["cluster"]).network
     except ValueError:  # the changed plan reports it
         return {}
-    return {NICS_KEY: network.adapters_per_node} if network else {}
+    return {NICS_KEY: network.nics_per_node} if network else {}
 
 
 def _list_foreign_arguments(plan: Plan, changes: Mapping[str, Any]) -> list[str]:

@@ -181,7 +181,7 @@ def _simulate_with_background(
     tenant: NetworkTenant, background: Iterable[BackgroundSection], builder: TrafficBuilder
 ) -> OpTimes:
     router = builder.router
-    devices_per_node = builder.endpoint_costs.devices_per_node
+    gpus_per_node = builder.endpoint_costs.gpus_per_node
     host_limits = builder.layouts.message_router.host_limits
     placement = NetworkPlacement(router, host_limits=host_limits)
     sections = list(background)
@@ -189,12 +189,12 @@ def _simulate_with_background(
         tenant,
         host_limits.apply_to(router).bandwidth,
         other_tenants=[
-            _build_background_job(section, placement, devices_per_node)
+            _build_background_job(section, placement, gpus_per_node)
             for section in sections
             if section.plan
         ],
         sources=[
-            _build_background_source(section, placement, devices_per_node)
+            _build_background_source(section, placement, gpus_per_node)
             for section in sections
             if not section.plan
         ],
@@ -214,21 +214,21 @@ def _build_tenant(job: Job, routed_workload: RoutedWorkload, op_graph: OpGraph) 
     return NetworkTenant(op_graph, traffic_by_op, is_exact=is_exact)
 
 
-def _find_node(placement: NetworkPlacement, host: int, devices_per_node: int) -> int:
+def _find_node(placement: NetworkPlacement, host: int, gpus_per_node: int) -> int:
     """Return the node on a host, since background traffic names the graph's own hosts."""
     router = placement.router
     hosts = get_whole_network(router).hosts
-    num_rails = count_node_gpus(router, devices_per_node) if has_rails(router) else 1
+    num_rails = count_node_gpus(router, gpus_per_node) if has_rails(router) else 1
     return hosts.index(host * num_rails) // num_rails if hosts else host
 
 
 def _build_background_job(
-    section: BackgroundSection, placement: NetworkPlacement, devices_per_node: int
+    section: BackgroundSection, placement: NetworkPlacement, gpus_per_node: int
 ) -> NetworkTenant:
     """Load a background job's plan file and build its step as a user of the shared network."""
     assert section.plan is not None
     assert section.first_node is not None
-    first_device = _find_node(placement, section.first_node, devices_per_node) * devices_per_node
+    first_device = _find_node(placement, section.first_node, gpus_per_node) * gpus_per_node
     plan = resolve_plan(Plan.load(section.plan))
     background_job = build_job(plan, placement=placement._replace(first_device=first_device))
     assert background_job.routed is not None
@@ -237,21 +237,21 @@ def _build_background_job(
 
 
 def _build_background_source(
-    section: BackgroundSection, placement: NetworkPlacement, devices_per_node: int
+    section: BackgroundSection, placement: NetworkPlacement, gpus_per_node: int
 ) -> BackgroundSource:
     assert section.from_ is not None
     assert section.to is not None
     router = placement.router
     endpoints = (
-        _find_node(placement, section.from_, devices_per_node),
-        _find_node(placement, section.to, devices_per_node),
+        _find_node(placement, section.from_, gpus_per_node),
+        _find_node(placement, section.to, gpus_per_node),
     )
     if isinstance(router, NvlinkDomainGraph):  # background flows use the inter-node network
-        devices_per_node = router.gpus_per_node
+        gpus_per_node = router.gpus_per_node
         router = router.graph
     if has_rails(router):
         # On a rail network each GPU is a host, and a node sends from its first GPU.
-        source_host, destination_host = (node * devices_per_node for node in endpoints)
+        source_host, destination_host = (node * gpus_per_node for node in endpoints)
         endpoints = (source_host, destination_host)
     router = get_whole_network(router).with_routing(num_flows=1)  # it is not a library's message
     router = placement.host_limits.apply_to_cross_traffic(router, len(placement.router.bandwidth))

@@ -70,7 +70,7 @@ def _infer_release(values: PlanValues) -> str:
 
 def _iter_chosen_keys(values: PlanValues, *, has_library: bool) -> Iterator[str]:
     """Yield the keys whose values an earlier release may have chosen for this plan."""
-    if "model.adapter_rank" in values:
+    if "model.lora_rank" in values:
         yield from _LORA_KEYS
     if "rollout.prompts" in values:  # its choices were not written out
         return

@@ -36,7 +36,7 @@ Ladder = list[Change]
 
 TRAINING_KEYS = frozenset(
     {
-        *("model.adapter_rank", "model.quantization", "model.sequence_length"),
+        *("model.lora_rank", "model.quantization", "model.sequence_length"),
         "model.quantize_experts",
         *("training.optimizer", "training.precision", "rollout.max_response_length"),
     }
@@ -193,7 +193,7 @@ class MemorySavers:
         zero_3 = {"parallelism.zero": 3}
         if zero_3 not in self.list_zero_stages():
             return []
-        size = self._resolved.built_cluster.devices_per_node // layout.tensor
+        size = self._resolved.built_cluster.gpus_per_node // layout.tensor
         in_node = {"parallelism.shard": size}
         is_hybrid = 1 < size < layout.num_replicas and self._has_options(in_node)
         return [zero_3, zero_3 | in_node] if is_hybrid else [zero_3]
@@ -201,7 +201,7 @@ class MemorySavers:
     def list_parallel_sizes(self) -> list[Ladder]:
         """Return a ladder for each of TP, PP, CP and EP, which take GPUs from data parallelism."""
         parallelism = self._plan.parallelism
-        max_tp_size = self._resolved.built_cluster.devices_per_node
+        max_tp_size = self._resolved.built_cluster.gpus_per_node
         axes = ["tensor", "pipeline", "context"]
         if has_experts(self._resolved.built_model):
             axes.append("expert")
@@ -269,7 +269,7 @@ class MemorySavers:
             devices = count_nodes_by_device(plan.cluster)
             has_bf16 = all(supports_precision(device, "bf16") for device, _ in devices)
             yield [{"training.precision": "bf16" if has_bf16 else "fp16"}]
-        if plan.training.optimizer == "adam" and not plan.model.adapter_rank:
+        if plan.training.optimizer == "adam" and not plan.model.lora_rank:
             yield [{"training.optimizer": name} for name in ("adam-bf16", "adam-8bit")]
         if shape is None:
             return
@@ -281,12 +281,12 @@ class MemorySavers:
         model = self._plan.model
         tool = TOOLS.get(self._plan.training.tool or "")
         lora: dict[str, Any] = {}
-        if not model.adapter_rank:
-            lora["model.adapter_rank"] = _LORA_RANK
+        if not model.lora_rank:
+            lora["model.lora_rank"] = _LORA_RANK
             if tool and self._library and self._library.lora_library:
                 lora["training.library"] = self._library.lora_library
             if tool and tool.finetuning.has_peft_targets:  # the advice names the targets
-                lora["model.adapter_matrices"] = "all"
+                lora["model.lora_targets"] = "all"
             yield lora
         quantized: dict[str, Any] = {"model.quantization": "nf4"}
         if tool and tool.finetuning.has_double_quantization:

@@ -124,7 +124,7 @@ def _iter_smaller_layouts(plan: Plan, device_name: str) -> Iterator[dict[str, An
     if plan.is_written("synchronization.workers") and plan.synchronization.workers:
         num_workers = plan.synchronization.workers * num_nodes // plan.cluster.nodes
         overrides["synchronization.workers"] = max(num_workers, 1)
-    num_gpus = num_nodes * plan.cluster.devices_per_node
+    num_gpus = num_nodes * plan.cluster.gpus_per_node
     pp_size = gcd(parallelism.pipeline, num_gpus // (parallelism.tensor * parallelism.context))
     if pp_size != parallelism.pipeline:
         overrides["parallelism.pipeline"] = pp_size

@@ -204,7 +204,7 @@ def _price_memory(plan: ResolvedPlan) -> Ratio:
 def _iter_low_memory_variants(plan: ResolvedPlan) -> Iterator[ResolvedPlan]:
     """Yield the plan with recomputation or ZeRO sharding, where the user left those unset."""
     parallelism = plan.parallelism
-    devices_per_node = plan.cluster.devices_per_node
+    gpus_per_node = plan.cluster.gpus_per_node
     if _may_recompute(plan):
         with suppress(PlanError):
             yield _with_choice(plan, plan.source.with_recomputation())
@@ -218,10 +218,10 @@ def _iter_low_memory_variants(plan: ResolvedPlan) -> Iterator[ResolvedPlan]:
     if (
         parallelism.parallel_dims.ranks_per_stage * parallelism.pipeline
         == parallelism.data
-        > devices_per_node
+        > gpus_per_node
         > 1
     ):
-        sharding_options.insert(0, (3, devices_per_node))
+        sharding_options.insert(0, (3, gpus_per_node))
     if (site_replicas := count_replicas_per_site(plan) or 1) > 1:
         sharding_options.insert(-1, (sharding_options[-1][0], site_replicas))
     for zero_stage, shard_size in sharding_options:

@@ -264,4 +264,4 @@ def _update_network(measured: MeasuredNetwork | None, plan: ResolvedPlan) -> Mea
     if measured is None or network is None:
         return measured
     link = catalogue.get_link(network.link).name
-    return measured.with_derived(link=link, nics_per_node=network.adapters_per_node)
+    return measured.with_derived(link=link, nics_per_node=network.nics_per_node)

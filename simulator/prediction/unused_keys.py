@@ -72,7 +72,7 @@ _REQUIREMENTS = (
         {"training": "tool"},
     ),
     _Requirement(
-        lambda plan: bool(plan.model.adapter_rank),
+        lambda plan: bool(plan.model.lora_rank),
         "there is no LoRA",
         {"training": "frozen_precision"},
     ),
@@ -85,7 +85,7 @@ _REQUIREMENTS = (
         lambda plan: plan.parallelism.tensor > 1,
         "there is no tensor parallelism",
         {
-            "parallelism": "overlap_tensor async_tensor scatter_sends recompute_divided",
+            "parallelism": "overlap_tensor async_tensor scatter_sends distribute_saved_activations",
             "training": "loss_parallel",
         },
     ),
@@ -115,7 +115,7 @@ _REQUIREMENTS = (
         {"training": "grouped_gemm stacked_experts permute_fusion router_fusion moe_dispatcher"},
     ),
     _Requirement(
-        lambda plan: plan.training.grouped_gemm in {None, "loop"} or bool(plan.model.adapter_rank),
+        lambda plan: plan.training.grouped_gemm in {None, "loop"} or bool(plan.model.lora_rank),
         'grouped_gemm is not "loop"',
         {"training": "stacked_experts"},
     ),
@@ -212,9 +212,9 @@ _REQUIREMENTS = (
         {"training": "convolution channels_last"},
     ),
     _Requirement(
-        lambda plan: plan.built_cluster.devices_per_node > 1 or plan.cluster.has_graph,
+        lambda plan: plan.built_cluster.gpus_per_node > 1 or plan.cluster.has_graph,
         "each node has one device",
-        {"cluster": "fabric switch_sums"},
+        {"cluster": "fabric nvls"},
     ),
     _Requirement(
         lambda plan: (
@@ -223,10 +223,7 @@ _REQUIREMENTS = (
             or plan.synchronization.scheme != "all-reduce"
         ),
         "there is one node",
-        {
-            "cluster.network": "link adapters_per_node bandwidth latency window ring_step"
-            " bus_bandwidth"
-        },
+        {"cluster.network": "link nics_per_node bandwidth latency window ring_step bus_bandwidth"},
     ),
     _Requirement(
         lambda plan: plan.cluster.nodes > 1 and plan.built_cluster.network.uses_sockets,
@@ -277,12 +274,12 @@ _REQUIREMENTS = (
 
 _ALWAYS_USED = {
     "model": "name family file layers hidden heads feed_forward sequence_length"
-    " vocabulary experts top_k widths image images_per_sample adapter_rank",
+    " vocabulary experts top_k widths image images_per_sample lora_rank",
     "batch": "global micro",
     "parallelism": "tensor pipeline context data expert virtual_stages site_axis",
     "training": "library tool",
     "synchronization": "scheme arguments bound backups n_push n_fetch",
-    "cluster": "device nodes devices_per_node gpus profile topology_file jitter",
+    "cluster": "device nodes gpus_per_node gpus profile topology_file jitter",
     "cluster.pauses": "every lasts",
     "cluster.network": "link",
     "cluster.sites": "count nodes bandwidth latency",

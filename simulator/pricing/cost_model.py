@@ -121,7 +121,7 @@ class PeakTraffic(NamedTuple):
     node_bytes: Bytes
 
 
-def compute_peak_traffic(sends: Iterable[Transfer], devices_per_node: int) -> PeakTraffic:
+def compute_peak_traffic(sends: Iterable[Transfer], gpus_per_node: int) -> PeakTraffic:
     """Return the most bytes that any one device, and any one node, sends or receives.
 
     Limits: a group's ranks fill nodes in order, from the first device of a node. Groups that share
@@ -132,9 +132,9 @@ def compute_peak_traffic(sends: Iterable[Transfer], devices_per_node: int) -> Pe
     for source, destination, size in sends:
         bytes_by_device["out", source] += size
         bytes_by_device["in", destination] += size
-        if source // devices_per_node != destination // devices_per_node:
-            bytes_by_node["out", source // devices_per_node] += size
-            bytes_by_node["in", destination // devices_per_node] += size
+        if source // gpus_per_node != destination // gpus_per_node:
+            bytes_by_node["out", source // gpus_per_node] += size
+            bytes_by_node["in", destination // gpus_per_node] += size
     peak_bytes = (max(loads.values(), default=0.0) for loads in (bytes_by_device, bytes_by_node))
     return PeakTraffic(*peak_bytes)
 
@@ -516,7 +516,7 @@ class CostModel:
     def _neighbour_exchange_time(self, message: Message, group: CommGroup) -> Seconds:
         cluster = self.cluster
         profile = self.profile
-        traffic = compute_peak_traffic(message.sends, cluster.devices_per_node)
+        traffic = compute_peak_traffic(message.sends, cluster.gpus_per_node)
         return exchange_time(
             traffic.device_bytes,
             traffic.node_bytes,
@@ -543,7 +543,7 @@ class CostModel:
         if not is_gradient_all_reduce(message):
             return AllowedAlgorithms(algorithm)
         dp_layout = self.dims.device_layout(message.axis)
-        ranks_per_node = group_ranks_per_node(dp_layout, self.cluster.devices_per_node)
+        ranks_per_node = group_ranks_per_node(dp_layout, self.cluster.gpus_per_node)
         options = CollectiveOptions(per_node=ranks_per_node)  # type: ignore[arg-type]  # always an int
         if algorithm in UNNAMED_ALGORITHMS:
             algorithm = default_algorithm("all-reduce", self.cluster, self.profile)
@@ -604,7 +604,7 @@ class CostModel:
     ) -> CommGroup:
         if pattern == "all-to-all":
             return build_all_to_all_group(axis, self.dims, self.cluster, self.profile)
-        placement = compute_placement(axis, self.dims, self.cluster.devices_per_node, pair, senders)
+        placement = compute_placement(axis, self.dims, self.cluster.gpus_per_node, pair, senders)
         if (group := self._group_cache.get(placement)) is None:
             group = build_comm_group(placement, self.cluster, self.profile)
             # Without a model of the library's selection, tiny messages use the default protocol.

@@ -212,14 +212,14 @@ def build_axis_group(
 
     For the `pipeline` axis, `pair` holds the PP ranks of sender and receiver.
     """
-    placement = compute_placement(axis, dims, cluster.devices_per_node, pair)
+    placement = compute_placement(axis, dims, cluster.gpus_per_node, pair)
     return build_comm_group(placement, cluster, profile)
 
 
 def compute_placement(
     axis: Axis,
     dims: ParallelDims,
-    devices_per_node: int,
+    gpus_per_node: int,
     pair: tuple[int, int],
     senders: range | None = None,
 ) -> GroupPlacement:
@@ -228,17 +228,17 @@ def compute_placement(
     Between stages, only the ranks `senders` of a stage count, if they are given.
     """
     group_size, crosses_nodes, num_flows = _compute_node_spread(
-        axis, dims, devices_per_node, pair, senders
+        axis, dims, gpus_per_node, pair, senders
     )
     joins_stages = axis in _P2P_AXES or axis == "model"
     return GroupPlacement(
         axis,
         group_size,
-        _count_nodes(axis, dims, devices_per_node, group_size) if crosses_nodes else 1,
+        _count_nodes(axis, dims, gpus_per_node, group_size) if crosses_nodes else 1,
         crosses_nodes,
-        min(num_flows, devices_per_node),
-        _inter_node_hop_fraction(axis, dims, devices_per_node),
-        0 if joins_stages else min(dims.device_layout(axis).stride, devices_per_node),
+        min(num_flows, gpus_per_node),
+        _inter_node_hop_fraction(axis, dims, gpus_per_node),
+        0 if joins_stages else min(dims.device_layout(axis).stride, gpus_per_node),
     )
 
 
@@ -250,12 +250,12 @@ def build_comm_group(placement: GroupPlacement, cluster: Cluster, profile: Profi
     cluster = limit_to_benchmarked_nics(cluster, profile)
     axis, group_size, num_nodes, crosses_nodes, groups_per_node, inter_node_fraction, _ = placement
     # A ring within a node spans its size times its stride. Other traffic may cross the whole host.
-    span: Count = cluster.devices_per_node
+    span: Count = cluster.gpus_per_node
     if placement.num_adjacent_senders and not crosses_nodes and axis != "context":
         span = group_size * placement.num_adjacent_senders
     fabric_line_rate = cluster.fabric.bandwidth
     cluster = replace(cluster, fabric=on_own_part_of_host(cluster, profile, span))
-    num_nics = cluster.adapters_per_node / groups_per_node
+    num_nics = cluster.nics_per_node / groups_per_node
     if axis in _P2P_AXES:
         # A point-to-point transfer uses one NIC unless each GPU owns several. Adjacent senders
         # share their nearest NIC even while the node's other NICs are idle.
@@ -360,7 +360,7 @@ def _compute_rank_bandwidths(
     nic_rate: BytesPerSecond,
 ) -> tuple[BytesPerSecond, BytesPerSecond]:
     """Return one rank's rate to another node: alone, and while its adjacent GPUs send too."""
-    nics_per_gpu = max(cluster.adapters_per_node / cluster.devices_per_node, 1.0)
+    nics_per_gpu = max(cluster.nics_per_node / cluster.gpus_per_node, 1.0)
     rank_bandwidth = minimum(group_bandwidth, nics_per_gpu * nic_rate)
     rank_bandwidth = minimum(rank_bandwidth, rank_limit(cluster, profile))
     if not placement.num_adjacent_senders:
@@ -408,7 +408,7 @@ def _build_achieved_topology(
 
 def _nics_per_adjacent_sender(cluster: Cluster, num_adjacent_senders: Count) -> Count:
     """Return the NICs per GPU when adjacent GPUs all use their nearest NIC."""
-    return max(cluster.adapters_per_node / cluster.devices_per_node, 1 / num_adjacent_senders)
+    return max(cluster.nics_per_node / cluster.gpus_per_node, 1 / num_adjacent_senders)
 
 
 def _scale_torus_latency(fit: LinkFit, fabric: Link, num_ranks: Count) -> LinkFit:
@@ -437,23 +437,23 @@ def _intra_node_links(fabric: Link, fits: Sequence[LinkFit], fraction: Ratio) ->
     return IntraNodeLinks(fits[0].hop, bandwidth, all_reduce_bandwidth)
 
 
-def _count_nodes(axis: Axis, dims: ParallelDims, devices_per_node: int, group_size: Count) -> Count:
+def _count_nodes(axis: Axis, dims: ParallelDims, gpus_per_node: int, group_size: Count) -> Count:
     """Return the number of nodes that a multi-node process group spans."""
     if axis == "model" and not dims.is_pp_before_dp:
-        nodes_if_separate = dims.pipeline * ceil(dims.tensor / devices_per_node)
-        total_nodes = ceil(dims.ranks_per_stage * dims.pipeline / devices_per_node)
+        nodes_if_separate = dims.pipeline * ceil(dims.tensor / gpus_per_node)
+        total_nodes = ceil(dims.ranks_per_stage * dims.pipeline / gpus_per_node)
         return max(min(nodes_if_separate, total_nodes), 2)
     if axis in _P2P_AXES:
         return min(group_size, 2)
     num_ranks, stride = dims.device_layout(axis)
-    return min(num_ranks, max(ceil(num_ranks * stride / devices_per_node), 2))
+    return min(num_ranks, max(ceil(num_ranks * stride / gpus_per_node), 2))
 
 
-def _inter_node_hop_fraction(axis: Axis, dims: ParallelDims, devices_per_node: int) -> Ratio:
+def _inter_node_hop_fraction(axis: Axis, dims: ParallelDims, gpus_per_node: int) -> Ratio:
     """Return the fraction of a ring's hops that leave a node, if any does."""
     if axis in _P2P_AXES or (axis == "model" and not dims.is_pp_before_dp):
         return 1.0
-    return 1 / group_ranks_per_node(dims.device_layout(axis), devices_per_node)
+    return 1 / group_ranks_per_node(dims.device_layout(axis), gpus_per_node)
 
 
 def _is_single_protocol(fits: Sequence[LinkFit]) -> bool:
@@ -462,18 +462,18 @@ def _is_single_protocol(fits: Sequence[LinkFit]) -> bool:
     return not extra_fits and default_fit.across == 1 and default_fit.largest == float("inf")
 
 
-def group_ranks_per_node(layout: GroupLayout, devices_per_node: Count) -> Count:
+def group_ranks_per_node(layout: GroupLayout, gpus_per_node: Count) -> Count:
     """Return a process group's ranks per node, or 1 if they are not spread evenly."""
     group_size, stride = layout
-    num_local_ranks = min(max(floor(devices_per_node / stride), 1), group_size)
-    is_uniform = group_size % num_local_ranks == 0 and stride <= devices_per_node
+    num_local_ranks = min(max(floor(gpus_per_node / stride), 1), group_size)
+    is_uniform = group_size % num_local_ranks == 0 and stride <= gpus_per_node
     return num_local_ranks if is_uniform else 1
 
 
 def _compute_node_spread(
     axis: Axis,
     dims: ParallelDims,
-    devices_per_node: int,
+    gpus_per_node: int,
     pair: tuple[int, int],
     senders: range | None,
 ) -> NodeSpread:
@@ -488,21 +488,19 @@ def _compute_node_spread(
     if axis == "model" and not dims.is_pp_before_dp:
         # The group has the TP ranks of every stage, with the other replicas in between.
         last_rank = ranks_per_stage * (pp - 1) + tp - 1
-        return NodeSpread(tp * pp, last_rank >= devices_per_node, devices_per_node)
+        return NodeSpread(tp * pp, last_rank >= gpus_per_node, gpus_per_node)
     if axis in _P2P_AXES:
         # Each sender has one peer. The first and last stage exchange embedding gradients both ways.
         first_stage, last_stage = (0, pp - 1) if axis == "embedding" else pair
         stages = (int(first_stage), int(last_stage))
         is_duplex = axis == "embedding"
         senders = senders or range(int(ranks_per_stage))
-        num_flows = _max_inter_node_flows(
-            stages, senders, dims, devices_per_node, is_duplex=is_duplex
-        )
+        num_flows = _max_inter_node_flows(stages, senders, dims, gpus_per_node, is_duplex=is_duplex)
         return NodeSpread(min(pp, 2), num_flows > 0, max(num_flows, 1))
     group_size, stride = dims.device_layout(axis)
     block_size = group_size * stride
-    straddles_nodes = devices_per_node % block_size != 0 and ranks_per_stage * pp > devices_per_node
-    is_aligned = block_size % devices_per_node == 0 and devices_per_node % stride == 0
+    straddles_nodes = gpus_per_node % block_size != 0 and ranks_per_stage * pp > gpus_per_node
+    is_aligned = block_size % gpus_per_node == 0 and gpus_per_node % stride == 0
     num_groups = ranks_per_stage * pp / group_size
     num_sharing = stride if is_aligned else min(2 * stride, num_groups)
     return NodeSpread(group_size, straddles_nodes, num_sharing)
@@ -513,7 +511,7 @@ def _max_inter_node_flows(
     pair: tuple[int, int],
     senders: range,
     dims: ParallelDims,
-    devices_per_node: int,
+    gpus_per_node: int,
     *,
     is_duplex: bool,
 ) -> int:
@@ -529,10 +527,8 @@ def _max_inter_node_flows(
     """
     sends_by_node: Counter[int] = Counter()
     receives_by_node = sends_by_node if is_duplex else Counter[int]()
-    for stage_rank in senders[: 2 * devices_per_node * int(dims.tensor)]:
-        sender, receiver = (
-            dims.device_index(stage, stage_rank) // devices_per_node for stage in pair
-        )
+    for stage_rank in senders[: 2 * gpus_per_node * int(dims.tensor)]:
+        sender, receiver = (dims.device_index(stage, stage_rank) // gpus_per_node for stage in pair)
         if sender != receiver:
             sends_by_node[sender] += 1
             receives_by_node[receiver] += 1
@@ -555,14 +551,14 @@ def build_all_to_all_group(
     """
     ring_group = build_axis_group(axis, dims, cluster, profile)
     group_layout = dims.device_layout(axis)
-    devices_per_node = cluster.devices_per_node
+    gpus_per_node = cluster.gpus_per_node
     group_size = group_layout.ranks
     if group_size <= 1:
         return ring_group
-    num_local_ranks = _min_ranks_per_node(group_layout, dims, devices_per_node)
+    num_local_ranks = _min_ranks_per_node(group_layout, dims, gpus_per_node)
     inter_node_fraction = (group_size - num_local_ranks) / (group_size - 1)
     crosses_nodes = inter_node_fraction > 0
-    nic_rate = node_bandwidth(cluster, profile, ring_group.num_nodes) / devices_per_node
+    nic_rate = node_bandwidth(cluster, profile, ring_group.num_nodes) / gpus_per_node
     nic_rate = nic_rate / profile.all_to_all_slowdown
     if crosses_nodes:  # a rank has one connection to each remote peer
         connection_rate = connection_bandwidth(cluster.network, profile)
@@ -589,11 +585,11 @@ def build_all_to_all_group(
     )
 
 
-def _min_ranks_per_node(layout: GroupLayout, dims: ParallelDims, devices_per_node: int) -> Count:
+def _min_ranks_per_node(layout: GroupLayout, dims: ParallelDims, gpus_per_node: int) -> Count:
     """Return the fewest ranks per node that any process group of this layout has."""
     group_size, stride = layout
-    is_single_node = dims.ranks_per_stage * dims.pipeline <= devices_per_node
-    if is_single_node or devices_per_node % (group_size * stride) == 0:
+    is_single_node = dims.ranks_per_stage * dims.pipeline <= gpus_per_node
+    if is_single_node or gpus_per_node % (group_size * stride) == 0:
         return group_size
-    num_local_ranks = group_ranks_per_node(layout, devices_per_node)
+    num_local_ranks = group_ranks_per_node(layout, gpus_per_node)
     return num_local_ranks if num_local_ranks < group_size else 1

@@ -59,7 +59,7 @@ class HostRates(NamedTuple):
 
 def estimate_host_rates(cluster: Cluster, profile: Profile) -> HostRates:
     """Return the per-GPU bandwidths of host copies and of the CPU optimizer."""
-    num_gpus = cluster.devices_per_node
+    num_gpus = cluster.gpus_per_node
     host = profile.host
     socket = _SOCKETS.get(cluster.device.host.replace("-x8", "-x16"))  # a narrow card, same host
     if socket is None or host != default_host_fit():

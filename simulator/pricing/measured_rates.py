@@ -65,7 +65,7 @@ class _Nics(NamedTuple):
     """The keys of `[cluster.network]` that decide a node's line rate."""
 
     link: str
-    adapters_per_node: int
+    nics_per_node: int
     bandwidth: BytesPerSecond
 
 
@@ -111,7 +111,7 @@ def follow_measurements(
     link = catalogue.get_link(network.link)
     if not link.is_nic:
         return profile
-    nics = _Nics(link.name, network.adapters_per_node, network.bandwidth or link.bandwidth)
+    nics = _Nics(link.name, network.nics_per_node, network.bandwidth or link.bandwidth)
     return _follow(IdentityKey(profile), cluster, nics, follows_runs)
 
 
@@ -181,7 +181,7 @@ class _Measurement:
         self.network = network
         self._cluster = cluster
         device = catalogue.get_device(cluster.device)
-        num_nics = count_measured_nics(network, device, cluster.devices_per_node)
+        num_nics = count_measured_nics(network, device, cluster.gpus_per_node)
         line_rate = network.bandwidth or catalogue.get_link(network.link).bandwidth
         self.nics = _Nics(network.link, num_nics, line_rate)
 
@@ -243,9 +243,9 @@ class _Measurement:
         if self.network.is_nic_count_stated:
             return _Nics(link, num_nics, bandwidth)
         if link == planned.link:
-            return _Nics(link, planned.adapters_per_node, bandwidth)
+            return _Nics(link, planned.nics_per_node, bandwidth)
         # Another link may bring more NICs with it.
-        return _Nics(link, min(num_nics, planned.adapters_per_node), bandwidth)
+        return _Nics(link, min(num_nics, planned.nics_per_node), bandwidth)
 
     def _infer_wire_rate(self, source: _Source, known: _Nics) -> BytesPerSecond:
         """Return the rate at which the known NICs reproduce the measurement.
@@ -312,8 +312,8 @@ class _Measurement:
         link = cluster.network
         gain = rate / node_bandwidth(measured, profile, num_nodes=2)
         fits = _get_fits(profile, measured.network)
-        was_used = min(fits[""].nics, measured.adapters_per_node)
-        num_used = cluster.adapters_per_node
+        was_used = min(fits[""].nics, measured.nics_per_node)
+        num_used = cluster.nics_per_node
         if fits[""].nics < inf:  # further NICs stay idle, unless the rate needs them
             num_used = min(num_used, max(was_used, ceil(rate / link.bandwidth)))
         factor = gain * was_used * measured.network.bandwidth / (num_used * link.bandwidth)
@@ -350,7 +350,7 @@ def _select_measurement(
 
 
 def _line_rate(nics: _Nics) -> BytesPerSecond:
-    return nics.adapters_per_node * nics.bandwidth
+    return nics.nics_per_node * nics.bandwidth
 
 
 def _is_same_transport(first: _Nics, second: _Nics) -> bool:

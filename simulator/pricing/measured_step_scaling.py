@@ -55,7 +55,7 @@ def scale_to_measured_step(plan: ResolvedPlan, cost_model: CostModel) -> CostMod
 def node_contention_slowdown(plan: ResolvedPlan) -> Ratio:
     """Return the kernel slowdown while the node's other devices are also busy."""
     measured_step = plan.device_step
-    if measured_step is None or plan.cluster.devices_per_node == 1:
+    if measured_step is None or plan.cluster.gpus_per_node == 1:
         return 1.0
     return measured_step.crowding
 

@@ -37,7 +37,7 @@ def workload_settings(plan: Plan) -> dict[str, str]:
     training = plan.training
     model = plan.model
     settings = (training.precision, training.library, model.kernels, model.attention)
-    flags = (training.offload, bool(model.adapter_rank))
+    flags = (training.offload, bool(model.lora_rank))
     return dict(zip(_SETTING_NAMES, map(str, settings + flags), strict=True))
 
 

@@ -95,7 +95,7 @@ class ServerExchange:
         profile = self.servers.profile
         rate = node_bandwidth(cluster, profile, one_process=True)
         if self.sends_from_gpus:
-            num_senders = min(cluster.adapters_per_node, cluster.devices_per_node)
+            num_senders = min(cluster.nics_per_node, cluster.gpus_per_node)
             rate = min(rate, num_senders * nic_bandwidth(cluster.fabric, profile))
         # A port carries either the other nodes' traffic or the node's own.
         num_remote_nodes = cluster.num_nodes if servers.is_dedicated else cluster.num_nodes - 1
@@ -138,7 +138,7 @@ class ServerExchange:
             len(self.servers.shard_fractions) == 1
             and not self.servers.is_dedicated
             and not self.dims.is_pp_before_dp
-            and (pp_rank + 1) * self.dims.ranks_per_stage <= self.cluster.devices_per_node
+            and (pp_rank + 1) * self.dims.ranks_per_stage <= self.cluster.gpus_per_node
         )
         return self.servers.is_remote and not is_with_only_server
 
@@ -154,7 +154,7 @@ class ServerExchange:
     @property
     def sends_from_gpus(self) -> bool:
         """Whether the sums are on GPUs, so that one GPU per NIC sends through its own port."""
-        return self.reduce_location != "host" and self.cluster.devices_per_node > 1
+        return self.reduce_location != "host" and self.cluster.gpus_per_node > 1
 
     @property
     def replicas_per_node(self) -> Count:
@@ -164,11 +164,11 @@ class ServerExchange:
     @property
     def shards_per_node(self) -> Count:
         """The number of distinct model shards per node."""
-        return self.cluster.devices_per_node / self.replicas_per_node
+        return self.cluster.gpus_per_node / self.replicas_per_node
 
     def _intra_node_copy_time(self, size: Bytes) -> Seconds:
         if self.reduce_location == "host":
-            return self.servers.copy_time(size, self.cluster.devices_per_node)
+            return self.servers.copy_time(size, self.cluster.gpus_per_node)
         if self.replicas_per_node == 1:
             return 0.0
         cost = server_exchange(
@@ -199,7 +199,7 @@ class ServerExchange:
 
 def count_replicas_per_node(dims: ParallelDims, cluster: Cluster) -> Count:
     """Return the number of devices per node that hold the same model shard."""
-    return group_ranks_per_node(dims.group_layout("data"), cluster.devices_per_node)
+    return group_ranks_per_node(dims.group_layout("data"), cluster.gpus_per_node)
 
 
 def build_server_exchange(plan: ResolvedPlan, profile: Profile) -> ServerExchange | None:

@@ -55,9 +55,9 @@ def limit_to_benchmarked_nics(cluster: Cluster, profile: Profile) -> Cluster:
     fit = profile.links.get(cluster.network.name)
     if fit is None or fit.nics == inf or link.min_efficiency:
         return cluster
-    num_nics = min(cluster.adapters_per_node, fit.nics)
+    num_nics = min(cluster.nics_per_node, fit.nics)
     link = replace(link, copy_rate=max(link.copy_rate, num_nics * link.bandwidth))
-    return replace(cluster, network=link, adapters_per_node=num_nics)
+    return replace(cluster, network=link, nics_per_node=num_nics)
 
 
 def connection_bandwidth(
@@ -106,7 +106,7 @@ def peer_bandwidth(
     cluster: Cluster, profile: Profile, route_latency: Seconds = 0.0
 ) -> BytesPerSecond:
     """Return the limit between two nodes, which have one connection per NIC."""
-    return cluster.adapters_per_node * connection_bandwidth(cluster.network, profile, route_latency)
+    return cluster.nics_per_node * connection_bandwidth(cluster.network, profile, route_latency)
 
 
 def nic_limit(cluster: Cluster, profile: Profile, *, one_process: bool = False) -> BytesPerSecond:
@@ -118,7 +118,7 @@ def nic_limit(cluster: Cluster, profile: Profile, *, one_process: bool = False) 
     """
     network = cluster.network
     rate = inf if network.name in profile.links else network.socket_rate
-    if rate < inf and cluster.devices_per_node > 1 and not one_process:
+    if rate < inf and cluster.gpus_per_node > 1 and not one_process:
         rate = min(rate, profile.tcp_collective_rate)
     return rate / _host_slowdown(network, profile)
 
@@ -148,9 +148,9 @@ def forwarding_limit(cluster: Cluster, profile: Profile) -> BytesPerSecond:
 
 def cable_limit(cluster: Cluster, profile: Profile, *, one_process: bool = False) -> BytesPerSecond:
     """Return the rate at which a host can feed one cable, which stands for a set of its NICs."""
-    num_nics = limit_to_benchmarked_nics(cluster, profile).adapters_per_node
+    num_nics = limit_to_benchmarked_nics(cluster, profile).nics_per_node
     rate = nic_limit(cluster, profile, one_process=one_process)
-    if num_nics < cluster.adapters_per_node:
+    if num_nics < cluster.nics_per_node:
         rate = minimum(rate, nic_bandwidth(cluster.network, profile))
     return num_nics * rate
 
@@ -181,23 +181,23 @@ def node_bandwidth(
     Args:
         num_nodes: The nodes that exchange messages. Default: all.
     """
-    cable_rate = cluster.adapters_per_node * nic_bandwidth(cluster.network, profile)
+    cable_rate = cluster.nics_per_node * nic_bandwidth(cluster.network, profile)
     rate = minimum(cable_rate, host_limit(cluster, profile, one_process=one_process))
     return minimum(rate, span_limit(cluster, profile, num_nodes or cluster.num_nodes))
 
 
 def rank_limit(cluster: Cluster, profile: Profile) -> BytesPerSecond:
     """Return the limit on one send between nodes, which uses only its GPU's NICs and slot."""
-    nics_per_gpu = max(cluster.adapters_per_node / cluster.devices_per_node, 1.0)
+    nics_per_gpu = max(cluster.nics_per_node / cluster.gpus_per_node, 1.0)
     connection_rate = connection_bandwidth(cluster.network, profile)
     rate = nics_per_gpu * minimum(nic_limit(cluster, profile), connection_rate)
-    return minimum(rate, _slot_limit(cluster.network, profile) / cluster.devices_per_node)
+    return minimum(rate, _slot_limit(cluster.network, profile) / cluster.gpus_per_node)
 
 
 def crosses_unmeasured_pcie(cluster: Cluster, profile: Profile) -> bool:
     """Return whether a node's GPUs communicate over PCIe links that the profile has no fit for."""
     fabric = cluster.fabric
-    is_pcie = cluster.devices_per_node > 1 and fabric.kind in PCIE_KINDS
+    is_pcie = cluster.gpus_per_node > 1 and fabric.kind in PCIE_KINDS
     return is_pcie and not cluster.device.is_cpu and fabric.name not in profile.links
 
 

@@ -24,7 +24,7 @@ SEQ_LEN = 8192
 EIGHT_GPU_SECTIONS = {
     "model": {"name": "llama3-8b", "sequence_length": SEQ_LEN},
     "batch": {"global": 8, "micro": 1},
-    "cluster": {"device": "h100", "devices_per_node": 8, "fabric": "nvlink-4"},
+    "cluster": {"device": "h100", "gpus_per_node": 8, "fabric": "nvlink-4"},
 }
 
 

@@ -65,11 +65,11 @@ def _try_job(rng, backend, is_moe, is_offloaded):
     micro, accumulation = rng.choice([1, 1, 2, 4]), rng.choice([1, 2])
     model = {"name": name, "sequence_length": rng.choice([1024, 2048, 4096, 8192])}
     training = {"library": library, "tool": "hf-trainer" if objective == "trainer" else "trl"}
-    cluster = {"device": device, "nodes": max(gpus // 8, 1), "devices_per_node": min(gpus, 8)}
+    cluster = {"device": device, "nodes": max(gpus // 8, 1), "gpus_per_node": min(gpus, 8)}
     if gpus > 8:
         cluster["network"] = {"link": "infiniband-hdr"}
     if method != "full":
-        model |= {"lora_rank": rng.choice([8, 16, 64]), "adapter_matrices": "all"}
+        model |= {"lora_rank": rng.choice([8, 16, 64]), "lora_targets": "all"}
     if method == "qlora":
         model["quantization"] = "nf4"
     if objective == "dpo":

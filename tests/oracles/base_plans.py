@@ -38,7 +38,7 @@ def list_divisors(number):
 
 
 def count_devices(plan):
-    return plan["cluster.nodes"] * plan["cluster.devices_per_node"]
+    return plan["cluster.nodes"] * plan["cluster.gpus_per_node"]
 
 
 def dp_size(plan):
@@ -62,9 +62,9 @@ def _random_cluster(rng, links, shapes):
     return {
         "cluster.device": rng.choice(list(PEAK_TFLOPS)),
         "cluster.nodes": nodes,
-        "cluster.devices_per_node": per_node,
+        "cluster.gpus_per_node": per_node,
         "cluster.network.link": rng.choice(links),
-        "cluster.network.adapters_per_node": rng.choice([1, 1, 2, per_node]),
+        "cluster.network.nics_per_node": rng.choice([1, 1, 2, per_node]),
     }
 
 
@@ -129,7 +129,7 @@ def draw_cpu_plan(rng):
     plan = {
         "cluster.device": device,
         "cluster.nodes": 1,
-        "cluster.devices_per_node": sockets,
+        "cluster.gpus_per_node": sockets,
         "cluster.fabric": "qpi",
         "model.family": "mlp",
         "model.widths": [rng.choice([256, 4096]), *[1024] * rng.choice([0, 1, 2]), 10],
@@ -147,7 +147,7 @@ def draw_cpu_plan(rng):
         plan |= {
             "cluster.nodes": nodes,
             "cluster.network.link": rng.choice(SLOW_LINKS),
-            "cluster.network.adapters_per_node": 1,
+            "cluster.network.nics_per_node": 1,
             "synchronization.scheme": "project-adam",
             "synchronization.workers": nodes,
             "synchronization.servers": servers,

@@ -94,17 +94,17 @@ class AttentionSize(NamedTuple):
 
 def _attention_size(model):
     hidden, heads = model["hidden"], model["heads"]
-    if "kv_rank" not in model:
-        width = model.get("head_width", hidden / heads)
+    if "kv_lora_rank" not in model:
+        width = model.get("head_dim", hidden / heads)
         query, key_value = heads * width, 2 * model.get("kv_heads", heads) * width
         return AttentionSize(hidden * (query + key_value), query * hidden, 2 * query, key_value)
     query, value = (
-        heads * (model["plain_width"] + model["rotary_width"]),
-        heads * model["value_width"],
+        heads * (model["qk_nope_head_dim"] + model["qk_rope_head_dim"]),
+        heads * model["v_head_dim"],
     )
-    latent = model["kv_rank"] + model["rotary_width"]
-    params = model["query_rank"] * (hidden + query) or hidden * query
-    params += hidden * latent + model["kv_rank"] * (heads * model["plain_width"] + value)
+    latent = model["kv_lora_rank"] + model["qk_rope_head_dim"]
+    params = model["q_lora_rank"] * (hidden + query) or hidden * query
+    params += hidden * latent + model["kv_lora_rank"] * (heads * model["qk_nope_head_dim"] + value)
     return AttentionSize(params, value * hidden, query + value, latent)
 
 
@@ -128,13 +128,11 @@ def _transformer_size(model):
     attention_flop *= _attention_share(model.get("file", ""))
     if model.get("freeze_language_model"):
         return ModelSize(0, 0, tokens * (2 * active_params + attention_flop / 3))
-    if "adapter_rank" in model:
+    if "lora_rank" in model:
         # Frozen weights get no gradient, and the first block's input needs none.
         flop = 4 * active_params - 2 * attention.input_params + attention_flop
         lora_params = (
-            layers
-            * model["adapter_rank"]
-            * (hidden + attention.score_width / 2 + attention.kv_width)
+            layers * model["lora_rank"] * (hidden + attention.score_width / 2 + attention.kv_width)
         )
         return ModelSize(lora_params, 0, tokens * flop)
     is_tied = model.get("tied_embeddings", model["family"] != "llama")
@@ -165,14 +163,14 @@ def compute_seconds(plan, settings):
     flop *= plan.get("synchronization.support", 1)  # Hogwild's sparse samples
     if settings.synchronization.scheme == "project-adam":
         flop -= 2 * model_size(plan).dense_params * plan["batch.global"]  # on the servers
-    return flop / (total_peak * plan["cluster.devices_per_node"] * 1e12)
+    return flop / (total_peak * plan["cluster.gpus_per_node"] * 1e12)
 
 
 class MinNicTraffic:
     """A lower bound on the bytes that collectives move through each node's NICs."""
 
     def __init__(self, plan):
-        self.gpus_per_node = plan["cluster.devices_per_node"]
+        self.gpus_per_node = plan["cluster.gpus_per_node"]
         self.link_rate = link_rate(plan)
         self.node_rates = [self.link_rate * count for count in _max_links_per_node(plan)]
         self.sent, self.received = Counter(), Counter()
@@ -225,7 +223,7 @@ def link_rate(plan):
     gbits = LINE_RATE_GBITS[plan["cluster.network.link"]]
     if "cluster.network.bandwidth" in plan:
         gbits = float(plan["cluster.network.bandwidth"].removesuffix(" Gbit/s"))
-    return gbits * 1e9 / 8 * plan["cluster.network.adapters_per_node"]
+    return gbits * 1e9 / 8 * plan["cluster.network.nics_per_node"]
 
 
 def _max_links_per_node(plan):
@@ -258,7 +256,7 @@ def collective_bytes(plan):
 
 
 def collective_ranks(plan):
-    return plan.get("collective.ranks", plan["cluster.nodes"] * plan["cluster.devices_per_node"])
+    return plan.get("collective.ranks", plan["cluster.nodes"] * plan["cluster.gpus_per_node"])
 
 
 def collective_seconds(plan):
@@ -275,7 +273,7 @@ def scan_seconds(plan):
     codes = min(index["vectors"] * index["probes"] / index["cells"], index.get("max_codes", inf))
     size = index.get("batch", 10_000) * codes * index.get("passing", 1) * index["code_bytes"]
     rate = float(index["scan_rate"].removesuffix(" GB/s")) * 1e9 if "scan_rate" in index else None
-    num_gpus = plan["cluster.nodes"] * plan["cluster.devices_per_node"]
+    num_gpus = plan["cluster.nodes"] * plan["cluster.gpus_per_node"]
     return size / (num_gpus * (rate or MAX_MEMORY_BANDWIDTH))
 
 
@@ -320,7 +318,7 @@ def network_seconds(plan, settings, traffic=None):
     """Return a step's inter-node bytes divided by the line rate, as `traffic` counts them."""
     if settings.synchronization.scheme == "hogwild":
         return 0.0  # threads of one machine
-    if plan.get("cluster.nvlink_domain", 0) > plan["cluster.devices_per_node"]:
+    if plan.get("cluster.nvlink_domain", 0) > plan["cluster.gpus_per_node"]:
         plan = _domains_as_nodes(plan)
     plan = with_dimensions(plan)
     plan = with_equal_blocks(plan, settings)
@@ -367,13 +365,13 @@ def with_equal_blocks(plan, settings):
 def _domains_as_nodes(plan):
     """Return the same GPUs and NICs with one node per NVLink domain."""
     domain = plan["cluster.nvlink_domain"]
-    nodes_per_domain = domain // plan["cluster.devices_per_node"]
-    nics_key = "cluster.network.adapters_per_node"
+    nodes_per_domain = domain // plan["cluster.gpus_per_node"]
+    nics_key = "cluster.network.nics_per_node"
     if (num_links := max(_max_links_per_node(plan))) > 1:  # each host keeps its own cables
         plan = plan | {"cluster.network.topology": "star", nics_key: num_links * plan[nics_key]}
     return plan | {
         "cluster.nodes": ceil(plan["cluster.nodes"] / nodes_per_domain),
-        "cluster.devices_per_node": domain,
+        "cluster.gpus_per_node": domain,
         nics_key: plan[nics_key] * nodes_per_domain,
     }
 
@@ -387,7 +385,7 @@ def _add_activations(traffic, ranks, plan, settings):
     layers = plan["model.layers"] / parallelism.pipeline
     # Two all-reduces forward and two backward; the experts' pair can be all-to-alls.
     num_calls = layers * (2 if "model.experts" in plan else 4)
-    num_calls = max(num_calls - ("model.adapter_rank" in plan), 0)
+    num_calls = max(num_calls - ("model.lora_rank" in plan), 0)
     for group in _group_ranks_by(ranks, lambda rank: rank._replace(tensor=0)):
         traffic.add("all-reduce", group, num_calls * size)
 

@@ -26,7 +26,7 @@ from tests.oracles.physical_laws import max_convoy_time
 from tests.oracles.plan_case import RTOL, SAMPLING_RTOL, waits_for_nics
 from tests.oracles.simulator_access import is_collective
 
-LINK, NICS = "cluster.network.link", "cluster.network.adapters_per_node"
+LINK, NICS = "cluster.network.link", "cluster.network.nics_per_node"
 PROXY_STEP_TIME, FITTED_LATENCY_ERROR = 3e-6, 0.1e-6  # seconds
 MEASURED_KERNELS_RTOL, H200_KERNELS_RTOL = 0.02, 0.06
 MAX_CHAIN_FILL = 0.2  # of the message's time

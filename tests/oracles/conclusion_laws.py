@@ -41,7 +41,7 @@ def draw_job(rng):
         "training.library": rng.choice([None, "ddp", "ddp", "torchtitan", "deepspeed"]),
         "cluster.device": rng.choice(["a100", "h100", "l40s"]),
         "cluster.nodes": nodes,
-        "cluster.devices_per_node": gpus,
+        "cluster.gpus_per_node": gpus,
         "cluster.network.link": rng.choice(links),
     }
     return {key: value for key, value in plan.items() if value is not None}
@@ -101,7 +101,7 @@ def bound_by_hand(plan):
     is_fp32 &= plan.synchronization.scheme == "all-reduce"  # a pull may have 16 bits
     size = plan.build_model().parameters * (4 if is_fp32 else 2)
     sent = 2 * size * (cluster.num_nodes - 1) / cluster.num_nodes
-    return sent / (cluster.adapters_per_node * cluster.network.bandwidth)
+    return sent / (cluster.nics_per_node * cluster.network.bandwidth)
 
 
 def iter_impossible_ends(sweep, highest, least_time):

@@ -43,7 +43,7 @@ def contended_plan(seed: int) -> Plan:
     network |= {
         "link": "infiniband-ndr",
         "bandwidth": choose(["25 Gbit/s", "100 Gbit/s", "400 Gbit/s"]),
-        "adapters_per_node": per_node,
+        "nics_per_node": per_node,
         "multipath": choose(["split", "split", "hashed"]),
         "hop_latency": choose(["0 s", "0 s", "500 ns"]),
     }
@@ -63,7 +63,7 @@ def contended_plan(seed: int) -> Plan:
             "cluster": {
                 "device": "h100-sxm5-80gb",
                 "nodes": nodes,
-                "devices_per_node": per_node,
+                "gpus_per_node": per_node,
                 "network": network,
                 "background": choose([[], [], [], cross_traffic]),
             },
@@ -100,7 +100,7 @@ def irregular_plan(seed: int) -> Plan:
         "multipath": choose(["split", "split", "one"]),
     }
     cross_traffic = [{"from": 0, "to": nodes // 2, "rate": "4 Gbit/s"}]
-    cluster = {"device": "a100-sxm4-80gb", "nodes": nodes, "devices_per_node": per_node}
+    cluster = {"device": "a100-sxm4-80gb", "nodes": nodes, "gpus_per_node": per_node}
     cluster |= {"network": network, "background": choose([[], [], cross_traffic])}
     return Plan.model_validate(
         {

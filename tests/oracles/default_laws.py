@@ -52,7 +52,7 @@ def choose_default_laws(plan, seed):
 
     def stated_default_changes_nothing(case):
         rng = Random(f"{seed} defaults")
-        dropped = rng.choice([("adapters_per_node",), ("adapters_per_node", "link")])
+        dropped = rng.choice([("nics_per_node",), ("nics_per_node", "link")])
         case = case.with_overrides({f"{NETWORK}.{name}": None for name in dropped})
         defaults = list_defaults(case)
         nic_keys = [f"{NETWORK}.{name}" for name in (*dropped, "bandwidth")]

@@ -86,7 +86,7 @@ def _can_relay_everything(case):
     """
     if case["link"] != "roce-10" or case.plan["cluster.device"] == "mi300x":
         return False
-    gpus = case.plan["cluster.devices_per_node"]
+    gpus = case.plan["cluster.gpus_per_node"]
     tensor, context, expert, shard, stages = (
         case.get(f"parallelism.{axis}", 1)
         for axis in ("tensor", "context", "expert", "shard", "pipeline")
@@ -110,7 +110,7 @@ def many_queue_pairs_approach_split(case, _):
     # largest of n such loads is about sqrt(2 ln n) deviations above their mean.
     num_paths = case[FABRICS[case["topology"]]] * case.get("cluster.network.cores_per_spine", 1)
     deviation = sqrt((num_paths - 1) / (2 * MOST_QUEUE_PAIRS))
-    num_links = 2 * num_paths * count_hosts(case.plan) * case.plan["cluster.devices_per_node"]
+    num_links = 2 * num_paths * count_hosts(case.plan) * case.plan["cluster.gpus_per_node"]
     yield _check_no_slower(hashed, case, 1 + deviation * sqrt(2 * log(num_links)))
     yield _check_no_slower(hashed, case.vary(multipath="hashed"))
 

@@ -59,7 +59,7 @@ def _draw_keys(rng):
         "training.library": rng.choice(LIBRARIES),
         "cluster.device": rng.choice(["a100-sxm4-40gb", "h100"]),
         "cluster.nodes": nodes,
-        "cluster.devices_per_node": gpus,
+        "cluster.gpus_per_node": gpus,
         "run.tokens": rng.choice([None, 1e10]),
     }
     layout = rng.choice(EXPERT_LAYOUTS if model == "qwen3-30b-a3b" else LAYOUTS)
@@ -87,7 +87,7 @@ def _draw_tight_keys(rng):
         "training.objective": rng.choice([None, None, None, "dpo"]),
         "cluster.device": rng.choice(["h100", "a100", "a100-sxm4-40gb", "l40s"]),
         "cluster.nodes": nodes,
-        "cluster.devices_per_node": 8,
+        "cluster.gpus_per_node": 8,
         "cluster.network.link": "infiniband-hdr",
     }
 
@@ -96,7 +96,7 @@ def _draw_network(rng):
     tiers = ["leaf-spine", "leaf-spine", "leaf-spine", "rail-optimized"]
     topology = rng.choice([*tiers, "switch", "switch", "torus", "ring", "random"])
     keys = {"topology": topology, "link": rng.choice(LINKS)}
-    keys["adapters_per_node"] = rng.choice([None, None, 1, 2])
+    keys["nics_per_node"] = rng.choice([None, None, 1, 2])
     if topology in tiers:
         keys["hosts_per_leaf"] = rng.choice([2, 3, 4])
         keys["oversubscription"] = rng.choice([2, 4, 8])

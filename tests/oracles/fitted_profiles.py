@@ -31,12 +31,12 @@ JOB = {
     "batch.global": 16,
     "cluster.device": "a100-sxm4-80gb",
     "cluster.nodes": 1,
-    "cluster.devices_per_node": 2,
+    "cluster.gpus_per_node": 2,
 }
 ON_TWO_NODES = {"cluster.nodes": 2, "cluster.network.link": "roce-25"}
 ACROSS_SITES = ON_TWO_NODES | {
     "batch.global": 4,
-    "cluster.devices_per_node": 1,
+    "cluster.gpus_per_node": 1,
     "cluster.sites.count": 2,
     "cluster.sites.bandwidth": "2 Gbit/s",
     "cluster.sites.latency": "5 ms",

@@ -158,7 +158,7 @@ def _has_unequal_routes(case):
     is_irregular = topology in {"wheel", "random"} or case.settings.cluster.node is not None
     is_irregular |= case.plan.get("cluster.network.multipath") == "hashed"
     is_irregular |= case.plan.get("cluster.sites.count", 1) > 1
-    has_domains = case.plan.get("cluster.nvlink_domain", 0) > case.plan["cluster.devices_per_node"]
+    has_domains = case.plan.get("cluster.nvlink_domain", 0) > case.plan["cluster.gpus_per_node"]
     return is_irregular or ((has_servers or has_domains) and topology is not None)
 
 
@@ -170,7 +170,7 @@ def _pushes_tensor_shards(case):
 
 def _straddles_nodes(case):
     """Return whether groups of adjacent ranks cross nodes or sites on a routed network."""
-    parallelism, gpus_per_node = case.settings.parallelism, case.plan["cluster.devices_per_node"]
+    parallelism, gpus_per_node = case.settings.parallelism, case.plan["cluster.gpus_per_node"]
     inner_size = (
         parallelism.pipeline if parallelism.order == "tensor-pipeline-data" else parallelism.context
     )

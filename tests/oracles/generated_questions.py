@@ -31,7 +31,7 @@ def draw_plan(rng):
         "training.library": rng.choice(["torchtitan", "megatron-lm", "deepspeed", "ddp"]),
         "cluster.device": rng.choice(["a100", "h100"]),
         "cluster.nodes": rng.choice([1, 2]),
-        "cluster.devices_per_node": rng.choice([2, 4]),
+        "cluster.gpus_per_node": rng.choice([2, 4]),
         "cluster.network.link": rng.choice(VALUES["cluster.network.link"]),
     }
     return load(plan | ({"run.tokens": rng.choice([1e9, 2e10])} if rng.random() < 0.7 else {}))

@@ -21,7 +21,7 @@ from tests.oracles.plan_case import RTOL, differ
 from tests.oracles.simulator_access import load
 
 GROUPS_KEY = "cluster.groups"
-NICS_KEY = "cluster.network.adapters_per_node"
+NICS_KEY = "cluster.network.nics_per_node"
 FIRST_GROUP_KEYS = ("cluster.topology_file", "device_step.", "stage_times.")
 MEASURED_DEVICE = JOB["cluster.device"]
 # The last four lack a price, a usual network, peer-to-peer access or an NVLink domain of one node.
@@ -71,7 +71,7 @@ def generate_symmetric_plan(seed):
     if "synchronization.scheme" in plan:
         plan["synchronization.period"] = 8
     plan["batch.global"] = rng.choice([2, 8]) * gpus_per_node * sum(sizes)
-    return plan | profile | {"cluster.devices_per_node": gpus_per_node, GROUPS_KEY: groups}
+    return plan | profile | {"cluster.gpus_per_node": gpus_per_node, GROUPS_KEY: groups}
 
 
 def pin_placement(seed, plan, devices):

@@ -18,7 +18,7 @@ from tests.oracles.arguments import parse_seeds
 from tests.oracles.generated_jobs import generate_job
 
 ANSWERS = {
-    **dict.fromkeys(("model.adapter_rank", "model.modules_to_save", "model.quantization"), ""),
+    **dict.fromkeys(("model.lora_rank", "model.modules_to_save", "model.quantization"), ""),
     **dict.fromkeys(("training.offload", "training.offload_parameters"), "false"),
     **dict.fromkeys(("training.offload_activations", "training.fp8_param_gather"), "false"),
     **dict.fromkeys(("training.optimizer_in_backward", "training.reference_model"), "false"),
@@ -65,7 +65,7 @@ def check_import(job, folder, *, has_search=True):
         assert is_asked or _list_tables(other) != _list_tables(first), f"ignores {option}"
 
     has_lora = "lora_r" in text
-    answers = ANSWERS | ({"model.adapter_rank": "16"} if has_lora else {})
+    answers = ANSWERS | ({"model.lora_rank": "16"} if has_lora else {})
     last = run_import(text, *(f"{fault.key}={answers[fault.key]}" for fault in first.faults))
     assert not last.faults, f"the answers do not suffice: {last.faults[0].format()}"
     plan = last.plan

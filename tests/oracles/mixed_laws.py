@@ -130,7 +130,7 @@ def iter_beaten_rates(plan, devices, case):
     if plan.keys() & {"device_step.time", "stage_times.forward", "synchronization.portions"}:
         return  # a measurement describes one type; a portion is not a worker's share
     keys = {"cluster.topology_file": None, "cluster.nvlink_domain": None}
-    keys |= {"cluster.devices_per_node": settings.cluster.devices_per_node}
+    keys |= {"cluster.gpus_per_node": settings.cluster.gpus_per_node}
     keys |= {"batch.micro": case.result.job.plan.batch.micro}
     keys |= {"parallelism.recompute": case.result.job.plan.parallelism.recompute}
     rate = 0.0

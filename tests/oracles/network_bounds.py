@@ -164,7 +164,7 @@ def longest_route_seconds(plan, graph):
 
 def _count_places(plan, row):
     """Return the most sites, or nodes if there are none, that a group of a row spans."""
-    world = plan["cluster.nodes"] * plan["cluster.devices_per_node"]
+    world = plan["cluster.nodes"] * plan["cluster.gpus_per_node"]
     places = plan.get("cluster.sites.count", plan["cluster.nodes"])
     groups = _list_groups(plan, row)
     return max(len({rank * places // world for rank in group}) for group in groups)
@@ -184,7 +184,7 @@ def window_bound_seconds(plan, messages, window):
         else:
             continue
         if "each_s" in row:  # each rank of a worker sends its part
-            world = plan["cluster.nodes"] * plan["cluster.devices_per_node"]
+            world = plan["cluster.nodes"] * plan["cluster.gpus_per_node"]
             share *= plan["synchronization.workers"] / world
         if _count_places(plan, row) > 1:
             sizes.append(row["count"] * row["bytes"] * share / 2)
@@ -228,7 +228,7 @@ def runs_nccl(plan):
 
 def _iter_flows(plan, graph, row):
     """Yield the source host, target host and share of a row's bytes of each of its flows."""
-    nodes, gpus = plan["cluster.nodes"], plan["cluster.devices_per_node"]
+    nodes, gpus = plan["cluster.nodes"], plan["cluster.gpus_per_node"]
     if row["op"] in {"push", "pull"} and "synchronization.servers" not in plan:
         row = row | {"op": "send"}  # elastic averaging with neighbors
     if row["op"] in {"push", "pull"}:
@@ -261,7 +261,7 @@ def _iter_flows(plan, graph, row):
 
 def _list_neighbors(plan, graph, ranks):
     """Return the pairs of ranks, one of each worker, that gossip."""
-    size, gpus = len(ranks), plan["cluster.devices_per_node"]
+    size, gpus = len(ranks), plan["cluster.gpus_per_node"]
     neighbors = plan.get("synchronization.neighbors", "ring")
     if neighbors == "topology" and size == plan["cluster.nodes"] == len(graph):
         return [(a, b) for a, b in permutations(ranks, 2) if graph.has_edge(a // gpus, b // gpus)]
@@ -275,7 +275,7 @@ def _list_neighbors(plan, graph, ranks):
 
 def _list_groups(plan, row):
     """Return the ranks of all groups that send a row's message."""
-    world, size = plan["cluster.nodes"] * plan["cluster.devices_per_node"], row["ranks"]
+    world, size = plan["cluster.nodes"] * plan["cluster.gpus_per_node"], row["ranks"]
     worker = world // plan.get("synchronization.workers", 1)
     stage = worker // plan.get("parallelism.pipeline", 1)
     if "each_s" in row:

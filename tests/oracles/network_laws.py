@@ -177,7 +177,7 @@ class NetworkCase(PlanCase):
     @property
     def is_data_parallel(self):
         """Whether only gradients and parameters are sent."""
-        world = self.plan["cluster.nodes"] * self.plan["cluster.devices_per_node"]
+        world = self.plan["cluster.nodes"] * self.plan["cluster.gpus_per_node"]
         return count_replicas(self.plan) == world and self.get("parallelism.expert", 1) == 1
 
     @property
@@ -198,7 +198,7 @@ class NetworkCase(PlanCase):
     @property
     def has_equal_roles(self):
         """Whether every node sends the same messages to a group that has all hosts."""
-        nodes, gpus = self.plan["cluster.nodes"], self.plan["cluster.devices_per_node"]
+        nodes, gpus = self.plan["cluster.nodes"], self.plan["cluster.gpus_per_node"]
         tensor, context, expert, shard = (
             self.get(f"parallelism.{axis}", 1) for axis in ("tensor", "context", "expert", "shard")
         )
@@ -414,7 +414,7 @@ def torus_matches_shortest_paths(case, _):
 def gpus_per_node_do_not_matter(case, rng):
     if case.has_long_links or not case.has_switches:  # NCCL would not sum in a node first
         case = case.vary(_CUSTOM_ALGORITHMS)
-    nodes, gpus = case.plan["cluster.nodes"], case.plan["cluster.devices_per_node"]
+    nodes, gpus = case.plan["cluster.nodes"], case.plan["cluster.gpus_per_node"]
     # A node sends more with more GPUs if they are workers of their own, or send activations or
     # gradients that cannot be summed while compressed.
     if (
@@ -426,7 +426,7 @@ def gpus_per_node_do_not_matter(case, rng):
     ):
         return
     other_gpus = 1 if gpus > 1 else rng.choice([2, *(g for g in (4, 8) if g * nodes <= MAX_GPUS)])
-    overrides = {"cluster.devices_per_node": other_gpus, "batch.global": nodes * other_gpus}
+    overrides = {"cluster.gpus_per_node": other_gpus, "batch.global": nodes * other_gpus}
     if shard := case.get("parallelism.shard"):
         overrides["parallelism.shard"] = shard * other_gpus // gpus
     few, many = sorted([case, case.vary(overrides)], key=lambda c: c.plan["batch.global"])
@@ -459,7 +459,7 @@ def tcp_agrees_with_rdma(case, _):
 
 @law(NETWORK_LAWS)
 def two_half_rate_nics_equal_one(case, _):
-    nodes, gpus = case.plan["cluster.nodes"], case.plan["cluster.devices_per_node"]
+    nodes, gpus = case.plan["cluster.nodes"], case.plan["cluster.gpus_per_node"]
     if gpus == 1:  # a GPU sends through its nearest NIC, so two need two GPUs
         return
     # For the same reason, one NIC idles if only a node's last GPUs send to the next ranks.
@@ -469,7 +469,7 @@ def two_half_rate_nics_equal_one(case, _):
     if gpus % case.get("parallelism.shard", 1):  # a shard group may straddle nodes
         strides.append(case.plan["parallelism.shard"])
     factor = 2 if any(stride % gpus for stride in strides) else 1
-    halves = case.vary(adapters_per_node=2, bandwidth=case.scale_rate(0.5))
+    halves = case.vary(nics_per_node=2, bandwidth=case.scale_rate(0.5))
     case, halves, spread = _with_equal_algorithms(case, halves)
     yield check_at_most(halves, case, LOOSE_RTOL, factor * spread)
     yield check_at_most(case, halves, LOOSE_RTOL, spread)
@@ -512,7 +512,7 @@ def _iter_equal_schemes(case):
 @law(NETWORK_LAWS)
 def equal_schemes_are_equal(case, _):
     case = case.vary({"training.library": None})  # which has only its own schemes
-    nodes, gpus = case.plan["cluster.nodes"], case.plan["cluster.devices_per_node"]
+    nodes, gpus = case.plan["cluster.nodes"], case.plan["cluster.gpus_per_node"]
     is_synchronous = case.scheme == "all-reduce" and not case.get("synchronization.compression")
     if is_synchronous and case.is_data_parallel:
         case = case.vary({"parallelism.zero": 0, "parallelism.shard": None})
@@ -689,7 +689,7 @@ def _compare_options(case, rtol, **options):
 
 @law(NETWORK_LAWS)
 def expanding_changes_nothing(case, _):
-    world = case.plan["cluster.nodes"] * case.plan["cluster.devices_per_node"]
+    world = case.plan["cluster.nodes"] * case.plan["cluster.gpus_per_node"]
     if case.result.run is None and world <= MAX_EXPANDED_GPUS:  # a run has no such option
         yield _compare_options(case, LOOSE_RTOL, is_expanded=True)
 

@@ -89,7 +89,7 @@ def _draw_fabric(rng, hosts, gpus):
     topology = rng.choice([*FABRICS, "rail-optimized"])
     keys = {"topology": topology, "link": rng.choice(["roce-10", "roce-10", "ethernet-10"])}
     keys |= {"bandwidth": "1 Gbit/s", "latency": rng.choice(["5 us", "20 us"])}
-    keys["adapters_per_node"] = rng.choice([*list_divisors(gpus), gpus, gpus])
+    keys["nics_per_node"] = rng.choice([*list_divisors(gpus), gpus, gpus])
     keys["hosts_per_leaf"] = rng.choice([1, 2, 2, 3, 4])
     keys[FABRICS[topology]] = rng.choice([2, 3, 4, 8])
     keys["oversubscription"] = rng.choice([1, 1, 2, 4, 7])
@@ -101,7 +101,7 @@ def _draw_fabric(rng, hosts, gpus):
 
 def _draw_job(rng, kind, nodes, gpus):
     plan = {"cluster.device": "a100-sxm4-80gb", "cluster.nodes": nodes}
-    plan["cluster.devices_per_node"] = gpus
+    plan["cluster.gpus_per_node"] = gpus
     if kind in LAYOUTS:
         plan |= _draw_layout(rng, kind, nodes * gpus, gpus)
     else:
@@ -133,7 +133,7 @@ def count_hosts(plan):
 
 def count_replicas(plan):
     """Return the data-parallel size."""
-    size = plan["cluster.nodes"] * plan["cluster.devices_per_node"]
+    size = plan["cluster.nodes"] * plan["cluster.gpus_per_node"]
     for axis in ("tensor", "context", "pipeline"):
         size //= plan.get(f"parallelism.{axis}", 1)
     return size
@@ -277,7 +277,7 @@ def _draw_network(rng, plan):
     fast_share = 0.2 if "synchronization.servers" in plan else 0.5
     is_fast = "synchronization.compression" not in plan and rng.random() < fast_share
     keys["bandwidth"] = "10 Gbit/s" if is_fast else "1 Gbit/s"
-    keys["adapters_per_node"] = 1
+    keys["nics_per_node"] = 1
     keys["latency"] = rng.choice(["5 us", "20 us", "20 us", "200 us"])
     if rng.random() < 0.15:
         keys["hop_latency"] = "20 us"

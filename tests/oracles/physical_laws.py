@@ -273,7 +273,7 @@ def star_equals_switch(case):
     """Check that a star is as fast as a non-blocking network unless messages share a link."""
     if "cluster.network.topology" in case.plan or case.plan["cluster.nodes"] == 1:
         return
-    if case.plan.get("cluster.nvlink_domain", 0) > case.plan["cluster.devices_per_node"]:
+    if case.plan.get("cluster.nvlink_domain", 0) > case.plan["cluster.gpus_per_node"]:
         return  # Exception: on a graph NVLink ends at the node, as the report notes.
     if case.plan.get("synchronization.dedicated_servers"):
         return  # a star of the job's nodes has no hosts for them
@@ -336,7 +336,7 @@ def _max_stage_contention(case):
     """
     if is_collective(case.plan) or case.settings.parallelism.pipeline == 1:
         return 0.0
-    parallelism, gpus_per_node = case.settings.parallelism, case.plan["cluster.devices_per_node"]
+    parallelism, gpus_per_node = case.settings.parallelism, case.plan["cluster.gpus_per_node"]
     shares = dict.fromkeys(("push", "pull"), 1 - 1 / parallelism.pipeline)
     if parallelism.tensor * parallelism.context % gpus_per_node:
         path_factor = 1 + (parallelism.pipeline - 1) / case.settings.num_microbatches

@@ -92,7 +92,7 @@ FEATURES = [
     Feature(training.shared_expert_overlap, 0.6),
     Feature(training.fp8_param_gather, 0.7),
     Feature(model.attends_across_samples, 0.4),
-    Feature(model.head_width, 0.06),
+    Feature(model.head_dim, 0.06),
     Feature(model.latent_attention, 0.08),
     Feature(model.head_and_loss, 0.12),
     Feature(model.padding_mask, 0.5),

@@ -14,7 +14,7 @@ def _mean_length(file):
 
 def phase_seconds(plan, settings):
     """Return the FLOP of generation, scoring and the updates over the peak FLOP/s of their GPUs."""
-    num_gpus = plan["cluster.nodes"] * plan["cluster.devices_per_node"]
+    num_gpus = plan["cluster.nodes"] * plan["cluster.gpus_per_node"]
     generator_gpus = plan.get("rollout.gpus", 0)
 
     def forward_seconds(tokens):
@@ -37,7 +37,7 @@ def phase_seconds(plan, settings):
 
 def weight_sync_seconds(plan):
     """Return the time in which the trained 16-bit weights reach generators on other nodes."""
-    per_node, generator_gpus = plan["cluster.devices_per_node"], plan.get("rollout.gpus", 0)
+    per_node, generator_gpus = plan["cluster.gpus_per_node"], plan.get("rollout.gpus", 0)
     if not generator_gpus or generator_gpus % per_node or "cluster.nvlink_domain" in plan:
         return 0.0
     traffic, size = bounds.MinNicTraffic(plan), bounds.model_size(plan)

@@ -7,7 +7,13 @@ BATCH = {"global": 16, "micro": 2}
 TRANSFORMER = {"model.layers": 1, "hidden": 32, "heads": 4, "sequence_length": 8, "vocabulary": 64}
 GPT = {"model.family": "gpt", **TRANSFORMER, **BATCH, **CLUSTER}
 LLAMA = GPT | {"model.family": "llama", "feed_forward": 48}
-MLA = {"query_rank": 24, "kv_rank": 16, "plain_width": 8, "rotary_width": 4, "value_width": 8}
+MLA = {
+    "q_lora_rank": 24,
+    "kv_lora_rank": 16,
+    "qk_nope_head_dim": 8,
+    "qk_rope_head_dim": 4,
+    "v_head_dim": 8,
+}
 MOE = {"experts": 4, "top_k": 2, "expert_feed_forward": 16, "parallelism.expert": 2}
 MLP = {"model.family": "mlp", "widths": [16, 32, 10], **BATCH, **CLUSTER}
 ONE_PER_NODE = {"nodes": 4, "gpus_per_node": 1}

@@ -17,7 +17,7 @@ class MinSiteTraffic(bounds.MinNicTraffic):
         num_sites = plan["cluster.sites.count"]
         link_rate = float(plan["cluster.sites.bandwidth"].removesuffix(" Gbit/s")) * 1e9 / 8
         self.gpus_per_node, self.site_of_rank = 1, site_of_rank
-        self.site_of_node = site_of_rank[:: plan["cluster.devices_per_node"]]
+        self.site_of_node = site_of_rank[:: plan["cluster.gpus_per_node"]]
         self.servers = plan.get("synchronization.servers")
         self.node_rates = [(num_sites - 1) * link_rate] * num_sites
 
@@ -39,7 +39,7 @@ def _site_of(plan, index, count):
 
 
 def _consecutive_sites(plan):
-    num_ranks = plan["cluster.nodes"] * plan["cluster.devices_per_node"]
+    num_ranks = plan["cluster.nodes"] * plan["cluster.gpus_per_node"]
     return [_site_of(plan, rank, num_ranks) for rank in range(num_ranks)]
 
 

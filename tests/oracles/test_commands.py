@@ -14,7 +14,7 @@ SMALL_PLAN = {
     "batch.global": 8,
     "batch.micro": 8,
     "cluster.device": "a100-sxm4-80gb",
-    "cluster.devices_per_node": 1,
+    "cluster.gpus_per_node": 1,
 }
 
 

@@ -25,7 +25,7 @@ DDP = {
     "training.library": "ddp",
     "cluster.device": "a100-sxm4-40gb",
     "cluster.nodes": 2,
-    "cluster.devices_per_node": 2,
+    "cluster.gpus_per_node": 2,
     LINK: "ethernet-25",
     NICS: 1,
 }
@@ -37,7 +37,7 @@ SITES = DDP | {
     "cluster.sites.latency": "0 s",
 }
 SHARED_FABRIC = DDP | {"cluster.network.bus_bandwidth": "5 Gbit/s"}
-GEFORCE = DDP | {"cluster.device": "rtx-4090", "cluster.nodes": 1, "cluster.devices_per_node": 4}
+GEFORCE = DDP | {"cluster.device": "rtx-4090", "cluster.nodes": 1, "cluster.gpus_per_node": 4}
 RL_ON_SITES = SITES | {
     "training.objective": "grpo",
     "rollout.prompts": 4,
@@ -116,7 +116,7 @@ GATHER_ON_PCIE_3 = {
     "collective.size": "4096 KiB",
     "cluster.device": "v100-sxm2-32gb",
     "cluster.nodes": 4,
-    "cluster.devices_per_node": 4,
+    "cluster.gpus_per_node": 4,
     LINK: "roce-400",
     NICS: 1,
 }
@@ -124,7 +124,7 @@ PCIE_FILE_OVER_TCP = DDP | {"cluster.device": "a100-pcie-80gb", LINK: "ethernet-
 PCIE_FILE_OVER_TCP["cluster.topology_file"] = default_node_file(PCIE_FILE_OVER_TCP)
 PCIE_FILE_OVER_TCP["synchronization.algorithm"] = "ring"
 FOUR_GPUS_ON_A_STAR = {
-    "cluster.devices_per_node": 4,
+    "cluster.gpus_per_node": 4,
     "batch.global": 8,
     "cluster.network.topology": "star",
     LINK: "roce-25",
@@ -167,7 +167,7 @@ def test_upgrade_that_once_slowed_a_plan_needs_no_exception(plan, better_keys):
 
 @pytest.mark.parametrize("algorithm", ["ring", "recursive-doubling"])
 def test_described_pcie_node_is_no_faster_in_a_collective_across_sites(algorithm):
-    plan = SITES | {"cluster.device": "rtx-4090", "cluster.devices_per_node": 4, "batch.global": 8}
+    plan = SITES | {"cluster.device": "rtx-4090", "cluster.gpus_per_node": 4, "batch.global": 8}
     plan |= {"cluster.sites.bandwidth": "400 Gbit/s", "cluster.sites.latency": "1 ms"}
     default = PlanCase(plan | {"synchronization.algorithm": algorithm})
     described = default.with_overrides({"cluster.topology_file": default_node_file(plan)})
@@ -175,7 +175,7 @@ def test_described_pcie_node_is_no_faster_in_a_collective_across_sites(algorithm
 
 
 def test_gpu_with_another_platform_tips_no_tuner_in_an_average_across_sites():
-    plan = SITES | {"cluster.device": "h200-sxm-141gb", "cluster.devices_per_node": 4}
+    plan = SITES | {"cluster.device": "h200-sxm-141gb", "cluster.gpus_per_node": 4}
     plan |= {LINK: "roce-10", NICS: 4, "cluster.sites.latency": "1 ms", "batch.global": 8}
     plan |= {SCHEME: "local-sgd", "synchronization.workers": 4, "synchronization.by_layer": True}
     case = PlanCase(plan)
@@ -186,7 +186,7 @@ def test_gpu_with_another_platform_tips_no_tuner_in_an_average_across_sites():
 def test_pipeline_stage_without_lora_adapters_pushes_nothing():
     plan = {key: value for key, value in PIPELINE.items() if key != "model.family"}
     plan |= {"model.file": str(Path(__file__).with_name("qwen3_5.json")), "training.library": None}
-    plan |= {"model.adapter_rank": 8, "model.adapter_matrices": "qkv", "parallelism.tensor": 1}
+    plan |= {"model.lora_rank": 8, "model.lora_targets": "qkv", "parallelism.tensor": 1}
     plan |= {SCHEME: "parameter-server", "synchronization.overlap": False, "batch.micro": 1}
     assert list(laws.transfers_within_bound(PlanCase({}).with_overrides(plan))) == []
 
@@ -206,7 +206,7 @@ def test_star_reports_the_protocol_that_nccl_selects_on_the_switch():
 
 
 def test_weights_from_nodes_with_their_own_pcie_wait_for_the_site_latency_once():
-    plan = RL_ON_SITES | {"cluster.device": "a100-pcie-80gb", "cluster.devices_per_node": 1}
+    plan = RL_ON_SITES | {"cluster.device": "a100-pcie-80gb", "cluster.gpus_per_node": 1}
     plan |= {"cluster.nodes": 4, "cluster.sites.latency": "20 ms"}
     plan |= {"cluster.node.topology": "nvlink-pairs", "cluster.node.pcie": "pcie-4-x16"}
     (broadcast,) = PlanCase(plan).json["rollout"]["weight_sync"]["collectives"]
@@ -267,7 +267,7 @@ def test_nodes_with_a_mesh_of_links_are_not_described_as_a_switch(monkeypatch):
 
 @pytest.mark.parametrize("scheme", ["all-reduce", "parameter-server"])
 def test_three_nics_on_two_pcie_switches_all_carry_traffic(scheme):
-    plan = DDP | {"cluster.devices_per_node": 4, "batch.global": 8, LINK: "roce-10", SCHEME: scheme}
+    plan = DDP | {"cluster.gpus_per_node": 4, "batch.global": 8, LINK: "roce-10", SCHEME: scheme}
     plan |= {"cluster.node.topology": "nvlink-pairs", "cluster.node.pcie": "pcie-4-x16"}
     plan |= {"synchronization.algorithm": "ring"}
     two, three, four = (PlanCase(plan | {NICS: num_nics}).time for num_nics in (2, 3, 4))

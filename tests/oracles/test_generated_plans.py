@@ -57,9 +57,9 @@ HSDP = {
     "training.gradient_precision": "fp32",
     "cluster.device": "a100-sxm4-80gb",
     "cluster.nodes": 4,
-    "cluster.devices_per_node": 2,
+    "cluster.gpus_per_node": 2,
     "cluster.network.link": "roce-10",
-    "cluster.network.adapters_per_node": 1,
+    "cluster.network.nics_per_node": 1,
 }
 
 

@@ -38,12 +38,12 @@ DDP_ON_A_RING = {
     "synchronization.algorithm": "fastest",
     "cluster.device": "a100-sxm4-80gb",
     "cluster.nodes": 4,
-    "cluster.devices_per_node": 1,
+    "cluster.gpus_per_node": 1,
     "cluster.network.topology": "ring",
     "cluster.network.link": "roce-10",
     "cluster.network.bandwidth": "1 Gbit/s",
     "cluster.network.latency": "5 us",
-    "cluster.network.adapters_per_node": 1,
+    "cluster.network.nics_per_node": 1,
 }
 GRADIENT_BYTES = 4 * 2 * 4000**2
 
@@ -108,7 +108,7 @@ def test_generator_draws_valid_plans_over_the_whole_cross_product():
     for key, values in {
         "cluster.network.topology": TOPOLOGIES,
         "cluster.nodes": (4, 12, 32),
-        "cluster.devices_per_node": (1, 2, 4, 8),
+        "cluster.gpus_per_node": (1, 2, 4, 8),
         "synchronization.compression": COMPRESSIONS,
         "training.library": LIBRARIES,
         "cluster.sites.count": SITE_COUNTS,
@@ -171,8 +171,7 @@ def test_plan_with_several_nics_obeys_the_laws_of_fabrics(seed, tmp_path):
 def test_fabric_generator_draws_up_to_eight_nics_on_each_topology():
     plans = [generate_fabric_plan(seed)[0] for seed in range(100)]
     drawn = {
-        (plan["cluster.network.topology"], plan["cluster.network.adapters_per_node"])
-        for plan in plans
+        (plan["cluster.network.topology"], plan["cluster.network.nics_per_node"]) for plan in plans
     }
     assert drawn == {(topology, nics) for topology in FABRICS for nics in (1, 2, 4, 8)}
 

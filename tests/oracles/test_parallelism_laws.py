@@ -32,7 +32,7 @@ def restate(plan, rng):
     cluster = plan.cluster
     changes = {"cluster.gpus": cluster.num_devices, "parallelism.data": plan.parallelism.data}
     if cluster.nodes == 1 and not (cluster.topology_file or cluster.nvlink_domain):
-        changes["cluster.gpus_per_node"] = 2 * cluster.devices_per_node
+        changes["cluster.gpus_per_node"] = 2 * cluster.gpus_per_node
     names = [n for n in ("tensor", "pipeline", "context") if getattr(plan.parallelism, n) > 1]
     return plan.replace(changes | {f"parallelism.{rng.choice(names or ['tensor'])}": "all"})
 

@@ -31,7 +31,7 @@ SWEEPS = [
     ("run.node_mtbf", ["2 h..256 h"], ["days", "cost"], {}),
     (NODES, ["1..32", "2,6,24"], ["days", "step", "throughput", "cost", "efficiency", None], {}),
     (BANDWIDTH, RATES, ["efficiency", "step", "days", None, None, None], {}),
-    ("cluster.network.adapters_per_node", ["1..4"], ["step", None], {}),
+    ("cluster.network.nics_per_node", ["1..4"], ["step", None], {}),
     ("cluster.sites.latency", ["0.1 ms..100 ms"], ["step", "efficiency", None], SITES),
     ("cluster.sites.bandwidth", RATES, ["throughput", None], SITES),
     (LENGTH, ["1024..262144", "2000,20000,200000"], ["step", None, None, None], {}),
@@ -142,9 +142,9 @@ def generate_question(seed, layers=None):
             "training.library": rng.choice(["torchtitan", "megatron-lm", "deepspeed", "hf-fsdp"]),
             "cluster.device": rng.choice(["a100", "h100"]),
             NODES: rng.choice([2, 4]),
-            "cluster.devices_per_node": rng.choice([4, 8]) // (2 if is_search else 1),
+            "cluster.gpus_per_node": rng.choice([4, 8]) // (2 if is_search else 1),
             "cluster.network.link": rng.choice(["roce-100", "infiniband-hdr", "ethernet-100"]),
-            "cluster.network.adapters_per_node": 1,
+            "cluster.network.nics_per_node": 1,
             "run.tokens": rng.choice([5e9, 1e11]),
         }
         if layers and key not in {LENGTH, "batch.micro"}:

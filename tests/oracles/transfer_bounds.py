@@ -101,7 +101,7 @@ def _max_hops(plan):
 
 def transfer_seconds(plan, transfer):
     """Return an upper bound on the time of a transfer."""
-    gpus_per_node, nodes = plan["cluster.devices_per_node"], plan["cluster.nodes"]
+    gpus_per_node, nodes = plan["cluster.gpus_per_node"], plan["cluster.nodes"]
     size, num_steps = _bytes_per_rank(transfer), 2 * transfer.ranks
     devices = [each.get("device") for each in plan.get("cluster.stragglers", ())]
     has_pcie = "pcie" in map(NODE_LINKS.get, (plan["cluster.device"], *devices))
@@ -163,7 +163,7 @@ def message_seconds(plan, settings, row):
         plan["cluster.network.bandwidth"] = plan["synchronization.bandwidth"]
     if row["op"] == "send" and "stage_times.transfer" in plan:
         return to_seconds(plan["stage_times.transfer"]) * (1 + 1e-9)
-    is_local = row["axis"] == "tensor" and plan["cluster.devices_per_node"] % row["ranks"] == 0
+    is_local = row["axis"] == "tensor" and plan["cluster.gpus_per_node"] % row["ranks"] == 0
     transfer = Transfer(row["op"], row["algorithm"], row["ranks"], row["bytes"], is_local)
     if "each_s" in row and settings.synchronization.outer_step == "host":  # the CPU also reduces
         return transfer_seconds(plan, transfer) + 2 * row["bytes"] / MIN_HOST_RATE
@@ -183,7 +183,7 @@ def message_seconds(plan, settings, row):
         size = num_messages * DTYPE_BYTES["fp32"] * max_params(plan)
     if row["op"] == "push" and settings.synchronization.scheme == "project-adam":
         time += _server_gemm_seconds(plan)
-    return time + size * plan["cluster.devices_per_node"] / MIN_HOST_RATE
+    return time + size * plan["cluster.gpus_per_node"] / MIN_HOST_RATE
 
 
 def _server_gemm_seconds(plan):
@@ -221,7 +221,7 @@ def max_params(plan):
     dimensions = {
         key: value
         for key, value in plan.items()
-        if key not in {"model.adapter_rank", "model.freeze_language_model"}
+        if key not in {"model.lora_rank", "model.freeze_language_model"}
     }
     model = bounds.model_size(dimensions | {"model.layers": layers})
     positions = plan["model.sequence_length"] * plan["model.hidden"]
@@ -239,6 +239,6 @@ def weight_sync_seconds(plan, settings):
         if ranks > 1
     ]
     if plan.get("rollout.gpus"):
-        num_gpus = plan["cluster.nodes"] * plan["cluster.devices_per_node"]
+        num_gpus = plan["cluster.nodes"] * plan["cluster.gpus_per_node"]
         transfers.append(Transfer("broadcast", "chain", num_gpus, size))
     return sum(transfer_seconds(plan, transfer) for transfer in transfers)

@@ -48,7 +48,7 @@ def make_cp_ep_plan(
     }
     if whole:
         sections["parallelism"]["expert_tensor"] = 1
-    sections["cluster"] |= {"nodes": world_size // per_node, "devices_per_node": per_node}
+    sections["cluster"] |= {"nodes": world_size // per_node, "gpus_per_node": per_node}
     return Plan.from_mapping(sections)
 
 

@@ -66,9 +66,9 @@ def small_plan_sections(
         "cluster": {
             "device": device,
             "nodes": world_size // per_node,
-            "devices_per_node": per_node,
+            "gpus_per_node": per_node,
             "fabric": "nvlink-3",
-            "network": {"link": "infiniband-hdr", "adapters_per_node": adapters},
+            "network": {"link": "infiniband-hdr", "nics_per_node": adapters},
         },
     }
 

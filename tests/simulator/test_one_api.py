@@ -261,20 +261,20 @@ def test_everyday_keys_and_all_aliases_have_a_short_form():
 
 
 def test_titles_name_keys_in_words_and_rows_keep_the_dotted_key():
-    sweep = rh.scale(TABLES, {"gpu": ["h100", "b200"], "cluster.devices_per_node": [2]})
+    sweep = rh.scale(TABLES, {"gpu": ["h100", "b200"], "cluster.gpus_per_node": [2]})
     assert "by GPU (2 GPUs per node)" in sweep.text()
-    assert sweep.to_csv().startswith("cluster.device,cluster.devices_per_node,")
+    assert sweep.to_csv().startswith("cluster.device,cluster.gpus_per_node,")
     frame = sweep.to_pandas()
     assert list(frame["gpu"]) == list(frame["cluster.device"]) == ["h100", "b200"]
     assert "gpus_per_node 2 -> 4" in rh.compare(TABLES, overrides={"gpus_per_node": 4}).text()
 
 
-@pytest.mark.parametrize("name", ["lora_rank", "adapter_rank"])
+@pytest.mark.parametrize("name", ["lora_rank", "lora_rank"])
 def test_errors_show_a_key_as_written(tmp_path, name):
     (tmp_path / "plan.toml").write_text(TEXT.replace("seq_len = 512", f"{name} = -1"), "utf-8")
     with pytest.raises(PlanError, match=f"model.{name}: must be") as error:
         Plan.load(tmp_path / "plan.toml")
-    assert error.value.faults[0].key == "model.adapter_rank"
+    assert error.value.faults[0].key == "model.lora_rank"
     with pytest.raises(PlanError, match="set lora_rank"):
         Plan(**TABLES, quantization="nf4")
 
@@ -293,7 +293,7 @@ def test_catalog_puts_current_models_first_and_shows_default_networks():
     assert names.index("qwen3-32b") < names.index("gpt2") < names.index("alexnet")
     h100 = next(row for row in rh.catalog("devices") if row["name"] == "h100-sxm5-80gb")
     network = Plan(**TABLES, nodes=2).cluster.network
-    assert (h100["network"], 2 * h100["nics_per_gpu"]) == (network.link, network.adapters_per_node)
+    assert (h100["network"], 2 * h100["nics_per_gpu"]) == (network.link, network.nics_per_node)
     assert set(rh.catalog().names) == set(cli.commands["list"].params[0].type.choices)
     with pytest.raises(PlanError, match="did you mean 'devices'"):
         rh.catalog("gpus")

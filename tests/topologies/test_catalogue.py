@@ -328,7 +328,7 @@ def test_device_lookup_parses_one_file_without_importing_numpy_or_simpy():
     ],
 )
 def test_common_cloud_gpus_give_plausible_mfu(name):
-    cluster = {"device": name, "devices_per_node": 2}
+    cluster = {"device": name, "gpus_per_node": 2}
     plan_data = {"model": {"name": "gpt2"}, "batch": {"global": 8}, "cluster": cluster}
     assert 0.005 < simulate(Plan.from_mapping(plan_data)).mfu < 0.8
 

@@ -58,7 +58,7 @@ def test_the_list_tells_measured_from_inherited_rates():
 
 @pytest.mark.parametrize("name", ["rubin", "mi455x", "trainium3"])
 def test_the_nodes_of_a_rack_share_its_fabric(name):
-    assert predict(name, nodes=2).job.cluster.devices_per_node == 8
+    assert predict(name, nodes=2).job.cluster.gpus_per_node == 8
 
 
 @pytest.mark.parametrize("name", ["mi455x", "trainium3", "tpu-8t", "ascend-950dt"])

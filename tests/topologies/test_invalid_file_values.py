@@ -55,7 +55,7 @@ PLAN = {
     "model": {"name": "qwen3-30b-a3b", "layers": 1, "sequence_length": 256},
     "batch": {"global": 4, "micro": 1},
     "parallelism": {"expert": 4},
-    "cluster": {"device": "h100", "nodes": 2, "devices_per_node": 2},
+    "cluster": {"device": "h100", "nodes": 2, "gpus_per_node": 2},
 }
 PLAN["cluster"]["network"] = {"link": "infiniband-ndr"}
 

@@ -240,7 +240,7 @@ def test_front_end_nics_carry_no_collective(tmp_path):
 
     result = simulate({"collective": collective, "cluster": cluster})
 
-    assert result.plan.cluster.network.adapters_per_node == 4
+    assert result.plan.cluster.network.nics_per_node == 4
     assert result.to_json()["busbw_bytes_per_s"] == pytest.approx(183e9, rel=0.03)
 
 

@@ -86,7 +86,7 @@ def _draw_any_job(rng, device, feature, nodes):
         case "automatic":
             layout = {"training.library": rng.choice(["deepspeed", "torchtitan", "hf-fsdp"])}
         case "lora":
-            model["model.adapter_rank"] = 16
+            model["model.lora_rank"] = 16
             layout = {"training.library": rng.choice(["hf-ddp", "hf-fsdp"])}
         case "offload":
             layout = {"training.library": "deepspeed", "training.offload": True}
@@ -104,7 +104,7 @@ def _draw_any_job(rng, device, feature, nodes):
     if feature != "automatic":
         batch["batch.micro"] = micro
     model["model.sequence_length"] = rng.choice([1024, 2048, 4096, 8192, 16384])
-    cluster = {"cluster.device": device, "cluster.nodes": nodes, "cluster.devices_per_node": 8}
+    cluster = {"cluster.device": device, "cluster.nodes": nodes, "cluster.gpus_per_node": 8}
     if device == "l40s":  # its data sheet names no network
         cluster["cluster.network.link"] = "infiniband-hdr"
     return model | batch | layout | cluster

@@ -99,7 +99,7 @@ class Site:
             copy, optimizer = estimate_host_rates(cluster, profile)[:2]
             copy /= self.slowdown if self.cause == "pcie" else 1
             optimizer /= self.slowdown if self.cause == "cpu_optimizer" else 1
-            total = optimizer * cluster.devices_per_node
+            total = optimizer * cluster.gpus_per_node
             return replace(profile, host=HostFit(device=copy, root=copy, per_root=1, sum=total))
         return profile
 
@@ -129,7 +129,7 @@ class Site:
             step_time = self.slowdown * predict(plan).step_time_s
             return {"cluster.read_rate": plan.batch.global_ / nodes / step_time}
         if self.cause == "tcp_fallback" and nodes > 1:
-            return {"cluster.network.link": "ethernet-100", "cluster.network.adapters_per_node": 1}
+            return {"cluster.network.link": "ethernet-100", "cluster.network.nics_per_node": 1}
         if self.cause == "slow_node" and nodes > 1:
             return {"cluster.stragglers": [{"nodes": [nodes - 1], "slowdown": self.slowdown}]}
         return {}

@@ -35,7 +35,7 @@ def generate_slow_network(seed):
             continue
         usual, cluster = simulate(plan.source).step_time_s, plan.built_cluster
         if rng.random() < 0.5:
-            job |= _network_keys(cluster.network.name, cluster.adapters_per_node)
+            job |= _network_keys(cluster.network.name, cluster.nics_per_node)
         for _ in range(_DRAWS_PER_JOB):
             network = _draw_network(rng, cluster)
             step_time = simulate(load(job | automatic_values(plan) | network)).step_time_s
@@ -44,12 +44,12 @@ def generate_slow_network(seed):
 
 
 def _network_keys(link, num_nics):
-    return {"cluster.network.link": link, "cluster.network.adapters_per_node": num_nics}
+    return {"cluster.network.link": link, "cluster.network.nics_per_node": num_nics}
 
 
 def _draw_network(rng, cluster):
     link = rng.choice([cluster.network.name, "roce-100", "ethernet-100"])
-    num_nics = rng.choice([1, min(2, cluster.adapters_per_node), cluster.adapters_per_node])
+    num_nics = rng.choice([1, min(2, cluster.nics_per_node), cluster.nics_per_node])
     line_rate = exp(rng.uniform(*map(log, _LINE_RATES)))
     return _network_keys(link, num_nics) | {"cluster.network.bandwidth": f"{line_rate:.3g} Gbit/s"}
 

@@ -26,7 +26,7 @@ ONE_NIC = {"cluster.device": "l40s", "cluster.network.link": "infiniband-hdr"}
     ids=["nvlink", "network", "pcie-bound"],
 )
 def test_all_reduce_logs_predict_a_large_all_gather(site, cluster, tmp_path):
-    cluster, profile = cluster | {"cluster.devices_per_node": 8}, tmp_path / "links.toml"
+    cluster, profile = cluster | {"cluster.gpus_per_node": 8}, tmp_path / "links.toml"
     logs = write_nccl_tests(site, cluster, random.Random(0), tmp_path)
     fit_log(logs, profile, [f"{key}={value}" for key, value in cluster.items() if "link" in key])
     for nodes in (1, 8):

@@ -199,11 +199,11 @@ def pcie_single_root(  # noqa: PLR0913 - the arguments are plan keys
     latency: Seconds,
     switches: int = 2,
     bridge_bandwidth: BytesPerSecond | None = None,
-    adapters_on: NicAttachment = "switch",
+    nics_on: NicAttachment = "switch",
 ) -> NodeGraph:
     """Devices on PCIe switches under one host bridge.
 
-    `adapters` is the number of NICs, and `adapters_on` attaches them to a PCIe "switch" or to the
+    `adapters` is the number of NICs, and `nics_on` attaches them to a PCIe "switch" or to the
     "socket". See `PcieTree` for the other arguments.
     """
     tree = PcieTree(
@@ -212,7 +212,7 @@ def pcie_single_root(  # noqa: PLR0913 - the arguments are plan keys
         switches,
         sockets=1,
         bridge_bandwidth=bridge_bandwidth,
-        nic_attachment=adapters_on,
+        nic_attachment=nics_on,
     )
     endpoints = NodeEndpoints(devices, adapters, adapter_bandwidth)
     return assemble_node("pcie-single-root", endpoints, [], tree)
@@ -229,7 +229,7 @@ def pcie_dual_root(  # noqa: PLR0913 - the arguments are plan keys
     bridge_bandwidth: BytesPerSecond | None = None,
     socket_bandwidth: BytesPerSecond | None = None,
     socket_latency: Seconds = 0.0,
-    adapters_on: NicAttachment = "switch",
+    nics_on: NicAttachment = "switch",
 ) -> NodeGraph:
     """Devices on PCIe switches under two host bridges, connected by QPI or UPI.
 
@@ -243,7 +243,7 @@ def pcie_dual_root(  # noqa: PLR0913 - the arguments are plan keys
         socket_bandwidth,
         socket_latency,
         bridge_bandwidth=bridge_bandwidth,
-        nic_attachment=adapters_on,
+        nic_attachment=nics_on,
     )
     endpoints = NodeEndpoints(devices, adapters, adapter_bandwidth)
     return assemble_node("pcie-dual-root", endpoints, [], tree)
@@ -295,7 +295,7 @@ def _build_tree_cables(tree: PcieTree, endpoints: NodeEndpoints, first_switch: i
     """Return the cables of a PCIe tree whose switches start at `first_switch`."""
     if tree.nic_attachment not in get_args(NicAttachment):
         raise GraphError(
-            f"unknown adapters_on = {tree.nic_attachment!r}; allowed:"
+            f"unknown nics_on = {tree.nic_attachment!r}; allowed:"
             f" {', '.join(get_args(NicAttachment))}"
         )
     num_devices, num_nics, nic_bandwidth = endpoints

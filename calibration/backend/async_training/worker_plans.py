@@ -119,7 +119,7 @@ def threads_as_processes(global_plan: ResolvedPlan) -> ResolvedPlan:
         return global_plan
     changes: dict[str, Any] = {
         **list_fixed_sizes(global_plan.source),
-        "cluster.devices_per_node": thread_worker_layout(cluster).num_workers // cluster.num_nodes,
+        "cluster.gpus_per_node": thread_worker_layout(cluster).num_workers // cluster.num_nodes,
         "cluster.cores": 1,
         "cluster.fabric": "qpi",
         "parallelism.data": None,

@@ -139,7 +139,7 @@ class MeasuredCollective:
         """How the run's device and node count differ from the plan's."""
         plan = self.predicted.plan
         device = compare_device(self.environment.get("device", ""), plan.build_cluster().device)
-        num_planned = ceil(plan.num_ranks / plan.cluster.devices_per_node)
+        num_planned = ceil(plan.num_ranks / plan.cluster.gpus_per_node)
         return device + compare_nodes(self.num_nodes, num_planned)
 
     @property

@@ -114,7 +114,7 @@ def _isolated_rank(plan: ResolvedPlan) -> Iterator[None]:
         "MASTER_ADDR": "localhost",  # accelerate requires it, but nothing connects
         "ACCELERATE_TORCH_DEVICE": "cpu",  # fake tensors tell it apart from `cpu:0`
         "WORLD_SIZE": str(plan.world_size),
-        "LOCAL_WORLD_SIZE": str(plan.cluster.devices_per_node),
+        "LOCAL_WORLD_SIZE": str(plan.cluster.gpus_per_node),
     }
     with ExitStack() as stack:
         stack.enter_context(patch.dict(os.environ, variables))

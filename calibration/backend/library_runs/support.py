@@ -127,7 +127,7 @@ def find_versions(plan: ResolvedPlan, runner: LibraryRunner) -> dict[str, str]:
         MissingOptional: A package is missing, or has a version that cannot be driven.
     """
     require_torch()
-    packages = {**runner.packages, **({"peft": "0."} if plan.model.adapter_rank else {})}
+    packages = {**runner.packages, **({"peft": "0."} if plan.model.lora_rank else {})}
     versions = {}
     for package, prefix in packages.items():
         wanted = f"{prefix}*" if prefix.endswith(".") else prefix

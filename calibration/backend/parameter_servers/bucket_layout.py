@@ -148,7 +148,7 @@ class RouteBuilder:
     def worker_route(self) -> PushRoute:
         """Return a worker's reduction levels: within its node, then across nodes if needed."""
         processes = self.processes
-        node = self.rank // processes.devices_per_node
+        node = self.rank // processes.gpus_per_node
         device_ranks = self.ranks_by_node[node]
         num_devices = len(device_ranks)
         device = device_ranks.index(self.rank)
@@ -236,7 +236,7 @@ def make_route_builder(  # noqa: PLR0913 - one is keyword-only
     processes = build_process_layout(task.plan)
     sync = plan.synchronization
     index_by_id = layout.index_by_id
-    node_size = processes.devices_per_node
+    node_size = processes.gpus_per_node
     tp_size = plan.parallelism.tensor
     ranks_by_node = [
         list(range(node * node_size + tp_rank, (node + 1) * node_size, tp_size))

@@ -23,7 +23,7 @@ class ProcessLayout(NamedTuple):
     """
 
     num_nodes: int
-    devices_per_node: int
+    gpus_per_node: int
     num_hosts: int
     num_servers: int
     first_server: int = 0
@@ -31,7 +31,7 @@ class ProcessLayout(NamedTuple):
     @property
     def num_workers(self) -> int:
         """Number of devices on all nodes."""
-        return self.num_nodes * self.devices_per_node
+        return self.num_nodes * self.gpus_per_node
 
     def host_rank(self, node: int) -> int:
         """Return the global rank of the CPU process that sums a node's gradients."""
@@ -47,7 +47,7 @@ def build_process_layout(plan: ResolvedPlan) -> ProcessLayout:
     sync = plan.synchronization
     cluster = plan.built_cluster
     num_nodes = cluster.num_nodes
-    num_devices = cluster.devices_per_node
+    num_devices = cluster.gpus_per_node
     num_servers = sync.servers or num_nodes
     if sync.has_central_servers:
         return ProcessLayout(num_nodes, num_devices, num_servers, num_servers)
@@ -73,7 +73,7 @@ def list_process_nodes(plan: ResolvedPlan) -> list[int]:
     """Return the node of each process. Dedicated servers have nodes after the plan's."""
     layout = build_process_layout(plan)
     sync = plan.synchronization
-    nodes = [rank // layout.devices_per_node for rank in range(num_device_ranks(plan))]
+    nodes = [rank // layout.gpus_per_node for rank in range(num_device_ranks(plan))]
     if sync.dedicated_servers and layout.num_servers:
         nodes += range(layout.num_hosts - layout.num_servers)
         nodes += range(layout.num_nodes, layout.num_nodes + layout.num_servers)

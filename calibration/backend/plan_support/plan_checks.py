@@ -186,7 +186,7 @@ def _parameter_server_issues(plan: ResolvedPlan) -> Iterator[PlanIssue]:
     if parallelism.pipeline > 1:
         problem = f"a parameter server with pipeline parallelism {UNSUPPORTED_MESSAGE}"
         yield PlanIssue(key, problem, "set pipeline = 1", related_keys=("parallelism.pipeline",))
-    if plan.built_cluster.devices_per_node % parallelism.tensor:
+    if plan.built_cluster.gpus_per_node % parallelism.tensor:
         problem = f"a parameter server with tensor parallelism across nodes {UNSUPPORTED_MESSAGE}"
         hint = "let tensor divide gpus_per_node"
         yield PlanIssue(key, problem, hint, related_keys=("parallelism.tensor",))
@@ -447,9 +447,9 @@ def _torch_issues(plan: ResolvedPlan) -> Iterator[PlanIssue]:
 def _simulation_only_issues(plan: ResolvedPlan) -> Iterator[PlanIssue]:
     parallelism = plan.parallelism
     scheme = plan.synchronization.scheme
-    if plan.model.adapter_rank and scheme != "all-reduce":
+    if plan.model.lora_rank and scheme != "all-reduce":
         problem = f"LoRA with the {scheme} scheme {UNSUPPORTED_MESSAGE}"
-        yield PlanIssue("model.adapter_rank", problem, "use all-reduce")
+        yield PlanIssue("model.lora_rank", problem, "use all-reduce")
     if parallelism.expert > 1 and parallelism.zero and parallelism.shard < parallelism.num_replicas:
         problem = f"HSDP with expert parallelism {UNSUPPORTED_MESSAGE}"
         yield PlanIssue("parallelism.shard", problem, "remove the key")

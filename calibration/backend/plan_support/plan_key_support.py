@@ -129,7 +129,7 @@ def _runs_torch_collectives(plan: Plan) -> bool:
     if _averages_by_shard_on_graph(plan):
         return True
     group_size = parallelism.tensor * max(parallelism.context, parallelism.expert)
-    has_others = parallelism.zero or group_size > plan.cluster.devices_per_node
+    has_others = parallelism.zero or group_size > plan.cluster.gpus_per_node
     is_compressed = sync.compression not in {None, *CAST_COMPRESSIONS}
     return bool(has_others or is_compressed) and has_unseen_links(plan.cluster)
 
@@ -270,7 +270,7 @@ _NCCL_KEYS = (*NCCL_DISABLE_VARIABLES, SOCKETS_KEY, "cluster.network.queue_pairs
 KEY_HANDLING: Mapping[str, KeyHandling] = {
     **dict.fromkeys(("title", "description", "run", "expect", "imported"), ReportKey()),
     "device_step": HardwareKey(),  # a table stands for all of its keys
-    **_assign_handling("cluster", "nodes devices_per_node gpus", ExecutedKey()),
+    **_assign_handling("cluster", "nodes gpus_per_node gpus", ExecutedKey()),
     **dict.fromkeys(_NCCL_KEYS, ExecutedKey()),
     **_assign_handling(
         "cluster",
@@ -300,10 +300,10 @@ KEY_HANDLING: Mapping[str, KeyHandling] = {
     ),
     **_assign_handling(
         "model",
-        """name family file layers hidden heads kv_heads head_width feed_forward
+        """name family file layers hidden heads kv_heads head_dim feed_forward
         sequence_length vocabulary dropout experts top_k expert_feed_forward
-        shared_experts dense_layers query_rank kv_rank plain_width rotary_width
-        value_width tied_embeddings widths image thinning""",
+        shared_experts dense_layers q_lora_rank kv_lora_rank qk_nope_head_dim qk_rope_head_dim
+        v_head_dim tied_embeddings widths image thinning""",
         ExecutedKey(),
     ),
     "model.attention": OverriddenKey(_override_attention, "SDPA gets no window and no mask"),
@@ -314,7 +314,7 @@ KEY_HANDLING: Mapping[str, KeyHandling] = {
     **_assign_handling("model", " ".join(VISION_KEYS), RejectedKey("a vision encoder")),
     "model.node_limit": OverriddenKey(None, "routing is balanced"),
     "model.capacity_factor": ExecutedKey((1,)),
-    **_assign_handling("model", "adapter_rank adapter_matrices", ExecutedKey()),
+    **_assign_handling("model", "lora_rank lora_targets", ExecutedKey()),
     "model.adapter_precision": OverriddenKey(None, "the adapters have the model's precision"),
     "model.lora_dropout": OverriddenKey(None, "the adapters have no dropout"),
     "model.fused_lora": OverriddenKey(None, "the adapters run on PyTorch's eager kernels"),
@@ -361,7 +361,7 @@ KEY_HANDLING: Mapping[str, KeyHandling] = {
     "parallelism.recompute_modules": RejectedKey("checkpointing of single modules"),
     "parallelism.recompute_early": OverriddenKey(False, "backward passes recompute"),
     "parallelism.recompute_all": OverriddenKey(True, "every micro-batch is checkpointed"),
-    "parallelism.recompute_divided": OverriddenKey(False, "checkpoints are not sharded"),
+    "parallelism.distribute_saved_activations": OverriddenKey(False, "checkpoints are not sharded"),
     "parallelism.prefetch": OverriddenKey(1, "FSDP prefetches one layer"),
     "parallelism.gather": OverriddenKey(_override_gather, "FSDP gathers whole layers"),
     "parallelism.sum_whole": OverriddenKey(False, "PyTorch's ZeRO decides the reduction"),
@@ -404,7 +404,7 @@ KEY_HANDLING: Mapping[str, KeyHandling] = {
     "training.ema": RejectedKey("a moving average of the weights"),
     "training.quantized": RejectedKey("FP8 or FP4 training"),
     "training.loss_parallel": OverriddenKey(_override_if_set(value=True), "logits stay sharded"),
-    "training.scale_group": RejectedKey("FP8 scaling"),
+    "training.amax_reduction_group": RejectedKey("FP8 scaling"),
     "training.dispatch_precision": OverriddenKey("compute", "tokens are not quantized"),
     "training.attention_kernel": OverriddenKey(None, "PyTorch selects the kernel"),
     "training.grouped_gemm": OverriddenKey(None, "the experts run as one torch.bmm"),
@@ -558,7 +558,7 @@ def iter_gloo_changes(plan: Plan, backend: str | None) -> Iterator[KeyChange]:
     worker_size = plan.world_size // (sync.workers or parallelism.data)
     nccl_size = max(worker_size, parallelism.tensor * parallelism.expert) if has_nccl else 1
     network = cluster.network if cluster.nodes > 1 or sync.dedicated_servers else None
-    if cluster.devices_per_node > 1 and not (has_nccl and network and sync.has_central_servers):
+    if cluster.gpus_per_node > 1 and not (has_nccl and network and sync.has_central_servers):
         if nccl_size > 1 or (has_nccl and sync.sum_on != "host"):
             yield KeyChange("cluster.fabric", cluster.fabric, cluster.fabric, _NCCL_IN_NODE)
         else:
@@ -567,11 +567,11 @@ def iter_gloo_changes(plan: Plan, backend: str | None) -> Iterator[KeyChange]:
                 plan, "cluster", {"fabric": "loopback", **unset}, _GLOO_IN_NODE
             )
             if cluster.topology_file:  # which gave the size of a node
-                yield KeyChange("cluster.devices_per_node", None, cluster.devices_per_node, "")
+                yield KeyChange("cluster.gpus_per_node", None, cluster.gpus_per_node, "")
     if network is None:
         return
     link = get_link(network.link)
-    spans_nodes = nccl_size > cluster.devices_per_node
+    spans_nodes = nccl_size > cluster.gpus_per_node
     tcp_links = (each for each in (link, *map(get_link, link_names())) if each.uses_sockets)
     tcp = min(tcp_links, key=lambda each: abs(each.bandwidth - link.bandwidth))
     keeps_link = spans_nodes and sync.has_central_servers and not cluster.sites
@@ -584,7 +584,7 @@ def iter_gloo_changes(plan: Plan, backend: str | None) -> Iterator[KeyChange]:
         if spans_nodes:
             reason += "; NCCL between nodes is predicted so too"
         unset = dict.fromkeys(("sockets", "queue_pairs", "window", "bus_bandwidth", "ring_step"))
-        nic = {"link": tcp.name, "adapters_per_node": 1, **unset}
+        nic = {"link": tcp.name, "nics_per_node": 1, **unset}
         yield from _iter_changes(plan, "cluster.network", nic, reason)
 
 

@@ -108,5 +108,5 @@ def _list_rank_peaks(plan: ResolvedPlan) -> list[Bytes]:
     rank_peaks = []
     for rank in range(plan.world_size):
         pp_rank, _ = plan.parallelism.parallel_dims.locate_device(rank)
-        rank_peaks.append(peaks[names[rank // plan.cluster.devices_per_node], pp_rank])
+        rank_peaks.append(peaks[names[rank // plan.cluster.gpus_per_node], pp_rank])
     return rank_peaks

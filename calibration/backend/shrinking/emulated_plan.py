@@ -163,7 +163,7 @@ class PlanReducer:
         is_stage = has_stage_hosts(plan, self.full) and plan.cluster.nodes > self.full.num_hosts
         ideal_plan = steady.replace(_IDEAL_SITES) if is_stage else with_ideal_network(steady)
         ideal = predict(with_split_of(resolve_plan(ideal_plan), plan))
-        is_one_node = count_devices_per_host(plan) < plan.built_cluster.devices_per_node
+        is_one_node = count_devices_per_host(plan) < plan.built_cluster.gpus_per_node
         return non_communication_time(ideal) if is_one_node else ideal.step_time_s
 
     @cached_property

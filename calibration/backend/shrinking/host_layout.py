@@ -60,7 +60,7 @@ def count_devices_per_host(plan: ResolvedPlan) -> int:
     """Return the devices that one host of a synchronous plan stands for."""
     cluster = plan.built_cluster
     is_one_node = cluster.num_nodes == 1 and not plan.synchronization.dedicated_servers
-    return 1 if is_one_node else int(cluster.devices_per_node)
+    return 1 if is_one_node else int(cluster.gpus_per_node)
 
 
 def find_full_layout(plan: ResolvedPlan) -> HostLayout:

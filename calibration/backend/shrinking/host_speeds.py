@@ -98,7 +98,7 @@ def _time_stages_of_replicas(plan: ResolvedPlan, num_stages: int) -> list[list[S
         pp_rank, index_in_stage = dims.locate_device(device)
         replica_times = times[index_in_stage // ranks_per_replica]
         stage = pp_rank * num_stages // parallelism.pipeline
-        node_time = node_times[device // plan.cluster.devices_per_node]
+        node_time = node_times[device // plan.cluster.gpus_per_node]
         replica_times[stage] = max(replica_times[stage], node_time)
     return times
 

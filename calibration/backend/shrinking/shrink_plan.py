@@ -75,7 +75,7 @@ _HARDWARE_SPECIFIC_KEYS = (
     *("synchronization.ring_order", "collective.ring_order", "collective.protocol"),
     "similarity_search.scan_rate",
 )
-_RESIZED_CLUSTER_KEYS = {"device", "nodes", "gpus", "devices_per_node"}
+_RESIZED_CLUSTER_KEYS = {"device", "nodes", "gpus", "gpus_per_node"}
 _UNEVEN_NODE_KEYS = {f"cluster.{name}" for name in ("groups", "stragglers", "jitter", "pauses")}
 _STAGES_KEY = "parallelism.stages"
 _PARALLEL_LAYOUT_KEYS = ("tensor", "pipeline", "context", "expert", "data", "zero", "schedule")
@@ -133,7 +133,7 @@ def _iter_layouts(
     for pp_size, cp_size, max_workers in degrees:
         layout = _shrink_layout(plan, split, max_workers, {"pipeline": pp_size, "context": cp_size})
         is_smallest = max(pp_size, cp_size, max_workers) == 2
-        if is_smallest or layout["cluster.nodes"] * layout["cluster.devices_per_node"] <= max_ranks:
+        if is_smallest or layout["cluster.nodes"] * layout["cluster.gpus_per_node"] <= max_ranks:
             yield layout
     for max_workers in (3, 4):  # some graphs and schemes need more than two workers
         yield _shrink_layout(plan, split, max_workers, {})
@@ -185,7 +185,7 @@ def _shrink_layout(
     return overrides | {
         "parallelism.data": dp_size,
         "cluster.nodes": num_nodes,
-        "cluster.devices_per_node": num_ranks // num_nodes,
+        "cluster.gpus_per_node": num_ranks // num_nodes,
     }
 
 
@@ -279,16 +279,16 @@ def _shrink_transformer(
         elif plan.model.kv_heads:
             overrides["kv_heads"] = num_heads
         if shape.latent is None and shape.stated_head_dim:
-            overrides["head_width"] = width // num_heads
+            overrides["head_dim"] = width // num_heads
     # MLA and MoE have dimensions of their own, which shrink with the width but never grow.
     if latent := shape.latent:
         head_dim = width // num_heads
         overrides |= {
-            "query_rank": min(latent.query_rank, width // 2),
-            "kv_rank": min(latent.kv_rank, width // 4),
-            "plain_width": min(latent.plain_width, head_dim),
-            "rotary_width": min(latent.rotary_width, head_dim // 2),
-            "value_width": min(latent.value_width, head_dim),
+            "q_lora_rank": min(latent.q_lora_rank, width // 2),
+            "kv_lora_rank": min(latent.kv_lora_rank, width // 4),
+            "qk_nope_head_dim": min(latent.qk_nope_head_dim, head_dim),
+            "qk_rope_head_dim": min(latent.qk_rope_head_dim, head_dim // 2),
+            "v_head_dim": min(latent.v_head_dim, head_dim),
         }
     if experts:
         overrides |= {
@@ -440,7 +440,7 @@ class _SmallPlanBuilder:
     def _cluster_overrides(self, full_plan: Any, overrides: KeyOverrides) -> KeyOverrides:
         """Return overrides for the links between local ranks and their shared cores."""
         num_nodes = overrides["cluster.nodes"]
-        num_ranks = num_nodes * overrides["cluster.devices_per_node"]
+        num_ranks = num_nodes * overrides["cluster.gpus_per_node"]
         is_cpu = self.hardware.device == "cpu"
         link = "loopback" if is_cpu else full_plan.cluster.fabric or "pcie-4-x16"
         cluster: KeyOverrides = {"cluster.fabric": link} if is_cpu or not self.profile else {}
@@ -631,7 +631,7 @@ def _shrink_collective(plan: CollectivePlan, hardware: Hardware) -> KeyOverrides
     min_ranks = 4 if collective_section.algorithm != "auto" and hardware.device == "cpu" else 2
     num_ranks = min(plan.num_ranks, max(2 ** (hardware.num_units.bit_length() - 1), min_ranks))
     num_nodes = 1
-    if collective_section.algorithm != "auto" and min(cluster.nodes, cluster.devices_per_node) > 1:
+    if collective_section.algorithm != "auto" and min(cluster.nodes, cluster.gpus_per_node) > 1:
         num_nodes = 2
         num_ranks = max(num_ranks, 4)
     return {
@@ -643,7 +643,7 @@ def _shrink_collective(plan: CollectivePlan, hardware: Hardware) -> KeyOverrides
         "collective.servers": collective_section.servers
         and min(collective_section.servers, num_ranks),
         "cluster.nodes": num_nodes,
-        "cluster.devices_per_node": num_ranks // num_nodes,
+        "cluster.gpus_per_node": num_ranks // num_nodes,
     }
 
 
@@ -663,7 +663,7 @@ def _shrink_search(plan: SimilaritySearchPlan) -> KeyOverrides:
     }
     return {f"similarity_search.{name}": value for name, value in overrides.items()} | {
         "cluster.nodes": 1,
-        "cluster.devices_per_node": num_shards * min(plan.num_replicas, 2),
+        "cluster.gpus_per_node": num_shards * min(plan.num_replicas, 2),
     }
 
 

@@ -99,7 +99,7 @@ def build_rank_programs(job: Job) -> list[RankProgram]:
     Raises:
         UnrunnableError: The job has communication that cannot be executed.
     """
-    if job.cluster.devices_per_node != 1:
+    if job.cluster.gpus_per_node != 1:
         raise UnrunnableError("--compute timed requires one device per node")
     has_peers = job.cluster.num_nodes > 1 or job.resolved.data_parallel.uses_servers
     if job.routed is None and has_peers:

@@ -91,8 +91,8 @@ def _compare_rank_devices(device_names: Sequence[str], cluster: ClusterSection) 
     """Return each difference from a node's device once, with its nodes unless all have it."""
     nodes_by_names: dict[tuple[str, str], list[int]] = {}
     for node, planned_name in enumerate(node_device_names(cluster)):
-        first_rank = node * cluster.devices_per_node
-        node_names = device_names[first_rank : first_rank + cluster.devices_per_node]
+        first_rank = node * cluster.gpus_per_node
+        node_names = device_names[first_rank : first_rank + cluster.gpus_per_node]
         for name in dict.fromkeys(node_names):
             nodes_by_names.setdefault((name, planned_name), []).append(node)
     differences = []

@@ -256,10 +256,10 @@ def _build_single_device_cost_model(config: Mapping[str, Any], profile: Profile)
     cluster = Cluster(
         device=datasheet,
         num_nodes=1,
-        devices_per_node=1,
+        gpus_per_node=1,
         fabric=fabric,
         network=fabric,
-        adapters_per_node=1,
+        nics_per_node=1,
     )
     dims = ParallelDims(tensor=1, data=1, pipeline=1)
     return CostModel(cluster, profile, datasheet.peak[config["precision"]], dims, "ring")

@@ -70,14 +70,14 @@ def build_plan(configuration: Configuration) -> Plan:
         # A plan cannot say that ZeRO-3 runs with non-reentrant checkpointing.
         parallelism["recompute_stops"] = checkpointing == "non-reentrant" and library == "hf-fsdp"
     if configuration.adapters:
-        model["adapter_rank"] = 8
+        model["lora_rank"] = 8
     return Plan.model_validate(
         {
             "model": model,
             "parallelism": parallelism,
             "training": {"library": library},
             "batch": {"global": 16, "micro": 1},
-            "cluster": {"device": "h100", "devices_per_node": 8},
+            "cluster": {"device": "h100", "gpus_per_node": 8},
         }
     )
 

@@ -73,9 +73,9 @@ def build_controls(plan: Plan, extra_keys: Iterable[str] = ()) -> dict[str, list
         ],
         "Cluster": [
             *_build_node_controls(plan),
-            Control("cluster.devices_per_node", "GPUs per node"),
+            Control("cluster.gpus_per_node", "GPUs per node"),
             Control("cluster.network.link", "network", links, "the GPU's usual"),
-            Control("cluster.network.adapters_per_node", "NICs per node", (), "default"),
+            Control("cluster.network.nics_per_node", "NICs per node", (), "default"),
             Control(TOPOLOGY_KEY, "topology", topologies, applies=_has_network),
             Control("cluster.network.oversubscription", "oversubscribed", (), "1", _has_uplinks),
             Control(MULTIPATH_KEY, "multipath", get_args(Multipath), applies=_has_switch_tiers),

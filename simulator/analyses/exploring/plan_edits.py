@@ -43,7 +43,7 @@ _COMPLETED_TABLES = ("synchronization.", "cluster.network.", "run.")
 _FIXED_KEYS = frozenset(
     {
         *(f"parallelism.{name}" for name in ("tensor", "pipeline", "context", "zero", "recompute")),
-        *(f"cluster.network.{name}" for name in ("topology", "link", "adapters_per_node")),
+        *(f"cluster.network.{name}" for name in ("topology", "link", "nics_per_node")),
     }
 )
 

@@ -63,7 +63,7 @@ def list_kept_columns(rows: Sequence[tuple[Any, Mapping[str, Any]]]) -> list[Col
         devices = cluster.list_devices()
         link = catalogue.get_link(cluster.network.link)
         defaults.add(
-            count_common_nics(devices, cluster.devices_per_node, link, cluster.network.bandwidth)
+            count_common_nics(devices, cluster.gpus_per_node, link, cluster.network.bandwidth)
         )
     return [_declare_column(NICS_KEY, counts)] if len(defaults) > 1 else []
 

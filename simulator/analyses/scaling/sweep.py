@@ -397,7 +397,7 @@ def _num_devices(plan: Plan, settings: Mapping[str, Any]) -> int | None:
     with suppress(KeyError, TypeError):
         num_nodes = sum(settings["cluster.sites.nodes"])
     num_nodes = settings.get("cluster.nodes", num_nodes)
-    devices_per_node = settings.get("cluster.devices_per_node", plan.cluster.node_size)
-    if not (isinstance(num_nodes, int) and isinstance(devices_per_node, int)):
+    gpus_per_node = settings.get("cluster.gpus_per_node", plan.cluster.node_size)
+    if not (isinstance(num_nodes, int) and isinstance(gpus_per_node, int)):
         return None
-    return num_nodes * devices_per_node if min(num_nodes, devices_per_node) > 0 else None
+    return num_nodes * gpus_per_node if min(num_nodes, gpus_per_node) > 0 else None

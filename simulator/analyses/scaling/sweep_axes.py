@@ -169,7 +169,7 @@ def build_grid(
     size_keys = {*size_keys, *filter(is_group_size_key, swept)}
     has_count = any(dict(plan)["cluster"].gpus for plan in base_plans) and _NODES[0] not in swept
     if GPUS_KEY in swept or has_count:  # the size of a node then only spreads the same GPUs
-        size_keys = size_keys - {"cluster.devices_per_node"}
+        size_keys = size_keys - {"cluster.gpus_per_node"}
     varying = {key for key in swept if any(each[key] != settings[0][key] for each in settings)}
     causes = [*map(_find_ignored_keys, settings)]
     # A constant that only some schemes have, such as a period, goes into their labels.

@@ -237,8 +237,8 @@ class LayoutEstimator:
         cost_model = self._get_send_cost_model(layout)
         cluster = cost_model.cluster
         dims = cost_model.dims
-        gpus_per_stage = min(dims.stage_stride, cluster.devices_per_node)
-        num_nodes = ceil(dims.stage_stride * layout.pipeline / cluster.devices_per_node)
+        gpus_per_stage = min(dims.stage_stride, cluster.gpus_per_node)
+        num_nodes = ceil(dims.stage_stride * layout.pipeline / cluster.gpus_per_node)
         sends = _count_sends(layout.schedule, layout.pipeline, layout.stages_per_rank, num_nodes)
         return sends.per_part * gpus_per_stage
 

@@ -131,7 +131,7 @@ class LayoutEvaluator:
 
     def _run_prediction(self, layout: Layout, method: PredictionMethod) -> SweepPoint:
         plan = self._request.plan
-        num_devices = layout.nodes * plan.cluster.devices_per_node
+        num_devices = layout.nodes * plan.cluster.gpus_per_node
         changes = {**layout_overrides(plan, layout), **self._changes}
         # A time budget also covers the intervals that a table of the best layouts will read.
         eager_parts = [INTERVAL] if self._request.budget else []

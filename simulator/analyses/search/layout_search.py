@@ -375,7 +375,7 @@ def _build_optimizer(
     if assumed is request and not space.has_valid_nodes:
         state.pruned["node counts that contradict the groups or stragglers"] += 1
     if assumed is request:
-        estimator = state.build_estimator(space, request.plan.cluster.devices_per_node)
+        estimator = state.build_estimator(space, request.plan.cluster.gpus_per_node)
     else:  # its layers have other costs
         estimator = build_estimator(space)
     return LayoutOptimizer(assumed, estimator, evaluator, state)

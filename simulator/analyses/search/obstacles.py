@@ -58,7 +58,7 @@ def _list_obstacles(search: Search, prober: Prober) -> list[Obstacle]:
     request = search.request
     plan = search.request.plan
     own = search.own
-    num_gpus = request.nodes[-1] * plan.cluster.devices_per_node
+    num_gpus = request.nodes[-1] * plan.cluster.gpus_per_node
     batch = plan.batch.global_
 
     # The cause shows in the predictions of the leanest layout, and of the plan's own.

@@ -146,7 +146,7 @@ TRAINER_KEYS = tuple(
 
 # Keys that are an error without the feature that they configure.
 EXPERT_PARALLEL_OPTIONS = ("expert_imbalance", "expert_neighbours", "expert_nodes")
-_FULL_RECOMPUTE_OPTIONS = ("recompute_early", "recompute_divided", "recompute_all")
+_FULL_RECOMPUTE_OPTIONS = ("recompute_early", "distribute_saved_activations", "recompute_all")
 
 
 def list_layout_keys(plan: Plan) -> tuple[str, ...]:
@@ -240,7 +240,7 @@ def layout_overrides(plan: Plan, layout: Layout) -> dict[str, Any]:
     elif not parallelism.scatter_sends:
         inapplicable_options.add("scatter_sends")
     if layout.sequence:
-        inapplicable_options.add("recompute_divided")
+        inapplicable_options.add("distribute_saved_activations")
     if layout.expert == 1:
         inapplicable_options.update(EXPERT_PARALLEL_OPTIONS)
     if layout.recompute != "full":

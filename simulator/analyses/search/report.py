@@ -114,7 +114,7 @@ def format_title(search: SearchData) -> str:
     plan = search.request.plan
     nodes = search.request.nodes
     if len(nodes) == 1:
-        hardware = f" on {format_gpu_count(nodes[0] * plan.cluster.devices_per_node)}"
+        hardware = f" on {format_gpu_count(nodes[0] * plan.cluster.gpus_per_node)}"
     else:
         hardware = name_hardware(plan.cluster, [NODES_KEY])
     # A title is free text, which may name other hardware.

@@ -233,7 +233,7 @@ class RestrictionChecker:
     ) -> None:
         winner = Layout.from_point(self._winner)
         plan = lifted.plan
-        estimator = state.build_estimator(SearchSpace(lifted, nodes), plan.cluster.devices_per_node)
+        estimator = state.build_estimator(SearchSpace(lifted, nodes), plan.cluster.gpus_per_node)
         evaluator = LayoutEvaluator(lifted, self._predictions, changes)
         optimizer = LayoutOptimizer(lifted, estimator, evaluator, state)
         if nodes == winner.nodes:

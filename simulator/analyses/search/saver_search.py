@@ -199,7 +199,7 @@ class SaverSearch:
     ) -> None:
         """Search with the estimates of `assumed`, at first roughly if there is a time to beat."""
         request = self._request
-        gpus_per_node = request.plan.cluster.devices_per_node
+        gpus_per_node = request.plan.cluster.gpus_per_node
         plain = self._state.build_estimator(SearchSpace(request, self._nodes), gpus_per_node)
         evaluator = _SavingEvaluator(request, self._predictions, plain)
         state = SearchState(points=self._found.points)

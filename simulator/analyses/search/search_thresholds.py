@@ -319,7 +319,7 @@ class _Refiner:
         if not (plan and self._counts_nodes and self._clusters.limits):
             return {}
         batch = plan.batch.global_
-        num_gpus = nodes * plan.cluster.devices_per_node
+        num_gpus = nodes * plan.cluster.gpus_per_node
         sizes = (round(batch / dp_size) * dp_size for dp_size in divisors(num_gpus)[::-1])
         size = next((n for n in sizes if abs(n / batch - 1) <= _MAX_BATCH_CHANGE), batch)
         is_swept = any(

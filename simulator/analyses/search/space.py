@@ -175,7 +175,7 @@ class SearchSpace:
         self._tables = plan.model_dump(by_alias=True, exclude_unset=True, exclude_none=True)
         self._sections = self._worker_sections()
         num_domain_nodes = 1 if plan.host_level_key else nodes_per_domain(cluster)
-        self._domain_size = num_domain_nodes * cluster.devices_per_node  # GPUs with a fast fabric
+        self._domain_size = num_domain_nodes * cluster.gpus_per_node  # GPUs with a fast fabric
         library = request.library and resolve_library(request.library, plan.training.tool)
         self._support = library.support if library else None
         self._templates: dict[tuple[object, ...], Plan] = {}
@@ -186,7 +186,7 @@ class SearchSpace:
         resized = self._sections["cluster"]
         self.has_valid_nodes = self._num_workers > 1 or _has_valid_nodes(resized)
         if self._num_workers == 1 and self.has_valid_nodes and resized.has_unequal_nodes:
-            self.replica_kinds = ReplicaKinds(list_node_kinds(resized), resized.devices_per_node)
+            self.replica_kinds = ReplicaKinds(list_node_kinds(resized), resized.gpus_per_node)
         self._even_balance = self._user_layout.batch_balance and "even"
         self._batch_balances = self._list_batch_balances()
         self._has_free_replicas: dict[tuple[object, ...], bool] = {}
@@ -222,7 +222,7 @@ class SearchSpace:
         network = cluster.network
         sections["cluster"] = cluster.with_derived(
             nodes=worker_layout.nodes_per_worker,
-            devices_per_node=cluster.devices_per_node // worker_layout.workers_per_node,
+            gpus_per_node=cluster.gpus_per_node // worker_layout.workers_per_node,
             network=network and network.with_derived(topology="switch"),
             sites=cluster.sites if self._num_workers == 1 else None,
         )

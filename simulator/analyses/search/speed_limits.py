@@ -38,4 +38,4 @@ def is_too_slow_at_peak(request: SearchRequest, nodes: int) -> bool:
     max_time = find_max_step_time(request)
     if max_time == inf or has_mixed_devices(cluster):
         return False
-    return bound_gpu_time(request.resolved) > max_time * nodes * cluster.devices_per_node
+    return bound_gpu_time(request.resolved) > max_time * nodes * cluster.gpus_per_node

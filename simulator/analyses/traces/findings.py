@@ -76,7 +76,7 @@ def _describe_communication(trace: TracedStep, plan: ResolvedPlan) -> Iterator[s
     if plan.parallelism.pipeline > 1:
         yield f"{text}; its pipeline stage may have more work"
     elif slowdown > _SLOW_GPU_RATIO:
-        node = late.rank // plan.cluster.devices_per_node
+        node = late.rank // plan.cluster.gpus_per_node
         yield f"{text}, as with [[cluster.stragglers]] nodes = [{node}], slowdown = {slowdown:.2f}"
     else:
         yield f"{text}, whose host is behind: its kernels are no slower"

@@ -48,7 +48,7 @@ class EndpointCosts:
         has_pxn: Whether a GPU can send through the NIC of another.
     """
 
-    devices_per_node: int
+    gpus_per_node: int
     nics_per_node: int
     fabric_fit: LinkFit
     network_fit: LinkFit
@@ -70,8 +70,8 @@ class EndpointCosts:
     def from_cluster(cls, cluster: Cluster, profile: Profile) -> EndpointCosts:
         """Build the endpoint costs from the calibrated constants of a cluster's links."""
         return cls(
-            devices_per_node=cluster.devices_per_node,
-            nics_per_node=int(cluster.adapters_per_node),
+            gpus_per_node=cluster.gpus_per_node,
+            nics_per_node=int(cluster.nics_per_node),
             fabric_fit=get_link_fit(cluster.fabric, profile),
             network_fit=get_link_fit(cluster.network, profile),
             intra_node_bandwidth=nic_bandwidth(cluster.fabric, profile),
@@ -91,12 +91,12 @@ class EndpointCosts:
 
     def node_indices(self, group: DeviceGroup) -> list[int]:
         """Return the node of each device."""
-        devices_per_node = self.devices_per_node
-        return [device // devices_per_node for device in group]
+        gpus_per_node = self.gpus_per_node
+        return [device // gpus_per_node for device in group]
 
     def is_multi_node(self, group: DeviceGroup) -> bool:
         """Return whether a group spans several nodes."""
-        return min(group) // self.devices_per_node != max(group) // self.devices_per_node
+        return min(group) // self.gpus_per_node != max(group) // self.gpus_per_node
 
     def slowest_link_fit(self, groups: Sequence[DeviceGroup]) -> LinkFit:
         """Return the calibrated inter-node link if any group spans nodes, else intra-node."""
@@ -112,7 +112,7 @@ class EndpointCosts:
         """Return the time of the busiest node's bytes at the stated bus bandwidth, or else 0."""
         if not self.bus_bandwidths:
             return 0.0
-        nodes = np.array(groups) // self.devices_per_node
+        nodes = np.array(groups) // self.gpus_per_node
         num_bytes = 0.0
         for sender, receiver, size, count in rounds:
             sender_nodes, receiver_nodes = nodes[:, sender], nodes[:, receiver]

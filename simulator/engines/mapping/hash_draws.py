@@ -65,7 +65,7 @@ def rank_traffic_hashes(builder: TrafficBuilder, kinds: Iterable[Mapping[Traffic
 
 def _sum_host_traffic(builder: TrafficBuilder, calls: Mapping[Traffic, Count]) -> HostTraffic:
     """Return the bytes that some calls send between the hosts of the graph."""
-    gpus_per_domain = builder.endpoint_costs.devices_per_node
+    gpus_per_domain = builder.endpoint_costs.gpus_per_node
     gpus_per_node = count_node_gpus(builder.router, gpus_per_domain)
     num_hosts = get_whole_network(builder.router).num_endpoints
     pair_ids = [np.zeros(0, np.int64)]

@@ -120,7 +120,7 @@ class LayoutPlanner:
 
         router = self.message_router.router
         costs = self.message_router.endpoint_costs
-        num_nodes = router.num_endpoints // costs.devices_per_node
+        num_nodes = router.num_endpoints // costs.gpus_per_node
         is_large = num_nodes > MAX_SMALL_GRAPH_NODES and not has_switches(router)
         return layouts[select_fastest(dict(min_times), route, is_large_graph=is_large)]
 
@@ -253,8 +253,8 @@ class LayoutPlanner:
         options = self.group_options(groups[0])
         default_layout = MessageLayout("all-reduce", "torus-2d", groups, size, options)
         shape = grid_shape(self.ring_planner.router)
-        devices_per_node = self.message_router.endpoint_costs.devices_per_node
-        grids = iter_grid_layouts(groups, shape, devices_per_node, self.ring_planner.order_subgroup)
+        gpus_per_node = self.message_router.endpoint_costs.gpus_per_node
+        grids = iter_grid_layouts(groups, shape, gpus_per_node, self.ring_planner.order_subgroup)
         layouts = [
             default_layout._replace(
                 groups=ordered_groups, options=replace(options, columns=columns)

@@ -278,8 +278,8 @@ class MessageRouter:
         costs = self.endpoint_costs
         if not (has_rails(self.router) and (is_ring or costs.has_pxn)):
             return self._gpu_router
-        num_rails = count_node_gpus(self.router, costs.devices_per_node)
-        relays = RelayRouter(self._gpu_router, num_rails, costs.devices_per_node)
+        num_rails = count_node_gpus(self.router, costs.gpus_per_node)
+        relays = RelayRouter(self._gpu_router, num_rails, costs.gpus_per_node)
         return relays.within_groups(communicators)
 
     # Built once, so that all traffic shares the arrays of these routers.

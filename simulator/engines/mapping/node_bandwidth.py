@@ -45,7 +45,7 @@ def compute_host_limits(
     """Return the host's bandwidth limits that are tighter than those of a node's links."""
     if _inter_node_network(router).num_endpoints == 1:
         return NO_LIMITS
-    port_bandwidth = cluster.adapters_per_node * nic_bandwidth(cluster.network, profile)
+    port_bandwidth = cluster.nics_per_node * nic_bandwidth(cluster.network, profile)
     fastest_ratio, total_ratio = _relative_link_bandwidths(router, cluster, profile)
     num_cables = count_host_cables(router)
     node_limit = partial(host_limit, cluster, profile, num_cables=num_cables)
@@ -169,7 +169,7 @@ def _relative_link_bandwidths(
     is_host_link = network.source < network.num_hosts
     if has_rails(router) or not is_host_link.any():
         return 1.0, 1.0
-    port_bandwidth = cluster.adapters_per_node * nic_bandwidth(cluster.network, profile)
+    port_bandwidth = cluster.nics_per_node * nic_bandwidth(cluster.network, profile)
     if isinstance(router, NvlinkDomainGraph):  # `cluster` has the NICs of a whole domain
         port_bandwidth *= router.gpus_per_node / router.gpus_per_domain
     fastest_link = float(network.bandwidth[is_host_link].max())

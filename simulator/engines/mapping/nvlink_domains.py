@@ -19,11 +19,11 @@ def with_nvlink_domains(
 
     `cluster_config` counts physical nodes, whereas the nodes of `cluster` are the domains.
     """
-    devices_per_node = cluster_config.devices_per_node
-    devices_per_domain = cluster.devices_per_node
-    if devices_per_domain <= devices_per_node:
+    gpus_per_node = cluster_config.gpus_per_node
+    devices_per_domain = cluster.gpus_per_node
+    if devices_per_domain <= gpus_per_node:
         return placement
     assert isinstance(placement.router, ClusterGraph | RoutedNetwork)
-    domain_graph = NvlinkDomainGraph(placement.router, devices_per_node, devices_per_domain)
+    domain_graph = NvlinkDomainGraph(placement.router, gpus_per_node, devices_per_domain)
     host_limits = compute_host_limits(domain_graph, cluster, profile, devices_per_domain)
     return NetworkPlacement(domain_graph, placement.first_device, host_limits)

@@ -76,7 +76,7 @@ class RingPlanner:
         if self.node_order == "rank" or len(groups[0]) < 3:
             return list(groups)
         devices = np.array(groups)
-        nodes_by_group = list(map(tuple, (devices // self._devices_per_node).tolist()))
+        nodes_by_group = list(map(tuple, (devices // self._gpus_per_node).tolist()))
         unordered: dict[DeviceGroup, DeviceGroup] = {}
         for nodes, group in zip(nodes_by_group, groups, strict=True):
             if nodes not in self.orders:
@@ -96,7 +96,7 @@ class RingPlanner:
             return {}
         devices = np.array(groups)
         # A shape is a group's devices relative to the start of its first node.
-        shapes = devices - devices[:, :1] // self._devices_per_node * self._devices_per_node
+        shapes = devices - devices[:, :1] // self._gpus_per_node * self._gpus_per_node
         groups_by_shape: dict[bytes, list[DeviceGroup]] = {}
         for shape, group in zip(shapes, groups, strict=True):
             groups_by_shape.setdefault(shape.tobytes(), []).append(group)
@@ -125,7 +125,7 @@ class RingPlanner:
         """
         devices_by_node: dict[int, list[int]] = {}
         for device in order:
-            devices_by_node.setdefault(device // self._devices_per_node, []).append(device)
+            devices_by_node.setdefault(device // self._gpus_per_node, []).append(device)
         network = get_whole_network(self._search_router)
         cycle_sets = find_cable_cycles(network, tuple(sorted(devices_by_node)))
         ring_sets = [[order]]
@@ -143,22 +143,19 @@ class RingPlanner:
         A ring leaves a node through one device and thus one NIC. Each further ring rotates the
         devices of every node, so that it leaves through another.
         """
-        devices_per_node = self.endpoint_costs.devices_per_node
-        first_node, last_node = order[0] // devices_per_node, order[-1] // devices_per_node
-        if first_node != last_node and first_node != order[1] // devices_per_node:
+        gpus_per_node = self.endpoint_costs.gpus_per_node
+        first_node, last_node = order[0] // gpus_per_node, order[-1] // gpus_per_node
+        if first_node != last_node and first_node != order[1] // gpus_per_node:
             return [order]
         devices_by_node = [
-            list(node_run)
-            for _, node_run in groupby(order, lambda device: device // devices_per_node)
+            list(node_run) for _, node_run in groupby(order, lambda device: device // gpus_per_node)
         ]
         if len(devices_by_node) > 1 and first_node == last_node:  # the ring starts within a node
             devices_by_node[0] = devices_by_node.pop() + devices_by_node[0]
         min_local_ranks = min(map(len, devices_by_node))
         if len(devices_by_node) == 1 or min_local_ranks == 1:
             return [order]
-        num_ports = (
-            devices_per_node if has_rails(self.router) else self.endpoint_costs.nics_per_node
-        )
+        num_ports = gpus_per_node if has_rails(self.router) else self.endpoint_costs.nics_per_node
         num_rings = max(1, min(num_ports, min_local_ranks))
         rotations_by_node = [
             [devices[first:] + devices[:first] for first in self.nic_ranks(len(devices), num_rings)]
@@ -180,9 +177,9 @@ class RingPlanner:
         return [ceil(nic * num_ranks / num_nics) for nic in range(num_nics)]
 
     @property
-    def _devices_per_node(self) -> int:
+    def _gpus_per_node(self) -> int:
         """Devices per physical node; `endpoint_costs` counts an NVLink domain as one."""
-        return count_node_gpus(self.router, self.endpoint_costs.devices_per_node)
+        return count_node_gpus(self.router, self.endpoint_costs.gpus_per_node)
 
     @property
     def _search_router(self) -> Router:
@@ -191,16 +188,16 @@ class RingPlanner:
         if get_whole_network(router).spread == "hashed":
             router = with_spread(router, "split")
         if has_rails(router):
-            return RelayRouter(router, self._devices_per_node, self.endpoint_costs.devices_per_node)
+            return RelayRouter(router, self._gpus_per_node, self.endpoint_costs.gpus_per_node)
         return router
 
     def _find_order(self, group: DeviceGroup) -> RingOrder:
         if isinstance(self.node_order, str):
             return self._visit_nodes_once(best_ring_order(self._search_router, group))
-        devices_per_node = self._devices_per_node
-        first_node = self.first_device // devices_per_node
+        gpus_per_node = self._gpus_per_node
+        first_node = self.first_device // gpus_per_node
         position_by_node = {first_node + node: index for index, node in enumerate(self.node_order)}
-        devices = sorted(group, key=lambda device: position_by_node[device // devices_per_node])
+        devices = sorted(group, key=lambda device: position_by_node[device // gpus_per_node])
         return RingOrder(
             hosts=tuple(devices),
             load=ring_load(self._search_router, devices),
@@ -213,12 +210,12 @@ class RingPlanner:
 
         Where NICs are as fast as PCIe, the link loads alone may favour extra hops over the network.
         """
-        nodes = [device // self._devices_per_node for device in order.hosts]
+        nodes = [device // self._gpus_per_node for device in order.hosts]
         if self.node_order == WITHIN_NODES or self._slows_every_step(order.hosts):
             nodes.sort()
         elif sum(map(ne, nodes, [*nodes[1:], nodes[0]])) <= len(set(nodes)):
             return order
-        hosts = sorted(order.hosts, key=lambda host: nodes.index(host // self._devices_per_node))
+        hosts = sorted(order.hosts, key=lambda host: nodes.index(host // self._gpus_per_node))
         load = ring_load(self._search_router, hosts)
         return replace(order, hosts=tuple(hosts), load=load, is_optimal=False)
 
@@ -243,14 +240,14 @@ class GridLayout(NamedTuple):
 def iter_grid_layouts(
     groups: Sequence[DeviceGroup],
     shape: Sequence[int],
-    devices_per_node: int,
+    gpus_per_node: int,
     order_ring: Callable[[DeviceGroup], DeviceGroup],
 ) -> Iterator[GridLayout]:
     """Yield each way to map a torus's dimensions to a 2D all-reduce's rows and columns.
 
     Nothing is yielded unless each group fills a subgrid of at least two dimensions.
     """
-    boxes = _group_boxes(groups, shape, devices_per_node)
+    boxes = _group_boxes(groups, shape, gpus_per_node)
     box_shape = boxes[0].shape if boxes else ()
     for row_axes in _iter_row_axes(box_shape):
         column_axes = [axis for axis in range(len(box_shape)) if axis not in row_axes]
@@ -275,12 +272,12 @@ def grid_shape(router: Router) -> tuple[int, ...]:
 
 
 def _group_boxes(
-    groups: Sequence[DeviceGroup], shape: Sequence[int], devices_per_node: int
+    groups: Sequence[DeviceGroup], shape: Sequence[int], gpus_per_node: int
 ) -> list[IntArray]:
     """Arrange each group's devices as a grid; empty unless all fill grids of one shape."""
     if not shape:
         return []
-    boxes = [np.squeeze(_group_box(group, (*shape, devices_per_node))) for group in groups]
+    boxes = [np.squeeze(_group_box(group, (*shape, gpus_per_node))) for group in groups]
     are_equal_boxes = all(box.size and box.shape == boxes[0].shape for box in boxes)
     return boxes if are_equal_boxes else []
 

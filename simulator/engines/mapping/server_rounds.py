@@ -31,7 +31,7 @@ def route_server_message(
     devices, round_ = _build_server_round(message, groups, ring_planner, exchange)
     intra_node_time = exchange.intra_node_time(message.pattern, message.num_bytes, message.pair[0])
     # Each TP rank's shard competes for the links, as its pipeline sends do.
-    shards_per_node = min(int(exchange.dims.tensor), costs.devices_per_node)
+    shards_per_node = min(int(exchange.dims.tensor), costs.gpus_per_node)
     num_shards = min(len(groups), shards_per_node)
     shard_round = round_._replace(size=round_.size / num_shards)
     # Nothing crosses the network if the only server is on the sender's node.
@@ -73,7 +73,7 @@ def _build_server_round(
     device_nodes = [node for group in groups for node in endpoint_costs.node_indices(group)]
     nodes, devices_on_node = np.unique(device_nodes, return_counts=True)
     servers = exchange.servers
-    first_node = ring_planner.first_device // endpoint_costs.devices_per_node
+    first_node = ring_planner.first_device // endpoint_costs.gpus_per_node
     server_nodes = first_node + np.array(servers.nodes)
 
     # Each worker node exchanges a shard with each server. A server on the same node needs no link.
@@ -84,9 +84,9 @@ def _build_server_round(
     is_remote = (worker != server) & (size > 0)
 
     # Split each of these sends over the NICs. The rows of `endpoints` are workers and servers.
-    num_nics = min(endpoint_costs.nics_per_node, endpoint_costs.devices_per_node)
-    endpoints = np.stack([worker[is_remote], server[is_remote]]) * endpoint_costs.devices_per_node
-    nic_offsets = ring_planner.nic_ranks(endpoint_costs.devices_per_node, num_nics)
+    num_nics = min(endpoint_costs.nics_per_node, endpoint_costs.gpus_per_node)
+    endpoints = np.stack([worker[is_remote], server[is_remote]]) * endpoint_costs.gpus_per_node
+    nic_offsets = ring_planner.nic_ranks(endpoint_costs.gpus_per_node, num_nics)
     endpoints = (endpoints[:, :, np.newaxis] + nic_offsets).reshape(2, -1)
 
     # A `Round` refers to its participants by their position in the group.

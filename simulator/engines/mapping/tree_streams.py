@@ -36,7 +36,7 @@ def build_tree_streams(layout: MessageLayout, costs: EndpointCosts) -> TreeStrea
     spreads the traffic over the NICs of all ranks.
     """
     grids_by_shape: dict[tuple[int, ...], list[IntArray]] = {}
-    for grid in _iter_channel_grids(np.array(layout.groups), costs.devices_per_node):
+    for grid in _iter_channel_grids(np.array(layout.groups), costs.gpus_per_node):
         num_nodes, _, num_channels = grid.shape
         grids_by_shape.setdefault((num_nodes, num_channels), []).append(grid.reshape(num_nodes, -1))
     columns = []
@@ -73,16 +73,16 @@ def _build_steps(
     return COLLECTIVE_ALGORITHMS[layout.pattern, name].build_steps(num_ranks, size, options)
 
 
-def _iter_channel_grids(groups: IntArray, devices_per_node: int) -> Iterator[IntArray]:
+def _iter_channel_grids(groups: IntArray, gpus_per_node: int) -> Iterator[IntArray]:
     """Yield the devices of the multi-node groups, as arrays of nodes by groups by channels.
 
     A group's smaller nodes repeat their devices.
     """
-    nodes = groups // devices_per_node
+    nodes = groups // gpus_per_node
     # Consecutive groups that are spread alike over their nodes are arranged together.
     is_new = np.diff(nodes - nodes[:, :1], axis=0).any(1)
     for alike in np.split(groups, np.flatnonzero(is_new) + 1):
-        distinct_nodes, node = factorize(alike[0] // devices_per_node)
+        distinct_nodes, node = factorize(alike[0] // gpus_per_node)
         if len(distinct_nodes) > 1:
             members, offsets = group_by_key(node, len(distinct_nodes))
             devices_on_node = np.diff(offsets)[:, None]

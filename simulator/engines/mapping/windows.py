@@ -24,7 +24,7 @@ def send_window_time(router: Router, costs: EndpointCosts, traffic: Traffic) -> 
     """Return the least time of sends between pairs of GPUs, with a connection per NIC of each."""
     if costs.connection_limit(sum_link_latencies(router)) == inf:
         return 0.0
-    num_nics = max(costs.nics_per_node / costs.devices_per_node, 1)
+    num_nics = max(costs.nics_per_node / costs.gpus_per_node, 1)
     rounds = _iter_uses(router, costs, traffic, 1, costs.connection_limit)
     return max((uses.busiest_time for uses in rounds), default=0.0) / num_nics
 
@@ -45,16 +45,16 @@ def iter_channel_uses(
     if costs.channel_limit(1, sum_link_latencies(router)) == inf:
         return
     devices = np.array(layout.groups)
-    node = devices[0, 0] // costs.devices_per_node
-    is_local = devices // costs.devices_per_node == node
-    num_nics = costs.nics_per_node * len(set(devices[is_local])) / costs.devices_per_node
+    node = devices[0, 0] // costs.gpus_per_node
+    is_local = devices // costs.gpus_per_node == node
+    num_nics = costs.nics_per_node * len(set(devices[is_local])) / costs.gpus_per_node
     # The rings of one process group have the same devices.
     local_groups = devices[is_local.any(1)]
     num_process_groups = len(set(local_groups.min(1)))
     limit = partial(costs.channel_limit, max(num_nics, len(local_groups)) / num_process_groups)
     # The routed groups, which may be channels of the layout's, share the node's connections.
-    num_routed = int((traffic.rounds.endpoints // costs.devices_per_node == node).any(1).sum())
-    for uses in _iter_uses(router, costs, traffic, costs.devices_per_node, limit):
+    num_routed = int((traffic.rounds.endpoints // costs.gpus_per_node == node).any(1).sum())
+    for uses in _iter_uses(router, costs, traffic, costs.gpus_per_node, limit):
         yield uses._replace(time=uses.time * num_routed / num_process_groups)
 
 
@@ -72,7 +72,7 @@ def _iter_uses(
 ) -> Iterator[LinkUses]:
     """Yield each round's times if each group has a connection between two blocks of GPUs."""
     for sender, receiver, size in traffic.rounds.iter_sends():
-        is_remote = sender // costs.devices_per_node != receiver // costs.devices_per_node
+        is_remote = sender // costs.gpus_per_node != receiver // costs.gpus_per_node
         if is_remote.any():
             # The sends are listed group by group. Those of one group between the same two blocks
             # share a connection, and so its window.

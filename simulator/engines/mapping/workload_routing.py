@@ -217,7 +217,7 @@ def build_network_placement(
     link_bandwidths = calibrate_bandwidths(cluster.network, fabric, profile)
     topology = build_cluster_graph(cluster_config, link_bandwidths, seed=seed, placement=nodes)
     assert topology is not None, "only plans with a graph come here"
-    host_limits = compute_host_limits(topology, cluster, profile, cluster.devices_per_node)
+    host_limits = compute_host_limits(topology, cluster, profile, cluster.gpus_per_node)
     if fabric != cluster.fabric and not has_own_pcie(cluster_config, cluster):
         # Groups that leave the node cross the whole host, as in `build_comm_group`.
         host_limits = host_limits._replace(each_gpu=nic_bandwidth(cluster.fabric, profile))
@@ -285,12 +285,12 @@ def route_workload(  # noqa: PLR0913 - five inputs and one option
 def list_intra_node_axes(cost_model: CostModel) -> tuple[Axis, ...]:
     """Return the TP, CP and EP axes whose process groups each lie within one node."""
     layouts = {axis: cost_model.dims.device_layout(axis) for axis in LAYER_AXES}
-    devices_per_node = cost_model.cluster.devices_per_node
+    gpus_per_node = cost_model.cluster.gpus_per_node
     return tuple(
         axis
         for axis, (group_size, stride) in layouts.items()
         # Blocks that divide the node size never straddle a node boundary.
-        if not devices_per_node % (group_size * stride)
+        if not gpus_per_node % (group_size * stride)
     )
 
 
@@ -392,4 +392,4 @@ def _list_device_sites(
     if cluster_config.network is None or not cluster_config.network.has_own_graph:
         return ()
     host_sites = find_host_sites(get_whole_network(router).network)
-    return tuple(site for site in host_sites for _ in range(cluster_config.devices_per_node))
+    return tuple(site for site in host_sites for _ in range(cluster_config.gpus_per_node))

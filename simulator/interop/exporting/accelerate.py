@@ -22,7 +22,7 @@ from rehearsal.topologies.units import parse_quantity
 SUPPORTED_KEYS = (
     *("parallelism.recompute_stops", "parallelism.gather"),
     *("model.modules_to_save", "model.fake_quantization"),
-    *("model.adapter_rank", "parallelism.reduce_each", "training.offload"),
+    *("model.lora_rank", "parallelism.reduce_each", "training.offload"),
     *("training.offload_parameters", "training.offload_activations"),
     *("synchronization.bucket", "parallelism.fsdp_version", "training.attention_kernel"),
     *("training.projection_rank", "training.optimizer_in_backward"),
@@ -154,7 +154,7 @@ def _launcher_settings(job: ExportJob) -> Iterator[tuple[str, Any]]:
 def fsdp_settings(job: ExportJob) -> dict[str, Any]:
     """Return the contents of `fsdp_config`."""
     parallelism = job.plan.parallelism
-    if job.plan.model.adapter_rank:  # the Trainer wraps the layers of such a model in any case
+    if job.plan.model.lora_rank:  # the Trainer wraps the layers of such a model in any case
         job.require("parallelism.gather", "layer")
     else:
         job.require("parallelism.gather", "layer", "model")
@@ -194,7 +194,7 @@ def _select_fsdp1_strategy(job: ExportJob) -> str | None:
 def _is_fsdp1_hybrid(job: ExportJob) -> bool:
     """Return whether FSDP1 shards within each node, which needs no device mesh."""
     parallelism = job.plan.parallelism
-    gpus_per_node = job.plan.cluster.devices_per_node
+    gpus_per_node = job.plan.cluster.gpus_per_node
     return (
         parallelism.fsdp_version == 1
         and parallelism.tensor * parallelism.context == 1

@@ -20,7 +20,7 @@ from rehearsal.simulator.planning.libraries.families.deepspeed import (
 SUPPORTED_KEYS = (
     "parallelism.recompute_stops",
     *("model.modules_to_save", "model.fake_quantization"),
-    *("model.adapter_rank", "training.offload", "training.offload_parameters"),
+    *("model.lora_rank", "training.offload", "training.offload_parameters"),
     *("synchronization.overlap", "synchronization.bucket", "training.attention_kernel"),
     *("training.offload_activations", "training.offload_fraction"),
 )
@@ -203,4 +203,7 @@ def _checkpointing_settings(job: ExportJob) -> _Settings:
             " with model.gradient_checkpointing_enable(). This file only configures it."
         )
     if is_full:
-        yield DEEPSPEED_OPTIONS["parallelism.recompute_divided"], parallelism.recompute_divided
+        yield (
+            DEEPSPEED_OPTIONS["parallelism.distribute_saved_activations"],
+            parallelism.distribute_saved_activations,
+        )

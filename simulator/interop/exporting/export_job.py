@@ -121,7 +121,7 @@ class ExportJob:
     @property
     def gpus_per_node(self) -> int:
         """Number of processes on each node."""
-        return self.plan.cluster.devices_per_node
+        return self.plan.cluster.gpus_per_node
 
     @property
     def num_nodes(self) -> int:

@@ -160,7 +160,7 @@ _COMMON_KEYS = {
 """Keys that the library's record or every writer checks."""
 _MODEL_OPTIONS = (
     "mtp_layers",
-    "adapter_rank",
+    "lora_rank",
     "modules_to_save",
     "fake_quantization",
     "fused_loss",
@@ -359,13 +359,13 @@ def _check_uneven_batch(job: ExportJob, counts: tuple[int, ...]) -> None:
 def _model_notes(job: ExportJob) -> Iterator[str]:
     """Yield export notes on model settings that the user's training code must apply."""
     model = job.plan.model
-    if rank := model.adapter_rank:
+    if rank := model.lora_rank:
         yield f"Add LoRA adapters of rank {rank} to the model in your code."
     if model.adapter_precision == "base":
         yield "Keep the adapters in the model's precision: autocast_adapter_dtype=False in PEFT."
     elif model.adapter_precision == "fp32":
         yield "Keep the adapters in fp32, and run the model without autocast."
-    if targets := model.adapter_matrices:
+    if targets := model.lora_targets:
         names = targets if isinstance(targets, str) else ", ".join(targets)
         yield f"LoRA target modules: {re.sub(r'[^-0-9A-Z_a-z, ]', '?', names)}."
     if modules := model.modules_to_save:

@@ -28,7 +28,7 @@ PlanValues = dict[str, Any]
 
 _MODEL_SOURCES = ("model.name", "model.file", "model.family")
 _DEFAULT_SOURCES = (*_MODEL_SOURCES, "training.library", "training.tool")
-_HEADLINE_KEYS = ("cluster.device", "cluster.nodes", "cluster.devices_per_node", "training.library")
+_HEADLINE_KEYS = ("cluster.device", "cluster.nodes", "cluster.gpus_per_node", "training.library")
 _JOB_TABLES = ("model.", "batch.", "parallelism.", "training.")
 
 

@@ -40,7 +40,7 @@ from rehearsal.topologies.moe_software import DEEPEP_DISPATCHERS
 
 SUPPORTED_KEYS = (
     *("model.fused_loss", "model.mtp_layers", "parallelism.expert_nodes"),
-    *("parallelism.overlap_sends", "training.offload", "training.scale_group"),
+    *("parallelism.overlap_sends", "training.offload", "training.amax_reduction_group"),
     *("training.cuda_graph", "training.fused_accumulation", "training.attention_kernel"),
     *("training.moe_dispatcher", "synchronization.overlap", "synchronization.bucket"),
     *("training.permute_fusion", "training.router_fusion", "training.cuda_graph_modules"),
@@ -139,12 +139,12 @@ def _attention_options(shape: TransformerShape) -> Iterator[str]:
     # MLA has its own ranks and head dimensions, which replace --kv-channels.
     if latent := shape.latent:
         yield format_option("multi-latent-attention")
-        for name in ("query_rank", "kv_rank", "plain_width", "value_width"):
+        for name in ("q_lora_rank", "kv_lora_rank", "qk_nope_head_dim", "v_head_dim"):
             if getattr(latent, name):
                 yield _format_key_option(f"model.{name}", getattr(latent, name))
-        yield _format_key_option("model.rotary_width", latent.rotary_width)
+        yield _format_key_option("model.qk_rope_head_dim", latent.qk_rope_head_dim)
     else:
-        yield _format_key_option("model.head_width", shape.head_dim)
+        yield _format_key_option("model.head_dim", shape.head_dim)
     if shape.kv_heads != shape.heads:  # the number of groups has no effect without the flag
         yield format_option("group-query-attention")
         yield _format_key_option("model.kv_heads", shape.kv_heads)
@@ -372,7 +372,7 @@ def list_recompute_options(job: ExportJob) -> Iterator[str]:
         )
         yield _format_key_option("recomputed_layers", num_checkpointed_blocks or 1)
         if parallelism.tensor > 1:  # the saved inputs are sharded over the TP group
-            yield from _boolean_options(job, "parallelism.recompute_divided")
+            yield from _boolean_options(job, "parallelism.distribute_saved_activations")
 
 
 def _training_options(job: ExportJob) -> Iterator[str]:
@@ -448,7 +448,7 @@ def _precision_options(job: ExportJob) -> Iterator[str]:
 def _fp8_options(job: ExportJob, recipe: str) -> Iterator[str]:
     """Yield the options of an FP8 job. `recipe` applies unless it has delayed scaling."""
     training = job.plan.training
-    is_delayed = training.scale_group != "none"
+    is_delayed = training.amax_reduction_group != "none"
     # Block scales keep gradients within the range of E4M3.
     yield _format_key_option("fp8_format", "hybrid" if training.precision == "fp8" else "e4m3")
     yield _format_key_option("fp8_recipe", "delayed" if is_delayed else recipe)

@@ -56,7 +56,7 @@ def check_objective(job: ExportJob) -> None:
         # Unset, it would take the default of the newest TRL on import.
         job.assumed_values["model.fused_loss"] = is_fused
     # TRL's reference is the initial model. Under LoRA, it is the policy with its adapters off.
-    is_copy = training.reference_model == "copy" and model.adapter_rank is not None
+    is_copy = training.reference_model == "copy" and model.lora_rank is not None
     if training.reference_model is False or is_copy or other_reference_name(training):
         hint = 'TRL\'s dpo script takes true or "precomputed"'
         job.reject("training.reference_model", hint)

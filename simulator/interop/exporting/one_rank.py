@@ -180,7 +180,7 @@ def _describe_rank(export: ExportJob, stage_plan: ResolvedPlan) -> dict[str, Any
         "version": JOB_VERSION,
         "device": "cpu" if stage_plan.built_cluster.device.is_cpu else "cuda",
         "world_size": stage_plan.world_size,
-        "ranks_per_node": stage_plan.cluster.devices_per_node,
+        "ranks_per_node": stage_plan.cluster.gpus_per_node,
         "local_tokens": _describe_vocabulary(stage_plan),
         **_library_options(export),
     }

@@ -82,13 +82,13 @@ def build_stage_plan(
 
     # Keep the ranks of one pipeline stage, and unset the keys of the pipeline and the network.
     world_size = plan.world_size // parallelism.pipeline
-    ranks_per_node = gcd(world_size, plan.cluster.devices_per_node)
+    ranks_per_node = gcd(world_size, plan.cluster.gpus_per_node)
     num_microbatches = min(plan.num_microbatches, _MAX_MICROBATCHES)
     changes = list_fixed_sizes(plan.source)
     changes |= {key: None for key in _RESET_KEYS if "." not in key or plan.source.is_written(key)}
     changes |= {
         "cluster.nodes": world_size // ranks_per_node,
-        "cluster.devices_per_node": ranks_per_node,
+        "cluster.gpus_per_node": ranks_per_node,
         "batch.global": num_microbatches * plan.batch.micro * parallelism.data,
         "batch.evaluation": plan.batch.evaluation if evaluates else None,
         "training.gradient_precision": plan.training.gradient_precision,

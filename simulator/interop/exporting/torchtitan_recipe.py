@@ -32,7 +32,7 @@ from rehearsal.simulator.planning.specs.expert_shard import assumes_real_router
 
 SUPPORTED_KEYS = (
     "training.ema",
-    *("model.loss_chunks", "model.mtp_layers", "model.adapter_rank", "parallelism.reduce_each"),
+    *("model.loss_chunks", "model.mtp_layers", "model.lora_rank", "parallelism.reduce_each"),
     *("training.offload", "training.offload_parameters", "training.quantized"),
     *("training.moe_dispatcher", "training.cuda_graph", "training.master_weights"),
     "training.foreach",
@@ -151,11 +151,11 @@ def _mla_settings(shape: TransformerShape) -> _Settings:
     if (latent := shape.latent) is None:
         return {}
     return {
-        "q_lora_rank": latent.query_rank,
-        "kv_lora_rank": latent.kv_rank,
-        "qk_nope_head_dim": latent.plain_width,
-        "qk_rope_head_dim": latent.rotary_width,
-        "v_head_dim": latent.value_width,
+        "q_lora_rank": latent.q_lora_rank,
+        "kv_lora_rank": latent.kv_lora_rank,
+        "qk_nope_head_dim": latent.qk_nope_head_dim,
+        "qk_rope_head_dim": latent.qk_rope_head_dim,
+        "v_head_dim": latent.v_head_dim,
     }
 
 
@@ -190,19 +190,19 @@ def _converters(job: ExportJob) -> _Settings:
 def _lora_settings(job: ExportJob) -> _Settings:
     model = job.plan.model
     shape = job.model.shape
-    if not model.adapter_rank or shape is None:
+    if not model.lora_rank or shape is None:
         return {}
     if shape.experts or shape.latent:
-        job.reject("model.adapter_rank", "export LoRA on this model to transformers")
-    targets = model.adapter_matrices or "all"
+        job.reject("model.lora_rank", "export LoRA on this model to transformers")
+    targets = model.lora_targets or "all"
     if targets in ALL_LINEAR_GROUPS:
         modules = _LORA_MODULES["attention"] + _LORA_MODULES["mlp"]
     else:
-        job.require("model.adapter_matrices", "all", *_LORA_MODULES)
+        job.require("model.lora_targets", "all", *_LORA_MODULES)
         modules = _LORA_MODULES.get(str(targets), [])
     if targets != "qkv":
         job.add_note("torchtitan has one adapter for Q, K and V, and one for gate and up.")
-    return {"rank": model.adapter_rank, "target_modules": modules}
+    return {"rank": model.lora_rank, "target_modules": modules}
 
 
 def _field(key: str) -> str:

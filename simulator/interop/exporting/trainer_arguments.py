@@ -48,7 +48,7 @@ def weight_dtype(job: ExportJob) -> str | None:
     has_fp32_weights = training.master_weights or training.parameter_precision == "fp32"
     # DeepSpeed makes its own fp32 copy, and the frozen weights of a LoRA job need none.
     is_master = has_fp32_weights and not job.uses_deepspeed
-    is_trained = not job.plan.model.adapter_rank
+    is_trained = not job.plan.model.lora_rank
     return "float32" if is_master and is_trained else DTYPES.get(training.precision)
 
 
@@ -64,8 +64,8 @@ def attention_implementation(job: ExportJob) -> str | None:
 
 
 def lora_targets(job: ExportJob) -> list[str]:
-    """Return PEFT's `target_modules` for the plan's `adapter_matrices`."""
-    targets = job.plan.model.adapter_matrices or "all"
+    """Return PEFT's `target_modules` for the plan's `lora_targets`."""
+    targets = job.plan.model.lora_targets or "all"
     groups = {targets} if isinstance(targets, str) else set(targets)
     all_linear = set(ALL_LINEAR_GROUPS)
     if groups <= all_linear or job.model.shape is None:
@@ -107,7 +107,7 @@ def lora_parameters(job: ExportJob) -> list[str]:
         hint = 'PEFT has no dropout on stacked experts: use 0, or lora_targets = "attention"'
         job.reject("model.lora_dropout", hint)
     # Stacked experts are 3-D parameters and not modules, so `target_modules` cannot name them.
-    if "experts" in (model.adapter_matrices or ()):
+    if "experts" in (model.lora_targets or ()):
         return ["experts.gate_up_proj", "experts.down_proj"]
     return []
 
@@ -179,7 +179,7 @@ def model_arguments(job: ExportJob) -> Iterator[str]:
     if has_experts(job.model) and implementation:
         init_kwargs = {"experts_implementation": implementation}
         yield format_option("model_init_kwargs", json.dumps(init_kwargs))
-    if model.adapter_rank:
+    if model.lora_rank:
         yield from _lora_arguments(job, job.model.shape.task)
         yield from _quantization_arguments(job)
 
@@ -188,9 +188,9 @@ def _lora_arguments(job: ExportJob, task: str) -> Iterator[str]:
     """Yield the arguments of `ModelConfig` from which TRL builds PEFT's `LoraConfig`."""
     model = job.plan.model
     yield format_trainer_option("lora", "true")
-    yield format_trainer_option("model.adapter_rank", model.adapter_rank)
+    yield format_trainer_option("model.lora_rank", model.lora_rank)
     if targets := lora_targets(job):
-        yield format_trainer_option("model.adapter_matrices", *targets)
+        yield format_trainer_option("model.lora_targets", *targets)
     if parameters := lora_parameters(job):
         yield format_option("lora_target_parameters", *parameters)
     yield format_option("lora_dropout", model.lora_dropout or 0)  # TRL's default is 0.05

@@ -35,11 +35,11 @@ _CONFIG_KEYS = {
     "experts.expert_feed_forward": ("moe_intermediate_size", "intermediate_size"),
     "experts.shared_experts": ("n_shared_experts",),
     "experts.dense_layers": ("first_k_dense_replace",),
-    "latent.query_rank": ("q_lora_rank",),
-    "latent.kv_rank": ("kv_lora_rank",),
-    "latent.plain_width": ("qk_nope_head_dim",),
-    "latent.rotary_width": ("qk_rope_head_dim",),
-    "latent.value_width": ("v_head_dim",),
+    "latent.q_lora_rank": ("q_lora_rank",),
+    "latent.kv_lora_rank": ("kv_lora_rank",),
+    "latent.qk_nope_head_dim": ("qk_nope_head_dim",),
+    "latent.qk_rope_head_dim": ("qk_rope_head_dim",),
+    "latent.v_head_dim": ("v_head_dim",),
 }
 """The config keys that can hold each field of a shape. The first is the default."""
 _MODEL_TYPES = {
@@ -273,7 +273,7 @@ def _with_explicit_defaults(config: Config, shape: TransformerShape) -> Config:
     if config["model_type"] == "glm4_moe":
         config.setdefault("head_dim", shape.head_dim)
     if shape.latent:  # None, and not 0, stands for uncompressed queries
-        config["q_lora_rank"] = shape.latent.query_rank or None
+        config["q_lora_rank"] = shape.latent.q_lora_rank or None
     if shape.traits.label in {"glm5_next", "hy_v4"} or config["model_type"] == "phi3":
         config.setdefault("pad_token_id", None)
     if config.get("ple_layer_ids"):  # n-grams end at this token

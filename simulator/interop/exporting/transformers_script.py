@@ -195,9 +195,9 @@ def _precision_settings(job: ExportJob) -> dict[str, Any]:
 
 def _lora_settings(job: ExportJob) -> _Settings:
     model = job.plan.model
-    if not model.adapter_rank:
+    if not model.lora_rank:
         return
-    yield "r", model.adapter_rank
+    yield "r", model.lora_rank
     if job.model.shape and job.model.shape.is_classifier:
         yield "task_type", trainer_arguments.PEFT_TASK_TYPES[job.model.shape.task]
     targets = trainer_arguments.lora_targets(job)

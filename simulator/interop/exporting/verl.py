@@ -59,7 +59,7 @@ from rehearsal.topologies.units import Ratio
 SUPPORTED_KEYS = (
     *FSDP_KEYS,
     *MEGATRON_KEYS,
-    "model.adapter_rank",
+    "model.lora_rank",
     "model.fused_loss",
     "training.offload",
 )
@@ -158,15 +158,15 @@ def _check_job(job: ExportJob) -> None:
         hint = f'{issue.hint}; with training.tool = "verl", search keeps to its layouts'
         job.issues.append(PlanIssue(issue.key, issue.problem, hint))
     # verl's reference is the initial actor. Under LoRA, it is the actor with its adapters off.
-    is_copy = training.reference_model == "copy" and model.adapter_rank is not None
+    is_copy = training.reference_model == "copy" and model.lora_rank is not None
     if is_copy or other_reference_name(training):
         job.reject("training.reference_model", "use true or false")
     if find_dequantization(job.model):
         job.issues.append(
             PlanIssue("model.quantization", "verl cannot train on quantized weights", "use 16 bits")
         )
-    if (model.adapter_rank or 0) > _MAX_LORA_RANK:
-        job.reject("model.adapter_rank", f"vLLM takes at most {_MAX_LORA_RANK}")
+    if (model.lora_rank or 0) > _MAX_LORA_RANK:
+        job.reject("model.lora_rank", f"vLLM takes at most {_MAX_LORA_RANK}")
 
 
 def _describe_job(job: ExportJob) -> None:
@@ -290,7 +290,7 @@ def _list_placement(job: ExportJob, mode: str) -> Settings:
     trainer = trainer_cluster(job.plan.cluster, rollout)
     num_updates = rollout.num_samples // job.plan.batch.global_
     yield "trainer_nodes", trainer.nodes
-    yield "trainer_gpus_per_node", trainer.devices_per_node
+    yield "trainer_gpus_per_node", trainer.gpus_per_node
     if rollout.gpus:
         # Generators with their own GPUs get the weights over NCCL. The experimental trainers and
         # the V1 trainer read the size of that pool from different tables.
@@ -326,7 +326,7 @@ def _list_placement(job: ExportJob, mode: str) -> Settings:
 def _count_generator_gpus_per_node(job: ExportJob) -> int:
     """Return the GPUs that the trainer leaves on a node, or all if generators have whole nodes."""
     trainer = trainer_cluster(job.plan.cluster, get_rollout(job.plan))
-    return job.gpus_per_node - trainer.devices_per_node or job.gpus_per_node
+    return job.gpus_per_node - trainer.gpus_per_node or job.gpus_per_node
 
 
 def _list_micro_batches(job: ExportJob) -> Settings:
@@ -367,7 +367,7 @@ def _list_offload(job: ExportJob) -> Settings:
     for state in configurable_states:
         fsdp_name, megatron_name = VERL_OPTIONS.accepted(f"rollout.offload={state}")
         yield megatron_name if is_megatron else fsdp_name, state in states
-    has_copy = has_reference(job.plan.training) and not job.plan.model.adapter_rank
+    has_copy = has_reference(job.plan.training) and not job.plan.model.lora_rank
     if has_copy and not is_megatron and "reference" not in states:
         job.add_note(
             'verl keeps the reference model on the host: add "reference" to rollout.offload.'
@@ -404,5 +404,5 @@ def _list_generators(job: ExportJob, layout: GeneratorMemory) -> Settings:
         yield "rollout.quantization", "fp8"
     if rollout.fp8_cache:
         yield "rollout.fp8_cache", "fp8"
-    if job.plan.model.adapter_rank:
+    if job.plan.model.lora_rank:
         yield f"{ROLLOUT}load_format", "safetensors"  # so that only the adapters are synchronized

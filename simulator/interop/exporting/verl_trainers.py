@@ -89,11 +89,11 @@ def list_fsdp_settings(job: ExportJob) -> Settings:
         yield "training.attention_kernel", attention_implementation(job)
     if job.plan.model.kernels == "liger":
         yield "model.kernels=liger", True
-    if rank := job.plan.model.adapter_rank:
+    if rank := job.plan.model.lora_rank:
         targets = lora_targets(job)
-        yield "model.adapter_rank", rank
+        yield "model.lora_rank", rank
         # PEFT recognizes "all-linear" only as a string, not within a list.
-        yield "model.adapter_matrices", targets[0] if targets == ["all-linear"] else targets
+        yield "model.lora_targets", targets[0] if targets == ["all-linear"] else targets
 
 
 def _list_fsdp_precisions(job: ExportJob) -> Settings:
@@ -101,7 +101,7 @@ def _list_fsdp_precisions(job: ExportJob) -> Settings:
     job.require("training.precision", "bf16", "fp16")
     # FSDP keeps its shards in the dtype in which the model is loaded, so master weights need an
     # fp32 model. Under LoRA, that dtype applies to the frozen weights.
-    if job.plan.model.adapter_rank:
+    if job.plan.model.lora_rank:
         is_fp32 = job.plan.frozen_dtype_bytes > job.plan.dtype_bytes
     else:
         is_fp32 = training.master_weights or training.parameter_precision == "fp32"
@@ -129,10 +129,10 @@ def list_megatron_settings(job: ExportJob) -> Settings:
     yield from _list_megatron_training(job)
     if has_experts(job.model):
         yield from _list_moe_software(job)
-    if rank := job.plan.model.adapter_rank:
+    if rank := job.plan.model.lora_rank:
         if lora_targets(job) != ["all-linear"]:
-            job.reject("model.adapter_matrices", 'use "all"')
-        yield VERL_OPTIONS.accepted("model.adapter_rank")[1], rank
+            job.reject("model.lora_targets", 'use "all"')
+        yield VERL_OPTIONS.accepted("model.lora_rank")[1], rank
 
 
 def _reject_changed(job: ExportJob, keys: tuple[str, ...], hint: str) -> None:

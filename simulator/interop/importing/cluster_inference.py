@@ -31,7 +31,7 @@ from rehearsal.topologies.device_file import UnknownHardwareError
 from rehearsal.topologies.hardware import MAX_QUEUE_PAIRS, MAX_SOCKETS
 
 DEFAULT_GPUS_PER_NODE = 8
-_NODE_SIZE_KEY = "cluster.devices_per_node"
+_NODE_SIZE_KEY = "cluster.gpus_per_node"
 _MAX_NODES = 4096
 _MAX_SOCKET_THREADS = 16
 _REQUIRED_PEAK_DTYPE = {"fp8": "fp8", "fp8-block": "fp8", "mxfp8": "fp4", "nvfp4": "fp4"}

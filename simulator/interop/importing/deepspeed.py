@@ -282,7 +282,7 @@ def read_hpz_size(value: object, builder: PlanBuilder) -> bool:
     size = _positive_int_or_zero(value)
     if size < 2 or builder.get_int("parallelism.zero", 0) != 3:
         return False
-    has_cluster = {"cluster.nodes", "cluster.devices_per_node"} <= builder.values.keys()
+    has_cluster = {"cluster.nodes", "cluster.gpus_per_node"} <= builder.values.keys()
     if has_cluster and builder.num_gpus % size:
         builder.ask(f"zero_hpz_partition_size = {size}", ASK_SHARD_GROUP)
     else:
@@ -340,7 +340,7 @@ def _read_parallel_sizes(config_json: Mapping[str, Any], builder: PlanBuilder) -
 
 def _read_recomputation(config_json: Mapping[str, Any], builder: PlanBuilder) -> set[str]:
     key = "parallelism.recompute"
-    partition_key = "parallelism.recompute_divided"
+    partition_key = "parallelism.distribute_saved_activations"
     interval = parse_int(_get_setting(config_json, key))
     used_keys = set()
     is_sharded = parse_bool(_get_setting(config_json, partition_key))
@@ -425,7 +425,7 @@ def _read_batch(
         stated_size = likely_size if is_single_gpu else ClusterSize(likely_size.num_nodes)
     num_nodes = builder.get_int("cluster.nodes", stated_size.num_nodes or likely_size.num_nodes)
     gpus_per_node = builder.get_int(
-        "cluster.devices_per_node", stated_size.gpus_per_node or likely_size.gpus_per_node
+        "cluster.gpus_per_node", stated_size.gpus_per_node or likely_size.gpus_per_node
     )
     dp_size = max(1, num_nodes * gpus_per_node // gpus_per_replica)
     builder.set("batch.micro", micro_batch_size or None)

@@ -55,8 +55,8 @@ def write_out_sizes(
 
     cluster = tables.setdefault("cluster", {})
     if any(each.key == GPUS_KEY for each in derived):
-        if first.is_guess("cluster.devices_per_node"):  # that guess was made for another size
-            cluster["devices_per_node"] = DEFAULT_GPUS_PER_NODE
+        if first.is_guess("cluster.gpus_per_node"):  # that guess was made for another size
+            cluster["gpus_per_node"] = DEFAULT_GPUS_PER_NODE
         derived += (each for each in overrides if each.key == "cluster.nodes")
     if any(is_kind(each.key, each.value) for each in derived):  # the user's keys refine it
         layout = (each for each in overrides if each.key.startswith("parallelism."))
@@ -74,7 +74,7 @@ def write_out_sizes(
 
     if sections["cluster"].gpus is not None:
         changes["cluster.nodes"] = sections["cluster"].nodes
-        changes["cluster.devices_per_node"] = sections["cluster"].devices_per_node
+        changes["cluster.gpus_per_node"] = sections["cluster"].gpus_per_node
     before = tables.get("parallelism", {})
     after = changed.get("parallelism", {})
     for name in {**before, **after}:

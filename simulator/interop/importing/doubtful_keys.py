@@ -33,19 +33,19 @@ _PATTERNS = {
     "parallelism.recompute": r"(grad|gradient|activation)s?_(checkpoint|ckpt)|recompute$",
     "parallelism.zero": r"(^|_)(zero\d?|zero_stage|deepspeed|ds_config|fsdp|sharding)$|^strategy$",
     "training.offload": r"^(?!.*activation|ple_).*offload",
-    "model.adapter_rank": r"(^|_)q?lora(_(r|rank|dim|enabled?))?$|(^|_)peft($|_)",
+    "model.lora_rank": r"(^|_)q?lora(_(r|rank|dim|enabled?))?$|(^|_)peft($|_)",
     "model.quantization": r"quant(ize|ization)?(_bits?)?$|(^|_)([48]_?bit|k?bits|int[48]|qlora)$",
-    "cluster.devices_per_node": r"(^|_)(n|num)_?(gpus?|devices|procs?|processes)($|_)|world_size",
+    "cluster.gpus_per_node": r"(^|_)(n|num)_?(gpus?|devices|procs?|processes)($|_)|world_size",
 }
 """For each plan key, a pattern of the option names that may set it."""
-_VALUE_PATTERNS = {"model.adapter_rank": r"q?lora|dora", "model.quantization": r"qlora|nf4"}
+_VALUE_PATTERNS = {"model.lora_rank": r"q?lora|dora", "model.quantization": r"qlora|nf4"}
 """For each plan key, a pattern of the option values that may set it: `--tuning_mode lora`."""
 _SAVERS = {
     **{
         key: _PATTERNS[key]
         for key in (
             *("parallelism.recompute", "parallelism.zero", "training.offload"),
-            *("model.adapter_rank", "model.quantization"),
+            *("model.lora_rank", "model.quantization"),
         )
     },
     "training.optimizer": (
@@ -92,9 +92,9 @@ def guess_doubtful_keys(builder: PlanBuilder) -> None:
     is_ddp = str(builder.values.get("training.library")).startswith("hf-ddp")
     if is_ddp and "per_device_train_batch_size" not in text and _DEEPSPEED_LAUNCHER.search(text):
         _mark_as_guess("parallelism.zero", "the program may configure DeepSpeed itself", builder)
-    may_hide_lora = "model.adapter_rank" not in builder.values and not _STATED_METHOD.search(text)
+    may_hide_lora = "model.lora_rank" not in builder.values and not _STATED_METHOD.search(text)
     if may_hide_lora and (match := _LORA_FILE.search(text)):
-        _mark_as_guess("model.adapter_rank", f"{match[1]} is named after LoRA", builder)
+        _mark_as_guess("model.lora_rank", f"{match[1]} is named after LoRA", builder)
 
 
 def _ask_about_unknown_options(builder: PlanBuilder) -> None:

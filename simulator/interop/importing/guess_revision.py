@@ -14,7 +14,7 @@ from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
 _MAX_READINGS = 100
 _DIMENSIONS = ("model.sequence_length", "model.vocabulary", "model.feed_forward")
 _COUNTS: dict[str, Sequence[Any]] = {
-    "cluster.devices_per_node": (8, 4, 2, 1, 6, 3),
+    "cluster.gpus_per_node": (8, 4, 2, 1, 6, 3),
     "cluster.nodes": (1, 2, 3, 4),
     "batch.micro": (4, 2, 1, 3),
 }

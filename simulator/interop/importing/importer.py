@@ -87,7 +87,7 @@ _REQUIRED_KEY_PREFIXES = ("model.", "batch.", "cluster.", "rollout.", "training.
 _PARALLEL_SIZE_KEYS = {
     f"parallelism.{name}" for name in ("tensor", "pipeline", "context", "expert")
 }
-_OPTIONAL_KEYS = {"model.adapter_matrices", "rollout.tensor", "rollout.expert"}
+_OPTIONAL_KEYS = {"model.lora_targets", "rollout.tensor", "rollout.expert"}
 _MAX_DROPPED_KEYS = 12
 _PRECISION = "training.precision"
 

@@ -16,7 +16,7 @@ from rehearsal.topologies.long_numbers import find_long_number, iter_long_number
 
 _COUNTS_BY_PLAN_KEY = {
     "cluster.nodes": ("nnodes", "num_nodes", "num_machines", "nodes"),
-    "cluster.devices_per_node": ("nproc_per_node", "num_gpus", "num_processes"),
+    "cluster.gpus_per_node": ("nproc_per_node", "num_gpus", "num_processes"),
     "batch.micro": (
         *("per_device_train_batch_size", "micro_batch_size", "train_micro_batch_size_per_gpu"),
         *("micro_train_batch_size", "training.local_batch_size"),

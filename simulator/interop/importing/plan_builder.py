@@ -311,7 +311,7 @@ class PlanBuilder:
     @property
     def num_gpus(self) -> int:
         """The number of GPUs in the cluster, as far as it is set."""
-        return self.get_int("cluster.nodes") * self.get_int("cluster.devices_per_node")
+        return self.get_int("cluster.nodes") * self.get_int("cluster.gpus_per_node")
 
     @property
     def gpus_per_replica(self) -> int:

@@ -30,7 +30,7 @@ ASK_OPTIMIZER = Question(
     "with the nearest one, such as adam, adam-8bit or adafactor",
 )
 ASK_TRAINED_WEIGHTS = Question(
-    "model.adapter_rank",
+    "model.lora_rank",
     "a plan trains either all weights or LoRA adapters",
     "with a rank that trains about as many weights, or empty to train all",
     is_moot_if_set=True,

@@ -195,12 +195,12 @@ def ulysses_bytes(attention: FlashAttention, shard: ShardSpec) -> dict[str, Byte
         ceil((attention.kv_heads or attention.heads) / shard.tp_size), int(shard.cp_size)
     )
     bytes_per_feature = shard.dtype_bytes * shard.samples * attention.seq_len
-    value_width = attention.v_head_dim or attention.head_dim
+    v_head_dim = attention.v_head_dim or attention.head_dim
     return {
         "queries": bytes_per_feature * heads * attention.head_dim,
         "keys": bytes_per_feature * kv_heads * attention.head_dim,
-        "values": bytes_per_feature * kv_heads * value_width,
-        "attention output": bytes_per_feature * heads * value_width,
+        "values": bytes_per_feature * kv_heads * v_head_dim,
+        "attention output": bytes_per_feature * heads * v_head_dim,
     }
 
 

@@ -1,7 +1,7 @@
 """The amax all-reduces of FP8 delayed scaling.
 
 Each cast kernel records its tensor's largest magnitude (amax). After every pass of a stage, one
-small blocking all-reduce combines them across `training.scale_group`. Per GEMM it carries three
+small blocking all-reduce combines them across `training.amax_reduction_group`. Per GEMM it carries three
 amaxes after a forward pass (input, weight, output) and two after a backward pass.
 
 Limits: the kernels that turn amaxes into scales are free (one in total since 2024, several per GEMM
@@ -27,7 +27,7 @@ def build_amax_all_reduces(
     plan: ResolvedPlan, stage: PipelineStage
 ) -> tuple[tuple[Message, ...], tuple[Message, ...]]:
     """Build the FP8 amax all-reduces that end a stage's forward and backward passes."""
-    group = plan.training.scale_group
+    group = plan.training.amax_reduction_group
     if group == "none":
         return (), ()
     num_gemms = sum(

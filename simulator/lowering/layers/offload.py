@@ -61,7 +61,9 @@ def offloaded_activation_bytes(plan: ResolvedPlan, layer: Layer, shard: ShardSpe
         return 0.0
     parallelism = plan.parallelism
     recompute = plan.layer_settings(layer).recompute
-    num_shards = shard.tp_size if parallelism.recompute_divided and recompute == "full" else 1
+    num_shards = (
+        shard.tp_size if parallelism.distribute_saved_activations and recompute == "full" else 1
+    )
     return saved_activation_bytes(layer, shard, recompute) / num_shards
 
 

@@ -25,7 +25,7 @@ CLOUD_GPUS = ("a100-sxm4-80gb", "h100-sxm5-80gb", "h200-sxm-141gb", "b200-sxm-18
 
 _SCALED_KEYS = (
     *("cluster.nodes", "parallelism.tensor", "parallelism.pipeline"),
-    *("batch.micro", "batch.global", "cluster.network.adapters_per_node"),
+    *("batch.micro", "batch.global", "cluster.network.nics_per_node"),
 )
 _CHOICES: dict[str, tuple[Any, ...]] = {
     "parallelism.recompute": ("none", "selective", "full"),
@@ -37,7 +37,7 @@ _CHOICES: dict[str, tuple[Any, ...]] = {
 _LABELS = {
     "batch.global": "global batch size",
     "batch.micro": "micro-batch size",
-    "cluster.network.adapters_per_node": "NICs per node",
+    "cluster.network.nics_per_node": "NICs per node",
     "cluster.network.link": "network",
     "parallelism.overlap_tensor": "TP communication overlap",
     "parallelism.pipeline": "PP size",
@@ -111,7 +111,7 @@ def candidate_links(plan: ResolvedPlan) -> tuple[str, ...]:
 def key_label(key: str) -> str:
     """Return the human-readable label of a plan key in the HTML report.
 
-    >>> key_label("cluster.network.adapters_per_node"), key_label("cluster.nodes")
+    >>> key_label("cluster.network.nics_per_node"), key_label("cluster.nodes")
     ('NICs per node', 'nodes')
     """
     return _LABELS.get(key, key.rpartition(".")[2])

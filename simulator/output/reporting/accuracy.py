@@ -39,7 +39,7 @@ def list_job_kinds(result: Prediction) -> list[str]:
     ):
         return []
     network = cluster.network
-    node_rate = cluster.network.bandwidth * cluster.adapters_per_node
+    node_rate = cluster.network.bandwidth * cluster.nics_per_node
     is_slow = cluster.num_nodes > 1 and (network.kind == "tcp" or node_rate < _MIN_FAST_RATE)
     # A single replica exchanges no gradients, and so compresses none.
     is_compressed = sync.compression and plan.parallelism.num_replicas > 1

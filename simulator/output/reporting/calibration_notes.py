@@ -81,7 +81,7 @@ def describe_fit_caveats(*plans: Plan | None) -> list[str]:
             warnings += _describe_doubts(get_calibration_runs(profile, cluster.device))
         warnings += iter_stated_rate_caveats(cluster, profile)
         if table := cluster.network.bus_bandwidth:
-            line_rates[table].add(cluster.adapters_per_node * cluster.network.bandwidth)
+            line_rates[table].add(cluster.nics_per_node * cluster.network.bandwidth)
     if any(len(rates) > 1 for rates in line_rates.values()):
         warnings.append("the stated bus_bandwidth is kept on faster NICs")
     return list(dict.fromkeys(warnings))

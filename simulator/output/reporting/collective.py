@@ -33,7 +33,7 @@ def format_collective_report(result: CollectiveResult) -> str:
     cluster = plan.build_cluster()
     collective_section = plan.collective
     size_text = format_quantity(collective_section.size, "B")
-    cluster_text = format_nodes(cluster.num_nodes, cluster.devices_per_node, cluster.device)
+    cluster_text = format_nodes(cluster.num_nodes, cluster.gpus_per_node, cluster.device)
     calls_text = f", in {collective_section.calls} calls" if collective_section.calls > 1 else ""
     time_text = format_quantity(result.time_s, "s")
     interval = result.interval

@@ -65,11 +65,11 @@ def _domain_warnings(plan: Plan) -> list[str]:
     cluster = plan.cluster
     parallelism = plan.parallelism
     num_domain_nodes = requested_nodes_per_domain(cluster)
-    domain_size = num_domain_nodes * cluster.devices_per_node
+    domain_size = num_domain_nodes * cluster.gpus_per_node
     if num_domain_nodes == 1:
         return []
     if (key := plan.host_level_key) and not _uses_all_its_nvlink(plan, domain_size):
-        hint = f"write each domain as one node (devices_per_node = {domain_size})"
+        hint = f"write each domain as one node (gpus_per_node = {domain_size})"
         return [f"NVLink between nodes is not modelled with {key}; to include it, {hint}"]
     # The size of each group, and the number of consecutive ranks that it spans.
     group_spans = {
@@ -109,7 +109,7 @@ def node_size_warnings(plan: Plan) -> list[str]:
     """Warn if nodes default to a single accelerator, since the job then has the wrong size."""
     cluster = plan.cluster
     noun = cluster_noun(plan.cluster)
-    is_stated = cluster.topology_file is not None or plan.is_written("cluster.devices_per_node")
+    is_stated = cluster.topology_file is not None or plan.is_written("cluster.gpus_per_node")
     if cluster.nodes == 1 or is_stated or noun == "CPU":
         return []
     consequence = f"each of the {cluster.nodes:,} nodes has only 1 {noun}"

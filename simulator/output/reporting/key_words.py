@@ -97,7 +97,7 @@ def _name_groups(cluster: ClusterSection, swept_keys: Collection[str]) -> str:
         elif f"cluster.{table}.nodes" in swept_keys:
             names.append(f"{name} ({table})")
         elif group.nodes and CLUSTER_SIZE_KEYS.isdisjoint(swept_keys):
-            names.append(f"{group.nodes * cluster.devices_per_node:,} {name}")
+            names.append(f"{group.nodes * cluster.gpus_per_node:,} {name}")
         elif group.nodes:
             names.append(name)
     return f" on {join_names(names, 'and')}"

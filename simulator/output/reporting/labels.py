@@ -126,7 +126,7 @@ def cluster_noun(cluster: ClusterSection) -> str:
 def format_devices(cluster: ClusterSection) -> str:
     """Format a cluster's devices, such as `16 x h100-sxm5-80gb + 8 x a100-sxm4-80gb`."""
     return " + ".join(
-        f"{num_nodes * cluster.devices_per_node:,} x {device.name}"
+        f"{num_nodes * cluster.gpus_per_node:,} x {device.name}"
         for device, num_nodes in count_nodes_by_device(cluster)
     )
 
@@ -142,9 +142,9 @@ def name_rank_nodes(job: Job, sim_rank: SimulatedRank) -> str:
     return f" on {' and '.join(names)}"
 
 
-def format_nodes(num_nodes: int, devices_per_node: int, device: Device) -> str:
+def format_nodes(num_nodes: int, gpus_per_node: int, device: Device) -> str:
     """Format identical nodes, such as `2 nodes x 8 h100-sxm5-80gb`."""
-    return f"{pluralize(num_nodes, 'node')} x {devices_per_node} {device.name}"
+    return f"{pluralize(num_nodes, 'node')} x {gpus_per_node} {device.name}"
 
 
 def pluralize(count: int, noun: str, plural: str = "") -> str:

@@ -36,7 +36,7 @@ def iter_profile_caveats(cluster: Cluster, profile: Profile) -> Iterator[str]:
     """Yield what a cluster's links have made of the rates of its profile."""
     fabrics = {network.link for network in profile.networks}
     fabrics -= {network.link for network in list_benchmarked_networks(profile)}
-    if fabrics and cluster.devices_per_node > 1 and cluster.fabric.name not in fabrics:
+    if fabrics and cluster.gpus_per_node > 1 and cluster.fabric.name not in fabrics:
         yield f"the fit to {', '.join(sorted(fabrics))} is not of this link within a node"
     yield from _iter_rate_caveats(cluster, profile.followed_rates)
     if _may_count_latency_twice(cluster, profile):
@@ -88,7 +88,7 @@ def iter_stated_rate_caveats(cluster: Cluster, profile: Profile | None) -> Itera
     link = cluster.network
     if cluster.num_nodes == 1 or not link.bus_bandwidth:
         return
-    if exceeds_line_rate(link.bus_bandwidth, cluster.adapters_per_node * link.bandwidth):
+    if exceeds_line_rate(link.bus_bandwidth, cluster.nics_per_node * link.bandwidth):
         yield (
             f"{BUS_BANDWIDTH_KEY} is more than a node's NICs carry, so their line rate caps it;"
             " check link and nics_per_node"

@@ -103,12 +103,12 @@ def node_file_notes(cluster: ClusterSection) -> list[str]:
     network = cluster.network
     if topology_file is None:
         return []
-    devices_text = pluralize(cluster.devices_per_node, cluster_noun(cluster))
+    devices_text = pluralize(cluster.gpus_per_node, cluster_noun(cluster))
     phrases = [f"{devices_text} per node"]
     if cluster.fabric:
         phrases.append(f"connected by {cluster.fabric}")
     if topology_file.node_topology.num_nics and network and cluster.nodes > 1:
-        num_used = network.adapters_per_node
+        num_used = network.nics_per_node
         num_listed = topology_file.node_topology.num_nics
         phrases.append(f"{num_used} of {num_listed} NICs used between nodes")
     return [f"{Path(cluster.topology_file or '').name}: {', '.join(phrases)}"]
@@ -140,7 +140,7 @@ def link_notes(plan: ResolvedPlan) -> list[str]:
         return []
     link_spec = catalogue.get_link(network.link)
     link_bandwidth = link_spec.bandwidth if network.bandwidth is None else network.bandwidth
-    node_bandwidth = link_bandwidth * network.adapters_per_node
+    node_bandwidth = link_bandwidth * network.nics_per_node
     notes = []
     if plan.synchronization.whole_variables and not (
         plan.training.library or plan.traits.uses_torch_servers
@@ -230,7 +230,7 @@ def _topology_irrelevance_reason(plan: ResolvedPlan, network: NetworkSection) ->
     is_one_ring = (
         plan.parallelism.pipeline * plan.parallelism.expert == 1
         and plan.parallelism.context == 1
-        and cluster.devices_per_node % plan.parallelism.tensor == 0
+        and cluster.gpus_per_node % plan.parallelism.tensor == 0
         and _uses_ring_all_reduce(plan)
         and network.hop_latency == 0
         and network.topology != "rail-optimized"
@@ -278,5 +278,5 @@ def _is_ring_uncontended(plan: ResolvedPlan) -> bool:
         )
     except PartitionError:
         return False
-    node_bandwidth = rates.network * cluster.network.adapters_per_node
+    node_bandwidth = rates.network * cluster.network.nics_per_node
     return bool((loads * node_bandwidth / routed_network.bandwidth).max() <= 1 + 1e-9)

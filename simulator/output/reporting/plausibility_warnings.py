@@ -178,7 +178,7 @@ def _depends_on_pcie_host(cluster: Cluster, profile: Profile, num_ranks: int) ->
         return False  # the logs cover no such GPU
     slow_bandwidth = host_bandwidth_range()[0] * nic_bandwidth(cluster.fabric, profile)
     network_bandwidth = node_bandwidth(cluster, profile)
-    return num_ranks <= cluster.devices_per_node or slow_bandwidth < network_bandwidth
+    return num_ranks <= cluster.gpus_per_node or slow_bandwidth < network_bandwidth
 
 
 def _format_pcie_warning() -> str:

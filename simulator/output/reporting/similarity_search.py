@@ -21,7 +21,7 @@ def format_similarity_search_report(result: SimilaritySearchResult) -> str:
     plan = result.plan
     search_section = result.plan.similarity_search
     cluster = plan.build_cluster()
-    cluster_text = format_nodes(cluster.num_nodes, cluster.devices_per_node, cluster.device)
+    cluster_text = format_nodes(cluster.num_nodes, cluster.gpus_per_node, cluster.device)
     scanned_bytes_text = format_quantity(result.codes_per_query * search_section.code_bytes, "B")
     batch_time_text = format_quantity(result.batch_time_s, "s")
     index = "unsharded index" if plan.num_shards == 1 else f"index in {plan.num_shards} shards"

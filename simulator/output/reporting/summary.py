@@ -239,7 +239,7 @@ def format_hardware(result: Prediction) -> str:
     model_name = result.job.model.name
     devices_text = pluralize(result.world_size, cluster_noun(plan.cluster))
     nodes_text = " + ".join(
-        format_nodes(num_nodes, plan.cluster.devices_per_node, device)
+        format_nodes(num_nodes, plan.cluster.gpus_per_node, device)
         for device, num_nodes in count_nodes_by_device(plan.cluster)
     )
     return f"{model_name} on {devices_text}: {nodes_text}"

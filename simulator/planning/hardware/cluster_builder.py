@@ -83,11 +83,11 @@ def with_one_device(cluster: ClusterSection, name: str) -> ClusterSection:
     cluster = cluster.with_reference(name)
     changes |= {"device": name, "fabric": cluster.fabric}
     if cluster.topology_file:
-        changes |= {"topology_file": None, "devices_per_node": cluster.devices_per_node}
+        changes |= {"topology_file": None, "gpus_per_node": cluster.gpus_per_node}
         if "node" not in cluster.model_fields_set:
             changes["node"] = None
     if network := cluster.network:  # its defaults are those of the whole job
-        nics = {"link": network.link, "adapters_per_node": network.adapters_per_node}
+        nics = {"link": network.link, "nics_per_node": network.nics_per_node}
         changes["network"] = network.model_copy(update=nics)
     return cluster.model_copy(update=changes)
 
@@ -104,17 +104,17 @@ def _build_cluster_cached(
     fabric = _build_fabric_link(section, topology_file)
     if section.fabric and uses_host_memory(device, fabric, section.peer_to_peer):
         fabric = build_host_memory_link(device)
-    if section.devices_per_node > 1 or section.node is not None:
-        fabric = on_typical_host(device, fabric, section.devices_per_node)
+    if section.gpus_per_node > 1 or section.node is not None:
+        fabric = on_typical_host(device, fabric, section.gpus_per_node)
     if section.backend and not device.is_cpu:
         fabric = _build_mpi_host_link(section.backend)
     return Cluster(
         device=_with_cores(device, section.cores),
         num_nodes=section.nodes,
-        devices_per_node=section.devices_per_node,
+        gpus_per_node=section.gpus_per_node,
         fabric=fabric,
         network=_with_grpc_efficiency(network) if has_grpc and network_section else network,
-        adapters_per_node=network_section.adapters_per_node if network_section else 1,
+        nics_per_node=network_section.nics_per_node if network_section else 1,
         backend=section.backend or "",
     )
 
@@ -127,11 +127,11 @@ def _build_fabric_link(section: ClusterSection, topology_file: TopologyFile | No
         has_switch = topology_file.is_switch
     if fabric.kind == "nvlink":
         num_cables = topology_file.num_cables if topology_file else fabric.num_cables
-        if section.devices_per_node > max(num_cables + 1, fabric.board_size):
+        if section.gpus_per_node > max(num_cables + 1, fabric.board_size):
             num_cables = 1  # too many for a mesh, as in a GH200 NVL32
         fabric = replace(fabric, num_cables=num_cables)
         has_switch = has_switch and num_cables == 1
-    return replace(fabric, allows_switch_reduction=section.switch_sums and has_switch)
+    return replace(fabric, allows_switch_reduction=section.nvls and has_switch)
 
 
 def _with_cores(device: Device, num_cores: int | None) -> Device:
@@ -150,7 +150,7 @@ def _build_nic_link(network: NetworkSection, device: Device, cluster: ClusterSec
     not a multiple of it over several cables. The host copy rate scales with the hosts in a node.
     """
     link = catalogue.get_link(network.link)
-    num_hosts = _num_hosts_per_node(device, cluster.devices_per_node)
+    num_hosts = _num_hosts_per_node(device, cluster.gpus_per_node)
     link = replace(link, copy_rate=num_hosts * link.copy_rate)
     if network.window:
         link = replace(link, send_buffer=network.window, has_stated_window=True)
@@ -166,9 +166,9 @@ def _build_nic_link(network: NetworkSection, device: Device, cluster: ClusterSec
     if has_builtin_network or not device.pcie_link_name:
         return link
     pcie_slot = catalogue.get_link(device.pcie_link_name)
-    total_slot_bandwidth = pcie_slot.efficiency * pcie_slot.bandwidth * cluster.devices_per_node
+    total_slot_bandwidth = pcie_slot.efficiency * pcie_slot.bandwidth * cluster.gpus_per_node
     if 0 < link.rated_bandwidth < link.bandwidth:
-        num_senders = max(network.adapters_per_node, cluster.devices_per_node)
+        num_senders = max(network.nics_per_node, cluster.gpus_per_node)
         return replace(link, slot_rate=max(total_slot_bandwidth, num_senders * link.bandwidth))
     # NICs share the slots only while they send, so another NIC does not slow the first.
     bandwidth = min(link.bandwidth, total_slot_bandwidth)
@@ -184,7 +184,7 @@ def _with_site_fabric(link: Link, network: NetworkSection) -> Link:
     link = replace(link, ring_step=network.ring_step or 0.0, bus_bandwidth=table)
     if not table:
         return link
-    line_rate = network.adapters_per_node * link.bandwidth
+    line_rate = network.nics_per_node * link.bandwidth
     reached = min(max(bandwidth for _, bandwidth in table), line_rate)
     return replace(
         link,
@@ -213,8 +213,8 @@ def _build_mpi_host_link(mpi_library: str) -> Link:
     )
 
 
-def _num_hosts_per_node(device: Device, devices_per_node: int) -> int:
+def _num_hosts_per_node(device: Device, gpus_per_node: int) -> int:
     """Return the hosts in a node: more than one in a TPU slice or an NVLink rack."""
-    is_rack = device.architecture == "blackwell" and devices_per_node > _MAX_GPUS_PER_HOST
+    is_rack = device.architecture == "blackwell" and gpus_per_node > _MAX_GPUS_PER_HOST
     is_tpu_slice = device.architecture == "tpu"
-    return ceil(devices_per_node / _DEVICES_PER_RACK_HOST) if is_rack or is_tpu_slice else 1
+    return ceil(gpus_per_node / _DEVICES_PER_RACK_HOST) if is_rack or is_tpu_slice else 1

@@ -29,7 +29,7 @@ def merge_domains(plan: Plan) -> Plan | None:
     if cluster.sites or cluster.has_unequal_nodes or one_site(cluster).has_graph:
         return None
     workers = even_worker_layout(cluster, sync.workers or plan.parallelism.data)
-    domain_size = num_hosts * cluster.devices_per_node
+    domain_size = num_hosts * cluster.gpus_per_node
     workers_per_domain, rest = divmod(domain_size, workers.devices_per_worker)
     if workers_per_domain < 2 or rest or cluster.nodes % num_hosts:
         return None
@@ -40,7 +40,7 @@ def merge_domains(plan: Plan) -> Plan | None:
         "cluster.stragglers": None,
         "cluster.device": cluster.device,
         "cluster.nodes": merged.nodes,
-        "cluster.devices_per_node": merged.devices_per_node,
+        "cluster.gpus_per_node": merged.gpus_per_node,
         "cluster.nvlink_domain": None,
         "cluster.read_rate": cluster.read_rate and num_hosts * cluster.read_rate,
     }
@@ -49,6 +49,6 @@ def merge_domains(plan: Plan) -> Plan | None:
             f"{max(round(num_nodes), 2)}": format_exact_quantity(rate, "B/s")
             for num_nodes, rate in network.bus_bandwidth or ()
         }
-        changes["cluster.network.adapters_per_node"] = network.adapters_per_node
+        changes["cluster.network.nics_per_node"] = network.nics_per_node
         changes["cluster.network.bus_bandwidth"] = rates or None
     return plan.replace(changes)

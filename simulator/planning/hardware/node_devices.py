@@ -124,7 +124,7 @@ def list_kept_network(cluster: ClusterSection) -> dict[str, Any]:
     network = cluster.network
     if network is None:
         return {}
-    values: dict[str, Any] = {"link": network.link, "adapters_per_node": network.adapters_per_node}
+    values: dict[str, Any] = {"link": network.link, "nics_per_node": network.nics_per_node}
     if network.bandwidth:
         values["bandwidth"] = format_exact_quantity(network.bandwidth, "B/s")
     return {f"cluster.network.{name}": value for name, value in values.items()}
@@ -163,8 +163,8 @@ def with_uniform_device(plan: Plan, device_name: str, reference_plan: Plan | Non
     is_own = catalogue.get_device(device_name) == catalogue.get_device(plan.cluster.device)
     if plan.cluster.topology_file and not is_own:
         # The file describes a node of `cluster.device`; another GPU may lack its links.
-        gpus_per_node = plan.cluster.devices_per_node
-        changes |= {"cluster.topology_file": None, "cluster.devices_per_node": gpus_per_node}
+        gpus_per_node = plan.cluster.gpus_per_node
+        changes |= {"cluster.topology_file": None, "cluster.gpus_per_node": gpus_per_node}
     return plan.replace(changes)
 
 

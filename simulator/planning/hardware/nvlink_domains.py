@@ -28,11 +28,11 @@ def requested_nodes_per_domain(cluster: ClusterSection) -> int:
     different sizes count as their greatest common divisor, since all domains are equal.
     """
     site_nodes = list_site_nodes(cluster)
-    devices_per_node = cluster.devices_per_node
+    gpus_per_node = cluster.gpus_per_node
     if cluster.nvlink_domain is not None:
-        return max(min(cluster.nvlink_domain // devices_per_node, max(site_nodes)), 1)
-    nodes_per_rack = catalogue.get_device(cluster.device).nvlink_domain // devices_per_node
-    if nodes_per_rack < 2 or not 1 < devices_per_node <= GPUS_PER_TRAY or not has_nvlink(cluster):
+        return max(min(cluster.nvlink_domain // gpus_per_node, max(site_nodes)), 1)
+    nodes_per_rack = catalogue.get_device(cluster.device).nvlink_domain // gpus_per_node
+    if nodes_per_rack < 2 or not 1 < gpus_per_node <= GPUS_PER_TRAY or not has_nvlink(cluster):
         return 1
     num_nodes = gcd(*site_nodes)
     domain_sizes = range(nodes_per_rack, nodes_per_rack // 2, -1)
@@ -56,7 +56,7 @@ def host_level_key(cluster: ClusterSection) -> str | None:
         "cluster.topology_file": cluster.topology_file is not None,
         "cluster.node": cluster.node is not None,
         # A node of one GPU has no NVLink port in the graph.
-        "cluster.network.topology": cluster.has_graph and cluster.devices_per_node == 1,
+        "cluster.network.topology": cluster.has_graph and cluster.gpus_per_node == 1,
         "cluster.background": any(traffic.plan for traffic in cluster.background),
     }
     return next((key for key, is_set in is_set_by_key.items() if is_set), None)
@@ -75,7 +75,7 @@ def with_domains_as_nodes(cluster: ClusterSection) -> ClusterSection:
         return cluster
     if network:
         network = network.with_derived(
-            adapters_per_node=hosts_per_domain * network.adapters_per_node,
+            nics_per_node=hosts_per_domain * network.nics_per_node,
             # A measurement within one domain says nothing about the network.
             bus_bandwidth=tuple(
                 (num_hosts / hosts_per_domain, bandwidth)
@@ -85,6 +85,6 @@ def with_domains_as_nodes(cluster: ClusterSection) -> ClusterSection:
         )
     return cluster.with_derived(
         nodes=ceil(cluster.nodes / hosts_per_domain),
-        devices_per_node=hosts_per_domain * cluster.devices_per_node,
+        gpus_per_node=hosts_per_domain * cluster.gpus_per_node,
         network=network,
     )

@@ -36,7 +36,7 @@ def find_replica_classes(plan: ResolvedPlan) -> list[ReplicaClass]:
     block_size = count_lockstep_replicas(plan.parallelism, plan.training, plan.built_model)
     runs = _list_replica_runs(
         list_node_kinds(plan.cluster),
-        plan.cluster.devices_per_node,
+        plan.cluster.gpus_per_node,
         plan.parallelism.parallel_dims,
         block_size,
     )

@@ -35,7 +35,7 @@ def select_library(tool: Tool, layout: ParallelismSection, values: SectionValues
         return has_stage and used.issubset(support.features)
 
     name = next(filter(can_launch, tool.backends), next(iter(tool.backends)))
-    has_lora = bool(values["model"]["adapter_rank"])
+    has_lora = bool(values["model"]["lora_rank"])
     precision = values["training"]["precision"]
     is_16_bit = tool.finetuning.selects_16_bit_weights(precision, is_forced=has_lora)
     return (is_16_bit and LIBRARIES[name].lora_library) or name
@@ -60,8 +60,8 @@ def _list_finetuning_defaults(
     defaults = dict[str, object]()
     if record.has_checkpointing is not None:
         defaults["parallelism.recompute"] = "full" if record.has_checkpointing else "none"
-    if shape and model["adapter_rank"]:
-        defaults["model.adapter_matrices"] = record.select_lora_targets(shape)
+    if shape and model["lora_rank"]:
+        defaults["model.lora_targets"] = record.select_lora_targets(shape)
         defaults["model.adapter_precision"] = record.adapter_precision
     if record.has_double_quantization and model["quantization"] in BLOCKWISE_4_BIT:
         defaults["model.double_quantization"] = True
@@ -82,7 +82,7 @@ def _list_generator_defaults(
     defaults["rollout.cuda_graph"] = not tool.get_default("rollout.cuda_graph=false")
     rollout = values["rollout"]
     cluster = values["cluster"]
-    num_gpus = rollout["gpus"] or cluster["nodes"] * cluster["devices_per_node"]
+    num_gpus = rollout["gpus"] or cluster["nodes"] * cluster["gpus_per_node"]
     # The tool's default may not divide the GPUs or the heads, and a job must then choose another.
     tp_size = tool.get_default("rollout.tensor")
     if shape and tp_size in list_generator_tp_sizes(shape, num_gpus, rollout["expert"]):

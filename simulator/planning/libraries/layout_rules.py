@@ -88,7 +88,7 @@ def splits_kv_head(model: Model, tp_size: int) -> bool:
 
 def find_weight_format(plan: PlanSections) -> WeightFormat:
     """Return the format of the frozen weights under LoRA, which a checkpoint may decide."""
-    if not plan.model.adapter_rank:
+    if not plan.model.lora_rank:
         return "none"
     dequantize = find_dequantization(build_model(plan.model))
     return dequantize.format if dequantize else "none"
@@ -137,7 +137,7 @@ TP_WITH_LORA = LayoutConflict(
     "tensor",
     "tensor parallelism with LoRA",
     "remove the key",
-    lambda plan, layout: layout.tensor > 1 and bool(plan.model.adapter_rank),
+    lambda plan, layout: layout.tensor > 1 and bool(plan.model.lora_rank),
 )
 TP_WITH_EXPERTS = LayoutConflict(
     "tensor",

@@ -36,7 +36,7 @@ class TrainingKeys(Protocol):
     library: str | None
     tool: str | None
     precision: Precision
-    scale_group: AmaxReductionGroup
+    amax_reduction_group: AmaxReductionGroup
     precision_aware_optimizer: bool
     shared_expert_overlap: bool
     moe_dispatcher: MoeDispatcher | None
@@ -133,8 +133,8 @@ LAYOUT_FEATURES: Mapping[str, LayoutFeature] = {
     "overlap_passes": LayoutFeature(
         "overlapping forward and backward passes", lambda layout: bool(layout.overlap_passes)
     ),
-    "recompute_divided": LayoutFeature(
-        "sharding checkpointed activations", lambda layout: layout.recompute_divided
+    "distribute_saved_activations": LayoutFeature(
+        "sharding checkpointed activations", lambda layout: layout.distribute_saved_activations
     ),
     "recompute_modules": LayoutFeature(
         "recomputing named modules",

@@ -52,7 +52,7 @@ def is_supervised(values: SectionValues) -> bool:
 
 def default_lora_dropout(values: SectionValues) -> float | None:
     """Return the dropout of TRL's and ms-swift's adapters in supervised training."""
-    return 0.05 if values["model"]["adapter_rank"] and is_supervised(values) else None
+    return 0.05 if values["model"]["lora_rank"] and is_supervised(values) else None
 
 
 def default_to_padding(values: SectionValues, padding: object) -> LibraryDefaults:
@@ -184,7 +184,7 @@ _FSDP1_WITH_MESH = LayoutConflict(
         layout.fsdp_version == 1
         and (
             is_model_parallel(layout)
-            or layout.shard not in {layout.num_replicas, plan.cluster.devices_per_node}
+            or layout.shard not in {layout.num_replicas, plan.cluster.gpus_per_node}
         )
     ),
 )

@@ -38,14 +38,14 @@ from rehearsal.topologies.attention_call import AttentionCall
 
 _ADAPTER_KEYS = {
     "adapter_precision": "LoRA adapters",
-    "adapter_matrices": "LoRA targets",
+    "lora_targets": "LoRA targets",
     "lora_dropout": "LoRA adapters",
     "fused_lora": "fused LoRA layers",
     "modules_to_save": "trained copies of frozen modules",
 }
 """The keys that require `lora_rank`, and what each describes."""
 FINETUNING_KEYS = (
-    "adapter_rank",
+    "lora_rank",
     *_ADAPTER_KEYS,
     "quantization",
     "double_quantization",
@@ -170,7 +170,7 @@ def _add_vision(model: Model, section: ModelSection, num_images: int) -> Model:
 
 def _add_adapters(model: Model, section: ModelSection, is_stacked: bool) -> Model:
     """Apply LoRA, if the section sets a rank."""
-    if section.adapter_rank is None:
+    if section.lora_rank is None:
         for key, feature in _ADAPTER_KEYS.items():
             if getattr(section, key):
                 raise ValueError(f"{key}: {feature} require lora_rank")
@@ -190,7 +190,7 @@ def _add_adapters(model: Model, section: ModelSection, is_stacked: bool) -> Mode
         modules_to_save=section.modules_to_save or (),
         has_stacked_experts=is_stacked,
     )
-    return apply_lora(model, section.adapter_rank, section.adapter_matrices or "all", options)
+    return apply_lora(model, section.lora_rank, section.lora_targets or "all", options)
 
 
 def _apply_quantization(
@@ -199,7 +199,7 @@ def _apply_quantization(
     """Apply the plan's weight quantization, or else that of the checkpoint."""
     weight_format = section.quantization
     double_quantization = section.double_quantization
-    has_adapters = section.adapter_rank is not None
+    has_adapters = section.lora_rank is not None
     note = ""
     if weight_format is None and (checkpoint := source.checkpoint_quantization):
         note = f"quantization_config ({checkpoint.method}) is "

@@ -62,7 +62,7 @@ def build_customized_model(
 
     Plans that train the same model get the same object, because lowering is cached by its identity.
     """
-    is_stacked = section.adapter_rank is not None and stacks_experts(section, training)
+    is_stacked = section.lora_rank is not None and stacks_experts(section, training)
     model = build_model(section, is_stacked=is_stacked)
     if model.is_captured:
         model = build_model(section, _select_trace_precision(training))

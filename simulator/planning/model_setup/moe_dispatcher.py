@@ -30,7 +30,7 @@ def with_moe_dispatcher(sections: dict[str, Any]) -> dict[str, Any]:
     ):
         return sections
     stride = 1 if parallelism.has_unsharded_experts else parallelism.tensor
-    domain_size = cluster.devices_per_node
+    domain_size = cluster.gpus_per_node
     with suppress(UnknownHardwareError):  # validation reports it
         domain_size *= nodes_per_domain(cluster)
     ep_ranks_per_node = gcd(parallelism.expert, max(domain_size // stride, 1))

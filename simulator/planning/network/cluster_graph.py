@@ -50,7 +50,7 @@ def build_cluster_graph(
     bandwidths = bandwidths or datasheet_bandwidths(cluster)
     routed_network = build_routed_network(cluster, bandwidths, seed=seed, placement=placement)
     network = cluster.network
-    is_single_gpu_node = cluster.node is None and cluster.devices_per_node == 1
+    is_single_gpu_node = cluster.node is None and cluster.gpus_per_node == 1
     if is_single_gpu_node or (network and network.topology == RAIL_OPTIMIZED):
         return routed_network
     node = build_intra_node_graph(cluster, bandwidths, count_most_ports(routed_network.network))

@@ -47,7 +47,7 @@ def count_hashed_flows(
     hardware = build_cluster(cluster)
     num_flows = count_host_nics(cluster, network)
     if not (hardware.device.is_cpu or hardware.backend):  # Gloo and MPI have no channels
-        num_nics = count_group_nics(hardware, group_gpus or hardware.devices_per_node)
+        num_nics = count_group_nics(hardware, group_gpus or hardware.gpus_per_node)
         num_flows *= round(count_channels(hardware.network, num_nics) / num_nics)
     if hardware.network.kind in RDMA_KINDS:
         num_flows *= network.queue_pairs or 1

@@ -43,16 +43,16 @@ def build_network(
     if section.has_own_graph:
         return _build_own_network(cluster, section, bandwidths)
     family = topology_family(section)
-    host_bandwidth = bandwidths.network * section.adapters_per_node
+    host_bandwidth = bandwidths.network * section.nics_per_node
     if family == "switch":
         family = "star"
     parameters: dict[str, Any] = resolve_topology_parameters(cluster, section)
     num_hosts = cluster.nodes + section.spare_hosts
     if family == RAIL_OPTIMIZED:
-        parameters |= {"servers": cluster.nodes, "rails": cluster.devices_per_node}
+        parameters |= {"servers": cluster.nodes, "rails": cluster.gpus_per_node}
         parameters |= {"fabric_bandwidth": fabric_bandwidth(bandwidths), "fabric_latency": 0.0}
         # The hosts of this graph are single GPUs, which share their node's NICs.
-        host_bandwidth /= cluster.devices_per_node
+        host_bandwidth /= cluster.gpus_per_node
     elif "hosts" in get_network_parameters(family) and not section.dimension:
         parameters["hosts"] = num_hosts
     return _build_network_cached(
@@ -63,7 +63,7 @@ def build_network(
 def count_hosts_per_node(cluster: ClusterSection) -> int:
     """Return the hosts of the graph that one node is: its GPUs on rails, and otherwise one."""
     if cluster.network and cluster.network.topology == RAIL_OPTIMIZED:
-        return cluster.devices_per_node
+        return cluster.gpus_per_node
     return 1
 
 
@@ -93,7 +93,7 @@ def _build_own_network(
 
     A file is read each time, because it may change between two calls.
     """
-    num_nics = section.adapters_per_node
+    num_nics = section.nics_per_node
     line_rate = build_cluster(cluster).network.bandwidth
     network = load_own_graph(section, num_nics * line_rate)
     # Replace each distinct line rate of a NIC by the rate that it achieves.

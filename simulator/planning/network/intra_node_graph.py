@@ -31,7 +31,7 @@ def build_intra_node_graph(
 ) -> NodeGraph:
     """Build the intra-node graph, with the NIC bandwidth multiplied by `num_ports`."""
     section = cluster.node or NodeSection()
-    num_nics = cluster.network.adapters_per_node if cluster.network else 0
+    num_nics = cluster.network.nics_per_node if cluster.network else 0
     topology_file = cluster.read_topology_file() if cluster.node else None
     nic_bandwidth = bandwidths.network * num_ports
     if topology_file:
@@ -43,7 +43,7 @@ def build_intra_node_graph(
         )
     return _build_node_cached(
         section.topology,
-        devices=cluster.devices_per_node,
+        devices=cluster.gpus_per_node,
         adapters=num_nics,
         adapter_bandwidth=nic_bandwidth if num_nics else fabric_bandwidth(bandwidths),
         bandwidth=fabric_bandwidth(bandwidths),
@@ -87,7 +87,7 @@ def _build_node_from_file(
         socket=parameters.get("socket_bandwidth", bridge_bandwidth),
         nic=nic_bandwidth,
     )
-    num_nics = cluster.network.adapters_per_node if cluster.network else 0
+    num_nics = cluster.network.nics_per_node if cluster.network else 0
     if via_host_memory:  # NCCL_P2P_DISABLE=1 turns NVLink off as well
         num_gpus = node_topology.num_devices
         node_topology = node_topology._replace(nvlinks=((0,) * num_gpus,) * num_gpus)
@@ -132,7 +132,7 @@ def build_datasheet_node(cluster: ClusterSection) -> NodeGraph:
 def _get_node_parameters(section: NodeSection) -> dict[str, Any]:
     """Return the keyword arguments that `[cluster.node]` gives the intra-node graph builder."""
     parameters: dict[str, Any] = {}
-    for name in ("switches", "links", "adapters_on"):
+    for name in ("switches", "links", "nics_on"):
         if getattr(section, name) is not None:
             parameters[name] = getattr(section, name)
     for name in ("pcie", "bridge", "socket"):

@@ -33,9 +33,9 @@ def count_channels(link: Link, num_nics: Count) -> Count:
 
 def count_group_gpus(cluster: Cluster, layout: GroupLayout) -> Count:
     """Return the GPUs that a process group has on one node."""
-    return min(layout.ranks, max(cluster.devices_per_node // layout.stride, 1))
+    return min(layout.ranks, max(cluster.gpus_per_node // layout.stride, 1))
 
 
 def count_group_nics(cluster: Cluster, group_gpus: Count) -> int:
     """Return the NICs of a node that a process group with that many of its GPUs uses."""
-    return ceil(cluster.adapters_per_node * group_gpus / cluster.devices_per_node)
+    return ceil(cluster.nics_per_node * group_gpus / cluster.gpus_per_node)

@@ -35,11 +35,11 @@ def count_node_nics(cluster: ClusterSection) -> NicCount | None:
         return None
     site = one_site(cluster)
     if network.topology in _ONE_CABLE_TOPOLOGIES or site.nodes == 1:
-        return NicCount(1, 1, network.adapters_per_node)
+        return NicCount(1, 1, network.nics_per_node)
     from rehearsal.simulator.planning.network.inter_node_graph import list_host_cables  # noqa: PLC0415 - NumPy
 
     cables = list_host_cables(site, network)
-    return NicCount(min(cables), max(cables), network.adapters_per_node)
+    return NicCount(min(cables), max(cables), network.nics_per_node)
 
 
 def format_count_range(fewest: int, most: int) -> str:

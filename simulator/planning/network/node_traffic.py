@@ -74,10 +74,10 @@ class _TrafficEstimate:
         self.num_hosts = num_hosts
         self.has_cycles = has_cycles
         sync = plan.synchronization
-        devices_per_node = trainer_cluster(plan.cluster, plan.rollout).devices_per_node
+        gpus_per_node = trainer_cluster(plan.cluster, plan.rollout).gpus_per_node
         parallelism = plan.parallelism
         num_ranks = parallelism.num_replicas * parallelism.tensor * parallelism.pipeline
-        self.node_of_rank = np.arange(num_ranks) // devices_per_node
+        self.node_of_rank = np.arange(num_ranks) // gpus_per_node
         has_workers = sync.spec.has_independent_workers and not sync.spec.shares_memory
         self.num_workers = (sync.workers or parallelism.data) if has_workers else 1
         data = parallelism.data // self.num_workers

@@ -115,7 +115,7 @@ def _build_site_network(
     }
     return _connect_sites_cached(
         tuple(networks[site.nodes] for site in site_clusters),
-        sites.list_node_sites(cluster.devices_per_node),
+        sites.list_node_sites(cluster.gpus_per_node),
         bandwidth=sites.bandwidth,
         latency=sites.latency,
         hosts_per_node=count_hosts_per_node(cluster),

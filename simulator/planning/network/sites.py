@@ -64,9 +64,9 @@ class Sites(NamedTuple):
         ends = tuple(end - first_device for end in self.device_ends if end > first_device)
         return self._replace(device_ends=ends, num_ranks=num_devices, period=num_devices)
 
-    def list_node_sites(self, devices_per_node: int) -> tuple[int, ...]:
+    def list_node_sites(self, gpus_per_node: int) -> tuple[int, ...]:
         """Return the site of each node."""
-        return tuple(map(self.site_of, range(0, self.device_ends[-1], devices_per_node)))
+        return tuple(map(self.site_of, range(0, self.device_ends[-1], gpus_per_node)))
 
 
 class PlacedPlan(Protocol):
@@ -179,7 +179,7 @@ def locate_cluster_sites(cluster: ClusterSection, profile: Profile | None = None
     section = cluster.sites
     if section is None or section.count == 1:
         return None
-    ends = tuple(nodes * cluster.devices_per_node for nodes in accumulate(list_site_nodes(cluster)))
+    ends = tuple(nodes * cluster.gpus_per_node for nodes in accumulate(list_site_nodes(cluster)))
     bandwidth = section.bandwidth
     latency = section.latency
     if profile:

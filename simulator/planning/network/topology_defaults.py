@@ -36,8 +36,8 @@ TOPOLOGY_KEYS = tuple(
 CLUSTER_KEY_BY_PARAMETER = {
     "hosts": "cluster.nodes",
     "servers": "cluster.nodes",
-    "rails": "cluster.devices_per_node",
-    "planes": "cluster.network.adapters_per_node",
+    "rails": "cluster.gpus_per_node",
+    "planes": "cluster.network.nics_per_node",
     "fabric_bandwidth": "cluster.fabric",
     "fabric_latency": "cluster.fabric",
 }
@@ -86,8 +86,8 @@ def resolve_topology_parameters(
 def count_host_nics(cluster: ClusterSection, network: NetworkSection) -> int:
     """Return the NICs that a host's cable stands for. On rails, a host is one GPU."""
     if network.topology == "rail-optimized":
-        return ceil(network.adapters_per_node / cluster.devices_per_node)
-    return network.adapters_per_node
+        return ceil(network.nics_per_node / cluster.gpus_per_node)
+    return network.nics_per_node
 
 
 def has_nic_rate_uplinks(network: NetworkSection) -> bool:

@@ -75,7 +75,7 @@ def may_gain_from_custom_algorithm(plan: PlacedPlan) -> bool:
     parallelism = plan.parallelism
     worker_size = cluster.num_devices // (sync.workers or parallelism.data)
     averages_replicas = sync.spec.reduces_in_step or sync.all_reduces_parameters
-    has_collectives = averages_replicas or worker_size > cluster.devices_per_node
+    has_collectives = averages_replicas or worker_size > cluster.gpus_per_node
     if sync.algorithm != AUTO_ALGORITHM or not has_collectives:
         return False
     return has_fixed_algorithms(cluster) and has_unseen_links(cluster)

@@ -42,12 +42,12 @@ def thread_worker_layout(cluster: Cluster) -> WorkerLayout:
 def even_worker_layout(cluster: ClusterSection, num_workers: int) -> WorkerLayout:
     """Return the layout of `num_workers` workers that split a cluster evenly."""
     devices_per_worker = cluster.num_devices // num_workers
-    nodes_per_worker = max(devices_per_worker // cluster.devices_per_node, 1)
+    nodes_per_worker = max(devices_per_worker // cluster.gpus_per_node, 1)
     return WorkerLayout(
         num_workers,
         devices_per_worker,
         nodes_per_worker,
-        max(cluster.devices_per_node // devices_per_worker, 1),
+        max(cluster.gpus_per_node // devices_per_worker, 1),
     )
 
 

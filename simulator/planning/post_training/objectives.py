@@ -47,7 +47,7 @@ def runs_reference_in_step(training: TrainingSection) -> bool:
 
 def reference_shares_weights(model: ModelSection, training: TrainingSection) -> bool:
     """Return whether the reference is the policy with its LoRA adapters disabled."""
-    return model.adapter_rank is not None and training.reference_model in {None, True}
+    return model.lora_rank is not None and training.reference_model in {None, True}
 
 
 def other_reference_name(training: TrainingSection) -> str | None:
@@ -74,7 +74,7 @@ def build_reference_section(model: ModelSection, training: TrainingSection) -> M
         if model.images_per_sample is not None and _has_vision_encoder(ModelSection(**values)):
             values |= model.model_dump(include={"images_per_sample", "image_pixels", "image_tiles"})
         return ModelSection(**values)
-    is_base_model = not (model.adapter_rank or model.fake_quantization)
+    is_base_model = not (model.lora_rank or model.fake_quantization)
     if is_base_model or reference_shares_weights(model, training):
         return model
     return model.with_derived(**dict.fromkeys(FINETUNING_KEYS))

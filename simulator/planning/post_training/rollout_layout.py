@@ -23,7 +23,7 @@ def find_trainer_size(cluster: ClusterSection, rollout: RolloutSection) -> tuple
     the last GPUs of every node.
     """
     nodes = cluster.nodes
-    per_node = cluster.devices_per_node
+    per_node = cluster.gpus_per_node
     gpus = rollout.gpus
     splits_site = count_sites(cluster) > 1 and gpus not in {0, *list_generator_gpu_counts(cluster)}
     if gpus >= cluster.num_devices or splits_site:
@@ -36,7 +36,7 @@ def find_trainer_size(cluster: ClusterSection, rollout: RolloutSection) -> tuple
 def list_generator_gpu_counts(cluster: ClusterSection) -> list[int]:
     """Return the values of `rollout.gpus` above 0; nodes are shared only for a finer split."""
     nodes = cluster.nodes
-    per_node = cluster.devices_per_node
+    per_node = cluster.gpus_per_node
     if count_sites(cluster) > 1:
         return [per_node * total for total in accumulate(list_site_nodes(cluster)[:0:-1])]
     units = [per_node, nodes] if nodes < per_node else [per_node]
@@ -53,7 +53,7 @@ def trainer_cluster(cluster: ClusterSection, rollout: RolloutSection | None) -> 
         site_nodes = list_site_nodes(cluster)
         kept = site_nodes[: sum(end <= size[0] for end in accumulate(site_nodes))] or size[:1]
         sites = cluster.sites.with_derived(count=len(kept), nodes=kept)
-    return cluster.with_derived(nodes=size[0], devices_per_node=size[1], sites=sites)
+    return cluster.with_derived(nodes=size[0], gpus_per_node=size[1], sites=sites)
 
 
 def get_token_budget(batch: BatchSection, sequence_length: int) -> int | None:

@@ -15,7 +15,7 @@ def with_adapter_precision(sections: Mapping[str, Any]) -> dict[str, Any]:
     model = sections["model"]
     training = sections["training"]
     is_valid = isinstance(model, ModelSection) and isinstance(training, TrainingSection)
-    if not is_valid or model.adapter_rank is None:
+    if not is_valid or model.lora_rank is None:
         return dict(sections)
     # Liger does not replace PEFT's LoRA layer, and Unsloth keeps its weights in fp32 too.
     is_peft = model.kernels in HF_MODULE_KERNELS and not training.traits.casts_parameters

@@ -64,8 +64,8 @@ def check_background_traffic(
             yield PlanIssue(f"{key}.plan", problem, first_issue.hint)
             continue
         yield from _check_job_nodes(key, traffic, job_cluster.nodes, num_hosts, owner_by_node)
-        job_gpus = job_cluster.devices_per_node
-        own_gpus = cluster.devices_per_node
+        job_gpus = job_cluster.gpus_per_node
+        own_gpus = cluster.gpus_per_node
         if job_gpus != own_gpus:
             problem = f"that job has {job_gpus} GPUs per node, but this one has {own_gpus}"
             hint = "use the same number of GPUs per node in both plans"

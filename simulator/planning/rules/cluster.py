@@ -51,7 +51,7 @@ def check_gpu_count(cluster: ClusterSection) -> Iterator[PlanIssue]:
     if num_gpus is None or num_gpus == cluster.num_devices:
         return
     node_size = cluster.node_size
-    related_keys = ("cluster.devices_per_node", "cluster.nodes")
+    related_keys = ("cluster.gpus_per_node", "cluster.nodes")
     if num_gpus > node_size and num_gpus % node_size:
         fewer = num_gpus - num_gpus % node_size
         problem = f"{num_gpus} GPUs do not fill whole nodes of {node_size}"
@@ -100,10 +100,10 @@ def check_cluster(cluster: ClusterSection) -> Iterator[PlanIssue]:
         yield from check_catalogue_name(f"{_GROUPS_KEY}[{index}].device", "device", group.device)
     yield from _check_calibration_profile(cluster.profile)
     num_nodes = cluster.nodes
-    devices_per_node = cluster.devices_per_node
+    gpus_per_node = cluster.gpus_per_node
     if cluster.num_devices > MAX_DEVICES:
         problem = (
-            f"the cluster is too large: {num_nodes} x {devices_per_node} = {cluster.num_devices}"
+            f"the cluster is too large: {num_nodes} x {gpus_per_node} = {cluster.num_devices}"
             f" GPUs, and the limit is {MAX_DEVICES}"
         )
         yield PlanIssue("cluster.nodes", problem, "use fewer nodes")
@@ -209,14 +209,14 @@ def _check_nvlink_domain(cluster: ClusterSection) -> Iterator[PlanIssue]:
     """Check that the NVLink domain consists of whole nodes and fits in a rack."""
     key = "cluster.nvlink_domain"
     domain_size = cluster.nvlink_domain
-    devices_per_node = cluster.devices_per_node
-    if domain_size is None or domain_size == devices_per_node:
+    gpus_per_node = cluster.gpus_per_node
+    if domain_size is None or domain_size == gpus_per_node:
         return
     rack_size = catalogue.get_device(cluster.device).nvlink_domain
-    if domain_size % devices_per_node:
-        problem = f"{domain_size} GPUs are not a whole number of nodes of {devices_per_node}"
-        hint = f"use a multiple of {devices_per_node}"
-        yield PlanIssue(key, problem, hint, related_keys=("cluster.devices_per_node",))
+    if domain_size % gpus_per_node:
+        problem = f"{domain_size} GPUs are not a whole number of nodes of {gpus_per_node}"
+        hint = f"use a multiple of {gpus_per_node}"
+        yield PlanIssue(key, problem, hint, related_keys=("cluster.gpus_per_node",))
     elif 0 < rack_size < domain_size:
         problem = f"{domain_size} exceeds the {rack_size} GPUs of a {cluster.device} rack"
         yield PlanIssue(key, problem, f"use at most {rack_size}", related_keys=("cluster.device",))

@@ -83,20 +83,20 @@ def check_inter_node_compression(
     """Check that DP groups align with nodes when only inter-node traffic is compressed."""
     if not synchronization.compression_between_nodes:
         return
-    devices_per_node = cluster.devices_per_node
+    gpus_per_node = cluster.gpus_per_node
     ranks_per_stage = parallelism.tensor * num_replicas
     ranks_per_node_group = parallelism.tensor * replicas_per_node(
         parallelism, cluster, num_replicas
     )
     if ranks_per_stage % ranks_per_node_group or (
-        ranks_per_node_group % devices_per_node and devices_per_node % ranks_per_stage
+        ranks_per_node_group % gpus_per_node and gpus_per_node % ranks_per_stage
     ):
         problem = (
             "gradients are first reduced within each node, so all nodes must hold equally many"
             f" whole replicas, but DP {num_replicas} x TP {parallelism.tensor} does not divide"
-            f" that way into nodes of {devices_per_node} GPUs"
+            f" that way into nodes of {gpus_per_node} GPUs"
         )
-        related_keys = ("parallelism.tensor", "cluster.devices_per_node")
+        related_keys = ("parallelism.tensor", "cluster.gpus_per_node")
         key = "synchronization.compression_between_nodes"
         hint = "change the parallel sizes, or remove compression_between_nodes"
         yield PlanIssue(key, problem, hint, related_keys=related_keys)
@@ -106,7 +106,7 @@ def replicas_per_node(
     parallelism: ParallelismSection, cluster: ClusterSection, num_replicas: int
 ) -> int:
     """Return the number of data-parallel replicas that share a node."""
-    return min(max(cluster.devices_per_node // parallelism.tensor, 1), num_replicas)
+    return min(max(cluster.gpus_per_node // parallelism.tensor, 1), num_replicas)
 
 
 def _check_compression_with_sharding(

@@ -164,7 +164,7 @@ def _check_network_size(cluster: ClusterSection, network: NetworkSection) -> Ite
             yield PlanIssue(key, problem, hint, related_keys=related_keys)
             return
     if family == "rail-optimized":
-        num_hosts *= cluster.devices_per_node
+        num_hosts *= cluster.gpus_per_node
     if num_hosts > MAX_HOSTS:
         problem = (
             f"the topology is too large to simulate: it has {num_hosts:,} hosts, and the limit is"

@@ -56,11 +56,11 @@ def _iter_file_conflicts(
     num_nics = topology.num_nics
     if cluster.node_size != num_gpus:
         problem = f"is {cluster.node_size}, but {file_name} has {num_gpus} GPUs"
-        yield "cluster.devices_per_node", problem
+        yield "cluster.gpus_per_node", problem
     network = cluster.network
-    if network and num_nics and network.adapters_per_node > num_nics:
-        problem = f"is {network.adapters_per_node}, but {file_name} has {num_nics} NICs"
-        yield "cluster.network.adapters_per_node", problem
+    if network and num_nics and network.nics_per_node > num_nics:
+        problem = f"is {network.nics_per_node}, but {file_name} has {num_nics} NICs"
+        yield "cluster.network.nics_per_node", problem
     is_nvlink = catalogue.get_link(fabric).kind == "nvlink" if fabric else False
     # Part of a node derives its fabric from its own GPUs, which may have no NVLink between them.
     is_of_part = cluster.is_partial_node and "fabric" not in cluster.model_fields_set
@@ -132,7 +132,7 @@ def _check_node_graph(cluster: ClusterSection) -> Iterator[PlanIssue]:
     try:
         build_datasheet_node(cluster)
     except GraphError as error:
-        related_keys = ("cluster.devices_per_node",)
+        related_keys = ("cluster.gpus_per_node",)
         yield issue_from_error(_TOPOLOGY_KEY, error, related_keys)
 
 

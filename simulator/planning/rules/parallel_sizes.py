@@ -39,10 +39,10 @@ def check_world_size(
     cp_size = parallelism.context
     num_devices = cluster.num_devices
     gpus_per_replica = tp_size * cp_size * pp_size
-    cluster_text = f"{cluster.nodes} x {cluster.devices_per_node} = {num_devices}"
+    cluster_text = f"{cluster.nodes} x {cluster.gpus_per_node} = {num_devices}"
     related_keys = (
         *("parallelism.data", "parallelism.tensor", "parallelism.pipeline", "parallelism.context"),
-        *("cluster.nodes", "cluster.devices_per_node"),
+        *("cluster.nodes", "cluster.gpus_per_node"),
     )
     has_explicit_dp = "data" in parallelism.model_fields_set
     world_size = gpus_per_replica * (parallelism.data if has_explicit_dp else 1)
@@ -116,7 +116,7 @@ def exact_quotient_or_zero(num_devices: int | None, size: int) -> int:
 
 _FULL_RECOMPUTE_DEFAULTS = {
     "recompute_early": False,
-    "recompute_divided": False,
+    "distribute_saved_activations": False,
     "recompute_all": True,
 }
 """Keys that require `recompute = "full"`, with their defaults."""
@@ -141,13 +141,13 @@ def check_recompute(parallelism: ParallelismSection, model: Model) -> Iterator[P
         problem = 'cannot be combined with gather = "weight", which always recomputes whole layers'
         yield PlanIssue(key, problem, "remove it", related_keys=("parallelism.gather",))
     for name in ("sequence", "recompute_early"):
-        if parallelism.recompute_divided and getattr(parallelism, name):
+        if parallelism.distribute_saved_activations and getattr(parallelism, name):
             problem = (
                 "has no effect with sequence parallelism, which already shards the saved inputs"
                 if name == "sequence"
                 else "cannot be combined with recompute_early, which keeps unsharded inputs"
             )
-            key = "parallelism.recompute_divided"
+            key = "parallelism.distribute_saved_activations"
             related_keys = (f"parallelism.{name}",)
             yield PlanIssue(key, problem, "remove it", related_keys=related_keys)
 

@@ -43,12 +43,12 @@ def check_fixed_point(training: TrainingSection) -> Iterator[PlanIssue]:
 
 
 def check_amax_reduction(model: ModelSection, training: TrainingSection) -> Iterator[PlanIssue]:
-    """Check that `scale_group` is set only for FP8 with Transformer Engine."""
+    """Check that `amax_reduction_group` is set only for FP8 with Transformer Engine."""
     has_scales = training.precision == "fp8" and model.kernels == "engine"
-    if training.scale_group == "none" or has_scales:
+    if training.amax_reduction_group == "none" or has_scales:
         return
     yield PlanIssue(
-        "training.scale_group",
+        "training.amax_reduction_group",
         "amax reduction applies only to FP8 training with Transformer Engine",
         'remove it, or set precision = "fp8" and model.kernels = "engine"',
         related_keys=("training.precision", "model.kernels"),

@@ -143,8 +143,8 @@ def _check_scheme(rollout: RolloutSection, cluster: ClusterSection | None) -> It
         hint = f"the last sites have {' or '.join(map(str, list_generator_gpu_counts(cluster)))}"
     else:
         problem = f"{rollout.gpus} GPUs are neither whole nodes nor equally many on each node"
-        hint = f"use a multiple of {cluster.devices_per_node} or of {cluster.nodes}"
-    related_keys = ("cluster.nodes", "cluster.devices_per_node")
+        hint = f"use a multiple of {cluster.gpus_per_node} or of {cluster.nodes}"
+    related_keys = ("cluster.nodes", "cluster.gpus_per_node")
     yield PlanIssue("rollout.gpus", problem, hint, related_keys=related_keys)
 
 

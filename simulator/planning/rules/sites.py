@@ -48,7 +48,7 @@ def check_site_axis(
     # Sites take turns in blocks of consecutive ranks, and no node or NVLink domain can span two.
     block_size = find_period(parallelism, cluster.num_devices) // num_shares
     domain_nodes = nodes_per_domain(cluster)
-    if block_size % (domain_size := domain_nodes * cluster.devices_per_node):
+    if block_size % (domain_size := domain_nodes * cluster.gpus_per_node):
         split_part = "stage"
         other_order = "tensor-pipeline-data"
         if axis == "pipeline":

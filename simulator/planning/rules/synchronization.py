@@ -143,15 +143,14 @@ def check_workers(
     if synchronization.has_threads:
         yield from _check_shared_memory(synchronization, cluster, dp_size)
     devices_per_worker = cluster.num_devices // num_workers
-    devices_per_node = cluster.devices_per_node
+    gpus_per_node = cluster.gpus_per_node
     yield from _check_worker_cluster(synchronization.scheme, cluster, devices_per_worker)
-    if devices_per_worker % devices_per_node and devices_per_node % devices_per_worker:
+    if devices_per_worker % gpus_per_node and gpus_per_node % devices_per_worker:
         problem = (
-            f"workers of {devices_per_worker} GPUs do not align with nodes of"
-            f" {devices_per_node} GPUs"
+            f"workers of {devices_per_worker} GPUs do not align with nodes of {gpus_per_node} GPUs"
         )
         hint = "a worker must span whole nodes, or a node must hold whole workers"
-        yield PlanIssue(_WORKERS_KEY, problem, hint, related_keys=("cluster.devices_per_node",))
+        yield PlanIssue(_WORKERS_KEY, problem, hint, related_keys=("cluster.gpus_per_node",))
 
 
 def check_worker_groups(
@@ -234,7 +233,7 @@ def _check_worker_cluster(
         if getattr(cluster, name):
             problem = f"{scheme} is not supported with {feature}"
             yield PlanIssue(f"cluster.{name}", problem, "remove it", related_keys=(_SCHEME_KEY,))
-    if devices_per_worker < cluster.devices_per_node and cluster.node is not None:
+    if devices_per_worker < cluster.gpus_per_node and cluster.node is not None:
         problem = (
             f"{scheme} is not supported with an explicit intra-node topology and several workers"
             " per node"
@@ -254,7 +253,7 @@ def _num_devices_sharing_weights(
 def _has_shared_memory(cluster: ClusterSection, num_devices: int) -> bool:
     """Return whether `num_devices` adjacent devices share one address space."""
     return num_devices == 1 or (
-        num_devices <= cluster.devices_per_node and cluster.fabric in _SOCKET_LINKS
+        num_devices <= cluster.gpus_per_node and cluster.fabric in _SOCKET_LINKS
     )
 
 
@@ -263,11 +262,11 @@ def _check_shared_memory(
 ) -> Iterator[PlanIssue]:
     """Check that Hogwild-style threads share memory and each hold the whole model."""
     subject = f"{synchronization.scheme}'s threads"
-    devices_per_node = cluster.devices_per_node
+    gpus_per_node = cluster.gpus_per_node
     num_workers = synchronization.workers or num_replicas
     num_devices = _num_devices_sharing_weights(synchronization, cluster, num_workers)
     if not _has_shared_memory(cluster, num_devices):
-        num_nodes = num_devices // devices_per_node
+        num_nodes = num_devices // gpus_per_node
         extent = f"{num_nodes} nodes" if num_nodes > 1 else f"{num_devices} devices"
         problem = f"{subject} need shared memory, but the plan spreads them over {extent}"
         hint = f"use one device, or CPUs of one node connected by {' or '.join(_SOCKET_LINKS)}"

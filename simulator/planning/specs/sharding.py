@@ -137,7 +137,7 @@ def build_sharding_config(plan: Plan, model: Model) -> ShardingConfig | None:
 def stores_fp8_params(plan: Plan) -> bool:
     """Return whether `training.fp8_param_gather` is set and applies."""
     is_fp8 = plan.training.fp8_param_gather and peak_dtype_for(plan.training.precision) == "fp8"
-    return is_fp8 and plan.parallelism.zero == 1 and not plan.model.adapter_rank
+    return is_fp8 and plan.parallelism.zero == 1 and not plan.model.lora_rank
 
 
 def quantized_param_fraction(plan: Plan, model: Model) -> float:

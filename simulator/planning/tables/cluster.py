@@ -57,7 +57,7 @@ _FALLBACK_LINK = "infiniband-hdr"  # to dedicated servers, if the device has no 
 _SITE_FABRIC_KEYS = frozenset({"ring_step", "bus_bandwidth"})
 NIC_KEYS = _SITE_FABRIC_KEYS | {
     "link",
-    "adapters_per_node",
+    "nics_per_node",
     "bandwidth",
     "latency",
     "sockets",
@@ -107,7 +107,7 @@ class NetworkSection(Section):
         examples=["infiniband-hdr"],
         json_schema_extra={"catalogue": "links"},
     )
-    adapters_per_node: PositiveCount = Field(
+    nics_per_node: PositiveCount = Field(
         default=1,
         description="NICs per node. On a topology graph, every cable of a host has this many NICs."
         " All NICs of a host share its PCIe slots and its TCP limit, and so do the bytes that it"
@@ -382,7 +382,7 @@ class NodeSection(Section):
     links: PositiveCount | None = Field(
         default=None, description="NVLinks per GPU: 6 or 4 (hybrid-cube-mesh)."
     )
-    adapters_on: NicAttachment | None = Field(
+    nics_on: NicAttachment | None = Field(
         default=None, description="Where the NICs attach: to a PCIe switch or to a CPU socket."
     )
 
@@ -524,7 +524,7 @@ class ClusterSection(SizedSection):
         json_schema_extra={"catalogue": "devices"},
     )
     nodes: PositiveCount = Field(default=1, description="Number of nodes.")
-    devices_per_node: PositiveCount = Field(
+    gpus_per_node: PositiveCount = Field(
         default=1, description="GPUs per node, or CPUs or TPUs if `device` names one."
     )
     gpus: PositiveCount | None = Field(
@@ -602,7 +602,7 @@ class ClusterSection(SizedSection):
         description="Data loader throughput per node, in samples per second; loading"
         " overlaps with training. Default: data loading is never the bottleneck.",
     )
-    switch_sums: bool = Field(
+    nvls: bool = Field(
         default=True,
         description="Whether NCCL may use in-switch reduction within a node (NVLS). Set"
         " false for NCCL_NVLS_ENABLE=0.",
@@ -662,8 +662,8 @@ class ClusterSection(SizedSection):
             object.__setattr__(self, "nodes", sum(self.sites.nodes))
         if self.groups and "nodes" not in self.model_fields_set:
             object.__setattr__(self, "nodes", max(self.num_group_nodes, 1))
-        if topology and "devices_per_node" not in self.model_fields_set:
-            object.__setattr__(self, "devices_per_node", topology.node_topology.num_devices)
+        if topology and "gpus_per_node" not in self.model_fields_set:
+            object.__setattr__(self, "gpus_per_node", topology.node_topology.num_devices)
         if self.gpus is not None:
             self._fill_nodes(self.gpus)
         if topology and self.is_partial_node:
@@ -679,23 +679,23 @@ class ClusterSection(SizedSection):
 
     def _fill_nodes(self, num_gpus: int) -> None:
         """Derive the nodes that `gpus` occupies. Validation reports a count that fills none."""
-        node_size = self.devices_per_node
+        node_size = self.gpus_per_node
         has_site_sizes = self.sites is not None and self.sites.nodes is not None
         if "nodes" not in self.model_fields_set and not has_site_sizes and not self.groups:
             object.__setattr__(self, "nodes", count_filled_nodes(num_gpus, node_size))
         if num_gpus < node_size and self.nodes == 1:
-            self._written_sizes = {"devices_per_node": node_size}
-            object.__setattr__(self, "devices_per_node", num_gpus)
+            self._written_sizes = {"gpus_per_node": node_size}
+            object.__setattr__(self, "gpus_per_node", num_gpus)
 
     @property
     def node_size(self) -> int:
-        """GPUs that a node has. A job within one node uses only `devices_per_node` of them."""
-        return int(self.written_sizes.get("devices_per_node", self.devices_per_node))
+        """GPUs that a node has. A job within one node uses only `gpus_per_node` of them."""
+        return int(self.written_sizes.get("gpus_per_node", self.gpus_per_node))
 
     @property
     def is_partial_node(self) -> bool:
         """Whether `gpus` leaves some GPUs of the job's only node idle."""
-        return self.gpus is not None and self.devices_per_node < self.node_size
+        return self.gpus is not None and self.gpus_per_node < self.node_size
 
     def with_sized_graph(self) -> Self:
         """Return the cluster with a graph function applied to the hosts of its largest site."""
@@ -720,23 +720,23 @@ class ClusterSection(SizedSection):
         """
         if self.topology_file is None:
             return None
-        num_gpus = self.devices_per_node if self.is_partial_node and not is_whole else None
+        num_gpus = self.gpus_per_node if self.is_partial_node and not is_whole else None
         return load_topology_file(self.topology_file, self.device, self.fabric, num_gpus)
 
     def _apply_file_nics(self, network: NetworkSection, topology: TopologyFile) -> None:
         """Take the NIC settings that the plan does not set from the topology file."""
         values: dict[str, object] = {}
         if "network" not in self.model_fields_set or network.model_fields_set <= _SITE_FABRIC_KEYS:
-            values = {"adapters_per_node": topology.num_nics}
+            values = {"nics_per_node": topology.num_nics}
             if bandwidth := topology.nic_bandwidth_override(network.link):
                 values["bandwidth"] = bandwidth
-        elif "adapters_per_node" not in network.model_fields_set:
-            values = {"adapters_per_node": topology.num_nics}
+        elif "nics_per_node" not in network.model_fields_set:
+            values = {"nics_per_node": topology.num_nics}
         object.__setattr__(self, "network", network.model_copy(update=values))
 
     def _apply_default_links(self) -> None:
         """Use the device's default fabric and network where the plan needs them."""
-        num_linked_devices = max(self.devices_per_node, self.nvlink_domain or 1)
+        num_linked_devices = max(self.gpus_per_node, self.nvlink_domain or 1)
         needs_fabric = self.fabric is None and num_linked_devices > 1
         network = self.network
         if not (num_linked_devices > 1 or network or self.nodes > 1):
@@ -776,7 +776,7 @@ class ClusterSection(SizedSection):
     def with_default_nics(self) -> Self:
         """Return the cluster with the default number of NICs, unless the plan states one."""
         network = self.network
-        if network is None or "adapters_per_node" in network.model_fields_set:
+        if network is None or "nics_per_node" in network.model_fields_set:
             return self
         try:
             devices = self.list_devices()
@@ -784,17 +784,17 @@ class ClusterSection(SizedSection):
         except UnknownHardwareError:
             return self  # validation reports it
         measured = load_measured_networks(self.profile, *devices)
-        num_nics = count_nics(measured, devices, self.devices_per_node, link, network.bandwidth)
+        num_nics = count_nics(measured, devices, self.gpus_per_node, link, network.bandwidth)
         is_count_known = any(each.is_nic_count_stated for each in measured)
         # The bus bandwidth of an NVLink domain is that of all its nodes.
         rack_size = min(device.nvlink_domain for device in devices)
-        has_domains = self.nvlink_domain or rack_size > self.devices_per_node
+        has_domains = self.nvlink_domain or rack_size > self.gpus_per_node
         if network.bus_bandwidth and not (is_count_known or has_domains):
             rate = max(bandwidth for _, bandwidth in network.bus_bandwidth)
             num_nics = count_nics_for_stated_rate(
-                num_nics, rate, self.devices_per_node, link, network.bandwidth
+                num_nics, rate, self.gpus_per_node, link, network.bandwidth
             )
-        return self.model_copy(update={"network": network.with_derived(adapters_per_node=num_nics)})
+        return self.model_copy(update={"network": network.with_derived(nics_per_node=num_nics)})
 
     def with_reference(self, name: str) -> Self:
         """Return the cluster with another of its GPU types as `device`, on the same network.
@@ -831,7 +831,7 @@ class ClusterSection(SizedSection):
     @property
     def num_devices(self) -> int:
         """Total number of devices in the cluster."""
-        return self.nodes * self.devices_per_node
+        return self.nodes * self.gpus_per_node
 
     @property
     def num_group_nodes(self) -> int:

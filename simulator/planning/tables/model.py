@@ -91,7 +91,7 @@ class ModelSection(Section):
     kv_heads: Dimension | None = Field(
         default=None, description="Number of key-value heads for grouped-query attention (GQA)."
     )
-    head_width: Dimension | None = Field(
+    head_dim: Dimension | None = Field(
         default=None, description="Dimension of each attention head. Default: hidden / heads."
     )
     feed_forward: Dimension | None = Field(
@@ -211,26 +211,26 @@ class ModelSection(Section):
         " perfectly balanced routing. Default: no tokens are dropped or padded.",
         examples=[1.25],
     )
-    query_rank: DimensionOrZero | None = Field(
+    q_lora_rank: DimensionOrZero | None = Field(
         default=None,
         description="Multi-head latent attention (MLA): rank of the query compression;"
         " 0 disables it.",
     )
-    kv_rank: Dimension | None = Field(
+    kv_lora_rank: Dimension | None = Field(
         default=None,
         description="Multi-head latent attention (MLA): rank of the key-value compression.",
     )
-    plain_width: Dimension | None = Field(
+    qk_nope_head_dim: Dimension | None = Field(
         default=None,
         description="Multi-head latent attention (MLA): query and key dimensions per"
         " head without RoPE.",
     )
-    rotary_width: Dimension | None = Field(
+    qk_rope_head_dim: Dimension | None = Field(
         default=None,
         description="Multi-head latent attention (MLA): query and key dimensions per"
         " head with RoPE.",
     )
-    value_width: Dimension | None = Field(
+    v_head_dim: Dimension | None = Field(
         default=None, description="Multi-head latent attention (MLA): value dimensions per head."
     )
     mtp_layers: Annotated[int, Field(ge=0, le=MAX_LAYERS)] | None = Field(
@@ -280,13 +280,13 @@ class ModelSection(Section):
         description="Whether the language model is frozen and gets no LoRA adapters."
         " Default: false.",
     )
-    adapter_rank: Dimension | None = Field(
+    lora_rank: Dimension | None = Field(
         default=None,
         description="LoRA rank. The base weights are frozen, and only the adapters are"
         " trained. Default: all weights are trained.",
         examples=[16],
     )
-    adapter_matrices: Annotated[LoraTargets, _LoraTargetsParser()] | None = Field(
+    lora_targets: Annotated[LoraTargets, _LoraTargetsParser()] | None = Field(
         default=None,
         description="Linear layers that get LoRA adapters: `all` in the transformer layers (PEFT's"
         " `all-linear`), those of `attention` or the `mlp`, one adapter on the fused `qkv`"

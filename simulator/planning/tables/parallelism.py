@@ -376,7 +376,7 @@ class ParallelismSection(SizedSection):
         " since 2.1). Default: true if framework = torch. If it is true under ZeRO-3, all 4-bit"
         " weights stay gathered.",
     )
-    recompute_divided: bool = Field(
+    distribute_saved_activations: bool = Field(
         default=False,
         description="Whether checkpointed layer inputs are sharded across TP ranks and"
         " all-gathered before recomputation. Requires recompute = full.",

@@ -22,16 +22,16 @@ from rehearsal.simulator.planning.tables.section_registry import (
 from rehearsal.simulator.planning.tables.synchronization_schemes import FUNCTION_KEYS
 
 EVERYDAY_KEYS = (
-    *("model.name", "model.sequence_length", "model.adapter_rank", "model.quantization"),
+    *("model.name", "model.sequence_length", "model.lora_rank", "model.quantization"),
     *("batch.global", "batch.micro", "batch.mean_length", "batch.padding"),
     *("parallelism.tensor", "parallelism.pipeline", "parallelism.context", "parallelism.expert"),
     *("parallelism.zero", "parallelism.shard", "parallelism.recompute", "parallelism.schedule"),
     "parallelism.virtual_stages",
     *("training.library", "training.precision", "training.optimizer", "training.offload"),
     "synchronization.scheme",
-    *("cluster.device", "cluster.nodes", "cluster.devices_per_node", "cluster.gpus"),
+    *("cluster.device", "cluster.nodes", "cluster.gpus_per_node", "cluster.gpus"),
     "cluster.profile",
-    *("cluster.network.link", "cluster.network.adapters_per_node"),
+    *("cluster.network.link", "cluster.network.nics_per_node"),
     *("run.tokens", "run.steps", "run.epochs", "run.dataset", "run.price", "run.prices"),
     "run.node_mtbf",
 )
@@ -117,7 +117,7 @@ def expand_key(name: str, tables: Collection[str] | None = None) -> str:
         PlanError: several keys end in `name`.
 
     >>> expand_key("nodes"), expand_key("network.nics_per_node"), expand_key("prices.h100")
-    ('cluster.nodes', 'cluster.network.adapters_per_node', 'run.prices.h100')
+    ('cluster.nodes', 'cluster.network.nics_per_node', 'run.prices.h100')
     """
     if "[" in name and (indexed := parse_indexed_key(name)):
         return canonical_key(indexed.dotted)

@@ -144,7 +144,7 @@ class TrainingSection(Section):
         " precision (fp32 for tf32, bf16 for FP8 and FP4). With framework = megatron, these and"
         " bf16 default to fp32, but bf16 is kept on a single GPU without gradient accumulation.",
     )
-    scale_group: AmaxReductionGroup = Field(
+    amax_reduction_group: AmaxReductionGroup = Field(
         default="none",
         description="FP8 amax reduction group for Transformer Engine's delayed scaling:"
         " the TP ranks, or all ranks of the pipeline stage. The reduction runs after"

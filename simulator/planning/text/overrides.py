@@ -86,7 +86,7 @@ def parse_override(text: str, option: str = "--set") -> Override:
 def format_set_options(values: Mapping[str, Any]) -> str:
     """Format values by dotted key as options of a shell command.
 
-    >>> format_set_options({"cluster.device": "h100", "model.adapter_rank": 8, "run.price": None})
+    >>> format_set_options({"cluster.device": "h100", "model.lora_rank": 8, "run.price": None})
     '--set cluster.device=h100 --set model.lora_rank=8 --set run.price='
     """
     by_name = {display_key(key): value for key, value in values.items()}

@@ -34,7 +34,7 @@ def count_nodes(cluster: Mapping[str, Any]) -> Any:
     if "nodes" not in cluster and "gpus" not in cluster:
         return sum(_get_group_nodes(cluster)) or None
     num_gpus = cluster.get("gpus")
-    node_size = cluster.get("devices_per_node", 1)
+    node_size = cluster.get("gpus_per_node", 1)
     if "nodes" in cluster or type(num_gpus) is not int or type(node_size) is not int:
         return cluster.get("nodes")
     return count_filled_nodes(num_gpus, max(node_size, 1))
@@ -47,7 +47,7 @@ def _replace_other_count(cluster: dict[str, Any], keys: Collection[str]) -> None
         has_new_nodes or (has_new_sites and _get_site_nodes(cluster))
     ):
         del cluster["gpus"]
-    elif not has_new_nodes and not {"cluster.gpus", "cluster.devices_per_node"}.isdisjoint(keys):
+    elif not has_new_nodes and not {"cluster.gpus", "cluster.gpus_per_node"}.isdisjoint(keys):
         cluster.pop("nodes", None)
 
 
@@ -108,7 +108,7 @@ def _follow_sites(original: object, cluster: dict[str, Any], keys: Collection[st
     old_total = sum(old_sizes)
     total = count_nodes(cluster)
     is_resized = "cluster.nodes" in keys
-    if "gpus" in cluster and not {"cluster.gpus", "cluster.devices_per_node"}.isdisjoint(keys):
+    if "gpus" in cluster and not {"cluster.gpus", "cluster.gpus_per_node"}.isdisjoint(keys):
         is_resized = True
     is_recounted = "cluster.sites.count" in keys
     if sizes and is_recounted and cluster["sites"].get("count", len(sizes)) != len(sizes):

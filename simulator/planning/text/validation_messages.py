@@ -46,7 +46,7 @@ _EXAMPLE_BY_REQUIRED_KEY = {
     "device_step.time": 'time = "285.7 ms"',
     "model": '[model] with name = "gpt3-175b"',
     "batch": "[batch] with global = 1536 and micro = 2",
-    "cluster": '[cluster] with device = "a100-sxm4-80gb", nodes and devices_per_node',
+    "cluster": '[cluster] with device = "a100-sxm4-80gb", nodes and gpus_per_node',
     "collective": '[collective] with pattern = "all-reduce" and size = "64 MB"',
     "collective.pattern": 'pattern = "all-reduce"',
     "collective.size": 'size = "64 MB"',

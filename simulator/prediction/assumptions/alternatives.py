@@ -85,12 +85,12 @@ _CHOICES: Mapping[str, Sequence[Any]] = {
     "rollout.length_spread": (0.4,),
     "rollout.memory_fraction": (0.45, 0.6),
     "synchronization.period": (16,),
-    "cluster.devices_per_node": (8, 4),
+    "cluster.gpus_per_node": (8, 4),
     "batch.padding": ("none", "max-length"),
-    "model.adapter_matrices": ("all", "attention"),
+    "model.lora_targets": ("all", "attention"),
     "model.loss_chunks": (1,),
     "model.loss_precision": ("bf16", "fp16"),
-    "model.adapter_rank": (64, 16),
+    "model.lora_rank": (64, 16),
     "model.images_per_sample": (0,),
     "model.load_encoders": (False,),
     "parallelism.recompute": ("full", "none"),
@@ -154,14 +154,14 @@ def iter_link_alternatives(
     value = assumption.value
     if key == LINK_KEY:
         network = cluster.network
-        is_written = network and "adapters_per_node" in network.model_fields_set
+        is_written = network and "nics_per_node" in network.model_fields_set
         keeps_nics = is_written and assumption.origin != "guess"  # an import guesses both
         yield from (
             each for each in _iter_networks(cluster) if not (keeps_nics and NICS_KEY in each)
         )
     elif key == BUS_BANDWIDTH_KEY and value:  # the known rate of Omni-Path
         nodes = build_cluster(cluster)
-        line_rate = nodes.adapters_per_node * nodes.network.efficiency * nodes.network.bandwidth
+        line_rate = nodes.nics_per_node * nodes.network.efficiency * nodes.network.bandwidth
         yield {key: format_quantity(line_rate, "B/s")}
     elif key == TCP_LIMIT_KEY:
         yield _replace_tcp_by_roce(cluster)
@@ -171,14 +171,14 @@ def iter_link_alternatives(
     elif key == BUCKET_KEY and assumption.description.endswith(ON_LONG_LINK):
         yield {key: LARGE_BUCKET}
     elif key == NICS_KEY:
-        yield from ({key: count} for count in (1, cluster.devices_per_node) if count != value)
+        yield from ({key: count} for count in (1, cluster.gpus_per_node) if count != value)
     elif key == "cluster.fabric":
         if cards := list_pcie_cards(cluster):
             yield cards | _keep_network(cluster)
         if value in _OLDER_PCIE:
             yield {key: _OLDER_PCIE[value]}
-    elif key == "cluster.nvlink_domain" and value != cluster.devices_per_node:
-        yield {key: cluster.devices_per_node}
+    elif key == "cluster.nvlink_domain" and value != cluster.gpus_per_node:
+        yield {key: cluster.gpus_per_node}
     elif key == "cluster.peer_to_peer":
         yield {key: not value}
 
@@ -190,7 +190,7 @@ def _keep_network(cluster: ClusterSection) -> dict[str, Any]:
         "network" in cluster.model_fields_set and "link" in network.model_fields_set
     ):
         return {}
-    return {LINK_KEY: network.link, NICS_KEY: network.adapters_per_node}
+    return {LINK_KEY: network.link, NICS_KEY: network.nics_per_node}
 
 
 def _replace_tcp_by_roce(cluster: ClusterSection) -> dict[str, Any]:
@@ -202,8 +202,8 @@ def _replace_tcp_by_roce(cluster: ClusterSection) -> dict[str, Any]:
     if changes[LINK_KEY] not in {*catalogue.link_names()} - {link.name}:
         rate = format_exact_quantity(network.bandwidth or link.bandwidth, "B/s")
         changes = {LINK_KEY: "roce-100", "cluster.network.bandwidth": rate}
-    if cluster.devices_per_node > 1 and "adapters_per_node" not in network.model_fields_set:
-        changes[NICS_KEY] = network.adapters_per_node
+    if cluster.gpus_per_node > 1 and "nics_per_node" not in network.model_fields_set:
+        changes[NICS_KEY] = network.nics_per_node
     return changes
 
 
@@ -215,18 +215,18 @@ def _iter_networks(cluster: ClusterSection) -> Iterator[dict[str, Any]]:
     device = catalogue.get_device(cluster.device)
     if kind == "ici":  # TPUs have no other network
         return
-    num_nics = network.adapters_per_node
+    num_nics = network.nics_per_node
     if kind not in RDMA_KINDS:
         link = SLOW_ETHERNET if network.link == FAST_ETHERNET else FAST_ETHERNET
         num_nics = 1
     elif (rented := price_and_carbon.find_rented_network(device.name)) is not None:
         link = rented[0]
-        num_nics = ceil(rented[1] * cluster.devices_per_node)
+        num_nics = ceil(rented[1] * cluster.gpus_per_node)
     else:
         link = network.link
     if link == network.link:  # some providers give two GPUs one NIC
-        num_nics = max(min(num_nics, network.adapters_per_node // 2), 1)
-    if (link, num_nics) != (network.link, network.adapters_per_node):
+        num_nics = max(min(num_nics, network.nics_per_node // 2), 1)
+    if (link, num_nics) != (network.link, network.nics_per_node):
         yield {LINK_KEY: link, NICS_KEY: num_nics}
     if link != network.link:
         yield {LINK_KEY: link}  # rails need all their NICs

@@ -260,7 +260,7 @@ def _has_varying_samples(plan: Plan) -> bool:
     if plan.run is None:
         return False
     # Megatron-LM's --train-samples counts full sequences.
-    is_finetuning = bool(plan.model.adapter_rank) or plan.training.traits.runs_hf_trainer
+    is_finetuning = bool(plan.model.lora_rank) or plan.training.traits.runs_hf_trainer
     return plan.run.epochs is not None or (plan.run.samples is not None and is_finetuning)
 
 

@@ -66,7 +66,7 @@ def iter_automatic_choices(plan: Plan) -> Iterator[Assumption]:
     if parallelism.zero and not (plan.is_written(key) or plan.training.library):
         scope = ""
         if parallelism.shard < parallelism.num_replicas:
-            is_local = parallelism.shard * parallelism.tensor <= plan.cluster.devices_per_node
+            is_local = parallelism.shard * parallelism.tensor <= plan.cluster.gpus_per_node
             scope = " within each node" if is_local else f" in groups of {parallelism.shard}"
         description = f"{key} = {parallelism.zero}{scope}, the fastest layout that fits"
         yield Assumption(key, parallelism.zero, "automatic", description)
@@ -123,13 +123,13 @@ def iter_default_hardware(plan: Plan | CollectivePlan) -> Iterator[Assumption]:
     is_by_host = isinstance(plan, Plan) and plan.host_level_key
     num_domain_nodes = 1 if is_by_host else nodes_per_domain(cluster)
     if num_domain_nodes > 1 and cluster.nvlink_domain is None:
-        size = num_domain_nodes * cluster.devices_per_node
+        size = num_domain_nodes * cluster.gpus_per_node
         description = f"NVLink domains of {size} GPUs across nodes (cluster.nvlink_domain)"
         yield Assumption("cluster.nvlink_domain", size, "hardware", description)
     without_p2p = [
         each.device
         for each in nodes
-        if each.peer_to_peer is None and each.devices_per_node > 1
+        if each.peer_to_peer is None and each.gpus_per_node > 1
         if build_cluster(each).fabric.name == HOST_MEMORY_LINK_NAME
     ]
     if without_p2p:
@@ -137,7 +137,7 @@ def iter_default_hardware(plan: Plan | CollectivePlan) -> Iterator[Assumption]:
         yield Assumption("cluster.peer_to_peer", False, "hardware", description)
     if network is None or cluster.topology_file:
         return
-    num_nics = network.adapters_per_node
+    num_nics = network.nics_per_node
     description = f"{num_nics} {network.link} {'NIC' if num_nics == 1 else 'NICs'}"
     if network.bandwidth:
         description += f" of {format_quantity(network.bandwidth, 'B/s')}"
@@ -147,7 +147,7 @@ def iter_default_hardware(plan: Plan | CollectivePlan) -> Iterator[Assumption]:
     # The link and the number of NICs form one assumption. Its key is that of the number if the user
     # has chosen a link or a bandwidth.
     has_link = plan.is_written("cluster.network") and plan.is_written(LINK_KEY)
-    has_choice = cluster.nodes > 1 and cluster.devices_per_node > 1
+    has_choice = cluster.nodes > 1 and cluster.gpus_per_node > 1
     if has_choice and (has_link or network.bandwidth) and not plan.is_written(NICS_KEY):
         yield Assumption(NICS_KEY, num_nics, "hardware", description)
     elif not has_link:

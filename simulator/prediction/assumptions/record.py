@@ -56,7 +56,7 @@ class Assumption:
 def format_settings(settings: Mapping[str, Any]) -> str:
     """Format values by dotted key as a plan would state them.
 
-    >>> format_settings({"model.adapter_rank": 16, "training.precision": "bf16", "run.price": None})
+    >>> format_settings({"model.lora_rank": 16, "training.precision": "bf16", "run.price": None})
     'model.lora_rank = 16, training.precision = "bf16", run.price unset'
     """
     return ", ".join(

@@ -126,7 +126,7 @@ def _find_node_rates(plan: Plan | CollectivePlan) -> tuple[BytesPerSecond, Bytes
 
         network = build_routed_network(plan.cluster).network
         num_cables = count_most_ports(network)
-    cable_rate = cluster.adapters_per_node * nic_bandwidth(cluster.network, profile)
+    cable_rate = cluster.nics_per_node * nic_bandwidth(cluster.network, profile)
     return host_limit(cluster, profile, num_cables=num_cables), num_cables * cable_rate
 
 

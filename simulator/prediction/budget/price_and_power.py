@@ -150,7 +150,7 @@ def server_price(plan: ResolvedPlan, device_price: float) -> float:
         return listed_price.value
     if plan.built_cluster.device.is_cpu:
         return device_price  # one more CPU like the workers'
-    return _CPU_HOST_PRICE_RATIO * device_price * plan.cluster.devices_per_node
+    return _CPU_HOST_PRICE_RATIO * device_price * plan.cluster.gpus_per_node
 
 
 def server_power(plan: ResolvedPlan, device_power: Watts) -> Watts:
@@ -168,4 +168,4 @@ def server_power(plan: ResolvedPlan, device_power: Watts) -> Watts:
         cpu_power = device_power
     if cpu_power:
         return cpu_power * (1 + plan.run.host_power)
-    return plan.run.host_power * device_power * plan.cluster.devices_per_node
+    return plan.run.host_power * device_power * plan.cluster.gpus_per_node

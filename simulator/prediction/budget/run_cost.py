@@ -135,7 +135,7 @@ def estimate_run_cost(
         raise Infeasible(f"the run never ends: {problem}")
     hours = convert_to_unit(total_time, "h")
     num_nodes = plan.cluster.nodes + run_section.spares
-    device_hours = hours * num_nodes * plan.cluster.devices_per_node
+    device_hours = hours * num_nodes * plan.cluster.gpus_per_node
     price = mean_device_price(plan)
     # Failures occur only while the job trains or saves, not during restarts or repairs.
     availability = 1 - repair_wait_fraction(failure_model)

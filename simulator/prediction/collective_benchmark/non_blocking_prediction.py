@@ -163,7 +163,7 @@ class BenchmarkCostModel(CostModel):
         estimate = select_algorithm(message.pattern, message.num_bytes, group, allowed)  # type: ignore[arg-type]  # never a send
         if message.pattern != "all-to-all" or group.num_nodes == 1:
             return estimate
-        num_nics = max(self.cluster.adapters_per_node / self.cluster.devices_per_node, 1)
+        num_nics = max(self.cluster.nics_per_node / self.cluster.gpus_per_node, 1)
         pair_rate = num_nics * connection_bandwidth(self.cluster.network, self.profile)
         window_time = estimate.latency + message.num_bytes / group.num_ranks / pair_rate
         return estimate._replace(time=maximum(estimate.time, window_time))

@@ -56,10 +56,10 @@ def parse_patterns(collective: CollectiveSection) -> list[tuple[CollectivePatter
 
 def collective_options(collective: CollectiveSection, cluster: ClusterSection) -> CollectiveOptions:
     """Return the ranks per node and server count that a benchmark plan's collective uses."""
-    devices_per_node = cluster.devices_per_node
+    gpus_per_node = cluster.gpus_per_node
     num_ranks = collective.ranks or cluster.num_devices
     return CollectiveOptions(
-        per_node=devices_per_node if num_ranks % devices_per_node == 0 else 1,
+        per_node=gpus_per_node if num_ranks % gpus_per_node == 0 else 1,
         num_servers=collective.servers,
         is_colocated=True,
     )
@@ -131,7 +131,7 @@ def _check_protocol(collective: CollectiveSection, cluster: ClusterSection) -> I
     hardware = build_cluster(cluster)
     profile = load_cluster_profile(cluster)
     num_ranks = collective.ranks or cluster.num_devices
-    link = hardware.network if num_ranks > cluster.devices_per_node else hardware.fabric
+    link = hardware.network if num_ranks > cluster.gpus_per_node else hardware.fabric
     protocols = [fit.protocol for fit in get_protocol_fits(link, profile)]
     if cluster.has_graph and collective.protocol in protocols[1:]:
         problem = f"a topology graph supports only protocol {protocols[0]} on {link.name}"

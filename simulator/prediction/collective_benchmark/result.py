@@ -236,9 +236,9 @@ def predict_collective(
 
 def _has_unequal_nodes(plan: CollectivePlan) -> bool:
     """Return whether the ranks fill at least one node, and only a part of the last."""
-    num_full_nodes, num_remaining = divmod(plan.num_ranks, plan.cluster.devices_per_node)
+    num_full_nodes, num_remaining = divmod(plan.num_ranks, plan.cluster.gpus_per_node)
     return bool(num_full_nodes and num_remaining) and (
-        plan.num_ranks > plan.build_cluster().devices_per_node  # an NVLink domain needs no NIC
+        plan.num_ranks > plan.build_cluster().gpus_per_node  # an NVLink domain needs no NIC
     )
 
 

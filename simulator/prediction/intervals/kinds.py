@@ -120,6 +120,6 @@ def has_measured_links(cluster: Cluster, profile: Profile) -> bool:
     """
     fabric = cluster.fabric
     network = cluster.network
-    return (cluster.devices_per_node == 1 or fabric.name in profile.links) and (
+    return (cluster.gpus_per_node == 1 or fabric.name in profile.links) and (
         cluster.num_nodes == 1 or network.name in profile.links or network.kind in RDMA_KINDS
     )

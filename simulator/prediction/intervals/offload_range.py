@@ -137,7 +137,7 @@ def _is_known(parameter: str, plan: ResolvedPlan) -> bool:
     if runs is None or parameter not in runs.names:
         return False
     # One rank has the host to itself, which says little about a full node.
-    if plan.cluster.devices_per_node > 1 and all(run.is_one_rank for run in runs.runs):
+    if plan.cluster.gpus_per_node > 1 and all(run.is_one_rank for run in runs.runs):
         return False
     if parameter == _COPY_PARAMETER:  # a run whose kernels hid the copies has bounded them too
         return True

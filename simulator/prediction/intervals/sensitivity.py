@@ -96,7 +96,7 @@ def compute_sensitivities(
 def link_parameters(cluster: Cluster) -> set[str]:
     """Return the names of the site slowdown parameters for the links that a cluster uses."""
     names = set()
-    if cluster.devices_per_node > 1:
+    if cluster.gpus_per_node > 1:
         names.add(get_link_parameter(cluster.fabric))
     if cluster.num_nodes > 1:
         names.add(get_link_parameter(cluster.network))

@@ -63,7 +63,7 @@ def shared_fabric_variant(
     is_fitted = count_fitted_nodes(cluster, profile) >= MIN_MEASURED_SHARE * section.nodes
     if is_fitted and not may_be_tree_rate(cluster):
         return None
-    hosts_per_domain = cluster.devices_per_node // section.devices_per_node
+    hosts_per_domain = cluster.gpus_per_node // section.gpus_per_node
     if rates := _list_shared_rates(cluster, profile):
         if network.bus_bandwidth:  # it may be one value, and not a table
             changes[BUS_BANDWIDTH_KEY] = None
@@ -71,7 +71,7 @@ def shared_fabric_variant(
             key = f"{BUS_BANDWIDTH_KEY}.{round(num_domains * hosts_per_domain)}"
             changes[key] = format_exact_quantity(rate, "B/s")
     # Rings between NVLink racks do not advance at the pace of the network.
-    if not network.ring_step and cluster.devices_per_node <= MAX_GPUS_PER_BOARD:
+    if not network.ring_step and cluster.gpus_per_node <= MAX_GPUS_PER_BOARD:
         pacing = resolve_latency(network, profile).pacing
         ring_step = max(_RING_STEP, pacing, get_ring_step(network, profile))
         changes["cluster.network.ring_step"] = format_exact_quantity(ring_step, "s")
@@ -91,7 +91,7 @@ def _list_shared_rates(cluster: Cluster, profile: Profile) -> dict[Count, BytesP
     if num_known >= MIN_MEASURED_SHARE * cluster.num_nodes:
         return known
     # The losses were measured on a fast network; a slow NIC needs less of its switches.
-    line_rate = cluster.adapters_per_node * max(cluster.network.bandwidth, profile.fast_network)
+    line_rate = cluster.nics_per_node * max(cluster.network.bandwidth, profile.fast_network)
     return known | {
         num_nodes: min(median / _LINE_RATE * line_rate, tuned_rate)
         for num_nodes, median in _MEDIAN_BUS_BANDWIDTHS.items()
@@ -102,7 +102,7 @@ def _list_shared_rates(cluster: Cluster, profile: Profile) -> dict[Count, BytesP
 def may_be_tree_rate(cluster: Cluster) -> bool:
     """Return whether all stated bus bandwidths are of so few nodes that a tree may inflate them."""
     table = cluster.network.bus_bandwidth
-    return bool(table) and table[-1][0] < MIN_WIRE_RATE_NODES and cluster.devices_per_node > 1
+    return bool(table) and table[-1][0] < MIN_WIRE_RATE_NODES and cluster.gpus_per_node > 1
 
 
 def at_wire_rate(plan: ResolvedPlan) -> ResolvedPlan | None:

@@ -39,7 +39,7 @@ def waits_for_unmeasured_network(plan: ResolvedPlan, breakdown: Breakdown) -> bo
     if plan.synchronization.bandwidth or not has_unmeasured_network(plan):
         return False
     cluster = plan.built_cluster
-    is_all_between_nodes = cluster.devices_per_node == 1 or plan.parallelism.data == plan.world_size
+    is_all_between_nodes = cluster.gpus_per_node == 1 or plan.parallelism.data == plan.world_size
     if is_all_between_nodes or plan.is_run or plan.source.rollout or count_sites(plan.cluster) > 1:
         return True
     # TP, CP and EP may wait within a node. Half the rate doubles only the wait for the network.

@@ -69,16 +69,16 @@ def time_on_switch(transfers: Sequence[Transfer], cluster: Cluster, *, has_sharp
     """Return the least time in which all nodes and GPUs can send their share of some transfers."""
     node_rate = node_time = 0.0
     if cluster.num_nodes > 1:
-        node_rate = cluster.adapters_per_node * cluster.network.bandwidth
-        size = _count_sent_bytes(transfers, cluster.devices_per_node, is_reduced=has_sharp)
+        node_rate = cluster.nics_per_node * cluster.network.bandwidth
+        size = _count_sent_bytes(transfers, cluster.gpus_per_node, is_reduced=has_sharp)
         node_time = size / (cluster.num_nodes * node_rate)
     # A rate through the host's memory is an estimate, and no line rate.
     is_on_host = cluster.backend or cluster.fabric.name == HOST_MEMORY_LINK_NAME
-    if cluster.devices_per_node == 1 or cluster.device.is_cpu or is_on_host:
+    if cluster.gpus_per_node == 1 or cluster.device.is_cpu or is_on_host:
         return node_time
     is_reduced = has_sharp or cluster.fabric.kind == "nvlink"  # NVLS
     size = _count_sent_bytes(transfers, 1, is_reduced=is_reduced)
-    total_rate = cluster.devices_per_node * cluster.fabric.bandwidth + node_rate
+    total_rate = cluster.gpus_per_node * cluster.fabric.bandwidth + node_rate
     return max(node_time, size / (cluster.num_nodes * total_rate))
 
 
@@ -161,12 +161,12 @@ def _time_at_servers(result: Prediction, transfers: Sequence[Transfer]) -> Secon
     sizes = dict.fromkeys(map(str, SERVER_PATTERNS), 0.0)
     for pattern, layout, size in transfers:
         if pattern in sizes:
-            num_senders = _count_units(layout, cluster.devices_per_node)
+            num_senders = _count_units(layout, cluster.gpus_per_node)
             if not sync.dedicated_servers:  # a node's own shard stays there
                 num_senders -= 1
             sizes[pattern] += size * num_senders
     num_ports = min(sync.servers or cluster.num_nodes, cluster.num_nodes)
-    return max(sizes.values()) / (num_ports * cluster.adapters_per_node * cluster.network.bandwidth)
+    return max(sizes.values()) / (num_ports * cluster.nics_per_node * cluster.network.bandwidth)
 
 
 def _time_between_workers(result: Prediction) -> Seconds:
@@ -178,8 +178,8 @@ def _time_between_workers(result: Prediction) -> Seconds:
     num_workers = run.workers.num_workers
     stride = run.workers.devices_per_worker
     num_nodes = cluster.num_nodes
-    node_size = cluster.devices_per_node
-    node_rate = cluster.adapters_per_node * cluster.network.bandwidth
+    node_size = cluster.gpus_per_node
+    node_rate = cluster.nics_per_node * cluster.network.bandwidth
     if sync.bandwidth:  # each worker or group has a link of its own
         num_nodes = sync.groups or num_workers
         node_size = result.world_size // num_nodes

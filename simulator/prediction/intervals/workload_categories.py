@@ -63,12 +63,12 @@ def list_workloads(job: ScheduledPlan) -> list[Regime]:
     conditions: Mapping[Regime, bool] = {
         "other-vendor": with_architecture(job.cluster.device).is_other_vendor,
         "captured": job.model.is_captured,
-        "pcie": job.cluster.devices_per_node > 1 and job.cluster.fabric.kind in PCIE_KINDS,
+        "pcie": job.cluster.gpus_per_node > 1 and job.cluster.fabric.kind in PCIE_KINDS,
         "unmeasured-device": not has_measured_hardware(job.cluster, job.profile),
         "moe": num_experts(job.model) > 0,
         "launch-bound": _host_to_device_ratio(job) > _LAUNCH_BOUND_RATIO,
         "long-context": job.model.tokens_per_sample >= _LONG_CONTEXT_TOKENS,
-        "fine-tuning": plan.model.adapter_rank is not None or plan.training.traits.runs_hf_trainer,
+        "fine-tuning": plan.model.lora_rank is not None or plan.training.traits.runs_hf_trainer,
         "very-large": plan.world_size >= 1024,
     }
     return [category for category, applies in conditions.items() if applies]
@@ -88,7 +88,7 @@ def has_measured_hardware(cluster: Cluster, profile: Profile) -> bool:
     links = profile.links
     return (
         has_measured_gemms(cluster.device)
-        and (cluster.devices_per_node == 1 or fabric.kind == "nvlink" or fabric.name in links)
+        and (cluster.gpus_per_node == 1 or fabric.kind == "nvlink" or fabric.name in links)
         and (cluster.num_nodes == 1 or network.kind in RDMA_KINDS or network.name in links)
     )
 

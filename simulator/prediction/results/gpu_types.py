@@ -114,7 +114,7 @@ def list_gpu_types(
     """
     gpu_types = []
     for name, num_nodes in Counter(kind.device for kind in list_node_kinds(cluster)).items():
-        num_gpus = num_nodes * cluster.devices_per_node
+        num_gpus = num_nodes * cluster.gpus_per_node
         idle_time = max(step_time - busy_times[name] / num_gpus, 0.0)
         device = build_device(cluster, name)
         gpu_types.append(GpuType(name, device, num_nodes, num_gpus, peaks[name], idle_time))

@@ -67,11 +67,11 @@ def build_update_plan(plan: ResolvedPlan, micro_batches: MicroBatches) -> Resolv
     cluster = trainer_cluster(plan.cluster, plan.source.rollout)
     if cluster.num_devices < plan.cluster.num_devices:
         changes |= list_fixed_sizes(plan.source)
-    for name in ("nodes", "devices_per_node"):
+    for name in ("nodes", "gpus_per_node"):
         if getattr(cluster, name) != getattr(plan.cluster, name):
             changes[f"cluster.{name}"] = getattr(cluster, name)
-    if plan.cluster.nvlink_domain == plan.cluster.devices_per_node:  # it still ends at the node
-        changes["cluster.nvlink_domain"] = cluster.devices_per_node
+    if plan.cluster.nvlink_domain == plan.cluster.gpus_per_node:  # it still ends at the node
+        changes["cluster.nvlink_domain"] = cluster.gpus_per_node
     if cluster.sites != plan.cluster.sites:
         changes["cluster.sites.nodes"] = list_site_nodes(cluster)
         if count_sites(cluster) == 1:

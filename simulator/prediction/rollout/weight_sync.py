@@ -169,7 +169,7 @@ def _iter_collectives(
     tp_bytes = dense_bytes if dims.has_unsharded_experts else total_bytes
     yield "all-gather", "tensor", dims.device_layout("tensor"), tp_bytes
     if generator_gpus := get_rollout(plan).gpus:
-        last_site_gpus = list_site_nodes(trainer.cluster)[-1] * trainer.cluster.devices_per_node
+        last_site_gpus = list_site_nodes(trainer.cluster)[-1] * trainer.cluster.gpus_per_node
         num_ranks = last_site_gpus + generator_gpus
         yield "broadcast", "generators", GroupLayout(num_ranks, 1), total_bytes
 

@@ -179,9 +179,9 @@ class RunContext:
         return replace(
             self.cluster,
             num_nodes=sync.groups or self.num_workers,
-            devices_per_node=1,
+            gpus_per_node=1,
             network=replace(network, bandwidth=sync.bandwidth),
-            adapters_per_node=1,
+            nics_per_node=1,
         )
 
     @property

@@ -442,10 +442,10 @@ def _build_run_prediction(
 
 def _sum_host_memory(plan: ResolvedPlan, step: Prediction, outer: HostMemory) -> HostMemory:
     """Return a node's host RAM, from that of a worker's step and that per GPU of the outer step."""
-    worker_gpus = min(step.plan.cluster.devices_per_node, step.world_size)
+    worker_gpus = min(step.plan.cluster.gpus_per_node, step.world_size)
     sizes = zip(astuple(step.host_memory), astuple(outer), strict=True)
     per_gpu = (local / worker_gpus + extra for local, extra in sizes)
-    return HostMemory(*(plan.cluster.devices_per_node * size for size in per_gpu))
+    return HostMemory(*(plan.cluster.gpus_per_node * size for size in per_gpu))
 
 
 def _run_breakdown(context: RunContext, record: RunRecord, step_time: Seconds) -> Breakdown:

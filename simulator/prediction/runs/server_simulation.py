@@ -276,5 +276,5 @@ def compute_copy_time(context: RunContext, size: Bytes) -> Seconds:
     """Return the time in which a worker's devices copy equal parts of a message over PCIe."""
     num_devices = context.workers.devices_per_worker
     return context.servers.copy_time(
-        size / num_devices, min(context.cluster.devices_per_node, num_devices)
+        size / num_devices, min(context.cluster.gpus_per_node, num_devices)
     )

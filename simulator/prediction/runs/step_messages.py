@@ -19,13 +19,13 @@ _EQUAL_PACE: Ratio = 0.99  # workers within a percent of each other share a pred
 
 
 def list_node_messages(
-    calls: Mapping[Traffic, Count], devices_per_node: int, devices_per_group: int
+    calls: Mapping[Traffic, Count], gpus_per_node: int, devices_per_group: int
 ) -> NodeMessages:
     """Return the bytes that calls send between nodes, grouped by consecutive sending devices."""
     parts = [NodeMessages(*np.zeros((3, 0), np.int64), np.zeros(0))]  # type: ignore[call-arg]  # three rows
     for traffic, count in calls.items():
         for sender, receiver, size in traffic.rounds.iter_sends():
-            nodes = sender // devices_per_node, receiver // devices_per_node
+            nodes = sender // gpus_per_node, receiver // gpus_per_node
             messages = NodeMessages(sender // devices_per_group, *nodes, count * size)
             parts.append(messages.select(nodes[0] != nodes[1]))
     return NodeMessages.concatenate(parts).sum_equal()
@@ -67,7 +67,7 @@ def find_slowest_workers(job: Job, links: NodeLinks, workers: Sequence[int]) -> 
 
 
 def _list_placed_messages(job: Job) -> NodeMessages:
-    return list_node_messages(_count_calls(job), job.cluster.devices_per_node, job.plan.world_size)
+    return list_node_messages(_count_calls(job), job.cluster.gpus_per_node, job.plan.world_size)
 
 
 def _count_calls(job: Job) -> Counter[Traffic]:

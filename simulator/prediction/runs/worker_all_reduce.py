@@ -131,8 +131,8 @@ class WorkerAllReduce:
         if context.node_links and group_size > 1:
             calls = [*self._route_all_reduce(size), *self._route_all_gather(size)]
             devices_per_group = context.workers.devices_per_worker * group_size
-            devices_per_node = context.cluster.devices_per_node
-            return list_node_messages(Counter(calls), devices_per_node, devices_per_group)
+            gpus_per_node = context.cluster.gpus_per_node
+            return list_node_messages(Counter(calls), gpus_per_node, devices_per_group)
         if context.step_messages is None or group_size == 1:  # nothing else uses the ports
             return pair_messages(context, [])
         worker = np.arange(context.num_workers)

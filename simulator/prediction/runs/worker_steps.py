@@ -131,7 +131,7 @@ def build_worker_plan(plan: Plan, workers: WorkerLayout, *, has_optimizer: bool)
         **list_fixed_sizes(plan),
         "title": None,
         "cluster.nodes": workers.nodes_per_worker,
-        "cluster.devices_per_node": plan.cluster.devices_per_node // workers.workers_per_node,
+        "cluster.gpus_per_node": plan.cluster.gpus_per_node // workers.workers_per_node,
         "cluster.sites": None,
         "parallelism.data": None,
         "batch.global": plan.batch.global_ // (sync.portions or num_workers),
@@ -145,16 +145,16 @@ def build_worker_plan(plan: Plan, workers: WorkerLayout, *, has_optimizer: bool)
             overrides |= {"cluster.topology_file": None, "cluster.fabric": plan.cluster.fabric}
     elif one_site(plan.cluster).has_graph and requested_nodes_per_domain(plan.cluster) > 1:
         # The graph that workers are placed on has no domains.
-        overrides["cluster.nvlink_domain"] = plan.cluster.devices_per_node
+        overrides["cluster.nvlink_domain"] = plan.cluster.gpus_per_node
     if plan.training.library:  # its default scheme could add servers to the worker
         overrides["synchronization"]["scheme"] = "all-reduce"
     if plan.cluster.read_rate is not None:
         overrides["cluster.read_rate"] = plan.cluster.read_rate / workers.workers_per_node
     if sync.spec.shares_memory:
-        overrides |= {"cluster.devices_per_node": 1, "cluster.cores": 1}
+        overrides |= {"cluster.gpus_per_node": 1, "cluster.cores": 1}
     elif workers.workers_per_node > 1:  # the speed of a GPU can depend on the size of its node
-        overrides["cluster.gpus"] = overrides["cluster.devices_per_node"]
-        overrides["cluster.devices_per_node"] = plan.cluster.node_size
+        overrides["cluster.gpus"] = overrides["cluster.gpus_per_node"]
+        overrides["cluster.gpus_per_node"] = plan.cluster.node_size
     if sync.threads:
         overrides["synchronization"] = {"scheme": "hogwild"}
     network = plan.cluster.network

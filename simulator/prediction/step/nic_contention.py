@@ -103,7 +103,7 @@ def bound_overload(job: Job, graph: OpGraph, times: OpTimes) -> Seconds:
     then lacks at most the time by which such ops overlap.
     """
     dims = job.cost_model.dims
-    if dims.pipeline > 1 and dims.stage_stride % job.cluster.devices_per_node:
+    if dims.pipeline > 1 and dims.stage_stride % job.cluster.gpus_per_node:
         return inf  # stages share a node's ports
     table = job.workload.op_table
     ports_by_call = dict(_iter_stage_ports(job))
@@ -122,7 +122,7 @@ def _iter_stage_ports(job: Job) -> Iterator[tuple[_Call, set[_Port]]]:
     local_axes = {
         axis
         for axis in (*LAYER_AXES, "shard", "data")
-        if job.cluster.devices_per_node % prod(dims.device_layout(axis)) == 0
+        if job.cluster.gpus_per_node % prod(dims.device_layout(axis)) == 0
     }
     messages = list_sequence_messages(workload.sequences)
     for index, ranks in workload.op_table.call_counts:
@@ -225,7 +225,7 @@ def _iter_port_times(job: Job) -> Iterator[tuple[_Call, dict[_Port, Seconds]]]:
 def _iter_port_bytes(job: Job) -> Iterator[tuple[_Call, dict[_Port, Bytes]]]:
     """Yield each kind of op that sends between nodes, with its bytes at each port."""
     dims = job.cost_model.dims
-    gpus_per_node = job.cluster.devices_per_node
+    gpus_per_node = job.cluster.gpus_per_node
     max_ranks = _count_distinct_ranks(dims, gpus_per_node)
     for index, ranks in job.workload.op_table.call_counts:
         port_bytes: dict[_Port, Bytes] = defaultdict(float)
@@ -272,7 +272,7 @@ def _relative_to_ring(cost_model: CostModel, message: Message) -> Ratio:
     group = cost_model.comm_group(message)
     name = cost_model.collective_estimate(message).algorithm
     layout = cost_model.dims.device_layout(message.axis)
-    is_pair = 2 * group_ranks_per_node(layout, cost_model.cluster.devices_per_node) == layout.ranks
+    is_pair = 2 * group_ranks_per_node(layout, cost_model.cluster.gpus_per_node) == layout.ranks
     # These sum within each node first, and then send as much as a ring of the nodes.
     if name == "hierarchical" or (name.endswith("tree") and is_pair and group.num_nodes == 2):
         return (1 - 1 / group.num_nodes) / (1 - 1 / group.num_ranks)

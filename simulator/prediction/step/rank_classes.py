@@ -36,7 +36,7 @@ def find_rank_classes(plan: ResolvedPlan) -> tuple[int, ...]:
     if dims.pipeline == 1:
         return (0,)
     sites = locate_sites(plan) if plan.cluster.has_graph else None
-    return _find_class_starts(dims, plan.built_cluster.devices_per_node, sites)
+    return _find_class_starts(dims, plan.built_cluster.gpus_per_node, sites)
 
 
 def find_unequal_rank_classes(plan: ResolvedPlan) -> tuple[int, ...]:
@@ -78,14 +78,14 @@ def split_sends_by_class(plan: ResolvedPlan, workload: Workload) -> Workload:
 
 @lru_cache(maxsize=64)
 def _find_class_starts(
-    dims: ParallelDims, devices_per_node: int, sites: Sites | None
+    dims: ParallelDims, gpus_per_node: int, sites: Sites | None
 ) -> tuple[int, ...]:
     by_site = _split_by_crossings(dims, sites.site_of) if sites else {0}
     splits = [_split_by_crossings]
-    if not dims.is_pp_before_dp and dims.ranks_per_stage % devices_per_node:
+    if not dims.is_pp_before_dp and dims.ranks_per_stage % gpus_per_node:
         splits.insert(0, _split_by_locations)
     for split in splits:
-        by_node = split(dims, lambda device: device // devices_per_node)
+        by_node = split(dims, lambda device: device // gpus_per_node)
         if len(by_node) <= _MAX_CLASSES_BY_NODE:
             return tuple(sorted(by_site | by_node))
     return tuple(sorted(by_site))

@@ -154,7 +154,7 @@ def with_all_nodes(job: ScheduledPlan) -> ScheduledPlan:
     """Return a partitioned job whose simulated ranks each have the nodes of their own position."""
     plan = job.resolved
     base, models = _build_models(job)
-    nodes = list_node_kinds(plan.cluster), plan.cluster.devices_per_node
+    nodes = list_node_kinds(plan.cluster), plan.cluster.gpus_per_node
     find_kinds = partial(_find_own_kinds, *nodes, plan.parallelism.parallel_dims)
     return replace(base, node_costs=NodeCosts(models, find_kinds))
 

@@ -17,7 +17,7 @@ from rehearsal.topologies.units import Ratio
 
 _UNBOUNDED = (0.0, inf)
 _NIC_KEYS = {
-    f"cluster.network.{name}" for name in ("link", "bandwidth", "latency", "adapters_per_node")
+    f"cluster.network.{name}" for name in ("link", "bandwidth", "latency", "nics_per_node")
 }
 _RATE_KEYS = {
     "cluster.sites.bandwidth",
@@ -89,7 +89,7 @@ def _list_nic_gains(baseline: Plan, plan: Plan) -> list[Ratio]:
     if crosses_unmeasured_omni_path(baseline.cluster) != crosses_unmeasured_omni_path(plan.cluster):
         return [*_UNBOUNDED]  # its line rate says little about what NCCL reaches
     rate_gain = (new.bandwidth or new_link.bandwidth) / (old.bandwidth or old_link.bandwidth)
-    count_gain = new.adapters_per_node / old.adapters_per_node
+    count_gain = new.nics_per_node / old.nics_per_node
     latencies = plan.build_cluster().network.latency, baseline.build_cluster().network.latency
     return [rate_gain, count_gain, rate_gain * count_gain, *_list_gains(*latencies)]
 

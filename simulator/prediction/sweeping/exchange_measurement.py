@@ -75,7 +75,7 @@ def _count_inter_node_bytes(result: Prediction) -> Bytes:
 
     def count_crossings(op: Pattern, layout: GroupLayout, *, is_direct: bool) -> Count:
         """Return how often the size of one call of one group leaves a node."""
-        num_local = group_ranks_per_node(layout, result.cluster.devices_per_node)
+        num_local = group_ranks_per_node(layout, result.cluster.gpus_per_node)
         num_nodes = layout.ranks / num_local
         if op in SERVER_PATTERNS and is_dedicated:
             return layout.ranks if is_direct else num_nodes

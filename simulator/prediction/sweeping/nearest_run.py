@@ -52,7 +52,7 @@ def find_nearest_run(plan: ResolvedPlan) -> CalibratedRun | None:
 
 def _has_other_nics(plan: ResolvedPlan, run: CalibratedRun) -> bool:
     cluster = plan.built_cluster
-    nics = (cluster.network.name, cluster.adapters_per_node)
+    nics = (cluster.network.name, cluster.nics_per_node)
     return run.network is not None and (run.network.link, run.network.nics_per_node) != nics
 
 

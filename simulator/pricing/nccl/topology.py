@@ -119,7 +119,7 @@ def build_nccl_topology(  # noqa: PLR0913, PLR0917 - the hardware, and a group o
     network = cluster.network
     # NCCL's latencies assume RDMA NICs with a latency of a few microseconds.
     included_latency = 0.0 if network.kind == "tcp" else _RDMA_LATENCY
-    slot_share = network.slot_rate / cluster.adapters_per_node  # NCCL's graph has the PCIe links
+    slot_share = network.slot_rate / cluster.nics_per_node  # NCCL's graph has the PCIe links
     # A stated rate below the data sheet's is a throttled link, and one above it is a faster NIC.
     line_rate = max(network.rated_bandwidth, min(network.bandwidth, slot_share))
     host_rate = maximum(network.copy_rate, achieved_bandwidth)  # a tuned host beats the typical one

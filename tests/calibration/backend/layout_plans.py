@@ -25,20 +25,20 @@ def layout_case(plan_toml, world_size=2, extra_overrides=None, **parallelism):
         overrides |= {"model__attention": "flash", "model__layers": num_layers}
     batch_overrides = {"batch__global": 2 * world_size, "batch__micro": 1}
     overrides |= {
-        "cluster__devices_per_node": world_size,
+        "cluster__gpus_per_node": world_size,
         **batch_overrides,
         **(extra_overrides or {}),
     }
     return plan_toml, overrides
 
 
-def scheme_case(name, num_nodes=2, devices_per_node=1, extra_overrides=None, **synchronization):
+def scheme_case(name, num_nodes=2, gpus_per_node=1, extra_overrides=None, **synchronization):
     """Return the TOML and overrides of a multi-node MLP plan with a synchronization scheme."""
     overrides = {f"synchronization__{key}": value for key, value in synchronization.items()}
     overrides |= {"cluster__nodes": num_nodes, "cluster__network__link": "infiniband-ndr"}
     overrides |= {"synchronization__scheme": name, **(extra_overrides or {})}
     return layout_case(
-        MLP, devices_per_node, overrides | {"batch__global": 2 * num_nodes * devices_per_node}
+        MLP, gpus_per_node, overrides | {"batch__global": 2 * num_nodes * gpus_per_node}
     )
 
 
@@ -58,7 +58,7 @@ PLANS = {
         LLAMA, extra_overrides=FP16 | {"training__parameter_precision": "fp32"}
     ),
     "lora with a chunked loss": layout_case(
-        LLAMA, extra_overrides={"model__adapter_rank": 4, "model__loss_chunks": 2}, zero=3
+        LLAMA, extra_overrides={"model__lora_rank": 4, "model__loss_chunks": 2}, zero=3
     ),
     "grpo, colocated, zero-1, experts": layout_case(
         with_grpo(MOE), 2, ONE_UPDATE, zero=1, expert=2

@@ -60,7 +60,7 @@ def _random_overrides(rng, plan_toml):
     is_mlp = plan_toml is MLP
     tp, pp, cp, dp = _random_parallel_sizes(rng, world_size, is_mlp=is_mlp)
     overrides = {
-        "cluster.devices_per_node": world_size,
+        "cluster.gpus_per_node": world_size,
         "parallelism.tensor": tp,
         "parallelism.pipeline": pp,
         "batch.micro": rng.choice([1, 2]),

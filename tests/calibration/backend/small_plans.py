@@ -22,7 +22,7 @@ framework = "torch"
 [cluster]
 device = "v100"
 nodes = 1
-devices_per_node = 2
+gpus_per_node = 2
 fabric = "nvlink-2"
 """
 
@@ -68,7 +68,7 @@ micro = 2
 
 MLA = LLAMA.replace(
     "kv_heads = 2",
-    "query_rank = 24\nkv_rank = 16\nplain_width = 8\nrotary_width = 4\nvalue_width = 6",
+    "q_lora_rank = 24\nkv_lora_rank = 16\nqk_nope_head_dim = 8\nqk_rope_head_dim = 4\nv_head_dim = 6",
 )
 
 MOE = f"""

@@ -26,7 +26,7 @@ from tests.calibration.backend.nccl_rules.log_replay import find_violations  # n
 from tests.calibration.backend.nccl_rules.tensor_placement import GPU  # noqa: E402
 from tests.calibration.backend.small_plans import WorldPool  # noqa: E402
 
-CLUSTER = {"device": "a100-sxm4-80gb", "devices_per_node": 3, "fabric": "nvlink-3"}
+CLUSTER = {"device": "a100-sxm4-80gb", "gpus_per_node": 3, "fabric": "nvlink-3"}
 
 
 def make_collective_plan(**collective):

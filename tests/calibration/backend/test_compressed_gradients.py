@@ -66,7 +66,7 @@ def test_compressed_all_reduce_learns_the_same_weights_as_the_numpy_reference(wo
 
 
 def test_one_bit_compression_matches_the_reference_when_chunks_need_padding(worlds):
-    plan = make_compressed_plan("one-bit", cluster__devices_per_node=3, batch__global=12)
+    plan = make_compressed_plan("one-bit", cluster__gpus_per_node=3, batch__global=12)
     expected = compressed_training.train_reference(plan, STEPS, backward_order)
     assert_matches_reference(train_and_check_communication(worlds, plan), expected, "one-bit")
 
@@ -104,7 +104,7 @@ def test_compression_keeps_weights_identical_across_data_parallel_ranks(
 def test_compressed_pushes_to_a_parameter_server_learn_the_reference_weights(worlds, method):
     sync_keys = {"scheme": "downpour"}
     plan = make_compressed_plan(
-        method, sync_keys=sync_keys, cluster__devices_per_node=1, batch__global=8
+        method, sync_keys=sync_keys, cluster__gpus_per_node=1, batch__global=8
     )
     check_runnable(freeze_plan(plan))
     task = build_task(

@@ -33,7 +33,7 @@ CASES = PLANS | {
     "fsdp x pipeline": layout_case(GPT, 4, zero=3, pipeline=2),
     "dpo x pipeline": layout_case(LLAMA, 2, DPO, pipeline=2),
     "dpo x zb-v": layout_case(LLAMA, 2, DPO | {"model__layers": 4}, pipeline=2, schedule="zb-v"),
-    "lora x pipeline": layout_case(LLAMA, 2, {"model__adapter_rank": 4}, pipeline=2),
+    "lora x pipeline": layout_case(LLAMA, 2, {"model__lora_rank": 4}, pipeline=2),
     "grpo x pipeline": layout_case(with_grpo(LLAMA), 2, ONE_UPDATE, pipeline=2),
     "tensor x pipeline": layout_case(LLAMA, 4, tensor=2, sequence=True, pipeline=2),
 }

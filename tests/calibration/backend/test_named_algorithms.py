@@ -23,7 +23,7 @@ from tests.oracles.reference_training import max_relative_error
 
 ALGORITHMS = sorted(set(get_args(AllReduceAlgorithm)) - UNNAMED_ALGORITHMS - NVLS_ALGORITHMS)
 TWO_NODES = {"cluster__nodes": 2, "cluster__network__link": "infiniband-hdr"}
-ONE_NODE = {"cluster__devices_per_node": 4}
+ONE_NODE = {"cluster__gpus_per_node": 4}
 PERIODIC = TWO_NODES | {"synchronization__period": 2}
 TOLERANCE = 1e-4
 

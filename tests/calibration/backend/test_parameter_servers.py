@@ -28,7 +28,7 @@ TOLERANCE = 5e-6  # fp32 sums in a different order
 SERVER_SCHEME = {"synchronization__scheme": "parameter-server"}
 TWO_NODES = {
     "cluster__nodes": 2,
-    "cluster__devices_per_node": 1,
+    "cluster__gpus_per_node": 1,
     "cluster__network": {"link": "ethernet-10"},
 }
 DEDICATED = {"synchronization__dedicated_servers": True}
@@ -47,7 +47,7 @@ LEAF_SPINE = {
 
 CASES = {
     "one host": (GPT, {"synchronization__bucket": "20 kB"}, 3),
-    "one device and its host": (MLP, {"cluster__devices_per_node": 1}, 2),
+    "one device and its host": (MLP, {"cluster__gpus_per_node": 1}, 2),
     "no overlap": (MLP, {"synchronization__overlap": False}, 3),
     "pulled layer by layer": (
         GPT,
@@ -87,7 +87,7 @@ CASES = {
         MLP,
         {
             "batch__global": 18,
-            "cluster__devices_per_node": 3,
+            "cluster__gpus_per_node": 3,
             "synchronization__sum_on": "device",
             "synchronization__pull": "before-use",
             "synchronization__bucket": "4 kB",
@@ -98,7 +98,7 @@ CASES = {
         MLP,
         {
             **TWO_NODES,
-            "cluster__devices_per_node": 2,
+            "cluster__gpus_per_node": 2,
             "synchronization__sum_on": "device",
             "synchronization__servers": 1,
             "synchronization__bucket": "4 kB",
@@ -109,7 +109,7 @@ CASES = {
         MLP,
         {
             **TWO_NODES,
-            "cluster__devices_per_node": 2,
+            "cluster__gpus_per_node": 2,
             "parallelism__tensor": 2,
             "synchronization__sum_on": "device",
             "synchronization__servers": 1,
@@ -166,7 +166,7 @@ def test_bytes_sent_by_pushes_and_pulls_match_a_manual_count(worlds):
             {
                 **TWO_NODES,
                 **sum_on_devices,
-                "cluster__devices_per_node": 2,
+                "cluster__gpus_per_node": 2,
                 "synchronization__servers": 1,
             },
             8,

@@ -34,7 +34,7 @@ UNSUPPORTED_PLANS = {
     "model.name": {"model": {"name": "googlenet"}},
     "parallelism.pipeline": {
         "model": {"name": "le2012"},
-        "cluster__devices_per_node": 4,
+        "cluster__gpus_per_node": 4,
         "parallelism__tensor": 2,
         "parallelism__pipeline": 2,
     },

@@ -22,15 +22,15 @@ from rehearsal.simulator.prediction.freeze import freeze_plan
 from tests.calibration.backend.small_plans import GPT, LLAMA, MOE, make_plan, with_grpo
 from tests.calibration.backend.validating.test_loss_check import use_ranks  # noqa: F401 - a fixture
 
-SEPARATE = {"rollout__gpus": 2, "cluster__devices_per_node": 4}
+SEPARATE = {"rollout__gpus": 2, "cluster__gpus_per_node": 4}
 ONE_STEP_OFF, ASYNC = (SEPARATE | {"rollout__max_staleness": bound} for bound in (1, 2))
-FOUR, FSDP = {"cluster__devices_per_node": 4}, {"parallelism__zero": 3}
+FOUR, FSDP = {"cluster__gpus_per_node": 4}, {"parallelism__zero": 3}
 PP, TP = {"parallelism__pipeline": 2}, {"parallelism__tensor": 2}
 CASES = {
     "colocated, TP, FSDP": (LLAMA, FOUR | TP | FSDP),
     "colocated, EP, PP": (MOE, FOUR | PP | {"parallelism__expert": 2}),
     "lockstep, PP, tied": (GPT, SEPARATE | PP),
-    "lockstep, CP, LoRA": (LLAMA, SEPARATE | {"parallelism__context": 2, "model__adapter_rank": 4}),
+    "lockstep, CP, LoRA": (LLAMA, SEPARATE | {"parallelism__context": 2, "model__lora_rank": 4}),
     "one-step-off, DDP": (LLAMA, ONE_STEP_OFF),
     "asynchronous, ZeRO-2": (LLAMA, ASYNC | {"parallelism__zero": 2, "rollout__max_sequences": 3}),
 }
@@ -93,7 +93,7 @@ def test_a_run_fails_if_the_generators_keep_their_old_weights(use_ranks):  # noq
 
 
 def test_weight_sync_allocates_nothing_per_parameter_beyond_the_weights():
-    plan = freeze_plan(make_plan(LLAMA, cluster__devices_per_node=1, model__vocabulary=2**27))
+    plan = freeze_plan(make_plan(LLAMA, cluster__gpus_per_node=1, model__vocabulary=2**27))
     module = build_module(plan.built_model, device="meta")
     num_layers = len(module.layers)
     trainer = SimpleNamespace(

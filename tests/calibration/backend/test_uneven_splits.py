@@ -40,7 +40,7 @@ def make_mixed_plan(plan_toml, num_nodes=2, gpus_per_node=1, slow_nodes=(1,), **
     """Return a small plan whose `slow_nodes` take three times as long."""
     cluster = {
         "cluster__nodes": num_nodes,
-        "cluster__devices_per_node": gpus_per_node,
+        "cluster__gpus_per_node": gpus_per_node,
         "cluster__network__link": "infiniband-hdr",
         "cluster__stragglers": [{"nodes": list(slow_nodes), "slowdown": 3}],
     }

@@ -90,7 +90,7 @@ def make_capture_plan(file, micro_batch=2, num_microbatches=1, gpus=1, seq_len=N
                 "global": micro_batch * num_microbatches * gpus // model_parallel_size,
                 "micro": micro_batch,
             },
-            "cluster": {"device": "h100", "nodes": 1, "devices_per_node": gpus},
+            "cluster": {"device": "h100", "nodes": 1, "gpus_per_node": gpus},
             "training": {"precision": "fp32", "framework": "torch"},
             **sections,
         }

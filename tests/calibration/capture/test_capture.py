@@ -192,7 +192,7 @@ def test_traced_model_has_mfu_between_0_and_1_under_zero_pipelining_and_fp8(capt
 def test_search_scale_and_compare_return_results_for_a_traced_model(capture_file):
     plan = make_capture_plan(capture_file("gpt"), 2, 4, gpus=2, training=BF16)
     assert simulate(search(plan).best).step_time_s <= simulate(plan).step_time_s
-    assert "devices" in str(scale(plan, {"cluster.devices_per_node": [1, 2, 4]}).to_json())
+    assert "devices" in str(scale(plan, {"cluster.gpus_per_node": [1, 2, 4]}).to_json())
     other_plan = make_capture_plan(capture_file("unet"), 2, 4, gpus=2, training=BF16)
     after = compare(plan, other_plan).to_json()["after"]
     assert after["step_time_s"] == pytest.approx(simulate(other_plan).step_time_s)

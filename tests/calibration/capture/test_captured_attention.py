@@ -42,7 +42,7 @@ def attention_time(tmp_path_factory):
             "model": {"file": str(folder / f"{has_mask}.json")},
             "batch": {"global": 32, "micro": 32},
             "training": {"precision": precision},
-            "cluster": {"device": "a100", "devices_per_node": 1},
+            "cluster": {"device": "a100", "gpus_per_node": 1},
         }
         return kernel_class_times(build_job(resolve_plan(Plan.from_mapping(plan))))["attention"]
 

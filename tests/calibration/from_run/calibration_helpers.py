@@ -10,7 +10,7 @@ ONE_NODE_PLAN = Plan.from_mapping(
         "model": {"name": "llama3-8b", "layers": 4, "sequence_length": 2048},
         "batch": {"global": 8, "micro": 1},
         "parallelism": {"zero": 3},
-        "cluster": {"device": "h100-sxm5-80gb", "devices_per_node": 8},
+        "cluster": {"device": "h100-sxm5-80gb", "gpus_per_node": 8},
     }
 )
 MEGATRON_PLAN = Plan.from_mapping(
@@ -19,7 +19,7 @@ MEGATRON_PLAN = Plan.from_mapping(
         "batch": {"global": 32, "micro": 1},
         "parallelism": {"tensor": 2, "zero": 1},
         "training": {"library": "megatron-lm"},
-        "cluster": {"device": "h100", "devices_per_node": 8},
+        "cluster": {"device": "h100", "gpus_per_node": 8},
     }
 )
 

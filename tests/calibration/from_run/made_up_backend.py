@@ -52,7 +52,7 @@ class Site(NamedTuple):
 def with_half_the_rate(plan, **options):
     cluster = plan.build_cluster()
     keys = {"cluster.network.bandwidth": f"{cluster.network.bandwidth / 2} B/s"}
-    return Site(keys | {"nics_per_node": int(cluster.adapters_per_node)}, **options)
+    return Site(keys | {"nics_per_node": int(cluster.nics_per_node)}, **options)
 
 
 def use_site(monkeypatch, site):

@@ -28,7 +28,7 @@ MOE_PLAN = Plan.from_mapping(
         "batch": {"global": 16, "micro": 1},
         "parallelism": {"zero": 3},
         "training": {"library": "deepspeed"},
-        "cluster": {"device": "h100", "devices_per_node": 8},
+        "cluster": {"device": "h100", "gpus_per_node": 8},
     }
 )
 
@@ -115,7 +115,7 @@ def test_a_damaged_setting_is_an_error(tmp_path, key, value):
 
 
 def test_a_large_unexplained_miss_is_shown_beside_the_prediction(tmp_path):
-    plan = ONE_NODE_PLAN.replace({"cluster.devices_per_node": 1, "parallelism.zero": None})
+    plan = ONE_NODE_PLAN.replace({"cluster.gpus_per_node": 1, "parallelism.zero": None})
     measured, site = 4 * step_time(plan), tmp_path / "site.toml"
     calibration = calibrate([(plan, measured)])
     calibration.save(site)

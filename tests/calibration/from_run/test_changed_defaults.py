@@ -222,7 +222,7 @@ def test_a_run_keeps_the_choices_that_only_its_own_fit_would_change(path):
 def test_a_run_keeps_its_number_of_nics(path, monkeypatch):
     measured = fit(make_plan(link="roce-100"), path)
     monkeypatch.setattr(profile_networks, "count_common_nics", lambda *_: 1)
-    assert make_plan(link="roce-100").cluster.network.adapters_per_node == 1
+    assert make_plan(link="roce-100").cluster.network.nics_per_node == 1
     assert check(make_plan(link="roce-100"), path, measured) == (False, "")
 
 
@@ -279,7 +279,7 @@ def test_a_run_records_what_was_stated_apart_from_its_defaults(path):
     (run,) = tomllib.loads(path.read_text())["calibration"]["runs"]
     stated, defaults = tomllib.loads(run["plan"]), tomllib.loads(run["defaults"])
     assert stated["training"] == {"library": "fsdp"}
-    assert stated["cluster"] == {"device": "a100", "gpus": 4, "devices_per_node": 2}
+    assert stated["cluster"] == {"device": "a100", "gpus": 4, "gpus_per_node": 2}
     assert defaults["parallelism.zero"] == 3
     assert defaults.keys() >= {"batch.micro", "cluster.nodes", "cluster.network.link"}
 

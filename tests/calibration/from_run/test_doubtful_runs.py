@@ -7,7 +7,7 @@ from tests.calibration.from_run.calibration_helpers import step_time, with_profi
 
 GUESS = {"key": "model.sequence_length", "value": 2048, "reason": "the job sets no maximum length"}
 STATED = {
-    "model": {"name": "qwen2.5-7b", "sequence_length": 2048, "adapter_rank": 8, "kernels": "liger"},
+    "model": {"name": "qwen2.5-7b", "sequence_length": 2048, "lora_rank": 8, "kernels": "liger"},
     "batch": {"micro": 1, "global": 64},
     "parallelism": {"recompute": "full", "zero": 3},
     "training": {"library": "deepspeed", "tool": "hf-trainer"},

@@ -31,7 +31,7 @@ OFFLOAD_PLAN = Plan.from_mapping(
         "batch": {"global": 8, "micro": 1},
         "parallelism": {"zero": 3, "recompute": "full"},
         "training": {"library": "deepspeed", "offload": True},
-        "cluster": {"device": "h100", "devices_per_node": 8},
+        "cluster": {"device": "h100", "gpus_per_node": 8},
     }
 )
 RESNET_PLAN = Plan.from_mapping(

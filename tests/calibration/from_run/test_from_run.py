@@ -39,7 +39,7 @@ def test_calibrating_on_the_predicted_step_time_leaves_the_prediction_unchanged(
             "model": {"name": "llama3-8b", "sequence_length": 2048},
             "batch": {"global": 128},
             "training": {"library": "deepspeed"},
-            "cluster": {"device": "a100", "devices_per_node": 8},
+            "cluster": {"device": "a100", "gpus_per_node": 8},
         }
     )
     predicted = step_time(plan)
@@ -175,7 +175,7 @@ def test_nccl_tests_and_run_calibration_give_equal_step_times_in_either_order(
         log_lines.append(f"{size} {size // 4} float sum -1 {timing_columns} {timing_columns}\n")
     Path("nccl.log").write_text("".join(log_lines))
     links_args = ["calibrate", "--from-nccl-tests", "nccl.log"]
-    for override in ("device=h100-sxm5-80gb", "nodes=2", "devices_per_node=8"):
+    for override in ("device=h100-sxm5-80gb", "nodes=2", "gpus_per_node=8"):
         links_args += ["--set", f"cluster.{override}"]
     assert exit_code([*links_args, "--out", "a.toml"]) == 0
     measured = 1.1 * step_time(with_profile(plan_on_nodes(2), tmp_path / "a.toml"))

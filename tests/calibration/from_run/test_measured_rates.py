@@ -344,7 +344,7 @@ def test_default_nics_of_a_gpu_fabric_carry_a_stated_rate():
     times = [step(16, **stated, bandwidth=f"{rate} Gbit/s") for rate in (5, 20, 50, 96, 100)]
     assert times == sorted(times, reverse=True)
     what_if = job(2, link="ethernet-25", bus_bandwidth="80 GB/s")
-    assert what_if.cluster.network.adapters_per_node == 1
+    assert what_if.cluster.network.nics_per_node == 1
 
 
 @pytest.mark.parametrize("profile", ["named", "unnamed"])

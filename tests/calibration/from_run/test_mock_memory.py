@@ -15,7 +15,7 @@ PLAN = Plan.from_mapping(
         "batch": {"micro": 2, "global": 64},
         "parallelism": {"zero": 3, "recompute": "none"},
         "training": {"library": "hf-fsdp"},
-        "cluster": {"device": "h100", "devices_per_node": 8},
+        "cluster": {"device": "h100", "gpus_per_node": 8},
     }
 )
 

@@ -27,7 +27,7 @@ PLAN = Plan.from_mapping(
         "batch": {"global": 16, "micro": 1},
         "parallelism": {"tensor": 2, "pipeline": 2, "zero": 1, "recompute": "none"},
         "training": {"library": "megatron-lm"},
-        "cluster": {"device": "h100", "nodes": 2, "devices_per_node": 8},
+        "cluster": {"device": "h100", "nodes": 2, "gpus_per_node": 8},
     }
 )
 TRUE_SITE = """
@@ -290,11 +290,11 @@ def test_kernels_beyond_the_bound_of_their_factor_are_reported_and_not_stored(tm
 def test_samples_of_varying_length_keep_their_oom(tmp_path, factor, edit):
     plan = Plan.from_mapping(
         {
-            "model": {"name": "llama3-8b", "sequence_length": 4096, "adapter_rank": 16},
+            "model": {"name": "llama3-8b", "sequence_length": 4096, "lora_rank": 16},
             "batch": {"global": 16, "micro": 2, "mean_length": 750, "length_deviation": 600},
             "parallelism": {"recompute": "none"},
             "training": {"library": "hf-ddp"},
-            "cluster": {"device": "h100", "devices_per_node": 8},
+            "cluster": {"device": "h100", "gpus_per_node": 8},
         }
     )
     before, (_, after) = predict(plan), calibrate_scaled_peaks(plan, tmp_path, factor, edit)

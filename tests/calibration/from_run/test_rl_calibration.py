@@ -14,7 +14,7 @@ from rehearsal.simulator.prediction.resolve import resolve_plan
 ORDINARY = {
     "model": {"name": "qwen2.5-0.5b"},
     "batch": {"global": 64},
-    "cluster": {"device": "h100", "nodes": 1, "devices_per_node": 4},
+    "cluster": {"device": "h100", "nodes": 1, "gpus_per_node": 4},
 }
 PLAN = Plan.from_mapping(
     ORDINARY
@@ -128,7 +128,7 @@ def test_each_phase_moves_its_own_parameters_and_predicts_another_layout(tmp_pat
     assert calibration.parameters["software.rl_scoring"] == pytest.approx(2.5, rel=0.02)
     for name in ("software.rl_update", "software.rl_weight_sync"):
         assert calibration.parameters[name] == pytest.approx(calibration.usual[name], rel=0.02)
-    other = PLAN.replace({"cluster.devices_per_node": 8, "rollout.response_length": 500})
+    other = PLAN.replace({"cluster.gpus_per_node": 8, "rollout.response_length": 500})
     actual, expected = (
         predict(with_profile(other, tmp_path, text)).rollout.phases
         for text in (calibration.profile, truth)

@@ -23,7 +23,7 @@ PLAN = Plan.from_mapping(
         "model": {"name": "llama3-8b"},
         "batch": {"global": 64, "micro": 1},
         "parallelism": {"zero": 3},
-        "cluster": {"device": "h100-sxm5-80gb", "devices_per_node": 8},
+        "cluster": {"device": "h100-sxm5-80gb", "gpus_per_node": 8},
     }
 )
 

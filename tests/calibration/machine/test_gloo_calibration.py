@@ -72,7 +72,7 @@ def test_fsdp_pays_for_slow_gathers_and_scatters_although_python_takes_longer(tm
     general = {key: value for key, value in links["loopback"].items() if key not in RELATIVE_COSTS}
 
     def predict(name, links, zero):
-        cluster = {"device": write_profile(tmp_path / name, links), "devices_per_node": 2}
+        cluster = {"device": write_profile(tmp_path / name, links), "gpus_per_node": 2}
         sections = SMALL_GPT | {"cluster": cluster, "parallelism": {"zero": zero}}
         return simulate(Plan.from_mapping(sections))
 
@@ -92,7 +92,7 @@ def test_fsdp_pays_for_slow_gathers_and_scatters_although_python_takes_longer(tm
 def test_fsdp_overlaps_nothing_on_a_cpu_even_if_the_link_is_slow():
     def predict(bandwidth):
         network = {"link": "ethernet-1", "bandwidth": bandwidth}
-        cluster = {"device": str(PROFILE), "nodes": 2, "devices_per_node": 1, "network": network}
+        cluster = {"device": str(PROFILE), "nodes": 2, "gpus_per_node": 1, "network": network}
         sections = SMALL_GPT | {"cluster": cluster, "parallelism": {"zero": 3}}
         return simulate(Plan.from_mapping(sections))
 
@@ -134,9 +134,9 @@ def test_kernels_lose_less_time_to_a_slow_link_than_to_loopback():
         slowdown = resolve_plan(plan).profile.overlap_slowdown
         return slowdown / (1 + slowdown)
 
-    on_ethernet = lost_share(nodes=2, devices_per_node=1, network={"link": "ethernet-1"})
+    on_ethernet = lost_share(nodes=2, gpus_per_node=1, network={"link": "ethernet-1"})
     # The profile's loopback carries 1.14 GB/s.
-    assert on_ethernet / lost_share(devices_per_node=2) == pytest.approx(0.125 / 1.14, rel=0.1)
+    assert on_ethernet / lost_share(gpus_per_node=2) == pytest.approx(0.125 / 1.14, rel=0.1)
 
 
 @pytest.mark.parametrize("comm_time", [0.8, 1.3], ids=["shorter", "longer than the step"])

@@ -211,7 +211,7 @@ def test_calibration_profile_fitted_to_nccl_timings_predicts_an_unmeasured_messa
     profile |= {key: fitted[key] for key in ("format", "links", "networks")}
     (tmp_path / "h100.toml").write_text(to_toml(profile))
     for nodes, time in time_fn_by_nodes.items():
-        cluster_section = {"device": str(tmp_path / "h100.toml"), "devices_per_node": 4}
+        cluster_section = {"device": str(tmp_path / "h100.toml"), "gpus_per_node": 4}
         collective = {"pattern": "all-reduce", "size": "256 MiB"}  # not among the rows
         plan = {"collective": collective, "cluster": cluster_section | {"nodes": nodes}}
         predicted = predict_collective(CollectivePlan.from_mapping(plan))

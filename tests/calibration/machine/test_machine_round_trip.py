@@ -36,7 +36,7 @@ SITES = [Site("none", 1.0), Site("gemm", 1.4), Site("attention", 1.6), Site("ele
 
 def make_plan(job, device, length=2048):
     keys = {"batch.global": 16, "batch.micro": 1, "model.sequence_length": length}
-    return load(job | keys | {"cluster.device": str(device), "cluster.devices_per_node": 8})
+    return load(job | keys | {"cluster.device": str(device), "cluster.gpus_per_node": 8})
 
 
 @pytest.fixture(scope="module")

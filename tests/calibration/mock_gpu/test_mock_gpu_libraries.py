@@ -28,7 +28,7 @@ MOE_JOB = {
     "batch": {"micro": 1, "global": 8},
     "parallelism": {"zero": 3, "recompute": "none"},
     "training": {"library": "deepspeed-0.20", "tool": "hf-trainer"},
-    "cluster": {"device": "l4", "devices_per_node": 8},
+    "cluster": {"device": "l4", "gpus_per_node": 8},
 }
 ADAM_8_BIT_JOB = {
     "model": {"name": "llama3.2-1b", "sequence_length": 2048, "lora_rank": 16},

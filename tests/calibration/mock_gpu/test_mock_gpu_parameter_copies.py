@@ -65,7 +65,7 @@ def compare_peaks(keys, num_workers, micro, **changes):
         model__widths=[16, *[WIDTH] * (NUM_LAYERS + 1), 16],  # the host generates the inputs
         batch={"global": micro * num_workers, "micro": micro},
         training__optimizer="adam",
-        cluster={"device": "h100", "nodes": 1, "devices_per_node": num_workers},
+        cluster={"device": "h100", "nodes": 1, "gpus_per_node": num_workers},
         synchronization=keys,
         **changes,
     )

@@ -48,7 +48,7 @@ def summarize(text):
 
 
 def h100_time_us(size, nodes, pattern="all-reduce", **cluster):
-    return predict_time_us(size, pattern, device="h100", nodes=nodes, devices_per_node=8, **cluster)
+    return predict_time_us(size, pattern, device="h100", nodes=nodes, gpus_per_node=8, **cluster)
 
 
 @pytest.mark.parametrize("prefix", ["", " 0: ", "[1,0]<stdout>:"])
@@ -178,7 +178,7 @@ def test_unclear_run_is_refused(tmp_path, text, message):
 def test_one_size_fits_the_bandwidth_and_keeps_the_latency(tmp_path):
     profile, messages = fit_log_text(tmp_path, ONE_SIZE_LOG)
     assert "the latency is kept" in messages
-    cluster = {"device": "gb10", "nodes": 2, "devices_per_node": 1}
+    cluster = {"device": "gb10", "nodes": 2, "gpus_per_node": 1}
     large, small = (
         predict_time_us(size, "all-gather", **cluster, profile=profile) for size in (16 * GIB, 8)
     )
@@ -196,7 +196,7 @@ def test_one_size_fits_the_bandwidth_and_keeps_the_latency(tmp_path):
     ],
 )
 def test_slow_large_messages_leave_the_latency_as_it_is(tmp_path, name, device, nodes, sizes):
-    cluster = {"device": device, "nodes": nodes, "devices_per_node": 8}
+    cluster = {"device": device, "nodes": nodes, "gpus_per_node": 8}
     times = {size: 2 * predict_time_us(size, **cluster) for size in sizes}
     profile, _ = fit_log_text(tmp_path, make_log(times, nodes, name))
     large = predict_time_us(sizes[-1], **cluster, profile=profile)

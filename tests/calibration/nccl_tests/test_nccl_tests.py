@@ -97,7 +97,7 @@ def test_links_fitted_to_an_nccl_log_predict_held_out_message_sizes(tmp_path):
     assert written["format"] == 2
     assert written["base"] == "a100"
     assert written["fit"]["rows"] == len(MEASURED_TIMES_US)
-    cluster = {"device": "a100-sxm4-80gb", "devices_per_node": 8, "profile": str(profile_path)}
+    cluster = {"device": "a100-sxm4-80gb", "gpus_per_node": 8, "profile": str(profile_path)}
     collective = {"pattern": "all-reduce", "size": "512 MiB"}
     plan = CollectivePlan.from_mapping({"collective": collective, "cluster": cluster})
     assert predict_collective(plan).time_s == pytest.approx(2 * 4218.4e-6, rel=0.1)
@@ -109,8 +109,8 @@ def test_geforce_log_calibrates_collectives_through_host_memory_but_not_nvlink(t
     times_at_1_gb_per_s = {size: 60 + size / 1000 for size in MEASURED_TIMES_US}
     log_path.write_text(make_log(times_at_1_gb_per_s, device="NVIDIA GeForce RTX 4090"))
     fit_log([log_path], profile_path)
-    node = {"device": "rtx-4090", "devices_per_node": 8}
-    network = {"link": "infiniband-hdr", "adapters_per_node": 8}
+    node = {"device": "rtx-4090", "gpus_per_node": 8}
+    network = {"link": "infiniband-hdr", "nics_per_node": 8}
 
     def all_reduce_time(**cluster):
         collective = {"pattern": "all-reduce", "size": "512 MiB"}
@@ -155,11 +155,11 @@ def test_two_node_fit_reproduces_logged_times_on_non_blocking_and_star_networks(
     assert "worst error" in messages
     written = tomllib.loads((tmp_path / "links.toml").read_text())
     assert written["fit"]["largest_error"] < 0.1
-    cluster = {"device": "a100", "nodes": 2, "devices_per_node": 8, "profile": profile_path}
+    cluster = {"device": "a100", "nodes": 2, "gpus_per_node": 8, "profile": profile_path}
     for size, time in times.items():
         assert predict_time_us(size, **cluster) == pytest.approx(time, rel=0.1)
     for nics, topology in [(4, "switch"), (8, "star")]:
-        network = {"link": "infiniband-hdr", "adapters_per_node": nics}
+        network = {"link": "infiniband-hdr", "nics_per_node": nics}
         predicted = predict_time_us(2**30, **cluster, network=network | {"topology": topology})
         assert predicted == pytest.approx(times[2**30], rel=0.03)
 
@@ -167,8 +167,8 @@ def test_two_node_fit_reproduces_logged_times_on_non_blocking_and_star_networks(
 def test_fitting_an_ethernet_log_removes_the_reports_note_about_tcp_bandwidth(tmp_path):
     overrides = ["cluster.network.link=ethernet-100"]
     profile_path, _ = fit_log_text(tmp_path, make_log(linear_times(200, 5.0), nodes=2), overrides)
-    network = {"link": "ethernet-100", "adapters_per_node": 1}
-    cluster = {"device": "a100", "nodes": 2, "devices_per_node": 8, "network": network}
+    network = {"link": "ethernet-100", "nics_per_node": 1}
+    cluster = {"device": "a100", "nodes": 2, "gpus_per_node": 8, "network": network}
     plan = Plan.from_mapping(
         {"model": {"name": "gpt2"}, "batch": {"global": 16}, "cluster": cluster}
     )
@@ -183,7 +183,7 @@ def test_fitted_links_reproduce_random_synthetic_logs_within_10_percent(tmp_path
     nodes = [1, 3, 4, 16][seed]
     times = linear_times(rng.uniform(40, 100) * nodes, rng.uniform(1, 40))
     profile_path, _ = fit_log_text(tmp_path, make_log(times, nodes, name))
-    cluster = {"device": match_catalogue_device(name), "nodes": nodes, "devices_per_node": 8}
+    cluster = {"device": match_catalogue_device(name), "nodes": nodes, "gpus_per_node": 8}
     for size, time in times.items():
         assert predict_time_us(size, **cluster, profile=profile_path) == pytest.approx(
             time, rel=0.1
@@ -205,10 +205,10 @@ def test_time_merged_with_the_root_column_is_parsed():
 
 def test_headerless_log_is_fitted_with_cluster_overrides(tmp_path):
     times = linear_times(60, 0.59)
-    overrides = ["cluster.device=a100", "cluster.nodes=2", "cluster.devices_per_node=8"]
+    overrides = ["cluster.device=a100", "cluster.nodes=2", "cluster.gpus_per_node=8"]
     profile_path, _ = fit_log_text(tmp_path, "\n".join(result_lines(times, 16)), overrides)
     predicted = predict_time_us(
-        2**30, device="a100", nodes=2, devices_per_node=8, profile=profile_path
+        2**30, device="a100", nodes=2, gpus_per_node=8, profile=profile_path
     )
     assert predicted == pytest.approx(times[2**30], rel=0.03)
 
@@ -219,8 +219,8 @@ def test_geforce_log_faster_than_host_memory_implies_peer_to_peer(tmp_path):
         tmp_path, make_log(times, device="NVIDIA GeForce RTX 4090")
     )
     assert "has peer-to-peer access" in messages
-    cluster = {"device": "rtx-4090", "devices_per_node": 8}
-    other = {"device": "rtx-3090", "devices_per_node": 8}
+    cluster = {"device": "rtx-4090", "gpus_per_node": 8}
+    other = {"device": "rtx-3090", "gpus_per_node": 8}
     assert predict_time_us(2**30, **other, profile=profile_path) > 2 * times[2**30]
     assert predict_time_us(2**30, **cluster, profile=profile_path) == pytest.approx(
         times[2**30], rel=0.03

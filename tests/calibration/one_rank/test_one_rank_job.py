@@ -18,7 +18,7 @@ from rehearsal.simulator.interop.torchtitan_models import DEBUG_MODEL
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from tests.installation.releases import needs_transformers_tp
 
-CLUSTER = {"device": "epyc-7742", "devices_per_node": 8}
+CLUSTER = {"device": "epyc-7742", "gpus_per_node": 8}
 MOE_PLAN = {
     "model": {
         "name": "qwen3-30b-a3b",
@@ -26,7 +26,7 @@ MOE_PLAN = {
         "hidden": 64,
         "heads": 2,
         "kv_heads": 2,
-        "head_width": 32,
+        "head_dim": 32,
         "experts": 8,
         "top_k": 2,
         "expert_feed_forward": 64,
@@ -160,7 +160,7 @@ def test_compiled_torchtitan_job_calibrates_its_time_and_checks_its_traffic():
 
 @needs("accelerate")
 def test_job_with_varying_lengths_keeps_the_worst_case_peak():
-    sizes = {"hidden": 64, "heads": 8, "kv_heads": 8, "head_width": 8, "feed_forward": 256}
+    sizes = {"hidden": 64, "heads": 8, "kv_heads": 8, "head_dim": 8, "feed_forward": 256}
     model = {"name": "gemma2-9b", "layers": 4, "vocabulary": 512, "sequence_length": 256, **sizes}
     batch = {"global": 16, "micro": 2, "mean_length": 60, "padding": "longest"}
     plan = Plan.from_mapping(MOE_PLAN | {"model": model, "batch": batch})
@@ -179,7 +179,7 @@ def test_job_with_varying_lengths_keeps_the_worst_case_peak():
 @needs_transformers_tp
 def test_deep_job_with_a_sharded_embedding_stays_finite():
     # With tokens of other ranks' shards, this job has NaNs after its first step.
-    sizes = {"hidden": 256, "heads": 8, "kv_heads": 8, "head_width": 32, "feed_forward": 256}
+    sizes = {"hidden": 256, "heads": 8, "kv_heads": 8, "head_dim": 32, "feed_forward": 256}
     model = {"name": "gemma3-4b", "layers": 12, "vocabulary": 512, "sequence_length": 32, **sizes}
     plan = Plan.from_mapping(
         MOE_PLAN | {"model": model}, {"parallelism.tensor": 8, "batch.global": 2}

@@ -35,14 +35,14 @@ def test_spreadsheet_with_other_letter_case_and_a_summary_row(tmp_path, last_row
     path = write(tmp_path, TABLE, f"Name,MBS,GPUs,Time\nsum,1,1,0.2\nb,2,2,0.1\n{last_row}\n")
     rows = read_score_file(path).rows
     assert [row.id for row in rows] == ["sum", "b"]
-    assert rows[1].overrides == {"batch.micro": 2, "cluster.devices_per_node": 2}
+    assert rows[1].overrides == {"batch.micro": 2, "cluster.gpus_per_node": 2}
     assert list(score_files([path]).to_json()["files"][0]["groups"]) == ["h100"]
 
 
 def test_row_takes_aliases_but_not_one_key_twice(tmp_path):
     row = '[[row]]\nmeasured = { step_time_s = 1 }\nset = { "cluster.gpus_per_node" = 2%s }\n'
     (only,) = read_score_file(write(tmp_path, PLAN + row % "")).rows
-    assert only.overrides == {"cluster.devices_per_node": 2}
+    assert only.overrides == {"cluster.gpus_per_node": 2}
     with pytest.raises(PlanError, match=r"sets cluster\.gpus_per_node again"):
         read_score_file(write(tmp_path, PLAN + row % ', "cluster.nproc_per_node" = 4'))
 

@@ -58,7 +58,7 @@ def predict(tmp_path, *kernels, settings=""):
 def build_step(devices=1, **parallelism):
     mapping = {
         "model": MODEL,
-        "cluster": {"device": "h100-sxm5-80gb", "devices_per_node": devices},
+        "cluster": {"device": "h100-sxm5-80gb", "gpus_per_node": devices},
         "batch": {"global": 2, "micro": 2 // devices},
         "parallelism": parallelism,
     }

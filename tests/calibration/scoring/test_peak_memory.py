@@ -73,7 +73,7 @@ def test_deepspeed_pipeline_oom_accounts_for_retained_logits(memory_gb, pp, micr
         "cluster": {"device": f"v100-sxm2-{memory_gb}gb", "nodes": 2},
     }
     plan_sections["model"] |= {"sequence_length": 2048, "vocabulary": 50304}
-    plan_sections["cluster"] |= {"devices_per_node": 4, "fabric": "nvlink-2"}
+    plan_sections["cluster"] |= {"gpus_per_node": 4, "fabric": "nvlink-2"}
     job = schedule_plan(freeze_plan(Plan.from_mapping(plan_sections)))
     verdict = fit_verdict(find_peak(job).breakdown, job.cluster.device.memory)
     assert verdict != ("no" if ran else "yes")

@@ -324,7 +324,7 @@ model.name = "llama3-8b"
 model.sequence_length = 2048
 training.library = "torchtitan"
 batch.global = 256
-cluster = { device = "h100", devices_per_node = 8 }
+cluster = { device = "h100", gpus_per_node = 8 }
 """
 MEMORY_COLUMNS = """
 [columns]
@@ -374,7 +374,7 @@ def test_scoring_picks_the_same_automatic_defaults_and_step_time_as_simulate():
             "model": {"name": "llama3-8b", "sequence_length": 2048},
             "batch": {"global": 128},
             "training": {"library": "deepspeed"},
-            "cluster": {"device": "a100", "devices_per_node": 8},
+            "cluster": {"device": "a100", "gpus_per_node": 8},
         }
     )
     scored, simulated = predict_quantities(plan), simulate(plan, engine="analytical")

@@ -49,7 +49,7 @@ def test_scan_rate_measured_in_one_search_predicts_the_query_time_of_another(pla
 def test_sharded_replicated_index_scans_as_many_codes_per_query_as_a_single_index(plan):
     pytest.importorskip("faiss", reason="pip install faiss-cpu")
     plan = plan.replace({"similarity_search.vectors": 5000})
-    four_devices = {"cluster.devices_per_node": 4, "similarity_search.shards": 2}
+    four_devices = {"cluster.gpus_per_node": 4, "similarity_search.shards": 2}
     unsharded, sharded = (
         run_search(variant, repeats=1) for variant in (plan, plan.replace(four_devices))
     )

@@ -60,7 +60,7 @@ def test_a_step_simulates_messages_only_where_unlike_collectives_contend(
     monkeypatch, synchronization, pipeline, needs_messages
 ):
     sections = irregular_plan(2).model_dump(by_alias=True, exclude_unset=True)
-    sections["cluster"] |= {"nodes": 6, "devices_per_node": 1, "background": []}
+    sections["cluster"] |= {"nodes": 6, "gpus_per_node": 1, "background": []}
     sections["cluster"]["network"] |= {
         "topology": "wheel",
         "placement": "rank",
@@ -180,8 +180,8 @@ def make_moe_plan(**changes):
             "cluster": {
                 "device": "h100",
                 "nodes": 8,
-                "devices_per_node": 8,
-                "network": {"link": "infiniband-hdr", "adapters_per_node": 8} | network,
+                "gpus_per_node": 8,
+                "network": {"link": "infiniband-hdr", "nics_per_node": 8} | network,
             },
         }
     )

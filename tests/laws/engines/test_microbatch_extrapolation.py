@@ -32,8 +32,8 @@ def make_hsdp_plan(microbatches, link="roce-100"):
             "cluster": {
                 "device": "h100",
                 "nodes": 8,
-                "devices_per_node": 8,
-                "network": {"link": link, "adapters_per_node": 1},
+                "gpus_per_node": 8,
+                "network": {"link": link, "nics_per_node": 1},
             },
         }
     )

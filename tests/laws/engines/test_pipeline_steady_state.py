@@ -161,7 +161,7 @@ def test_extrapolation_is_exact_with_shared_links(schedule, rounds, multipath):
     long_plan = long_plan.replace(
         {
             "cluster.nodes": 16,
-            "cluster.devices_per_node": 1,
+            "cluster.gpus_per_node": 1,
             "cluster.network.topology": "leaf-spine",
             "cluster.network.leaves": 4,
             "cluster.network.spines": 2,

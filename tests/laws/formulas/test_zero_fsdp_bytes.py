@@ -101,7 +101,7 @@ def test_torch_zero2_pads_buckets_to_equal_shards():
             "training": {"precision": "fp32", "framework": "torch"},
             "parallelism": {"zero": 2},
             "synchronization": {"bucket": "4 kB"},
-            "cluster": {"device": "v100", "devices_per_node": 4, "fabric": "nvlink-2"},
+            "cluster": {"device": "v100", "gpus_per_node": 4, "fabric": "nvlink-2"},
         }
     )
     assert comm_totals(plan) == {
@@ -299,7 +299,7 @@ def test_fsdp2_pads_tensors_to_equal_shards():
             "batch": {"global": 16, "micro": 4},
             "parallelism": {"data": 4, "zero": 3},
             "training": {"precision": "fp32", "framework": "torch"},
-            "cluster": {"device": "v100", "devices_per_node": 4, "fabric": "nvlink-2"},
+            "cluster": {"device": "v100", "gpus_per_node": 4, "fabric": "nvlink-2"},
         }
     )
     first_layer, padded = 16 * 32 + 32, 12 * (32 + 1)

@@ -21,7 +21,7 @@ def make_plan(changes=None, *, device_by_node=None):
     sections = {
         "model": {"name": "llama3-8b"},
         "batch": {"global": 32},
-        "cluster": {"device": H100, "nodes": 2, "devices_per_node": 8},
+        "cluster": {"device": H100, "nodes": 2, "gpus_per_node": 8},
         "run": {"tokens": 1e11, "region": price_and_carbon.region_names()[0]},
     }
     sections["cluster"] |= {"stragglers": node_overrides} if node_overrides else {}

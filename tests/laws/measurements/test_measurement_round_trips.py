@@ -33,7 +33,7 @@ def list_true_statements(site, profile):
     statements = [site.named | {key: value} for key, value in site.network.items()]
     if "bandwidth" in site.network:
         plan = site.plan(2, statements[-1], profile)
-        if plan.cluster.network.adapters_per_node < site.network["nics_per_node"]:
+        if plan.cluster.network.nics_per_node < site.network["nics_per_node"]:
             is_warned = "check link and nics_per_node" in str(describe_fit_caveats(plan))
             statements = statements[:-1] if is_warned else statements
     return [*statements, site.network]

@@ -6,7 +6,7 @@ from rehearsal import Plan, simulate
 from rehearsal.simulator.prediction.peak_memory import find_worst_device
 from rehearsal.simulator.prediction.resolve import resolve_plan
 
-LLAMA = {"model": {"name": "llama3-8b"}, "cluster": {"device": "h100", "devices_per_node": 8}}
+LLAMA = {"model": {"name": "llama3-8b"}, "cluster": {"device": "h100", "gpus_per_node": 8}}
 MAXTEXT = {
     "training.library": "maxtext",
     "parallelism.recompute": "all-but-qkv",

@@ -22,7 +22,7 @@ def peak_breakdown(
         "batch": {"global": devices * microbatches * micro, "micro": micro},
         "parallelism": parallelism,
         "training": {"foreach": foreach} | ({"library": library} if library else {}),
-        "cluster": {"device": "a100-sxm4-80gb", "devices_per_node": devices},
+        "cluster": {"device": "a100-sxm4-80gb", "gpus_per_node": devices},
     }
     return find_step_peak(partition_plan(freeze_plan(Plan.model_validate(sections)))).breakdown
 

@@ -12,7 +12,7 @@ def test_the_gpus_keep_16_bit_shards_when_the_host_has_the_master_weights():
             "batch": {"global": 2, "micro": 1},
             "parallelism": {"zero": zero},
             "training": {"offload": True},
-            "cluster": {"device": "a100-sxm4-80gb", "devices_per_node": 2},
+            "cluster": {"device": "a100-sxm4-80gb", "gpus_per_node": 2},
         }
         return simulate(Plan.from_mapping(sections)).memory.weights
 

@@ -41,7 +41,7 @@ def test_the_measured_nics_are_those_of_all_nodes(h100_site, order):
     groups = [{"device": device, "nodes": 2} for device in ["h100", "a100"][::order]]
     result = simulate(make_llama(32, groups=groups, profile=h100_site))
 
-    assert result.plan.cluster.network.adapters_per_node == 1
+    assert result.plan.cluster.network.nics_per_node == 1
     assert result.plan.cluster.device == "h100"
     assert result.interval_kind != "calibrated"  # no run had an A100
     assert [job.profile.name for job in list_device_jobs(result)] == ["h100-site"] * 2
@@ -61,7 +61,7 @@ def test_relaxed_workers_keep_the_measured_nics(h100_site, order):
     plan = make_llama(32, groups=groups, profile=h100_site)
     workers = simulate(plan.replace(scheme="local-sgd", workers=2, period=8)).run.worker_plans
 
-    assert [worker.cluster.network.adapters_per_node for worker in workers] == [1, 1]
+    assert [worker.cluster.network.nics_per_node for worker in workers] == [1, 1]
 
 
 @pytest.mark.parametrize(
@@ -85,7 +85,7 @@ def test_a_refusal_names_the_types_that_lack_a_figure(devices, objective, messag
 def test_the_default_nics_are_the_fewest_of_any_type(other, num_nics, order):
     plan = make_plan(["h100", other], order, {"precision": "fp16"})
 
-    assert plan.cluster.network.adapters_per_node == num_nics
+    assert plan.cluster.network.nics_per_node == num_nics
 
 
 def test_the_default_link_is_that_of_the_first_group(order):

@@ -189,7 +189,7 @@ def test_efficiency_counts_gpus_if_the_mix_stays_the_same():
 
 def test_the_capacity_of_a_mix_is_the_sum_over_its_gpus():
     changes = {"gpus_per_node": 2, "batch.global": 96}
-    over = {"cluster.groups[1].nodes": [1, 3], "cluster.devices_per_node": [2, 4]}
+    over = {"cluster.groups[1].nodes": [1, 3], "cluster.gpus_per_node": [2, 4]}
     baseline, *_, largest = scale(make_mixed(changes), over).points
     fast, slow = (
         simulate(make_mixed(changes | {"batch.global": 48}, [(name, 1)])).samples_per_s

@@ -101,7 +101,14 @@ def test_the_price_of_a_group_describes_its_gpu(device, price):
         (MOE | {"expert": 2}, 2),
         (MOE | {"expert": 4, "context": 2}, 2),
         (MOE | {"expert": 2} | HSDP, 4),
-        ({"precision": "fp8", "model.kernels": "engine", "training.scale_group": "stage"}, 8),
+        (
+            {
+                "precision": "fp8",
+                "model.kernels": "engine",
+                "training.amax_reduction_group": "stage",
+            },
+            8,
+        ),
     ],
     ids=str,
 )

@@ -365,7 +365,7 @@ def test_ecmp_hashes_nccls_channels_which_double_on_few_fast_nics(
     resolved = resolve_plan(plan.replace(changes))
     placement = place_nodes(resolved, resolved.profile)
     network = build_routed_network(resolved.cluster, placement=placement)
-    num_nics = 1 if fabric == RAILS else resolved.built_cluster.adapters_per_node
+    num_nics = 1 if fabric == RAILS else resolved.built_cluster.nics_per_node
     assert network.num_flows == channels_per_nic * num_nics
 
 

@@ -107,7 +107,7 @@ def test_data_parallel_step_time_on_a_star_equals_a_non_blocking_network(data, o
 @pytest.mark.parametrize("num_nics", [1, 2, 4])
 def test_multi_nic_step_time_on_a_star_equals_a_non_blocking_network(num_nics):
     options = {"data": 12, "per_node": 4, "layers": 2}
-    options["network"] = {"adapters_per_node": num_nics}
+    options["network"] = {"nics_per_node": num_nics}
     non_blocking_plan, star = (
         make_networked_plan("switch", **options),
         make_networked_plan("star", **options),

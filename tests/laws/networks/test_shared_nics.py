@@ -112,15 +112,15 @@ def test_middle_pipeline_stage_is_bound_by_both_directions_sharing_one_nic():
         {"parallelism.pipeline": 2, "parallelism.schedule": "dualpipe"},
         # A step of ring attention leaves a node through the sender's NIC alone.
         {"parallelism.context": 4, "cluster.network.link": "infiniband-sdr"},
-        {"parallelism.context": 4, "cluster.network.adapters_per_node": 1},
+        {"parallelism.context": 4, "cluster.network.nics_per_node": 1},
     ],
 )
 def test_small_group_step_time_is_equal_on_a_non_blocking_network_and_a_star(keys):
-    network = {"link": "ethernet-100", "adapters_per_node": 2}
+    network = {"link": "ethernet-100", "nics_per_node": 2}
     sections = {
         "model": {"name": "gpt2", "layers": 2, "attention": "flash"},
         "batch": {"global": 8, "micro": 1},
-        "cluster": {"device": "a100", "nodes": 2, "devices_per_node": 2},
+        "cluster": {"device": "a100", "nodes": 2, "gpus_per_node": 2},
     }
     sections["cluster"]["network"] = network
     non_blocking_plan = Plan.from_mapping(sections, keys)
@@ -135,9 +135,9 @@ def test_adjacent_senders_share_a_nic_even_if_other_nics_are_idle():
             "model": {"name": "llama2-7b", "layers": 4},
             "batch": {"global": 8, "micro": 1},
             "parallelism": {"pipeline": 4},
-            "cluster": {"device": "a100", "nodes": 2, "devices_per_node": 4},
+            "cluster": {"device": "a100", "nodes": 2, "gpus_per_node": 4},
         }
-        sections["cluster"]["network"] = {"link": "roce-25", "adapters_per_node": nics}
+        sections["cluster"]["network"] = {"link": "roce-25", "nics_per_node": nics}
         messages = simulate(Plan.from_mapping(sections)).to_json()["messages"]
         return sum(row["alone_s"] for row in messages if row["op"] == "send")
 

@@ -137,7 +137,7 @@ def test_streams_match_a_simulation_of_every_chunk(network, pattern, algorithm, 
     steps = COLLECTIVE_ALGORITHMS[pattern, algorithm].build_steps(num_hosts, SIZE, options)
     plan = {"collective.pattern": pattern, "collective.algorithm": algorithm}
     plan |= {"collective.size": f"{SIZE} B", "cluster.device": "a100", "cluster.nodes": num_hosts}
-    plan |= {"cluster.devices_per_node": 1, "cluster.network.link": "roce-100"}
+    plan |= {"cluster.gpus_per_node": 1, "cluster.network.link": "roce-100"}
     for latency in (0.001, 0.05, 0.2, 2.0):
         graph, keys = build_network(kind, num_hosts, latency)
         time = collective_json(plan | keys)["collective_time_s"]

@@ -324,9 +324,9 @@ DEEPSEEK = {
     "cluster": {
         "device": "h800-sxm5-80gb",
         "nodes": 128,
-        "devices_per_node": 8,
+        "gpus_per_node": 8,
         "fabric": "nvlink-4-h800",
-        "network": {"link": "infiniband-ndr", "adapters_per_node": 8},
+        "network": {"link": "infiniband-ndr", "nics_per_node": 8},
     },
 }
 

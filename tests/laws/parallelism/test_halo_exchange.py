@@ -30,7 +30,7 @@ def make_plan(tensor, data=1, *, micro=2, per_node=None, topology="switch", micr
             "cluster": {
                 "device": "gtx-680",
                 "nodes": world_size // per_node,
-                "devices_per_node": per_node,
+                "gpus_per_node": per_node,
                 "fabric": "pcie-3-x16",
                 "network": {"link": "infiniband-fdr", "topology": topology},
             },
@@ -95,9 +95,9 @@ def test_single_gpu_plan_has_no_halo_exchange():
 
 def test_inter_node_halo_bytes_exclude_intra_node_sends():
     sends = [Transfer(0, 1, 5.0), Transfer(1, 2, 7.0), Transfer(3, 0, 2.0)]
-    assert compute_peak_traffic(sends, devices_per_node=1) == (7.0, 7.0)
-    assert compute_peak_traffic(sends, devices_per_node=2) == (7.0, 7.0)
-    assert compute_peak_traffic(sends, devices_per_node=4) == (7.0, 0.0)
+    assert compute_peak_traffic(sends, gpus_per_node=1) == (7.0, 7.0)
+    assert compute_peak_traffic(sends, gpus_per_node=2) == (7.0, 7.0)
+    assert compute_peak_traffic(sends, gpus_per_node=4) == (7.0, 0.0)
 
 
 @given(
@@ -149,7 +149,7 @@ def test_coates_11b_on_64_gpus_takes_under_1_6_times_the_185m_single_gpu_step():
             "model.name": "coates-11.2b",
             "parallelism.tensor": 64,
             "cluster.nodes": 16,
-            "cluster.devices_per_node": 4,
+            "cluster.gpus_per_node": 4,
         }
     )
     ethernet_plan = large_plan.replace({"cluster.network.link": "ethernet-1"})

@@ -16,13 +16,13 @@ DENSE_PLAN = {
     "model": {"name": "llama3-8b", "layers": 8, "sequence_length": 8192},
     "batch": {"global": 16, "micro": 1},
     "parallelism": {"zero": 1},
-    "cluster": {"device": "h100", "devices_per_node": 8},
+    "cluster": {"device": "h100", "gpus_per_node": 8},
 }
 MOE_PLAN = {
     "model": {"name": "qwen3-30b-a3b", "layers": 8, "sequence_length": 4096},
     "batch": {"global": 512, "micro": 1},
     "parallelism": {"expert": 32, "zero": 1},
-    "cluster": {"device": "gb200-nvl72", "nodes": 32, "devices_per_node": 4},
+    "cluster": {"device": "gb200-nvl72", "nodes": 32, "gpus_per_node": 4},
 }
 
 
@@ -43,7 +43,7 @@ def notes_text(base, **changes):
 
 @pytest.mark.parametrize(("device", "gain"), [("gb200", 1.5), ("gb300-nvl72", 1.3)])  # faster NICs
 def test_nvl72_step_time_is_the_same_as_4_gpu_trays_or_as_64_gpu_nodes(device, gain):
-    rack_time = predict_step_time(MOE_PLAN, cluster__device=device, nodes=2, devices_per_node=64)
+    rack_time = predict_step_time(MOE_PLAN, cluster__device=device, nodes=2, gpus_per_node=64)
     assert predict_step_time(MOE_PLAN, cluster__device=device) == rack_time
     assert predict_step_time(MOE_PLAN, cluster__device=device, nvlink_domain=4) > gain * rack_time
     assert "NVLink domains of 64 GPUs" in notes_text(MOE_PLAN, cluster__device=device)
@@ -54,8 +54,8 @@ def test_nvl72_step_time_is_the_same_as_4_gpu_trays_or_as_64_gpu_nodes(device, g
 )
 def test_default_nvlink_domains_have_equal_size(nodes, domains, size):
     cluster = make_plan(MOE_PLAN, nodes=nodes, expert=4, batch__global=4 * nodes).build_cluster()
-    assert (cluster.num_nodes, cluster.devices_per_node) == (domains, size)
-    assert cluster.adapters_per_node == size
+    assert (cluster.num_nodes, cluster.gpus_per_node) == (domains, size)
+    assert cluster.nics_per_node == size
 
 
 def test_expert_groups_that_span_racks_slow_the_step_and_add_a_note():
@@ -75,7 +75,7 @@ def test_jitter_or_a_straggler_slows_an_nvl72_step_only_by_its_own_factor():
     assert 1 < slow_time / predict_step_time(MOE_PLAN) < 1.11
 
 
-NICS = {"link": "infiniband-ndr", "adapters_per_node": 4}
+NICS = {"link": "infiniband-ndr", "nics_per_node": 4}
 NETWORK_TOPOLOGIES = [
     {"topology": "fat-tree"},
     {"topology": "rail-optimized", "groups": 2, "spines": 4},
@@ -135,7 +135,7 @@ def test_nvlink_domains_work_with_stragglers_but_warn_with_a_background_job(tmp_
 def test_workers_in_nvlink_domains_take_as_long_as_on_large_nodes(scheme, workers):
     job = {"model": "llama3.2-1b", "global_": 32, "micro": 1, "scheme": scheme, "workers": workers}
     trays = Plan(**job, device="gb200", gpus_per_node=4, nodes=8, nvlink_domain=16)
-    racks = Plan(**job, device="gb200", gpus_per_node=16, nodes=2, adapters_per_node=16)
+    racks = Plan(**job, device="gb200", gpus_per_node=16, nodes=2, nics_per_node=16)
 
     assert simulate(trays).step_time_s == pytest.approx(simulate(racks).step_time_s, rel=0.01)
     assert hardware_default_warnings(trays) == []
@@ -211,9 +211,7 @@ def test_ulysses_is_exported_to_libraries_that_support_it():
 
 def test_dualpipe_v_matches_dualpipe_time_and_memory_with_half_the_gpus_and_batch():
     """Half the GPUs and half the batch give the same step time and memory per GPU."""
-    dualpipe_v = simulate(
-        make_plan(DENSE_PLAN, pipeline=4, schedule="dualpipe-v", devices_per_node=4)
-    )
+    dualpipe_v = simulate(make_plan(DENSE_PLAN, pipeline=4, schedule="dualpipe-v", gpus_per_node=4))
     dualpipe = simulate(make_plan(DENSE_PLAN, pipeline=8, schedule="dualpipe", batch__global=32))
     assert dualpipe_v.step_time_s == pytest.approx(dualpipe.step_time_s, rel=0.03)
     assert dualpipe_v.memory.weights == pytest.approx(dualpipe.memory.weights, rel=0.01)
@@ -225,7 +223,7 @@ def test_dualpipe_v_is_exported_to_torchtitan():
     assert "pipeline_parallel_schedule DualPipeV" in export_plan(plan, "torchtitan")
 
 
-MULTI_NODE = {"cluster__device": "h100", "nodes": 4, "devices_per_node": 8}
+MULTI_NODE = {"cluster__device": "h100", "nodes": 4, "gpus_per_node": 8}
 
 
 def test_forward_backward_overlap_hides_all_to_alls_and_adds_one_layer_of_activations():
@@ -307,7 +305,7 @@ DEEPSEEK = {
     "batch": {"global": 512, "micro": 1},
     "parallelism": {"expert": 64, "expert_imbalance": 1.0},
     "training": {"library": "megatron-bridge"},
-    "cluster": {"device": "gb200-nvl72", "nodes": 32, "devices_per_node": 4},
+    "cluster": {"device": "gb200-nvl72", "nodes": 32, "gpus_per_node": 4},
 }
 
 

@@ -39,7 +39,7 @@ def make_plan(scheme="in-turn", data=4, micro=8, microbatches=1, **rule):
                 ],
             },
             "training": {"precision": "fp32", "optimizer": "momentum"},
-            "cluster": {"device": "k20", "devices_per_node": data, "fabric": "pcie-2-x16"},
+            "cluster": {"device": "k20", "gpus_per_node": data, "fabric": "pcie-2-x16"},
         }
     )
 

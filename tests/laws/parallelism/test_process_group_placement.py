@@ -26,7 +26,7 @@ def make_cluster(devices):
         "cluster": {
             "device": "v100-sxm2-16gb",
             "nodes": devices // GPUS_PER_NODE,
-            "devices_per_node": GPUS_PER_NODE,
+            "gpus_per_node": GPUS_PER_NODE,
             "fabric": "nvlink-2",
             "network": {"link": "ethernet-10"},
         },

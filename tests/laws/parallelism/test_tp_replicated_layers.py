@@ -18,7 +18,7 @@ def make_mlp_plan(*rules, tensor=2):
             "training": {"precision": "fp32", "optimizer": "sgd"},
             "cluster": {
                 "device": "a100-sxm4-80gb",  # no straggler factor
-                "devices_per_node": tensor,
+                "gpus_per_node": tensor,
                 "fabric": "nvlink-3",
             },
         }

@@ -12,7 +12,7 @@ def test_per_weight_and_per_layer_all_gathers_send_the_same_bytes_with_experts(e
             "model": {"name": "mixtral-8x7b", "layers": 2},
             "batch": {"global": 4, "micro": 1},
             "parallelism": {"expert": expert, "zero": 3, "gather": gather, "reshard": False},
-            "cluster": {"device": "h100-sxm5-80gb", "devices_per_node": 4},
+            "cluster": {"device": "h100-sxm5-80gb", "gpus_per_node": 4},
         }
         result = simulate(Plan.from_mapping(sections))
         assert all(row["bytes"] > 0 for row in result.to_json()["messages"])

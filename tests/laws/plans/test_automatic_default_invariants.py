@@ -24,7 +24,7 @@ def make_llama_plan(device, **changes):
         "cluster": {
             "device": device,
             "nodes": 2,
-            "devices_per_node": 8,
+            "gpus_per_node": 8,
             "network": {"link": "ethernet-25"},
         },
     }
@@ -101,7 +101,7 @@ def test_compare_finds_no_difference_if_micro_batch_equals_the_automatic_size():
             "model": {"name": "llama3-8b"},
             "batch": {"global": 128},
             "training": {"library": "torchtitan"},
-            "cluster": {"device": "h100", "devices_per_node": 8},
+            "cluster": {"device": "h100", "gpus_per_node": 8},
         }
     )
     micro = simulate(plan).plan.batch.micro
@@ -132,7 +132,7 @@ def test_dumped_local_sgd_plan_reloads_with_the_same_memory_and_step_time():
             "model": {"name": "llama3-8b", "sequence_length": 2048},
             "batch": {"global": 16},
             "synchronization": {"scheme": "local-sgd", "workers": 2},
-            "cluster": {"device": "a100-sxm4-80gb", "nodes": 2, "devices_per_node": 8},
+            "cluster": {"device": "a100-sxm4-80gb", "nodes": 2, "gpus_per_node": 8},
         }
     )
     result = simulate(plan)

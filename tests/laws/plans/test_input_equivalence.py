@@ -16,7 +16,7 @@ from tests.conftest import clear_caches
 PLAN_SECTIONS = {
     "model": {"name": "gpt2"},
     "batch": {"global": 64, "micro": 4},
-    "cluster": {"device": "a100-sxm4-80gb", "nodes": 4, "devices_per_node": 2},
+    "cluster": {"device": "a100-sxm4-80gb", "nodes": 4, "gpus_per_node": 2},
 }
 DEVICE_TOML = """name = "card"
 memory = "80 GiB"
@@ -147,7 +147,7 @@ def random_plan_with_defaults(seed):
         "batch.micro": [None, None, 1, 4],
         "cluster.device": ["a100-sxm4-40gb", "h100-sxm5-80gb"],
         "cluster.nodes": [1, 2],
-        "cluster.devices_per_node": [1, 8],
+        "cluster.gpus_per_node": [1, 8],
         "cluster.network.link": [None, "infiniband-hdr"],
         "training.library": [None, None, "fsdp", "deepspeed", "megatron-lm", "ddp"],
         "parallelism.zero": [None, None, 0, 1],
@@ -189,7 +189,7 @@ def test_plan_with_an_explicit_default_differs_from_one_that_leaves_it_automatic
     library, micro, key, default
 ):
     changes = {"name": "llama3-8b", "library": library, "micro": micro}
-    plan = Plan.from_mapping(PLAN_SECTIONS).replace(nodes=2, devices_per_node=8, **changes)
+    plan = Plan.from_mapping(PLAN_SECTIONS).replace(nodes=2, gpus_per_node=8, **changes)
     explicit_plan = plan.replace({key: default})
     assert explicit_plan.model_dump() == plan.model_dump()
     assert simulate(explicit_plan).step_time_s != simulate(plan).step_time_s

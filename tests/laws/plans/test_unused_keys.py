@@ -24,11 +24,11 @@ from tests.programs.command_line import build_parser
 GPT = {"family": "gpt", "layers": 4, "hidden": 256, "heads": 4}
 GPT |= {"sequence_length": 256, "vocabulary": 1024}
 LLAMA = {**GPT, "family": "llama", "feed_forward": 512}
-TWO_NODES = {"nodes": 2, "devices_per_node": 2, "network": {"link": "roce-100"}}
+TWO_NODES = {"nodes": 2, "gpus_per_node": 2, "network": {"link": "roce-100"}}
 PLAN_SECTIONS_BY_NAME = {
     "one device": {"model": GPT, "cluster": {}},
-    "one node": {"model": LLAMA, "cluster": {"devices_per_node": 4}},
-    "nodes of one": {"model": GPT, "cluster": {**TWO_NODES, "devices_per_node": 1}},
+    "one node": {"model": LLAMA, "cluster": {"gpus_per_node": 4}},
+    "nodes of one": {"model": GPT, "cluster": {**TWO_NODES, "gpus_per_node": 1}},
     "tensor": {"model": GPT, "parallelism": {"tensor": 2, "sequence": True}},
     "pipeline": {"model": GPT, "parallelism": {"pipeline": 2, "recompute": "full"}},
     "3d": {"model": LLAMA, "parallelism": {"pipeline": 2, "tensor": 2}},
@@ -222,7 +222,7 @@ micro = 4
 [cluster]
 device = "a100-sxm4-80gb"
 nodes = 4
-devices_per_node = 4
+gpus_per_node = 4
 [parallelism]
 overlap_tensor = true
 context_method = "all-gather"
@@ -276,7 +276,7 @@ def test_cli_prints_a_no_effect_note_for_each_unused_key(tmp_path, capsys):
 )
 def test_benchmark_plans_get_unused_key_notes_too(table, tmp_path, capsys):
     path = tmp_path / "plan.toml"
-    cluster = '[cluster]\ndevice = "a100"\ndevices_per_node = 4\nread_rate = 5.0'
+    cluster = '[cluster]\ndevice = "a100"\ngpus_per_node = 4\nread_rate = 5.0'
     path.write_text(f"{table}\n{cluster}")
 
     notes, err = printed_notes(path, capsys)
@@ -327,7 +327,7 @@ def test_unused_key_check_does_not_rerun_predictions_for_a_deep_dualpipe_plan(mo
             "batch": {"global": 1024, "micro": 1},
             "parallelism": {"pipeline": 16, "expert": 8, "schedule": "dualpipe"}
             | {"balance": "time", "context_balanced": False},
-            "cluster": {"device": "h100", "nodes": 16, "devices_per_node": 8},
+            "cluster": {"device": "h100", "nodes": 16, "gpus_per_node": 8},
         }
     )
     monkeypatch.delattr("rehearsal.simulator.prediction.unused_keys.predict")

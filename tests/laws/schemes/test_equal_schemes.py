@@ -71,7 +71,7 @@ def test_one_asynchronous_worker_equals_a_synchronous_one():
 
 @pytest.mark.parametrize("link", [ETHERNET, INFINIBAND])
 def test_one_worker_per_node_equals_sums_on_the_devices(link):
-    nodes = {"cluster.devices_per_node": 8, "batch.global": 512}
+    nodes = {"cluster.gpus_per_node": 8, "batch.global": 512}
     synchronous = predict("parameter-server", link, nodes, sum_on="devices")
     no_backups = predict("backup-workers", link, nodes, workers=8)
     assert no_backups.step_time_s == pytest.approx(synchronous.step_time_s, rel=0.05)

@@ -41,7 +41,7 @@ def make_dp_plan(num_nodes, compression=None, link="ethernet-10", **sync_keys):
 def make_hierarchical_plan(nodes, devices, compression="sign", **sync_keys):
     """Build an MLP plan that compresses only between multi-GPU nodes."""
     sync_keys |= {"compression_between_nodes": True}
-    changes = {"devices_per_node": devices, "fabric": "nvlink-2"}
+    changes = {"gpus_per_node": devices, "fabric": "nvlink-2"}
     return make_dp_plan(nodes, compression, **sync_keys).replace(
         {f"cluster.{key}": value for key, value in changes.items()}
         | {"batch.global": 8 * nodes * devices}
@@ -192,7 +192,7 @@ def test_parameter_server_pushes_are_compressed_but_pulls_are_not(compression, o
 def test_node_compresses_its_gradient_sum_once_before_the_push(sum_on):
     """Gradients are uncompressed within a multi-GPU node."""
     sync_keys = {"scheme": "parameter-server", "sum_on": sum_on}
-    changes = {"devices_per_node": 4, "fabric": "nvlink-2"}
+    changes = {"gpus_per_node": 4, "fabric": "nvlink-2"}
     bert_overrides = {"model": {"name": "bert-base"}, "batch.micro": 1, "batch.global": 16}
     bert_overrides |= {f"cluster.{key}": value for key, value in changes.items()}
     uncompressed, compressed = (
@@ -373,11 +373,11 @@ def test_one_bit_compression_pays_the_collective_latency_for_every_bucket(betwee
 
 def make_lora_plan(compression, changes=None, **sync_keys):
     """Build GPT-2 with LoRA rank 16 on four nodes."""
-    lora = {"model": {"name": "gpt2", "adapter_rank": 16, "vocabulary": 50304}}
+    lora = {"model": {"name": "gpt2", "lora_rank": 16, "vocabulary": 50304}}
     return make_dp_plan(4, compression, **sync_keys).replace(lora | (changes or {}))
 
 
-def test_power_sgd_with_lora_sends_factors_of_only_the_adapter_matrices():
+def test_power_sgd_with_lora_sends_factors_of_only_the_lora_targets():
     """Rank 1 sends n + 16 and 16 + m elements per adapted n x m matrix."""
     width, blocks = 768, 12
     sides = (1 + 3) + (1 + 1) + (1 + 4) + (4 + 1)

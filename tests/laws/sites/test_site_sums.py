@@ -47,7 +47,7 @@ def test_four_sites_of_four_nodes_take_as_long_as_four_nodes():
 def test_each_link_carries_one_sites_share_per_pass(pattern, passes, nodes):
     plan = {"collective.pattern": pattern, "collective.size": "1 GB", "cluster.device": "h100"}
     plan |= {"collective.algorithm": "fastest"}
-    plan |= {"cluster.nodes": sum(nodes), "cluster.devices_per_node": 4}
+    plan |= {"cluster.nodes": sum(nodes), "cluster.gpus_per_node": 4}
     plan |= {"cluster.sites.nodes": nodes, "cluster.sites.bandwidth": "1 Gbit/s"}
     time = collective_json(plan | {"cluster.sites.latency": "50 ms"})["collective_time_s"]
     assert time == pytest.approx(passes * (1e9 / len(nodes) / GBIT + 0.05), rel=0.02)
@@ -57,7 +57,7 @@ def test_each_link_carries_one_sites_share_per_pass(pattern, passes, nodes):
 def test_sites_equal_their_graph_for_every_algorithm(pattern, algorithm):
     plan = {"collective.pattern": pattern, "collective.algorithm": algorithm}
     plan |= {"collective.size": "20 MB", "cluster.device": "a100", "cluster.nodes": 8}
-    plan |= {"cluster.devices_per_node": 2, "cluster.network.link": "roce-10"}
+    plan |= {"cluster.gpus_per_node": 2, "cluster.network.link": "roce-10"}
     sites = {"cluster.sites.count": 4, "cluster.sites.latency": "20 ms"}
     sites["cluster.sites.bandwidth"] = f"{CABLE_EFFICIENCY} Gbit/s"
     far = {"bandwidth": "1 Gbit/s", "latency": "20 ms"}

@@ -39,7 +39,7 @@ def write_graph(path, site_of_node, latency):
     resolved = resolve_plan(BASE)
     cluster = resolved.built_cluster
     # An edge states a line rate, and `cluster.sites.bandwidth` an achieved one.
-    nics = cluster.adapters_per_node
+    nics = cluster.nics_per_node
     site_rate = RATE**2 / (nics * nic_bandwidth(cluster.network, resolved.profile, RATE / nics))
     sites = sorted(set(site_of_node))
     nodes = [{"id": f"h{node}", "kind": "host"} for node in range(len(site_of_node))]

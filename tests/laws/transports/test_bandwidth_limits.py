@@ -15,8 +15,8 @@ NO_P2P_STATUS = "\n\tGPU0\tGPU1\nGPU0\tX\tNS\nGPU1\tNS\tX\n"
 
 
 def cluster_section(link, nics, per_node=4, nodes=4, device="a100-sxm4-80gb", **network):
-    network |= {"link": link, "adapters_per_node": nics}
-    return {"device": device, "nodes": nodes, "devices_per_node": per_node, "network": network}
+    network |= {"link": link, "nics_per_node": nics}
+    return {"device": device, "nodes": nodes, "gpus_per_node": per_node, "network": network}
 
 
 def collective_time(cluster_config, pattern="all-reduce", algorithm="auto", size=SIZE):
@@ -26,7 +26,7 @@ def collective_time(cluster_config, pattern="all-reduce", algorithm="auto", size
 
 
 def make_training_plan(cluster_config, **tables):
-    batch = {"global": 4 * cluster_config["nodes"] * cluster_config["devices_per_node"], "micro": 4}
+    batch = {"global": 4 * cluster_config["nodes"] * cluster_config["gpus_per_node"], "micro": 4}
     model = {"name": "gpt2", "layers": 2}
     return Plan.from_mapping({"model": model, "batch": batch, "cluster": cluster_config} | tables)
 
@@ -176,9 +176,9 @@ def test_all_to_all_on_a_full_mesh_is_bounded_by_the_nodes_pcie_bandwidth():
 
 def test_setting_a_topology_keeps_the_default_nic_count():
     cluster_config = cluster_section("infiniband-hdr", 1)
-    del cluster_config["network"]["adapters_per_node"]
+    del cluster_config["network"]["nics_per_node"]
     plan = make_training_plan(cluster_config, training={"library": "fsdp"})
-    assert plan.replace(STAR).cluster.network.adapters_per_node == 4
+    assert plan.replace(STAR).cluster.network.nics_per_node == 4
 
 
 @pytest.mark.parametrize(
@@ -196,6 +196,6 @@ def test_topology_file_keeps_the_collective_time_for_each_peer_to_peer_setting(
 ):
     file = tmp_path / "topo.txt"
     file.write_text(text)
-    node = {"device": device, "devices_per_node": 2} | keys
+    node = {"device": device, "gpus_per_node": 2} | keys
     with_topology_file = collective_time(node | {"topology_file": str(file)}, size=10**9)
     assert with_topology_file == pytest.approx(collective_time(node, size=10**9), rel=0.01)

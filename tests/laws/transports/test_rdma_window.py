@@ -122,7 +122,7 @@ def test_a_stated_window_is_exported_and_imported(tmp_path):
     ("link", "channels"), [("ethernet-100", 2), ("roce-100", 2), ("infiniband-ndr", 4)]
 )
 def test_each_channel_carries_its_window_per_round_trip(network, algorithm, link, channels):
-    cluster = {"device": "h100", "nodes": 2, "devices_per_node": 1, "network.link": link}
+    cluster = {"device": "h100", "nodes": 2, "gpus_per_node": 1, "network.link": link}
     cluster |= network | {"network.window": "8 MiB"}
     plan = {"collective.pattern": "all-reduce", "collective.algorithm": algorithm}
     plan |= {"collective.size": "4 GB"} | {f"cluster.{k}": value for k, value in cluster.items()}

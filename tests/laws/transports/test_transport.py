@@ -116,10 +116,10 @@ def collective_time(size="1 GB", pattern="all-reduce", **cluster):
 @pytest.mark.parametrize("size", ["1 kB", "1 GB"])
 @pytest.mark.parametrize("nics", [1, 8])
 def test_faster_ethernet_is_never_slower_and_no_host_exceeds_its_limit(nics, size):
-    cluster = {"device": "h100", "nodes": 4, "devices_per_node": 8}
+    cluster = {"device": "h100", "nodes": 4, "gpus_per_node": 8}
     times = [
         collective_time(
-            size, **cluster, network__link=f"ethernet-{gbit}", network__adapters_per_node=nics
+            size, **cluster, network__link=f"ethernet-{gbit}", network__nics_per_node=nics
         )
         for gbit in (1, 10, 25, 40, 50, 100, 200, 400, 800)
     ]
@@ -137,7 +137,7 @@ def test_faster_ethernet_is_never_slower_and_no_host_exceeds_its_limit(nics, siz
     ],
 )
 def test_nics_that_the_host_cannot_feed_do_not_slow_a_collective(pattern, size, node, networks):
-    cluster = {"device": node[0], "nodes": 32, "devices_per_node": node[1]}
+    cluster = {"device": node[0], "nodes": 32, "gpus_per_node": node[1]}
     before, after = (
         collective_time(size, pattern, **cluster, network__link=link, network__nics_per_node=nics)
         for link, nics in networks
@@ -146,7 +146,7 @@ def test_nics_that_the_host_cannot_feed_do_not_slow_a_collective(pattern, size, 
 
 
 def test_a_benchmark_across_sites_reduces_within_them_as_a_training_step_does():
-    cluster = {"device": "h100", "nodes": 8, "devices_per_node": 1, "sites__count": 2}
+    cluster = {"device": "h100", "nodes": 8, "gpus_per_node": 1, "sites__count": 2}
     cluster |= {"sites__bandwidth": "1 GB/s", "sites__latency": "1 ms"}
     plan = {f"cluster.{key.replace('__', '.')}": value for key, value in cluster.items()}
     plan |= {"collective.pattern": "all-reduce", "collective.size": "1 GB"}
@@ -177,7 +177,7 @@ def write_topology(folder, num_gpus, *, num_sockets=1, bridged=False):
 def test_a_topology_file_keeps_the_pcie_rate_of_the_group_size(
     tmp_path, device, num_gpus, num_sockets
 ):
-    cluster = {"device": device, "devices_per_node": num_gpus}
+    cluster = {"device": device, "gpus_per_node": num_gpus}
     path = write_topology(tmp_path, num_gpus, num_sockets=num_sockets)
     described = collective_time(**cluster, topology_file=path)
     assert described == pytest.approx(collective_time(**cluster), rel=0.01)
@@ -202,7 +202,7 @@ def test_no_message_is_faster_in_a_described_node(tmp_path, layout):
 
 def test_bridged_pairs_cross_the_host_like_half_as_many_gpus(tmp_path):
     path = write_topology(tmp_path, 8, num_sockets=2, bridged=True)
-    bridged = collective_time(device="rtx-3090", devices_per_node=8, topology_file=path)
-    four_gpus = collective_time(device="rtx-3090", devices_per_node=4)
+    bridged = collective_time(device="rtx-3090", gpus_per_node=8, topology_file=path)
+    four_gpus = collective_time(device="rtx-3090", gpus_per_node=4)
     # A ring of 8 sends 7/8 of the buffer per pass, and a ring of 4 sends 3/4.
     assert bridged == pytest.approx(four_gpus * (7 / 8) / (3 / 4), rel=0.05)

@@ -150,7 +150,7 @@ def build_plan(folder, settings, length):
         "model": {"file": str(folder), "sequence_length": length},
         "batch": {"micro": 1, "global": 1},
         "training": {"library": "hf-ddp-5"},
-        "cluster": {"device": "h100", "nodes": 1, "devices_per_node": 1},
+        "cluster": {"device": "h100", "nodes": 1, "gpus_per_node": 1},
     }
     return resolve_plan(Plan.from_mapping(tables))
 

@@ -16,18 +16,20 @@ def _attention_operators(name, overrides=None):
 
 
 def test_deepseek_v3_attention_parameter_count_matches_a_manual_count():
-    h, a, q_rank, kv_rank, nope_dim, rope_dim, v_dim = 7168, 128, 1536, 512, 128, 64, 128
+    h, a, q_rank, kv_lora_rank, nope_dim, rope_dim, v_dim = 7168, 128, 1536, 512, 128, 64, 128
     query_parameters = h * q_rank + q_rank + q_rank * a * (nope_dim + rope_dim)
-    kv_parameters = h * (kv_rank + rope_dim) + kv_rank + kv_rank * a * (nope_dim + v_dim)
+    kv_parameters = (
+        h * (kv_lora_rank + rope_dim) + kv_lora_rank + kv_lora_rank * a * (nope_dim + v_dim)
+    )
     expected = query_parameters + kv_parameters + a * v_dim * h
     assert expected == sum(op.parameters for op in _attention_operators("deepseek-v3"))
 
 
 def test_deepseek_v2_lite_attention_parameter_count_matches_a_manual_count():
     # Queries are projected directly.
-    h, a, kv_rank, nope_dim, rope_dim, v_dim = 2048, 16, 512, 128, 64, 128
+    h, a, kv_lora_rank, nope_dim, rope_dim, v_dim = 2048, 16, 512, 128, 64, 128
     expected = h * a * (nope_dim + rope_dim) + a * v_dim * h
-    expected += h * (kv_rank + rope_dim) + kv_rank + kv_rank * a * (nope_dim + v_dim)
+    expected += h * (kv_lora_rank + rope_dim) + kv_lora_rank + kv_lora_rank * a * (nope_dim + v_dim)
     assert expected == sum(op.parameters for op in _attention_operators("deepseek-v2-lite"))
 
 

@@ -206,7 +206,7 @@ def test_model_records_the_encoder_that_cannot_run(name):
 
 
 def test_lora_targets_have_the_names_of_the_model_type():
-    section = ModelSection(name="pythia-1b", adapter_rank=8, adapter_matrices=["query_key_value"])
+    section = ModelSection(name="pythia-1b", lora_rank=8, lora_targets=["query_key_value"])
     assert build_model(section).parameters == 16 * 8 * (2048 + 3 * 2048)
 
 

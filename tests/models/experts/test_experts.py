@@ -204,9 +204,9 @@ def test_tp_replicates_the_router_and_shards_the_experts():
         ("mixtral-8x7b", {"capacity_factor": "1"}, r"capacity_factor: '1' is not a n"),
         ("llama2-7b", {"top_k": 2}, r"experts: missing; a mixture of experts needs"),
         ("gpt2", MOE_KEYS, r"experts: MoE layers are not supported for the gpt"),
-        ("llama2-7b", {"kv_rank": 64}, r"plain_width: missing; latent attention needs"),
+        ("llama2-7b", {"kv_lora_rank": 64}, r"qk_nope_head_dim: missing; latent attention needs"),
         ("deepseek-v3", {"kv_heads": 8}, r"kv_heads: latent .* with GQA"),
-        ("deepseek-v3", {"kv_rank": 0}, r"kv_rank: 0 is below 1"),
+        ("deepseek-v3", {"kv_lora_rank": 0}, r"kv_lora_rank: 0 is below 1"),
         ("qwen3-30b-a3b", {"feed_forward": 8}, r"feed_forward: has no effect, bec"),
     ],
 )

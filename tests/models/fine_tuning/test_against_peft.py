@@ -77,7 +77,7 @@ def test_lora_trainable_parameter_count_matches_peft(tmp_path, model_type, targe
     peft = pytest.importorskip("peft")
     base = build_hf_model(model_type, **CONFIGS[model_type])
     peft_model = peft.get_peft_model(base, peft.LoraConfig(r=4, target_modules=targets))
-    model = build_rehearsal_model(tmp_path, model_type, adapter_rank=4, adapter_matrices=targets)
+    model = build_rehearsal_model(tmp_path, model_type, lora_rank=4, lora_targets=targets)
     assert model.parameters == peft_model.get_nb_trainable_parameters()[0]
 
 
@@ -97,7 +97,7 @@ def test_frozen_norms_save_what_they_do_in_transformers(tmp_path, model_type):
     with torch.autograd.graph.saved_tensors_hooks(record, lambda tensor: tensor):
         norm(hidden_states)
 
-    model = build_rehearsal_model(tmp_path, model_type, adapter_rank=4, kernels="huggingface")
+    model = build_rehearsal_model(tmp_path, model_type, lora_rank=4, kernels="huggingface")
     (final_norm,) = (op for op in model.layers[-1].operators if "norm" in op.name)
     assert final_norm.activation_bytes == sum(tensor.nbytes for tensor in saved.values())
 
@@ -123,7 +123,7 @@ def test_quantized_weight_bytes_match_bitsandbytes(tmp_path, weight_format, is_d
             tensors += [packed, state.absmax]
             tensors += [state.state2.absmax] if is_double_quantized else []
     keys = {"quantization": weight_format, "double_quantization": is_double_quantized}
-    block = build_rehearsal_model(tmp_path, "llama", adapter_rank=4, **keys).layers[1]
+    block = build_rehearsal_model(tmp_path, "llama", lora_rank=4, **keys).layers[1]
     quantized = [op for op in block.operators if isinstance(op, Dequantize)]
     weight_bytes = 2 * sum(op.parameters for op in block.frozen_operators)
     weight_bytes += sum((op.stored_bytes - 2) * op.local_weights(1, 1) for op in quantized)

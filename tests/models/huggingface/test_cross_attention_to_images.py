@@ -14,7 +14,7 @@ def make_plan(model):
         "batch": {"micro": 1, "global": 1},
         "training": {"library": "hf-ddp-5"},
         "parallelism": {"recompute": "full"},
-        "cluster": {"device": "h100", "nodes": 1, "devices_per_node": 1},
+        "cluster": {"device": "h100", "nodes": 1, "gpus_per_node": 1},
     }
     return Plan.from_mapping(tables)
 
@@ -62,7 +62,7 @@ def test_parameters_and_flops_are_those_of_transformers(tmp_path, num_images):
 
 
 def test_image_takes_one_token_and_text_alone_skips_its_layers():
-    section = {"name": "llama3.2-11b-vision", "sequence_length": 512, "adapter_rank": 8}
+    section = {"name": "llama3.2-11b-vision", "sequence_length": 512, "lora_rank": 8}
     text = simulate(make_plan(section))
     plan = make_plan(section | {"images_per_sample": 1})
     model = plan.build_model()

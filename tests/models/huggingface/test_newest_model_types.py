@@ -107,7 +107,7 @@ def test_lora_has_the_parameters_of_peft(tmp_path, model_type):
     reference = peft.get_peft_model(build_reference(config), lora_config)
 
     def count_adapters(targets):
-        keys = {"sequence_length": 8, "adapter_rank": 4, "adapter_matrices": targets}
+        keys = {"sequence_length": 8, "lora_rank": 4, "lora_targets": targets}
         return build_model(ModelSection(file=str(tmp_path), **keys)).parameters
 
     assert count_adapters("all-linear") == reference.get_nb_trainable_parameters()[0]

@@ -151,7 +151,7 @@ def test_context_parallelism_is_refused_for_mixers_without_heads(tmp_path, model
         "model": {"file": str(tmp_path), "sequence_length": 64},
         "batch": {"micro": 1, "global": 1},
         "parallelism": {"context": 2},
-        "cluster": {"device": "h100", "nodes": 1, "devices_per_node": 2},
+        "cluster": {"device": "h100", "nodes": 1, "gpus_per_node": 2},
     }
     with pytest.raises(PlanError, match="short convolutions is not modelled"):
         simulate(Plan.from_mapping(tables))

@@ -59,7 +59,7 @@ def nvl72(rng, plan):
         return {}
     keys = {"cluster.device": "gb200"}
     hosts = rng.choice([2, plan["cluster.nodes"]])
-    keys["cluster.nvlink_domain"] = hosts * plan["cluster.devices_per_node"]
+    keys["cluster.nvlink_domain"] = hosts * plan["cluster.gpus_per_node"]
     return keys | draw_keys(rng, "training", 0.6, precision=["mxfp8", "nvfp4"])
 
 
@@ -87,7 +87,7 @@ def site_axis(rng, plan):
 
 def default_node_file(plan):
     """Return the path of `nvidia-smi topo -m` for the plan's usual node; None if none is stored."""
-    name = f"{NODE_LINKS.get(plan['cluster.device'])}-{plan['cluster.devices_per_node']}.txt"
+    name = f"{NODE_LINKS.get(plan['cluster.device'])}-{plan['cluster.gpus_per_node']}.txt"
     path = FILES / "nodes" / name
     return str(path) if path.exists() else None
 
@@ -167,17 +167,17 @@ def background_flow(rng, plan):
 
 def background_job(_rng, plan):
     """Run another job on the hosts that this one leaves free."""
-    file = FILES / "inputs" / f"neighbour_{plan['cluster.devices_per_node']}_per_node.toml"
+    file = FILES / "inputs" / f"neighbour_{plan['cluster.gpus_per_node']}_per_node.toml"
     has_free_hosts = plan.get("cluster.network.topology") in {"fat-tree", "dragonfly", "file"}
     job = {"plan": str(file), "first_node": plan["cluster.nodes"]}
     return has_free_hosts and file.exists() and {"cluster.background": [job]}
 
 
 def pcie_tree(rng, plan):
-    if "cluster.topology_file" in plan or plan["cluster.devices_per_node"] == 1:
+    if "cluster.topology_file" in plan or plan["cluster.gpus_per_node"] == 1:
         return {}
     keys = {"cluster.node.topology": "pcie-dual-root", "cluster.node.pcie": None}
-    options = {"bridge": ["pcie-3-x16"], "switches": [2], "adapters_on": ["switch", "socket"]}
+    options = {"bridge": ["pcie-3-x16"], "switches": [2], "nics_on": ["switch", "socket"]}
     return keys | draw_keys(rng, "cluster.node", 0.6, socket=["upi"], **options)
 
 
@@ -188,7 +188,7 @@ def cube_mesh(rng, plan):
         return {}
     keys = {
         "cluster.nodes": nodes,
-        "cluster.devices_per_node": 8,
+        "cluster.gpus_per_node": 8,
         "cluster.node.links": rng.choice([4, 6]),
     }
     return keys | {"cluster.node.topology": "hybrid-cube-mesh", "cluster.node.pcie": "pcie-4-x16"}
@@ -197,7 +197,7 @@ def cube_mesh(rng, plan):
 def communication_backend(rng, _plan):
     key, value = rng.choice(
         [
-            ("switch_sums", False),
+            ("nvls", False),
             ("peer_to_peer", False),
             ("backend", "open-mpi"),
             ("backend", "mpich"),

@@ -182,7 +182,7 @@ def recompute_variants(rng, plan):
         return {}
     keys = draw_keys(rng, "parallelism", 0.5, recompute_stops=BOTH, recompute_all=[False])
     if "parallelism.tensor" in plan:
-        keys["parallelism.recompute_divided"] = True
+        keys["parallelism.distribute_saved_activations"] = True
     return keys
 
 

@@ -19,8 +19,8 @@ def experts(rng, plan):
 
 
 def lora(rng, plan):
-    keys = {"model.adapter_rank": rng.choice([8, 64])}
-    options = {"adapter_matrices": ["qkv", "attention"], "quantization": ["nf4", "int8"]}
+    keys = {"model.lora_rank": rng.choice([8, 64])}
+    options = {"lora_targets": ["qkv", "attention"], "quantization": ["nf4", "int8"]}
     return keys | draw_keys(rng, "model", **options)
 
 
@@ -49,7 +49,7 @@ def encoder_decoder(rng, plan):
 
 
 def adapter_precision(rng, plan):
-    if "model.adapter_rank" not in plan:
+    if "model.lora_rank" not in plan:
         return {}
     return {"model.adapter_precision": rng.choice(["autocast", "fp32", "base"])}
 
@@ -89,16 +89,16 @@ def vision(rng, plan):
 
 
 def lora_dropout(rng, plan):
-    return "model.adapter_rank" in plan and {"model.lora_dropout": 0.05}
+    return "model.lora_rank" in plan and {"model.lora_dropout": 0.05}
 
 
 def fused_lora(rng, plan):
-    return "model.adapter_rank" in plan and {"model.fused_lora": True}
+    return "model.lora_rank" in plan and {"model.fused_lora": True}
 
 
 def modules_to_save(rng, plan):
     modules = rng.sample(["embed_tokens", "lm_head"], rng.choice([1, 2]))
-    return "model.adapter_rank" in plan and {"model.modules_to_save": modules}
+    return "model.lora_rank" in plan and {"model.modules_to_save": modules}
 
 
 def fake_quantization(rng, plan):
@@ -114,23 +114,23 @@ def attends_across_samples(rng, plan):
     return may_pack and {"batch.padding": "packed", "batch.attends_across_samples": True}
 
 
-def head_width(rng, plan):
+def head_dim(rng, plan):
     return (
         "model.heads" in plan
         and "model.file" not in plan
-        and {"model.head_width": rng.choice([32, 128])}
+        and {"model.head_dim": rng.choice([32, 128])}
     )
 
 
 def latent_attention(rng, plan):
     if plan.get("model.family") != "llama":
         return {}
-    widths = {"kv_rank": 128, "plain_width": 64, "rotary_width": 32, "value_width": 64}
+    widths = {"kv_lora_rank": 128, "qk_nope_head_dim": 64, "qk_rope_head_dim": 32, "v_head_dim": 64}
     keys = {f"model.{key}": width for key, width in widths.items()}
     return keys | {
-        "model.query_rank": rng.choice([0, 192]),
+        "model.q_lora_rank": rng.choice([0, 192]),
         "model.kv_heads": None,
-        "model.head_width": None,
+        "model.head_dim": None,
     }
 
 
@@ -163,7 +163,7 @@ def frozen_parts(rng, plan):
 
 def double_quantization(rng, plan):
     keys = {"model.quantization": rng.choice(["nf4", "fp4"]), "model.double_quantization": True}
-    return "model.adapter_rank" in plan and keys
+    return "model.lora_rank" in plan and keys
 
 
 def quantized_experts(rng, plan):
@@ -172,7 +172,7 @@ def quantized_experts(rng, plan):
 
 def frozen_precision(rng, plan):
     keys = {"training.frozen_precision": rng.choice(["fp32", "training"])}
-    return "model.adapter_rank" in plan and keys
+    return "model.lora_rank" in plan and keys
 
 
 def language_model_alone(_rng, plan):

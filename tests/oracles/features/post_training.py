@@ -27,7 +27,7 @@ def rl_objective(rng, plan):
         "rollout.max_response_length": length - length // 8,
     }
     if rng.random() < 0.65:
-        axis = "cluster.devices_per_node" if rng.random() < 0.25 else "cluster.nodes"
+        axis = "cluster.gpus_per_node" if rng.random() < 0.25 else "cluster.nodes"
         keys |= {axis: 2 * plan[axis], "rollout.gpus": count_devices(plan)}
         keys["rollout.max_staleness"] = bound
     options = {"tensor": [1, 2], "cuda_graph": [False], "max_sequences": [4], "length_spread": [0]}

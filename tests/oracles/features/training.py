@@ -169,7 +169,10 @@ def small_optimizer(rng, _plan):
 
 
 def amax_reduction(rng, plan):
-    keys = {"model.kernels": "engine", "training.scale_group": rng.choice(["tensor", "stage"])}
+    keys = {
+        "model.kernels": "engine",
+        "training.amax_reduction_group": rng.choice(["tensor", "stage"]),
+    }
     has_fp8 = "fp8" in PEAK_TFLOPS.get(plan["cluster.device"], ())
     return has_fp8 and keys | {"training.precision": "fp8"}
 

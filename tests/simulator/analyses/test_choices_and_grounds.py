@@ -158,7 +158,7 @@ def test_sweep_fits_up_to_the_last_length_whose_report_says_fits():
 def test_sweep_of_bandwidth_keeps_the_nics_and_says_so():
     sweep = scale(LLAMA, RATES, within={"efficiency": "70%"})
     assert "needs at least 45 Gbit/s per NIC at 8 NICs per node" in sweep.answer
-    assert sweep.thresholds[0].changes == {"cluster.network.adapters_per_node": 8}
+    assert sweep.thresholds[0].changes == {"cluster.network.nics_per_node": 8}
     assert all("nics_per_node = 8" in str(point.plan) for point in sweep.points)
     assert {row["cluster.network.nics_per_node"] for row in sweep.rows} == {8}
 

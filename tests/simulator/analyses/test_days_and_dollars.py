@@ -268,15 +268,13 @@ def test_asynchronous_runs_have_a_standard_error_in_every_table(short_runs):
 def test_nics_without_a_link_are_those_of_the_gpu():
     plan = Plan.from_mapping(tomllib.loads(NICS_PLAN))
     network = plan.cluster.network
-    assert (network.link, network.adapters_per_node) == ("infiniband-ndr", 4)
+    assert (network.link, network.nics_per_node) == ("infiniband-ndr", 4)
     assert plan.build_cluster() == plan.replace(link="infiniband-ndr").build_cluster()
     # The link follows the GPU, also after a dump.
     dumped = Plan.from_mapping(tomllib.loads(plan.dump()))
     assert dumped == plan
     assert dumped.replace(gpu="a100").cluster.network.link == "infiniband-hdr"
-    assert (
-        small_plan({"nodes": 2, "network.latency": "9 us"}).build_cluster().adapters_per_node == 8
-    )
+    assert small_plan({"nodes": 2, "network.latency": "9 us"}).build_cluster().nics_per_node == 8
     with pytest.raises(PlanError, match="link: is missing, and rtx-4090 has no usual network"):
         small_plan({"gpu": "rtx-4090", "nodes": 2, "nics_per_node": 2})
 

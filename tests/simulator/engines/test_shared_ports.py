@@ -21,8 +21,8 @@ STRADDLING = Plan.from_mapping(
         "cluster": {
             "device": "a100-sxm4-80gb",
             "nodes": 9,
-            "devices_per_node": 2,
-            "network": {"link": "roce-10", "bandwidth": "1 Gbit/s", "adapters_per_node": 1},
+            "gpus_per_node": 2,
+            "network": {"link": "roce-10", "bandwidth": "1 Gbit/s", "nics_per_node": 1},
         },
     }
 )

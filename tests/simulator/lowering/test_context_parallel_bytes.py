@@ -94,7 +94,7 @@ def test_all_gather_attention_gathers_kv_in_every_pass(recompute, num_gathers):
 def test_mla_sends_the_keys_and_values_of_all_heads():
     """Every head has its own key of 8 + 4 features and its own value of 6."""
     c, heads = 2, 8
-    mla_keys = {"kv_rank": 16, "plain_width": 8, "rotary_width": 4, "value_width": 6}
+    mla_keys = {"kv_lora_rank": 16, "qk_nope_head_dim": 8, "qk_rope_head_dim": 4, "v_head_dim": 6}
     totals = comm_totals(
         make_cp_ep_plan(
             context=c,
@@ -102,7 +102,7 @@ def test_mla_sends_the_keys_and_values_of_all_heads():
             microbatches=1,
             layers=1,
             heads=heads,
-            model={**mla_keys, "kv_heads": heads, "query_rank": 0},
+            model={**mla_keys, "kv_heads": heads, "q_lora_rank": 0},
         )
     )
     size = DTYPE_BYTES * MICRO_BATCH * (SEQ_LEN // c) * heads * (8 + 4 + 6)

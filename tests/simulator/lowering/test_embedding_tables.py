@@ -27,7 +27,7 @@ def make_plan(num_gpus=1, model="dlrm-criteo-kaggle", **training):
             "model": {"name": model},
             "batch": {"global": BATCH_SIZE, "micro": BATCH_SIZE // num_gpus},
             "training": {"precision": "fp32", "optimizer": "sgd", **training},
-            "cluster": {"device": "a100-sxm4-80gb", "devices_per_node": num_gpus},
+            "cluster": {"device": "a100-sxm4-80gb", "gpus_per_node": num_gpus},
         }
     )
 

@@ -25,14 +25,14 @@ def make_plan(overrides=None, **model):
         "batch": {"global": 16, "micro": 4},
         "parallelism": {"recompute": "none"},
         "training": {"library": "hf-fsdp"},
-        "cluster": {"device": "a100-sxm4-80gb", "devices_per_node": 4},
+        "cluster": {"device": "a100-sxm4-80gb", "gpus_per_node": 4},
     }
     return Plan.from_mapping(sections, overrides or {})
 
 
 def make_70b_plan(overrides, **model):
     defaults = {"batch.micro": 1, "batch.global": 8, "parallelism.recompute": "full"}
-    defaults |= {"cluster.device": "h100", "cluster.devices_per_node": 8}
+    defaults |= {"cluster.device": "h100", "cluster.gpus_per_node": 8}
     return make_plan(defaults | overrides, name="llama3-70b", layers=80, **model)
 
 
@@ -173,7 +173,7 @@ def test_optimizer_offload_reports_cpu_time_and_host_memory():
 
 @pytest.mark.parametrize("num_gpus", [1, 4])
 def test_parameter_offload_step_time_includes_pcie_copies_for_forward_and_backward(num_gpus):
-    overrides = {"training.offload_parameters": True, "cluster.devices_per_node": num_gpus}
+    overrides = {"training.offload_parameters": True, "cluster.gpus_per_node": num_gpus}
     overrides |= {"batch.global": num_gpus}
     result = simulate(make_70b_plan(overrides, lora_rank=8, sequence_length=64))
     assert result.fits == "yes"

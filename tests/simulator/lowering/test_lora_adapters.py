@@ -34,11 +34,11 @@ def lora_plan(**changes):
                 "feed_forward": FFN_HIDDEN,
                 "sequence_length": 128,
                 "vocabulary": VOCAB,
-                "adapter_rank": LORA_RANK,
+                "lora_rank": LORA_RANK,
             },
             "batch": {"global": 8, "micro": 1},
             "parallelism": {"zero": 0},
-            "cluster": {"device": "h100-sxm5-80gb", "devices_per_node": 4, "fabric": "nvlink-4"},
+            "cluster": {"device": "h100-sxm5-80gb", "gpus_per_node": 4, "fabric": "nvlink-4"},
         },
         overrides,
     )
@@ -51,13 +51,13 @@ def test_only_lora_parameters_are_trainable():
 
 
 def test_lora_can_target_only_qkv():
-    model = lora_plan().replace({"model.adapter_matrices": "qkv"}).build_model()
+    model = lora_plan().replace({"model.lora_targets": "qkv"}).build_model()
     assert model.parameters == LAYERS * LORA_RANK * (HIDDEN + 3 * HIDDEN)
     assert model.frozen_parameters == FROZEN_PARAMETERS
 
 
 def test_lora_targets_require_a_rank():
-    changes = {"model.adapter_rank": None, "model.adapter_matrices": "qkv"}
+    changes = {"model.lora_rank": None, "model.lora_targets": "qkv"}
     with pytest.raises(PlanError, match="LoRA targets require lora_rank"):
         lora_plan().replace(changes)
 
@@ -78,7 +78,7 @@ def test_only_lora_gradients_are_all_reduced():
 
 
 def test_frozen_weights_need_dgrad_but_no_wgrad():
-    full_model = lora_plan().replace({"model.adapter_rank": None}).build_model()
+    full_model = lora_plan().replace({"model.lora_rank": None}).build_model()
     lora_model = lora_plan().build_model()
     base_gemm_flop = 2 * 128 * (4 * HIDDEN * HIDDEN + 3 * HIDDEN * FFN_HIDDEN)
     lora_flop = 2 * 128 * LORA_RANK * IN_PLUS_OUT_FEATURES
@@ -95,9 +95,7 @@ def test_lora_elementwise_memory_traffic_matches_eager_and_compiled_kernels(
 ):
     """Bytes per element: of the output in forward and backward, and of the input."""
     model = (
-        lora_plan()
-        .replace({"model.kernels": kernels, "model.adapter_matrices": "qkv"})
-        .build_model()
+        lora_plan().replace({"model.kernels": kernels, "model.lora_targets": "qkv"}).build_model()
     )
     lora_ops = [op for op in model.layers[1].operators if "qkv adapter" in op.name]
     elementwise_ops = [op for op in lora_ops if isinstance(op, Elementwise)]
@@ -146,10 +144,10 @@ def test_unmatched_lora_target_is_a_note_and_no_match_is_an_error():
 
 def peft_plan(**overrides):
     mapping = {
-        "model": {"name": "llama3-8b", "layers": 1, "sequence_length": 512, "adapter_rank": 64},
+        "model": {"name": "llama3-8b", "layers": 1, "sequence_length": 512, "lora_rank": 64},
         "batch": {"global": 1, "micro": 1},
         "training": {"library": "hf-ddp-5"},
-        "cluster": {"device": "a100-sxm4-80gb", "devices_per_node": 1},
+        "cluster": {"device": "a100-sxm4-80gb", "gpus_per_node": 1},
     }
     dotted = {key.replace("__", "."): value for key, value in overrides.items()}
     return Plan.from_mapping(mapping, dotted)
@@ -162,7 +160,7 @@ def peft_plan(**overrides):
     [("base", 4, 6, 14, 2), ("autocast", 8, 30, 14, 2), ("fp32", 9, 18, 44, 4)],
 )
 def test_adapters_run_the_operators_of_peft(precision, launches, per_input, per_output, saved):
-    plan = peft_plan(model__adapter_precision=precision, model__adapter_matrices=["down_proj"])
+    plan = peft_plan(model__adapter_precision=precision, model__lora_targets=["down_proj"])
     shard, block = ShardSpec(samples=1), plan.build_model().layers[1]
     adapter = [operator for operator in block.operators if "adapter" in operator.name]
     kernels = [
@@ -208,4 +206,4 @@ def test_the_derived_adapter_precision_follows_a_change_of_library():
 
 def test_adapter_precision_needs_adapters():
     with pytest.raises(PlanError, match="require lora_rank"):
-        peft_plan(model__adapter_rank=None, model__adapter_precision="fp32")
+        peft_plan(model__lora_rank=None, model__adapter_precision="fp32")

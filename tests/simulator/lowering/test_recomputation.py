@@ -76,7 +76,7 @@ def test_checkpoints_sharded_over_tp_are_all_gathered_in_backward():
     """Each of two TP ranks saves half of each block's input and gathers it in backward."""
     sizes = {"layers": 3, "microbatches": 2, "micro": 8, "length": 512}
     replicated = make_small_plan(tensor=2, recompute="full", **sizes)
-    sharded = replicated.replace({"parallelism.recompute_divided": True})
+    sharded = replicated.replace({"parallelism.distribute_saved_activations": True})
     checkpoint_bytes = 2 * 8 * replicated.build_model().layers[1].output_elements
     activation_bytes = [simulate(variant).memory.activations for variant in (replicated, sharded)]
     # The last block's input is unsharded while it is recomputed.
@@ -91,8 +91,8 @@ def test_checkpoints_sharded_over_tp_are_all_gathered_in_backward():
 @pytest.mark.parametrize("key", ["parallelism.sequence", "parallelism.recompute_early"])
 def test_sharded_checkpoints_conflict_with_sequence_parallel_and_early_recompute(key):
     base = make_small_plan(tensor=2, recompute="full")
-    with pytest.raises(PlanError, match="recompute_divided"):
-        base.replace({key: True, "parallelism.recompute_divided": True})
+    with pytest.raises(PlanError, match="distribute_saved_activations"):
+        base.replace({key: True, "parallelism.distribute_saved_activations": True})
 
 
 def test_checkpoint_early_stop_skips_recomputing_last_gemm_of_block():

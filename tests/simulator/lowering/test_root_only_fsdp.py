@@ -10,7 +10,7 @@ TABLES = {
     "batch": {"global": 8, "micro": 1},
     "parallelism": {"zero": 3, "recompute": "none"},
     "training": {"library": "fsdp"},
-    "cluster": {"device": "h100", "devices_per_node": 8},
+    "cluster": {"device": "h100", "gpus_per_node": 8},
 }
 
 
@@ -48,7 +48,7 @@ def test_it_is_faster_if_the_host_limits_the_step_and_slower_if_the_network_does
         return predict(changes).step_time_s / predict(changes | ROOT_ONLY).step_time_s
 
     assert speedup({"model.name": "qwen3-0.6b", "model.sequence_length": 128}) > 1.3
-    network = {"cluster.nodes": 8, "cluster.devices_per_node": 1, "model.sequence_length": 16384}
+    network = {"cluster.nodes": 8, "cluster.gpus_per_node": 1, "model.sequence_length": 16384}
     assert speedup(network | {"cluster.network.link": "infiniband-ndr"}) < 0.95
 
 

@@ -19,7 +19,7 @@ def predict(job, **changes):
         "batch": {"micro": micro, "global": micro * accumulation * gpus},
         "parallelism": {"zero": zero, "recompute": "full"},
         "training": {"library": "deepspeed-0.20", "tool": "hf-trainer"},
-        "cluster": {"device": "h100", "nodes": max(gpus // 8, 1), "devices_per_node": min(gpus, 8)},
+        "cluster": {"device": "h100", "nodes": max(gpus // 8, 1), "gpus_per_node": min(gpus, 8)},
     }
     keys = {name.replace("__", "."): value for name, value in changes.items()}
     return simulate(Plan.from_mapping(plan, keys)).to_json()

@@ -32,7 +32,7 @@ SWIFT = "swift sft --model Qwen/Qwen3-8B --max_length 1024 --per_device_train_ba
 TRL = "trl sft --model_name_or_path Qwen/Qwen3-8B --per_device_train_batch_size 2"
 SCRIPT = TRL.replace("trl sft", "python train.py --bf16")
 TITAN = '[model]\nname = "llama3"\nflavor = "8B"\n[training]\nseq_len = 8192\n[validation]\n'
-LORA = {"model.adapter_rank": 8}
+LORA = {"model.lora_rank": 8}
 NUM_LOGITS = 8 * 1024 * 152_064
 
 
@@ -47,7 +47,7 @@ def make_plan(changes, num_gpus=1):
         "batch": {"micro": 1, "global": 2 * num_gpus, "per_device_eval_batch_size": 8},
         "parallelism": {"recompute": "full"},
         "training": {"precision": "bf16", "library": "hf-ddp-5"},
-        "cluster": {"device": "h100", "nodes": 1, "devices_per_node": num_gpus},
+        "cluster": {"device": "h100", "nodes": 1, "gpus_per_node": num_gpus},
     }
     return to_plan(tables).replace(changes)
 

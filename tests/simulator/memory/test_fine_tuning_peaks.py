@@ -27,6 +27,6 @@ MEASURED = {  # seed, MiB
 def test_allocated_peak_is_within_1_5_percent(mechanism):
     seed, measured = MEASURED[mechanism]
     plan = Plan.from_mapping(draw_job(seed))
-    if plan.model.adapter_rank:
+    if plan.model.lora_rank:
         plan = plan.replace(lora_dropout=0.0, frozen_precision="training")
     assert simulate(plan).memory.allocated / MIB == pytest.approx(measured, rel=0.015)

@@ -6,7 +6,7 @@ from rehearsal import simulate
 
 GIB = 2**30
 FSDP1 = {"parallelism.fsdp_version": 1}
-LORA = {"model.lora_rank": 8, "model.adapter_matrices": "all"}
+LORA = {"model.lora_rank": 8, "model.lora_targets": "all"}
 SFT = {"training.tool": "trl"}
 DPO = SFT | {"training.objective": "dpo"}
 EXPANDABLE = {"training.expandable_segments": True}
@@ -43,7 +43,7 @@ def test_peaks_match_the_mock_gpu(name):
 
 
 def test_fsdp2_frees_the_previous_all_gather_before_it_copies_out_a_frozen_layer():
-    lora = {"model.lora_rank": 8, "model.adapter_matrices": "attention"}
+    lora = {"model.lora_rank": 8, "model.lora_targets": "attention"}
     memory = predict("mixtral-8x22b", 1024, 1, 1, 8, lora).memory
     assert memory.allocated / GIB == pytest.approx(43.3, rel=0.02)
 

@@ -27,7 +27,7 @@ VGG_PLAN_SECTIONS = {
     "model": {"name": "vgg16"},
     "batch": {"global": 32, "micro": 32},
     "training": {"precision": "fp32"},
-    "cluster": {"device": "v100-sxm2-16gb", "nodes": 1, "devices_per_node": 1},
+    "cluster": {"device": "v100-sxm2-16gb", "nodes": 1, "gpus_per_node": 1},
 }
 
 

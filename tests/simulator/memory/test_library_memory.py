@@ -16,7 +16,7 @@ NUM_LOGITS = 8192 * 128256
 BASE = {
     "model": {"name": "llama3-8b"},
     "batch": {"global": 8, "micro": 1},
-    "cluster": {"device": "h100", "devices_per_node": 8},
+    "cluster": {"device": "h100", "gpus_per_node": 8},
 }
 
 

@@ -231,7 +231,7 @@ def test_deepspeed_zero3_copies_one_sub_group_of_gradients_at_a_time():
             "batch": {"global": 16, "micro": 1},
             "parallelism": {"zero": 3, "recompute": "full"},
             "training": {"library": "deepspeed"},
-            "cluster": {"device": "a100", "devices_per_node": 2},
+            "cluster": {"device": "a100", "gpus_per_node": 2},
         }
     )
 

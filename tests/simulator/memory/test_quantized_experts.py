@@ -13,14 +13,14 @@ MIXTRAL = Plan.from_mapping(
             "name": "mixtral-8x7b",
             "sequence_length": 4096,
             "lora_rank": 32,
-            "adapter_matrices": "attention",
+            "lora_targets": "attention",
             "lora_dropout": 0.05,
             "quantization": "nf4",
         },
         "batch": {"micro": 1, "global": 4},
         "parallelism": {"zero": 2, "recompute": "full"},
         "training": {"library": "deepspeed-0.20", "tool": "axolotl"},
-        "cluster": {"device": "l40s", "devices_per_node": 2},
+        "cluster": {"device": "l40s", "gpus_per_node": 2},
     }
 )
 DDP = {"parallelism.zero": 0, "training.tool": None}

@@ -112,7 +112,7 @@ def test_simulating_all_ranks_or_only_distinct_ones_gives_same_time_and_bytes(pl
 
 def make_hsdp_plan(**changes):
     """Build an HSDP plan with eight replicas in shard groups of four."""
-    cluster_overrides = {"cluster.devices_per_node": 8, "parallelism.data": 8, "batch.global": 8}
+    cluster_overrides = {"cluster.gpus_per_node": 8, "parallelism.data": 8, "batch.global": 8}
     overrides = {f"parallelism.{key}": value for key, value in changes.items()}
     return make_moe_zero_plan(3).replace(cluster_overrides | {"parallelism.shard": 4} | overrides)
 

@@ -45,7 +45,7 @@ def test_model_state_sizes_match_the_zero_paper(zero, expected):
 @pytest.mark.parametrize(("sum_on", "served_bytes"), [("host", 0), ("device", 2 + ADAM_BYTES)])
 def test_gpus_that_are_parameter_servers_share_the_optimizer_state(sum_on, served_bytes):
     sync = {"synchronization.scheme": "parameter-server", "synchronization.sum_on": sum_on}
-    one_node = {"cluster.nodes": 1, "cluster.devices_per_node": DP_SIZE}
+    one_node = {"cluster.nodes": 1, "cluster.gpus_per_node": DP_SIZE}
     breakdown = memory_breakdown(0, **sync, **one_node)
     assert breakdown.optimizer == served_bytes * PARAMETERS / DP_SIZE
 

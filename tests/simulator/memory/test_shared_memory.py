@@ -122,7 +122,7 @@ def test_library_offloads_to_fit_only_if_that_frees_memory(separate):
 
 def test_checkpoints_that_a_library_offloads_by_default_count():
     changes = {"training.library": "unsloth", "parallelism.recompute": "full", "cluster.nodes": 1}
-    result = simulate(make_plan(SMALL, changes | {"model.adapter_rank": 16}))
+    result = simulate(make_plan(SMALL, changes | {"model.lora_rank": 16}))
     assert result.memory.host == 16 * 512 * 2048 * 2  # the input of each block
 
 

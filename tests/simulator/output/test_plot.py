@@ -158,7 +158,7 @@ def test_timeline_with_overlapped_tp_collectives_has_a_tensor_stream_and_plots(g
             "parallelism.tensor": 2,
             "parallelism.pipeline": 2,
             "cluster.nodes": 1,
-            "cluster.devices_per_node": 4,
+            "cluster.gpus_per_node": 4,
             "parallelism.data": None,
             "batch.global": 2,
             "batch.micro": 1,
@@ -211,7 +211,7 @@ def test_timeline_draws_each_pass_as_one_box_even_on_an_explicit_network_topolog
             "parallelism.pipeline": 2,
             "parallelism.data": None,
             "cluster.nodes": 4,
-            "cluster.devices_per_node": 2,
+            "cluster.gpus_per_node": 2,
             "batch.global": 4,
             "batch.micro": 1,
         }

@@ -6,7 +6,7 @@ from rehearsal import Plan, simulate
 from rehearsal.simulator.output.reporting import summary
 from rehearsal.simulator.output.reporting.citations import format_sources
 
-NODE = {"device": "h100", "devices_per_node": 8}
+NODE = {"device": "h100", "gpus_per_node": 8}
 
 
 def predict(cluster, **sections):
@@ -68,8 +68,8 @@ def test_a_slow_network_is_named_as_the_bottleneck():
     ("cluster", "warning"),
     [
         ({"device": "h100"}, "each of the 8 nodes has only 1 GPU"),
-        ({"device": "h100", "devices_per_node": 1}, None),
-        ({**NODE, "network": {"link": "ethernet-100", "adapters_per_node": 1}}, None),
+        ({"device": "h100", "gpus_per_node": 1}, None),
+        ({**NODE, "network": {"link": "ethernet-100", "nics_per_node": 1}}, None),
         (NODE, None),
     ],
 )

@@ -111,7 +111,7 @@ def test_csv_and_json_of_a_search_over_node_counts_have_the_same_speedups():
         "model": {"name": "llama3-8b", "layers": 2, "sequence_length": 512},
         "batch": {"global": 4, "micro": 1},
         "training": {"library": "ddp"},
-        "cluster": {"device": "h100", "devices_per_node": 1},
+        "cluster": {"device": "h100", "gpus_per_node": 1},
     }
     result = rehearsal.search(plan, nodes=[1, 2], keep=["batch.micro"])
     speedups = [row["speedup"] for row in result.rows]

@@ -15,7 +15,7 @@ NODE_FILES = sorted((Path(__file__).parents[2] / "oracles" / "nodes").iterdir())
 
 
 def get_size(plan):
-    return plan.cluster.nodes, plan.cluster.devices_per_node
+    return plan.cluster.nodes, plan.cluster.gpus_per_node
 
 
 def get_layout(plan):

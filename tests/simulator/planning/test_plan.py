@@ -192,7 +192,7 @@ def test_random_plans_round_trip_through_dump(  # noqa: PLR0917 - what a plan ho
             "cluster": {
                 "device": "a100-sxm4-80gb",
                 "nodes": 2,
-                "devices_per_node": 4,
+                "gpus_per_node": 4,
                 "fabric": "nvlink-3",
                 "network": {
                     "link": "infiniband-hdr",

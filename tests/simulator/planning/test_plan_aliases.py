@@ -37,15 +37,15 @@ link = "infiniband-ndr"
 nics_per_node = 4
 """
 PLAN_WITH_CANONICAL_KEYS = {
-    "model": {"name": "llama3-8b", "sequence_length": 4096, "adapter_rank": 16},
+    "model": {"name": "llama3-8b", "sequence_length": 4096, "lora_rank": 16},
     "batch": {"global": 64, "micro": 1},
     "parallelism": {"tensor": 2, "zero": 1, "recompute": "full"},
     "cluster": {
         "device": "h100",
         "nodes": 2,
-        "devices_per_node": 8,
-        "switch_sums": False,
-        "network": {"link": "infiniband-ndr", "adapters_per_node": 4},
+        "gpus_per_node": 8,
+        "nvls": False,
+        "network": {"link": "infiniband-ndr", "nics_per_node": 4},
     },
 }
 
@@ -94,7 +94,7 @@ def test_override_replaces_a_plan_key_whichever_alias_either_uses(load):
     assert load().replace({"parallelism.tp": 4}) == expected
     assert load().replace(tensor_parallel_size=4) == expected
     assert load().replace({"parallelism": {"tp": 4}}).parallelism.tensor == 4
-    assert load().replace(lora_rank=None).model.adapter_rank is None
+    assert load().replace(lora_rank=None).model.lora_rank is None
     assert load().replace(gradient_checkpointing=False).parallelism.recompute == "none"
 
 
@@ -148,11 +148,11 @@ def test_json_schema_accepts_aliases_but_not_two_names_for_one_key():
         ("training.compile=true", 'model.kernels = "compiled"', "copies"),
         ("cluster.world_size=16", "did you mean 'gpus'", "did you mean 'nodes'"),
         ("batch.tokens=4000000", "model.sequence_length", "[run]"),
-        ("training.lora_rank=8", "[model]", "query_rank"),
+        ("training.lora_rank=8", "[model]", "q_lora_rank"),
         ("model.lora_variant=1", "allowed", "did you mean"),
         ("model.rope_theta=10000", "allowed", "did you mean"),
         ("training.profile_steps=3", "allowed", "did you mean"),
-        ("cluster.gpus_per_nod=8", "'gpus_per_node'", "devices_per_node'"),
+        ("cluster.gpus_per_nod=8", "'gpus_per_node'", "gpus_per_node'"),
         ("model.name=opt-31b", "simulate list models", "coates"),
     ],
 )

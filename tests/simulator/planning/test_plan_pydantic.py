@@ -16,7 +16,7 @@ PLAN_DATA = {
     "cluster": {
         "device": "a100-sxm4-80gb",
         "nodes": 2,
-        "devices_per_node": 2,
+        "gpus_per_node": 2,
         "stragglers": [{"nodes": [1], "slowdown": 1.5}],
     },
     "expect": {"step_time": "< 60 s"},

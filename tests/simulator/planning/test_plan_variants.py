@@ -20,7 +20,7 @@ PLAN = Plan.from_mapping(
         "model": {"name": "llama3-8b", "layers": 2},
         "batch": {"global": 8, "micro": 1},
         "parallelism": {"data": 4, "zero": 3, "reshard": False},
-        "cluster": {"device": "a100", "devices_per_node": 4, "profile": "generic"},
+        "cluster": {"device": "a100", "gpus_per_node": 4, "profile": "generic"},
     }
 )
 

@@ -20,9 +20,9 @@ from tests.conftest import clear_caches
 BASE_CONFIG = {
     "model": {"name": "llama3-8b", "layers": 2, "sequence_length": 256},
     "batch": {"global": 4, "micro": 1},
-    "cluster": {"device": "h100", "devices_per_node": 2},
+    "cluster": {"device": "h100", "gpus_per_node": 2},
 }
-ONE_GPU = {"cluster.devices_per_node": 1}
+ONE_GPU = {"cluster.gpus_per_node": 1}
 BUILDERS = [
     "build_optimizer_spec",
     "build_sharding_config",

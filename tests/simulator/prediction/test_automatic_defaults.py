@@ -11,7 +11,7 @@ BASE_PLAN_SECTIONS = {
     "model": {"name": "llama3-8b"},
     "batch": {"global": 1024},
     "parallelism": {"zero": 3},
-    "cluster": {"device": "h100", "nodes": 16, "devices_per_node": 8},
+    "cluster": {"device": "h100", "nodes": 16, "gpus_per_node": 8},
 }
 
 
@@ -24,7 +24,7 @@ def test_h100_nodes_default_to_nvlink_and_eight_infiniband_nics():
 
     assert plan.cluster.fabric == "nvlink-4"
     assert plan.cluster.network.link == "infiniband-ndr"
-    assert plan.cluster.network.adapters_per_node == 8
+    assert plan.cluster.network.nics_per_node == 8
 
 
 def test_single_gpu_plan_has_no_default_fabric_or_network():
@@ -41,7 +41,7 @@ def test_default_interconnects_change_when_the_gpu_type_is_replaced():
 
     assert changed.cluster.fabric == "nvlink-2-cube-mesh"
     assert changed.cluster.network.link == "infiniband-edr"
-    assert changed.cluster.network.adapters_per_node == 4
+    assert changed.cluster.network.nics_per_node == 4
 
 
 def test_automatic_defaults_are_not_dumped():
@@ -112,7 +112,7 @@ def test_default_all_reduce_algorithm_is_auto(topology):
 )
 def test_default_zero_stage_shards_states_that_do_not_fit(parallelism, stage):
     plan = make_plan(
-        parallelism=parallelism, cluster={"device": "h100", "nodes": 4, "devices_per_node": 8}
+        parallelism=parallelism, cluster={"device": "h100", "nodes": 4, "gpus_per_node": 8}
     )
 
     result = simulate(plan, engine="analytical")
@@ -133,8 +133,8 @@ def test_default_zero_stage_shards_states_that_do_not_fit(parallelism, stage):
     ],
 )
 def test_hsdp_is_the_default_where_it_fits_and_is_faster(model, link, shard_size):
-    network = {"link": link, "adapters_per_node": 8}
-    cluster = {"device": "h100", "nodes": 4, "devices_per_node": 8, "network": network}
+    network = {"link": link, "nics_per_node": 8}
+    cluster = {"device": "h100", "nodes": 4, "gpus_per_node": 8, "network": network}
     plan = make_plan(model={"name": model}, parallelism={}, cluster=cluster)
 
     result = simulate(plan)

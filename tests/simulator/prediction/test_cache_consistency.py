@@ -197,12 +197,12 @@ def test_overlap_detection_shortcut_agrees_with_comparing_op_intervals(rate):
 
 def leaf_spine_plan(**changes):
     network = {"topology": "leaf-spine", "leaves": 4, "spines": 2}
-    network |= {"link": "infiniband-ndr", "adapters_per_node": 8}
+    network |= {"link": "infiniband-ndr", "nics_per_node": 8}
     plan_config = {
         "model": {"name": "gpt2"},
         "batch": {"global": 256, "micro": 1},
         "synchronization": {"algorithm": "ring"},
-        "cluster": {"device": "h100", "nodes": 16, "devices_per_node": 8, "network": network},
+        "cluster": {"device": "h100", "nodes": 16, "gpus_per_node": 8, "network": network},
     }
     return Plan.from_mapping(plan_config).replace(changes)
 

@@ -8,7 +8,7 @@ PLAN = {
     "model": {"name": "resnet50"},
     "batch": {"global": 256, "micro": 32},
     "training": {"precision": "fp32", "optimizer": "sgd"},
-    "cluster": {"device": "v100-sxm2-16gb", "nodes": 4, "devices_per_node": 2},
+    "cluster": {"device": "v100-sxm2-16gb", "nodes": 4, "gpus_per_node": 2},
 }
 
 

@@ -85,4 +85,4 @@ def test_card_keeps_the_default_network(gpus_per_node):
     (assumption,) = list_cards(plan)
 
     networks = [each.cluster.network for each in (plan, plan.replace(assumption.alternative))]
-    assert len({(network.link, network.adapters_per_node) for network in networks}) == 1
+    assert len({(network.link, network.nics_per_node) for network in networks}) == 1

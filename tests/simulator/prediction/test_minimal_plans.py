@@ -18,7 +18,7 @@ def make_plan(shape, batch, parallel_sizes, nodes, library="megatron-lm", **clus
             "batch": dict(zip(("global", "micro"), batch, strict=True)),
             "parallelism": dict(zip(("tensor", "pipeline"), parallel_sizes, strict=True)),
             "training": {"precision": "fp16", "library": library},
-            "cluster": {"device": "a100", "nodes": nodes, "devices_per_node": 8, **cluster},
+            "cluster": {"device": "a100", "nodes": nodes, "gpus_per_node": 8, **cluster},
         }
     )
 
@@ -70,8 +70,8 @@ def test_default_nic_count_is_reported_and_follows_device_changes():
     assert any(
         "8 infiniband-hdr NICs per node" in note for note in describe_automatic_defaults(plan)
     )
-    assert v100_plan.cluster.network.adapters_per_node == 4
-    assert "adapters_per_node" not in plan.dump()
+    assert v100_plan.cluster.network.nics_per_node == 4
+    assert "nics_per_node" not in plan.dump()
 
 
 def test_one_bit_adam_disables_zero_under_deepspeed():

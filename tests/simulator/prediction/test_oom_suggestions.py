@@ -33,7 +33,7 @@ def job(library, model="llama3-8b", length=2048, *, micro=1, gpus=8, device="h10
         "batch": {"global": gpus * micro, "micro": micro},
         "parallelism": {"recompute": "full"},
         "training": {"library": library},
-        "cluster": {"device": device, "devices_per_node": gpus},
+        "cluster": {"device": device, "gpus_per_node": gpus},
     }
     return Plan.from_mapping(sections).replace({k.replace("__", "."): changes[k] for k in changes})
 
@@ -122,11 +122,11 @@ def test_one_gpu_is_told_to_offload_before_it_is_told_to_use_lora():
     # Besides 15 GiB of weights, it needs buffers of the embedding's size and no flat gradients.
     assert offload.memory_peak_bytes == pytest.approx(22.2 * GIB, rel=0.01)
     assert offload.host_memory_bytes == 16 * plan.build_model().parameters
-    assert [remedy.change for remedy in others] == [{"model.adapter_rank": 16}]
+    assert [remedy.change for remedy in others] == [{"model.lora_rank": 16}]
 
 
 def test_qlora_is_suggested_where_16_bit_weights_do_not_fit():
-    plan = job("unsloth", "qwen2.5-14b", gpus=1, device="rtx-4090", model__adapter_rank=16)
+    plan = job("unsloth", "qwen2.5-14b", gpus=1, device="rtx-4090", model__lora_rank=16)
 
     assert ("load_in_4bit=True",) in [remedy.options for remedy in remedies_of(plan)]
 

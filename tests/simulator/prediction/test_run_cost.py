@@ -131,7 +131,7 @@ def test_goodput_matches_decoupled_diloco_paper(workers, chips, goodput):
         "model": {"name": "alexnet"},
         "batch": {"global": 64, "micro": 1},
         "synchronization": sync,
-        "cluster": {"device": "h100", "nodes": 8, "devices_per_node": 1},
+        "cluster": {"device": "h100", "nodes": 8, "gpus_per_node": 1},
         "run": {
             "steps": 1e6,
             "node_mtbf": f"{365 * 8 / chips} d",
@@ -156,7 +156,7 @@ def test_llama_3_failure_count_and_goodput_match_paper():
         "model": {"name": "llama3-405b"},
         "batch": {"global": 2048, "micro": 1},
         "parallelism": {"tensor": 8},
-        "cluster": {"device": "h100", "nodes": 2048, "devices_per_node": 8},
+        "cluster": {"device": "h100", "nodes": 2048, "gpus_per_node": 8},
         "run": {"steps": 1},
     }
     step_time = 5.0

@@ -34,7 +34,7 @@ SIFT1B_CHANGES = {
     "code_bytes": 8,
     "shards": None,
     "tables": True,
-    "cluster.devices_per_node": 1,
+    "cluster.gpus_per_node": 1,
 }
 
 # One core of a Xeon E5-2680 v2: a tenth of its data sheet rates.
@@ -110,7 +110,7 @@ def test_single_cpu_core_query_times_match_faiss_benchmarks(deep1b, tmp_path):
     """
     (tmp_path / "core.toml").write_text(CPU_CORE_DEVICE, "utf-8")
     core = {"cluster.device": str(tmp_path / "core.toml"), "scan_rate": "2.13 GB/s"}
-    core |= {"cluster.devices_per_node": 1, "shards": None}
+    core |= {"cluster.gpus_per_node": 1, "shards": None}
     exhaustive = {"vectors": 1e6, "dimension": 128, "code_bytes": 16}
     exhaustive |= {"cells": 1, "probes": 1}
     assert query_time(deep1b, **core, **exhaustive) == pytest.approx(7.517e-3, rel=0.01)
@@ -155,7 +155,7 @@ def test_index_shards_divide_code_memory_and_replicas_divide_query_work(deep1b):
 
 
 def test_slower_network_increases_query_exchange_time_but_not_scan_time(deep1b):
-    hosts = {"cluster.nodes": 4, "cluster.devices_per_node": 1}
+    hosts = {"cluster.nodes": 4, "cluster.gpus_per_node": 1}
     slow = {"cluster.network.link": "ethernet-1"}
     fast = {"cluster.network.link": "ethernet-100"}
     times = [

@@ -20,7 +20,7 @@ CHOICES = {
     "training.objective": [None, None, "dpo"],
     "cluster.device": ["h100", "b200", "a100-sxm4-80gb"],
     "cluster.nodes": [2, 4],
-    "cluster.devices_per_node": [8],
+    "cluster.gpus_per_node": [8],
     "cluster.network.link": ["infiniband-ndr", "ethernet-10"],
     "cluster.network.latency": [None, "2 ms"],
 }

@@ -39,15 +39,15 @@ sizes = st.floats(1.0, 1e10)
 
 
 def make_cluster(name, num_nodes=4) -> Cluster:
-    device, fabric, devices_per_node, network = PLATFORMS[name]
+    device, fabric, gpus_per_node, network = PLATFORMS[name]
     mapping = {
         "model": {"name": "alexnet"},
-        "batch": {"global": num_nodes * devices_per_node, "micro": 1},
+        "batch": {"global": num_nodes * gpus_per_node, "micro": 1},
         "training": {"precision": "fp32"},
         "cluster": {
             "device": device,
             "nodes": num_nodes,
-            "devices_per_node": devices_per_node,
+            "gpus_per_node": gpus_per_node,
             "fabric": fabric,
             "network": {"link": network, "nics_per_node": 1},
         },
@@ -114,7 +114,7 @@ def test_auto_all_reduce_takes_as_long_as_naming_the_selected_algorithm(platform
     ],
 )
 def test_h100_uses_trees_across_nodes_and_nvls_within_one(num_nodes, size, algorithm):
-    cluster = replace(make_cluster("h100", num_nodes), adapters_per_node=8)
+    cluster = replace(make_cluster("h100", num_nodes), nics_per_node=8)
     profile = load_profile("h100")
     comm_group = build_axis_group("data", ParallelDims(1, 8 * num_nodes, 1), cluster, profile)
     assert select_algorithm("all-reduce", size * MEGABYTE, comm_group).algorithm == algorithm
@@ -215,7 +215,7 @@ def test_halving_doubling_is_slowed_only_by_its_cross_switch_traffic():
         name: replace(fit, start=0.0, hop=0.0, across=0.5, efficiency=1.0)
         for name, fit in profile.links.items()
     }
-    cluster = replace(make_cluster("generic", 16), devices_per_node=1)
+    cluster = replace(make_cluster("generic", 16), gpus_per_node=1)
     cluster = replace(cluster, network=get_link("omni-path-100"))
     comm_group = build_axis_group(
         "data", ParallelDims(1, 16, 1), cluster, replace(profile, links=fits)
@@ -252,7 +252,7 @@ def test_tcp_window_limits_a_ring_on_a_high_latency_link():
 
 def test_host_copy_rate_limits_the_sum_of_all_nics():
     copy_bound_link = replace(CLUSTERS["generic"].network, copy_rate=1e6)
-    cluster = replace(CLUSTERS["generic"], network=copy_bound_link, adapters_per_node=4)
+    cluster = replace(CLUSTERS["generic"], network=copy_bound_link, nics_per_node=4)
     comm_group = build_axis_group("data", ParallelDims(1, 16, 1), cluster, load_profile("generic"))
     assert comm_group.bandwidth == 1e6
 

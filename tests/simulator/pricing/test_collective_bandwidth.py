@@ -18,18 +18,18 @@ def predict(**collective_keys):
 
 
 def a100_cluster(topology="switch"):
-    network = {"link": "roce-100", "adapters_per_node": 4, "topology": topology}
+    network = {"link": "roce-100", "nics_per_node": 4, "topology": topology}
     return {
         "device": "a100",
         "nodes": 2,
-        "devices_per_node": 8,
+        "gpus_per_node": 8,
         "fabric": "nvlink-3",
         "network": network,
     }
 
 
 def test_gpu_sends_no_faster_than_its_pcie_slot():
-    network = {"link": "infiniband-ndr", "adapters_per_node": 4}
+    network = {"link": "infiniband-ndr", "nics_per_node": 4}
     cluster = {"device": "h100", "nodes": 2, "network": network}
 
     time = predict(size=ONE_GIB, cluster=cluster).time_s
@@ -85,7 +85,7 @@ def test_small_a100_all_reduce_uses_ll_protocols_and_matches_measured_times(size
 
     The table does not name the four NICs per node; large messages suggest HDR.
     """
-    network = {"link": "infiniband-hdr", "adapters_per_node": 4}
+    network = {"link": "infiniband-hdr", "nics_per_node": 4}
     cluster = {**a100_cluster(), "nodes": 4, "network": network}
 
     result = predict(size=size, cluster=cluster)
@@ -95,17 +95,17 @@ def test_small_a100_all_reduce_uses_ll_protocols_and_matches_measured_times(size
 
 
 @pytest.mark.parametrize(
-    ("device", "fabric", "devices_per_node"),
+    ("device", "fabric", "gpus_per_node"),
     [("tpu-v5e", "ici-v5e", 256), ("gb200", "nvlink-5", 72)],
 )
 def test_tcp_all_reduce_on_a_tpu_slice_or_rack_exceeds_one_hosts_copy_rate(
-    device, fabric, devices_per_node
+    device, fabric, gpus_per_node
 ):
-    network = {"link": "ethernet-200", "adapters_per_node": devices_per_node // 4}
+    network = {"link": "ethernet-200", "nics_per_node": gpus_per_node // 4}
     cluster = {
         "device": device,
         "nodes": 2,
-        "devices_per_node": devices_per_node,
+        "gpus_per_node": gpus_per_node,
         "fabric": fabric,
         "network": network,
     }
@@ -119,7 +119,7 @@ def test_tcp_all_reduce_on_a_tpu_slice_or_rack_exceeds_one_hosts_copy_rate(
 @pytest.mark.parametrize(("device", "ranks", "hops"), [("tpu-v5e", 256, 16), ("tpu-v5p", 4096, 24)])
 def test_tpu_all_gather_latency_and_bandwidth_reflect_rings_on_all_torus_axes(device, ranks, hops):
     """jax-ml/scaling-book, sharding.md: 1 us per hop, over half of every axis."""
-    cluster = {"device": device, "devices_per_node": ranks}
+    cluster = {"device": device, "gpus_per_node": ranks}
 
     small = predict(size="1 B", pattern="all-gather", cluster=cluster).time_s
     large = predict(size="10 GB", pattern="all-gather", cluster=cluster).time_s
@@ -134,7 +134,7 @@ def test_nvl72_nvls_bandwidth_matches_the_measurement():
 
     Source: Azure/ai-infrastructure-on-azure, sku_performance_baseline/SKILL.md.
     """
-    cluster = {"device": "gb200", "devices_per_node": 72, "fabric": "nvlink-5"}
+    cluster = {"device": "gb200", "gpus_per_node": 72, "fabric": "nvlink-5"}
 
     result = predict(size="16 GiB", cluster=cluster)
 
@@ -145,8 +145,8 @@ def test_nvl72_nvls_bandwidth_matches_the_measurement():
 @pytest.mark.parametrize(("racks", "milliseconds"), [(1, 3.109), (2, 3.574), (20, 9.806)])
 def test_nvl72_all_reduce_without_nvls_matches_the_measurement(racks, milliseconds):
     """coreweave/nccl-tests, README.md: NCCL_NVLS_ENABLE=0 on 72 to 1,440 GB200."""
-    cluster = {"device": "gb200", "nodes": racks, "devices_per_node": 72}
-    cluster["switch_sums"] = False
+    cluster = {"device": "gb200", "nodes": racks, "gpus_per_node": 72}
+    cluster["nvls"] = False
 
     result = predict(size="1 GiB", cluster=cluster)
 
@@ -155,7 +155,7 @@ def test_nvl72_all_reduce_without_nvls_matches_the_measurement(racks, millisecon
 
 
 def bus_bandwidth(device, num_devices=8, **cluster):
-    cluster |= {"device": device, "devices_per_node": num_devices}
+    cluster |= {"device": device, "gpus_per_node": num_devices}
     return predict(size="1 GiB", cluster=cluster).busbw
 
 
@@ -177,7 +177,7 @@ def test_disabling_p2p_bypasses_nvlink():
 
 @pytest.mark.parametrize(("ranks", "num_links"), [(2, 1), (4, 3), (8, 7)])
 def test_group_on_an_xgmi_mesh_uses_only_the_links_between_its_ranks(ranks, num_links):
-    cluster = {"device": "mi300x", "devices_per_node": 8, "fabric": "xgmi-mi300x"}
+    cluster = {"device": "mi300x", "gpus_per_node": 8, "fabric": "xgmi-mi300x"}
 
     result = predict(size="16 GiB", algorithm="ring", ranks=ranks, cluster=cluster)
 
@@ -188,9 +188,9 @@ def test_group_on_an_xgmi_mesh_uses_only_the_links_between_its_ranks(ranks, num_
 
 
 @pytest.mark.parametrize(
-    ("nodes", "devices_per_node", "rate"), [(2, 8, 1.2e9), (4, 8, 1.2e9), (4, 1, 2.94e9)]
+    ("nodes", "gpus_per_node", "rate"), [(2, 8, 1.2e9), (4, 8, 1.2e9), (4, 1, 2.94e9)]
 )
-def test_profile_of_a_site_limits_nccl_over_tcp_with_several_gpus(nodes, devices_per_node, rate):
+def test_profile_of_a_site_limits_nccl_over_tcp_with_several_gpus(nodes, gpus_per_node, rate):
     """byteps-v100: Horovod's VGG-16 of 553 MB on 32 V100 takes 677 ms more than on 8.
 
     One GPU per node reaches the line rate (NVIDIA/nccl#209).
@@ -198,20 +198,20 @@ def test_profile_of_a_site_limits_nccl_over_tcp_with_several_gpus(nodes, devices
     cluster = {
         "device": "v100",
         "nodes": nodes,
-        "devices_per_node": devices_per_node,
+        "gpus_per_node": gpus_per_node,
         "network": {"link": "ethernet-25"},
         "profile": "bytedance-v100",
     }
 
     time = predict(size=ONE_GIB, algorithm="ring", cluster=cluster).time_s
 
-    ranks = nodes * devices_per_node
+    ranks = nodes * gpus_per_node
     assert 2 * (ranks - 1) / ranks * 2**30 / time == pytest.approx(rate, rel=0.05)
 
 
 def test_a800_has_the_same_nvlink_efficiency_as_a100():
     """Eight of twelve NVLinks take 1.5 times as long, by the same protocols."""
-    node = {"devices_per_node": 8}
+    node = {"gpus_per_node": 8}
 
     a100_time = predict(size=ONE_GIB, cluster={**node, "device": "a100"}).time_s
     a800_time = predict(size=ONE_GIB, cluster={**node, "device": "a800"}).time_s
@@ -220,7 +220,7 @@ def test_a800_has_the_same_nvlink_efficiency_as_a100():
 
 
 def test_two_gaudi_devices_share_only_3_of_24_ports():
-    pair = {"device": "gaudi2", "devices_per_node": 2}
+    pair = {"device": "gaudi2", "gpus_per_node": 2}
 
     time = predict(size=ONE_GIB, pattern="all-gather", cluster=pair).time_s
 
@@ -228,8 +228,8 @@ def test_two_gaudi_devices_share_only_3_of_24_ports():
 
 
 def test_tree_over_one_slow_nic_nears_its_rate_although_nccl_expects_half():
-    network = {"link": "roce-10", "adapters_per_node": 1}
-    cluster = {"device": "b200", "nodes": 2, "devices_per_node": 8, "network": network}
+    network = {"link": "roce-10", "nics_per_node": 1}
+    cluster = {"device": "b200", "nodes": 2, "gpus_per_node": 8, "network": network}
 
     time = predict(size="1 MiB", algorithm="nvls-tree", cluster=cluster).time_s
 

@@ -25,7 +25,7 @@ def make_plan(library, changes):
         "batch": {"global": 8, "micro": 1},
         "parallelism": {"recompute": "none"},
         "training": {"library": library},
-        "cluster": {"device": "h100", "devices_per_node": 8},
+        "cluster": {"device": "h100", "gpus_per_node": 8},
     }
     for key, value in changes.items():
         table, name = key.split(".")

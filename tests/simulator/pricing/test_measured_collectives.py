@@ -25,7 +25,7 @@ transfer = "15 us"
 
 def collective(pattern="all-reduce", size="1 GiB", ranks=None, **cluster):
     table = {"pattern": pattern, "size": size} | ({"ranks": ranks} if ranks else {})
-    sections = {"collective": table, "cluster": {"devices_per_node": 8, **cluster}}
+    sections = {"collective": table, "cluster": {"gpus_per_node": 8, **cluster}}
     return predict_collective(CollectivePlan.from_mapping(sections))
 
 
@@ -45,7 +45,7 @@ def asks_for_log(warnings):
 @pytest.mark.parametrize("pattern", ["all-reduce", "all-gather", "all-to-all"])
 def test_networks_of_equal_line_rate_differ_only_in_latency(device, pattern):
     def times(size):
-        networks = ({"link": link, "adapters_per_node": 8} for link in LINKS)
+        networks = ({"link": link, "nics_per_node": 8} for link in LINKS)
         return [
             collective(pattern, size, device=device, nodes=4, network=network).time_s
             for network in networks
@@ -95,7 +95,7 @@ def test_a_pipeline_warm_up_is_not_charged_to_overlapped_all_gathers(engine):
 def test_pcie_bandwidth_falls_with_the_group_size(device):
     pair, four, eight = (collective(device=device, ranks=ranks).busbw for ranks in (2, 4, 8))
     assert pair > 1.3 * four > 1.3**2 * eight
-    assert collective(device=device, devices_per_node=2).busbw == pytest.approx(pair)
+    assert collective(device=device, gpus_per_node=2).busbw == pytest.approx(pair)
 
 
 def test_peer_to_peer_is_faster_than_host_memory_and_the_range_holds_measured_hosts():
@@ -107,7 +107,7 @@ def test_peer_to_peer_is_faster_than_host_memory_and_the_range_holds_measured_ho
 
 
 def test_a_strided_group_spans_the_host_and_an_adjacent_one_does_not():
-    result = training({"device": "l40s", "devices_per_node": 8}, tensor=2)
+    result = training({"device": "l40s", "gpus_per_node": 8}, tensor=2)
     groups = {
         stats.kind.axis: stats.kind.bytes * stats.count * (1 - 1 / stats.kind.ranks) / stats.alone_s
         for stats in sorted(result.messages[0], key=lambda stats: stats.kind.bytes)
@@ -116,7 +116,7 @@ def test_a_strided_group_spans_the_host_and_an_adjacent_one_does_not():
 
 
 def test_reports_ask_for_a_log_only_where_unmeasured_pcie_matters(tmp_path):
-    pcie = {"device": "l40s", "devices_per_node": 8}
+    pcie = {"device": "l40s", "gpus_per_node": 8}
     assert asks_for_log(plausibility_warnings(training(pcie)))
     assert asks_for_log(collective_warnings(collective(**pcie)))
     profile = tmp_path / "links.toml"
@@ -126,7 +126,7 @@ def test_reports_ask_for_a_log_only_where_unmeasured_pcie_matters(tmp_path):
         assert not asks_for_log(plausibility_warnings(training(pcie | change, batch=16)))
         assert not asks_for_log(collective_warnings(collective(**pcie | change)))
     assert not asks_for_log(plausibility_warnings(training(pcie, batch=8192)))
-    assert not asks_for_log(plausibility_warnings(training(pcie | {"devices_per_node": 1})))
+    assert not asks_for_log(plausibility_warnings(training(pcie | {"gpus_per_node": 1})))
 
 
 def test_a_fitted_pcie_link_replaces_the_typical_host(tmp_path):

@@ -19,7 +19,7 @@ BASE_CONFIG = {
 }
 FOUR_GPU_OVERRIDES = {
     "batch.global": 128,
-    "cluster.devices_per_node": 4,
+    "cluster.gpus_per_node": 4,
     "cluster.fabric": "pcie-3-x16",
 }
 

@@ -18,7 +18,7 @@ QWEN = {
     "batch": {"global": 64, "micro": 1},
     "parallelism": {"expert": 8, "recompute": "none"},
     "training": {"library": "megatron-lm"},
-    "cluster": {"device": "h100", "nodes": 8, "devices_per_node": 8},
+    "cluster": {"device": "h100", "nodes": 8, "gpus_per_node": 8},
 }
 BALANCED = {"parallelism.expert_imbalance": 1.0}
 DEEPEP = {"training.moe_dispatcher": "deepep"}
@@ -71,7 +71,7 @@ def test_dispatch_takes_its_measured_time(device, ep_size, measured_ms):
     # deepseek-ai/DeepEP @94a9f8f, docs/README_Hybrid-EP.md: eight experts per GPU, random routing.
     per_node = 4 if device == "gb200" else 8
     changes = {"model.experts": 8 * ep_size, "model.node_limit": 0, "parallelism.expert": ep_size}
-    changes |= {"cluster.nodes": ep_size // per_node, "cluster.devices_per_node": per_node}
+    changes |= {"cluster.nodes": ep_size // per_node, "cluster.gpus_per_node": per_node}
     changes |= {"cluster.device": device, "training.moe_dispatcher": "hybridep"}
     time = Block(DEEPSEEK | BALANCED | changes).timing("dispatch").comm_time
     assert 1e3 * time == pytest.approx(measured_ms, rel=TOLERANCE)
@@ -128,7 +128,7 @@ def test_real_router_slows_wide_ep_as_measured(name, measured):
     # Dots-Infra/UltraEP @94cab09; its GPUs and DeepSeek-V3's layout are assumed.
     changes = LARGE_QWEN | {"model.name": name, "model.sequence_length": 8192, "batch.global": 2048}
     changes |= {"parallelism.expert": 64, "parallelism.recompute": "full"}
-    changes |= {"cluster.device": "gb200", "cluster.nodes": 4, "cluster.devices_per_node": 64}
+    changes |= {"cluster.device": "gb200", "cluster.nodes": 4, "cluster.gpus_per_node": 64}
     real, balanced = simulate(changes), simulate(changes | BALANCED)
     assert real.step_time_s / balanced.step_time_s == pytest.approx(measured, rel=0.15)
     assert "a real MoE router" in real.text(explain=True)
@@ -206,7 +206,7 @@ def test_dispatcher_sends_the_copies_that_it_needs(changes, axis, copies):
 
 @pytest.mark.parametrize(("ep_size", "is_faster"), [(2, True), (64, False)])
 def test_allgather_beats_the_all_to_all_only_if_ep_is_below_top_k(ep_size, is_faster):
-    changes = {"parallelism.expert": ep_size, "cluster.nodes": 64, "cluster.devices_per_node": 1}
+    changes = {"parallelism.expert": ep_size, "cluster.nodes": 64, "cluster.gpus_per_node": 1}
     gathered, exchanged = (
         Block(changes | {"training.moe_dispatcher": name}).timing().comm_time
         for name in ("allgather", "nccl")

@@ -26,7 +26,7 @@ def cluster_config(library, num_nodes, ranks_per_node, topology="switch"):
     return {
         "device": "xeon-8480",
         "nodes": num_nodes,
-        "devices_per_node": ranks_per_node,
+        "gpus_per_node": ranks_per_node,
         "backend": library,
         "network": {"link": "infiniband-hdr", "topology": topology},
     }

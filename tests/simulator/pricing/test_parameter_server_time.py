@@ -30,7 +30,7 @@ def make_plan(nodes=2, per_node=2, **changes):
     cluster = {
         "device": "k80",
         "nodes": nodes,
-        "devices_per_node": per_node,
+        "gpus_per_node": per_node,
         "fabric": "pcie-3-x16",
         "network": {"link": "ethernet-10"},
     }
@@ -399,7 +399,7 @@ def test_sharded_reduction_splits_variables_into_buckets():
 def test_one_node_reaches_dedicated_servers_over_an_assumed_link(device, link, scheme):
     sections = {
         "batch": {"global": 8},
-        "cluster": {"device": device, "devices_per_node": 2},
+        "cluster": {"device": device, "gpus_per_node": 2},
         "synchronization": {"scheme": scheme, "dedicated_servers": True},
     }
     plan = Plan.from_mapping(BASE_CONFIG | sections)

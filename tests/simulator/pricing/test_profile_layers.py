@@ -18,7 +18,7 @@ DENSE = {
     "model": {"name": "llama3-8b", "layers": 2, "sequence_length": 8192},
     "batch": {"global": 16, "micro": 1},
     "training": {"library": "fsdp"},
-    "cluster": {"device": "h100", "devices_per_node": 8},
+    "cluster": {"device": "h100", "gpus_per_node": 8},
 }
 MOE = {
     "model.name": "qwen3-30b-a3b",
@@ -140,7 +140,7 @@ def test_device_file_takes_the_kernels_of_its_profile(name, changes, tmp_path):
         f"[peak]\n{peaks}",
         "utf-8",
     )
-    changes = {**changes, "cluster.devices_per_node": 1, "batch.global": 1}
+    changes = {**changes, "cluster.gpus_per_node": 1, "batch.global": 1}
     mine, known = (predict({**changes, "cluster.device": key}) for key in (str(path), name))
     assert mine.step_time_s == pytest.approx(known.step_time_s, rel=0.05)
     assert (mine.interval_kind == "other-vendor") == (name == "mi300x")
@@ -164,7 +164,7 @@ def test_device_without_an_sm_count_or_fp32_peak_keeps_the_rates_of_access_patte
 def test_no_nccl_protocol_escapes_a_slow_intra_node_link(device, nodes, parameter, tmp_path):
     job = {"cluster.device": device, "cluster.nodes": nodes, "training.library": "ddp"}
     job |= {"synchronization.overlap": False, "synchronization.bucket": "1 GB"}
-    job |= {"cluster.network.link": "infiniband-ndr", "cluster.network.adapters_per_node": 8}
+    job |= {"cluster.network.link": "infiniband-ndr", "cluster.network.nics_per_node": 8}
     text = f'[parameters]\n"{parameter}" = 6\n'
     slow_site = write_profile(tmp_path, text, base=get_device(device).profile)
     typical, slow = (
@@ -178,7 +178,7 @@ def test_xla_step_time_with_eight_experts_stays_flat_from_8_to_256_devices():
     mixtral |= {"cluster.device": "tpu-v6e"}
     small_cluster_time, large_cluster_time = (
         step_time(
-            {**mixtral, "cluster.devices_per_node": num_devices, "batch.global": 4 * num_devices}
+            {**mixtral, "cluster.gpus_per_node": num_devices, "batch.global": 4 * num_devices}
         )
         for num_devices in (8, 256)
     )
@@ -191,7 +191,7 @@ def test_xla_step_time_with_eight_experts_stays_flat_from_8_to_256_devices():
         ("dense", {}),
         ("moe", {**MOE, "batch.micro": 4, "batch.global": 64}),
         ("long-context", {"model.sequence_length": 65536}),
-        ("fine-tuning", {"model.adapter_rank": 16}),
+        ("fine-tuning", {"model.lora_rank": 16}),
         ("launch-bound", {"model.name": "gpt2", "model.sequence_length": 64, "model.layers": 12}),
         ("very-large", {"cluster.nodes": 128, "batch.global": 1024}),
         ("other-vendor", {"cluster.device": "mi300x"}),
@@ -203,7 +203,7 @@ def test_prediction_interval_kind_matches_the_workload_category(category, change
 
 def test_launch_bound_megatron_step_is_slower_in_fp8_and_on_grace():
     small = {"model.sequence_length": 128, "batch.micro": 1, "batch.global": 512}
-    small |= {"training.library": "megatron-lm", "cluster.devices_per_node": 4}
+    small |= {"training.library": "megatron-lm", "cluster.gpus_per_node": 4}
     small |= {"model.name": "tinyllama-1.1b"}  # Llama 3's large weights would hide the launches
     on_xeon = step_time({**small, "cluster.device": "h200"})
     assert step_time({**small, "cluster.device": "h200", "training.precision": "fp8"}) > on_xeon
@@ -211,7 +211,7 @@ def test_launch_bound_megatron_step_is_slower_in_fp8_and_on_grace():
 
 
 MEGATRON_NODE = {"model.layers": 32, "batch.global": 32, "training.library": "megatron-bridge"}
-MEGATRON_NODE |= {"parallelism.tensor": 2, "parallelism.zero": 1, "cluster.devices_per_node": 4}
+MEGATRON_NODE |= {"parallelism.tensor": 2, "parallelism.zero": 1, "cluster.gpus_per_node": 4}
 
 
 @pytest.mark.parametrize(
@@ -227,15 +227,15 @@ def test_a_fitted_constant_slows_the_kernels_of_gh200_alone(tmp_path, device, lo
 
 GH200_NODE = {**MEGATRON_NODE, "model.layers": 2, "cluster.device": "gh200"}
 GH200_NODE |= {"parallelism.tensor": 1, "batch.micro": 1}
-LONE_GH200 = {**GH200_NODE, "cluster.devices_per_node": 1, "batch.global": 8}
+LONE_GH200 = {**GH200_NODE, "cluster.gpus_per_node": 1, "batch.global": 8}
 
 
 @pytest.mark.parametrize(
     ("changes", "is_slowed"),
     [
-        ({"cluster.devices_per_node": 1}, False),
-        ({"cluster.devices_per_node": 2}, False),
-        ({"cluster.devices_per_node": 1, "cluster.nodes": 4}, False),
+        ({"cluster.gpus_per_node": 1}, False),
+        ({"cluster.gpus_per_node": 2}, False),
+        ({"cluster.gpus_per_node": 1, "cluster.nodes": 4}, False),
         ({"cluster.gpus": 1}, True),
         ({"synchronization.scheme": "local-sgd"}, True),
     ],

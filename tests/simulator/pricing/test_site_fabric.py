@@ -39,7 +39,7 @@ def training_plan(nodes=8, network=None, **tables):
 @pytest.mark.parametrize("key", ["ring_step", "latency"])
 @pytest.mark.parametrize("microseconds", [16, 50])
 def test_small_all_gather_advances_at_the_stated_step(key, microseconds):
-    network = {"link": "infiniband-ndr", "adapters_per_node": 8, key: f"{microseconds} us"}
+    network = {"link": "infiniband-ndr", "nics_per_node": 8, key: f"{microseconds} us"}
     result = benchmark("all-gather", "128 MiB", 128, **network)
     assert result.time_s == pytest.approx(1023 * microseconds * 1e-6)
 
@@ -85,7 +85,7 @@ def test_stated_bus_bandwidth_lifts_assumed_limits_up_to_the_line_rate():
 
 
 def test_table_of_faster_nics_is_capped_and_reported():
-    network = {"link": "ethernet-100", "adapters_per_node": 4}
+    network = {"link": "ethernet-100", "nics_per_node": 4}
     assert benchmark(bus_bandwidth=BY_NODES, **network).busbw == pytest.approx(50e9, rel=0.02)
     (warning,) = describe_fit_caveats(training_plan(network=network | STATED))
     assert "more than a node's NICs carry" in warning
@@ -93,7 +93,7 @@ def test_table_of_faster_nics_is_capped_and_reported():
 
 
 def test_more_nics_help_until_they_reach_the_stated_bandwidth():
-    rates = [benchmark(adapters_per_node=n, bus_bandwidth=BY_NODES).busbw for n in (1, 2, 4, 8)]
+    rates = [benchmark(nics_per_node=n, bus_bandwidth=BY_NODES).busbw for n in (1, 2, 4, 8)]
     assert rates == pytest.approx([50e9, 100e9, 100e9, 100e9], rel=0.03)
 
 

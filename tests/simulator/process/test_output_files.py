@@ -23,7 +23,7 @@ widths = [64, 64]
 global = 8
 [cluster]
 device = "a100-sxm4-80gb"
-devices_per_node = 2
+gpus_per_node = 2
 """
 PROFILE = 'format = 6\nbasis = "written by hand"\nbase = "{}"\n'
 SCHEME = "def alone(worker):\n    yield worker.step()\n"

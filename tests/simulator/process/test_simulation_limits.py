@@ -37,7 +37,7 @@ def make_plan(nodes, changes):
         "cluster": {
             "device": "h100-sxm5-80gb",
             "nodes": nodes,
-            "devices_per_node": 1,
+            "gpus_per_node": 1,
             "network": {"link": "infiniband-ndr"},
         },
     }

@@ -30,7 +30,7 @@ CASES = [
     ("pcie-single-root", 8, 1, {}),
     ("pcie-single-root", 3, 2, {"switches": 0}),
     ("pcie-dual-root", 8, 1, {}),
-    ("pcie-dual-root", 8, 2, {"adapters_on": "socket", "switches": 4}),
+    ("pcie-dual-root", 8, 2, {"nics_on": "socket", "switches": 4}),
 ]
 # Links between the devices of a DGX-1 with V100, as nvidia-smi prints them.
 DGX1_NVLINKS = [
@@ -199,7 +199,7 @@ def test_node_listing_has_summary_and_parameters_of_every_family():
         ("full", 4, {}, "full needs pcie_bandwidth"),
         ("hybrid-cube-mesh", 4, PCIE, "has 8"),
         ("hybrid-cube-mesh", 8, PCIE | {"links": 5}, "8 GPUs with 6"),
-        ("pcie-dual-root", 8, {"adapters_on": "roof"}, "allowed: switch, socket"),
+        ("pcie-dual-root", 8, {"nics_on": "roof"}, "allowed: switch, socket"),
         ("pcie-dual-root", 8, {"switches": -1}, "cannot be negative"),
         ("switch", 8, {"plx": 2}, "switch has no parameter 'plx'; it takes pcie_bandwidth"),
     ],

@@ -68,10 +68,10 @@ def _build_cost_model(device_name: str, profile: Profile, num_ranks: int) -> Cos
     cluster = Cluster(
         device=datasheet,
         num_nodes=num_ranks // gpus_per_node,
-        devices_per_node=gpus_per_node,
+        gpus_per_node=gpus_per_node,
         fabric=get_link(datasheet.fabric),
         network=get_link(datasheet.network),
-        adapters_per_node=gpus_per_node,
+        nics_per_node=gpus_per_node,
     )
     dims = ParallelDims(tensor=1, data=num_ranks, pipeline=1)
     return CostModel(cluster, profile, datasheet.peak["bf16"], dims, "auto")

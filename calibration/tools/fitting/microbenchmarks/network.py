@@ -56,8 +56,8 @@ def _time_ratios(row: CsvRow) -> list[float]:
     cluster = {
         "device": row["device"],
         "nodes": int(row["nodes"]),
-        "devices_per_node": int(row.get("gpus_per_node", _GPUS_PER_NODE)),
-        "network": {"link": row["link"], "adapters_per_node": int(row["nics_per_node"])},
+        "gpus_per_node": int(row.get("gpus_per_node", _GPUS_PER_NODE)),
+        "network": {"link": row["link"], "nics_per_node": int(row["nics_per_node"])},
     }
     collective = {"pattern": row["pattern"], "size": f"{row['bytes']} B"}
     plan = CollectivePlan.from_mapping({"collective": collective, "cluster": cluster})

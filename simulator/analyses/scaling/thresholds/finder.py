@@ -29,7 +29,7 @@ _RECOMPUTE_KEY = "parallelism.recompute"
 _MIN_LEAD = -log(1 - TIE_TOLERANCE)
 _NETWORK_RESOURCES = (
     "bandwidth",
-    ".adapters_per_node",
+    ".nics_per_node",
     ".sockets",
     ".queue_pairs",
     "network.window",

@@ -55,7 +55,7 @@ _ASK_ADAPTERS = ASK_TRAINED_WEIGHTS._replace(
     choices="with the adapters' rank, or empty to train unquantized weights",
 )
 _ASK_TRAINED_ENCODER = Question(
-    "model.adapter_rank",
+    "model.lora_rank",
     "the job trains the whole vision encoder, but a plan with LoRA trains only adapters",
     "with a rank that trains about as many weights",
 )
@@ -88,7 +88,7 @@ def read_lora(
     targets = settings.get_list(
         "target_regex", *LORA_TARGET_OPTIONS, "lora_targets", "lora_modules", "trainable"
     )
-    if settings.get_bool(AXOLOTL.option_names["model.adapter_matrices=all"]):
+    if settings.get_bool(AXOLOTL.option_names["model.lora_targets=all"]):
         targets.append("all")
     quantization = _read_quantization(settings, defaults, builder, is_qlora=method == "qlora")
     is_dequantized = settings.get_bool("dequantize")
@@ -108,14 +108,14 @@ def read_lora(
         if has_lora and not defaults.has_lora:
             builder.warn("LoRA is not switched on", "assumed from the other options")
     # The user may have switched LoRA on with `--set`.
-    if not has_lora and "model.adapter_rank" not in builder.values:
+    if not has_lora and "model.lora_rank" not in builder.values:
         if rank and not method and lora_flag is None:
             builder.warn(f"LoRA rank {rank}", "ignored, because LoRA is not switched on")
         if quantization:
             builder.ask(settings.describe(*_list_quantizing_options(settings)), _ASK_ADAPTERS)
         return
-    builder.set_default("model.adapter_rank", rank or defaults.lora_rank, "")
-    builder.guess("model.adapter_rank", 16, "the job sets no LoRA rank")
+    builder.set_default("model.lora_rank", rank or defaults.lora_rank, "")
+    builder.guess("model.lora_rank", 16, "the job sets no LoRA rank")
     _set_lora_targets(targets, defaults, builder)
     _add_expert_targets(settings, builder)
     _read_saved_modules(settings, builder)
@@ -156,18 +156,18 @@ def _set_lora_targets(
 ) -> None:
     if {"all", "all-linear", "all_linear"} & set(targets):
         extra_modules = [name for name in targets if name in {"lm_head", "embed_tokens"}]
-        builder.set("model.adapter_matrices", ["all", *extra_modules] if extra_modules else "all")
+        builder.set("model.lora_targets", ["all", *extra_modules] if extra_modules else "all")
     elif targets and all(re.fullmatch(r"[\w.]+", name) for name in targets):
         names = dict.fromkeys(name.rpartition(".")[2] for name in targets)
         if builder.values.get("model.family") == "gpt":
             names = dict.fromkeys(_GPT2_MODULE_NAMES.get(name, name) for name in names)
-        builder.set("model.adapter_matrices", list(names))
+        builder.set("model.lora_targets", list(names))
     elif targets:
         remark = f"of the pattern {abbreviate(targets)}, only the module names are read"
-        builder.guess("model.adapter_matrices", _find_names(" ".join(targets)) or "all", remark)
+        builder.guess("model.lora_targets", _find_names(" ".join(targets)) or "all", remark)
     else:
-        builder.set_default("model.adapter_matrices", defaults.lora_targets, "")
-        builder.guess("model.adapter_matrices", "all", "the job lists no LoRA targets")
+        builder.set_default("model.lora_targets", defaults.lora_targets, "")
+        builder.guess("model.lora_targets", "all", "the job lists no LoRA targets")
 
 
 def _find_names(pattern: str) -> list[str]:
@@ -185,7 +185,7 @@ def _find_names(pattern: str) -> list[str]:
 
 def _add_expert_targets(settings: TrackedSettings, builder: PlanBuilder) -> None:
     """Add the routed experts, whose stacked weights PEFT targets as parameters."""
-    key = "model.adapter_matrices"
+    key = "model.lora_targets"
     options = ("lora_target_parameters", "target_parameters")
     names = settings.get_list(*options)
     if names and all("experts." in name for name in names):
@@ -224,13 +224,13 @@ def read_stacked_experts(
     settings: TrackedSettings, defaults: FinetuningDefaults, builder: PlanBuilder
 ) -> None:
     """Account for transformers 5, whose experts are no `nn.Linear` modules."""
-    key = "model.adapter_matrices"
+    key = "model.lora_targets"
     shape = builder.build_shape()
     option = AXOLOTL.option_names["model.quantize_experts"]
     is_converted = settings.get_bool(option, "llama4_linearized_experts")
     if not (shape and shape.experts):
         return
-    if "model.adapter_rank" in builder.values:
+    if "model.lora_rank" in builder.values:
         builder.set("model.quantize_experts", is_converted or None)
     stated = settings.get_text(*LORA_TARGET_OPTIONS)
     targets = builder.values.get(key)
@@ -288,16 +288,16 @@ def guess_quantization(settings: TrackedSettings, builder: PlanBuilder) -> None:
         for pattern, weight_format in _QUANTIZATION_BY_NAME.items()
         if re.search(pattern, name.lower())
     ]
-    if formats and formats[0] and "model.adapter_rank" in builder.values:
+    if formats and formats[0] and "model.lora_rank" in builder.values:
         builder.guess("model.quantization", formats[0], f"from the name {abbreviate(name)}")
         if formats[0] in {"int8", "fp4"} and "bnb" not in name.lower() and builder.has_experts():
             builder.guess("model.quantize_experts", True, "the checkpoint is quantized already")
-    elif formats and "model.adapter_rank" in builder.values:
+    elif formats and "model.lora_rank" in builder.values:
         builder.ask(settings.describe(*MODEL_NAME_OPTIONS), ASK_WEIGHT_FORMAT)
     elif formats:
         reason = "its quantization is ignored; with LoRA, use --set model.quantization=…"
         builder.warn(abbreviate(name), reason)
-    elif "model.adapter_rank" in builder.values and (stored := find_stored_format(f"/{name}")):
+    elif "model.lora_rank" in builder.values and (stored := find_stored_format(f"/{name}")):
         reason = f"it is published in {stored.weight_format} and counts as dequantized; to keep the"
         reason += f" format, use --set model.quantization={stored.weight_format}"
         builder.warn(abbreviate(name), reason, key="model.quantization")

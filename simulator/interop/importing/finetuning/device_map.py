@@ -15,7 +15,7 @@ from rehearsal.simulator.interop.importing.value_parsing import parse_int
 from rehearsal.simulator.planning.libraries.tool_record import FinetuningDefaults
 
 _PIPELINE = "parallelism.pipeline"
-_GPUS_PER_NODE = "cluster.devices_per_node"
+_GPUS_PER_NODE = "cluster.gpus_per_node"
 _OPTIONS = ("device_map", "max_memory", "gpu_memory_limit")
 _SPREADING_MAPS = {"auto", "balanced", "balanced_low_0", "sequential"}
 _ASK_GPUS = Question(

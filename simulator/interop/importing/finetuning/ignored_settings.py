@@ -33,12 +33,12 @@ _DECISIVE_PATTERNS: Mapping[Question, str] = {
     ASK_MICRO_BATCH: "*use_dynamic_bsz auto_find_batch_size batching_strategy",
     ASK_CHECKPOINTING: "vit_gradient_checkpointing=?* ac_mode selective_checkpointing",
     Question(
-        "model.adapter_rank",
+        "model.lora_rank",
         "DoRA is not modelled, and saves more activations than LoRA",
         "with its rank, for the lower bound that LoRA gives",
     ): "*use_dora",
     Question(
-        "model.adapter_rank",
+        "model.lora_rank",
         "a plan has adapters in all layers, which then all save activations",
         "with its rank, for an upper bound",
     ): "*layers_to_transform",

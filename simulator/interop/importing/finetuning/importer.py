@@ -144,7 +144,7 @@ def read_finetuning(files: JobFiles, launch: LaunchCommand | None, builder: Plan
     stated_size = _read_printed_size(files.printed, settings, stated_size, builder)
     _infer_cluster(settings, files.printed, stated_size, defaults, builder)
     if is_hybrid and builder.get_int("cluster.nodes") > 1:
-        builder.set("parallelism.shard", builder.get_int("cluster.devices_per_node"))
+        builder.set("parallelism.shard", builder.get_int("cluster.gpus_per_node"))
     _read_batch(settings, defaults, files, builder)
     read_evaluation(settings, defaults, builder)
     _guess_global_batch(launch, builder)
@@ -192,7 +192,7 @@ def _read_printed_size(
             stated_size = ClusterSize(1, num_local_gpus)
     if not num_gpus and not any(stated_size) and printed.num_node_gpus:
         remark = "the node has that many; the job may use fewer"
-        builder.guess("cluster.devices_per_node", printed.num_node_gpus, remark)
+        builder.guess("cluster.gpus_per_node", printed.num_node_gpus, remark)
     return split_gpus(num_gpus, stated_size, printed, builder) if num_gpus else stated_size
 
 
@@ -324,8 +324,8 @@ def _infer_cluster(
             stated_size = split_gpus(dp_size * gpus_per_replica, stated_size, printed, builder)
     guess_device(builder)
     builder.set("cluster.nodes", stated_size.num_nodes or None)
-    if not builder.is_guess("cluster.devices_per_node"):
-        builder.set("cluster.devices_per_node", stated_size.gpus_per_node or None)
+    if not builder.is_guess("cluster.gpus_per_node"):
+        builder.set("cluster.gpus_per_node", stated_size.gpus_per_node or None)
 
     # Sizes that are still unset are guessed. The layout must fit, and a sharded job gets 8 GPUs.
     is_sharded = builder.get_int("parallelism.zero", 0) > 0
@@ -340,11 +340,11 @@ def _infer_cluster(
         elif "single_device" in builder.source_text:
             default_gpus_per_node = 1
             remark = "the config is for a single device"
-    if "cluster.devices_per_node" in builder.user_keys and defaults.is_config_driven:
+    if "cluster.gpus_per_node" in builder.user_keys and defaults.is_config_driven:
         builder.set_default("cluster.nodes", 1, "")
     num_nodes = ceil(builder.get_int("parallelism.shard") / max(1, default_gpus_per_node))
     builder.guess("cluster.nodes", max(1, num_nodes), "the job sets no node count")
-    builder.guess("cluster.devices_per_node", default_gpus_per_node, remark)
+    builder.guess("cluster.gpus_per_node", default_gpus_per_node, remark)
     add_default_network(builder)
 
     # The size of HSDP's shard group depends on the GPU count, so it is set last.

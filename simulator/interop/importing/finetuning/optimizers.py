@@ -45,7 +45,7 @@ def read_optimizer(settings: TrackedSettings, builder: PlanBuilder) -> None:
     setting = settings.describe(*switches or _NAME_OPTIONS)
     set_optimizer(name, setting, builder)
     optimizer = builder.values.get(_KEY)
-    has_lora = "model.adapter_rank" in builder.values
+    has_lora = "model.lora_rank" in builder.values
     if optimizer == "adam-fp32" and has_lora:  # PEFT's adapters are in fp32 already
         builder.set(_KEY, "adam")
     if optimizer == "sgd" and _has_momentum(settings):

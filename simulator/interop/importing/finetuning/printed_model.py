@@ -34,7 +34,7 @@ _PROBE_LENGTH = 8
 _NOTE = "from the config that the job printed"
 _DIMENSION_KEYS = ("family", "layers", "hidden", "heads", "kv_heads", "feed_forward", "vocabulary")
 _EXPERT_KEYS = ("experts", "top_k", "expert_feed_forward", "dense_layers")
-_OPTIONAL_KEYS = ("shared_experts", "head_width", "tied_embeddings")
+_OPTIONAL_KEYS = ("shared_experts", "head_dim", "tied_embeddings")
 _ATTENTION = ("q_proj", "k_proj", "v_proj", "o_proj")
 _COMMON_LORA_TARGETS = (
     (*_ATTENTION, "gate_proj", "up_proj", "down_proj"),
@@ -70,7 +70,7 @@ def read_printed_model(config: Mapping[str, Any], name: str, builder: PlanBuilde
     dimensions: dict[str, Any] = {key: getattr(shape, key) for key in _DIMENSION_KEYS}
     dimensions["tied_embeddings"] = shape.tied
     if shape.heads * shape.head_dim != shape.hidden:
-        dimensions["head_width"] = shape.head_dim
+        dimensions["head_dim"] = shape.head_dim
     if experts := shape.experts:
         dimensions |= {key: getattr(experts, key) for key in _EXPERT_KEYS}
         dimensions["shared_experts"] = experts.shared_ffn_hidden // experts.expert_feed_forward
@@ -147,10 +147,10 @@ def guess_lora_from_count(
         # Prefer a rank that is a power of two, as most are.
         rank, targets = min(solutions, key=lambda pair: pair[0].bit_count() > 1)
         if has_targets:
-            builder.set("model.adapter_rank", rank, remark)
+            builder.set("model.lora_rank", rank, remark)
         else:
-            builder.guess("model.adapter_rank", rank, remark)
-        builder.guess("model.adapter_matrices", list(targets), remark)
+            builder.guess("model.lora_rank", rank, remark)
+        builder.guess("model.lora_targets", list(targets), remark)
         values["use_lora"] = True
     else:
         builder.ask(f"trainable = {count:,} of {num_parameters:,} parameters", ASK_TRAINED_WEIGHTS)

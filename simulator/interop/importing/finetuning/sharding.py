@@ -123,7 +123,7 @@ def read_data_parallel_backend(
         return False
     builder.set("training.library", defaults.fsdp_library)
     is_zero_2 = strategy in {"shard_grad_op", "hybrid_shard_zero2"}
-    if "model.adapter_rank" not in builder.values and _wraps_only_root(settings, transformers):
+    if "model.lora_rank" not in builder.values and _wraps_only_root(settings, transformers):
         builder.set("parallelism.gather", "model", "FSDP has no auto-wrap policy")
         if is_zero_2:  # the root is sharded between steps, as under ZeRO-3
             builder.set("parallelism.fsdp_version", 1)
@@ -205,7 +205,7 @@ def _read_ddp(
         builder.set("synchronization.bucket", f"{bucket_mib} MiB")
     if dtype:
         defaults = replace(defaults, loads_16_bit=dtype not in {"float32", "fp32"})
-    is_forced = bool("model.adapter_rank" in builder.values or settings.get_bool("pure_bf16"))
+    is_forced = bool("model.lora_rank" in builder.values or settings.get_bool("pure_bf16"))
     is_16_bit = defaults.selects_16_bit_weights(
         builder.values.get("training.precision"), is_forced=is_forced
     )

@@ -41,11 +41,11 @@ GLOBAL_BATCH_OPTIONS = ("global_batch_size", "total_batch_size")
 ACCUMULATION_OPTION = TRAINER_OPTIONS["accumulation_steps"]
 STEP_OPTIONS = (TRAINER_OPTIONS["run.steps"], "max_train_steps")
 CHECKPOINTING_OPTIONS = (TRAINER_OPTIONS["parallelism.recompute"], "activation_checkpointing")
-LORA_RANK_OPTIONS = (TRAINER_OPTIONS["model.adapter_rank"], "lora_rank", "lora_dim")
+LORA_RANK_OPTIONS = (TRAINER_OPTIONS["model.lora_rank"], "lora_rank", "lora_dim")
 LORA_TARGET_OPTIONS = (
-    TRAINER_OPTIONS["model.adapter_matrices"],
+    TRAINER_OPTIONS["model.lora_targets"],
     "target_modules",
-    LLAMA_FACTORY.option_names["model.adapter_matrices"],
+    LLAMA_FACTORY.option_names["model.lora_targets"],
 )
 ZERO_STAGE_OPTIONS = ("zero_stage", "deepspeed_stage")
 DEEPSPEED_FILE_OPTIONS = ("deepspeed", "deepspeed_config_file", "deepspeed_config", "ds_config")
@@ -115,15 +115,15 @@ _SPELLINGS = (
     _Spelling(("bf16",), "training.precision", r"(use|enable)_(bf16|bfloat16)"),
     _Spelling(("fp16",), "training.precision", r"(use|enable)_(fp16|float16)"),
     _Spelling(("mixed_precision",), "training.precision", r"((model|train)_)?precision|amp_dtype"),
-    _Spelling(LORA_RANK_OPTIONS, "model.adapter_rank", r"peft_(lora_)?r(ank)?"),
+    _Spelling(LORA_RANK_OPTIONS, "model.lora_rank", r"peft_(lora_)?r(ank)?"),
     _Spelling(
         ("use_lora", TRAINER_OPTIONS["lora"]),
-        "model.adapter_rank",
+        "model.lora_rank",
         r"(enable|do|with|apply|is)_lora|peft|low_rank_training",
     ),
     _Spelling(
         LORA_TARGET_OPTIONS[:2],
-        "model.adapter_matrices",
+        "model.lora_targets",
         r"lora_(trainable|target_module|module_names?)|peft_lora_target_modules",
     ),
     _Spelling(
@@ -208,7 +208,7 @@ def translate_spellings(values: dict[str, Any], programs: Iterable[str] = ()) ->
     if rank_name and has_lora_sign and not values.keys() & {*LORA_RANK_OPTIONS, "world_size"}:
         values[LORA_RANK_OPTIONS[0]] = values.pop(rank_name)
         values.setdefault("lora_alpha", values.pop("alpha", None))
-        renamed["model.adapter_rank"] = rank_name
+        renamed["model.lora_rank"] = rank_name
     for known_names, plan_key, pattern in _SPELLINGS:
         # A bare `--deepspeed` flag names no config, so another option may.
         stated = [name for name in known_names if name in values]

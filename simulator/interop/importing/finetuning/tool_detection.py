@@ -29,7 +29,7 @@ _LLAMA_FACTORY_METHOD = LLAMA_FACTORY.option_names["method"]
 _LLAMA_FACTORY_NAMES = {
     *(
         LLAMA_FACTORY.option_names[f"model.{name}"]
-        for name in ("sequence_length", "adapter_matrices", "quantization")
+        for name in ("sequence_length", "lora_targets", "quantization")
     ),
     *(_LLAMA_FACTORY_METHOD, "stage", "template", "plot_loss", "dataset_dir"),
 }
@@ -86,7 +86,7 @@ def guess_trl_defaults(releases: Releases, settings: TrackedSettings, builder: P
     builder.guess("training.precision", "bf16", remark)
     if TRL.finetuning.has_checkpointing and releases.end > _TRL_CHECKPOINTING_SINCE:
         builder.guess("parallelism.recompute", "full", remark)
-    key = "model.adapter_matrices"
+    key = "model.lora_targets"
     shape = builder.build_shape()
     has_default_targets = builder.is_guess(key) and not settings.values.keys() & LORA_TARGET_OPTIONS
     if has_default_targets and shape and (targets := TRL.finetuning.select_lora_targets(shape)):
@@ -96,7 +96,7 @@ def guess_trl_defaults(releases: Releases, settings: TrackedSettings, builder: P
 def _read_fp32_base(settings: TrackedSettings, builder: PlanBuilder) -> None:
     """Keep LoRA's frozen weights in fp32, as TRL's scripts load them without DeepSpeed."""
     values = builder.values
-    has_lora = "model.adapter_rank" in values and "model.quantization" not in values
+    has_lora = "model.lora_rank" in values and "model.quantization" not in values
     library = values.get("training.library")
     if not has_lora or settings.get_text("torch_dtype", "dtype") not in {"", "float32"}:
         return

@@ -60,9 +60,9 @@ def read_checkpoint_model(
     read_parallel_sizes(options, builder)
     builder.set("model.quantization", "none", "the checkpoint is converted to Megatron's weights")
     read_model(settings, defaults, files, builder)
-    if "model.adapter_rank" not in builder.values:
+    if "model.lora_rank" not in builder.values:
         builder.unset("model.quantization")
-    key = "model.adapter_matrices"
+    key = "model.lora_targets"
     stated = builder.values.get(key)
     targets = stated if isinstance(stated, list) else [stated]
     if _EXPERT_TARGETS.intersection(targets) and builder.has_experts():

@@ -182,5 +182,5 @@ def _has_no_effect(name: str, value: str, builder: PlanBuilder) -> bool:
         case "spec":  # Megatron-Core's own GPT layers are what a plan has
             return value.startswith("megatron.core.models.gpt.gpt_layer_specs")
         case "qk-layernorm":
-            return "model.kv_rank" in builder.values or builder.has_user_model
+            return "model.kv_lora_rank" in builder.values or builder.has_user_model
     return False

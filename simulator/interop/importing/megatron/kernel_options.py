@@ -125,7 +125,7 @@ def read_fp8_param_gather(options: CommandOptions, builder: PlanBuilder) -> None
     key = "training.fp8_param_gather"
     values = builder.values
     is_fp8 = values.get("training.precision") in MEGATRON_FP8_RECIPES
-    if is_fp8 and values.get("parallelism.zero") == 1 and "model.adapter_rank" not in values:
+    if is_fp8 and values.get("parallelism.zero") == 1 and "model.lora_rank" not in values:
         builder.set(key, options.has(MEGATRON_OPTIONS[key]) or None)
         options.has("reuse-grad-buf-for-mxfp8-param-ag")  # which the key implies
     elif values.get("parallelism.zero") == 3 and options.has(MEGATRON_OPTIONS[key]):

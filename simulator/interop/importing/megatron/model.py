@@ -40,11 +40,11 @@ _VOCAB_SIZE_BY_MODEL = {
 }
 """Vocabulary sizes by model name pattern, from the models' configs. The first match wins."""
 _MLA_DEFAULTS = {
-    "model.query_rank": 0,
-    "model.kv_rank": 32,
-    "model.plain_width": 128,
-    "model.rotary_width": 64,
-    "model.value_width": 128,
+    "model.q_lora_rank": 0,
+    "model.kv_lora_rank": 32,
+    "model.qk_nope_head_dim": 128,
+    "model.qk_rope_head_dim": 64,
+    "model.v_head_dim": 128,
 }
 _DEFAULT_VOCAB_DIVISOR = 128
 _DEFAULT_SEQ_LEN = 2048
@@ -62,7 +62,7 @@ _ASK_DENSE_LAYERS = Question(
 def read_model(options: CommandOptions, builder: PlanBuilder) -> None:
     """Fill in the plan's `[model]` section from Megatron-LM's options."""
     _read_sequence_length(options, builder)
-    builder.set("model.adapter_rank", options.get_int("lora-r", "lora-rank"))
+    builder.set("model.lora_rank", options.get_int("lora-r", "lora-rank"))
     # If the user named a model, read the options into a copy, so that none is reported as unused.
     _read_architecture(options, builder.copy_without() if builder.has_user_model else builder)
 
@@ -181,15 +181,15 @@ def _read_heads(options: CommandOptions, builder: PlanBuilder) -> None:
     builder.set("model.kv_heads", options.get_int(*fork_options))
     if options.get_text("attention-head-type") == "multiquery":
         builder.set("model.kv_heads", 1)
-    head_dim = options.get_int(*MEGATRON_OPTIONS.accepted("model.head_width"))
+    head_dim = options.get_int(*MEGATRON_OPTIONS.accepted("model.head_dim"))
     hidden_size = builder.get_int("model.hidden", 0)
-    if options.has("multi-latent-attention", MEGATRON_OPTIONS["model.kv_rank"]):
+    if options.has("multi-latent-attention", MEGATRON_OPTIONS["model.kv_lora_rank"]):
         # MLA has no grouped KV heads, even if the script sets them.
         builder.values.pop("model.kv_heads", None)
         for key, default in _MLA_DEFAULTS.items():
             builder.set(key, options.get_int(*MEGATRON_OPTIONS.accepted(key)) or default)
     elif head_dim and num_heads and head_dim * num_heads != hidden_size:
-        builder.set("model.head_width", head_dim)
+        builder.set("model.head_dim", head_dim)
 
 
 def _read_experts(

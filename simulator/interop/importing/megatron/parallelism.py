@@ -227,8 +227,8 @@ def _read_recomputation(options: CommandOptions, builder: PlanBuilder) -> None:
         builder.ask(options.describe(next(filter(options.mentions, names))), _ASK_CHECKPOINT_SIZE)
     if granularity == "full" and options.has("checkpoint-in-cpu"):
         builder.set("training.offload_activations", True)
-    distribute_options = MEGATRON_OPTIONS.accepted("parallelism.recompute_divided")
+    distribute_options = MEGATRON_OPTIONS.accepted("parallelism.distribute_saved_activations")
     if options.mentions("deepspeed-activation-checkpointing"):
         distribute_options = (*distribute_options, "partition-activations")
     if builder.get_int("parallelism.tensor") > 1 and options.has(*distribute_options):
-        builder.set("parallelism.recompute_divided", True)
+        builder.set("parallelism.distribute_saved_activations", True)

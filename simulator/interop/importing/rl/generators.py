@@ -109,7 +109,7 @@ def set_cluster(size: ClusterSize, builder: PlanBuilder, note: str = "") -> None
     """Set the plan's GPUs and network. The size includes the GPUs that only generate."""
     guess_device(builder)
     builder.set("cluster.nodes", size.num_nodes, note)
-    builder.set("cluster.devices_per_node", size.gpus_per_node, note)
+    builder.set("cluster.gpus_per_node", size.gpus_per_node, note)
     add_default_network(builder)
 
 
@@ -151,8 +151,8 @@ def add_generator_gpus(
 
 def _find_node_size(launch: LaunchCommand | None, builder: PlanBuilder) -> int:
     """Return the GPUs of a node, as the user, Ray or Slurm has them."""
-    if "cluster.devices_per_node" in builder.user_keys:
-        return builder.get_int("cluster.devices_per_node")
+    if "cluster.gpus_per_node" in builder.user_keys:
+        return builder.get_int("cluster.gpus_per_node")
     if launch is None:
         return DEFAULT_GPUS_PER_NODE
     sizes = (CommandOptions(c).get_int("num-gpus") for c in launch.script_commands if "ray" in c)

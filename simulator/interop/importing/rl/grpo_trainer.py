@@ -31,7 +31,7 @@ from rehearsal.simulator.planning.libraries.tools.trl import (
     select_grpo_padding,
 )
 
-_SIZE_KEYS = ("cluster.nodes", "cluster.devices_per_node")
+_SIZE_KEYS = ("cluster.nodes", "cluster.gpus_per_node")
 _SERVER_OPTIONS = ("vllm_server_host", "vllm_server_base_url", "vllm_server_port", "vllm_device")
 _IGNORED_OPTIONS = {
     REASON_CONVERGENCE: (
@@ -187,7 +187,7 @@ def _rescale_batch(old_ranks: int, new_ranks: int, builder: PlanBuilder) -> None
 
 def _fit_guessed_gpus(group_size: int, builder: PlanBuilder) -> None:
     """Raise a guess of one GPU until `num_generations` divides the batch, as TRL requires."""
-    key = "cluster.devices_per_node"
+    key = "cluster.gpus_per_node"
     num_gpus = prod(_get_cluster_size(builder))
     min_gpus = group_size // gcd(group_size, builder.get_int("batch.global"))
     if builder.is_guess(key) and num_gpus == 1 and min_gpus > 1:
@@ -216,7 +216,7 @@ def _read_vllm(options: ToolOptions, launch: LaunchCommand | None) -> None:
         builder.set("rollout.gpus", num_gpus, "those of the vLLM server")
         return
     size = _get_cluster_size(builder)
-    is_node_size_set = "cluster.devices_per_node" in builder.user_keys
+    is_node_size_set = "cluster.gpus_per_node" in builder.user_keys
     needs_node = prod(size) >= DEFAULT_GPUS_PER_NODE and not is_node_size_set
     num_gpus = size.gpus_per_node if needs_node or size.num_nodes > 1 else 1
     builder.guess("rollout.gpus", num_gpus, "the job does not show the command of its vLLM server")

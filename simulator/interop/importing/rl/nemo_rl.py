@@ -239,7 +239,7 @@ def _read_megatron_engine_layout(settings: TrackedSettings) -> dict[str, int | N
 def _read_placement(options: ToolOptions, table: str) -> None:
     settings = options.settings
     builder = options.builder
-    size = ClusterSize(*map(options.get_count, ("cluster.nodes", "cluster.devices_per_node")))
+    size = ClusterSize(*map(options.get_count, ("cluster.nodes", "cluster.gpus_per_node")))
     generators.set_cluster(size, builder)
     if settings.get_bool(f"{GENERATION}colocated.enabled") is not False:
         return

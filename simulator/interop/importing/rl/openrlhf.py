@@ -32,8 +32,8 @@ _PROGRAM = re.compile(r"openrlhf[./]cli[./]train_ppo")
 _FLAG = re.compile(r"colocate|enable|offload|packing|checkpointing|async-train|use-dynamic")
 _POLICY_OPTIONS = {
     "model_name_or_path": "model.name",
-    "lora_rank": "model.adapter_rank",
-    "target_modules": "model.adapter_matrices",
+    "lora_rank": "model.lora_rank",
+    "target_modules": "model.lora_targets",
     "load_in_4bit": "model.quantization=nf4",
     "use_liger": "model.kernels=liger",
     "attn_implementation": "training.attention_kernel",

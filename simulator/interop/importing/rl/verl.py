@@ -194,11 +194,11 @@ def _check_critic(options: ToolOptions) -> None:
 
 
 def _read_model(options: ToolOptions, files: JobFiles) -> None:
-    ranks = [options.settings.get_int(name) for name in VERL_OPTIONS.accepted("model.adapter_rank")]
+    ranks = [options.settings.get_int(name) for name in VERL_OPTIONS.accepted("model.lora_rank")]
     policy = {
         "model_name_or_path": options.get_raw("model.name"),
         "lora_rank": next(filter(None, ranks), None),
-        "target_modules": options.get_raw("model.adapter_matrices"),
+        "target_modules": options.get_raw("model.lora_targets"),
         "use_liger": options.get_bool("model.kernels=liger"),
         "attn_implementation": options.get_raw("training.attention_kernel"),
     }
@@ -296,7 +296,7 @@ def _read_fsdp_precision(options: ToolOptions) -> None:
         builder.set("training.precision", plan_keys.PRECISIONS.get(dtype, dtype))
     builder.set("training.foreach", not options.get_bool("training.foreach=false"))
     if options.get_text("training.parameter_precision").endswith("16"):
-        if "model.adapter_rank" in builder.values:
+        if "model.lora_rank" in builder.values:
             builder.set("training.parameter_precision", builder.values["training.precision"])
         else:
             builder.unset("training.parameter_precision")

@@ -335,7 +335,7 @@ def _read_batch(
     gpu_count_match = _GPU_COUNT_PATTERN.search(builder.source_text)
     num_gpus = int(gpu_count_match[1]) if gpu_count_match else 0
     num_nodes = builder.get_int("cluster.nodes", stated_size.num_nodes)
-    gpus_per_node = builder.get_int("cluster.devices_per_node", stated_size.gpus_per_node)
+    gpus_per_node = builder.get_int("cluster.gpus_per_node", stated_size.gpus_per_node)
     if num_nodes:
         num_gpus = num_nodes * (gpus_per_node or DEFAULT_GPUS_PER_NODE)
     elif dp_shard > 0:

@@ -19,7 +19,7 @@ from rehearsal.simulator.planning.libraries.families.torchtitan import (
 _DENSE_KEYS = {
     "heads": "attention.n_heads",
     "kv_heads": "attention.qkv_linear.n_kv_heads",
-    "head_width": "attention.qkv_linear.head_dim",
+    "head_dim": "attention.qkv_linear.head_dim",
     "feed_forward": "feed_forward.w2.in_features",
 }
 """The dotted path of each dimension in a layer's config."""

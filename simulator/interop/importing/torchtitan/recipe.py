@@ -120,10 +120,10 @@ def read_recipe(settings: TorchtitanSettings, builder: PlanBuilder) -> None:
 def _read_converter(key: str, settings: TorchtitanSettings, builder: PlanBuilder) -> None:
     name = settings.get_by_path(f"{key}.{CALLEE}", "")
     if name.endswith("LoRAConverter.Config"):
-        builder.set("model.adapter_rank", settings.get_by_path(f"{key}.rank", 8))
+        builder.set("model.lora_rank", settings.get_by_path(f"{key}.rank", 8))
         modules = map(str, settings.get_by_path(f"{key}.target_modules", []))
         targets = [_LORA_MODULES.get(module, module) for module in modules]
-        builder.set("model.adapter_matrices", targets or "all")
+        builder.set("model.lora_targets", targets or "all")
     elif match := _QUANTIZER.search(name):
         kind = "linear" if match[2] == "Linear" else "grouped_mm"
         option = TORCHTITAN_OPTIONS["converters"]

@@ -190,7 +190,7 @@ DEEPSPEED_OPTIONS = OptionNames(
         "parallelism.context": "sequence_parallel_size",
         "parallelism.expert": "expert_parallel.autoep_size",
         "parallelism.recompute": "pipeline.activation_checkpoint_interval",
-        "parallelism.recompute_divided": "activation_checkpointing.partition_activations",
+        "parallelism.distribute_saved_activations": "activation_checkpointing.partition_activations",
         "training.optimizer": "optimizer.type",
         "training.offload": "zero_optimization.offload_optimizer",
         "training.offload_fraction": "zero_optimization.offload_optimizer.ratio",
@@ -262,7 +262,7 @@ DEEPSPEED_SUPPORT = LibrarySupport(
     zero_stages=(0, 1, 2, 3),
     features=(
         *("tensor", "pipeline", "context", "expert", "expert_tensor"),
-        *("shard", "recompute_divided"),
+        *("shard", "distribute_saved_activations"),
     ),
     schedules=("1f1b",),
     context_methods=("ulysses",),

@@ -23,7 +23,7 @@ def _hsdp_shard_size(values: SectionValues) -> int | None:
     cluster = values["cluster"]
     parallel_sizes = (parallelism[name] for name in ("tensor", "pipeline", "context", "expert"))
     is_pure_dp = all(size == 1 for size in parallel_sizes)
-    return cluster["devices_per_node"] if is_pure_dp and cluster["nodes"] > 1 else None
+    return cluster["gpus_per_node"] if is_pure_dp and cluster["nodes"] > 1 else None
 
 
 LIBRARIES = (
@@ -48,7 +48,7 @@ LIBRARIES = (
                     "shard groups other than one node or all GPUs",
                     "use cluster.gpus_per_node",
                     lambda plan, layout: (
-                        is_hybrid_sharded(layout) and layout.shard != plan.cluster.devices_per_node
+                        is_hybrid_sharded(layout) and layout.shard != plan.cluster.gpus_per_node
                     ),
                 ),
             ),

@@ -71,7 +71,7 @@ def _without_fsdp(value: object, otherwise: object = None) -> Callable[[SectionV
     """Return a default that applies only if TP spans all GPUs, so that autocast replaces FSDP."""
 
     def default(values: SectionValues) -> object:
-        num_devices = values["cluster"]["nodes"] * values["cluster"]["devices_per_node"]
+        num_devices = values["cluster"]["nodes"] * values["cluster"]["gpus_per_node"]
         is_tp_only = 1 < values["parallelism"]["tensor"] == num_devices
         # Without master weights, the model is loaded in 16 bits and needs no autocast.
         is_fp32 = values["training"]["master_weights"] and _may_load_fp32(values)
@@ -142,8 +142,8 @@ TRAINER_OPTIONS = OptionNames(
         "model.sequence_length": "max_length",
         "model.kernels=liger": "use_liger_kernel",
         "model.kernels=compiled": "torch_compile",
-        "model.adapter_rank": "lora_r",
-        "model.adapter_matrices": "lora_target_modules",
+        "model.lora_rank": "lora_r",
+        "model.lora_targets": "lora_target_modules",
         "model.task": "lora_task_type",
         "model.quantization=nf4": "load_in_4bit",
         "model.quantization=int8": "load_in_8bit",
@@ -190,8 +190,8 @@ _flag = TRAINER_OPTIONS.format
 _setting = ACCELERATE_OPTIONS.format
 SYNC_EACH_BATCH_FLAG = _flag("parallelism.reduce_each", f"'{SYNC_EACH_BATCH}'")
 LORA_FLAGS = (
-    f"{_flag('lora', 'true')} {_flag('model.adapter_rank')}"
-    f" {_flag('model.adapter_matrices', 'all-linear')}"
+    f"{_flag('lora', 'true')} {_flag('model.lora_rank')}"
+    f" {_flag('model.lora_targets', 'all-linear')}"
 )
 TRAINER_MEMORY_OPTIONS: Mapping[str, Spelling] = {
     "batch.micro": f"{_flag('batch.micro')} {_flag('accumulation_steps', '{accumulation}')}",
@@ -199,7 +199,7 @@ TRAINER_MEMORY_OPTIONS: Mapping[str, Spelling] = {
     "parallelism.recompute": TRAINER_OPTIONS.spell_checkpointing(),
     "model.attention": _flag("training.attention_kernel", "flash_attention_2"),
     "model.kernels": _flag("model.kernels=liger", "true"),
-    "model.adapter_rank": LORA_FLAGS,
+    "model.lora_rank": LORA_FLAGS,
     "model.quantization": _flag("model.quantization=nf4", "true"),
     "model.sequence_length": _flag("model.sequence_length"),
     "training.offload_activations": _flag("training.offload_activations", "true"),
@@ -238,7 +238,7 @@ _UNSLOTH_OPTIONS = MemoryOptions(
         **{key: TRAINER_MEMORY_OPTIONS[key] for key in ("batch.micro", "batch.evaluation")},
         "parallelism.recompute": {"full": 'use_gradient_checkpointing="unsloth"'},
         "training.offload_activations": 'use_gradient_checkpointing="unsloth"',
-        "model.adapter_rank": "get_peft_model(r={value})",
+        "model.lora_rank": "get_peft_model(r={value})",
         "model.quantization": "load_in_4bit=True",
         "model.sequence_length": "max_seq_length={value}",
     },

@@ -78,7 +78,7 @@ def _megatron_bucket_bytes(values: SectionValues) -> float:
     """
     parallelism = values["parallelism"]
     cluster = values["cluster"]
-    num_devices = cluster["nodes"] * cluster["devices_per_node"]
+    num_devices = cluster["nodes"] * cluster["gpus_per_node"]
     dp_size: int = num_devices // (parallelism["tensor"] * parallelism["pipeline"])
     dtype_bytes = 4 if values["training"]["gradient_precision"] == "fp32" else 2
     return dtype_bytes * max(40, dp_size) * parse_quantity("1 MB", "B")
@@ -169,7 +169,7 @@ MEGATRON_SUPPORT = LibrarySupport(
     features=(
         *("tensor", "pipeline", "context", "expert", "sequence", "async_tensor", "expert_tensor"),
         *("expert_neighbours", "shard", "overlap_gather", "stages", "balance", "order"),
-        *("overlap_passes", "recompute_divided", "recompute_modules"),
+        *("overlap_passes", "distribute_saved_activations", "recompute_modules"),
     ),
     schedules=("1f1b", "interleaved"),
     context_methods=("ring", "all-gather", "ulysses"),
@@ -234,10 +234,10 @@ MEGATRON_SUPPORT = LibrarySupport(
             ),
         ),
         LayoutConflict(
-            "recompute_divided",
+            "distribute_saved_activations",
             "sharding checkpointed activations with sequence parallelism",
             "remove the key",
-            lambda _, layout: layout.recompute_divided and layout.sequence,
+            lambda _, layout: layout.distribute_saved_activations and layout.sequence,
         ),
         LayoutConflict(
             "overlap_gather",
@@ -294,7 +294,7 @@ MEGATRON_SUPPORT = LibrarySupport(
             "recomputing moe_act or layernorm with delayed FP8 scaling",
             "remove them, or training.amax_reduction_group",
             lambda plan, _: (
-                plan.training.scale_group != "none"
+                plan.training.amax_reduction_group != "none"
                 and _recomputes_any(plan, "moe_act", "layernorm")
             ),
         ),
@@ -316,14 +316,14 @@ MEGATRON_OPTIONS = OptionNames(
         "model.feed_forward": "ffn-hidden-size",
         "model.heads": "num-attention-heads",
         "model.kv_heads": "num-query-groups",
-        "model.head_width": "kv-channels",
+        "model.head_dim": "kv-channels",
         "model.sequence_length": ("seq-length", "encoder-seq-length"),
         "model.vocabulary": "vocab-size",
-        "model.query_rank": "q-lora-rank",
-        "model.kv_rank": "kv-lora-rank",
-        "model.plain_width": "qk-head-dim",
-        "model.rotary_width": "qk-pos-emb-head-dim",
-        "model.value_width": "v-head-dim",
+        "model.q_lora_rank": "q-lora-rank",
+        "model.kv_lora_rank": "kv-lora-rank",
+        "model.qk_nope_head_dim": "qk-head-dim",
+        "model.qk_rope_head_dim": "qk-pos-emb-head-dim",
+        "model.v_head_dim": "v-head-dim",
         "model.experts": "num-experts",
         "model.top_k": ("moe-router-topk", "topk"),
         "model.expert_feed_forward": "moe-ffn-hidden-size",
@@ -360,7 +360,7 @@ MEGATRON_OPTIONS = OptionNames(
         "parallelism.overlap_gather": "overlap-param-gather",
         "parallelism.recompute": ("recompute-granularity", "activations-checkpoint-granularity"),
         "parallelism.recompute_modules": "recompute-modules",
-        "parallelism.recompute_divided": (
+        "parallelism.distribute_saved_activations": (
             "distribute-saved-activations",
             "distribute-checkpointed-activations",
         ),

@@ -40,7 +40,7 @@ _OPTIONS = OptionNames(
     {
         "model.name": "base_model",
         "model.sequence_length": "sequence_len",
-        "model.adapter_matrices=all": "lora_target_linear",
+        "model.lora_targets=all": "lora_target_linear",
         "model.quantize_experts": "quantize_moe_experts",
         "batch.micro": "micro_batch_size",
         "batch.evaluation": "eval_batch_size",
@@ -67,7 +67,7 @@ def _default_fused_lora(values: SectionValues) -> bool | None:
     """Return True where `check_auto_enable_lora_kernels` switches its LoRA kernels on."""
     model = values["model"]
     is_supported = model["quantization"] != "int8" and values["parallelism"]["fsdp_version"] == 2
-    return True if model["adapter_rank"] and is_supported and is_supervised(values) else None
+    return True if model["lora_rank"] and is_supported and is_supervised(values) else None
 
 
 def _default_master_weights(values: SectionValues) -> bool | None:
@@ -75,14 +75,14 @@ def _default_master_weights(values: SectionValues) -> bool | None:
     layout = values["parallelism"]
     is_bf16 = values["training"]["precision"] in {"bf16", "fp8"}
     is_fsdp2 = layout["fsdp_version"] == 2 and layout["zero"] != 2
-    return False if is_fsdp2 and is_bf16 and not values["model"]["adapter_rank"] else None
+    return False if is_fsdp2 and is_bf16 and not values["model"]["lora_rank"] else None
 
 
 def _list_fsdp_job_defaults(_: Tool, values: SectionValues) -> LibraryDefaults:
     """Return FSDP1, unless the layout needs the device mesh of FSDP2."""
     layout = values["parallelism"]
     cluster = values["cluster"]
-    node_size = cluster["devices_per_node"]
+    node_size = cluster["gpus_per_node"]
     has_mesh = layout["shard"] not in {DERIVED, node_size, cluster["nodes"] * node_size} or any(
         layout[axis] > 1 for axis in ("tensor", "context", "expert")
     )
@@ -151,11 +151,11 @@ _COMMON = Backend(
         "parallelism.context": join_options(_key("parallelism.context"), _FLASH_ATTENTION),
         "model.attention": _FLASH_ATTENTION,
         "model.kernels": _spell_liger,
-        "model.adapter_rank": lambda plan: join_options(
+        "model.lora_rank": lambda plan: join_options(
             _key("method", "qlora" if plan.model.quantization == "nf4" else "lora"),
-            _key("model.adapter_rank", plan.model.adapter_rank),
-            f"lora_alpha: {plan.model.adapter_rank}",  # it has no default
-            _key("model.adapter_matrices=all", "true"),
+            _key("model.lora_rank", plan.model.lora_rank),
+            f"lora_alpha: {plan.model.lora_rank}",  # it has no default
+            _key("model.lora_targets=all", "true"),
         ),
         "model.quantization": join_options(
             _key("method", "qlora"),

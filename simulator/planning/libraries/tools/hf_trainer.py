@@ -28,7 +28,7 @@ from rehearsal.simulator.planning.libraries.trainer_backends import (
 def _default_fsdp1_adapters(values: SectionValues) -> str | None:
     """Return `autocast` under FSDP1, where PEFT casts inputs to its still sharded fp32 weights."""
     is_fsdp1 = values["parallelism"]["fsdp_version"] == 1
-    return "autocast" if is_fsdp1 and values["model"]["adapter_rank"] else None
+    return "autocast" if is_fsdp1 and values["model"]["lora_rank"] else None
 
 
 TRAINER_FLAGS = {
@@ -67,7 +67,7 @@ _SCRIPT = Backend(
     memory_options={
         **TRAINER_FLAGS,
         "model.attention": 'from_pretrained(attn_implementation="sdpa") in the script',
-        "model.adapter_rank": 'LoraConfig(r={value}, target_modules="all-linear") in the script',
+        "model.lora_rank": 'LoraConfig(r={value}, target_modules="all-linear") in the script',
         "model.quantization": "BitsAndBytesConfig(load_in_4bit=True) in the script",
         "model.sequence_length": "a maximum length of {value} in the script",
     }

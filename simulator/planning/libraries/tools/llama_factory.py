@@ -38,8 +38,8 @@ _OPTIONS = OptionNames(
     "{name}: {value}",
     {
         "model.sequence_length": "cutoff_len",
-        "model.adapter_rank": "lora_rank",
-        "model.adapter_matrices": "lora_target",
+        "model.lora_rank": "lora_rank",
+        "model.lora_targets": "lora_target",
         "model.quantization": "quantization_bit",
         "model.kernels=liger": "enable_liger_kernel",
         "batch.padding=packed": "neat_packing",
@@ -66,7 +66,7 @@ _COMMON = Backend(
         **default_to_reentrant(),
         # Its launcher sets the variable, but starts only jobs with several GPUs.
         "training.expandable_segments": lambda values: (
-            values["cluster"]["nodes"] * values["cluster"]["devices_per_node"] > 1 or None
+            values["cluster"]["nodes"] * values["cluster"]["gpus_per_node"] > 1 or None
         ),
     },
     memory_options={
@@ -82,7 +82,7 @@ _COMMON = Backend(
         },
         "model.attention": _key("training.attention_kernel", "fa2"),
         "model.kernels": _spell_liger,
-        "model.adapter_rank": join_options(_key("method", "lora"), _key("model.adapter_rank")),
+        "model.lora_rank": join_options(_key("method", "lora"), _key("model.lora_rank")),
         "model.quantization": _key("model.quantization", 4),
         "training.precision": YAML_PRECISION,
     },

@@ -51,7 +51,7 @@ NEMO_RL_OPTIONS = OptionNames(
         "batch.global": "policy.train_global_batch_size",
         "batch.micro": "policy.train_micro_batch_size",
         "batch.max_tokens": "policy.sequence_packing.train_mb_tokens",
-        "cluster.devices_per_node": "cluster.gpus_per_node",
+        "cluster.gpus_per_node": "cluster.gpus_per_node",
         "cluster.nodes": "cluster.num_nodes",
         "model.name": "policy.model_name",
         "parallelism.recompute": f"{DTENSOR}activation_checkpointing",
@@ -140,7 +140,7 @@ def _spell_placement(plan: PlanSections) -> str:
     num_gpus = plan.rollout.gpus if plan.rollout else 0
     if not num_gpus:
         return f"{table}enabled=true"
-    gpus_per_node = min(num_gpus, plan.cluster.devices_per_node)
+    gpus_per_node = min(num_gpus, plan.cluster.gpus_per_node)
     return join_options(
         f"{table}enabled=false",
         f"{table}resources.num_nodes={num_gpus // gpus_per_node}",
@@ -188,7 +188,7 @@ _DTENSOR = Backend(
     rl_memory_options={
         **_MEMORY_OPTIONS,
         **NEMO_RL_OPTIONS.spell("parallelism.sequence", "training.offload_parameters"),
-        "model.adapter_rank": _spell_lora(f"{DTENSOR}lora_cfg"),
+        "model.lora_rank": _spell_lora(f"{DTENSOR}lora_cfg"),
         "parallelism.recompute": NEMO_RL_OPTIONS.spell_checkpointing(),
         "parallelism.tensor": f"{DTENSOR}tensor_parallel_size={{value}}",
         "parallelism.context": f"{DTENSOR}context_parallel_size={{value}}",
@@ -235,7 +235,7 @@ _MEGATRON = Backend(
     rl_memory_options={
         **_MEMORY_OPTIONS,
         **spell_megatron_fields(_format_megatron_field),
-        "model.adapter_rank": _spell_lora(f"{MEGATRON}peft"),
+        "model.lora_rank": _spell_lora(f"{MEGATRON}peft"),
         "parallelism.context_method": None,
         "parallelism.stages": _spell_end_stages,
         "parallelism.recompute": {

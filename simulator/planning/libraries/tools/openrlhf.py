@@ -37,8 +37,8 @@ _OPTIONS = OptionNames(
     "--{name} {value}",
     {
         "model.name": ("actor.model_name_or_path", "pretrain"),
-        "model.adapter_rank": ("ds.lora.rank", "lora_rank"),
-        "model.adapter_matrices": ("ds.lora.target_modules", "target_modules"),
+        "model.lora_rank": ("ds.lora.rank", "lora_rank"),
+        "model.lora_targets": ("ds.lora.target_modules", "target_modules"),
         "model.quantization=nf4": ("ds.load_in_4bit", "load_in_4bit"),
         "model.kernels=liger": ("ds.use_liger_kernel", "use_liger_kernel"),
         "batch.global": ("train.batch_size", "train_batch_size"),
@@ -89,7 +89,7 @@ _OPTIONS = OptionNames(
 )
 """The options of `train_ppo_ray`, each with its earlier flat name."""
 _DEFAULTS = {
-    "model.adapter_matrices": "all-linear",
+    "model.lora_targets": "all-linear",
     "batch.global": 128,
     "batch.micro": 1,
     "batch.max_tokens": 16192,
@@ -127,7 +127,7 @@ def _spell_placement(names: OptionNames, plan: PlanSections) -> str:
     tp_size = plan.rollout.tensor or 1
     return join_options(
         names.format("trainer_nodes", trainer.nodes),
-        names.format("trainer_gpus_per_node", trainer.devices_per_node),
+        names.format("trainer_gpus_per_node", trainer.gpus_per_node),
         names.format("colocate_reference" if plan.rollout.gpus else "colocate", ""),
         names.format("engines", (plan.rollout.gpus or trainer.num_devices) // tp_size),
     )
@@ -137,9 +137,7 @@ def _list_backends(names: OptionNames, sft_checkpointing: str) -> dict[str, Back
     """Return the backends of a release with these option names."""
     flag = names.format
     common: dict[str, Spelling] = {
-        **names.spell(
-            "batch.micro", "model.adapter_rank", "parallelism.zero", "parallelism.tensor"
-        ),
+        **names.spell("batch.micro", "model.lora_rank", "parallelism.zero", "parallelism.tensor"),
         "parallelism.shard": lambda plan: flag("parallelism.shard", get_hpz_size(plan)),
         "parallelism.context": join_options(
             flag("parallelism.context"), flag("batch.padding=none", "")

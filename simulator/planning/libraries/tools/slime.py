@@ -91,7 +91,7 @@ def _spell_placement(plan: PlanSections) -> str:
     num_gpus = plan.cluster.num_devices - trainer.num_devices
     return join_options(
         flag("trainer_nodes", trainer.nodes),
-        flag("trainer_gpus_per_node", trainer.devices_per_node),
+        flag("trainer_gpus_per_node", trainer.gpus_per_node),
         flag("rollout.gpus", num_gpus) if num_gpus else flag("colocate", ""),
     )
 

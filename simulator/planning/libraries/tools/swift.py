@@ -66,7 +66,7 @@ _OPTIONS = OptionNames(
     {
         **TRL_OPTIONS.names,
         "model.name": ("model", "model_id_or_path"),
-        "model.adapter_rank": "lora_rank",
+        "model.lora_rank": "lora_rank",
         "model.quantization": "quant_bits",
         "parallelism.context": "sequence_parallel_size",
         "parallelism.shard": "zero_hpz_partition_size",
@@ -120,13 +120,13 @@ def _default_fused_loss(values: SectionValues) -> bool | None:
 
 
 def _list_megatron_job_defaults(_: Tool, values: SectionValues) -> LibraryDefaults:
-    shape = lookup_shape(values) if values["model"]["adapter_rank"] else None
+    shape = lookup_shape(values) if values["model"]["lora_rank"] else None
     return {
         **list_field_defaults(MEGATRON_DEFAULTS, values),
         **default_to_padding(values, "none"),
         **default_to_flash_attention(values),
         # The experts are linear layers in Megatron-Core.
-        "model.adapter_matrices": ("all", "experts") if shape and shape.experts else None,
+        "model.lora_targets": ("all", "experts") if shape and shape.experts else None,
     }
 
 
@@ -164,7 +164,7 @@ def _spell_megatron_sharding(plan: PlanSections) -> str:
 
 
 _MODEL_FLAGS = {
-    "model.adapter_rank": join_options(_flag("method", "lora"), _flag("model.adapter_rank")),
+    "model.lora_rank": join_options(_flag("method", "lora"), _flag("model.lora_rank")),
     **TRAINER_OPTIONS.spell("model.sequence_length"),
 }
 _COMMON = Backend(
@@ -202,7 +202,7 @@ _COMMON = Backend(
 _DDP = replace(
     DDP,
     defaults=default_to_reentrant(
-        lambda values: values["cluster"]["nodes"] * values["cluster"]["devices_per_node"] == 1
+        lambda values: values["cluster"]["nodes"] * values["cluster"]["gpus_per_node"] == 1
     ),
     support=replace(
         DDP_SUPPORT, features=("context",), context_methods=("ulysses",), sharded_scans=("delta",)

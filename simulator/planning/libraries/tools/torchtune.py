@@ -31,7 +31,7 @@ _OPTIONS = OptionNames(
         "accumulation_steps": "gradient_accumulation_steps",
         "batch.micro": "batch_size",
         "batch.evaluation": "batch_size_val",
-        "model.adapter_rank": "model.lora_rank",
+        "model.lora_rank": "model.lora_rank",
         "model.quantization=nf4": "model.quantize_base",
         "model.sequence_length": "tokenizer.max_seq_len",
         "parallelism.context": "context_parallel_dim",
@@ -55,7 +55,7 @@ def _spell_lora(plan: PlanSections) -> str:
     task = "dpo" if plan.training.objective == "dpo" else "finetune"
     return join_options(
         f"tune run lora_{task}_{recipe} with the model's LoRA config",
-        _override("model.adapter_rank", plan.model.adapter_rank),
+        _override("model.lora_rank", plan.model.lora_rank),
         "model.lora_attn_modules=[q_proj,k_proj,v_proj,output_proj]",
         "model.apply_lora_to_mlp=true",
     )
@@ -108,7 +108,7 @@ _FSDP = Backend(
         "parallelism.recompute": _OPTIONS.spell_checkpointing(),
         "parallelism.shard": lambda plan: spell_mesh(_OPTIONS, plan),
         "parallelism.tensor": _spell_tensor_parallelism,
-        "model.adapter_rank": _spell_lora,
+        "model.lora_rank": _spell_lora,
         "model.quantization": _override("model.quantization=nf4", "true"),
         "training.offload_parameters": lambda plan: (
             _override("training.offload_parameters", "true")
@@ -139,7 +139,7 @@ TORCHTUNE = Tool(
             _OPTIONS["model.sequence_length"]: "max_seq_len",
             "dataset.max_seq_len": "max_seq_len",
             "dataset.packed": "packing",
-            _OPTIONS["model.adapter_rank"]: "lora_rank",
+            _OPTIONS["model.lora_rank"]: "lora_rank",
             "model.use_dora": "use_dora",
             _OPTIONS["training.optimizer"]: "optim",
             _OPTIONS["parallelism.recompute"]: "gradient_checkpointing",

@@ -71,7 +71,7 @@ def _default_padding(values: SectionValues) -> str:
     rollout = values["rollout"]
     cluster = values["cluster"]
     layout = values["parallelism"]
-    num_gpus = cluster["nodes"] * cluster["devices_per_node"] - rollout["gpus"]
+    num_gpus = cluster["nodes"] * cluster["gpus_per_node"] - rollout["gpus"]
     num_ranks = max(num_gpus // (layout["tensor"] * layout["context"]), 1)
     return select_grpo_padding(rollout["prompts"] * rollout["samples_per_prompt"] // num_ranks)
 
@@ -93,7 +93,7 @@ def spell_vllm_mode(plan: PlanSections) -> str:
 
 
 def _spell_lora(plan: PlanSections) -> str:
-    flags = LORA_FLAGS.format(value=plan.model.adapter_rank)
+    flags = LORA_FLAGS.format(value=plan.model.lora_rank)
     return join_options(flags, f"--dtype {get_16_bit_dtype(plan)}")  # its scripts load fp32
 
 
@@ -127,7 +127,7 @@ def _list_backends(*chunked_objectives: str) -> dict[str, Backend]:
         memory_options={
             **TRAINER_MEMORY_OPTIONS,
             **TRAINER_FLAGS,
-            "model.adapter_rank": _spell_lora,
+            "model.lora_rank": _spell_lora,
             "model.quantization": _spell_quantization,
         },
         rl_memory_options={

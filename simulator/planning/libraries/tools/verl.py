@@ -63,8 +63,8 @@ VERL_OPTIONS = OptionNames(
     "{name}={value}",
     {
         "model.name": f"{MODEL}path",
-        "model.adapter_rank": (f"{MODEL}lora_rank", f"{MODEL}lora.rank"),
-        "model.adapter_matrices": f"{MODEL}target_modules",
+        "model.lora_rank": (f"{MODEL}lora_rank", f"{MODEL}lora.rank"),
+        "model.lora_targets": f"{MODEL}target_modules",
         "model.kernels=liger": f"{MODEL}use_liger",
         "model.fused_loss": f"{MODEL}use_fused_kernels",
         "batch.micro": f"{ACTOR}ppo_micro_batch_size_per_gpu",
@@ -142,7 +142,7 @@ VERL_OPTIONS = OptionNames(
     },
 )
 _DEFAULTS = {
-    "model.adapter_matrices": "all-linear",
+    "model.lora_targets": "all-linear",
     "batch.padding=none": True,
     "parallelism.recompute": True,
     "parallelism.reduce_each=false": False,
@@ -254,7 +254,7 @@ _FSDP = Backend(
     ),
     memory_options={
         "batch.micro": "data.micro_batch_size_per_gpu={value}",
-        "model.adapter_rank": "model.lora_rank={value}",
+        "model.lora_rank": "model.lora_rank={value}",
         "model.kernels": "model.use_liger=true",
         "model.sequence_length": "data.max_length={value}",
         "parallelism.recompute": {
@@ -268,7 +268,7 @@ _FSDP = Backend(
     rl_memory_options={
         **_MEMORY_OPTIONS,
         **VERL_OPTIONS.spell(
-            *("model.adapter_rank", "training.offload_activations"),
+            *("model.lora_rank", "training.offload_activations"),
             *("parallelism.reshard", "parallelism.context"),
         ),
         "batch.padding": _override("batch.padding=none", "true"),
@@ -348,7 +348,7 @@ VERL = Tool(
 )
 
 _SINCE_0_4 = (
-    *("model.fused_loss", "model.adapter_rank", "parallelism.reshard", "parallelism.reduce_each"),
+    *("model.fused_loss", "model.lora_rank", "parallelism.reshard", "parallelism.reduce_each"),
     *("training.offload_activations", "training.offload_parameters"),
 )
 _SINCE_0_2 = (*_SINCE_0_4, "batch.micro", "batch.padding", "parallelism.context")

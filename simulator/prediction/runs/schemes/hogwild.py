@@ -48,7 +48,7 @@ class HogwildScheme(SchemeTiming):
         memory = context.median_step.memory
         line_time = context.sync.latency
         if line_time is None:
-            line_time = mean_line_transfer_time(num_threads, context.cluster.devices_per_node)
+            line_time = mean_line_transfer_time(num_threads, context.cluster.gpus_per_node)
         self._lines_per_step = contended_lines_per_step(context)
         self._coherence_time = self._lines_per_step * line_time
         self._handoff_time = (1 + num_threads / 2) * line_time if num_threads > 1 else 0.0

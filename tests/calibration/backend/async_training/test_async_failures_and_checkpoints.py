@@ -43,7 +43,7 @@ from tests.oracles.reference_training import max_relative_error  # noqa: E402
 TOLERANCE = 5e-6
 BACKUP_WORKER_KEYS = {"synchronization__scheme": "backup-workers", "training__optimizer": "sgd"}
 BACKUP_WORKER_PLAN = make_plan(
-    MLP, **BACKUP_WORKER_KEYS, cluster__devices_per_node=3, batch__global=18
+    MLP, **BACKUP_WORKER_KEYS, cluster__gpus_per_node=3, batch__global=18
 )
 STALE_SYNCHRONOUS_KEYS = {"synchronization__scheme": "stale-synchronous"}
 STALE_SYNCHRONOUS_PLAN = make_plan(MLP, **BACKUP_WORKER_KEYS | STALE_SYNCHRONOUS_KEYS)
@@ -129,7 +129,7 @@ def test_checkpoint_is_loadable_after_the_parameter_server_is_killed(tmp_path):
 def test_resumed_run_learns_the_same_parameters_as_an_uninterrupted_run(
     tmp_path, worlds, scheme, optimizer, num_workers
 ):
-    path, device_override = tmp_path / "learnt.npz", {"cluster.devices_per_node": num_workers}
+    path, device_override = tmp_path / "learnt.npz", {"cluster.gpus_per_node": num_workers}
     overrides = {"synchronization.scheme": scheme, "training.optimizer": optimizer}
     plan = make_plan(MLP).replace(overrides | device_override)
 

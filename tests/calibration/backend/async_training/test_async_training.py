@@ -259,11 +259,11 @@ def build_network(plan):
 INITIAL_WEIGHTS = torch.cat(
     [p.detach().flatten() for p in build_network(make_plan(MLP)).parameters()]
 )
-ONE_DEVICE, FOUR_DEVICES = ({"cluster__devices_per_node": num_devices} for num_devices in (1, 4))
+ONE_DEVICE, FOUR_DEVICES = ({"cluster__gpus_per_node": num_devices} for num_devices in (1, 4))
 THREE_NODES = {
     "batch__global": 18,
     "cluster__nodes": 3,
-    "cluster__devices_per_node": 1,
+    "cluster__gpus_per_node": 1,
     "cluster__network": {"link": "ethernet-10"},
 }
 FOUR_NODE_MESH = THREE_NODES | {
@@ -271,7 +271,7 @@ FOUR_NODE_MESH = THREE_NODES | {
     "batch__global": 16,
     "cluster__network__topology": "mesh",
 }
-THREE_DEVICES = {"cluster__devices_per_node": 3, "batch__global": 18}
+THREE_DEVICES = {"cluster__gpus_per_node": 3, "batch__global": 18}
 THREE_DEVICES_SGD = {**THREE_DEVICES, "training__optimizer": "sgd"}
 LENET = {"model__name": "lenet-5", "model__family": None, "model__widths": None}
 PROJECT_ADAM = {
@@ -314,7 +314,7 @@ CASES = {
     ),
     "gossip, wheel": (
         {"neighbors": "wheel"},
-        {"cluster__devices_per_node": 5, "batch__global": 20},
+        {"cluster__gpus_per_node": 5, "batch__global": 20},
         wheel_gossip_reference,
     ),
     "gossip, ring": ({"neighbors": "ring"}, FOUR_DEVICES, ring_gossip_reference),
@@ -608,7 +608,7 @@ def test_hogwild_loses_no_updates_with_a_lock_or_write_order(worlds, writes):
 
 
 def test_hogwild_threads_share_weights_and_send_nothing(worlds):
-    cpu_overrides = {"cluster__device": "xeon-8180", "cluster__devices_per_node": 1}
+    cpu_overrides = {"cluster__device": "xeon-8180", "cluster__gpus_per_node": 1}
     plan = make_scheme_plan("hogwild", {}, {**cpu_overrides, "cluster__cores": 2})
     check_runnable(freeze_plan(plan))
     process_plan = threads_as_processes(freeze_plan(plan))
@@ -677,7 +677,7 @@ def test_async_worker_resolves_the_same_microbatch_size_as_the_prediction():
             "model": {"family": "gpt", "layers": 12, "hidden": 768, "heads": 12}
             | {"sequence_length": 1024, "vocabulary": 50304},
             "batch": {"global": 128},
-            "cluster": {"device": "v100", "nodes": 1, "devices_per_node": 2, "fabric": "nvlink-2"},
+            "cluster": {"device": "v100", "nodes": 1, "gpus_per_node": 2, "fabric": "nvlink-2"},
             "training": {"precision": "fp32"},
             "synchronization": {"scheme": "local-sgd", "period": 2},
         }

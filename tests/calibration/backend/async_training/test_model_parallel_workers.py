@@ -42,7 +42,7 @@ def make_worker_plan(
     return make_plan(
         plan_toml,
         cluster__nodes=num_workers,
-        cluster__devices_per_node=devices_per_worker,
+        cluster__gpus_per_node=devices_per_worker,
         cluster__network__link="ethernet-10",
         training__optimizer=optimizer,
         parallelism=parallelism or {},

@@ -98,7 +98,7 @@ def build_plan(scheme, graph="switch", **sync_keys):
         MLP,
         batch__global=2 * NUM_WORKERS,
         cluster__nodes=NUM_WORKERS,
-        cluster__devices_per_node=1,
+        cluster__gpus_per_node=1,
         synchronization={"scheme": scheme, **sync_keys},
         **changes,
     )

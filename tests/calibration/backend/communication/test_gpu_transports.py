@@ -19,7 +19,7 @@ from rehearsal.simulator.prediction.step.job import build_job
 from tests.paths import TESTS_DIR
 
 ON_GPUS = RunOptions(device="cuda")
-LINK, NICS = "cluster.network.link", "cluster.network.adapters_per_node"
+LINK, NICS = "cluster.network.link", "cluster.network.nics_per_node"
 SCHEME, TOPOLOGY = "synchronization.scheme", "cluster.network.topology"
 ALGORITHM, WORKERS = "synchronization.algorithm", "synchronization.workers"
 AD_PSGD = {SCHEME: "gossip", "synchronization.exchange": "ad-psgd"}
@@ -85,7 +85,7 @@ def test_a_built_in_scheme_uses_gloo_if_it_has_servers(scheme):
             {
                 "cluster.fabric": "loopback",
                 "cluster.topology_file": None,
-                "cluster.devices_per_node": 4,
+                "cluster.gpus_per_node": 4,
             },
         ),
         ({LINK: "ethernet-10"}, {}),

@@ -106,7 +106,7 @@ def build_plan(config_file, tensor, length=1024, micro=16, recompute="none"):
             "batch": {"micro": micro, "global": micro * NUM_GPUS // tensor},
             "parallelism": {"tensor": tensor, "shard": NUM_GPUS // tensor, "recompute": recompute},
             "training": {"library": "hf-fsdp"},
-            "cluster": {"device": "h100", "nodes": NUM_GPUS // 8, "devices_per_node": 8},
+            "cluster": {"device": "h100", "nodes": NUM_GPUS // 8, "gpus_per_node": 8},
         }
     )
 

@@ -43,7 +43,7 @@ def draw_tables(library, rng):
         if tensor > 1 and parallelism["expert"] > 1:
             parallelism["expert_tensor"] = 1 if rng.random() < 0.5 else tensor
     if not is_titan and rng.random() < 0.3:
-        model["adapter_rank"] = rng.choice((16, 64))
+        model["lora_rank"] = rng.choice((16, 64))
     if not is_titan and rng.random() < 0.3:
         parallelism["reduce_each"] = True
     return {
@@ -51,7 +51,7 @@ def draw_tables(library, rng):
         "batch": {"micro": micro, "global": micro * data * rng.choice((1, 2))},
         "parallelism": parallelism,
         "training": {"library": library},
-        "cluster": {"device": "h100", "nodes": nodes, "devices_per_node": 8},
+        "cluster": {"device": "h100", "nodes": nodes, "gpus_per_node": 8},
     }
 
 

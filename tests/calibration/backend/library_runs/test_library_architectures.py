@@ -157,7 +157,7 @@ def test_lora_on_each_named_module_has_the_parameters_of_peft(tmp_path, name):
     (tmp_path / "config.json").write_text(json.dumps(config))
     for targets in ("all-linear", module_names):
         section = ModelSection(
-            file=str(tmp_path), sequence_length=8, adapter_rank=4, adapter_matrices=targets
+            file=str(tmp_path), sequence_length=8, lora_rank=4, lora_targets=targets
         )
         model = model_builder.build_model(section)
         assert model.parameters == reference.get_nb_trainable_parameters()[0]

@@ -33,7 +33,7 @@ library = "hf-fsdp"
 
 [cluster]
 device = "h100"
-devices_per_node = 8
+gpus_per_node = 8
 """
 
 

@@ -137,7 +137,7 @@ def train_with_mock_device(task, rank_context):
 
 def test_run_reports_the_step_times_and_peak_memory_that_the_device_measured():
     plan = make_plan(
-        MLP, cluster__device="h100", cluster__devices_per_node=1, training__precision="tf32"
+        MLP, cluster__device="h100", cluster__gpus_per_node=1, training__precision="tf32"
     )
     task = build_task(build_job(freeze_plan(plan)), warm_up=1, steps=2)
     ((rank_report, calls),) = launch(partial(train_with_mock_device, task), 1)

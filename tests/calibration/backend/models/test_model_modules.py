@@ -14,7 +14,7 @@ from rehearsal.models.parameter_shapes import operator_parameter_shapes  # noqa:
 BATCH_SIZE = 3
 DIMENSIONS = {"layers": 2, "hidden": 16, "heads": 4, "sequence_length": 8, "vocabulary": 32}
 LLAMA_DIMENSIONS = DIMENSIONS | {"feed_forward": 24}
-MLA_DIMENSIONS = {"kv_rank": 8, "plain_width": 4, "rotary_width": 2, "value_width": 6}
+MLA_DIMENSIONS = {"kv_lora_rank": 8, "qk_nope_head_dim": 4, "qk_rope_head_dim": 2, "v_head_dim": 6}
 CASES = {
     "mlp": ("mlp", {"widths": [6, 8, 4]}),
     "gpt": ("gpt", DIMENSIONS),
@@ -26,10 +26,10 @@ CASES = {
         "llama",
         LLAMA_DIMENSIONS | {"experts": 4, "top_k": 2, "shared_experts": 1, "dense_layers": 1},
     ),
-    "latent attention": ("llama", LLAMA_DIMENSIONS | MLA_DIMENSIONS | {"query_rank": 6}),
+    "latent attention": ("llama", LLAMA_DIMENSIONS | MLA_DIMENSIONS | {"q_lora_rank": 6}),
     "latent attention, full queries": (
         "llama",
-        LLAMA_DIMENSIONS | MLA_DIMENSIONS | {"query_rank": 0},
+        LLAMA_DIMENSIONS | MLA_DIMENSIONS | {"q_lora_rank": 0},
     ),
 }
 

@@ -20,13 +20,13 @@ from rehearsal.models.operators import Split  # noqa: E402
 
 DIMENSIONS = {"layers": 3, "hidden": 16, "heads": 4, "sequence_length": 8, "vocabulary": 32}
 LLAMA_DIMENSIONS = DIMENSIONS | {"feed_forward": 24}
-MLA_DIMENSIONS = {"kv_rank": 8, "plain_width": 4, "rotary_width": 2, "value_width": 6}
+MLA_DIMENSIONS = {"kv_lora_rank": 8, "qk_nope_head_dim": 4, "qk_rope_head_dim": 2, "v_head_dim": 6}
 CASES = {
     "gpt": ("gpt", DIMENSIONS),
     "bert": ("bert", DIMENSIONS),
     "llama": ("llama", LLAMA_DIMENSIONS | {"kv_heads": 2}),
     "mixture of experts": ("llama", LLAMA_DIMENSIONS | {"experts": 4, "top_k": 2}),
-    "latent attention": ("llama", LLAMA_DIMENSIONS | MLA_DIMENSIONS | {"query_rank": 6}),
+    "latent attention": ("llama", LLAMA_DIMENSIONS | MLA_DIMENSIONS | {"q_lora_rank": 6}),
 }
 
 

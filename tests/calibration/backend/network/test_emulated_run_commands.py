@@ -114,7 +114,7 @@ def test_two_sites_of_switches_send_the_predicted_messages_between_them(
 def test_network_emulation_is_rejected_for_a_single_node(capsys, tmp_path):
     plan = make_plan_mapping(hosts=1)
     del plan["cluster"]["network"]
-    plan["cluster"] |= {"devices_per_node": 2, "fabric": "pcie-2-x16"}
+    plan["cluster"] |= {"gpus_per_node": 2, "fabric": "pcie-2-x16"}
     plan["batch"]["global"] *= 2
     message = "a single node has no network to emulate"
     assert message in rejection_message(capsys, tmp_path, plan, "real")

@@ -70,6 +70,6 @@ def test_only_packets_to_another_group_cross_two_uplinks():
 
 def test_workers_that_share_a_node_cannot_have_their_own_uplinks():
     sync = {"scheme": "local-sgd", "period": 2, "bandwidth": f"{WAN} B/s"}
-    plan = {"synchronization": sync, "devices_per_node": 2, "fabric": "pcie-2-x16"}
+    plan = {"synchronization": sync, "gpus_per_node": 2, "fabric": "pcie-2-x16"}
     with pytest.raises(UnrunnableError, match="2 nodes have 4"):
         build_topology(2, **plan)

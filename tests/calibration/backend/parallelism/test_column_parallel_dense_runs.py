@@ -56,7 +56,7 @@ def test_column_parallel_dense_layers_on_four_ranks_learn_like_one_process(world
         "model__widths": [16, 32, 16, 32, 12],
         "batch__micro": 4,
         "batch__global": 32,
-        "cluster__devices_per_node": 4,
+        "cluster__gpus_per_node": 4,
         "synchronization__bucket": "1 kB",
     }
     updates = "once" if scheme == "all-at-once" else "each-portion"

@@ -41,7 +41,7 @@ def predicted_collectives(world_size, parallelism):
             "cluster": {
                 "device": "a100-sxm4-80gb",
                 "nodes": 1,
-                "devices_per_node": world_size,
+                "gpus_per_node": world_size,
                 "fabric": "nvlink-3",
             },
         }

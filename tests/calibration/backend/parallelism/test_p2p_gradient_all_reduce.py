@@ -24,7 +24,7 @@ def make_ring_plan(**overrides):
     """Build the plan of an MLP on a ring of four hosts."""
     network_keys = {"topology": "ring", "link": "ethernet-1", "multipath": "one"}
     network_overrides = {f"cluster__network__{key}": value for key, value in network_keys.items()}
-    cluster_overrides = {"cluster__nodes": 4, "cluster__devices_per_node": 1, **network_overrides}
+    cluster_overrides = {"cluster__nodes": 4, "cluster__gpus_per_node": 1, **network_overrides}
     return make_plan(MLP, **cluster_overrides, **overrides)
 
 

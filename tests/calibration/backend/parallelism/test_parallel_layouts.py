@@ -24,7 +24,7 @@ TOLERANCE = 2e-5
 
 ULYSSES = {"parallelism__context": 2, "parallelism__context_method": "ulysses"}
 ZERO2_PIPELINE = {
-    "cluster__devices_per_node": 4,
+    "cluster__gpus_per_node": 4,
     "parallelism__zero": 2,
     "parallelism__pipeline": 2,
     "synchronization__bucket": "20 kB",
@@ -35,7 +35,7 @@ CASES = {
     "DP, no overlap": (MLP, {"synchronization__overlap": False}),
     "DP of 4, tiny buckets": (
         MLP,
-        {"cluster__devices_per_node": 4, "synchronization__bucket": "1 kB"},
+        {"cluster__gpus_per_node": 4, "synchronization__bucket": "1 kB"},
     ),
     "TP, MLP": (MLP, {"parallelism__tensor": 2}),
     "TP, GQA": (LLAMA, {"parallelism__tensor": 2}),
@@ -49,7 +49,7 @@ CASES = {
     "PP, gpipe": (
         GPT,
         {
-            "cluster__devices_per_node": 4,
+            "cluster__gpus_per_node": 4,
             "parallelism__pipeline": 4,
             "parallelism__schedule": "gpipe",
         },
@@ -71,7 +71,7 @@ CASES = {
     "DP x TP": (
         GPT,
         {
-            "cluster__devices_per_node": 4,
+            "cluster__gpus_per_node": 4,
             "parallelism__tensor": 2,
             "synchronization__bucket": "20 kB",
         },
@@ -79,7 +79,7 @@ CASES = {
     "DP x SP": (
         GPT,
         {
-            "cluster__devices_per_node": 4,
+            "cluster__gpus_per_node": 4,
             "parallelism__tensor": 2,
             "parallelism__sequence": True,
             "synchronization__bucket": "10 kB",
@@ -87,7 +87,7 @@ CASES = {
     ),
     "TP x PP": (
         GPT,
-        {"cluster__devices_per_node": 4, "parallelism__tensor": 2, "parallelism__pipeline": 2},
+        {"cluster__gpus_per_node": 4, "parallelism__tensor": 2, "parallelism__pipeline": 2},
     ),
     "PP, first block of each stage recomputed": (
         GPT,
@@ -107,7 +107,7 @@ CASES = {
     "EP x expert DP": (
         MOE,
         {
-            "cluster__devices_per_node": 4,
+            "cluster__gpus_per_node": 4,
             "parallelism__expert": 2,
             "synchronization__bucket": "10 kB",
         },
@@ -115,7 +115,7 @@ CASES = {
     "EP x PP": (
         MOE,
         {
-            "cluster__devices_per_node": 4,
+            "cluster__gpus_per_node": 4,
             "parallelism__expert": 2,
             "parallelism__pipeline": 2,
             "synchronization__overlap": False,
@@ -125,7 +125,7 @@ CASES = {
         MOE,
         {
             "model__layers": 4,
-            "cluster__devices_per_node": 4,
+            "cluster__gpus_per_node": 4,
             "parallelism__expert": 2,
             "parallelism__pipeline": 2,
             "parallelism__schedule": "zb-v",
@@ -134,12 +134,12 @@ CASES = {
     ),
     "EP x TP": (
         MOE,
-        {"cluster__devices_per_node": 4, "parallelism__expert": 2, "parallelism__tensor": 2},
+        {"cluster__gpus_per_node": 4, "parallelism__expert": 2, "parallelism__tensor": 2},
     ),
     "EP x SP, full recompute": (
         MOE,
         {
-            "cluster__devices_per_node": 4,
+            "cluster__gpus_per_node": 4,
             "parallelism__expert": 2,
             "parallelism__tensor": 2,
             "parallelism__sequence": True,
@@ -149,7 +149,7 @@ CASES = {
     "MoE x SP": (MOE, {"parallelism__tensor": 2, "parallelism__sequence": True}),
     "EP x ZeRO-1": (
         MOE,
-        {"cluster__devices_per_node": 4, "parallelism__expert": 2, "parallelism__zero": 1},
+        {"cluster__gpus_per_node": 4, "parallelism__expert": 2, "parallelism__zero": 1},
     ),
     "EP x FSDP": (MOE, {"parallelism__expert": 2, "parallelism__zero": 3}),
     "CP, all-gather": (
@@ -177,7 +177,7 @@ CASES = {
         LLAMA,
         {"parallelism__context": 2, "parallelism__recompute": "selective"},
     ),
-    "CP, ring of 4": (LLAMA, {"cluster__devices_per_node": 4, "parallelism__context": 4}),
+    "CP, ring of 4": (LLAMA, {"cluster__gpus_per_node": 4, "parallelism__context": 4}),
     "Ulysses, KV heads that the ranks do not divide": (
         LLAMA,
         {**ULYSSES, "model__hidden": 48, "model__heads": 6, "model__kv_heads": 3},
@@ -186,7 +186,7 @@ CASES = {
         LLAMA,
         {
             **ULYSSES,
-            "cluster__devices_per_node": 4,
+            "cluster__gpus_per_node": 4,
             "parallelism__context": 4,
             "parallelism__recompute": "selective",
         },
@@ -201,7 +201,7 @@ CASES = {
     "CP x DP x TP": (
         LLAMA,
         {
-            "cluster__devices_per_node": 8,
+            "cluster__gpus_per_node": 8,
             "parallelism__context": 2,
             "parallelism__context_method": "all-gather",
             "parallelism__tensor": 2,
@@ -210,7 +210,7 @@ CASES = {
     "CP x EP x PP": (
         MOE,
         {
-            "cluster__devices_per_node": 4,
+            "cluster__gpus_per_node": 4,
             "parallelism__context": 2,
             "parallelism__context_method": "all-gather",
             "parallelism__expert": 2,
@@ -220,7 +220,7 @@ CASES = {
     "ZeRO-1": (GPT, {"parallelism__zero": 1}),
     "ZeRO-1 x TP": (
         LLAMA,
-        {"cluster__devices_per_node": 4, "parallelism__zero": 1, "parallelism__tensor": 2},
+        {"cluster__gpus_per_node": 4, "parallelism__zero": 1, "parallelism__tensor": 2},
     ),
     "ZeRO-1, overlapped all-gather": (
         GPT,
@@ -243,7 +243,7 @@ CASES = {
         MLP,
         {
             "batch__global": 18,
-            "cluster__devices_per_node": 3,
+            "cluster__gpus_per_node": 3,
             "parallelism__zero": 2,
             "parallelism__overlap_gather": True,
             "synchronization__bucket": "4 kB",
@@ -252,7 +252,7 @@ CASES = {
     "ZeRO-2, hybrid sharding": (
         GPT,
         {
-            "cluster__devices_per_node": 4,
+            "cluster__gpus_per_node": 4,
             "parallelism__zero": 2,
             "parallelism__shard": 2,
             "parallelism__all_reduce_each": False,
@@ -262,7 +262,7 @@ CASES = {
     "ZeRO-2 x SP": (
         LLAMA,
         {
-            "cluster__devices_per_node": 4,
+            "cluster__gpus_per_node": 4,
             "parallelism__zero": 2,
             "parallelism__tensor": 2,
             "parallelism__sequence": True,
@@ -272,7 +272,7 @@ CASES = {
     "ZeRO-2 x CP": (
         LLAMA,
         {
-            "cluster__devices_per_node": 4,
+            "cluster__gpus_per_node": 4,
             "parallelism__zero": 2,
             "parallelism__context": 2,
             "synchronization__bucket": "10 kB",
@@ -307,7 +307,7 @@ CASES = {
     "HSDP of blocks only, one not resharded": (
         LLAMA,
         {
-            "cluster__devices_per_node": 4,
+            "cluster__gpus_per_node": 4,
             "parallelism__zero": 3,
             "parallelism__shard": 2,
             "parallelism__all_reduce_each": False,
@@ -320,13 +320,13 @@ CASES = {
     ),
     "FSDP, root only": (GPT, {"parallelism__zero": 3, "parallelism__gather": "model"}),
     "FSDP, MLP": (MLP, {"parallelism__zero": 3}),
-    "FSDP of 4, uneven shards": (MLP, {"cluster__devices_per_node": 4, "parallelism__zero": 3}),
+    "FSDP of 4, uneven shards": (MLP, {"cluster__gpus_per_node": 4, "parallelism__zero": 3}),
     "FSDP of 3 x TP, uneven shards": (
         GPT,
         {
             "model__hidden": 40,
             "model__vocabulary": 44,
-            "cluster__devices_per_node": 6,
+            "cluster__gpus_per_node": 6,
             "parallelism__zero": 3,
             "parallelism__tensor": 2,
             "batch__global": 6,
@@ -334,12 +334,12 @@ CASES = {
     ),
     "HSDP": (
         GPT,
-        {"cluster__devices_per_node": 4, "parallelism__zero": 3, "parallelism__shard": 2},
+        {"cluster__gpus_per_node": 4, "parallelism__zero": 3, "parallelism__shard": 2},
     ),
     "FSDP x SP": (
         LLAMA,
         {
-            "cluster__devices_per_node": 4,
+            "cluster__gpus_per_node": 4,
             "parallelism__zero": 3,
             "parallelism__tensor": 2,
             "parallelism__sequence": True,
@@ -348,14 +348,14 @@ CASES = {
     "HSDP, shard group of 1": (LLAMA, {"parallelism__zero": 3, "parallelism__shard": 1}),
     "FSDP x PP, resharded": (
         GPT,
-        {"cluster__devices_per_node": 4, "parallelism__zero": 3, "parallelism__pipeline": 2},
+        {"cluster__gpus_per_node": 4, "parallelism__zero": 3, "parallelism__pipeline": 2},
     ),
     "FSDP x PP, zb-v": (
         LLAMA,
         {
             "model__layers": 4,
             "batch__micro": 1,
-            "cluster__devices_per_node": 4,
+            "cluster__gpus_per_node": 4,
             "parallelism__zero": 3,
             "parallelism__reshard": False,
             "parallelism__pipeline": 2,
@@ -365,7 +365,7 @@ CASES = {
     "DP x PP, gpipe": (
         GPT,
         {
-            "cluster__devices_per_node": 4,
+            "cluster__gpus_per_node": 4,
             "parallelism__pipeline": 2,
             "parallelism__schedule": "gpipe",
         },
@@ -373,7 +373,7 @@ CASES = {
     "DP x PP, zb-h1": (
         GPT,
         {
-            "cluster__devices_per_node": 4,
+            "cluster__gpus_per_node": 4,
             "parallelism__pipeline": 2,
             "parallelism__schedule": "zb-h1",
             "synchronization__bucket": "20 kB",
@@ -382,7 +382,7 @@ CASES = {
     "PP, DualPipeV": (
         GPT,
         {
-            "cluster__devices_per_node": 2,
+            "cluster__gpus_per_node": 2,
             "parallelism__pipeline": 2,
             "parallelism__schedule": "dualpipe-v",
         },
@@ -390,7 +390,7 @@ CASES = {
     "PP, DualPipe": (
         GPT,
         {
-            "cluster__devices_per_node": 4,
+            "cluster__gpus_per_node": 4,
             "parallelism__pipeline": 4,
             "parallelism__schedule": "dualpipe",
         },
@@ -398,7 +398,7 @@ CASES = {
     "DP x PP, DualPipe": (
         GPT,
         {
-            "cluster__devices_per_node": 4,
+            "cluster__gpus_per_node": 4,
             "parallelism__pipeline": 2,
             "parallelism__schedule": "dualpipe",
             "synchronization__bucket": "20 kB",
@@ -408,7 +408,7 @@ CASES = {
         LLAMA,
         {
             "batch__micro": 1,
-            "cluster__devices_per_node": 4,
+            "cluster__gpus_per_node": 4,
             "parallelism__zero": 3,
             "parallelism__reshard": False,
             "parallelism__pipeline": 2,
@@ -435,7 +435,7 @@ def test_parallel_layout_learns_like_one_process_and_sends_the_predicted_message
     stored_ledger.check(plan, build_comm_table(reports))
 
 
-THREE_RANKS = {"cluster__devices_per_node": 3, "batch__global": 6}
+THREE_RANKS = {"cluster__gpus_per_node": 3, "batch__global": 6}
 MUON_CASES = {
     "ZeRO-1": (LLAMA, {"parallelism__zero": 1}),
     "ZeRO-2, uneven shards": (MOE, {**THREE_RANKS, "parallelism__zero": 2}),
@@ -445,7 +445,7 @@ MUON_CASES = {
         {
             "model__experts": 2,
             "batch__global": 4,
-            "cluster__devices_per_node": 4,
+            "cluster__gpus_per_node": 4,
             "parallelism__zero": 3,
             "parallelism__expert": 2,
         },
@@ -524,7 +524,7 @@ def test_fp16_gradients_halve_the_all_reduce_size(worlds):
         ),
         (
             {
-                "cluster__devices_per_node": 4,
+                "cluster__gpus_per_node": 4,
                 "parallelism__context": 2,
                 "parallelism__tensor": 2,
                 "parallelism__sequence": True,

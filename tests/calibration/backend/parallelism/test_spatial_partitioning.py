@@ -23,7 +23,7 @@ def test_spatially_partitioned_layers_learn_the_same_weights_as_one_process(
     The feature maps are 28, 26, 17, 15, 6 and 4 wide.
     """
     plan = make_plan(
-        LOCALLY_CONNECTED, parallelism__tensor=tp_size, cluster__devices_per_node=tp_size * dp_size
+        LOCALLY_CONNECTED, parallelism__tensor=tp_size, cluster__gpus_per_node=tp_size * dp_size
     )
     check_runnable(freeze_plan(plan))
     reports, expected = worlds.train_with_reference(plan)
@@ -37,5 +37,5 @@ def test_spatially_partitioned_layers_learn_the_same_weights_as_one_process(
 
 
 def test_dry_run_on_a_3x3_rank_grid_sends_the_predicted_halo_exchanges():
-    plan = make_plan(LOCALLY_CONNECTED, parallelism__tensor=9, cluster__devices_per_node=9)
+    plan = make_plan(LOCALLY_CONNECTED, parallelism__tensor=9, cluster__gpus_per_node=9)
     assert dry_run("3 x 3", plan).is_comm_as_predicted

@@ -26,7 +26,7 @@ def make_plan(parallelism, model=(), training=()):
             "batch": {"global": 16, "micro": 1},
             "parallelism": parallelism,
             "training": {"precision": "fp32", **dict(training)},
-            "cluster": {"device": "v100", "nodes": 1, "devices_per_node": 4, "fabric": "nvlink-2"},
+            "cluster": {"device": "v100", "nodes": 1, "gpus_per_node": 4, "fabric": "nvlink-2"},
         }
     )
 

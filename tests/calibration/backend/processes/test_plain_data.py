@@ -78,7 +78,7 @@ JOBS = {
     "pipeline": (make_plan(MLP, parallelism__pipeline=2), "validate"),
     "replay": (
         make_plan(
-            MLP, cluster__nodes=2, cluster__devices_per_node=1, cluster__network__link="ethernet-10"
+            MLP, cluster__nodes=2, cluster__gpus_per_node=1, cluster__network__link="ethernet-10"
         ),
         "validate --compute timed",
     ),

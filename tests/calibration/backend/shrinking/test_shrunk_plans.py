@@ -42,7 +42,7 @@ def keep_one_replica(plan):
         {
             "parallelism.data": 1,
             "batch.global": plan.batch.global_ // dp_size,
-            "cluster.devices_per_node": plan.world_size // dp_size,
+            "cluster.gpus_per_node": plan.world_size // dp_size,
         }
     )
 

@@ -14,8 +14,8 @@ from rehearsal.simulator.prediction.freeze import freeze_plan  # noqa: E402
 from tests.calibration.backend.small_plans import GPT, LLAMA, MOE, make_plan, shorten  # noqa: E402
 from tests.oracles.reference_training import max_relative_error, params_to_numpy  # noqa: E402
 
-LORA = {"model__adapter_rank": 4}
-LORA_QV = LORA | {"model__adapter_matrices": ["q_proj", "v_proj"]}
+LORA = {"model__lora_rank": 4}
+LORA_QV = LORA | {"model__lora_targets": ["q_proj", "v_proj"]}
 CHUNKED_LOSS = {"model__loss_chunks": 3}
 TIED = {"model__tied_embeddings": True}
 CASES = {
@@ -55,19 +55,19 @@ def test_lora_and_chunked_loss_learn_like_one_process_and_send_the_predicted_mes
     stored_ledger.check(plan, build_comm_table(reports))
     initial = params_to_numpy(build_module(plan.build_model()))
     changed_names = {name for name in initial if not np.array_equal(initial[name], expected[name])}
-    if plan.model.adapter_rank:
+    if plan.model.lora_rank:
         assert changed_names == {name for name in initial if "adapter" in name}
 
 
 @pytest.mark.parametrize("targets", ["all", "qkv", ["k_proj", "up_proj", "lm_head"]])
 def test_lora_trainable_parameter_count_matches_the_prediction(targets):
-    model = make_plan(LLAMA, **LORA, model__adapter_matrices=targets).build_model()
+    model = make_plan(LLAMA, **LORA, model__lora_targets=targets).build_model()
     parameters = build_module(model, device="meta").parameters()
     assert sum(p.numel() for p in parameters if p.requires_grad) == model.parameters
 
 
 def test_lora_on_v_proj_changes_attention_values_but_not_queries_or_keys():
-    plan = make_plan(LLAMA, **LORA, model__adapter_matrices=["v_proj"])
+    plan = make_plan(LLAMA, **LORA, model__lora_targets=["v_proj"])
     block, qkv_outputs = build_module(plan.build_model()).layers[1], []
     block.qkv_layout.register_forward_hook(lambda _, __, output: qkv_outputs.append(output))
     inputs = torch.randn(2, 8, 32, generator=torch.Generator().manual_seed(0))

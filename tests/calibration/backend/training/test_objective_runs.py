@@ -25,7 +25,7 @@ DISTILLATION = {
     "training__objective": "distillation",
     "training__reference_model": str(Path(__file__).with_name("teacher.json")),
 }
-LORA, FSDP = {"model__adapter_rank": 4}, {"parallelism__zero": 3}
+LORA, FSDP = {"model__lora_rank": 4}, {"parallelism__zero": 3}
 PP, TP = {"parallelism__pipeline": 2}, {"parallelism__tensor": 2}
 CASES = {
     "DPO, FSDP": (LLAMA, DPO | FSDP),

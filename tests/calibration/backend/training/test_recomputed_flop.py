@@ -32,7 +32,7 @@ def test_recomputed_flops_match_the_flop_counter(case, early_stop):
     """Both torch and the simulator stop recomputation early by default."""
     plan_toml, recompute, overrides = CASES[case]
     plan = make_plan(plan_toml, parallelism__recompute=recompute, **overrides)
-    plan = plan.replace({"cluster.devices_per_node": 1})
+    plan = plan.replace({"cluster.gpus_per_node": 1})
     if early_stop is not None:
         plan = plan.replace({"parallelism.recompute_stops": early_stop})
     job = build_job(freeze_plan(plan))

@@ -20,7 +20,7 @@ from tests.calibration.backend.small_plans import GPT, MOE, make_plan  # noqa: E
 
 # Matrices of several tiles, whose edges are not those of the shards.
 WIDE_MODEL = {"model__hidden": 360, "model__vocabulary": 3002, "model__layers": 2}
-TP_ON_FOUR_DEVICES = {"cluster__devices_per_node": 4, "parallelism__tensor": 2}
+TP_ON_FOUR_DEVICES = {"cluster__gpus_per_node": 4, "parallelism__tensor": 2}
 CASES = {
     "TP x FSDP": (GPT, {"parallelism__zero": 3}),
     "TP x PP, tied": (GPT, {"parallelism__pipeline": 2}),

@@ -20,7 +20,7 @@ LARGE_MODEL = {
     "model__vocabulary": 32768,
     "batch__global": 256,
     "cluster__device": "h100-sxm",
-    "cluster__devices_per_node": 8,
+    "cluster__gpus_per_node": 8,
     "training__precision": "bf16",
     "training__gradient_precision": "fp32",
     "training__optimizer": "adam",
@@ -53,7 +53,7 @@ def test_dry_run_matches_real_communication_and_peak_memory():
 def test_dry_run_of_latent_attention_with_ulysses_and_muon_in_a_zero2_pipeline():
     parallelism = {"tensor": 2, "pipeline": 2, "context": 2, "context_method": "ulysses", "zero": 2}
     plan = make_plan(
-        MLA, cluster__devices_per_node=8, training__optimizer="muon", parallelism=parallelism
+        MLA, cluster__gpus_per_node=8, training__optimizer="muon", parallelism=parallelism
     )
     result = dry_run("MLA", plan)
     assert result.is_comm_as_predicted

@@ -27,7 +27,7 @@ PLAN = make_plan(
     MLP,
     cluster__device=str(CPU_PROFILE),
     cluster__fabric=None,
-    cluster__devices_per_node=1,
+    cluster__gpus_per_node=1,
     cluster__nodes=2,
     cluster__network__link="ethernet-10",
 )

@@ -147,7 +147,7 @@ def test_losses_that_are_equally_broken_on_both_sides_fail(losses):
 
 
 def test_a_micro_batch_that_only_fits_on_the_ranks_is_split_for_the_single_process(monkeypatch):
-    plan = make_plan(LLAMA, batch__global=4, batch__micro=4, cluster__devices_per_node=1)
+    plan = make_plan(LLAMA, batch__global=4, batch__micro=4, cluster__gpus_per_node=1)
     task = build_task(build_job(resolve_plan(apply_backend_overrides(plan))), steps=2)
     context = SimpleNamespace(rank=0, device_index=0, report_progress=lambda _: None)
     monkeypatch.setattr(single_process, "select_device", lambda *_: None)

@@ -43,7 +43,7 @@ GPT_PLAN = {
     "batch": {"global": 16, "micro": 2},
     "parallelism": {"recompute": "full"},
     "training": {"precision": "fp16"},
-    "cluster": {"device": "a100-sxm4-80gb", "devices_per_node": 4, "fabric": "nvlink-3"},
+    "cluster": {"device": "a100-sxm4-80gb", "gpus_per_node": 4, "fabric": "nvlink-3"},
 }
 PLAN_OVERRIDES = [
     {"parallelism.tensor": tp, "parallelism.pipeline": pp, **size_overrides}

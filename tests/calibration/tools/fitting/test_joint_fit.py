@@ -31,7 +31,7 @@ PLAN = Plan.from_mapping(
         "batch": {"global": 16, "micro": 1},
         "parallelism": {"tensor": 2, "zero": 1},
         "training": {"library": "megatron-lm"},
-        "cluster": {"device": "h100", "nodes": 2, "devices_per_node": 8},
+        "cluster": {"device": "h100", "nodes": 2, "gpus_per_node": 8},
     }
 )
 TRUE_VALUES = {"site.clock": 1.12, "site.network": 1.35}

@@ -63,10 +63,10 @@ def collective_time(name, pattern, size, num_ranks):
     cluster = Cluster(
         device=gpu,
         num_nodes=1,
-        devices_per_node=num_ranks,
+        gpus_per_node=num_ranks,
         fabric=fabric,
         network=fabric,
-        adapters_per_node=1,
+        nics_per_node=1,
     )
     dims = ParallelDims(tensor=1, data=num_ranks, pipeline=1)
     cost_model = CostModel(cluster, build_profile(name), gpu.peak["bf16"], dims, "auto")
@@ -166,7 +166,7 @@ def test_all_reduce_time_matches_held_out_nccl_tests():
         size = float(row["size"].split()[0])
         is_comparable = row["nodes"] == "1" and not row["algorithm"] and size >= 2**20
         if is_comparable and row["device"] in NVLINK_GPUS:
-            num_ranks = int(row["devices_per_node"])
+            num_ranks = int(row["gpus_per_node"])
             time = collective_time(row["device"], "all-reduce", size, num_ranks)
             error = abs(time / (float(row["time_us"]) * 1e-6) - 1)
             errors.setdefault(row["device"], []).append(error)

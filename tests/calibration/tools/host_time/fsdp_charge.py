@@ -35,7 +35,7 @@ def charge_fsdp(capture_path, sharding, gather):
         "batch": {"global": 16, "micro": 2},
         "parallelism": SHARDINGS[sharding] | {"gather": gather, "recompute": "none"},
         "training": {"library": "fsdp"},
-        "cluster": {"device": "h100", "devices_per_node": 8},
+        "cluster": {"device": "h100", "gpus_per_node": 8},
     }
     partition = partition_plan(resolve_plan(Plan.from_mapping(tables)))
     (stage,), cost_model = partition.stages, partition.cost_model

@@ -73,7 +73,7 @@ DBLIFE = {
 )
 def test_hogwild_speedup_depends_on_gradient_sparsity(changes, min_speedup, max_speedup):
     def time_with_threads(num_threads):
-        single_core = {"cluster.cores": 1, "cluster.devices_per_node": 1, "batch.global": 1}
+        single_core = {"cluster.cores": 1, "cluster.gpus_per_node": 1, "batch.global": 1}
         overrides = changes | (single_core | {"cluster.fabric": None} if num_threads == 1 else {})
         settings = {"lr": 0.08, "batch_size": num_threads, "max_batches": 6000 // num_threads}
         return time_to_target("hogwild-rcv1-10threads", overrides, **settings)

@@ -459,7 +459,7 @@ def test_keys_without_an_effect_have_no_winner(resnet):
 
 
 def test_keys_given_as_a_tuple_are_swept_together(resnet):
-    joined_keys = ("cluster.network.link", "cluster.network.adapters_per_node")
+    joined_keys = ("cluster.network.link", "cluster.network.nics_per_node")
     scaling = scale(resnet, {joined_keys: [(LINKS[0], 1), (LINKS[1], 4)]})
     assert scaling.keys == joined_keys
     assert [tuple(point.settings.values()) for point in scaling.points] == [

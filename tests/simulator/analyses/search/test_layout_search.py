@@ -49,7 +49,7 @@ def layout_keys(*names):
 
 
 def make_plan(model, global_batch_size, nodes=1, library=None, **sections):
-    cluster = {"device": "a100-sxm4-80gb", "nodes": nodes, "devices_per_node": 4}
+    cluster = {"device": "a100-sxm4-80gb", "nodes": nodes, "gpus_per_node": 4}
     return Plan.from_mapping(
         {
             "model": model,
@@ -194,7 +194,7 @@ def test_best_layout_is_never_close_to_oom(tmp_path):
 
     def plan_with_memory(memory):
         device_file.write_text(DEVICE_TEMPLATE.format(round(memory)))
-        cluster = {"device": str(device_file), "devices_per_node": 1}
+        cluster = {"device": str(device_file), "gpus_per_node": 1}
         return make_plan({"name": "gpt2"}, 8, cluster=cluster)
 
     largest = predict(plan_with_memory(1e11).replace(micro=8)).memory_peak_bytes
@@ -214,7 +214,7 @@ def test_search_finds_a_layout_for_a_plan_whose_own_layout_is_invalid(tmp_path):
     path = tmp_path / "job.toml"
     path.write_text(
         '[model]\nname = "llama3-8b"\nlayers = 2\n[batch]\nglobal = 1\n'
-        '[cluster]\ndevice = "h100"\ndevices_per_node = 2\n'
+        '[cluster]\ndevice = "h100"\ngpus_per_node = 2\n'
     )
     with pytest.raises(PlanError):
         Plan.load(path)
@@ -348,7 +348,7 @@ def test_non_numeric_nodes_option_exits_with_code_2(simulate):
 
 
 def test_search_improves_the_step_time_of_a_single_gpu_plan():
-    user_plan = make_plan({"name": "gpt2"}, 4, cluster={"devices_per_node": 1})
+    user_plan = make_plan({"name": "gpt2"}, 4, cluster={"gpus_per_node": 1})
     best = search(user_plan, fresh=True).best
     assert best.world_size == 1
     assert predict(best).step_time_s < predict(user_plan).step_time_s
@@ -375,7 +375,7 @@ def search_and_export(plan, pinned):
 
 def test_search_chooses_ulysses_for_long_sequences_under_deepspeed():
     model = {"name": "llama3-8b", "sequence_length": 65536}
-    cluster = {"device": "h100", "devices_per_node": 8}
+    cluster = {"device": "h100", "gpus_per_node": 8}
     plan = make_plan(model, 16, 2, "deepspeed", cluster=cluster, batch={"global": 16})
     parallelism, text = search_and_export(plan, ["context_method"])
     assert (parallelism.context_method, parallelism.context > 1) == ("ulysses", True)
@@ -422,7 +422,7 @@ def test_search_reaches_a_winner_by_way_of_clearly_slower_layouts():
 
 
 def test_skipping_layouts_with_the_same_messages_and_slower_passes_keeps_the_ranking(monkeypatch):
-    cluster = {"devices_per_node": 1, "network": {"link": "ethernet-100"}}
+    cluster = {"gpus_per_node": 1, "network": {"link": "ethernet-100"}}
     plan = make_plan({"name": "gpt2"}, 64, nodes=4, cluster=cluster)
     keep = ["tensor", "pipeline", "context"]
     pruned = search(plan, keep=keep, fresh=True)
@@ -436,7 +436,7 @@ def test_skipping_layouts_with_the_same_messages_and_slower_passes_keeps_the_ran
 def test_neighbours_of_the_best_layout_are_not_skipped_for_the_errors_of_other_estimates():
     # On this ring, micro-batches of 2 take 1.6 times their estimate, and those of 1 do not.
     network = {"link": "ethernet-100", "topology": "ring"}
-    cluster = {"device": "h100-sxm5-80gb", "devices_per_node": 8, "network": network}
+    cluster = {"device": "h100-sxm5-80gb", "gpus_per_node": 8, "network": network}
     kept = {"tensor": 2, "pipeline": 16, "context": 1, "expert": 4, "expert_tensor": 1, "zero": 1}
     kept |= {"recompute": "none", "virtual_stages": 2}
     parallelism = kept | {"schedule": "interleaved", "balance": "time", "sequence": True}

@@ -72,7 +72,7 @@ def test_relative_paths_are_rebased_to_the_output_plans_directory(tmp_path):
 def test_inline_tables_and_dotted_keys_are_edited_in_place(tmp_path):
     text = (
         'model = { name = "llama3-8b" }\nbatch = { global = 64 }\n'
-        'cluster.device = "h100"\ncluster.devices_per_node = 8\n'
+        'cluster.device = "h100"\ncluster.gpus_per_node = 8\n'
     )
     plan_sections = tomllib.loads(write_layout(tmp_path, text, LAYOUT))
     assert plan_sections["batch"] == {"global": 64, "micro": 1}

@@ -13,7 +13,7 @@ PLAN = {
     "model": {"family": "mlp", "widths": [512, 1024, 10]},
     "batch": {"global": 512, "micro": 256},
     "parallelism": {"data": 2},
-    "cluster": {"device": "a100-sxm4-80gb", "devices_per_node": 2},
+    "cluster": {"device": "a100-sxm4-80gb", "gpus_per_node": 2},
 }
 
 

@@ -21,10 +21,10 @@ PLAN = Plan.from_mapping(
     {
         "model": {"name": "gpt2", "attention": "flash"},
         "batch": {"global": 32, "micro": 32},
-        "cluster": {"device": "h100", "devices_per_node": 1},
+        "cluster": {"device": "h100", "gpus_per_node": 1},
     }
 )
-PLAN_ON_4 = PLAN.replace({"cluster.devices_per_node": 4, "batch.global": 128})
+PLAN_ON_4 = PLAN.replace({"cluster.gpus_per_node": 4, "batch.global": 128})
 
 
 def approx(value):

@@ -43,10 +43,8 @@ def leaf_spine_plan(nodes=16, parallelism=None, **network):
             "cluster": {
                 "device": "h100",
                 "nodes": nodes,
-                "devices_per_node": 8,
-                "network": {"link": "infiniband-hdr", "adapters_per_node": 2}
-                | leaf_spine
-                | network,
+                "gpus_per_node": 8,
+                "network": {"link": "infiniband-hdr", "nics_per_node": 2} | leaf_spine | network,
             },
         }
     )

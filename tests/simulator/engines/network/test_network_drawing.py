@@ -125,7 +125,7 @@ def test_plotting_a_plan_without_a_topology_raises_and_suggests_one():
 def single_node_plan():
     cluster = {
         "device": "v100-sxm2-16gb",
-        "devices_per_node": 8,
+        "gpus_per_node": 8,
         "fabric": "nvlink-2",
         "node": {"topology": "hybrid-cube-mesh", "pcie": "pcie-3-x16"},
     }

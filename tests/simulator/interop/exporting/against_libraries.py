@@ -80,11 +80,11 @@ TRAINER_CHANGES = [
     {"training.optimizer": "adam-8bit"},
     {"training.optimizer": "adafactor", "training.offload": True},
     {"training.offload_activations": True},
-    {"model.num_labels": 3, "model.adapter_rank": 8},
-    {"model.task": "token-classification", "model.adapter_rank": 8},
+    {"model.num_labels": 3, "model.lora_rank": 8},
+    {"model.task": "token-classification", "model.lora_rank": 8},
     {"training.objective": "dpo", "training.reference_model": "precomputed"},
-    {"training.objective": "dpo", "model.adapter_rank": 8, "training.offload_activations": True},
-    {"cluster.nodes": 1, "cluster.devices_per_node": 1, "training.offload": True},
+    {"training.objective": "dpo", "model.lora_rank": 8, "training.offload_activations": True},
+    {"cluster.nodes": 1, "cluster.gpus_per_node": 1, "training.offload": True},
 ]
 
 
@@ -112,7 +112,7 @@ def test_uncommon_trainer_options_pass_the_parsers_of_deepspeed(changes, tmp_pat
         *(({"name": name}, {"expert": 8}) for name in ("qwen3-30b-a3b", "gpt-oss-20b")),
         ({"name": "mixtral-8x7b", "shared_experts": 1, "dense_layers": 1}, {}),
         ({"name": "deepseek-v3", "mtp_layers": 1}, {"context": 2, "context_method": "ulysses"}),
-        ({"name": "llama3-8b", "lora_rank": 8, "adapter_matrices": "qkv"}, {}),
+        ({"name": "llama3-8b", "lora_rank": 8, "lora_targets": "qkv"}, {}),
     ],
     ids=lambda value: f"torchtitan-0.4-{value.get('name', '')}",
 )
@@ -143,7 +143,7 @@ def test_recipe_trains_in_the_trainer_of_torchtitan(changes, tmp_path):
         model | {"vocabulary": 64, "sequence_length": 128} | changes,
         batch={"global": 4, "micro": 2},
         training={"precision": "fp32"},
-        cluster={"nodes": 1, "devices_per_node": 1},
+        cluster={"nodes": 1, "gpus_per_node": 1},
         run={"steps": 2},
     )
 
@@ -160,7 +160,7 @@ def test_recipe_trains_in_the_trainer_of_torchtitan(changes, tmp_path):
         {"model": {"name": "gpt-oss-20b", "layers": 5}},
         {"training": {"precision": "fp16", "gradient_precision": "fp32"}},
         {"training": {"precision": "fp32", "optimizer": "sgd"}},
-        {"training": {"precision": "fp8", "scale_group": "stage"}},
+        {"training": {"precision": "fp8", "amax_reduction_group": "stage"}},
         {"training": {"precision": "fp8", "fused_accumulation": False}},
         {"training": {"optimizer": "muon"}},
         {"training": {"offload": True}},

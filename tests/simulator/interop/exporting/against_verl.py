@@ -50,7 +50,7 @@ def check_script(plan, script, folder):
     assert need_critic(config) == (plan.training.objective == "ppo")
     if FULLY_ASYNC in words:  # it requires a batch size of 0, and does not call the validator
         config.data.train_batch_size = plan.rollout.prompts
-    if plan.model.adapter_rank:  # the check of the rank imports vLLM
+    if plan.model.lora_rank:  # the check of the rank imports vLLM
         config.actor_rollout_ref.rollout.name = "sglang"
     validate_config(config, need_reference_policy(config), need_critic(config))
     if need_critic(config):

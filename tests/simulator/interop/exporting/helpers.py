@@ -38,7 +38,7 @@ def make_plan(library, model="llama3-8b", nodes=4, **sections):
         "model": {"name": model} if isinstance(model, str) else model,
         "batch": {"global": 256, "micro": 1},
         "training": {"library": library} if library else {},
-        "cluster": {"device": "h100", "nodes": nodes, "devices_per_node": 8},
+        "cluster": {"device": "h100", "nodes": nodes, "gpus_per_node": 8},
     }
     for name, section in sections.items():
         content[name] = content.get(name, {}) | section if name != "title" else section
@@ -95,7 +95,7 @@ def _random_parallelism(rng, support, models):
     if "tensor" in layout:
         maybe_set("sequence", True)
         maybe_set("async_tensor", layout.get("sequence", False))
-        maybe_set("recompute_divided", layout["recompute"] == "full")
+        maybe_set("distribute_saved_activations", layout["recompute"] == "full")
     if "pipeline" in layout:
         layout["schedule"] = rng.choice(support.schedules)
         maybe_set("balance", "time")

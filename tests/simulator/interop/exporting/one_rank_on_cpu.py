@@ -29,7 +29,7 @@ SMALL_MODEL = {
     "model.hidden": 128,
     "model.heads": 8,
     "model.kv_heads": 4,
-    "model.head_width": 16,
+    "model.head_dim": 16,
     "model.feed_forward": 256,
     "model.vocabulary": 1024,
     "model.sequence_length": 256,

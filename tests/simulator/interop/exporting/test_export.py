@@ -22,7 +22,7 @@ INTERLEAVED = {"pipeline": 4, "schedule": "interleaved", "virtual_stages": 2}
 LAYOUT_ATTRIBUTES = (
     *("tensor", "pipeline", "context", "data", "expert", "has_unsharded_experts", "zero"),
     *("shard", "sequence", "async_tensor", "order", "schedule", "virtual_stages"),
-    *("overlaps_passes", "recompute", "recompute_divided", "overlap_gather", "layers"),
+    *("overlaps_passes", "recompute", "distribute_saved_activations", "overlap_gather", "layers"),
     "expert_neighbours",
 )
 
@@ -33,7 +33,7 @@ def summarize_parallel_layout(plan):
         "context_method": parallelism.context > 1 and parallelism.context_method,
         "stages": layers_per_stage(plan),
         "batch": (plan.batch.global_, plan.batch.micro),
-        "cluster": (plan.cluster.nodes, plan.cluster.devices_per_node),
+        "cluster": (plan.cluster.nodes, plan.cluster.gpus_per_node),
         "precision": (training.precision, training.gradient_precision),
         "overlap": plan.synchronization.overlap,
     }
@@ -158,7 +158,7 @@ def test_exported_script_does_not_execute_shell_code_in_the_plan_title(library, 
             {"parallelism": {"pipeline": 4, "schedule": "zb-h1"}},
             "parallelism.schedule",
         ),
-        ("megatron-lm", {"model": {"lora_rank": 8}}, "model.adapter_rank"),
+        ("megatron-lm", {"model": {"lora_rank": 8}}, "model.lora_rank"),
         ("megatron-lm", {"model": {"name": "resnet50"}}, "model.name"),
         ("megatron-lm", {"training": {"optimizer": "adafactor"}}, "training.optimizer"),
         ("megatron-lm", {"parallelism": {"zero": 3, "prefetch": 3}}, "parallelism.prefetch"),
@@ -225,7 +225,7 @@ def test_export_command_prints_the_script_or_an_error_with_the_line_number(tmp_p
     path = tmp_path / "plan.toml"
     path.write_text(
         '[model]\nname = "llama3-8b"\n[batch]\nglobal = 8\n[parallelism]\ncontext = 2\n'
-        '[cluster]\ndevice = "h100"\ndevices_per_node = 8\n'
+        '[cluster]\ndevice = "h100"\ngpus_per_node = 8\n'
     )
 
     assert run_command(["export", str(path), "--to", "nemo", "--set", "parallelism.zero=1"]) == 0
@@ -246,7 +246,7 @@ def test_fsdp1_hybrid_sharding_exports_as_a_strategy_without_a_device_mesh(resha
             "batch": {"global": 16, "micro": 1},
             "parallelism": {"zero": 3, "fsdp_version": 1, "shard": 8} | {"reshard": reshard},
             "training": {"library": "hf-fsdp"},
-            "cluster": {"device": "h100", "nodes": 2, "devices_per_node": 8},
+            "cluster": {"device": "h100", "nodes": 2, "gpus_per_node": 8},
         }
     )
     text = export_plan(plan)

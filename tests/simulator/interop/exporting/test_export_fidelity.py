@@ -102,7 +102,7 @@ def test_export_lists_only_the_settings_that_it_does_not_apply():
 
 
 FINE_TUNING_KEYS = (
-    *("model.name", "model.sequence_length", "model.adapter_rank", "model.quantization"),
+    *("model.name", "model.sequence_length", "model.lora_rank", "model.quantization"),
     *("model.double_quantization", "model.kernels", "batch.global", "batch.micro"),
     *("training.library", "training.precision", "training.optimizer", "training.attention_kernel"),
     *("training.offload_activations", "parallelism.zero", "parallelism.recompute"),

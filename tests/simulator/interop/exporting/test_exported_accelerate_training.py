@@ -25,7 +25,7 @@ PLAN = {
     "batch": {"global": 16, "micro": 4},
     "parallelism": {"recompute": "full"},
     "training": {"library": "hf-ddp", "precision": "fp32"},
-    "cluster": {"device": "epyc-7742", "devices_per_node": 2},
+    "cluster": {"device": "epyc-7742", "gpus_per_node": 2},
     "run": {"steps": 20},
 }
 

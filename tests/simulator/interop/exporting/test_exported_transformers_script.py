@@ -29,14 +29,14 @@ PLAN = {
     },
     "batch": {"global": 16, "micro": 4},
     "training": {"library": "hf-ddp", "precision": "fp32"},
-    "cluster": {"device": "epyc-7742", "devices_per_node": 2},
+    "cluster": {"device": "epyc-7742", "gpus_per_node": 2},
     "run": {"steps": 3},
 }
 FSDP = {"training.library": "hf-fsdp"}
 UNEVEN = {
     "batch.balance": "time",
     "cluster.nodes": 2,
-    "cluster.devices_per_node": 1,
+    "cluster.gpus_per_node": 1,
     "cluster.network.link": "infiniband-hdr",
     "cluster.stragglers": [{"nodes": [1], "slowdown": 3}],
 }
@@ -44,12 +44,12 @@ JOBS = {
     "ddp": {},
     "ddp-uneven": UNEVEN,
     "ddp-lora": {
-        "model.adapter_rank": 4,
+        "model.lora_rank": 4,
         "model.lora_dropout": 0.1,
         "model.modules_to_save": ["lm_head"],
         "parallelism.recompute": "full",
     },
-    "classifier-lora": {"model.num_labels": 3, "model.adapter_rank": 4},
+    "classifier-lora": {"model.num_labels": 3, "model.lora_rank": 4},
     "fsdp2-ema": FSDP | {"training.ema": True, "model.task": "token-classification"},
     "fsdp1": FSDP | {"parallelism.fsdp_version": 1},
     "fsdp2-moe": FSDP | {"model.experts": 4, "model.top_k": 2, "parallelism.recompute": "full"},
@@ -147,7 +147,7 @@ def test_exported_script_gives_fsdp1_parameters_of_one_dtype(tmp_path):
 def test_exported_script_trains_with_trl(objective, tmp_path):
     pytest.importorskip("trl")
     changes = {"training.objective": objective, "training.tool": "trl", "batch.global": 4}
-    plan = Plan.from_mapping(PLAN).replace(changes | {"cluster.devices_per_node": 1})
+    plan = Plan.from_mapping(PLAN).replace(changes | {"cluster.gpus_per_node": 1})
     (tmp_path / "train.py").write_text(export_plan(plan, "transformers"))
 
     process = subprocess.run(

@@ -25,7 +25,7 @@ def make_plan(library, changes, devices=(H100, A100)):
         "training": {"library": library},
         "cluster": {
             "groups": [{"device": device, "nodes": 1} for device in devices],
-            "devices_per_node": 1,
+            "gpus_per_node": 1,
             "network": {"link": "infiniband-hdr"},
         },
     }

@@ -14,14 +14,14 @@ LORA = Plan.from_mapping(
         "batch": {"micro": 1, "global": 8},
         "parallelism": {"zero": 0, "recompute": "full"},
         "training": {"library": "hf-ddp-5", "tool": "llama-factory"},
-        "cluster": {"device": "rtx-4090", "devices_per_node": 1},
+        "cluster": {"device": "rtx-4090", "gpus_per_node": 1},
     }
 )
 DPO = {"training.objective": "dpo"}
 MOE = {"model.name": "mixtral-8x7b", "model.layers": 2}
-DEEPSPEED = {"training.library": "deepspeed", "parallelism.zero": 2, "cluster.devices_per_node": 2}
+DEEPSPEED = {"training.library": "deepspeed", "parallelism.zero": 2, "cluster.gpus_per_node": 2}
 FSDP = {**DEEPSPEED, "training.library": "hf-fsdp", "parallelism.zero": 3}
-DROPOUT = {**MOE, "model.adapter_matrices": "all", "model.lora_dropout": 0.05}
+DROPOUT = {**MOE, "model.lora_targets": "all", "model.lora_dropout": 0.05}
 
 
 def get_settings(changes):
@@ -112,7 +112,7 @@ def test_export_refuses_dropout_on_stacked_experts(to):
 
     with pytest.raises(PlanError, match="PEFT has no dropout on stacked experts"):
         export_plan(plan, to)
-    assert "0.05" in export_plan(plan.replace({"model.adapter_matrices": "attention"}), to)
+    assert "0.05" in export_plan(plan.replace({"model.lora_targets": "attention"}), to)
 
 
 @pytest.mark.parametrize(

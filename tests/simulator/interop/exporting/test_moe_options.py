@@ -100,7 +100,7 @@ def test_search_prefers_narrower_ep_under_a_real_router_and_with_allgather():
             batch={"global": 256, "micro": 4},
             parallelism=fixed | balance,
             training={"moe_dispatcher": dispatcher},
-            cluster={"device": "gb200", "devices_per_node": 4},
+            cluster={"device": "gb200", "gpus_per_node": 4},
         )
         return search(plan, keep=[*fixed, "micro"]).best.parallelism.expert
 

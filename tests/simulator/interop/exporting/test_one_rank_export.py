@@ -68,7 +68,7 @@ def make_two_node_plan(device, network):
             "model": {"name": "qwen3-0.6b", "layers": 2, "sequence_length": 512},
             "batch": {"global": 8, "micro": 1},
             "training": {"library": "hf-fsdp"},
-            "cluster": {"device": device, "nodes": 2, "devices_per_node": 4, "network": network},
+            "cluster": {"device": device, "nodes": 2, "gpus_per_node": 4, "network": network},
         }
     )
 

@@ -29,7 +29,7 @@ SMALL_GPUS = {
     "rollout.max_response_length": 1024,
     "cluster.device": "rtx-4090",
     "cluster.nodes": 1,
-    "cluster.devices_per_node": 2,
+    "cluster.gpus_per_node": 2,
 }
 GRAPHS = {"training.cuda_graph_modules": ["attention", "router"]}
 SELECTIVE = {"parallelism.recompute": "selective"}

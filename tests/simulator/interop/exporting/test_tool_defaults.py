@@ -11,7 +11,7 @@ def test_exported_axolotl_job_stays_reentrant_but_gets_master_weights():
             "batch": {"global": 8, "micro": 1},
             "parallelism": {"zero": 3, "fsdp_version": 2, "recompute": "full"},
             "training": {"library": "hf-fsdp", "tool": "axolotl"},
-            "cluster": {"device": "h100", "nodes": 1, "devices_per_node": 8},
+            "cluster": {"device": "h100", "nodes": 1, "gpus_per_node": 8},
         }
     )
     exported = create_job(plan, "accelerate").plan

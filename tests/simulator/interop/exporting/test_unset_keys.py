@@ -114,7 +114,7 @@ def draw_plan(library, target, layout):
         "training.library": library,
         "cluster.device": "h200",
         "cluster.nodes": 2,
-        "cluster.devices_per_node": rng.choice((4, 8)),
+        "cluster.gpus_per_node": rng.choice((4, 8)),
     }
     if target == "verl":
         return BASE_KEYS | plan | LAYOUTS[layout]

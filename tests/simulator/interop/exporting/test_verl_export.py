@@ -35,7 +35,7 @@ def check_round_trip(plan, folder, **options):
         kept["rollout.offload"] = sorted(find_rollout_memory(resolve_plan(plan)).offloaded)
         kept["rollout.max_sequences"] = plan.rollout.max_sequences
         kept["training.reference_model"] = has_reference(plan.training)
-        if plan.model.adapter_rank and plan.parallelism.zero == 3:  # verl's default is fp32
+        if plan.model.lora_rank and plan.parallelism.zero == 3:  # verl's default is fp32
             kept["training.parameter_precision"] = plan.training.precision
         plan = plan.replace({"training.tool": "verl", **kept})
     before, after = predict(plan), predict(imported.plan)

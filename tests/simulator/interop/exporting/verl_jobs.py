@@ -18,7 +18,7 @@ BASE_KEYS = {
     "rollout.max_response_length": 256,
     "cluster.device": "h200",
     "cluster.nodes": 2,
-    "cluster.devices_per_node": 4,
+    "cluster.gpus_per_node": 4,
 }
 MEGATRON = {"training.library": "megatron-lm", "batch.max_tokens": 2048}
 FEATURES = {
@@ -34,7 +34,7 @@ FEATURES = {
     },
     "lora": {
         "model.lora_rank": 8,
-        "model.adapter_matrices": ["q_proj", "v_proj"],
+        "model.lora_targets": ["q_proj", "v_proj"],
         "batch.micro": 2,
         "batch.padding": "longest",
         "rollout.max_staleness": 2,

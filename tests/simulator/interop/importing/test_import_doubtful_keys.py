@@ -117,7 +117,7 @@ def test_sourced_script_may_contain_python_in_a_here_document(tmp_path):
 @pytest.mark.parametrize(("option", "is_flagged"), [("", True), ("--use_lora False", False)])
 def test_program_named_after_lora_flags_the_rank(tmp_path, option, is_flagged):
     script = f"{COMMAND.replace('train.py', 'sft_lora.py')} {option}"
-    assert ("model.adapter_rank" in flagged_keys(tmp_path, script)) == is_flagged
+    assert ("model.lora_rank" in flagged_keys(tmp_path, script)) == is_flagged
 
 
 def test_missing_launcher_config_flags_precision_and_sharding(tmp_path):
@@ -133,7 +133,7 @@ def test_own_program_is_recognized_without_learning_rate_or_epochs(tmp_path):
         "python run.py --model_path gpt2 --save_steps 9 --low_rank_training True --load_in_bits 4"
     )
     model = import_files(tmp_path, {"run.sh": script}).plan.model
-    assert (model.adapter_rank, model.quantization) == (16, "nf4")
+    assert (model.lora_rank, model.quantization) == (16, "nf4")
 
 
 @pytest.mark.parametrize(

@@ -82,7 +82,7 @@ def test_axolotl_lora_job_imports_without_warnings(tmp_path):
     assert_plan_values(
         result,
         {
-            "model.adapter_rank": 16,
+            "model.lora_rank": 16,
             "model.sequence_length": 4096,
             "batch.micro": 2,
             "batch.global": 32,
@@ -107,9 +107,9 @@ def test_axolotl_lora_job_imports_without_warnings(tmp_path):
         (
             AXOLOTL_CONFIG,
             "base_model: Qwen/Qwen3-30B-A3B\nadapter:\nexpert_parallel_size: 4",
-            {"parallelism.expert": 4, "cluster.devices_per_node": 4},
+            {"parallelism.expert": 4, "cluster.gpus_per_node": 4},
         ),
-        (AXOLOTL_CONFIG, "adapter:", {"model.adapter_rank": None}),
+        (AXOLOTL_CONFIG, "adapter:", {"model.lora_rank": None}),
         (AXOLOTL_CONFIG, "flash_attention: true", {"training.attention_kernel": "flash-2"}),
         (AXOLOTL_CONFIG, "xformers_attention: true", {"training.attention_kernel": "efficient"}),
         (AXOLOTL_CONFIG, "liger_rms_norm: true", {"model.kernels": "liger"}),
@@ -121,14 +121,14 @@ def test_axolotl_lora_job_imports_without_warnings(tmp_path):
         (
             LLAMA_FACTORY_CONFIG,
             "",
-            {"model.adapter_rank": 8, "parallelism.recompute": "full", "batch.global": 8},
+            {"model.lora_rank": 8, "parallelism.recompute": "full", "batch.global": 8},
         ),
         (LLAMA_FACTORY_CONFIG, "global_batch_size: 128", {"cluster.nodes": 2, "batch.global": 128}),
         (LLAMA_FACTORY_CONFIG, "quantization_bit: 8", {"model.quantization": "int8"}),
         (
             LLAMA_FACTORY_CONFIG,
             "lora_target: q_proj,v_proj",
-            {"model.adapter_matrices": ("q_proj", "v_proj")},
+            {"model.lora_targets": ("q_proj", "v_proj")},
         ),
         (LLAMA_FACTORY_CONFIG, "finetuning_type: full", {"training.library": "hf-ddp"}),
         (
@@ -139,7 +139,7 @@ def test_axolotl_lora_job_imports_without_warnings(tmp_path):
                 "model.sequence_length": 2048,
                 "model.quantization": "nf4",
                 "model.loss_chunks": 8,
-                "model.adapter_matrices": ("q_proj", "v_proj", "o_proj", "mlp"),
+                "model.lora_targets": ("q_proj", "v_proj", "o_proj", "mlp"),
                 "batch.global": 64,
                 "parallelism.zero": 3,
                 "training.offload_activations": True,
@@ -181,7 +181,7 @@ def test_finetuning_yaml_settings_import_as_the_expected_plan_values(
                 "a.sh": f"{TRAINER_COMMAND} --use_peft --lora_r 4"
                 " --lora_target_modules q_proj v_proj"
             },
-            {"model.adapter_rank": 4, "model.adapter_matrices": ("q_proj", "v_proj")},
+            {"model.lora_rank": 4, "model.lora_targets": ("q_proj", "v_proj")},
         ),
         (
             {

@@ -46,6 +46,6 @@ def test_an_export_has_no_policy(target):
         "batch": {"global": 8, "micro": 1},
         "parallelism": {"zero": 3, "gather": "model"},
         "training": {"library": "hf-fsdp"},
-        "cluster": {"device": "h100", "devices_per_node": 8},
+        "cluster": {"device": "h100", "gpus_per_node": 8},
     }
     assert '"no_wrap"' in str(export_plan(Plan.from_mapping(tables), target)).lower()

@@ -79,7 +79,7 @@ def test_values_that_derive_from_a_revised_guess_follow_it(tmp_path):
     config = "base_model: gpt2\ndatasets: [a]\nmicro_batch_size: 2\nfsdp_version: 2\n"
     result = import_files(tmp_path, {"job.yaml": f"{config}context_parallel_size: 3"})
     plan = result.plan
-    assert (plan.cluster.devices_per_node, plan.parallelism.data, plan.batch.global_) == (6, 2, 4)
+    assert (plan.cluster.gpus_per_node, plan.parallelism.data, plan.batch.global_) == (6, 2, 4)
     assert has_warning(result, "but 8 would make the plan invalid")
 
 

@@ -9,7 +9,7 @@ from rehearsal.simulator.output.reporting.report import text_report
 from tests.simulator.interop.importing.helpers import has_warning, import_files
 from tests.simulator.reports import find_assumption
 
-LINK, NICS = "cluster.network.link", "cluster.network.adapters_per_node"
+LINK, NICS = "cluster.network.link", "cluster.network.nics_per_node"
 COMMAND = (
     "torchrun --nnodes 2 --nproc_per_node 8 tune.py --model_name_or_path Qwen/Qwen2.5-3B --bf16"
     " --max_length 1024 --packing --per_device_train_batch_size 1 --gradient_checkpointing"
@@ -27,7 +27,7 @@ def load(folder, text, *overrides):
 
 
 def network(plan):
-    return plan.cluster.network.link, plan.cluster.network.adapters_per_node
+    return plan.cluster.network.link, plan.cluster.network.nics_per_node
 
 
 def guessed_keys(plan):
@@ -155,5 +155,5 @@ def test_guessed_nics_are_the_default_if_stragglers_have_another_gpu(which):
     tables = {"model": {"name": "gpt2-xl"}, "batch": {"global": 8}, "cluster": cluster}
     written = Plan.from_mapping(tables)
     imported = Plan.from_mapping(tables | {"imported": {"format": 3}})
-    assert imported.cluster.network.adapters_per_node == 1
-    assert written.cluster.network.adapters_per_node == 1
+    assert imported.cluster.network.nics_per_node == 1
+    assert written.cluster.network.nics_per_node == 1

@@ -45,10 +45,10 @@ def import_command(folder, command):
             "--mtp_num_layers 1 --moe_expert_capacity_factor 2",
             {"model.mtp_layers": 1, "model.capacity_factor": 2, "parallelism.zero": 1},
         ),
-        ("--tuner_type lora", {"model.adapter_matrices": ("all", "experts")}),
+        ("--tuner_type lora", {"model.lora_targets": ("all", "experts")}),
         (
             "--tuner_type lora --target_modules linear_qkv",
-            {"model.adapter_matrices": ("linear_qkv",)},
+            {"model.lora_targets": ("linear_qkv",)},
         ),
         ("--tuner_type lora --model openai/gpt-oss-20b", {"model.quantization": "none"}),
         ("--optimizer muon", {"parallelism.zero": 0}),
@@ -126,8 +126,8 @@ def test_option_that_changes_time_or_memory_gets_a_warning(tmp_path, command, op
 )
 def test_ray_config_places_its_generators(tmp_path, line, num_gpus):
     plan = import_files(tmp_path, {"job.yaml": RAY_CONFIG + line}).plan
-    assert (plan.rollout.gpus, plan.cluster.devices_per_node) == (num_gpus, 4 + num_gpus)
-    assert (plan.rollout.tensor, plan.model.adapter_rank) == (2, 8)
+    assert (plan.rollout.gpus, plan.cluster.gpus_per_node) == (num_gpus, 4 + num_gpus)
+    assert (plan.rollout.tensor, plan.model.lora_rank) == (2, 8)
 
 
 def test_llama_factory_on_megatron_accumulates_gradients(tmp_path):

@@ -90,7 +90,7 @@ DPO_PLAN = Plan.from_mapping(
         "model": {"name": "llama3-8b", "sequence_length": 1024, "fused_loss": True},
         "batch": {"global": 32, "micro": 2},
         "training": {"library": "hf-fsdp", "objective": "dpo", "reference_model": "precomputed"},
-        "cluster": {"device": "h100", "devices_per_node": 8},
+        "cluster": {"device": "h100", "gpus_per_node": 8},
     }
 )
 

@@ -69,9 +69,7 @@ def test_sbatch_header_sets_nodes_and_gpus_per_node(
 ):
     lines = [*(f"#SBATCH {line}" for line in header), f"srun python {GPT_ARGS}", ""]
     result = import_files(tmp_path, {"job.sh": newline.join(lines)})
-    assert_plan_values(
-        result, {"cluster.nodes": num_nodes, "cluster.devices_per_node": gpus_per_node}
-    )
+    assert_plan_values(result, {"cluster.nodes": num_nodes, "cluster.gpus_per_node": gpus_per_node})
     # Only the GPU type and the network are guessed.
     assert all(
         warning.startswith(("cluster.device ", "cluster.net")) for warning in result.warnings
@@ -220,7 +218,7 @@ def test_megatron_log_arguments_import_as_the_expected_plan_values(tmp_path):
         {
             "model.layers": 24,
             "model.kv_heads": None,
-            "model.kv_rank": None,
+            "model.kv_lora_rank": None,
             "model.vocabulary": 50432,
             "model.sequence_length": 4096,
             "batch.global": 128,
@@ -330,7 +328,7 @@ def test_torchtitan_disables_cuda_graph_with_pipeline_parallelism(pp_size):
             "batch": {"global": 16, "micro": 1},
             "parallelism": {"pipeline": pp_size},
             "training": {"library": "torchtitan-2026-08"},
-            "cluster": {"device": "h100", "devices_per_node": 8},
+            "cluster": {"device": "h100", "gpus_per_node": 8},
         }
     )
     assert plan.training.cuda_graph == (pp_size == 1)

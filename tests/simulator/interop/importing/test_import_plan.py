@@ -123,7 +123,7 @@ def test_megatron_options_in_bash_arrays_import_as_model_batch_and_parallelism(t
     assert plan["training"]["library"] == "megatron-lm"
     assert plan["synchronization"] == {"overlap": True}
     assert plan["cluster"]["device"] == "h100-sxm5-80gb"
-    assert (plan["cluster"]["nodes"], plan["cluster"]["devices_per_node"]) == (2, 8)
+    assert (plan["cluster"]["nodes"], plan["cluster"]["gpus_per_node"]) == (2, 8)
     assert plan["run"] == {"steps": 5000}
     ignored_options = {line.split()[1] for line in text.splitlines() if line.startswith("#   --")}
     assert ignored_options == {
@@ -144,7 +144,7 @@ def test_megatron_options_in_bash_arrays_import_as_model_batch_and_parallelism(t
 def test_iter_job_variables_disable_p2p_and_nvls(tmp_path, old_text, new_text):
     plan, text = import_as_toml(tmp_path, "run.sh", BASH_ARRAY_SCRIPT.replace(old_text, new_text))
     assert plan["cluster"]["peer_to_peer"] is False
-    assert plan["cluster"]["switch_sums"] is False
+    assert plan["cluster"]["nvls"] is False
     assert "peer_to_peer = false  # NCCL_P2P_DISABLE=1" in text
 
 
@@ -248,7 +248,7 @@ def test_deepspeed_import_keeps_zero_stage_batch_sizes_and_offload(tmp_path, sta
         "optimizer": "adam",
         "offload": True,
     }
-    assert plan["cluster"]["nodes"] * plan["cluster"]["devices_per_node"] == 16
+    assert plan["cluster"]["nodes"] * plan["cluster"]["gpus_per_node"] == 16
     for line in ("optimizer.params", "zero_optimization.round_robin"):
         assert f"#   {line}" in text
     assert "--set model.name=" in text

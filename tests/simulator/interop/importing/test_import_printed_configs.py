@@ -123,7 +123,7 @@ TRAINER_JOB = {
     "parallelism.recompute": "full",
     "training.precision": "bf16",
     "training.optimizer": "adam-8bit",
-    "cluster.devices_per_node": 4,
+    "cluster.gpus_per_node": 4,
 }
 DEEPSPEED_JOB = {"parallelism.zero": 2, "training.offload": True, "batch.global": 32}
 TITAN_JOB = {
@@ -133,7 +133,7 @@ TITAN_JOB = {
     "parallelism.tensor": 2,
     "parallelism.recompute": "full",
     "cluster.device": "h200-sxm-141gb",
-    "cluster.devices_per_node": 8,
+    "cluster.gpus_per_node": 8,
 }
 LOGS = {
     "Trainer": (trainer_log(), TRAINER_JOB),
@@ -151,7 +151,7 @@ LOGS = {
         ),
         {"training.precision": "fp16", "parallelism.recompute": "full"},
     ),
-    "DeepSpeed": (DEEPSPEED_LOG, DEEPSPEED_JOB | {"cluster.devices_per_node": 4}),
+    "DeepSpeed": (DEEPSPEED_LOG, DEEPSPEED_JOB | {"cluster.gpus_per_node": 4}),
     "DeepSpeed, cut": (DEEPSPEED_LOG.partition('"zero_opt')[0], DEEPSPEED_JOB),
     "torchtitan": (titan_log(TITAN_CONFIG), TITAN_JOB),
     "torchtitan of 2025": (f"Running with args: {TITAN_CONFIG}\n{TITAN_MESSAGES}", TITAN_JOB),
@@ -237,7 +237,7 @@ def test_lora_is_inferred_from_the_trainable_parameters(tmp_path):
     )
     result = import_log(tmp_path, trainer_log(messages))
     model = result.plan.model
-    assert (model.adapter_rank, len(model.adapter_matrices), model.quantization) == (16, 7, "nf4")
+    assert (model.lora_rank, len(model.lora_targets), model.quantization) == (16, 7, "nf4")
     assert has_warning(result, "39,976,960 trainable parameters")
 
 
@@ -264,7 +264,7 @@ def test_what_a_log_leaves_open_is_a_warning(tmp_path, text, warning):
 def test_log_of_a_partly_frozen_model_asks_what_is_trained(tmp_path):
     (fault,) = import_log(tmp_path, trainer_log("trainable params: 1,234,567")).faults
 
-    assert fault.key == "model.adapter_rank"
+    assert fault.key == "model.lora_rank"
     assert "1,234,567 of" in fault.problem
 
 
@@ -287,7 +287,7 @@ def test_wandb_config_gives_the_job_with_its_adapters_and_gpus(tmp_path):
         "_wandb": run,
     }
     result = import_files(tmp_path, {"config.yaml": wandb_config(LLAMA_2_7B | ARGUMENTS | values)})
-    expected = TRAINER_JOB | {"model.adapter_rank": 8, "cluster.device": "l40s"}
+    expected = TRAINER_JOB | {"model.lora_rank": 8, "cluster.device": "l40s"}
     assert plan_values(result.plan, expected) == expected
     assert has_warning(result, "the job may use fewer")
 

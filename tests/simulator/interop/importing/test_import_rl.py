@@ -338,7 +338,7 @@ def test_trl_gpu_guess_holds_whole_groups(tmp_path):
     text = "model_name_or_path: gpt2\nnum_generations: 14\nper_device_train_batch_size: 16\n"
     plan = run_import(tmp_path, "job.yaml", text).plan
     assert (plan.world_size, plan.batch.global_, plan.rollout.prompts) == (7, 112, 8)
-    assert "cluster.devices_per_node" in guessed_keys(plan)
+    assert "cluster.gpus_per_node" in guessed_keys(plan)
 
 
 def test_trl_server_is_part_of_the_cluster_that_the_user_sets(tmp_path):
@@ -346,7 +346,5 @@ def test_trl_server_is_part_of_the_cluster_that_the_user_sets(tmp_path):
         "model_name_or_path: Qwen/Qwen2.5-0.5B\nnum_generations: 2\nuse_vllm: true\n"
         "vllm_mode: server\nper_device_train_batch_size: 4\n"
     )
-    plan = run_import(
-        tmp_path, "job.yaml", text, "cluster.devices_per_node=8", "rollout.gpus=2"
-    ).plan
+    plan = run_import(tmp_path, "job.yaml", text, "cluster.gpus_per_node=8", "rollout.gpus=2").plan
     assert (plan.world_size, plan.batch.global_, plan.rollout.prompts) == (6, 24, 12)

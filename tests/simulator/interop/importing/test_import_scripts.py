@@ -23,7 +23,7 @@ OPENRLHF = {
     "parallelism.recompute": "full",
     "training.offload": True,
     "training.precision": "bf16",
-    "cluster.devices_per_node": 4,
+    "cluster.gpus_per_node": 4,
 }
 SCRIPTS = {
     "scopes": (
@@ -32,14 +32,14 @@ SCRIPTS = {
             f"unset MORE\ntorchrun --nproc_per_node $GPUS {PROGRAM}"
             " --gradient_accumulation_steps $N $MORE"
         ),
-        {"cluster.devices_per_node": 8, "batch.global": 64, "parallelism.recompute": "none"},
+        {"cluster.gpus_per_node": 8, "batch.global": 64, "parallelism.recompute": "none"},
     ),
     "variable of one command": (
         (
             "export CUDA_VISIBLE_DEVICES=0,1,2,3\nCUDA_VISIBLE_DEVICES=0 python prepare.py\n"
             f"deepspeed {PROGRAM}\nexport CUDA_VISIBLE_DEVICES=0"
         ),
-        {"cluster.devices_per_node": 4},
+        {"cluster.gpus_per_node": 4},
     ),
     "number before a redirection": (
         f"python {PROGRAM} --gradient_accumulation_steps 4 > train.log 2>&1",
@@ -51,7 +51,7 @@ SCRIPTS = {
             "echo 'gradient_accumulation_steps: 8' >> $FILE\n"
             "CUDA_VISIBLE_DEVICES=0 accelerate launch -m axolotl.cli.train $FILE"
         ),
-        {"model.adapter_rank": 64, "model.sequence_length": 4096, "batch.global": 8},
+        {"model.lora_rank": 64, "model.sequence_length": 4096, "batch.global": 8},
     ),
     "config written by a group": (
         (
@@ -88,7 +88,7 @@ SCRIPTS = {
             "training: {batch_size: 1, grad_accum: 2, lr: 0.1}\nEND\n"
             "python -m src.fit --config a.yaml"
         ),
-        {"model.name": "gpt2", "model.adapter_rank": 4, "batch.micro": 1, "batch.global": 2},
+        {"model.name": "gpt2", "model.lora_rank": 4, "batch.micro": 1, "batch.global": 2},
     ),
     "own options as key=value": (
         "python fit.py model=gpt2 lr=0.1 micro_batch=3 gradient_accumulation_steps=1",
@@ -100,15 +100,15 @@ SCRIPTS = {
     ),
     "one borrowed flag": (
         f"torchrun --nproc_per_node 2 {PROGRAM} --finetuning_type lora --lora_r 64",
-        {"parallelism.recompute": "none", "model.adapter_rank": 64},
+        {"parallelism.recompute": "none", "model.lora_rank": 64},
     ),
     "ms-swift with device_map": (
         f"CUDA_VISIBLE_DEVICES=0,1,2,3 swift {SWIFT} --gradient_accumulation_steps 16",
-        {"batch.global": 16, "parallelism.pipeline": 4, "cluster.devices_per_node": 4},
+        {"batch.global": 16, "parallelism.pipeline": 4, "cluster.gpus_per_node": 4},
     ),
     "ms-swift with DDP": (
         f"NPROC_PER_NODE=4 CUDA_VISIBLE_DEVICES=0,1,2,3 swift {SWIFT}",
-        {"batch.global": 16, "parallelism.pipeline": 1, "cluster.devices_per_node": 4},
+        {"batch.global": 16, "parallelism.pipeline": 1, "cluster.gpus_per_node": 4},
     ),
     "megatron sft": (
         (
@@ -121,7 +121,7 @@ SCRIPTS = {
             "parallelism.expert": 4,
             "parallelism.zero": 1,
             "synchronization.overlap": False,
-            "model.adapter_rank": 16,
+            "model.lora_rank": 16,
             "batch.global": 32,
         },
     ),
@@ -157,7 +157,7 @@ SCRIPTS = {
             "python fit.py --model gpt --pretrain openai-community/gpt2 --lr 0.1 --peft_method lora"
             " --use_peft false"
         ),
-        {"model.name": "openai-community/gpt2", "model.adapter_rank": None},
+        {"model.name": "openai-community/gpt2", "model.lora_rank": None},
     ),
     "verl": (
         (
@@ -169,7 +169,7 @@ SCRIPTS = {
             "training.library": "hf-fsdp",
             "parallelism.recompute": "full",
             "model.sequence_length": 4096,
-            "model.adapter_rank": 32,
+            "model.lora_rank": 32,
             "batch.micro": 2,
             "batch.global": 256,
         },
@@ -240,7 +240,7 @@ def test_plan_names_the_option_that_it_took_for_another(tmp_path):
 )
 def test_slurm_gpu_type_is_found_in_the_catalogue(tmp_path, options, device, is_guess):
     result = import_script(tmp_path, f"#SBATCH {options}\nsrun deepspeed {PROGRAM}")
-    assert (result.plan.cluster.device, result.plan.cluster.devices_per_node) == (device, 4)
+    assert (result.plan.cluster.device, result.plan.cluster.gpus_per_node) == (device, 4)
     assert has_warning(result, "cluster.device =") == is_guess
 
 

@@ -82,15 +82,15 @@ READ_OPTIONS = {
             f"{MOE_LORA}lora_target_modules: layers.+(q|v)_proj\n"
             "lora_target_parameters: [mlp.experts.down_proj]"
         ),
-        {"model.adapter_matrices": ("q_proj", "v_proj", "experts")},
+        {"model.lora_targets": ("q_proj", "v_proj", "experts")},
     ),
     "stacked experts are not linear modules": (
         f"{MOE_LORA}lora_target_linear: true",
-        {"model.adapter_matrices": "attention"},
+        {"model.lora_targets": "attention"},
     ),
     "EP beside the shard axis": (
         f"{MOE_LORA}expert_parallel_size: 2\ndp_shard_size: 2\nfsdp_version: 2",
-        {"cluster.devices_per_node": 4, "parallelism.expert": 2},
+        {"cluster.gpus_per_node": 4, "parallelism.expert": 2},
     ),
     "plain packing": (f"{FACTORY}packing: true", {"batch.attends_across_samples": True}),
     "neat packing": (
@@ -99,18 +99,18 @@ READ_OPTIONS = {
     ),
     "Ray workers and Muon": (
         f"{FACTORY}ray_num_workers: 4\nuse_muon: true",
-        {"cluster.devices_per_node": 4, "training.optimizer": "muon"},
+        {"cluster.gpus_per_node": 4, "training.optimizer": "muon"},
     ),
     "v1 defaults": (
         FACTORY_V1,
-        {"model.adapter_rank": None, "parallelism.zero": 3, "training.precision": "bf16"},
+        {"model.lora_rank": None, "parallelism.zero": 3, "training.precision": "bf16"},
     ),
     "v1 plugins": (
         (
             f"{FACTORY_V1}peft_config: {{name: lora, r: 4}}\n"
             "quant_config: {name: bnb, quantization_bit: 4}"
         ),
-        {"model.adapter_rank": 4, "model.quantization": "nf4"},
+        {"model.lora_rank": 4, "model.quantization": "nf4"},
     ),
     "packing length": (
         f"{SWIFT} --packing true --packing_length 8192 --model_name robot",
@@ -134,7 +134,7 @@ READ_OPTIONS = {
             "training.precision": "bf16",
             "parallelism.recompute": "full",
             "model.sequence_length": 1024,
-            "model.adapter_matrices": ("q_proj", "v_proj"),
+            "model.lora_targets": ("q_proj", "v_proj"),
             "batch.attends_across_samples": True,
         },
     ),
@@ -149,7 +149,7 @@ READ_OPTIONS = {
     ),
     "rank and alpha": (
         f"{SCRIPT.format('-m sft-lora')} --rank 16 --alpha 32",
-        {"model.adapter_rank": 16},
+        {"model.lora_rank": 16},
     ),
     "pixel limit and frozen encoder": (
         f"{FACTORY_VL}finetuning_type: full\nimage_max_pixels: 1048576\ncutoff_len: 4096",

@@ -78,7 +78,7 @@ def import_recipe(folder, statements="pass", options=""):
         (
             "c.model_spec = model_registry('8B', converters=[LoRAConverter.Config(rank=4)])",
             "",
-            {"model.adapter_rank": 4},
+            {"model.lora_rank": 4},
         ),
         (
             "pass",

@@ -39,7 +39,7 @@ SIZE = "--nodes 2 --gpus-per-node 4"
 )
 def test_allocation_reaches_the_inner_script(tmp_path, command):
     result = import_files(tmp_path, {"submit.sh": command, **SCRIPTS})
-    assert (result.plan.cluster.nodes, result.plan.cluster.devices_per_node) == (2, 4)
+    assert (result.plan.cluster.nodes, result.plan.cluster.gpus_per_node) == (2, 4)
     assert not has_warning(result, "cluster.nodes")
     assert not has_warning(result, "cluster.gpus_per_node")
 
@@ -47,5 +47,5 @@ def test_allocation_reaches_the_inner_script(tmp_path, command):
 def test_only_sbatch_reads_the_header_of_an_inner_script(tmp_path):
     command = "srun -N 3 --gres=gpu:v100:2 bash job.sbatch"
     cluster = import_files(tmp_path, {"submit.sh": command, **SCRIPTS}).plan.cluster
-    assert (cluster.nodes, cluster.devices_per_node) == (3, 2)
+    assert (cluster.nodes, cluster.gpus_per_node) == (3, 2)
     assert cluster.device.startswith("v100")

@@ -20,7 +20,7 @@ from tests.simulator.interop.importing.helpers import (
 VALUES = {
     "batch.evaluation": 2,
     "batch.micro": 4,
-    "model.adapter_rank": 32,
+    "model.lora_rank": 32,
     "model.attention": "flash",
     "model.kernels": "liger",
     "model.quantization": "nf4",

@@ -103,7 +103,7 @@ def test_tool_without_qlora_is_not_told_to_quantize(name, tmp_path):
 
     ladders = MemorySavers(plan, resolve_plan(plan), plan.training.library).list_training_changes()
 
-    assert [{"model.adapter_rank": 16}] in ladders
+    assert [{"model.lora_rank": 16}] in ladders
 
 
 @pytest.mark.parametrize(
@@ -117,7 +117,7 @@ def test_tool_without_qlora_is_not_told_to_quantize(name, tmp_path):
     ],
 )
 def test_lora_and_checkpointing_get_the_defaults_of_the_tool(name, expected, tmp_path):
-    change = {"model.adapter_rank": 8, "parallelism.recompute": "full"}
+    change = {"model.lora_rank": 8, "parallelism.recompute": "full"}
     keys = ("model.fused_lora", "model.lora_dropout", "parallelism.recompute_stops")
 
     plan = JOBS[name].import_(tmp_path).plan.replace(change)

@@ -94,12 +94,12 @@ SCRIPTS = {
     "slime FSDP": f"{SLIME} {DENSE} --train-backend fsdp",
 }
 WORKLOAD = {
-    "model": ("name", "sequence_length", "adapter_rank", "quantization", "images_per_sample"),
+    "model": ("name", "sequence_length", "lora_rank", "quantization", "images_per_sample"),
     "batch": ("global", "micro", "max_tokens"),
     "parallelism": ("tensor",),
     "training": ("library", "tool", "objective"),
     "rollout": ("prompts", "prompt_length", "response_length", "max_response_length"),
-    "cluster": ("device", "nodes", "devices_per_node"),
+    "cluster": ("device", "nodes", "gpus_per_node"),
 }
 VERL_PLAN = {
     "model": {"name": "qwen2.5-3b"},
@@ -198,7 +198,7 @@ def test_a_default_tp_size_that_does_not_divide_the_gpus_is_not_applied():
     [
         (
             {"model.name": "t5-base", "model.sequence_length": 512, "model.lora_rank": 8},
-            "model.adapter_matrices",
+            "model.lora_targets",
             None,
         ),
         (
@@ -218,7 +218,7 @@ def test_a_default_that_would_make_the_plan_invalid_is_not_applied(changes, key,
 
 def test_checkpointing_stays_off_where_that_is_the_tools_default():
     plan = {
-        "model": {"name": "llama3-8b", "sequence_length": 8192, "adapter_rank": 8},
+        "model": {"name": "llama3-8b", "sequence_length": 8192, "lora_rank": 8},
         "batch": {"global": 1},
         "cluster": {"device": "a100-sxm4-40gb", "gpus_per_node": 1},
     }

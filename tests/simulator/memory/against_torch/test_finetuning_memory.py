@@ -40,7 +40,7 @@ def predict_peak(folder, module, overrides, seq_len=SEQ_LEN):
         "model": {"file": str(folder), "sequence_length": seq_len},
         "batch": {"micro": 1, "global": 1},
         "training": {"library": "hf-ddp-5"},
-        "cluster": {"device": "h100", "devices_per_node": 1},
+        "cluster": {"device": "h100", "gpus_per_node": 1},
     }
     plan = resolve_plan(Plan.from_mapping(tables, overrides))
     assert plan.built_model.parameters == sum(each.numel() for each in list_trained(module))

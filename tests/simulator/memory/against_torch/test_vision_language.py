@@ -61,7 +61,7 @@ def test_adapters_equal_those_of_peft(name, targets):
     peft = pytest.importorskip("peft")
     lora = peft.LoraConfig(r=8, target_modules=targets)
     module = peft.get_peft_model(build_module(build_config(name)), lora)
-    counts = count_parameters(name=name, adapter_rank=8, adapter_matrices=targets)
+    counts = count_parameters(name=name, lora_rank=8, lora_targets=targets)
     assert counts == module.get_nb_trainable_parameters()
 
 

@@ -50,7 +50,7 @@ def test_nic_count_is_the_same_in_every_kind_of_plan(device, network, num_nics):
         for training in ({}, {"library": "fsdp"}, {"tool": "axolotl"})
     ]
     collective = CollectivePlan.from_mapping(with_cluster(COLLECTIVE, device, **network))
-    assert {plan.cluster.network.adapters_per_node for plan in (*plans, collective)} == {num_nics}
+    assert {plan.cluster.network.nics_per_node for plan in (*plans, collective)} == {num_nics}
     assert Plan.from_mapping(tomllib.loads(plans[0].dump())) == plans[0]
 
 
@@ -89,9 +89,9 @@ def test_sweep_shows_a_nic_count_that_differs_between_rows(tables):
 
 
 def test_sweep_hides_a_differing_default_that_moves_no_result():
-    small = JOB | {"model": JOB["model"] | {"adapter_rank": 1}, "parallelism": {"zero": 0}}
+    small = JOB | {"model": JOB["model"] | {"lora_rank": 1}, "parallelism": {"zero": 0}}
     sweep = scale(with_cluster(small, link="roce-100"), LINKS)
-    assert {point.plan.cluster.network.adapters_per_node for point in sweep.points} == {1, 8}
+    assert {point.plan.cluster.network.nics_per_node for point in sweep.points} == {1, 8}
     assert "nics_per_node" not in sweep.text()
 
 

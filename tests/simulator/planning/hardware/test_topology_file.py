@@ -38,11 +38,11 @@ def plan_with_topology(tmp_path):
 
 def test_nvswitch_topology_file_gives_the_same_step_time_as_explicit_keys(plan_with_topology):
     from_file = plan_with_topology(NVSWITCH_NODE)
-    network = {"link": "infiniband-hdr", "adapters_per_node": 4}
+    network = {"link": "infiniband-hdr", "nics_per_node": 4}
     explicit = from_file.replace(
         {
             "cluster.topology_file": None,
-            "cluster.devices_per_node": 8,
+            "cluster.gpus_per_node": 8,
             "cluster.fabric": "nvlink-3",
             "cluster.network": network,
         }
@@ -69,7 +69,7 @@ def test_workers_may_divide_an_nvswitch_node_of_a_topology_file(plan_with_topolo
 
 def test_changing_the_node_count_keeps_the_topology_files_gpus_and_nics(plan_with_topology):
     changed = plan_with_topology(NVSWITCH_NODE, nodes=1).replace(nodes=4)
-    assert (changed.cluster.num_devices, changed.cluster.network.adapters_per_node) == (32, 4)
+    assert (changed.cluster.num_devices, changed.cluster.network.nics_per_node) == (32, 4)
 
 
 @pytest.mark.parametrize(("links", "has_graph"), [("NV4", False), ("NV2", True)])
@@ -93,14 +93,14 @@ def test_non_uniform_gpu_links_are_simulated_as_an_explicit_topology(plan_with_t
 def test_nic_speed_is_read_from_the_file(plan_with_topology):
     device = '<pci><gpu dev="0"/></pci><pci><nic><net speed="100000"/></nic></pci>'
     plan = plan_with_topology(f"<system><cpu>{device}</cpu></system>")
-    assert plan.cluster.devices_per_node == 1
+    assert plan.cluster.gpus_per_node == 1
     assert plan.cluster.network.bandwidth == 12.5e9
 
 
 @pytest.mark.parametrize(
     ("text", "cluster", "key"),
     [
-        (NVSWITCH_NODE, {"devices_per_node": 4}, "cluster.devices_per_node"),
+        (NVSWITCH_NODE, {"gpus_per_node": 4}, "cluster.gpus_per_node"),
         (NVSWITCH_NODE, {"fabric": "pcie-4-x16"}, "cluster.fabric"),
         (PCIE_NODE, {"fabric": "nvlink-3"}, "cluster.fabric"),
         (NVSWITCH_NODE, {"node": {"topology": "full"}}, "cluster.node.topology"),
@@ -108,8 +108,8 @@ def test_nic_speed_is_read_from_the_file(plan_with_topology):
         (NVSWITCH_NODE, {"device": "mi300x"}, "cluster.topology_file"),
         (
             NVSWITCH_NODE,
-            {"network": {"link": "infiniband-hdr", "adapters_per_node": 5}},
-            "cluster.network.adapters_per_node",
+            {"network": {"link": "infiniband-hdr", "nics_per_node": 5}},
+            "cluster.network.nics_per_node",
         ),
     ],
 )

@@ -42,7 +42,7 @@ def make_plan(model, library):
             "model": model | {"sequence_length": 2048},
             "batch": {"global": 4, "micro": 1},
             "training": {"library": library},
-            "cluster": {"device": "h100", "devices_per_node": 2},
+            "cluster": {"device": "h100", "gpus_per_node": 2},
         }
     )
 

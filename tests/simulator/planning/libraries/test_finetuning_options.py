@@ -30,7 +30,7 @@ def build_plan(overrides):
         "model": {"name": "llama3-8b", "layers": 2, "sequence_length": SEQ_LEN},
         "batch": {"global": 4},
         "training": {"library": "hf-fsdp"},
-        "cluster": {"device": "h100", "devices_per_node": 2},
+        "cluster": {"device": "h100", "gpus_per_node": 2},
     }
     return Plan.from_mapping(tables, overrides)
 

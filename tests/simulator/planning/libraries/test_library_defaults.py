@@ -104,7 +104,7 @@ def test_flash_attention_default_depends_on_library_and_model(library, model, at
 
 @pytest.mark.parametrize(("device", "attention"), [("v100", None), ("a100", "flash")])
 def test_megatron_uses_flash_attention_on_gpus_that_support_it(device, attention):
-    cluster = {"device": device, "devices_per_node": 8}
+    cluster = {"device": device, "gpus_per_node": 8}
     fp16 = {"precision": "fp16"}
     plan = library_plan("megatron-lm", model={"name": "gpt2"}, cluster=cluster, training=fp16)
 
@@ -121,7 +121,7 @@ def test_deepspeed_uses_megatron_kernels_with_tp_or_pp(parallelism, kernels):
 
 @pytest.mark.parametrize("library", ["deepspeed", "hf-ddp", "megatron-lm"])
 def test_gaudi_uses_compiled_kernels_under_every_library(library):
-    cluster = {"device": "gaudi2", "devices_per_node": 8}
+    cluster = {"device": "gaudi2", "gpus_per_node": 8}
 
     assert library_plan(library, cluster=cluster).model.kernels == "compiled"
 
@@ -151,7 +151,7 @@ def test_nemo_performance_enables_async_tp_but_plain_nemo_does_not():
     ],
 )
 def test_default_attention_kernel_depends_on_library_and_gpu(library, device, kernel):
-    plan = library_plan(library, cluster={"device": device, "devices_per_node": 8})
+    plan = library_plan(library, cluster={"device": device, "gpus_per_node": 8})
     job = partition_plan(freeze_plan(plan))
 
     assert resolve_attention_kernel(plan, job.model, job.cluster.device, job.profile) == kernel
@@ -159,7 +159,7 @@ def test_default_attention_kernel_depends_on_library_and_gpu(library, device, ke
 
 @pytest.mark.parametrize(("nodes", "size"), [(1, 160e6), (32, 1024e6)])
 def test_megatron_bucket_size_grows_with_the_dp_size(nodes, size):
-    cluster = {"device": "h100", "devices_per_node": 8, "nodes": nodes}
+    cluster = {"device": "h100", "gpus_per_node": 8, "nodes": nodes}
     plan = library_plan("nemo", cluster=cluster, batch={"global": 256, "micro": 1})
 
     assert plan.synchronization.bucket == size
@@ -167,7 +167,7 @@ def test_megatron_bucket_size_grows_with_the_dp_size(nodes, size):
 
 @pytest.mark.parametrize("device", ["a100", "h100"])
 def test_deepspeed_zero3_has_over_three_times_the_host_overhead_of_zero2(device):
-    cluster = {"device": device, "devices_per_node": 4}
+    cluster = {"device": device, "gpus_per_node": 4}
     zero2, zero3 = (
         partition_plan(
             freeze_plan(library_plan("deepspeed", parallelism={"zero": stage}, cluster=cluster))
@@ -301,7 +301,7 @@ def test_bert_under_autocast_matches_the_measured_memory():
             "model": {"name": "bert-large", "attention": "materialized"},
             "batch": {"global": 160, "micro": 20},
             "training": {"library": "hf-ddp", "precision": "fp16", "set_to_none": False},
-            "cluster": {"device": "a100-sxm4-40gb", "devices_per_node": 8},
+            "cluster": {"device": "a100-sxm4-40gb", "gpus_per_node": 8},
         }
     )
 

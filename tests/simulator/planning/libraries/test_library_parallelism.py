@@ -28,7 +28,7 @@ def make_job(library, model, *, nodes=1, micro=1, accumulation=1, **parallelism)
         "batch": {"micro": micro, "global": micro * data * accumulation},
         "parallelism": {"recompute": "none", **parallelism},
         "training": {"library": library},
-        "cluster": {"device": "h100", "nodes": nodes, "devices_per_node": 8},
+        "cluster": {"device": "h100", "nodes": nodes, "gpus_per_node": 8},
     }
     return build_job(resolve_plan(Plan.from_mapping(tables)))
 
@@ -64,13 +64,13 @@ def test_transformers_tp_without_fsdp_reduces_input_gradients_in_fp32():
 
 @pytest.mark.parametrize(("recompute", "count"), [("none", 13), ("full", 20)])
 def test_lora_needs_no_gradient_before_the_first_block_unless_checkpointed(recompute, count):
-    job = make_job("hf-fsdp", ("qwen3-8b", {"adapter_rank": 64}), tensor=2, recompute=recompute)
+    job = make_job("hf-fsdp", ("qwen3-8b", {"lora_rank": 64}), tensor=2, recompute=recompute)
 
     assert sizes_of(job, "all-reduce", "tensor")[34] == count
 
 
 def test_a_frozen_tied_table_is_gathered_once():
-    model = ("qwen3-1.7b", {"adapter_rank": 64, "vocabulary": 151936})
+    model = ("qwen3-1.7b", {"lora_rank": 64, "vocabulary": 151936})
 
     assert sizes_of(make_job("hf-fsdp", model, tensor=2), "all-gather", "data") == {54: 4, 311: 1}
 
@@ -82,7 +82,7 @@ def test_ddp_buckets_hold_separate_projections():
 
 
 def test_accelerate_keeps_the_small_first_bucket_of_ddp():
-    job = make_job("hf-ddp-5", ("qwen3-1.7b", {"adapter_rank": 16}), recompute="full")
+    job = make_job("hf-ddp-5", ("qwen3-1.7b", {"lora_rank": 16}), recompute="full")
 
     assert sizes_of(job, "all-reduce", "data") == {1: 1, 4: 1}
 
@@ -197,7 +197,7 @@ def test_unsharded_experts_are_copied_in_place_of_a_reduce_scatter(accumulation,
     assert find_peak(job).breakdown.allocated == pytest.approx(megabytes * MB, rel=0.03)
 
 
-LORA = {"adapter_rank": 64, **SHORT}
+LORA = {"lora_rank": 64, **SHORT}
 
 
 @pytest.mark.parametrize(
@@ -210,12 +210,12 @@ LORA = {"adapter_rank": 64, **SHORT}
         ("llama3-8b", LORA | {"lora_dropout": 0.1}, {}, 1815, 2837),
         (
             "qwen3-8b",
-            {"adapter_rank": 16, "layers": 3, "sequence_length": 512},
+            {"lora_rank": 16, "layers": 3, "sequence_length": 512},
             {"micro": 3, "accumulation": 1},
             1960,
             2697,
         ),
-        ("llama3.2-1b", {"adapter_rank": 32, "layers": 6, **SHORT}, {"micro": 1}, 1116, 1378),
+        ("llama3.2-1b", {"lora_rank": 32, "layers": 6, **SHORT}, {"micro": 1}, 1116, 1378),
     ],
 )
 def test_lora_under_fsdp2_has_the_peaks_of_the_mock_gpu(name, model, options, allocated, reserved):

@@ -25,7 +25,7 @@ def make_plan(library, model="llama3-8b", **layout):
             "batch": {"global": 256, "micro": 1},
             "parallelism": layout,
             "training": {"library": library} if library else {},
-            "cluster": {"device": "h100", "nodes": 4, "devices_per_node": 8},
+            "cluster": {"device": "h100", "nodes": 4, "gpus_per_node": 8},
         }
     )
 

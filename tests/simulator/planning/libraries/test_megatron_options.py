@@ -91,7 +91,7 @@ def test_partial_offload_splits_the_states_and_the_step(changes, gpu_bytes):
 
 @pytest.mark.parametrize(("changes", "option"), [({}, "offload-fraction 1"), (ZERO_3, "ratio: 1")])
 def test_oom_advice_offloads_the_rest(changes, option):
-    one_gpu = {"cluster.devices_per_node": 1, "model.sequence_length": 512}
+    one_gpu = {"cluster.gpus_per_node": 1, "model.sequence_length": 512}
     plan = make_llama(changes | PARTIAL | one_gpu | {"training.offload_fraction": 0.1})
     assert option in simulate(plan).text()
 
@@ -121,7 +121,7 @@ def test_unsupported_settings_are_rejected(changes, message):
     ],
 )
 def test_keys_survive_export_import_and_search(make, changes, name, tmp_path):
-    two_gpus = {"cluster.nodes": 1, "cluster.devices_per_node": 2, "batch.global": 2}
+    two_gpus = {"cluster.nodes": 1, "cluster.gpus_per_node": 2, "batch.global": 2}
     ep_size = {"parallelism.expert": 2} if make is make_moe else {}
     plan = make(changes | two_gpus | ep_size | {"model.layers": 2, "batch.micro": 1})
     overrides = ["model.name=llama3-8b"] if name == "config.json" else []

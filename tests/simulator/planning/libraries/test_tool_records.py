@@ -32,7 +32,7 @@ def plan(monkeypatch):
         model={"name": "llama3.2-1b", "sequence_length": 2048},
         batch={"global": 64, "micro": 1},
         training={"library": "hf-fsdp", "tool": "trl"},
-        cluster={"device": "a10g", "devices_per_node": 2},
+        cluster={"device": "a10g", "gpus_per_node": 2},
     )
 
 

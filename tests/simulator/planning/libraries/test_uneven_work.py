@@ -17,7 +17,7 @@ def make_plan(training, **layout):
             "batch": {"global": 192, "micro": 1},
             "parallelism": layout,
             "training": training,
-            "cluster": {"device": "h100", "nodes": 12, "devices_per_node": 2},
+            "cluster": {"device": "h100", "nodes": 12, "gpus_per_node": 2},
         }
     )
 

@@ -18,7 +18,7 @@ def _make_plan(folder, **parallelism):
             "model": {"file": str(file), "sequence_length": 256},
             "batch": {"global": 8, "micro": 1},
             "parallelism": parallelism,
-            "cluster": {"device": "h100-sxm5-80gb", "devices_per_node": 8, "fabric": "nvlink-4"},
+            "cluster": {"device": "h100-sxm5-80gb", "gpus_per_node": 8, "fabric": "nvlink-4"},
         }
     )
 

@@ -106,8 +106,8 @@ def test_expert_keys_turn_llama_into_an_moe_model():
 
 
 def test_mla_keys_give_llama_latent_attention():
-    model_section = {"name": "llama2-7b", "kv_rank": 512, "plain_width": 128}
-    model_section |= {"rotary_width": 64, "value_width": 128}
+    model_section = {"name": "llama2-7b", "kv_lora_rank": 512, "qk_nope_head_dim": 128}
+    model_section |= {"qk_rope_head_dim": 64, "v_head_dim": 128}
     model = Plan.from_mapping(make_plan_sections(**model_section)).build_model()
     assert model.family == "llama with latent attention, flash attention"
 

@@ -29,7 +29,7 @@ QWEN3_NEXT = {"name": "qwen3-next-80b-a3b", "layers": 4, "sequence_length": 8192
 def classifier(tmp_path):
     (tmp_path / "config.json").write_text(json.dumps(BERT_CLASSIFIER))
     plan = make_plan("hf-ddp", {"file": str(tmp_path / "config.json")}, nodes=1)
-    return plan.replace({"cluster.devices_per_node": 1, "batch.global": 32, "batch.micro": 32})
+    return plan.replace({"cluster.gpus_per_node": 1, "batch.global": 32, "batch.micro": 32})
 
 
 def test_classifier_has_no_logits_over_the_vocabulary(classifier):
@@ -41,7 +41,7 @@ def test_classifier_has_no_logits_over_the_vocabulary(classifier):
 
 
 def test_lora_trains_the_classifier_in_full():
-    lora = make_plan("hf-ddp-5", SMALL | {"adapter_rank": 8})
+    lora = make_plan("hf-ddp-5", SMALL | {"lora_rank": 8})
 
     added = lora.replace({"model.num_labels": 3}).build_model().parameters
 
@@ -103,7 +103,7 @@ def test_torchtitan_export_has_the_moments_and_the_average():
 
 
 def test_unsloth_mlp_saves_only_its_input_gate_and_up():
-    model = make_plan("unsloth", SMALL | {"adapter_rank": 8}).build_model()
+    model = make_plan("unsloth", SMALL | {"lora_rank": 8}).build_model()
     operators = model.layers[1].operators
     first = next(index for index, op in enumerate(operators) if op.name == "gate up")
 
@@ -114,7 +114,7 @@ def test_unsloth_mlp_saves_only_its_input_gate_and_up():
 
 @pytest.mark.parametrize(("length", "is_offloaded"), [(511, False), (512, True)])
 def test_unsloth_offloads_checkpoints_from_512_tokens(length, is_offloaded):
-    plan = make_plan("unsloth", SMALL | {"sequence_length": length, "adapter_rank": 8})
+    plan = make_plan("unsloth", SMALL | {"sequence_length": length, "lora_rank": 8})
 
     assert plan.training.offload_activations == is_offloaded
     assert plan.training.parameter_precision == "fp32"

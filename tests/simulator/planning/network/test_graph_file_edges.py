@@ -43,7 +43,7 @@ def all_reduce(gpus_per_node=1, **network):
     ],
 )
 def test_edges_that_state_the_line_rate_change_nothing(tmp_path, name, attributes, link, num_nics):
-    nics = {"link": link, "adapters_per_node": num_nics, "gpus_per_node": num_nics}
+    nics = {"link": link, "nics_per_node": num_nics, "gpus_per_node": num_nics}
     from_file = all_reduce(**write_ring(tmp_path / name, **attributes), **nics)
     assert from_file.time_s == pytest.approx(all_reduce(topology="ring", **nics).time_s)
 

@@ -75,7 +75,7 @@ EXAMPLE_PARAMETERS = {
 
 def make_plan_sections(nodes=16, devices=1, **network):
     """Return the config sections of a data-parallel plan with the given network keys."""
-    cluster = {"device": "a100-sxm4-80gb", "nodes": nodes, "devices_per_node": devices}
+    cluster = {"device": "a100-sxm4-80gb", "nodes": nodes, "gpus_per_node": devices}
     if devices > 1:
         cluster["fabric"] = "nvlink-3"
     return {
@@ -230,7 +230,7 @@ def test_single_node_plan_ignores_its_network_topology_and_notes_it(family):
 
 
 def test_link_bandwidth_scales_with_nics_per_node():
-    plan = make_plan(topology="ring", adapters_per_node=2)
+    plan = make_plan(topology="ring", nics_per_node=2)
     bandwidths = build_routed_network(plan.cluster, BANDWIDTHS).bandwidth
     assert set(bandwidths) == {8.0}
     nic_bandwidth = datasheet_bandwidths(plan.cluster).network

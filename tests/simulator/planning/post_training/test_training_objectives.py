@@ -15,7 +15,7 @@ BASE = Plan.from_mapping(
     {
         "model": {"name": "llama3-8b", "layers": 8, "sequence_length": 2048},
         "batch": {"global": 64, "micro": 1},
-        "cluster": {"device": "h100", "devices_per_node": 8},
+        "cluster": {"device": "h100", "gpus_per_node": 8},
     }
 )
 DPO = {"training.objective": "dpo"}
@@ -79,8 +79,8 @@ def test_the_reference_costs_a_forward_pass_under_every_layout(layout):
         ({"parallelism.zero": 2, "training.library": "deepspeed"}, 2),
         ({"training.library": "hf-ddp"}, 4),
         (FSDP, 4 / 8),
-        (FSDP | {"model.adapter_rank": 8}, 0),
-        (FSDP | {"model.adapter_rank": 8, "training.reference_model": "copy"}, 2 / 8),
+        (FSDP | {"model.lora_rank": 8}, 0),
+        (FSDP | {"model.lora_rank": 8, "training.reference_model": "copy"}, 2 / 8),
     ],
 )
 def test_the_reference_is_sharded_only_by_zero_3_and_is_free_under_lora(

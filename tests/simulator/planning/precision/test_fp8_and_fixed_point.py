@@ -158,7 +158,7 @@ def test_unsupported_precisions_are_rejected(training, device, problem):
 def make_te_fp8_plan(group="none", **options):
     sections = small_plan_sections(precision="fp8", device=H100, sequence=True, **options)
     sections["model"] |= {"kernels": "engine", "attention": "flash", "dropout": False}
-    sections["training"]["scale_group"] = group
+    sections["training"]["amax_reduction_group"] = group
     return Plan.from_mapping(sections)
 
 
@@ -180,7 +180,7 @@ def test_all_gathers_carry_fp8_but_reduce_scatters_do_not():
 @pytest.mark.parametrize("topology", ["switch", "ring"])
 def test_stage_wide_amax_all_reduce_uses_a_tree(topology):
     plan = make_te_fp8_plan("stage", tensor=2, data=2, microbatches=2).replace(algorithm="library")
-    one_gpu_per_node = {"cluster.nodes": 4, "cluster.devices_per_node": 1}
+    one_gpu_per_node = {"cluster.nodes": 4, "cluster.gpus_per_node": 1}
     result = simulate(plan.replace({"cluster.network.topology": topology} | one_gpu_per_node))
     assert (topology == "ring") == (result.job.routed is not None)
     rows, _ = result.messages

@@ -99,9 +99,9 @@ def test_tree_all_reduce_time_on_a_star_is_within_30_percent_of_non_blocking():
     """Each local rank has its own trees across nodes, so all NICs send."""
     overrides = {
         "cluster.device": "h100-sxm5-80gb",
-        "cluster.devices_per_node": 8,
+        "cluster.gpus_per_node": 8,
         "cluster.network.link": "infiniband-ndr",
-        "cluster.network.adapters_per_node": 8,
+        "cluster.network.nics_per_node": 8,
     }
     for algorithm in ("nvls-tree", "double-binary-tree"):
         star, switch = (
@@ -146,7 +146,7 @@ def test_single_node_collective_reports_and_plots_intra_node_link_utilization():
     changes = {
         "cluster.nodes": 1,
         "cluster.network": None,
-        "cluster.devices_per_node": 8,
+        "cluster.gpus_per_node": 8,
         "cluster.fabric": "nvlink-2",
         "cluster.node": node,
     }
@@ -196,7 +196,7 @@ def test_non_default_protocol_on_an_explicit_topology_is_rejected():
         "cluster.node": {"topology": "switch"},
         "cluster.nodes": 1,
         "cluster.network": None,
-        "cluster.devices_per_node": 8,
+        "cluster.gpus_per_node": 8,
     }
     with pytest.raises(PlanError, match="supports only protocol simple"):
         make_plan("ring", protocol="nvls", changes=changes.items())

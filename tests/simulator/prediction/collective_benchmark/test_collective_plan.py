@@ -69,7 +69,7 @@ def test_one_rank_sends_nothing(plan):
 @pytest.mark.parametrize(("pattern", "algorithm"), COLLECTIVE_ALGORITHMS)
 def test_single_device_takes_no_time_with_any_algorithm(plan, pattern, algorithm):
     """A single device has no link, and so no bandwidth-delay product."""
-    overrides = {"cluster.devices_per_node": 1, "collective.pattern": pattern}
+    overrides = {"cluster.gpus_per_node": 1, "collective.pattern": pattern}
     for name in (algorithm, "auto"):
         result = predict_collective(plan.replace(overrides | {"collective.algorithm": name}))
         assert (result.time_s, result.parts[0].wire_bytes) == (0.0, 0.0)

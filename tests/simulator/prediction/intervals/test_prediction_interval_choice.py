@@ -24,7 +24,7 @@ ALEXNET = Plan.from_mapping(
         "model": {"name": "alexnet"},
         "batch": {"global": 128, "micro": 32},
         "training": {"precision": "fp32"},
-        "cluster": {"device": "v100-sxm2-16gb", "devices_per_node": 2},
+        "cluster": {"device": "v100-sxm2-16gb", "gpus_per_node": 2},
     }
 )
 INTERVAL_KIND_CASES = [
@@ -34,7 +34,7 @@ INTERVAL_KIND_CASES = [
     ("unmeasured-device", GPT, MEASURED_TCP),
     ("other-vendor", GPT, {"cluster.device": "mi300x", "cluster.fabric": "xgmi-mi300x"}),
     ("other-hardware", ALEXNET, {"cluster.device": "a100-sxm4-80gb"}),
-    ("early-device", ALEXNET, {"cluster.device": "k80", "cluster.devices_per_node": 1}),
+    ("early-device", ALEXNET, {"cluster.device": "k80", "cluster.gpus_per_node": 1}),
     ("measured-step", ALEXNET, MEASURED_STEP),
     ("measured-step", ALEXNET, {**MEASURED_STEP, "cluster.nodes": 2}),
     ("assumed", ALEXNET, {**MEASURED_STEP, "cluster.nodes": 2, "synchronization.scheme": "gossip"}),
@@ -67,7 +67,7 @@ PCIE_JOB = Plan.from_mapping(
         "model": {"name": "tinyllama-1.1b"},
         "batch": {"global": 16, "micro": 2},
         "training": {"library": "hf-ddp-5"},
-        "cluster": {"device": "rtx-4090", "devices_per_node": 8},
+        "cluster": {"device": "rtx-4090", "gpus_per_node": 8},
     }
 )
 
@@ -105,7 +105,7 @@ def test_pcie_interval_narrows_to_its_regime_once_the_link_is_fitted(tmp_path):
 
 
 def test_measured_step_interval_widens_with_exposed_communication():
-    plan = ALEXNET.replace({**MEASURED_STEP, "cluster.devices_per_node": 1, "batch.global": 64})
+    plan = ALEXNET.replace({**MEASURED_STEP, "cluster.gpus_per_node": 1, "batch.global": 64})
     widths = []
     for link in ("alone", "roce-100", "roce-40", "roce-25", "roce-10"):
         nodes = {"cluster.nodes": 2, "cluster.network.link": link}

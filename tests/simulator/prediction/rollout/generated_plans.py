@@ -39,7 +39,7 @@ def _draw_job(rng, max_staleness):
         "rollout.max_response_length": max_length,
         "cluster.device": rng.choice(["h100", "h200", "a100-sxm4-80gb"]),
         "cluster.nodes": nodes,
-        "cluster.devices_per_node": gpus_per_node,
+        "cluster.gpus_per_node": gpus_per_node,
     }
     if max_staleness is not None:
         keys |= {"rollout.gpus": nodes * gpus_per_node // 2, "rollout.max_staleness": max_staleness}

@@ -27,7 +27,7 @@ def build_plan(model, **rollout):
             "batch": {"global": 32, "micro": 1},
             "training": {"objective": "grpo"},
             "rollout": {"prompts": 128, "samples_per_prompt": 8, **LENGTHS, **rollout},
-            "cluster": {"device": "h100", "nodes": 4, "devices_per_node": 8},
+            "cluster": {"device": "h100", "nodes": 4, "gpus_per_node": 8},
         }
     )
 

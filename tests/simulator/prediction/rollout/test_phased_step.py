@@ -125,7 +125,7 @@ def test_a_real_run_is_compared_by_phase(tmp_path):
 
 def test_a_planted_fault_is_found_and_not_learnt(tmp_path):
     plan = SMALL.replace({"cluster.nodes": 2})
-    on_tcp = plan.replace({"cluster.network": {"link": "ethernet-25", "adapters_per_node": 1}})
+    on_tcp = plan.replace({"cluster.network": {"link": "ethernet-25", "nics_per_node": 1}})
     calibration = calibrate([(plan, write_predicted_log(tmp_path, on_tcp))])
     assert calibration.explanations[0].cause == "network"
     assert calibration.parameters == pytest.approx(calibration.usual, rel=0.02)

@@ -25,7 +25,7 @@ def describe_samples(*values):
 
 # verl ran this batch on one H100 (docs/perf/device_tuning.rst).
 LORA = Plan(
-    model={"name": "qwen2.5-1.5b", "adapter_rank": 32, "adapter_matrices": "all"},
+    model={"name": "qwen2.5-1.5b", "lora_rank": 32, "lora_targets": "all"},
     batch={"global": 640, "micro": 128, "padding": "none"},
     parallelism={"zero": 3, "fsdp_version": 1, "recompute": "full"},
     training={
@@ -39,18 +39,18 @@ LORA = Plan(
         "memory_fraction": 0.1,
         "max_sequences": 512,
     },
-    cluster={"device": "h100", "devices_per_node": 1},
+    cluster={"device": "h100", "gpus_per_node": 1},
 )
 FULL = LORA.replace(
     {
         "model": {"name": "qwen2.5-32b"},
         "batch": {"global": 1024, "max_tokens": 12288},
         "rollout": {**describe_samples(256, 8, 200, 1000, 4096), "tensor": 4},
-        "cluster": {"device": "h100", "nodes": 4, "devices_per_node": 8},
+        "cluster": {"device": "h100", "nodes": 4, "gpus_per_node": 8},
     }
 )
 QLORA = Plan(
-    model={"name": "llama3-8b", "adapter_rank": 32, "quantization": "nf4"},
+    model={"name": "llama3-8b", "lora_rank": 32, "quantization": "nf4"},
     batch={"global": 6},
     training={"library": "unsloth", "objective": "grpo", "precision": "fp16"},
     rollout=describe_samples(1, 6, 100, 150, 256),
@@ -98,7 +98,7 @@ def test_automatic_micro_batch_ignores_a_sequence_length_that_no_sample_fills():
         parallelism={"tensor": 4},
         training={"library": "megatron-recipe", "objective": "grpo", "reference_model": False},
         rollout=describe_samples(128, 8, 200, 600, 4096),
-        cluster={"device": "h100", "devices_per_node": 8},
+        cluster={"device": "h100", "gpus_per_node": 8},
     )
     longer = plan.replace({"model.sequence_length": 16384})
     assert resolve_plan(longer).batch.micro == resolve_plan(plan).batch.micro > 1
@@ -251,7 +251,7 @@ def test_largest_lora_batches_that_verl_ran_are_close_to_oom(size, num_gpus, sam
         "parallelism.context_method": "ulysses",
         "training.entropy_bonus": "compiled",
         "rollout": {**describe_samples(num_prompts, 5, 100, 250, 1024), "tensor": num_gpus},
-        "cluster.devices_per_node": num_gpus,
+        "cluster.gpus_per_node": num_gpus,
     }
     assert 0.88 < find_memory(LORA, changes).trainer_utilization <= 1
 

@@ -25,7 +25,7 @@ COLOCATED = Plan.from_mapping(
             "response_length": 600,
             "max_response_length": 1948,
         },
-        "cluster": {"device": "h100", "nodes": 2, "devices_per_node": 8},
+        "cluster": {"device": "h100", "nodes": 2, "gpus_per_node": 8},
     }
 )
 SEPARATE = COLOCATED.replace({"rollout.gpus": 8})
@@ -106,7 +106,7 @@ def test_verl_copies_the_optimizer_in_its_update_and_the_weights_in_every_phase(
 def test_trainer_gets_the_gpus_that_do_not_generate():
     assert (COLOCATED.parallelism.data, SEPARATE.parallelism.data) == (16, 8)
     within_nodes = COLOCATED.replace({"rollout.gpus": 12})
-    assert simulate(within_nodes).job.cluster.devices_per_node == 2
+    assert simulate(within_nodes).job.cluster.gpus_per_node == 2
 
 
 def test_derived_sequence_length_follows_the_responses_and_is_not_dumped(tmp_path):
@@ -160,10 +160,10 @@ def test_weights_are_gathered_and_broadcast_on_the_plans_network(results):
     gather, broadcast = results["lockstep"].rollout.weight_sync.collectives
     assert (gather.op, gather.ranks, broadcast.op) == ("all-gather", 8, "broadcast")
     assert broadcast.bytes == 2 * 8_030_261_248
-    slow_network = {"cluster.network": {"link": "ethernet-25", "adapters_per_node": 1}}
+    slow_network = {"cluster.network": {"link": "ethernet-25", "nics_per_node": 1}}
     line_time = broadcast.bytes / (25e9 / 8)
     assert line_time < predict_phases(slow_network, SEPARATE).weight_sync_s < 3 * line_time
-    adapters = predict_phases({**slow_network, "model.adapter_rank": 16}, SEPARATE)
+    adapters = predict_phases({**slow_network, "model.lora_rank": 16}, SEPARATE)
     assert adapters.weight_sync_s < 0.1 * line_time
 
 

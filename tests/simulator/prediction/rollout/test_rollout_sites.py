@@ -38,7 +38,7 @@ def bytes_by_message(result):
 
 def test_weights_reach_another_site_at_the_rate_of_its_link_and_faster_nics_do_not_slow_them():
     plan = SEPARATE.replace({"rollout.max_staleness": 1})
-    slow_nic = {"cluster.network": {"link": "ethernet-25", "adapters_per_node": 1}}
+    slow_nic = {"cluster.network": {"link": "ethernet-25", "nics_per_node": 1}}
     fast, slow = simulate(plan), simulate(plan.replace(slow_nic))
     assert LINE_TIME < fast.rollout.phases.weight_sync_s < 1.1 * LINE_TIME
     assert fast.step_time_s <= slow.step_time_s

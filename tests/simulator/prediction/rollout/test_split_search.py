@@ -21,7 +21,7 @@ TABLES = {
         "response_length": 600,
         "max_response_length": 1948,
     },
-    "cluster": {"device": "h100", "nodes": 4, "devices_per_node": 4},
+    "cluster": {"device": "h100", "nodes": 4, "gpus_per_node": 4},
 }
 ONE_STEP_OFF = {"rollout.gpus": 8, "rollout.max_staleness": 1}
 PLAN = Plan.from_mapping(TABLES, ONE_STEP_OFF)
@@ -81,7 +81,7 @@ def test_every_output_names_the_generators(found):
 def test_winner_of_a_sweep_from_an_invalid_split_can_be_saved(tmp_path, capsys):
     source, target = tmp_path / "plan.toml", tmp_path / "best.toml"
     source.write_text(
-        Plan.from_mapping(TABLES, {"cluster.nodes": 2, "cluster.devices_per_node": 2}).dump()
+        Plan.from_mapping(TABLES, {"cluster.nodes": 2, "cluster.gpus_per_node": 2}).dump()
     )
     options = ["--over", "rollout.max_staleness=0,1", "--json", "--write", str(target)]
     with suppress(SystemExit):

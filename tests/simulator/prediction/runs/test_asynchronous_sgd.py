@@ -51,7 +51,7 @@ def test_longer_push_period_sends_less_at_same_staleness(simulate_scheme):
 
 def test_multi_device_worker_counts_as_one_worker_for_staleness(simulate_scheme):
     changes = {
-        "cluster__devices_per_node": 4,
+        "cluster__gpus_per_node": 4,
         "cluster__fabric": "pcie-3-x16",
         "batch__global": 1024,
     }

@@ -96,7 +96,7 @@ def test_prefetch_overlaps_exchange_with_step(simulate_scheme, kind, rate):
 
 
 def test_neighbors_on_one_node_exchange_at_intra_node_bandwidth(simulate_scheme):
-    single_node = {"cluster__nodes": 1, "cluster__devices_per_node": 4, "batch__global": 128}
+    single_node = {"cluster__nodes": 1, "cluster__gpus_per_node": 4, "batch__global": 128}
     fabric = {"cluster__fabric": "pcie-3-x16", "cluster__network": None}
     result = simulate_scheme("gossip", **single_node, **fabric)
     step_time = result.run.step_time_s
@@ -109,7 +109,7 @@ def test_only_remote_neighbors_use_the_nic(simulate_scheme):
     """Two messages leave a node on a ring, whether it has one worker or eight."""
     slow_network = {"cluster__network__link": "ethernet-10"}
     one_per_node = simulate_scheme("gossip", **slow_network)
-    dense_nodes = {"cluster__nodes": 2, "cluster__devices_per_node": 8, "batch__global": 512}
+    dense_nodes = {"cluster__nodes": 2, "cluster__gpus_per_node": 8, "batch__global": 512}
     eight_per_node = simulate_scheme("gossip", **slow_network, **dense_nodes)
     sparse_exchange_time = one_per_node.step_time_s - one_per_node.run.step_time_s
     dense_exchange_time = eight_per_node.step_time_s - eight_per_node.run.step_time_s

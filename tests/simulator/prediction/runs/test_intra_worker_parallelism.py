@@ -7,7 +7,7 @@ from rehearsal import Plan, PlanError, simulate
 BASE_PLAN = {
     "model": {"name": "llama2-7b", "layers": 2},
     "batch": {"global": 8, "micro": 1},
-    "cluster": {"device": "a100-sxm4-80gb", "nodes": 4, "devices_per_node": 2},
+    "cluster": {"device": "a100-sxm4-80gb", "nodes": 4, "gpus_per_node": 2},
     "synchronization": {"scheme": "local-sgd", "workers": 4},
 }
 

@@ -101,7 +101,7 @@ def test_one_group_or_one_worker_per_group_equals_flat_local_sgd(simulate_scheme
 
 
 def test_hierarchical_sgd_adds_one_group_average_per_local_round(simulate_scheme):
-    overrides = {SYNC + "groups": 4, "cluster__devices_per_node": 2, "batch__global": 512}
+    overrides = {SYNC + "groups": 4, "cluster__gpus_per_node": 2, "batch__global": 512}
     overrides["cluster__fabric"] = "pcie-3-x16"
     global_time = averaging_time(simulate_scheme("local-sgd", **overrides))
     group_times = [

@@ -118,7 +118,7 @@ def test_real_runs_keep_the_outer_step_on_the_device():
 
 
 def test_the_key_is_unused_on_cpus():
-    changes = {"cluster.device": "xeon-8480", "cluster.devices_per_node": 1}
+    changes = {"cluster.device": "xeon-8480", "cluster.gpus_per_node": 1}
     plan = make_plan(changes, scheme="diloco", outer_step="host")
     assert KEY in find_unused_keys(resolve_plan(plan))
 

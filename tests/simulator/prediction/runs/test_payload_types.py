@@ -24,7 +24,7 @@ HALF_GRADIENTS = (
     2,
     4,
 )
-PEFT_LORA = {"model.adapter_rank": 4, "model.adapter_precision": "autocast"}, 4, 4
+PEFT_LORA = {"model.lora_rank": 4, "model.adapter_precision": "autocast"}, 4, 4
 GRADIENT_SCHEMES = "parameter-server", "backup-workers", "asynchronous", "downpour", "sandblaster"
 
 
@@ -102,7 +102,7 @@ def test_payload_overrides_the_type_of_the_parameters():
 )
 def test_diloco_keeps_two_copies_of_a_devices_stored_parameters(changes, num_shards, param_bytes):
     """ZeRO-3 stores fp32 shards. Autocast's cached casts are neither copied nor sent."""
-    workers = {"cluster.devices_per_node": 4, "synchronization.workers": 2}
+    workers = {"cluster.gpus_per_node": 4, "synchronization.workers": 2}
     diloco, local_sgd = (predict(scheme, changes | workers) for scheme in ("diloco", "local-sgd"))
     size = param_bytes * diloco.job.model.parameters
     assert diloco.to_json()["run"]["exchanged"][0]["bytes"] == size

@@ -128,7 +128,7 @@ def test_replication_costs_memory_bandwidth_but_not_network(simulate_adam):
 def test_threaded_worker_step_equals_hogwild_step(simulate_adam):
     cpu_node = {
         "cluster__device": "xeon-e5-2670",
-        "cluster__devices_per_node": 2,
+        "cluster__gpus_per_node": 2,
         "cluster__fabric": "qpi",
         "batch__micro": 2,
     }
@@ -140,7 +140,7 @@ def test_threaded_worker_step_equals_hogwild_step(simulate_adam):
             "batch": {"global": 32, "micro": 2},
             "training": {"precision": "fp32", "optimizer": "sgd"},
             "synchronization": {"scheme": "hogwild"},
-            "cluster": {"device": "xeon-e5-2670", "devices_per_node": 2, "fabric": "qpi"},
+            "cluster": {"device": "xeon-e5-2670", "gpus_per_node": 2, "fabric": "qpi"},
         }
     )
     assert project_adam.run.step_time_s == simulate(hogwild_plan).step_time_s

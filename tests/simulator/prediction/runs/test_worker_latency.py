@@ -3,7 +3,7 @@
 import pytest
 
 LATENCY = 0.02  # seconds
-ONE_NODE = {"cluster__nodes": 1, "cluster__devices_per_node": 8}
+ONE_NODE = {"cluster__nodes": 1, "cluster__gpus_per_node": 8}
 STAR = {"cluster__network__topology": "star"}
 
 

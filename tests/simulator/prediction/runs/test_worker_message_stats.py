@@ -35,7 +35,7 @@ def simulate_two_sites(**overrides):
                 "batch": {"global": 16, "micro": 1},
                 "training": {"library": "torchtitan"},
                 "synchronization": {"scheme": "diloco"} | sites | overrides,
-                "cluster": {"device": "h100", "nodes": 2, "devices_per_node": 8},
+                "cluster": {"device": "h100", "nodes": 2, "gpus_per_node": 8},
             }
         )
     )

@@ -95,7 +95,7 @@ def test_cache_restores_automatic_activation_offload(cache_dir, forbid_predictio
     plan_data = {
         "model": {"name": "llama3-8b"},
         "batch": {"global": 8, "micro": 1},
-        "cluster": {"device": "h100", "devices_per_node": 8},
+        "cluster": {"device": "h100", "gpus_per_node": 8},
     }
     changes = {"training.library": "maxtext", "cluster.device": "tpu-v6e"}
     changes |= {"parallelism.recompute": "all-but-qkv", "batch.micro": 3, "batch.global": 24}

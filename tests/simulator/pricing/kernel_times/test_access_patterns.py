@@ -26,7 +26,7 @@ def make_plan(device=H100, model=SMALL_LLAMA, samples=1, **overrides):
     mapping = {
         "model": model,
         "batch": {"global": samples, "micro": samples},
-        "cluster": {"device": device, "devices_per_node": 1},
+        "cluster": {"device": device, "gpus_per_node": 1},
     }
     dotted = {key.replace("__", "."): value for key, value in overrides.items()}
     return resolve_plan(Plan.from_mapping(mapping, dotted))

@@ -17,7 +17,7 @@ PLAN = {
     "model": {"name": "llama3-8b", "layers": 1, "sequence_length": 8192},
     "batch": {"global": 1, "micro": 1},
     "training": {"library": "ddp"},
-    "cluster": {"device": "a100", "devices_per_node": 1},
+    "cluster": {"device": "a100", "gpus_per_node": 1},
 }
 MISTRAL_CONFIG = {
     "model_type": "mistral",
@@ -113,12 +113,17 @@ def test_cudnn_takes_a_mask_but_skips_no_scores():
 
 
 def test_head_dimension_is_padded_to_that_of_a_compiled_kernel():
-    narrow, padded = (attention_time({"model.head_width": width}) for width in (80, 96))
+    narrow, padded = (attention_time({"model.head_dim": width}) for width in (80, 96))
     assert narrow == pytest.approx(padded, rel=0.02)
 
 
 def test_latent_attention_is_slow_on_mi300x_but_not_on_mi355x():
-    widths = {"kv_rank": 512, "plain_width": 128, "rotary_width": 64, "value_width": 128}
+    widths = {
+        "kv_lora_rank": 512,
+        "qk_nope_head_dim": 128,
+        "qk_rope_head_dim": 64,
+        "v_head_dim": 128,
+    }
     latent = {f"model.{key}": width for key, width in {**widths, "kv_heads": 32}.items()}
 
     def slowdown(device):
@@ -138,7 +143,7 @@ def test_mi355x_trains_llama_about_as_fast_as_b200(precision):
             "model": {"name": "llama3-8b"},
             "batch": {"global": 128, "micro": 2},
             "training": {"library": "megatron-bridge", "precision": precision},
-            "cluster": {"device": device, "devices_per_node": 8},
+            "cluster": {"device": device, "gpus_per_node": 8},
         }
         return simulate(Plan.from_mapping(plan), engine="analytical").step_time_s
 

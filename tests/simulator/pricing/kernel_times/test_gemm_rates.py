@@ -33,7 +33,7 @@ def gemm_time(device, shape, precision="bf16", *, clock=1.0, batch=1):
             {
                 "model": {"name": "gpt2"},
                 "batch": {"global": 1, "micro": 1},
-                "cluster": {"device": device, "devices_per_node": 1},
+                "cluster": {"device": device, "gpus_per_node": 1},
                 "training": {"precision": precision},
             }
         )

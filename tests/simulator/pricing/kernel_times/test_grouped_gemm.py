@@ -20,12 +20,12 @@ PLAN = {
     "batch": {"global": 1, "micro": 1},
     "parallelism": {"recompute": "none"},
     "training": {"library": "hf-ddp-5"},
-    "cluster": {"device": "h100", "devices_per_node": 1},
+    "cluster": {"device": "h100", "gpus_per_node": 1},
 }
 KEY = "training.grouped_gemm"
 STACKED = "training.stacked_experts"
 IMPLEMENTATIONS = ("transformer-engine", "torch", "triton", "loop")
-LORA = {"model.adapter_rank": 8, "model.adapter_matrices": ["experts"]}
+LORA = {"model.lora_rank": 8, "model.lora_targets": ["experts"]}
 SHORT = {"model.sequence_length": 128}
 
 
@@ -106,14 +106,14 @@ def test_stacked_loop_under_fsdp_takes_over_half_of_a_measured_step():
     changes = {KEY: "loop", "training.library": "hf-fsdp", "batch.global": 16}
     changes |= {"model.layers": 48, "model.sequence_length": 16384}
     changes |= {"parallelism.zero": 3, "parallelism.recompute": "full"}
-    changes |= {"cluster.nodes": 2, "cluster.devices_per_node": 8}
+    changes |= {"cluster.nodes": 2, "cluster.gpus_per_node": 8}
     changes["training.attention_kernel"] = "flash-2"  # which SDPA selected before cuDNN 9.15.1
     assert 16.8 < predict(changes).step_time_s < 30.7
 
 
 def test_zero_3_keeps_stacked_experts_until_the_backward_pass_also_in_a_loop():
     job = {"training.library": "deepspeed", "parallelism.zero": 3, "model.layers": 16} | SHORT
-    job |= {"batch.global": 8, "cluster.devices_per_node": 8}
+    job |= {"batch.global": 8, "cluster.gpus_per_node": 8}
     grouped, loop, modules = (
         predict(job | changes).memory_peak_bytes
         for changes in ({}, {KEY: "loop"}, {STACKED: False})
@@ -208,14 +208,14 @@ def test_state_space_scans_do_not_count_as_experts(tmp_path):
 
 
 def test_low_rank_grouped_gemms_add_little_to_frozen_experts():
-    frozen = {"model.kernels": "liger", **LORA, "model.adapter_matrices": ["q_proj"]}
+    frozen = {"model.kernels": "liger", **LORA, "model.lora_targets": ["q_proj"]}
     adapted, base = (block_timings(changes)[0] for changes in (frozen | LORA, frozen))
     assert base.compute_time < adapted.compute_time < 1.4 * base.compute_time
 
 
 def test_peft_merges_the_adapters_of_stacked_experts():
     merged, separate = (
-        predict(SHORT | LORA | {"model.adapter_matrices": targets})
+        predict(SHORT | LORA | {"model.lora_targets": targets})
         for targets in (["experts"], ["down_proj"])
     )
     expert_bytes = 2 * 2 * 128 * 3 * 2048 * 768

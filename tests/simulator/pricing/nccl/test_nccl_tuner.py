@@ -68,10 +68,10 @@ def test_collective_plans_select_the_same_algorithm_and_protocol_as_nccl(node):
     link = "infiniband-hdr" if nic_rate == "200 Gbit/s" else "infiniband-ndr"
     for row in (row for row in NCCL_CHOICES if row["node"] == node):
         num_ranks = int(row["ranks"])
-        cluster = {"device": node, "devices_per_node": min(gpus_per_domain, num_ranks)}
+        cluster = {"device": node, "gpus_per_node": min(gpus_per_domain, num_ranks)}
         if num_ranks > gpus_per_domain:
             cluster["nodes"] = num_ranks // gpus_per_domain
-            cluster["network"] = {"link": link, "adapters_per_node": gpus_per_domain}
+            cluster["network"] = {"link": link, "nics_per_node": gpus_per_domain}
         collective = {"pattern": row["pattern"], "size": f"{row['size']} B"}
         plan = CollectivePlan.from_mapping({"collective": collective, "cluster": cluster})
         (part,) = predict_collective(plan).parts
@@ -114,8 +114,8 @@ def test_all_gather_with_one_gpu_per_node_uses_pat():
 )
 def test_all_reduce_times_over_efa_match_measurements_within_16_percent(size, microseconds):
     """16 A100 of two p4de (aws-samples/awsome-distributed-training @7217859f)."""
-    network = {"link": "efa-100", "adapters_per_node": 4}
-    cluster = {"device": "a100", "nodes": 2, "devices_per_node": 8, "network": network}
+    network = {"link": "efa-100", "nics_per_node": 4}
+    cluster = {"device": "a100", "nodes": 2, "gpus_per_node": 8, "network": network}
     plan_config = {"collective": {"pattern": "all-reduce", "size": size}, "cluster": cluster}
 
     time = predict_collective(CollectivePlan.from_mapping(plan_config)).time_s
@@ -130,10 +130,10 @@ def test_network_latency_is_paid_once_per_inter_node_step():
     """
 
     def all_reduce_time(link, latency=None):
-        network = {"link": link, "adapters_per_node": 8}
+        network = {"link": link, "nics_per_node": 8}
         if latency is not None:
             network["latency"] = latency
-        cluster = {"device": "h200", "nodes": 16, "devices_per_node": 8}
+        cluster = {"device": "h200", "nodes": 16, "gpus_per_node": 8}
         plan_config = {
             "collective": {"pattern": "all-reduce", "size": "8 B"},
             "cluster": cluster | {"network": network},

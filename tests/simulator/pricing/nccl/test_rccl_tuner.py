@@ -50,7 +50,7 @@ def test_large_all_gather_matches_hand_calculation():
     ],
 )
 def test_mi300x_all_reduce_follows_the_rccl_selection(num_nodes, size, algorithm):
-    cluster = {"device": "mi300x", "nodes": num_nodes, "devices_per_node": 8}
+    cluster = {"device": "mi300x", "nodes": num_nodes, "gpus_per_node": 8}
     batch = {"global": 64 * num_nodes, "micro": 8}
     plan_config = {"model": {"name": "resnet50"}, "batch": batch, "cluster": cluster}
     cost_model = build_job(freeze_plan(Plan.from_mapping(plan_config))).cost_model
