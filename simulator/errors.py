@@ -28,8 +28,6 @@ from typing import ClassVar
 
 from typing_extensions import override
 
-from rehearsal.simulator.key_names import usual_key
-
 _OWN_MODULES = ("rehearsal.", "contextlib")  # the latter wraps decorated functions
 _NON_FILE_SOURCES = ("the request", "the command line")  # sources without line numbers
 
@@ -53,7 +51,7 @@ class PlanIssue:
             the value came from the file.
         related_keys: If `key` is unset, the error is located at the first of these keys that is set
             on the command line or in the file.
-        shown_key: The spelling of `key` in the message, if it is not the usual one.
+        shown_key: The spelling of `key` in the message, if the user wrote an alias.
     """
 
     key: str
@@ -70,7 +68,7 @@ class PlanIssue:
         location = self.override
         if not location and source and source not in _NON_FILE_SOURCES:
             location = f"{source}:{self.line or 1}:{self.column or 1}"
-        key = self.shown_key or usual_key(self.key)
+        key = self.shown_key or self.key
         is_key_in_location = self.override.partition("=")[0].endswith(f" {key}")
         subject = "" if is_key_in_location else key
         message = f"{self.problem}; {self.hint}" if self.hint else self.problem

@@ -21,7 +21,6 @@ from rehearsal.calibration.score_files.records import (
     ScoreRow,
 )
 from rehearsal.models.integer_parsing import coerce_integer
-from rehearsal.simulator.key_names import usual_key
 from rehearsal.simulator.planning.tables.value_types import format_value
 from rehearsal.simulator.planning.text.overrides import parse_value
 from rehearsal.simulator.planning.text.suggestions import format_choices
@@ -82,7 +81,7 @@ def _parse_column_maps(context: ParseContext, csv_table: CsvTable) -> list[_Colu
         header = _find_column(context, column, path, csv_table)
         key = _check_mapped_key(context, target.to, path)
         if key in (existing.key for existing in column_maps):
-            context.add_issue(path, f"another column is already mapped to {usual_key(key)}")
+            context.add_issue(path, f"another column is already mapped to {key}")
         column_maps.append(_ColumnMap(header, key, target.scale))
     return column_maps
 

@@ -59,7 +59,6 @@ from rehearsal.calibration.score_files.records import (
 )
 from rehearsal.calibration.score_files.schema import RowTable, ScoreTables
 from rehearsal.simulator.errors import PlanError, PlanIssue
-from rehearsal.simulator.key_names import usual_key
 from rehearsal.simulator.planning.tables.key_aliases import resolve_aliases
 from rehearsal.simulator.planning.tables.value_types import format_value
 from rehearsal.simulator.planning.text.file_references import resolve_override_paths, resolve_paths
@@ -101,9 +100,7 @@ def _parse_row_entry(context: ParseContext, index: int, row: RowTable, location:
     for name, value in _flatten_keys(row.set):
         key = context.check_plan_key(name, (*path, "set", name))
         if key in overrides:
-            context.add_issue(
-                (*path, "set", name), f"sets {usual_key(key)} again", "remove one of the two"
-            )
+            context.add_issue((*path, "set", name), f"sets {key} again", "remove one of the two")
         overrides[key] = value
 
     # A row needs measurements, unless its run was OOM.

@@ -131,11 +131,11 @@ class MlaShape:
     """The dimensions of multi-head latent attention (MLA), with their Hugging Face names.
 
     Fields:
-        q_lora_rank: `q_lora_rank`; 0 for a full-rank query projection.
-        kv_lora_rank: `kv_lora_rank`.
-        qk_nope_head_dim: `qk_nope_head_dim`.
-        qk_rope_head_dim: `qk_rope_head_dim`. All heads share this part of the key.
-        v_head_dim: `v_head_dim`.
+        q_lora_rank: Rank of the query projection; 0 for a full-rank one.
+        kv_lora_rank: Rank of the latent from which keys and values are projected.
+        qk_nope_head_dim: Features of a head's query and key without RoPE.
+        qk_rope_head_dim: Those with RoPE. All heads share this part of the key.
+        v_head_dim: Features of a head's value.
 
     Source: DeepSeek-V2, arXiv:2405.04434, section 2.1, from memory.
     """
@@ -517,7 +517,8 @@ class TransformerShape:
             return
         if not self.traits.is_rotary:
             raise ValueError(
-                f"kv_lora_rank: latent attention (MLA) is not supported for the {self.family} family"
+                "kv_lora_rank: latent attention (MLA) is not supported for the"
+                f" {self.family} family"
             )
         if self.kv_heads != self.heads:
             raise ValueError(

@@ -15,7 +15,6 @@ from typing import Any
 from pydantic.json_schema import GenerateJsonSchema
 
 from rehearsal.models import catalogue as model_catalogue
-from rehearsal.simulator.key_names import usual_name
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_file import PlanFile
 from rehearsal.simulator.planning.tables.key_aliases import ALIASES, BOOLEAN_ALIASES
@@ -67,8 +66,8 @@ def _add_aliases(definitions: dict[str, Any]) -> None:
             enum_schema = {"enum": key_schema.pop("enum"), "type": key_schema.pop("type")}
             key_schema["anyOf"] = [enum_schema, {"type": "boolean"}]
         names = [name, *aliases]
-        alias_schema = {**key_schema, "description": f"Alias of {usual_name(key)}."}
-        section["properties"] |= dict.fromkeys(names, alias_schema) | {usual_name(key): key_schema}
+        alias_schema = {**key_schema, "description": f"Alias of {name}."}
+        section["properties"] |= dict.fromkeys(aliases, alias_schema)
         for index, alias in enumerate(aliases, start=1):
             forbidden_names = dict.fromkeys(names[:index], False)
             section.setdefault("dependentSchemas", {})[alias] = {"properties": forbidden_names}

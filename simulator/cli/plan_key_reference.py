@@ -10,13 +10,11 @@ import json
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from rehearsal.simulator.key_names import USUAL_NAMES, usual_name
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_file import PlanFile
 from rehearsal.simulator.planning.tables.key_aliases import (
     ALIASES,
     BOOLEAN_ALIASES,
-    display_key,
 )
 from rehearsal.simulator.planning.tables.section_registry import ARRAY_TABLES, SECTIONS, TEXT_KEYS
 from rehearsal.simulator.planning.tables.short_keys import EVERYDAY_KEYS
@@ -45,8 +43,6 @@ simulate schema --markdown
 * A default of – means that the key is optional; its description gives the behaviour.
 * An alias works wherever its key does: in files, `--set`, `--over` and Python. Setting
   a key under two names is an error.
-* A few keys have a *stored name*, which also works as an alias. Output that programs
-  read keeps it: JSON, CSV, `Plan.dump`, a plan's attributes and imported plans.
 * Outside files, the end of a key is enough: `--set nodes=4`.
 * `simulate check PLAN.toml` reports every error in a plan, with its line and a fix.
 """
@@ -71,7 +67,7 @@ def key_reference() -> str:
 
 
 def _format_everyday_keys() -> str:
-    """Format the keys that most plans get by with, by their usual names."""
+    """Format the keys that most plans get by with."""
     tables = {key.rpartition(".")[0] for key in EVERYDAY_KEYS}
     schemas = {table: SECTIONS[table].model_json_schema() for table in tables}
     rows = []
@@ -80,7 +76,7 @@ def _format_everyday_keys() -> str:
         schema = schemas[table]
         is_required = name in schema.get("required", ())
         value = schema["properties"][name]
-        rows.append(_format_key_row(table, name, value, display_key(key), is_required=is_required))
+        rows.append(_format_key_row(table, name, value, key, is_required=is_required))
     introduction = f"Most plans need only these {len(rows)} keys. The later sections list all keys."
     return "\n".join(["## Everyday keys", "", introduction, "", *_TABLE_HEADER, *rows, ""])
 
@@ -99,7 +95,7 @@ def _format_section(title: str, section_name: str, schema: Mapping[str, Any]) ->
             section_name,
             key,
             value,
-            usual_name(f"{section_name}.{key}"),
+            key,
             is_required=key in required,
         )
         for key, value in schema["properties"].items()
@@ -120,11 +116,9 @@ def _format_key_row(
         functions = ", or a function" if key in FUNCTION_KEYS else ""
         description += f" Only with scheme {_format_code_list(schemes)}{functions}."
     dotted_key = f"{section_name}.{key}"
-    if aliases := [name for name in ALIASES.get(dotted_key, ()) if name != usual_name(dotted_key)]:
+    if aliases := ALIASES.get(dotted_key):
         noun = "Aliases" if len(aliases) > 1 else "Alias"
         description += f" {noun}: {_format_code_list(aliases)}."
-    if dotted_key in USUAL_NAMES:
-        description += f" Stored name: `{key}`."
     allowed = [*_iter_allowed_values(value)]
     for flag, equivalent in BOOLEAN_ALIASES.get(dotted_key, {}).items():
         allowed.append(f"{_format_code(flag)} for `{equivalent}`")

@@ -269,7 +269,7 @@ def test_titles_name_keys_in_words_and_rows_keep_the_dotted_key():
     assert "gpus_per_node 2 -> 4" in rh.compare(TABLES, overrides={"gpus_per_node": 4}).text()
 
 
-@pytest.mark.parametrize("name", ["lora_rank", "lora_rank"])
+@pytest.mark.parametrize("name", ["lora_rank", "adapter_rank"])
 def test_errors_show_a_key_as_written(tmp_path, name):
     (tmp_path / "plan.toml").write_text(TEXT.replace("seq_len = 512", f"{name} = -1"), "utf-8")
     with pytest.raises(PlanError, match=f"model.{name}: must be") as error:

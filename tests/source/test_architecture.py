@@ -16,7 +16,7 @@ ALLOWED_IMPORTS["calibration"] = "models topologies simulator"
 PROJECT_PACKAGES = set(ALLOWED_IMPORTS)
 # The parts of simulator/, lowest first, as in docs/architecture.md.
 LAYERS = [
-    *("version", "key_names", "errors", "process", "primitives", "cost_models", "planning"),
+    *("version", "errors", "process", "primitives", "cost_models", "planning"),
     *("lowering", "pricing", "engines", "memory", "prediction", "output", "api"),
     *("analyses", "interop", "cli"),
 ]

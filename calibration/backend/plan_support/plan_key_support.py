@@ -29,7 +29,6 @@ from rehearsal.simulator.cost_models.collectives.algorithm_choice import (
 from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.interop.conventions import NCCL_DISABLE_VARIABLES, SOCKETS_KEY
 from rehearsal.simulator.interop.nccl_variables import build_nccl_variables
-from rehearsal.simulator.key_names import usual_key
 from rehearsal.simulator.planning.model_setup.model_builder import VISION_KEYS, build_model
 from rehearsal.simulator.planning.network.unseen_links import has_unseen_links
 from rehearsal.simulator.planning.plan import Plan
@@ -499,7 +498,7 @@ class KeyChange(NamedTuple):
             "default" if value is None else toml_value(value) for value in (self.planned, self.used)
         )
         reason = f" ({self.reason})" if self.reason else ""
-        return f"{usual_key(self.key)}: {' → '.join(dict.fromkeys((planned, used)))}{reason}"
+        return f"{self.key}: {' → '.join(dict.fromkeys((planned, used)))}{reason}"
 
 
 def apply_backend_overrides(plan: Plan) -> Plan:

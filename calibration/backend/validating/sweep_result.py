@@ -27,7 +27,6 @@ from rehearsal.calibration.backend.validating.validation import (
 from rehearsal.calibration.backend.validating.validation_file import Origin
 from rehearsal.simulator.analyses.point_columns import list_setting_columns
 from rehearsal.simulator.api import Result
-from rehearsal.simulator.key_names import usual_key
 from rehearsal.simulator.output.table import Column, Table, build_row
 from rehearsal.simulator.output.table_report import TableReport
 from rehearsal.simulator.planning.variants import GPUS_KEY
@@ -239,7 +238,7 @@ class SweepValidation(RatioVerdicts):
     def _explain_unchecked(self, pair: Pair) -> str:
         if not isnan(self._ratios[pair].measured):
             if key := self._find_described_difference(pair):
-                return f"the same machines ran both, so {usual_key(key)} is wrong for one of them"
+                return f"the same machines ran both, so {key} is wrong for one of them"
             is_launch_bound = any(self.points[index].is_launch_bound for index in pair)
             return "a point is launch-bound" if is_launch_bound else ""
         runs = [self.points[index].comparison for index in pair]
@@ -358,7 +357,7 @@ class SweepValidation(RatioVerdicts):
             number = next(n for n, point in enumerate(self.points, 1) if point is self.baseline)
             yield f"Speedups are throughputs relative to row {number}."
         runs = [comparison.measured for comparison in self.comparisons]
-        if keys := dict.fromkeys(usual_key(each.key) for run in runs for each in run.changes):
+        if keys := dict.fromkeys(each.key for run in runs for each in run.changes):
             yield f"Changed in both the runs and their predictions: {', '.join(keys)}."
         if any(run.gap and run.gap.is_large for run in runs):
             yield f"The backend runs other jobs than the plan describes; {EXPORT_ADVICE}."

@@ -9,10 +9,10 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from rehearsal.simulator.analyses.named_variants import VARIANT_KEY, expand_variant
-from rehearsal.simulator.key_names import LABEL_KEYS
 from rehearsal.simulator.output.reporting.key_words import label_value, name_key, name_value
 from rehearsal.simulator.planning.parallelism_kinds import KIND_KEY, is_layout_key
 from rehearsal.simulator.planning.plan_file import PlanFile
+from rehearsal.simulator.planning.text.swept_values import LABEL_KEYS
 from rehearsal.simulator.planning.variants import (
     GPUS_KEY,
     find_kept_nics,

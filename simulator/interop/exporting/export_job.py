@@ -14,7 +14,6 @@ from rehearsal.models.printable_text import replace_unprintable
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.interop.conventions import ASSUMED_KEYS_HEADER, UNSET_VALUE
 from rehearsal.simulator.interop.exporting.nccl_algorithm import NcclAlgorithm
-from rehearsal.simulator.key_names import usual_key
 from rehearsal.simulator.planning.hardware.node_devices import (
     count_nodes_by_device,
     list_node_kinds,
@@ -279,9 +278,9 @@ def _format_node_ranks(label: str, is_member: Sequence[bool]) -> list[str]:
 def _format_key(key: str, value: Any) -> str:
     """Format a line of the header, with quantities in handy units."""
     if value is None:
-        return f"  {usual_key(key)} = {UNSET_VALUE}"
+        return f"  {key} = {UNSET_VALUE}"
     short_value = tomllib.loads(to_short_toml({"value": value}))["value"]
-    return f"  {usual_key(key)} = {toml_value(short_value)}"
+    return f"  {key} = {toml_value(short_value)}"
 
 
 def get_plan_value(plan: Plan | ResolvedPlan, key: str) -> Any:

@@ -19,7 +19,6 @@ from rehearsal.simulator.interop.importing.questions import (
     Question,
 )
 from rehearsal.simulator.interop.importing.unread_options import OFF_VALUES
-from rehearsal.simulator.key_names import usual_key
 
 _BATCH = r"batch_?size|(^|_)(batch|bsz?|mbs|gbs)$|batch_per"
 _PATTERNS = {
@@ -137,10 +136,7 @@ def _mark_as_guess(key: str, remark: str, builder: PlanBuilder) -> None:
         builder.replace_with_guess(key, builder.values[key], remark)
     else:
         # Warnings with one reason are merged, so the reason has to name its key.
-        shown = usual_key(key)
-        builder.warn(
-            f"{shown} is left at its default", f"{remark}; change with --set {shown}=…", key
-        )
+        builder.warn(f"{key} is left at its default", f"{remark}; change with --set {key}=…", key)
 
 
 def _value_suggests_key(setting: str, key: str) -> bool:

@@ -11,7 +11,6 @@ from rehearsal.simulator.interop.importing.launch_command import LaunchCommand
 from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
 from rehearsal.simulator.interop.importing.tracked_settings import flatten_config
 from rehearsal.simulator.interop.importing.value_parsing import parse_int
-from rehearsal.simulator.key_names import usual_key
 from rehearsal.topologies.long_numbers import find_long_number, iter_long_numbers
 
 _COUNTS_BY_PLAN_KEY = {
@@ -57,7 +56,7 @@ def check_counts(files: JobFiles, launch: LaunchCommand | None, builder: PlanBui
                 is_automatic = count == -1 and name in _AUTOMATIC_AT_MINUS_ONE
                 if count is not None and count < 1 and not is_automatic:
                     problem = f"is {count}, but must be at least 1"
-                    hint = f"correct it, or add --set {usual_key(key)}=…"
+                    hint = f"correct it, or add --set {key}=…"
                     issue = PlanIssue(name, problem, hint, _find_line(name, input_file.text), 1)
                     raise PlanError([issue], str(input_file.path))
 

@@ -9,7 +9,6 @@ from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.interop.importing.job_files import InputFile
 from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
 from rehearsal.simulator.interop.importing.questions import Question
-from rehearsal.simulator.key_names import usual_key
 from rehearsal.simulator.planning.text.toml_writer import toml_comment
 
 _UNANSWERED = "?"
@@ -25,9 +24,9 @@ def list_open_questions(
     for setting, question in builder.questions:
         key = question.key
         if key in stated_keys or (key == "model.name" and builder.has_user_architecture):
-            builder.ignore(setting, f"replaced by the stated {usual_key(key)}")
+            builder.ignore(setting, f"replaced by the stated {key}")
         elif question.is_moot_if_set and key in builder.values:
-            builder.warn(setting, f"not modelled together with {usual_key(key)}")
+            builder.warn(setting, f"not modelled together with {key}")
         else:
             settings_by_question.setdefault(question, {})[setting] = None
     job_files = list(files)
@@ -47,8 +46,8 @@ def _describe(question: Question, settings: list[str], files: list[InputFile]) -
     located = ", ".join(f"{setting}{_locate(setting, files)}" for setting in settings)
     # Comments have no control characters, which a terminal would interpret.
     problem = toml_comment(f"{located}: {question.problem}")[2:]
-    hint = f"add --set {usual_key(question.key)}=… {question.choices}"
-    return PlanIssue(question.key, problem, hint, shown_key=usual_key(question.key))
+    hint = f"add --set {question.key}=… {question.choices}"
+    return PlanIssue(question.key, problem, hint)
 
 
 def _locate(setting: str, files: list[InputFile]) -> str:

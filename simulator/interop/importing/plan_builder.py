@@ -12,7 +12,6 @@ from rehearsal.models.transformer_layers.transformer_shape import TransformerSha
 from rehearsal.simulator.errors import PlanIssue, RehearsalError
 from rehearsal.simulator.interop.importing.questions import Question
 from rehearsal.simulator.interop.importing.value_parsing import parse_int
-from rehearsal.simulator.key_names import usual_key
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES
 from rehearsal.simulator.planning.libraries.traits import Traits
 from rehearsal.simulator.planning.model_setup.model_builder import FINETUNING_KEYS, build_model
@@ -149,7 +148,7 @@ class PlanBuilder:
         if self.revisions.get(key) is not None:
             remark += f", but {toml_value(value)} would make the plan invalid"
             value = self.revisions[key]
-        self.set(key, value, f"{_GUESS_PREFIX}: {remark}; change with --set {usual_key(key)}=…")
+        self.set(key, value, f"{_GUESS_PREFIX}: {remark}; change with --set {key}=…")
 
     def replace_with_guess(self, key: str, value: Any, remark: str) -> None:
         """Set a plan key to a guess in place of its current value."""
@@ -248,7 +247,7 @@ class PlanBuilder:
     def warnings(self) -> tuple[str, ...]:
         """Return one warning line per guessed value and per reason for ignoring settings."""
         guesses = (
-            f"{usual_key(key)} = {toml_value(value)} is {self.notes[key]}"
+            f"{key} = {toml_value(value)} is {self.notes[key]}"
             for key, value in self.values.items()
             if self.is_guess(key)
         )

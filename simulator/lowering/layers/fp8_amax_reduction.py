@@ -1,8 +1,8 @@
 """The amax all-reduces of FP8 delayed scaling.
 
 Each cast kernel records its tensor's largest magnitude (amax). After every pass of a stage, one
-small blocking all-reduce combines them across `training.amax_reduction_group`. Per GEMM it carries three
-amaxes after a forward pass (input, weight, output) and two after a backward pass.
+small blocking all-reduce combines them across `training.amax_reduction_group`. Per GEMM it carries
+three amaxes after a forward pass (input, weight, output) and two after a backward pass.
 
 Limits: the kernels that turn amaxes into scales are free (one in total since 2024, several per GEMM
 before). So is waiting for a late rank.

@@ -28,7 +28,6 @@ from rehearsal.simulator.planning.tables.cluster import find_first_device
 from rehearsal.simulator.planning.tables.key_aliases import (
     display_key,
     key_and_aliases,
-    respell_text,
 )
 from rehearsal.simulator.planning.tables.network_value_types import NodeTopology, Topology
 from rehearsal.simulator.planning.tables.section_registry import SECTIONS, plan_keys
@@ -320,7 +319,7 @@ def _key_rows() -> list[CatalogueRow]:
         field = next(field for own_name, field in fields if (field.alias or own_name) == name)
         shown_key = display_key(key)
         others = [other.rpartition(".")[2] for other in key_and_aliases(key) if other != shown_key]
-        summary = respell_text(field.description or "").partition(". ")[0].removesuffix(".")
+        summary = (field.description or "").partition(". ")[0].removesuffix(".")
         rows.append({"name": shown_key, "also": ", ".join(others), "description": summary})
     return rows
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from rehearsal.models.model import Model
-from rehearsal.simulator.key_names import usual_key
 from rehearsal.simulator.memory.breakdown import EVALUATION_PASS, LOADING
 from rehearsal.simulator.memory.oom_risk import peak_interval, risks_allocator_retries
 from rehearsal.simulator.output.reporting import rollout as rollout_text
@@ -217,7 +216,7 @@ def collect_warnings(result: Prediction) -> list[str]:
 def list_memory_advice(result: Prediction) -> list[str]:
     """Return the lines on how to launch the job or avoid an OOM; none if it fits safely."""
     if failures := list_launch_failures(get_resolved_plan(result)):
-        hints = (f"{usual_key(issue.key)}: {issue.hint}" for issue in failures)
+        hints = (f"{issue.key}: {issue.hint}" for issue in failures)
         return [*dict.fromkeys(hints), *list_remedy_lines(result)]
     if result.fits == "yes":
         return []

@@ -1,5 +1,7 @@
 """Aliases of plan keys: the names used by Megatron-LM, DeepSpeed and Hugging Face.
 
+A few, such as `devices_per_node`, are instead the names in files that version 0.9 wrote.
+
 An alias belongs to the same section as its key and has exactly the same meaning. Aliases are
 resolved when a plan is read, so dumps and hashes contain only canonical keys.
 """
@@ -10,14 +12,12 @@ import re
 from collections.abc import Mapping
 from typing import Any, Self
 
-from rehearsal.simulator.key_names import USUAL_NAMES, usual_key
-
 ALIASES: Mapping[str, tuple[str, ...]] = {
     "model.layers": ("num_layers", "num_hidden_layers"),
     "model.hidden": ("hidden_size",),
     "model.heads": ("num_attention_heads",),
     "model.kv_heads": ("num_key_value_heads", "num_query_groups"),
-    "model.head_width": ("head_dim", "kv_channels"),
+    "model.head_dim": ("kv_channels", "head_width"),
     "model.feed_forward": ("intermediate_size", "ffn_hidden_size"),
     "model.sequence_length": ("seq_len", "seq_length"),
     "model.vocabulary": ("vocab_size",),
@@ -28,13 +28,13 @@ ALIASES: Mapping[str, tuple[str, ...]] = {
     "model.dense_layers": ("first_k_dense_replace",),
     "model.node_limit": ("topk_group", "moe_router_group_topk"),
     "model.capacity_factor": ("moe_expert_capacity_factor",),
-    "model.query_rank": ("q_lora_rank",),
-    "model.kv_rank": ("kv_lora_rank",),
-    "model.plain_width": ("qk_nope_head_dim",),
-    "model.rotary_width": ("qk_rope_head_dim",),
-    "model.value_width": ("v_head_dim",),
-    "model.adapter_rank": ("lora_rank",),
-    "model.adapter_matrices": ("lora_targets", "target_modules"),
+    "model.q_lora_rank": ("query_rank",),
+    "model.kv_lora_rank": ("kv_rank",),
+    "model.qk_nope_head_dim": ("plain_width",),
+    "model.qk_rope_head_dim": ("rotary_width",),
+    "model.v_head_dim": ("value_width",),
+    "model.lora_rank": ("adapter_rank",),
+    "model.lora_targets": ("target_modules", "adapter_matrices"),
     "model.double_quantization": ("bnb_4bit_use_double_quant",),
     "model.quantize_experts": ("quantize_moe_experts",),
     "model.tied_embeddings": ("tie_word_embeddings",),
@@ -59,10 +59,10 @@ ALIASES: Mapping[str, tuple[str, ...]] = {
     "parallelism.overlap_sends": ("overlap_p2p_comm",),
     "parallelism.overlap_passes": ("overlap_moe_expert_parallel_comm",),
     "parallelism.recompute": ("activation_checkpointing", "gradient_checkpointing"),
-    "parallelism.recompute_divided": ("distribute_saved_activations", "partition_activations"),
+    "parallelism.distribute_saved_activations": ("partition_activations", "recompute_divided"),
     "training.precision": ("dtype",),
     "training.gradient_precision": ("reduce_dtype",),
-    "training.scale_group": ("amax_reduction_group",),
+    "training.amax_reduction_group": ("scale_group",),
     "training.permute_fusion": ("moe_permute_fusion",),
     "training.router_fusion": ("moe_router_fusion",),
     "training.cuda_graph_modules": ("cuda_graph_scope",),
@@ -77,13 +77,13 @@ ALIASES: Mapping[str, tuple[str, ...]] = {
     "synchronization.bucket": ("bucket_size",),
     "cluster.device": ("gpu",),
     "cluster.nodes": ("num_nodes", "nnodes"),
-    "cluster.devices_per_node": ("gpus_per_node", "nproc_per_node"),
-    "cluster.switch_sums": ("nvls",),
+    "cluster.gpus_per_node": ("nproc_per_node", "devices_per_node"),
+    "cluster.nvls": ("switch_sums",),
     "cluster.peer_to_peer": ("p2p",),
     "cluster.groups.device": ("gpu",),
     "cluster.groups.nodes": ("num_nodes", "nnodes"),
-    "cluster.node.adapters_on": ("nics_on",),
-    "cluster.network.adapters_per_node": ("nics_per_node",),
+    "cluster.node.nics_on": ("adapters_on",),
+    "cluster.network.nics_per_node": ("adapters_per_node",),
     "run.tokens": ("train_tokens",),
     "run.samples": ("train_samples",),
     "run.steps": ("max_steps", "train_iters"),
@@ -106,11 +106,6 @@ _KEY_BY_ALIAS = {
 }
 _SECTIONS_WITH_ALIASES = frozenset(key.rpartition(".")[0] for key in ALIASES)
 _INDEX = re.compile(r"\[-?\d+\]")
-_UNUSUAL_NAME = re.compile(
-    # Quoted words are the user's.
-    rf"(?<![\w'/-])({'|'.join(key.rpartition('.')[2] for key in USUAL_NAMES)})\b"
-)
-_KEY_BY_UNUSUAL_NAME = {key.rpartition(".")[2]: key for key in USUAL_NAMES}
 
 
 class WrittenKey(str):  # noqa: SLOT000 - it has an attribute
@@ -129,18 +124,18 @@ class WrittenKey(str):  # noqa: SLOT000 - it has an attribute
 
 
 def display_key(key: str) -> str:
-    """Return a key as the user wrote it or, if that is unknown, by its usual name.
+    """Return a key as the user wrote it or, if that is unknown, as it is.
 
-    >>> display_key("model.adapter_rank"), display_key(WrittenKey("cluster.device", "gpu"))
+    >>> display_key("model.lora_rank"), display_key(WrittenKey("cluster.device", "gpu"))
     ('model.lora_rank', 'gpu')
     """
-    return key.spelling if isinstance(key, WrittenKey) else usual_key(key)
+    return key.spelling if isinstance(key, WrittenKey) else key
 
 
 def shortest_name(key: str) -> str:
     """Return the end of `display_key(key)` that heads a column.
 
-    >>> shortest_name("cluster.network.adapters_per_node"), shortest_name("run.prices.h100")
+    >>> shortest_name("cluster.network.nics_per_node"), shortest_name("run.prices.h100")
     ('nics_per_node', 'prices.h100')
     """
     if "]." in key:  # the name alone would not say which table it is in
@@ -164,20 +159,11 @@ def shortest_name(key: str) -> str:
     return ".".join(display_key(key).split(".")[-num_parts:])
 
 
-def respell_text(text: str, names: Mapping[str, str] = USUAL_NAMES) -> str:
-    """Replace the keys of `USUAL_NAMES` in a message with their names in `names`.
-
-    >>> respell_text("cluster.devices_per_node is not set")
-    'cluster.gpus_per_node is not set'
-    """
-    return _UNUSUAL_NAME.sub(lambda match: names[_KEY_BY_UNUSUAL_NAME[match[1]]], text)
-
-
 def canonical_key(key: str) -> str:
     """Return the dotted key that an alias stands for; other keys are unchanged.
 
-    >>> canonical_key("cluster.gpus_per_node"), canonical_key("cluster.nodes")
-    ('cluster.devices_per_node', 'cluster.nodes')
+    >>> canonical_key("cluster.nproc_per_node"), canonical_key("cluster.nodes")
+    ('cluster.gpus_per_node', 'cluster.nodes')
     """
     if "[" in key and (canonical := _KEY_BY_ALIAS.get(_INDEX.sub("", key))):
         return f"{key.rpartition('.')[0]}.{canonical.rpartition('.')[2]}"

@@ -7,11 +7,9 @@ from dataclasses import replace
 from typing import Any
 
 from rehearsal.simulator.errors import PlanIssue
-from rehearsal.simulator.key_names import USUAL_NAMES
 from rehearsal.simulator.planning.tables.key_aliases import (
     canonical_key,
     display_key,
-    respell_text,
 )
 from rehearsal.simulator.planning.text.overrides import Override
 
@@ -21,7 +19,7 @@ _MAX_TABLE_DEPTH = 3  # as in cluster.network.link
 def respell_issues(
     issues: Iterable[PlanIssue], tables: Mapping[str, Any], overrides: Iterable[Override] = ()
 ) -> list[PlanIssue]:
-    """Return the issues with each key as written in `tables` or `overrides`, or by its usual name.
+    """Return the issues with each key as written in `tables` or `overrides`.
 
     `PlanIssue.key` stays canonical, for programs.
     """
@@ -34,17 +32,9 @@ def respell_issues(
     respelled = []
     for issue in issues:
         key = issue.key
-        new_issue = issue
-        # An issue about an alias itself names both spellings on purpose.
-        if canonical_key(key) == key:
-            table, dot, _ = key.rpartition(".")
-            new_issue = replace(
-                issue,
-                shown_key=f"{table}{dot}{names[key]}" if key in names else display_key(key),
-                problem=respell_text(issue.problem, {**USUAL_NAMES, **names}),
-                hint=respell_text(issue.hint, {**USUAL_NAMES, **names}),
-            )
-        respelled.append(new_issue)
+        table, dot, _ = key.rpartition(".")
+        shown_key = f"{table}{dot}{names[key]}" if key in names else display_key(key)
+        respelled.append(replace(issue, shown_key=shown_key))
     return respelled
 
 

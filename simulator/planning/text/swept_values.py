@@ -8,10 +8,12 @@ from re import match, split
 from typing import Any, TypeVar
 
 from rehearsal.simulator.errors import PlanError, PlanIssue
-from rehearsal.simulator.key_names import LABEL_KEYS
 from rehearsal.simulator.planning.tables.short_keys import expand_value_key
 from rehearsal.simulator.planning.text.overrides import Overrides, parse_value, to_overrides
 from rehearsal.simulator.primitives.value_ranges import RANGE_HELP, expand_range
+
+LABEL_KEYS = frozenset({"cluster.network.seed", "parallelism.zero", "training.fraction"})
+"""The numbers of these keys are labels: their ranges count by one, and they have no curves."""
 
 T = TypeVar("T")
 

@@ -68,7 +68,8 @@ micro = 2
 
 MLA = LLAMA.replace(
     "kv_heads = 2",
-    "q_lora_rank = 24\nkv_lora_rank = 16\nqk_nope_head_dim = 8\nqk_rope_head_dim = 4\nv_head_dim = 6",
+    "q_lora_rank = 24\nkv_lora_rank = 16\nqk_nope_head_dim = 8\n"
+    "qk_rope_head_dim = 4\nv_head_dim = 6",
 )
 
 MOE = f"""

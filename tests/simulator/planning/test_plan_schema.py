@@ -10,7 +10,6 @@ import pytest
 from rehearsal.simulator.cli.command_io import load_plan
 from rehearsal.simulator.cli.plan_json_schema import json_schema
 from rehearsal.simulator.cli.plan_key_reference import key_reference
-from rehearsal.simulator.key_names import usual_name
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.section_registry import (
     ARRAY_TABLES,
@@ -232,7 +231,6 @@ def test_plan_key_reference_page_has_a_table_row_for_each_key() -> None:
         lines = sections[heading].splitlines()
         key_rows = [line for line in lines if line.startswith("| `")]
         keys = [key for key in table_keys(section_name) if f"{section_name}.{key}" not in SECTIONS]
-        names = [usual_name(f"{section_name}.{key}") for key in keys]
-        assert [row.split("`")[1] for row in key_rows] == names
+        assert [row.split("`")[1] for row in key_rows] == keys
         # An unescaped `|` in a cell would start a new cell.
         assert all(row.replace("\\|", "").count("|") == 5 for row in key_rows)

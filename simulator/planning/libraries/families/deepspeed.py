@@ -190,7 +190,9 @@ DEEPSPEED_OPTIONS = OptionNames(
         "parallelism.context": "sequence_parallel_size",
         "parallelism.expert": "expert_parallel.autoep_size",
         "parallelism.recompute": "pipeline.activation_checkpoint_interval",
-        "parallelism.distribute_saved_activations": "activation_checkpointing.partition_activations",
+        "parallelism.distribute_saved_activations": (
+            "activation_checkpointing.partition_activations"
+        ),
         "training.optimizer": "optimizer.type",
         "training.offload": "zero_optimization.offload_optimizer",
         "training.offload_fraction": "zero_optimization.offload_optimizer.ratio",
