@@ -25,7 +25,7 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
-          fetch-depth: 0 # the history shows which tests a change touched
+          fetch-depth: 0 # the history selects the shard and the touched tests
       - uses: actions/setup-python@v5
         with:
           python-version: "3.11"

@@ -25,6 +25,7 @@ QUICK_BUDGET = 140.0
 SMALL_CASE_TIME = 0.25
 SMALL_FIRST_CASE_TIME = 0.5
 SHARD_BUDGET = 700.0
+TOUCHED_BUDGET = 100.0
 # A shard on other releases must first install them.
 INSTALL_TIME_BY_RELEASES = {"pinned": 0.0, "newest": 200.0, "oldest": 250.0}
 _REPORT_TIME = 0.004  # that pytest spends on a case outside its worker
@@ -130,6 +131,22 @@ class Tiers:
             return case in shard.cases
         # On the pinned releases, an earlier tier has already run it.
         return shard.releases != "pinned"
+
+    def select_touched(self, functions):
+        """Return the rotating cases of some functions that CI runs before their shard's turn.
+
+        The cheapest functions come first, and a budget keeps CI short after a wide change.
+        """
+        groups = []
+        for function in sorted(functions):
+            cases = self._cases_by_function.get(function, [])
+            groups.append([case for case in cases if self._rotates_on("pinned", case)])
+        selected = set()
+        for cases in sorted(groups, key=lambda cases: sum_costs(cases, self.costs)):
+            if sum_costs(selected.union(cases), self.costs) > TOUCHED_BUDGET:
+                break
+            selected.update(cases)
+        return selected
 
     def _rotates_on(self, releases, case):
         needs_extras = case.file in EXTRAS_FILES

@@ -11,11 +11,10 @@ from tests.tiers.costs import Case
 from tests.tiers.files import (
     EXTRAS_FILES,
     GATE_FILES,
-    MOCK_GPU_FILES,
     NEWEST_RELEASE_FILES,
     OLDEST_RELEASE_FILES,
 )
-from tests.tiers.rotation import find_touched_functions, get_shard_number
+from tests.tiers.history import find_touched_functions, get_shard_number
 
 TIER_CHOICES = ("quick", "gate", "small", "shard", "changed")
 COLLECTED_ITEMS = pytest.StashKey[list]()
@@ -47,6 +46,10 @@ class Selection:
     def touched_functions(self):
         return find_touched_functions()
 
+    @cached_property
+    def touched_cases(self):
+        return self.tiers.select_touched(self.touched_functions)
+
     def imports(self, file):
         """Return whether a test file can have selected cases."""
         if self._releases == "newest":
@@ -56,7 +59,7 @@ class Selection:
         if self._names == {"quick"}:
             return file not in EXTRAS_FILES
         if self._names == {"shard"}:
-            return any(case.file == file for case in self.shard.cases | self.touched_functions)
+            return any(case.file == file for case in self.shard.cases | self.touched_cases)
         return True
 
     def selects(self, case, *, needs_extras):
@@ -72,9 +75,7 @@ class Selection:
             return False
         if self.shard.releases == self._releases and self.tiers.is_in_shard(case, self.shard):
             return True
-        # A touched test does not wait for its shard's turn.
-        is_touched = tier == "rotating" and case.function in self.touched_functions
-        return is_touched and get_usual_releases(case) == self._releases
+        return self._releases == "pinned" and case in self.touched_cases
 
     def pytest_sessionstart(self, session):
         self._reporter = session.config.pluginmanager.get_plugin("terminalreporter")
@@ -130,11 +131,6 @@ class Selection:
         terminalreporter.line(f"Left out {num_left_out:,} cases, which `make test-all` runs.")
         if num_unmeasured := self._counts["unmeasured"]:
             terminalreporter.line(f"Cases without a cost: {num_unmeasured}. Run `make costs`.")
-
-
-def get_usual_releases(case):
-    """Return the releases that a case needs: the mock GPU has a CUDA build of torch."""
-    return "newest" if case.file in MOCK_GPU_FILES else "pinned"
 
 
 def _get_position(item):

@@ -9,12 +9,12 @@ from statistics import mean
 import pytest
 
 from tests.paths import TESTS_DIR
-from tests.tiers import assignment, costs, rotation
-from tests.tiers.__main__ import list_targets, main
+from tests.tiers import assignment, costs, history
+from tests.tiers.__main__ import describe_rotation, list_targets
 from tests.tiers.assignment import INSTALL_TIME_BY_RELEASES, Shard, Tiers
 from tests.tiers.costs import Case, Cost, load_costs, sum_costs
 from tests.tiers.files import GATE_FUNCTIONS, MOCK_GPU_FILES, find_files
-from tests.tiers.rotation import find_changed_names, find_touched_functions
+from tests.tiers.history import find_changed_names, find_touched_functions, get_shard_number
 from tests.tiers.selection import COLLECTED_ITEMS, Selection, needs_extras
 
 MAX_UNMEASURED = 200
@@ -127,18 +127,28 @@ def test_the_users_of_a_costly_fixture_stay_in_one_shard():
     assert [shard.cases for shard in Tiers(together | apart).shards] == [{*together}, {*apart}]
 
 
-@pytest.mark.parametrize(
-    ("file", "releases", "target"),
-    [("test_a.py", "pinned", "test-pinned"), (MOCK_GPU_FILES[0], "newest", "test-cuda")],
-    ids=["CPU", "mock GPU"],
-)
-def test_a_touched_test_runs_in_the_turn_of_another_shard(file, releases, target):
-    touched, other = Case(file, "test_touched[1]"), Case(file, "test_other")
-    tiers = Tiers({touched: Cost(999.0), other: Cost(999.0)})
+def test_the_cheapest_touched_tests_run_in_the_turn_of_another_shard(monkeypatch):
+    monkeypatch.setattr(assignment, "QUICK_BUDGET", 0.0)
+    time = assignment.TOUCHED_BUDGET / 5
+    cheap = [Case("test_b.py", f"test_cheap[{index}]") for index in range(2)]
+    costly, untouched = Case("test_a.py", "test_costly"), Case("test_b.py", "test_untouched")
+    mock_gpu = Case(MOCK_GPU_FILES[0], "test_needs_another_torch")
+    tiers = Tiers(
+        dict.fromkeys([*cheap, untouched, mock_gpu], Cost(time)) | {costly: Cost(4 * time)}
+    )
     shard = Shard("oldest", frozenset())
     cases = dict.fromkeys(tiers.costs, False)
-    assert select(tiers, ["shard"], releases, cases, shard, touched=[touched.function]) == [touched]
-    assert list_targets(shard, [touched.function]) == [target, "test-oldest"]
+    touched = [cheap[0].function, costly, mock_gpu]
+    assert select(tiers, ["shard"], "pinned", cases, shard, touched=touched) == cheap
+    assert list_targets(shard, cheap) == ["test-pinned", "test-oldest"]
+    assert list_targets(shard, []) == ["test-oldest"]
+
+
+def test_measuring_takes_every_new_or_touched_case_whatever_its_cost():
+    new, touched, other = (Case("test_a.py", f"test_{name}") for name in "abc")
+    tiers = Tiers(dict.fromkeys([touched, other], Cost(2 * assignment.TOUCHED_BUDGET)))
+    cases = dict.fromkeys([new, touched, other], False)
+    assert select(tiers, ["changed"], "pinned", cases, touched=[touched]) == [new, touched]
 
 
 MODULE = """
@@ -165,44 +175,86 @@ def test_an_edit_touches_the_tests_that_depend_on_it(edited, expected):
     assert find_changed_names(MODULE, MODULE.replace(edited, "0")) == expected
 
 
-def test_touched_tests_count_from_the_last_change_of_the_shard(tmp_path, monkeypatch):
+def enter_checkout(folder, monkeypatch):
+    monkeypatch.setattr(history, "ROOT", folder)
+    monkeypatch.setattr(history, "COSTS_FILE", folder / "costs.json")
+
+
+def run_git(folder, *arguments):
+    git = ["git", "-C", folder, "-c", "user.name=test", "-c", "user.email=test@localhost"]
+    subprocess.run([*git, *arguments], check=True, capture_output=True)
+
+
+def commit(folder, path, text):
+    (folder / path).write_text(text)
+    run_git(folder, "add", ".")
+    run_git(folder, "commit", "-m", path)
+
+
+@pytest.fixture
+def checkout(tmp_path, monkeypatch):
+    """A repository with two commits: a test file, and then its costs."""
     for name in [name for name in os.environ if name.startswith("GIT_")]:
-        monkeypatch.delenv(name)  # in a hook, these would point at the checkout
+        monkeypatch.delenv(name)  # in a hook, these would point at the real checkout
+    monkeypatch.delenv("SHARD", raising=False)
     monkeypatch.setenv("GIT_CONFIG_GLOBAL", os.devnull)
-    monkeypatch.setattr(rotation, "ROOT", tmp_path)
-    monkeypatch.setattr(rotation, "SHARD_FILE", tmp_path / "shard.txt")
+    folder = tmp_path / "checkout"
+    (folder / "tests/moved").mkdir(parents=True)
+    run_git(folder, "init")
+    commit(folder, "tests/test_a.py", MODULE)
+    commit(folder, "costs.json", "1")
+    enter_checkout(folder, monkeypatch)
+    return folder
 
-    def commit(path, text):
-        (tmp_path / path).write_text(text)
-        git = ["git", "-C", tmp_path, "-c", "user.name=test", "-c", "user.email=test@localhost"]
-        for arguments in (["init"], ["add", "."], ["commit", "-m", path]):
-            subprocess.run([*git, *arguments], check=True, capture_output=True)
 
-    (tmp_path / "tests/moved").mkdir(parents=True)
-    assert find_touched_functions() == set()  # without any history
-    commit("tests/test_a.py", MODULE)
-    commit("shard.txt", "1")
-    (tmp_path / "tests/test_a.py").unlink()
-    commit("tests/moved/test_a.py", MODULE.replace("3", "0"))
+def test_tests_count_as_touched_until_costs_are_committed(checkout):
+    (checkout / "tests/test_a.py").unlink()
+    commit(checkout, "tests/moved/test_a.py", MODULE.replace("3", "0"))
     assert find_touched_functions() == {Case("test_a.py", "test_plan")}
-    commit("shard.txt", "2")
-    (tmp_path / "tests/test_b.py").write_text("def test_new(): pass")
+    commit(checkout, "costs.json", "2")
+    (checkout / "tests/test_b.py").write_text("def test_new(): pass")
     assert find_touched_functions() == {Case("test_b.py", "test_new")}
 
 
-def test_the_last_shard_is_followed_by_the_first(tiers, tmp_path, monkeypatch):
-    monkeypatch.setattr("tests.tiers.__main__.SHARD_FILE", tmp_path / "shard.txt")
-    monkeypatch.setattr(sys, "argv", ["tiers", "advance"])
-    monkeypatch.setenv("SHARD", str(len(tiers.shards)))
-    main()
-    assert (tmp_path / "shard.txt").read_text() == "1\n"
+def test_each_commit_gives_the_next_shard_its_turn(checkout, monkeypatch):
+    assert get_shard_number(3) == 3
+    commit(checkout, "notes.txt", "")
+    assert get_shard_number(3) == 1
+    monkeypatch.setenv("SHARD", "3")
+    assert get_shard_number(3) == 3
+
+
+def test_a_shallow_clone_takes_the_first_shard_and_its_uncommitted_tests(
+    checkout, tiers, monkeypatch
+):
+    commit(checkout, "notes.txt", "")
+    run_git(checkout.parent, "clone", "--depth=1", checkout.as_uri(), "shallow")
+    clone = checkout.with_name("shallow")
+    enter_checkout(clone, monkeypatch)
+    (clone / "tests/test_a.py").write_text(MODULE.replace("4", "0"))
+    assert get_shard_number(5) == 1
+    assert find_touched_functions() == {Case("test_a.py", "test_other")}
+    assert "so it takes the first" in describe_rotation(tiers, 1)
+
+
+@pytest.mark.parametrize("has_git", [True, False])
+def test_an_archive_takes_the_first_shard_and_says_so(checkout, tiers, monkeypatch, has_git):
+    """It lies inside another repository, whose commits must not count."""
+    enter_checkout(checkout / "tests", monkeypatch)
+    if not has_git:
+        monkeypatch.setenv("PATH", "")
+    assert get_shard_number(5) == 1
+    assert find_touched_functions() == set()
+    description = describe_rotation(tiers, 1)
+    assert "so it takes the first" in description
+    assert "no test counts as touched" in description
 
 
 @pytest.mark.parametrize("value", ["0", "7", "x"])
 def test_an_unknown_shard_is_refused(value, monkeypatch):
     monkeypatch.setenv("SHARD", value)
     with pytest.raises(pytest.UsageError, match="from 1 to 6"):
-        rotation.get_shard_number(6)
+        get_shard_number(6)
 
 
 MEASURED_TESTS = """

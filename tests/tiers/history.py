@@ -1,6 +1,6 @@
-"""Find the shard whose turn it is, and the tests that were touched since its turn began.
+"""Read from git which shard has its turn, and which tests changed since the costs were stored.
 
-A committed number selects the shard, so a failure repeats on every machine until it is fixed.
+The number of commits selects the shard, so a commit's failure repeats on every machine.
 """
 
 import ast
@@ -10,35 +10,42 @@ from pathlib import Path
 
 import pytest
 
-from tests.tiers.costs import Case
-
-ROOT = Path(__file__).parents[2]
-SHARD_FILE = Path(__file__).with_name("shard.txt")
+from tests.paths import ROOT
+from tests.tiers.costs import COSTS_FILE, Case
 
 
 def get_shard_number(num_shards):
-    """Return the variable `SHARD`, or else the committed number. The first shard is 1."""
+    """Return the variable `SHARD`, or else the shard of this commit. The first shard is 1."""
     requested = os.environ.get("SHARD")
     if not requested:
-        # New costs may have lowered the number of shards.
-        return min(int(SHARD_FILE.read_text("utf-8")), num_shards)
+        return count_commits() % num_shards + 1
     if not requested.isdecimal() or not 1 <= int(requested) <= num_shards:
         raise pytest.UsageError(f"SHARD is {requested!r}; use a number from 1 to {num_shards}")
     return int(requested)
 
 
 def _run_git(*arguments):
-    """Return the output of git, which is empty if the command fails."""
-    command = ["git", "-C", ROOT, *arguments]
-    process = subprocess.run(command, capture_output=True, encoding="utf-8", check=False)
-    return process.stdout if process.returncode == 0 else ""
+    """Return the output of git, which is empty without git or without a repository."""
+    # An archive may be unpacked inside another repository, which git would otherwise find.
+    command = ["git", "--git-dir=.git", *arguments]
+    try:
+        return subprocess.check_output(
+            command, cwd=ROOT, stderr=subprocess.DEVNULL, encoding="utf-8"
+        )
+    except (FileNotFoundError, subprocess.CalledProcessError):
+        return ""
+
+
+def count_commits():
+    """Return the number of commits up to `HEAD`, or 0 if the checkout does not have them all."""
+    if _run_git("rev-parse", "--is-shallow-repository").strip() != "false":
+        return 0
+    return int(_run_git("rev-list", "--count", "HEAD") or 0)
 
 
 def find_base():
-    """Return the commit before the shard last changed, or "" in a clone without that history."""
-    if _run_git("status", "--porcelain", SHARD_FILE):
-        return "HEAD"
-    return _run_git("log", "-1", "--format=%p", SHARD_FILE).partition(" ")[0].strip()
+    """Return the commit that last stored costs, or a shallow clone's first, or "" without git."""
+    return _run_git("log", "-1", "--format=%h", "--", COSTS_FILE).strip()
 
 
 def find_touched_functions():
