@@ -29,10 +29,10 @@ TORCH := torch==$(shell sed -n 's/^torch==//p' constraints.txt)+cpu
 TORCH_INDEX ?= https://download.pytorch.org/whl/cpu
 endif
 
-# `demo`, `study` and `test` need few packages. All goals of one call share the largest install,
+# `demo` and `test` need few packages. All goals of one call share the largest install,
 # so that `make -j` never runs two pips in one environment.
-LIGHT_STAMP := $(VENV)/$(if $(filter test check next-shard,$(MAKECMDGOALS)),quick,core).stamp
-ifneq ($(filter-out demo study test check next-shard clean,$(MAKECMDGOALS)),)
+LIGHT_STAMP := $(VENV)/$(if $(filter test check,$(MAKECMDGOALS)),quick,core).stamp
+ifneq ($(filter-out demo test check,$(MAKECMDGOALS)),)
 LIGHT_STAMP := $(VENV)/dev.stamp
 endif
 
@@ -41,26 +41,16 @@ unexport PYTHONDONTWRITEBYTECODE
 # Exported launch scripts read this variable too, and must run in the virtual environment.
 unexport PYTHON
 # The workers already use all cores, and idle BLAS threads spin.
-test test-gate test-always test-pinned test-cuda test-oldest: export OMP_NUM_THREADS := 1
-costs regenerate: export OMP_NUM_THREADS := 1
+test gate check test-pinned test-cuda test-oldest costs regenerate: export OMP_NUM_THREADS := 1
 STARTUP_PATH := $(CURDIR)/tests/startup$(if $(PYTHONPATH),:$(PYTHONPATH))
-test-always test-shard test-cuda costs: export PYTHONPATH := $(STARTUP_PATH)
+test-shard test-cuda costs: export PYTHONPATH := $(STARTUP_PATH)
 
 .DELETE_ON_ERROR:
-.PHONY: demo study notebooks regenerate test test-gate test-always test-shard test-pinned test-all
-.PHONY: test-cuda test-oldest test-export costs next-shard browser compiler gate check lint types clean
+.PHONY: demo test gate lint check test-shard test-pinned test-cuda test-oldest test-all test-export
+.PHONY: costs regenerate notebooks browser
 
 demo: $(LIGHT_STAMP)
 	$(BIN)/simulate plans/llama3-70b-64gpu.toml
-
-# Data parallelism over graphs and links: study.csv and study.svg.
-study: $(LIGHT_STAMP)
-	$(BIN)/simulate scale plans/scaling-*.toml --weak \
-	  --over cluster.nodes=1,8,16,64 \
-	  --over cluster.network.topology=ring,wheel,random \
-	  --over synchronization.ring_order=auto,rank \
-	  --over cluster.network.link=ethernet-1,ethernet-10,ethernet-100,infiniband-fdr,infiniband-hdr \
-	  --csv study.csv --plot study.svg
 
 # Runs the notebooks and stores their outputs.
 notebooks: $(VENV)/dev.stamp
@@ -74,21 +64,11 @@ regenerate: $(VENV)/dev.stamp
 test: $(LIGHT_STAMP)
 	$(PYTEST) -n 2 --tier quick $(QUICK_LIMITS) $(PYTEST_ARGS)
 
-# The comparisons with stored files. Collecting all tests also finds broken imports.
-test-gate: $(VENV)/dev.stamp
-	$(PYTEST) -q -n 2 --tier gate --continue-on-collection-errors $(PYTEST_ARGS)
-
-test-always: $(VENV)/dev.stamp browser
-	$(PYTEST) -n 2 --tier gate --tier small $(ALWAYS_LIMITS) $(PYTEST_ARGS)
-
-# The shard whose turn it is, or `SHARD=3`, and the tests that the change touched. Next to a test
-# of many ranks, wall time says little, so `test_tiers.py` limits these cases by their CPU time.
+# The shard of this commit, or `SHARD=3`, and the cheapest touched tests. Next to a test of many
+# ranks, wall time says little, so `test_tiers.py` limits these cases by their CPU time.
 test-shard: $(VENV)/dev.stamp
 	targets=$$($(BIN)/python -m tests.tiers targets) && \
 	  $(MAKE) -k $$targets TIER='--tier shard'
-
-next-shard: $(LIGHT_STAMP)
-	$(BIN)/python -m tests.tiers advance
 
 # Measures new and touched tests. For those of the mock GPU, use
 # `make test-cuda PYTEST_ARGS='--tier changed --store-costs'`.
@@ -102,7 +82,11 @@ test-pinned: $(VENV)/dev.stamp browser
 # The newest torch, as PyPI's CUDA build for Linux: every layout on the CPU, then the CUDA path on
 # the mock GPU. Most of these tests are in two files, so the workers share them case by case.
 NEWEST_PYTEST := $(VENV)/newest/bin/pytest -n 2 --dist worksteal --releases newest
-test-cuda: $(VENV)/newest.stamp compiler
+test-cuda: $(VENV)/newest.stamp
+# The mock GPU needs a C compiler: the one on PATH, or Debian's for root.
+	@command -v cc >/dev/null || [ "$$(id -u)" != 0 ] || ! grep -qsx ID=debian /etc/os-release || \
+	{ apt-get update -qq && DEBIAN_FRONTEND=noninteractive \
+	  apt-get install -qq --no-install-recommends gcc libc6-dev >/dev/null; }
 	status=0; \
 	$(NEWEST_PYTEST) -m 'not mock_gpu' $(TIER) $(PYTEST_ARGS) || status=1; \
 	$(VENV)/newest/bin/python -m rehearsal.calibration.mock_gpu \
@@ -114,12 +98,6 @@ test-cuda: $(VENV)/newest.stamp compiler
 test-oldest: $(VENV)/oldest.stamp browser
 	$(VENV)/oldest/bin/pytest -n 2 $(BY_FILE) --releases oldest -W ignore::DeprecationWarning \
 	  -W 'ignore:Support for Transformers:FutureWarning' $(TIER) $(PYTEST_ARGS)
-
-# Every layout on any release of torch, as in `make test-torch-2.12`.
-test-torch-%: export OMP_NUM_THREADS := 1
-test-torch-%: $(BIN)/python
-	$(call install_release,$(VENV)/other,$(OTHER_PINS),'torch==$*.*' -e '.[$(TORCH_EXTRAS)]')
-	$(VENV)/other/bin/pytest -n 2 --releases newest -m 'not mock_gpu' $(PYTEST_ARGS)
 
 # Every case of every test. On Linux, also the other releases.
 test-all: test-pinned
@@ -136,12 +114,6 @@ browser: $(VENV)/dev.stamp
 	else \
 	  $(BIN)/playwright install --only-shell chromium; \
 	fi
-
-# A C compiler for the mock GPU: the one on PATH, or Debian's for root.
-compiler:
-	@command -v cc >/dev/null || [ "$$(id -u)" != 0 ] || ! grep -qsx ID=debian /etc/os-release || \
-	{ apt-get update -qq && DEBIAN_FRONTEND=noninteractive \
-	  apt-get install -qq --no-install-recommends gcc libc6-dev >/dev/null; }
 
 # Exports against the libraries' own validators. These need 2 GB, so CI leaves this out.
 # torchtitan 0.4 needs torch 2.15 or later, so its tests use the packages of `test-cuda`.
@@ -160,18 +132,21 @@ endif
 	  $(BIN)/pytest $(LIBRARY_TESTS) -k '0.4' $(PYTEST_ARGS)
 
 # Everything that a small edit is likely to break. The parts run side by side and all finish, and
-# then the failures of each are listed.
-GATE_PARTS := lint types test test-gate
+# then the failures of each are listed. The last has the comparisons with stored files; it collects
+# all tests, and so also finds broken imports.
 gate: $(VENV)/dev.stamp
 	@rm -rf build/gate && mkdir -p build/gate
-	@for part in $(GATE_PARTS); do \
-	  if $(MAKE) --no-print-directory $$part >build/gate/$$part.log 2>&1; \
-	  then echo "make $$part passed"; tail -n 1 build/gate/$$part.log; \
-	  else echo "make $$part FAILED"; touch build/gate/$$part.failed; fi & \
-	done; wait
-	@status=0; for part in $(GATE_PARTS); do \
+	@run() { part=$$1; shift; \
+	  if "$$@" >build/gate/$$part.log 2>&1; \
+	  then echo "$$part passed"; tail -n 1 build/gate/$$part.log; \
+	  else echo "$$part FAILED"; touch build/gate/$$part.failed; fi; }; \
+	run lint $(MAKE) --no-print-directory lint & \
+	run test $(MAKE) --no-print-directory test & \
+	run comparisons $(PYTEST) -q -n 2 --tier gate --continue-on-collection-errors $(PYTEST_ARGS) & \
+	wait
+	@status=0; for part in lint test comparisons; do \
 	  test -e build/gate/$$part.failed || continue; status=1; \
-	  echo "==== make $$part, from build/gate/$$part.log"; \
+	  echo "==== $$part, from build/gate/$$part.log"; \
 	  grep -E '^(FAILED|ERROR) ' build/gate/$$part.log || cat build/gate/$$part.log; \
 	done; exit $$status
 
@@ -179,9 +154,12 @@ gate: $(VENV)/dev.stamp
 # the rest is installed, so that one that needs more fails. No failure hides those of a later part.
 check: $(LIGHT_STAMP)
 	@$(BIN)/python -m tests.tiers describe
-	@failed=; for part in test lint types test-always test-shard; do \
+	@failed=; for part in test lint browser; do \
 	  $(MAKE) --no-print-directory $$part || failed="$$failed $$part"; \
 	done; \
+	PYTHONPATH="$(STARTUP_PATH)" $(PYTEST) -n 2 --tier gate --tier small $(ALWAYS_LIMITS) \
+	  $(PYTEST_ARGS) || failed="$$failed gate-and-small-tests"; \
+	$(MAKE) --no-print-directory test-shard || failed="$$failed test-shard"; \
 	$(BIN)/python -m tests.tiers describe; \
 	test -z "$$failed" || { echo "FAILED:$$failed"; exit 1; }
 
@@ -189,10 +167,8 @@ lint: $(VENV)/dev.stamp
 	status=0; \
 	$(BIN)/ruff format --check . || status=1; \
 	$(BIN)/ruff check . || status=1; \
+	$(BIN)/mypy || status=1; \
 	exit $$status
-
-types: $(VENV)/dev.stamp
-	$(BIN)/mypy
 
 # The environment is created again if its Python is too old or has no pip, or if it is ours and no
 # install has finished in it: the next try may use another Python.
@@ -238,8 +214,6 @@ endif
 # Each other release of torch gets an environment of its own, about 6 GB. The arguments are its
 # folder, a command that prints its constraints, and what to install. The import compiles torch
 # once, instead of in every worker.
-OTHER_PINS := grep -vE '^(torch|transformers|huggingface-hub)==' constraints.txt
-TORCH_EXTRAS := capture,mock-gpu
 define install_release
 	@echo "installing Rehearsal and other releases into $(1)"
 	$(BIN)/python -m venv --clear --without-pip $(1)
@@ -249,9 +223,10 @@ define install_release
 	$(1)/bin/python -c 'import rehearsal.calibration.backend.training.trainer'
 endef
 
+OTHER_PINS := grep -vE '^(torch|transformers|huggingface-hub)==' constraints.txt
 $(VENV)/newest.stamp: tests/installation/requirements-newest.txt $(BIN)/python pyproject.toml \
   constraints.txt
-	$(call install_release,$(VENV)/newest,$(OTHER_PINS),-r $< -e '.[$(TORCH_EXTRAS)]')
+	$(call install_release,$(VENV)/newest,$(OTHER_PINS),-r $< -e '.[capture,mock-gpu]')
 	touch $@
 
 ALL_EXTRAS := cluster,diffusers,faiss,mock-gpu,notebook,quick-test
@@ -268,6 +243,3 @@ $(VENV)/libraries.stamp: $(VENV)/dev.stamp tests/simulator/interop/exporting/lib
 # verl installs a `tests` package, which would hide ours.
 	rm -rf $(VENV)/libraries/tests
 	touch $@
-
-clean:
-	rm -rf $(VENV) .pytest_cache .mypy_cache .ruff_cache .hypothesis build dist
