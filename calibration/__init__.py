@@ -4,5 +4,5 @@
 `simulate calibrate` fits a profile to this machine (`machine/`), to nccl-tests logs (`nccl_tests/`)
 or to training runs (`from_run/`), and `simulate score` is in `scoring/`. `capture/` traces a user's
 module, `one_rank/` runs an exported job on one GPU, and `mock_gpu/` runs CUDA code without a GPU.
-`tools/` holds the maintainers' programs, and `data_folders.py` describes the folders of data.
+`data_folders.py` describes the folders of data.
 """

@@ -1,4 +1,4 @@
-"""Shared entry point of the `python -m rehearsal.calibration...` programs."""
+"""Shared entry point of the programs that run with `python -m`."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ def run_program(command: click.Command, arguments: Sequence[str] | None) -> int:
     """Run a click command and return its exit code. Print errors to stderr.
 
     Args:
-        command: Its name must be its module path below `rehearsal.calibration`.
+        command: Its name must be the name of its module.
         arguments: The command line, or None for `sys.argv`.
     """
     try:
         exit_code: int | None = command.main(
             arguments,
-            prog_name=f"python -m rehearsal.calibration.{command.name}",
+            prog_name=f"python -m {command.name}",
             standalone_mode=False,
             help_option_names=["-h", "--help"],
         )

@@ -196,7 +196,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     return run_program(_suite_command, arguments)
 
 
-@click.command("gpu_suite")
+@click.command("rehearsal.calibration.gpu_suite")
 @click.argument("folder", type=click.Path(file_okay=False, path_type=Path))
 @click.argument("plans", metavar="[PLAN.toml...]", nargs=-1)
 @click.option(

@@ -24,15 +24,15 @@ from benchmarks import build_parser
 from rehearsal import calibrate, simulate
 from rehearsal.calibration.data_folders import PUBLISHED_DIR
 from rehearsal.calibration.score_files.parser import read_score_files
-from rehearsal.calibration.tools.fitting.observed_step_times import (
-    Observation,
-    is_fast_to_simulate,
-    iter_observations,
-)
 from rehearsal.simulator.prediction.intervals.calibration_narrowing import (
     describe_job,
     job_settings,
     job_sizes,
+)
+from tools.fitting.observed_step_times import (
+    Observation,
+    is_fast_to_simulate,
+    iter_observations,
 )
 
 NUM_MEASURED = 2

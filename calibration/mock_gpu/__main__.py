@@ -12,7 +12,9 @@ from rehearsal.calibration.command_runner import run_program
 from rehearsal.calibration.mock_gpu.environment import MAX_GPUS, build_mock_environment
 
 
-@click.command("mock_gpu", context_settings={"allow_interspersed_args": False})
+@click.command(
+    "rehearsal.calibration.mock_gpu", context_settings={"allow_interspersed_args": False}
+)
 @click.argument("command", nargs=-1, required=True)
 @click.option("--device", default="h100", show_default=True, help="A GPU of the catalogue.")
 @click.option(

@@ -21,7 +21,7 @@ from rehearsal.calibration.one_rank.turns import DEFAULT_STEPS
 from rehearsal.simulator.interop.exporting.one_rank import JOB_FILE, JOB_VERSION, MAX_TIMED_STEPS
 
 
-@click.command("one_rank")
+@click.command("rehearsal.calibration.one_rank")
 @click.argument("folder", type=click.Path(exists=True, file_okay=False, path_type=Path))
 @click.argument("arguments", nargs=-1)
 @click.option(

@@ -1,6 +1,6 @@
 """Stored errors on published runs after calibration on smaller runs.
 
-`python -m rehearsal.calibration.tools.fitting.after_calibration` writes the file.
+`python -m tools.fitting.after_calibration` writes the file.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Load the cross-validation folds: parameters fitted without each organisation's runs.
 
-`python -m rehearsal.calibration.tools.fitting.joint` writes the file.
+`python -m tools.fitting.joint` writes the file.
 """
 
 from __future__ import annotations

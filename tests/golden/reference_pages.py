@@ -2,9 +2,9 @@
 
 from pathlib import Path
 
-from rehearsal.calibration.tools.manual.api_reference import api_reference
-from rehearsal.calibration.tools.manual.command_reference import command_reference
 from tests.golden.quoted_output import run_command
+from tools.manual.api_reference import api_reference
+from tools.manual.command_reference import command_reference
 
 ROOT = Path(__file__).parents[2]
 

@@ -25,7 +25,7 @@ PAGES = [*sorted(ROOT.glob("*.md")), *sorted(DOCS.glob("*.md"))]
 # The others are generated references, and the page for those who change the code.
 REFERENCES = {"api.md", "architecture.md", "commands.md", "measurements.md", "plan-keys.md"}
 GUIDES = [page for page in sorted(DOCS.glob("*.md")) if page.name not in REFERENCES]
-FOLDERS = "models|topologies|simulator|calibration|tests|plans|benchmarks|notebooks"
+FOLDERS = "models|topologies|simulator|calibration|tests|plans|benchmarks|tools|notebooks"
 
 
 def read_page(name: str) -> str:

@@ -6,11 +6,11 @@ import click
 import pytest
 
 import rehearsal
-from rehearsal.calibration.tools.manual.api_reference import api_reference
-from rehearsal.calibration.tools.manual.command_reference import command_reference
 from rehearsal.simulator.cli.commands import cli
 from tests.golden.hints import REGENERATE_HINT
 from tests.paths import ROOT
+from tools.manual.api_reference import api_reference
+from tools.manual.command_reference import command_reference
 
 DOCS = ROOT / "docs"
 

@@ -9,7 +9,7 @@ import pytest
 
 from tests.paths import ROOT
 
-FOLDERS = ("benchmarks", "calibration", "notebooks", "tests")
+FOLDERS = ("benchmarks", "calibration", "notebooks", "tests", "tools")
 MAIN_BLOCK = re.compile(r'^if __name__ == "__main__":', re.MULTILINE)
 PARSING = re.compile(r"\bparse_(known_)?args\w*\(|\bparse_seeds\(|^@click\.", re.MULTILINE)
 

@@ -1,4 +1,4 @@
-"""Imports follow the layering: models, topologies <- simulator <- calibration."""
+"""Imports follow the layering: models, topologies <- simulator <- calibration <- tools."""
 
 import ast
 import re
@@ -13,6 +13,7 @@ from tests.paths import ROOT
 
 ALLOWED_IMPORTS = {"models": "", "topologies": "", "simulator": "models topologies"}
 ALLOWED_IMPORTS["calibration"] = "models topologies simulator"
+ALLOWED_IMPORTS["tools"] = "models topologies simulator calibration"
 PROJECT_PACKAGES = set(ALLOWED_IMPORTS)
 # The parts of simulator/, lowest first, as in docs/architecture.md.
 LAYERS = [
@@ -24,7 +25,7 @@ FUNCTION_NODES = (ast.FunctionDef, ast.AsyncFunctionDef)
 
 # Heavy dependencies, and the only paths that may import them.
 HEAVY_DEPENDENCIES = {
-    "torch": "calibration",
+    "torch": "calibration tools",
     "simpy": "simulator/engines simulator/prediction/runs calibration",
     "networkx": "topologies simulator/planning/network/neighbor_graphs.py",
     "matplotlib": "simulator/output/plot simulator/analyses simulator/api.py"
@@ -32,9 +33,9 @@ HEAVY_DEPENDENCIES = {
     "pandas": "",
     "ipywidgets": "simulator/analyses/exploring/panel.py",
     "joblib": "simulator/prediction/sweeping",
-    "click": "simulator/cli calibration",
-    "pydantic": "topologies calibration simulator/planning simulator/cli/plan_json_schema.py"
-    " simulator/prediction/collective_benchmark/plan.py"
+    "click": "simulator/cli calibration tools",
+    "pydantic": "topologies calibration tools simulator/planning"
+    " simulator/cli/plan_json_schema.py simulator/prediction/collective_benchmark/plan.py"
     " simulator/prediction/similarity_search/plan.py",
 }
 
@@ -141,11 +142,6 @@ def import_graph():
 def test_files_do_not_import_each_other_in_a_cycle():
     components = nx.strongly_connected_components(import_graph())
     assert [sorted(files) for files in components if len(files) > 1] == []
-
-
-def test_nothing_outside_the_maintainers_tools_imports_them():
-    tools = {name for name in project_modules() if f"{name}.".startswith("calibration.tools.")}
-    assert list(nx.edge_boundary(import_graph().reverse(), tools)) == []
 
 
 def test_package_docstrings_name_only_files_and_folders_that_exist():

@@ -11,7 +11,7 @@ from rehearsal import Plan, simulate
 from tests.paths import ROOT
 
 SOURCE_PACKAGES = ("simulator", "models", "topologies", "calibration")
-OTHER_PACKAGES = ("benchmarks", "notebooks", "tests")
+OTHER_PACKAGES = ("benchmarks", "notebooks", "tests", "tools")
 REAL_RUNS = ("validate_in_library(",)  # it starts ranks, which the backend's tests do
 MEGATRON_SCRIPT = """
 torchrun --nproc_per_node 8 pretrain_gpt.py --num-layers 4 --hidden-size 512 \\

@@ -6,7 +6,7 @@ import pytest
 
 from tests.paths import ROOT
 
-PACKAGES = ["simulator", "models", "topologies", "calibration"]
+PACKAGES = ["simulator", "models", "topologies", "calibration", "tools"]
 UNITS_MODULE = ROOT / "topologies" / "units.py"
 
 # Large powers always count as prefixes, except in comparisons and `MAX_*` limits.

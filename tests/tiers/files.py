@@ -30,8 +30,8 @@ REAL_RUN_FILES = (
     *find_files(
         "calibration/machine/test_*.py",
         "calibration/one_rank/test_*.py",
-        "calibration/tools/test_*.py",
-        "calibration/tools/studies/test_*.py",
+        "tools/test_*.py",
+        "tools/studies/test_*.py",
         "simulator/memory/against_torch/test_*.py",
     ),
 )
@@ -60,7 +60,7 @@ GATE_FILES = find_files(
     "source/test_key_spelling.py",
     "simulator/interop/exporting/test_lost_keys.py",
     "simulator/lowering/test_hybrid_lora.py",
-    "calibration/tools/studies/test_emulated_study.py",
+    "tools/studies/test_emulated_study.py",
     "source/test_architecture.py",
     "source/test_docstrings.py",
     "source/test_doctests.py",

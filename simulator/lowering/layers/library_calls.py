@@ -1,6 +1,6 @@
 """Count the calls of PyTorch's wrappers in a block, which take host time but launch no kernels.
 
-`calibration/tools/host_time` measures what each call costs. The counts follow the block's linear
+`tools/host_time` measures what each call costs. The counts follow the block's linear
 layers and norms, since the wrappers hook modules and parameters.
 
 Limits: embeddings and heads have only FSDP's calls, and count as a part of its root unit. FSDP1 has

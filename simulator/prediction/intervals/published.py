@@ -1,6 +1,6 @@
 """Prediction intervals from the stored errors of published measurements.
 
-`python -m rehearsal.calibration.tools.fitting.intervals` writes them to `published.json`.
+`python -m tools.fitting.intervals` writes them to `published.json`.
 """
 
 from __future__ import annotations
@@ -130,7 +130,7 @@ def parse_intervals(content: Mapping[str, Any]) -> PublishedIntervals:
     """
     if content.get("format") != FORMAT_VERSION:
         problem = f"format {content.get('format')} of {INTERVALS_FILE.name} is not {FORMAT_VERSION}"
-        command = "python -m rehearsal.calibration.tools.fitting.intervals"
+        command = "python -m tools.fitting.intervals"
         raise ValueError(f"{problem}: rewrite it with `{command}`")
     kinds = content["kinds"]
     return PublishedIntervals(

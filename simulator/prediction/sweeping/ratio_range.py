@@ -113,7 +113,7 @@ class Differences(NamedTuple):
     other_gpu: float
 
 
-# Source: `python -m rehearsal.calibration.tools.fitting.ratio_ranges`.
+# Source: `python -m tools.fitting.ratio_ranges`.
 FITTED_WEIGHTS = Differences(
     overhead=0.15,
     more_gpus=0.278,

@@ -5,7 +5,7 @@ instructions, not by tensor cores. One kernel passes each head's state from chun
 few heads it takes as long as the longest sequence's chain, while most SMs are idle.
 
 Source: the Triton kernels of flash-linear-attention 0.5.1 (`ops/gated_delta_rule/chunk.py`) and
-mamba_ssm. `calibration/tools/fitting/microbenchmarks/scans.py` fits the rates, which hold for all
+mamba_ssm. `tools/fitting/microbenchmarks/scans.py` fits the rates, which hold for all
 GPUs.
 """
 

@@ -48,7 +48,7 @@ def iter_private_uses(tree):
 
 
 def test_no_module_outside_the_package_uses_a_private_name():
-    paths = (ROOT / "calibration").rglob("*.py")
+    paths = [*ROOT.glob("calibration/**/*.py"), *ROOT.glob("tools/**/*.py")]
     uses = {
         f"{path.name}: {use}"
         for path in paths

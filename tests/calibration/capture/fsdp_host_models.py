@@ -20,15 +20,15 @@ from torch import nn
 
 from rehearsal.calibration.capture.blocks import find_blocks
 from rehearsal.calibration.capture.capturing import capture
-from rehearsal.calibration.tools.host_time.timing import measure_fsdp
-from tests.calibration.tools.host_time.fsdp_charge import (
+from tests.programs.command_line import build_parser
+from tests.tools.host_time.fsdp_charge import (
     MEASUREMENTS_FILE,
     SHARDINGS,
     WRAPPINGS,
     charge_fsdp,
     to_seconds,
 )
-from tests.programs.command_line import build_parser
+from tools.host_time.timing import measure_fsdp
 
 NUM_ROUNDS, NUM_SHORT_ROUNDS = 30, 200  # a pass of a few milliseconds is noisy
 

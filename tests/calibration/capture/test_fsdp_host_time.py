@@ -10,7 +10,7 @@ pytest.importorskip("transformers")
 
 from rehearsal.calibration.capture.capturing import capture
 from tests.calibration.capture.fsdp_host_models import MODELS
-from tests.calibration.tools.host_time.fsdp_charge import (
+from tests.tools.host_time.fsdp_charge import (
     SHARDINGS,
     WRAPPINGS,
     charge_fsdp,

@@ -5,8 +5,8 @@ from contextlib import redirect_stderr
 from io import StringIO
 
 import rehearsal
-from rehearsal.calibration.tools.manual.fitted_ranges import format_fitted_ranges
 from tests.paths import ROOT
+from tools.manual.fitted_ranges import format_fitted_ranges
 
 MEASUREMENTS_PAGE = ROOT / "docs" / "measurements.md"
 MAX_UNEXPLAINED_POINTS = 3

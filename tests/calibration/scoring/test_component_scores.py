@@ -9,12 +9,12 @@ from rehearsal import calibration
 from rehearsal.calibration.score_files.parser import read_score_files
 from rehearsal.calibration.scoring.file_scores import exceeded_bounds
 from rehearsal.calibration.scoring.score import score_files
-from rehearsal.calibration.tools.fitting.observed_step_times import sample_observations
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.results.kernel_classes import kernel_class_times
 from rehearsal.simulator.prediction.step.job import build_job
+from tools.fitting.observed_step_times import sample_observations
 
 COMPONENT_FILES = sorted((Path(calibration.__file__).parent / "components").glob("*.toml"))
 CLUSTER = '[plan.cluster]\ndevice = "h100-sxm5-80gb"\n'

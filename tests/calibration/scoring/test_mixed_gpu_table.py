@@ -2,9 +2,9 @@
 
 from rehearsal.calibration.data_folders import PUBLISHED_DIR
 from rehearsal.calibration.score_files.parser import read_score_file
-from rehearsal.calibration.tools.fitting.intervals import collect_errors
-from rehearsal.calibration.tools.fitting.measured_ratios import find_ratios
-from rehearsal.calibration.tools.fitting.observed_step_times import iter_observations
+from tools.fitting.intervals import collect_errors
+from tools.fitting.measured_ratios import find_ratios
+from tools.fitting.observed_step_times import iter_observations
 
 
 def test_no_constant_interval_or_range_is_fitted_to_runs_on_mixed_gpus():

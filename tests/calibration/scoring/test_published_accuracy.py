@@ -23,11 +23,11 @@ from rehearsal.calibration.scoring.memory_accuracy import (
     peak_ratios,
 )
 from rehearsal.calibration.scoring.score import score_files
-from rehearsal.calibration.tools.fitting.ratio_ranges import load_ratios, score_held_out
 from rehearsal.simulator.memory.oom_risk import PEAK_ERROR
 from rehearsal.simulator.prediction.intervals.workload_categories import REGIMES
 from tests.calibration.scoring.measurements_page import MEASUREMENTS_PAGE, format_measurements_page
 from tests.golden.hints import REGENERATE_HINT
+from tools.fitting.ratio_ranges import load_ratios, score_held_out
 
 # The first test predicts all rows, in about one CPU minute. The timeout is wall time, which can be
 # many times longer on a busy machine.

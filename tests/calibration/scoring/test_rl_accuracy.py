@@ -1,5 +1,5 @@
 """Regression bounds on published RL runs. The parameters were fitted on them, so this is no test
-of accuracy; `calibration.tools.fitting.rl_software` scores each source without itself.
+of accuracy; `tools.fitting.rl_software` scores each source without itself.
 """
 
 from statistics import median
@@ -7,7 +7,7 @@ from statistics import median
 import pytest
 
 from rehearsal.calibration.scoring.predictions import predict_training
-from rehearsal.calibration.tools.fitting.rl_software import STEP, find_speedup_errors, read_rl_runs
+from tools.fitting.rl_software import STEP, find_speedup_errors, read_rl_runs
 
 pytestmark = pytest.mark.timeout(600)
 

@@ -17,8 +17,6 @@ from rehearsal.calibration.backend.async_training.worker_plans import threads_as
 from rehearsal.calibration.backend.parameter_servers.process_layout import num_processes
 from rehearsal.calibration.backend.processes.local_world import LocalWorld
 from rehearsal.calibration.backend.processes.rank_placement import local_slots
-from rehearsal.calibration.tools.studies import learning_curves
-from rehearsal.calibration.tools.studies.real_loss_curves import measure_real_curve
 from rehearsal.simulator.analyses.learning.schemes.registry import ALGORITHMS
 from rehearsal.simulator.planning.tables.section_registry import SynchronizationSection
 from rehearsal.simulator.planning.tables.synchronization_schemes import (
@@ -28,6 +26,8 @@ from rehearsal.simulator.planning.tables.synchronization_schemes import (
 )
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.runs.schemes.scheme_registry import SCHEMES
+from tools.studies import learning_curves
+from tools.studies.real_loss_curves import measure_real_curve
 
 
 def test_timing_convergence_and_torch_registries_list_the_same_synchronization_schemes():

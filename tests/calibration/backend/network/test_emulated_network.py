@@ -14,10 +14,10 @@ import pytest
 from rehearsal.calibration.backend.network.errors import EmulationError
 from rehearsal.calibration.backend.network.network import EmulatedNetwork
 from rehearsal.calibration.backend.network.traffic_shaping import TrafficShaping
-from rehearsal.calibration.tools.tcp_flows.traffic import Flow, run_flows
 from rehearsal.topologies.graphs import build_topology
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork
 from tests.calibration.backend.network.emulation_available import needs_emulation
+from tools.tcp_flows.traffic import Flow, run_flows
 
 pytestmark = needs_emulation
 

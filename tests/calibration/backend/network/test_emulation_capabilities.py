@@ -5,8 +5,8 @@ import pytest
 from rehearsal.calibration.backend.network import capabilities
 from rehearsal.calibration.backend.network.capabilities import EmulationSupport
 from rehearsal.calibration.backend.network.errors import EmulationUnavailable
-from rehearsal.calibration.tools.tcp_flows import __main__ as demonstration
 from rehearsal.simulator.errors import RehearsalError
+from tools.tcp_flows import __main__ as demonstration
 
 
 @pytest.fixture(autouse=True)

@@ -4,8 +4,6 @@ from dataclasses import replace
 
 import pytest
 
-from rehearsal.calibration.tools.fitting.microbenchmarks.gemm_tables import iter_table_problems
-from rehearsal.calibration.tools.fitting.microbenchmarks.problem import fit_parameters
 from rehearsal.models.kernel_work import gemm_kernel
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.freeze import build_plan_profile
@@ -23,6 +21,8 @@ from rehearsal.topologies.kernel_rates.references import (
     reference_devices,
 )
 from rehearsal.topologies.profile_file import load_profile
+from tools.fitting.microbenchmarks.gemm_tables import iter_table_problems
+from tools.fitting.microbenchmarks.problem import fit_parameters
 
 LARGE, NARROW, SMALL = (8192, 8192, 8192), (32768, 768, 3072), (1024, 1024, 1024)
 

@@ -13,8 +13,8 @@ from rehearsal.simulator.lowering.layers.context_parallel import (
 )
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.step.cost_model_builder import build_cost_model
-from tests.calibration.tools.fitting.scan_scores import GPU, SHAPE, compute_held_out_errors
 from tests.paths import TESTS_DIR
+from tests.tools.fitting.scan_scores import GPU, SHAPE, compute_held_out_errors
 
 MAMBA_1 = TESTS_DIR / "golden" / "configs" / "mamba.json"
 

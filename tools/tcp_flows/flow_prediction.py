@@ -1,0 +1,70 @@
+"""Predict flow completion times with a max-min fair network model and a measured link."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from statistics import median
+from typing import NamedTuple
+
+from rehearsal.calibration.backend.network.network import EmulatedNetwork
+from rehearsal.calibration.backend.network.traffic_shaping import TrafficShaping
+from rehearsal.simulator.engines.clock import Clock
+from rehearsal.simulator.engines.network.fluid import FluidNetwork
+from rehearsal.topologies.graphs.direct_networks import ring
+from rehearsal.topologies.graphs.routed_network import RoutedNetwork
+from rehearsal.topologies.units import BytesPerSecond, Ratio, Seconds
+from tools.tcp_flows.traffic import Flow, run_flows
+
+
+class LinkParams(NamedTuple):
+    """The link model: time = latency + size / (efficiency · bandwidth).
+
+    Fields:
+        efficiency: Payload throughput as a fraction of the shaped rate.
+        latency: The time of an empty flow [s].
+    """
+
+    efficiency: Ratio
+    latency: Seconds
+
+
+def measure_link_params(
+    bandwidth: BytesPerSecond,
+    shaping: TrafficShaping | None = None,
+    *,
+    sizes: tuple[int, int] = (250_000, 2_500_000),
+    repeats: int = 5,
+) -> LinkParams:
+    """Fit the link model on two hosts, from the median times of a small and a large flow [B]."""
+    two_hosts = RoutedNetwork(network=ring(hosts=2, bandwidth=bandwidth, latency=0.0))
+    with EmulatedNetwork(two_hosts, shaping) as network:
+        small_time, large_time = (
+            median(run_flows(network, [Flow(0, 1, size)])[0] for _ in range(repeats))
+            for size in sizes
+        )
+    rate = (sizes[1] - sizes[0]) / (large_time - small_time)
+    return LinkParams(rate / bandwidth, max(small_time - sizes[0] / rate, 0.0))
+
+
+def predict_flow_times(
+    routed_network: RoutedNetwork, flows: Sequence[Flow], link_params: LinkParams
+) -> list[Seconds]:
+    """Return each flow's completion time under max-min fair link sharing [s].
+
+    `routed_network` must have single-path routes.
+    """
+    clock = Clock()
+    network = FluidNetwork(clock, routed_network.bandwidth * link_params.efficiency)
+    routes = routed_network.routes([flow[:2] for flow in flows])
+    end_times: dict[int, Seconds] = {}
+
+    def start_flow(flow_id: int, _: object) -> None:
+        done = network.start(routes.for_pair(flow_id)[0].tolist(), flows[flow_id].size)
+        done.callbacks.append(lambda _: end_times.setdefault(flow_id, clock.now))
+
+    for flow_id, flow in enumerate(flows):
+        start = clock.timeout(flow.start_time + link_params.latency)
+        start.callbacks.append(partial(start_flow, flow_id))
+    clock.run()
+    return [end_times[flow_id] - flow.start_time for flow_id, flow in enumerate(flows)]
