@@ -4,7 +4,6 @@
 
 from __future__ import annotations
 
-import sys
 from pathlib import Path
 
 import click
@@ -72,10 +71,6 @@ def _copy_example_file(source: Path, target: Path) -> None:
 
 def _format_examples() -> str:
     """Format the tables of the example plans and notebooks."""
-    from rehearsal.simulator.output.reporting.catalogue_listing import Catalog, catalog
+    from rehearsal.simulator.output.reporting.catalogue_listing import catalog
 
-    rows = catalog("notebooks").rows
-    # People need only today's names, but a script that reads the list may look for a retired one.
-    if sys.stdout.isatty():
-        rows = [row for row in rows if row["name"] == Path(row["path"]).stem]
-    return f"{catalog('examples')}\n\n{Catalog('notebooks', rows)}"
+    return f"{catalog('examples')}\n\n{catalog('notebooks')}"

@@ -4,10 +4,6 @@ from pathlib import Path
 
 PLANS_DIR = Path(__file__).resolve().parents[2] / "plans"
 _NOTEBOOKS_DIR = PLANS_DIR.with_name("notebooks")
-_REPLACED_NOTEBOOKS = {  # released names stay
-    "budget-of-a-70b-model": "how-much-do-i-need",
-    "claims-of-the-first-talks": "early-cluster-claims",
-}
 
 
 def find_example_plans() -> dict[str, Path]:
@@ -17,5 +13,4 @@ def find_example_plans() -> dict[str, Path]:
 
 def find_notebooks() -> dict[str, Path]:
     """Return the file of each notebook by its name."""
-    paths = {path.stem: path for path in sorted(_NOTEBOOKS_DIR.glob("*.ipynb"))}
-    return paths | {old: paths[new] for old, new in _REPLACED_NOTEBOOKS.items() if new in paths}
+    return {path.stem: path for path in sorted(_NOTEBOOKS_DIR.glob("*.ipynb"))}

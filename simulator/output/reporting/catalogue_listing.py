@@ -306,7 +306,7 @@ def _notebook_rows() -> list[CatalogueRow]:
     rows = []
     for name, path in find_notebooks().items():
         heading = json.loads(path.read_bytes())["cells"][0]["source"][0]
-        question = heading.strip("# \n") if name == path.stem else f"(now {path.stem})"
+        question = heading.strip("# \n")
         rows.append({"name": name, "question": question, "path": str(path)})
     return rows
 

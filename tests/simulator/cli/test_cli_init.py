@@ -1,15 +1,12 @@
 """`simulate init` writes example plans that run in the target directory."""
 
 import re
-from contextlib import redirect_stdout
 
 import pytest
 
 from rehearsal import Plan, PlanError, load_example
 from rehearsal import simulate as predicted
-from rehearsal.simulator.cli import main
 from tests.paths import ROOT
-from tests.simulator.process.test_progress import FakeTerminal
 
 PLANS_DIR = ROOT / "plans"
 EXAMPLE_NAMES = sorted(path.stem for path in PLANS_DIR.glob("*.toml"))
@@ -69,12 +66,6 @@ def test_init_does_not_overwrite_referenced_files(simulate, work_dir):
     assert schema.read_text() == "{}"
 
 
-def test_init_writes_a_replaced_notebook_under_its_released_name(simulate, work_dir):
-    assert simulate("init", "budget-of-a-70b-model")[0] == 0
-    written = (work_dir / "budget-of-a-70b-model.ipynb").read_bytes()
-    assert written == (NOTEBOOKS_DIR / "how-much-do-i-need.ipynb").read_bytes()
-
-
 def test_init_list_prints_the_plans_and_then_the_notebooks(simulate):
     code, out, _ = simulate("init", "--list")
     assert code == 0
@@ -82,17 +73,8 @@ def test_init_list_prints_the_plans_and_then_the_notebooks(simulate):
         dict(re.findall(r"^(\S+) +(.+)", table, re.MULTILINE)) for table in out.split("\n\n")
     )
     assert (plans.pop("name"), notebooks.pop("name")) == ("title", "question")
-    assert notebooks.pop("budget-of-a-70b-model") == "(now how-much-do-i-need)"
-    assert notebooks.pop("claims-of-the-first-talks") == "(now early-cluster-claims)"
     assert (sorted(plans), sorted(notebooks)) == (EXAMPLE_NAMES, NOTEBOOK_NAMES)
     assert not plans.keys() & notebooks.keys()
-
-
-def test_list_hides_retired_names_on_a_terminal():
-    with redirect_stdout(FakeTerminal()) as terminal, pytest.raises(SystemExit, match=r"^0$"):
-        main(["init", "--list"])
-    notebooks = terminal.getvalue().split("\n\n")[1]
-    assert sorted(re.findall(r"^\S+", notebooks, re.MULTILINE)[1:]) == NOTEBOOK_NAMES
 
 
 @pytest.mark.parametrize("name", ["quickstart", "quickstart.ipynb"])
