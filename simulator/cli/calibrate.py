@@ -20,7 +20,6 @@ from rehearsal.simulator.cli.command_io import (
 )
 from rehearsal.simulator.cli.options import (
     OUTPUT_FILE,
-    AliasedOption,
     check_output_paths,
     debug_option,
     json_option,
@@ -107,7 +106,6 @@ from rehearsal.simulator.cli.options import (
     "--format",
     "--dtype",
     "formats",
-    cls=AliasedOption,
     multiple=True,
     show_default="fp32 on a CPU, all that a GPU supports",
     type=click.Choice(["fp32", "tf32", "fp16", "bf16"]),

@@ -18,7 +18,6 @@ from rehearsal.simulator.cli.command_io import (
 )
 from rehearsal.simulator.cli.options import (
     OUTPUT_FILE,
-    AliasedOption,
     check_output_paths,
     debug_option,
     json_option,
@@ -64,7 +63,6 @@ _PROBLEMS = ("digits", "quadratic", "logistic", "completion")
     "--rate",
     "--lr",
     "rates",
-    cls=AliasedOption,
     type=click.FloatRange(min=0, min_open=True),
     multiple=True,
     help="Learning rate. If repeated, each plan is reported at its best learning rate.",

@@ -35,21 +35,6 @@ class _OutputFile(click.Path):
 OUTPUT_FILE = _OutputFile(dir_okay=False, path_type=Path)
 
 
-class AliasedOption(click.Option):
-    """An option with several flags, whose help lists the aliases after the text."""
-
-    def get_help_record(  # type: ignore[explicit-override]  # as above
-        self, ctx: click.Context
-    ) -> tuple[str, str] | None:
-        """Show only the first flag in `--help`'s left column, and the aliases after the text."""
-        record = super().get_help_record(ctx)
-        if record is None:
-            return None
-        flag, *aliases = self.opts
-        metavar = self.make_metavar(ctx)
-        return f"{flag} {metavar}", f"{record[1]}  [alias: {', '.join(aliases)}]"
-
-
 def check_output_paths(
     inputs: Iterable[str | os.PathLike[str] | None],
     *outputs: Path | None,

@@ -22,7 +22,6 @@ from rehearsal.simulator.cli.command_io import (
 from rehearsal.simulator.cli.default_command_group import DEFAULT_COMMAND
 from rehearsal.simulator.cli.options import (
     OUTPUT_FILE,
-    AliasedOption,
     check_output_paths,
     json_option,
     plan_options,
@@ -201,7 +200,6 @@ def _check_outcome(plan: Plan, result_json: dict[str, Any]) -> None:
     "--replicas",
     "--trials",
     "trials",
-    cls=AliasedOption,
     type=click.IntRange(min=1),
     help="Number of Monte Carlo trials, each with its own seed; reports the spread.",
 )

@@ -75,13 +75,10 @@ class PlanFile(SettledSection):
 
     def __init__(self, /, **data: Any) -> None:
         """Build a plan from tables, or from keys as `replace` takes them."""
-        # A subclass may declare further fields, which pydantic validates.
-        own_names = type(self).model_fields.keys() - {*TEXT_KEYS, *SECTIONS}
-        own_values = {name: data.pop(name) for name in own_names & data.keys()}
         tables, overrides = read_source(data)
         try:
             with ignore_pinned_files(), _describe_errors(tables, overrides):
-                super().__init__(**parse_sections(tables, overrides, self.kind), **own_values)
+                super().__init__(**parse_sections(tables, overrides, self.kind))
                 self._files = snapshot_files(vars(self))
         except PlanError as error:
             raise InvalidPlanError(error.faults, error.source) from None

@@ -13,7 +13,7 @@ from matplotlib.image import imread, imsave
 import rehearsal
 from rehearsal import Plan, Result
 from rehearsal.simulator.output.plot import plot_breakdown, plot_network, plot_timeline
-from rehearsal.simulator.prediction.results.links import utilization
+from rehearsal.simulator.prediction.results.prediction import get_link_load
 
 ROOT = Path(__file__).parents[2]
 REFERENCE_DIR = Path(__file__).parent / "pictures"
@@ -41,7 +41,8 @@ def timeline(path: Path) -> None:
 
 def network(path: Path) -> None:
     result = cached_result("gpt-1.3b-leaf-spine")
-    plot_network(result.plan, path, utilization=utilization(result))
+    utilization = get_link_load(result).utilization(result.step_time_s)
+    plot_network(result.plan, path, utilization=utilization)
 
 
 def comparison(path: Path) -> None:

@@ -76,14 +76,6 @@ def test_model_dump_with_nested_include_returns_only_those_keys(plan):
     assert dumped == {"synchronization": {"bucket": "10000000.0 B"}}
 
 
-def test_plan_subclass_can_add_fields():
-    class PlanWithOwner(Plan):
-        owner: str = "us"
-
-    owned = PlanWithOwner.model_validate({**PLAN_DATA, "owner": "them"})
-    assert (owned.owner, owned.parallelism.data) == ("them", 4)
-
-
 @pytest.mark.parametrize(
     ("key", "value", "message"),
     [

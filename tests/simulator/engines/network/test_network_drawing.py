@@ -9,7 +9,7 @@ from rehearsal.simulator.api import simulate
 from rehearsal.simulator.output.plot import NoNetwork, plot_network, plot_topologies
 from rehearsal.simulator.output.plot.network_plot import draw_network, node_positions
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.prediction.results.links import utilization
+from rehearsal.simulator.prediction.results.prediction import get_link_load
 from rehearsal.topologies.graphs import build_topology, compute_routes
 
 LINK = {"bandwidth": 12.5e9, "latency": 5e-7}
@@ -139,8 +139,9 @@ def test_single_node_plan_draws_the_intra_node_topology(tmp_path):
     plan = single_node_plan()
     assert "ring over all devices" in plot_network(plan).axes[1].get_ylabel()
     result = simulate(plan)
-    figure = plot_network(plan, path, utilization=utilization(result))
+    utilization = get_link_load(result).utilization(result.step_time_s)
+    figure = plot_network(plan, path, utilization=utilization)
     assert figure.axes[0].get_title(loc="left") == "hybrid-cube-mesh of 8"
     assert "utilization over the step" in figure.axes[1].get_ylabel()
-    assert figure.axes[1].get_ylim()[1] == pytest.approx(utilization(result).max())
+    assert figure.axes[1].get_ylim()[1] == pytest.approx(utilization.max())
     assert "PCIe switch 0" in path.read_text("utf-8")
