@@ -29,7 +29,6 @@ DERIVED = 0  # placeholder for a count that the plan derives later
 DimensionOrZero = Annotated[int, Field(ge=0, le=MAX_DIMENSION)]
 
 
-# The name is fixed: it is a base of a public class.
 class SettledSection(Section):
     """A table that derives omitted values from the others after validation."""
 

@@ -44,7 +44,6 @@ def forward_fields(cls: Any, get_source: Callable[[], Any]) -> dict[str, Callabl
     return {field.name: partial(read, field.name) for field in fields(cls)}
 
 
-# The name is fixed: it is a base of a public class.
 class Unread:
     """A mixin that computes some fields of a slotted dataclass on first access.
 

@@ -356,7 +356,6 @@ class RolloutPrediction(RolloutRecord):
     update: Prediction
 
 
-# Functions rather than properties, because every member of `Result` is public API.
 def get_resolved_plan(result: Prediction) -> ResolvedPlan:
     """Return the whole job's plan with all automatic defaults filled in."""
     record = result.rollout or result.run

@@ -205,7 +205,7 @@ def _run_chunk(
         del _worker_state.task
 
 
-class NoCluster(RehearsalError):  # noqa: N818 - the name is in the released API reference
+class NoCluster(RehearsalError):  # noqa: N818 - public name
     """Raised when a Dask or Ray cluster is unreachable or has no usable workers."""
 
     exit_code = 5

@@ -157,7 +157,6 @@ class PointMetrics:
             breakdown=Breakdown(*(factor * component for component in astuple(self.breakdown))),
         )
 
-    # The released quickstart notebook calls this by name.
     def share(self, component: str) -> Ratio:
         """Return the fraction of the step in a component such as `bubble_s`."""
         seconds: Seconds = getattr(self.breakdown, component)
