@@ -33,7 +33,7 @@ from rehearsal.simulator.prediction.intervals.draw_range import cover_draws_s
 from rehearsal.simulator.prediction.oom_remedies import remedies_to_json
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.proposals import predict_draw_ratios, predict_random_start
-from rehearsal.simulator.prediction.results.lazy_fields import Unread
+from rehearsal.simulator.prediction.results.lazy_fields import LazyFields
 from rehearsal.simulator.prediction.results.prediction import (
     Engine,
     Prediction,
@@ -57,10 +57,10 @@ if TYPE_CHECKING:
 _PREDICTION_FIELDS = tuple(field.name for field in fields(Prediction))
 
 
-class Result(Unread, Prediction):
+class Result(LazyFields, Prediction):
     """What `simulate` returns: a `Prediction` with plots, tables and HTML output."""
 
-    __slots__ = ("_trials", "_unread")  # `Unread` requires the second
+    __slots__ = ("_getters", "_trials")  # `LazyFields` requires the second
 
     @property
     def notes(self) -> list[str]:
@@ -289,7 +289,7 @@ def wrap_prediction(
 
     # Fields are forwarded on first access, because most are computed lazily.
     getters = {name: partial(_get_field, prediction, name) for name in _PREDICTION_FIELDS}
-    return Result.made({"_trials": trials}, getters | {"interval_s": widen_interval})
+    return Result.from_getters({"_trials": trials}, getters | {"interval_s": widen_interval})
 
 
 def format_optional_sections(result: Result, *, explain: bool, sources: bool) -> dict[str, str]:

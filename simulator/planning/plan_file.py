@@ -21,7 +21,7 @@ from rehearsal.simulator.planning.guesses import get_written_value
 from rehearsal.simulator.planning.parallelism_kinds import is_kind
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.planning.tables.key_aliases import resolve_aliases
-from rehearsal.simulator.planning.tables.section import Section, SettledSection
+from rehearsal.simulator.planning.tables.section import DerivingSection, Section
 from rehearsal.simulator.planning.tables.section_registry import SECTIONS, TEXT_KEYS
 from rehearsal.simulator.planning.tables.short_keys import expand_key, is_plan_key
 from rehearsal.simulator.planning.text.argument_names import resolve_overrides
@@ -55,7 +55,7 @@ from rehearsal.simulator.process.atomic_write import write_text
 from rehearsal.topologies.text_files import PinnedFile, ignore_pinned_files
 
 
-class PlanFile(SettledSection):
+class PlanFile(DerivingSection):
     """Base class of all plan types; every number is in SI base units.
 
     Fields:

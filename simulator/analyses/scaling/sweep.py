@@ -54,7 +54,7 @@ from rehearsal.simulator.planning.variants import (
     select_size_keys,
 )
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
-from rehearsal.simulator.prediction.results.lazy_fields import Unread, new_lazy
+from rehearsal.simulator.prediction.results.lazy_fields import LazyFields, new_lazy
 from rehearsal.simulator.prediction.results.prediction import Engine
 from rehearsal.simulator.prediction.sweeping.executor import SweepExecutor
 from rehearsal.simulator.prediction.sweeping.methods import PredictionMethod, WithExchange
@@ -176,11 +176,11 @@ def _list_range_notes(points: Sequence[SweepPoint]) -> list[str]:
     return [*list_table_host_warnings(points), *list_fabric_notes(points)]
 
 
-class _LazyScaling(Unread, Scaling):
+class _LazyScaling(LazyFields, Scaling):
     """A result whose notes on hosts and fabrics wait until read, since they cover all points."""
 
     __slots__ = ("_plain_notes",)
-    _unread = {"notes": lambda self: (*self._plain_notes, *_list_range_notes(self.points))}  # noqa: RUF012 - a constant
+    _getters = {"notes": lambda self: (*self._plain_notes, *_list_range_notes(self.points))}  # noqa: RUF012 - a constant
 
 
 def _has_names(values: Collection[Any]) -> bool:

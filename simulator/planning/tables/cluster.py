@@ -39,9 +39,9 @@ from rehearsal.simulator.planning.tables.profile_networks import (
 from rehearsal.simulator.planning.tables.reference_device import choose_reference_device
 from rehearsal.simulator.planning.tables.section import (
     DERIVED,
+    DerivingSection,
     PositiveCount,
     Section,
-    SettledSection,
     SizedSection,
     remove_schema_default,
 )
@@ -309,7 +309,7 @@ class NetworkSection(Section):
         return self.topology == "file" or isinstance(self.topology, OwnGraph)
 
 
-class SitesSection(SettledSection):
+class SitesSection(DerivingSection):
     """Several data centres, each with some of the nodes."""
 
     count: Annotated[int, Field(ge=1, le=_MAX_SITES)] = Field(

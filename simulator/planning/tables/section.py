@@ -29,7 +29,7 @@ DERIVED = 0  # placeholder for a count that the plan derives later
 DimensionOrZero = Annotated[int, Field(ge=0, le=MAX_DIMENSION)]
 
 
-class SettledSection(Section):
+class DerivingSection(Section):
     """A table that derives omitted values from the others after validation."""
 
     @model_validator(mode="wrap")
@@ -45,7 +45,7 @@ class SettledSection(Section):
         """Check keys against each other and derive omitted values, once."""
 
 
-class SizedSection(SettledSection):
+class SizedSection(DerivingSection):
     """A table in which the size of the job can replace a written value.
 
     The attribute then has the number that the job uses, such as 4 for `tensor = "all"`. A dump of

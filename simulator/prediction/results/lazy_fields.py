@@ -36,7 +36,7 @@ def compute_once(compute: Callable[[], V]) -> Callable[[], V]:
 
 
 def forward_fields(cls: Any, get_source: Callable[[], Any]) -> dict[str, Callable[[Any], Any]]:
-    """Return `Unread` getters that read all fields of the dataclass `cls` from another object."""
+    """Return `LazyFields` getters that read all fields of the dataclass `cls` from another object."""
 
     def read(name: str, _: object) -> Any:
         return getattr(get_source(), name)
@@ -44,32 +44,34 @@ def forward_fields(cls: Any, get_source: Callable[[], Any]) -> dict[str, Callabl
     return {field.name: partial(read, field.name) for field in fields(cls)}
 
 
-class Unread:
+class LazyFields:
     """A mixin that computes some fields of a slotted dataclass on first access.
 
-    The concrete subclass must declare the slot `_unread`.
+    The concrete subclass must declare the slot `_getters`.
     """
 
     __slots__ = ()
-    _unread: Mapping[str, Callable[[Any], Any]]
+    _getters: Mapping[str, Callable[[Any], Any]]
 
     @classmethod
-    def made(cls, known: Mapping[str, Any], unread: Mapping[str, Callable[[Self], Any]]) -> Self:
-        """Create an instance with `known` field values; `unread` computes the others on access."""
-        return new_lazy(cls, **known, _unread=unread)
+    def from_getters(
+        cls, known: Mapping[str, Any], getters: Mapping[str, Callable[[Self], Any]]
+    ) -> Self:
+        """Create an instance with `known` field values; `getters` compute the others on access."""
+        return new_lazy(cls, **known, _getters=getters)
 
     def __getattr__(self, name: str) -> Any:
         """Compute and store a lazy field. Python calls this only for empty slots."""
         # Without the first test, a missing slot would recurse, as during unpickling.
-        if name == "_unread":
+        if name == "_getters":
             raise AttributeError(name)
-        if name not in self._unread:
+        if name not in self._getters:
             # A slotted dataclass keeps its defaults only in its fields.
             field = getattr(type(self), "__dataclass_fields__", {}).get(name)
             if field is None or field.default is MISSING:
                 raise AttributeError(name)
             return field.default
         with gc_disabled():
-            value = self._unread[name](self)
+            value = self._getters[name](self)
         object.__setattr__(self, name, value)
         return value

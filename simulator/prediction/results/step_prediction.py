@@ -32,7 +32,11 @@ from rehearsal.simulator.prediction.results.gpu_types import (
     sum_busy_times,
     sum_node_times,
 )
-from rehearsal.simulator.prediction.results.lazy_fields import Unread, compute_once, forward_fields
+from rehearsal.simulator.prediction.results.lazy_fields import (
+    LazyFields,
+    compute_once,
+    forward_fields,
+)
 from rehearsal.simulator.prediction.results.prediction import Engine, Prediction
 from rehearsal.simulator.prediction.results.step_breakdown import (
     Breakdown,
@@ -107,7 +111,7 @@ def recall_step(plan: ResolvedPlan, step_time: Seconds, engine: Engine) -> Predi
     simulate_again = compute_once(partial(predict_step, plan, engine=engine, seed=0))
 
     unread = forward_fields(Prediction, simulate_again)
-    return LazyPrediction.made(known, {**unread, "status": _judge_status})
+    return LazyPrediction.from_getters(known, {**unread, "status": _judge_status})
 
 
 def _judge_status(result: Prediction) -> Status:
@@ -153,7 +157,7 @@ def build_prediction(
     get_provenance = compute_once(lambda: build_provenance(plan, job, seed))
     if plan.source.has_files:
         get_provenance()  # hash the files now, before they can change
-    return LazyPrediction.made(
+    return LazyPrediction.from_getters(
         eager_fields,
         {
             "status": _judge_status,
@@ -176,10 +180,10 @@ def build_prediction(
     )
 
 
-class LazyPrediction(Unread, Prediction):
+class LazyPrediction(LazyFields, Prediction):
     """A prediction whose fields are computed on first access."""
 
-    __slots__ = ("_unread",)
+    __slots__ = ("_getters",)
 
 
 def _find_peaks(timed_step: TimedStep) -> dict[str, DevicePeak]:

@@ -38,7 +38,11 @@ from rehearsal.simulator.prediction.intervals.published import run_interval, ste
 from rehearsal.simulator.prediction.intervals.wire_time import compute_wire_time, limit_to_wire
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.results.gpu_types import GpuType, list_gpu_types, sum_busy_times
-from rehearsal.simulator.prediction.results.lazy_fields import Unread, compute_once, forward_fields
+from rehearsal.simulator.prediction.results.lazy_fields import (
+    LazyFields,
+    compute_once,
+    forward_fields,
+)
 from rehearsal.simulator.prediction.results.prediction import Engine, Prediction, is_out_of_memory
 from rehearsal.simulator.prediction.results.step_breakdown import Breakdown
 from rehearsal.simulator.prediction.results.step_prediction import LazyPrediction, predict_step
@@ -98,10 +102,10 @@ def _simulate_context(context: RunContext, stated: ResolvedPlan | None = None) -
     return _build_run_prediction(context, scheme, scheme.simulate(), stated or context.plan)
 
 
-class _LazyRecord(Unread, RunRecord):
+class _LazyRecord(LazyFields, RunRecord):
     """A run that is simulated when one of its results is first read."""
 
-    __slots__ = ("_unread",)
+    __slots__ = ("_getters",)
 
 
 def _add_run_record(step: Prediction, seed: int) -> Prediction:
@@ -120,8 +124,8 @@ def _add_run_record(step: Prediction, seed: int) -> Prediction:
     }
     getters = forward_fields(RunRecord, lambda: simulate().run)
     getters["memory_device"] = lambda _: step.memory_device
-    return LazyPrediction.made(
-        {"run": _LazyRecord.made(known, getters)},
+    return LazyPrediction.from_getters(
+        {"run": _LazyRecord.from_getters(known, getters)},
         {
             **forward_fields(Prediction, lambda: step),
             "interval_s": lambda result: _bound_step_time(plan, step, result),

@@ -49,7 +49,7 @@ from rehearsal.simulator.prediction.outdated_fit import cover_misses
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.proposals import Baseline, predict_draw_ratios, resolve_proposal
 from rehearsal.simulator.prediction.resolve import resolve_plan
-from rehearsal.simulator.prediction.results.lazy_fields import Unread, new_lazy
+from rehearsal.simulator.prediction.results.lazy_fields import LazyFields, new_lazy
 from rehearsal.simulator.prediction.results.prediction import Engine, Prediction, get_resolved_plan
 from rehearsal.simulator.prediction.results.worker_balance import may_depend_on_start
 from rehearsal.simulator.prediction.step.partitioning import partition_plan
@@ -314,13 +314,13 @@ def _read_random_start(metrics: _LazyMetrics) -> Seconds | None:
     return source.known.random_start_step_time_s
 
 
-class _LazyMetrics(Unread, PointMetrics):
+class _LazyMetrics(LazyFields, PointMetrics):
     """Metrics whose `parts` are read from a `source`. Copies and pickles have all their values."""
 
     __slots__ = ("parts", "source")
     parts: Collection[str]
     source: RangeSource
-    _unread = {  # noqa: RUF012 - a constant
+    _getters = {  # noqa: RUF012 - a constant
         HOST: lambda self: self.source.read(HOST),
         OFFLOAD: lambda self: self.source.read(OFFLOAD),
         FABRIC: lambda self: self.source.read(FABRIC),

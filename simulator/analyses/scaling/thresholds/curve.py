@@ -188,7 +188,7 @@ class Curve:
             "low": lambda _: find_end(is_above=False),
             "high": lambda _: find_end(is_above=True),
         }
-        return LazyThreshold.made(known, ends)
+        return LazyThreshold.from_getters(known, ends)
 
     def _list_savers(self, value: float) -> dict[str, Any]:
         """Return the settings that a search has added so that its layout fits at a value."""

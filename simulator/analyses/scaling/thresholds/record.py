@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, fields
 from typing import Any, Literal, NamedTuple
 
-from rehearsal.simulator.prediction.results.lazy_fields import Unread
+from rehearsal.simulator.prediction.results.lazy_fields import LazyFields
 from rehearsal.topologies.units import Ratio
 
 Kind = Literal["limit", "memory", "crossing", "knee"]
@@ -52,10 +52,10 @@ class Threshold:
         return {field.name: getattr(self, field.name) for field in fields(self)}
 
 
-class LazyThreshold(Unread, Threshold):
+class LazyThreshold(LazyFields, Threshold):
     """A threshold whose range waits until it is read, since that may predict further steps."""
 
-    __slots__ = ("_unread",)
+    __slots__ = ("_getters",)
 
 
 class Finding(NamedTuple):
