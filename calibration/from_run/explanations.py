@@ -81,10 +81,8 @@ class RunFault(NamedTuple):
     is_software: bool = False
 
 
-def list_explanations(
-    posterior: Posterior, min_weight: float = _MIN_WEIGHT
-) -> tuple[Explanation, ...]:
-    """Return the explanations with more than some weight, the most probable first."""
+def list_explanations(posterior: Posterior) -> tuple[Explanation, ...]:
+    """Return the explanations that are not negligible, the most probable first."""
     faults = _find_faults(posterior)
     site_causes = visible_site_causes(posterior, posterior.responses)
     fault_weights: dict[str, float] = defaultdict(float)
@@ -103,7 +101,7 @@ def list_explanations(
     explanations = (
         _explain(posterior, site_cause, indices, faults)
         for (_, site_cause), indices in groups.items()
-        if weights[indices].sum() > min_weight
+        if weights[indices].sum() > _MIN_WEIGHT
     )
     return tuple(sorted(explanations, key=lambda explanation: -explanation.weight))
 

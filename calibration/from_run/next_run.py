@@ -12,7 +12,6 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -20,7 +19,6 @@ import numpy as np
 from rehearsal.calibration.from_run.causes import NETWORK, NO_CAUSE
 from rehearsal.calibration.from_run.explanations import (
     Explanation,
-    list_explanations,
     visible_site_causes,
 )
 from rehearsal.calibration.from_run.posterior import Posterior
@@ -62,9 +60,9 @@ class NextRun(NamedTuple):
         base: Names the plan to change: the target if one was given, else the largest run.
         plan: The plan with these changes.
         purpose: What sets the run apart, in words.
-        expected_s: Its step time with the parameters and keys of each cause's explanation [s].
+        expected_s: Its step time under each of the most probable causes, which it is meant to
+            separate [s].
         one_rank_first: Whether the target's one-rank job should come before it.
-        leading_causes: The most probable causes, which the run is meant to separate.
     """
 
     changes: dict[str, Any]
@@ -74,7 +72,6 @@ class NextRun(NamedTuple):
     purpose: str
     expected_s: dict[str, Seconds]
     one_rank_first: bool
-    leading_causes: Sequence[str] = ()
 
 
 class _ProbeGain(NamedTuple):
@@ -147,17 +144,15 @@ def suggest_next_run(
             continue
         changes = dict(variant.changes)
         purpose = variant.label
-        run = NextRun(
-            changes, width, base_name, plan.source, purpose, times, one_rank_first, [*times]
-        )
+        run = NextRun(changes, width, base_name, plan.source, purpose, times, one_rank_first)
         gaps = (abs(np.log(times[each.cause] / times[first.cause])) for each in rivals)
         separated = [gap > _MIN_SEPARATION for gap in gaps]
         if spanning or all(separated):
-            return _with_other_causes(run, plan, posterior, target)
+            return run
         if separated > best_separated:
-            best = (run, plan)
+            best = run
             best_separated = separated
-    return best and _with_other_causes(*best, posterior, target)
+    return best
 
 
 def _rank_for_network(row: _ProbeGain) -> tuple[float, int, bool]:
@@ -165,20 +160,6 @@ def _rank_for_network(row: _ProbeGain) -> tuple[float, int, bool]:
     hidden = max(_MIN_NETWORK_SHARE - row.network_share, 0.0)
     # Next to the run on one node, the same job shows the network and nothing else.
     return hidden, row.probe.plan.cluster.nodes, row.probe.variant.label != SAME_JOB
-
-
-def _with_other_causes(
-    run: NextRun, plan: ResolvedPlan, posterior: Posterior, target: Response
-) -> NextRun:
-    """Add a run's times under the less probable causes, which only programs read."""
-    times = dict(run.expected_s)
-    for each in list_explanations(posterior, min_weight=0):
-        if each.cause not in times:
-            with suppress(RehearsalError):
-                times[each.cause] = _predict_probe(plan, each, target)
-    if NETWORK in times:  # the names of a slow network until version 0.5
-        times |= dict.fromkeys(("tcp_fallback", "one_nic"), times[NETWORK])
-    return run._replace(expected_s=times)
 
 
 def _list_leading(explanations: Sequence[Explanation]) -> list[Explanation]:

@@ -295,8 +295,8 @@ def format_next_run(next_run: NextRun | None, target_gpus: int) -> Iterator[str]
     yield f"Most useful next run ({next_run.purpose}):"
     yield f"  {next_run.base} with {format_set_options(next_run.changes)}"
     expected = [
-        f"{format_quantity(next_run.expected_s[cause], 's')} ({_label_cause(cause)})"
-        for cause in next_run.leading_causes
+        f"{format_quantity(time, 's')} ({_label_cause(cause)})"
+        for cause, time in next_run.expected_s.items()
     ]
     if len(expected) > 1:
         yield f"  Its step time will tell the cause: {', '.join(expected)}."

@@ -177,7 +177,7 @@ def iter_search_figures(plan, keep=()):
         changes = {key: value for key, value in row["set"].items() if value not in (None, 1)}
         name = re.sub(r"\w+\.", "", f"layout {changes}")
         time = simulate_afresh(plan, row["set"]).step_time_s
-        yield Figure(name, row["step_time_s"], time, row.get("is_estimate", False))
+        yield Figure(name, row["step_time_s"], time)
         if row.get("rank"):
             times.append(time)
     if found.best:

@@ -33,7 +33,7 @@ SWEEPS = {
 }
 MOE_SWEEPS = {"parallelism.expert": [1, 2]}
 RL_SWEEPS = {"rollout.gpus": [0, 2], "rollout.tensor": [1, 2]}
-ESTIMATE_TOLERANCE, EXACT_TOLERANCE = 0.05, 1e-6
+EXACT_TOLERANCE = 1e-6
 
 
 def check_search(seed):
@@ -101,11 +101,10 @@ def _compare_with_prediction(path, overrides, promise):
     figures = {"step_time_s": result.step_time_s, "memory_peak_bytes": result.memory_peak_bytes}
     if promise.get("cost_usd"):
         figures["cost_usd"] = result.cost.money
-    tolerance = ESTIMATE_TOLERANCE if promise.get("is_estimate") else EXACT_TOLERANCE
     misses = [
         f"{key} is {value:.6g}, not {promise[key]:.6g}"
         for key, value in figures.items()
-        if not isclose(value, promise.get(key, value), rel_tol=tolerance)
+        if not isclose(value, promise.get(key, value), rel_tol=EXACT_TOLERANCE)
     ]
     if promise.get("fits", result.fits) != result.fits:
         misses.append(f"fits is {result.fits}, not {promise['fits']}")

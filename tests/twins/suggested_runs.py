@@ -36,8 +36,7 @@ def read_promises(calibration):
         return
     lines = calibration.text().splitlines()
     run_overrides = _read_flags(line for line in lines if f"  {next_run.base} with --set" in line)
-    for cause in next_run.leading_causes:
-        step_time = next_run.expected_s[cause]
+    for cause, step_time in next_run.expected_s.items():
         explanation = next(each for each in calibration.explanations if each.cause == cause)
         printed = format_explanations([explanation]) if cause != "slow_node" else ()
         overrides = run_overrides + _read_flags(line for line in printed if "as a plan:" in line)

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict, dataclass
-from operator import attrgetter
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from typing_extensions import override
 
-from rehearsal.simulator.analyses.comparing.comparison_data import ComparisonData, RunTotals
+from rehearsal.simulator.analyses.comparing.comparison_data import ComparisonData
 from rehearsal.simulator.analyses.comparing.comparison_report import (
     build_comparison_report,
     build_ratio_row,
@@ -24,18 +23,13 @@ from rehearsal.simulator.output.reporting.calibration_notes import describe_fit_
 from rehearsal.simulator.output.reporting.guess_notes import describe_guesses
 from rehearsal.simulator.output.reporting.host_caveats import list_table_host_warnings
 from rehearsal.simulator.output.reporting.kernel_notes import list_kernel_notes
-from rehearsal.simulator.output.table import Column, build_row
+from rehearsal.simulator.output.table import build_row
 from rehearsal.simulator.output.table_report import TableReport
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint, get_run
 from rehearsal.simulator.version import SCHEMA_VERSION
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
-
-
-_RUN_TOTAL_COLUMNS: list[Column[RunTotals]] = [
-    Column(f"run_{name}", None, attrgetter(name)) for name in ("time_s", "money", "energy_j")
-]
 
 
 @dataclass(frozen=True, kw_only=True, eq=False, repr=False)
@@ -64,8 +58,6 @@ class Comparison(ComparisonData, Reported):
         rows = []
         for difference in self.differences:
             row = {"keys": ", ".join(difference.values), **difference.contribution.to_json()}
-            if difference.run:
-                row |= build_row(_RUN_TOTAL_COLUMNS, difference.run)
             row |= build_run_row(self, difference)
             if difference.phases:
                 row |= difference.phases._asdict()
@@ -103,8 +95,6 @@ class Comparison(ComparisonData, Reported):
             }
             if difference.phases:
                 entry["phases"] = difference.phases._asdict()
-            if difference.run:
-                entry["run"] = asdict(difference.run)
             content["differences"].append(entry | build_run_row(self, difference))
         if costs:
             content["costs"] = [cost.to_json() for cost in costs]

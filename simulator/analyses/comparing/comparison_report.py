@@ -97,7 +97,7 @@ def _list_run_columns(
     return [
         Column("duration_s", "duration", attrgetter("time_s"), format_duration),
         Column("cost_usd", "cost", get_cost, format_dollars),
-        Column(None, "energy" if explain else None, attrgetter("energy_j"), _format_energy),
+        Column("energy_j", "energy" if explain else None, attrgetter("energy_j"), _format_energy),
         Column("goodput", "goodput" if explain else None, attrgetter("goodput"), "{:.1%}".format),
     ]
 

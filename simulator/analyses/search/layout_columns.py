@@ -19,7 +19,6 @@ from rehearsal.simulator.analyses.point_columns import (
     list_verdict_columns,
     metric_column,
 )
-from rehearsal.simulator.analyses.search.layout_evaluation import is_estimate
 from rehearsal.simulator.analyses.search.layout_formatting import (
     SITE_AXIS_LABELS,
     format_schedule,
@@ -233,7 +232,6 @@ def _join_with_spaces(value: Any) -> Any:
     return " ".join(map(str, value)) or None
 
 
-_IS_ESTIMATE = Column("is_estimate", None, is_estimate)
 # New columns go last, for programs that read the CSV by position.
 _APPENDED_COLUMNS: tuple[PointColumn, ...] = (
     *(_setting_column(LAYOUT_KEYS[name]) for name in ("expert_tensor", "shard", "stages")),
@@ -242,7 +240,6 @@ _APPENDED_COLUMNS: tuple[PointColumn, ...] = (
         _setting_column(LAYOUT_KEYS[name])
         for name in ("context_method", "overlap_passes", "recompute_modules", "site_axis")
     ),
-    _IS_ESTIMATE,
 )
 _LEADING_COLUMNS = [
     _setting_column(key)
@@ -279,7 +276,6 @@ def build_json_rows(search: SearchData, points: Sequence[SweepPoint]) -> list[di
         membership_column("is_on_front", search.front),
         Column("is_measured", None, lambda point: not is_unvalidated(point)),
         membership_column("is_to_try", search.to_try),
-        _IS_ESTIMATE,
         Column("set", None, search.list_overrides),
         *list_outcome_columns(points),
         *list_verdict_columns(has_run=search.request.plan.has_run_budget),

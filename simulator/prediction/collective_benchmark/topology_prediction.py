@@ -66,7 +66,6 @@ class CollectiveLinkLoad(LinkLoad):
         return {
             "link_bytes": float(self.link_bytes.sum()),
             **super().to_json(time),
-            "left_out": [],  # always empty; kept for programs that read it
         }
 
 

@@ -36,7 +36,7 @@ def compute_once(compute: Callable[[], V]) -> Callable[[], V]:
 
 
 def forward_fields(cls: Any, get_source: Callable[[], Any]) -> dict[str, Callable[[Any], Any]]:
-    """Return `LazyFields` getters that read all fields of the dataclass `cls` from another object."""
+    """Return getters that read all fields of the dataclass `cls` from another object."""
 
     def read(name: str, _: object) -> Any:
         return getattr(get_source(), name)

@@ -110,8 +110,8 @@ def recall_step(plan: ResolvedPlan, step_time: Seconds, engine: Engine) -> Predi
     }
     simulate_again = compute_once(partial(predict_step, plan, engine=engine, seed=0))
 
-    unread = forward_fields(Prediction, simulate_again)
-    return LazyPrediction.from_getters(known, {**unread, "status": _judge_status})
+    getters = forward_fields(Prediction, simulate_again)
+    return LazyPrediction.from_getters(known, {**getters, "status": _judge_status})
 
 
 def _judge_status(result: Prediction) -> Status:

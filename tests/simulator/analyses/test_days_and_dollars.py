@@ -131,8 +131,6 @@ def test_layout_search_has_the_run_of_every_layout():
     assert result.rows == search(small_plan(), "money", keep=KEEP_LAYOUT, nodes=[1, 2]).rows
     assert run_columns(result.rows[0]) == run_totals(result.best)
     assert run_columns(result.to_json()["plans"][0]) == run_totals(result.best)
-    columns = list(result.rows[0])
-    assert columns[columns.index("is_estimate") + 1] == "fits"  # new columns go last
     assert "duration" in result._repr_html_()
     assert "goodput" in result.text(explain=True)
 
@@ -144,6 +142,8 @@ def test_comparison_splits_duration_cost_and_goodput():
     assert (first, second) == (run_totals(before), run_totals(after))
     changes = [sum(column) for column in zip(*map(run_columns, comparison.rows), strict=True)]
     assert changes == pytest.approx([new - old for old, new in zip(first, second, strict=True)])
+    old, new = (total["energy_j"] for total in comparison.to_json()["totals"])
+    assert sum(row["energy_j"] for row in comparison.rows) == pytest.approx(new - old)
     assert len(comparison.plot().axes) == 3
     unpriced = compare(before, small_plan({"cluster.gpu": "mi350x"}))
     assert unpriced.rows[0]["cost_usd"] is None
