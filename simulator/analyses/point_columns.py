@@ -120,6 +120,14 @@ GLOBAL_BATCH: PointColumn = Column(
     is_redundant=is_constant,
     priority=14,
 )
+JOB_COLUMNS: tuple[PointColumn, ...] = (
+    DEVICES,
+    DP_SIZE,
+    GLOBAL_BATCH,
+    Column("status", None, attrgetter("status")),
+    Column("reason", None, attrgetter("reason")),
+)
+"""The size of a point's job, and whether it runs."""
 STEP_TIME = metric_column("step_time_s", "step time", format=format_seconds, role="answer")
 TOKENS_PER_S = metric_column(
     "tokens_per_s", "tokens/s", format=format_rate, is_optional=True, priority=10
@@ -133,22 +141,30 @@ WAITING_SHARES = (
     _share_column("uneven_stages_share", "uneven stages", "uneven_stages_s", priority=4),
     _share_column("data_loading_share", "data loading", "data_loading_s", priority=4),
 )
+UTILIZATION_COLUMNS = (
+    MFU,
+    COMMUNICATION_SHARE,
+    _share_column("bubble_share", None, "bubble_s", priority=4),
+    *WAITING_SHARES,
+    _share_column("host_share", "host", "host_s", priority=2),
+)
+CROSS_SITE_BYTES = metric_column("cross_site_bytes")
 SAMPLES_PER_S = metric_column("samples_per_s", "samples/s", format=format_rate, priority=5)
 MEMORY = metric_column("memory_peak_bytes", "memory", format=format_memory, priority=13)
 FITS = metric_column("fits", "fits", attrgetter("memory_verdict"), is_redundant=all_are("yes"))
 STANDARD_ERROR = metric_column("standard_error_s")
+HAS_MEASURED_RATES = metric_column("has_measured_rates")
 RELATIVE_ERROR = metric_column(
     None, "std. error", _get_relative_error, format=_format_percent, is_optional=True, priority=16
 )
 RESCALED_STEP = metric_column(
-    None,
+    "rescaled_step_time_s",
     "rescaled step",
-    attrgetter("rescaled_step_time_s"),
     format=format_seconds,
     is_optional=True,
     role="answer",
 )
-WORKER_COLUMNS = (
+_WORKER_COLUMNS = (
     metric_column(
         "fast_workers_step_share", get=lambda row: row.imbalance and row.imbalance.step_share
     ),
@@ -181,12 +197,13 @@ ENERGY = _run_column(
     format=lambda energy: format_quantity(energy, "J"),
     explain_missing=_if_run_ends("unknown"),
 )
-_RUN_COLUMNS = (
+RUN_COLUMNS = (
     DURATION,
+    *map(_run_bound_column, ("duration_low_s", "duration_high_s")),
     COST,
+    *map(_run_bound_column, ("cost_low_usd", "cost_high_usd")),
     GOODPUT,
     ENERGY,
-    *map(_run_bound_column, ("duration_low_s", "duration_high_s", "cost_low_usd", "cost_high_usd")),
     _run_column("run_note"),
 )
 
@@ -212,10 +229,10 @@ def _list_range_columns(
     ]
 
 
-def list_step_columns(
+def list_speed_columns(
     points: Sequence[SweepPoint], baselines: Baselines | None = None
 ) -> list[PointColumn]:
-    """Return the columns of a step's time, throughput and memory.
+    """Return the columns of a step's time, throughput, speedup and efficiency.
 
     Args:
         baselines: Those of the speedup and the efficiency. Default: chosen among the points.
@@ -225,9 +242,11 @@ def list_step_columns(
     return [
         STEP_TIME,
         RESCALED_STEP,
+        STANDARD_ERROR,
         RELATIVE_ERROR,
         metric_column("interval_low_s", get=lambda metrics: metrics.interval_s[0]),
         metric_column("interval_high_s", get=lambda metrics: metrics.interval_s[1]),
+        HAS_MEASURED_RATES,
         SAMPLES_PER_S,
         TOKENS_PER_S,
         Column(
@@ -256,53 +275,20 @@ def list_step_columns(
             "{:.0%}".format,
             is_shown=not has_one_size,
         ),
-        MFU,
-        COMMUNICATION_SHARE,
-        _share_column("bubble_share", None, "bubble_s", priority=4),
-        *WAITING_SHARES,
-        _share_column("host_share", "host", "host_s", priority=2),
-        MEMORY,
     ]
 
 
-def list_outcome_columns(
-    points: Sequence[SweepPoint], baselines: Baselines | None = None
-) -> list[PointColumn]:
-    """Return the columns that follow a point's settings: its size, status and step."""
-    return [
-        DEVICES,
-        DP_SIZE,
-        GLOBAL_BATCH,
-        Column("status", None, attrgetter("status")),
-        *list_step_columns(points, baselines),
-        Column("reason", None, attrgetter("reason")),
-    ]
-
-
-def list_verdict_columns(*, has_run: bool) -> list[PointColumn]:
-    """Return the columns that end every row: verdicts, the figures of `[run]`, and the noise."""
-    columns = [FITS, metric_column("has_measured_rates")]
-    if has_run:
-        columns += _RUN_COLUMNS
-    return [
-        *columns,
-        metric_column("cross_site_bytes"),
-        STANDARD_ERROR,
-        metric_column("allocator_retry_risk"),
-        metric_column("rescaled_step_time_s"),
-    ]
-
-
-def list_loading_columns(points: Iterable[SweepPoint]) -> list[PointColumn]:
-    """Return the very last column of a table, if any row is OOM while it loads its weights."""
-    column = metric_column("loading_oom_bytes")
-    return [column] if any(map(column.get, points)) else []
+def list_fit_columns(points: Iterable[SweepPoint]) -> list[PointColumn]:
+    """Return the verdicts on memory, with the need of loading if any row is OOM while it loads."""
+    columns = [FITS, metric_column("allocator_retry_risk")]
+    loading = metric_column("loading_oom_bytes")
+    return [*columns, loading] if any(map(loading.get, points)) else columns
 
 
 def list_worker_columns(points: Sequence[SweepPoint]) -> list[PointColumn]:
-    """Return the last columns of a table, if the throughput of any row's workers misleads."""
-    is_needed = any(column.get(point) for column in WORKER_COLUMNS for point in points)
-    return [*WORKER_COLUMNS] if is_needed else []
+    """Return the columns that qualify a throughput, if that of any row's workers misleads."""
+    is_needed = any(column.get(point) for column in _WORKER_COLUMNS for point in points)
+    return [*_WORKER_COLUMNS] if is_needed else []
 
 
 def list_retry_warnings(points: Iterable[SweepPoint]) -> list[str]:

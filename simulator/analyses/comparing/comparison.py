@@ -14,8 +14,12 @@ from rehearsal.simulator.analyses.comparing.comparison_report import (
     build_run_row,
 )
 from rehearsal.simulator.analyses.point_columns import (
-    list_loading_columns,
-    list_verdict_columns,
+    CROSS_SITE_BYTES,
+    HAS_MEASURED_RATES,
+    RESCALED_STEP,
+    RUN_COLUMNS,
+    STANDARD_ERROR,
+    list_fit_columns,
     metric_column,
 )
 from rehearsal.simulator.analyses.reported import Reported
@@ -74,7 +78,6 @@ class Comparison(ComparisonData, Reported):
         """Return the result as JSON-serializable data, in SI base units."""
         costs = self.costs
         plans = (self.first, self.second)
-        interval = metric_column("interval_s", get=lambda metrics: list(metrics.interval_s))
         # Phases exist only for RL plans, and run totals and costs only for plans with `[run]`.
         content: dict[str, Any] = {
             "schema_version": SCHEMA_VERSION,
@@ -106,12 +109,20 @@ class Comparison(ComparisonData, Reported):
                 *list_kernel_notes(*plans),
                 *list_table_host_warnings(self._totals),
             ],
-            "totals": [
-                build_row([interval, *list_verdict_columns(has_run=bool(get_run(point)))], point)
-                | build_row(list_loading_columns(self._totals), point)
-                for point in self._totals
-            ],
+            "totals": [*map(self._build_total_row, self._totals)],
         }
+
+    def _build_total_row(self, point: SweepPoint) -> dict[str, Any]:
+        columns = [
+            RESCALED_STEP,
+            STANDARD_ERROR,
+            metric_column("interval_s", get=lambda metrics: list(metrics.interval_s)),
+            HAS_MEASURED_RATES,
+            CROSS_SITE_BYTES,
+            *list_fit_columns(self._totals),
+            *(RUN_COLUMNS if get_run(point) else ()),
+        ]
+        return build_row(columns, point)
 
     @override
     def __repr__(self) -> str:

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any
 
 from typing_extensions import override
 
-from rehearsal.simulator.analyses.point_columns import WORKER_COLUMNS
 from rehearsal.simulator.analyses.reported import Reported
 from rehearsal.simulator.analyses.row_differences import list_differing_keys
 from rehearsal.simulator.analyses.scaling.scaling_data import get_findings
@@ -18,7 +17,7 @@ from rehearsal.simulator.analyses.scaling.scaling_report import (
     draw_scalings,
     list_sweep_effects,
 )
-from rehearsal.simulator.analyses.scaling.scaling_result import BASELINE_KEY, Scaling
+from rehearsal.simulator.analyses.scaling.scaling_result import Scaling
 from rehearsal.simulator.analyses.scaling.sweep import SweepValues, sweep_plan
 from rehearsal.simulator.analyses.scaling.thresholds.record import (
     Threshold,
@@ -70,10 +69,7 @@ class ScalingStudy(Reported):
             for row in scaling.rows
         ]
         # Only plans with `[run]` have its columns.
-        names = dict.fromkeys(name for row in rows for name in row)
-        # Columns that are newer than 0.7 must not move those that only a later plan has.
-        newer = {BASELINE_KEY, *(column.key for column in WORKER_COLUMNS)}
-        empty_row = dict.fromkeys(sorted(names, key=newer.__contains__))
+        empty_row = dict.fromkeys(_merge_column_names(rows))
         return [empty_row | row for row in rows]
 
     @property
@@ -110,6 +106,18 @@ class ScalingStudy(Reported):
     @override
     def _build_bare_report(self) -> TableReport:
         return build_bare_report(self.scalings)
+
+
+def _merge_column_names(rows: Iterable[dict[str, Any]]) -> list[str]:
+    """Return the names in all rows. One that earlier rows lack follows its own predecessor."""
+    names: list[str] = []
+    for row in rows:
+        position = 0
+        for name in row:
+            if name not in names:
+                names.insert(position, name)
+            position = names.index(name) + 1
+    return names
 
 
 def run_study(

@@ -254,7 +254,8 @@ def _list_columns(
     ]
     if explain:
         totals = _RUN_COLUMNS if has_run else [_STEP_INTERVAL]
-        steps = columns.list_step_columns(points, build_baselines(scalings))
+        steps = columns.list_speed_columns(points, build_baselines(scalings))
+        steps += [*columns.UTILIZATION_COLUMNS, columns.MEMORY]
         exchange = exchange_columns.DISPLAYED_COLUMNS
         return [*figures, columns.DP_SIZE, columns.GLOBAL_BATCH, *steps, *totals, *exchange]
 

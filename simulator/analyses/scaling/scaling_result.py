@@ -12,10 +12,14 @@ from rehearsal.simulator.analyses.baselines import find_reference
 from rehearsal.simulator.analyses.one_node_baseline import predict_on_one_node
 from rehearsal.simulator.analyses.point_columns import (
     BREAKDOWN,
+    CROSS_SITE_BYTES,
+    JOB_COLUMNS,
+    MEMORY,
+    RUN_COLUMNS,
+    UTILIZATION_COLUMNS,
     PointColumn,
-    list_loading_columns,
-    list_outcome_columns,
-    list_verdict_columns,
+    list_fit_columns,
+    list_speed_columns,
     list_worker_columns,
 )
 from rehearsal.simulator.analyses.reported import Reported
@@ -62,8 +66,6 @@ from rehearsal.topologies.units import Ratio
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
-BASELINE_KEY = "efficiency_baseline"
-
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
 class Scaling(ScalingData, Reported):
@@ -85,7 +87,7 @@ class Scaling(ScalingData, Reported):
     `library_step_time_s` and `fastest_step_time_s`, the times with NCCL's algorithms and with any.
     A default that differs between rows and moves a result by over 5 % has a column under its key.
     With `bytes_per_step`, rows also have `inter_node_bytes_per_step`, which is per node. If a few
-    workers take most steps or the start decides a time, rows end with `fast_workers_step_share`
+    workers take most steps or the start decides a time, rows have `fast_workers_step_share`
     and `random_start_step_time_s`.
 
     Fields:
@@ -144,21 +146,30 @@ class Scaling(ScalingData, Reported):
         # A partial table is saved after Ctrl-C, so it waits for no further prediction.
         one_node = (lambda _: None) if self.is_interrupted else predict_on_one_node
         baselines = build_baselines([self], one_node)
-        columns = list_outcome_columns(self.points, baselines)
-        columns += list_verdict_columns(has_run=has_run)
-        if has_exchange := any(point.measures and point.measures.exchange for point in self.points):
+        columns = [
+            *list_sweep_defaults([self]),
+            *list_kept_columns(arrange_points([self]).kept_by_point),
+            *JOB_COLUMNS,
+            *list_speed_columns(self.points, baselines),
+        ]
+        if any(map(baselines.has_other_layouts, self.points)):
+            columns.append(Column("efficiency_baseline", None, partial(name_baseline, baselines)))
+        columns += list_worker_columns(self.points)
+        columns += UTILIZATION_COLUMNS
+        columns += self._list_communication_columns()
+        columns += [MEMORY, *list_fit_columns(self.points)]
+        if has_run:
+            columns += RUN_COLUMNS
+        return columns
+
+    def _list_communication_columns(self) -> list[PointColumn]:
+        columns = [CROSS_SITE_BYTES]
+        if any(point.measures and point.measures.exchange for point in self.points):
             ties = self._find_ties()
             tie: PointColumn = Column("tie", None, lambda point: ties.get(id(point), ""))
-            columns += [*EXCHANGE_COLUMNS, tie, SPECTRAL_GAP, ALGORITHM]
+            columns += [BYTES_SENT, *EXCHANGE_COLUMNS, SPECTRAL_GAP, tie, ALGORITHM]
         if any(point.plan and may_gain_from_custom_algorithm(point.plan) for point in self.points):
             columns += ALGORITHM_TIMES
-        columns += list_sweep_defaults([self])
-        columns += list_kept_columns(arrange_points([self]).kept_by_point)
-        if has_exchange:
-            columns.append(BYTES_SENT)
-        columns += [*list_worker_columns(self.points), *list_loading_columns(self.points)]
-        if any(map(baselines.has_other_layouts, self.points)):
-            columns.append(Column(BASELINE_KEY, None, partial(name_baseline, baselines)))
         return columns
 
     def _find_ties(self) -> dict[int, str]:

@@ -17,7 +17,6 @@ from rehearsal.simulator.analyses.point_columns import (
     STANDARD_ERROR,
     PointColumn,
     format_run_notes,
-    list_loading_columns,
     list_setting_columns,
     list_worker_columns,
 )
@@ -54,10 +53,8 @@ from rehearsal.simulator.analyses.search.hardware_data import (
     list_shown_results,
 )
 from rehearsal.simulator.analyses.search.layout_columns import (
-    build_layout_row,
     build_layout_table,
-    list_balance_columns,
-    list_saver_columns,
+    list_row_columns,
 )
 from rehearsal.simulator.analyses.search.layout_optimizer import NUM_ALTERNATIVES
 from rehearsal.simulator.analyses.search.parallel_layout import NODES_KEY
@@ -94,27 +91,31 @@ _PRICE_KEY = "run.price"  # if a row ignores it, its cost is not at the user's p
 
 def build_hardware_rows(search: HardwareSearchData) -> list[dict[str, Any]]:
     """Return the swept values, layout and verdicts of each configuration on which a layout fits."""
-    columns: list[Column[HardwareResult]] = [
+    verdicts: list[Column[HardwareResult]] = [
         membership_column("is_best", [r for r in search.ranked if r not in search.refined][:1]),
         membership_column("is_equal_to_best", search.equal),
         membership_column("is_on_front", search.front),
         Column("excluded", None, lambda result: result.excluded),
-        # A search's own points lack the error, which is estimated only for the one shown.
-        Column(STANDARD_ERROR.key, None, lambda result: STANDARD_ERROR.get(get_point(result))),
     ]
-    defaults = _list_network_defaults(search)
-    defaults += list_kept_columns([(get_point(each), each.kept) for each in search.results])
-    defaults += list_worker_columns([*map(get_point, search.results)])
-    defaults += list_loading_columns(map(get_point, search.results))
-    defaults += list_saver_columns(map(get_point, search.results))
-    defaults += list_balance_columns(map(get_point, search.results))
-    return [
-        {**result.settings, **build_layout_row(result.search, point), **build_row(columns, result)}
-        | build_fabric_row(result.search.fabric)
-        | build_restriction_row(result.search.restrictions)
-        | build_row(defaults, get_point(result))
+    shown = [
+        (result, result.search, point)
         for result in search.results
         if result.search and (point := get_shown_layout(result.search))
+    ]
+    layouts = [point for _, _, point in shown]
+    defaults = _list_network_defaults(search)
+    defaults += list_kept_columns([(get_point(each), each.kept) for each in search.results])
+    # A search's own points lack the error, which is estimated only for the one shown.
+    noise = [STANDARD_ERROR, *list_worker_columns([*map(get_point, search.results)])]
+    return [
+        dict(result.settings)
+        | build_row(defaults, get_point(result))
+        | build_row(verdicts, result)
+        | build_row(list_row_columns(layout_search, layouts), point)
+        | build_row(noise, get_point(result))
+        | build_fabric_row(layout_search.fabric)
+        | build_restriction_row(layout_search.restrictions)
+        for result, layout_search, point in shown
     ]
 
 

@@ -11,12 +11,16 @@ from typing import Any
 
 from rehearsal.simulator.analyses.point_columns import (
     BREAKDOWN,
+    CROSS_SITE_BYTES,
     GOODPUT,
+    JOB_COLUMNS,
+    MEMORY,
     RELATIVE_ERROR,
+    RUN_COLUMNS,
+    UTILIZATION_COLUMNS,
     PointColumn,
-    list_loading_columns,
-    list_outcome_columns,
-    list_verdict_columns,
+    list_fit_columns,
+    list_speed_columns,
     metric_column,
 )
 from rehearsal.simulator.analyses.search.layout_formatting import (
@@ -44,6 +48,7 @@ from rehearsal.simulator.output.table import (
     is_constant,
     membership_column,
 )
+from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.rules.batch_balance import BATCH_BALANCE_KEY
 from rehearsal.simulator.planning.tables.key_aliases import shortest_name
 from rehearsal.simulator.planning.variants import BATCH_KEY
@@ -91,7 +96,7 @@ def _name_balance(point: SweepPoint) -> str | None:
     return "stages" if has_uneven_stages else None
 
 
-def list_balance_columns(points: Iterable[SweepPoint]) -> list[PointColumn]:
+def _list_balance_columns(points: Iterable[SweepPoint]) -> list[PointColumn]:
     """Return the column of data with `batch.balance`, if the search chose it for any layout."""
 
     def get_balance(point: SweepPoint) -> str | None:
@@ -117,7 +122,7 @@ def _name_savers(point: SweepPoint) -> str | None:
     return ", ".join(shortest_name(key) for key, _ in savers) or None
 
 
-def list_saver_columns(points: Iterable[SweepPoint]) -> list[PointColumn]:
+def _list_saver_columns(points: Iterable[SweepPoint]) -> list[PointColumn]:
     """Return the column of data with the settings that layouts need to fit, if any needs some."""
 
     def get_savers(point: SweepPoint) -> str | None:
@@ -232,20 +237,30 @@ def _join_with_spaces(value: Any) -> Any:
     return " ".join(map(str, value)) or None
 
 
-# New columns go last, for programs that read the CSV by position.
-_APPENDED_COLUMNS: tuple[PointColumn, ...] = (
-    *(_setting_column(LAYOUT_KEYS[name]) for name in ("expert_tensor", "shard", "stages")),
-    Column("layers_per_stage", None, lambda point: _join_with_spaces(get_layers_per_stage(point))),
-    *(
-        _setting_column(LAYOUT_KEYS[name])
-        for name in ("context_method", "overlap_passes", "recompute_modules", "site_axis")
-    ),
-)
-_LEADING_COLUMNS = [
-    _setting_column(key)
-    for key in TRAINER_KEYS
-    if all(column.key != key for column in _APPENDED_COLUMNS)
-]
+def _list_layout_columns(plan: Plan, rows: Sequence[SweepPoint]) -> list[PointColumn]:
+    """Return the settings of a layout as flat data; some only if one of the `rows` needs them."""
+    return [
+        *map(_setting_column, TRAINER_KEYS),
+        Column("layers_per_stage", None, lambda p: _join_with_spaces(get_layers_per_stage(p))),
+        *_list_balance_columns(rows),
+        *_list_saver_columns(rows),
+        *map(_setting_column, GENERATOR_KEYS if plan.rollout else ()),
+    ]
+
+
+def _list_outcome_columns(
+    plan: Plan, peers: Sequence[SweepPoint], rows: Sequence[SweepPoint]
+) -> list[PointColumn]:
+    """Return the predicted figures of a layout, whose speedup is relative to its `peers`."""
+    return [
+        *JOB_COLUMNS,
+        *list_speed_columns(peers),
+        *UTILIZATION_COLUMNS,
+        CROSS_SITE_BYTES,
+        MEMORY,
+        *list_fit_columns(rows),
+        *(RUN_COLUMNS if plan.has_run_budget else ()),
+    ]
 
 
 def _list_rank_columns(search: SearchData) -> list[PointColumn]:
@@ -253,20 +268,18 @@ def _list_rank_columns(search: SearchData) -> list[PointColumn]:
     return [rank, membership_column("is_own", [search.own])]
 
 
-def build_layout_row(search: SearchData, point: SweepPoint) -> dict[str, Any]:
-    """Return one layout of a search as a flat row of data, in SI base units."""
+def list_row_columns(search: SearchData, rows: Sequence[SweepPoint]) -> list[PointColumn]:
+    """Return the flat data of a search's layouts, in SI base units, for a table of these `rows`."""
     plan = search.request.plan
+    peers = search.points
     # The closest layout of a search that misses its limits is not among its points.
-    peers = (*search.points, point) if point is search.closest else search.points
-    columns = [
+    if search.closest and any(point is search.closest for point in rows):
+        peers = (*peers, search.closest)
+    return [
         *_list_rank_columns(search),
-        *_LEADING_COLUMNS,
-        *list_outcome_columns(peers),
-        *_APPENDED_COLUMNS,
-        *list_verdict_columns(has_run=plan.has_run_budget),
-        *map(_setting_column, GENERATOR_KEYS if plan.rollout else ()),
+        *_list_layout_columns(plan, rows),
+        *_list_outcome_columns(plan, peers, rows),
     ]
-    return build_row(columns, point)
 
 
 def build_json_rows(search: SearchData, points: Sequence[SweepPoint]) -> list[dict[str, Any]]:
@@ -277,13 +290,11 @@ def build_json_rows(search: SearchData, points: Sequence[SweepPoint]) -> list[di
         Column("is_measured", None, lambda point: not is_unvalidated(point)),
         membership_column("is_to_try", search.to_try),
         Column("set", None, search.list_overrides),
-        *list_outcome_columns(points),
-        *list_verdict_columns(has_run=search.request.plan.has_run_budget),
-        BREAKDOWN,
         Column("layers_per_stage", None, get_layers_per_stage),
-        *list_loading_columns(points),
-        *list_saver_columns(points),
-        *list_balance_columns(points),
+        *_list_balance_columns(points),
         *_list_share_columns(points),
+        *_list_saver_columns(points),
+        *_list_outcome_columns(search.request.plan, points, points),
+        BREAKDOWN,
     ]
     return [build_row(columns, point) for point in points]

@@ -7,14 +7,11 @@ from typing import TYPE_CHECKING, Any
 
 from typing_extensions import override
 
-from rehearsal.simulator.analyses.point_columns import list_loading_columns
 from rehearsal.simulator.analyses.reported import Reported
 from rehearsal.simulator.analyses.search.fabric_report import build_fabric_json, build_fabric_row
 from rehearsal.simulator.analyses.search.layout_columns import (
     build_json_rows,
-    build_layout_row,
-    list_balance_columns,
-    list_saver_columns,
+    list_row_columns,
 )
 from rehearsal.simulator.analyses.search.mixed_report import build_fastest_type_json
 from rehearsal.simulator.analyses.search.parallel_layout import (
@@ -111,13 +108,11 @@ class Search(SearchData, Reported):
     def rows(self) -> list[dict[str, Any]]:
         """One dictionary per layout in `points`, in SI base units."""
         complete_ranges(self.points)
-        last_columns = [*list_loading_columns(self.points), *list_saver_columns(self.points)]
-        last_columns += list_balance_columns(self.points)
+        columns = list_row_columns(self, self.points)
         return [
-            build_layout_row(self, point)
+            build_row(columns, point)
             | build_fabric_row(None if index else self.fabric)
             | build_restriction_row(() if index else self.restrictions)
-            | build_row(last_columns, point)
             for index, point in enumerate(self.points)
         ]
 

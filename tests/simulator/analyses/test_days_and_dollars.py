@@ -126,6 +126,14 @@ def test_only_plans_with_a_run_fill_its_columns():
     assert bounds == sorted(set(bounds))
 
 
+def test_a_study_keeps_the_order_of_columns_that_only_a_later_plan_has():
+    relaxed = small_plan({"scheme": "local-sgd", "period": 4})
+    study = run_study([small_plan(), relaxed], {"cluster.nodes": [1]})
+    first, second = (scaling.rows[0] for scaling in study.scalings)
+    assert second.keys() > first.keys()
+    assert list(study.rows[0]) == ["plan", *second]
+
+
 def test_layout_search_has_the_run_of_every_layout():
     result = search(small_plan(), "cost", keep=KEEP_LAYOUT, nodes=[1, 2])
     assert result.rows == search(small_plan(), "money", keep=KEEP_LAYOUT, nodes=[1, 2]).rows
