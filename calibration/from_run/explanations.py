@@ -28,7 +28,6 @@ from rehearsal.calibration.from_run.faults import (
 from rehearsal.calibration.from_run.posterior import Draw, Posterior, cause_direction
 from rehearsal.calibration.from_run.probe_runs import vary_plan
 from rehearsal.calibration.from_run.responses import Response, parameter_values_at, stack_log_ratios
-from rehearsal.simulator.planning.guesses import LINK_KEY, NICS_KEY
 from rehearsal.simulator.primitives.threshold_solver import find_threshold
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from rehearsal.topologies.units import BytesPerSecond, Ratio, parse_quantity
@@ -54,7 +53,6 @@ class Explanation(NamedTuple):
         parameters: The values of an anomalous component's parameters, or else of all that differ.
         runs: The numbers of the runs that had the fault, from 1. A setting of the software is none.
         plan_changes: The plan keys that express a slow network, or the fault in its first run.
-            Those of a network also repeat the link and the NICs whose rate they limit.
     """
 
     cause: str
@@ -63,12 +61,6 @@ class Explanation(NamedTuple):
     parameters: Mapping[str, float]
     runs: tuple[int, ...]
     plan_changes: Mapping[str, Any]
-
-    @property
-    def overrides(self) -> dict[str, Any]:
-        """The `plan_changes` that do not repeat the plan."""
-        repeated = (LINK_KEY, NICS_KEY) if self.cause == NETWORK else ()
-        return {key: value for key, value in self.plan_changes.items() if key not in repeated}
 
 
 class RunFault(NamedTuple):
@@ -211,9 +203,6 @@ def _explain(
     if run and (rate := _solve_bus_bandwidth(run, position)):
         gbits = rate / _GBIT_PER_S
         changes = run.bus_bandwidth_changes(rate)
-        cluster = run.plan.cluster
-        if (network := cluster.network) and not (network.bandwidth or cluster.topology_file):
-            changes |= {LINK_KEY: network.link, NICS_KEY: network.nics_per_node}
         sentences.append(f"the network between nodes has a bus bandwidth of only {gbits:g} Gbit/s")
         site_cause = NO_CAUSE if site_cause == NETWORK else site_cause
     if fault:

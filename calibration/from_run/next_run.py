@@ -287,7 +287,7 @@ def _evaluate_probe(
 
 def _predict_probe(probe: ResolvedPlan, explanation: Explanation, target: Response) -> Seconds:
     """Return a probe's step time under an explanation. It may not get the node that is slow."""
-    changes = {} if explanation.cause == "slow_node" else explanation.overrides
+    changes = {} if explanation.cause == "slow_node" else explanation.plan_changes
     plan = resolve_plan(probe.source.replace(changes))
     values = {**target.prior_values, **explanation.parameters}
     profile = profile_with_parameters(plan, values, follows_runs=False)

@@ -282,7 +282,7 @@ def format_explanations(explanations: Sequence[Explanation]) -> Iterator[str]:
         if explanation.weight >= _MIN_SHOWN_WEIGHT:
             yield f"  {explanation.weight:4.0%}  {explanation.description}"
             if explanation.plan_changes:
-                yield f"        as a plan: {format_set_options(explanation.overrides)}"
+                yield f"        as a plan: {format_set_options(explanation.plan_changes)}"
 
 
 def format_next_run(next_run: NextRun | None, target_gpus: int) -> Iterator[str]:

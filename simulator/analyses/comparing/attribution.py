@@ -222,7 +222,7 @@ def _compare_plans(first: Plan, second: Plan, engine: Engine) -> Comparison:
         ),
         phases=(Phases(*before[_PHASES]), Phases(*after[_PHASES])) if has_phases else None,
         num_orders=count_orders(len(groups)),
-        _totals=evaluator.build_points(),
+        _points=evaluator.build_points(),
     )
 
 

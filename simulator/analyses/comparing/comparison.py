@@ -49,11 +49,11 @@ class Comparison(ComparisonData, Reported):
         phases: the time of each phase in both plans; None unless both are RL.
     """
 
-    _totals: tuple[SweepPoint, ...] = ()  # the complete predictions of both plans
+    _points: tuple[SweepPoint, ...] = ()  # the complete predictions of both plans
 
     def text(self, *, explain: bool = False) -> str:
         """Return what `simulate compare` prints; `explain` adds all columns and the caveats."""
-        return build_comparison_report(self, self._totals, explain=explain).text()
+        return build_comparison_report(self, self._points, explain=explain).text()
 
     @property
     @override
@@ -85,8 +85,8 @@ class Comparison(ComparisonData, Reported):
             "before": self.before.to_json(),
             "after": self.after.to_json(),
         }
-        if self._totals:
-            content |= build_ratio_row(self._totals)
+        if self._points:
+            content |= build_ratio_row(self._points)
         if self.phases:
             content["phases"] = [phases._asdict() for phases in self.phases]
         content["num_orders"] = self.num_orders
@@ -107,9 +107,9 @@ class Comparison(ComparisonData, Reported):
                 *describe_fit_caveats(*plans),
                 *describe_guesses(*plans),
                 *list_kernel_notes(*plans),
-                *list_table_host_warnings(self._totals),
+                *list_table_host_warnings(self._points),
             ],
-            "totals": [*map(self._build_total_row, self._totals)],
+            "totals": [*map(self._build_total_row, self._points)],
         }
 
     def _build_total_row(self, point: SweepPoint) -> dict[str, Any]:
@@ -119,7 +119,7 @@ class Comparison(ComparisonData, Reported):
             metric_column("interval_s", get=lambda metrics: list(metrics.interval_s)),
             HAS_MEASURED_RATES,
             CROSS_SITE_BYTES,
-            *list_fit_columns(self._totals),
+            *list_fit_columns(self._points),
             *(RUN_COLUMNS if get_run(point) else ()),
         ]
         return build_row(columns, point)
@@ -130,4 +130,4 @@ class Comparison(ComparisonData, Reported):
 
     @override
     def _build_report(self) -> TableReport:
-        return build_comparison_report(self, self._totals)
+        return build_comparison_report(self, self._points)

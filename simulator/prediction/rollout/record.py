@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from rehearsal.simulator.prediction.results.phased_step import PHASE_PARAMETERS, PhasedStep
 from rehearsal.simulator.prediction.results.staleness import Staleness
-from rehearsal.topologies.units import Bytes, Flop, Ratio, Seconds
+from rehearsal.topologies.units import Flop, Ratio, Seconds
 
 if TYPE_CHECKING:
     from rehearsal.simulator.engines.continuous_batching import GeneratorTotals
@@ -117,13 +117,6 @@ class RolloutRecord:
         """The fraction of the samples with a staleness of 0, 1 and so on up to the bound."""
         counts = self.run.staleness
         return [counts[steps] / counts.total() for steps in range(self.section.max_staleness + 1)]
-
-    def find_generator_fix(self) -> tuple[dict[str, Any], Bytes] | None:
-        """Return overrides that make a generator fit and its new memory budget, or None."""
-        # Every prediction loads this module, but only RL plans need the generation engine.
-        from rehearsal.simulator.prediction.rollout.generators import suggest_generator_fix  # noqa: PLC0415
-
-        return suggest_generator_fix(self.resolved)
 
     def to_json(self) -> dict[str, Any]:
         """Return everything but the phases as a dict in SI units."""

@@ -7,6 +7,7 @@ import pytest
 
 from rehearsal import Plan, search, simulate
 from rehearsal.simulator.planning.libraries.registry import TOOLS
+from rehearsal.simulator.prediction.rollout.generators import suggest_generator_fix
 from tests.simulator.interop.importing.helpers import has_warning, import_files, plan_value
 
 DENSE, MOE, VISION = "Qwen/Qwen2.5-0.5B", "Qwen/Qwen3-30B-A3B", "Qwen/Qwen2.5-VL-3B-Instruct"
@@ -292,5 +293,6 @@ def test_vllm_does_not_start_if_its_cache_cannot_hold_the_models_context(tmp_pat
     # K and V of 28 layers with 8 heads of 128, in bf16.
     assert result.rollout.generators.min_cache_bytes == 131072 * 2 * 28 * 8 * 128 * 2
     assert not result.rollout.generators.fits
-    assert result.rollout.find_generator_fix()[0] == {"rollout.max_context_length": 32768}
+    changes, _ = suggest_generator_fix(result.rollout.resolved)
+    assert changes == {"rollout.max_context_length": 32768}
     assert "actor_rollout_ref.rollout.max_model_len=32768" in result.text()
