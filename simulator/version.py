@@ -2,5 +2,5 @@
 
 VERSION = "0.9.0"
 
-SCHEMA_VERSION = 1
+SCHEMA_VERSION = 2
 """Version of the JSON that commands print. A later version may remove keys."""

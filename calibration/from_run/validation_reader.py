@@ -10,13 +10,14 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Any, NamedTuple
 
-from pydantic import Field
+from pydantic import Field, field_validator
 from typing_extensions import override
 
 from rehearsal.calibration.backend.validating.validation_file import list_stated_keys
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.interop.logs.lines import decode_log
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.tables.key_aliases import canonical_key
 from rehearsal.simulator.planning.text.overrides import Overrides
 from rehearsal.simulator.prediction.stored_plans import describe_plan
 from rehearsal.simulator.process.compressed_files import read_decompressed
@@ -36,6 +37,12 @@ class _Run(Section):
     overrides: list[str] = Field(default_factory=list)
     stated_keys: dict[str, Any] | None = None
     measured: dict[str, Any]
+
+    @field_validator("stated_keys")
+    @classmethod
+    def _rename_keys(cls, values: dict[str, Any] | None) -> dict[str, Any] | None:
+        """Give the keys of version 1, such as `cluster.devices_per_node`, their present names."""
+        return values and {canonical_key(key): value for key, value in values.items()}
 
 
 class _Document(Section):

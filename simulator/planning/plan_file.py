@@ -23,8 +23,8 @@ from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.planning.tables.key_aliases import resolve_aliases
 from rehearsal.simulator.planning.tables.section import DerivingSection, Section
 from rehearsal.simulator.planning.tables.section_registry import SECTIONS, TEXT_KEYS
-from rehearsal.simulator.planning.tables.short_keys import expand_key, is_plan_key
-from rehearsal.simulator.planning.text.argument_names import resolve_overrides
+from rehearsal.simulator.planning.tables.short_keys import GPUS_NAME, expand_key, is_plan_key
+from rehearsal.simulator.planning.text.argument_names import expand_gpus, resolve_overrides
 from rehearsal.simulator.planning.text.builtin_types import to_builtin_types
 from rehearsal.simulator.planning.text.file_references import (
     has_files,
@@ -77,7 +77,7 @@ class PlanFile(DerivingSection):
         """Build a plan from tables, or from keys as `replace` takes them."""
         tables, overrides = read_source(data)
         try:
-            with ignore_pinned_files(), _describe_errors(tables, overrides):
+            with ignore_pinned_files(), _describe_errors(data, overrides):
                 super().__init__(**parse_sections(tables, overrides, self.kind))
                 self._files = snapshot_files(vars(self))
         except PlanError as error:
@@ -133,7 +133,7 @@ class PlanFile(DerivingSection):
         """
         with ignore_pinned_files():
             tables = to_builtin_types(mapping)
-            return cls._from_tables(tables, to_overrides(overrides), tables)
+            return cls._from_tables(resolve_aliases(tables), to_overrides(overrides), tables)
 
     @classmethod
     def _from_source(cls, source: object, overrides: Overrides | None) -> Self:
@@ -141,8 +141,9 @@ class PlanFile(DerivingSection):
         if isinstance(source, str | os.PathLike):
             return cls.load(source, overrides or ())
         tables, requests = read_source(source, overrides)
+        as_written = source if isinstance(source, Mapping) else None
         with ignore_pinned_files():
-            return _note_path(cls._from_tables(tables, requests, tables), _get_path(source))
+            return _note_path(cls._from_tables(tables, requests, as_written), _get_path(source))
 
     @classmethod
     def _from_tables(
@@ -151,7 +152,7 @@ class PlanFile(DerivingSection):
         overrides: list[Override],
         as_written: Mapping[str, Any] | None = None,
     ) -> Self:
-        """Build a plan; errors spell keys as in `overrides` and the tables `as_written`."""
+        """Build a plan from canonical keys; errors spell them as in the other arguments."""
         overrides = [cls._within_own_tables(request) for request in overrides]
         overrides = resolve_overrides(overrides, mapping)
         with _describe_errors(as_written or {}, overrides):
@@ -201,14 +202,22 @@ class PlanFile(DerivingSection):
         return _note_path(self._from_tables(tables, requests), _get_path(self))
 
     def is_written(self, key: str) -> bool:
-        """Return whether a dotted key was set explicitly rather than defaulted."""
+        """Return whether a key was set explicitly rather than defaulted.
+
+        The key may be short or an alias, as for `replace`.
+        """
+        if key == GPUS_NAME:
+            key = expand_gpus(key, is_rl=vars(self).get("rollout") is not None)
+        key = expand_key(key, type(self).model_fields)
         if "[" in key:
             return get_written_value(dict(self), key) is not None
-        section: Any = self
+        table: Any = self
         *path, name = key.split(".")
-        for section_name in path:
-            section = getattr(section, section_name)
-        return section is not None and name in section.model_fields_set
+        for table_name in path:
+            table = getattr(table, table_name, None)
+        if not isinstance(table, Section):
+            return get_written_value(vars(self), key) is not None
+        return ("global_" if name == "global" else name) in table.model_fields_set
 
     def save(self, path: str | os.PathLike[str]) -> None:
         """Write the keys that are set to a TOML file, which loads back as an equal plan."""
@@ -322,7 +331,7 @@ def read_source(
             single_keys.append(request)
         elif value is not None:
             tables[name] = value
-    return tables, _merge_overrides(single_keys, requests[len(entries) :])
+    return resolve_aliases(tables), _merge_overrides(single_keys, requests[len(entries) :])
 
 
 def _overrides_from_keywords(named: Mapping[str, Any]) -> list[Override]:

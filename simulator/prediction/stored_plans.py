@@ -11,7 +11,7 @@ from functools import lru_cache
 from typing import Any, NamedTuple
 
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.tables.key_aliases import resolve_aliases
+from rehearsal.simulator.planning.tables.key_aliases import canonical_key, resolve_aliases
 from rehearsal.simulator.planning.text.dotted_values import iter_dotted_values, without_keys
 from rehearsal.simulator.planning.text.file_references import map_paths, referenced_files
 from rehearsal.simulator.planning.text.toml_writer import to_toml
@@ -69,7 +69,7 @@ def describe_run(run: CalibratedRun) -> JobValues:
 def parse_values(text: str) -> PlanValues:
     """Return the values that describe a job, from TOML text with tables or dotted keys."""
     tables = without_keys(resolve_aliases(tomllib.loads(text)), ["imported"])
-    return dict(iter_dotted_values(tables))
+    return {canonical_key(key): value for key, value in iter_dotted_values(tables)}
 
 
 def find_changed_values(earlier: PlanValues, current: PlanValues) -> dict[str, Any]:

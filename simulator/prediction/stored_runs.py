@@ -21,6 +21,7 @@ from rehearsal.simulator.planning.guesses import LINK_KEY, NICS_KEY, get_written
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.profile_selection import without_profile
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.tables.key_aliases import resolve_aliases
 from rehearsal.simulator.planning.text.file_references import map_paths
 from rehearsal.simulator.prediction.earlier_plans import infer_stated_plan
 from rehearsal.simulator.prediction.intervals.calibration_narrowing import job_settings, job_sizes
@@ -208,7 +209,7 @@ def _unpack_plan(
             path.write_bytes(content)
             return str(path)
 
-        tables = map_paths(tomllib.loads(text), unpack)
+        tables = map_paths(resolve_aliases(tomllib.loads(text)), unpack)
         # An override would confirm an import's guess.
         changes = {k: v for k, v in overrides.items() if v != get_written_value(tables, k)}
         return Plan.from_mapping(tables, changes)

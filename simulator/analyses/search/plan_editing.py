@@ -99,7 +99,7 @@ def _list_group_edits(tables: Mapping[str, Any], best: Plan) -> dict[str, Any]:
 def _list_implied_edits(tables: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str, Any]:
     """Return the keys that change with a kind of parallelism, or with the size of the job."""
     before = resolve_aliases(tables)
-    after, _ = apply_overrides(tables, overrides_from_mapping(overrides))
+    after, _ = apply_overrides(before, overrides_from_mapping(overrides))
     keys = [GPUS_KEY, NODES_KEY, "cluster.sites.nodes"]
     if GROUPS_KEY in overrides:
         keys.append("cluster.device")

@@ -177,31 +177,48 @@ def key_and_aliases(key: str) -> list[str]:
     return [key, *(f"{section_name}.{alias}" for alias in aliases)]
 
 
-def resolve_aliases(content: Mapping[str, Any], table: str = "") -> dict[str, Any]:
-    """Return a copy of nested plan sections with aliases replaced by canonical keys.
+def resolve_aliases(tables: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a plan's tables with aliases replaced by canonical keys.
 
-    An alias of a key that is already set stays, so that validation reports it.
+    Call this once, where the tables enter. All later code expects canonical keys.
 
     >>> resolve_aliases({"parallelism": {"activation_checkpointing": True}})
     {'parallelism': {'recompute': 'full'}}
     """
-    renamed: dict[str, Any] = {}
-    for raw_name, value in content.items():
-        path = f"{table}.{raw_name}" if table else str(raw_name)
-        key = canonical_key(path) if table else path
-        name = raw_name if key == path else key.rpartition(".")[2]
-        if name != raw_name and (name in content or name in renamed):
-            renamed[raw_name] = value
-        elif key in _SECTIONS_WITH_ALIASES and isinstance(value, Mapping):
-            renamed[name] = resolve_aliases(value, key)
-        elif key in _SECTIONS_WITH_ALIASES and isinstance(value, list | tuple):
-            renamed[name] = [
-                resolve_aliases(item, key) if isinstance(item, Mapping) else item for item in value
-            ]
-        elif key in BOOLEAN_ALIASES and isinstance(value, bool):
-            renamed[name] = BOOLEAN_ALIASES[key][value]
-        elif key == UNSET_BY_NONE and value == "none":
+    return {name: resolve_value(str(name), value) for name, value in tables.items()}
+
+
+def resolve_value(key: str, value: Any) -> Any:
+    """Return the value of a canonical key, which may be a table, without aliases.
+
+    >>> resolve_value("cluster.groups[0]", {"gpu": "h100"}), resolve_value(UNSET_BY_NONE, "none")
+    ({'device': 'h100'}, None)
+    """
+    if "[" in key:
+        key = _INDEX.sub("", key)
+    if key in _SECTIONS_WITH_ALIASES and isinstance(value, Mapping):
+        return _resolve_table(key, value)
+    if key in _SECTIONS_WITH_ALIASES and isinstance(value, list | tuple):
+        return [_resolve_table(key, item) if isinstance(item, Mapping) else item for item in value]
+    if key in BOOLEAN_ALIASES and isinstance(value, bool):
+        return BOOLEAN_ALIASES[key][value]
+    if key == UNSET_BY_NONE and value == "none":
+        return None
+    return value
+
+
+def _resolve_table(table_key: str, table: Mapping[str, Any]) -> dict[str, Any]:
+    resolved: dict[str, Any] = {}
+    for written_name, written_value in table.items():
+        written_key = f"{table_key}.{written_name}"
+        key = canonical_key(written_key)
+        name = written_name if key == written_key else key.rpartition(".")[2]
+        if name != written_name and (name in table or name in resolved):
+            # The key is set twice. The alias stays, so that validation reports it.
+            resolved[written_name] = written_value
             continue
-        else:
-            renamed[name] = value
-    return renamed
+        value = resolve_value(key, written_value)
+        is_unset = value is None and written_value is not None
+        if not is_unset:
+            resolved[name] = value
+    return resolved

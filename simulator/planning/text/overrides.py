@@ -16,7 +16,7 @@ from rehearsal.simulator.planning.parallelism_kinds import (
     replace_layout,
     unknown_kind_issue,
 )
-from rehearsal.simulator.planning.tables.key_aliases import WrittenKey, display_key, resolve_aliases
+from rehearsal.simulator.planning.tables.key_aliases import WrittenKey, display_key, resolve_value
 from rehearsal.simulator.planning.tables.scheme_function_keys import bind_functions
 from rehearsal.simulator.planning.tables.section import Section
 from rehearsal.simulator.planning.tables.section_registry import ARRAY_TABLES
@@ -149,9 +149,10 @@ def apply_overrides(
 ) -> tuple[dict[str, Any], list[PlanIssue]]:
     """Return a copy of a plan's sections with the overrides applied, and any errors.
 
-    Aliases are resolved, so an override replaces a key under any of its names.
+    Args:
+        mapping: Tables whose aliases are resolved.
     """
-    content = resolve_aliases(mapping)
+    content = dict(mapping)
     original_cluster = content.get("cluster")
     issues: list[PlanIssue] = []
     first_by_key: dict[str, Override] = {}
@@ -169,6 +170,7 @@ def apply_overrides(
             else:
                 issues.append(replace(unknown_kind_issue(override.value), override=override.origin))
             continue
+        value = resolve_value(override.key, override.value)
         indexed = parse_indexed_key(override.key) if "[" in override.key else None
         *section_path, name = (indexed.array if indexed else override.key).split(".")
         section = content
@@ -183,13 +185,11 @@ def apply_overrides(
             section = section[part]
         else:
             if indexed:
-                issues += _override_in_array(section, indexed, override)
-            elif override.value is None:
+                issues += _override_in_array(section, indexed, override._replace(value=value))
+            elif value is None:
                 section.pop(name, None)
             else:
-                section[name] = override.value
-    # Resolve aliases again: an override's value may be a table or a boolean.
-    content = resolve_aliases(content)
+                section[name] = value
     follow_size_overrides(original_cluster, content.get("cluster"), first_by_key)
     return content, issues
 

@@ -204,7 +204,7 @@ def test_compare_reads_the_point_that_has_the_plans_settings(plan_file):
 @pytest.mark.parametrize(
     ("old", "new", "message"),
     [
-        ('"schema_version": 1', '"schema_version": 99', "schema_version"),
+        ('"schema_version": 2', '"schema_version": 99', "schema_version"),
         ('"overrides": []', '"overrides": 3', "is damaged: overrides"),
         ('"samples_per_s"', '"other"', "missing or malformed entry: 'samples_per_s'"),
         ('"attention": "cudnn"', '"device": "H100 (mock)"', "mock GPU"),
