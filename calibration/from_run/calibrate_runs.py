@@ -45,7 +45,6 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_file import list_plan_files
 from rehearsal.simulator.planning.plan_source import PlanSource, to_plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.tables.key_aliases import display_key
 from rehearsal.simulator.planning.text.output_paths import (
     FilePath,
     list_inputs,
@@ -446,7 +445,7 @@ def _describe_lower_bound(networks: Sequence[MeasuredNetwork], target: ResolvedP
 def _describe_doubt(run: CalibratedRun) -> list[str]:
     if not run.doubtful_keys:
         return []
-    keys = " and ".join(map(display_key, run.doubtful_keys))
+    keys = " and ".join(run.doubtful_keys)
     return [f"it is far from its prediction; state the guessed {keys}, and calibrate again"]
 
 

@@ -12,7 +12,6 @@ from rehearsal.simulator.analyses.dotted_keys import get_by_dotted_key
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_source import PlanSource
-from rehearsal.simulator.planning.tables.key_aliases import display_key
 from rehearsal.simulator.planning.tables.own_graphs import OwnGraph
 from rehearsal.simulator.planning.tables.section_registry import plan_keys
 from rehearsal.simulator.planning.text.overrides import (
@@ -76,7 +75,7 @@ def build_learn_command(
     # `--scheme` replaces the whole table, including arguments that were set by their bare names.
     tables = Plan.model_fields.keys() - {_TABLE}
     settings = format_assignments(
-        {display_key(str(k)): v for k, v in changes.items() if k.partition(".")[0] in tables}
+        {str(k): v for k, v in changes.items() if k.partition(".")[0] in tables}
     )
     options = [
         *(f"--set {setting}" for setting in settings),

@@ -29,7 +29,6 @@ from rehearsal.simulator.errors import PlanError, RehearsalError
 from rehearsal.simulator.output.notebook import NO_MATH_CLASSES
 from rehearsal.simulator.output.page.html_elements import render_collapsible
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.tables.key_aliases import display_key
 from rehearsal.simulator.planning.text.overrides import parse_value
 from rehearsal.simulator.planning.text.short_toml import to_short_toml
 
@@ -73,7 +72,7 @@ class Panel:
     def _build_input(self, control: Control) -> Any:
         options = {
             "description": control.label,
-            "tooltip": display_key(control.key),
+            "tooltip": control.key,
             "style": {"description_width": "7.5em"},
             "layout": {"width": "auto"},
         }
@@ -224,10 +223,10 @@ class Panel:
 def _describe_side_effects(edited: EditedPlan) -> Iterator[str]:
     """Yield notes on the keys that the edits set or unset besides their own."""
     if suggested := edited.suggested.items():
-        settings = (f"{display_key(key)} = {_format_value(value)}" for key, value in suggested)
+        settings = (f"{key} = {_format_value(value)}" for key, value in suggested)
         yield f"Also set: {', '.join(settings)}"
     for key, reason in edited.unset.items():
-        yield f"{display_key(key)} is left out: {reason}"
+        yield f"{key} is left out: {reason}"
 
 
 def _list_options(control: Control, *values: Any) -> tuple[tuple[str, str], ...]:

@@ -20,7 +20,6 @@ from rehearsal.simulator.analyses.exploring.controls import (
 from rehearsal.simulator.analyses.exploring.suggested_settings import suggest_settings
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.tables.key_aliases import display_key
 from rehearsal.simulator.planning.variants import (
     COUNT_KEYS,
     DP_SIZE_KEY,
@@ -97,7 +96,7 @@ def _override(original: Plan, edits: Mapping[str, Any]) -> EditedPlan:
 
     unset: dict[str, str] = {}
     for edited_key, dependents in find_dependent_overrides(original, edits).items():
-        reason = f"it belongs to the previous {display_key(edited_key)}"
+        reason = f"it belongs to the previous {edited_key}"
         unset |= {key: reason for key, value in dependents.items() if value is None}
     tables = {"parallelism", *(_YIELDING_TABLES.get(key, "") for key in edits)} - {""}
     while True:

@@ -16,7 +16,6 @@ from rehearsal.simulator.output.reporting.network_caveats import (
 )
 from rehearsal.simulator.planning.calibrated_settings import get_calibrated_settings
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.tables.key_aliases import display_key
 from rehearsal.simulator.prediction.assumptions.record import format_settings
 from rehearsal.simulator.prediction.freeze import build_user_profile
 from rehearsal.simulator.prediction.intervals.calibration_narrowing import get_calibration_runs
@@ -112,7 +111,7 @@ def _describe_doubts(calibration: CalibratedRuns | None) -> list[str]:
     ratio, run = max(doubtful, key=lambda pair: abs(log(pair[0])))
     remedy = "check its plan's sequence length and batch size"
     if run.doubtful_keys:
-        remedy = f"state its guessed {' and '.join(map(display_key, run.doubtful_keys))}"
+        remedy = f"state its guessed {' and '.join(run.doubtful_keys)}"
     finding = f"a run of the profile took {ratio:.2g} times its predicted time"
     return [f"{finding}, so it may not be its plan's job; {remedy}, and calibrate a new profile"]
 

@@ -26,7 +26,6 @@ from rehearsal.simulator.planning.libraries.registry import LIBRARIES
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.cluster import find_first_device
 from rehearsal.simulator.planning.tables.key_aliases import (
-    display_key,
     key_and_aliases,
 )
 from rehearsal.simulator.planning.tables.network_value_types import NodeTopology, Topology
@@ -317,10 +316,9 @@ def _key_rows() -> list[CatalogueRow]:
         table, _, name = key.rpartition(".")
         fields = (SECTIONS[table] if table else Plan).model_fields.items()
         field = next(field for own_name, field in fields if (field.alias or own_name) == name)
-        shown_key = display_key(key)
-        others = [other.rpartition(".")[2] for other in key_and_aliases(key) if other != shown_key]
+        others = [other.rpartition(".")[2] for other in key_and_aliases(key) if other != key]
         summary = (field.description or "").partition(". ")[0].removesuffix(".")
-        rows.append({"name": shown_key, "also": ", ".join(others), "description": summary})
+        rows.append({"name": key, "also": ", ".join(others), "description": summary})
     return rows
 
 

@@ -26,7 +26,6 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.profile_selection import select_profile
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.tables.cluster import ClusterSection, NetworkSection
-from rehearsal.simulator.planning.tables.key_aliases import display_key
 from rehearsal.simulator.prediction.unused_keys import find_unused_keys
 from rehearsal.simulator.pricing.collective_estimates import default_algorithm
 from rehearsal.simulator.pricing.link_calibration import get_bus_bandwidths
@@ -67,7 +66,7 @@ def plan_notes(plan: ResolvedPlan, engine: str, seed: int = 0) -> list[str]:
 
 def unused_key_notes(reasons: Mapping[str, str]) -> list[str]:
     """Return a note for each explicit key that does not affect the prediction."""
-    return [f"{display_key(key)} has no effect: {reason}" for key, reason in reasons.items()]
+    return [f"{key} has no effect: {reason}" for key, reason in reasons.items()]
 
 
 def engine_notes(plan: Plan, engine: str) -> list[str]:

@@ -60,7 +60,6 @@ from rehearsal.simulator.planning.hardware.node_devices import (
 from rehearsal.simulator.planning.model_setup.layer_settings import format_layer_rule
 from rehearsal.simulator.planning.model_setup.model_builder import materializes_attention_scores
 from rehearsal.simulator.planning.precision.low_precision import LOW_PRECISION_FORMATS
-from rehearsal.simulator.planning.tables.key_aliases import display_key
 from rehearsal.simulator.planning.tables.section_registry import ParallelismSection
 from rehearsal.simulator.prediction.assumptions.plan_defaults import iter_automatic_choices
 from rehearsal.simulator.prediction.intervals.calibration_narrowing import get_calibration_runs
@@ -290,7 +289,7 @@ def _list_automatic_choices(result: Prediction) -> list[str]:
         and result.rollout.memory.offloaded
     ):
         keys.append("rollout.offload")
-    return [f"chosen automatically: {', '.join(map(display_key, keys))}"] if keys else []
+    return [f"chosen automatically: {', '.join(keys)}"] if keys else []
 
 
 def format_layout(result: Prediction) -> str:

@@ -1,4 +1,4 @@
-"""Format a plan as a person would write it: usual key names and quantities in handy units."""
+"""Format a plan as a person would write it, with quantities in handy units."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ from typing import Any
 
 from typing_extensions import override
 
-from rehearsal.simulator.planning.tables.key_aliases import display_key
 from rehearsal.simulator.planning.tables.section_registry import TEXT_KEYS
 from rehearsal.simulator.planning.text.toml_writer import to_toml
 from rehearsal.topologies.units import parse_quantity
@@ -50,10 +49,7 @@ def _shorten(value: Any, key: str) -> Any:
         return value
     if isinstance(value, Mapping):
         prefix = f"{key}." if key else ""
-        return {
-            display_key(prefix + name).removeprefix(prefix): _shorten(item, prefix + name)
-            for name, item in value.items()
-        }
+        return {name: _shorten(item, prefix + name) for name, item in value.items()}
     if isinstance(value, list | tuple):
         return [_shorten(item, key) for item in value]
     if isinstance(value, str) and key not in TEXT_KEYS and _EXACT_QUANTITY.fullmatch(value):

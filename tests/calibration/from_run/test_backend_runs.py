@@ -195,6 +195,17 @@ def test_another_job_is_refused_but_the_cluster_may_be_described_later(plan_file
     assert 'device = "h200' in calibration.profile
 
 
+def test_validation_of_version_1_is_read_with_its_old_key_names(plan_file):
+    Plan.load(plan_file).replace(lora_rank=4).save(plan_file)
+    validate(plan_file, device="cuda", out="validation.json")
+    text = Path("validation.json").read_text("utf-8")
+    old_text = text.replace("model.lora_rank", "model.adapter_rank")
+    assert old_text != text
+    old_text = old_text.replace('"schema_version": 2', '"schema_version": 1')
+    Path("validation.json").write_text(old_text, "utf-8")
+    assert len(calibrate([(plan_file, "validation.json")]).runs) == 1
+
+
 def test_compare_reads_the_point_that_has_the_plans_settings(plan_file):
     result = validate(plan_file, device="cuda", over={"micro": [1, 2]}, out="validation.json")
     comparison = compare_trace(Plan.load(plan_file).replace(micro=1), "validation.json")

@@ -5,11 +5,11 @@ import tomllib
 import jsonschema
 import pytest
 
-from rehearsal import Plan, scale
+from rehearsal import Plan, scale, simulate
 from rehearsal.simulator.cli.plan_json_schema import json_schema
 from rehearsal.simulator.cli.plan_key_reference import key_reference
 from rehearsal.simulator.errors import PlanError
-from rehearsal.simulator.planning.tables.key_aliases import ALIASES
+from rehearsal.simulator.planning.tables.key_aliases import ALIASES, resolve_aliases
 from rehearsal.simulator.planning.tables.section_registry import plan_keys
 from rehearsal.topologies.name_matching import suggest_names
 from tests.paths import ROOT
@@ -30,11 +30,11 @@ activation_checkpointing = true
 [cluster]
 gpu = "h100"
 num_nodes = 2
-gpus_per_node = 8
-nvls = false
+devices_per_node = 8
+switch_sums = false
 [cluster.network]
 link = "infiniband-ndr"
-nics_per_node = 4
+adapters_per_node = 4
 """
 PLAN_WITH_CANONICAL_KEYS = {
     "model": {"name": "llama3-8b", "sequence_length": 4096, "lora_rank": 16},
@@ -98,6 +98,37 @@ def test_override_replaces_a_plan_key_whichever_alias_either_uses(load):
     assert load().replace(gradient_checkpointing=False).parallelism.recompute == "none"
 
 
+@pytest.mark.parametrize(
+    ("key", "is_written"),
+    [
+        ("cluster.gpus_per_node", True),
+        ("cluster.devices_per_node", True),
+        ("model.lora_rank", True),
+        ("parallelism.tp", True),
+        ("tp", True),
+        ("batch.global", True),
+        ("nics_per_node", True),
+        ("parallelism.pp", False),
+        ("gpus", False),
+        ("run.prices.h100", False),
+    ],
+)
+def test_is_written_takes_every_name_of_a_key(load, key, is_written):
+    assert load().is_written(key) is is_written
+
+
+def test_aliases_are_resolved_once_for_a_report(load, monkeypatch):
+    tables = []
+
+    def record(content):
+        tables.append(content)
+        return resolve_aliases(content)
+
+    monkeypatch.setattr("rehearsal.simulator.planning.plan_file.resolve_aliases", record)
+    assert "step time" in simulate(load().replace(tp=4)).text()
+    assert len(tables) == 1
+
+
 def test_sweeps_accept_aliases(load):
     scaling = scale(load(), {"cluster.num_nodes": [2]})
     assert scaling.keys == ("cluster.nodes",)
@@ -152,7 +183,7 @@ def test_json_schema_accepts_aliases_but_not_two_names_for_one_key():
         ("model.lora_variant=1", "allowed", "did you mean"),
         ("model.rope_theta=10000", "allowed", "did you mean"),
         ("training.profile_steps=3", "allowed", "did you mean"),
-        ("cluster.gpus_per_nod=8", "'gpus_per_node'", "gpus_per_node'"),
+        ("cluster.gpus_per_nod=8", "'gpus_per_node'", "devices_per_node"),
         ("model.name=opt-31b", "simulate list models", "coates"),
     ],
 )

@@ -26,7 +26,7 @@ class Threshold:
         kind: `limit`: it meets `within`. `memory`: its verdict is "fits". `crossing`: it beats
             `rival`. `knee`: doubling it gives less than 1.5 times the throughput, or 1.1 for a
             network's rate.
-        key: the dotted, stored name of the key.
+        key: the dotted key.
         value, low, high: the threshold and its 90 % range, in SI base units. An end is None if it
             is beyond the sweep or unknown. The safe end is `high` for a minimum, and else `low`.
         at: the values of the other swept keys.
