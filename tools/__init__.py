@@ -4,9 +4,8 @@ They are not in the wheel. Run one from the root of a checkout, with `python -m 
 
 * `fitting/` fits the built-in profiles, kernel rates and prediction intervals.
 * `host_time/` measures and fits the host time of training libraries.
-* `component_scores.py` and `single_kernels.py` report the errors on benchmarks of components.
-* `step_study.py` compares this machine's steps with predictions from its measured kernels.
-* `studies/` compares predictions with runs on emulated networks, and `tcp_flows/` does so for plain
-  TCP flows.
+* `step_study.py` compares this machine's steps with predictions from its measured kernels. The
+  interval of a machine's profile rests on its result.
+* `studies/` compares predictions with runs on emulated networks. Tests check the stored results.
 * `manual/` generates the reference pages of the API and the commands.
 """

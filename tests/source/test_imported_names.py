@@ -9,14 +9,14 @@ from importlib.util import find_spec
 
 from tests.paths import ROOT
 
+OWN_PACKAGES = ("rehearsal.", "tools.")
+
 
 def list_imports(path):
     """Yield the module and name of each import from our own packages, at any depth."""
     statements = ast.parse(path.read_text("utf-8")).body
     for node in statements:
-        if isinstance(node, ast.ImportFrom) and f"{node.module}.".startswith(
-            ("rehearsal.", "tools.")
-        ):
+        if isinstance(node, ast.ImportFrom) and f"{node.module}.".startswith(OWN_PACKAGES):
             yield from ((node.module, alias.name) for alias in node.names)
         for field in ("body", "orelse", "handlers", "finalbody"):
             statements += getattr(node, field, ())
@@ -26,7 +26,7 @@ def is_importable(module_name, name):
     try:
         module = import_module(module_name)
     except ModuleNotFoundError as error:
-        return not error.name.startswith(("rehearsal", "tools"))  # a library may be an extra
+        return not f"{error.name}.".startswith(OWN_PACKAGES)  # a library may be an extra
     is_package = hasattr(module, "__path__")
     return hasattr(module, name) or bool(is_package and find_spec(f"{module_name}.{name}"))
 

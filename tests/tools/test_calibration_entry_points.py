@@ -8,12 +8,10 @@ pytest.importorskip("torch.distributed")
 
 STUDY_FLAGS = "--seed --plans --repeats --predict --resume --write"
 PROGRAMS = [
-    ("tools.tcp_flows.__main__", [], "--bandwidth --seed --rounds --queueing --unplug"),
     ("tools.fitting.joint", [], "--dry-run"),
     ("tools.fitting.kernels", [], "pytorch-p40"),
     ("tools.fitting.links", [], "gloo-emulated"),
     ("tools.fitting.microbenchmarks.__main__", [], "FOLDER --write"),
-    ("tools.fitting.profile", [], "--output --dry-run"),
     ("rehearsal.calibration.gpu_suite", [], "FOLDER --budget --device --grid"),
     ("tools.step_study", [], "PROFILE OUT cpu"),
     *(
@@ -23,7 +21,6 @@ PROGRAMS = [
     *(("tools.studies.__main__", [subcommand], "--repeats") for subcommand in ("links", "orders")),
     ("tools.studies.__main__", ["curves"], "--seeds --resume"),
     ("tools.studies.__main__", ["again"], "--file --update"),
-    ("tools.studies.__main__", ["capacity"], ""),
 ]
 
 

@@ -2,7 +2,7 @@
 
 Start with `joint.py`, which fits the software and site parameters that all GPUs share.
 `microbenchmarks/` fits the kernel rates of all GPU architectures, and `rl_software.py` fits RL.
-`profile.py`, `kernels.py`, `convolutions.py` and `links.py` each fit one named profile or a part of
-it. `intervals.py`, `ratio_ranges.py` and `after_calibration.py` turn the remaining errors into
+`kernels.py`, `convolutions.py` and `links.py` each fit a part of one named profile.
+`intervals.py`, `ratio_ranges.py` and `after_calibration.py` turn the remaining errors into
 intervals and scores.
 """

@@ -149,7 +149,7 @@ def fit_all_constants(problem: KernelFitProblem) -> dict[str, float]:
     if "steps" in problem.config:
         steps_config = problem.config["steps"]
         profile = problem.with_constants(values)
-        values |= fit_steps(steps_config, profile, load_step_dataset(steps_config, profile))
+        values |= fit_steps(steps_config, profile, load_step_dataset(steps_config))
     return values
 
 
@@ -265,10 +265,10 @@ def _build_single_device_cost_model(config: Mapping[str, Any], profile: Profile)
     return CostModel(cluster, profile, datasheet.peak[config["precision"]], dims, "ring")
 
 
-def load_step_dataset(config: Mapping[str, Any], profile: Profile) -> FitDataset:
+def load_step_dataset(config: Mapping[str, Any]) -> FitDataset:
     """Build the dataset of measured step times that a fit config's `[steps]` lists."""
     paths = [PUBLISHED_DIR / f"{name}.toml" for name in config["on"]]
-    return build_dataset(read_score_files(paths), profile)
+    return build_dataset(read_score_files(paths))
 
 
 def fit_steps(
@@ -280,7 +280,7 @@ def fit_steps(
 
     def residuals(log_values: FloatArray) -> FloatArray:
         trial_values = dict(zip(names, map(float, np.exp(log_values)), strict=True))
-        times = rows.step_times(replace(profile, **trial_values), 1, selected)[:, 0]
+        times = rows.step_times(replace(profile, **trial_values), selected)
         return np.asarray(np.log(times / rows.measured_times[selected]))
 
     initial = np.log([float(config["constants"][name]) for name in names])
@@ -323,7 +323,7 @@ def _fit_command(name: str) -> None:
     lines = {constant: f'{constant} = "{value:.4g}"' for constant, value in values.items()}
     if steps_config := problem.config.get("steps"):
         profile = problem.with_constants(values)
-        rows = load_step_dataset(steps_config, profile)
+        rows = load_step_dataset(steps_config)
         for constant, (low, high) in leave_one_out_ranges(steps_config, profile, rows).items():
             lines[constant] += f"  # leave-one-out range {low:.4g} to {high:.4g}"
     for line in lines.values():

@@ -6,7 +6,6 @@
     python -m tools.studies apart --seed 1 --plans 33
     python -m tools.studies curves --seeds 10
     python -m tools.studies orders
-    python -m tools.studies capacity
     python -m tools.studies again real
 
 After `links`, run `python -m tools.fitting.links gloo-emulated`. `all` runs
@@ -35,7 +34,6 @@ from tools.fitting import links
 from tools.studies import (
     async_plans,
     comm_cpu_cost,
-    forwarding_capacity,
     learning_curves,
     real_kernel_plans,
     results_file,
@@ -118,16 +116,6 @@ def _print_slowdown(slowdown: ring_orders.OrderSlowdown) -> None:
     click.echo(
         f"{slowdown.case.name:42}{slowdown.predicted_factor:8.3f}{slowdown.measured_factor:8.3f}"
     )
-
-
-@_studies.command("capacity")
-def _capacity() -> None:
-    """Measure this machine's total packet forwarding rate."""
-    points = []
-    for point in forwarding_capacity.measure_capacity():
-        points.append(point)
-        click.echo(f"{point.num_hosts:3} hosts at {point.rate_mbps} Mbit/s {point.efficiency:8.1%}")
-    results_file.write("emulated-capacity", forwarding_capacity.format_report(points))
 
 
 @_studies.command("study")
@@ -293,7 +281,7 @@ def _print_summary(rows: Sequence[StudyRow]) -> None:
 @_study_options
 @click.pass_context
 def _all(context: click.Context, /, **options: Any) -> None:
-    """Run the subcommands links, study, real, apart, orders and capacity."""
+    """Run the subcommands links, study, real, apart and orders."""
     if not options["predict"]:
         context.invoke(_links)
         if code := links.main([_LINK_PROFILE]):
@@ -305,7 +293,6 @@ def _all(context: click.Context, /, **options: Any) -> None:
         context.invoke(command, **{**options, "write": path})
     if not options["predict"]:
         context.invoke(_orders)
-        context.invoke(_capacity)
 
 
 if __name__ == "__main__":

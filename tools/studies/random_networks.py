@@ -1,7 +1,6 @@
 """Sample random networks: a topology, a host count and a link rate.
 
-Rates are capped so that the total stays within this machine's forwarding rate, which the `capacity`
-study measures.
+Rates are capped so that the total stays within what one machine can forward.
 """
 
 from __future__ import annotations

@@ -51,7 +51,8 @@ _STEP_TIME_RANGE = (0.4, 3.0)  # [s]
 
 _FP32_BYTES = 4
 _FLOP_RATE = parse_quantity("1 TFLOP/s", "FLOP/s")  # roughly a GTX 580; only used to choose sizes
-_MAX_TOTAL_MBPS = 2_400  # summed over all hosts; see the `capacity` study
+# Summed over all hosts. Two busy cores forwarded 97 % of this rate on a ring of 12 hosts.
+_MAX_TOTAL_MBPS = 2_400
 
 
 def sample_plan(rng: Random, layout: str) -> SampledPlan:

@@ -5,7 +5,6 @@ from dataclasses import replace
 import pytest
 
 from rehearsal.topologies.profile_file import load_profile
-from tools import single_kernels
 from tools.fitting.kernels import fit_all_constants, load_kernel_problem
 
 MAX_HELD_OUT_MAPE = {  # by fit and kind of kernel
@@ -61,7 +60,3 @@ def test_fit_recovers_attention_efficiency_from_synthetic_kernel_times():
         ),
     )
     assert synthetic_problem.fit("attention") == pytest.approx(truth, rel=1e-3)
-
-
-def test_gemm_error_report_lists_v100_fp16():
-    assert "v100-sxm2-16gb   fp16  product" in single_kernels.format_gemm_errors()

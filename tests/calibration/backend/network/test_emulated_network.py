@@ -17,7 +17,7 @@ from rehearsal.calibration.backend.network.traffic_shaping import TrafficShaping
 from rehearsal.topologies.graphs import build_topology
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork
 from tests.calibration.backend.network.emulation_available import needs_emulation
-from tools.tcp_flows.traffic import Flow, run_flows
+from tests.calibration.backend.network.tcp_flows import Flow, run_flows
 
 pytestmark = needs_emulation
 

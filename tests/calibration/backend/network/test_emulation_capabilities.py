@@ -6,7 +6,6 @@ from rehearsal.calibration.backend.network import capabilities
 from rehearsal.calibration.backend.network.capabilities import EmulationSupport
 from rehearsal.calibration.backend.network.errors import EmulationUnavailable
 from rehearsal.simulator.errors import RehearsalError
-from tools.tcp_flows import __main__ as demonstration
 
 
 @pytest.fixture(autouse=True)
@@ -79,10 +78,3 @@ def test_emulation_unavailable_error_has_exit_code_5():
     assert error.exit_code == 5
     prefix = "network emulation is not available on this machine"
     assert str(error) == f"{prefix}: its kernel has no links"
-
-
-def test_emulation_command_exits_with_code_5_and_the_reason_when_unsupported(monkeypatch, capsys):
-    monkeypatch.setattr(capabilities, "probe_support", lambda: EmulationSupport("it has no kernel"))
-    monkeypatch.setattr(capabilities.probe_support, "cache_clear", lambda: None, raising=False)
-    assert demonstration.main([]) == 5
-    assert "it has no kernel" in capsys.readouterr().err

@@ -14,8 +14,8 @@ from rehearsal.calibration.backend.network.traffic_shaping import TrafficShaping
 from rehearsal.topologies.graphs import build_topology
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork
 from tests.calibration.backend.network.emulation_available import needs_emulation
-from tools.tcp_flows.flow_prediction import LinkParams, predict_flow_times
-from tools.tcp_flows.traffic import Flow, run_flows
+from tests.calibration.backend.network.flow_prediction import LinkParams, predict_flow_times
+from tests.calibration.backend.network.tcp_flows import Flow, run_flows
 
 BANDWIDTH = 12.5e6  # 100 Mbit/s
 LINK = {"bandwidth": BANDWIDTH, "latency": 0.0}

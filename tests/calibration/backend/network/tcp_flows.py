@@ -16,7 +16,7 @@ from rehearsal.calibration.backend.network.errors import EmulationError
 from rehearsal.calibration.backend.network.network import EmulatedNetwork, require_pipe
 from rehearsal.topologies.units import Seconds
 
-_AGENT_SCRIPT = Path(__file__).with_name("agent.py")
+_AGENT_SCRIPT = Path(__file__).with_name("flow_agent.py")
 _PORT = 29_500
 _START_DELAY: Seconds = 0.05  # gives all agents time to receive the start time
 

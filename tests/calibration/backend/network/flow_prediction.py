@@ -1,20 +1,16 @@
-"""Predict flow completion times with a max-min fair network model and a measured link."""
+"""Predict flow completion times with a max-min fair network model."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
-from statistics import median
 from typing import NamedTuple
 
-from rehearsal.calibration.backend.network.network import EmulatedNetwork
-from rehearsal.calibration.backend.network.traffic_shaping import TrafficShaping
 from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.engines.network.fluid import FluidNetwork
-from rehearsal.topologies.graphs.direct_networks import ring
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork
-from rehearsal.topologies.units import BytesPerSecond, Ratio, Seconds
-from tools.tcp_flows.traffic import Flow, run_flows
+from rehearsal.topologies.units import Ratio, Seconds
+from tests.calibration.backend.network.tcp_flows import Flow
 
 
 class LinkParams(NamedTuple):
@@ -27,24 +23,6 @@ class LinkParams(NamedTuple):
 
     efficiency: Ratio
     latency: Seconds
-
-
-def measure_link_params(
-    bandwidth: BytesPerSecond,
-    shaping: TrafficShaping | None = None,
-    *,
-    sizes: tuple[int, int] = (250_000, 2_500_000),
-    repeats: int = 5,
-) -> LinkParams:
-    """Fit the link model on two hosts, from the median times of a small and a large flow [B]."""
-    two_hosts = RoutedNetwork(network=ring(hosts=2, bandwidth=bandwidth, latency=0.0))
-    with EmulatedNetwork(two_hosts, shaping) as network:
-        small_time, large_time = (
-            median(run_flows(network, [Flow(0, 1, size)])[0] for _ in range(repeats))
-            for size in sizes
-        )
-    rate = (sizes[1] - sizes[0]) / (large_time - small_time)
-    return LinkParams(rate / bandwidth, max(small_time - sizes[0] / rate, 0.0))
 
 
 def predict_flow_times(
