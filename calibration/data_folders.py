@@ -1,4 +1,4 @@
-"""The folders of measurements and fit configs that ship with the package."""
+"""The folders of measurements and errors that ship with the package."""
 
 from pathlib import Path
 
@@ -6,11 +6,5 @@ _CALIBRATION_DIR = Path(__file__).parent
 
 PUBLISHED_DIR = _CALIBRATION_DIR / "published"
 """Step times, peak memory and benchmarks that others have published."""
-RL_RUNS_DIR = _CALIBRATION_DIR / "post_training"
-"""Published RL runs."""
-COMPONENTS_DIR = _CALIBRATION_DIR / "components"
-"""Samples of single kernels, collectives and kernel classes."""
-MEASURED_DIR = _CALIBRATION_DIR / "measured"
-"""The results of this project's own studies."""
 FITS_DIR = _CALIBRATION_DIR / "fits"
-"""The configs of the fits, and their stored errors."""
+"""The stored errors of the fits, which `simulate score` reports."""

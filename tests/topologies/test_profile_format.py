@@ -18,7 +18,7 @@ from rehearsal.topologies.profile_file import (
 )
 
 ROOT = Path(__file__).parents[2]
-MEASURED_PROFILE = ROOT / "plans" / "profiles" / "cpu-profile-2026-11-21.toml"
+MEASURED_PROFILE = ROOT / "benchmarks" / "results" / "cpu-profile-2026-11-21.toml"
 UNKNOWN_KEY_EDITS = {
     "constants.kernel_tme": ("[constants]", '[constants]\nkernel_tme = "1 us"'),
     "links.loopback.hops": ("[links.loopback]", '[links.loopback]\nhops = "1 us"'),
@@ -60,7 +60,7 @@ def test_newer_format_version_is_rejected(tmp_path, profile_text):
 
 def test_bundled_calibration_profiles_have_no_unknown_keys():
     paths = [*PROFILES_DIR.glob("*.toml"), *(ROOT / "plans/profiles").glob("*.toml")]
-    assert MEASURED_PROFILE.exists()
+    paths.append(MEASURED_PROFILE)
     for path in (*paths, MEASURED_PROFILE):
         assert find_unknown_profile_keys(str(path)) == [], path
         assert tomllib.loads(path.read_text()).get("format", 1) == 1

@@ -3,7 +3,7 @@
     python -m tools.fitting.convolutions
 
 prints the fitted and the current shared constants, and the held-out errors of both.
-`calibration/fits/shared/convolutions.toml` lists the measurements. Each device's rate and kernel
+`tools/fitting/configs/convolutions.toml` lists the measurements. Each device's rate and kernel
 overhead are fitted along with them; the values in its profile come from a separate fit.
 """
 
@@ -18,17 +18,17 @@ from typing import Any, NamedTuple
 import numpy as np
 from scipy.optimize import least_squares
 
-from rehearsal.calibration.data_folders import FITS_DIR
 from rehearsal.simulator.cost_models.convolutions.algorithm_selection import select_conv_algorithm
 from rehearsal.simulator.cost_models.convolutions.rates import ConvEfficiencies, ConvRates
 from rehearsal.simulator.pricing.kernel_times.device_rates import DeviceRates
 from rehearsal.topologies.catalogue import get_device
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from rehearsal.topologies.units import FlopPerSecond
+from tools.data_folders import FIT_CONFIGS_DIR
 from tools.fitting.deepbench import ALGORITHMS_BY_DEVICE
 from tools.fitting.kernels import MeasuredKernel, load_kernel_problem
 
-CONFIG_FILE = FITS_DIR / "shared" / "convolutions.toml"
+CONFIG_FILE = FIT_CONFIGS_DIR / "convolutions.toml"
 _FINITE_DIFF_STEP = 1e-2  # relative; large because the fastest algorithm switches
 
 

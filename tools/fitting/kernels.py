@@ -2,10 +2,10 @@
 
     python -m tools.fitting.kernels b200
 
-A config in `calibration/fits/kernels` names a device, a benchmark table and the profile constants
-to fit, with bounds. The fit is least squares on log(predicted / measured) over every n-th row of
-each kernel type; the other rows are held out. Copy the results by hand to `[constants]` of the
-profile's config in `calibration/fits/links`, where a test compares them.
+A config in `tools/fitting/configs/kernels` names a device, a benchmark table and the profile
+constants to fit, with bounds. The fit is least squares on log(predicted / measured) over every n-th
+row of each kernel type; the other rows are held out. Copy the results by hand to `[constants]` of
+the profile's config in `tools/fitting/configs/links`, where a test compares them.
 
 Some constants only show in whole steps: the in-step kernel slowdown, the slowdown from overlapped
 communication, and the GEMM efficiency where no benchmark was published. They are fitted afterwards
@@ -30,7 +30,7 @@ import numpy as np
 from scipy.optimize import least_squares
 
 from rehearsal.calibration.command_runner import run_program
-from rehearsal.calibration.data_folders import FITS_DIR, PUBLISHED_DIR
+from rehearsal.calibration.data_folders import PUBLISHED_DIR
 from rehearsal.calibration.score_files.parser import read_score_files
 from rehearsal.calibration.scoring.error_statistics import ErrorStats, summarize
 from rehearsal.models.attention_layers.flash_attention import FlashAttention
@@ -44,11 +44,12 @@ from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.profile_file import load_profile
 from rehearsal.topologies.units import Bytes, Flop, Seconds, parse_quantity
+from tools.data_folders import FIT_CONFIGS_DIR
 from tools.fitting.dataset import FitDataset, RowMask, build_dataset
 from tools.fitting.deepbench import ALGORITHMS_BY_DEVICE, read_deepbench
 from tools.fitting.published_tables import CsvRow, read_csv_rows
 
-KERNEL_FITS_DIR = FITS_DIR / "kernels"
+KERNEL_FITS_DIR = FIT_CONFIGS_DIR / "kernels"
 _LOSS_SCALE_BY_KIND = {"convolution": 0.1}  # larger residuals count linearly
 _DEFAULT_LOSS_SCALE = 0.02
 _ACCUMULATION_BYTES = {"": 0.0, "bf16": 2.0, "fp32": 6.0}
@@ -133,7 +134,7 @@ class KernelFitProblem:
 
 
 def load_kernel_problem(name: str) -> KernelFitProblem:
-    """Load the fit described by `calibration/fits/kernels/NAME.toml`."""
+    """Load the fit described by `tools/fitting/configs/kernels/NAME.toml`."""
     config = tomllib.loads((KERNEL_FITS_DIR / f"{name}.toml").read_text("utf-8"))
     kernels = (
         (*_read_benchmark_table(config), *_read_convolutions(config)) if "table" in config else ()

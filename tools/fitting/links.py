@@ -2,8 +2,8 @@
 
     python -m tools.fitting.links deepbench-plx8
 
-A config in `calibration/fits/links` has the format that `machine/link_fit_problem.py` describes.
-The fit takes the measurements that have `fit = true` and use this profile.
+A config in `tools/fitting/configs/links` has the format that `machine/link_fit_problem.py`
+describes. The fit takes the measurements that have `fit = true` and use this profile.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import click
 import numpy as np
 
 from rehearsal.calibration.command_runner import run_program
-from rehearsal.calibration.data_folders import FITS_DIR, MEASURED_DIR, PUBLISHED_DIR
+from rehearsal.calibration.data_folders import PUBLISHED_DIR
 from rehearsal.calibration.machine.link_fit_problem import (
     DEFAULT_LOSS_SCALE,
     LinkFitProblem,
@@ -30,14 +30,15 @@ from rehearsal.simulator.planning.text.toml_writer import to_toml
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.process.atomic_write import write_text
 from rehearsal.topologies.profile_file import PROFILES_DIR, load_builtin_profile
+from tools.data_folders import FIT_CONFIGS_DIR, RESULTS_DIR
 
-LINK_FITS_DIR = FITS_DIR / "links"
-_SCORE_DIRS = (PUBLISHED_DIR, MEASURED_DIR)
+LINK_FITS_DIR = FIT_CONFIGS_DIR / "links"
+_SCORE_DIRS = (PUBLISHED_DIR, RESULTS_DIR)
 _SIGNIFICANT_DIGITS = 4  # in the written profile
 
 
 def load_link_problem(name: str) -> LinkFitProblem:
-    """Load the fit described by `calibration/fits/links/NAME.toml`."""
+    """Load the fit described by `tools/fitting/configs/links/NAME.toml`."""
     config = tomllib.loads((LINK_FITS_DIR / f"{name}.toml").read_text("utf-8"))
     plans = []
     measured = []
@@ -63,7 +64,7 @@ def format_profile(problem: LinkFitProblem, values: Sequence[float]) -> str:
     errors = np.abs(problem.predict_times(values) / problem.measured_times - 1)
     heading = (
         f"Written by `python -m tools.fitting.links {problem.profile_name}`;",
-        f"parameter bounds are in calibration/fits/links/{problem.profile_name}.toml.",
+        f"parameter bounds are in tools/fitting/configs/links/{problem.profile_name}.toml.",
     )
     profile_sections = {
         k: v for k, v in filled_config.items() if k not in {"on", "loss_scale", "bounds"}

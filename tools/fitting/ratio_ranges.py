@@ -2,7 +2,7 @@
 
     python -m tools.fitting.ratio_ranges [FURTHER_TABLE...]
 
-writes `fits/ratios.json` in about one CPU minute. It prints `FITTED_WEIGHTS` of
+writes `ratios.json` in about one CPU minute. It prints `FITTED_WEIGHTS` of
 `sweeping/ratio_range.py`, and the tables of `docs/measurements.md`. Further score files count
 only towards a second table of orders.
 
@@ -30,7 +30,6 @@ from rehearsal.calibration.data_folders import PUBLISHED_DIR
 from rehearsal.calibration.score_files.parser import read_score_files
 from rehearsal.calibration.score_files.records import ScoreFile
 from rehearsal.calibration.scoring.conformal import COVERAGE_LEVEL
-from rehearsal.calibration.scoring.cross_validation_folds import FOLDS_FILE
 from rehearsal.calibration.scoring.row_scores import get_source
 from rehearsal.simulator.analyses.ordering import MIN_LEAD, PairKind, classify_pair
 from rehearsal.simulator.prediction.sweeping.ratio_range import (
@@ -42,7 +41,7 @@ from rehearsal.simulator.process.atomic_write import write_text
 from rehearsal.topologies.units import Ratio
 from tools.fitting.measured_ratios import RatioKind, find_ratios, predict_run
 
-RATIOS_FILE = FOLDS_FILE.with_name("ratios.json")
+RATIOS_FILE = Path(__file__).with_name("ratios.json")
 FORMAT_VERSION = 3
 
 

@@ -22,13 +22,13 @@ from typing import NamedTuple
 
 import numpy as np
 
-from rehearsal.calibration.data_folders import RL_RUNS_DIR
 from rehearsal.calibration.score_files.parser import read_score_files
 from rehearsal.calibration.scoring.predictions import predict_training
 from rehearsal.calibration.scoring.score import build_row_plan
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.process.progress import Progress
 from rehearsal.topologies.layers import ParameterValues, layer_parameters
+from tools.data_folders import RL_RUNS_DIR
 
 STEP = "step_time_s"
 

@@ -30,6 +30,7 @@ from rehearsal.calibration.backend.errors import RankError
 from rehearsal.calibration.command_runner import run_program
 from rehearsal.simulator.cli.options import OUTPUT_FILE
 from rehearsal.simulator.process.atomic_write import back_up
+from tools.data_folders import RESULTS_DIR
 from tools.fitting import links
 from tools.studies import (
     async_plans,
@@ -147,7 +148,7 @@ def _apart(**options: Any) -> None:
 @click.option("--resume", is_flag=True, help="Keep the runs already in the results file.")
 def _curves(seeds: int, resume: bool) -> None:
     """Compare simulated loss curves with real ones."""
-    path = results_file.RESULTS_DIR / f"{learning_curves.NAME}.toml"
+    path = RESULTS_DIR / f"{learning_curves.NAME}.toml"
     runs = learning_curves.load_runs(path) if resume else []
     if not resume:
         back_up(path)
@@ -171,7 +172,7 @@ def _curves(seeds: int, resume: bool) -> None:
 def _again(which: str, file: Path | None, update: bool) -> None:
     """Predict the measured rows again; print errors for each half and overall."""
     study = _STUDY_MODULES[which]
-    path = file or results_file.RESULTS_DIR / f"{study.NAME}.toml"
+    path = file or RESULTS_DIR / f"{study.NAME}.toml"
     # Rows that have not run yet keep their predictions, and stay in the file.
     all_rows = []
     for row in load_rows(path, study.METRIC_NAMES):
@@ -208,7 +209,7 @@ def _run_study(  # noqa: PLR0913 - one per command-line option
     write: Path | None,
 ) -> None:
     """Predict all plans of a study, then run those that have no measurement yet."""
-    path = write or results_file.RESULTS_DIR / f"{study.NAME}.toml"
+    path = write or RESULTS_DIR / f"{study.NAME}.toml"
     sampled_rows: list[StudyRow] = study.sample_predicted_rows(seed, plans)
     if predict:
         for row in sampled_rows:

@@ -41,6 +41,7 @@ from rehearsal.calibration.backend.timed.task import agree_on_start_time
 from rehearsal.calibration.environment import reduce_timing_noise
 from rehearsal.calibration.host_resources import count_usable_cores
 from rehearsal.topologies.units import Bytes, Count, Ratio, Seconds, format_quantity, parse_quantity
+from tools.data_folders import RESULTS_DIR
 from tools.studies import results_file
 from tools.studies.two_host_link import (
     COLLECTIVES,
@@ -240,7 +241,7 @@ def fit_cpu_cost(rows: Sequence[CommCpuCost]) -> dict[str, str]:
 
 def load_cpu_cost() -> dict[str, str]:
     """Load the saved CPU cost of communication: `core_rate` and `core_message`."""
-    text = (results_file.RESULTS_DIR / f"{NAME}.toml").read_text("utf-8")
+    text = (RESULTS_DIR / f"{NAME}.toml").read_text("utf-8")
     return dict(tomllib.loads(text)["link"])
 
 

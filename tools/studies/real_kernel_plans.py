@@ -31,6 +31,7 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.process.atomic_write import write_text
 from rehearsal.topologies.profile_file import PROFILES_DIR
 from rehearsal.topologies.units import Count, Flop, Seconds, parse_quantity
+from tools.data_folders import RESULTS_DIR
 from tools.studies import comm_cpu_cost, results_file
 from tools.studies.random_networks import (
     TOPOLOGIES,
@@ -255,7 +256,7 @@ _SAMPLER_BY_STRATEGY: dict[str, Callable[[Random, StepBudget], Any]] = {
 }
 
 
-def write_profile(folder: Path = results_file.RESULTS_DIR, grid: str = "studied") -> None:
+def write_profile(folder: Path = RESULTS_DIR, grid: str = "studied") -> None:
     """Benchmark kernels on all cores at once, and add the two-host link constants."""
     path = folder / PROFILE_FILE
     calibrate(path, grid=grid, with_links=False, processes=count_usable_cores())
@@ -266,7 +267,7 @@ def write_profile(folder: Path = results_file.RESULTS_DIR, grid: str = "studied"
 
 
 def sample_predicted_rows(
-    seed: int, num_plans: Count, folder: Path = results_file.RESULTS_DIR
+    seed: int, num_plans: Count, folder: Path = RESULTS_DIR
 ) -> list[StudyRow]:
     """Sample `num_plans` plans and predict them with the calibration profile in `folder`."""
     rows = iter_sampled_rows(
@@ -279,7 +280,7 @@ def sample_predicted_rows(
     return list(islice(rows, int(num_plans)))
 
 
-def predict_row(sampled_plan: SampledPlan, folder: Path = results_file.RESULTS_DIR) -> StudyRow:
+def predict_row(sampled_plan: SampledPlan, folder: Path = RESULTS_DIR) -> StudyRow:
     """Predict a sampled plan."""
     plan = build_plan(sampled_plan.tables, folder)
     result = simulate(plan)
@@ -296,14 +297,14 @@ def predict_row(sampled_plan: SampledPlan, folder: Path = results_file.RESULTS_D
     )
 
 
-def build_plan(tables: PlanTable, folder: Path = results_file.RESULTS_DIR) -> Plan:
+def build_plan(tables: PlanTable, folder: Path = RESULTS_DIR) -> Plan:
     """Build a plan as torch executes it, with the calibration profile in `folder`."""
     path = str((folder / PROFILE_FILE).absolute())
     cluster = {**tables["cluster"], "device": path, "profile": path}
     return apply_backend_overrides(Plan.from_mapping({**tables, "cluster": cluster}))
 
 
-def measure_row(row: StudyRow, repeats: Count, folder: Path = results_file.RESULTS_DIR) -> StudyRow:
+def measure_row(row: StudyRow, repeats: Count, folder: Path = RESULTS_DIR) -> StudyRow:
     """Run a plan for `repeats` timed steps and return its measured row."""
     load = os.getloadavg()[0]
     options = RunOptions(
@@ -323,9 +324,7 @@ def is_as_predicted(row: StudyRow) -> bool:
     return bool(row.measurement.metrics["ledger_equal"])
 
 
-def format_report(
-    rows: Sequence[StudyRow], seed: int, folder: Path = results_file.RESULTS_DIR
-) -> list[str]:
+def format_report(rows: Sequence[StudyRow], seed: int, folder: Path = RESULTS_DIR) -> list[str]:
     """Format the results file. Rows that have not run have no measured time."""
     environment = tomllib.loads((folder / PROFILE_FILE).read_text("utf-8"))["conditions"]
     summary = {

@@ -11,14 +11,13 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
-from rehearsal.calibration.data_folders import MEASURED_DIR
 from rehearsal.calibration.host_resources import count_usable_cores
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.planning.text.toml_writer import iter_toml_lines
 from rehearsal.simulator.process.atomic_write import write_text
 from rehearsal.simulator.version import VERSION
+from tools.data_folders import RESULTS_DIR
 
-RESULTS_DIR = MEASURED_DIR
 FORMAT_VERSION = 1  # earlier files have no `format` key
 PROGRAM = "python -m tools.studies"
 _ENVIRONMENT_KEYS = ("date", "rehearsal", "python", "torch", "kernel", "cores")

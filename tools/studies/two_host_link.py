@@ -3,7 +3,7 @@
     python -m tools.studies links
     python -m tools.fitting.links gloo-emulated
 
-The first command writes `calibration/measured/gloo-two-hosts.csv`, with a row per rate, collective
+The first command writes `tools/studies/results/gloo-two-hosts.csv`, with a row per rate, collective
 and size. The second fits a profile to these rows. Larger networks are never used for calibration.
 """
 
@@ -30,14 +30,14 @@ from rehearsal.calibration.backend.processes.rank_placement import emulated_slot
 from rehearsal.calibration.backend.timed.clock import sleep_until
 from rehearsal.calibration.backend.timed.runner import default_link_shape
 from rehearsal.calibration.backend.timed.task import agree_on_start_time
-from rehearsal.calibration.data_folders import MEASURED_DIR
 from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.process.atomic_write import atomic_write
 from rehearsal.topologies.graphs.direct_networks import ring
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork
 from rehearsal.topologies.units import BytesPerSecond, Count, Seconds, parse_quantity
+from tools.data_folders import RESULTS_DIR
 
-CSV_PATH = MEASURED_DIR / "gloo-two-hosts.csv"
+CSV_PATH = RESULTS_DIR / "gloo-two-hosts.csv"
 _LINK_RATES = ("50 Mbit/s", "100 Mbit/s", "200 Mbit/s", "500 Mbit/s")
 COLLECTIVES = (("broadcast", "binomial"), ("all-reduce", "ring"))
 # OS scheduling dominates the time of smaller messages.

@@ -20,7 +20,7 @@ class ConvEfficiencies(NamedTuple):
     """Device-independent efficiencies of convolutions without tensor cores.
 
     They were fitted to a third of DeepBench's fp32 convolutions on three devices; see
-    `calibration/fits/shared/convolutions.toml` for the command and its result.
+    `tools/fitting/configs/convolutions.toml` for the command and its result.
 
     Fields:
         small_tiles: FLOP rate of GEMM tiles with a quarter of the area of a 128 x 128 tile,

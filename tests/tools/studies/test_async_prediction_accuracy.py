@@ -12,7 +12,8 @@ pytest.importorskip("torch.distributed")
 from rehearsal.calibration.backend.processes.local_world import LocalWorld
 from rehearsal.calibration.backend.processes.rank_placement import local_slots
 from rehearsal.simulator.planning.tables.synchronization_schemes import Scheme
-from tools.studies import learning_curves, results_file
+from tools.data_folders import RESULTS_DIR
+from tools.studies import learning_curves
 from tools.studies.async_plans import (
     SCHEME_NAMES,
     ks_distance,
@@ -24,7 +25,7 @@ from tools.studies.study_records import SampledPlan
 
 
 def load_measurements(name):
-    return tomllib.loads((results_file.RESULTS_DIR / f"{name}.toml").read_text())["row"]
+    return tomllib.loads((RESULTS_DIR / f"{name}.toml").read_text())["row"]
 
 
 @pytest.fixture(scope="module")
@@ -66,7 +67,7 @@ def test_predicted_staleness_distribution_matches_measurements_in_80_percent_of_
 @pytest.mark.parametrize("scheme", get_args(Scheme))
 def test_predicted_time_to_target_loss_is_within_15_percent_of_real_runs(scheme):
     """Checks the first three of the ten seeds whose real runs are stored."""
-    path = results_file.RESULTS_DIR / f"{learning_curves.NAME}.toml"
+    path = RESULTS_DIR / f"{learning_curves.NAME}.toml"
     runs = [run for run in learning_curves.load_runs(path) if run.scheme == scheme]
     plan, errors = learning_curves.build_scheme_plan(scheme), []
     for run in runs[:3]:

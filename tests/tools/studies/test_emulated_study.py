@@ -11,8 +11,6 @@ from statistics import median
 
 import pytest
 
-from tests.paths import ROOT
-
 pytest.importorskip("torch.distributed")
 
 from rehearsal.calibration.scoring.error_statistics import summarize
@@ -20,18 +18,18 @@ from rehearsal.simulator.api import simulate
 from rehearsal.simulator.prediction.results.step_prediction import simulate_timeline
 from rehearsal.topologies.profile_file import load_profile
 from rehearsal.topologies.units import parse_quantity
+from tools.data_folders import RESULTS_DIR
 from tools.fitting.links import load_link_problem
 from tools.studies import ring_orders, sleep_kernel_plans
 from tools.studies.real_kernel_plans import build_plan
 from tools.studies.study_records import SampledPlan
 
-MEASURED_DIR = ROOT / "calibration" / "measured"
 MAX_MEDIAN_ERROR, MAX_P90_ERROR, MAX_SLOWDOWN_ERROR = 0.08, 0.15, 0.10
 MAX_MEDIAN_ERROR_REAL_KERNELS = 0.12
 
 
 def read_results(name):
-    return tomllib.loads((MEASURED_DIR / f"{name}.toml").read_text("utf-8"))
+    return tomllib.loads((RESULTS_DIR / f"{name}.toml").read_text("utf-8"))
 
 
 @pytest.fixture(scope="module")
@@ -132,7 +130,7 @@ def test_real_kernel_profile_is_not_fitted_to_step_times():
     profile = read_results("emulated-cpu")
     assert "no whole step was fitted" in profile["basis"]
     assert profile["constants"].get("in_step", "1") == "1"
-    path = str(MEASURED_DIR / "emulated-cpu.toml")
+    path = str(RESULTS_DIR / "emulated-cpu.toml")
     link_fit = load_profile(path).links["ethernet-1"]
     constants = read_results("gloo-two-hosts-cores")["link"]
     assert link_fit.core_rate == parse_quantity(constants["core_rate"], "B/s")

@@ -15,7 +15,6 @@ from typing import NamedTuple
 
 import numpy as np
 
-from rehearsal.calibration.data_folders import COMPONENTS_DIR
 from rehearsal.simulator.planning.hardware.pcie_hosts import (
     PCIE_SECTION,
     PCIE_SECTION_DEVICE,
@@ -25,6 +24,7 @@ from rehearsal.simulator.planning.hardware.pcie_hosts import (
 from rehearsal.simulator.prediction.collective_benchmark.result import bus_factor
 from rehearsal.topologies.catalogue import get_device, get_link
 from rehearsal.topologies.units import Ratio, parse_quantity
+from tools.data_folders import COMPONENTS_DIR
 from tools.fitting.microbenchmarks.network import scored_ratios
 from tools.fitting.microbenchmarks.problem import (
     MICROSECOND,
