@@ -16,12 +16,13 @@ from rehearsal.simulator.errors import MissingOptional, PlanError, PlanIssue
 from rehearsal.simulator.planning.text.output_paths import check_output_paths, list_inputs
 from rehearsal.simulator.planning.text.overrides import Overrides, to_assignments, to_overrides
 from rehearsal.simulator.process.atomic_write import back_up
+from rehearsal.topologies.text_files import decode_text
 from rehearsal.topologies.units import Seconds
 
 if TYPE_CHECKING:
     from rehearsal.calibration.from_run.result import Calibration
 
-_RUNS_HEADER = b"[[calibration."
+_RUNS_HEADER = "[[calibration."
 
 
 @name_untested_releases("torch")
@@ -108,7 +109,7 @@ def calibrate_links(
     changes = to_assignments(overrides)
     _check_output(Path(out), paths, changes)
     base_profile = Path(str(_read_values(changes).get("cluster.profile")))
-    if base_profile.is_file() and _RUNS_HEADER in base_profile.read_bytes():
+    if base_profile.is_file() and _RUNS_HEADER in decode_text(base_profile.read_bytes(), "replace"):
         from rehearsal.calibration.from_run.calibrate_runs import refit_with_links
 
         calibration = refit_with_links(base_profile, paths, changes)

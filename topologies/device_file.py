@@ -24,7 +24,7 @@ from rehearsal.topologies.profile_file import (
     parse_toml_cached,
     profile_names,
 )
-from rehearsal.topologies.text_files import decode_text, read_bytes
+from rehearsal.topologies.text_files import NotTextError, decode_text, read_bytes
 from rehearsal.topologies.validation_errors import (
     InvalidFileError,
     InvalidKeysError,
@@ -94,6 +94,8 @@ def load_device_file(path: Path, get_link: Callable[[str], object]) -> Device:
         raise InvalidDataSheetError(path, text, error) from None
     except OSError as error:
         problem = f"cannot be read: {error.strerror}"
+    except NotTextError as error:
+        problem = str(error)
     except ValueError as error:
         problem = f"does not define a device: {error}"
     raise UnknownHardwareError(f"{path.name} {problem}")

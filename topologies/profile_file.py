@@ -32,7 +32,7 @@ from rehearsal.topologies.profile_schema import (
     TCP_PROFILE_FORMAT_VERSION,
     ProfileKeys,
 )
-from rehearsal.topologies.text_files import decode_text, read_bytes
+from rehearsal.topologies.text_files import NotTextError, decode_text, read_bytes
 from rehearsal.topologies.toml_section import Section
 from rehearsal.topologies.validation_errors import (
     InvalidFileError,
@@ -84,6 +84,8 @@ def load_profile(name: str) -> Profile:
         problem = f"cannot be read: {error.strerror}"
     except InvalidKeysError as error:
         raise InvalidProfileError(path, text, error) from None
+    except NotTextError as error:
+        problem = str(error)
     except ValueError as error:
         problem = f"is not a calibration profile: {error}"
     raise UnknownProfileError(f"{path.name} {problem}")

@@ -2,28 +2,35 @@
 
 from __future__ import annotations
 
-import codecs
-import re
+import json
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Literal
 from weakref import WeakValueDictionary
 
 from typing_extensions import override
 
 from rehearsal.topologies.units import parse_quantity
 
-_ENCODING_BY_BOM = {
-    codecs.BOM_UTF8: "utf-8-sig",
-    codecs.BOM_UTF32_LE: "utf-32",  # must precede UTF-16, whose BOM is its prefix
-    codecs.BOM_UTF32_BE: "utf-32",
-    codecs.BOM_UTF16_LE: "utf-16",
-    codecs.BOM_UTF16_BE: "utf-16",
-}
 
-_MARKDOWN_FENCE = re.compile(r"\s*```[^\n]*\n(.*\n)```\s*", re.DOTALL)
+class NotTextError(ValueError):
+    """Raised for a file that is binary or uses a legacy code page.
+
+    Args:
+        preceding_text: The file's text up to the first invalid byte.
+    """
+
+    def __init__(self, preceding_text: str) -> None:
+        super().__init__(preceding_text)
+        self.line = preceding_text.count("\n") + 1
+        self.column = len(preceding_text) - preceding_text.rfind("\n")
+
+    @override
+    def __str__(self) -> str:
+        return f"is not UTF-8 text in line {self.line}; save it as UTF-8"
 
 
 class FileTooLargeError(ValueError):
@@ -95,24 +102,22 @@ def read_bytes(path: Path, max_size: str) -> bytes:
     return content
 
 
-def decode_text(content: bytes) -> str:
-    r"""Decode a file as UTF-8, or as its byte-order mark specifies.
+def decode_text(content: bytes | bytearray, errors: Literal["strict", "replace"] = "strict") -> str:
+    r"""Decode a file as UTF-8, UTF-16 or UTF-32, and convert classic Mac line endings.
 
-    Classic Mac line endings are converted, and an enclosing Markdown code fence is removed.
+    Args:
+        errors: "replace" suits logs, into which any program may have written any bytes.
 
     Raises:
-        UnicodeDecodeError: The content is binary or uses a legacy code page.
+        NotTextError: `errors` is "strict", and the content is binary or uses a legacy code page.
 
-    >>> decode_text("Größe".encode("utf-16")), decode_text(b"\xef\xbb\xbf1")
-    ('Größe', '1')
-    >>> decode_text(b"```toml\na = 1\n```"), decode_text(b"a = 1\rb = 2\r")
-    ('a = 1\n', 'a = 1\nb = 2\n')
+    >>> decode_text("Größe".encode("utf-16")), decode_text(b"\xef\xbb\xbfa = 1\rb = 2\r")
+    ('Größe', 'a = 1\nb = 2\n')
     """
-    encoding = next(
-        (codec for bom, codec in _ENCODING_BY_BOM.items() if content.startswith(bom)), None
-    )
-    text = content.decode(encoding or "utf-8")
-    if "\n" not in text:
-        text = text.replace("\r", "\n")
-    fence_match = _MARKDOWN_FENCE.fullmatch(text)
-    return fence_match[1] if fence_match else text
+    try:
+        text = content.decode(json.detect_encoding(content), errors)
+    except UnicodeDecodeError as error:
+        raise NotTextError(error.object[: error.start].decode(error.encoding)) from None
+    if errors == "strict" and "\0" in text:
+        raise NotTextError(text.partition("\0")[0])
+    return text if "\n" in text else text.replace("\r", "\n")

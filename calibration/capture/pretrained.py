@@ -13,7 +13,7 @@ from rehearsal.calibration.capture.errors import CaptureError
 from rehearsal.calibration.capture.user_module import BuildFunction
 from rehearsal.models.huggingface.hub import download_file
 from rehearsal.simulator.errors import MissingOptional
-from rehearsal.topologies.text_files import decode_text, read_bytes
+from rehearsal.topologies.text_files import NotTextError, decode_text, read_bytes
 
 _CONFIG_PATHS = ("config.json", "unet/config.json", "transformer/config.json")
 """Where a model, or the denoiser of a diffusers pipeline, has its config."""
@@ -44,6 +44,8 @@ def load_pretrained(source: str, seq_len: int | None, trust_remote_code: bool) -
     file = _find_local_config(Path(source)) if Path(source).exists() else _download_config(source)
     try:
         config_dict = json.loads(decode_text(read_bytes(file, _MAX_CONFIG_SIZE)))
+    except NotTextError as error:
+        raise CaptureError(f"{source}: {error}") from None
     except (OSError, ValueError, RecursionError) as error:
         raise CaptureError(f"{source}: cannot be read as JSON: {error}") from None
     if not isinstance(config_dict, dict) or not {"_class_name", "model_type"} & set(config_dict):

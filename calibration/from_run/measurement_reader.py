@@ -25,17 +25,17 @@ from rehearsal.calibration.from_run.verl_measurement import measure_verl_log
 from rehearsal.calibration.one_rank.result_file import FORMAT_NAME
 from rehearsal.simulator.analyses.traces.loader import read_trace
 from rehearsal.simulator.errors import PlanError, PlanIssue
-from rehearsal.simulator.interop.logs.lines import decode_log
 from rehearsal.simulator.interop.logs.verl import STEP_TIMER
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.stored_plans import describe_plan
 from rehearsal.simulator.process.compressed_files import read_decompressed
 from rehearsal.topologies.long_numbers import iter_long_numbers
+from rehearsal.topologies.text_files import decode_text
 from rehearsal.topologies.units import UnitError, parse_quantity
 
 MeasurementSource = float | str | os.PathLike[str]
 
-_JSON_START = re.compile(rb'(?:\xef\xbb\xbf)?\s*(?:\[\s*)?\{\s*"')
+_JSON_START = re.compile(r'\s*(?:\[\s*)?\{\s*"')
 _MAX_FILE_SIZE = "256 MiB"
 _MAX_FILE_BYTES = int(parse_quantity(_MAX_FILE_SIZE, "B"))
 _MIN_STEP_TIME = parse_quantity("1 us", "s")
@@ -125,16 +125,16 @@ def _read_file(path: Path, plan: ResolvedPlan, num_steps: int | None) -> RunMeas
     except (OSError, EOFError, zlib.error) as error:
         reason = getattr(error, "strerror", None) or error
         raise UnusableMeasurementError(f"cannot be read: {reason}", "") from None
-    is_json = _JSON_START.match(content)
-    if is_json and (b'"traceEvents"' in content or b"[" in is_json[0]):
+    text = decode_text(content, errors="replace")
+    is_json = _JSON_START.match(text)
+    if is_json and ('"traceEvents"' in text or "[" in is_json[0]):
         return measure_trace(read_trace(path, num_steps), plan, str(path))
     if len(content) > _MAX_FILE_BYTES:
         raise UnusableMeasurementError(f"is larger than {_MAX_FILE_SIZE}", "pass a part of the log")
-    if is_json and f'"{FORMAT_NAME}"'.encode() in content:
+    if is_json and f'"{FORMAT_NAME}"' in text:
         return read_one_rank_measurement(bytes(content), plan, str(path))
     if is_json and (validated := read_validated_runs(path, plan.source)):
         return _measure_validated_run(validated.runs, plan)
-    text = decode_log(content)
     try:
         if is_json and (measurement := _parse_json(text, plan)):
             return measurement

@@ -20,9 +20,9 @@ from rehearsal.calibration.from_run.memory_fit import fit_memory
 from rehearsal.calibration.from_run.profile_writer import format_profile_with_constants
 from rehearsal.calibration.from_run.result import Calibration
 from rehearsal.simulator.errors import PlanError, PlanIssue
-from rehearsal.simulator.interop.logs.lines import decode_log
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.stored_runs import MeasuredPeak
+from rehearsal.topologies.text_files import decode_text
 from rehearsal.topologies.toml_section import Section
 from rehearsal.topologies.units import parse_quantity
 from rehearsal.topologies.validation_errors import InvalidKeysError, validate_section
@@ -61,7 +61,7 @@ def read_mock_peak(source: MeasurementSource, plan: ResolvedPlan) -> MeasuredPea
     """
     try:
         with Path(str(source)).open("rb") as file:
-            text = decode_log(bytearray(file.read(_MAX_FILE_BYTES)))
+            text = decode_text(file.read(_MAX_FILE_BYTES), errors="replace")
     except (OSError, ValueError):
         return None
     if f'"{FORMAT_NAME}"' not in text:

@@ -15,13 +15,13 @@ from typing_extensions import override
 
 from rehearsal.calibration.backend.validating.validation_file import list_stated_keys
 from rehearsal.simulator.errors import PlanError, PlanIssue
-from rehearsal.simulator.interop.logs.lines import decode_log
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.key_aliases import canonical_key
 from rehearsal.simulator.planning.text.overrides import Overrides
 from rehearsal.simulator.prediction.stored_plans import describe_plan
 from rehearsal.simulator.process.compressed_files import read_decompressed
 from rehearsal.simulator.version import SCHEMA_VERSION
+from rehearsal.topologies.text_files import decode_text
 from rehearsal.topologies.toml_section import Section, format_value
 from rehearsal.topologies.units import parse_quantity
 from rehearsal.topologies.validation_errors import InvalidKeysError, validate_section
@@ -125,7 +125,7 @@ def _read_document(path: str) -> _Document | None:
         return None
     try:
         content = read_decompressed(Path(path), _MAX_FILE_BYTES)
-        text = decode_log(content)
+        text = decode_text(content, errors="replace")
         if '"plans"' not in text or '"step_times_s"' not in text:
             return None
     except (OSError, ValueError, EOFError, zlib.error):  # the reader of logs reports these

@@ -206,7 +206,7 @@ def _merge_repeats(samples: Sequence[CollectiveSample]) -> list[CollectiveSample
 
 
 def _read_runs(path: Path) -> list[NcclTestRun]:
-    text = read_text(path)
+    text = read_text(path, errors="replace")
     if number := find_long_result(text):
         issue = PlanIssue("file", number.problem, "", number.line, number.column)
         raise PlanError([issue], str(path))

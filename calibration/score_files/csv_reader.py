@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from rehearsal.simulator.errors import PlanError, PlanIssue
-from rehearsal.topologies.text_files import decode_text, read_bytes
+from rehearsal.topologies.text_files import NotTextError, decode_text, read_bytes
 
 _MAX_FILE_SIZE = "32 MB"
 _MAX_LINES = 100_000  # that many rows take an hour to predict
@@ -48,8 +48,8 @@ def read_csv_table(path: Path) -> CsvTable:
         reason = error.strerror or str(error)
         raise _table_error(file_name, 1, f"cannot be read: {reason}") from None
     # Must precede ValueError, of which it is a subclass.
-    except UnicodeDecodeError as error:
-        raise _table_error(file_name, 1, f"is not UTF-8 text: {error.reason}") from None
+    except NotTextError as error:
+        raise _table_error(file_name, error.line, str(error)) from None
     except ValueError:
         raise _table_error(file_name, 1, f"is larger than {_MAX_FILE_SIZE}") from None
     text = re.sub(r"\Asep=.\r?\n", "", text)  # a hint for Excel

@@ -12,11 +12,8 @@ Other attributes are ignored unless they look like a misspelling of a known one.
 
 from __future__ import annotations
 
-import codecs
 import difflib
-import io
 import json
-import re
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from itertools import product
@@ -116,11 +113,15 @@ def read_edge_table(table: Mapping[str, Any]) -> ParsedGraph:
     return ParsedGraph([(str(node), nodes[node]) for node in order], [*edges], is_directed)
 
 
-def _read_json(path: Path) -> ParsedGraph:
-    text = decode_text(read_bytes(path, _MAX_JSON_SIZE))
+def _read_text(path: Path, max_size: str) -> str:
+    text = decode_text(read_bytes(path, max_size))
     if number := find_long_number(text):
         raise GraphError(number.format())
-    data = json.loads(text)
+    return text
+
+
+def _read_json(path: Path) -> ParsedGraph:
+    data = json.loads(_read_text(path, _MAX_JSON_SIZE))
     if not isinstance(data, dict) or not isinstance(data.get("nodes"), list):
         raise GraphError("the list 'nodes' is missing; write the file with networkx.node_link_data")
     links = data.get("edges", data.get("links"))  # the name before NetworkX 3.4
@@ -144,9 +145,10 @@ def _read_json(path: Path) -> ParsedGraph:
 def _read_graphml(path: Path) -> ParsedGraph:
     import networkx as nx  # noqa: PLC0415 - slow to import
 
+    text = _read_text(path, _MAX_GRAPHML_SIZE)
     try:
-        graph = nx.read_graphml(io.BytesIO(_read_xml_bytes(path)))
-    except (nx.NetworkXError, LookupError) as error:  # the latter for an unknown encoding
+        graph = nx.parse_graphml(text)
+    except (nx.NetworkXError, LookupError) as error:  # the latter for an unknown attribute type
         raise GraphError(str(error)[:200]) from None
     has_reverse_edges = any(graph.has_edge(b, a) for a, b in graph.edges())
     return ParsedGraph(
@@ -155,16 +157,6 @@ def _read_graphml(path: Path) -> ParsedGraph:
         is_directed=graph.is_directed() and has_reverse_edges,
         ignores_arrows=graph.is_directed() and not has_reverse_edges,
     )
-
-
-def _read_xml_bytes(path: Path) -> bytes:
-    """Read XML, converting UTF-16 to UTF-8 whatever its declaration says."""
-    content = read_bytes(path, _MAX_GRAPHML_SIZE)
-    if number := find_long_number(content.decode(errors="replace")):
-        raise GraphError(number.format())
-    if not content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        return content
-    return re.sub(r"\A\s*<\?xml[^>]*>", "", decode_text(content)).encode()
 
 
 def graph_to_network(

@@ -7,7 +7,7 @@ from pathlib import Path
 from rehearsal.topologies.node_files.nccl_xml import parse_nccl_xml
 from rehearsal.topologies.node_files.node_topology import NodeFileError, NodeTopology
 from rehearsal.topologies.node_files.nvidia_smi import parse_nvidia_smi_topo
-from rehearsal.topologies.text_files import decode_text, read_bytes
+from rehearsal.topologies.text_files import NotTextError, decode_text, read_bytes
 
 _MAX_FILE_SIZE = "1 MB"
 
@@ -22,8 +22,8 @@ def load_node_topology(path: str) -> NodeTopology:
         text = decode_text(read_bytes(Path(path), _MAX_FILE_SIZE))
         is_xml = text.lstrip().startswith("<")
         return parse_nccl_xml(text) if is_xml else parse_nvidia_smi_topo(text)
-    except UnicodeDecodeError:
-        raise NodeFileError("is not UTF-8 text") from None
+    except NotTextError as error:
+        raise NodeFileError(str(error)) from None
     except OSError as error:
         raise NodeFileError(f"cannot be read: {error.strerror}") from None
     # A `NodeFileError` is also a `ValueError`, but already has its own message.

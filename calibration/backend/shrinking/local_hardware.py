@@ -12,6 +12,7 @@ from rehearsal.calibration.backend.errors import UnrunnableError
 from rehearsal.calibration.backend.processes.gpus import local_gpus
 from rehearsal.calibration.backend.training.training_task import DeviceName
 from rehearsal.calibration.host_resources import count_usable_cores
+from rehearsal.topologies.text_files import decode_text
 from rehearsal.topologies.units import Bytes
 
 DEFAULT_PROFILE = Path("machine.toml")  # where `simulate calibrate` writes
@@ -64,7 +65,7 @@ def find_local_profile(paths: Iterable[Path], device: DeviceName) -> Path | None
     """Return the first calibration profile that was measured on this machine and device."""
     for path in paths:
         try:
-            recorded_conditions = tomllib.loads(path.read_text(encoding="utf-8")).get("conditions")
+            recorded_conditions = tomllib.loads(decode_text(path.read_bytes())).get("conditions")
         except (OSError, ValueError):
             continue
         if not isinstance(recorded_conditions, dict) or ("gpu" in recorded_conditions) != (

@@ -27,6 +27,7 @@ from rehearsal.simulator.analyses.traces.traced_step import InvalidTraceError, T
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.process.compressed_files import read_decompressed
 from rehearsal.simulator.process.progress import Progress
+from rehearsal.topologies.text_files import decode_text
 from rehearsal.topologies.units import UnitError, parse_quantity
 
 _RECORDING_HINT = "record a trace with torch.profiler's export_chrome_trace() or HOROVOD_TIMELINE"
@@ -132,7 +133,7 @@ def _read_text(path: Path) -> str:
     if len(content) > max_bytes:
         hint = f"profile fewer steps, or raise the limit with {_SIZE_LIMIT_ENV_VAR} (e.g. '2 GiB')"
         raise InvalidTraceError(f"is larger than {size_limit} uncompressed", hint)
-    return content.decode("utf-8-sig", errors="replace").strip()
+    return decode_text(content, errors="replace").strip()
 
 
 def _parse_trace(document: Any, num_steps: int | None) -> TracedStep | RankTrace:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ast
-import codecs
 import json
 import re
 import warnings
@@ -15,6 +14,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from rehearsal.simulator.process.compressed_files import read_decompressed
+from rehearsal.topologies.text_files import decode_text
 from rehearsal.topologies.units import Seconds
 
 _MAX_LOG_BYTES = 8_000_000  # the configuration comes before the first step
@@ -59,15 +59,10 @@ def read_log_head(path: Path) -> str:
     """Return the start of a text file, which may be gzipped, or "" if it cannot be read."""
     try:
         # A pipe can only be read once.
-        return decode_log(read_decompressed(path, _MAX_LOG_BYTES)) if path.is_file() else ""
+        content = read_decompressed(path, _MAX_LOG_BYTES) if path.is_file() else b""
     except (OSError, ValueError, EOFError, zlib.error):
         return ""
-
-
-def decode_log(content: bytearray) -> str:
-    """Decode a log as UTF-8, or as the UTF-16 in which PowerShell redirects output."""
-    is_utf_16 = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-    return content.decode("utf-16" if is_utf_16 else "utf-8-sig", errors="replace")
+    return decode_text(content, errors="replace")
 
 
 def iter_lines(text: str) -> Iterator[LogLine]:

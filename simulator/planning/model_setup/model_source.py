@@ -22,7 +22,7 @@ from rehearsal.models.huggingface.quantization_config import (
     read_checkpoint_format,
 )
 from rehearsal.simulator.planning.tables.model import ModelSection
-from rehearsal.topologies.text_files import FileTooLargeError, decode_text, read_bytes
+from rehearsal.topologies.text_files import FileTooLargeError, NotTextError, decode_text, read_bytes
 from rehearsal.topologies.units import parse_quantity
 
 _MAX_CONFIG_SIZE = "1 MB"
@@ -124,8 +124,8 @@ def _read_config_text(path: Path, error_prefix: str) -> str:
         raise ValueError(f"{error_prefix} cannot be read: {reason}") from None
     try:
         text = decode_text(content)
-    except UnicodeDecodeError:
-        raise ValueError(f"{error_prefix} is not UTF-8 text") from None
+    except NotTextError as error:
+        raise ValueError(f"{error_prefix} {error}") from None
     if len(content) > parse_quantity(_MAX_CONFIG_SIZE, "B") and not is_capture(text):
         raise ValueError(f"{error_prefix} is larger than {_MAX_CONFIG_SIZE}")
     return text

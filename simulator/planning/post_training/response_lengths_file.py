@@ -58,7 +58,7 @@ def read_response_lengths(path: str) -> Sequence[int]:
         return _parse_lengths(decode_text(read_bytes(Path(path), _MAX_FILE_SIZE)))
     except OSError as error:
         raise ValueError(error.strerror or str(error)) from None
-    except (UnicodeDecodeError, csv.Error):
+    except csv.Error:
         raise ValueError("it is not a text file") from None
 
 

@@ -6,16 +6,18 @@ import os
 import re
 from collections.abc import Mapping
 from pathlib import Path
+from typing import Literal
 
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.examples import find_example_plans
 from rehearsal.simulator.planning.text.suggestions import closest_name
-from rehearsal.simulator.planning.text.toml_positions import line_and_column
-from rehearsal.topologies.text_files import decode_text
+from rehearsal.topologies.text_files import NotTextError, decode_text
 from rehearsal.topologies.units import parse_quantity
 
 _MAX_SIZE_TEXT = "10 MB"
 _MAX_SIZE_BYTES = int(parse_quantity(_MAX_SIZE_TEXT, "B"))
+
+_MARKDOWN_FENCE = re.compile(r"\s*```[^\n]*\n(.*\n)```\s*", re.DOTALL)
 
 _FILE_TYPE_PATTERNS: tuple[tuple[str, str, str], ...] = (
     (
@@ -101,8 +103,18 @@ def detect_other_file_type(text: str) -> PlanIssue | None:
     return None
 
 
-def read_text(path: str | os.PathLike[str]) -> str:
-    """Return the text of a plan file, without its byte-order mark.
+def remove_fence(text: str) -> str:
+    r"""Remove the Markdown code fence around a text that was pasted from a page or a chat.
+
+    >>> remove_fence("```toml\na = 1\n```")
+    'a = 1\n'
+    """
+    match = _MARKDOWN_FENCE.fullmatch(text)
+    return match[1] if match else text
+
+
+def read_text(path: str | os.PathLike[str], errors: Literal["strict", "replace"] = "strict") -> str:
+    """Return the text of a plan file; `errors` is that of `decode_text`.
 
     Raises:
         PlanError: If the file is missing, unreadable, empty or not UTF-8 text.
@@ -117,28 +129,14 @@ def read_text(path: str | os.PathLike[str]) -> str:
         problem = f"exceeds the size limit of {_MAX_SIZE_TEXT} for a plan"
         raise file_error(path, problem)
     try:
-        text = decode_text(content)
-    except UnicodeDecodeError as error:
-        raise PlanError([_encoding_issue(content, error)], file_name) from None
-    if "\0" in text:
-        raise PlanError([_encoding_issue(content, None)], file_name)
+        text = remove_fence(decode_text(content, errors))
+    except NotTextError as error:
+        issue = PlanIssue("file", str(error), "", error.line, error.column)
+        raise PlanError([issue], file_name) from None
     if not text.strip():
         hint = "a plan needs the tables [model], [batch] and [cluster]"
         raise file_error(path, "is empty", hint)
     return text
-
-
-def _encoding_issue(content: bytes, error: UnicodeDecodeError | None) -> PlanIssue:
-    """Locate the first zero byte or invalid UTF-8 byte of a file."""
-    offset = content.find(b"\0")
-    invalid_byte_text = "a zero byte"
-    if offset < 0 and error is not None:
-        offset = error.start
-        invalid_byte_text = f"byte 0x{content[error.start]:02x}"
-    preceding_text = content[:offset].decode("utf-8", errors="replace")
-    line, column = line_and_column(preceding_text, len(preceding_text))
-    problem = f"is not UTF-8 text: {invalid_byte_text} at offset {offset}"
-    return PlanIssue("file", problem, "a plan is a TOML file", line, column)
 
 
 def _unreadable_issue(path: Path, error: OSError | ValueError) -> PlanIssue:

@@ -13,6 +13,7 @@ from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.model_setup.model_source import resolve_config_path
 from rehearsal.simulator.planning.tables.key_aliases import canonical_key, resolve_aliases
 from rehearsal.simulator.planning.tables.training import is_model_path
+from rehearsal.simulator.planning.text.file_reader import remove_fence
 from rehearsal.simulator.planning.text.toml_positions import split_key
 from rehearsal.topologies.profile_file import is_toml_path, parse_toml_cached
 from rehearsal.topologies.text_files import PinnedFile, decode_text, pin_file, read_bytes
@@ -146,7 +147,7 @@ def _file_digest(name: str, depth: int = 0) -> str:
 def _nested_references(content: bytes, folder: Path) -> list[str]:
     """Return the files that a profile, a device file or a plan refers to."""
     try:
-        sections = resolve_aliases(parse_toml_cached(decode_text(content)))
+        sections = resolve_aliases(parse_toml_cached(remove_fence(decode_text(content))))
     except (PlanError, ValueError, RecursionError):
         return []
     base = str(sections.get("base"))

@@ -10,6 +10,7 @@ import pytest
 
 from rehearsal.calibration.score_files.parser import read_score_files
 from rehearsal.simulator.errors import PlanError
+from rehearsal.simulator.interop.logs.lines import read_log_head
 from rehearsal.simulator.output.reporting.text_encoding import format_csv, register_ascii_fallback
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.topologies.graphs.network_file_loader import from_file
@@ -32,7 +33,7 @@ link = "ethernet-10"
 """
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-32"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-32"])
 @pytest.mark.parametrize("line_end", ["\n", "\r\n", "\r"])
 def test_plan_loads_in_any_encoding_and_line_ending(tmp_path, encoding, line_end):
     path = tmp_path / "plan.toml"
@@ -40,6 +41,33 @@ def test_plan_loads_in_any_encoding_and_line_ending(tmp_path, encoding, line_end
     plan = Plan.load(path)
     assert plan.title == "Größe"
     assert plan.model.widths == (784, 256, 10)
+
+
+@pytest.mark.parametrize("content", [PLAN.encode("cp1252"), b"\x7fELF\x02\x01\x01\x00"])
+@pytest.mark.parametrize(
+    ("key", "name"),
+    [
+        ("cluster.profile", "site.toml"),
+        ("cluster.device", "gpu.toml"),
+        ("cluster.topology_file", "node.txt"),
+        ("cluster.network.file", "ring.json"),
+        ("cluster.network.file", "ring.graphml"),
+    ],
+)
+def test_file_that_is_not_text_gets_one_message(tmp_path, content, key, name):
+    (tmp_path / name).write_bytes(content)
+    plan = Plan.from_mapping(tomllib.loads(PLAN))
+    topology = "file" if key == "cluster.network.file" else "switch"
+    with pytest.raises(PlanError, match=r"is not UTF-8 text in line \d; save it as UTF-8") as info:
+        plan.replace({key: str(tmp_path / name), "cluster.network.topology": topology})
+    assert len(info.value.faults) == 1
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_log_keeps_the_lines_around_invalid_bytes(tmp_path, encoding):
+    path = tmp_path / "train.log"
+    path.write_bytes("Größe\nstep 1\n".encode(encoding) + b"\xe9")
+    assert read_log_head(path) == "Größe\nstep 1\n\ufffd"
 
 
 def test_plan_may_be_inside_markdown_fence(tmp_path):

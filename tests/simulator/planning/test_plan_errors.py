@@ -78,15 +78,15 @@ def test_error_messages_do_not_leak_python_internals(path):
         ),
         (
             b"[model]\nname = \x00",
-            ("2:8: file: is not UTF-8 text: a zero byte at offset 15; a plan is a TOML file"),
+            "2:8: file: is not UTF-8 text in line 2; save it as UTF-8",
         ),
         (
             b"# caf\xe9\n",
-            ("1:6: file: is not UTF-8 text: byte 0xe9 at offset 5; a plan is a TOML file"),
+            "1:6: file: is not UTF-8 text in line 1; save it as UTF-8",
         ),
         (
             b"\x7fELF\x02\x01\x01\x00",
-            ("1:8: file: is not UTF-8 text: a zero byte at offset 7; a plan is a TOML file"),
+            "1:8: file: is not UTF-8 text in line 1; save it as UTF-8",
         ),
         (b"#" * 10_000_001, "1:1: file: exceeds the size limit of 10 MB for a plan"),
         (b"[batch]\nmicro = " + b"9" * 5000, "2:9: syntax: a number has too many digits"),

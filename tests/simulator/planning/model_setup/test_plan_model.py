@@ -82,8 +82,8 @@ def test_invalid_config_json_error_points_at_the_model_file_key(tmp_path):
 @pytest.mark.parametrize(
     ("content", "problem"),
     [
-        (b"\xff\xfe{", "config.json is not UTF-8 text"),
-        (b"\xe9", "config.json is not UTF-8 text"),
+        (b"\xff\xfe{", "config.json is not UTF-8 text in line 1; save it as UTF-8"),
+        (b"\xe9", "config.json is not UTF-8 text in line 1; save it as UTF-8"),
         (b" " * 1_000_001, "config.json is larger than 1 MB"),
     ],
 )
