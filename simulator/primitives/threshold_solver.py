@@ -1,8 +1,10 @@
-"""Find the last round value at which a condition holds, in few evaluations.
+"""Find the last value at which a condition holds, in few evaluations.
 
-Each evaluation is a prediction, and curves have steps where a micro-batch size or an algorithm
+An evaluation may be a prediction, and curves have steps where a micro-batch size or an algorithm
 changes. The solver therefore interpolates, which takes three or four evaluations on a smooth curve,
 but stays so near the middle that bisection could still finish in the remaining ones.
+
+`find_threshold` gives a round value for people to read, and `find_root` an exact one for formulas.
 """
 
 from __future__ import annotations
@@ -18,6 +20,67 @@ _MAX_INTEGERS = 20_000
 _DECADES_ABOVE_ZERO = 4
 _GOOD, _BAD = 0, 1  # the indices of the two ends of the interval
 _SPARE_EVALUATIONS = 2  # beyond those of bisection
+_MAX_ROOT_EVALUATIONS = 100  # ends a search whose tolerance is finer than the floats
+
+
+class _Bracket:
+    """The interval between a point at which a condition holds and one at which it fails."""
+
+    def __init__(
+        self, ends: list[float], margins: list[float], tolerance: float, max_evaluations: int
+    ) -> None:
+        self.ends = ends
+        self._margins = margins
+        self._tolerance = tolerance
+        self._width = abs(ends[_BAD] - ends[_GOOD])
+        num_wanted = ceil(log2(self._width / tolerance)) + _SPARE_EVALUATIONS
+        self._is_rationed = max_evaluations <= num_wanted
+        self._num_left = min(max_evaluations, num_wanted)
+        self._max_evaluations = max_evaluations
+        self._last_side: int | None = None
+
+    def is_open(self) -> bool:
+        """Return whether another evaluation is needed and allowed."""
+        return self._width > self._tolerance and self._max_evaluations > 0
+
+    def guess(self) -> float:
+        """Return the point to evaluate next."""
+        span = self._margins[_GOOD] - self._margins[_BAD]
+        fraction = self._margins[_GOOD] / span if 0 < span < inf else 0.5
+        # Bisection must still be able to finish either part. If it cannot, only the guess can.
+        reach = self._tolerance * 2 ** (self._num_left - 1) / self._width
+        least = 0 if reach < 1 / 2 and self._is_rationed else 1 - reach
+        # A smaller step would be wasted.
+        least = min(0.5, max(least, 0.9 * self._tolerance / self._width))
+        good, bad = self.ends
+        return good + min(max(fraction, least), 1 - least) * (bad - good)
+
+    def narrow(self, point: float, margin: float) -> None:
+        """Move the end on whose side an evaluated point lies."""
+        side = _BAD if margin < 0 else _GOOD
+        if side == self._last_side:  # the Illinois rule: on a bent curve, one end would never move
+            self._margins[1 - side] /= 2
+        self.ends[side] = point
+        self._margins[side] = margin
+        self._last_side = side
+        self._width = abs(self.ends[_BAD] - self.ends[_GOOD])
+        self._num_left -= 1
+        self._max_evaluations -= 1
+
+
+def find_root(margin: Callable[[float], float], good: float, bad: float, tolerance: float) -> float:
+    """Return where `margin` turns negative between `good` and `bad`, to within `tolerance`.
+
+    If its sign never changes, the result is the end beyond which it would.
+
+    >>> round(find_root(lambda x: 2 - x**2, 0.0, 10.0, 1e-9), 6)
+    1.414214
+    """
+    bracket = _Bracket([good, bad], [margin(good), margin(bad)], tolerance, _MAX_ROOT_EVALUATIONS)
+    while bracket.is_open():
+        point = bracket.guess()
+        bracket.narrow(point, margin(point))
+    return bracket.ends[_GOOD]
 
 
 def find_threshold(
@@ -45,33 +108,19 @@ def find_threshold(
     # On a log scale, a value just below the first candidate stands for 0.
     logs = [log(end or values[0] / 2) for end in (good, bad)]
     margins = [margin(good) or 0.0, margin(bad) or 0.0]
-    last_side = None
-    num_bisections = ceil(log2(abs(logs[1] - logs[0]) / _TOLERANCE))
-    num_planned = min(max_evaluations, num_bisections + _SPARE_EVALUATIONS)
-    num_done = 0
-    while values and num_done < max_evaluations and (width := abs(logs[1] - logs[0])) > _TOLERANCE:
-        fraction = margins[0] / span if 0 < (span := margins[0] - margins[1]) < inf else 0.5
-        # Bisection must still be able to finish either part. If it cannot, only the guess can.
-        reach = _TOLERANCE * 2 ** (num_planned - num_done - 1) / width
-        least = 1 - reach if reach >= 1 / 2 or num_planned < max_evaluations else 0
-        least = min(0.5, max(least, 0.9 * _TOLERANCE / width))  # a smaller step would be wasted
-        guess = exp(logs[0] + min(max(fraction, least), 1 - least) * (logs[1] - logs[0]))
+    bracket = _Bracket(logs, margins, _TOLERANCE, max_evaluations)
+    while values and bracket.is_open():
+        guess = exp(bracket.guess())
         value = min(values, key=lambda x: abs(x - guess))
         on_try(good, value)
         if (result := margin(value)) is None:
             values.remove(value)
             continue
-        side = _BAD if result < 0 else _GOOD
-        if side == last_side:  # the Illinois rule: on a bent curve, one end would never move
-            margins[1 - side] /= 2
-        logs[side] = log(value)
-        margins[side] = result
-        last_side = side
-        if side == _GOOD:
-            good = value
-        else:
+        bracket.narrow(log(value), result)
+        if result < 0:
             bad = value
-        num_done = num_done + 1
+        else:
+            good = value
         values = [x for x in values if min(good, bad) < x < max(good, bad)]
     return good
 

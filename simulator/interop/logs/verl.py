@@ -25,6 +25,7 @@ from typing import Any, NamedTuple
 from rehearsal.simulator.interop.importing.value_parsing import parse_int
 from rehearsal.simulator.interop.logs.lines import LogLine, parse_value
 from rehearsal.simulator.interop.logs.step_records import LoggedSetting
+from rehearsal.simulator.primitives.threshold_solver import find_root
 from rehearsal.topologies.step_components import RlPhase
 from rehearsal.topologies.units import Seconds
 
@@ -45,7 +46,7 @@ _WRAPPED_LINE = re.compile(r"(?:\S*(?:(?:^| )- \S+)+|\S*[\d.)])(?: -)?")
 _CUT_VALUE = re.compile(r"(?<!/step):\d+$")
 _MAX_CONFIG_LINES = 5000
 _MAX_SPREAD = 3.0
-_NUM_BISECTIONS = 20
+_SPREAD_TOLERANCE = 1e-6
 
 StepMetrics = Mapping[str, float]
 
@@ -105,13 +106,12 @@ def _solve_spread(relative_mean: float, tail_share: float) -> float:
     """Return the spread of a log-normal with this mean once `tail_share` of it is cut to 1."""
     normal = NormalDist()
     cut = normal.inv_cdf(1 - tail_share)
-    low = 0.0
-    high = _MAX_SPREAD
-    for _ in range(_NUM_BISECTIONS):
-        spread = (low + high) / 2
+
+    def excess_mean(spread: float) -> float:
         mean = exp(spread**2 / 2 - spread * cut) * normal.cdf(cut - spread) + tail_share
-        low, high = (spread, high) if mean > relative_mean else (low, spread)
-    return round(low, 2)
+        return mean - relative_mean
+
+    return round(find_root(excess_mean, 0.0, _MAX_SPREAD, _SPREAD_TOLERANCE), 2)
 
 
 def read_verl_log(lines: Sequence[LogLine]) -> VerlLog:

@@ -22,6 +22,7 @@ from rehearsal.simulator.prediction.intervals.sensitivity import (
     step_time_with_profile,
 )
 from rehearsal.simulator.pricing.measured_workloads import workload_factors
+from rehearsal.simulator.primitives.threshold_solver import find_root
 from rehearsal.topologies.calibrated_runs import CalibratedRuns
 from rehearsal.topologies.layers import ParameterValues, default_parameter_values, layer_parameters
 from rehearsal.topologies.units import Ratio
@@ -32,7 +33,7 @@ _MIN_SPANNED_WEIGHT = 0.01  # the interval includes every scenario of this weigh
 _SPAN_MARGIN: Ratio = 0.05  # around a scenario, in log time
 _MAX_LINEAR_Z_SCORE = 1.5  # a scenario with a larger change is simulated instead
 _MIN_BOUND: Ratio = -0.99
-_NUM_BISECTIONS = 24
+_QUANTILE_TOLERANCE: Ratio = 1e-8
 
 
 def calibrated_bounds(
@@ -111,13 +112,9 @@ def _mixture_bounds(
     def quantile(probability: float) -> Ratio:
         below = min(shifts) + low
         above = max(shifts) + high
-        for _ in range(_NUM_BISECTIONS):
-            middle = (below + above) / 2
-            if probability_below(middle) < probability:
-                below = middle
-            else:
-                above = middle
-        return above
+        return find_root(
+            lambda point: probability_below(point) - probability, above, below, _QUANTILE_TOLERANCE
+        )
 
     pairs = zip(shifts, weights, strict=True)
     spanned = [0.0, *(shift for shift, weight in pairs if weight >= _MIN_SPANNED_WEIGHT)]

@@ -28,6 +28,7 @@ from typing import NamedTuple
 from rehearsal.simulator.planning.post_training.response_lengths_file import read_response_lengths
 from rehearsal.simulator.planning.tables.rollout import RolloutSection
 from rehearsal.simulator.planning.tables.run import RunSection
+from rehearsal.simulator.primitives.threshold_solver import find_root
 from rehearsal.topologies.units import Ratio
 
 DEFAULT_SPREAD = 0.8
@@ -38,7 +39,7 @@ _TARGET_SAMPLES = 16_384
 _MIN_STEPS = 2
 _MAX_STEPS = 32
 _MAX_QUANTILES = 4096
-_NUM_BISECTIONS = 60
+_MEDIAN_TOLERANCE = 1e-11  # tokens
 
 
 class LengthSummary(NamedTuple):
@@ -125,15 +126,12 @@ def _list_lognormal_quantiles(
 def _solve_median(shape: Sequence[float], max_length: int, total: float) -> float:
     """Return the factor by which the sorted `shape`, clipped at `max_length`, sums to `total`."""
     sums = [0.0, *accumulate(shape)]
-    low, high = 0.0, max_length / shape[0]
-    for _ in range(_NUM_BISECTIONS):
-        middle = (low + high) / 2
-        num_unclipped = bisect_left(shape, max_length / middle)
-        is_too_short = (
-            middle * sums[num_unclipped] + max_length * (len(shape) - num_unclipped) < total
-        )
-        low, high = (middle, high) if is_too_short else (low, middle)
-    return high
+
+    def excess_tokens(median: float) -> float:
+        num_unclipped = bisect_left(shape, max_length / median) if median else len(shape)
+        return median * sums[num_unclipped] + max_length * (len(shape) - num_unclipped) - total
+
+    return find_root(excess_tokens, max_length / shape[0], 0.0, _MEDIAN_TOLERANCE)
 
 
 def split_among_generators(lengths: Sequence[int], num_generators: int) -> list[Sequence[int]]:

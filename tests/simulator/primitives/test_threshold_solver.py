@@ -7,7 +7,11 @@ from statistics import median
 
 import pytest
 
-from rehearsal.simulator.primitives.threshold_solver import MAX_EVALUATIONS, find_threshold
+from rehearsal.simulator.primitives.threshold_solver import (
+    MAX_EVALUATIONS,
+    find_root,
+    find_threshold,
+)
 
 SHAPES = {
     "power law": lambda x, edge: log(edge / x),
@@ -53,3 +57,20 @@ def test_invalid_values_are_skipped_and_cost_nothing():
 
 def test_range_may_start_at_zero():
     assert find_threshold(lambda x: 0.0317 - x, 0.0, 10.0) == 0.0315
+
+
+@pytest.mark.parametrize(
+    ("margin", "root"),
+    [
+        (lambda x: 2 - x**2, 2**0.5),
+        (lambda x: 1e-6 - x**6, 0.1),
+        (lambda x: 1.0 if x < 7.3 else -1.0, 7.3),
+        (lambda x: 20 - x, 10.0),
+        (lambda x: -1 - x, 0.0),
+    ],
+)
+def test_root_is_exact_and_costs_little_more_than_bisection(margin, root):
+    points = []
+    found = find_root(lambda x: points.append(x) or margin(x), 0.0, 10.0, 1e-9)
+    assert root - 1e-9 <= found <= root
+    assert len(points) <= 2 + 34 + 2  # the ends, the bisections and the spare evaluations
