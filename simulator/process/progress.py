@@ -1,62 +1,92 @@
-"""A one-line progress indicator on stderr, updated in place.
+"""Progress bars, drawn by tqdm.
 
-The line appears only on a terminal and only after two seconds. It is cleared at the end, so logs,
-pipes and quick commands never see it. Every command runs under a `Heartbeat`. Work with a known
-number of steps shows a `Progress` instead. In a notebook, both are tqdm bars.
+A bar appears only on a terminal or in a notebook, and only after two seconds. It is cleared at the
+end, so logs, pipes and quick commands never see it, and do not import tqdm. Every command runs
+under a `Heartbeat`. Work with a known number of steps shows a `Progress` instead.
+
+In a notebook the bar is text rather than a widget, so it needs no extension and leaves nothing in a
+saved notebook.
 """
 
 from __future__ import annotations
 
 import sys
 import threading
-import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, redirect_stderr, redirect_stdout, suppress
 from contextvars import ContextVar
+from functools import cache
+from importlib import import_module
 from shutil import get_terminal_size
-from typing import Self, TextIO, cast
+from time import monotonic
+from typing import Any, Self, TextIO, cast
 
-from rehearsal.simulator.process.notebook_progress import NotebookBar, is_notebook_stream
-from rehearsal.topologies.units import Seconds, format_quantity
+from rehearsal.topologies.units import Seconds
 
-_INITIAL_DELAY: Seconds = 2.0  # faster work shows no progress line
+_INITIAL_DELAY: Seconds = 2.0  # faster work shows no bar
 _REFRESH_INTERVAL: Seconds = 0.1
 _HEARTBEAT_INTERVAL: Seconds = 0.5
-_MIN_INTEGER_RATE = 10  # rates [1/s] from here on are shown as integers
+_NOTEBOOK_WIDTH = 110  # characters
+_COUNT_FORMAT = "{l_bar}{bar:10}| {n_fmt}/{total_fmt} [{elapsed}<{remaining}{postfix}]"
+_ELAPSED_FORMAT = "{desc} [{elapsed}{postfix}]"
+_LOCK = threading.RLock()
+"""Shared by tqdm and the heartbeats, which call each other and could deadlock with two locks."""
 _open_progress: ContextVar[Progress | None] = ContextVar("_open_progress", default=None)
 
 
+def _is_notebook_stream(stream: TextIO | None) -> bool:
+    """Return whether a stream writes to the cells of a Jupyter kernel."""
+    iostream = sys.modules.get("ipykernel.iostream")
+    return iostream is not None and isinstance(stream, iostream.OutStream)
+
+
+@cache
+def _load_bar_class() -> Any:
+    """Return a tqdm without a monitor thread, whose lock is not that of the user's own bars."""
+    return type("Bar", (import_module("tqdm").tqdm,), {"monitor_interval": 0, "_lock": _LOCK})
+
+
+def _open_bar(label: str, total: int, stream: TextIO, elapsed: Seconds) -> Any:
+    """Return a bar that its first `update` draws. With a `total` of 0 it shows only the time."""
+    is_notebook = _is_notebook_stream(stream)
+    columns, lines = get_terminal_size()
+    bar = _load_bar_class()(
+        desc=label,
+        total=total or None,
+        file=sys.stdout if is_notebook else stream,  # JupyterLab would keep a red box for stderr
+        leave=False,
+        position=0,
+        ncols=_NOTEBOOK_WIDTH if is_notebook else columns - 1,  # a wrapped line cannot be redrawn
+        nrows=lines,
+        delay=_INITIAL_DELAY,
+        mininterval=_REFRESH_INTERVAL,
+        miniters=0,
+        smoothing=0,
+        bar_format=_COUNT_FORMAT if total else _ELAPSED_FORMAT,
+    )
+    # The work began before the bar appeared.
+    bar.start_t -= elapsed
+    bar.last_print_t -= elapsed
+    return bar
+
+
 class Progress:
-    """A line such as `scaling: 12 of 40, 1.1 per second, about 25 s left`.
+    """A bar such as `scaling:  30%|███       | 12/40 [00:11<00:25, nodes = 8]`.
 
         with Progress("scaling", len(points)) as progress:
             for num_done, point in enumerate(points):
                 progress.update(num_done, str(point))
 
-    Inside another `Progress`, it draws no line of its own but adds its count to the outer one.
-
-    Args:
-        stream: Output stream. Defaults to stderr.
-        clock: Returns the current time [s].
+    Inside another `Progress`, it draws no bar of its own but adds its count to the outer one.
     """
 
-    def __init__(
-        self,
-        label: str,
-        total: int,
-        *,
-        stream: TextIO | None = None,
-        clock: Callable[[], Seconds] = time.monotonic,
-    ) -> None:
+    def __init__(self, label: str, total: int) -> None:
         self._label = label
         self._total = total
-        self._stream = sys.stderr if stream is None else stream
-        self._clock = clock
-        self._is_terminal = self._stream.isatty()
-        self._start_time = self._last_update_time = clock()
-        self._line_width = 0
-        is_notebook = is_notebook_stream(self._stream)
-        self._bar = NotebookBar(label, total) if is_notebook else None
+        self._stream = sys.stderr
+        self._is_shown = self._stream.isatty() or _is_notebook_stream(self._stream)
+        self._start_time = monotonic()
+        self._bar: Any = None
         self._outer: Progress | None = None
         self._last_update = (0, "", 0)
 
@@ -64,22 +94,17 @@ class Progress:
         """Start timing the work, for the progress rate."""
         self._outer = _open_progress.get()
         _open_progress.set(self)
-        self._start_time = self._last_update_time = self._clock()
+        self._start_time = monotonic()
         return self
 
     def __exit__(self, *exc_info: object) -> None:
-        """Clear the progress line, even after an exception."""
+        """Clear the bar, even after an exception."""
         _open_progress.set(self._outer)
-        if self._bar:
-            self._bar.clear()
-        if self._line_width:
-            self._write("")
-            self._stream.write("\r")
-            self._stream.flush()
-            self._line_width = 0
+        if self._bar is not None:
+            self._bar.close()
 
     def update(self, num_done: int, detail: str = "", *, num_cached: int = 0) -> None:
-        """Redraw the progress line, at most once per refresh interval.
+        """Redraw the bar, at most once per refresh interval.
 
         Args:
             num_done: Number of completed items.
@@ -96,34 +121,14 @@ class Progress:
             count = f"{self._label}: {num_done} of {self._total}" if self._total > 1 else ""
             self._outer._draw(": ".join(filter(None, (count, detail))))  # noqa: SLF001 - its own class
             return
-        now = self._clock()
-        has_drawn = self._last_update_time > self._start_time
-        is_too_soon = now - self._start_time < _INITIAL_DELAY or (
-            has_drawn and now - self._last_update_time < _REFRESH_INTERVAL
-        )
-        if is_too_soon or not (self._is_terminal or self._bar):
-            return
-        self._last_update_time = now
-        if self._bar:
-            self._bar.draw(num_done, detail, now - self._start_time, num_cached)
-            return
-        line = f"{self._label}: {num_done} of {self._total}"
-        if num_done > num_cached:
-            rate = (num_done - num_cached) / (now - self._start_time)
-            remaining_time = (self._total - num_done) / rate
-            rate_text = f"{rate:,.0f}" if rate >= _MIN_INTEGER_RATE else f"{rate:.2g}"
-            line += (
-                f", {rate_text} per second, about {format_quantity(remaining_time, 's', 2)} left"
-            )
-        self._write(f"{line}: {detail}" if detail else line)
-
-    def _write(self, line: str) -> None:
-        """Overwrite the progress line on the terminal with `line`."""
-        terminal_width = get_terminal_size().columns
-        line = line[: terminal_width - 1]  # a line that wraps cannot be rewritten
-        self._stream.write(f"\r{line.ljust(self._line_width)}")
-        self._stream.flush()
-        self._line_width = len(line) or self._line_width
+        if self._bar is None:
+            elapsed = monotonic() - self._start_time
+            if not self._is_shown or elapsed < _INITIAL_DELAY:
+                return
+            self._bar = _open_bar(self._label, self._total, self._stream, elapsed)
+        self._bar.initial = num_cached
+        self._bar.set_postfix_str(detail, refresh=False)
+        self._bar.update(num_done - self._bar.n)
 
 
 @contextmanager
@@ -132,7 +137,7 @@ def show_elapsed_time(label: str) -> Iterator[None]:
 
     On a terminal, the command's `Heartbeat` does that.
     """
-    if not is_notebook_stream(sys.stderr) or _open_progress.get():
+    if not _is_notebook_stream(sys.stderr) or _open_progress.get():
         yield
         return
     stop_event = threading.Event()
@@ -152,7 +157,7 @@ def show_elapsed_time(label: str) -> Iterator[None]:
 
 
 class Heartbeat:
-    """An elapsed-time line such as `simulate predict: 5.0 s`.
+    """An elapsed-time line such as `simulate predict [00:05]`.
 
     Any output to stdout or stderr clears the line first. The line is not drawn while the cursor is
     in the middle of another line, such as that of a `Progress`.
@@ -162,9 +167,8 @@ class Heartbeat:
         self._label = label
         self._terminal = sys.stderr
         self._stop_event = threading.Event()
-        self._lock = threading.RLock()
         self._exit_stack = ExitStack()
-        self._line_width = 0
+        self._bar: Any = None
         self._is_at_line_start = True
 
     def __enter__(self) -> Self:
@@ -191,7 +195,7 @@ class Heartbeat:
         """Wrap `stream` so that each write clears the heartbeat line first."""
 
         def write(text: str) -> int:
-            with self._lock:
+            with _LOCK:
                 self._clear()
                 num_written = stream.write(text)
                 if text and stream.isatty():
@@ -201,25 +205,25 @@ class Heartbeat:
         return cast("TextIO", _StreamProxy(stream, write))
 
     def _redraw_until_stopped(self) -> None:
-        start_time = time.monotonic()
+        start_time = monotonic()
         timeout = _INITIAL_DELAY
         while not self._stop_event.wait(timeout):
-            line = f"{self._label}: {format_quantity(time.monotonic() - start_time, 's')}"
-            with self._lock:
+            with _LOCK, suppress(OSError):  # the terminal may have been closed
                 if self._is_at_line_start:
-                    self._line_width = max(self._line_width, len(line))
-                    self._draw(line.ljust(self._line_width))
+                    self._draw(monotonic() - start_time)
             timeout = _HEARTBEAT_INTERVAL
 
-    def _clear(self) -> None:
-        if self._line_width:
-            self._draw(f"{' ' * self._line_width}\r")
-            self._line_width = 0
+    def _draw(self, elapsed: Seconds) -> None:
+        if self._bar is None:
+            self._bar = _open_bar(self._label, 0, self._terminal, elapsed)
+        self._bar.update(0)
 
-    def _draw(self, text: str) -> None:
-        with suppress(OSError):  # the terminal may have been closed
-            self._terminal.write(f"\r{text}")
-            self._terminal.flush()
+    def _clear(self) -> None:
+        bar = self._bar
+        self._bar = None
+        if bar is not None:
+            with suppress(OSError):
+                bar.close()
 
 
 class _StreamProxy:

@@ -37,8 +37,11 @@ class FakeClock:
 
 
 @pytest.fixture
-def clock():
-    return FakeClock()
+def clock(monkeypatch):
+    clock = FakeClock()
+    monkeypatch.setattr("rehearsal.simulator.process.progress.monotonic", clock)
+    monkeypatch.setattr("tqdm.std.time", clock)
+    return clock
 
 
 @pytest.fixture
@@ -47,7 +50,7 @@ def screen():
 
 
 def test_progress_line_is_hidden_for_the_first_two_seconds(clock, screen):
-    with Progress("scaling", 10, stream=screen, clock=clock) as progress:
+    with redirect_stderr(screen), Progress("scaling", 10) as progress:
         clock.now += 1.9
         progress.update(5)
     assert screen.getvalue() == ""
@@ -55,41 +58,40 @@ def test_progress_line_is_hidden_for_the_first_two_seconds(clock, screen):
 
 def test_progress_line_is_hidden_if_the_stream_is_not_a_terminal(clock):
     stream = io.StringIO()
-    with Progress("scaling", 10, stream=stream, clock=clock) as progress:
+    with redirect_stderr(stream), Progress("scaling", 10) as progress:
         clock.now += 60.0
         progress.update(5)
     assert stream.getvalue() == ""
 
 
 def test_progress_line_shows_the_rate_and_remaining_time(clock, screen):
-    with Progress("scaling", 10, stream=screen, clock=clock) as progress:
+    with redirect_stderr(screen), Progress("scaling", 10) as progress:
         clock.now += 4.0  # 4 s for 2 of 10: the other 8 take 16 s
         progress.update(2, "nodes = 8")
-        expected_suffix = "0.5 per second, about 16 s left: nodes = 8"
-        assert screen.line == f"scaling: 2 of 10, {expected_suffix}"
+        assert screen.line == "scaling:  20%|##        | 2/10 [00:04<00:16, nodes = 8]"
 
 
 def test_cached_items_do_not_count_for_the_rate(clock, screen):
-    with Progress("scaling", 10, stream=screen, clock=clock) as progress:
+    with redirect_stderr(screen), Progress("scaling", 10) as progress:
         clock.now += 4.0  # 4 s for 2 of the 6 that were left
         progress.update(6, num_cached=4)
-        assert screen.line == "scaling: 6 of 10, 0.5 per second, about 8.0 s left"
+        assert screen.line == "scaling:  60%|######    | 6/10 [00:04<00:08]"
 
 
 def test_shorter_line_overwrites_a_longer_one_completely(clock, screen):
-    with Progress("scaling", 10, stream=screen, clock=clock) as progress:
+    with redirect_stderr(screen), Progress("scaling", 10) as progress:
         clock.now += 4.0
         progress.update(0, "a long description of a point")
         clock.now += 4.0
         progress.update(0)
-        assert screen.line == "scaling: 0 of 10"
+        assert screen.line == "scaling:   0%|          | 0/10 [00:08<?]"
         clock.now += 4.0
         progress.update(0, "in between")
-        assert screen.line == "scaling: 0 of 10: in between"
+        assert screen.line == "scaling:   0%|          | 0/10 [00:12<?, in between]"
 
 
 def test_progress_line_is_not_redrawn_within_the_refresh_interval(clock, screen):
-    with Progress("scaling", 10, stream=screen, clock=clock) as progress:
+    with redirect_stderr(screen), Progress("scaling", 10) as progress:
         clock.now += 4.0
         progress.update(1)
         output = screen.getvalue()
@@ -100,7 +102,7 @@ def test_progress_line_is_not_redrawn_within_the_refresh_interval(clock, screen)
 
 def test_progress_line_is_cleared_even_after_an_exception(clock, screen):
     def interrupted_work() -> None:
-        with Progress("scaling", 10, stream=screen, clock=clock) as progress:
+        with redirect_stderr(screen), Progress("scaling", 10) as progress:
             clock.now += 4.0
             progress.update(1, "nodes = 8")
             raise KeyboardInterrupt
@@ -112,17 +114,18 @@ def test_progress_line_is_cleared_even_after_an_exception(clock, screen):
 
 
 def test_progress_line_is_truncated_to_the_terminal_width(clock, screen, monkeypatch):
-    monkeypatch.setenv("COLUMNS", "20")
-    with Progress("scaling", 10, stream=screen, clock=clock) as progress:
+    monkeypatch.setenv("COLUMNS", "60")
+    with redirect_stderr(screen), Progress("scaling", 10) as progress:
         clock.now += 4.0
         progress.update(1, "x" * 200)
-        assert len(screen.line) == 19
+        assert len(screen.line) == 59
 
 
 @pytest.fixture
 def short_delays(monkeypatch):
     monkeypatch.setattr("rehearsal.simulator.process.progress._INITIAL_DELAY", 0.001)
     monkeypatch.setattr("rehearsal.simulator.process.progress._HEARTBEAT_INTERVAL", 0.001)
+    monkeypatch.setattr("rehearsal.simulator.process.progress._REFRESH_INTERVAL", 0)
 
 
 def wait_for(screen, text):
@@ -138,7 +141,7 @@ def test_command_output_clears_the_elapsed_time_line(monkeypatch):
 
     @click.command
     def slow():
-        wait_for(screen, "simulate slow: ")
+        wait_for(screen, "simulate slow [")
         click.echo("a note", err=True)
         click.echo("{}")
 
@@ -155,13 +158,13 @@ def test_command_output_clears_the_elapsed_time_line(monkeypatch):
 def test_elapsed_time_line_pauses_while_a_progress_line_is_shown():
     screen = FakeTerminal()
     with redirect_stderr(screen), Heartbeat("simulate scale"):
-        wait_for(screen, "simulate scale: ")
+        wait_for(screen, "simulate scale [")
         with Progress("scaling", 10) as progress:
             time.sleep(0.01)
             progress.update(0)
             time.sleep(0.01)
-            assert screen.line == "scaling: 0 of 10"
-        wait_for(screen, "simulate scale: ")
+            assert screen.line.startswith("scaling:   0%|          | 0/10 [")
+        wait_for(screen, "simulate scale [")
     assert not screen.line
 
 
