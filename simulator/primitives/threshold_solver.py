@@ -20,6 +20,7 @@ _MAX_INTEGERS = 20_000
 _DECADES_ABOVE_ZERO = 4
 _GOOD, _BAD = 0, 1  # the indices of the two ends of the interval
 _SPARE_EVALUATIONS = 2  # beyond those of bisection
+_SPARE_ROOT_EVALUATIONS = 12  # a wide interval takes several before interpolation gains
 _MAX_ROOT_EVALUATIONS = 100  # ends a search whose tolerance is finer than the floats
 
 
@@ -27,13 +28,18 @@ class _Bracket:
     """The interval between a point at which a condition holds and one at which it fails."""
 
     def __init__(
-        self, ends: list[float], margins: list[float], tolerance: float, max_evaluations: int
+        self,
+        ends: list[float],
+        margins: list[float],
+        tolerance: float,
+        max_evaluations: int,
+        num_spare: int,
     ) -> None:
         self.ends = ends
         self._margins = margins
         self._tolerance = tolerance
         self._width = abs(ends[_BAD] - ends[_GOOD])
-        num_wanted = ceil(log2(self._width / tolerance)) + _SPARE_EVALUATIONS
+        num_wanted = ceil(log2(self._width / tolerance)) + num_spare
         self._is_rationed = max_evaluations <= num_wanted
         self._num_left = min(max_evaluations, num_wanted)
         self._max_evaluations = max_evaluations
@@ -76,7 +82,10 @@ def find_root(margin: Callable[[float], float], good: float, bad: float, toleran
     >>> round(find_root(lambda x: 2 - x**2, 0.0, 10.0, 1e-9), 6)
     1.414214
     """
-    bracket = _Bracket([good, bad], [margin(good), margin(bad)], tolerance, _MAX_ROOT_EVALUATIONS)
+    margins = [margin(good), margin(bad)]
+    bracket = _Bracket(
+        [good, bad], margins, tolerance, _MAX_ROOT_EVALUATIONS, _SPARE_ROOT_EVALUATIONS
+    )
     while bracket.is_open():
         point = bracket.guess()
         bracket.narrow(point, margin(point))
@@ -108,7 +117,7 @@ def find_threshold(
     # On a log scale, a value just below the first candidate stands for 0.
     logs = [log(end or values[0] / 2) for end in (good, bad)]
     margins = [margin(good) or 0.0, margin(bad) or 0.0]
-    bracket = _Bracket(logs, margins, _TOLERANCE, max_evaluations)
+    bracket = _Bracket(logs, margins, _TOLERANCE, max_evaluations, _SPARE_EVALUATIONS)
     while values and bracket.is_open():
         guess = exp(bracket.guess())
         value = min(values, key=lambda x: abs(x - guess))
