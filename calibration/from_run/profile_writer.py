@@ -12,7 +12,7 @@ import tomlkit
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.profile_selection import select_profile
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.text.toml_writer import TomlMatrix, iter_toml_lines, to_toml
+from rehearsal.simulator.planning.text.toml_writer import TomlMatrix, to_toml
 from rehearsal.simulator.prediction.outdated_fit import get_release
 from rehearsal.topologies.calibrated_runs import CalibratedRuns
 from rehearsal.topologies.layers import ParameterValues, layer_parameters
@@ -62,11 +62,10 @@ def format_calibrated_profile(
         name: value if layer_parameters()[name].unit == "1" else format_quantity(value, "s", 4)
         for name, value in {**runs.start, **values}.items()
     }
-    new_sections = {"parameters": parameters, "calibration": record}
-    lines = [*iter_toml_lines(new_sections)]
     if runs.files:  # last, as nobody reads them
-        lines += iter_toml_lines({"files": runs.files}, prefix="calibration.")
-    text = "\n".join([tomlkit.dumps(document).rstrip(), *lines, ""])
+        record["files"] = runs.files
+    new_sections = to_toml({"parameters": parameters, "calibration": record})
+    text = f"{tomlkit.dumps(document).rstrip()}\n\n{new_sections}"
     # The result may overwrite the profile that it extends, so it must remain loadable.
     if len(text.encode()) > parse_quantity(MAX_FILE_SIZE, "B"):
         problem = f"the files of the runs make the profile larger than {MAX_FILE_SIZE}"

@@ -201,7 +201,7 @@ def _merge_repeats(samples: Sequence[CollectiveSample]) -> list[CollectiveSample
     """Return one sample per collective, size and cluster, with the median time."""
     repeats: dict[str, list[CollectiveSample]] = {}
     for sample in samples:
-        repeats.setdefault(sample.plan.dump(), []).append(sample)
+        repeats.setdefault(sample.plan.model_dump_json(), []).append(sample)
     return [same[0]._replace(time=median(s.time for s in same)) for same in repeats.values()]
 
 

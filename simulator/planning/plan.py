@@ -10,6 +10,7 @@ lists all errors with their locations and fixes.
 from __future__ import annotations
 
 import hashlib
+import json
 from collections.abc import Mapping
 from contextlib import suppress
 from math import ceil
@@ -360,7 +361,7 @@ class Plan(PlanFile):
         # An algorithm that the user did not set is not part of the hash.
         if "algorithm" not in self.synchronization.model_fields_set:
             tables.get("synchronization", {}).pop("algorithm", None)
-        text = to_toml(with_file_digests(self.written(tables)))
+        text = json.dumps(with_file_digests(self.written(tables)), default=repr)
         return hashlib.sha256(text.encode()).hexdigest()
 
     @property

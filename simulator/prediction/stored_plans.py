@@ -5,6 +5,7 @@ Values are compared as TOML has them, by dotted key, with each file named by its
 
 from __future__ import annotations
 
+import json
 import tomllib
 from collections.abc import Mapping
 from functools import lru_cache
@@ -54,7 +55,7 @@ def describe_plan(plan: Plan) -> JobValues:
 
     def list_values(*, is_stated_only: bool) -> PlanValues:
         tables = map_paths(_dump_tables(plan, is_stated_only=is_stated_only), compute_file_key)
-        return parse_values(to_toml(tables))
+        return _list_job_values(json.loads(json.dumps(tables)))  # with lists for tuples
 
     return JobValues(list_values(is_stated_only=True), list_values(is_stated_only=False))
 
@@ -68,7 +69,11 @@ def describe_run(run: CalibratedRun) -> JobValues:
 @lru_cache(maxsize=256)  # each point of a sweep is compared with each run
 def parse_values(text: str) -> PlanValues:
     """Return the values that describe a job, from TOML text with tables or dotted keys."""
-    tables = without_keys(resolve_aliases(tomllib.loads(text)), ["imported"])
+    return _list_job_values(tomllib.loads(text))
+
+
+def _list_job_values(tables: Mapping[str, Any]) -> PlanValues:
+    tables = without_keys(resolve_aliases(tables), ["imported"])
     return {canonical_key(key): value for key, value in iter_dotted_values(tables)}
 
 

@@ -13,7 +13,7 @@ from typing import Any
 
 from rehearsal.calibration.host_resources import count_usable_cores
 from rehearsal.simulator.errors import RehearsalError
-from rehearsal.simulator.planning.text.toml_writer import iter_toml_lines
+from rehearsal.simulator.planning.text.toml_writer import to_toml
 from rehearsal.simulator.process.atomic_write import write_text
 from rehearsal.simulator.version import VERSION
 from tools.data_folders import RESULTS_DIR
@@ -45,13 +45,13 @@ def format_header(title: str, arguments: str) -> list[str]:
 
 def format_keys(values: Mapping[str, object]) -> list[str]:
     """Format key-value pairs as TOML lines."""
-    return list(iter_toml_lines(values))
+    return to_toml(values).split("\n")[:-1]
 
 
 def format_rows(entries: Iterable[Mapping[str, object]]) -> list[str]:
     """Format records as TOML `[[row]]` entries."""
     row_list = list(entries)
-    return format_keys({"row": row_list}) if row_list else []
+    return ["", *format_keys({"row": row_list})] if row_list else []
 
 
 def write(path: str | Path, lines: Iterable[str]) -> None:

@@ -19,6 +19,7 @@ from rehearsal.simulator.planning.rules.model import check_model
 from rehearsal.simulator.planning.tables.imported import DroppedSetting, Guess, Transport
 from rehearsal.simulator.planning.tables.model import ModelSection
 from rehearsal.simulator.planning.text.toml_writer import (
+    TomlRows,
     to_toml,
     to_written_tables,
     toml_comment,
@@ -272,21 +273,20 @@ class PlanBuilder:
             for reason, lines in grouped.items()
         ]
 
-    def _iter_imported_lines(self) -> Iterator[str]:
-        """Yield the `[imported]` table, with one line per entry so that each is easy to delete."""
-        yield from ("", *map(toml_comment, _IMPORTED_HEADER), "[imported]", "format = 3")
+    def _format_imported_table(self) -> str:
+        """Return the `[imported]` table, with one line per entry so that each is easy to delete."""
+        table: dict[str, Any] = {"format": 3}
         if self.transport:
-            yield f"transport = {toml_value(self.transport)}"
+            table["transport"] = self.transport
         if self.max_prompt_length and self.is_guess("rollout.prompt_length"):
-            yield f"max_prompt_length = {self.max_prompt_length}"
+            table["max_prompt_length"] = self.max_prompt_length
         for name, entries in (
             ("guesses", self._list_guesses()),
             ("dropped", self._group_dropped()),
         ):
             if entries:
-                yield f"{name} = ["
-                yield from (f"  {_format_inline_table(entry._asdict())}," for entry in entries)
-                yield "]"
+                table[name] = TomlRows([_to_printable(entry._asdict()) for entry in entries])
+        return to_toml({"imported": table}, _IMPORTED_HEADER)
 
     def get_int(self, key: str, default: int = 1) -> int:
         """Return the integer value of a key, or `default`."""
@@ -353,19 +353,18 @@ class PlanBuilder:
         ordered_sections = {
             name: sections[name] for name in _SECTION_ORDER if name in sections
         } | sections
-        lines = (*self._iter_imported_lines(), *_ignored_comments(self.ignored, self.source))
-        footer = "".join(f"{line}\n" for line in lines)
-        return to_toml(ordered_sections, header, self.notes) + footer
+        plan_text = to_toml(ordered_sections, header, self.notes)
+        footer = "".join(f"{line}\n" for line in _ignored_comments(self.ignored, self.source))
+        return f"{plan_text}\n{self._format_imported_table()}{footer}"
 
 
-def _format_inline_table(fields: Mapping[str, Any]) -> str:
-    """Format an entry as an inline TOML table, without an empty key or control characters."""
-    printable = {
+def _to_printable(fields: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the fields of an entry, without an empty key or control characters."""
+    return {
         name: toml_comment(value)[2:] if name in {"setting", "reason"} else value
         for name, value in fields.items()
         if name != "key" or value
     }
-    return f"{{ {', '.join(f'{name} = {toml_value(printable[name])}' for name in printable)} }}"
 
 
 def _group_by_reason(ignored: Iterable[tuple[str, str]]) -> dict[str, list[str]]:

@@ -29,7 +29,7 @@ def to_short_toml(tables: Mapping[str, Any]) -> str:
     restart = "20 min"
     tokens = 300e9
     """
-    return to_toml(_shorten(tables, "")).lstrip("\n")
+    return to_toml(_shorten(tables, ""))
 
 
 class _RoundNumber(float):

@@ -1,17 +1,26 @@
-"""A minimal TOML writer for strings, numbers, arrays, tables and comments.
+"""Write TOML files with tomlkit, and single values for messages.
 
-A plan's `content_hash` is that of this text, so its layout must not change.
+tomlkit is slow to import and to run, so predictions, hashes and sweeps must not call `to_toml`.
 """
+
+# ruff: noqa: PLC0415 - see above
 
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 from rehearsal.models.printable_text import replace_unprintable
 from rehearsal.simulator.planning.tables.own_graphs import OwnGraph
+
+
+@dataclass(frozen=True, slots=True)
+class TomlRows:
+    """An array that is written one inline table per line."""
+
+    rows: Sequence[Mapping[str, Any]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,31 +50,49 @@ def to_toml(
     [batch]
     global = 8  # assumed
     """
-    lines = [*map(toml_comment, header), *iter_toml_lines(mapping, comments)]
-    return "\n".join(lines) + "\n"
+    import tomlkit
+
+    document = tomlkit.document()
+    _fill_table(document, mapping, comments or {}, "")
+    heading = "".join(f"{toml_comment(line)}\n" for line in header)
+    return heading + tomlkit.dumps(document)
 
 
-def iter_toml_lines(
-    mapping: Mapping[str, Any], comments: Mapping[str, str] | None = None, prefix: str = ""
-) -> Iterator[str]:
-    """Yield the TOML lines of a mapping nested under a key prefix such as `cluster.`."""
-    tables = {k: v for k, v in mapping.items() if isinstance(v, Mapping)}
-    arrays = {k: v for k, v in mapping.items() if _is_array_of_tables(v)}
+def _fill_table(
+    table: Any, mapping: Mapping[str, Any], comments: Mapping[str, str], prefix: str
+) -> Any:
+    """Add the entries of a mapping to a tomlkit table, whose dotted key is `prefix`."""
     for key, value in mapping.items():
-        if key not in tables and key not in arrays:
-            line = f"{toml_key(key)} = {toml_value(value)}"
-            comment = comments and comments.get(prefix + key)
-            yield f"{line}  {toml_comment(comment)}" if comment else line
-    # Plain values came first, because a key after a header would belong to that table.
-    for key, table in tables.items():
-        name = prefix + toml_key(key)
-        yield from ("", f"[{name}]")
-        yield from iter_toml_lines(table, comments, f"{name}.")
-    for key, array in arrays.items():
-        name = prefix + toml_key(key)
-        for table in array:
-            yield from ("", f"[[{name}]]")
-            yield from iter_toml_lines(table, comments, f"{name}.")
+        item = _to_item(value, comments, f"{prefix}{key}.")
+        if comment := comments.get(prefix + key):
+            item.trivia.comment_ws = "  "
+            item.trivia.comment = toml_comment(comment)
+        table[key] = item
+    return table
+
+
+def _to_item(value: Any, comments: Mapping[str, str], prefix: str) -> Any:
+    import tomlkit
+
+    match value:
+        case Mapping():
+            return _fill_table(tomlkit.table(), value, comments, prefix)
+        case [_, *_] if all(isinstance(row, Mapping) for row in value):
+            tables = tomlkit.aot()
+            tables.extend(_to_item(row, comments, prefix) for row in value)
+            return tables
+        case TomlMatrix(rows, format_spec):
+            numbers = [[tomlkit.value(format(x, format_spec)) for x in row] for row in rows]
+            return tomlkit.item(numbers).multiline(multiline=True)
+        case TomlRows(rows):
+            array = tomlkit.array()
+            for row in rows:
+                inline_table = tomlkit.inline_table()
+                inline_table.update(row)
+                array.append(inline_table)
+            return array.multiline(multiline=True)
+        case _:
+            return tomlkit.item(value)
 
 
 def toml_comment(text: str) -> str:
@@ -74,39 +101,30 @@ def toml_comment(text: str) -> str:
     return f"# {replace_unprintable(single_line, '?')}".rstrip()
 
 
-def _is_array_of_tables(value: object) -> bool:
-    is_array = isinstance(value, list | tuple) and len(value) > 0
-    return is_array and all(isinstance(item, Mapping) for item in value)  # type: ignore[attr-defined]
-
-
-def toml_key(name: str) -> str:
-    """Format a key, in quotes unless it is a bare TOML key.
-
-    >>> toml_key("host_step"), toml_key("links.nvlink-3.hop")
-    ('host_step', '"links.nvlink-3.hop"')
-    """
-    bare = name.replace("_", "").replace("-", "")
-    return name if bare.isascii() and bare.isalnum() else toml_value(name)
-
-
 def toml_value(value: Any) -> str:
-    """Format a value as TOML, on one line unless it is a `TomlMatrix`."""
+    """Format a value on one line, as people write it in a plan or after `--set`.
+
+    Every report does this, so it takes JSON's strings and booleans instead of tomlkit's.
+
+    >>> print(toml_value([True, "a", {"nodes": 2, "a b": 1e-05}]))
+    [true, "a", {nodes = 2, "a b" = 1e-05}]
+    """
     match value:
-        case str():
+        case str() | bool():
             # JSON's escapes are TOML's, but for DEL, which TOML wants escaped.
             return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
-        case bool():
-            return "true" if value else "false"
         case list() | tuple():
-            return f"[{', '.join(toml_value(item) for item in value)}]"
+            return f"[{', '.join(map(toml_value, value))}]"
         case dict():
-            pairs = (f"{toml_key(name)} = {toml_value(item)}" for name, item in value.items())
+            pairs = (f"{_format_key(name)} = {toml_value(item)}" for name, item in value.items())
             return f"{{{', '.join(pairs)}}}"
-        case TomlMatrix(rows, format_spec):
-            texts = (", ".join(format(number, format_spec) for number in row) for row in rows)
-            return "".join(["[\n", *(f"  [{text}],\n" for text in texts), "]"])
         case _:
             return repr(value)
+
+
+def _format_key(name: str) -> str:
+    bare = name.replace("_", "").replace("-", "")
+    return name if bare.isascii() and bare.isalnum() else toml_value(name)
 
 
 def to_written_tables(value: Any) -> Any:
