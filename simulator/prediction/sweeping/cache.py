@@ -111,13 +111,9 @@ class SweepCache:
 
 def user_cache_dir() -> Path:
     """Return this program's directory in the platform's user cache."""
-    home = Path.home()
-    platform_defaults = {
-        "darwin": home / "Library" / "Caches",
-        "win32": Path(os.environ.get("LOCALAPPDATA", home / "AppData" / "Local")),
-    }
-    default_dir = platform_defaults.get(sys.platform, home / ".cache")
-    return Path(os.environ.get("XDG_CACHE_HOME") or default_dir) / "rehearsal"
+    from platformdirs import user_cache_path  # noqa: PLC0415 - a plain prediction has no cache
+
+    return user_cache_path("rehearsal", appauthor=False, opinion=False)
 
 
 @cache

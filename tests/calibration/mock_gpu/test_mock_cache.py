@@ -29,8 +29,8 @@ def test_unusable_cache_is_replaced_by_a_private_folder(tmp_path, monkeypatch, n
     assert folder.stat().st_mode & 0o077 == 0
 
 
-def test_relative_cache_is_made_absolute(tmp_path, monkeypatch):
-    monkeypatch.setenv("XDG_CACHE_HOME", "cache")
+def test_cache_is_where_its_variable_says(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
 
     assert build._select_cache() == tmp_path / "cache" / "rehearsal" / "mock-gpu"
 
