@@ -9,9 +9,9 @@ from pydantic import AfterValidator, Field, ValidationInfo, field_validator, mod
 
 from rehearsal.topologies.layers import layer_parameters
 from rehearsal.topologies.measured_networks import MeasuredNetwork
+from rehearsal.topologies.name_matching import format_choices
 from rehearsal.topologies.step_components import RlPhase, TimedComponent
 from rehearsal.topologies.toml_section import InvalidValueError, Section
-from rehearsal.topologies.validation_errors import format_choices
 
 SettingValue = bool | int | float | str
 _Positive = Annotated[float, Field(gt=0)]
@@ -27,7 +27,7 @@ _REPAIR_HINT = "restore the file, or calibrate again"
 
 def _check_parameter_names(factors: dict[str, float]) -> dict[str, float]:
     for name in factors.keys() - layer_parameters().keys():
-        hint = format_choices(name, layer_parameters())
+        hint = format_choices(name, layer_parameters(), list_all=True)
         raise InvalidValueError(f"unknown parameter '{name}'", hint)
     return factors
 

@@ -18,6 +18,7 @@ from pydantic import Field
 
 from rehearsal.topologies.device_schema import PEAK_EXAMPLE, DeviceTable, NumberFormat, PeakFlops
 from rehearsal.topologies.hardware import Device
+from rehearsal.topologies.name_matching import format_choices
 from rehearsal.topologies.profile_file import (
     MAX_FILE_SIZE,
     parse_profile_keys,
@@ -29,7 +30,6 @@ from rehearsal.topologies.validation_errors import (
     InvalidFileError,
     InvalidKeysError,
     KeyIssue,
-    format_choices,
     validate_section,
 )
 
@@ -128,7 +128,9 @@ def _iter_reference_issues(
                 yield KeyIssue((*table, link_field), str(error))
     if isinstance(name := toml_data.get("profile"), str) and name not in profile_names():
         yield KeyIssue(
-            (*table, "profile"), "unknown profile", format_choices(name, profile_names())
+            (*table, "profile"),
+            "unknown profile",
+            format_choices(name, profile_names(), list_all=True),
         )
     if toml_data.get("peer_to_peer") is False and "host" not in toml_data and not table:
         problem = "without P2P, transfers go through the host, but the host link is not set"

@@ -23,6 +23,7 @@ from typing import Any
 from rehearsal.topologies.layers import SoftwareVersion
 from rehearsal.topologies.long_numbers import find_long_number
 from rehearsal.topologies.measured_networks import MeasuredNetwork
+from rehearsal.topologies.name_matching import format_choices
 from rehearsal.topologies.profile import HostFit, LinkFit, Profile, StepErrors, split_fit_name
 from rehearsal.topologies.profile_schema import (
     CONSTANT_UNITS,
@@ -38,7 +39,6 @@ from rehearsal.topologies.validation_errors import (
     InvalidFileError,
     InvalidKeysError,
     KeyIssue,
-    format_choices,
     iter_unknown_keys,
     validate_section,
 )
@@ -184,7 +184,7 @@ def parse_profile(name: str, table: Mapping[str, Any]) -> Profile:
 def _build_profile(name: str, keys: ProfileKeys) -> Profile:
     if keys.base and not is_toml_path(keys.base) and keys.base not in _PROFILE_NAMES:
         problem = f"unknown profile '{keys.base}'"
-        hint = format_choices(keys.base, _PROFILE_NAMES)
+        hint = format_choices(keys.base, _PROFILE_NAMES, list_all=True)
         raise InvalidKeysError([KeyIssue(("base",), problem, hint)])
     if keys.base:
         return _derive_profile(name, keys, load_profile(keys.base))

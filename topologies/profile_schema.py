@@ -25,9 +25,9 @@ from rehearsal.topologies.device_schema import DeviceTable
 from rehearsal.topologies.layers import AttentionKernel, layer_parameters
 from rehearsal.topologies.measured_kernels import KernelMeasurement, KernelTable
 from rehearsal.topologies.measured_networks import MeasuredNetwork
+from rehearsal.topologies.name_matching import format_choices
 from rehearsal.topologies.profile import HostFit, LinkFit, Profile
 from rehearsal.topologies.toml_section import InvalidValueError, Quantity, Section, StringTuple
-from rehearsal.topologies.validation_errors import format_choices
 
 PROFILE_FORMAT_VERSION = 2
 """The version that is written. It adds the components, scenarios and files of `[calibration]`."""
@@ -208,7 +208,7 @@ def _parse_parameter(name: str, value: Any) -> float:
     known_parameters = layer_parameters()
     if name not in known_parameters:
         raise InvalidValueError(
-            f"unknown parameter '{name}'", format_choices(name, known_parameters)
+            f"unknown parameter '{name}'", format_choices(name, known_parameters, list_all=True)
         )
     quantity = Quantity(
         known_parameters[name].unit,

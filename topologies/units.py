@@ -259,6 +259,7 @@ def _format_unit_suggestion(symbol: str, unit: str) -> str:
     """Suggest a similar unit of the expected dimension, or return an empty string."""
     candidates = [candidate for candidate, (dimension, _) in _UNITS.items() if dimension == unit]
     case_matches = [candidate for candidate in candidates if candidate.lower() == symbol.lower()]
+    # Unlike in a name, case matters in a unit: Gb/s is not GB/s.
     matches = case_matches or difflib.get_close_matches(symbol, candidates, n=1)
     return f" (did you mean {matches[0]!r}?)" if matches else ""
 

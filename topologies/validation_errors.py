@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import difflib
 import re
 from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
@@ -13,6 +12,7 @@ from pydantic import ValidationError
 from pydantic.fields import FieldInfo
 from pydantic_core import ErrorDetails
 
+from rehearsal.topologies.name_matching import format_choices
 from rehearsal.topologies.toml_section import Section, format_value
 
 KeyPath = tuple[str | int, ...]
@@ -125,13 +125,6 @@ def explain_error(detail: ErrorDetails) -> tuple[str, str]:
     return template.format(**context, value=format_value(value)), ""
 
 
-def format_choices(name: str, allowed: Collection[str]) -> str:
-    """Format a hint that suggests the closest allowed name and lists all of them."""
-    matches = difflib.get_close_matches(name.lower(), allowed, n=1)
-    suggestion = f"did you mean '{matches[0]}'? " if matches else ""
-    return f"{suggestion}allowed: {', '.join(allowed)}"
-
-
 def _to_key_issue(section: type[Section], detail: ErrorDetails) -> KeyIssue:
     path = detail["loc"]
     if path[-1:] == ("[key]",):  # an invalid key of a dict
@@ -148,7 +141,8 @@ def _to_key_issue(section: type[Section], detail: ErrorDetails) -> KeyIssue:
     else:
         return KeyIssue(path, *explain_error(detail))
     name = str(path[-1])
-    return KeyIssue(path, f"unknown key {format_value(name)}", format_choices(name, allowed))
+    hint = format_choices(name, allowed, list_all=True)
+    return KeyIssue(path, f"unknown key {format_value(name)}", hint)
 
 
 def _fields_at_path(section: type[Section], path: KeyPath) -> dict[str, FieldInfo]:

@@ -23,9 +23,8 @@ from rehearsal.calibration.score_files.records import (
 from rehearsal.models.integer_parsing import coerce_integer
 from rehearsal.simulator.planning.tables.value_types import format_value
 from rehearsal.simulator.planning.text.overrides import parse_value
-from rehearsal.simulator.planning.text.suggestions import format_choices
 from rehearsal.simulator.planning.text.toml_positions import KeyPath
-from rehearsal.topologies.name_matching import match_name
+from rehearsal.topologies.name_matching import format_choices, match_name
 
 _ROW_KEYS = ("id", "fit", "relative_to", "outcome")
 

@@ -16,8 +16,8 @@ from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.planning.tables.parallelism import SIZE_NAMES
 from rehearsal.simulator.planning.tables.section_registry import TEXT_KEYS
 from rehearsal.simulator.planning.text.dotted_values import iter_dotted_values
-from rehearsal.simulator.planning.text.suggestions import join_names
 from rehearsal.simulator.planning.variants import COUNT_KEYS
+from rehearsal.topologies.name_matching import join_names
 
 _REPORT_KEYS = frozenset({*TEXT_KEYS, "expect", "imported"})  # they change no prediction
 _MODEL_KEYS = frozenset({"model.name", "model.family", "model.file"})

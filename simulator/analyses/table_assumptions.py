@@ -16,7 +16,6 @@ from rehearsal.simulator.output.reporting.assumptions import format_time_ratio, 
 from rehearsal.simulator.output.reporting.labels import format_verdict
 from rehearsal.simulator.planning.tables.key_aliases import shortest_name
 from rehearsal.simulator.planning.tables.short_keys import MULTIPATH_KEY, WINDOW_KEY
-from rehearsal.simulator.planning.text.suggestions import join_names
 from rehearsal.simulator.planning.text.toml_writer import toml_value
 from rehearsal.simulator.prediction.assumptions.collectives import add_collective_effects
 from rehearsal.simulator.prediction.assumptions.effects import (
@@ -49,6 +48,7 @@ from rehearsal.simulator.prediction.results.step_prediction import recall_step
 from rehearsal.simulator.prediction.sweeping.point_ranges import get_range_source
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint, with_work_split
 from rehearsal.topologies import catalogue
+from rehearsal.topologies.name_matching import join_names
 from rehearsal.topologies.units import Ratio, format_quantity
 
 _MAX_DESCRIBED = 2

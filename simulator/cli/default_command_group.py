@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Mapping, Sequence
-from difflib import get_close_matches
 from itertools import chain
 from pathlib import Path
 from typing import Any
@@ -14,6 +13,7 @@ import click
 from typing_extensions import override
 
 from rehearsal.simulator.planning.examples import find_example_plans
+from rehearsal.topologies.name_matching import closest_name
 
 DEFAULT_COMMAND = "predict"
 # Command names from other tools, for suggestions.
@@ -39,8 +39,8 @@ class DefaultCommandGroup(click.Group):
         return super().parse_args(ctx, args)
 
     def _suggest_command(self, word: str) -> str:
-        matches = get_close_matches(word, [*self.commands, *_SYNONYMS], n=1)
-        return f"; did you mean '{_SYNONYMS.get(matches[0], matches[0])}'?" if matches else ""
+        closest = closest_name(word, [*self.commands, *_SYNONYMS])
+        return f"; did you mean '{_SYNONYMS.get(closest, closest)}'?" if closest else ""
 
     @override
     def format_usage(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:

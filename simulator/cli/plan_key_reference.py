@@ -22,9 +22,9 @@ from rehearsal.simulator.planning.tables.synchronization_schemes import (
     FUNCTION_KEYS,
     schemes_accepting,
 )
-from rehearsal.simulator.planning.text.suggestions import join_names
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.similarity_search.plan import SimilaritySearchPlan
+from rehearsal.topologies.name_matching import join_names
 
 _INTRODUCTION = """\
 # Plan keys

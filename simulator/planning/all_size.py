@@ -17,7 +17,7 @@ from rehearsal.simulator.planning.post_training.rollout_layout import trainer_cl
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.planning.tables.parallelism import ALL, ParallelismSection
 from rehearsal.simulator.planning.tables.synchronization import SynchronizationSection
-from rehearsal.simulator.planning.text.suggestions import join_names
+from rehearsal.topologies.name_matching import join_names
 
 
 def with_all_size(sections: Mapping[str, Any]) -> Mapping[str, Any]:

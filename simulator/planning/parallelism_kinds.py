@@ -20,7 +20,7 @@ from rehearsal.simulator.planning.tables.model import ModelSection
 from rehearsal.simulator.planning.tables.parallelism import ALL, SIZE_NAMES, ParallelismSection
 from rehearsal.simulator.planning.tables.section import Section
 from rehearsal.simulator.planning.tables.value_types import format_value
-from rehearsal.simulator.planning.text.suggestions import format_choices
+from rehearsal.topologies.name_matching import format_choices
 
 KIND_KEY = "parallelism"
 KINDS: Mapping[str, Mapping[str, Any]] = {

@@ -15,7 +15,7 @@ from rehearsal.simulator.planning.plan_file import PlanFile
 from rehearsal.simulator.planning.plan_source import PlanSource, to_plan
 from rehearsal.simulator.planning.text.overrides import Overrides, to_overrides
 from rehearsal.simulator.planning.text.parser import load_toml
-from rehearsal.simulator.planning.text.suggestions import format_choices
+from rehearsal.topologies.name_matching import format_choices
 
 if TYPE_CHECKING:
     from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan

@@ -12,7 +12,6 @@ Other attributes are ignored unless they look like a misspelling of a known one.
 
 from __future__ import annotations
 
-import difflib
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -24,6 +23,7 @@ from xml.etree.ElementTree import ParseError
 from rehearsal.topologies.graphs.network import Cable, GraphError, Network, build_network
 from rehearsal.topologies.graphs.random_graphs import is_connected
 from rehearsal.topologies.long_numbers import find_long_number
+from rehearsal.topologies.name_matching import closest_spelling
 from rehearsal.topologies.text_files import decode_text, read_bytes
 from rehearsal.topologies.toml_section import format_value
 from rehearsal.topologies.units import BytesPerSecond, Seconds, UnitError, parse_quantity
@@ -209,9 +209,9 @@ def _check_attribute_names(
 ) -> None:
     """Raise `GraphError` for an attribute that looks like a misspelt valid name."""
     for name in attributes:
-        matches = difflib.get_close_matches(name.lower(), valid_names, 1, _TYPO_CUTOFF)
-        if matches and name not in valid_names:
-            problem = f"unknown attribute {name!r}, did you mean {matches[0]!r}?"
+        closest = closest_spelling(name, valid_names, _TYPO_CUTOFF)
+        if closest and name not in valid_names:
+            problem = f"unknown attribute {name!r}, did you mean {closest!r}?"
             raise GraphError(f"{owner}: {problem}")
 
 

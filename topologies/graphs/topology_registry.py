@@ -7,7 +7,6 @@ the generators' arguments are plan keys.
 
 from __future__ import annotations
 
-import difflib
 import inspect
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -21,6 +20,7 @@ from rehearsal.topologies.graphs import (
 )
 from rehearsal.topologies.graphs.network import GraphError, Network
 from rehearsal.topologies.graphs.node_graph import NodeGraph
+from rehearsal.topologies.name_matching import closest_name
 from rehearsal.topologies.units import BytesPerSecond, Seconds
 
 NetworkGenerator = Callable[..., Network]
@@ -146,8 +146,8 @@ def _check_arguments(
 ) -> None:
     """Raise `GraphError` for an unknown family, or an unknown or missing parameter."""
     if family not in registry:
-        matches = difflib.get_close_matches(family, registry, n=1)
-        hint = f"did you mean {matches[0]!r}?" if matches else f"allowed: {', '.join(registry)}"
+        closest = closest_name(family, registry)
+        hint = f"did you mean {closest!r}?" if closest else f"allowed: {', '.join(registry)}"
         raise GraphError(f"unknown {kind} {family!r}; {hint}")
     defaults = _parameter_defaults(registry[family], common_args)
     usage = f"it takes {_format_parameters(defaults) or 'none'}"

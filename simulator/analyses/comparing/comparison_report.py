@@ -47,7 +47,6 @@ from rehearsal.simulator.output.reporting.update_only import list_update_notes
 from rehearsal.simulator.output.table import Column, Item, Table, build_row
 from rehearsal.simulator.output.table_report import TableReport
 from rehearsal.simulator.planning.tables.key_aliases import shortest_name
-from rehearsal.simulator.planning.text.suggestions import join_names
 from rehearsal.simulator.prediction.budget.run_cost import RunCost
 from rehearsal.simulator.prediction.results.phased_step import PHASE_LABELS, PHASE_PARAMETERS
 from rehearsal.simulator.prediction.rollout.record import Phases
@@ -58,6 +57,7 @@ from rehearsal.simulator.prediction.sweeping.ratio_range import (
     list_fabric_notes,
     speedup_range,
 )
+from rehearsal.topologies.name_matching import join_names
 from rehearsal.topologies.units import (
     format_dollars,
     format_duration,

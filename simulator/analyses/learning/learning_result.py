@@ -17,8 +17,8 @@ from rehearsal.simulator.output.reporting.text_layout import REPORT_WIDTH
 from rehearsal.simulator.output.table import Column, Table, is_constant
 from rehearsal.simulator.output.table_report import TableReport
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.text.suggestions import join_names
 from rehearsal.simulator.version import SCHEMA_VERSION
+from rehearsal.topologies.name_matching import join_names
 from rehearsal.topologies.units import Ratio
 
 if TYPE_CHECKING:

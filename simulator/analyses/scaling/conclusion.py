@@ -52,7 +52,6 @@ from rehearsal.simulator.analyses.worker_caveats import (
     describe_start,
     is_imbalanced,
 )
-from rehearsal.simulator.planning.text.suggestions import join_names
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint, are_comparable
 from rehearsal.simulator.prediction.sweeping.ratio_range import (
     describe_low_end,
@@ -60,6 +59,7 @@ from rehearsal.simulator.prediction.sweeping.ratio_range import (
     format_ratio,
     format_uncertainty,
 )
+from rehearsal.topologies.name_matching import join_names
 from rehearsal.topologies.units import Ratio
 
 _MAX_NAMED_TIES = 3

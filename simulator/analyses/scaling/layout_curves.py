@@ -15,13 +15,13 @@ from rehearsal.simulator.analyses.scaling.scaling_limit import (
     TIME_COMPONENTS,
 )
 from rehearsal.simulator.analyses.scaling.sweep_axes import Position, SweepAxis, SweepGrid
-from rehearsal.simulator.planning.text.suggestions import join_names
 from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPoint
 from rehearsal.simulator.prediction.sweeping.ratio_range import (
     format_ratio,
     format_uncertainty,
     speedup_range,
 )
+from rehearsal.topologies.name_matching import join_names
 from rehearsal.topologies.units import Ratio
 
 _LOSSES = LOSS_NAMES | {

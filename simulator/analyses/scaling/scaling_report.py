@@ -71,7 +71,6 @@ from rehearsal.simulator.planning.network.unseen_links import is_large_gap
 from rehearsal.simulator.planning.parallelism_kinds import KIND_KEY, find_kind, list_dropped_options
 from rehearsal.simulator.planning.tables.key_aliases import shortest_name
 from rehearsal.simulator.planning.text.overrides import format_set_options
-from rehearsal.simulator.planning.text.suggestions import join_names
 from rehearsal.simulator.planning.variants import CLUSTER_SIZE_KEYS, GPUS_KEY
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.intervals.draw_range import (
@@ -94,6 +93,7 @@ from rehearsal.simulator.prediction.sweeping.points import (
     with_work_split,
 )
 from rehearsal.simulator.prediction.sweeping.ratio_range import RANGE_HEADING, Range
+from rehearsal.topologies.name_matching import join_names
 from rehearsal.topologies.units import Ratio
 
 if TYPE_CHECKING:

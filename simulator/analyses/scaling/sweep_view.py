@@ -26,7 +26,7 @@ from rehearsal.simulator.planning.guesses import NICS_KEY
 from rehearsal.simulator.planning.network.auto_algorithm import ALGORITHM_KEY
 from rehearsal.simulator.planning.network.nic_counts import count_node_nics
 from rehearsal.simulator.planning.tables.key_aliases import canonical_key, shortest_name
-from rehearsal.simulator.planning.text.suggestions import join_names
+from rehearsal.topologies.name_matching import join_names
 from rehearsal.topologies.units import Seconds
 
 if TYPE_CHECKING:

@@ -35,9 +35,9 @@ from rehearsal.simulator.analyses.table_assumptions import (
 from rehearsal.simulator.output.reporting.key_words import name_value
 from rehearsal.simulator.output.reporting.table_formatting import format_rate, format_seconds
 from rehearsal.simulator.planning.tables.key_aliases import shortest_name
-from rehearsal.simulator.planning.text.suggestions import join_names
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint, get_run
 from rehearsal.simulator.prediction.sweeping.ratio_range import format_uncertainty
+from rehearsal.topologies.name_matching import join_names
 
 WRITE_HINT = "`--write best.toml` saves the winner with all its settings."
 

@@ -83,8 +83,8 @@ from rehearsal.simulator.output.table import Column, Table, all_are, build_row, 
 from rehearsal.simulator.output.table_report import RANGES_INTERRUPTED, TableReport
 from rehearsal.simulator.planning.guesses import NICS_KEY
 from rehearsal.simulator.planning.tables.key_aliases import canonical_key
-from rehearsal.simulator.planning.text.suggestions import join_names
 from rehearsal.simulator.planning.variants import is_size_key
+from rehearsal.topologies.name_matching import join_names
 
 _PRICE_KEY = "run.price"  # if a row ignores it, its cost is not at the user's price
 

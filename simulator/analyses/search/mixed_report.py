@@ -15,8 +15,8 @@ from rehearsal.simulator.analyses.search.layout_formatting import (
 from rehearsal.simulator.analyses.search.parallel_layout import Layout, get_resolved_point_plan
 from rehearsal.simulator.analyses.search.search_data import FastestType, SearchData
 from rehearsal.simulator.output.reporting.key_words import name_gpu_type
-from rehearsal.simulator.planning.text.suggestions import join_names
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
+from rehearsal.topologies.name_matching import join_names
 
 _MAX_LISTED_COUNTS = 8
 

@@ -34,11 +34,11 @@ from rehearsal.simulator.planning.tables.short_keys import EVERYDAY_KEYS
 from rehearsal.simulator.planning.tables.synchronization_schemes import Scheme
 from rehearsal.simulator.planning.tables.value_types import EQUIVALENT_SETTINGS, UNSUPPORTED_VALUES
 from rehearsal.simulator.planning.text.parser import load_toml
-from rehearsal.simulator.planning.text.suggestions import format_choices
 from rehearsal.simulator.version import SCHEMA_VERSION
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.hardware import Device
 from rehearsal.topologies.kernel_rates.gemm import gemm_reference_device
+from rehearsal.topologies.name_matching import format_choices
 from rehearsal.topologies.price_and_carbon import describe_regions, hourly_price
 from rehearsal.topologies.profile_file import profile_names
 from rehearsal.topologies.units import format_count, format_dollars, format_quantity

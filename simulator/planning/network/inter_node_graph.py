@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import difflib
 from dataclasses import replace
 from functools import lru_cache
 from typing import Any
@@ -27,6 +26,7 @@ from rehearsal.topologies.graphs.cable_names import list_vertex_names
 from rehearsal.topologies.graphs.network import GraphError, Network
 from rehearsal.topologies.graphs.network_file_loader import graph_to_network, read_edge_table
 from rehearsal.topologies.graphs.topology_registry import build_topology, get_network_parameters
+from rehearsal.topologies.name_matching import closest_name
 from rehearsal.topologies.units import BytesPerSecond, Seconds
 
 RAIL_OPTIMIZED = "rail-optimized"
@@ -139,8 +139,8 @@ def _find_node_index(network: Network, endpoint: Endpoint) -> int:
     for label in (endpoint, endpoint.replace("node", "host")):
         if label in network.labels:
             return network.labels.index(label)
-    close_matches = difflib.get_close_matches(endpoint, network.labels, n=1)
-    suggestion = f"did you mean {close_matches[0]!r}? " if close_matches else ""
+    closest = closest_name(endpoint, network.labels)
+    suggestion = f"did you mean {closest!r}? " if closest else ""
     names = ", ".join(list_vertex_names(network))
     raise GraphError(
         f"there is no host or switch {format_value(endpoint)}; {suggestion}the graph has {names}"

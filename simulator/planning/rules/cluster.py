@@ -17,12 +17,6 @@ from rehearsal.simulator.planning.rules.network import check_network, num_networ
 from rehearsal.simulator.planning.rules.node_topology import check_node_topology
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.planning.tables.value_types import MAX_DEVICES, format_value
-from rehearsal.simulator.planning.text.suggestions import (
-    closest_catalogue_name,
-    closest_name,
-    format_choices,
-    normalize_name,
-)
 from rehearsal.simulator.planning.text.toml_positions import (
     build_key_locator,
     explain_syntax_error,
@@ -30,6 +24,12 @@ from rehearsal.simulator.planning.text.toml_positions import (
 )
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.device_file import DeviceTomlError, UnknownHardwareError
+from rehearsal.topologies.name_matching import (
+    closest_catalogue_name,
+    closest_name,
+    format_choices,
+    hyphenate_name,
+)
 from rehearsal.topologies.profile_file import (
     UnknownProfileError,
     is_toml_path,
@@ -307,7 +307,7 @@ def check_catalogue_name(
     if _is_in_catalogue(kind, name):
         return
     names = catalogue.device_names() if kind == "device" else catalogue.link_names()
-    normalized = normalize_name(name)
+    normalized = hyphenate_name(name)
     if _is_in_catalogue(kind, normalized):
         names = (normalized, *names)  # it may be an alias, such as h100 for H100
     suggestion = preferred if preferred.startswith(normalized) else None

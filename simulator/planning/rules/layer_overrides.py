@@ -36,7 +36,7 @@ from rehearsal.simulator.planning.tables.section_registry import (
     ParallelismSection,
 )
 from rehearsal.simulator.planning.tables.value_types import format_value
-from rehearsal.simulator.planning.text.suggestions import format_choices
+from rehearsal.topologies.name_matching import format_choices
 
 _LAYERS_KEY = "parallelism.layers"
 

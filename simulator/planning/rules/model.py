@@ -12,7 +12,7 @@ from rehearsal.simulator.planning.model_setup.model_builder import build_model
 from rehearsal.simulator.planning.tables.model import ModelSection
 from rehearsal.simulator.planning.tables.section_registry import BatchSection
 from rehearsal.simulator.planning.tables.value_types import format_value
-from rehearsal.simulator.planning.text.suggestions import closest_catalogue_name, format_choices
+from rehearsal.topologies.name_matching import closest_catalogue_name, format_choices
 
 _OTHER_MODELS_HINT = (
     "`simulate list models`; for any other model, use its Hugging Face repository id"

@@ -18,7 +18,7 @@ from rehearsal.simulator.planning.tables.section_registry import (
     TrainingSection,
 )
 from rehearsal.simulator.planning.tables.value_types import format_value
-from rehearsal.simulator.planning.text.suggestions import join_names
+from rehearsal.topologies.name_matching import join_names
 
 
 class _ZeroStageRequirement(NamedTuple):

@@ -23,8 +23,8 @@ from rehearsal.simulator.planning.tables.synchronization_schemes import (
     SCHEME_KEYS,
     schemes_accepting,
 )
-from rehearsal.simulator.planning.text.suggestions import format_choices, join_names
 from rehearsal.simulator.primitives.scheme_functions.function import SchemeFunction
+from rehearsal.topologies.name_matching import format_choices, join_names
 
 _SCHEME_KEY = "synchronization.scheme"
 _WORKERS_KEY = "synchronization.workers"

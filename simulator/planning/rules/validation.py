@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import difflib
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
@@ -95,6 +94,7 @@ from rehearsal.simulator.planning.tables.section_registry import (
     TrainingSection,
 )
 from rehearsal.simulator.planning.tables.value_types import MAX_DEVICES, format_value
+from rehearsal.topologies.name_matching import format_choices
 from rehearsal.topologies.price_and_carbon import region_names
 
 RUN_LENGTH_KEYS = ("tokens", "samples", "epochs", "steps")
@@ -123,9 +123,8 @@ def check_run_section(run: RunSection) -> Iterator[PlanIssue]:
         related_keys = ("run.carbon_intensity",)
         yield PlanIssue("run.region", problem, "remove one of them", related_keys=related_keys)
     if region not in region_names():
-        close_matches = difflib.get_close_matches(region.lower(), region_names(), n=1)
-        suggestion = f"did you mean '{close_matches[0]}'? " if close_matches else ""
-        hint = f"{suggestion}allowed: `simulate list regions`, or set carbon_intensity"
+        hint = format_choices(region, region_names(), "`simulate list regions`")
+        hint += ", or set carbon_intensity"
         yield PlanIssue("run.region", f"unknown region {format_value(region)}", hint)
 
 

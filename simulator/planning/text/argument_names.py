@@ -32,8 +32,8 @@ from rehearsal.simulator.planning.tables.synchronization_schemes import (
     schemes_accepting,
 )
 from rehearsal.simulator.planning.text.overrides import Override
-from rehearsal.simulator.planning.text.suggestions import correct_typo
 from rehearsal.simulator.primitives.scheme_functions.function import SchemeFunction
+from rehearsal.topologies.name_matching import correct_typo
 
 _TABLE = "synchronization"
 _SCHEME_KEY = "synchronization.scheme"

@@ -10,7 +10,7 @@ from typing import Literal
 
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.examples import find_example_plans
-from rehearsal.simulator.planning.text.suggestions import closest_name
+from rehearsal.topologies.name_matching import closest_name
 from rehearsal.topologies.text_files import NotTextError, decode_text
 from rehearsal.topologies.units import parse_quantity
 

@@ -1,10 +1,6 @@
-"""Suggestions for unknown keys and names: likely typos and other tools' names."""
+"""Explain an unknown plan key: a typo, a key of another table, or another tool's name."""
 
 from __future__ import annotations
-
-import difflib
-import re
-from collections.abc import Callable, Iterable, Sequence
 
 from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.planning.tables.key_aliases import ALIASES, canonical_key, key_and_aliases
@@ -18,71 +14,9 @@ from rehearsal.simulator.planning.tables.section_registry import (
 from rehearsal.simulator.planning.tables.value_types import format_value
 from rehearsal.simulator.planning.text.synonyms import advice_for_option, key_for_synonym
 from rehearsal.simulator.planning.text.toml_positions import split_key
-from rehearsal.topologies.name_matching import suggest_names
+from rehearsal.topologies.name_matching import correct_typo, format_choices
 
-MAX_LISTED_CHOICES = 12
-_MIN_TYPO_SIMILARITY = 0.72  # between a misspelled key and the intended one
 _MIN_NAME_LENGTH = 4  # shorter names resemble too many keys
-
-
-def closest_name(word: str, candidates: Iterable[str], cutoff: float = 0.6) -> str | None:
-    """Return the candidate that `word` was most likely meant to be."""
-    name_by_normalized = {normalize_name(name): name for name in candidates}
-    normalized = normalize_name(word)
-    if normalized in name_by_normalized:
-        return name_by_normalized[normalized]
-    prefix_matches = [name for name in name_by_normalized if name.startswith(normalized)]
-    if len(normalized) >= 3 and prefix_matches:
-        return name_by_normalized[min(prefix_matches, key=len)]
-    close_matches = difflib.get_close_matches(normalized, name_by_normalized, n=1, cutoff=cutoff)
-    return name_by_normalized[close_matches[0]] if close_matches else None
-
-
-def closest_catalogue_name(word: str, candidates: Iterable[str]) -> str | None:
-    """Return the closest model or device name, treating its numbers as significant.
-
-    >>> [closest_catalogue_name(name, ["coates-3b", "llama3-8b"]) for name in
-    ...  ("opt-30b", "Llama 3.1 8B")]
-    [None, 'llama3-8b']
-    """
-    return next(iter(suggest_names(word, candidates)), None)
-
-
-def normalize_name(name: str) -> str:
-    """Return a name in lower case, with hyphens for spaces and underscores."""
-    return "-".join(name.lower().replace("_", " ").split())
-
-
-def format_choices(
-    word: str,
-    candidates: Sequence[str],
-    list_command: str = "",
-    suggestion: str | None = None,
-    matcher: Callable[[str, Iterable[str]], str | None] = closest_name,
-) -> str:
-    """Build the hint for an unknown name: the closest match and the allowed values.
-
-    Args:
-        list_command: Shown instead of a list that is too long.
-        suggestion: The intended name, if the caller knows it.
-        matcher: Finds the intended name otherwise.
-    """
-    suggestion = suggestion or matcher(word, candidates)
-    question = f"did you mean '{suggestion}'? " if suggestion else ""
-    allowed = ", ".join(candidates[:MAX_LISTED_CHOICES])
-    if len(candidates) > MAX_LISTED_CHOICES:
-        allowed = list_command or f"{allowed}, ..."
-    return f"{question}allowed: {allowed}"
-
-
-def join_names(names: Iterable[object], conjunction: str) -> str:
-    """Join names as in a sentence.
-
-    >>> join_names([1, 2, 3], "or")
-    '1, 2 or 3'
-    """
-    *leading, last = map(str, names)
-    return f"{', '.join(leading)} {conjunction} {last}" if leading else last
 
 
 def join_key(*parts: str | int) -> str:
@@ -172,23 +106,6 @@ def guess_intended_key(table: str, name: str) -> str | None:
     key_by_last_part = {key.rpartition(".")[2]: key for key in reversed(plan_keys())}
     closest = correct_typo(name, key_by_last_part)
     return key_by_last_part[closest] if closest else None
-
-
-def correct_typo(name: str, candidates: Iterable[str]) -> str | None:
-    """Return the key of which `name` is a misspelling, if any.
-
-    Keys that only share a word with it, as `lora_alpha` and `lora_rank` do, mean
-    something else and are not suggested.
-    """
-    closest = closest_name(name, candidates, _MIN_TYPO_SIMILARITY)
-    if closest is None:
-        return None
-    words = set(re.split("[-.]", normalize_name(name)))
-    other_words = set(re.split("[-.]", normalize_name(closest)))
-    extra = "".join(sorted(words - other_words))
-    other_extra = "".join(sorted(other_words - words))
-    is_typo = not extra or closest_name(extra, [other_extra], _MIN_TYPO_SIMILARITY)
-    return closest if is_typo else None
 
 
 def intended_key_at(table: str, loc: tuple[int | str, ...]) -> str | None:

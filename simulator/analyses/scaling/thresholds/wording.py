@@ -23,10 +23,10 @@ from rehearsal.simulator.analyses.scaling.thresholds.record import (
 )
 from rehearsal.simulator.output.reporting.key_words import name_value
 from rehearsal.simulator.output.table import DASH, Column
-from rehearsal.simulator.planning.text.suggestions import join_names
 from rehearsal.simulator.prediction.assumptions.record import format_settings
 from rehearsal.simulator.prediction.memory_savers import SAVER_KEYS
 from rehearsal.simulator.prediction.sweeping.ratio_range import format_uncertainty
+from rehearsal.topologies.name_matching import join_names
 
 
 class _Words(NamedTuple):
