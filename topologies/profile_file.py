@@ -27,8 +27,8 @@ from rehearsal.topologies.name_matching import format_choices
 from rehearsal.topologies.profile import HostFit, LinkFit, Profile, StepErrors, split_fit_name
 from rehearsal.topologies.profile_schema import (
     CONSTANT_UNITS,
-    LATEST_PROFILE_FORMAT_VERSION,
     OPTIONAL_CONSTANT_UNITS,
+    PROFILE_FORMAT_VERSION,
     RUNS_PROFILE_FORMAT_VERSION,
     TCP_PROFILE_FORMAT_VERSION,
     ProfileKeys,
@@ -132,8 +132,8 @@ def parse_profile_keys(text: str) -> ProfileKeys:
     """
     toml_data = parse_toml_cached(text)
     version = toml_data.get("format")
-    if isinstance(version, int) and not 1 <= version <= LATEST_PROFILE_FORMAT_VERSION:
-        readable = f"versions 1 to {LATEST_PROFILE_FORMAT_VERSION}"
+    if isinstance(version, int) and not 1 <= version <= PROFILE_FORMAT_VERSION:
+        readable = f"versions 1 to {PROFILE_FORMAT_VERSION}"
         problem = f"it has format version {version}; this release reads {readable}"
         raise InvalidKeysError([KeyIssue(("format",), problem)])
     # Files without a version predate the strict schema.

@@ -6,7 +6,7 @@ are ignored and listed in reports.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import MISSING, fields
 from typing import Annotated, Any, get_type_hints
 
@@ -29,35 +29,21 @@ from rehearsal.topologies.name_matching import format_choices
 from rehearsal.topologies.profile import HostFit, LinkFit, Profile
 from rehearsal.topologies.toml_section import InvalidValueError, Quantity, Section, StringTuple
 
-PROFILE_FORMAT_VERSION = 2
-"""The version that is written. It adds the components, scenarios and files of `[calibration]`."""
+PROFILE_FORMAT_VERSION = 9
+"""The version that is written."""
 
-# Only profiles that need a later version get it, so that the others open in older releases.
-# Version 3 added calibration.rl_runs.
-FABRIC_PROFILE_FORMAT_VERSION = 4  # adds ring_step, bus_bandwidth, site.wan and site.wan_latency
-RUNS_PROFILE_FORMAT_VERSION = 5  # adds calibration.settings and run details
-TCP_PROFILE_FORMAT_VERSION = 6  # adds tcp_collective_rate; fits of site.tcp no longer imply it
-# Version 7 added calibration.release.
-# Version 8 adds networks, each run's network, is_job_fault, tree_nodes, fabric_rate and fabric_hop.
-NETWORK_PROFILE_FORMAT_VERSION = 8
-# Version 9 moves each run's defaults out of its plan, and adds possibly_stated, doubtful_keys,
-# unfitted_time_s, size_factors, time_range and fabric_limit.
-LATEST_PROFILE_FORMAT_VERSION = 9  # of every fit to runs
-
-
-def format_version_for_links(link_tables: Mapping[str, Mapping[str, Any]]) -> int:
-    """Return the version of a profile that is written with these `[links]`."""
-    has_fabric = any(
-        {"ring_step", "bus_bandwidth"} & table.keys() for table in link_tables.values()
-    )
-    return FABRIC_PROFILE_FORMAT_VERSION if has_fabric else PROFILE_FORMAT_VERSION
-
-
-def format_version_for_networks(tables: Iterable[Mapping[str, Any]]) -> int:
-    """Return the version of a profile that is written with these `[[networks]]`."""
-    if any("time_range" in table for table in tables):  # only their links have a fabric_limit
-        return LATEST_PROFILE_FORMAT_VERSION
-    return NETWORK_PROFILE_FORMAT_VERSION
+# What each version added:
+# 2: the components, scenarios and files of `[calibration]`
+# 3: calibration.rl_runs
+# 4: ring_step, bus_bandwidth, site.wan and site.wan_latency
+# 5: calibration.settings and the details of runs
+# 6: tcp_collective_rate, which fits of site.tcp implied before
+# 7: calibration.release
+# 8: networks, each run's network, is_job_fault, tree_nodes, fabric_rate and fabric_hop
+# 9: possibly_stated, doubtful_keys, unfitted_time_s, size_factors, time_range and fabric_limit;
+#    each run's defaults are stored apart from its plan
+RUNS_PROFILE_FORMAT_VERSION = 5
+TCP_PROFILE_FORMAT_VERSION = 6
 
 
 def _field_units(dataclass_type: type, *, required: bool) -> dict[str, str]:
@@ -223,7 +209,7 @@ def _parse_parameter(name: str, value: Any) -> float:
 class ProfileKeys(Section):
     """A whole profile file. Keys of type `Any` only record its provenance."""
 
-    format: int = PROFILE_FORMAT_VERSION
+    format: int = 1  # files without a version are older still
     title: Any = ""
     basis: str = Field(examples=['"how the constants were obtained"'])
     base: str = ""

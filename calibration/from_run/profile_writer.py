@@ -18,8 +18,7 @@ from rehearsal.topologies.calibrated_runs import CalibratedRuns
 from rehearsal.topologies.layers import ParameterValues, layer_parameters
 from rehearsal.topologies.profile_file import MAX_FILE_SIZE, find_unknown_profile_keys, is_toml_path
 from rehearsal.topologies.profile_schema import (
-    LATEST_PROFILE_FORMAT_VERSION,
-    RUNS_PROFILE_FORMAT_VERSION,
+    PROFILE_FORMAT_VERSION,
 )
 from rehearsal.topologies.text_files import decode_text, read_bytes
 from rehearsal.topologies.units import Ratio, format_quantity, parse_quantity
@@ -48,7 +47,10 @@ def format_calibrated_profile(
         PlanError: The profile would be too large to load.
     """
     profile = select_profile(plan.source, plan.built_cluster.device)
-    document = _open_profile(plan, LATEST_PROFILE_FORMAT_VERSION)
+    document = _open_profile(plan)
+    # A file without a version may have unknown keys, which a version would turn into errors.
+    if "format" in document or not find_unknown_profile_keys(get_profile_name(plan)):
+        document["format"] = PROFILE_FORMAT_VERSION
     for section in ("parameters", "calibration"):
         document.pop(section, None)
     if profile.tcp_collective_rate < inf:  # an older format may only have implied it
@@ -75,27 +77,27 @@ def format_calibrated_profile(
 
 
 def format_profile_with_constants(plan: ResolvedPlan, constants: Mapping[str, Ratio]) -> str:
-    """Format the plan's profile with other constants. Its parameters and runs stay."""
-    document = _open_profile(plan, None)
+    """Format the plan's profile with other constants. Its parameters and runs stay.
+
+    So does its format version, which says how they are read.
+    """
+    document = _open_profile(plan)
     document.setdefault("constants", {}).update(constants)
     return tomlkit.dumps(document)
 
 
-def _open_profile(plan: ResolvedPlan, version: int | None) -> Any:
-    """Return the plan's profile file, or a new one on a built-in base. None keeps its format."""
+def _open_profile(plan: ResolvedPlan) -> Any:
+    """Return the plan's profile file, or a new one on a built-in base."""
     name = get_profile_name(plan)
     profile = select_profile(plan.source, plan.built_cluster.device)
     if not is_toml_path(name):
-        header = {"format": version or RUNS_PROFILE_FORMAT_VERSION, "basis": _BASIS_NOTE}
+        header = {"format": PROFILE_FORMAT_VERSION, "basis": _BASIS_NOTE}
         return tomlkit.parse(to_toml(header | {"base": name}, _HEADER_LINES))
     document = _read_document(Path(name))
     if profile.bases and not is_toml_path(document["base"]):
         document["base"] = profile.bases[-1]  # links may come from a log of another GPU
     if _BASIS_NOTE not in document["basis"]:
         document["basis"] += f", and {_BASIS_NOTE}"
-    # A file without a version may have unknown keys, which a version would turn into errors.
-    if version and ("format" in document or not find_unknown_profile_keys(name)):
-        document["format"] = version
     return document
 
 
@@ -117,8 +119,8 @@ def merge_links(profile: Path, links: Path) -> str:
         earlier = document.unwrap().get("networks", [])
         kept = [network for network in earlier if network["link"] not in links_document["links"]]
         document["networks"] = [*links_document["networks"].unwrap(), *kept]
-    if "format" in document:
-        document["format"] = max(document["format"], links_document["format"])
+        if "format" in document:  # a measured network replaces the limit that old formats imply
+            document["format"] = PROFILE_FORMAT_VERSION
     document["fit"] = links_document["fit"].unwrap()
     document["basis"] = f"{links_document['basis']}, and {document['basis']}"
     return tomlkit.dumps(document)

@@ -21,8 +21,7 @@ from rehearsal.topologies.measured_kernels import KernelTable
 from rehearsal.topologies.profile_file import load_profile
 from rehearsal.topologies.profile_schema import (
     CONSTANT_UNITS,
-    format_version_for_links,
-    format_version_for_networks,
+    PROFILE_FORMAT_VERSION,
 )
 from rehearsal.topologies.units import Bytes, Ratio, format_quantity
 
@@ -67,11 +66,8 @@ def format_machine_profile(machine: MachineMeasurements) -> str:
     """Format the profile as TOML."""
     kernel_tables = {name: sweep.build_kernel_table() for name, sweep in machine.sweeps.items()}
     link_timings = [format_collective_timing(timing) for timing in machine.link_timings]
-    version = format_version_for_links(machine.links)
-    if machine.networks:
-        version = format_version_for_networks(machine.networks)
     content = {
-        "format": version,
+        "format": PROFILE_FORMAT_VERSION,
         "title": f"{machine.name}, measured {machine.environment['date']}",
         "basis": _describe_basis(machine),
         "is_complete": machine.is_complete,

@@ -54,7 +54,7 @@ from rehearsal.topologies.profile_file import load_profile, parse_profile
 from rehearsal.topologies.profile_schema import (
     LINK_UNITS,
     OPTIONAL_LINK_UNITS,
-    format_version_for_links,
+    PROFILE_FORMAT_VERSION,
 )
 from rehearsal.topologies.units import Ratio, format_quantity
 
@@ -127,7 +127,7 @@ def build_link_profile(
     """
     samples = _merge_repeats(results)
     profile_sections = {
-        "format": format_version_for_links(link_tables),
+        "format": PROFILE_FORMAT_VERSION,
         "basis": f"links fitted to {len(samples)} sizes of {source}",
         "base": base_profile_name(samples[0].plan),
         "links": link_tables,

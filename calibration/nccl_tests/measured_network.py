@@ -27,7 +27,6 @@ from rehearsal.simulator.planning.text.overrides import parse_override
 from rehearsal.topologies.measured_networks import MeasuredNetwork
 from rehearsal.topologies.profile import LinkFit, Profile, split_fit_name
 from rehearsal.topologies.profile_file import load_profile
-from rehearsal.topologies.profile_schema import format_version_for_networks
 from rehearsal.topologies.units import Ratio, format_quantity
 
 MAX_LINE_RATE_FRACTION: Ratio = 1.03
@@ -83,7 +82,7 @@ def record_networks(
     keys = _list_keys(overrides)
     networks = [_describe_samples(each, keys, fabrics) for each in by_link.values()]
     tables = [network.model_dump(exclude_defaults=True) for network in (*networks, *peer_links)]
-    return {"format": format_version_for_networks(tables), "networks": tables}
+    return {"networks": tables}
 
 
 def _describe_peer_links(
