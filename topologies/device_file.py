@@ -19,6 +19,7 @@ from pydantic import Field
 from rehearsal.topologies.device_schema import PEAK_EXAMPLE, DeviceTable, NumberFormat, PeakFlops
 from rehearsal.topologies.hardware import Device
 from rehearsal.topologies.name_matching import format_choices
+from rehearsal.topologies.profile_aliases import ProfileName, resolve_profile_alias
 from rehearsal.topologies.profile_file import (
     MAX_FILE_SIZE,
     parse_profile_keys,
@@ -59,7 +60,7 @@ class DataSheet(DeviceTable):
     """A device's data sheet and the name of its calibration profile."""
 
     peak: dict[NumberFormat, PeakFlops] = Field(min_length=1, examples=[PEAK_EXAMPLE])  # type: ignore[assignment]  # narrower keys
-    profile: str = "generic"
+    profile: ProfileName = "generic"
 
 
 def load_device_file(path: Path, get_link: Callable[[str], object]) -> Device:
@@ -126,7 +127,8 @@ def _iter_reference_issues(
                 get_link(name)
             except UnknownHardwareError as error:
                 yield KeyIssue((*table, link_field), str(error))
-    if isinstance(name := toml_data.get("profile"), str) and name not in profile_names():
+    name = toml_data.get("profile")
+    if isinstance(name, str) and resolve_profile_alias(name) not in profile_names():
         yield KeyIssue(
             (*table, "profile"),
             "unknown profile",

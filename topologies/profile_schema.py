@@ -27,6 +27,7 @@ from rehearsal.topologies.measured_kernels import KernelMeasurement, KernelTable
 from rehearsal.topologies.measured_networks import MeasuredNetwork
 from rehearsal.topologies.name_matching import format_choices
 from rehearsal.topologies.profile import HostFit, LinkFit, Profile
+from rehearsal.topologies.profile_aliases import ProfileName
 from rehearsal.topologies.toml_section import InvalidValueError, Quantity, Section, StringTuple
 
 PROFILE_FORMAT_VERSION = 9
@@ -212,7 +213,7 @@ class ProfileKeys(Section):
     format: int = 1  # files without a version are older still
     title: Any = ""
     basis: str = Field(examples=['"how the constants were obtained"'])
-    base: str = ""
+    base: ProfileName = ""
     blocking: bool | None = None
     layers: bool | None = None
     is_complete: Any = True

@@ -26,7 +26,7 @@ FIRST_GROUP_KEYS = ("cluster.topology_file", "device_step.", "stage_times.")
 MEASURED_DEVICE = JOB["cluster.device"]
 # The last four lack a price, a usual network, peer-to-peer access or an NVLink domain of one node.
 DEVICES = (*PEAK_TFLOPS, "h20-sxm-141gb", "l40s", "rtx-3090", "gb200-186gb")
-NAMED_PROFILES = ("generic", "a100-2024", "h100-nemo")
+NAMED_PROFILES = ("generic", "a100-2022", "h100-nemo")
 LINKS = ("infiniband-hdr", "roce-100", "roce-25", "ethernet-10")
 SEARCH_PROBABILITY = 0.3
 _GROUP_INDEX = re.compile(r"(?<=groups\[)\d(?=\])")

@@ -51,6 +51,7 @@ from rehearsal.topologies.bus_bandwidths import BusBandwidths, BusBandwidthsPars
 from rehearsal.topologies.device_file import UnknownHardwareError
 from rehearsal.topologies.hardware import MAX_QUEUE_PAIRS, MAX_SOCKETS, Device
 from rehearsal.topologies.node_files.node_topology import NodeFileError
+from rehearsal.topologies.profile_aliases import ProfileName, resolve_profile_alias
 from rehearsal.topologies.toml_section import InvalidValueError
 
 _FALLBACK_LINK = "infiniband-hdr"  # to dedicated servers, if the device has no usual network
@@ -458,7 +459,8 @@ def _find_reference_device(cluster: Mapping[str, Any]) -> str:
     if len(names) == 1 or cluster.get("topology_file"):  # the file describes the first group
         return names[0]
     profile = cluster.get("profile")
-    return choose_reference_device(names, profile if isinstance(profile, str) else None)
+    profile_name = resolve_profile_alias(profile) if isinstance(profile, str) else None
+    return choose_reference_device(names, profile_name)
 
 
 class StragglerSection(Section):
@@ -632,7 +634,7 @@ class ClusterSection(SizedSection):
         max_length=_MAX_LIST_LENGTH,
         description="Background traffic on the same network.",
     )
-    profile: str | None = Field(
+    profile: ProfileName | None = Field(
         default=None,
         description="Calibration profile: the constants that say how fast kernels and links are in"
         " practice. It is a name from `simulate list profiles`, or the path of a file written by"

@@ -102,7 +102,7 @@ def test_the_default_link_is_that_of_the_first_group(order):
     ("profile", "names"),
     [
         ("h100-nemo", {"a100", "h100-nemo"}),
-        ("a100-2024", {"a100-2024", "h100"}),
+        ("a100-2022", {"a100-2022", "h100"}),
         ("generic", {"generic"}),
     ],
 )
