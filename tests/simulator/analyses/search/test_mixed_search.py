@@ -77,7 +77,7 @@ def test_winner_matches_a_brute_force_and_its_own_overrides(changes):
 
 def test_every_output_shows_the_balanced_batch():
     result = search_replicas()
-    assert [*result.rows[0].items()][-1] == ("batch.balance", "time")
+    assert result.rows[0]["batch.balance"] == "time"
     winner = result.to_json()["plans"][0]
     fast, _, slow, _ = winner["microbatches_per_replica"]
     assert winner["set"]["batch.balance"] == "time"
