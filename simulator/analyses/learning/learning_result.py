@@ -91,6 +91,7 @@ class TrainingResult:
             "scheme": self.plan.synchronization.scheme,
             "workers": self.workers,
             "rate": self.lr,
+            "is_largest_rate": self.is_largest_rate,
             "diverged_at_s": curve.diverged_at,
             "final_loss": curve.final_loss,
             "time_to_target_s": target_point and target_point.time,
@@ -104,7 +105,6 @@ class TrainingResult:
                 {"rate": lr, "diverged_at_s": trial_curve.diverged_at}
                 for lr, trial_curve in self.lr_trials
             ],
-            "is_largest_rate": self.is_largest_rate,
         }
 
 

@@ -159,7 +159,7 @@ class CollectiveScaling(Reported):
 
     def _list_columns(self) -> list[Column[CollectivePoint]]:
         kept = list_kept_columns(self._build_view().grid.kept_by_point)
-        return [*_COLUMNS, *self._list_defaults(), *kept]
+        return [*self._list_defaults(), *kept, *_COLUMNS]
 
     def _list_effects(self) -> list[Effect]:
         return [] if self.is_interrupted else list_collective_effects(self.points)
