@@ -17,8 +17,8 @@ from statistics import median
 from tempfile import TemporaryDirectory
 
 from benchmarks import build_parser
+from benchmarks.real_runs.emulated_torchrun import start_torchrun
 from rehearsal import Plan, simulate
-from rehearsal.calibration.backend.network.torchrun import start_torchrun
 from rehearsal.calibration.backend.plan_support.plan_as_run import plan_for_backend
 from rehearsal.calibration.backend.runner import RunOptions, run
 from rehearsal.calibration.backend.timed.runner import create_network

@@ -17,9 +17,9 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from benchmarks import build_parser
+from benchmarks.real_runs.emulated_torchrun import start_torchrun
 from rehearsal import Plan
 from rehearsal.calibration.backend.network.network import EmulatedNetwork
-from rehearsal.calibration.backend.network.torchrun import start_torchrun
 from rehearsal.calibration.backend.timed.runner import create_network
 from rehearsal.simulator.prediction.resolve import resolve_plan
 

@@ -20,7 +20,7 @@ ErrorsBySource = Mapping[str, Sequence[float]]
 _MIN_SOURCES = 12  # with fewer, a class borrows from the pool
 
 COVERAGE_LEVEL: Ratio = 0.9  # target fraction of new rows inside an interval
-_NO_MIN_BOUNDS = (math.inf, -math.inf)
+NO_MIN_BOUNDS = (math.inf, -math.inf)
 
 
 def central_interval(
@@ -88,7 +88,7 @@ def shortest_interval(
 def fit_bounds(
     errors_by_source: ErrorsBySource,
     pool: ErrorsBySource,
-    min_bounds: tuple[float, float] = _NO_MIN_BOUNDS,
+    min_bounds: tuple[float, float] = NO_MIN_BOUNDS,
     *,
     held_out: str | None = None,
 ) -> tuple[float, float]:
@@ -108,19 +108,3 @@ def fit_bounds(
     else:
         low, high = central_interval((other_sources or errors_by_source).values())
     return min(low, min_bounds[0]), max(high, min_bounds[1])
-
-
-def held_out_coverage(
-    errors_by_source: ErrorsBySource,
-    pool: ErrorsBySource,
-    min_bounds: tuple[float, float] = _NO_MIN_BOUNDS,
-) -> Ratio:
-    """Return the mean fraction of an organisation's errors inside the others' interval.
-
-    That interval is extended to include `min_bounds`.
-    """
-    coverages = []
-    for source, errors in errors_by_source.items():
-        low, high = fit_bounds(errors_by_source, pool, min_bounds, held_out=source)
-        coverages.append(sum(low <= error <= high for error in errors) / len(errors))
-    return sum(coverages) / len(coverages)

@@ -45,12 +45,6 @@ def is_time_or_rate(quantity: str) -> bool:
     return not is_size_or_count and quantity not in {*SPEEDUPS, *COMPONENT_QUANTITIES}
 
 
-def timed_quantity(file: ScoreFile, row: ScoreRow) -> str | None:
-    """Return the name of the measured time or throughput that a row is scored by, or None."""
-    candidates = [name for name in QUANTITIES if name in row.measured and is_time_or_rate(name)]
-    return file.quantity if file.quantity in candidates else next(iter(candidates), None)
-
-
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RowScore:
     """One published measurement compared with its prediction.

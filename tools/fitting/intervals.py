@@ -26,15 +26,15 @@ from rehearsal.calibration.data_folders import PUBLISHED_DIR
 from rehearsal.calibration.score_files.parser import read_score_files
 from rehearsal.calibration.score_files.records import ScoreFile, ScoreRow
 from rehearsal.calibration.scoring.conformal import (
+    NO_MIN_BOUNDS,
     ErrorsBySource,
     fit_bounds,
-    held_out_coverage,
 )
 from rehearsal.calibration.scoring.coverage import pooled_errors
 from rehearsal.calibration.scoring.cross_validation_folds import load_held_out_values
 from rehearsal.calibration.scoring.first_score_errors import first_score_bounds
 from rehearsal.calibration.scoring.predictions import predict_quantities
-from rehearsal.calibration.scoring.row_scores import Comparison, get_source, timed_quantity
+from rehearsal.calibration.scoring.row_scores import Comparison, get_source
 from rehearsal.calibration.scoring.score import build_row_plan
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.hardware.node_devices import has_mixed_devices
@@ -69,6 +69,7 @@ from rehearsal.simulator.process.atomic_write import write_text
 from rehearsal.simulator.process.progress import Progress
 from rehearsal.topologies.layers import ParameterValues
 from rehearsal.topologies.units import Ratio
+from tools.fitting.observed_step_times import timed_quantity
 
 _MEASURED_STEP_SECTIONS = ("device_step", "stage_times")
 _GENERIC_PROFILE = "generic"
@@ -81,6 +82,22 @@ Chosen to give communication-heavy and compute-heavy steps the same coverage.
 """
 
 ErrorsByKind = dict[IntervalKind, dict[str, list[float]]]
+
+
+def held_out_coverage(
+    errors_by_source: ErrorsBySource,
+    pool: ErrorsBySource,
+    min_bounds: tuple[float, float] = NO_MIN_BOUNDS,
+) -> Ratio:
+    """Return the mean fraction of an organisation's errors inside the others' interval.
+
+    That interval is extended to include `min_bounds`.
+    """
+    coverages = []
+    for source, errors in errors_by_source.items():
+        low, high = fit_bounds(errors_by_source, pool, min_bounds, held_out=source)
+        coverages.append(sum(low <= error <= high for error in errors) / len(errors))
+    return sum(coverages) / len(coverages)
 
 
 def find_fitted_profiles(files: Iterable[ScoreFile]) -> ProfilesByFamily:

@@ -16,7 +16,6 @@ from typing import Any, Literal, NamedTuple
 
 from rehearsal.calibration.score_files.records import ScoreFile, ScoreRow
 from rehearsal.calibration.scoring.cross_validation_folds import load_held_out_values
-from rehearsal.calibration.scoring.row_scores import timed_quantity
 from rehearsal.calibration.scoring.score import build_row_plan
 from rehearsal.simulator.planning.hardware.node_devices import has_mixed_devices
 from rehearsal.simulator.planning.plan import Plan
@@ -27,6 +26,7 @@ from rehearsal.simulator.prediction.sweeping.methods import predict_metrics
 from rehearsal.simulator.prediction.sweeping.point_ranges import FABRIC, HOST_PARTS, add_ranges
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.simulator.prediction.sweeping.ratio_range import SERIES_SIZE_RATIO, has_other_scheme
+from tools.fitting.observed_step_times import timed_quantity
 
 RatioKind = Literal["series", "pairs", "schemes", "sizes"]
 

@@ -7,9 +7,9 @@ from pathlib import Path
 from statistics import median
 from typing import NamedTuple
 
-from rehearsal.calibration.score_files.records import ScoreFile, ScoreRow
+from rehearsal.calibration.score_files.records import QUANTITIES, ScoreFile, ScoreRow
 from rehearsal.calibration.scoring.predictions import predict_training
-from rehearsal.calibration.scoring.row_scores import Comparison, get_source, timed_quantity
+from rehearsal.calibration.scoring.row_scores import Comparison, get_source, is_time_or_rate
 from rehearsal.calibration.scoring.score import build_row_plan
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.plan import Plan
@@ -23,6 +23,12 @@ _MAX_ROWS_PER_TABLE = 20
 _ROWS_PER_SLOW_TABLE = 2  # for tables with long pipelines
 _SLOW_PIPELINE_SIZE = 200  # virtual stages x pipeline ranks
 _MAX_PIPELINE_SIZE = 1100
+
+
+def timed_quantity(file: ScoreFile, row: ScoreRow) -> str | None:
+    """Return the name of the measured time or throughput that a row is scored by, or None."""
+    candidates = [name for name in QUANTITIES if name in row.measured and is_time_or_rate(name)]
+    return file.quantity if file.quantity in candidates else next(iter(candidates), None)
 
 
 class Observation(NamedTuple):

@@ -143,7 +143,8 @@ def compare_curves(
     load = getloadavg()[0]
     problem = build_problem(plan, seed)
     curve, batches = simulate_curve(plan, problem, seed, num_steps)
-    target_loss = curve.loss_at(_TARGET_LOSS_POSITION * curve.points[-1].time)
+    target_time = _TARGET_LOSS_POSITION * curve.points[-1].time
+    target_loss = next(point.loss for point in reversed(curve.points) if point.time <= target_time)
     real_points = measure_real_curve(
         threads_as_processes(resolve_plan(plan)), problem, batches, seed, num_steps, world
     )

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from bisect import bisect_right
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -55,11 +54,6 @@ class LossCurve:
     def has_converged(self, target: float) -> bool:
         """Whether the run ends with a loss of at most `target`."""
         return self.diverged_at is None and self.final_loss <= target
-
-    def loss_at(self, time: Seconds) -> float:
-        """Return the loss of the last point at or before `time`."""
-        index = bisect_right(self.points, time, key=lambda point: point.time)
-        return self.points[max(index - 1, 0)].loss
 
     def to_json(self) -> dict[str, Any]:
         """Return the times, update counts, sample counts and losses as JSON lists."""

@@ -9,9 +9,9 @@ import pytest
 
 pytest.importorskip("torch")
 
+from benchmarks.real_runs.emulated_torchrun import start_torchrun
 from rehearsal import Plan
 from rehearsal.calibration.backend.errors import RunError
-from rehearsal.calibration.backend.network.torchrun import start_torchrun
 from rehearsal.calibration.backend.network.traffic_shaping import TrafficShaping
 from rehearsal.calibration.backend.processes.rank_loop import RankContext
 from rehearsal.calibration.backend.timed.runner import create_network

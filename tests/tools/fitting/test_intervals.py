@@ -9,7 +9,6 @@ from rehearsal.calibration.scoring import predictions
 from rehearsal.calibration.scoring.conformal import (
     central_interval,
     fit_bounds,
-    held_out_coverage,
     shortest_interval,
 )
 from rehearsal.calibration.scoring.coverage import pooled_errors
@@ -27,7 +26,7 @@ from rehearsal.simulator.prediction.intervals.rollout import rollout_interval
 from rehearsal.simulator.prediction.intervals.workload_categories import REGIMES
 from tests.golden.hints import REGENERATE_HINT
 from tests.paths import ROOT
-from tools.fitting.intervals import collect_errors, format_intervals_table
+from tools.fitting.intervals import collect_errors, format_intervals_table, held_out_coverage
 
 STORED = json.loads(INTERVALS_FILE.read_text("utf-8"))
 KINDS = [kind for kind in WORDS if kind not in {"profile", "calibrated"}]
