@@ -5,15 +5,14 @@ tuner. The choice is timed with the calibrated link latency and bandwidth if the
 otherwise with NCCL's estimate. MPI selects from a lookup table. Other devices run whichever
 algorithm is fastest on the calibrated links.
 
-Sizes are in bytes, in NCCL's convention for the pattern. During calibration, times may be NumPy
-arrays with one entry per candidate profile.
+Sizes are in bytes, in NCCL's convention for the pattern.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
-from functools import lru_cache, reduce
+from functools import lru_cache
 
 from rehearsal.simulator.cost_models.collectives.algorithm import CollectivePattern
 from rehearsal.simulator.cost_models.collectives.algorithm_choice import (
@@ -21,7 +20,7 @@ from rehearsal.simulator.cost_models.collectives.algorithm_choice import (
     NVLS_ALGORITHMS,
 )
 from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
-from rehearsal.simulator.cost_models.formulas.scalar_or_array import is_scalar, maximum, minimum
+from rehearsal.simulator.cost_models.formulas.scalar_or_array import maximum, minimum
 from rehearsal.simulator.pricing.collective_estimates import (
     ANY_ALGORITHM,
     INFINITY,
@@ -187,13 +186,9 @@ def selected_algorithm_time(
     group: CommGroup,
     allowed: AllowedAlgorithms = ANY_ALGORITHM,
 ) -> Seconds:
-    """Return a collective's time with the selected algorithm; an array during calibration."""
-    try:
-        candidates = _candidate_estimates(pattern, size, group, allowed)
-    except TypeError:  # a fit passes arrays, which are unhashable
-        candidates = _candidate_estimates.__wrapped__(pattern, size, group, allowed)
-    time = reduce(minimum, (estimate.time for estimate in candidates), INFINITY)
-    return float(time) if is_scalar(time) else time
+    """Return a collective's time with the selected algorithm."""
+    candidates = _candidate_estimates(pattern, size, group, allowed)
+    return float(min((estimate.time for estimate in candidates), default=INFINITY))
 
 
 @lru_cache(maxsize=4096)  # collectives recur across stages, reports and plans
@@ -251,7 +246,7 @@ def _estimate_tuner_choice(
             if time == min_time:
                 restricted = allowed._replace(algorithm=algorithm)
                 candidates += _estimate_algorithm(pattern, size, group, restricted)
-        if any(not is_scalar(estimate.time) or estimate.time < INFINITY for estimate in candidates):
+        if any(estimate.time < INFINITY for estimate in candidates):
             break  # the library never runs an algorithm that it expects to be slower
     return candidates
 

@@ -9,7 +9,6 @@ from typing import Any
 from typing_extensions import override
 
 from rehearsal.models.records import record
-from rehearsal.simulator.cost_models.formulas.scalar_or_array import is_scalar
 from rehearsal.simulator.pricing.group_placement import CommGroup, GroupPlacement
 from rehearsal.simulator.pricing.kernel_times.device_rates import DeviceRates
 from rehearsal.simulator.pricing.price import OpTiming
@@ -62,8 +61,6 @@ def get_kernel_cache(
     time_scale: Ratio,
 ) -> tuple[DeviceRates, TimingCache]:
     """Return a device's achieved rates and the kernel timing cache that plans on it share."""
-    if not is_scalar(time_scale):  # a fit passes arrays, which are unhashable
-        return DeviceRates(device, profile, *peaks), TimingCache()
     cache_key = (IdentityKey(device), IdentityKey(profile), peaks, IdentityKey(table), time_scale)
     rates, timing_cache = _kernel_cache(*cache_key)
     if len(timing_cache) > _MAX_CACHED_KERNELS:

@@ -1,7 +1,6 @@
 """Closed-form time of each collective algorithm and protocol for a process group.
 
-Sizes are in bytes, in NCCL's convention for the pattern. Latencies and bandwidths may be NumPy
-arrays with one entry per candidate profile during calibration.
+Sizes are in bytes, in NCCL's convention for the pattern.
 
 Limits: an algorithm's time is its closed form on an idle crossbar, bounded by the NICs of a node.
 Multi-node trees have an intra-node and an inter-node level. Sends that leave an oversubscribed
@@ -12,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
-from functools import lru_cache, partial
+from functools import lru_cache
 from math import ceil
 from operator import add
 from typing import NamedTuple
@@ -38,7 +37,7 @@ from rehearsal.simulator.cost_models.formulas.collectives import (
     collective_time,
 )
 from rehearsal.simulator.cost_models.formulas.gather_scatter_broadcast import chain_over_nodes
-from rehearsal.simulator.cost_models.formulas.scalar_or_array import is_scalar, maximum, minimum
+from rehearsal.simulator.cost_models.formulas.scalar_or_array import maximum, minimum
 from rehearsal.simulator.planning.network.nccl_channels import CHANNELS_PER_NIC
 from rehearsal.simulator.pricing.group_placement import CommGroup, ProtocolParams
 from rehearsal.simulator.pricing.nccl.topology import nccl_generation
@@ -104,40 +103,19 @@ def nic_bound_time(
         return 0.0
     nics = group.nics
     root_bandwidth = nics.per_rank if algorithm.pattern == "all-to-all" else nics.lockstep
-    link_params = (nics.per_node, nics.per_rank, nics.num_nics, nics.fabric, root_bandwidth)
-    arguments = (group.num_ranks, group.num_nodes, *link_params)
-    if all(map(is_scalar, arguments)):
-        return size * _time_per_byte(algorithm, options, *arguments)
-    import numpy as np  # noqa: PLC0415 - only the arrays of a fit need it
-
-    vectorized_time_per_byte = np.vectorize(partial(_time_per_byte, algorithm, options), [float])
-    time: Seconds = size * vectorized_time_per_byte(*arguments)
-    return time
-
-
-def _time_per_byte(  # noqa: PLR0913, PLR0917 - flat, so that it can be vectorized
-    algorithm: CollectiveAlgorithm,
-    options: CollectiveOptions,
-    num_ranks: Count,
-    num_nodes: Count,
-    node_bandwidth: BytesPerSecond,
-    rank_bandwidth: BytesPerSecond,
-    num_nics: Count,
-    fabric_bandwidth: BytesPerSecond,
-    root_bandwidth: BytesPerSecond,
-) -> float:
-    if not 1 < num_nodes < num_ranks:
+    if not 1 < group.num_nodes < group.num_ranks:
         return 0.0
-    ranks_per_node = ceil(num_ranks / num_nodes)
-    ranks_per_nic = min(ceil(ranks_per_node / num_nics), ranks_per_node)
-    return sum(
+    ranks_per_node = ceil(group.num_ranks / group.num_nodes)
+    ranks_per_nic = min(ceil(ranks_per_node / nics.num_nics), ranks_per_node)
+    loads = _round_loads(algorithm, int(group.num_ranks), ranks_per_node, ranks_per_nic, options)
+    return size * sum(
         max(
-            load.port / fabric_bandwidth,
-            load.nic / rank_bandwidth,
-            load.node / node_bandwidth,
+            load.port / nics.fabric,
+            load.nic / nics.per_rank,
+            load.node / nics.per_node,
             load.root / root_bandwidth,
         )
-        for load in _round_loads(algorithm, int(num_ranks), ranks_per_node, ranks_per_nic, options)
+        for load in loads
     )
 
 

@@ -1,8 +1,7 @@
 """Placement of process groups on nodes, and the link rates that each group gets.
 
 Ranks fill the nodes in mesh order. A group is described by its size, its ranks per node and the
-bottleneck hop of its ring. Profile constants may be NumPy arrays with one entry per profile of a
-calibration fit.
+bottleneck hop of its ring.
 
 Limits: identical nodes on a non-blocking switch. All groups of an axis communicate at once, and
 those that leave a node share its NICs evenly. Different axes do not contend. Each chunk travels

@@ -7,7 +7,7 @@ one has finished. With the fields of `OpTiming`, this reduces to
     host end = host start + host_time
 
 Two timings combine into one, so a whole pipeline stage is timed exactly without simulating its
-kernels. During calibration, fields may be NumPy arrays with one entry per candidate profile.
+kernels.
 """
 
 from __future__ import annotations

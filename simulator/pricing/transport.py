@@ -9,8 +9,6 @@ buffer over RDMA. TCP also has a limit per NIC (the threads that copy its bytes)
 such threads). Over PCIe, the rate falls with the number of GPUs that share the host. A site's
 fabric may limit each node by the number of nodes that take part.
 
-The rates may be NumPy arrays with one entry per candidate profile during calibration.
-
 However large its buffers are, NCCL's ring over RDMA has only two steps in flight. With a library,
 every step of a ring therefore takes at least the latency of its longest route.
 

@@ -1,7 +1,7 @@
 """Rounding, extrema and selection that work on both scalars and NumPy arrays.
 
-Formulas are written and typed for floats. A calibration fit passes arrays of profile constants
-through the same code. NumPy is imported only then, so that a plain prediction starts quickly.
+Formulas are written and typed for floats. A fit passes the columns of a table of benchmarks through
+the same code. NumPy is imported only then, so that a plain prediction starts quickly.
 """
 
 from __future__ import annotations

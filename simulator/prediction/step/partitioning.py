@@ -8,7 +8,6 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
 
-from rehearsal.simulator.cost_models.formulas.scalar_or_array import is_scalar
 from rehearsal.simulator.lowering.cache import get_lowered_stages
 from rehearsal.simulator.lowering.stage_balance import balance_stages
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage, lower_layer
@@ -69,8 +68,6 @@ def balance_stages_by_time(plan: ResolvedPlan, cost_model: CostModel) -> tuple[i
 
 def _reuse_cost_model(cost_model: CostModel, stages: tuple[LoweredStage, ...]) -> CostModel:
     """Return an equal cost model that has already timed these stages, if there is one."""
-    if not is_scalar(cost_model.measured_scale * cost_model.straggler_factor):
-        return cost_model  # the arrays of a fit cannot be compared
     hardware = IdentityKey(cost_model.cluster), IdentityKey(cost_model.profile)
     return _get_first_cost_model(_CostModelKey(stages, hardware, cost_model))
 

@@ -6,7 +6,7 @@ selection, but its times are those of NCCL on A100.
 
 from __future__ import annotations
 
-from rehearsal.simulator.cost_models.formulas.scalar_or_array import is_scalar, maximum, minimum
+from rehearsal.simulator.cost_models.formulas.scalar_or_array import maximum, minimum
 from rehearsal.simulator.pricing.link_calibration import intra_node_link_fraction
 from rehearsal.simulator.pricing.link_latency import resolve_latency
 from rehearsal.simulator.pricing.nccl.channel_search import (
@@ -143,10 +143,10 @@ def with_host_limit(topology: NcclTopology, limit: BytesPerSecond) -> NcclTopolo
     """Move a limit on the group's rate from `nic_slowdown` into `host_bandwidth`.
 
     A slowdown would also stretch estimates that PCIe or a protocol bounds, and the more so the
-    faster the NICs are. The limits of a fit's candidate profiles remain a slowdown.
+    faster the NICs are.
     """
     bandwidth = limit / NETWORK_EFFICIENCY
-    if not is_scalar(limit) or bandwidth >= topology.network_bandwidth:
+    if bandwidth >= topology.network_bandwidth:
         return topology
     slowdown = topology.nic_slowdown * bandwidth / topology.network_bandwidth
     return topology._replace(host_bandwidth=bandwidth, nic_slowdown=slowdown)

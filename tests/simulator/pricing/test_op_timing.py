@@ -2,7 +2,6 @@
 
 from dataclasses import astuple
 
-import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -110,9 +109,3 @@ def test_idle_device_end_time_is_set_by_the_slower_of_kernels_and_launches():
     slow_device, slow_host = kernel_timing(5.0, 1.0).repeat(2), kernel_timing(1.0, 5.0).repeat(2)
     assert slow_device == OpTiming(10.0, 11.0, 2.0, 10.0, 0.0)
     assert slow_host == OpTiming(2.0, 11.0, 10.0, 2.0, 0.0)
-
-
-def test_op_timings_with_numpy_array_fields_combine_elementwise():
-    batched = kernel_timing(np.array([5.0, 1.0]), np.array([1.0, 5.0])).repeat(2)
-    assert batched.end_if_idle.tolist() == [11.0, 11.0]
-    assert batched.followed_by(message_timing(1.0, 0.0)).end_if_idle.tolist() == [12.0, 12.0]
