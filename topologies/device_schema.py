@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import replace
-from typing import Annotated, Any, Literal, get_args
+from typing import Annotated, Any, Literal
 
 from pydantic import AfterValidator, Field
 
@@ -12,7 +12,6 @@ from rehearsal.topologies.hardware import Device
 from rehearsal.topologies.toml_section import InvalidValueError, Quantity, Section, StringTuple
 
 NumberFormat = Literal["fp32", "tf32", "fp16", "bf16", "fp8", "fp4", "fixed16", "fixed8"]
-NUMBER_FORMATS: tuple[str, ...] = get_args(NumberFormat)
 """The number formats for which a device can list a peak FLOP/s."""
 
 PeakFlops = Annotated[float, Quantity("FLOP/s", accepts_bare_numbers=True)]

@@ -4,6 +4,7 @@ import subprocess
 import sys
 import tomllib
 from pathlib import Path
+from typing import get_args
 
 import pytest
 
@@ -19,7 +20,7 @@ from rehearsal.topologies.catalogue import (
     get_link,
     link_names,
 )
-from rehearsal.topologies.device_schema import NUMBER_FORMATS
+from rehearsal.topologies.device_schema import NumberFormat
 from rehearsal.topologies.units import parse_quantity
 
 CATALOGUE_DIR = Path(topologies.__file__).parent / "catalogue"
@@ -118,7 +119,7 @@ def test_cpu_peak_and_bandwidth_follow_from_cores_and_memory_channels(name):
 def test_device_peak_memory_and_bandwidth_are_in_plausible_ranges(name):
     device = get_device(name)
     assert device.name == name
-    assert set(device.peak) <= set(NUMBER_FORMATS)
+    assert set(device.peak) <= set(get_args(NumberFormat))
     assert device.peak
     # From DianNao and the M2090 to the MI455X in fp4; a wrong prefix falls outside.
     assert all(4e11 < rate < 5e16 for rate in device.peak.values())
@@ -134,7 +135,11 @@ def test_device_peak_memory_and_bandwidth_are_in_plausible_ranges(name):
 @pytest.mark.parametrize("name", device_names())
 def test_lower_precision_formats_are_not_slower(name):
     peak = get_device(name).peak
-    rates = [peak[number_format] for number_format in NUMBER_FORMATS[:-2] if number_format in peak]
+    rates = [
+        peak[number_format]
+        for number_format in get_args(NumberFormat)[:-2]
+        if number_format in peak
+    ]
     assert rates == sorted(rates)
     if name != "gaudi3":  # whose fp16 is slower
         assert peak.get("bf16", 0) in {0, peak.get("fp16", peak.get("bf16"))}

@@ -16,6 +16,7 @@ from rehearsal.simulator.prediction.intervals.sensitivity import step_time_at
 from rehearsal.topologies.layers import LAYERS_DIR, default_parameter_values, layer_parameters
 from tests.paths import ROOT
 from tools.fitting.joint import replace_layer_values
+from tools.fitting.kernels import KERNEL_FITS_DIR
 from tools.fitting.observed_step_times import iter_observations
 from tools.fitting.surrogate import (
     LinearizedStep,
@@ -144,7 +145,7 @@ def test_published_runs_are_scored_with_parameters_fitted_without_their_organisa
 
 
 def test_docs_state_the_number_of_constants_fitted_to_step_times():
-    config_paths = (PUBLISHED_DIR.parent / "fits" / "kernels").glob("*.toml")
+    config_paths = KERNEL_FITS_DIR.glob("*.toml")
     fit_configs = [tomllib.loads(path.read_text("utf-8")) for path in config_paths]
     num_step_constants = sum(
         len(fit_config["steps"]["constants"]) for fit_config in fit_configs if "steps" in fit_config
