@@ -108,6 +108,18 @@ def test_wheel_includes_the_data_files(wheel_site, tmp_path):
     run_python(tmp_path, "-m", "rehearsal", "list", site=wheel_site)
 
 
+def test_wheel_leaves_out_what_only_maintainers_use(wheel_site):
+    package = wheel_site / "rehearsal"
+    for pattern in (
+        "tools",
+        "calibration/components",
+        "calibration/post_training",
+        "notebooks/*.py",
+    ):
+        assert list(ROOT.glob(pattern))
+        assert list(package.glob(pattern)) == []
+
+
 def test_notebook_from_the_wheel_runs_outside_the_checkout(wheel_site, tmp_path):
     shipped, checked_in = (
         {path.name for path in folder.glob("notebooks/*.ipynb")}
