@@ -7,7 +7,6 @@ from math import isfinite
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from rehearsal.calibration.score_files.csv_reader import CsvTable
 from rehearsal.calibration.score_files.number_parsing import (
     is_nearly_integer,
     is_number,
@@ -24,6 +23,7 @@ from rehearsal.models.integer_parsing import coerce_integer
 from rehearsal.simulator.planning.tables.value_types import format_value
 from rehearsal.simulator.planning.text.overrides import parse_value
 from rehearsal.simulator.planning.text.toml_positions import KeyPath
+from rehearsal.topologies.csv_reader import CsvTable
 from rehearsal.topologies.name_matching import format_choices, match_name
 
 _ROW_KEYS = ("id", "fit", "relative_to", "outcome")

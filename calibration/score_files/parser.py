@@ -42,7 +42,6 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from rehearsal.calibration.score_files.csv_reader import CsvTable, read_csv_table
 from rehearsal.calibration.score_files.csv_rows import parse_csv_rows
 from rehearsal.calibration.score_files.kernel_plan import is_kernel_plan
 from rehearsal.calibration.score_files.number_parsing import parse_positive
@@ -64,6 +63,7 @@ from rehearsal.simulator.planning.tables.value_types import format_value
 from rehearsal.simulator.planning.text.file_references import resolve_override_paths, resolve_paths
 from rehearsal.simulator.planning.text.parser import load_toml
 from rehearsal.simulator.planning.text.toml_positions import KeyPath
+from rehearsal.topologies.csv_reader import CsvTable, read_csv_table
 from rehearsal.topologies.long_numbers import find_long_number
 from rehearsal.topologies.name_matching import closest_name, format_choices
 from rehearsal.topologies.validation_errors import InvalidKeysError, KeyIssue, validate_section

@@ -2,8 +2,8 @@
 
 import pytest
 
-from rehearsal.calibration.score_files.csv_reader import read_csv_table
 from rehearsal.simulator.errors import PlanError
+from rehearsal.topologies.csv_reader import read_csv_table
 
 
 def _read(tmp_path, text):
