@@ -5,5 +5,6 @@ data sheets in `catalogue/`. A profile (`profile.py`, with the files in `profile
 hardware achieves; `kernel_rates/` and `layers/` supply its measured rates and fitted slowdowns.
 
 `graphs/` builds and routes networks, `node_files/` reads the topology of a node, and
-`cluster_graph.py` joins nodes and network. `units.py` and `toml_section.py` also serve plans.
+`cluster_graph.py` joins nodes and network. `units.py`, `toml_section.py`, `text_files.py`,
+`csv_reader.py` and `name_matching.py` also serve plans.
 """

@@ -63,7 +63,7 @@ from rehearsal.simulator.planning.tables.value_types import format_value
 from rehearsal.simulator.planning.text.file_references import resolve_override_paths, resolve_paths
 from rehearsal.simulator.planning.text.parser import load_toml
 from rehearsal.simulator.planning.text.toml_positions import KeyPath
-from rehearsal.topologies.csv_reader import CsvTable, read_csv_table
+from rehearsal.topologies.csv_reader import CsvError, CsvTable, read_csv_table
 from rehearsal.topologies.long_numbers import find_long_number
 from rehearsal.topologies.name_matching import closest_name, format_choices
 from rehearsal.topologies.validation_errors import InvalidKeysError, KeyIssue, validate_section
@@ -323,8 +323,12 @@ def _read_csv(path: Path, score_file_name: str) -> CsvTable:
     """Read a score file's CSV table; its errors count as those of the score file."""
     try:
         return read_csv_table(path)
-    except PlanError as error:
-        raise PlanError(error.faults, score_file_name) from None
+    except CsvError as error:
+        issues = [
+            PlanIssue("table", problem, hint, override=f"{path}:{line}:1")
+            for line, problem, hint in error.args
+        ]
+        raise PlanError(issues, score_file_name) from None
 
 
 def _check_references(context: ParseContext, rows: list[ScoreRow]) -> None:

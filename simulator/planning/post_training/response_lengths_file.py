@@ -6,7 +6,6 @@ header, every number is a length, except a first column of row numbers. A histog
 
 from __future__ import annotations
 
-import csv
 import re
 import unicodedata
 from collections.abc import Sequence
@@ -16,6 +15,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from rehearsal.simulator.planning.tables.value_types import format_value
+from rehearsal.topologies.csv_reader import CsvError, is_summary_row, split_rows
 from rehearsal.topologies.text_files import decode_text, read_bytes
 
 _MAX_FILE_SIZE = "20 MB"
@@ -23,7 +23,9 @@ _MAX_LENGTH = 1e9
 _MIN_NUMBERED_ROWS = 3
 _NUMBER = re.compile(r"[+-]?[0-9]+(\.[0-9]*)?(e[+-]?[0-9]+)?", re.IGNORECASE)
 _VALUE = re.compile(r"[\d\s,.'_e+-]+|nan|-?inf(inity)?|n/?a|null|#.*", re.IGNORECASE)
-_COMMENT = re.compile(r"#(?!N/A|[A-Z/0]+[!?]).*")  # a spreadsheet's errors are values
+# Quoted text has no comments, and a spreadsheet's errors are values.
+_COMMENT = re.compile(r'(?P<quoted>"[^"]*")|#(?!N/A|[A-Z/0]+[!?]).*')
+_QUOTED = re.compile(r'"[^"]*"')
 _THOUSANDS = re.compile(r"([1-9][0-9]{0,2})[,'_\s]([0-9]{3}(\.0+)?)")
 _LIKELY_THOUSANDS = re.compile(r"(?<![0-9,])[1-9][0-9]?,[0-9]{3}(?!,?[0-9])")
 _LENGTH_NAME = re.compile(r"len|token", re.IGNORECASE)
@@ -39,7 +41,6 @@ _ROW_NAME = re.compile(
 )
 """Columns that describe one response, and so cannot count responses."""
 _HISTOGRAM = "it looks like a histogram, but each response needs its own row"
-_SUMMARY_NAME = re.compile(r"(total|sum|mean|average):?", re.IGNORECASE)
 
 
 class _Row(NamedTuple):
@@ -58,8 +59,9 @@ def read_response_lengths(path: str) -> Sequence[int]:
         return _parse_lengths(decode_text(read_bytes(Path(path), _MAX_FILE_SIZE)))
     except OSError as error:
         raise ValueError(error.strerror or str(error)) from None
-    except csv.Error:
-        raise ValueError("it is not a text file") from None
+    except CsvError as error:
+        (issue,) = error.args
+        raise ValueError(f"line {issue.line} {issue.problem}") from None
 
 
 @lru_cache(maxsize=2)
@@ -88,17 +90,24 @@ def _parse_lengths(text: str) -> Sequence[int]:
 
 
 def _split_rows(text: str) -> list[_Row]:
-    """Split the lines that have content at the first delimiter that they contain."""
+    """Return the rows of a CSV table, or of a list or table that is printed with spaces or bars."""
+    text = _COMMENT.sub(r"\g<quoted>", "\n".join(text.splitlines()))
+    lines = [*map(_to_csv_line, text.split("\n"))]
     rows = []
-    for line_number, line in enumerate(text.splitlines(), start=1):
-        content = re.sub(r"[\[\]]", " ", _COMMENT.sub("", line)).strip(" |")
-        unquoted = re.sub(r'"[^"]*"', "", content)
-        delimiter = next((mark for mark in "\t;|," if mark in unquoted), " ")
-        (cells,) = csv.reader([content], delimiter=delimiter, skipinitialspace=True)
-        cells = [cell.strip() for cell in cells]
-        if re.search(r"\w", content) and not _SUMMARY_NAME.fullmatch(cells[0]):
-            rows.append(_Row(line_number, content.strip(), cells))
+    for line_number, cells in split_rows("\n".join(lines)):
+        line = lines[line_number - 1].strip()
+        values = line.split() if cells == [line] else cells
+        if re.search(r"\w", "".join(values)) and not is_summary_row(values, has_names=False):
+            rows.append(_Row(line_number, line, values))
     return rows
+
+
+def _to_csv_line(line: str) -> str:
+    """Remove a list's brackets, and put tabs for Markdown's bars and R's spaces between cells."""
+    line = re.sub(r"[\[\]]", " ", line).strip(" |")
+    if '"' in line and not re.search("[\t;,|]", _QUOTED.sub("", line)):
+        return "\t".join(re.findall(rf"{_QUOTED.pattern}|\S+", line))
+    return "\t".join(cell.strip(" ") for cell in line.split("|"))
 
 
 def _is_heading(row: _Row) -> bool:

@@ -7,7 +7,7 @@ import pytest
 from rehearsal import Plan
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.text.parser import check_plan_size
-from rehearsal.topologies.csv_reader import read_csv_table
+from rehearsal.topologies.csv_reader import CsvError, read_csv_table
 from rehearsal.topologies.graphs.network import GraphError
 from rehearsal.topologies.graphs.network_file_loader import from_file
 from rehearsal.topologies.profile_file import UnknownProfileError, load_profile
@@ -91,5 +91,5 @@ def test_oversized_calibration_profiles_and_csv_files_are_rejected(tmp_path):
     with pytest.raises(UnknownProfileError, match="larger than 10 MB"):
         load_profile(str(profile_path))
     csv_path.write_text("id\n" + "1\n" * 100_000)
-    with pytest.raises(PlanError, match="more than 100,000 lines"):
+    with pytest.raises(CsvError, match="more than 100,000 lines"):
         read_csv_table(csv_path)

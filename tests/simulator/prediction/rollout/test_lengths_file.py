@@ -31,6 +31,10 @@ def read(tmp_path):
         "1\t1124\n2\t727\n3\t2445",
         "   prompt  completion\n0  90  1124\n1  80  727\n2  70  2445",
         "Lengths of run 7\n\nid;prompt_len;response_len\na;9;1124\nb;8;727\nc;7;2445\nSum;24;4296",
+        "id,length\na,1124\nb,727\nc,2445\nMedian,1124\nGrand total,4296",
+        'length,text\n1124,"# A, b\n9"\n727,"""c"""\n2445,d',
+        '"prompt" "response"\n"1" 90 1124\n"2" 80 727\n"3" 70 2445',
+        "| id | length |\n|---|---|\n| a | 1124 |\n| b | 727 |\n| c | 2445 |",
         "tokens,reward\n1124,0.5\n727,1\n2445,0",
     ],
 )
