@@ -18,6 +18,8 @@ from rehearsal.topologies.text_files import NotTextError, decode_text, read_byte
 _MAX_FILE_SIZE = "32 MB"
 _MAX_LINES = 100_000  # that many rows take an hour to predict
 _SAMPLE_LENGTH = 100_000  # characters that decide the delimiter
+# A hint for Excel, or the fence of a table that was pasted from Markdown.
+_MARKUP_LINE = re.compile(r"^(sep=.|```\w*)(?=\r?$)", re.MULTILINE)
 _DECIMAL_COMMA = re.compile(r"-?(\d+|\d{1,3}(\.\d{3})+),\d+")
 _TOTAL_LABELS = ("total", "totals", "grand total", "subtotal")
 _STATISTIC_LABELS = ("sum", "average", "mean", "median")
@@ -85,7 +87,7 @@ def split_rows(text: str) -> list[tuple[int, list[str]]]:
     Raises:
         CsvError: A quotation mark is misplaced, or a cell is too long.
     """
-    text = re.sub(r"\Asep=.(?=\r?\n)", "", text)  # a hint for Excel
+    text = _MARKUP_LINE.sub("", text)
     lines = io.StringIO(text, newline="")
     reader = csv.reader(
         lines, delimiter=_detect_delimiter(text), skipinitialspace=True, strict=True

@@ -27,6 +27,7 @@ def test_title_rows_above_the_header_are_skipped(tmp_path, title_rows):
         "run,time\ra,1.5\r",
         "sep=;\nrun;time\na;1,5\n",
         "Our runs\nrun;time\na;1,5\n;\nTotal;1,5\n",
+        "```csv\nrun,time\na,1.5\n```",
         "run\ttime\na\t1.5",
         '"run", "time"\n\n"a", "1.5"\n',
     ],
