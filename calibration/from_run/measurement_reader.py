@@ -125,6 +125,8 @@ def _read_file(path: Path, plan: ResolvedPlan, num_steps: int | None) -> RunMeas
     except (OSError, EOFError, zlib.error) as error:
         reason = getattr(error, "strerror", None) or error
         raise UnusableMeasurementError(f"cannot be read: {reason}", "") from None
+    if content.startswith(bytes(4)):  # as a log does that was truncated while its job ran
+        raise UnusableMeasurementError("starts with zero bytes", "remove them with tr -d '\\0'")
     text = decode_text(content, errors="replace")
     is_json = _JSON_START.match(text)
     if is_json and ('"traceEvents"' in text or "[" in is_json[0]):

@@ -154,6 +154,7 @@ def test_log_that_contradicts_the_plan_is_rejected(tmp_path: Path, line: str, me
     ("log", "message"),
     [
         ("", "has no step times"),
+        ("\0" * 8 + megatron_line(1, 9000), "starts with zero bytes"),
         (megatron_line(1, 9000), "only one logged step"),
         (megatron_line(1, 9000, 32) + megatron_line(2, 900, 32), "global batch size 32"),
     ],
