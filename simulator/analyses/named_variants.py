@@ -20,8 +20,8 @@ from rehearsal.simulator.planning.text.argument_names import (
 )
 from rehearsal.simulator.planning.text.file_references import resolve_override_paths
 from rehearsal.simulator.planning.text.overrides import Overrides, to_overrides
-from rehearsal.simulator.planning.text.suggestions import unknown_dotted_key_issue
 from rehearsal.simulator.planning.text.swept_values import parse_swept_values
+from rehearsal.simulator.planning.text.unknown_keys import unknown_dotted_key_issue
 from rehearsal.simulator.planning.variants import Variant
 
 PLAN_KEY = "plan"

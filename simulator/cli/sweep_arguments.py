@@ -54,7 +54,7 @@ def _iter_key_issues(
 ) -> Iterator[PlanIssue]:
     from rehearsal.simulator.planning.parallelism_kinds import KIND_KEY
     from rehearsal.simulator.planning.tables.short_keys import is_plan_key
-    from rehearsal.simulator.planning.text.suggestions import unknown_dotted_key_issue
+    from rehearsal.simulator.planning.text.unknown_keys import unknown_dotted_key_issue
     from rehearsal.simulator.primitives.scheme_functions.function import supplied_names
 
     for index, key in enumerate(keys):

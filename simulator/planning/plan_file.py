@@ -48,8 +48,8 @@ from rehearsal.simulator.planning.text.parser import (
     parse_sections,
 )
 from rehearsal.simulator.planning.text.short_toml import to_short_toml
-from rehearsal.simulator.planning.text.suggestions import unknown_dotted_key_issue
 from rehearsal.simulator.planning.text.toml_writer import to_written_tables
+from rehearsal.simulator.planning.text.unknown_keys import unknown_dotted_key_issue
 from rehearsal.simulator.primitives.scheme_functions.function import SchemeFunction
 from rehearsal.simulator.process.atomic_write import write_text
 from rehearsal.topologies.text_files import PinnedFile, ignore_pinned_files

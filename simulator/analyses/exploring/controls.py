@@ -19,7 +19,7 @@ from rehearsal.simulator.planning.tables.short_keys import (
 from rehearsal.simulator.planning.tables.synchronization_schemes import Scheme
 from rehearsal.simulator.planning.tables.value_types import RECOMPUTE_MODES, Precision, Schedule
 from rehearsal.simulator.planning.text.argument_names import expand_gpus, resolve_key
-from rehearsal.simulator.planning.text.suggestions import unknown_dotted_key_issue
+from rehearsal.simulator.planning.text.unknown_keys import unknown_dotted_key_issue
 from rehearsal.simulator.prediction.assumptions.load_balancing import has_switch_tiers
 from rehearsal.topologies import catalogue
 

@@ -41,7 +41,7 @@ from rehearsal.simulator.planning.tables.short_keys import expand_value_key, is_
 from rehearsal.simulator.planning.text.builtin_types import to_builtin_types
 from rehearsal.simulator.planning.text.overrides import apply_overrides, overrides_from_mapping
 from rehearsal.simulator.planning.text.size_overrides import count_nodes
-from rehearsal.simulator.planning.text.suggestions import unknown_dotted_key_issue
+from rehearsal.simulator.planning.text.unknown_keys import unknown_dotted_key_issue
 from rehearsal.simulator.planning.variants import (
     BATCH_KEY,
     CLUSTER_SIZE_KEYS,

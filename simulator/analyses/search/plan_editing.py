@@ -33,9 +33,9 @@ from rehearsal.simulator.planning.text.overrides import (
     nest_overrides,
     overrides_from_mapping,
 )
-from rehearsal.simulator.planning.text.suggestions import join_key
 from rehearsal.simulator.planning.text.toml_positions import split_key
 from rehearsal.simulator.planning.text.toml_writer import to_written_tables
+from rehearsal.simulator.planning.text.unknown_keys import join_key
 from rehearsal.simulator.planning.variants import GPUS_KEY, GROUPS_KEY
 
 _DEFAULT_SETTINGS = Layout(1, 1, 1, 1, 1, 1, 1, batch_balance="even").settings

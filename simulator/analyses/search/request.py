@@ -30,7 +30,7 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.tables.parallelism import SIZE_NAMES
 from rehearsal.simulator.planning.tables.section_registry import plan_keys
-from rehearsal.simulator.planning.text.suggestions import unknown_dotted_key_issue
+from rehearsal.simulator.planning.text.unknown_keys import unknown_dotted_key_issue
 from rehearsal.simulator.prediction.memory_savers import LOSS_KEYS, SAVER_KEYS
 from rehearsal.simulator.prediction.sweeping.cache import SharedResults
 from rehearsal.topologies.moe_software import DEEPEP_DISPATCHERS

@@ -30,11 +30,6 @@ from rehearsal.simulator.planning.text.overrides import (
     apply_overrides,
     attribute_to_overrides,
 )
-from rehearsal.simulator.planning.text.suggestions import (
-    guess_intended_key,
-    join_key,
-    unknown_key_issue,
-)
 from rehearsal.simulator.planning.text.synonyms import value_for_synonym
 from rehearsal.simulator.planning.text.toml_positions import (
     KeyPath,
@@ -42,6 +37,11 @@ from rehearsal.simulator.planning.text.toml_positions import (
     build_key_locator,
     explain_syntax_error,
     split_key,
+)
+from rehearsal.simulator.planning.text.unknown_keys import (
+    guess_intended_key,
+    join_key,
+    unknown_key_issue,
 )
 from rehearsal.simulator.planning.text.validation_messages import (
     allowed_values,

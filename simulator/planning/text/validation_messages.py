@@ -21,12 +21,12 @@ from rehearsal.simulator.planning.tables.value_types import (
     UNSUPPORTED_VALUES,
     format_value,
 )
-from rehearsal.simulator.planning.text.suggestions import (
+from rehearsal.simulator.planning.text.synonyms import value_for_synonym
+from rehearsal.simulator.planning.text.unknown_keys import (
     intended_key_at,
     join_key,
     unknown_key_issue,
 )
-from rehearsal.simulator.planning.text.synonyms import value_for_synonym
 from rehearsal.topologies.name_matching import MAX_LISTED_CHOICES, format_choices
 from rehearsal.topologies.validation_errors import explain_error
 
