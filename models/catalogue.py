@@ -41,10 +41,10 @@ from rehearsal.models.overrides import (
     override_shape,
     required_keys,
 )
-from rehearsal.models.transformer_layers.transformer import Family as TransformerFamily
 from rehearsal.models.transformer_layers.transformer import build_transformer
 from rehearsal.models.transformer_layers.transformer_shape import Kernels as TransformerKernels
 from rehearsal.models.transformer_layers.transformer_shape import PatchedKernels
+from rehearsal.models.transformer_layers.transformer_traits import Family as TransformerFamily
 
 MLP_KEYS = ("widths",)
 LSTM_KEYS = ("layers", "hidden", "sequence_length", "vocabulary")

@@ -20,7 +20,8 @@ from benchmarks import build_parser
 from benchmarks.real_runs.emulated_torchrun import start_torchrun
 from rehearsal import Plan, simulate
 from rehearsal.calibration.backend.plan_support.plan_as_run import plan_for_backend
-from rehearsal.calibration.backend.runner import RunOptions, run
+from rehearsal.calibration.backend.run_options import RunOptions
+from rehearsal.calibration.backend.runner import run
 from rehearsal.calibration.backend.timed.runner import create_network
 from rehearsal.simulator.prediction.resolve import resolve_plan
 

@@ -17,7 +17,7 @@ from benchmarks import build_parser
 from rehearsal import Plan, PlanError
 from rehearsal.calibration.backend.plan_support.plan_checks import check_runnable
 from rehearsal.calibration.backend.plan_support.plan_key_support import apply_backend_overrides
-from rehearsal.calibration.backend.runner import RunOptions
+from rehearsal.calibration.backend.run_options import RunOptions
 from rehearsal.calibration.backend.validating.validation import predict_and_run
 from rehearsal.calibration.machine.calibrate import calibrate
 from rehearsal.simulator.prediction.resolve import resolve_plan

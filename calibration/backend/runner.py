@@ -96,8 +96,6 @@ from rehearsal.simulator.prediction.runs.scheme_recording import record_scheme
 from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.topologies.units import Seconds
 
-__all__ = ["PreparedRun", "RunOptions", "predict_for_backend", "prepare_run", "run"]
-
 OnProgress = Callable[[str], None]
 
 

@@ -23,9 +23,8 @@ from pydantic import Field
 
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.tables.value_types import format_value
 from rehearsal.topologies.name_matching import format_choices
-from rehearsal.topologies.toml_section import Section
+from rehearsal.topologies.toml_section import Section, format_value
 from rehearsal.topologies.validation_errors import InvalidKeysError, validate_section
 
 

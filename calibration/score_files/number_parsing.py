@@ -6,7 +6,7 @@ import math
 import re
 import sys
 
-from rehearsal.simulator.planning.tables.value_types import format_value
+from rehearsal.topologies.toml_section import format_value
 from rehearsal.topologies.units import UnitError, parse_quantity
 
 _NUMBER = re.compile(r"[\d._]+(?:[eE][-+]?\d+)?")

@@ -10,9 +10,9 @@ from rehearsal.calibration.score_files.schema import ScoreTables
 from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.planning.tables.key_aliases import canonical_key
 from rehearsal.simulator.planning.tables.section_registry import plan_keys
-from rehearsal.simulator.planning.tables.value_types import format_value
 from rehearsal.simulator.planning.text.toml_positions import KeyPath, build_key_locator
 from rehearsal.topologies.name_matching import format_choices
+from rehearsal.topologies.toml_section import format_value
 from rehearsal.topologies.validation_errors import KeyIssue
 
 

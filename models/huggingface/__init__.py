@@ -18,6 +18,5 @@ the models that it builds, and with published checkpoints.
 """
 
 from rehearsal.models.huggingface.config_parser import build_from_config
-from rehearsal.models.huggingface.model_types import MODEL_TYPES
 
-__all__ = ["MODEL_TYPES", "build_from_config"]
+__all__ = ["build_from_config"]

@@ -5,9 +5,10 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from rehearsal.models.huggingface.config import HfConfig
-from rehearsal.models.transformer_layers.transformer_shape import Family, TransformerShape
+from rehearsal.models.transformer_layers.transformer_shape import TransformerShape
 from rehearsal.models.transformer_layers.transformer_traits import (
     TRAITS_BY_FAMILY,
+    Family,
     TransformerTraits,
 )
 

@@ -16,12 +16,7 @@ from rehearsal.models.operators.locally_connected import LocallyConnected
 from rehearsal.models.operators.lstm import Lstm
 from rehearsal.models.operators.matmul import BatchedMatmul, Linear
 from rehearsal.models.operators.operator import Operator, ParameterFree, Split, num_shards
-from rehearsal.models.operators.spatial_sharding import (
-    RankGrid,
-    SlidingWindow,
-    Window,
-    build_rank_grid,
-)
+from rehearsal.models.operators.spatial_sharding import SlidingWindow, Window, build_rank_grid
 
 __all__ = [
     "BatchedMatmul",
@@ -35,7 +30,6 @@ __all__ = [
     "Lstm",
     "Operator",
     "ParameterFree",
-    "RankGrid",
     "SlidingWindow",
     "Split",
     "Window",

@@ -54,9 +54,7 @@ from rehearsal.models.transformer_layers.transformer_elementwise import (
     build_swiglu,
     build_weightless_norm,
 )
-from rehearsal.models.transformer_layers.transformer_shape import Family, TransformerShape
-
-__all__ = ["Family", "TransformerShape", "build_transformer"]
+from rehearsal.models.transformer_layers.transformer_shape import TransformerShape
 
 _BERT_HEAD_INPUTS: OperatorInputs = {"pooler": (FIRST_TOKEN,), "mlm transform": (LAYER_INPUT,)}
 

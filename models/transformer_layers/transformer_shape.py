@@ -19,26 +19,6 @@ from rehearsal.models.transformer_layers.transformer_traits import (
 )
 from rehearsal.models.transformer_layers.vision_shape import IdleEncoder, VisionShape
 
-__all__ = [
-    "HF_KERNELS",
-    "HF_MODULE_KERNELS",
-    "UNFUSED_BACKENDS",
-    "AttentionKind",
-    "BlockKind",
-    "CompressedAttentionShape",
-    "ConnectionShape",
-    "Family",
-    "IndexerShape",
-    "Kernels",
-    "LossPrecision",
-    "MlaShape",
-    "MoeShape",
-    "NgramShape",
-    "PatchedKernels",
-    "Task",
-    "TransformerShape",
-]
-
 AttentionKind = Literal["materialized", "flash", "masked"]
 LossPrecision = Literal["fp32", "bf16", "fp16"]
 Task = Literal["language-modeling", "sequence-classification", "token-classification"]

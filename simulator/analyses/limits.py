@@ -9,13 +9,13 @@ from typing import NamedTuple
 from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.planning.hardware.node_devices import count_nodes_by_device
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.tables.value_types import format_value
 from rehearsal.simulator.prediction.budget.price_and_power import (
     list_unpriced_devices,
     mean_device_power,
     mean_device_price,
 )
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint, get_run
+from rehearsal.topologies.toml_section import format_value
 from rehearsal.topologies.units import (
     Ratio,
     UnitError,

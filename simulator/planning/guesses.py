@@ -16,13 +16,14 @@ from rehearsal.simulator.planning.tables.profile_networks import (
     find_stated_network,
     load_measured_networks,
 )
-from rehearsal.simulator.planning.tables.section import Section, SizedSection
+from rehearsal.simulator.planning.tables.section import SizedSection
 from rehearsal.simulator.planning.text.size_overrides import count_nodes
 from rehearsal.simulator.planning.text.toml_positions import split_key
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.device_file import UnknownHardwareError
 from rehearsal.topologies.hardware import Device
 from rehearsal.topologies.measured_networks import MeasuredNetwork
+from rehearsal.topologies.toml_section import Section
 
 LINK_KEY = "cluster.network.link"
 NICS_KEY = "cluster.network.nics_per_node"

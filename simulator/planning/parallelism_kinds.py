@@ -18,9 +18,8 @@ from rehearsal.simulator.planning.rules.model import check_model
 from rehearsal.simulator.planning.rules.sharding import has_effect_at_zero_stage
 from rehearsal.simulator.planning.tables.model import ModelSection
 from rehearsal.simulator.planning.tables.parallelism import ALL, SIZE_NAMES, ParallelismSection
-from rehearsal.simulator.planning.tables.section import Section
-from rehearsal.simulator.planning.tables.value_types import format_value
 from rehearsal.topologies.name_matching import format_choices
+from rehearsal.topologies.toml_section import Section, format_value
 
 KIND_KEY = "parallelism"
 KINDS: Mapping[str, Mapping[str, Any]] = {

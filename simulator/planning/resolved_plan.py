@@ -34,18 +34,15 @@ from rehearsal.simulator.planning.specs.sharding import (
     ShardingConfig,
     build_sharding_config,
 )
-from rehearsal.simulator.planning.tables.section_registry import (
-    BatchSection,
-    ClusterSection,
-    DeviceStepSection,
-    ModelSection,
-    ParallelismSection,
-    RolloutSection,
-    RunSection,
-    StageTimesSection,
-    SynchronizationSection,
-    TrainingSection,
-)
+from rehearsal.simulator.planning.tables.batch import BatchSection
+from rehearsal.simulator.planning.tables.cluster import ClusterSection
+from rehearsal.simulator.planning.tables.measured_times import DeviceStepSection, StageTimesSection
+from rehearsal.simulator.planning.tables.model import ModelSection
+from rehearsal.simulator.planning.tables.parallelism import ParallelismSection
+from rehearsal.simulator.planning.tables.rollout import RolloutSection
+from rehearsal.simulator.planning.tables.run import RunSection
+from rehearsal.simulator.planning.tables.synchronization import SynchronizationSection
+from rehearsal.simulator.planning.tables.training import TrainingSection
 from rehearsal.simulator.planning.work_split import WorkSplit
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.profile import Profile

@@ -7,33 +7,9 @@ Start with `network.py`, the graph itself, and `routed_network.py`, which adds r
 these and places its nodes on the hosts.
 """
 
-from rehearsal.topologies.graphs.network import (
-    Cable,
-    GraphError,
-    Network,
-    PartitionError,
-    build_network,
-)
+from rehearsal.topologies.graphs.network import GraphError, Network, PartitionError
 from rehearsal.topologies.graphs.route_table import Routes
 from rehearsal.topologies.graphs.routing import compute_routes
-from rehearsal.topologies.graphs.topology_metrics import TopologyMetrics, compute_metrics
-from rehearsal.topologies.graphs.topology_registry import (
-    NETWORK_FAMILIES,
-    build_topology,
-    describe_topologies,
-)
+from rehearsal.topologies.graphs.topology_registry import build_topology
 
-__all__ = [
-    "NETWORK_FAMILIES",
-    "Cable",
-    "GraphError",
-    "Network",
-    "PartitionError",
-    "Routes",
-    "TopologyMetrics",
-    "build_network",
-    "build_topology",
-    "compute_metrics",
-    "compute_routes",
-    "describe_topologies",
-]
+__all__ = ["GraphError", "Network", "PartitionError", "Routes", "build_topology", "compute_routes"]

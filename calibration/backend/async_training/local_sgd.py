@@ -26,7 +26,7 @@ from rehearsal.calibration.backend.async_training.shard_ownership import (
 from rehearsal.calibration.backend.compression.delta_all_reduce import start_payload_all_reduce
 from rehearsal.calibration.backend.compression.reductions import PendingReduction
 from rehearsal.calibration.backend.parallelism.ddp import ReplicaGroup
-from rehearsal.simulator.planning.tables.section_registry import SynchronizationSection
+from rehearsal.simulator.planning.tables.synchronization import SynchronizationSection
 from rehearsal.simulator.planning.tables.synchronization_schemes import (
     OUTER_LEARNING_RATE,
     OUTER_MOMENTUM,

@@ -9,7 +9,7 @@ import time
 
 from typing_extensions import override
 
-from rehearsal.simulator.planning.tables.section_registry import SynchronizationSection
+from rehearsal.simulator.planning.tables.synchronization import SynchronizationSection
 from rehearsal.topologies.units import Seconds
 
 

@@ -9,15 +9,7 @@ Start with `model_module.py`, which builds a model or a pipeline stage from the 
 """
 
 from rehearsal.calibration.backend.models.layer import LayerModule
-from rehearsal.calibration.backend.models.model_module import (
-    ModelModule,
-    StageModule,
-    build_module,
-    materialize_module,
-    set_token_positions,
-    tie_weights,
-)
-from rehearsal.calibration.backend.models.registry import UnsupportedOperatorError
+from rehearsal.calibration.backend.models.model_module import ModelModule, StageModule, build_module
 from rehearsal.calibration.backend.models.synthetic_batch import (
     get_loss_function,
     make_random_batch,
@@ -27,11 +19,7 @@ __all__ = [
     "LayerModule",
     "ModelModule",
     "StageModule",
-    "UnsupportedOperatorError",
     "build_module",
     "get_loss_function",
     "make_random_batch",
-    "materialize_module",
-    "set_token_positions",
-    "tie_weights",
 ]

@@ -10,6 +10,5 @@ the update rule of each synchronization scheme. `learning_result.py` is the resu
 
 from rehearsal.simulator.analyses.learning.learn import learn
 from rehearsal.simulator.analyses.learning.learning_result import Learning
-from rehearsal.simulator.analyses.learning.training_task import Hyperparameters
 
-__all__ = ["Hyperparameters", "Learning", "learn"]
+__all__ = ["Learning", "learn"]

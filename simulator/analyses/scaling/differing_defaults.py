@@ -18,7 +18,6 @@ from rehearsal.simulator.planning.guesses import NICS_KEY
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.default_nics import count_common_nics
 from rehearsal.simulator.planning.tables.key_aliases import display_key, shortest_name
-from rehearsal.simulator.planning.tables.section import Section
 from rehearsal.simulator.planning.text.toml_writer import toml_value
 from rehearsal.simulator.planning.variants import Variant
 from rehearsal.simulator.prediction.assumptions.listing import list_implied_defaults
@@ -31,6 +30,7 @@ from rehearsal.simulator.prediction.sweeping.methods import predict_metrics
 from rehearsal.simulator.prediction.sweeping.points import PointMetrics, get_run
 from rehearsal.simulator.process.progress import show_elapsed_time
 from rehearsal.topologies import catalogue
+from rehearsal.topologies.toml_section import Section
 from rehearsal.topologies.units import Ratio
 
 _MIN_EFFECT: Ratio = 1.05

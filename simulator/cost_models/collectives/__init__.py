@@ -5,17 +5,8 @@ are routed on a graph and which real runs execute. Start with `algorithm_registr
 all algorithms. `rounds.py` defines a schedule, and `rings.py` has the simplest ones.
 """
 
-from rehearsal.simulator.cost_models.collectives.algorithm import (
-    CollectiveAlgorithm,
-    CollectivePattern,
-)
+from rehearsal.simulator.cost_models.collectives.algorithm import CollectivePattern
 from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
-from rehearsal.simulator.cost_models.collectives.options import DEFAULT_OPTIONS, CollectiveOptions
+from rehearsal.simulator.cost_models.collectives.options import CollectiveOptions
 
-__all__ = [
-    "COLLECTIVE_ALGORITHMS",
-    "DEFAULT_OPTIONS",
-    "CollectiveAlgorithm",
-    "CollectiveOptions",
-    "CollectivePattern",
-]
+__all__ = ["COLLECTIVE_ALGORITHMS", "CollectiveOptions", "CollectivePattern"]

@@ -19,7 +19,6 @@ message (`per_message_simulation.py`). The modules named after solvers are faste
 same rates.
 """
 
-from rehearsal.simulator.engines.network.fair_rates import Flows, fair_rates
 from rehearsal.simulator.engines.network.fluid import FluidNetwork
 from rehearsal.simulator.engines.network.ring_order import RingOrder, best_ring_order, ring_load
 from rehearsal.simulator.engines.network.router import Router
@@ -27,12 +26,10 @@ from rehearsal.simulator.engines.network.traffic import CpuCost, Traffic
 
 __all__ = [
     "CpuCost",
-    "Flows",
     "FluidNetwork",
     "RingOrder",
     "Router",
     "Traffic",
     "best_ring_order",
-    "fair_rates",
     "ring_load",
 ]

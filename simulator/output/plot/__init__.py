@@ -15,12 +15,11 @@ from rehearsal.simulator.output.plot.network_plot import (
     plot_network,
     plot_topologies,
 )
-from rehearsal.simulator.output.plot.style import UnknownFormat, check_format
+from rehearsal.simulator.output.plot.style import check_format
 from rehearsal.simulator.output.plot.timeline import plot_timeline
 
 __all__ = [
     "NoNetwork",
-    "UnknownFormat",
     "check_format",
     "check_network",
     "plot_breakdown",

@@ -11,11 +11,11 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.planning.tables.key_aliases import shortest_name
 from rehearsal.simulator.planning.tables.own_graphs import number_namesakes
-from rehearsal.simulator.planning.tables.value_types import format_value
 from rehearsal.simulator.prediction.results.step_breakdown import Breakdown
 from rehearsal.simulator.prediction.step.job import Job
 from rehearsal.simulator.primitives.workload import SimulatedRank
 from rehearsal.topologies.hardware import Device
+from rehearsal.topologies.toml_section import format_value
 from rehearsal.topologies.units import Seconds
 
 MIN_VISIBLE_FRACTION = 5e-4

@@ -14,10 +14,8 @@ from rehearsal.simulator.output.reporting.labels import (
     device_noun,
     list_components,
 )
-from rehearsal.simulator.output.reporting.oom_advice import format_oom_hint
 from rehearsal.simulator.output.reporting.summary import (
     format_heading,
-    format_memory_fit,
     format_summary,
     list_memory_advice,
 )
@@ -33,8 +31,6 @@ from rehearsal.simulator.prediction.assumptions.topology_parameters import (
 from rehearsal.simulator.prediction.results.phased_step import PHASE_LABELS
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.topologies.units import Ratio, format_memory, format_quantity
-
-__all__ = ["format_heading", "format_memory_fit", "format_oom_hint", "text_report"]
 
 _BAR_WIDTH = 7
 _PARTIAL_BLOCKS = " ▏▎▍▌▋▊▉"

@@ -15,7 +15,7 @@ from rehearsal.topologies.units import (
 )
 
 if TYPE_CHECKING:
-    from rehearsal.simulator.planning.tables.section_registry import RunSection
+    from rehearsal.simulator.planning.tables.run import RunSection
     from rehearsal.simulator.prediction.budget.run_cost import RunCost
 
 

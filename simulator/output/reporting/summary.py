@@ -60,7 +60,7 @@ from rehearsal.simulator.planning.hardware.node_devices import (
 from rehearsal.simulator.planning.model_setup.layer_settings import format_layer_rule
 from rehearsal.simulator.planning.model_setup.model_builder import materializes_attention_scores
 from rehearsal.simulator.planning.precision.low_precision import LOW_PRECISION_FORMATS
-from rehearsal.simulator.planning.tables.section_registry import ParallelismSection
+from rehearsal.simulator.planning.tables.parallelism import ParallelismSection
 from rehearsal.simulator.prediction.assumptions.plan_defaults import iter_automatic_choices
 from rehearsal.simulator.prediction.intervals.calibration_narrowing import get_calibration_runs
 from rehearsal.simulator.prediction.intervals.draw_range import describe_draws, label_draws

@@ -29,11 +29,9 @@ from rehearsal.simulator.planning.model_setup.model_builder import build_model
 from rehearsal.simulator.planning.model_setup.replicated_layers import with_replicated_layers
 from rehearsal.simulator.planning.model_setup.transformers_tp import with_tp_plan
 from rehearsal.simulator.planning.post_training.objectives import Role
-from rehearsal.simulator.planning.tables.section_registry import (
-    ModelSection,
-    ParallelismSection,
-    TrainingSection,
-)
+from rehearsal.simulator.planning.tables.model import ModelSection
+from rehearsal.simulator.planning.tables.parallelism import ParallelismSection
+from rehearsal.simulator.planning.tables.training import TrainingSection
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.hardware import FULL_PRECISIONS
 

@@ -7,11 +7,9 @@ from math import gcd
 from typing import Any
 
 from rehearsal.simulator.planning.hardware.nvlink_domains import nodes_per_domain
-from rehearsal.simulator.planning.tables.section_registry import (
-    ClusterSection,
-    ParallelismSection,
-    TrainingSection,
-)
+from rehearsal.simulator.planning.tables.cluster import ClusterSection
+from rehearsal.simulator.planning.tables.parallelism import ParallelismSection
+from rehearsal.simulator.planning.tables.training import TrainingSection
 from rehearsal.topologies.device_file import UnknownHardwareError
 from rehearsal.topologies.moe_software import DEEPEP_DISPATCHERS
 

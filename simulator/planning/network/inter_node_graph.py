@@ -21,12 +21,12 @@ from rehearsal.simulator.planning.network.topology_defaults import (
 from rehearsal.simulator.planning.tables.cluster import ClusterSection, NetworkSection
 from rehearsal.simulator.planning.tables.network_value_types import Cable, Endpoint
 from rehearsal.simulator.planning.tables.own_graphs import OwnGraph
-from rehearsal.simulator.planning.tables.value_types import format_value
 from rehearsal.topologies.graphs.cable_names import list_vertex_names
 from rehearsal.topologies.graphs.network import GraphError, Network
 from rehearsal.topologies.graphs.network_file_loader import graph_to_network, read_edge_table
 from rehearsal.topologies.graphs.topology_registry import build_topology, get_network_parameters
 from rehearsal.topologies.name_matching import closest_name
+from rehearsal.topologies.toml_section import format_value
 from rehearsal.topologies.units import BytesPerSecond, Seconds
 
 RAIL_OPTIMIZED = "rail-optimized"

@@ -21,7 +21,8 @@ from rehearsal.simulator.planning.network.neighbor_graphs import build_neighbor_
 from rehearsal.simulator.planning.network.sites import PlacedPlan
 from rehearsal.simulator.planning.network.worker_layout import place_servers
 from rehearsal.simulator.planning.post_training.rollout_layout import trainer_cluster
-from rehearsal.simulator.planning.tables.section_registry import BatchSection, RolloutSection
+from rehearsal.simulator.planning.tables.batch import BatchSection
+from rehearsal.simulator.planning.tables.rollout import RolloutSection
 from rehearsal.simulator.primitives.scheme_functions.function import SchemeFunction
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray
 from rehearsal.topologies.units import Count

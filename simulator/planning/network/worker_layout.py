@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
-from rehearsal.simulator.planning.tables.section_registry import ParallelismSection
+from rehearsal.simulator.planning.tables.parallelism import ParallelismSection
 from rehearsal.topologies.hardware import Cluster
 
 

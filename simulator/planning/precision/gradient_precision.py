@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-from rehearsal.simulator.planning.tables.section_registry import (
-    BatchSection,
-    ParallelismSection,
-    TrainingSection,
-)
+from rehearsal.simulator.planning.tables.batch import BatchSection
+from rehearsal.simulator.planning.tables.parallelism import ParallelismSection
+from rehearsal.simulator.planning.tables.training import TrainingSection
 
 
 def resolve_gradient_precision(

@@ -16,7 +16,7 @@ from rehearsal.simulator.planning.rules.background_traffic import (
 from rehearsal.simulator.planning.rules.network import check_network, num_network_nodes
 from rehearsal.simulator.planning.rules.node_topology import check_node_topology
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
-from rehearsal.simulator.planning.tables.value_types import MAX_DEVICES, format_value
+from rehearsal.simulator.planning.tables.value_types import MAX_DEVICES
 from rehearsal.simulator.planning.text.toml_positions import (
     build_key_locator,
     explain_syntax_error,
@@ -36,6 +36,7 @@ from rehearsal.topologies.profile_file import (
     load_profile,
     profile_names,
 )
+from rehearsal.topologies.toml_section import format_value
 from rehearsal.topologies.validation_errors import InvalidFileError
 
 _GROUPS_KEY = "cluster.groups"

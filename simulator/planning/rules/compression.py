@@ -7,12 +7,10 @@ from typing import get_args
 
 from rehearsal.simulator.cost_models.collectives.algorithm_choice import UNNAMED_ALGORITHMS
 from rehearsal.simulator.errors import PlanIssue
-from rehearsal.simulator.planning.tables.section_registry import (
-    ClusterSection,
-    ParallelismSection,
-    SynchronizationSection,
-    TrainingSection,
-)
+from rehearsal.simulator.planning.tables.cluster import ClusterSection
+from rehearsal.simulator.planning.tables.parallelism import ParallelismSection
+from rehearsal.simulator.planning.tables.synchronization import SynchronizationSection
+from rehearsal.simulator.planning.tables.training import TrainingSection
 from rehearsal.simulator.planning.tables.value_types import (
     CAST_COMPRESSIONS,
     Compression,

@@ -9,10 +9,10 @@ from rehearsal.models.built_in.hf_model_ids import is_repository_id
 from rehearsal.models.model import Model
 from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.planning.model_setup.model_builder import build_model
+from rehearsal.simulator.planning.tables.batch import BatchSection
 from rehearsal.simulator.planning.tables.model import ModelSection
-from rehearsal.simulator.planning.tables.section_registry import BatchSection
-from rehearsal.simulator.planning.tables.value_types import format_value
 from rehearsal.topologies.name_matching import closest_catalogue_name, format_choices
+from rehearsal.topologies.toml_section import format_value
 
 _OTHER_MODELS_HINT = (
     "`simulate list models`; for any other model, use its Hugging Face repository id"

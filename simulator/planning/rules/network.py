@@ -34,7 +34,7 @@ from rehearsal.simulator.planning.network.topology_defaults import (
 )
 from rehearsal.simulator.planning.tables.cluster import ClusterSection, NetworkSection
 from rehearsal.simulator.planning.tables.own_graphs import OwnGraph
-from rehearsal.simulator.planning.tables.value_types import format_value
+from rehearsal.topologies.toml_section import format_value
 
 _SECTION_KEY = "cluster.network"
 _TOO_LARGE_HINT = 'use a smaller graph, or topology = "switch", which needs no graph'

@@ -13,10 +13,10 @@ from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.planning.hardware.topology_file import TopologyFile
 from rehearsal.simulator.planning.rules.network import issue_from_error
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
-from rehearsal.simulator.planning.tables.value_types import format_value
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.device_file import UnknownHardwareError
 from rehearsal.topologies.node_files.node_topology import NodeFileError
+from rehearsal.topologies.toml_section import format_value
 
 _SECTION_KEY = "cluster.node"
 _TOPOLOGY_KEY = f"{_SECTION_KEY}.topology"

@@ -23,7 +23,7 @@ from rehearsal.simulator.planning.rules.parallel_sizes import nearest_divisor, s
 from rehearsal.simulator.planning.tables.batch import BatchSection
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.planning.tables.rollout import RolloutSection
-from rehearsal.simulator.planning.tables.value_types import format_value
+from rehearsal.topologies.toml_section import format_value
 
 MAX_GENERATED_SAMPLES = 524_288  # per step; the length of each is drawn
 

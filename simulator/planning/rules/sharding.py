@@ -11,14 +11,11 @@ from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 from rehearsal.simulator.errors import PlanIssue
-from rehearsal.simulator.planning.tables.section_registry import (
-    BatchSection,
-    LayerSection,
-    ParallelismSection,
-    TrainingSection,
-)
-from rehearsal.simulator.planning.tables.value_types import format_value
+from rehearsal.simulator.planning.tables.batch import BatchSection
+from rehearsal.simulator.planning.tables.parallelism import LayerSection, ParallelismSection
+from rehearsal.simulator.planning.tables.training import TrainingSection
 from rehearsal.topologies.name_matching import join_names
+from rehearsal.topologies.toml_section import format_value
 
 
 class _ZeroStageRequirement(NamedTuple):

@@ -11,14 +11,12 @@ from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.planning.hardware.cluster_builder import build_cluster
 from rehearsal.simulator.planning.network.neighbor_graphs import check_own_neighbors
 from rehearsal.simulator.planning.rules.network import issue_from_error
-from rehearsal.simulator.planning.tables.section_registry import (
-    BatchSection,
-    ClusterSection,
-    ParallelismSection,
-    StageTimesSection,
-    SynchronizationSection,
-)
+from rehearsal.simulator.planning.tables.batch import BatchSection
+from rehearsal.simulator.planning.tables.cluster import ClusterSection
+from rehearsal.simulator.planning.tables.measured_times import StageTimesSection
+from rehearsal.simulator.planning.tables.parallelism import ParallelismSection
 from rehearsal.simulator.planning.tables.short_keys import ARGUMENTS_KEY
+from rehearsal.simulator.planning.tables.synchronization import SynchronizationSection
 from rehearsal.simulator.planning.tables.synchronization_schemes import (
     SCHEME_KEYS,
     schemes_accepting,

@@ -79,23 +79,20 @@ from rehearsal.simulator.planning.rules.synchronization import (
     check_worker_groups,
     check_workers,
 )
-from rehearsal.simulator.planning.tables.section_registry import (
-    DERIVED,
-    BatchSection,
-    ClusterSection,
-    DeviceStepSection,
-    ModelSection,
-    ParallelismSection,
-    RolloutSection,
-    RunSection,
-    Section,
-    StageTimesSection,
-    SynchronizationSection,
-    TrainingSection,
-)
-from rehearsal.simulator.planning.tables.value_types import MAX_DEVICES, format_value
+from rehearsal.simulator.planning.tables.batch import BatchSection
+from rehearsal.simulator.planning.tables.cluster import ClusterSection
+from rehearsal.simulator.planning.tables.measured_times import DeviceStepSection, StageTimesSection
+from rehearsal.simulator.planning.tables.model import ModelSection
+from rehearsal.simulator.planning.tables.parallelism import ParallelismSection
+from rehearsal.simulator.planning.tables.rollout import RolloutSection
+from rehearsal.simulator.planning.tables.run import RunSection
+from rehearsal.simulator.planning.tables.section import DERIVED
+from rehearsal.simulator.planning.tables.synchronization import SynchronizationSection
+from rehearsal.simulator.planning.tables.training import TrainingSection
+from rehearsal.simulator.planning.tables.value_types import MAX_DEVICES
 from rehearsal.topologies.name_matching import format_choices
 from rehearsal.topologies.price_and_carbon import region_names
+from rehearsal.topologies.toml_section import Section, format_value
 
 RUN_LENGTH_KEYS = ("tokens", "samples", "epochs", "steps")
 """The keys that set the length of a run. Exactly one is required."""

@@ -41,18 +41,17 @@ from rehearsal.simulator.planning.tables.section import (
     DERIVED,
     DerivingSection,
     PositiveCount,
-    Section,
     SizedSection,
     remove_schema_default,
 )
-from rehearsal.simulator.planning.tables.value_types import MAX_AMOUNT, MAX_DEVICES, Quantity
+from rehearsal.simulator.planning.tables.value_types import MAX_AMOUNT, MAX_DEVICES
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.bus_bandwidths import BusBandwidths, BusBandwidthsParser
 from rehearsal.topologies.device_file import UnknownHardwareError
 from rehearsal.topologies.hardware import MAX_QUEUE_PAIRS, MAX_SOCKETS, Device
 from rehearsal.topologies.node_files.node_topology import NodeFileError
 from rehearsal.topologies.profile_aliases import ProfileName, resolve_profile_alias
-from rehearsal.topologies.toml_section import InvalidValueError
+from rehearsal.topologies.toml_section import InvalidValueError, Quantity, Section
 
 _FALLBACK_LINK = "infiniband-hdr"  # to dedicated servers, if the device has no usual network
 _SITE_FABRIC_KEYS = frozenset({"ring_step", "bus_bandwidth"})

@@ -8,8 +8,7 @@ from pydantic import Field
 from typing_extensions import override
 
 from rehearsal.simulator.planning.tables.key_aliases import canonical_key
-from rehearsal.simulator.planning.tables.section import Section
-from rehearsal.topologies.toml_section import FieldCodec, InvalidValueError, format_value
+from rehearsal.topologies.toml_section import FieldCodec, InvalidValueError, Section, format_value
 
 Transport = Literal["tcp", "efa"]
 _SCALAR_TYPES = (str, int, float, bool)

@@ -6,8 +6,8 @@ from typing import Annotated
 
 from pydantic import Field
 
-from rehearsal.simulator.planning.tables.section import Dimension, Section
-from rehearsal.simulator.planning.tables.value_types import Quantity
+from rehearsal.simulator.planning.tables.section import Dimension
+from rehearsal.topologies.toml_section import Quantity, Section
 
 Duration = Annotated[float, Quantity("s")]
 

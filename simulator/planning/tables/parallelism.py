@@ -11,7 +11,6 @@ from rehearsal.simulator.planning.tables.network_value_types import SiteAxis
 from rehearsal.simulator.planning.tables.section import (
     DERIVED,
     PositiveCount,
-    Section,
     SizedSection,
     remove_schema_default,
 )
@@ -31,7 +30,7 @@ from rehearsal.simulator.planning.tables.value_types import (
 )
 from rehearsal.simulator.primitives.mesh import ParallelDims
 from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
-from rehearsal.topologies.toml_section import InvalidValueError, OrParsed, format_value
+from rehearsal.topologies.toml_section import InvalidValueError, OrParsed, Section, format_value
 
 _MAX_LAYER_RULES = 1000
 

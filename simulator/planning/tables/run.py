@@ -7,11 +7,16 @@ from typing import Annotated, Any
 from pydantic import Field
 from typing_extensions import override
 
-from rehearsal.simulator.planning.tables.section import Section
-from rehearsal.simulator.planning.tables.value_types import MAX_AMOUNT, MAX_LAYERS, Quantity
+from rehearsal.simulator.planning.tables.value_types import MAX_AMOUNT, MAX_LAYERS
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.device_file import UnknownHardwareError
-from rehearsal.topologies.toml_section import FieldCodec, InvalidValueError, format_value
+from rehearsal.topologies.toml_section import (
+    FieldCodec,
+    InvalidValueError,
+    Quantity,
+    Section,
+    format_value,
+)
 from rehearsal.topologies.units import parse_quantity
 
 _Amount = Annotated[float, Field(gt=0, le=MAX_AMOUNT)]

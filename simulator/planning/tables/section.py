@@ -21,8 +21,6 @@ from pydantic import (
 from rehearsal.simulator.planning.tables.value_types import MAX_DEVICES, MAX_DIMENSION
 from rehearsal.topologies.toml_section import Section
 
-__all__ = ["Section"]  # declared below `simulator`, for profiles too
-
 PositiveCount = Annotated[int, Field(ge=1, le=MAX_DEVICES)]
 Dimension = Annotated[int, Field(ge=1, le=MAX_DIMENSION)]
 DERIVED = 0  # placeholder for a count that the plan derives later

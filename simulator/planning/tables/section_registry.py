@@ -30,52 +30,12 @@ from rehearsal.simulator.planning.tables.network_value_types import RingOrder, R
 from rehearsal.simulator.planning.tables.parallelism import LayerSection, ParallelismSection
 from rehearsal.simulator.planning.tables.rollout import RolloutSection
 from rehearsal.simulator.planning.tables.run import RunSection
-from rehearsal.simulator.planning.tables.section import (
-    DERIVED,
-    PositiveCount,
-    Section,
-)
+from rehearsal.simulator.planning.tables.section import PositiveCount
 from rehearsal.simulator.planning.tables.similarity_search import SimilaritySearchSection
 from rehearsal.simulator.planning.tables.synchronization import SynchronizationSection
 from rehearsal.simulator.planning.tables.training import TrainingSection
-from rehearsal.simulator.planning.tables.value_types import (
-    MAX_LAYERS,
-    Quantity,
-    Threshold,
-    ThresholdParser,
-)
-
-__all__ = [
-    "ARRAY_TABLES",
-    "DERIVED",
-    "SECTIONS",
-    "TEXT_KEYS",
-    "BackgroundSection",
-    "BatchSection",
-    "ClusterSection",
-    "DeviceStepSection",
-    "ExpectSection",
-    "GroupSection",
-    "ImportedSection",
-    "LayerSection",
-    "ModelSection",
-    "NetworkSection",
-    "NodeSection",
-    "ParallelismSection",
-    "PauseSection",
-    "RolloutSection",
-    "RunSection",
-    "Section",
-    "SimilaritySearchSection",
-    "StageTimesSection",
-    "StragglerSection",
-    "SynchronizationSection",
-    "TrainingSection",
-    "plan_keys",
-    "section_keys",
-    "strip_array_indices",
-    "table_keys",
-]
+from rehearsal.simulator.planning.tables.value_types import MAX_LAYERS, Threshold, ThresholdParser
+from rehearsal.topologies.toml_section import Quantity, Section
 
 # MFU can exceed 1, because fast convolution algorithms skip FLOP that are counted.
 _MAX_MFU = 10.0

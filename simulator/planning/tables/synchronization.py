@@ -9,7 +9,7 @@ from pydantic import Field
 from rehearsal.simulator.planning.tables.network_value_types import RingOrder, RingOrderParser
 from rehearsal.simulator.planning.tables.own_graphs import OrOwnGraph
 from rehearsal.simulator.planning.tables.scheme_function_keys import ArgumentTable, OrFunction
-from rehearsal.simulator.planning.tables.section import PositiveCount, Section
+from rehearsal.simulator.planning.tables.section import PositiveCount
 from rehearsal.simulator.planning.tables.synchronization_schemes import (
     Scheme,
     SchemeSpec,
@@ -26,12 +26,12 @@ from rehearsal.simulator.planning.tables.value_types import (
     OuterStepLocation,
     PayloadDtype,
     PullTiming,
-    Quantity,
     ReduceLocation,
     WritePolicy,
 )
 from rehearsal.simulator.primitives.compression.encoding import DEFAULT_SHARE
 from rehearsal.simulator.primitives.scheme_functions.function import SchemeFunction
+from rehearsal.topologies.toml_section import Quantity, Section
 
 _Steps = Annotated[int, Field(ge=1, le=MAX_LAYERS)]
 _MAX_GLOBAL_PERIOD = 1000  # every period is simulated

@@ -12,7 +12,6 @@ from rehearsal.models.fine_tuning.objective_heads import EntropyBonus
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES, TOOLS, resolve_traits
 from rehearsal.simulator.planning.libraries.traits import Traits
 from rehearsal.simulator.planning.precision.low_precision import high_precision_dtype
-from rehearsal.simulator.planning.tables.section import Section
 from rehearsal.simulator.planning.tables.value_types import (
     MAX_LAYERS,
     AmaxReductionGroup,
@@ -26,7 +25,7 @@ from rehearsal.simulator.planning.tables.value_types import (
 )
 from rehearsal.topologies.layers import AttentionKernel
 from rehearsal.topologies.moe_software import GraphedModule, GroupedGemm, MoeDispatcher
-from rehearsal.topologies.toml_section import FieldCodec, InvalidValueError, format_value
+from rehearsal.topologies.toml_section import FieldCodec, InvalidValueError, Section, format_value
 
 Objective = Literal["supervised", "dpo", "distillation", "grpo", "ppo"]
 if TYPE_CHECKING:  # type checkers cannot compute a Literal

@@ -23,8 +23,6 @@ from rehearsal.topologies.toml_section import (
 )
 from rehearsal.topologies.units import format_exact_quantity
 
-__all__ = ["Quantity", "format_value"]  # declared below `simulator`, for profiles too
-
 Precision = Literal[
     "fp16", "bf16", "fp32", "tf32", "fp8", "fp8-block", "mxfp8", "nvfp4", "fixed16", "fixed8"
 ]

@@ -18,7 +18,6 @@ from rehearsal.simulator.planning.parallelism_kinds import (
 )
 from rehearsal.simulator.planning.tables.key_aliases import WrittenKey, display_key, resolve_value
 from rehearsal.simulator.planning.tables.scheme_function_keys import bind_functions
-from rehearsal.simulator.planning.tables.section import Section
 from rehearsal.simulator.planning.tables.section_registry import ARRAY_TABLES
 from rehearsal.simulator.planning.tables.short_keys import (
     ARGUMENTS_KEY,
@@ -28,10 +27,10 @@ from rehearsal.simulator.planning.tables.short_keys import (
     expand_value_key,
     parse_indexed_key,
 )
-from rehearsal.simulator.planning.tables.value_types import format_value
 from rehearsal.simulator.planning.text.builtin_types import to_builtin_types
 from rehearsal.simulator.planning.text.size_overrides import follow_size_overrides
 from rehearsal.simulator.planning.text.toml_writer import to_written_tables, toml_value
+from rehearsal.topologies.toml_section import Section, format_value
 
 Overrides: TypeAlias = Mapping[str, Any] | Iterable[str]
 """Values by key, or `KEY=VALUE` strings as for `--set`."""

@@ -19,7 +19,6 @@ from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.guesses import update_guesses
 from rehearsal.simulator.planning.tables.key_aliases import canonical_key, key_and_aliases
 from rehearsal.simulator.planning.tables.section_registry import SECTIONS, TEXT_KEYS, table_keys
-from rehearsal.simulator.planning.tables.value_types import format_value
 from rehearsal.simulator.planning.text.file_reader import (
     detect_other_file_type,
     detect_torchtitan_config,
@@ -50,6 +49,7 @@ from rehearsal.simulator.planning.text.validation_messages import (
     not_a_table_issue,
 )
 from rehearsal.topologies.name_matching import match_name
+from rehearsal.topologies.toml_section import format_value
 
 _TOP_LEVEL_KEYS = frozenset(table_keys(""))
 

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 from rehearsal.simulator.errors import PlanIssue
-from rehearsal.simulator.planning.tables.value_types import format_value
+from rehearsal.topologies.toml_section import format_value
 
 Position = tuple[int, int]
 KeyPath = tuple[str | int, ...]

@@ -11,10 +11,10 @@ from rehearsal.simulator.planning.tables.section_registry import (
     strip_array_indices,
     table_keys,
 )
-from rehearsal.simulator.planning.tables.value_types import format_value
 from rehearsal.simulator.planning.text.synonyms import advice_for_option, key_for_synonym
 from rehearsal.simulator.planning.text.toml_positions import split_key
 from rehearsal.topologies.name_matching import correct_typo, format_choices
+from rehearsal.topologies.toml_section import format_value
 
 _MIN_NAME_LENGTH = 4  # shorter names resemble too many keys
 

@@ -16,11 +16,7 @@ from rehearsal.simulator.planning.tables.section_registry import (
     strip_array_indices,
     table_keys,
 )
-from rehearsal.simulator.planning.tables.value_types import (
-    EQUIVALENT_SETTINGS,
-    UNSUPPORTED_VALUES,
-    format_value,
-)
+from rehearsal.simulator.planning.tables.value_types import EQUIVALENT_SETTINGS, UNSUPPORTED_VALUES
 from rehearsal.simulator.planning.text.synonyms import value_for_synonym
 from rehearsal.simulator.planning.text.unknown_keys import (
     intended_key_at,
@@ -28,6 +24,7 @@ from rehearsal.simulator.planning.text.unknown_keys import (
     unknown_key_issue,
 )
 from rehearsal.topologies.name_matching import MAX_LISTED_CHOICES, format_choices
+from rehearsal.topologies.toml_section import format_value
 from rehearsal.topologies.validation_errors import explain_error
 
 if TYPE_CHECKING:

@@ -3,7 +3,3 @@
 Start with `run_cost.py`, which extends one step to the length in `[run]`, with the rates of
 `price_and_power.py` and the lost time of `failures.py`.
 """
-
-from rehearsal.simulator.prediction.budget.run_cost import RunCost, estimate_run_cost
-
-__all__ = ["RunCost", "estimate_run_cost"]

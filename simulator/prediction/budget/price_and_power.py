@@ -12,7 +12,7 @@ from rehearsal.simulator.planning.hardware.node_devices import (
 )
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.tables.section_registry import RunSection
+from rehearsal.simulator.planning.tables.run import RunSection
 from rehearsal.topologies import catalogue, price_and_carbon
 from rehearsal.topologies.units import Ratio, Watts
 

@@ -19,7 +19,7 @@ from rehearsal.simulator.planning.sample_lengths import (
     non_padding_work_fractions,
     samples_per_sequence,
 )
-from rehearsal.simulator.planning.tables.section_registry import RunSection
+from rehearsal.simulator.planning.tables.run import RunSection
 from rehearsal.simulator.prediction.budget.failures import (
     FailureModel,
     optimal_checkpoint_interval,

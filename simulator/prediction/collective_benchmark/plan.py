@@ -26,8 +26,6 @@ from rehearsal.simulator.prediction.collective_benchmark.plan_validation import 
 )
 from rehearsal.topologies.hardware import Cluster
 
-__all__ = ["CollectivePlan", "is_collective"]
-
 
 def is_collective(mapping: Mapping[str, Any]) -> bool:
     """Return whether parsed TOML describes a single collective rather than training."""

@@ -15,11 +15,11 @@ from rehearsal.simulator.planning.plan import check_sections
 from rehearsal.simulator.planning.rules.node_topology import check_ring_order
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.planning.tables.section_registry import CollectiveSection
-from rehearsal.simulator.planning.tables.value_types import format_value
 from rehearsal.simulator.pricing.collective_estimates import find_algorithms
 from rehearsal.simulator.pricing.link_calibration import get_protocol_fits
 from rehearsal.simulator.pricing.measured_rates import load_cluster_profile
 from rehearsal.topologies.name_matching import format_choices
+from rehearsal.topologies.toml_section import format_value
 
 _SEPARATOR = "+"
 

@@ -10,9 +10,9 @@ from collections.abc import Iterator
 from math import inf
 
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.tables.section import Section
 from rehearsal.simulator.pricing.measured_rates import crosses_unmeasured_omni_path
 from rehearsal.topologies import catalogue
+from rehearsal.topologies.toml_section import Section
 from rehearsal.topologies.units import Ratio
 
 _UNBOUNDED = (0.0, inf)

@@ -12,7 +12,7 @@ import pytest
 
 pytest.importorskip("torch")
 
-from rehearsal.calibration.backend.runner import RunOptions
+from rehearsal.calibration.backend.run_options import RunOptions
 from rehearsal.calibration.backend.validating.dry_run import dry_run
 from rehearsal.calibration.backend.validating.loss_check import find_inexact_feature
 from rehearsal.calibration.backend.validating.validation import validate_training

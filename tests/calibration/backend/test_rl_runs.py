@@ -15,7 +15,8 @@ from rehearsal.calibration.backend.models import StageModule, build_module
 from rehearsal.calibration.backend.rl.generation import Generator
 from rehearsal.calibration.backend.rl.log_probabilities import compute_log_probabilities
 from rehearsal.calibration.backend.rl.weight_sync import WeightGatherer
-from rehearsal.calibration.backend.runner import RunOptions, run
+from rehearsal.calibration.backend.run_options import RunOptions
+from rehearsal.calibration.backend.runner import run
 from rehearsal.calibration.backend.validating.validation import Validation, predict_and_run
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.prediction.freeze import freeze_plan

@@ -20,7 +20,8 @@ from rehearsal.calibration.backend.parameter_servers.process_layout import num_p
 from rehearsal.calibration.backend.plan_support.plan_checks import check_runnable
 from rehearsal.calibration.backend.plan_support.plan_key_support import apply_backend_overrides
 from rehearsal.calibration.backend.plan_support.uneven_split import find_uneven_split
-from rehearsal.calibration.backend.runner import RunOptions, prepare_run
+from rehearsal.calibration.backend.run_options import RunOptions
+from rehearsal.calibration.backend.runner import prepare_run
 from rehearsal.calibration.backend.timed.rank_programs import build_rank_programs
 from rehearsal.calibration.backend.training.trainer import train
 from rehearsal.calibration.backend.training.training_task import build_task, list_worker_shares

@@ -5,7 +5,8 @@ import pytest
 pytest.importorskip("torch")
 
 from rehearsal import PlanError, capture
-from rehearsal.calibration.backend.runner import RunOptions, run
+from rehearsal.calibration.backend.run_options import RunOptions
+from rehearsal.calibration.backend.runner import run
 from rehearsal.calibration.backend.validating.validation import predict_and_run
 from rehearsal.simulator.cli import main
 from tests.calibration.capture import modules

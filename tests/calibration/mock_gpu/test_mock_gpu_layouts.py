@@ -8,7 +8,7 @@ import pytest
 
 pytest.importorskip("torch")
 
-from rehearsal.calibration.backend.runner import RunOptions
+from rehearsal.calibration.backend.run_options import RunOptions
 from rehearsal.calibration.backend.validating.validation import Validation, predict_and_run
 from rehearsal.calibration.machine.plan_validation import PARALLEL_LAYOUTS, built_in_plans
 from tests.calibration.backend.layout_plans import build_named_plan, layout_case, scheme_case

@@ -6,7 +6,7 @@ import pytest
 
 pytest.importorskip("torch")
 
-from rehearsal.calibration.backend.runner import RunOptions
+from rehearsal.calibration.backend.run_options import RunOptions
 from rehearsal.calibration.backend.validating.validation import predict_and_run
 from rehearsal.simulator.primitives.compression.encoding import METHODS
 from tests.calibration.backend.small_plans import MLP, make_plan

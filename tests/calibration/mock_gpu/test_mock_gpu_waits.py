@@ -10,7 +10,8 @@ pytest.importorskip("torch")
 import torch
 
 from rehearsal.calibration.backend.processes.plan_ranks import PlanRanks
-from rehearsal.calibration.backend.runner import RunOptions, predict_for_backend
+from rehearsal.calibration.backend.run_options import RunOptions
+from rehearsal.calibration.backend.runner import predict_for_backend
 from rehearsal.calibration.backend.training.trainer import build_trainer, select_device
 from rehearsal.calibration.backend.training.training_task import build_task
 from rehearsal.simulator.prediction.results.prediction import get_resolved_plan

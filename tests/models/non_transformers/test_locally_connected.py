@@ -10,14 +10,8 @@ from hypothesis import strategies as st
 from rehearsal.models.catalogue import create_model
 from rehearsal.models.kernel_work import ShardSpec
 from rehearsal.models.non_transformers.autoencoder import COATES_MODELS, IMAGE_SHAPE
-from rehearsal.models.operators import (
-    LocallyConnected,
-    RankGrid,
-    SlidingWindow,
-    Window,
-    build_rank_grid,
-)
-from rehearsal.models.operators.spatial_sharding import shard_ranges
+from rehearsal.models.operators import LocallyConnected, SlidingWindow, Window, build_rank_grid
+from rehearsal.models.operators.spatial_sharding import RankGrid, shard_ranges
 
 MODEL_NAMES = ["le2012", *COATES_MODELS]
 

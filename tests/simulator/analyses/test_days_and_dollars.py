@@ -10,7 +10,7 @@ import pytest
 
 from rehearsal import Plan, PlanError, compare, export_plan, scale, search
 from rehearsal import simulate as predict
-from rehearsal.simulator.analyses.scaling import run_study
+from rehearsal.simulator.analyses.scaling.multi_plan_scaling import run_study
 from rehearsal.simulator.analyses.search.parallel_layout import LAYOUT_KEYS
 from rehearsal.simulator.prediction.runs import run_simulation
 from rehearsal.simulator.prediction.sweeping.ratio_range import error_range

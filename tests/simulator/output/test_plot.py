@@ -11,8 +11,7 @@ import pytest
 from rehearsal import Plan, learn, plot_breakdown, plot_timeline, scale, simulate
 from rehearsal.simulator.analyses.scaling.scaling_limit import TIME_COMPONENTS as PART_KEYS
 from rehearsal.simulator.errors import RehearsalError
-from rehearsal.simulator.output.plot import UnknownFormat
-from rehearsal.simulator.output.plot.style import COMPONENT_STYLES
+from rehearsal.simulator.output.plot.style import COMPONENT_STYLES, UnknownFormat
 from tests.paths import ROOT
 
 PNG_MAGIC = b"\x89PNG\r\n\x1a\n"

@@ -10,7 +10,6 @@ from rehearsal import Plan, compare, scale, search
 from rehearsal import simulate as predict
 from rehearsal.simulator.analyses.search.parallel_layout import LAYOUT_KEYS
 from rehearsal.simulator.errors import Infeasible, PlanError
-from rehearsal.simulator.prediction.budget import estimate_run_cost
 from rehearsal.simulator.prediction.budget.failures import (
     FailureModel,
     optimal_checkpoint_interval,
@@ -18,7 +17,7 @@ from rehearsal.simulator.prediction.budget.failures import (
     simulate_failures,
     wall_time_factor,
 )
-from rehearsal.simulator.prediction.budget.run_cost import sample_run_duration
+from rehearsal.simulator.prediction.budget.run_cost import estimate_run_cost, sample_run_duration
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.topologies import price_and_carbon
 from rehearsal.topologies.catalogue import get_device

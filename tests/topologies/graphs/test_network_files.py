@@ -6,8 +6,9 @@ import networkx as nx
 import numpy as np
 import pytest
 
-from rehearsal.topologies.graphs import GraphError, build_topology, compute_metrics
+from rehearsal.topologies.graphs import GraphError, build_topology
 from rehearsal.topologies.graphs.network_file_loader import from_file
+from rehearsal.topologies.graphs.topology_metrics import compute_metrics
 
 LINK = {"bandwidth": 12.5e9, "latency": 5e-7}
 

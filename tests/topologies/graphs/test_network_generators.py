@@ -7,19 +7,18 @@ import networkx as nx
 import numpy as np
 import pytest
 
-from rehearsal.topologies.graphs import (
-    NETWORK_FAMILIES,
-    GraphError,
-    build_topology,
-    compute_metrics,
-    describe_topologies,
-)
+from rehearsal.topologies.graphs import GraphError, build_topology
 from rehearsal.topologies.graphs.topology_metrics import (
     _iter_all_halves,
+    compute_metrics,
     cut_bandwidth,
     find_bisection,
 )
-from rehearsal.topologies.graphs.topology_registry import get_network_parameters
+from rehearsal.topologies.graphs.topology_registry import (
+    NETWORK_FAMILIES,
+    describe_topologies,
+    get_network_parameters,
+)
 
 LINK = {"bandwidth": 12.5e9, "latency": 5e-7}
 CLOS = {"pods": 4, "leaves_per_pod": 2, "hosts_per_leaf": 2}

@@ -3,18 +3,13 @@
 import numpy as np
 import pytest
 
-from rehearsal.topologies.graphs import (
-    GraphError,
-    PartitionError,
-    build_topology,
-    compute_metrics,
-    compute_routes,
-)
+from rehearsal.topologies.graphs import GraphError, PartitionError, build_topology, compute_routes
 from rehearsal.topologies.graphs.routed_network import (
     RoutedNetwork,
     default_path_policy,
     summarize_network,
 )
+from rehearsal.topologies.graphs.topology_metrics import compute_metrics
 
 LINK = {"bandwidth": 12.5e9, "latency": 5e-7}
 

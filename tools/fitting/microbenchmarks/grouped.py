@@ -25,7 +25,7 @@ from rehearsal.models.kernel_work import (
 )
 from rehearsal.models.operators import Operator, Split
 from rehearsal.simulator.planning.model_setup.model_builder import build_model
-from rehearsal.simulator.planning.tables.section_registry import ModelSection
+from rehearsal.simulator.planning.tables.model import ModelSection
 from rehearsal.simulator.pricing.kernel_times.analytical import analytical_kernel_time
 from rehearsal.simulator.pricing.moe_host import CUBLAS_CALL
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray

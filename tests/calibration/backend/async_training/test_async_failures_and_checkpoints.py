@@ -33,7 +33,8 @@ from rehearsal.calibration.backend.parameter_servers.process_layout import num_p
 from rehearsal.calibration.backend.processes.failures import WorkerExit  # noqa: E402
 from rehearsal.calibration.backend.processes.local_world import LocalWorld  # noqa: E402
 from rehearsal.calibration.backend.processes.rank_placement import host_slots, local_slots  # noqa: E402
-from rehearsal.calibration.backend.runner import RunOptions, run  # noqa: E402
+from rehearsal.calibration.backend.run_options import RunOptions  # noqa: E402
+from rehearsal.calibration.backend.runner import run  # noqa: E402
 from rehearsal.calibration.backend.training.training_task import build_task  # noqa: E402
 from rehearsal.simulator.prediction.freeze import freeze_plan  # noqa: E402
 from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402

@@ -17,7 +17,7 @@ from rehearsal.calibration.backend.models import build_module  # noqa: E402
 from rehearsal.calibration.backend.parameter_servers.process_layout import num_processes  # noqa: E402
 from rehearsal.calibration.backend.plan_support.plan_as_run import plan_for_backend  # noqa: E402
 from rehearsal.calibration.backend.plan_support.plan_checks import check_runnable  # noqa: E402
-from rehearsal.calibration.backend.runner import RunOptions  # noqa: E402
+from rehearsal.calibration.backend.run_options import RunOptions  # noqa: E402
 from rehearsal.calibration.backend.training.training_task import build_task  # noqa: E402
 from rehearsal.calibration.backend.validating.validation import RunComparison  # noqa: E402
 from rehearsal.simulator.prediction.freeze import freeze_plan  # noqa: E402

@@ -8,7 +8,7 @@ from rehearsal.calibration.backend.async_training.step_timing import list_averag
 from rehearsal.calibration.backend.plan_support.all_reduce_choice import select_python_sends
 from rehearsal.calibration.backend.plan_support.plan_as_run import plan_for_backend
 from rehearsal.calibration.backend.plan_support.plan_key_support import iter_gloo_changes
-from rehearsal.calibration.backend.runner import RunOptions
+from rehearsal.calibration.backend.run_options import RunOptions
 from rehearsal.calibration.backend.training.training_task import build_task
 from rehearsal.calibration.from_run.backend_measurement import measure_backend_run
 from rehearsal.simulator.api import simulate

@@ -11,6 +11,8 @@ from rehearsal.calibration.backend.models import (  # noqa: E402
     build_module,
     get_loss_function,
     make_random_batch,
+)
+from rehearsal.calibration.backend.models.model_module import (  # noqa: E402
     materialize_module,
     set_token_positions,
 )

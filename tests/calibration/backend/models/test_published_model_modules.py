@@ -6,12 +6,8 @@ torch = pytest.importorskip("torch")
 
 from torch.utils.flop_counter import FlopCounterMode  # noqa: E402
 
-from rehearsal.calibration.backend.models import (  # noqa: E402
-    UnsupportedOperatorError,
-    build_module,
-    get_loss_function,
-    make_random_batch,
-)
+from rehearsal.calibration.backend.models import build_module, get_loss_function, make_random_batch  # noqa: E402
+from rehearsal.calibration.backend.models.registry import UnsupportedOperatorError  # noqa: E402
 from rehearsal.models.catalogue import create_model  # noqa: E402
 from rehearsal.models.kernel_work import ShardSpec  # noqa: E402
 from rehearsal.models.operators import Convolution, Lstm  # noqa: E402

@@ -9,7 +9,7 @@ from rehearsal.calibration.backend.network.emulated_cluster import (
 )
 from rehearsal.calibration.backend.network.namespace_config import find_longest_routes
 from rehearsal.calibration.backend.plan_support.plan_as_run import plan_for_backend
-from rehearsal.calibration.backend.runner import RunOptions
+from rehearsal.calibration.backend.run_options import RunOptions
 from rehearsal.simulator.prediction.resolve import resolve_plan
 
 JOB = {"model.family": "mlp", "model.widths": [256] * 5, "batch.micro": 1, "batch.global": 4}

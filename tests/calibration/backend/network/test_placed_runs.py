@@ -10,7 +10,7 @@ pytest.importorskip("torch.distributed")
 from rehearsal import Plan, simulate
 from rehearsal.calibration.backend.network.emulated_cluster import build_emulated_topology
 from rehearsal.calibration.backend.plan_support.plan_as_run import plan_for_backend
-from rehearsal.calibration.backend.runner import RunOptions
+from rehearsal.calibration.backend.run_options import RunOptions
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from tests.calibration.backend.test_run_and_validate_commands import run_cli
 from tests.calibration.backend.timed.timed_plans import make_plan_mapping, needs_emulation

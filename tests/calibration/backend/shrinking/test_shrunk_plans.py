@@ -10,7 +10,7 @@ from tests.paths import ROOT
 pytest.importorskip("torch")
 
 from rehearsal.calibration.backend.benchmarks import run_benchmark
-from rehearsal.calibration.backend.runner import RunOptions
+from rehearsal.calibration.backend.run_options import RunOptions
 from rehearsal.calibration.backend.shrinking.local_hardware import Hardware
 from rehearsal.calibration.backend.shrinking.shrink_plan import shrink_plan
 from rehearsal.calibration.backend.validating.validation import predict_and_run

@@ -6,7 +6,8 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from rehearsal.calibration.backend.runner import RunOptions, run  # noqa: E402
+from rehearsal.calibration.backend.run_options import RunOptions  # noqa: E402
+from rehearsal.calibration.backend.runner import run  # noqa: E402
 from rehearsal.calibration.backend.validating.dry_run import dry_run  # noqa: E402
 from rehearsal.simulator.errors import PlanError  # noqa: E402
 from tests.calibration.backend.small_plans import GPT, LLAMA, MLA, MLP, MOE, make_plan  # noqa: E402

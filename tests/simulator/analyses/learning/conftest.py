@@ -3,7 +3,8 @@
 import pytest
 
 from rehearsal import Plan
-from rehearsal.simulator.analyses.learning import Hyperparameters, learn
+from rehearsal.simulator.analyses.learning import learn
+from rehearsal.simulator.analyses.learning.training_task import Hyperparameters
 
 PLAN = {
     "model": {"name": "lenet-5"},

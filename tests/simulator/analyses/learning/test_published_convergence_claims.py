@@ -1,6 +1,6 @@
 """Published claims on how asynchronous training affects convergence."""
 
-from rehearsal.simulator.analyses.learning import Hyperparameters
+from rehearsal.simulator.analyses.learning.training_task import Hyperparameters
 
 
 def test_excessive_learning_rate_records_a_divergence_time(train):

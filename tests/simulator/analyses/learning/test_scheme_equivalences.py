@@ -2,7 +2,7 @@
 
 import pytest
 
-from rehearsal.simulator.analyses.learning import Hyperparameters
+from rehearsal.simulator.analyses.learning.training_task import Hyperparameters
 
 
 def assert_same_losses(reference, curve, updates_per_step=1):

@@ -8,7 +8,7 @@ import pytest
 
 from rehearsal import Plan, scale
 from rehearsal.simulator import cli
-from rehearsal.simulator.analyses.scaling import run_study
+from rehearsal.simulator.analyses.scaling.multi_plan_scaling import run_study
 from tests.paths import ROOT
 
 PLANS = sorted((ROOT / "plans").glob("scaling-*.toml"))

@@ -9,7 +9,6 @@ from dataclasses import astuple
 import pytest
 
 from rehearsal import Plan, scale, simulate
-from rehearsal.simulator.analyses.scaling import PointMetrics, SweepPoint
 from rehearsal.simulator.analyses.scaling.quantities import list_quantities
 from rehearsal.simulator.analyses.scaling.scaling_limit import (
     TIME_COMPONENTS,
@@ -24,7 +23,7 @@ from rehearsal.simulator.errors import MissingOptional, PlanError
 from rehearsal.simulator.prediction.results.step_breakdown import Breakdown
 from rehearsal.simulator.prediction.sweeping import point_evaluation
 from rehearsal.simulator.prediction.sweeping.methods import predict_metrics
-from rehearsal.simulator.prediction.sweeping.points import short_names
+from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPoint, short_names
 from tests.paths import ROOT
 from tests.samples.small_plans import make_small_plan
 

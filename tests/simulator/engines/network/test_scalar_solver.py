@@ -7,12 +7,8 @@ from hypothesis import strategies as st
 
 from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.engines.clock import Clock
-from rehearsal.simulator.engines.network import (
-    FluidNetwork,
-    Traffic,
-    fair_rates,
-    per_message_simulation,
-)
+from rehearsal.simulator.engines.network import FluidNetwork, Traffic, per_message_simulation
+from rehearsal.simulator.engines.network.fair_rates import fair_rates
 from rehearsal.simulator.engines.network.scalar_solver import Flow, ScalarSolver, build_flow_routes
 from rehearsal.topologies.graphs import build_topology
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork
