@@ -17,7 +17,7 @@ def test_every_format_says_that_the_largest_rate_won():
     found = train([1e-3, 1e-4])
     assert "was the best for all-reduce; use `--rate`" in found.text()
     assert "<code>rates=</code>" in found._repr_html_()
-    assert found.to_json()["plans"][0].popitem() == ("is_largest_rate", True)
+    assert found.to_json()["plans"][0]["is_largest_rate"] is True
     assert "is_largest_rate" in found.to_csv().splitlines()[0].split(",")
 
 
