@@ -1,12 +1,13 @@
 """Link fits recover synthetic constants and match the committed profiles."""
 
+import tomllib
 from dataclasses import replace
 
 import numpy as np
 import pytest
 
 from rehearsal.calibration.machine.link_fit_problem import fit_links
-from rehearsal.topologies.profile_file import load_profile
+from rehearsal.topologies.profile_file import PROFILES_DIR, load_profile
 from tools.fitting.links import format_profile, load_link_problem
 
 PROFILE_NAMES = [
@@ -56,3 +57,13 @@ def test_profile_with_only_links_inherits_gemm_efficiency_from_its_base_profile(
     assert profile.matrix_efficiency == base.matrix_efficiency
     assert base.basis in profile.basis
     assert profile.name == "aws-p3-tcp"
+
+
+@pytest.mark.parametrize("name", [*PROFILE_NAMES, "gloo-emulated"])
+def test_a_new_fit_keeps_every_setting_of_the_committed_profile(name):
+    link_problem = load_link_problem(name)
+    values = [low for low, _ in link_problem.bounds.values()]
+    written = tomllib.loads(format_profile(link_problem, values))
+    committed = tomllib.loads((PROFILES_DIR / f"{name}.toml").read_text("utf-8"))
+    fitted = {"links": None, "fit": None}
+    assert written | fitted == committed | fitted
