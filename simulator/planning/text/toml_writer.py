@@ -1,6 +1,6 @@
 """Write TOML files with tomlkit, and single values for messages.
 
-tomlkit is slow to import and to run, so predictions, hashes and sweeps must not call `to_toml`.
+tomlkit is slow to import and to run, so hashes and a sweep's points must not call `to_toml`.
 """
 
 # ruff: noqa: PLC0415 - see above

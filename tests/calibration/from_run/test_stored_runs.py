@@ -114,7 +114,7 @@ def test_a_profile_of_format_1_predicts_and_is_fitted_again():
     ("pattern", "replacement", "message"),
     [
         (r"covariance = \[\n.*\n", "covariance = [\n", r"calibration\.covariance: needs \d+ rows"),
-        (r"covariance = \[\n  \[", "covariance = [\n  [-", "negative variance"),
+        (r"covariance = \[\n +\[", "covariance = [\n  [-", "negative variance"),
         (r"weight = .*", "weight = 7", r"scenarios\[0\]\.weight: must be at most 1"),
         (r"(scenarios.factors\]\n)", r'\1"site.gem" = 2.0\n', "did you mean 'site.gemm'"),
         (r"step_time_s = .*", "", r"runs\[0\]\.step_time_s: is missing"),

@@ -15,6 +15,7 @@ PLAN = str(ROOT / "plans" / "gpt-175b-512gpu.toml")
 HEAVY_MODULES = {
     *("numpy", "scipy", "simpy", "networkx", "matplotlib", "pandas", "torch"),
     *("rich", "pydantic", "spanned_toml", "jsonschema", "calibration"),
+    *("tomlkit", "tqdm", "platformdirs"),
 }
 # The only heavy modules that a prediction loads. Plots and errors load more.
 ALLOWED_IN_PREDICTION = {"pydantic", "simpy"}
