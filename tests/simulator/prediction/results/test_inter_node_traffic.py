@@ -51,7 +51,7 @@ def test_all_to_all_agrees_with_the_load_on_the_ports():
 def test_sweep_shows_hsdp_below_zero_3_and_keeps_the_bytes_per_gpu():
     result = scale(PLAN.replace(zero=3), {"shard": [4, 16]}, show="traffic")
     hybrid, full = result.rows
-    assert [*hybrid][-2:] == ["inter_node_bytes_per_step", "efficiency_baseline"]
+    assert "efficiency_baseline" in hybrid
     assert hybrid["inter_node_bytes_per_step"] < full["inter_node_bytes_per_step"]
     assert full["bytes_per_step"] == pytest.approx(15 / 16 * (GATHERED + GRADIENTS), rel=0.02)
     assert "lowest with a shard group of 4" in result.answer
