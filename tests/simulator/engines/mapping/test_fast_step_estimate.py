@@ -158,7 +158,7 @@ def test_every_row_of_a_search_is_simulated(search_result):
     assert len(search_result.ranked) > 3
     for point in (*search_result.ranked, *search_result.risky):
         assert point.measures.step_time_s == simulate(point.plan).step_time_s
-    assert not any(row["is_estimate"] for row in search_result.rows)
+    assert not any(point.measures.is_estimate for point in search_result.points)
 
 
 def test_an_interrupted_search_simulates_its_best_estimate(monkeypatch):
