@@ -8,6 +8,7 @@ from rehearsal.simulator.planning.guesses import LINK_KEY, NICS_KEY
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.planning.tables.profile_networks import load_measured_networks
 from rehearsal.topologies import catalogue
+from rehearsal.topologies.device_file import load_device
 from rehearsal.topologies.measured_networks import MIN_PLAUSIBLE_SHARE, MeasuredNetwork
 
 _MAX_INFERRED_NICS = 8  # if a measurement needs more, it is the link that is wrong
@@ -17,7 +18,7 @@ def describe_network(cluster: ClusterSection, stated_keys: Collection[str]) -> M
     """Return the record of a cluster with several nodes."""
     network = cluster.network
     assert network is not None
-    device = catalogue.get_device(cluster.device)
+    device = load_device(cluster.device)
     link = catalogue.get_link(network.link).name
     # The cluster may have taken its defaults from what was stated for an earlier measurement.
     earlier = [

@@ -20,11 +20,10 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from rehearsal.topologies.device_file import DataSheet, UnknownHardwareError, load_device_file
-from rehearsal.topologies.device_schema import format_citations
+from rehearsal.topologies.device_schema import DataSheet, format_citations
 from rehearsal.topologies.hardware import Device, Link
 from rehearsal.topologies.name_matching import match_name, suggest_names
-from rehearsal.topologies.profile_file import is_toml_path
+from rehearsal.topologies.toml_files import is_toml_path
 from rehearsal.topologies.units import (
     format_memory,
     format_quantity,
@@ -34,15 +33,8 @@ from rehearsal.topologies.units import (
 _CATALOGUE_DIR = Path(__file__).with_name("catalogue")
 
 
-def get_device(name: str) -> Device:
-    """Return the accelerator with this name or alias, or load it from a `.toml` path.
-
-    Raises:
-        UnknownHardwareError: There is no such device.
-    """
-    if is_toml_path(name):
-        return load_device_file(Path(name), get_link)
-    return _get_catalogue_device(name)
+class UnknownHardwareError(ValueError):
+    """Raised when a name matches no device or link."""
 
 
 def resolve_device_name(name: str) -> str:
@@ -50,13 +42,18 @@ def resolve_device_name(name: str) -> str:
     if is_toml_path(name):
         return name
     try:
-        return _get_catalogue_device(name).name
+        return get_builtin_device(name).name
     except UnknownHardwareError:
         return name  # validation reports it
 
 
 @cache
-def _get_catalogue_device(name: str) -> Device:
+def get_builtin_device(name: str) -> Device:
+    """Return the accelerator with this name or alias.
+
+    Raises:
+        UnknownHardwareError: There is no such device.
+    """
     sheet = DataSheet.model_validate(_find_entry("devices", name))
     return sheet.to_device(sheet.profile)
 
@@ -120,7 +117,7 @@ def describe_links() -> list[dict[str, str]]:
 
 
 def _describe_device(device_entry: dict[str, Any]) -> dict[str, Any]:
-    device = get_device(device_entry["name"])
+    device = get_builtin_device(device_entry["name"])
     peaks = (
         f"{number_format} {format_quantity(rate, 'FLOP/s')}"
         for number_format, rate in device.peak.items()

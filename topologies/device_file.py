@@ -1,4 +1,4 @@
-"""Load a device from a user's data sheet or calibration profile.
+"""Load a device from the catalogue, or from a user's data sheet or calibration profile.
 
 A data sheet has the format of the files in `topologies/catalogue/devices` and names the profile to
 use (default: `generic`). `simulate calibrate` instead writes the device into the `[device]` table
@@ -10,23 +10,18 @@ Limits: the numbers in a data sheet are not checked for plausibility.
 from __future__ import annotations
 
 import tomllib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from pydantic import Field
-
-from rehearsal.topologies.device_schema import PEAK_EXAMPLE, DeviceTable, NumberFormat, PeakFlops
+from rehearsal.topologies.catalogue import UnknownHardwareError, get_builtin_device, get_link
+from rehearsal.topologies.device_schema import DataSheet
 from rehearsal.topologies.hardware import Device
 from rehearsal.topologies.name_matching import format_choices
-from rehearsal.topologies.profile_aliases import ProfileName, resolve_profile_alias
-from rehearsal.topologies.profile_file import (
-    MAX_FILE_SIZE,
-    parse_profile_keys,
-    parse_toml_cached,
-    profile_names,
-)
+from rehearsal.topologies.profile_aliases import resolve_profile_alias
+from rehearsal.topologies.profile_file import MAX_FILE_SIZE, parse_profile_keys, profile_names
 from rehearsal.topologies.text_files import NotTextError, decode_text, read_bytes
+from rehearsal.topologies.toml_files import is_toml_path, parse_toml_cached
 from rehearsal.topologies.validation_errors import (
     InvalidFileError,
     InvalidKeysError,
@@ -36,10 +31,6 @@ from rehearsal.topologies.validation_errors import (
 
 _PROFILE_KEYS = frozenset({"device", "constants", "kernels", "base"})
 _REQUIRED_KEYS = ("name", "memory", "memory_bandwidth", "fabric", "peak")
-
-
-class UnknownHardwareError(ValueError):
-    """Raised when a name matches no device or link."""
 
 
 class DeviceTomlError(UnknownHardwareError):
@@ -56,18 +47,17 @@ class InvalidDataSheetError(InvalidFileError, UnknownHardwareError):
     """Raised when a device file has invalid keys."""
 
 
-class DataSheet(DeviceTable):
-    """A device's data sheet and the name of its calibration profile."""
+def load_device(name: str) -> Device:
+    """Return the catalogue's accelerator with this name or alias, or load it from a `.toml` path.
 
-    peak: dict[NumberFormat, PeakFlops] = Field(min_length=1, examples=[PEAK_EXAMPLE])  # type: ignore[assignment]  # narrower keys
-    profile: ProfileName = "generic"
+    Raises:
+        UnknownHardwareError: There is no such device.
+    """
+    return _load_device_file(Path(name)) if is_toml_path(name) else get_builtin_device(name)
 
 
-def load_device_file(path: Path, get_link: Callable[[str], object]) -> Device:
+def _load_device_file(path: Path) -> Device:
     """Load the device that a TOML file defines.
-
-    Args:
-        get_link: Looks up a link by name, or raises `UnknownHardwareError`.
 
     Raises:
         DeviceTomlError: The file is not valid TOML.
@@ -80,13 +70,13 @@ def load_device_file(path: Path, get_link: Callable[[str], object]) -> Device:
         toml_data = parse_toml_cached(text)
         if _PROFILE_KEYS & toml_data.keys():
             if device_table := parse_profile_keys(text).device:
-                if issues := [*_iter_reference_issues(toml_data["device"], get_link, "device")]:
+                if issues := [*_iter_reference_issues(toml_data["device"], "device")]:
                     raise InvalidKeysError(issues)  # noqa: TRY301 - located like all the others
                 return device_table.to_device(str(path))
             problem = "does not define a device: 'device' is missing"
         elif toml_data.keys() & _REQUIRED_KEYS:
-            sheet = _validate_data_sheet(path, toml_data, get_link)
-            return sheet.to_device(sheet.profile)
+            sheet = _validate_data_sheet(path, toml_data)
+            return sheet.to_device(resolve_profile_alias(sheet.profile))
         else:
             problem = f"does not define a device; a data sheet needs {', '.join(_REQUIRED_KEYS)}"
     except tomllib.TOMLDecodeError as error:
@@ -102,12 +92,10 @@ def load_device_file(path: Path, get_link: Callable[[str], object]) -> Device:
     raise UnknownHardwareError(f"{path.name} {problem}")
 
 
-def _validate_data_sheet(
-    path: Path, toml_data: Mapping[str, Any], get_link: Callable[[str], object]
-) -> DataSheet:
+def _validate_data_sheet(path: Path, toml_data: Mapping[str, Any]) -> DataSheet:
     """Validate a data sheet, reporting schema and reference errors together."""
     default_source = {"name": path.name, "locator": "no source given"}
-    issues = list(_iter_reference_issues(toml_data, get_link))
+    issues = list(_iter_reference_issues(toml_data))
     try:
         sheet = validate_section(DataSheet, {"source": default_source, **toml_data})
     except InvalidKeysError as error:
@@ -117,9 +105,7 @@ def _validate_data_sheet(
     return sheet
 
 
-def _iter_reference_issues(
-    toml_data: Mapping[str, Any], get_link: Callable[[str], object], *table: str
-) -> Iterator[KeyIssue]:
+def _iter_reference_issues(toml_data: Mapping[str, Any], *table: str) -> Iterator[KeyIssue]:
     """Yield an error for each link or calibration profile a data sheet misnames or lacks."""
     for link_field in ("fabric", "host", "pcie", "network"):
         if isinstance(name := toml_data.get(link_field), str) and (name or link_field == "fabric"):

@@ -77,3 +77,10 @@ def format_citations(entry: Mapping[str, Any]) -> str:
 def _format_citation(source: Mapping[str, Any]) -> str:
     confidence_note = f" (confidence {source['confidence']})" if "confidence" in source else ""
     return f"{source['name']}, {source['locator']}{confidence_note}"
+
+
+class DataSheet(DeviceTable):
+    """A device's data sheet and the name of its calibration profile."""
+
+    peak: dict[NumberFormat, PeakFlops] = Field(min_length=1, examples=[PEAK_EXAMPLE])  # type: ignore[assignment]  # narrower keys
+    profile: str = "generic"

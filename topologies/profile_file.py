@@ -21,7 +21,6 @@ from pathlib import Path
 from typing import Any
 
 from rehearsal.topologies.layers import SoftwareVersion
-from rehearsal.topologies.long_numbers import find_long_number
 from rehearsal.topologies.measured_networks import MeasuredNetwork
 from rehearsal.topologies.name_matching import format_choices
 from rehearsal.topologies.profile import HostFit, LinkFit, Profile, StepErrors, split_fit_name
@@ -34,6 +33,7 @@ from rehearsal.topologies.profile_schema import (
     ProfileKeys,
 )
 from rehearsal.topologies.text_files import NotTextError, decode_text, read_bytes
+from rehearsal.topologies.toml_files import is_toml_path, parse_toml_cached
 from rehearsal.topologies.toml_section import Section
 from rehearsal.topologies.validation_errors import (
     InvalidFileError,
@@ -146,19 +146,6 @@ def find_unknown_profile_keys(name: str) -> list[str]:
         return []
     toml_data = parse_toml_cached(decode_text(read_bytes(Path(name), MAX_FILE_SIZE)))
     return list(iter_unknown_keys(ProfileKeys, toml_data))
-
-
-@lru_cache(maxsize=8)
-def parse_toml_cached(text: str) -> Mapping[str, Any]:
-    """Parse TOML text. A plan reads the same file many times, so this is cached."""
-    if number := find_long_number(text, has_comments=True):
-        raise ValueError(number.format())
-    return tomllib.loads(text)
-
-
-def is_toml_path(name: str) -> bool:
-    """Return whether a profile or device name is the path of a file."""
-    return name.lower().endswith(".toml")
 
 
 @cache

@@ -16,11 +16,12 @@ from rehearsal.simulator.planning.text.toml_writer import TomlMatrix, to_toml
 from rehearsal.simulator.prediction.outdated_fit import get_release
 from rehearsal.topologies.calibrated_runs import CalibratedRuns
 from rehearsal.topologies.layers import ParameterValues, layer_parameters
-from rehearsal.topologies.profile_file import MAX_FILE_SIZE, find_unknown_profile_keys, is_toml_path
+from rehearsal.topologies.profile_file import MAX_FILE_SIZE, find_unknown_profile_keys
 from rehearsal.topologies.profile_schema import (
     PROFILE_FORMAT_VERSION,
 )
 from rehearsal.topologies.text_files import decode_text, read_bytes
+from rehearsal.topologies.toml_files import is_toml_path
 from rehearsal.topologies.units import Ratio, format_quantity, parse_quantity
 
 _BASIS_NOTE = "parameters fitted to measured runs"

@@ -16,7 +16,7 @@ from rehearsal.calibration.machine.kernel_sweep import KernelSweep
 from rehearsal.calibration.machine.link_benchmark import CollectiveTiming
 from rehearsal.calibration.mock_gpu import MOCK_NOTE, is_mock_device
 from rehearsal.simulator.planning.text.toml_writer import TomlMatrix, to_toml
-from rehearsal.topologies import catalogue
+from rehearsal.topologies.device_file import load_device
 from rehearsal.topologies.measured_kernels import KernelTable
 from rehearsal.topologies.profile_file import load_profile
 from rehearsal.topologies.profile_schema import (
@@ -92,7 +92,7 @@ def format_machine_profile(machine: MachineMeasurements) -> str:
 
 def _describe_catalogue_device(machine: MachineMeasurements) -> dict[str, Any]:
     """Return the sections that extend a GPU's built-in profile by what was measured."""
-    device = catalogue.get_device(machine.catalogue_device)
+    device = load_device(machine.catalogue_device)
     constants = dict(machine.overhead_constants or {})
     parameters = {}
     if machine.memory_overhead:
@@ -261,7 +261,7 @@ def _build_slowdowns_section(
     kernel_table: KernelTable, sweep: KernelSweep, device: str
 ) -> dict[str, Any]:
     """Return the slowdowns against built-in rates, if the catalogue lists the device and dtype."""
-    if not device or sweep.dtype_name not in catalogue.get_device(device).peak:
+    if not device or sweep.dtype_name not in load_device(device).peak:
         return {}
     keys = {"cluster.device": device, "training.attention_kernel": sweep.attention_kernel}
     slowdowns = compute_slowdowns(

@@ -9,7 +9,8 @@ from rehearsal.calibration.backend.errors import UnrunnableError
 from rehearsal.calibration.mock_gpu import MOCK_SUFFIX
 from rehearsal.calibration.mock_gpu.build import build_library
 from rehearsal.topologies import catalogue
-from rehearsal.topologies.device_file import UnknownHardwareError
+from rehearsal.topologies.catalogue import UnknownHardwareError
+from rehearsal.topologies.device_file import load_device
 from rehearsal.topologies.hardware import Device
 from rehearsal.topologies.profile_file import load_profile
 from rehearsal.topologies.units import Bytes, Count
@@ -59,7 +60,7 @@ def build_mock_environment(device: str = "h100", gpus: int = 8, node: int = 0) -
         UnrunnableError: The mock cannot be built, or cannot stand for this GPU.
     """
     try:
-        gpu = catalogue.get_device(device)
+        gpu = load_device(device)
     except UnknownHardwareError as error:
         raise UnrunnableError(f"--device: {error}") from None
     if not can_mock(gpu):

@@ -14,7 +14,8 @@ from rehearsal.simulator.planning.tables.profile_networks import (
 )
 from rehearsal.simulator.planning.text.overrides import parse_override
 from rehearsal.topologies import catalogue
-from rehearsal.topologies.device_file import UnknownHardwareError
+from rehearsal.topologies.catalogue import UnknownHardwareError
+from rehearsal.topologies.device_file import load_device
 
 # Words in a driver's GPU name that do not distinguish models.
 _IGNORED_NAME_WORDS = re.compile(r"nvidia|tesla|quadro|geforce|amd|instinct|oam|mock|hbm\d\w?")
@@ -81,7 +82,7 @@ def _parse_cluster_overrides(overrides: Sequence[str]) -> dict[str, Any]:
 def _find_default_link(cluster_config: Mapping[str, Any]) -> str:
     """Return the link of a plan that names none."""
     try:
-        device = catalogue.get_device(str(cluster_config["device"]))
+        device = load_device(str(cluster_config["device"]))
     except (UnknownHardwareError, ValueError):
         return _DEFAULT_NETWORK  # plan validation will reject the device
     networks = load_measured_networks(str(cluster_config.get("profile", "")), device)
@@ -108,7 +109,7 @@ def match_catalogue_device(name: str) -> str:
         if not query_words:
             break
         try:
-            return catalogue.get_device("-".join(query_words)).name
+            return load_device("-".join(query_words)).name
         except UnknownHardwareError:
             names = catalogue.device_names()
         matches = [

@@ -16,7 +16,8 @@ from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.current_profile import load_current_profile
 from rehearsal.simulator.planning.tables.section_registry import SECTIONS
 from rehearsal.topologies.calibrated_runs import SettingValue
-from rehearsal.topologies.profile_file import UnknownProfileError, is_toml_path
+from rehearsal.topologies.profile_file import UnknownProfileError
+from rehearsal.topologies.toml_files import is_toml_path
 from rehearsal.topologies.toml_section import format_value
 
 _Sections = Mapping[str, Any]

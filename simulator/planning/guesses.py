@@ -20,7 +20,8 @@ from rehearsal.simulator.planning.tables.section import SizedSection
 from rehearsal.simulator.planning.text.size_overrides import count_nodes
 from rehearsal.simulator.planning.text.toml_positions import split_key
 from rehearsal.topologies import catalogue
-from rehearsal.topologies.device_file import UnknownHardwareError
+from rehearsal.topologies.catalogue import UnknownHardwareError
+from rehearsal.topologies.device_file import load_device
 from rehearsal.topologies.hardware import Device
 from rehearsal.topologies.measured_networks import MeasuredNetwork
 from rehearsal.topologies.toml_section import Section
@@ -48,7 +49,7 @@ def guess_network(cluster: Mapping[str, Any], transport: Transport | None) -> li
     if count_nodes(cluster) in (None, 1) or not isinstance(network, Mapping):
         return []
     try:
-        devices = list(map(catalogue.get_device, _list_device_names(cluster)))
+        devices = list(map(load_device, _list_device_names(cluster)))
         # What was measured sets the plan's defaults, which a guess must not override.
         profile = cluster.get("profile")
         measured = load_measured_networks(profile if isinstance(profile, str) else None, *devices)

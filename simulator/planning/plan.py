@@ -68,7 +68,7 @@ from rehearsal.simulator.planning.text.file_references import has_files, with_fi
 from rehearsal.simulator.planning.text.overrides import Overrides, apply_overrides, to_overrides
 from rehearsal.simulator.planning.text.parser import PlanKind, load_toml, parse_sections
 from rehearsal.simulator.planning.text.toml_writer import to_toml
-from rehearsal.topologies.device_file import UnknownHardwareError
+from rehearsal.topologies.catalogue import UnknownHardwareError
 from rehearsal.topologies.hardware import Cluster
 
 _LAYOUT_KEYS = (

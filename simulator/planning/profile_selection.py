@@ -15,9 +15,11 @@ from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.current_profile import load_current_profile
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.topologies import catalogue
+from rehearsal.topologies.device_file import load_device
 from rehearsal.topologies.hardware import Device
 from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.profile_file import is_toml_path, load_profile, profile_names
+from rehearsal.topologies.profile_file import load_profile, profile_names
+from rehearsal.topologies.toml_files import is_toml_path
 
 _NON_KERNEL_FIELDS = ("name", "basis", "bases", "links", "networks", "stated")
 _CALIBRATED_FIELDS = (
@@ -83,7 +85,5 @@ def _generic_profile_without_layers() -> Profile:
 
 def _is_builtin_device_profile(name: str, device: Device) -> bool:
     """Return whether `name` is the default calibration profile of a built-in device."""
-    default_profile_names = (
-        catalogue.get_device(other).profile for other in catalogue.device_names()
-    )
+    default_profile_names = (load_device(other).profile for other in catalogue.device_names())
     return name in profile_names() and (name == device.profile or name in default_profile_names)

@@ -36,7 +36,8 @@ from rehearsal.simulator.planning.tables.synchronization_schemes import (
 from rehearsal.simulator.planning.text.overrides import apply_overrides, overrides_from_mapping
 from rehearsal.simulator.primitives.scheme_functions.function import SchemeFunction
 from rehearsal.topologies import catalogue
-from rehearsal.topologies.device_file import UnknownHardwareError
+from rehearsal.topologies.catalogue import UnknownHardwareError
+from rehearsal.topologies.device_file import load_device
 
 DP_SIZE_KEY = "parallelism.data"
 _DEVICE_KEY = "cluster.device"
@@ -308,7 +309,7 @@ def _is_new_value(plan: PlanFile, key: str, value: Any) -> bool:
         old = getattr(old, name, None)
     with suppress(UnknownHardwareError):
         if key == _DEVICE_KEY:
-            return catalogue.get_device(str(value)) != catalogue.get_device(old)
+            return load_device(str(value)) != load_device(old)
         if key == LINK_KEY:
             return catalogue.get_link(str(value)) != catalogue.get_link(str(old))
     return bool(value != old)

@@ -18,7 +18,7 @@ from rehearsal.topologies import catalogue
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.layers import ParameterValues
 from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.profile_file import is_toml_path
+from rehearsal.topologies.toml_files import is_toml_path
 from rehearsal.topologies.units import Ratio
 
 _LOOPBACK = "loopback"

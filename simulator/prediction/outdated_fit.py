@@ -40,15 +40,11 @@ from rehearsal.simulator.prediction.stored_runs import (
 from rehearsal.simulator.prediction.sweeping.cache import code_version
 from rehearsal.simulator.version import VERSION
 from rehearsal.topologies.calibrated_runs import CalibratedRun
-from rehearsal.topologies.catalogue import get_device
+from rehearsal.topologies.device_file import load_device
 from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.profile_file import (
-    MAX_FILE_SIZE,
-    UnknownProfileError,
-    is_toml_path,
-    load_profile,
-)
+from rehearsal.topologies.profile_file import MAX_FILE_SIZE, UnknownProfileError, load_profile
 from rehearsal.topologies.text_files import read_bytes
+from rehearsal.topologies.toml_files import is_toml_path
 from rehearsal.topologies.units import Ratio, Seconds
 
 _ROUNDING: Ratio = 0.01  # of a fitted time, by the digits of the stored parameters
@@ -101,7 +97,7 @@ def check_fit(cluster: ClusterSection, plan: Plan | None = None) -> FitCheck:
         plan: The user's plan on that cluster. It stands for the runs that it may have been the plan
             of, since an older profile does not tell all that the user stated.
     """
-    name = cluster.profile or get_device(cluster.device).profile
+    name = cluster.profile or load_device(cluster.device).profile
     if not is_toml_path(name):
         return FitCheck(name)
     digest = _hash_profile(name)

@@ -44,6 +44,7 @@ from rehearsal.simulator.pricing.transport import node_bandwidth
 from rehearsal.simulator.primitives.mesh import ParallelDims
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.bus_bandwidths import TREE_GAIN, interpolate_bus_bandwidth
+from rehearsal.topologies.device_file import load_device
 from rehearsal.topologies.hardware import Cluster, Link
 from rehearsal.topologies.layers import default_parameter_values
 from rehearsal.topologies.measured_networks import (
@@ -85,7 +86,7 @@ class _Source(NamedTuple):
 
 def load_cluster_profile(cluster: ClusterSection) -> Profile:
     """Return the profile of a cluster that does not train, and so takes nothing from runs."""
-    profile = load_profile(cluster.profile or catalogue.get_device(cluster.device).profile)
+    profile = load_profile(cluster.profile or load_device(cluster.device).profile)
     return with_assumed_rate(follow_measurements(profile, cluster, follows_runs=False), cluster)
 
 
@@ -180,7 +181,7 @@ class _Measurement:
     def __init__(self, network: MeasuredNetwork, cluster: ClusterSection) -> None:
         self.network = network
         self._cluster = cluster
-        device = catalogue.get_device(cluster.device)
+        device = load_device(cluster.device)
         num_nics = count_measured_nics(network, device, cluster.gpus_per_node)
         line_rate = network.bandwidth or catalogue.get_link(network.link).bandwidth
         self.nics = _Nics(network.link, num_nics, line_rate)
@@ -299,7 +300,7 @@ class _Measurement:
     def adapt_to_fabric(self, profile: Profile) -> Profile:
         """Return the profile without the limit within nodes, if those had another device."""
         fit = profile.links.get(self.network.link)
-        is_same_device = self.network.device == catalogue.get_device(self._cluster.device).name
+        is_same_device = self.network.device == load_device(self._cluster.device).name
         if fit is None or fit.fabric_limit == inf or is_same_device:
             return profile
         links = {**profile.links, self.network.link: replace(fit, fabric_limit=inf)}

@@ -24,7 +24,7 @@ from rehearsal.simulator.planning.network.sites import count_sites
 from rehearsal.simulator.planning.network.worker_layout import place_servers
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.pricing.link_calibration import get_link_fit, nic_bandwidth
-from rehearsal.topologies.catalogue import get_device
+from rehearsal.topologies.device_file import load_device
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.profile_file import load_profile
@@ -164,7 +164,7 @@ def build_parameter_servers(
         shard_fractions = server_fractions(variable_sizes(plan.built_model), num_servers)
     memory_bandwidth = profile.host.sum
     if sync.server_device is not None:
-        host = get_device(sync.server_device)
+        host = load_device(sync.server_device)
         memory_bandwidth = host.memory_bandwidth * load_profile(host.profile).memory_efficiency
     link_slowdown = 1.0
     is_bound_by_nics = cluster.num_nodes > 1 and count_sites(plan.cluster) == 1

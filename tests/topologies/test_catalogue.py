@@ -16,10 +16,10 @@ from rehearsal.topologies.catalogue import (
     describe_devices,
     describe_links,
     device_names,
-    get_device,
     get_link,
     link_names,
 )
+from rehearsal.topologies.device_file import load_device
 from rehearsal.topologies.device_schema import NumberFormat
 from rehearsal.topologies.units import parse_quantity
 
@@ -97,7 +97,7 @@ ACCELERATORS = sorted(set(device_names()) - CPU_SPECS.keys() - BOARD_SPECS.keys(
 @pytest.mark.parametrize("name", BOARD_SPECS)
 def test_board_peak_and_bandwidth_follow_from_mac_units_and_bus_width(name):
     mac_units, clock, width, transfers = BOARD_SPECS[name]
-    device = get_device(name)
+    device = load_device(name)
     (peak,) = device.peak.values()
     assert peak == pytest.approx(2 * mac_units * clock * 1e6, rel=2e-3)
     assert device.memory_bandwidth == width * transfers * 1e6
@@ -106,7 +106,7 @@ def test_board_peak_and_bandwidth_follow_from_mac_units_and_bus_width(name):
 @pytest.mark.parametrize("name", CPU_SPECS)
 def test_cpu_peak_and_bandwidth_follow_from_cores_and_memory_channels(name):
     num_cores, clock, flop, num_channels, transfers = CPU_SPECS[name]
-    device = get_device(name)
+    device = load_device(name)
     assert device.num_units == num_cores
     assert device.peak["fp32"] == pytest.approx(num_cores * clock * flop * 1e9)
     rate = num_channels * 8 * transfers * 1e6
@@ -117,7 +117,7 @@ def test_cpu_peak_and_bandwidth_follow_from_cores_and_memory_channels(name):
 
 @pytest.mark.parametrize("name", ACCELERATORS)
 def test_device_peak_memory_and_bandwidth_are_in_plausible_ranges(name):
-    device = get_device(name)
+    device = load_device(name)
     assert device.name == name
     assert set(device.peak) <= set(get_args(NumberFormat))
     assert device.peak
@@ -134,7 +134,7 @@ def test_device_peak_memory_and_bandwidth_are_in_plausible_ranges(name):
 
 @pytest.mark.parametrize("name", device_names())
 def test_lower_precision_formats_are_not_slower(name):
-    peak = get_device(name).peak
+    peak = load_device(name).peak
     rates = [
         peak[number_format]
         for number_format in get_args(NumberFormat)[:-2]
@@ -180,7 +180,7 @@ def test_links_named_by_a_device_are_in_the_catalogue(path):
     ],
 )
 def test_peak_flops_match_data_sheets(name, number_format, rate):
-    assert get_device(name).peak[number_format] == rate
+    assert load_device(name).peak[number_format] == rate
 
 
 @pytest.mark.parametrize(
@@ -217,12 +217,12 @@ def test_catalogue_contains_common_devices_and_links():
     links += "".join(f" pcie-{n}-x16" for n in range(2, 7))
     links += "".join(f" ethernet-{n}" for n in (1, 10, 25, 40, 50, 100, 200, 400, 800))
     links += "".join(f" infiniband-{n}dr" for n in "sdqfehnx")
-    assert all(get_device(name) for name in devices.split())
+    assert all(load_device(name) for name in devices.split())
     assert all(get_link(name) for name in links.split())
 
 
 def test_mi250x_gcd_is_half_of_the_board():
-    board, die = get_device("mi250x"), get_device("mi250x-gcd")
+    board, die = load_device("mi250x"), load_device("mi250x-gcd")
     assert die.peak == {kind: rate / 2 for kind, rate in board.peak.items()}
     assert die.memory == board.memory / 2
     assert die.memory_bandwidth == board.memory_bandwidth / 2
@@ -239,7 +239,7 @@ def test_usual_alias_is_found_without_parsing_other_devices(monkeypatch):
 
 
 def test_alias_gives_same_device_or_link_as_full_name():
-    assert get_device("a100") == get_device("a100-sxm4-80gb")
+    assert load_device("a100") == load_device("a100-sxm4-80gb")
     assert get_link("pcie-3") == get_link("pcie-3-x16")
 
 
@@ -253,7 +253,7 @@ def test_aliases_are_unambiguous(kind):
 
 def test_unknown_device_suggests_similar_names():
     with pytest.raises(UnknownHardwareError) as error:
-        get_device("a100-sxm4-81gb")
+        load_device("a100-sxm4-81gb")
     assert str(error.value).startswith(
         "unknown device 'a100-sxm4-81gb'; did you mean 'a100-sxm4-80gb' or "
     )
@@ -269,7 +269,7 @@ def test_unknown_link_without_similar_name_has_no_suggestion():
 @pytest.mark.parametrize("name", ["", ".", "../links/qpi", "/etc/passwd"])
 def test_device_name_is_not_treated_as_a_path(name):
     with pytest.raises(UnknownHardwareError):
-        get_device(name)
+        load_device(name)
 
 
 @pytest.mark.parametrize(
@@ -289,7 +289,7 @@ def test_device_name_is_not_treated_as_a_path(name):
     ],
 )
 def test_device_memory_matches_driver_reported_capacity(name, gibibytes):
-    assert get_device(name).memory / 2**30 == pytest.approx(gibibytes, abs=0.06)
+    assert load_device(name).memory / 2**30 == pytest.approx(gibibytes, abs=0.06)
 
 
 def test_listing_has_one_row_per_device_and_link_with_formatted_rates():
@@ -316,7 +316,7 @@ def test_device_lookup_parses_one_file_without_importing_numpy_or_simpy():
         "import sys, tomllib\n"
         "parsed, loads = [], tomllib.loads\n"
         "tomllib.loads = lambda text: parsed.append(text) or loads(text)\n"
-        "from rehearsal.topologies.catalogue import get_device\n"
+        "from rehearsal.topologies.catalogue import load_device\n"
         "get_device('a100-sxm4-80gb')\n"
         "assert len(parsed) == 1, len(parsed)\n"
         "heavy = {'numpy', 'networkx', 'simpy'} & set(sys.modules)\n"
@@ -345,5 +345,5 @@ def test_all_rental_prices_share_one_citation_and_date():
 
 def test_grace_host_link_is_c2c_and_nic_link_is_pcie():
     for name in ("gh200", "gb200", "gb300"):
-        assert get_link(get_device(name).host).bandwidth == 450e9
-        assert get_link(get_device(name).pcie_link_name).kind == "pcie"
+        assert get_link(load_device(name).host).bandwidth == 450e9
+        assert get_link(load_device(name).pcie_link_name).kind == "pcie"

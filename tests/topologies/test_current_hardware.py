@@ -3,14 +3,15 @@
 import pytest
 
 from rehearsal import PlanError, catalog, simulate
-from rehearsal.topologies.catalogue import device_names, get_device, read_catalogue_file
+from rehearsal.topologies.catalogue import device_names, read_catalogue_file
+from rehearsal.topologies.device_file import load_device
 from rehearsal.topologies.kernel_rates.profile_fields import microbenchmark_profile_fields
 from rehearsal.topologies.price_and_carbon import hourly_price
 
 
 def predict(device, nodes=1, precision="bf16"):
     cluster = {"device": device, "nodes": nodes, "gpus_per_node": 1 if device == "gb10" else 4}
-    if not get_device(device).network:
+    if not load_device(device).network:
         cluster["network"] = {"link": "roce-400"}
     return simulate(
         {
@@ -46,7 +47,7 @@ def test_an_unmeasured_device_is_marked(name):
     result = predict(name)
     assert 0.2 < result.mfu < 0.75
     assert "no microbenchmarks of this device" in result.text()
-    row = next(row for row in catalog("devices") if row["name"] == get_device(name).name)
+    row = next(row for row in catalog("devices") if row["name"] == load_device(name).name)
     assert row["kernel_rates"] == "no microbenchmarks"
 
 
@@ -68,7 +69,7 @@ def test_fp4_units_of_other_vendors_do_not_run_nvfp4(name):
 
 
 def test_efficiencies_give_the_measured_rates_at_the_listed_peaks():
-    b200, b300 = get_device("b200"), get_device("b300")
+    b200, b300 = load_device("b200"), load_device("b300")
     assert (b200.memory_bandwidth, b300.peak["fp4"]) == (7.7e12, 14e15)
     streaming = microbenchmark_profile_fields(b200)["memory_efficiency"]
     assert streaming * b200.memory_bandwidth == pytest.approx(6.5e12, rel=0.01)
@@ -81,7 +82,7 @@ def test_efficiencies_give_the_measured_rates_at_the_listed_peaks():
     "names", ["l40s pro-6000 h100 h200 b200 gb200 gb300", "b200 b300 gb300", "mi300x mi325x mi355x"]
 )
 def test_prices_rise_within_a_product_line(names):
-    prices = [hourly_price(get_device(name).name).value for name in names.split()]
+    prices = [hourly_price(load_device(name).name).value for name in names.split()]
     assert prices == sorted(set(prices))
 
 

@@ -7,7 +7,8 @@ import pytest
 
 from rehearsal import Plan, simulate, topologies
 from rehearsal.simulator.errors import PlanError
-from rehearsal.topologies.catalogue import device_names, get_device
+from rehearsal.topologies.catalogue import device_names
+from rehearsal.topologies.device_file import load_device
 
 ROOT = Path(__file__).parents[2]
 DEVICES_DIR = Path(topologies.__file__).parent / "catalogue" / "devices"
@@ -52,7 +53,7 @@ def get_sheet_errors(tmp_path):
 
 @pytest.mark.parametrize("name", device_names())
 def test_catalogue_file_loaded_by_path_equals_named_device(name):
-    assert get_device(str(DEVICES_DIR / f"{name}.toml")) == get_device(name)
+    assert load_device(str(DEVICES_DIR / f"{name}.toml")) == load_device(name)
 
 
 def test_data_sheet_next_to_plan_predicts_same_time_as_catalogue(tmp_path):
@@ -89,7 +90,7 @@ server_device = "my-gpu.toml"
 def test_calibration_profile_and_citation_are_optional_in_data_sheet(tmp_path):
     path = tmp_path / "my-gpu.toml"
     path.write_text(DATA_SHEET, encoding="utf-8")
-    custom_device = get_device(str(path))
+    custom_device = load_device(str(path))
     assert custom_device.memory == 96e9
     assert custom_device.peak == {"fp32": 44e12, "bf16": 148e12}
     assert custom_device.profile == "generic"

@@ -11,7 +11,7 @@ import pytest
 
 from rehearsal import Plan, PlanError, simulate
 from rehearsal.simulator.planning.text.toml_writer import to_toml
-from rehearsal.topologies.device_file import DataSheet
+from rehearsal.topologies.device_schema import DataSheet
 from rehearsal.topologies.layers import layer_parameters
 from rehearsal.topologies.profile_schema import ProfileKeys
 from tests.calibration.from_run.calibration_helpers import exit_code

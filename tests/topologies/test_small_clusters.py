@@ -7,7 +7,8 @@ import pytest
 from rehearsal import Plan, catalog, simulate
 from rehearsal.calibration.nccl_tests.cluster_inference import match_catalogue_device
 from rehearsal.simulator.output.reporting.key_words import label_value
-from rehearsal.topologies.catalogue import device_names, get_device, get_link
+from rehearsal.topologies.catalogue import device_names, get_link
+from rehearsal.topologies.device_file import load_device
 from rehearsal.topologies.profile import split_fit_name
 
 GEFORCE = [name for name in device_names() if name.startswith(("rtx-3", "rtx-4", "rtx-5"))]
@@ -58,7 +59,7 @@ def test_ring_stays_just_below_the_reported_rate_of_its_cable(link, gbit_per_s, 
 
 @pytest.mark.parametrize("name", SMALL_GEFORCE)
 def test_geforce_has_the_rates_of_its_generation_at_a_plausible_clock(name):
-    card, largest = get_device(name), get_device(f"{name[:5]}090")
+    card, largest = load_device(name), load_device(f"{name[:5]}090")
     ratios = {key: rate / card.peak["fp32"] for key, rate in card.peak.items()}
     expected = {key: rate / largest.peak["fp32"] for key, rate in largest.peak.items()}
     assert ratios == pytest.approx(expected, rel=0.01)
@@ -73,7 +74,7 @@ def test_geforce_has_the_rates_of_its_generation_at_a_plausible_clock(name):
 def test_smaller_geforce_of_a_generation_is_not_faster():
     results = {name: simulate(Plan(**JOB).replace(device=name)) for name in GEFORCE}
     assert all(0.2 < result.mfu < 1 for result in results.values())
-    for a, b in permutations(map(get_device, GEFORCE), 2):
+    for a, b in permutations(map(load_device, GEFORCE), 2):
         is_smaller = a.peak["bf16"] <= b.peak["bf16"] and a.memory_bandwidth <= b.memory_bandwidth
         if is_smaller and a.architecture == b.architecture:
             assert results[a.name].step_time_s >= results[b.name].step_time_s, (a.name, b.name)

@@ -16,6 +16,7 @@ from rehearsal.calibration.nccl_tests.links import fit_log
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
 from rehearsal.topologies import catalogue
+from rehearsal.topologies.device_file import load_device
 
 LINKS = (
     *("infiniband-ndr", "roce-25", "ethernet-10", "efa-400", "infiniband-hdr", "ethernet-100"),
@@ -90,7 +91,7 @@ def generate_site(seed):
 
 def write_true_profile(site, folder):
     path = Path(folder, "truth.toml")
-    base = catalogue.get_device(site.device).profile
+    base = load_device(site.device).profile
     lines = ['basis = "planted"', f'base = "{base}"', "[parameters]"]
     path.write_text("\n".join([*lines, f'"site.compute" = {site.compute}']))
     return path

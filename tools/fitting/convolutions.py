@@ -21,7 +21,7 @@ from scipy.optimize import least_squares
 from rehearsal.simulator.cost_models.convolutions.algorithm_selection import select_conv_algorithm
 from rehearsal.simulator.cost_models.convolutions.rates import ConvEfficiencies, ConvRates
 from rehearsal.simulator.pricing.kernel_times.device_rates import DeviceRates
-from rehearsal.topologies.catalogue import get_device
+from rehearsal.topologies.device_file import load_device
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from rehearsal.topologies.units import FlopPerSecond
 from tools.data_folders import FIT_CONFIGS_DIR
@@ -51,7 +51,7 @@ def load_device_convolutions(config: Mapping[str, Any]) -> list[DeviceConvolutio
     devices = []
     for fit_name in config["on"]:
         problem = load_kernel_problem(fit_name)
-        datasheet = get_device(problem.config["device"])
+        datasheet = load_device(problem.config["device"])
         peak = datasheet.peak[problem.config["precision"]]
         rates = DeviceRates(datasheet, problem.profile, peak, peak).convolution_rates
         kernels = tuple(kernel for kernel in problem.kernels if kernel.kind == "convolution")

@@ -16,7 +16,7 @@ from rehearsal.simulator.cost_models.convolutions.algorithm_selection import (
 )
 from rehearsal.simulator.cost_models.convolutions.rates import ConvRates
 from rehearsal.simulator.pricing.kernel_times.device_rates import DeviceRates
-from rehearsal.topologies.catalogue import get_device
+from rehearsal.topologies.device_file import load_device
 from rehearsal.topologies.profile_file import load_profile
 from rehearsal.topologies.units import Seconds, parse_quantity
 from tools.fitting.published_tables import CsvRow, read_csv_rows
@@ -49,7 +49,7 @@ class MeasuredConvolution(NamedTuple):
 def read_deepbench() -> Iterator[MeasuredConvolution]:
     """Yield the measured forward, dgrad and wgrad pass of each DeepBench convolution."""
     for row in read_csv_rows(DEEPBENCH_FILE):
-        device = get_device(row["device"])
+        device = load_device(row["device"])
         peak = device.peak[row["peak"]]
         rates = DeviceRates(device, load_profile(device.profile), peak, peak).convolution_rates
         operator = _build_convolution(row, _CHANNEL_ALIGNMENT if rates.uses_tensor_cores else 1)

@@ -38,7 +38,8 @@ from rehearsal.models.kernel_work import KernelWork, ShardSpec, gemm_kernel
 from rehearsal.simulator.planning.precision.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.pricing.cost_model import CostModel
 from rehearsal.simulator.primitives.mesh import ParallelDims
-from rehearsal.topologies.catalogue import get_device, get_link
+from rehearsal.topologies.catalogue import get_link
+from rehearsal.topologies.device_file import load_device
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.profile import Profile
@@ -252,7 +253,7 @@ def parse_attention_row(row: CsvRow) -> tuple[tuple[KernelWork, ...], Flop]:
 
 
 def _build_single_device_cost_model(config: Mapping[str, Any], profile: Profile) -> CostModel:
-    datasheet = get_device(config["device"])
+    datasheet = load_device(config["device"])
     fabric = get_link(datasheet.fabric)
     cluster = Cluster(
         device=datasheet,

@@ -52,7 +52,7 @@ def with_architecture(device: Device) -> Device:
     """Fill in a missing architecture from a device with the same calibration profile."""
     if device.architecture or device.profile == "generic":
         return device
-    devices = map(catalogue.get_device, catalogue.device_names())
+    devices = map(catalogue.get_builtin_device, catalogue.device_names())
     architectures = (known.architecture for known in devices if known.profile == device.profile)
     return replace(device, architecture=next(architectures, ""))
 
@@ -73,7 +73,7 @@ def has_cut_down_tensor_cores(device: Device) -> bool:
 @cache
 def get_devices(*names: str) -> tuple[Device, ...]:
     """Return the data sheets of the microbenchmarked devices, given the keys of their rates."""
-    return tuple(map(catalogue.get_device, names))
+    return tuple(map(catalogue.get_builtin_device, names))
 
 
 def reference_devices(device: Device, rates: KernelRates) -> list[Device]:

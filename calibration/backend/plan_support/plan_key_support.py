@@ -50,7 +50,8 @@ from rehearsal.simulator.prediction.resolve import fits_in_memory, resolve_plan
 from rehearsal.simulator.prediction.runs.scheme_recording import record_scheme
 from rehearsal.simulator.primitives.compression.encoding import INTEGER_BITS
 from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
-from rehearsal.topologies.catalogue import get_device, get_link, link_names
+from rehearsal.topologies.catalogue import get_link, link_names
+from rehearsal.topologies.device_file import load_device
 from rehearsal.topologies.units import format_quantity
 
 UNSUPPORTED_MESSAGE = "is not supported in real runs yet (only in simulation)"
@@ -210,7 +211,7 @@ def _override_overlap_sends(plan: Plan, requested: bool | None) -> bool | None:
     if parallelism.pipeline == 1:
         return requested
     # On CPUs the host is the device. Overlapped sends predict those runs up to 25 % too fast.
-    device = get_device(plan.cluster.device)
+    device = load_device(plan.cluster.device)
     if device.is_cpu or not device.architecture:
         return None
     return requested if parallelism.overlaps_sends else True

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 
 from rehearsal.simulator.analyses.traces.traced_step import TracedDevice
 from rehearsal.topologies import catalogue
+from rehearsal.topologies.device_file import load_device
 from rehearsal.topologies.hardware import Device
 from rehearsal.topologies.units import Bytes, Ratio, format_memory, parse_quantity
 
@@ -50,7 +51,7 @@ class _ParsedName:
 def describe_other_device(measured: TracedDevice, device: Device) -> str | None:
     """Return how a measured GPU differs from the plan's, or None if it may be the same.
 
-    >>> h100 = catalogue.get_device("h100")
+    >>> h100 = load_device("h100")
     >>> describe_other_device(TracedDevice(name="NVIDIA H100 PCIe", num_sms=114), h100)
     'NVIDIA H100 PCIe (114 SMs), but the plan has h100-sxm5-80gb (132 SMs, 79.6 GiB)'
     """
@@ -84,7 +85,7 @@ def _matches_device(measured: TracedDevice, device: Device) -> bool:
     if device.name not in catalogue.device_names():
         return _matches_device_file(measured, device)
     # An edited copy of an entry keeps its name, and stands for another GPU only if its SMs do.
-    listed_sms = catalogue.get_device(device.name).num_units
+    listed_sms = load_device(device.name).num_units
     return _matches_entry(measured, device.name) or (
         measured.num_sms == device.num_units != listed_sms
     )
@@ -101,7 +102,7 @@ def _matches_device_file(measured: TracedDevice, device: Device) -> bool:
 def _matches_entry(measured: TracedDevice, name: str) -> bool:
     if measured.name in catalogue.device_names():  # a simulated trace
         return measured.name == name
-    device = catalogue.get_device(name)
+    device = load_device(name)
     found = _parse_name(measured.name)
     listed = _parse_name(catalogue.read_catalogue_file("devices", name)["title"])
     if not listed.product:  # the driver's name for it is unknown

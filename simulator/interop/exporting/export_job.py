@@ -32,7 +32,7 @@ from rehearsal.simulator.planning.text.short_toml import to_short_toml
 from rehearsal.simulator.planning.text.toml_writer import toml_value
 from rehearsal.simulator.prediction.budget.run_cost import count_run_steps
 from rehearsal.simulator.prediction.launch_failures import list_kernel_failures
-from rehearsal.topologies import catalogue
+from rehearsal.topologies.device_file import load_device
 from rehearsal.topologies.hardware import Device
 from rehearsal.topologies.kernel_rates.attention import attention_kernels
 
@@ -231,7 +231,7 @@ class ExportJob:
             return []
         labels = []
         for kind in list_node_kinds(cluster):
-            label = catalogue.get_device(kind.device).name
+            label = load_device(kind.device).name
             if kind.slowdown != 1:
                 label += f" with slowdown {kind.slowdown:g}"
             labels.append(label)

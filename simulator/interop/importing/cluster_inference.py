@@ -27,7 +27,8 @@ from rehearsal.simulator.planning.guesses import (
 from rehearsal.simulator.planning.tables.imported import Transport
 from rehearsal.simulator.planning.tables.short_keys import QUEUE_PAIRS_KEY, WINDOW_KEY
 from rehearsal.topologies import catalogue
-from rehearsal.topologies.device_file import UnknownHardwareError
+from rehearsal.topologies.catalogue import UnknownHardwareError
+from rehearsal.topologies.device_file import load_device
 from rehearsal.topologies.hardware import MAX_QUEUE_PAIRS, MAX_SOCKETS
 
 DEFAULT_GPUS_PER_NODE = 8
@@ -95,14 +96,14 @@ def guess_device(builder: PlanBuilder) -> None:
     words = {name.partition("-")[0]: name for name in _GPU_FAMILIES}
     # The lookarounds keep "b200" from matching in "gb200", and "a100" in "a1000".
     found = {word for word in words if re.search(rf"(?<![a-z0-9]){word}(?![0-9])", text)}
-    devices = {word: catalogue.get_device(words[word]) for word in found}
+    devices = {word: load_device(words[word]) for word in found}
     mentioned = [word for word in found if required_dtype in {None, *devices[word].peak}]
     # Files that mention several GPUs are ambiguous, so they get the default too.
     if len(mentioned) == 1:
-        device = catalogue.get_device(find_mentioned_variant(devices[mentioned[0]].name, text))
+        device = load_device(find_mentioned_variant(devices[mentioned[0]].name, text))
         remark = f"the job mentions {mentioned[0].upper()}"
     else:
-        device = catalogue.get_device("b200" if required_dtype == "fp4" else "h100")
+        device = load_device("b200" if required_dtype == "fp4" else "h100")
         remark = "the job names no single GPU"
     builder.guess("cluster.device", device.name, remark)
 

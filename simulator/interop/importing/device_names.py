@@ -7,7 +7,8 @@ import re
 from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
 from rehearsal.simulator.interop.importing.shell.expansion import abbreviate
 from rehearsal.topologies import catalogue
-from rehearsal.topologies.device_file import UnknownHardwareError
+from rehearsal.topologies.catalogue import UnknownHardwareError
+from rehearsal.topologies.device_file import load_device
 
 _BRAND_WORDS = {"nvidia", "tesla", "geforce", "quadro", "amd", "instinct", "gpu", "generation"}
 _VARIANT = re.compile(r"sxm|pcie|nvl|(?<![a-z\d])(?:\d{2,3}(?=g|-|$)|\d(?=gb))")
@@ -77,7 +78,7 @@ def _find_device(words: list[str]) -> str | None:
     name = "-".join(words)
     for candidate in (name, f"rtx-{name}", f"gtx-{name}", name.removeprefix("rtx-")):
         try:
-            return catalogue.get_device(candidate).name
+            return load_device(candidate).name
         except UnknownHardwareError:
             continue
     return None
@@ -100,7 +101,7 @@ def _list_variants(device: str, features: list[str]) -> list[str]:
 def drop_unsupported_attention(builder: PlanBuilder) -> None:
     """Replace FlashAttention on NVIDIA GPUs before Ampere, which cannot run it."""
     try:
-        devices = [catalogue.get_device(name) for name in builder.list_device_names()]
+        devices = [load_device(name) for name in builder.list_device_names()]
     except (UnknownHardwareError, ValueError):  # validation explains it
         return
     old_architectures = {"kepler", "maxwell", "pascal", "volta", "turing"}

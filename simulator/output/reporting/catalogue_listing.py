@@ -36,6 +36,7 @@ from rehearsal.simulator.planning.tables.value_types import EQUIVALENT_SETTINGS,
 from rehearsal.simulator.planning.text.parser import load_toml
 from rehearsal.simulator.version import SCHEMA_VERSION
 from rehearsal.topologies import catalogue
+from rehearsal.topologies.device_file import load_device
 from rehearsal.topologies.hardware import Device
 from rehearsal.topologies.kernel_rates.gemm import gemm_reference_device
 from rehearsal.topologies.name_matching import format_choices
@@ -218,13 +219,13 @@ def _device_rows() -> list[CatalogueRow]:
     """
 
     def sort_key(row: CatalogueRow) -> tuple[bool, bool, float, float]:
-        device = catalogue.get_device(row["name"])
+        device = load_device(row["name"])
         peak, _ = _find_training_peak(row)
         return not row["usd_per_hour"], device.is_cpu, -peak, -device.memory
 
     rows = catalogue.describe_devices()
     for row in rows:
-        device = catalogue.get_device(row["name"])
+        device = load_device(row["name"])
         price = hourly_price(row["name"])
         row["kernel_rates"] = _describe_kernel_rates(device)
         row["network"] = device.network or None

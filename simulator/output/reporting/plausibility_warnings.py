@@ -34,7 +34,7 @@ from rehearsal.simulator.pricing.nccl.topology import nccl_generation
 from rehearsal.simulator.pricing.transport import crosses_unmeasured_pcie, node_bandwidth
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.profile_file import is_toml_path
+from rehearsal.topologies.toml_files import is_toml_path
 from rehearsal.topologies.units import Ratio, Seconds, format_quantity, parse_quantity
 
 if TYPE_CHECKING:

@@ -20,8 +20,9 @@ from rehearsal.simulator.planning.hardware.topology_file import TopologyFile
 from rehearsal.simulator.planning.tables.cluster import ClusterSection, NetworkSection
 from rehearsal.simulator.planning.tables.reference_device import applies_to
 from rehearsal.topologies import catalogue
+from rehearsal.topologies.device_file import load_device
 from rehearsal.topologies.hardware import Cluster, Device, Link
-from rehearsal.topologies.profile_file import is_toml_path
+from rehearsal.topologies.toml_files import is_toml_path
 from rehearsal.topologies.units import parse_quantity
 
 _MAX_GPUS_PER_HOST = 8
@@ -77,7 +78,7 @@ def with_one_device(cluster: ClusterSection, name: str) -> ClusterSection:
     changes: dict[str, Any] = {"groups": (), "stragglers": (), "nodes": cluster.nodes}
     if name == catalogue.resolve_device_name(cluster.device):
         return cluster.model_copy(update={**changes, "device": cluster.device})
-    devices = map(catalogue.get_device, (cluster.device, name))
+    devices = map(load_device, (cluster.device, name))
     if cluster.profile and not applies_to(cluster.profile, *devices):
         changes["profile"] = None
     cluster = cluster.with_reference(name)
@@ -98,7 +99,7 @@ def _build_cluster_cached(
 ) -> Cluster:
     section = section if by_host else with_domains_as_nodes(section)
     network_section = section.network
-    device = catalogue.get_device(section.device)
+    device = load_device(section.device)
     network = _build_nic_link(network_section, device, section) if network_section else NO_LINK
     network = _with_site_fabric(network, network_section) if network_section else network
     fabric = _build_fabric_link(section, topology_file)

@@ -11,6 +11,7 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.precision.low_precision import peak_flops
 from rehearsal.simulator.planning.tables.cluster import ClusterSection, StragglerSection
 from rehearsal.topologies import catalogue
+from rehearsal.topologies.device_file import load_device
 from rehearsal.topologies.hardware import Cluster, Device
 from rehearsal.topologies.units import FlopPerSecond, Ratio, format_exact_quantity
 
@@ -160,7 +161,7 @@ def with_uniform_device(plan: Plan, device_name: str, reference_plan: Plan | Non
         changes |= {"parallelism.zero": parallelism.zero, "parallelism.shard": shard_size}
     if "training.offload_activations" in plan.automatic_keys:
         changes["training.offload_activations"] = source_plan.training.offload_activations
-    is_own = catalogue.get_device(device_name) == catalogue.get_device(plan.cluster.device)
+    is_own = load_device(device_name) == load_device(plan.cluster.device)
     if plan.cluster.topology_file and not is_own:
         # The file describes a node of `cluster.device`; another GPU may lack its links.
         gpus_per_node = plan.cluster.gpus_per_node

@@ -15,6 +15,7 @@ from math import ceil, gcd
 from rehearsal.simulator.planning.network.sites import list_site_nodes
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.topologies import catalogue
+from rehearsal.topologies.device_file import load_device
 
 GPUS_PER_TRAY = 4
 """GPUs of an NVL72 compute tray. A plan with larger nodes describes domains itself."""
@@ -31,7 +32,7 @@ def requested_nodes_per_domain(cluster: ClusterSection) -> int:
     gpus_per_node = cluster.gpus_per_node
     if cluster.nvlink_domain is not None:
         return max(min(cluster.nvlink_domain // gpus_per_node, max(site_nodes)), 1)
-    nodes_per_rack = catalogue.get_device(cluster.device).nvlink_domain // gpus_per_node
+    nodes_per_rack = load_device(cluster.device).nvlink_domain // gpus_per_node
     if nodes_per_rack < 2 or not 1 < gpus_per_node <= GPUS_PER_TRAY or not has_nvlink(cluster):
         return 1
     num_nodes = gcd(*site_nodes)
@@ -46,7 +47,7 @@ def has_nvlink(cluster: ClusterSection) -> bool:
     if cluster.peer_to_peer is False or cluster.backend is not None or cluster.fabric is None:
         return False
     fabric = catalogue.get_link(cluster.fabric)
-    device = catalogue.get_device(cluster.device)
+    device = load_device(cluster.device)
     return fabric.kind == "nvlink" or (device.nvlink_domain > 0 and fabric.name == device.fabric)
 
 

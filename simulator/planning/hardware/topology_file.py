@@ -7,6 +7,7 @@ from math import isclose
 from typing import NamedTuple
 
 from rehearsal.topologies import catalogue
+from rehearsal.topologies.device_file import load_device
 from rehearsal.topologies.node_files.loader import load_node_topology
 from rehearsal.topologies.node_files.node_topology import (
     NodeFileError,
@@ -83,7 +84,7 @@ def load_topology_file(
     node_topology = load_node_topology(path)
     if num_gpus is not None and num_gpus < node_topology.num_devices:
         node_topology = node_topology.keep_first_devices(num_gpus)
-    device = catalogue.get_device(device_name)
+    device = load_device(device_name)
     default_kind = catalogue.get_link(device.fabric).kind if device.fabric else None
     if not node_topology.has_nvlink:
         # Such GPUs talk over PCIe, unless the device has another kind of fabric, such as xGMI.

@@ -8,8 +8,8 @@ from typing import Any
 from rehearsal.models.transformer_layers.transformer_shape import TransformerShape
 from rehearsal.simulator.planning.model_setup.model_builder import build_model
 from rehearsal.simulator.planning.tables.model import ModelSection
-from rehearsal.topologies import catalogue
-from rehearsal.topologies.device_file import UnknownHardwareError
+from rehearsal.topologies.catalogue import UnknownHardwareError
+from rehearsal.topologies.device_file import load_device
 from rehearsal.topologies.hardware import Device
 
 SectionValues = Mapping[str, Mapping[str, Any]]
@@ -57,7 +57,7 @@ def lookup_devices(values: SectionValues) -> list[Device]:
         if cluster["groups"] or cluster["stragglers"]:
             names += [group.device for group in cluster["groups"] if group.nodes]
             names += [straggler.device for straggler in cluster["stragglers"] if straggler.device]
-        return list(map(catalogue.get_device, names))
+        return list(map(load_device, names))
     except (KeyError, UnknownHardwareError):
         return []
 

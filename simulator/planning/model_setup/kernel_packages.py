@@ -19,7 +19,7 @@ from rehearsal.models.attention_layers.state_space_scan import (
 from rehearsal.models.model import Model
 from rehearsal.simulator.planning.model_setup.model_customization import runs_transformers
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.topologies import catalogue
+from rehearsal.topologies.device_file import load_device
 
 
 class KernelPackage(NamedTuple):
@@ -50,7 +50,7 @@ def list_kernel_packages(plan: Plan, model: Model) -> tuple[KernelPackage, ...]:
         packages += _list_mixer_packages(mixer, is_transformers=is_transformers)
     if not packages:
         return ()
-    device = catalogue.get_device(plan.cluster.device)
+    device = load_device(plan.cluster.device)
     if device.is_cpu or device.has_compiler:  # the packages have only GPU kernels
         return ()
     return tuple(dict.fromkeys(packages))

@@ -32,7 +32,7 @@ from rehearsal.simulator.planning.post_training.objectives import Role
 from rehearsal.simulator.planning.tables.model import ModelSection
 from rehearsal.simulator.planning.tables.parallelism import ParallelismSection
 from rehearsal.simulator.planning.tables.training import TrainingSection
-from rehearsal.topologies import catalogue
+from rehearsal.topologies.device_file import load_device
 from rehearsal.topologies.hardware import FULL_PRECISIONS
 
 _Fusion = Literal[
@@ -151,7 +151,7 @@ def _default_fusions(
     """
     if model.is_captured or model.family not in {"lstm", "convolutional"}:
         return ()
-    device_spec = catalogue.get_device(device)
+    device_spec = load_device(device)
     kernels = section.kernels
     if model.family == "lstm":
         is_gpu = not (device_spec.is_cpu or device_spec.has_compiler)

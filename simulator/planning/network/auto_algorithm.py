@@ -12,7 +12,7 @@ from rehearsal.simulator.cost_models.collectives.algorithm_choice import (
 )
 from rehearsal.simulator.planning.network.sites import PlacedPlan
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
-from rehearsal.topologies import catalogue
+from rehearsal.topologies.device_file import load_device
 
 ALGORITHM_KEY = "synchronization.algorithm"
 LIBRARY_CHOICES = frozenset({LIBRARY_ALGORITHM, LIBRARY_FASTEST_ALGORITHM})
@@ -21,7 +21,7 @@ _NCCL_ALGORITHMS = frozenset({*NCCL_ALL_REDUCES, *NVLS_ALGORITHMS})
 
 def has_fixed_algorithms(cluster: ClusterSection) -> bool:
     """Return whether libraries lack algorithms for the links. XLA derives a TPU's from them."""
-    return catalogue.get_device(cluster.device).architecture != "tpu"
+    return load_device(cluster.device).architecture != "tpu"
 
 
 def resolve_auto(algorithm: str, cluster: ClusterSection) -> str:

@@ -19,6 +19,7 @@ from rehearsal.simulator.planning.network.link_bandwidths import (
 )
 from rehearsal.simulator.planning.tables.cluster import ClusterSection, NodeSection
 from rehearsal.topologies import catalogue
+from rehearsal.topologies.device_file import load_device
 from rehearsal.topologies.graphs.node_from_file import NodeBandwidths, build_node_from_topology
 from rehearsal.topologies.graphs.node_graph import NodeGraph
 from rehearsal.topologies.graphs.topology_registry import build_node
@@ -64,7 +65,7 @@ def _build_node_from_file(
 ) -> NodeGraph:
     """Build the intra-node graph of a topology file, with the plan's PCIe overrides."""
     parameters = _get_node_parameters(cluster.node or NodeSection())
-    host_link_name = catalogue.get_device(cluster.device).pcie_link_name or topology_file.fabric
+    host_link_name = load_device(cluster.device).pcie_link_name or topology_file.fabric
     host_link = catalogue.get_link(host_link_name)
     via_host_memory = build_cluster(cluster).fabric.name == HOST_MEMORY_LINK_NAME
     # If the GPUs talk directly over PCIe, that is the fabric, and it has the calibrated rate.
@@ -107,13 +108,13 @@ def _effective_pcie_bandwidth(
 
 def _has_peer_to_peer(cluster: ClusterSection) -> bool:
     if cluster.peer_to_peer is None:
-        return catalogue.get_device(cluster.device).peer_to_peer
+        return load_device(cluster.device).peer_to_peer
     return cluster.peer_to_peer
 
 
 def _typical_pcie_bandwidth(cluster: ClusterSection, num_gpus: int) -> BytesPerSecond:
     """Return the rate of each of `num_gpus` GPUs that send over a typical host's PCIe at once."""
-    device = catalogue.get_device(cluster.device)
+    device = load_device(cluster.device)
     slot = catalogue.get_link(device.pcie_link_name)
     link = slot if _has_peer_to_peer(cluster) else build_host_memory_link(device)
     link = on_typical_host(device, link, num_gpus)

@@ -23,19 +23,16 @@ from rehearsal.simulator.planning.text.toml_positions import (
     split_key,
 )
 from rehearsal.topologies import catalogue
-from rehearsal.topologies.device_file import DeviceTomlError, UnknownHardwareError
+from rehearsal.topologies.catalogue import UnknownHardwareError
+from rehearsal.topologies.device_file import DeviceTomlError, load_device
 from rehearsal.topologies.name_matching import (
     closest_catalogue_name,
     closest_name,
     format_choices,
     hyphenate_name,
 )
-from rehearsal.topologies.profile_file import (
-    UnknownProfileError,
-    is_toml_path,
-    load_profile,
-    profile_names,
-)
+from rehearsal.topologies.profile_file import UnknownProfileError, load_profile, profile_names
+from rehearsal.topologies.toml_files import is_toml_path
 from rehearsal.topologies.toml_section import format_value
 from rehearsal.topologies.validation_errors import InvalidFileError
 
@@ -162,7 +159,7 @@ def check_cluster_topology(cluster: ClusterSection, load_job: JobLoader) -> Iter
 
 
 def _check_device_options(cluster: ClusterSection) -> Iterator[PlanIssue]:
-    num_units = catalogue.get_device(cluster.device).num_units
+    num_units = load_device(cluster.device).num_units
     if cluster.cores is not None and cluster.cores > num_units:
         problem = f"{cluster.cores} exceeds the {num_units} cores or SMs of {cluster.device}"
         yield PlanIssue("cluster.cores", problem, f"use at most {num_units}")
@@ -213,7 +210,7 @@ def _check_nvlink_domain(cluster: ClusterSection) -> Iterator[PlanIssue]:
     gpus_per_node = cluster.gpus_per_node
     if domain_size is None or domain_size == gpus_per_node:
         return
-    rack_size = catalogue.get_device(cluster.device).nvlink_domain
+    rack_size = load_device(cluster.device).nvlink_domain
     if domain_size % gpus_per_node:
         problem = f"{domain_size} GPUs are not a whole number of nodes of {gpus_per_node}"
         hint = f"use a multiple of {gpus_per_node}"
@@ -229,7 +226,7 @@ def _check_nvlink_domain(cluster: ClusterSection) -> Iterator[PlanIssue]:
 def _check_peer_to_peer(cluster: ClusterSection) -> Iterator[PlanIssue]:
     """Check that `peer_to_peer` applies to the node's GPUs and fabric."""
     key = "cluster.peer_to_peer"
-    device = catalogue.get_device(cluster.device)
+    device = load_device(cluster.device)
     if cluster.peer_to_peer is None:
         return
     fabric_kind = catalogue.get_link(cluster.fabric).kind if cluster.fabric else "pcie"
@@ -269,7 +266,7 @@ def _check_calibration_profile(name: str | None) -> Iterator[PlanIssue]:
 def _check_device_file(key: str, name: str) -> Iterator[PlanIssue]:
     """Check that a device file is valid and that its calibration profile loads."""
     try:
-        load_profile(catalogue.get_device(name).profile)
+        load_profile(load_device(name).profile)
     except (DeviceTomlError, InvalidFileError) as error:
         yield from _file_error_to_issues(key, error)
     except (UnknownProfileError, UnknownHardwareError) as error:
@@ -293,7 +290,7 @@ def _file_error_to_issues(key: str, error: DeviceTomlError | InvalidFileError) -
 
 def _default_fabric(cluster: ClusterSection) -> str:
     try:
-        return catalogue.get_device(cluster.device).fabric
+        return load_device(cluster.device).fabric
     except UnknownHardwareError:
         return "nvlink-3"
 
@@ -327,7 +324,7 @@ def _has_known_devices(cluster: ClusterSection) -> bool:
 
 def _is_in_catalogue(kind: str, name: str) -> bool:
     try:
-        catalogue.get_device(name) if kind == "device" else catalogue.get_link(name)
+        load_device(name) if kind == "device" else catalogue.get_link(name)
     except UnknownHardwareError:
         return False
     return True

@@ -14,7 +14,7 @@ from rehearsal.simulator.planning.hardware.topology_file import TopologyFile
 from rehearsal.simulator.planning.rules.network import issue_from_error
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.topologies import catalogue
-from rehearsal.topologies.device_file import UnknownHardwareError
+from rehearsal.topologies.catalogue import UnknownHardwareError
 from rehearsal.topologies.node_files.node_topology import NodeFileError
 from rehearsal.topologies.toml_section import format_value
 

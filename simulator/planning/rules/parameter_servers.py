@@ -12,7 +12,7 @@ from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.planning.tables.measured_times import StageTimesSection
 from rehearsal.simulator.planning.tables.parallelism import ParallelismSection
 from rehearsal.simulator.planning.tables.synchronization import SynchronizationSection
-from rehearsal.topologies.catalogue import get_device
+from rehearsal.topologies.device_file import load_device
 
 _SCHEME_KEY = "synchronization.scheme"
 _SERVER_DEVICE_KEY = "synchronization.server_device"
@@ -69,7 +69,7 @@ def _check_server_device(
     name_issues = list(check_catalogue_name(_SERVER_DEVICE_KEY, "device", device_name))
     yield from name_issues
     runs_gemms = synchronization.spec.servers_run_gemms
-    if runs_gemms and not name_issues and "fp32" not in get_device(device_name).peak:
+    if runs_gemms and not name_issues and "fp32" not in load_device(device_name).peak:
         problem = f"the parameter servers run fp32 GEMMs, but {device_name} has no fp32 peak FLOP/s"
         yield PlanIssue(_SERVER_DEVICE_KEY, problem, _USE_CPU_HINT, related_keys=(_SCHEME_KEY,))
 

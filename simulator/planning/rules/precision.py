@@ -12,8 +12,8 @@ from rehearsal.simulator.planning.precision.low_precision import (
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.planning.tables.model import ModelSection
 from rehearsal.simulator.planning.tables.training import TrainingSection
-from rehearsal.topologies import catalogue
-from rehearsal.topologies.device_file import UnknownHardwareError
+from rehearsal.topologies.catalogue import UnknownHardwareError
+from rehearsal.topologies.device_file import load_device
 
 _FIXED_POINT_BITS = {"fixed16": 16, "fixed8": 8}
 _ALL_PRECISIONS = ("fp32", "tf32", "fp16", "bf16", *LOW_PRECISION_FORMATS, *_FIXED_POINT_BITS)
@@ -79,7 +79,7 @@ def check_precision_support(
             device_by_key[f"cluster.stragglers[{index}].device"] = straggler.device
     for key, device_name in device_by_key.items():
         try:
-            device = catalogue.get_device(device_name)
+            device = load_device(device_name)
         except UnknownHardwareError:
             continue
         if not supports_precision(device, training.precision):

@@ -23,7 +23,7 @@ from typing import NamedTuple
 
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.value_types import OuterStepLocation
-from rehearsal.topologies import catalogue
+from rehearsal.topologies.device_file import load_device
 from rehearsal.topologies.units import BytesPerSecond, Seconds
 
 HOST_ALL_REDUCE_RATE: BytesPerSecond = 1.7e9  # what a rank sends per second of Gloo's CPU time
@@ -93,7 +93,7 @@ _DILOCO = {
 def locate_outer_step(plan: Plan) -> OuterStepLocation:
     """Return `synchronization.outer_step` or its default. A CPU has no separate host."""
     sync = plan.synchronization
-    if not sync.all_reduces_parameters or catalogue.get_device(plan.cluster.device).is_cpu:
+    if not sync.all_reduces_parameters or load_device(plan.cluster.device).is_cpu:
         return "device"
     is_like_torchft = sync.spec.has_outer_step and not sync.by_layer
     return sync.outer_step or ("host-backup" if is_like_torchft else "device")

@@ -47,7 +47,8 @@ from rehearsal.simulator.planning.tables.section import (
 from rehearsal.simulator.planning.tables.value_types import MAX_AMOUNT, MAX_DEVICES
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.bus_bandwidths import BusBandwidths, BusBandwidthsParser
-from rehearsal.topologies.device_file import UnknownHardwareError
+from rehearsal.topologies.catalogue import UnknownHardwareError
+from rehearsal.topologies.device_file import load_device
 from rehearsal.topologies.hardware import MAX_QUEUE_PAIRS, MAX_SOCKETS, Device
 from rehearsal.topologies.node_files.node_topology import NodeFileError
 from rehearsal.topologies.profile_aliases import ProfileName, resolve_profile_alias
@@ -751,7 +752,7 @@ class ClusterSection(SizedSection):
         if self.peer_to_peer is None and has_measured_peer_access(self.profile, device):
             object.__setattr__(self, "peer_to_peer", True)
         measured = find_stated_network(load_measured_networks(self.profile, device, *others))
-        first = catalogue.get_device(self.first_device) if others else device
+        first = load_device(self.first_device) if others else device
         link = measured.link if measured else first.network
         if link and network is None and self.nodes > 1:
             network = NetworkSection(link=link)
@@ -767,7 +768,7 @@ class ClusterSection(SizedSection):
     def with_default_network(self) -> Self:
         """Return a single node with the NICs that it would have among others."""
         try:
-            link = catalogue.get_device(self.first_device).network or _FALLBACK_LINK
+            link = load_device(self.first_device).network or _FALLBACK_LINK
         except UnknownHardwareError:
             return self  # validation reports it
         cluster = self.with_derived(network=NetworkSection(link=link))
@@ -802,7 +803,7 @@ class ClusterSection(SizedSection):
 
         The links within a node become that type's, unless the plan states them for all types.
         """
-        device = catalogue.get_device(name)
+        device = load_device(name)
         values: dict[str, Any] = {"device": name}
         if self.fabric and "fabric" not in self.model_fields_set:
             values["fabric"] = device.fabric or self.fabric
@@ -816,12 +817,12 @@ class ClusterSection(SizedSection):
         Raises:
             UnknownHardwareError: If one is not in the catalogue.
         """
-        device = catalogue.get_device(self.device)
+        device = load_device(self.device)
         if not (self.groups or self.stragglers):
             return [device]
         names = [group.device for group in self.groups if group.nodes]
         names += [straggler.device for straggler in self.stragglers if straggler.device]
-        by_name = {each.name: each for each in map(catalogue.get_device, names)}
+        by_name = {each.name: each for each in map(load_device, names)}
         return [device, *(by_name[name] for name in sorted(by_name) if name != device.name)]
 
     @property

@@ -13,11 +13,13 @@ from rehearsal.simulator.planning.tables.default_nics import (
 )
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.bus_bandwidths import TREE_GAIN
-from rehearsal.topologies.device_file import UnknownHardwareError
+from rehearsal.topologies.catalogue import UnknownHardwareError
+from rehearsal.topologies.device_file import load_device
 from rehearsal.topologies.hardware import Device, Link
 from rehearsal.topologies.measured_networks import MeasuredNetwork
 from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.profile_file import UnknownProfileError, is_toml_path
+from rehearsal.topologies.profile_file import UnknownProfileError
+from rehearsal.topologies.toml_files import is_toml_path
 from rehearsal.topologies.units import BytesPerSecond, Count, parse_quantity
 
 # Assumed. Nodes seldom have several NICs that are this slow, so such a link is taken as a what-if.
@@ -43,7 +45,7 @@ def _select_nics(networks: Sequence[MeasuredNetwork]) -> list[MeasuredNetwork]:
     selected = []
     for network in networks:
         try:
-            name = network.link or catalogue.get_device(network.device or "").network
+            name = network.link or load_device(network.device or "").network
             link = catalogue.get_link(name)
         except UnknownHardwareError:  # such as host memory, in an older profile
             continue

@@ -9,10 +9,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from rehearsal.simulator.planning.tables.profile_networks import load_user_profile
-from rehearsal.topologies import catalogue
-from rehearsal.topologies.device_file import UnknownHardwareError
+from rehearsal.topologies.catalogue import UnknownHardwareError
+from rehearsal.topologies.device_file import load_device
 from rehearsal.topologies.hardware import Device
-from rehearsal.topologies.profile_file import is_toml_path, load_profile, profile_names
+from rehearsal.topologies.profile_file import load_profile, profile_names
+from rehearsal.topologies.toml_files import is_toml_path
 
 _GENERIC_PROFILE = "generic"
 
@@ -27,7 +28,7 @@ def choose_reference_device(names: Sequence[str], profile_name: str | None) -> s
     """
 
     def rank(name: str) -> tuple[bool, float, float, str, str]:
-        device = catalogue.get_device(name)
+        device = load_device(name)
         peak = device.peak.get("fp16") or device.peak.get("bf16") or max(device.peak.values())
         return not is_made_for(profile_name, device), peak, device.memory, device.name, name
 

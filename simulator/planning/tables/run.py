@@ -8,8 +8,8 @@ from pydantic import Field
 from typing_extensions import override
 
 from rehearsal.simulator.planning.tables.value_types import MAX_AMOUNT, MAX_LAYERS
-from rehearsal.topologies import catalogue
-from rehearsal.topologies.device_file import UnknownHardwareError
+from rehearsal.topologies.catalogue import UnknownHardwareError
+from rehearsal.topologies.device_file import load_device
 from rehearsal.topologies.toml_section import (
     FieldCodec,
     InvalidValueError,
@@ -60,7 +60,7 @@ def _find_device_name(name: str) -> str:
     if name.lower().endswith(".toml"):
         raise InvalidValueError("takes no device files", "set run.price for such a GPU")
     try:
-        return catalogue.get_device(name).name
+        return load_device(name).name
     except UnknownHardwareError as error:
         raise InvalidValueError(str(error)) from None
 

@@ -15,8 +15,8 @@ from rehearsal.simulator.planning.tables.key_aliases import canonical_key, resol
 from rehearsal.simulator.planning.tables.training import is_model_path
 from rehearsal.simulator.planning.text.file_reader import remove_fence
 from rehearsal.simulator.planning.text.toml_positions import split_key
-from rehearsal.topologies.profile_file import is_toml_path, parse_toml_cached
 from rehearsal.topologies.text_files import PinnedFile, decode_text, pin_file, read_bytes
+from rehearsal.topologies.toml_files import is_toml_path, parse_toml_cached
 
 RawSections = dict[str, Any]
 _PathTransform = Callable[[str], str]

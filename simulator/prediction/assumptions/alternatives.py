@@ -48,6 +48,7 @@ from rehearsal.simulator.prediction.assumptions.transport_limits import (
 from rehearsal.simulator.pricing.attention_choice import calls_sdpa, has_kernel_limits
 from rehearsal.simulator.pricing.transport import NCCL_DEFAULT_WINDOW
 from rehearsal.topologies import catalogue, price_and_carbon
+from rehearsal.topologies.device_file import load_device
 from rehearsal.topologies.hardware import RDMA_KINDS
 from rehearsal.topologies.kernel_rates.attention import attention_kernels
 from rehearsal.topologies.units import format_exact_quantity, format_memory, format_quantity
@@ -212,7 +213,7 @@ def _iter_networks(cluster: ClusterSection) -> Iterator[dict[str, Any]]:
     if (network := cluster.network) is None:
         return
     kind = catalogue.get_link(network.link).kind
-    device = catalogue.get_device(cluster.device)
+    device = load_device(cluster.device)
     if kind == "ici":  # TPUs have no other network
         return
     num_nics = network.nics_per_node

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.topologies import catalogue
-from rehearsal.topologies.profile_file import is_toml_path
+from rehearsal.topologies.device_file import load_device
+from rehearsal.topologies.toml_files import is_toml_path
 
 _SXM_WORDS = ("sxm", "hgx", "dgx", "nvlink")
 _CARD_WORDS = ("pcie", "nvl")  # the H200's only card is called NVL
@@ -27,11 +28,11 @@ def find_pcie_card(written: str) -> str | None:
     name = catalogue.resolve_device_name(written)
     if is_toml_path(name) or "-sxm" not in name or any(w in written.lower() for w in _SXM_WORDS):
         return None
-    memory = catalogue.get_device(name).memory
+    memory = load_device(name).memory
     for word in _CARD_WORDS:
         prefix = f"{name.partition('-')[0]}-{word}-"
         if cards := [each for each in catalogue.device_names() if each.startswith(prefix)]:
-            return min(cards, key=lambda card: abs(catalogue.get_device(card).memory - memory))
+            return min(cards, key=lambda card: abs(load_device(card).memory - memory))
     return None
 
 

@@ -13,7 +13,8 @@ from rehearsal.simulator.planning.hardware.node_devices import (
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.tables.run import RunSection
-from rehearsal.topologies import catalogue, price_and_carbon
+from rehearsal.topologies import price_and_carbon
+from rehearsal.topologies.device_file import load_device
 from rehearsal.topologies.units import Ratio, Watts
 
 _CPU_HOST_PRICE_RATIO: Ratio = 1 / 8
@@ -82,7 +83,7 @@ def list_type_prices(plan: Plan) -> dict[str, float | None]:
 def list_unpriced_devices(plan: Plan) -> list[str]:
     """Return the names of the plan's devices that neither it nor the catalogue prices."""
     names = (name for name, price in list_type_prices(plan).items() if price is None)
-    return sorted(catalogue.get_device(name).name for name in names)
+    return sorted(load_device(name).name for name in names)
 
 
 def _list_node_prices(plan: Plan) -> list[tuple[str, price_and_carbon.CitedRate | None, int]]:
@@ -94,7 +95,7 @@ def _list_node_prices(plan: Plan) -> list[tuple[str, price_and_carbon.CitedRate 
     prices = []
     nodes = Counter(zip(node_device_names(cluster), stated, strict=True))
     for (name, price), num_nodes in nodes.items():
-        rate = _find_device_price(plan.run, catalogue.get_device(name).name, price)
+        rate = _find_device_price(plan.run, load_device(name).name, price)
         prices.append((name, rate, num_nodes))
     return prices
 
@@ -105,7 +106,7 @@ def _find_device_price(
     """Look a price up in the node's group, `run.prices`, `run.price` and then the catalogue."""
     price = group_price
     if price is None and run:
-        own_prices = {catalogue.get_device(name).name: value for name, value in run.prices or ()}
+        own_prices = {load_device(name).name: value for name, value in run.prices or ()}
         price = own_prices.get(device_name, run.price)
     if price is None:
         return price_and_carbon.hourly_price(device_name)
@@ -146,7 +147,7 @@ def server_price(plan: ResolvedPlan, device_price: float) -> float:
     if plan.run.server_price is not None:
         return plan.run.server_price
     name = plan.synchronization.server_device
-    if name and (listed_price := price_and_carbon.hourly_price(catalogue.get_device(name).name)):
+    if name and (listed_price := price_and_carbon.hourly_price(load_device(name).name)):
         return listed_price.value
     if plan.built_cluster.device.is_cpu:
         return device_price  # one more CPU like the workers'
@@ -163,7 +164,7 @@ def server_power(plan: ResolvedPlan, device_power: Watts) -> Watts:
     if plan.run.server_power is not None:
         return plan.run.server_power
     name = plan.synchronization.server_device
-    cpu_power = catalogue.get_device(name).power if name else 0.0
+    cpu_power = load_device(name).power if name else 0.0
     if not cpu_power and plan.built_cluster.device.is_cpu:
         cpu_power = device_power
     if cpu_power:

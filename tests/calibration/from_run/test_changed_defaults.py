@@ -17,6 +17,7 @@ from rehearsal.simulator.planning.tables.section_registry import SECTIONS
 from rehearsal.simulator.prediction import outdated_fit, resolve
 from rehearsal.simulator.prediction.stored_runs import load_stored_runs
 from rehearsal.topologies import catalogue
+from rehearsal.topologies.device_file import load_device
 from rehearsal.topologies.profile_file import load_profile
 from tests.calibration.from_run.calibration_helpers import predict, step_time, with_profile
 from tests.calibration.from_run.test_outdated_fit import edit, load_fit
@@ -228,7 +229,7 @@ def test_a_run_keeps_its_number_of_nics(path, monkeypatch):
 
 def test_a_refit_follows_the_usual_link_of_a_device(path, monkeypatch):
     measured = fit(make_plan(), path)
-    get_device = catalogue.get_device
+    get_device = load_device
     monkeypatch.setattr(
         catalogue, "get_device", lambda name: replace(get_device(name), network="roce-100")
     )

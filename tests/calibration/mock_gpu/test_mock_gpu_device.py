@@ -14,8 +14,8 @@ from torch.utils.flop_counter import FlopCounterMode  # noqa: E402
 from rehearsal.calibration.devices import Cuda  # noqa: E402
 from rehearsal.calibration.machine.kernel_sweep import KernelSweep  # noqa: E402
 from rehearsal.calibration.machine.timer import BenchmarkTimer  # noqa: E402
-from rehearsal.topologies import catalogue  # noqa: E402
 from rehearsal.topologies.attention_call import AttentionCall  # noqa: E402
+from rehearsal.topologies.device_file import load_device  # noqa: E402
 from rehearsal.topologies.kernel_rates.attention import select_fallback_kernel  # noqa: E402
 
 pytestmark = pytest.mark.mock_gpu
@@ -39,7 +39,7 @@ def gpu():
 
 
 def test_gpu_is_the_h100_of_the_catalogue_under_a_name_that_marks_it(gpu):
-    h100 = catalogue.get_device("h100")
+    h100 = load_device("h100")
     assert (gpu.total_memory(), gpu.num_sms()) == (h100.memory, h100.num_units)
     assert (gpu.is_mock(), gpu.has_fp8(), gpu.supported_dtypes()[0]) == (True, True, "bf16")
     assert {"torch", "cuda", "cudnn", "nccl"} == gpu.versions().keys()
@@ -181,7 +181,7 @@ def test_sdpa_selects_the_predicted_kernel_for_every_head_size(gpu, prefers_cudn
         del names["cudnn"]
     backends = {name: getattr(SDPBackend, f"{word}_ATTENTION") for name, word in names.items()}
     first = next(iter(names))
-    h100 = catalogue.get_device("h100")
+    h100 = load_device("h100")
     sizes = (64, 96, 128, 160, 192, 256, 512)
     for head_dim, v_head_dim, has_mask in product(sizes, sizes, (False, True)):
         call = AttentionCall(head_dim, v_head_dim, has_mask)

@@ -7,7 +7,8 @@ from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.output.reporting.summary import format_heading, format_memory_fit
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.sweeping.methods import predict_metrics
-from rehearsal.topologies import catalogue, price_and_carbon
+from rehearsal.topologies import price_and_carbon
+from rehearsal.topologies.device_file import load_device
 
 H100, A100, A100_40GB = "h100-sxm5-80gb", "a100-sxm4-80gb", "a100-sxm4-40gb"
 SHARDED = {"batch.micro": 1, "parallelism.zero": 3}
@@ -56,7 +57,7 @@ def test_overriding_every_nodes_gpu_matches_a_uniform_cluster_of_that_gpu():
 
 def test_mixed_nodes_sum_their_prices_power_and_peak_flops():
     result, homogeneous = simulate_plan(SHARDED, device_by_node={1: A100}), simulate_plan(SHARDED)
-    devices, cost = [catalogue.get_device(name) for name in (H100, A100)], result.cost
+    devices, cost = [load_device(name) for name in (H100, A100)], result.cost
     hourly_price = sum(8 * price_and_carbon.hourly_price(device.name).value for device in devices)
     assert cost.money == pytest.approx(hourly_price * cost.time_s / 3600)
     watts = sum(8 * device.power for device in devices)
@@ -94,7 +95,7 @@ def test_status_is_out_of_memory_if_one_node_has_too_small_a_gpu(changes):
     report = result.to_json()
     assert (report["status"], report["fits"]) == ("out_of_memory", "no")
     assert report["memory_device"] == A100_40GB
-    capacity = catalogue.get_device(A100_40GB).memory
+    capacity = load_device(A100_40GB).memory
     assert report["memory_capacity_bytes"] == capacity
     assert f"of {capacity / 2**30:.1f} GiB" in format_memory_fit(result)
     assert predict_metrics(freeze_plan(result.plan), "analytical").memory_capacity_bytes == capacity
@@ -152,7 +153,7 @@ def test_server_price_and_server_power_keys_set_the_parameter_server_cost():
 
 def test_automatic_defaults_fit_the_smallest_device():
     short_sequences = {"model.sequence_length": 2048, "batch.global": 64}
-    assert simulate_plan(short_sequences).memory_peak_bytes > catalogue.get_device(A100_40GB).memory
+    assert simulate_plan(short_sequences).memory_peak_bytes > load_device(A100_40GB).memory
     result = simulate_plan(short_sequences, device_by_node={0: A100_40GB})
     assert (result.status, result.memory_device.name) == ("completed", A100_40GB)
     assert result.job.plan.batch.micro == result.plan.batch.micro

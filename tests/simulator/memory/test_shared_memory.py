@@ -5,7 +5,8 @@ from pathlib import Path
 import pytest
 
 from rehearsal import Plan, search, simulate, topologies
-from rehearsal.topologies.catalogue import device_names, get_device
+from rehearsal.topologies.catalogue import device_names
+from rehearsal.topologies.device_file import load_device
 
 GIB = 2**30
 SPARK = {"device": "gb10", "nodes": 1, "gpus_per_node": 1}
@@ -54,7 +55,7 @@ def separate(tmp_path):
 
 
 def test_only_integrated_gpus_and_cpus_share_their_memory():
-    devices = [get_device(name) for name in device_names()]
+    devices = [load_device(name) for name in device_names()]
     assert {d.name for d in devices if d.shares_host_memory != d.is_cpu} == {
         "gb10",
         "strix-halo-8060s",

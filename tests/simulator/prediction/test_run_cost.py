@@ -20,7 +20,7 @@ from rehearsal.simulator.prediction.budget.failures import (
 from rehearsal.simulator.prediction.budget.run_cost import estimate_run_cost, sample_run_duration
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.topologies import price_and_carbon
-from rehearsal.topologies.catalogue import get_device
+from rehearsal.topologies.device_file import load_device
 from rehearsal.topologies.units import format_duration
 from tests.samples.small_plans import make_small_plan
 
@@ -227,7 +227,7 @@ def test_asynchronous_checkpoints_are_more_frequent_and_raise_goodput():
 
 def test_prices_and_carbon_intensities_have_a_date_and_a_citation():
     for name in ("h100-sxm5-80gb", "a100-sxm4-80gb"):
-        rate = price_and_carbon.hourly_price(get_device(name).name)
+        rate = price_and_carbon.hourly_price(load_device(name).name)
         assert rate
         assert rate.value > 0
         assert rate.date.startswith("202")

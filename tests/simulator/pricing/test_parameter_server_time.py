@@ -11,6 +11,7 @@ from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.pricing.parameter_servers import effective_num_servers, variable_sizes
 from rehearsal.topologies import catalogue
+from rehearsal.topologies.device_file import load_device
 from rehearsal.topologies.profile_file import load_profile
 from tests.samples.small_plans import small_plan_sections
 
@@ -354,7 +355,7 @@ def test_dedicated_server_push_and_pull_times_match_hand_calculation(num_servers
     servers = simulate(dedicated_server_plan(**changes, **server_cpu)).job.cost_model.servers
     pull_time = 2 / 11 + port_gb / (0.92 * 1.25) + 5.7e-6 + 42.4e-6
     assert servers.time("pull", 1e9) == pytest.approx(pull_time)
-    host = catalogue.get_device("xeon-e5-2670")
+    host = load_device("xeon-e5-2670")
     rate = host.memory_bandwidth * load_profile(host.profile).memory_efficiency
     reduce_time = 3 / 40 + 6 / num_servers / (rate / 1e9) + 42.4e-6
     assert servers.time("push", 1e9) == pytest.approx(pull_time + reduce_time)

@@ -8,7 +8,7 @@ import pytest
 
 from rehearsal import Plan, calibrate, simulate
 from rehearsal.simulator.errors import PlanError
-from rehearsal.topologies.catalogue import get_device
+from rehearsal.topologies.device_file import load_device
 from rehearsal.topologies.kernel_rates.elementwise import memory_pass_rates
 from rehearsal.topologies.kernel_rates.references import load_kernel_rates
 from rehearsal.topologies.layers import default_parameter_values, layer_parameters
@@ -130,7 +130,7 @@ def test_custom_device_with_h100_calibration_profile_has_h100_step_time(tmp_path
     ids=["eager", "fp32", "moe"],
 )
 def test_device_file_takes_the_kernels_of_its_profile(name, changes, tmp_path):
-    device, path = get_device(name), tmp_path / "gpu.toml"
+    device, path = load_device(name), tmp_path / "gpu.toml"
     peaks = "".join(
         f'{dtype} = "{device.peak[dtype]} FLOP/s"\n' for dtype in ("fp32", "fp16", "bf16")
     )
@@ -147,7 +147,7 @@ def test_device_file_takes_the_kernels_of_its_profile(name, changes, tmp_path):
 
 
 def test_device_without_an_sm_count_or_fp32_peak_keeps_the_rates_of_access_patterns():
-    h100, rates = get_device("h100"), load_kernel_rates()
+    h100, rates = load_device("h100"), load_kernel_rates()
     sparse = replace(h100, num_units=0, peak={"bf16": h100.peak["bf16"]})
     assert memory_pass_rates(sparse, rates) == memory_pass_rates(h100, rates) != {}
 
@@ -166,7 +166,7 @@ def test_no_nccl_protocol_escapes_a_slow_intra_node_link(device, nodes, paramete
     job |= {"synchronization.overlap": False, "synchronization.bucket": "1 GB"}
     job |= {"cluster.network.link": "infiniband-ndr", "cluster.network.nics_per_node": 8}
     text = f'[parameters]\n"{parameter}" = 6\n'
-    slow_site = write_profile(tmp_path, text, base=get_device(device).profile)
+    slow_site = write_profile(tmp_path, text, base=load_device(device).profile)
     typical, slow = (
         predict(changes).breakdown.exposed_communication_s for changes in (job, job | slow_site)
     )
@@ -220,7 +220,7 @@ MEGATRON_NODE |= {"parallelism.tensor": 2, "parallelism.zero": 1, "cluster.gpus_
 def test_a_fitted_constant_slows_the_kernels_of_gh200_alone(tmp_path, device, low, high):
     job = {**MEGATRON_NODE, "cluster.device": device}
     path = tmp_path / "unfitted.toml"
-    base = get_device(device).profile
+    base = load_device(device).profile
     path.write_text(f'basis = "no fit"\nbase = "{base}"\n[parameters]\n"site.gh200" = 1.0\n')
     assert low <= step_time(job) / step_time({**job, "cluster.profile": str(path)}) <= high
 

@@ -15,7 +15,8 @@ from rehearsal.simulator.pricing.kernel_times.analytical import analytical_kerne
 from rehearsal.simulator.pricing.kernel_times.device_rates import DeviceRates
 from rehearsal.simulator.primitives.mesh import ParallelDims
 from rehearsal.simulator.primitives.workload import Message
-from rehearsal.topologies.catalogue import device_names, get_device, get_link
+from rehearsal.topologies.catalogue import device_names, get_link
+from rehearsal.topologies.device_file import load_device
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.kernel_rates.attention import attention_kernels
 from rehearsal.topologies.kernel_rates.gemm import gemm_reference_device
@@ -31,21 +32,21 @@ from tools.fitting.microbenchmarks.problem import fit_parameters
 from tools.fitting.microbenchmarks.published import iter_published_problems
 from tools.fitting.published_tables import read_csv_rows
 
-GPUS = [name for name in device_names() if attention_kernels(get_device(name))]
+GPUS = [name for name in device_names() if attention_kernels(load_device(name))]
 GEFORCE = {"rtx-3090", "rtx-4090", "rtx-5090"}
-NVLINK_GPUS = [name for name in GPUS if get_link(get_device(name).fabric).kind == "nvlink"]
+NVLINK_GPUS = [name for name in GPUS if get_link(load_device(name).fabric).kind == "nvlink"]
 
 
 def build_profile(name, precision="bf16", attention=""):
-    gpu = get_device(name)
+    gpu = load_device(name)
     return replace_profile_fields(
         load_profile(gpu.profile), microbenchmark_profile_fields(gpu, precision, attention)
     )
 
 
 def build_device_rates(name, precision="bf16", peak="bf16", attention=""):
-    peaks, profile = get_device(name).peak, build_profile(name, precision, attention)
-    return DeviceRates(get_device(name), profile, peaks["bf16"], peaks[peak])
+    peaks, profile = load_device(name).peak, build_profile(name, precision, attention)
+    return DeviceRates(load_device(name), profile, peaks["bf16"], peaks[peak])
 
 
 def attention_time(name, kernel, seq_len):
@@ -58,7 +59,7 @@ def attention_time(name, kernel, seq_len):
 
 
 def collective_time(name, pattern, size, num_ranks):
-    gpu = get_device(name)
+    gpu = load_device(name)
     fabric = get_link(gpu.fabric)
     cluster = Cluster(
         device=gpu,
@@ -81,7 +82,7 @@ def test_every_group_of_kernel_coefficients_has_a_citation():
 
 def test_gpus_without_microbenchmarks_keep_their_calibration_profile():
     for name in set(device_names()) - set(GPUS):
-        assert build_profile(name) == load_profile(get_device(name).profile)
+        assert build_profile(name) == load_profile(load_device(name).profile)
 
 
 @pytest.mark.parametrize(
@@ -98,11 +99,11 @@ def test_gpus_without_microbenchmarks_keep_their_calibration_profile():
     ],
 )
 def test_device_inherits_rates_from_most_similar_measured_device(name, reference):
-    assert gemm_reference_device(get_device(name)) == reference
+    assert gemm_reference_device(load_device(name)) == reference
 
 
 def test_custom_device_inherits_rates_scaled_by_power_limit():
-    h100 = get_device("h100-sxm5-80gb")
+    h100 = load_device("h100-sxm5-80gb")
     custom = replace(h100, name="mine", num_units=0)
     assert microbenchmark_profile_fields(
         replace(custom, num_units=132)
@@ -120,7 +121,7 @@ def test_gemms_never_beat_peak_and_take_longer_with_more_tokens(name):
     overclock = 1.17 if name in GEFORCE else 1.0  # an RTX 5090 boosts far above its data sheet
     formats = {"bf16": "bf16", "fp8": "fp8", "mxfp8": "fp8", "nvfp4": "fp4"}
     for precision, peak in formats.items():
-        if peak not in get_device(name).peak:
+        if peak not in load_device(name).peak:
             continue
         rates = build_device_rates(name, precision, peak)
         for kind, batch in (("matrix", 1), ("grouped", 16)):
@@ -143,10 +144,10 @@ def test_gemms_never_beat_peak_and_take_longer_with_more_tokens(name):
 def test_attention_never_beats_peak_and_takes_longer_with_more_tokens(name):
     seq_lens = 2 ** np.arange(7, 21)
     min_flop = 3.5 * 2 * 32 * 128 * seq_lens**2
-    for kernel in attention_kernels(get_device(name)):
+    for kernel in attention_kernels(load_device(name)):
         times = [attention_time(name, kernel, int(seq_len)) for seq_len in seq_lens]
         assert times == sorted(times)
-        assert all(times > min_flop / get_device(name).peak["bf16"])
+        assert all(times > min_flop / load_device(name).peak["bf16"])
 
 
 @pytest.mark.parametrize("name", NVLINK_GPUS)
@@ -157,7 +158,7 @@ def test_collectives_never_beat_link_bandwidth_and_grow_with_size(name, pattern)
         times = [collective_time(name, pattern, size, num_ranks) for size in sizes]
         assert all(np.diff(times) > 0)
         bytes_sent = sizes * (num_ranks - 1) / num_ranks
-        assert all(times > bytes_sent / get_link(get_device(name).fabric).bandwidth)
+        assert all(times > bytes_sent / get_link(load_device(name).fabric).bandwidth)
 
 
 def test_all_reduce_time_matches_held_out_nccl_tests():

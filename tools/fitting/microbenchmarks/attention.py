@@ -21,7 +21,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from rehearsal.models.kernel_work import AttentionWork, KernelWork, ShardSpec
-from rehearsal.topologies.catalogue import get_device
+from rehearsal.topologies.device_file import load_device
 from rehearsal.topologies.hardware import Device
 from rehearsal.topologies.kernel_rates.attention import (
     FP32_KERNEL,
@@ -137,7 +137,7 @@ def _iter_inference_problems(folder: Path) -> Iterator[BenchmarkProblem]:
         predict = partial(
             _attention_times, device_name, _attention_work(device_rows), kv_cache_bytes
         )
-        kernel_name = attention_kernels(get_device(device_name))[0]
+        kernel_name = attention_kernels(load_device(device_name))[0]
         names = [*_FORWARD_NAMES]
         for head_dim in sorted({int(row["width"]) for row in device_rows}):
             names += _FACTORS_BY_CASE.get(("forward", head_dim), ())
@@ -165,7 +165,7 @@ def _build_training_problem(
     timings: Sequence[AttentionTiming], inference_rates: FittedRates, rates: FittedRates
 ) -> BenchmarkProblem:
     """Return the problem that fits one kernel on one device to all of its sources."""
-    device = get_device(timings[0].device)
+    device = load_device(timings[0].device)
     kernel = timings[0].kernel
     names = _fitted_names(timings)
     seed = kernel_coefficients(device, attention_kernels(device)[0], inference_rates)
@@ -208,7 +208,7 @@ def _build_training_problem(
 def _has_inference_twin(device: Device, kernel: str, inference_rates: FittedRates) -> bool:
     """Return whether a kernel was also timed for inference, on a GPU with the same peaks."""
     return any(
-        kernel in sections and get_device(name).peak == device.peak
+        kernel in sections and load_device(name).peak == device.peak
         for name, sections in inference_rates.items()
     )
 

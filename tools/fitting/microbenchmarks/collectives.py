@@ -15,7 +15,8 @@ from rehearsal.simulator.pricing.cost_model import CostModel
 from rehearsal.simulator.pricing.link_calibration import get_link_fit
 from rehearsal.simulator.primitives.mesh import ParallelDims
 from rehearsal.simulator.primitives.workload import Message
-from rehearsal.topologies.catalogue import get_device, get_link
+from rehearsal.topologies.catalogue import get_link
+from rehearsal.topologies.device_file import load_device
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.kernel_rates.profile_fields import replace_profile_fields
@@ -63,7 +64,7 @@ _ALGORITHM_BY_PROTOCOL = {
 
 
 def _build_cost_model(device_name: str, profile: Profile, num_ranks: int) -> CostModel:
-    datasheet = get_device(device_name)
+    datasheet = load_device(device_name)
     gpus_per_node = min(num_ranks, _GPUS_PER_NODE)
     cluster = Cluster(
         device=datasheet,
@@ -81,7 +82,7 @@ def _predict_times(
     device_name: str, rows: Sequence[CsvRow], profile: Profile, _: ParamValues
 ) -> FloatArray:
     """Predict collective times with the simulator's cost model [s]."""
-    profile = replace(profile, algorithms=load_profile(get_device(device_name).profile).algorithms)
+    profile = replace(profile, algorithms=load_profile(load_device(device_name).profile).algorithms)
     cost_models = {
         ranks: _build_cost_model(device_name, profile, int(ranks))
         for ranks in {row["ranks"] for row in rows}
@@ -124,11 +125,11 @@ def _group_link_constants(fabric: str, values: ParamValues) -> dict[str, dict[st
 
 def _fit_nvlink(rows_by_device: Mapping[str, Sequence[CsvRow]], rates: FittedRates) -> None:
     """Fit NVLink's latency and efficiency per NCCL protocol into `rates`."""
-    for fabric in sorted({get_device(device_name).fabric for device_name in rows_by_device}):
-        device_names = [name for name in rows_by_device if get_device(name).fabric == fabric]
+    for fabric in sorted({load_device(device_name).fabric for device_name in rows_by_device}):
+        device_names = [name for name in rows_by_device if load_device(name).fabric == fabric]
         rows = [row for name in device_names for row in rows_by_device[name]]
         rows = list(compress(rows, ~held_out_mask(rows, *_SHAPE_COLUMNS)))
-        base_profile = load_profile(get_device(device_names[0]).profile)
+        base_profile = load_profile(load_device(device_names[0]).profile)
         ranges = {"own_part": _LOCAL_COPY_RANGE, "all-to-all.own_part": _LOCAL_COPY_RANGE}
         for protocol, (start, hop, efficiency) in _PROTOCOL_PRIORS.items():
             if protocol != "nvls" or "in-network" in base_profile.algorithms:
@@ -148,7 +149,7 @@ def _fit_nvlink(rows_by_device: Mapping[str, Sequence[CsvRow]], rates: FittedRat
 def _time_ratios(
     device_name: str, rows: Sequence[CsvRow], base_profile: Profile, values: ParamValues
 ) -> FloatArray:
-    constants_by_link = _group_link_constants(get_device(device_name).fabric, values)
+    constants_by_link = _group_link_constants(load_device(device_name).fabric, values)
     links = {
         link_name: LinkFit(**link_constants)
         for link_name, link_constants in constants_by_link.items()
@@ -179,7 +180,7 @@ def _fit_xgmi(folder: Path, rates: FittedRates) -> None:
     rows = read_csv_rows(folder / "components/collectives-network.csv")
     by_device = group_rows((row for row in rows if row["nodes"] == "1"), "device", "source")
     for (device_name, source), device_rows in by_device.items():
-        device = get_device(device_name)
+        device = load_device(device_name)
         fabric = get_link(device.fabric)
         fit = get_link_fit(fabric, load_profile(device.profile))
         links: dict[str, Any] = {"source": source}
@@ -201,7 +202,7 @@ def iter_problems(folder: Path, rates: FittedRates) -> Iterator[BenchmarkProblem
     nvlink_rows = {
         name: rows
         for (name,), rows in one_node.items()
-        if get_link(get_device(name).fabric).kind == "nvlink"
+        if get_link(load_device(name).fabric).kind == "nvlink"
     }
     _fit_nvlink(nvlink_rows, rates)
     _fit_xgmi(folder, rates)

@@ -18,7 +18,7 @@ from rehearsal.models.kernel_work import KernelKind, KernelWork, memory_kernel
 from rehearsal.simulator.pricing.kernel_times.analytical import analytical_kernel_time
 from rehearsal.simulator.pricing.kernel_times.device_rates import DeviceRates
 from rehearsal.simulator.pricing.kernel_times.memory_bound import memory_bound_time
-from rehearsal.topologies.catalogue import get_device
+from rehearsal.topologies.device_file import load_device
 from rehearsal.topologies.kernel_rates.elementwise import (
     PATTERN_PREFIX,
     STREAMING_SECTION,
@@ -153,7 +153,7 @@ def _read_timings(folder: Path) -> Iterator[_Timing]:
     for row in read_csv_rows(folder / "kernels/elementwise-fp32.csv"):
         function = row["function"]
         columns = int(row["columns"])
-        if function in _NEUSIGHT_PASSES and measured_vendor(get_device(row["device"])):
+        if function in _NEUSIGHT_PASSES and measured_vendor(load_device(row["device"])):
             is_softmax = function == "softmax" and scores_kernel_kind(columns) == "scores"
             elements = int(row["rows"]) * columns
             num_bytes = FP32_BYTES * _NEUSIGHT_PASSES[function] * elements
@@ -167,7 +167,7 @@ def _predict_times(
     timings: Sequence[_Timing], rates: FittedRates, profile: Profile, values: ParamValues
 ) -> Any:
     """Return the times of one device's kernels, with `values` as the rate of their pattern."""
-    device = get_device(timings[0].device)
+    device = load_device(timings[0].device)
     pattern = timings[0].pattern
     if pattern != _STREAMING:
         rate = MemoryPassRate(values.get("efficiency", 1.0), values.get("cycles", 0.0))
@@ -190,7 +190,7 @@ def _build_problem(timings: Sequence[_Timing], rates: FittedRates) -> BenchmarkP
     ranges = _RANGES_BY_PATTERN[pattern]
     is_streaming = pattern == _STREAMING
     sources = [_SOURCES[timing.source] for timing in timings]
-    if pattern == "batch-norm" and measured_vendor(get_device(device_name)) == "amd":
+    if pattern == "batch-norm" and measured_vendor(load_device(device_name)) == "amd":
         ranges = _CYCLES  # PyTorch's own kernels, which are far from the bandwidth
     has_spare_rows = len(timings) >= _MIN_ROWS_TO_HOLD_OUT
     return BenchmarkProblem(

@@ -15,7 +15,7 @@ from rehearsal.simulator.planning.precision.low_precision import high_precision_
 from rehearsal.simulator.pricing.kernel_times.analytical import analytical_kernel_time
 from rehearsal.simulator.pricing.kernel_times.device_rates import DeviceRates
 from rehearsal.simulator.pricing.kernel_times.gemm import is_unaligned_bmm
-from rehearsal.topologies.catalogue import get_device
+from rehearsal.topologies.device_file import load_device
 from rehearsal.topologies.kernel_rates.gemm import FP32_SECTION
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import parse_quantity
@@ -132,7 +132,7 @@ def _gemm_times(
     precision: str, rows: Sequence[CsvRow], profile: Profile, setup: ParamValues
 ) -> Any:
     """Return the times of one device's rows, with the casts that their benchmarks include."""
-    device = get_device(rows[0]["device"])
+    device = load_device(rows[0]["device"])
     kernel = _gemm_work(rows, precision)
     peaks = device.peak[high_precision_dtype(precision)], peak_flops(device, precision)
     rates = DeviceRates(device, profile, *peaks)
@@ -182,7 +182,7 @@ def _bf16_ranges(rows: Sequence[CsvRow]) -> Mapping[str, ParamRange]:
     """Return the coefficients that a device's rows determine; it inherits the others."""
     # A few rows cannot always tell the burst from the sustained rate, so both start at the best
     # rate that was seen.
-    best = float(column(rows, "bf16").max()) * _TFLOPS / get_device(rows[0]["device"]).peak["bf16"]
+    best = float(column(rows, "bf16").max()) * _TFLOPS / load_device(rows[0]["device"]).peak["bf16"]
     ranges = {
         "matrix_efficiency": ParamRange(1.01 * best, best, 1.15 * best),
         "sustained_efficiency": ParamRange(best, 0.5 * best, 1.15 * best),

@@ -17,7 +17,7 @@ from rehearsal.models.kernel_work import (
 )
 from rehearsal.simulator.pricing.kernel_times.analytical import analytical_kernel_time
 from rehearsal.simulator.pricing.kernel_times.device_rates import DeviceRates
-from rehearsal.topologies.catalogue import get_device
+from rehearsal.topologies.device_file import load_device
 from rehearsal.topologies.kernel_rates.profile_fields import (
     microbenchmark_profile_fields,
     replace_profile_fields,
@@ -45,7 +45,7 @@ FP32_BYTES = 4.0
 
 def build_profile(device_name: str, rates: KernelRates, **options: str) -> Profile:
     """Build a device's profile from `rates`, for the precision and kernels in `options`."""
-    device = get_device(device_name)
+    device = load_device(device_name)
     fields = microbenchmark_profile_fields(device, rates=rates, **options)
     return replace_profile_fields(load_profile(device.profile), fields)
 
@@ -54,7 +54,7 @@ def device_rates(
     device_name: str, profile: Profile, low_precision_dtype: str = "bf16"
 ) -> DeviceRates:
     """Return the BF16 rates of a catalogue device under a profile."""
-    device = get_device(device_name)
+    device = load_device(device_name)
     return DeviceRates(device, profile, device.peak["bf16"], device.peak[low_precision_dtype])
 
 

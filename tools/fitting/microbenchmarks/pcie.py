@@ -22,7 +22,8 @@ from rehearsal.simulator.planning.hardware.pcie_hosts import (
     slot_efficiency,
 )
 from rehearsal.simulator.prediction.collective_benchmark.result import bus_factor
-from rehearsal.topologies.catalogue import get_device, get_link
+from rehearsal.topologies.catalogue import get_link
+from rehearsal.topologies.device_file import load_device
 from rehearsal.topologies.units import Ratio, parse_quantity
 from tools.data_folders import COMPONENTS_DIR
 from tools.fitting.microbenchmarks.network import scored_ratios
@@ -57,7 +58,7 @@ def _read_rings(rows: Sequence[CsvRow]) -> Iterator[_Ring]:
     groups = group_rows(large, "machine", "device", "peer_to_peer", "ranks")
     for (machine, device, peer_to_peer, ranks), sizes in groups.items():
         algbw = median(column(sizes, "bytes") / (column(sizes, "time_us") * MICROSECOND))
-        slot = get_link(get_device(device).pcie_link_name)
+        slot = get_link(load_device(device).pcie_link_name)
         efficiency = algbw * bus_factor("all-reduce", int(ranks)) / slot.bandwidth
         yield _Ring(machine, _TRANSPORTS[peer_to_peer], int(ranks), float(efficiency))
 

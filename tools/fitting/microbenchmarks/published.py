@@ -11,7 +11,7 @@ from rehearsal.calibration.data_folders import PUBLISHED_DIR
 from rehearsal.models.kernel_work import KernelWork
 from rehearsal.simulator.pricing.kernel_times.analytical import analytical_kernel_time
 from rehearsal.simulator.pricing.kernel_times.device_rates import DeviceRates
-from rehearsal.topologies.catalogue import get_device
+from rehearsal.topologies.device_file import load_device
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from rehearsal.topologies.kernel_rates.attention import attention_kernels
 from rehearsal.topologies.profile import Profile
@@ -39,7 +39,7 @@ def predict_kernel_times(
     precision: str = "bf16",
 ) -> FloatArray:
     """Return the total time of each row's kernels, none of which has low precision [s]."""
-    device = get_device(device_name)
+    device = load_device(device_name)
     rates = DeviceRates(device, profile, device.peak[precision], device.peak[precision])
     return np.array(
         [
@@ -67,7 +67,7 @@ def iter_published_problems(
         if row["kind"] == kind and _parse_benchmark_row(row)[1] >= _MIN_KERNEL_TIME
     )
     for (device_name,), rows in group_rows(long_rows, "device").items():
-        if attention_kernels(get_device(device_name)):
+        if attention_kernels(load_device(device_name)):
             kernels_by_row, times = zip(*map(_parse_benchmark_row, rows), strict=True)
             yield BenchmarkProblem(
                 device=device_name,

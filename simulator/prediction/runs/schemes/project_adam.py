@@ -34,7 +34,7 @@ from rehearsal.simulator.prediction.runs.server_simulation import (
 from rehearsal.simulator.prediction.runs.worker import SimulatedWorker
 from rehearsal.simulator.pricing.kernel_times.analytical import analytical_kernel_time
 from rehearsal.simulator.pricing.kernel_times.device_rates import DeviceRates
-from rehearsal.topologies.catalogue import get_device
+from rehearsal.topologies.device_file import load_device
 from rehearsal.topologies.profile_file import load_profile
 from rehearsal.topologies.units import Bytes, Count, Seconds
 
@@ -167,7 +167,7 @@ def push_payload_bytes(context: RunContext, num_images: Count) -> Bytes:
 def server_gemm_time(context: RunContext, num_images: Count) -> Seconds:
     """Return the time in which a server computes its shard of the weight gradients."""
     assert context.sync.server_device is not None, "checked with the plan"
-    cpu = get_device(context.sync.server_device)
+    cpu = load_device(context.sync.server_device)
     peak = cpu.peak["fp32"]
     device_rates = DeviceRates(cpu, load_profile(cpu.profile), peak, peak)
     shard = ShardSpec(samples=num_images, dtype_bytes=_FP32_BYTES, grad_dtype_bytes=_FP32_BYTES)

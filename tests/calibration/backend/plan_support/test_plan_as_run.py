@@ -19,7 +19,7 @@ from rehearsal.calibration.backend.validating.validation import (
 from rehearsal.simulator.errors import Infeasible
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.results.prediction import get_resolved_plan
-from rehearsal.topologies.catalogue import get_device
+from rehearsal.topologies.device_file import load_device
 from rehearsal.topologies.units import format_memory, format_quantity
 from tests.calibration.backend.manual_sweeps import list_manual_sweeps
 from tests.calibration.from_run.made_up_backend import Site, use_site
@@ -113,7 +113,7 @@ def test_top_k_is_refused_beyond_its_indices():
 @pytest.mark.usefixtures("_made_up_ranks")
 @pytest.mark.parametrize("device", ["l4", "rtx-4090", "h100"])
 def test_the_manuals_example_fits_with_room_to_spare_and_takes_under_15_minutes(device):
-    capacity = get_device(device).memory
+    capacity = load_device(device).memory
     for plan, over in list_manual_sweeps():
         result = validate(plan.replace(device=device), device="cuda", over=over)
         comparisons = {id(each): each for each in result.details.comparisons}.values()

@@ -13,7 +13,8 @@ from rehearsal.simulator.analyses.traces.device_match import (
     find_catalogue_device,
 )
 from rehearsal.simulator.analyses.traces.traced_step import TracedDevice
-from rehearsal.topologies.catalogue import device_names, get_device
+from rehearsal.topologies.catalogue import device_names
+from rehearsal.topologies.device_file import load_device
 
 # Name, SMs, MiB, and the devices that it may be.
 REPORTED = [
@@ -109,13 +110,13 @@ def make_gpu(name, num_sms=None, mib=None):
 )
 def test_a_reported_gpu_matches_its_devices_and_no_other(name, num_sms, mib, devices):
     gpu = make_gpu(name, num_sms, mib)
-    expected = {get_device(alias).name for alias in devices.split()}
-    assert {n for n in device_names() if not describe_other_device(gpu, get_device(n))} == expected
+    expected = {load_device(alias).name for alias in devices.split()}
+    assert {n for n in device_names() if not describe_other_device(gpu, load_device(n))} == expected
     assert find_catalogue_device(gpu) == (expected.pop() if len(expected) == 1 else None)
 
 
 def test_simulated_and_nameless_traces_match_their_device():
-    for device in map(get_device, device_names()):
+    for device in map(load_device, device_names()):
         for name in (device.name, ""):
             assert describe_other_device(TracedDevice(name=name), device) is None
 
@@ -125,13 +126,13 @@ def test_simulated_and_nameless_traces_match_their_device():
     [{"memory": 40e9}, {"num_units": 64}, {"name": "my_h100", "memory": 40e9}, {"name": "lab-v2"}],
 )
 def test_an_edited_device_accepts_its_gpu_and_rejects_another(changes):
-    device = replace(get_device("h100"), **changes)
+    device = replace(load_device("h100"), **changes)
     assert describe_other_device(make_gpu("NVIDIA H100 80GB HBM3", 132, 81079), device) is None
     assert describe_other_device(make_gpu("NVIDIA H100 PCIe", 114, 81008), device)
 
 
 @pytest.mark.parametrize("name", ["a100-slice", "a100-pcie-80gb"])
 def test_a_device_file_can_describe_a_mig_slice(name):
-    device = replace(get_device("a100-pcie"), name=name, num_units=14, memory=10e9)
+    device = replace(load_device("a100-pcie"), name=name, num_units=14, memory=10e9)
     gpu = make_gpu("NVIDIA A100 80GB PCIe MIG 1g.10gb", 14, 9728)
     assert describe_other_device(gpu, device) is None

@@ -13,6 +13,7 @@ from rehearsal.simulator.interop.exporting.one_rank_plans import (
 )
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.topologies import catalogue
+from rehearsal.topologies.device_file import load_device
 from tests.calibration.from_run.calibration_helpers import exit_code
 from tests.simulator.interop.exporting.helpers import make_plan, run_script
 
@@ -74,7 +75,7 @@ def make_two_node_plan(device, network):
 
 
 def test_every_device_with_bf16_exports_a_job_of_two_nodes():
-    devices = map(catalogue.get_device, catalogue.device_names())
+    devices = map(load_device, catalogue.device_names())
     names = [device.name for device in devices if "bf16" in device.peak]
 
     assert {"l40s", "rtx-4090", "h100-pcie-80gb"} < set(names)

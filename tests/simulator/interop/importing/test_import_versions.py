@@ -4,7 +4,7 @@ import pytest
 
 from rehearsal import Plan, export_plan, simulate
 from rehearsal.simulator.planning.model_setup.moe_implementation import resolve_moe_software
-from rehearsal.topologies.catalogue import get_device
+from rehearsal.topologies.device_file import load_device
 from tests.simulator.interop.importing.helpers import has_warning, import_files
 
 ACTOR, ROLLOUT = "actor_rollout_ref.actor.", "actor_rollout_ref.rollout."
@@ -148,7 +148,7 @@ def test_transformers_4_runs_experts_in_a_loop(pin, expected, tmp_path):
 )
 def test_release_of_transformers_decides_the_experts(command, pin, option, kernel, tmp_path):
     plan = import_script(tmp_path, f"pip install transformers{pin}", f"{command} {option}").plan
-    software = resolve_moe_software(plan, plan.build_model(), get_device("h100"))
+    software = resolve_moe_software(plan, plan.build_model(), load_device("h100"))
     assert software.grouped_gemm == kernel
 
 

@@ -10,6 +10,7 @@ from rehearsal.simulator.planning.libraries.registry import LIBRARIES
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.pricing.nccl.topology import nccl_generation
 from rehearsal.topologies import catalogue
+from rehearsal.topologies.device_file import load_device
 from tests.simulator.interop.exporting.helpers import job_settings, make_plan
 
 WITHOUT_TUNER = {"", "fermi", "kepler", "maxwell", "pascal"}
@@ -38,7 +39,7 @@ def test_turing_gpu_gets_the_tree_of_a_v100(device):
 def test_every_gpu_since_volta_has_the_generation_of_its_compute_capability():
     thresholds = {"blackwell": 100, "hopper": 90, "ampere": 80, "volta": 0}  # as in tuning.cc
     cluster = resolve_plan(make_plan("ddp")).built_cluster
-    for device in map(catalogue.get_device, catalogue.device_names()):
+    for device in map(load_device, catalogue.device_names()):
         if device.is_cpu or device.is_other_vendor or device.architecture in WITHOUT_TUNER:
             continue
         capability = COMPUTE_CAPABILITIES[device.architecture]

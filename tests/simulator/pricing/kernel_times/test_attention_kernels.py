@@ -9,7 +9,8 @@ from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.results.kernel_classes import kernel_class_times
 from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.simulator.pricing.attention_choice import resolve_attention_kernel
-from rehearsal.topologies.catalogue import device_names, get_device
+from rehearsal.topologies.catalogue import device_names
+from rehearsal.topologies.device_file import load_device
 from rehearsal.topologies.kernel_rates.attention import attention_kernels, kernel_coefficients
 from rehearsal.topologies.kernel_rates.references import load_kernel_rates
 
@@ -65,7 +66,7 @@ def test_kernel_follows_from_gpu_library_and_precision(device, settings, kernel)
 
 
 def test_every_kernel_that_a_gpu_offers_has_rates():
-    for device in map(get_device, device_names()):
+    for device in map(load_device, device_names()):
         for kernel in (*attention_kernels(device), *attention_kernels(device, "fp32")):
             fields = kernel_coefficients(device, kernel, load_kernel_rates())
             assert 0 < fields["attention_efficiency"] <= 1.1, (device.name, kernel)

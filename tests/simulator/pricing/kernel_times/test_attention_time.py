@@ -7,10 +7,10 @@ from rehearsal.models.kernel_work import ShardSpec
 from rehearsal.simulator.cost_models.formulas.attention import attention_time
 from rehearsal.simulator.pricing.kernel_times.analytical import analytical_kernel_time
 from rehearsal.simulator.pricing.kernel_times.device_rates import DeviceRates
-from rehearsal.topologies.catalogue import get_device
+from rehearsal.topologies.device_file import load_device
 from rehearsal.topologies.profile_file import load_profile
 
-A100 = get_device("a100")
+A100 = load_device("a100")
 DEVICE_RATES = DeviceRates(A100, load_profile("a100"), A100.peak["bf16"], 0.0)
 
 
@@ -65,5 +65,5 @@ def test_attention_backward_is_less_efficient_at_head_dim_192_than_128():
 
 
 def test_device_without_an_fp32_peak_has_an_infinite_softmax_exp_rate():
-    tpu = get_device("tpu-v4")
+    tpu = load_device("tpu-v4")
     assert DeviceRates(tpu, load_profile("tpu"), 275e12, 0.0).exp_rate == float("inf")

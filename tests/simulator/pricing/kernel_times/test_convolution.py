@@ -21,14 +21,14 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.simulator.pricing.kernel_times.device_rates import DeviceRates
-from rehearsal.topologies.catalogue import get_device
+from rehearsal.topologies.device_file import load_device
 from rehearsal.topologies.profile_file import load_profile
 
 DIRECTIONS = ("forward", "backward_input", "backward_weight")
 
 
 def generic_rates(name, dtype="fp32"):
-    gpu, profile = get_device(name), load_profile("generic")
+    gpu, profile = load_device(name), load_profile("generic")
     rate = gpu.peak[dtype]
     return DeviceRates(gpu, profile, rate, rate).convolution_rates
 
@@ -85,7 +85,7 @@ def test_selected_convolution_algorithm_is_never_slower_than_implicit_gemm(
 
 def calibrated_rates(name, dtype):
     """Return a device's convolution rates under its own calibration profile."""
-    gpu = get_device(name)
+    gpu = load_device(name)
     device_rates = DeviceRates(gpu, load_profile(gpu.profile), *2 * (gpu.peak[dtype],))
     return device_rates.convolution_rates
 
@@ -236,7 +236,7 @@ def test_pointwise_convolution_needs_no_transposes(device, size, stride, are_tra
 
 
 def test_miopen_depthwise_convolution_is_slow_only_channels_first():
-    gpu, kernels = get_device("mi300x"), conv_kernels(conv(64, 64, 3, 56, groups=64), 128, 2)
+    gpu, kernels = load_device("mi300x"), conv_kernels(conv(64, 64, 3, 56, groups=64), 128, 2)
 
     def total_time(has_channels_last):
         profile = replace(load_profile("mi300x"), has_channels_last=has_channels_last)

@@ -9,7 +9,8 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.freeze import build_plan_profile
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.step.cost_model_builder import build_cost_model
-from rehearsal.topologies.catalogue import device_names, get_device
+from rehearsal.topologies.catalogue import device_names
+from rehearsal.topologies.device_file import load_device
 from rehearsal.topologies.kernel_rates.profile_fields import (
     microbenchmark_profile_fields,
     replace_profile_fields,
@@ -53,13 +54,13 @@ def gemm_time(device, shape, precision="bf16", *, clock=1.0, batch=1):
 
 
 def test_no_gpu_inherits_rates_from_another_vendor():
-    for device in map(get_device, device_names()):
+    for device in map(load_device, device_names()):
         vendors = set(map(measured_vendor, reference_devices(device, load_kernel_rates())))
         assert vendors == {measured_vendor(device)} - {""}
 
 
 def test_cut_down_tensor_cores_are_recognized():
-    gpus = [device for device in map(get_device, device_names()) if measured_vendor(device)]
+    gpus = [device for device in map(load_device, device_names()) if measured_vendor(device)]
     cut_down = {device.name for device in gpus if has_cut_down_tensor_cores(device)}
     geforce = {name for name in device_names() if name.startswith(("rtx-3", "rtx-4", "rtx-5"))}
     assert cut_down == {*geforce, "a10g", "l20", "l40", "h20-sxm-96gb", "h20-sxm-141gb"}
@@ -67,7 +68,7 @@ def test_cut_down_tensor_cores_are_recognized():
 
 @pytest.mark.parametrize("device", ["a10g", "l40"])
 def test_unmeasured_gpu_does_not_inherit_geforce_overclocking(device):
-    efficiency = 2 * 8192**3 / gemm_time(device, LARGE) / get_device(device).peak["bf16"]
+    efficiency = 2 * 8192**3 / gemm_time(device, LARGE) / load_device(device).peak["bf16"]
     assert 0.75 < efficiency < 1
 
 
@@ -83,7 +84,7 @@ def test_clock_does_not_slow_gpus_below_their_power_limit(device):
 
 
 def test_narrow_gemm_runs_faster_than_the_sustained_rate():
-    h100 = get_device("h100")
+    h100 = load_device("h100")
     sustained = microbenchmark_profile_fields(h100)["sustained_efficiency"] * h100.peak["bf16"]
     assert 2 * 32768 * 768 * 3072 / gemm_time("h100", NARROW) > 1.05 * sustained
 
@@ -106,7 +107,7 @@ def test_unaligned_batched_gemm_is_slower_only_on_tensor_cores(precision, low, h
 
 
 def test_table_fit_recovers_a_known_rate(tmp_path):
-    device, rate = get_device("mi350x"), 1100
+    device, rate = load_device("mi350x"), 1100
     lines = ["source,device,direction,rows,columns,inner,tflops,note"]
     lines += [f"a@{n},mi350x,forward,{n},{n},{n},{rate}," for n in (8192, 12288, 16384)]
     lines += ["b,mi350x,backward,8192,8192,8192,9,", "c,mi350x,forward,64,64,64,9,limited to 9 W"]
