@@ -35,7 +35,7 @@ from rehearsal.calibration.backend.private_api.torch_api import (
 from rehearsal.calibration.host_resources import name_cpu_thread
 from rehearsal.calibration.mock_gpu import is_mock_device
 from rehearsal.simulator.process.resource_limits import physical_memory
-from rehearsal.topologies.units import Bytes, Seconds, parse_quantity
+from rehearsal.units import Bytes, Seconds, parse_quantity
 
 _MILLISECOND = parse_quantity("1 ms", "s")
 _CYCLES_PER_SECOND = 2_000_000_000  # approximate GPU clock rate

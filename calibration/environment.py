@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 import torch
 
 from rehearsal.calibration.devices import get_device
-from rehearsal.topologies.units import parse_quantity
+from rehearsal.units import parse_quantity
 
 _MMAP_THRESHOLD = -3  # parameter numbers from mallopt(3)
 _TRIM_THRESHOLD = -1

@@ -43,7 +43,7 @@ from rehearsal.calibration.mock_gpu import MOCK_NOTE
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.text.toml_writer import to_toml
 from rehearsal.simulator.process.atomic_write import back_up, write_text
-from rehearsal.topologies.units import Seconds
+from rehearsal.units import Seconds
 
 PROFILE_FILE = "gpu.toml"
 SCORES_FILE = "scores.toml"

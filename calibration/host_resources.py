@@ -11,7 +11,7 @@ import platform
 from pathlib import Path
 
 from rehearsal.simulator.process.resource_limits import physical_memory
-from rehearsal.topologies.units import Bytes, parse_quantity
+from rehearsal.units import Bytes, parse_quantity
 
 CPU_THREAD_PREFIX = "one thread of "
 

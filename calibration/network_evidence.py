@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from scipy.optimize import brentq
 
-from rehearsal.topologies.units import Ratio
+from rehearsal.units import Ratio
 
 USUAL_CHANGE = 0.2
 """The assumed standard deviation between healthy networks."""

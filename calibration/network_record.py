@@ -7,9 +7,9 @@ from collections.abc import Collection, Iterator
 from rehearsal.simulator.planning.guesses import LINK_KEY, NICS_KEY
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.planning.tables.profile_networks import load_measured_networks
+from rehearsal.simulator.profiles.device_file import load_device
+from rehearsal.simulator.profiles.measured_networks import MIN_PLAUSIBLE_SHARE, MeasuredNetwork
 from rehearsal.topologies import catalogue
-from rehearsal.topologies.device_file import load_device
-from rehearsal.topologies.measured_networks import MIN_PLAUSIBLE_SHARE, MeasuredNetwork
 
 _MAX_INFERRED_NICS = 8  # if a measurement needs more, it is the link that is wrong
 

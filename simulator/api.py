@@ -46,8 +46,8 @@ from rehearsal.simulator.prediction.results.worker_balance import find_imbalance
 from rehearsal.simulator.prediction.sweeping.point_ranges import estimate_interval
 from rehearsal.simulator.process.atomic_write import write_text
 from rehearsal.simulator.process.progress import show_elapsed_time
-from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.units import Ratio, Seconds
+from rehearsal.simulator.profiles.profile import Profile
+from rehearsal.units import Ratio, Seconds
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure

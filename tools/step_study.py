@@ -34,7 +34,7 @@ from rehearsal.simulator.planning.text.toml_writer import to_toml
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.process.atomic_write import AutosavedFile
-from rehearsal.topologies.units import Ratio, Seconds, format_quantity
+from rehearsal.units import Ratio, Seconds, format_quantity
 
 
 class StepComparison(NamedTuple):

@@ -15,8 +15,8 @@ from typing import Any
 
 from typing_extensions import override
 
-from rehearsal.topologies.toml_section import FieldCodec, InvalidValueError, Quantity, format_value
-from rehearsal.topologies.units import BytesPerSecond, Count, Ratio
+from rehearsal.parsing.toml_section import FieldCodec, InvalidValueError, Quantity, format_value
+from rehearsal.units import BytesPerSecond, Count, Ratio
 
 BusBandwidths = tuple[tuple[Count, BytesPerSecond], ...]
 """Node counts in ascending order, each with the bus bandwidth of a large all-reduce on them."""

@@ -20,11 +20,11 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
+from rehearsal.parsing.name_matching import match_name, suggest_names
+from rehearsal.parsing.toml_files import is_toml_path
 from rehearsal.topologies.device_schema import DataSheet, format_citations
 from rehearsal.topologies.hardware import Device, Link
-from rehearsal.topologies.name_matching import match_name, suggest_names
-from rehearsal.topologies.toml_files import is_toml_path
-from rehearsal.topologies.units import (
+from rehearsal.units import (
     format_memory,
     format_quantity,
     parse_quantity,

@@ -8,8 +8,8 @@ from typing import Annotated, Any, Literal
 
 from pydantic import AfterValidator, Field
 
+from rehearsal.parsing.toml_section import InvalidValueError, Quantity, Section, StringTuple
 from rehearsal.topologies.hardware import Device
-from rehearsal.topologies.toml_section import InvalidValueError, Quantity, Section, StringTuple
 
 NumberFormat = Literal["fp32", "tf32", "fp16", "bf16", "fp8", "fp4", "fixed16", "fixed8"]
 """The number formats for which a device can list a peak FLOP/s."""

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
 from rehearsal.topologies.bus_bandwidths import BusBandwidths
-from rehearsal.topologies.units import Bytes, BytesPerSecond, FlopPerSecond, Ratio, Seconds, Watts
+from rehearsal.units import Bytes, BytesPerSecond, FlopPerSecond, Ratio, Seconds, Watts
 
 FULL_PRECISIONS = frozenset({"fp32", "tf32"})
 """The precisions whose tensors have 32 bits."""

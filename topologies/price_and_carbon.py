@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from rehearsal.topologies.catalogue import read_catalogue_file
 from rehearsal.topologies.device_schema import format_citations
-from rehearsal.topologies.units import format_quantity, parse_quantity
+from rehearsal.units import format_quantity, parse_quantity
 
 
 class CitedRate(NamedTuple):

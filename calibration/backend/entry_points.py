@@ -31,7 +31,7 @@ from rehearsal.simulator.planning.text.output_paths import check_output_paths, l
 from rehearsal.simulator.planning.text.overrides import Overrides, to_assignments
 from rehearsal.simulator.planning.text.swept_values import load_swept_plan, parse_swept_values
 from rehearsal.simulator.prediction.any_plan import AnyPlan, to_any_plan
-from rehearsal.topologies.units import Seconds
+from rehearsal.units import Seconds
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure

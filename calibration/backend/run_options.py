@@ -9,7 +9,7 @@ from typing import Literal
 
 from rehearsal.calibration.backend.processes.gpus import Backend
 from rehearsal.calibration.backend.training.training_task import DeviceName
-from rehearsal.topologies.units import Seconds
+from rehearsal.units import Seconds
 
 NetworkMode = Literal["host", "emulated"]
 ComputeMode = Literal["real", "timed"]

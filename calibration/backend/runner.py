@@ -94,7 +94,7 @@ from rehearsal.simulator.prediction.results.prediction import get_resolved_plan
 from rehearsal.simulator.prediction.runs.push_chunks import list_push_buckets
 from rehearsal.simulator.prediction.runs.scheme_recording import record_scheme
 from rehearsal.simulator.prediction.step.job import build_job
-from rehearsal.topologies.units import Seconds
+from rehearsal.units import Seconds
 
 OnProgress = Callable[[str], None]
 

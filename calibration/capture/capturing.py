@@ -29,7 +29,7 @@ from rehearsal.models.model import Model
 from rehearsal.simulator.errors import MissingOptional
 from rehearsal.simulator.planning.text.output_paths import check_output_paths, list_inputs
 from rehearsal.simulator.process.atomic_write import write_text
-from rehearsal.topologies.units import format_quantity, parse_quantity
+from rehearsal.units import format_quantity, parse_quantity
 
 if TYPE_CHECKING:
     from rehearsal.calibration.capture.recorder import CaptureDevice

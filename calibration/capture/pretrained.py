@@ -12,8 +12,8 @@ from typing import Any, NamedTuple
 from rehearsal.calibration.capture.errors import CaptureError
 from rehearsal.calibration.capture.user_module import BuildFunction
 from rehearsal.models.huggingface.hub import download_file
+from rehearsal.parsing.text_files import NotTextError, decode_text, read_bytes
 from rehearsal.simulator.errors import MissingOptional
-from rehearsal.topologies.text_files import NotTextError, decode_text, read_bytes
 
 _CONFIG_PATHS = ("config.json", "unet/config.json", "transformer/config.json")
 """Where a model, or the denoiser of a diffusers pipeline, has its config."""

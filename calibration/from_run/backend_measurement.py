@@ -25,8 +25,8 @@ from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.results.phased_step import PHASE_PARAMETERS
 from rehearsal.simulator.prediction.rollout.generators import get_rollout
-from rehearsal.topologies.step_components import KernelClass, TimedComponent
-from rehearsal.topologies.units import Seconds
+from rehearsal.simulator.profiles.step_components import KernelClass, TimedComponent
+from rehearsal.units import Seconds
 
 _NUMBER_KEYS = ("step_time_s", "samples_per_s", "world_size", "memory_reserved_bytes")
 

@@ -69,11 +69,15 @@ from rehearsal.simulator.prediction.stored_runs import (
 )
 from rehearsal.simulator.pricing.profile_layers import is_grace_hopper, takes_gh200_fit
 from rehearsal.simulator.process.progress import show_elapsed_time
-from rehearsal.topologies.calibrated_runs import CalibratedRun, CalibratedRuns, CalibratedSetting
-from rehearsal.topologies.layers import ParameterValues, default_parameter_values
-from rehearsal.topologies.measured_networks import MeasuredNetwork
-from rehearsal.topologies.profile_file import UnknownProfileError, load_profile
-from rehearsal.topologies.units import Ratio, format_memory
+from rehearsal.simulator.profiles.calibration_record import (
+    CalibratedRun,
+    CalibratedRuns,
+    CalibratedSetting,
+)
+from rehearsal.simulator.profiles.measured_networks import MeasuredNetwork
+from rehearsal.simulator.profiles.profile_file import UnknownProfileError, load_profile
+from rehearsal.simulator.profiles.slowdowns import ParameterValues, default_parameter_values
+from rehearsal.units import Ratio, format_memory
 
 _MIN_RELEVANT_STD: Ratio = 0.025  # relative, in the target's step time
 _MAX_PEAK_EXCESS: Ratio = 1.01  # over a GPU's capacity, as tools round

@@ -12,7 +12,7 @@ import numpy as np
 
 from rehearsal.simulator.prediction.results.phased_step import PHASE_PARAMETERS
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
-from rehearsal.topologies.units import Ratio
+from rehearsal.units import Ratio
 
 NO_CAUSE = "none"
 NO_CAUSE_PRIOR = 0.45

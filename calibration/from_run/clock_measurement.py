@@ -13,7 +13,7 @@ from rehearsal.simulator.interop.logs.bar_lines import BarUpdate
 from rehearsal.simulator.interop.logs.progress_bars import ProgressBar
 from rehearsal.simulator.interop.logs.step_records import ClockReading
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.topologies.units import Ratio, Seconds
+from rehearsal.units import Ratio, Seconds
 
 MORE_STEPS_HINT = "log more steps, or give the step time itself, such as '4.1 s'"
 

@@ -18,7 +18,7 @@ from rehearsal.calibration.from_run.result import (
 from rehearsal.calibration.from_run.setting_inference import infer_settings
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.simulation_cost import check_simulation_cost
-from rehearsal.topologies.layers import default_parameter_values
+from rehearsal.simulator.profiles.slowdowns import default_parameter_values
 
 
 class Diagnosis(NamedTuple):

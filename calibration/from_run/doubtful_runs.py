@@ -13,8 +13,8 @@ from rehearsal.calibration.from_run.causes import MAX_PLAUSIBLE_RATIO, NETWORK, 
 from rehearsal.calibration.from_run.setting_inference import Inference
 from rehearsal.simulator.planning.guesses import LINK_KEY, NICS_KEY
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.topologies.calibrated_runs import CalibratedRun
-from rehearsal.topologies.units import Ratio
+from rehearsal.simulator.profiles.calibration_record import CalibratedRun
+from rehearsal.units import Ratio
 
 _MAX_SITE_RATIO: Ratio = 3.0  # only networks differ more than this between sites
 _NETWORK_CAUSES = frozenset({NETWORK, LINK_KEY, NICS_KEY, "no_nvlink", *WAN_CAUSES})

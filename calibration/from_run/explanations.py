@@ -30,7 +30,7 @@ from rehearsal.calibration.from_run.probe_runs import vary_plan
 from rehearsal.calibration.from_run.responses import Response, parameter_values_at, stack_log_ratios
 from rehearsal.simulator.primitives.threshold_solver import find_threshold
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
-from rehearsal.topologies.units import BytesPerSecond, Ratio, parse_quantity
+from rehearsal.units import BytesPerSecond, Ratio, parse_quantity
 
 _MIN_VISIBLE_EFFECT: Ratio = 0.025  # in log time; from it, an anomalous component is reported
 _GBIT_PER_S = parse_quantity("1 Gbit/s", "B/s")

@@ -16,9 +16,9 @@ from rehearsal.simulator.planning.guesses import LINK_KEY, NICS_KEY
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.assumptions.candidates import Candidate, CandidateKind
 from rehearsal.simulator.prediction.assumptions.listing import list_assumptions
-from rehearsal.topologies.calibrated_runs import CalibratedSetting
+from rehearsal.simulator.profiles.calibration_record import CalibratedSetting
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
-from rehearsal.topologies.units import Ratio
+from rehearsal.units import Ratio
 
 PlanChanges = dict[str, Any]
 

@@ -42,7 +42,7 @@ from rehearsal.simulator.planning.guesses import LINK_KEY, NICS_KEY
 from rehearsal.simulator.prediction.intervals.calibration_narrowing import describe_job
 from rehearsal.simulator.prediction.intervals.sensitivity import get_link_parameter
 from rehearsal.simulator.prediction.stored_runs import MeasuredRun
-from rehearsal.topologies.units import Ratio
+from rehearsal.units import Ratio
 
 _REPRODUCED: Ratio = 0.03  # in log time, like the others
 _MAX_DISAGREEMENT: Ratio = 0.2

@@ -20,8 +20,8 @@ from rehearsal.simulator.prediction.intervals.calibration_narrowing import is_jo
 from rehearsal.simulator.prediction.intervals.sensitivity import get_link_parameter
 from rehearsal.simulator.prediction.stored_runs import MeasuredRun
 from rehearsal.simulator.pricing.link_calibration import weigh_site_losses
-from rehearsal.topologies.layers import ParameterValues
-from rehearsal.topologies.units import Ratio
+from rehearsal.simulator.profiles.slowdowns import ParameterValues
+from rehearsal.units import Ratio
 
 _NETWORK_PARAMETERS = SITE_CAUSES[NETWORK].parameters
 _NOISE: Ratio = 0.045  # of the ratio of two runs, which each have about 3 %

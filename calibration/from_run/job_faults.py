@@ -24,9 +24,9 @@ from rehearsal.calibration.from_run.parameter_fit import (
 from rehearsal.calibration.from_run.posterior import Posterior
 from rehearsal.calibration.from_run.responses import Response, calibrated_parameter_names
 from rehearsal.simulator.planning.guesses import LINK_KEY, NICS_KEY
-from rehearsal.topologies.calibrated_runs import MAX_STORED_FACTOR, Scenario
-from rehearsal.topologies.layers import ParameterValues
-from rehearsal.topologies.units import Ratio
+from rehearsal.simulator.profiles.calibration_record import MAX_STORED_FACTOR, Scenario
+from rehearsal.simulator.profiles.slowdowns import ParameterValues
+from rehearsal.units import Ratio
 
 _SITE_FAULTS = frozenset({NETWORK, LINK_KEY, NICS_KEY, "no_nvlink"})  # other jobs have them too
 

@@ -26,7 +26,7 @@ from rehearsal.simulator.interop.logs.step_records import LoggedSetting, LogInte
 from rehearsal.simulator.interop.logs.timed_jobs import TimedJob, read_timed_jobs, times_agree
 from rehearsal.simulator.planning.post_training.objectives import sequences_per_sample
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.topologies.units import Ratio, format_quantity
+from rehearsal.units import Ratio, format_quantity
 
 _MAX_LISTED_JOBS = 4
 _MAX_LISTED_BARS = 3

@@ -11,6 +11,7 @@ from typing import Any
 
 from rehearsal.calibration.mock_gpu import MOCK_NOTE, is_mock_device
 from rehearsal.calibration.network_record import describe_network
+from rehearsal.parsing.toml_section import format_value
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.interop.logs.step_records import LoggedSetting
 from rehearsal.simulator.planning.guesses import LINK_KEY, NICS_KEY
@@ -18,11 +19,10 @@ from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.intervals.calibration_narrowing import job_settings, job_sizes
 from rehearsal.simulator.prediction.stored_plans import pack_plan
 from rehearsal.simulator.prediction.stored_runs import MeasuredRun
-from rehearsal.topologies.calibrated_runs import CalibratedRun
-from rehearsal.topologies.measured_networks import MeasuredNetwork
-from rehearsal.topologies.step_components import RlPhase, TimedComponent
-from rehearsal.topologies.toml_section import format_value
-from rehearsal.topologies.units import Bytes, Seconds
+from rehearsal.simulator.profiles.calibration_record import CalibratedRun
+from rehearsal.simulator.profiles.measured_networks import MeasuredNetwork
+from rehearsal.simulator.profiles.step_components import RlPhase, TimedComponent
+from rehearsal.units import Bytes, Seconds
 
 _LOGGED_ROLLOUT_KEYS = ("prompts", "samples_per_prompt", "max_response_length", "gpus", "tensor")
 

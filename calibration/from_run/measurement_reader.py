@@ -23,15 +23,15 @@ from rehearsal.calibration.from_run.trace_measurement import measure_trace
 from rehearsal.calibration.from_run.validation_reader import ValidatedRun, read_validated_runs
 from rehearsal.calibration.from_run.verl_measurement import measure_verl_log
 from rehearsal.calibration.one_rank.result_file import FORMAT_NAME
+from rehearsal.parsing.long_numbers import iter_long_numbers
+from rehearsal.parsing.text_files import decode_text
 from rehearsal.simulator.analyses.traces.loader import read_trace
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.interop.logs.verl import STEP_TIMER
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.stored_plans import describe_plan
 from rehearsal.simulator.process.compressed_files import read_decompressed
-from rehearsal.topologies.long_numbers import iter_long_numbers
-from rehearsal.topologies.text_files import decode_text
-from rehearsal.topologies.units import UnitError, parse_quantity
+from rehearsal.units import UnitError, parse_quantity
 
 MeasurementSource = float | str | os.PathLike[str]
 

@@ -12,8 +12,8 @@ from rehearsal.simulator.planning.sample_lengths import has_varying_shapes
 from rehearsal.simulator.prediction.peak_memory import find_step_peak
 from rehearsal.simulator.prediction.step.partitioning import partition_plan
 from rehearsal.simulator.prediction.stored_runs import MeasuredPeak
-from rehearsal.topologies.profile_file import load_profile
-from rehearsal.topologies.units import Bytes, Ratio, format_memory
+from rehearsal.simulator.profiles.profile_file import load_profile
+from rehearsal.units import Bytes, Ratio, format_memory
 
 # A value beyond these bounds means that the plan does not describe the measured job.
 _BOUNDS = {"transient_scale": (0.5, 2.0), "allocator_share": (0.0, 2.0)}

@@ -19,13 +19,13 @@ from rehearsal.calibration.from_run.measurement_reader import MeasurementSource
 from rehearsal.calibration.from_run.memory_fit import fit_memory
 from rehearsal.calibration.from_run.profile_writer import format_profile_with_constants
 from rehearsal.calibration.from_run.result import Calibration
+from rehearsal.parsing.text_files import decode_text
+from rehearsal.parsing.toml_section import Section
+from rehearsal.parsing.validation_errors import InvalidKeysError, validate_section
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.stored_runs import MeasuredPeak
-from rehearsal.topologies.text_files import decode_text
-from rehearsal.topologies.toml_section import Section
-from rehearsal.topologies.units import parse_quantity
-from rehearsal.topologies.validation_errors import InvalidKeysError, validate_section
+from rehearsal.units import parse_quantity
 
 _MAX_FILE_BYTES = int(parse_quantity("1 MiB", "B"))
 _MAX_PEAK_BYTES = 1e18

@@ -26,8 +26,8 @@ from rehearsal.simulator.prediction.intervals.sensitivity import (
 )
 from rehearsal.simulator.prediction.stored_runs import MeasuredRun
 from rehearsal.simulator.pricing.transport import node_bandwidth
-from rehearsal.topologies.layers import ParameterValues
-from rehearsal.topologies.units import Ratio
+from rehearsal.simulator.profiles.slowdowns import ParameterValues
+from rehearsal.units import Ratio
 
 _NODE_PARAMETERS = ("site.compute", "site.host")
 _MAX_FACTOR: Ratio = 1e5

@@ -34,9 +34,9 @@ from rehearsal.simulator.prediction.intervals.sensitivity import profile_with_pa
 from rehearsal.simulator.prediction.intervals.unmeasured_network import has_unmeasured_network
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.resolve import resolve_plan
+from rehearsal.simulator.profiles.measured_networks import MeasuredNetwork
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
-from rehearsal.topologies.measured_networks import MeasuredNetwork
-from rehearsal.topologies.units import Ratio, Seconds
+from rehearsal.units import Ratio, Seconds
 
 _MAX_PROBE_NODES = 16
 _NUM_OUTCOMES = 120  # grid points of a probe's log time

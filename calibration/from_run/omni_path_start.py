@@ -17,7 +17,7 @@ from rehearsal.simulator.prediction.stored_runs import MeasuredRun
 from rehearsal.simulator.pricing.measured_rates import crosses_unmeasured_omni_path
 from rehearsal.simulator.pricing.omni_path import NCCL_RATE
 from rehearsal.simulator.pricing.transport import node_bandwidth
-from rehearsal.topologies.layers import ParameterValues
+from rehearsal.simulator.profiles.slowdowns import ParameterValues
 
 _PARAMETER = "site.network"
 _NUM_ITERATIONS = 4  # a slow link has only a part of the site's losses

@@ -42,8 +42,8 @@ from rehearsal.simulator.planning.post_training.objectives import sequences_per_
 from rehearsal.simulator.planning.precision.low_precision import peak_flops
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sample_lengths import has_varying_shapes
-from rehearsal.topologies.step_components import TimedComponent
-from rehearsal.topologies.units import Ratio, Seconds
+from rehearsal.simulator.profiles.step_components import TimedComponent
+from rehearsal.units import Ratio, Seconds
 
 _MAX_QUIET_SPREAD: Ratio = 0.1  # interquartile range of the step times over their median
 _MIN_STEPS_FOR_SPREAD = 4

@@ -13,7 +13,7 @@ from rehearsal.calibration.backend.library_runs.collectives import (
 )
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.step.job import build_job
-from rehearsal.topologies.units import Bytes, Count, format_quantity, parse_quantity
+from rehearsal.units import Bytes, Count, format_quantity, parse_quantity
 
 _MAX_SMALL_BYTES = parse_quantity("1 KiB", "B")  # losses, norms and token counts
 # Calls are extrapolated less exactly, because buckets do not follow the layers.

@@ -45,11 +45,15 @@ from rehearsal.simulator.pricing.measured_workloads import (
     workload_similarity,
     workload_sizes,
 )
-from rehearsal.topologies.calibrated_runs import MAX_STORED_FACTOR, CalibratedRuns, Scenario
+from rehearsal.simulator.profiles.calibration_record import (
+    MAX_STORED_FACTOR,
+    CalibratedRuns,
+    Scenario,
+)
+from rehearsal.simulator.profiles.measured_networks import MeasuredNetwork
+from rehearsal.simulator.profiles.slowdowns import ParameterValues
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
-from rehearsal.topologies.layers import ParameterValues
-from rehearsal.topologies.measured_networks import MeasuredNetwork
-from rehearsal.topologies.units import Ratio, Seconds
+from rehearsal.units import Ratio, Seconds
 
 # Probabilities of a fault. A run's weight in the cautious fit falls from 1 at the first to 0 at the
 # second, because a profile that is fitted to a fault misleads every later prediction.

@@ -23,10 +23,10 @@ from rehearsal.simulator.prediction.intervals.sensitivity import (
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.results.phased_step import PHASE_PARAMETERS, PhasedStep
 from rehearsal.simulator.pricing.generation import get_parameter
-from rehearsal.topologies.calibrated_runs import CalibratedRun
-from rehearsal.topologies.layers import ParameterValues
-from rehearsal.topologies.step_components import WAN_PARAMETERS, RlPhase
-from rehearsal.topologies.units import Ratio, Seconds
+from rehearsal.simulator.profiles.calibration_record import CalibratedRun
+from rehearsal.simulator.profiles.slowdowns import ParameterValues
+from rehearsal.simulator.profiles.step_components import WAN_PARAMETERS, RlPhase
+from rehearsal.units import Ratio, Seconds
 
 _OFFSET: Ratio = 0.01  # of the step; it keeps a tiny phase from deciding the diagnosis
 _SIMULATED_FACTOR: Ratio = 3.0

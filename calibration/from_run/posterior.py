@@ -45,7 +45,7 @@ from rehearsal.calibration.from_run.responses import (
 from rehearsal.simulator.planning.network.sites import count_sites
 from rehearsal.simulator.prediction.results.phased_step import PHASE_LABELS, PHASE_PARAMETERS
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
-from rehearsal.topologies.units import Ratio
+from rehearsal.units import Ratio
 
 BoolArray = NDArray[np.bool_]
 

@@ -9,20 +9,20 @@ from typing import Any
 
 import tomlkit
 
+from rehearsal.parsing.text_files import decode_text, read_bytes
+from rehearsal.parsing.toml_files import is_toml_path
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.profile_selection import select_profile
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.text.toml_writer import TomlMatrix, to_toml
 from rehearsal.simulator.prediction.outdated_fit import get_release
-from rehearsal.topologies.calibrated_runs import CalibratedRuns
-from rehearsal.topologies.layers import ParameterValues, layer_parameters
-from rehearsal.topologies.profile_file import MAX_FILE_SIZE, find_unknown_profile_keys
-from rehearsal.topologies.profile_schema import (
+from rehearsal.simulator.profiles.calibration_record import CalibratedRuns
+from rehearsal.simulator.profiles.profile_file import MAX_FILE_SIZE, find_unknown_profile_keys
+from rehearsal.simulator.profiles.profile_schema import (
     PROFILE_FORMAT_VERSION,
 )
-from rehearsal.topologies.text_files import decode_text, read_bytes
-from rehearsal.topologies.toml_files import is_toml_path
-from rehearsal.topologies.units import Ratio, format_quantity, parse_quantity
+from rehearsal.simulator.profiles.slowdowns import ParameterValues, slowdown_parameters
+from rehearsal.units import Ratio, format_quantity, parse_quantity
 
 _BASIS_NOTE = "parameters fitted to measured runs"
 _HEADER_LINES = (
@@ -62,7 +62,7 @@ def format_calibrated_profile(
     record = runs.model_dump(exclude_defaults=True, exclude={"files"}) | {"release": get_release()}
     record["covariance"] = TomlMatrix(runs.covariance, ".4f")
     parameters = {
-        name: value if layer_parameters()[name].unit == "1" else format_quantity(value, "s", 4)
+        name: value if slowdown_parameters()[name].unit == "1" else format_quantity(value, "s", 4)
         for name, value in {**runs.start, **values}.items()
     }
     if runs.files:  # last, as nobody reads them

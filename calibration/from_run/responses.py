@@ -36,12 +36,12 @@ from rehearsal.simulator.prediction.step.free_communication import (
     predict_isolated_step,
 )
 from rehearsal.simulator.pricing.transport import node_bandwidth
+from rehearsal.simulator.profiles.calibration_record import CalibratedRun
+from rehearsal.simulator.profiles.slowdowns import ParameterValues, slowdown_parameters
+from rehearsal.simulator.profiles.step_components import KernelClass, TimedComponent
 from rehearsal.topologies import catalogue
-from rehearsal.topologies.calibrated_runs import CalibratedRun
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
-from rehearsal.topologies.layers import ParameterValues, layer_parameters
-from rehearsal.topologies.step_components import KernelClass, TimedComponent
-from rehearsal.topologies.units import BytesPerSecond, Ratio, Seconds, format_quantity
+from rehearsal.units import BytesPerSecond, Ratio, Seconds, format_quantity
 
 STEP = "step"
 
@@ -72,14 +72,14 @@ _PHASE_STDS = {names[0]: 0.35 for names in PHASE_PARAMETERS.values()}
 def calibrated_parameter_names() -> list[str]:
     """Return the names of the parameters that differ between sites."""
     return [
-        name for name, each in layer_parameters().items() if each.between or name in _PHASE_STDS
+        name for name, each in slowdown_parameters().items() if each.between or name in _PHASE_STDS
     ]
 
 
 def prior_stds() -> FloatArray:
     """Return the standard deviation between sites of each coordinate of a position."""
     names = calibrated_parameter_names()
-    return np.array([layer_parameters()[name].between or _PHASE_STDS[name] for name in names])
+    return np.array([slowdown_parameters()[name].between or _PHASE_STDS[name] for name in names])
 
 
 def parameter_values_at(position: FloatArray, prior_values: ParameterValues) -> dict[str, float]:
@@ -303,7 +303,7 @@ class Response:
             return self.simulate(values) / self.times
 
         # A full standard deviation, unlike a derivative, also exposes barely overlapped time.
-        one_std = exp(layer_parameters()[name].between)
+        one_std = exp(slowdown_parameters()[name].between)
         max_factor = _LARGEST_FACTOR if name in _ANOMALY_PARAMETERS else one_std
         knots = {1.0: np.ones(len(self.times)), max_factor: ratios_at(max_factor)}
         if np.allclose(knots[max_factor], 1, rtol=_FLAT_TOLERANCE):

@@ -23,9 +23,9 @@ from rehearsal.simulator.planning.text.overrides import format_set_options
 from rehearsal.simulator.prediction.assumptions.record import format_settings
 from rehearsal.simulator.prediction.results.phased_step import PHASE_LABELS
 from rehearsal.simulator.process.atomic_write import write_text
-from rehearsal.topologies.calibrated_runs import CalibratedSetting
-from rehearsal.topologies.layers import ParameterValues, layer_parameters
-from rehearsal.topologies.units import Ratio, Seconds, format_quantity
+from rehearsal.simulator.profiles.calibration_record import CalibratedSetting
+from rehearsal.simulator.profiles.slowdowns import ParameterValues, slowdown_parameters
+from rehearsal.units import Ratio, Seconds, format_quantity
 
 JSON_VERSION = 1
 
@@ -217,7 +217,7 @@ class Calibration:
             (
                 name,
                 *(
-                    format_quantity(values[name], layer_parameters()[name].unit)
+                    format_quantity(values[name], slowdown_parameters()[name].unit)
                     for values in columns
                 ),
             )
@@ -238,7 +238,7 @@ class Calibration:
             yield f"Still unknown for the job on {_format_gpus(self.target_gpus)}:"
         for name in self.unknown:
             reason = "" if name in self.parameters else "; no measured run shows it"
-            yield f"  - {name} ({layer_parameters()[name].meaning}){reason}"
+            yield f"  - {name} ({slowdown_parameters()[name].meaning}){reason}"
 
 
 def describe_steps(inference: Inference, fit: ParameterFit) -> tuple[CalibratedStep, ...]:

@@ -27,11 +27,11 @@ from rehearsal.simulator.planning.variants import Variant
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.results.phased_step import PHASE_PARAMETERS
 from rehearsal.simulator.prediction.stored_runs import MeasuredRun
-from rehearsal.topologies.calibrated_runs import CalibratedRun
+from rehearsal.simulator.profiles.calibration_record import CalibratedRun
+from rehearsal.simulator.profiles.slowdowns import ParameterValues
+from rehearsal.simulator.profiles.step_components import WAN_PARAMETERS
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
-from rehearsal.topologies.layers import ParameterValues
-from rehearsal.topologies.step_components import WAN_PARAMETERS
-from rehearsal.topologies.units import Ratio, Seconds
+from rehearsal.units import Ratio, Seconds
 
 # Log standard deviations of each phase's factor, and of a measured time.
 _PHASE_SPREAD = 0.3

@@ -12,10 +12,10 @@ from rehearsal.simulator.planning.network.sites import count_sites
 from rehearsal.simulator.prediction.intervals.sensitivity import profile_with_parameters
 from rehearsal.simulator.pricing.link_calibration import weigh_site_losses
 from rehearsal.simulator.pricing.transport import node_bandwidth
+from rehearsal.simulator.profiles.measured_networks import MeasuredNetwork
+from rehearsal.simulator.profiles.slowdowns import ParameterValues
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
-from rehearsal.topologies.layers import ParameterValues
-from rehearsal.topologies.measured_networks import MeasuredNetwork
-from rehearsal.topologies.units import Ratio
+from rehearsal.units import Ratio
 
 # Below this share of a step, the fitted rate is mostly the prior's.
 _MIN_NETWORK_SHARE: Ratio = 0.1

@@ -17,8 +17,8 @@ from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.intervals.calibration_narrowing import job_settings
 from rehearsal.simulator.prediction.stored_runs import MeasuredRun
-from rehearsal.topologies.calibrated_runs import CalibratedSetting
-from rehearsal.topologies.layers import ParameterValues
+from rehearsal.simulator.profiles.calibration_record import CalibratedSetting
+from rehearsal.simulator.profiles.slowdowns import ParameterValues
 
 _MIN_ADOPTED_WEIGHT = 0.5
 

@@ -14,8 +14,8 @@ from rehearsal.simulator.analyses.traces.traced_step import TracedStep
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.results.kernel_classes import coarsen_classes
-from rehearsal.topologies.step_components import TimedComponent
-from rehearsal.topologies.units import Seconds
+from rehearsal.simulator.profiles.step_components import TimedComponent
+from rehearsal.units import Seconds
 
 
 def measure_trace(trace: TracedStep, plan: ResolvedPlan, source: str) -> RunMeasurement:

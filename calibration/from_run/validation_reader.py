@@ -14,17 +14,17 @@ from pydantic import Field, field_validator
 from typing_extensions import override
 
 from rehearsal.calibration.backend.validating.validation_file import list_stated_keys
+from rehearsal.parsing.text_files import decode_text
+from rehearsal.parsing.toml_section import Section, format_value
+from rehearsal.parsing.validation_errors import InvalidKeysError, validate_section
 from rehearsal.simulator.errors import PlanError, PlanIssue
+from rehearsal.simulator.key_aliases import canonical_key
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.tables.key_aliases import canonical_key
 from rehearsal.simulator.planning.text.overrides import Overrides
 from rehearsal.simulator.prediction.stored_plans import describe_plan
 from rehearsal.simulator.process.compressed_files import read_decompressed
 from rehearsal.simulator.version import SCHEMA_VERSION
-from rehearsal.topologies.text_files import decode_text
-from rehearsal.topologies.toml_section import Section, format_value
-from rehearsal.topologies.units import parse_quantity
-from rehearsal.topologies.validation_errors import InvalidKeysError, validate_section
+from rehearsal.units import parse_quantity
 
 _MAX_FILE_BYTES = int(parse_quantity("64 MiB", "B"))
 _PLAN_HINT = "pass the plan that was validated, without changes outside [cluster]"

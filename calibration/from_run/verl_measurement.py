@@ -17,7 +17,7 @@ from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.text.overrides import format_set_options
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.rollout.generators import get_rollout
-from rehearsal.topologies.units import Ratio
+from rehearsal.units import Ratio
 
 _MAX_UNNOTICED_SHARE: Ratio = 0.03  # of the step, outside of the modelled phases
 _MAX_UNNOTICED_RATIO: Ratio = 1.5  # of lengths over the run, or of the critic's and policy's times

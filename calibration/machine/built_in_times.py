@@ -14,9 +14,9 @@ from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.intervals.sensitivity import profile_with_parameters
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.step.cost_model_builder import build_cost_model
-from rehearsal.topologies.layers import layer_parameters
-from rehearsal.topologies.measured_kernels import KernelTable
-from rehearsal.topologies.units import Ratio
+from rehearsal.simulator.profiles.measured_kernels import KernelTable
+from rehearsal.simulator.profiles.slowdowns import slowdown_parameters
+from rehearsal.units import Ratio
 
 _ANY_TRANSFORMER = {
     "model": {"family": "llama", "layers": 1, "hidden": 256, "heads": 2, "feed_forward": 256}
@@ -43,7 +43,7 @@ def compute_slowdowns(
     """
     without_site = {
         name: parameter.off
-        for name, parameter in layer_parameters().items()
+        for name, parameter in slowdown_parameters().items()
         if name.startswith("site.")
     }
     cost_model = build_cost_model(plan.with_profile(profile_with_parameters(plan, without_site)))

@@ -41,7 +41,7 @@ from rehearsal.calibration.nccl_tests.cluster_inference import match_catalogue_d
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.process.atomic_write import AutosavedFile, back_up
 from rehearsal.simulator.process.child_process import block_termination_signals, run_as_child
-from rehearsal.topologies.units import Count, Ratio, Seconds, parse_quantity
+from rehearsal.units import Count, Ratio, Seconds, parse_quantity
 
 _KERNEL_SWEEP_TIMEOUT = parse_quantity("1 d", "s")  # other ranks wait this long for rank 0
 

@@ -12,7 +12,7 @@ from torch import Tensor
 from rehearsal.calibration.backend.private_api.torch_api import scaled_mm
 from rehearsal.calibration.devices import get_device
 from rehearsal.calibration.machine.timer import BenchmarkTimer
-from rehearsal.topologies.units import format_quantity, parse_quantity
+from rehearsal.units import format_quantity, parse_quantity
 
 _COPY_SIZES = ("4 KiB", "1 MiB", "256 MiB")
 _TOY_COPY_SIZES = ("4 KiB",)

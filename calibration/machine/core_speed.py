@@ -11,7 +11,7 @@ import time
 
 import torch
 
-from rehearsal.topologies.units import Ratio, Seconds
+from rehearsal.units import Ratio, Seconds
 
 _WIDTH = 128  # the operands stay in the L2 cache, so the previous benchmark does not matter
 _CALLS_PER_SAMPLE = 4

@@ -42,7 +42,7 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.step.job import build_job
-from rehearsal.topologies.units import Ratio, Seconds, parse_quantity
+from rehearsal.units import Ratio, Seconds, parse_quantity
 
 ProfileConstants = Mapping[str, float]  # by name, in SI units
 

@@ -39,8 +39,12 @@ from rehearsal.models.catalogue import create_model
 from rehearsal.models.kernel_work import memory_kernel
 from rehearsal.models.model import Model
 from rehearsal.models.operators import Convolution, Linear, Lstm
-from rehearsal.topologies.measured_kernels import COPY_FUNCTION, KernelMeasurement, KernelTable
-from rehearsal.topologies.units import Ratio, Seconds, parse_quantity
+from rehearsal.simulator.profiles.measured_kernels import (
+    COPY_FUNCTION,
+    KernelMeasurement,
+    KernelTable,
+)
+from rehearsal.units import Ratio, Seconds, parse_quantity
 
 _CALLS_PER_ROUND = 64  # timed round-robin
 _CALLS_PER_MODEL_ROUND = 10_000  # in effect, all calls of a model

@@ -30,7 +30,7 @@ from rehearsal.calibration.machine.core_speed import ReferenceKernel
 from rehearsal.calibration.machine.kernel_sweep import LogFn
 from rehearsal.calibration.trimmed_mean import trimmed_mean
 from rehearsal.simulator.output.reporting.labels import pluralize
-from rehearsal.topologies.units import Bytes, Ratio, Seconds, format_memory, parse_quantity
+from rehearsal.units import Bytes, Ratio, Seconds, format_memory, parse_quantity
 
 _MIN_MESSAGE_BYTES = int(parse_quantity("1 KiB", "B"))
 CPU_MESSAGE_SIZES = tuple(_MIN_MESSAGE_BYTES * 2**power for power in (0, 6, 8, 10, 12, 14))

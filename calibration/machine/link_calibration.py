@@ -38,8 +38,8 @@ from rehearsal.simulator.errors import PlanError, PlanIssue, RehearsalError
 from rehearsal.simulator.output.reporting.labels import pluralize
 from rehearsal.simulator.planning.text.overrides import parse_override
 from rehearsal.simulator.process.atomic_write import AutosavedFile, back_up
-from rehearsal.topologies.profile_schema import PROFILE_FORMAT_VERSION
-from rehearsal.topologies.units import Seconds
+from rehearsal.simulator.profiles.profile_schema import PROFILE_FORMAT_VERSION
+from rehearsal.units import Seconds
 
 _GLOO_WIRE_PATTERNS = ("send", "all-reduce", "all-gather")  # see `select_wire_timings`
 

@@ -19,11 +19,11 @@ from scipy.optimize import least_squares
 
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
+from rehearsal.simulator.profiles.profile import Profile
+from rehearsal.simulator.profiles.profile_file import parse_profile
+from rehearsal.simulator.profiles.profile_schema import LINK_UNITS, OPTIONAL_LINK_UNITS
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
-from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.profile_file import parse_profile
-from rehearsal.topologies.profile_schema import LINK_UNITS, OPTIONAL_LINK_UNITS
-from rehearsal.topologies.units import format_quantity, parse_quantity
+from rehearsal.units import format_quantity, parse_quantity
 
 DEFAULT_LOSS_SCALE = 0.02  # larger residuals count linearly
 _FULL_DIGITS = 15  # during the fit

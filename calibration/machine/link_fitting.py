@@ -31,9 +31,9 @@ from rehearsal.simulator.planning.guesses import LINK_KEY
 from rehearsal.simulator.planning.text.overrides import parse_override
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.result import bus_factor
+from rehearsal.simulator.profiles.profile_file import parse_profile
 from rehearsal.topologies import catalogue
-from rehearsal.topologies.profile_file import parse_profile
-from rehearsal.topologies.units import BytesPerSecond, Ratio, Seconds, format_quantity
+from rehearsal.units import BytesPerSecond, Ratio, Seconds, format_quantity
 
 TomlTable = dict[str, Any]
 

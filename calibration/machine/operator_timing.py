@@ -16,8 +16,12 @@ from rehearsal.calibration.machine.timer import BenchmarkFn, BenchmarkTimer, Cal
 from rehearsal.models.kernel_work import KernelWork, ShardSpec
 from rehearsal.models.operators import Convolution, Linear
 from rehearsal.simulator.pricing.kernel_interpolation import interpolate_kernel_time, kernel_dims
-from rehearsal.topologies.measured_kernels import GEMM_PREFIX, KernelMeasurement, KernelTable
-from rehearsal.topologies.units import Ratio, Seconds
+from rehearsal.simulator.profiles.measured_kernels import (
+    GEMM_PREFIX,
+    KernelMeasurement,
+    KernelTable,
+)
+from rehearsal.units import Ratio, Seconds
 
 _STANDALONE_PREFIXES = (GEMM_PREFIX, "bias ")  # kernels benchmarked on their own
 

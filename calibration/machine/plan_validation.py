@@ -21,7 +21,7 @@ from rehearsal.calibration.machine.benchmark_grids import transformer_config
 from rehearsal.calibration.machine.kernel_sweep import log_to_stderr
 from rehearsal.calibration.machine.step_comparison import format_peak_columns
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.topologies.units import format_quantity, parse_quantity
+from rehearsal.units import format_quantity, parse_quantity
 
 TomlTable = dict[str, Any]
 

@@ -16,14 +16,14 @@ from rehearsal.calibration.machine.kernel_sweep import KernelSweep
 from rehearsal.calibration.machine.link_benchmark import CollectiveTiming
 from rehearsal.calibration.mock_gpu import MOCK_NOTE, is_mock_device
 from rehearsal.simulator.planning.text.toml_writer import TomlMatrix, to_toml
-from rehearsal.topologies.device_file import load_device
-from rehearsal.topologies.measured_kernels import KernelTable
-from rehearsal.topologies.profile_file import load_profile
-from rehearsal.topologies.profile_schema import (
+from rehearsal.simulator.profiles.device_file import load_device
+from rehearsal.simulator.profiles.measured_kernels import KernelTable
+from rehearsal.simulator.profiles.profile_file import load_profile
+from rehearsal.simulator.profiles.profile_schema import (
     CONSTANT_UNITS,
     PROFILE_FORMAT_VERSION,
 )
-from rehearsal.topologies.units import Bytes, Ratio, format_quantity
+from rehearsal.units import Bytes, Ratio, format_quantity
 
 _SIGNIFICANT_DIGITS = 4
 _SHEET_DIGITS = 6

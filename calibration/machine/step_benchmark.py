@@ -22,7 +22,7 @@ from rehearsal.calibration.backend.training.training_task import DROPOUT
 from rehearsal.calibration.devices import get_device
 from rehearsal.calibration.machine.timer import relative_spread
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.topologies.units import Bytes, Ratio, Seconds
+from rehearsal.units import Bytes, Ratio, Seconds
 
 ExecutionMode = Literal["eager", "compiled", "graph"]
 _WARMUP_STEPS = 3

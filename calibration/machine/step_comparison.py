@@ -27,8 +27,8 @@ from rehearsal.calibration.machine.validation_models import STUDIES
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.resolve import resolve_plan
-from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.units import Seconds, format_quantity
+from rehearsal.simulator.profiles.profile import Profile
+from rehearsal.units import Seconds, format_quantity
 
 MODES_BY_DEVICE: Mapping[str, tuple[ExecutionMode, ...]] = {
     "cuda": ("eager", "graph", "compiled"),

@@ -22,7 +22,7 @@ import torch
 
 from rehearsal.calibration.devices import get_device
 from rehearsal.calibration.machine.core_speed import CoreSpeed
-from rehearsal.topologies.units import Ratio, Seconds
+from rehearsal.units import Ratio, Seconds
 
 BenchmarkFn = Callable[[], object]
 _TimeOnce = Callable[[BenchmarkFn, list[object]], tuple[Seconds, Seconds]]

@@ -8,12 +8,12 @@ from collections.abc import Mapping
 from rehearsal.calibration.backend.errors import UnrunnableError
 from rehearsal.calibration.mock_gpu import MOCK_SUFFIX
 from rehearsal.calibration.mock_gpu.build import build_library
+from rehearsal.simulator.profiles.device_file import load_device
+from rehearsal.simulator.profiles.profile_file import load_profile
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.catalogue import UnknownHardwareError
-from rehearsal.topologies.device_file import load_device
 from rehearsal.topologies.hardware import Device
-from rehearsal.topologies.profile_file import load_profile
-from rehearsal.topologies.units import Bytes, Count
+from rehearsal.units import Bytes, Count
 
 MAX_GPUS = 128  # `MAX_DEVICES` in memory.c
 # The compute capability of each architecture's data-centre chip. Torch selects kernels by it.

@@ -19,8 +19,8 @@ from rehearsal.calibration.nccl_tests.collective_sample import CollectiveSample
 from rehearsal.simulator.planning.guesses import NICS_KEY
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
-from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.units import BytesPerSecond, Count, Ratio, Seconds, format_exact_quantity
+from rehearsal.simulator.profiles.profile import Profile
+from rehearsal.units import BytesPerSecond, Count, Ratio, Seconds, format_exact_quantity
 
 _MAX_MEASURED_NODES = 8  # on more, the steps are most of a latency anyway
 _ANCHOR_NODES = 32

@@ -13,9 +13,9 @@ from rehearsal.simulator.planning.tables.profile_networks import (
     load_measured_networks,
 )
 from rehearsal.simulator.planning.text.overrides import parse_override
+from rehearsal.simulator.profiles.device_file import load_device
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.catalogue import UnknownHardwareError
-from rehearsal.topologies.device_file import load_device
 
 # Words in a driver's GPU name that do not distinguish models.
 _IGNORED_NAME_WORDS = re.compile(r"nvidia|tesla|quadro|geforce|amd|instinct|oam|mock|hbm\d\w?")

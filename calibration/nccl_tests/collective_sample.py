@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
-from rehearsal.topologies.units import Bytes, Seconds
+from rehearsal.units import Bytes, Seconds
 
 
 class CollectiveSample(NamedTuple):

@@ -29,8 +29,8 @@ from rehearsal.simulator.prediction.collective_benchmark.result import (
     predict_collective,
 )
 from rehearsal.simulator.pricing.nccl.tuner import NUM_PASSES
-from rehearsal.topologies.profile import LinkFit, Profile
-from rehearsal.topologies.units import BytesPerSecond, Ratio
+from rehearsal.simulator.profiles.profile import LinkFit, Profile
+from rehearsal.units import BytesPerSecond, Ratio
 
 _LOG_NOISE: Ratio = 0.01
 # Assumed, for the rate at which the link within a node limits a message. Two healthy H100 nodes

@@ -49,14 +49,14 @@ from rehearsal.simulator.planning.text.file_reader import file_error, read_text
 from rehearsal.simulator.planning.text.toml_writer import to_toml
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.process.atomic_write import back_up, write_text
-from rehearsal.topologies.profile import LinkFit, Profile, split_fit_name
-from rehearsal.topologies.profile_file import load_profile, parse_profile
-from rehearsal.topologies.profile_schema import (
+from rehearsal.simulator.profiles.profile import LinkFit, Profile, split_fit_name
+from rehearsal.simulator.profiles.profile_file import load_profile, parse_profile
+from rehearsal.simulator.profiles.profile_schema import (
     LINK_UNITS,
     OPTIONAL_LINK_UNITS,
     PROFILE_FORMAT_VERSION,
 )
-from rehearsal.topologies.units import Ratio, format_quantity
+from rehearsal.units import Ratio, format_quantity
 
 LogFn = Callable[[str], None]
 

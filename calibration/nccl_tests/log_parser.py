@@ -14,10 +14,10 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import groupby
 
+from rehearsal.parsing.long_numbers import LongNumber, iter_long_numbers
 from rehearsal.simulator.cost_models.collectives.algorithm import CollectivePattern
 from rehearsal.simulator.prediction.collective_benchmark.result import bus_factor
-from rehearsal.topologies.long_numbers import LongNumber, iter_long_numbers
-from rehearsal.topologies.units import Bytes, Ratio, Seconds, parse_quantity
+from rehearsal.units import Bytes, Ratio, Seconds, parse_quantity
 
 _DTYPES = r"u?int(?:8|32|64)|half|float|double|bfloat16|fp8_\w+|f8\w+|float8\w*"
 _RESULT_LINE = re.compile(

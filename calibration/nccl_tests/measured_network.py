@@ -24,10 +24,10 @@ from rehearsal.calibration.network_record import (
 from rehearsal.simulator.planning.guesses import NICS_KEY
 from rehearsal.simulator.planning.tables.profile_networks import list_benchmarked_networks
 from rehearsal.simulator.planning.text.overrides import parse_override
-from rehearsal.topologies.measured_networks import MeasuredNetwork
-from rehearsal.topologies.profile import LinkFit, Profile, split_fit_name
-from rehearsal.topologies.profile_file import load_profile
-from rehearsal.topologies.units import Ratio, format_quantity
+from rehearsal.simulator.profiles.measured_networks import MeasuredNetwork
+from rehearsal.simulator.profiles.profile import LinkFit, Profile, split_fit_name
+from rehearsal.simulator.profiles.profile_file import load_profile
+from rehearsal.units import Ratio, format_quantity
 
 MAX_LINE_RATE_FRACTION: Ratio = 1.03
 """Above this share of its line rate, the assumed link must be wrong."""

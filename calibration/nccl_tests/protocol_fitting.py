@@ -26,11 +26,11 @@ from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLE
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
 from rehearsal.simulator.pricing.link_calibration import get_link_fit, get_protocol_fits
+from rehearsal.simulator.profiles.profile import LinkFit, Profile
 from rehearsal.topologies.bus_bandwidths import MIN_WIRE_RATE_NODES, BusBandwidths
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from rehearsal.topologies.hardware import Cluster, Link
-from rehearsal.topologies.profile import LinkFit, Profile
-from rehearsal.topologies.units import (
+from rehearsal.units import (
     BytesPerSecond,
     Count,
     Ratio,

@@ -31,8 +31,8 @@ from rehearsal.simulator.prediction.collective_benchmark.result import (
 )
 from rehearsal.simulator.pricing.algorithm_selection import MIN_RING_STEP
 from rehearsal.simulator.pricing.link_calibration import get_link_fit, large_message_bandwidth
-from rehearsal.topologies.profile import LinkFit, Profile
-from rehearsal.topologies.units import BytesPerSecond, Ratio, Seconds
+from rehearsal.simulator.profiles.profile import LinkFit, Profile
+from rehearsal.units import BytesPerSecond, Ratio, Seconds
 
 # Their bus bandwidth is the rate at which each node sends.
 _RING_PATTERNS = frozenset({"all-reduce", "all-gather", "reduce-scatter"})

@@ -23,7 +23,7 @@ from rehearsal.calibration.one_rank.result_file import OneRankResult, format_res
 from rehearsal.calibration.one_rank.turns import Loop, measure_in_turns
 from rehearsal.simulator.process.atomic_write import back_up, write_text
 from rehearsal.simulator.process.progress import show_elapsed_time
-from rehearsal.topologies.units import Seconds
+from rehearsal.units import Seconds
 
 JOB_VARIABLE = "REHEARSAL_ONE_RANK_JOB"
 CONNECTION_VARIABLE = "REHEARSAL_ONE_RANK_CONNECTION"

@@ -14,7 +14,7 @@ from rehearsal.calibration.one_rank.launching import describe_exit, start_progra
 from rehearsal.calibration.one_rank.turns import Reply
 from rehearsal.simulator.interop.exporting.one_rank import OneRankJob
 from rehearsal.topologies.hardware import Device
-from rehearsal.topologies.units import Bytes, parse_quantity
+from rehearsal.units import Bytes, parse_quantity
 
 _UNLIMITED_MEMORY = parse_quantity("4 TiB", "B")
 _OOM_ERROR = "OutOfMemoryError: "

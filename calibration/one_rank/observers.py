@@ -27,7 +27,7 @@ from rehearsal.calibration.one_rank.memory_check import AllocatorRequest
 from rehearsal.calibration.one_rank.result_file import Collective, Observation
 from rehearsal.simulator.analyses.traces.loader import read_trace
 from rehearsal.simulator.prediction.results.kernel_classes import coarsen_classes
-from rehearsal.topologies.units import Seconds, parse_quantity
+from rehearsal.units import Seconds, parse_quantity
 
 _MAX_COPY_BYTES = int(parse_quantity("256 MiB", "B"))
 _COPY_REPEATS = 5

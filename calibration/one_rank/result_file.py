@@ -14,11 +14,11 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import AfterValidator, Field, ValidationInfo, field_validator
 
-from rehearsal.models.printable_text import is_printable, replace_unprintable
-from rehearsal.topologies.step_components import KernelClass
-from rehearsal.topologies.toml_section import InvalidValueError, Section, format_value
-from rehearsal.topologies.units import Seconds
-from rehearsal.topologies.validation_errors import InvalidKeysError, validate_section
+from rehearsal.parsing.printable_text import is_printable, replace_unprintable
+from rehearsal.parsing.toml_section import InvalidValueError, Section, format_value
+from rehearsal.parsing.validation_errors import InvalidKeysError, validate_section
+from rehearsal.simulator.profiles.step_components import KernelClass
+from rehearsal.units import Seconds
 
 FORMAT_NAME = "rehearsal-one-rank"
 FORMAT_VERSION = 2

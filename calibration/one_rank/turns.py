@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from rehearsal.calibration.one_rank.result_file import MeasuredDepth, Observation
 from rehearsal.simulator.process.progress import Progress
-from rehearsal.topologies.units import Seconds
+from rehearsal.units import Seconds
 
 DEFAULT_STEPS = 14
 _WARM_UP_STEPS = 3  # after the first; Megatron captures its CUDA graphs in the fourth step

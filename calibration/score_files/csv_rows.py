@@ -19,12 +19,12 @@ from rehearsal.calibration.score_files.records import (
     QUANTITIES,
     ScoreRow,
 )
-from rehearsal.models.integer_parsing import coerce_integer
+from rehearsal.parsing.csv_reader import CsvTable
+from rehearsal.parsing.integer_parsing import coerce_integer
+from rehearsal.parsing.name_matching import format_choices, match_name
+from rehearsal.parsing.toml_section import format_value
 from rehearsal.simulator.planning.text.overrides import parse_value
 from rehearsal.simulator.planning.text.toml_positions import KeyPath
-from rehearsal.topologies.csv_reader import CsvTable
-from rehearsal.topologies.name_matching import format_choices, match_name
-from rehearsal.topologies.toml_section import format_value
 
 _ROW_KEYS = ("id", "fit", "relative_to", "outcome")
 

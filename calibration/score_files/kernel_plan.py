@@ -21,11 +21,11 @@ from typing import Annotated, Any, Literal, NamedTuple
 
 from pydantic import Field
 
+from rehearsal.parsing.name_matching import format_choices
+from rehearsal.parsing.toml_section import Section, format_value
+from rehearsal.parsing.validation_errors import InvalidKeysError, validate_section
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.topologies.name_matching import format_choices
-from rehearsal.topologies.toml_section import Section, format_value
-from rehearsal.topologies.validation_errors import InvalidKeysError, validate_section
 
 
 class _OperatorKeys(NamedTuple):

@@ -6,8 +6,8 @@ import math
 import re
 import sys
 
-from rehearsal.topologies.toml_section import format_value
-from rehearsal.topologies.units import UnitError, parse_quantity
+from rehearsal.parsing.toml_section import format_value
+from rehearsal.units import UnitError, parse_quantity
 
 _NUMBER = re.compile(r"[\d._]+(?:[eE][-+]?\d+)?")
 

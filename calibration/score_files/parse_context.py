@@ -7,13 +7,13 @@ from dataclasses import dataclass, field
 from rehearsal.calibration.score_files.kernel_plan import KERNEL_KEYS, is_kernel_plan
 from rehearsal.calibration.score_files.records import QUANTITIES
 from rehearsal.calibration.score_files.schema import ScoreTables
+from rehearsal.parsing.name_matching import format_choices
+from rehearsal.parsing.toml_section import format_value
+from rehearsal.parsing.validation_errors import KeyIssue
 from rehearsal.simulator.errors import PlanIssue
-from rehearsal.simulator.planning.tables.key_aliases import canonical_key
+from rehearsal.simulator.key_aliases import canonical_key
 from rehearsal.simulator.planning.tables.section_registry import plan_keys
 from rehearsal.simulator.planning.text.toml_positions import KeyPath, build_key_locator
-from rehearsal.topologies.name_matching import format_choices
-from rehearsal.topologies.toml_section import format_value
-from rehearsal.topologies.validation_errors import KeyIssue
 
 
 def locate_issue(issue: KeyIssue, text: str) -> PlanIssue:

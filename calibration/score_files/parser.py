@@ -57,16 +57,16 @@ from rehearsal.calibration.score_files.records import (
     ScoreRow,
 )
 from rehearsal.calibration.score_files.schema import RowTable, ScoreTables
+from rehearsal.parsing.csv_reader import CsvError, CsvTable, read_csv_table
+from rehearsal.parsing.long_numbers import find_long_number
+from rehearsal.parsing.name_matching import closest_name, format_choices
+from rehearsal.parsing.toml_section import format_value
+from rehearsal.parsing.validation_errors import InvalidKeysError, KeyIssue, validate_section
 from rehearsal.simulator.errors import PlanError, PlanIssue
-from rehearsal.simulator.planning.tables.key_aliases import resolve_aliases
+from rehearsal.simulator.key_aliases import resolve_aliases
 from rehearsal.simulator.planning.text.file_references import resolve_override_paths, resolve_paths
 from rehearsal.simulator.planning.text.parser import load_toml
 from rehearsal.simulator.planning.text.toml_positions import KeyPath
-from rehearsal.topologies.csv_reader import CsvError, CsvTable, read_csv_table
-from rehearsal.topologies.long_numbers import find_long_number
-from rehearsal.topologies.name_matching import closest_name, format_choices
-from rehearsal.topologies.toml_section import format_value
-from rehearsal.topologies.validation_errors import InvalidKeysError, KeyIssue, validate_section
 
 _CSV_ONLY_KEYS = ("columns", "derived", "fit_every", "fit_rows")
 _META_TEXT_KEYS = ("organisation", "url", "seen", "chosen", "composed")

@@ -9,7 +9,7 @@ from typing import Any, get_args
 from rehearsal.calibration.score_files.schema import ErrorBounds
 from rehearsal.simulator.prediction.results.kernel_classes import DETAILED_CLASSES, DetailedClass
 from rehearsal.simulator.primitives.workload import Phase
-from rehearsal.topologies.layers import layer_parameters
+from rehearsal.simulator.profiles.slowdowns import slowdown_parameters
 
 KERNEL_QUANTITY = "kernel_time_s"
 
@@ -137,7 +137,7 @@ class ScoreFile:
     @property
     def fitted_constants(self) -> list[str]:
         """The built-in constants that were fitted to this source, and cannot be held out."""
-        return [name for name, each in layer_parameters().items() if self.url in each.fitted_to]
+        return [name for name, each in slowdown_parameters().items() if self.url in each.fitted_to]
 
     @property
     def has_components(self) -> bool:

@@ -7,7 +7,7 @@ from typing import Annotated, Any, Literal, Self
 from pydantic import BeforeValidator, ConfigDict, Field, field_validator, model_validator
 
 from rehearsal.calibration.score_files.number_parsing import parse_positive
-from rehearsal.topologies.toml_section import InvalidValueError, Section, format_value
+from rehearsal.parsing.toml_section import InvalidValueError, Section, format_value
 
 _MAX_MAPE = 10.0  # as a fraction; larger values must be percentages
 

@@ -12,7 +12,7 @@ from rehearsal.calibration.scoring.calibrated_errors import CalibratedError, loa
 from rehearsal.calibration.scoring.file_scores import FileScore
 from rehearsal.calibration.scoring.predictions import TrainingPrediction
 from rehearsal.simulator.prediction.intervals.workload_categories import REGIMES
-from rehearsal.topologies.units import Ratio
+from rehearsal.units import Ratio
 
 BASELINE_MFU: Ratio = 0.4
 ACCURACY_TABLE_HEADER = (

@@ -9,7 +9,7 @@ import json
 from typing import NamedTuple
 
 from rehearsal.calibration.data_folders import FITS_DIR
-from rehearsal.topologies.units import Ratio
+from rehearsal.units import Ratio
 
 CALIBRATED_ERRORS_FILE = FITS_DIR / "after-calibration.json"
 FORMAT_VERSION = 1

@@ -24,8 +24,8 @@ from rehearsal.simulator.prediction.step.cost_model_builder import build_cost_mo
 from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.simulator.pricing.price import concat_timings
 from rehearsal.simulator.primitives.workload import Phase
-from rehearsal.topologies.layers import layer_parameters
-from rehearsal.topologies.units import Seconds
+from rehearsal.simulator.profiles.slowdowns import slowdown_parameters
+from rehearsal.units import Seconds
 
 _NAME_IN_MODEL = {
     "rope": "qkv layout",
@@ -106,7 +106,7 @@ def _without_site_slowdowns(plan: ResolvedPlan) -> ResolvedPlan:
     """Return a plan whose kernels run as they do alone, in a short burst on a cool GPU."""
     site_values = {
         name: parameter.off
-        for name, parameter in layer_parameters().items()
+        for name, parameter in slowdown_parameters().items()
         if name.startswith("site.")
     }
     profile = build_plan_profile(plan, site_values)

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Mapping, Sequence
 import numpy as np
 
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
-from rehearsal.topologies.units import Ratio
+from rehearsal.units import Ratio
 
 ErrorsBySource = Mapping[str, Sequence[float]]
 

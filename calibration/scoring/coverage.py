@@ -19,7 +19,7 @@ from rehearsal.simulator.prediction.intervals.published import (
     published,
 )
 from rehearsal.simulator.prediction.intervals.workload_categories import REGIMES
-from rehearsal.topologies.units import Ratio
+from rehearsal.units import Ratio
 
 
 class IntervalCoverage(NamedTuple):

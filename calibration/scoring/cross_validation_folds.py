@@ -9,7 +9,7 @@ import json
 from typing import Any
 
 from rehearsal.calibration.data_folders import FITS_DIR
-from rehearsal.topologies.layers import ParameterValues
+from rehearsal.simulator.profiles.slowdowns import ParameterValues
 
 FOLDS_FILE = FITS_DIR / "cross-validation.json"
 FORMAT_VERSION = 1

@@ -8,7 +8,7 @@ from statistics import median
 
 import numpy as np
 
-from rehearsal.topologies.units import Ratio, Seconds
+from rehearsal.units import Ratio, Seconds
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -17,7 +17,7 @@ from rehearsal.calibration.scoring.conformal import (
 )
 from rehearsal.simulator.prediction.intervals.first_scores import JobKindScore, load_first_scores
 from rehearsal.simulator.prediction.intervals.kinds import IntervalKind
-from rehearsal.topologies.units import Ratio
+from rehearsal.units import Ratio
 
 _NUM_QUANTILES = 50  # runs per reconstructed table
 _NORMAL_QUANTILES = [

@@ -17,7 +17,7 @@ from rehearsal.calibration.scoring.predictions import TrainingPrediction
 from rehearsal.calibration.scoring.row_scores import RowScore
 from rehearsal.simulator.memory.oom_risk import PEAK_ERROR
 from rehearsal.simulator.output.reporting.table_formatting import align_columns
-from rehearsal.topologies.units import Ratio
+from rehearsal.units import Ratio
 
 _MAX_ROWS_PER_SOURCE = 10
 _MIN_SOURCES = 5  # fewer make leave-one-source-out coverage meaningless

@@ -40,8 +40,8 @@ from rehearsal.simulator.prediction.step.partitioning import partition_plan
 from rehearsal.simulator.prediction.step.steady_state import analytical_step_time
 from rehearsal.simulator.prediction.verdict import judge_job, judge_memory, judge_status
 from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
-from rehearsal.topologies.layers import ParameterValues
-from rehearsal.topologies.units import Bytes, Count, Flop, Ratio, Seconds
+from rehearsal.simulator.profiles.slowdowns import ParameterValues
+from rehearsal.units import Bytes, Count, Flop, Ratio, Seconds
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -35,7 +35,7 @@ from rehearsal.simulator.output.reporting.labels import pluralize
 from rehearsal.simulator.output.reporting.table_formatting import align_columns
 from rehearsal.simulator.prediction.intervals.kinds import IntervalKind
 from rehearsal.simulator.prediction.results.prediction import Engine
-from rehearsal.topologies.units import format_memory, format_quantity
+from rehearsal.units import format_memory, format_quantity
 
 _MAX_LISTED_ROWS = 5
 _FILE_HEADER = ("", "rows", "MAPE", "bias", "median", "p90", "worst")

@@ -54,7 +54,7 @@ from rehearsal.simulator.prediction.collective_benchmark.plan import CollectiveP
 from rehearsal.simulator.prediction.results.prediction import Engine
 from rehearsal.simulator.process.garbage_collection import gc_disabled
 from rehearsal.simulator.process.progress import Progress
-from rehearsal.topologies.layers import ParameterValues
+from rehearsal.simulator.profiles.slowdowns import ParameterValues
 
 _AnyPlan = Plan | CollectivePlan | KernelPlan
 _PlannedRow = tuple[ScoreFile, ScoreRow, _AnyPlan | str]

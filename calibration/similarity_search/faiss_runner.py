@@ -28,7 +28,7 @@ from rehearsal.simulator.prediction.similarity_search.search_prediction import (
     SimilaritySearchResult,
     predict_search,
 )
-from rehearsal.topologies.units import BytesPerSecond, Count, Ratio, Seconds
+from rehearsal.units import BytesPerSecond, Count, Ratio, Seconds
 
 MAX_VECTORS = 10_000_000
 MAX_DEVICES = 64  # each shard searches all centroids

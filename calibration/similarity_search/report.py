@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from rehearsal.calibration.similarity_search.faiss_runner import MeasuredSearch
 from rehearsal.simulator.output.reporting.table_formatting import align_columns
-from rehearsal.topologies.units import format_quantity
+from rehearsal.units import format_quantity
 
 
 def format_search_report(measured: MeasuredSearch) -> str:

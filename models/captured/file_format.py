@@ -13,8 +13,8 @@ import re
 from functools import lru_cache
 from typing import Any, Literal
 
-from rehearsal.models.integer_parsing import explain_json_error
-from rehearsal.models.printable_text import replace_unprintable
+from rehearsal.parsing.integer_parsing import explain_json_error
+from rehearsal.parsing.printable_text import replace_unprintable
 
 CAPTURE_FORMAT_NAME = "rehearsal-capture"
 VERSION = 1

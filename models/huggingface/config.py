@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from rehearsal.models.integer_parsing import coerce_integer, explain_json_error
+from rehearsal.parsing.integer_parsing import coerce_integer, explain_json_error
 
 MAX_DIMENSION = 1_073_741_824
 """Upper limit for any dimension, equal to the limit of the corresponding plan keys."""

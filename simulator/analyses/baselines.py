@@ -22,7 +22,7 @@ from rehearsal.simulator.prediction.sweeping.points import (
     is_comparable,
 )
 from rehearsal.simulator.prediction.sweeping.ratio_range import Range, error_range
-from rehearsal.topologies.units import Ratio
+from rehearsal.units import Ratio
 
 FindBaseline = Callable[[SweepPoint], SweepPoint | None]
 Points = Sequence[SweepPoint]

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from math import inf
 from typing import NamedTuple
 
+from rehearsal.parsing.toml_section import format_value
 from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.planning.hardware.node_devices import count_nodes_by_device
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
@@ -15,8 +16,7 @@ from rehearsal.simulator.prediction.budget.price_and_power import (
     mean_device_price,
 )
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint, get_run
-from rehearsal.topologies.toml_section import format_value
-from rehearsal.topologies.units import (
+from rehearsal.units import (
     Ratio,
     UnitError,
     format_dollars,

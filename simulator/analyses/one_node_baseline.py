@@ -19,7 +19,7 @@ from rehearsal.simulator.prediction.sweeping.executor import SweepExecutor
 from rehearsal.simulator.prediction.sweeping.point_evaluation import PointEvaluator, PointRequest
 from rehearsal.simulator.prediction.sweeping.point_ranges import FABRIC, get_range_source
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
-from rehearsal.topologies.units import Ratio
+from rehearsal.units import Ratio
 
 _KEYS_BETWEEN_NODES = (
     *(

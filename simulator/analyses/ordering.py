@@ -26,7 +26,7 @@ from rehearsal.simulator.prediction.sweeping.ratio_range import (
 from rehearsal.simulator.pricing.measured_rates import crosses_unmeasured_omni_path
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.hardware import RDMA_KINDS
-from rehearsal.topologies.units import Ratio, Seconds
+from rehearsal.units import Ratio, Seconds
 
 MIN_LEAD: Ratio = 1.05
 _TRANSPORT_KEYS = frozenset({LINK_KEY, NICS_KEY, TCP_WINDOW_KEY, VARIANT_KEY, PLAN_KEY})

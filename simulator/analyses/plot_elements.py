@@ -23,7 +23,7 @@ from rehearsal.simulator.output.plot.style import (
 from rehearsal.simulator.output.reporting.labels import MIN_VISIBLE_FRACTION
 from rehearsal.simulator.output.reporting.table_formatting import format_seconds
 from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPoint, get_run
-from rehearsal.topologies.units import Ratio, Seconds, convert_to_unit
+from rehearsal.units import Ratio, Seconds, convert_to_unit
 
 REFERENCE_LINE_STYLE: dict[str, Any] = {
     "color": MUTED_COLOUR,

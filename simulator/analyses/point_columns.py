@@ -26,7 +26,7 @@ from rehearsal.simulator.prediction.sweeping.points import (
     get_run,
 )
 from rehearsal.simulator.prediction.sweeping.ratio_range import RANGE_HEADING, Range
-from rehearsal.topologies.units import (
+from rehearsal.units import (
     format_dollars,
     format_duration,
     format_memory,

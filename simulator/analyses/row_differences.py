@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
+from rehearsal.parsing.name_matching import join_names
 from rehearsal.simulator.output.reporting.key_words import name_key
 from rehearsal.simulator.planning.network.nic_counts import (
     NicCount,
@@ -17,7 +18,6 @@ from rehearsal.simulator.planning.tables.parallelism import SIZE_NAMES
 from rehearsal.simulator.planning.tables.section_registry import TEXT_KEYS
 from rehearsal.simulator.planning.text.dotted_values import iter_dotted_values
 from rehearsal.simulator.planning.variants import COUNT_KEYS
-from rehearsal.topologies.name_matching import join_names
 
 _REPORT_KEYS = frozenset({*TEXT_KEYS, "expect", "imported"})  # they change no prediction
 _MODEL_KEYS = frozenset({"model.name", "model.family", "model.file"})

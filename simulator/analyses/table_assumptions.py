@@ -11,10 +11,11 @@ from collections.abc import Callable, Container, Sequence
 from math import log
 from typing import Any, NamedTuple
 
+from rehearsal.parsing.name_matching import join_names
 from rehearsal.simulator.errors import RehearsalError
+from rehearsal.simulator.key_aliases import shortest_name
 from rehearsal.simulator.output.reporting.assumptions import format_time_ratio, shows_tcp_lead
 from rehearsal.simulator.output.reporting.labels import format_verdict
-from rehearsal.simulator.planning.tables.key_aliases import shortest_name
 from rehearsal.simulator.planning.tables.short_keys import MULTIPATH_KEY, WINDOW_KEY
 from rehearsal.simulator.planning.text.toml_writer import toml_value
 from rehearsal.simulator.prediction.assumptions.collectives import add_collective_effects
@@ -48,8 +49,7 @@ from rehearsal.simulator.prediction.results.step_prediction import recall_step
 from rehearsal.simulator.prediction.sweeping.point_ranges import get_range_source
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint, with_work_split
 from rehearsal.topologies import catalogue
-from rehearsal.topologies.name_matching import join_names
-from rehearsal.topologies.units import Ratio, format_quantity
+from rehearsal.units import Ratio, format_quantity
 
 _MAX_DESCRIBED = 2
 _WEIGHED_KEYS = frozenset({TCP_WINDOW_KEY, WINDOW_KEY, BUCKET_KEY, MULTIPATH_KEY})

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from rehearsal.models.printable_text import replace_unprintable
+from rehearsal.parsing.printable_text import replace_unprintable
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.version import SCHEMA_VERSION
 

@@ -12,8 +12,8 @@ from typing import Any
 import click
 from typing_extensions import override
 
+from rehearsal.parsing.name_matching import closest_name
 from rehearsal.simulator.planning.examples import find_example_plans
-from rehearsal.topologies.name_matching import closest_name
 
 DEFAULT_COMMAND = "predict"
 # Command names from other tools, for suggestions.

@@ -27,7 +27,7 @@ def init(name: str | None, is_list: bool) -> None:
     examples = find_example_plans() | find_notebooks()
     stem = _DEFAULT_EXAMPLE if name is None else name.removesuffix(".toml").removesuffix(".ipynb")
     if stem not in examples:
-        from rehearsal.topologies.name_matching import closest_name
+        from rehearsal.parsing.name_matching import closest_name
 
         closest = closest_name(stem, examples)
         suggestion = f"did you mean '{closest}'? " if closest else ""

@@ -10,12 +10,13 @@ import json
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.plan_file import PlanFile
-from rehearsal.simulator.planning.tables.key_aliases import (
+from rehearsal.parsing.name_matching import join_names
+from rehearsal.simulator.key_aliases import (
     ALIASES,
     BOOLEAN_ALIASES,
 )
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.plan_file import PlanFile
 from rehearsal.simulator.planning.tables.section_registry import ARRAY_TABLES, SECTIONS, TEXT_KEYS
 from rehearsal.simulator.planning.tables.short_keys import EVERYDAY_KEYS
 from rehearsal.simulator.planning.tables.synchronization_schemes import (
@@ -24,7 +25,6 @@ from rehearsal.simulator.planning.tables.synchronization_schemes import (
 )
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.similarity_search.plan import SimilaritySearchPlan
-from rehearsal.topologies.name_matching import join_names
 
 _INTRODUCTION = """\
 # Plan keys

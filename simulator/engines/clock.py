@@ -18,7 +18,7 @@ from simpy.core import EmptySchedule
 from simpy.events import NORMAL, EventPriority
 from typing_extensions import override
 
-from rehearsal.topologies.units import Seconds
+from rehearsal.units import Seconds
 
 Callback = Callable[[Any], Any]
 

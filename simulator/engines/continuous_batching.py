@@ -24,7 +24,7 @@ from typing import NamedTuple
 
 from rehearsal.simulator.engines.rollout_schemes import GeneratedShard
 from rehearsal.simulator.pricing.generation import GeneratorCosts, IterationTime
-from rehearsal.topologies.units import Bytes, Ratio, Seconds
+from rehearsal.units import Bytes, Ratio, Seconds
 
 
 class BatchingLimits(NamedTuple):

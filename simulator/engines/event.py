@@ -16,7 +16,7 @@ from rehearsal.simulator.engines.clock import Callback, Clock
 from rehearsal.simulator.engines.kernel_slowdown import OverlapTracker, SharedCoreTracker
 from rehearsal.simulator.engines.op_dependencies import MessageBurst
 from rehearsal.simulator.engines.op_graph import OpGraph, OpTimes, OverlapModel
-from rehearsal.topologies.units import Ratio, Seconds
+from rehearsal.units import Ratio, Seconds
 
 _TIME_TOLERANCE: Ratio = 1e-13  # relative to the step time
 

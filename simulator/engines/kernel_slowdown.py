@@ -14,7 +14,7 @@ from typing_extensions import override
 
 from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.engines.op_graph import OpGraph, OverlapModel
-from rehearsal.topologies.units import Count, Ratio, Seconds
+from rehearsal.units import Count, Ratio, Seconds
 
 NO_OP = -1
 _FINISHED = -1.0

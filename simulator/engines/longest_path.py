@@ -15,7 +15,7 @@ from math import inf
 
 from rehearsal.simulator.engines.event import has_overlap, run_event_loop
 from rehearsal.simulator.engines.op_graph import OpGraph, OpTimes
-from rehearsal.topologies.units import Seconds
+from rehearsal.units import Seconds
 
 
 def compute_longest_path(graph: OpGraph) -> OpTimes:

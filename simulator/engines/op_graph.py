@@ -31,7 +31,7 @@ from rehearsal.simulator.engines.op_dependencies import (
 from rehearsal.simulator.errors import Infeasible
 from rehearsal.simulator.pricing.price import OpTiming
 from rehearsal.simulator.primitives.workload import KernelSequence, Workload
-from rehearsal.topologies.units import Count, Ratio, Seconds
+from rehearsal.units import Count, Ratio, Seconds
 
 
 class OverlapModel(NamedTuple):

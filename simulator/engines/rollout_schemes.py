@@ -23,7 +23,7 @@ from typing import Any, Literal, NamedTuple, Protocol
 
 import simpy
 
-from rehearsal.topologies.units import Seconds
+from rehearsal.units import Seconds
 
 TrainerPhase = Literal["logprob", "update", "weight_sync"]
 _Process = Coroutine[simpy.Event, Any, None]

@@ -17,7 +17,7 @@ from typing_extensions import override
 from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.engines.event import StepSimulation
 from rehearsal.simulator.engines.op_graph import OpGraph, OpTimes
-from rehearsal.topologies.units import Count, Ratio, Seconds
+from rehearsal.units import Count, Ratio, Seconds
 
 PortLoads = Mapping[int, Mapping[Hashable, Ratio]]
 """The load on each port, by the index of each op that uses any."""

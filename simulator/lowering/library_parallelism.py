@@ -13,7 +13,7 @@ from rehearsal.models.model import Layer, Model
 from rehearsal.models.operators import Linear
 from rehearsal.models.transformer_layers.transformer_shape import HF_MODULE_KERNELS
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.topologies.units import Bytes, parse_quantity
+from rehearsal.units import Bytes, parse_quantity
 
 _MIB = parse_quantity("1 MiB", "B")
 _DDP_DEFAULT_BUCKET_MIB = 25

@@ -17,7 +17,7 @@ from rehearsal.simulator.planning.post_training.role_plans import derive_role_pl
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.primitives.schedules.actions import Action
 from rehearsal.simulator.primitives.workload import Message, Stream
-from rehearsal.topologies.units import Bytes
+from rehearsal.units import Bytes
 
 
 class PipelineSend(NamedTuple):

@@ -14,7 +14,7 @@ from rehearsal.simulator.primitives.schedules.actions import Schedule
 from rehearsal.simulator.primitives.schedules.overlapped_passes import OverlapPairs
 from rehearsal.simulator.primitives.schedules.registry import SCHEDULES, build_schedule
 from rehearsal.simulator.primitives.schedules.zero_bubble_search import PassTimes
-from rehearsal.topologies.units import Ratio
+from rehearsal.units import Ratio
 
 _MAX_CACHED_FORWARDS = 20_000  # a longer schedule is not cached
 _cached_schedule = lru_cache(maxsize=32)(build_schedule)

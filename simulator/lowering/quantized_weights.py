@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.specs.sharding import quantized_param_fraction, stores_fp8_params
-from rehearsal.topologies.units import Bytes
+from rehearsal.units import Bytes
 
 
 def quantized_copy_bytes(plan: ResolvedPlan) -> Bytes:

@@ -7,7 +7,7 @@ from itertools import accumulate, pairwise
 from math import inf
 from typing import NamedTuple
 
-from rehearsal.topologies.units import Seconds
+from rehearsal.units import Seconds
 
 
 class StageCost(NamedTuple):

@@ -53,7 +53,7 @@ from rehearsal.simulator.primitives.workload import (
     Repeat,
     SequenceItem,
 )
-from rehearsal.topologies.units import Bytes, Count, Seconds
+from rehearsal.units import Bytes, Count, Seconds
 
 _PASS_NAMES: dict[PassKind, str] = {
     "F": "forward",

@@ -24,7 +24,7 @@ from rehearsal.models.operators import (
 from rehearsal.models.records import record
 from rehearsal.models.transformer_layers.multi_token_prediction import num_mtp_layers
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.topologies.units import Count
+from rehearsal.units import Count
 
 
 @record(eq=False)

@@ -10,7 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass, fields
 from typing import NamedTuple
 
-from rehearsal.topologies.units import Bytes
+from rehearsal.units import Bytes
 
 EVALUATION_PASS = "forward pass of the evaluation"
 """How the location of a peak begins if `batch.evaluation` sets it."""

@@ -53,7 +53,7 @@ from rehearsal.simulator.memory.pass_buffers import (
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.specs.sharding import ShardingConfig
 from rehearsal.simulator.primitives.schedules.actions import RankSchedule
-from rehearsal.topologies.units import Bytes, Count
+from rehearsal.units import Bytes, Count
 
 _SpansByStage = Mapping[int, tuple[UnitSpan, ...]]
 

@@ -43,7 +43,7 @@ from rehearsal.simulator.planning.model_setup.moe_implementation import has_expe
 from rehearsal.simulator.planning.post_training.objectives import runs_reference_in_step
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.primitives.schedules.actions import Action, RankSchedule
-from rehearsal.topologies.units import Bytes, Count
+from rehearsal.units import Bytes, Count
 
 
 def has_deepspeed_buffers(plan: ResolvedPlan) -> bool:

@@ -23,7 +23,7 @@ from rehearsal.models.kernel_work import ShardSpec
 from rehearsal.simulator.lowering.layers.per_layer_sharding import apply_layer_overrides
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage, distinct_layers
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.topologies.units import Bytes, Count
+from rehearsal.units import Bytes, Count
 
 _DEEPEP_CHANNELS = 10  # two SMs each
 _DEEPEP_NVLINK_PEERS = 8

@@ -24,7 +24,7 @@ from rehearsal.simulator.lowering.stage_partition import count_operator_params, 
 from rehearsal.simulator.memory.model_states import ModelStateBytes, state_bytes_per_param
 from rehearsal.simulator.planning.precision.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.topologies.units import Bytes
+from rehearsal.units import Bytes
 
 _FP32_BYTES = get_dtype_bytes("fp32")
 _HEAD = "logits"

@@ -37,7 +37,7 @@ from rehearsal.simulator.planning.post_training.role_plans import derive_role_pl
 from rehearsal.simulator.planning.precision.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.specs.sharding import ShardingConfig
-from rehearsal.topologies.units import Bytes
+from rehearsal.units import Bytes
 
 _NO_UNIT = ShardingUnit("", 0.0)
 

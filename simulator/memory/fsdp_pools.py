@@ -29,8 +29,8 @@ from rehearsal.simulator.memory.pass_memory import MemorySnapshot
 from rehearsal.simulator.memory.resident import ResidentMemory
 from rehearsal.simulator.memory.tracker import OBJECTIVE_LAYER, MemoryTracker
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.units import Bytes, Count
+from rehearsal.simulator.profiles.profile import Profile
+from rehearsal.units import Bytes, Count
 
 
 def estimate_fsdp_reserve(

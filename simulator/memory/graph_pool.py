@@ -33,7 +33,7 @@ from rehearsal.simulator.memory.layer_memory import activation_grad_bytes, weigh
 from rehearsal.simulator.memory.lazy_gradients import sum_layer_bytes
 from rehearsal.simulator.memory.tracker import MemoryTracker
 from rehearsal.simulator.primitives.schedules.actions import RankSchedule
-from rehearsal.topologies.units import Bytes, Ratio
+from rehearsal.units import Bytes, Ratio
 
 _MICROBATCH_CHANGE = {"F": 1, "B": -1, "I": 0, "W": -1}
 

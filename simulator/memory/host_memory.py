@@ -29,7 +29,7 @@ from rehearsal.simulator.planning.precision.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.pricing.parameter_servers import build_parameter_servers
 from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
-from rehearsal.topologies.units import Bytes
+from rehearsal.units import Bytes
 
 
 @dataclass(frozen=True, slots=True)

@@ -47,7 +47,7 @@ from rehearsal.simulator.memory.fp32_weights import upcast_activation_bytes
 from rehearsal.simulator.memory.loss_memory import LossSetup, get_loss_setup, logits_memory
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
-from rehearsal.topologies.units import Bytes, Count
+from rehearsal.units import Bytes, Count
 
 _LIVE_HIDDEN_STATES = 4
 """The embeddings, the block's input, the residual stream and the normalized input."""

@@ -21,7 +21,7 @@ from rehearsal.simulator.lowering.stage_partition import count_layer_params
 from rehearsal.simulator.memory.deepspeed_buffers import has_deepspeed_buffers, size_zero_buffers
 from rehearsal.simulator.memory.model_states import stores_gradients
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.topologies.units import Bytes
+from rehearsal.units import Bytes
 
 
 def frees_gradients(plan: ResolvedPlan) -> bool:

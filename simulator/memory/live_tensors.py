@@ -59,7 +59,7 @@ from rehearsal.simulator.memory.pass_memory import MemorySnapshot, saved_bytes_c
 from rehearsal.simulator.memory.tracker import OBJECTIVE_LAYER, MemoryTracker
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.primitives.schedules.actions import RankSchedule
-from rehearsal.topologies.units import Bytes
+from rehearsal.units import Bytes
 
 _XLA_GATHERED_MATRICES = 3
 """XLA holds three gathered matrices: the weight in use, the next one and a gradient."""

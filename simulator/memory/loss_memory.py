@@ -39,7 +39,7 @@ from rehearsal.models.operators import Elementwise, Linear
 from rehearsal.models.transformer_layers.transformer_shape import UNFUSED_BACKENDS
 from rehearsal.simulator.planning.libraries.registry import TOOLS
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.topologies.units import Bytes
+from rehearsal.units import Bytes
 
 _FP32_BYTES = 4.0
 

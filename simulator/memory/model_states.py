@@ -17,7 +17,7 @@ from rehearsal.simulator.lowering.quantized_weights import quantized_copy_bytes
 from rehearsal.simulator.planning.precision.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.specs.sharding import ShardingConfig
-from rehearsal.topologies.units import Bytes, Count
+from rehearsal.units import Bytes, Count
 
 
 class ModelStateBytes(NamedTuple):

@@ -36,7 +36,7 @@ from rehearsal.simulator.pricing.transport import (
 from rehearsal.simulator.primitives.mesh import GroupLayout, ParallelDims
 from rehearsal.simulator.primitives.workload import Axis
 from rehearsal.topologies.hardware import RDMA_KINDS
-from rehearsal.topologies.units import Bytes, Count, format_memory, parse_quantity
+from rehearsal.units import Bytes, Count, format_memory, parse_quantity
 
 NCCL_BUFFER_VARIABLE = "NCCL_BUFFSIZE"
 MAX_HOST_WINDOW = parse_quantity("256 MiB", "B")

@@ -14,8 +14,8 @@ from typing import Literal
 
 from rehearsal.simulator.memory.breakdown import MemoryBreakdown
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.units import Bytes, Ratio
+from rehearsal.simulator.profiles.profile import Profile
+from rehearsal.units import Bytes, Ratio
 
 FitVerdict = Literal["yes", "close", "no"]
 

@@ -47,7 +47,7 @@ from rehearsal.simulator.planning.post_training.objectives import (
 )
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
-from rehearsal.topologies.units import Bytes
+from rehearsal.units import Bytes
 
 
 def reference_weight_bytes(

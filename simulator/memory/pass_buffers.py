@@ -6,7 +6,7 @@ from collections.abc import Hashable, Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from rehearsal.simulator.primitives.schedules.actions import Action
-from rehearsal.topologies.units import Bytes
+from rehearsal.units import Bytes
 
 
 class LiveBuffers(NamedTuple):

@@ -17,7 +17,7 @@ from typing import NamedTuple
 from rehearsal.models.model import Layer
 from rehearsal.simulator.memory.layer_memory import LayerMemory
 from rehearsal.simulator.primitives.schedules.actions import Action, PassKind
-from rehearsal.topologies.units import Bytes
+from rehearsal.units import Bytes
 
 
 class MemorySnapshot(NamedTuple):

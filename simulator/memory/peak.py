@@ -58,8 +58,8 @@ from rehearsal.simulator.pricing.cache import override_profile
 from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
 from rehearsal.simulator.primitives.schedules.actions import PassKind, Schedule
 from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
-from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.units import Bytes, Ratio
+from rehearsal.simulator.profiles.profile import Profile
+from rehearsal.units import Bytes, Ratio
 
 _PASS_DESCRIPTIONS: Mapping[PassKind, str] = {
     "F": "forward pass",

@@ -24,9 +24,9 @@ from rehearsal.simulator.planning.hardware.node_devices import count_nodes_by_de
 from rehearsal.simulator.planning.libraries.registry import TOOLS
 from rehearsal.simulator.planning.libraries.tool_record import HOST_LOADING
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.profiles.profile import Profile
 from rehearsal.topologies.hardware import Device
-from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.units import Bytes
+from rehearsal.units import Bytes
 
 HOST_LOADING_KEY = "training.load_on_host"
 

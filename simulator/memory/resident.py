@@ -55,7 +55,7 @@ from rehearsal.simulator.memory.other_models import (
 from rehearsal.simulator.planning.precision.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
-from rehearsal.topologies.units import Bytes, Count
+from rehearsal.units import Bytes, Count
 
 _REDUCE_BUCKET_SIZE: Count = 5e8
 _SUB_GROUP_SIZE: Count = 2 * _REDUCE_BUCKET_SIZE

@@ -41,7 +41,7 @@ from rehearsal.simulator.memory.pass_memory import (
 )
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.primitives.schedules.actions import PassKind, RankSchedule
-from rehearsal.topologies.units import Bytes
+from rehearsal.units import Bytes
 
 OBJECTIVE_LAYER = "log-probabilities"
 """Where a peak is that the reference model or the loss of a post-training objective causes."""

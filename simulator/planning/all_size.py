@@ -11,13 +11,13 @@ from collections.abc import Iterator, Mapping
 from math import gcd, prod
 from typing import Any
 
+from rehearsal.parsing.name_matching import join_names
 from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.planning.network.sites import with_default_workers
 from rehearsal.simulator.planning.post_training.rollout_layout import trainer_cluster
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.planning.tables.parallelism import ALL, ParallelismSection
 from rehearsal.simulator.planning.tables.synchronization import SynchronizationSection
-from rehearsal.topologies.name_matching import join_names
 
 
 def with_all_size(sections: Mapping[str, Any]) -> Mapping[str, Any]:

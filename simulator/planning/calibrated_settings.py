@@ -12,13 +12,13 @@ from typing import Any
 
 from pydantic import TypeAdapter, ValidationError
 
+from rehearsal.parsing.toml_files import is_toml_path
+from rehearsal.parsing.toml_section import format_value
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.current_profile import load_current_profile
 from rehearsal.simulator.planning.tables.section_registry import SECTIONS
-from rehearsal.topologies.calibrated_runs import SettingValue
-from rehearsal.topologies.profile_file import UnknownProfileError
-from rehearsal.topologies.toml_files import is_toml_path
-from rehearsal.topologies.toml_section import format_value
+from rehearsal.simulator.profiles.calibration_record import SettingValue
+from rehearsal.simulator.profiles.profile_file import UnknownProfileError
 
 _Sections = Mapping[str, Any]
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from importlib import import_module
 
-from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.profile_file import load_profile
+from rehearsal.simulator.profiles.profile import Profile
+from rehearsal.simulator.profiles.profile_file import load_profile
 
 
 def load_current_profile(name: str) -> Profile:

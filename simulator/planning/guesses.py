@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
+from rehearsal.parsing.toml_section import Section
 from rehearsal.simulator.planning.tables.cluster import list_group_devices
 from rehearsal.simulator.planning.tables.default_nics import count_common_nics
 from rehearsal.simulator.planning.tables.imported import Guess, ImportedSection, Transport
@@ -19,12 +20,11 @@ from rehearsal.simulator.planning.tables.profile_networks import (
 from rehearsal.simulator.planning.tables.section import SizedSection
 from rehearsal.simulator.planning.text.size_overrides import count_nodes
 from rehearsal.simulator.planning.text.toml_positions import split_key
+from rehearsal.simulator.profiles.device_file import load_device
+from rehearsal.simulator.profiles.measured_networks import MeasuredNetwork
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.catalogue import UnknownHardwareError
-from rehearsal.topologies.device_file import load_device
 from rehearsal.topologies.hardware import Device
-from rehearsal.topologies.measured_networks import MeasuredNetwork
-from rehearsal.topologies.toml_section import Section
 
 LINK_KEY = "cluster.network.link"
 NICS_KEY = "cluster.network.nics_per_node"

@@ -11,6 +11,8 @@ from contextlib import suppress
 from itertools import takewhile
 from typing import Any
 
+from rehearsal.parsing.name_matching import format_choices
+from rehearsal.parsing.toml_section import Section, format_value
 from rehearsal.simulator.errors import PlanIssue, RehearsalError
 from rehearsal.simulator.planning.model_setup.layer_settings import get_dense_linear
 from rehearsal.simulator.planning.model_setup.model_builder import build_model
@@ -18,8 +20,6 @@ from rehearsal.simulator.planning.rules.model import check_model
 from rehearsal.simulator.planning.rules.sharding import has_effect_at_zero_stage
 from rehearsal.simulator.planning.tables.model import ModelSection
 from rehearsal.simulator.planning.tables.parallelism import ALL, SIZE_NAMES, ParallelismSection
-from rehearsal.topologies.name_matching import format_choices
-from rehearsal.topologies.toml_section import Section, format_value
 
 KIND_KEY = "parallelism"
 KINDS: Mapping[str, Mapping[str, Any]] = {

@@ -16,11 +16,13 @@ from typing import Any, ClassVar, Self, TypeVar
 from pydantic import Field, PrivateAttr
 from typing_extensions import override
 
+from rehearsal.parsing.text_files import PinnedFile, ignore_pinned_files
+from rehearsal.parsing.toml_section import Section
 from rehearsal.simulator.errors import InvalidPlanError, PlanError, PlanIssue
+from rehearsal.simulator.key_aliases import resolve_aliases
 from rehearsal.simulator.planning.guesses import get_written_value
 from rehearsal.simulator.planning.parallelism_kinds import is_kind
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
-from rehearsal.simulator.planning.tables.key_aliases import resolve_aliases
 from rehearsal.simulator.planning.tables.section import DerivingSection
 from rehearsal.simulator.planning.tables.section_registry import SECTIONS, TEXT_KEYS
 from rehearsal.simulator.planning.tables.short_keys import GPUS_NAME, expand_key, is_plan_key
@@ -52,8 +54,6 @@ from rehearsal.simulator.planning.text.toml_writer import to_written_tables
 from rehearsal.simulator.planning.text.unknown_keys import unknown_dotted_key_issue
 from rehearsal.simulator.primitives.scheme_functions.function import SchemeFunction
 from rehearsal.simulator.process.atomic_write import write_text
-from rehearsal.topologies.text_files import PinnedFile, ignore_pinned_files
-from rehearsal.topologies.toml_section import Section
 
 
 class PlanFile(DerivingSection):

@@ -11,15 +11,15 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import cache
 
+from rehearsal.parsing.toml_files import is_toml_path
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.current_profile import load_current_profile
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.profiles.device_file import load_device
+from rehearsal.simulator.profiles.profile import Profile
+from rehearsal.simulator.profiles.profile_file import load_profile, profile_names
 from rehearsal.topologies import catalogue
-from rehearsal.topologies.device_file import load_device
 from rehearsal.topologies.hardware import Device
-from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.profile_file import load_profile, profile_names
-from rehearsal.topologies.toml_files import is_toml_path
 
 _NON_KERNEL_FIELDS = ("name", "basis", "bases", "links", "networks", "stated")
 _CALIBRATED_FIELDS = (

@@ -44,8 +44,8 @@ from rehearsal.simulator.planning.tables.run import RunSection
 from rehearsal.simulator.planning.tables.synchronization import SynchronizationSection
 from rehearsal.simulator.planning.tables.training import TrainingSection
 from rehearsal.simulator.planning.work_split import WorkSplit
+from rehearsal.simulator.profiles.profile import Profile
 from rehearsal.topologies.hardware import Cluster
-from rehearsal.topologies.profile import Profile
 
 
 @dataclass(frozen=True, eq=False, repr=False)

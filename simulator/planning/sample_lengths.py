@@ -24,7 +24,7 @@ from rehearsal.models.model import Model
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.post_training.objectives import sequences_per_sample
 from rehearsal.simulator.planning.tables.batch import BatchSection
-from rehearsal.topologies.units import Ratio
+from rehearsal.units import Ratio
 
 _NUM_QUANTILES = 512
 

@@ -35,9 +35,9 @@ from rehearsal.simulator.planning.tables.synchronization_schemes import (
 )
 from rehearsal.simulator.planning.text.overrides import apply_overrides, overrides_from_mapping
 from rehearsal.simulator.primitives.scheme_functions.function import SchemeFunction
+from rehearsal.simulator.profiles.device_file import load_device
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.catalogue import UnknownHardwareError
-from rehearsal.topologies.device_file import load_device
 
 DP_SIZE_KEY = "parallelism.data"
 _DEVICE_KEY = "cluster.device"

@@ -8,6 +8,7 @@ import os
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, TypeAlias
 
+from rehearsal.parsing.name_matching import format_choices
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.examples import find_example_plans
 from rehearsal.simulator.planning.plan import Plan
@@ -15,7 +16,6 @@ from rehearsal.simulator.planning.plan_file import PlanFile
 from rehearsal.simulator.planning.plan_source import PlanSource, to_plan
 from rehearsal.simulator.planning.text.overrides import Overrides, to_overrides
 from rehearsal.simulator.planning.text.parser import load_toml
-from rehearsal.topologies.name_matching import format_choices
 
 if TYPE_CHECKING:
     from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan

@@ -45,7 +45,7 @@ from rehearsal.simulator.prediction.step.simulated_step import SimulatedStep, ru
 from rehearsal.simulator.process.resource_limits import SimulationCost, check_limits
 from rehearsal.topologies.graphs import PartitionError
 from rehearsal.topologies.nvlink_domains import NvlinkDomainGraph
-from rehearsal.topologies.units import Seconds
+from rehearsal.units import Seconds
 
 # Lower bounds on the simulator's own CPU time.
 _CPU_TIME_PER_MESSAGE: Seconds = 0.2e-6

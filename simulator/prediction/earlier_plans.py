@@ -14,11 +14,11 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from rehearsal.simulator.planning.tables.key_aliases import resolve_aliases
+from rehearsal.simulator.key_aliases import resolve_aliases
 from rehearsal.simulator.planning.text.dotted_values import iter_dotted_values, without_keys
 from rehearsal.simulator.planning.text.toml_writer import to_toml
 from rehearsal.simulator.prediction.stored_plans import PlanValues, describe_run
-from rehearsal.topologies.calibrated_runs import CalibratedRun
+from rehearsal.simulator.profiles.calibration_record import CalibratedRun
 
 # Profiles name their release since 0.7. Before that, a key that it introduced shows it.
 _FIRST_RELEASES = {"training.expandable_segments": "0.6", "batch.attends_across_samples": "0.5"}

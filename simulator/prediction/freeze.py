@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from rehearsal.models.model import Model
+from rehearsal.parsing.toml_files import is_toml_path
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.pricing.link_calibration import (
@@ -14,12 +15,11 @@ from rehearsal.simulator.pricing.measured_rates import follow_measurements
 from rehearsal.simulator.pricing.omni_path import with_assumed_rate
 from rehearsal.simulator.pricing.profile_layers import build_layered_profile, scale_profile
 from rehearsal.simulator.pricing.transport import node_bandwidth
+from rehearsal.simulator.profiles.profile import Profile
+from rehearsal.simulator.profiles.slowdowns import ParameterValues
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.hardware import Cluster
-from rehearsal.topologies.layers import ParameterValues
-from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.toml_files import is_toml_path
-from rehearsal.topologies.units import Ratio
+from rehearsal.units import Ratio
 
 _LOOPBACK = "loopback"
 

@@ -13,7 +13,7 @@ from rehearsal.simulator.prediction.intervals.calibration_narrowing import (
     job_distance,
 )
 from rehearsal.simulator.prediction.peak_memory import find_worst_device
-from rehearsal.topologies.units import Bytes, Ratio
+from rehearsal.units import Bytes, Ratio
 
 _SAME_PEAK: Ratio = 0.001
 

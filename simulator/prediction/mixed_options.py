@@ -25,7 +25,7 @@ from rehearsal.simulator.prediction.proposals import Outcome, predict_proposal, 
 from rehearsal.simulator.prediction.results.prediction import Prediction, get_resolved_plan
 from rehearsal.simulator.prediction.step.unequal_nodes import rank_devices_by_speed
 from rehearsal.topologies import catalogue
-from rehearsal.topologies.units import Ratio
+from rehearsal.units import Ratio
 
 STAGE_BALANCE_KEY = "parallelism.balance"
 _STAGES_KEY = "parallelism.stages"

@@ -62,7 +62,7 @@ from rehearsal.simulator.prediction.results.prediction import (
     is_out_of_memory,
 )
 from rehearsal.simulator.prediction.work_balance import balance_work
-from rehearsal.topologies.units import Bytes, Ratio
+from rehearsal.units import Bytes, Ratio
 
 _SAFE_UTILIZATION: Ratio = 1 / PEAK_ERROR[1]
 _MAX_UTILIZATION: Ratio = 0.999

@@ -11,6 +11,8 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, NamedTuple
 
+from rehearsal.parsing.text_files import read_bytes
+from rehearsal.parsing.toml_files import is_toml_path
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.planning.current_profile import load_current_profile
 from rehearsal.simulator.planning.plan import Plan
@@ -38,14 +40,16 @@ from rehearsal.simulator.prediction.stored_runs import (
     load_stored_runs,
 )
 from rehearsal.simulator.prediction.sweeping.cache import code_version
+from rehearsal.simulator.profiles.calibration_record import CalibratedRun
+from rehearsal.simulator.profiles.device_file import load_device
+from rehearsal.simulator.profiles.profile import Profile
+from rehearsal.simulator.profiles.profile_file import (
+    MAX_FILE_SIZE,
+    UnknownProfileError,
+    load_profile,
+)
 from rehearsal.simulator.version import VERSION
-from rehearsal.topologies.calibrated_runs import CalibratedRun
-from rehearsal.topologies.device_file import load_device
-from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.profile_file import MAX_FILE_SIZE, UnknownProfileError, load_profile
-from rehearsal.topologies.text_files import read_bytes
-from rehearsal.topologies.toml_files import is_toml_path
-from rehearsal.topologies.units import Ratio, Seconds
+from rehearsal.units import Ratio, Seconds
 
 _ROUNDING: Ratio = 0.01  # of a fitted time, by the digits of the stored parameters
 _copies_in_refit: set[str] = set()

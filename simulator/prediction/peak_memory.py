@@ -31,7 +31,7 @@ from rehearsal.simulator.prediction.step.unequal_nodes import build_device_plan
 from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.hardware import Device
-from rehearsal.topologies.units import Bytes, Ratio
+from rehearsal.units import Bytes, Ratio
 
 _MAX_SHORT_STEPS = 2  # a peak that keeps moving is at the end of the step
 

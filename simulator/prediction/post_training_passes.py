@@ -31,7 +31,7 @@ from rehearsal.simulator.prediction.step.job import Job, lower_and_time
 from rehearsal.simulator.prediction.step.partitioning import partition_plan
 from rehearsal.simulator.prediction.step.simulated_step import run_ops
 from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
-from rehearsal.topologies.units import Count, Ratio, Seconds
+from rehearsal.units import Count, Ratio, Seconds
 
 
 def scoring_roles(plan: ResolvedPlan) -> tuple[Role, ...]:

@@ -11,7 +11,7 @@ from rehearsal.simulator.prediction.results.prediction import ENGINES, Engine, P
 from rehearsal.simulator.prediction.results.step_prediction import predict_step
 from rehearsal.simulator.prediction.simulation_cost import check_simulation_cost
 from rehearsal.simulator.process.garbage_collection import gc_disabled
-from rehearsal.topologies.profile import Profile
+from rehearsal.simulator.profiles.profile import Profile
 
 
 @gc_disabled()

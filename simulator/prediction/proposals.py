@@ -40,7 +40,7 @@ from rehearsal.simulator.prediction.results.prediction import (
 from rehearsal.simulator.prediction.results.worker_balance import may_depend_on_start
 from rehearsal.simulator.prediction.simulation_cost import check_simulation_cost
 from rehearsal.simulator.process.progress import show_elapsed_time
-from rehearsal.topologies.units import Ratio, Seconds
+from rehearsal.units import Ratio, Seconds
 
 _MAX_GPUS_ALWAYS_SIMULATED = 128
 _MAX_MISMATCH: Ratio = 0.02

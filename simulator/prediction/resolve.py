@@ -56,8 +56,8 @@ from rehearsal.simulator.prediction.work_balance import (
     choose_work_split,
     needs_work_split,
 )
-from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.units import Ratio, parse_quantity
+from rehearsal.simulator.profiles.profile import Profile
+from rehearsal.units import Ratio, parse_quantity
 
 if TYPE_CHECKING:
     from rehearsal.simulator.prediction.rollout.memory import RolloutMemory

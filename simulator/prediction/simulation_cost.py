@@ -16,7 +16,7 @@ from rehearsal.simulator.planning.network.sites import count_sites, one_site
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.process.resource_limits import SimulationCost, check_limits
-from rehearsal.topologies.units import Seconds
+from rehearsal.units import Seconds
 
 # The simulator's own CPU time [s] and memory [B].
 _COST_PER_DDP_LAYER = 118e-6, 3.5e3

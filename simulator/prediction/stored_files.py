@@ -8,10 +8,10 @@ import re
 import zlib
 from pathlib import Path
 
+from rehearsal.parsing.text_files import read_bytes
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.model_setup.model_source import resolve_config_path
-from rehearsal.topologies.text_files import read_bytes
-from rehearsal.topologies.units import parse_quantity
+from rehearsal.units import parse_quantity
 
 _MAX_FILE_SIZE = "100 MB"
 _DIGEST_LENGTH = 12

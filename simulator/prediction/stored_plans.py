@@ -11,15 +11,15 @@ from collections.abc import Mapping
 from functools import lru_cache
 from typing import Any, NamedTuple
 
+from rehearsal.simulator.key_aliases import canonical_key, resolve_aliases
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.tables.key_aliases import canonical_key, resolve_aliases
 from rehearsal.simulator.planning.text.dotted_values import iter_dotted_values, without_keys
 from rehearsal.simulator.planning.text.file_references import map_paths, referenced_files
 from rehearsal.simulator.planning.text.toml_writer import to_toml
 from rehearsal.simulator.planning.variants import COUNT_KEYS, GPUS_KEY
 from rehearsal.simulator.prediction.resolve import AUTOMATIC_KEYS
 from rehearsal.simulator.prediction.stored_files import compute_file_key, pack_file
-from rehearsal.topologies.calibrated_runs import CalibratedRun
+from rehearsal.simulator.profiles.calibration_record import CalibratedRun
 
 PlanValues = Mapping[str, Any]
 

@@ -16,12 +16,12 @@ from tempfile import TemporaryDirectory
 from typing import Any, NamedTuple
 
 from rehearsal.simulator.errors import PlanError, PlanIssue
+from rehearsal.simulator.key_aliases import resolve_aliases
 from rehearsal.simulator.planning.calibrated_settings import get_calibrated_settings
 from rehearsal.simulator.planning.guesses import LINK_KEY, NICS_KEY, get_written_value
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.profile_selection import without_profile
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.tables.key_aliases import resolve_aliases
 from rehearsal.simulator.planning.text.file_references import map_paths
 from rehearsal.simulator.prediction.earlier_plans import infer_stated_plan
 from rehearsal.simulator.prediction.intervals.calibration_narrowing import job_settings, job_sizes
@@ -38,10 +38,10 @@ from rehearsal.simulator.prediction.stored_plans import (
     pack_plan,
     parse_values,
 )
+from rehearsal.simulator.profiles.calibration_record import CalibratedRun, CalibratedRuns
+from rehearsal.simulator.profiles.measured_networks import MeasuredNetwork
 from rehearsal.topologies import catalogue
-from rehearsal.topologies.calibrated_runs import CalibratedRun, CalibratedRuns
-from rehearsal.topologies.measured_networks import MeasuredNetwork
-from rehearsal.topologies.units import Bytes, Ratio, format_exact_quantity
+from rehearsal.units import Bytes, Ratio, format_exact_quantity
 
 TIME_TOLERANCE: Ratio = 0.05
 """How far a step time may be from that of a run, and still count as that run's."""

@@ -17,7 +17,7 @@ from rehearsal.simulator.prediction.results.trial_statistics import (
 )
 from rehearsal.simulator.prediction.sweeping.monte_carlo_trials import run_trials
 from rehearsal.simulator.process.resource_limits import SimulationCost, check_limits
-from rehearsal.topologies.units import Seconds
+from rehearsal.units import Seconds
 
 _RANDOM_TRIAL_TIME: Seconds = 1e-3  # minimum CPU time
 _DETERMINISTIC_TRIAL_TIME: Seconds = 1e-6

@@ -32,7 +32,7 @@ from rehearsal.simulator.prediction.step.partitioning import partition_plan
 from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
 from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
 from rehearsal.simulator.primitives.workload import Message
-from rehearsal.topologies.units import Ratio, Seconds
+from rehearsal.units import Ratio, Seconds
 
 _MIN_LEAD: Ratio = 1.002  # for what a `_StepOutline` leaves out, such as the host's step overhead
 

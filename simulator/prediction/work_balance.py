@@ -41,7 +41,7 @@ from rehearsal.simulator.prediction.step.unequal_nodes import build_node_jobs
 from rehearsal.simulator.pricing.cost_model import CostModel
 from rehearsal.simulator.pricing.price import concat_timings
 from rehearsal.topologies import catalogue
-from rehearsal.topologies.units import Ratio, Seconds
+from rehearsal.units import Ratio, Seconds
 
 _SAFE_UTILIZATION: Ratio = 1 / PEAK_ERROR[1]
 

@@ -49,7 +49,7 @@ from rehearsal.simulator.pricing.nccl.tuning_constants import (
     PROTOCOLS,
 )
 from rehearsal.topologies.bus_bandwidths import MIN_WIRE_RATE_NODES
-from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Seconds, parse_quantity
+from rehearsal.units import Bytes, BytesPerSecond, Count, Seconds, parse_quantity
 
 _DOUBLE_TREE_ALGORITHMS = frozenset({"double-binary-tree", "nvls-tree"})
 _TREE_OR_SWITCH_ALGORITHMS = NVLS_ALGORITHMS | _DOUBLE_TREE_ALGORITHMS

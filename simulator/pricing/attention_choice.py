@@ -11,14 +11,14 @@ from rehearsal.simulator.planning.model_setup.model_builder import list_attentio
 from rehearsal.simulator.planning.model_setup.model_customization import runs_transformers
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.topologies.attention_call import MAX_HEAD_DIM, AttentionCall
-from rehearsal.topologies.hardware import Device
-from rehearsal.topologies.kernel_rates.attention import (
+from rehearsal.simulator.profiles.attention_kernel_limits import MAX_HEAD_DIM, AttentionCall
+from rehearsal.simulator.profiles.kernel_rates.attention import (
     select_attention_kernel,
     select_fallback_kernel,
 )
-from rehearsal.topologies.kernel_rates.references import with_architecture
-from rehearsal.topologies.profile import Profile
+from rehearsal.simulator.profiles.kernel_rates.references import with_architecture
+from rehearsal.simulator.profiles.profile import Profile
+from rehearsal.topologies.hardware import Device
 
 FallbackKernels = tuple[tuple[AttentionCall, str], ...]
 """The calls that the plan's kernel does not take, each with the kernel that runs instead."""

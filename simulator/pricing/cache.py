@@ -13,10 +13,10 @@ from rehearsal.simulator.pricing.group_placement import CommGroup, GroupPlacemen
 from rehearsal.simulator.pricing.kernel_times.device_rates import DeviceRates
 from rehearsal.simulator.pricing.price import OpTiming
 from rehearsal.simulator.primitives.workload import Phase, SequenceItem
+from rehearsal.simulator.profiles.measured_kernels import KernelTable
+from rehearsal.simulator.profiles.profile import Profile
 from rehearsal.topologies.hardware import Device
-from rehearsal.topologies.measured_kernels import KernelTable
-from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.units import FlopPerSecond, Ratio
+from rehearsal.units import FlopPerSecond, Ratio
 
 _MAX_CACHED_KERNELS = 8192
 

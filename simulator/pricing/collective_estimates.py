@@ -42,9 +42,9 @@ from rehearsal.simulator.planning.network.nccl_channels import CHANNELS_PER_NIC
 from rehearsal.simulator.pricing.group_placement import CommGroup, ProtocolParams
 from rehearsal.simulator.pricing.nccl.topology import nccl_generation
 from rehearsal.simulator.pricing.nccl.tuning_constants import CHUNK_BYTES
+from rehearsal.simulator.profiles.profile import LinkFit, Profile
 from rehearsal.topologies.hardware import Cluster
-from rehearsal.topologies.profile import LinkFit, Profile
-from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Ratio, Seconds
+from rehearsal.units import Bytes, BytesPerSecond, Count, Ratio, Seconds
 
 INFINITY = float("inf")
 _LATENCY_BOUND_BYTES: Bytes = 64.0

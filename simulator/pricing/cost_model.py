@@ -103,10 +103,10 @@ from rehearsal.simulator.primitives.workload import (
     SequenceItem,
     Transfer,
 )
+from rehearsal.simulator.profiles.measured_kernels import KernelTable
+from rehearsal.simulator.profiles.profile import Profile
 from rehearsal.topologies.hardware import RDMA_KINDS, Cluster
-from rehearsal.topologies.measured_kernels import KernelTable
-from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.units import Bytes, BytesPerSecond, FlopPerSecond, Ratio, Seconds
+from rehearsal.units import Bytes, BytesPerSecond, FlopPerSecond, Ratio, Seconds
 
 _SHARDED_PATTERNS = frozenset({"all-gather", "reduce-scatter"})
 _BARE_LAUNCH_SHARE: Ratio = 0.5

@@ -47,9 +47,9 @@ from rehearsal.simulator.lowering.stage_partition import count_operator_params
 from rehearsal.simulator.planning.specs.expert_shard import estimate_router_imbalance
 from rehearsal.simulator.pricing.cost_model import CostModel
 from rehearsal.simulator.primitives.workload import Message
-from rehearsal.topologies.layers import layer_parameters
-from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.units import Bytes, Ratio, Seconds, parse_quantity
+from rehearsal.simulator.profiles.profile import Profile
+from rehearsal.simulator.profiles.slowdowns import slowdown_parameters
+from rehearsal.units import Bytes, Ratio, Seconds, parse_quantity
 
 _ATTENTION_LATENCY = parse_quantity("11 us", "s")  # with the split over keys and its reduction
 _AMPERE_ATTENTION_EFFICIENCY: Ratio = 0.73  # of memory bandwidth; later GPUs stream the cache
@@ -159,7 +159,7 @@ class GeneratorCosts:
 
 def get_parameter(profile: Profile, name: str) -> float:
     """Return a software parameter, such as `software.decode_host`: the profile's or the default."""
-    return profile.parameters.get(name, layer_parameters()[name].value)
+    return profile.parameters.get(name, slowdown_parameters()[name].value)
 
 
 def build_generator_model(trained: Model) -> Model:

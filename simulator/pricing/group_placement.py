@@ -51,9 +51,9 @@ from rehearsal.simulator.pricing.transport import (
 )
 from rehearsal.simulator.primitives.mesh import GroupLayout, ParallelDims
 from rehearsal.simulator.primitives.workload import Axis
+from rehearsal.simulator.profiles.profile import LinkFit, Profile
 from rehearsal.topologies.hardware import Cluster, Link
-from rehearsal.topologies.profile import LinkFit, Profile
-from rehearsal.topologies.units import BytesPerSecond, Count, Ratio, Seconds
+from rehearsal.units import BytesPerSecond, Count, Ratio, Seconds
 
 _P2P_AXES: frozenset[Axis] = frozenset({"pipeline", "embedding"})
 _ROUNDING_MARGIN: Ratio = 1.001  # a profile stores four digits

@@ -17,11 +17,11 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from rehearsal.simulator.profiles.profile import Profile
+from rehearsal.simulator.profiles.profile_file import default_host_fit
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.hardware import Cluster
-from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.profile_file import default_host_fit
-from rehearsal.topologies.units import BytesPerSecond, Ratio, parse_quantity
+from rehearsal.units import BytesPerSecond, Ratio, parse_quantity
 
 OPTIMIZER_EFFICIENCY: Ratio = 0.5
 """The share of the host's peak memory bandwidth that a typical CPU optimizer reaches."""

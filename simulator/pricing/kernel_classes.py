@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from rehearsal.models.kernel_work import KernelWork
 from rehearsal.simulator.primitives.workload import Phase
-from rehearsal.topologies.step_components import KernelClass
+from rehearsal.simulator.profiles.step_components import KernelClass
 
 
 def classify_kernel(kernel: KernelWork, phase: Phase) -> KernelClass:

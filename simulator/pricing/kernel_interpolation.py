@@ -16,13 +16,13 @@ from collections.abc import Iterable, Sequence
 from operator import itemgetter
 
 from rehearsal.models.kernel_work import KernelWork
-from rehearsal.topologies.measured_kernels import (
+from rehearsal.simulator.profiles.measured_kernels import (
     COPY_FUNCTION,
     GEMM_PREFIX,
     KernelMeasurement,
     KernelTable,
 )
-from rehearsal.topologies.units import Bytes, Flop, Ratio, Seconds
+from rehearsal.units import Bytes, Flop, Ratio, Seconds
 
 NUM_NEIGHBOURS = 5
 

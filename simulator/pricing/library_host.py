@@ -11,11 +11,11 @@ from collections.abc import Mapping
 from functools import cache
 
 from rehearsal.simulator.primitives.workload import HostTask, Phase
-from rehearsal.topologies.layers import LAYERS_DIR, ParameterValues
-from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.units import Ratio, Seconds
+from rehearsal.simulator.profiles.profile import Profile
+from rehearsal.simulator.profiles.slowdowns import SLOWDOWNS_DIR, ParameterValues
+from rehearsal.units import Ratio, Seconds
 
-CALL_COSTS_FILE = LAYERS_DIR / "library_calls.toml"
+CALL_COSTS_FILE = SLOWDOWNS_DIR / "library_calls.toml"
 CallCosts = Mapping[tuple[str, str], Ratio]
 """The cost of each call, by phase and name."""
 

@@ -8,12 +8,12 @@ from math import inf
 
 from rehearsal.simulator.cost_models.formulas.scalar_or_array import maximum, minimum
 from rehearsal.simulator.pricing.link_latency import resolve_latency
+from rehearsal.simulator.profiles.profile import LinkFit, Profile
+from rehearsal.simulator.profiles.slowdowns import default_parameter_values
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.bus_bandwidths import BusBandwidths
 from rehearsal.topologies.hardware import RDMA_KINDS, Link
-from rehearsal.topologies.layers import default_parameter_values
-from rehearsal.topologies.profile import LinkFit, Profile
-from rehearsal.topologies.units import BytesPerSecond, Count, Ratio, Seconds
+from rehearsal.units import BytesPerSecond, Count, Ratio, Seconds
 
 _NVLINK = "nvlink"
 _GPU_LINK_KINDS = frozenset({_NVLINK, "xgmi"})

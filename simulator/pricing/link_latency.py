@@ -18,10 +18,10 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from rehearsal.simulator.cost_models.formulas.scalar_or_array import maximum
+from rehearsal.simulator.profiles.profile import LinkFit, Profile
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.hardware import Link
-from rehearsal.topologies.profile import LinkFit, Profile
-from rehearsal.topologies.units import Ratio, Seconds, parse_quantity
+from rehearsal.units import Ratio, Seconds, parse_quantity
 
 # Assumed. With 1 to 5 ms, rings on 16 nodes of 8 GPUs wait only for the mean latency of their hops
 # (calibration/published/bagua-relaxed.csv), which is then at least 125 us.

@@ -10,8 +10,8 @@ from __future__ import annotations
 from dataclasses import replace
 
 from rehearsal.simulator.planning.precision.low_precision import high_precision_dtype
-from rehearsal.topologies.measured_kernels import COPY_FUNCTION
-from rehearsal.topologies.profile import Profile
+from rehearsal.simulator.profiles.measured_kernels import COPY_FUNCTION
+from rehearsal.simulator.profiles.profile import Profile
 
 _EAGER_HOST_TIMES = ("host_collective", "host_sharded")
 

@@ -42,20 +42,20 @@ from rehearsal.simulator.pricing.omni_path import (
 )
 from rehearsal.simulator.pricing.transport import node_bandwidth
 from rehearsal.simulator.primitives.mesh import ParallelDims
-from rehearsal.topologies import catalogue
-from rehearsal.topologies.bus_bandwidths import TREE_GAIN, interpolate_bus_bandwidth
-from rehearsal.topologies.device_file import load_device
-from rehearsal.topologies.hardware import Cluster, Link
-from rehearsal.topologies.layers import default_parameter_values
-from rehearsal.topologies.measured_networks import (
+from rehearsal.simulator.profiles.device_file import load_device
+from rehearsal.simulator.profiles.measured_networks import (
     MIN_PLAUSIBLE_SHARE,
     FollowedRate,
     MeasuredNetwork,
     RateOutcome,
 )
-from rehearsal.topologies.profile import LinkFit, Profile, split_fit_name
-from rehearsal.topologies.profile_file import load_profile
-from rehearsal.topologies.units import BytesPerSecond, Ratio, Seconds
+from rehearsal.simulator.profiles.profile import LinkFit, Profile, split_fit_name
+from rehearsal.simulator.profiles.profile_file import load_profile
+from rehearsal.simulator.profiles.slowdowns import default_parameter_values
+from rehearsal.topologies import catalogue
+from rehearsal.topologies.bus_bandwidths import TREE_GAIN, interpolate_bus_bandwidth
+from rehearsal.topologies.hardware import Cluster, Link
+from rehearsal.units import BytesPerSecond, Ratio, Seconds
 
 _NUM_ITERATIONS = 4
 _UNNOTICED_CHANGE: Ratio = 1.03

@@ -23,7 +23,7 @@ from rehearsal.simulator.planning.precision.dtype_sizes import is_mixed_precisio
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.pricing.cost_model import CostModel
 from rehearsal.simulator.primitives.mesh import ParallelDims
-from rehearsal.topologies.units import Ratio, Seconds
+from rehearsal.units import Ratio, Seconds
 
 
 def scale_to_measured_step(plan: ResolvedPlan, cost_model: CostModel) -> CostModel:

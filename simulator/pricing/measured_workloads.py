@@ -14,9 +14,9 @@ from math import log2
 
 from rehearsal.models.model import Model
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.profiles.calibration_record import CalibratedRun, CalibratedRuns
 from rehearsal.topologies.bus_bandwidths import interpolate_bus_bandwidth
-from rehearsal.topologies.calibrated_runs import CalibratedRun, CalibratedRuns
-from rehearsal.topologies.units import Ratio
+from rehearsal.units import Ratio
 
 SIZE_PARAMETERS = ("site.compute", "site.host")
 """The parameters that `CalibratedRuns.size_factors` scale."""

@@ -16,9 +16,9 @@ from rehearsal.models.kernel_work import KernelWork
 from rehearsal.simulator.cost_models.formulas.scalar_or_array import maximum
 from rehearsal.simulator.pricing.price import OpTiming, kernel_timing
 from rehearsal.simulator.primitives.workload import HostTask, Phase
-from rehearsal.topologies.moe_software import MoeRouter, MoeSoftware
-from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.units import Count, Ratio, Seconds
+from rehearsal.simulator.profiles.moe_software import MoeRouter, MoeSoftware
+from rehearsal.simulator.profiles.profile import Profile
+from rehearsal.units import Count, Ratio, Seconds
 
 
 class _PassCounts(NamedTuple):

@@ -32,7 +32,7 @@ from rehearsal.simulator.primitives.workload import (
     iter_leaf_items,
     iter_messages,
 )
-from rehearsal.topologies.units import Count, Seconds
+from rehearsal.units import Count, Seconds
 
 CostModels = tuple[CostModel, ...]
 """The cost models of GPUs that run an op together, that of the slowest GPU first."""

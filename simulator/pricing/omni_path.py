@@ -15,10 +15,10 @@ from rehearsal.simulator.planning.hardware.cluster_builder import build_cluster
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.pricing.cache import IdentityKey
 from rehearsal.simulator.pricing.transport import node_bandwidth
+from rehearsal.simulator.profiles.profile import Profile
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.hardware import Cluster
-from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.units import BytesPerSecond, Ratio, parse_quantity
+from rehearsal.units import BytesPerSecond, Ratio, parse_quantity
 
 OMNI_PATH = "omni-path-100"
 

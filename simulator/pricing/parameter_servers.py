@@ -24,11 +24,11 @@ from rehearsal.simulator.planning.network.sites import count_sites
 from rehearsal.simulator.planning.network.worker_layout import place_servers
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.pricing.link_calibration import get_link_fit, nic_bandwidth
-from rehearsal.topologies.device_file import load_device
+from rehearsal.simulator.profiles.device_file import load_device
+from rehearsal.simulator.profiles.profile import Profile
+from rehearsal.simulator.profiles.profile_file import load_profile
 from rehearsal.topologies.hardware import Cluster
-from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.profile_file import load_profile
-from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Ratio, Seconds
+from rehearsal.units import Bytes, BytesPerSecond, Count, Ratio, Seconds
 
 # The cost of a byte for a server on the same node, relative to a remote one. Fitted on
 # servers-resnet50-1024 of kungfu-v100.

@@ -16,7 +16,7 @@ from collections.abc import Iterable
 from dataclasses import astuple, dataclass, replace
 
 from rehearsal.simulator.cost_models.formulas.scalar_or_array import maximum, minimum
-from rehearsal.topologies.units import Count, Ratio, Seconds
+from rehearsal.units import Count, Ratio, Seconds
 
 
 # Never mutated, but not frozen: a frozen dataclass is four times slower to create.

@@ -25,27 +25,30 @@ from rehearsal.simulator.pricing.cache import IdentityKey
 from rehearsal.simulator.pricing.library_host import select_call_costs
 from rehearsal.simulator.pricing.machine_measurements import select_machine_measurements
 from rehearsal.simulator.pricing.measured_workloads import workload_factors
-from rehearsal.topologies.hardware import Device
-from rehearsal.topologies.kernel_rates.attention import fallback_fields
-from rehearsal.topologies.kernel_rates.elementwise import memory_pass_rates
-from rehearsal.topologies.kernel_rates.gemm import (
+from rehearsal.simulator.profiles.kernel_rates.attention import fallback_fields
+from rehearsal.simulator.profiles.kernel_rates.elementwise import memory_pass_rates
+from rehearsal.simulator.profiles.kernel_rates.gemm import (
     POWER_CREDIT,
     gemm_reference_device,
     is_power_limited,
 )
-from rehearsal.topologies.kernel_rates.profile_fields import (
+from rehearsal.simulator.profiles.kernel_rates.profile_fields import (
     microbenchmark_profile_fields,
     replace_profile_fields,
 )
-from rehearsal.topologies.kernel_rates.references import load_kernel_rates, with_architecture
-from rehearsal.topologies.layers import (
+from rehearsal.simulator.profiles.kernel_rates.references import (
+    load_kernel_rates,
+    with_architecture,
+)
+from rehearsal.simulator.profiles.moe_software import DEEPEP_DISPATCHERS, MoeSoftware
+from rehearsal.simulator.profiles.profile import Profile
+from rehearsal.simulator.profiles.slowdowns import (
     ParameterValues,
     default_parameter_values,
-    layer_parameters,
+    slowdown_parameters,
 )
-from rehearsal.topologies.moe_software import DEEPEP_DISPATCHERS, MoeSoftware
-from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.step_components import COMPONENT_PARAMETERS, component_slowdowns
+from rehearsal.simulator.profiles.step_components import COMPONENT_PARAMETERS, component_slowdowns
+from rehearsal.topologies.hardware import Device
 
 _EAGER_KERNELS = frozenset({"eager", *HF_KERNELS})
 _GRACE_HOST_LINK = "nvlink-c2c"
@@ -127,7 +130,7 @@ def build_layered_profile(
 def _workload_values(plan: Plan, model: Model, profile: Profile) -> dict[str, float]:
     """Return the parameters that a calibrated profile changes for a measured workload."""
     return {
-        name: factor * profile.parameters.get(name, layer_parameters()[name].value)
+        name: factor * profile.parameters.get(name, slowdown_parameters()[name].value)
         for name, factor in workload_factors(plan, model, profile.calibration).items()
     }
 

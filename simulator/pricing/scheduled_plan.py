@@ -11,8 +11,8 @@ from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.pricing.cost_model import CostModel
 from rehearsal.simulator.pricing.node_costs import NodeCosts
 from rehearsal.simulator.primitives.schedules.actions import Schedule
+from rehearsal.simulator.profiles.profile import Profile
 from rehearsal.topologies.hardware import Cluster
-from rehearsal.topologies.profile import Profile
 
 
 @dataclass(frozen=True, slots=True, eq=False)

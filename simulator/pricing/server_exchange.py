@@ -39,9 +39,9 @@ from rehearsal.simulator.pricing.parameter_servers import (
 )
 from rehearsal.simulator.pricing.transport import node_bandwidth, peer_bandwidth
 from rehearsal.simulator.primitives.mesh import ParallelDims
+from rehearsal.simulator.profiles.profile import Profile
 from rehearsal.topologies.hardware import Cluster
-from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.units import Bytes, Count, Ratio, Seconds
+from rehearsal.units import Bytes, Count, Ratio, Seconds
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

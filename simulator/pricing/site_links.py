@@ -17,7 +17,7 @@ from math import ceil, log2
 from rehearsal.simulator.planning.network.sites import Sites
 from rehearsal.simulator.primitives.mesh import ParallelDims, find_group
 from rehearsal.simulator.primitives.workload import Axis, Message, Pattern
-from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Seconds
+from rehearsal.units import Bytes, BytesPerSecond, Count, Seconds
 
 _DOUBLE_TREES = frozenset({"double-binary-tree", "nvls-tree"})
 _TREE_EDGES_PER_LINK = 4

@@ -29,10 +29,10 @@ from rehearsal.simulator.planning.hardware.pcie_hosts import (
 )
 from rehearsal.simulator.planning.network.nccl_channels import count_channels
 from rehearsal.simulator.pricing.link_calibration import get_bus_bandwidths, nic_bandwidth
+from rehearsal.simulator.profiles.profile import Profile
 from rehearsal.topologies.bus_bandwidths import interpolate_bus_bandwidth
 from rehearsal.topologies.hardware import Cluster, Link
-from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Ratio, Seconds, parse_quantity
+from rehearsal.units import Bytes, BytesPerSecond, Count, Ratio, Seconds, parse_quantity
 
 # Source: NVIDIA/nccl v2.30.7, src/init.cc (`computeBuffSizes`) and src/graph/paths.cc
 # (`ncclTopoGetNchannels`).

@@ -29,7 +29,7 @@ from typing import NamedTuple
 
 from rehearsal.models.records import record
 from rehearsal.simulator.primitives.workload import Axis, SimulatedRank
-from rehearsal.topologies.units import Count
+from rehearsal.units import Count
 
 
 class GroupLayout(NamedTuple):

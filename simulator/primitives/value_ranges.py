@@ -5,7 +5,7 @@ from __future__ import annotations
 from math import ceil, floor, log2, log10
 from typing import Any
 
-from rehearsal.topologies.units import convert_to_unit, parse_quantity, split_quantity
+from rehearsal.units import convert_to_unit, parse_quantity, split_quantity
 
 RANGE_HELP = (
     "4..64 means 4,8,16,32,64, 4..64:4 means 4,8,12,...,64, and 0..3 means 0,1,2,3; "

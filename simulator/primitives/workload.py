@@ -18,7 +18,7 @@ from typing import Literal, NamedTuple
 from rehearsal.models.kernel_work import KernelWork
 from rehearsal.models.records import record
 from rehearsal.simulator.primitives.schedules.actions import Action
-from rehearsal.topologies.units import Bytes, Seconds
+from rehearsal.units import Bytes, Seconds
 
 Pattern = Literal[
     "all-reduce",

@@ -21,7 +21,7 @@ from shutil import get_terminal_size
 from time import monotonic
 from typing import Any, Self, TextIO, cast
 
-from rehearsal.topologies.units import Seconds
+from rehearsal.units import Seconds
 
 _INITIAL_DELAY: Seconds = 2.0  # faster work shows no bar
 _REFRESH_INTERVAL: Seconds = 0.1

@@ -10,7 +10,7 @@ from math import inf
 from typing import NamedTuple
 
 from rehearsal.simulator.errors import PlanError, PlanIssue, TooExpensive
-from rehearsal.topologies.units import (
+from rehearsal.units import (
     Bytes,
     Seconds,
     format_duration,

@@ -23,7 +23,7 @@ from PIL import Image
 from playwright.sync_api import expect, sync_playwright
 
 from rehearsal import Plan, simulate
-from rehearsal.topologies.units import format_dollars, format_quantity
+from rehearsal.units import format_dollars, format_quantity
 from tests.paths import ROOT
 
 BROWSERS = ("chromium", "chromium-browser", "google-chrome")  # else Playwright's own

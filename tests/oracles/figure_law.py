@@ -33,7 +33,7 @@ from rehearsal.simulator.prediction.memory_savers import KERNEL_KEYS
 from rehearsal.simulator.prediction.oom_remedies import find_remedies
 from rehearsal.simulator.prediction.proposals import get_draws, predict_draw_ratios
 from rehearsal.simulator.prediction.results.prediction import get_resolved_plan
-from rehearsal.topologies.units import parse_quantity
+from rehearsal.units import parse_quantity
 from tests.oracles.arguments import parse_seeds
 from tests.oracles.figure_plans import LINKS, draw_job
 from tests.oracles.proposal_law import parse_settings

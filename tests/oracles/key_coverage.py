@@ -7,7 +7,7 @@ import argparse
 import sys
 
 from rehearsal.simulator.cli.plan_json_schema import json_schema
-from rehearsal.simulator.planning.tables.key_aliases import canonical_key
+from rehearsal.simulator.key_aliases import canonical_key
 from tests.oracles.plan_generator import generate_plan
 
 NUM_SEARCHED_SEEDS = 1200

@@ -22,7 +22,7 @@ from rehearsal.simulator.output.reporting.assumptions import format_alternative
 from rehearsal.simulator.output.reporting.oom_advice import list_oom_advice
 from rehearsal.simulator.planning.variants import Variant
 from rehearsal.simulator.prediction.oom_remedies import find_remedies
-from rehearsal.topologies.units import format_dollars, format_memory, format_quantity
+from rehearsal.units import format_dollars, format_memory, format_quantity
 from tests.oracles.arguments import parse_seeds
 from tests.oracles.plan_generator import generate_plan
 from tests.oracles.simulator_access import is_benchmark, load

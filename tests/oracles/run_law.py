@@ -47,7 +47,7 @@ from rehearsal.models.kernel_work import ShardSpec
 from rehearsal.models.transformer_layers.transformer import build_transformer
 from rehearsal.simulator.cli.plan_json_schema import json_schema
 from rehearsal.simulator.errors import RehearsalError
-from rehearsal.simulator.planning.tables.key_aliases import canonical_key
+from rehearsal.simulator.key_aliases import canonical_key
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.stored_plans import describe_plan
 from tests.oracles.run_law_plans import BASE_PLANS, FURTHER_VALUES, SCOPES

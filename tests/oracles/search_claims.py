@@ -11,7 +11,7 @@ from collections import ChainMap
 from math import isclose
 
 from rehearsal.simulator.output.reporting.key_words import name_key, name_value
-from rehearsal.topologies.units import parse_quantity
+from rehearsal.units import parse_quantity
 from tests.oracles.arguments import parse_seeds
 from tests.oracles.generated_questions import VALUES, generate_comparison, generate_search
 

@@ -18,7 +18,7 @@ from statistics import fmean
 from rehearsal import scale
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.output.reporting import key_words
-from rehearsal.topologies.units import UnitError, parse_quantity
+from rehearsal.units import UnitError, parse_quantity
 from tests.oracles.arguments import parse_seeds
 from tests.oracles.generated_questions import VALUES, draw_plan
 

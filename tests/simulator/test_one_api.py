@@ -15,7 +15,7 @@ from rehearsal import Plan, PlanError
 from rehearsal.calibration.backend.entry_points import EmulatedExecution
 from rehearsal.simulator.analyses.learning import Learning
 from rehearsal.simulator.cli.commands import cli
-from rehearsal.simulator.planning.tables.key_aliases import ALIASES
+from rehearsal.simulator.key_aliases import ALIASES
 from rehearsal.simulator.planning.tables.section_registry import plan_keys
 from rehearsal.simulator.planning.tables.short_keys import EVERYDAY_KEYS, expand_key
 

@@ -10,7 +10,7 @@ from typing import get_type_hints
 import pytest
 
 import rehearsal.simulator.cost_models.formulas
-from rehearsal.topologies.units import Bytes, Seconds
+from rehearsal.units import Bytes, Seconds
 
 REQUIRED_SECTIONS = ("Assumes", "Source")
 

@@ -8,7 +8,7 @@ import pytest
 
 from rehearsal import Plan, catalog
 from rehearsal.simulator.cli import main
-from rehearsal.simulator.planning.tables.key_aliases import ALIASES
+from rehearsal.simulator.key_aliases import ALIASES
 from tests.paths import ROOT
 
 NAMES_IN_OLD_FILES = {

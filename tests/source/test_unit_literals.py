@@ -1,4 +1,4 @@
-"""Unit prefix literals such as 1e9 or 2**30 occur only in `topologies/units.py`."""
+"""Unit prefix literals such as 1e9 or 2**30 occur only in `rehearsal/units.py`."""
 
 import ast
 
@@ -113,4 +113,4 @@ def test_no_unit_prefix_literal_outside_the_units_module():
         if path != UNITS_MODULE
         for line in find_unit_literals(path.read_text(encoding="utf-8"))
     ]
-    assert violations == [], f"prefixes belong in topologies/units.py: {violations}"
+    assert violations == [], f"prefixes belong in rehearsal/units.py: {violations}"

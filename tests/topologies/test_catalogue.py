@@ -9,6 +9,7 @@ from typing import get_args
 import pytest
 
 from rehearsal import Plan, simulate, topologies
+from rehearsal.simulator.profiles.device_file import load_device
 from rehearsal.topologies import catalogue
 from rehearsal.topologies import price_and_carbon as rental
 from rehearsal.topologies.catalogue import (
@@ -19,9 +20,8 @@ from rehearsal.topologies.catalogue import (
     get_link,
     link_names,
 )
-from rehearsal.topologies.device_file import load_device
 from rehearsal.topologies.device_schema import NumberFormat
-from rehearsal.topologies.units import parse_quantity
+from rehearsal.units import parse_quantity
 
 CATALOGUE_DIR = Path(topologies.__file__).parent / "catalogue"
 ENTRY_FILES = sorted(CATALOGUE_DIR.glob("*/*.toml"))

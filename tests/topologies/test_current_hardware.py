@@ -3,9 +3,9 @@
 import pytest
 
 from rehearsal import PlanError, catalog, simulate
+from rehearsal.simulator.profiles.device_file import load_device
+from rehearsal.simulator.profiles.kernel_rates.profile_fields import microbenchmark_profile_fields
 from rehearsal.topologies.catalogue import device_names, read_catalogue_file
-from rehearsal.topologies.device_file import load_device
-from rehearsal.topologies.kernel_rates.profile_fields import microbenchmark_profile_fields
 from rehearsal.topologies.price_and_carbon import hourly_price
 
 

@@ -7,9 +7,9 @@ import pytest
 from rehearsal import Plan, catalog, simulate
 from rehearsal.calibration.nccl_tests.cluster_inference import match_catalogue_device
 from rehearsal.simulator.output.reporting.key_words import label_value
+from rehearsal.simulator.profiles.device_file import load_device
+from rehearsal.simulator.profiles.profile import split_fit_name
 from rehearsal.topologies.catalogue import device_names, get_link
-from rehearsal.topologies.device_file import load_device
-from rehearsal.topologies.profile import split_fit_name
 
 GEFORCE = [name for name in device_names() if name.startswith(("rtx-3", "rtx-4", "rtx-5"))]
 SMALL_GEFORCE = [name for name in GEFORCE if not name.endswith("90")]

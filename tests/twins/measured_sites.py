@@ -15,8 +15,8 @@ from rehearsal import Plan, calibrate, simulate
 from rehearsal.calibration.nccl_tests.links import fit_log
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
+from rehearsal.simulator.profiles.device_file import load_device
 from rehearsal.topologies import catalogue
-from rehearsal.topologies.device_file import load_device
 
 LINKS = (
     *("infiniband-ndr", "roce-25", "ethernet-10", "efa-400", "infiniband-hdr", "ethernet-100"),

@@ -11,8 +11,8 @@ from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.resolve import automatic_values, resolve_plan
 from rehearsal.simulator.prediction.step.cost_model_builder import build_cost_model
 from rehearsal.simulator.pricing.host_rates import estimate_host_rates
-from rehearsal.topologies.layers import layer_parameters
-from rehearsal.topologies.profile import HostFit
+from rehearsal.simulator.profiles.profile import HostFit
+from rehearsal.simulator.profiles.slowdowns import slowdown_parameters
 
 SLOWDOWN_RANGES = {
     "none": (1.0, 1.0),
@@ -80,7 +80,9 @@ class Site:
         They lack the losses of a whole step, such as throttling and congestion.
         """
         resolved = resolve_plan(plan)
-        alone = {name: p.off for name, p in layer_parameters().items() if name.startswith("site.")}
+        alone = {
+            name: p.off for name, p in slowdown_parameters().items() if name.startswith("site.")
+        }
         profile = profile_with_parameters(resolved, alone)
         return build_cost_model(self.plant(resolved.with_profile(profile)))
 

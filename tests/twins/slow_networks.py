@@ -12,7 +12,7 @@ from rehearsal import calibrate, simulate
 from rehearsal.simulator.prediction.resolve import automatic_values, resolve_plan
 from rehearsal.simulator.prediction.step.cost_model_builder import build_cost_model
 from rehearsal.simulator.primitives.workload import Message
-from rehearsal.topologies.units import parse_quantity
+from rehearsal.units import parse_quantity
 from tests.twins.jobs import FEATURES, draw_job, fits, load, with_nodes
 from tests.twins.measurements import RUN_NOISE
 

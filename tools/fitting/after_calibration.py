@@ -53,7 +53,7 @@ from rehearsal.simulator.pricing.measured_workloads import workload_factors
 from rehearsal.simulator.process.atomic_write import write_text
 from rehearsal.simulator.process.garbage_collection import gc_disabled
 from rehearsal.simulator.process.progress import Progress
-from rehearsal.topologies.layers import default_parameter_values
+from rehearsal.simulator.profiles.slowdowns import default_parameter_values
 from tools.fitting.observed_step_times import (
     Observation,
     is_fast_to_simulate,

@@ -21,9 +21,9 @@ from scipy.optimize import least_squares
 from rehearsal.simulator.cost_models.convolutions.algorithm_selection import select_conv_algorithm
 from rehearsal.simulator.cost_models.convolutions.rates import ConvEfficiencies, ConvRates
 from rehearsal.simulator.pricing.kernel_times.device_rates import DeviceRates
-from rehearsal.topologies.device_file import load_device
+from rehearsal.simulator.profiles.device_file import load_device
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
-from rehearsal.topologies.units import FlopPerSecond
+from rehearsal.units import FlopPerSecond
 from tools.data_folders import FIT_CONFIGS_DIR
 from tools.fitting.deepbench import ALGORITHMS_BY_DEVICE
 from tools.fitting.kernels import MeasuredKernel, load_kernel_problem

@@ -16,10 +16,10 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.intervals.sensitivity import step_time_with_profile
 from rehearsal.simulator.prediction.resolve import resolve_plan
+from rehearsal.simulator.profiles.profile import Profile
+from rehearsal.simulator.profiles.profile_file import rebase_profile
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
-from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.profile_file import rebase_profile
-from rehearsal.topologies.units import Seconds
+from rehearsal.units import Seconds
 
 RowMask = NDArray[np.bool_]  # one entry per row
 

@@ -16,9 +16,9 @@ from rehearsal.simulator.cost_models.convolutions.algorithm_selection import (
 )
 from rehearsal.simulator.cost_models.convolutions.rates import ConvRates
 from rehearsal.simulator.pricing.kernel_times.device_rates import DeviceRates
-from rehearsal.topologies.device_file import load_device
-from rehearsal.topologies.profile_file import load_profile
-from rehearsal.topologies.units import Seconds, parse_quantity
+from rehearsal.simulator.profiles.device_file import load_device
+from rehearsal.simulator.profiles.profile_file import load_profile
+from rehearsal.units import Seconds, parse_quantity
 from tools.fitting.published_tables import CsvRow, read_csv_rows
 
 DEEPBENCH_FILE = PUBLISHED_DIR / "deepbench-convolution.csv"

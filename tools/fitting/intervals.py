@@ -67,8 +67,8 @@ from rehearsal.simulator.prediction.step.partitioning import partition_plan
 from rehearsal.simulator.pricing.transport import crosses_unmeasured_pcie
 from rehearsal.simulator.process.atomic_write import write_text
 from rehearsal.simulator.process.progress import Progress
-from rehearsal.topologies.layers import ParameterValues
-from rehearsal.topologies.units import Ratio
+from rehearsal.simulator.profiles.slowdowns import ParameterValues
+from rehearsal.units import Ratio
 from tools.fitting.observed_step_times import timed_quantity
 
 _MEASURED_STEP_SECTIONS = ("device_step", "stage_times")

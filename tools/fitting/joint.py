@@ -2,8 +2,9 @@
 
     python -m tools.fitting.joint
 
-writes the values in `topologies/layers`, `calibration/fits/cross-validation.json`, the prediction
-intervals and the errors after calibration. It is deterministic and takes about five CPU minutes.
+writes the values in `simulator/profiles/slowdowns`, `calibration/fits/cross-validation.json`, the
+prediction intervals and the errors after calibration. It is deterministic and takes about five CPU
+minutes.
 
 The fit has log-normal priors and a Cauchy loss on the log error. Each source is weighted by the
 square root of its number of tables, and each constant must stay within the range that measurements
@@ -29,9 +30,9 @@ from rehearsal.simulator.prediction.intervals.sensitivity import step_time_at
 from rehearsal.simulator.process.atomic_write import write_text
 from rehearsal.simulator.process.garbage_collection import gc_disabled
 from rehearsal.simulator.process.progress import Progress
-from rehearsal.topologies import layers
-from rehearsal.topologies.layers import ParameterValues, layer_parameters
-from rehearsal.topologies.units import Ratio
+from rehearsal.simulator.profiles import slowdowns
+from rehearsal.simulator.profiles.slowdowns import ParameterValues, slowdown_parameters
+from rehearsal.units import Ratio
 from tools.fitting import after_calibration, intervals
 from tools.fitting.observed_step_times import Observation, sample_observations
 from tools.fitting.surrogate import (
@@ -55,7 +56,7 @@ def linearize_observations(
     Tangents are added until the approximation matches a full prediction at the fitted values. Also
     return its largest relative error in the last pass.
     """
-    priors = {name: layer_parameters()[name].prior for name in fitted_parameter_names()}
+    priors = {name: slowdown_parameters()[name].prior for name in fitted_parameter_names()}
     # Without a tangent in the launch-bound regime, the fit could not discover it.
     slow_host_values = {
         name: prior * _SLOW_HOST_FACTOR if ".host_" in name else prior
@@ -123,8 +124,8 @@ def replace_layer_values(text: str, layer: str, values: ParameterValues) -> str:
 def write_results(surrogate: Surrogate, max_error: Ratio) -> None:
     """Write the fitted parameter values and the cross-validation report to their files."""
     values = surrogate.fit()
-    for layer in layers.LAYERS:
-        path = layers.LAYERS_DIR / f"{layer}.toml"
+    for layer in slowdowns.LAYERS:
+        path = slowdowns.SLOWDOWNS_DIR / f"{layer}.toml"
         write_text(path, replace_layer_values(path.read_text("utf-8"), layer, values))
     write_text(
         cross_validation_folds.FOLDS_FILE,
@@ -135,7 +136,7 @@ def write_results(surrogate: Surrogate, max_error: Ratio) -> None:
 def load_kept_values(refitted: Sequence[str]) -> KeptValues:
     """Return the stored values of all other fitted parameters, overall and in each fold."""
     stored = {
-        "": layers.default_parameter_values(),
+        "": slowdowns.default_parameter_values(),
         **cross_validation_folds.load_held_out_values(),
     }
     names = [name for name in fitted_parameter_names() if name not in refitted]

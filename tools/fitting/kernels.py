@@ -38,13 +38,13 @@ from rehearsal.models.kernel_work import KernelWork, ShardSpec, gemm_kernel
 from rehearsal.simulator.planning.precision.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.pricing.cost_model import CostModel
 from rehearsal.simulator.primitives.mesh import ParallelDims
+from rehearsal.simulator.profiles.device_file import load_device
+from rehearsal.simulator.profiles.profile import Profile
+from rehearsal.simulator.profiles.profile_file import load_profile
 from rehearsal.topologies.catalogue import get_link
-from rehearsal.topologies.device_file import load_device
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from rehearsal.topologies.hardware import Cluster
-from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.profile_file import load_profile
-from rehearsal.topologies.units import Bytes, Flop, Seconds, parse_quantity
+from rehearsal.units import Bytes, Flop, Seconds, parse_quantity
 from tools.data_folders import FIT_CONFIGS_DIR
 from tools.fitting.dataset import FitDataset, RowMask, build_dataset
 from tools.fitting.deepbench import ALGORITHMS_BY_DEVICE, read_deepbench

@@ -29,7 +29,7 @@ from rehearsal.calibration.scoring.score import build_row_plan
 from rehearsal.simulator.planning.text.toml_writer import to_toml
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.process.atomic_write import write_text
-from rehearsal.topologies.profile_file import PROFILES_DIR, load_builtin_profile
+from rehearsal.simulator.profiles.profile_file import PROFILES_DIR, load_builtin_profile
 from tools.data_folders import FIT_CONFIGS_DIR, RESULTS_DIR
 
 LINK_FITS_DIR = FIT_CONFIGS_DIR / "links"

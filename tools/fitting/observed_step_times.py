@@ -15,7 +15,7 @@ from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.resolve import resolve_plan
-from rehearsal.topologies.units import Seconds
+from rehearsal.units import Seconds
 
 _DEFAULT_ROWS_PER_TABLE = 6  # more add little, as each table has a fixed weight
 _LARGE_TABLE_STRIDE = 5  # a larger table contributes every fifth row

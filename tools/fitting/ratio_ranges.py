@@ -38,7 +38,7 @@ from rehearsal.simulator.prediction.sweeping.ratio_range import (
     bound_slowdown,
 )
 from rehearsal.simulator.process.atomic_write import write_text
-from rehearsal.topologies.units import Ratio
+from rehearsal.units import Ratio
 from tools.fitting.measured_ratios import RatioKind, find_ratios, predict_run
 
 RATIOS_FILE = Path(__file__).with_name("ratios.json")

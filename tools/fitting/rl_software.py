@@ -2,8 +2,8 @@
 
     python -m tools.fitting.rl_software [SCORE_FILE...]
 
-takes about a CPU minute. It prints the values for `topologies/layers/software.toml`, and the errors
-of each phase when a row's source is left out of the fit. A source is one score file.
+takes about a CPU minute. It prints the values for `simulator/profiles/slowdowns/software.toml`, and
+the errors of each phase when a row's source is left out of the fit. A source is one score file.
 
 Times are nearly linear in these parameters, so the fit uses one slope for each. The printed errors
 are those of full predictions. The loss is robust, and each parameter has a log-normal prior.
@@ -27,7 +27,7 @@ from rehearsal.calibration.scoring.predictions import predict_training
 from rehearsal.calibration.scoring.score import build_row_plan
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.process.progress import Progress
-from rehearsal.topologies.layers import ParameterValues, layer_parameters
+from rehearsal.simulator.profiles.slowdowns import ParameterValues, slowdown_parameters
 from tools.data_folders import RL_RUNS_DIR
 
 STEP = "step_time_s"
@@ -74,7 +74,7 @@ def predict_run(run: RlRun, values: ParameterValues | None = None) -> dict[str, 
 
 
 def _get_current_values() -> dict[str, float]:
-    values = {name: p.value for name, p in layer_parameters().items() if p.needs == "rollout"}
+    values = {name: p.value for name, p in slowdown_parameters().items() if p.needs == "rollout"}
     del values["software.rl_generation"]  # published runs leave the generators' kernels as modelled
     del values["software.rl_weight_sync"]  # its parts have their own parameters
     return values
@@ -93,7 +93,7 @@ def _linearize(run: RlRun) -> Iterator[_Observation]:
 def _fit_values(observations: Sequence[_Observation]) -> dict[str, float]:
     """Minimize the Cauchy loss of the log errors by reweighted Gauss-Newton steps."""
     names = list(_get_current_values())
-    parameters = [layer_parameters()[name] for name in names]
+    parameters = [slowdown_parameters()[name] for name in names]
     log_prior = np.log([parameter.prior for parameter in parameters])
     precision = (
         np.array([_TIME_SPREAD if p.unit == "s" else _FACTOR_SPREAD for p in parameters]) ** -2

@@ -22,9 +22,9 @@ from rehearsal.simulator.prediction.intervals.sensitivity import (
     profile_with_parameters,
     vary_parameters,
 )
+from rehearsal.simulator.profiles.slowdowns import ParameterValues, slowdown_parameters
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
-from rehearsal.topologies.layers import ParameterValues, layer_parameters
-from rehearsal.topologies.units import Ratio, Seconds
+from rehearsal.units import Ratio, Seconds
 
 _NOISE_STD: Ratio = 0.05  # of the log error of a source with one table
 _CAUCHY_SCALE: Ratio = 0.08  # log error from which the Cauchy loss discounts a row
@@ -72,7 +72,7 @@ def linearize(plan: ResolvedPlan, values: ParameterValues) -> Tangent:
 
 def fitted_parameter_names() -> list[str]:
     """Return the names of the parameters that are fitted to step times."""
-    return [name for name, parameter in layer_parameters().items() if parameter.spread]
+    return [name for name, parameter in slowdown_parameters().items() if parameter.spread]
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,9 +124,9 @@ class Surrogate:
             held_out_source: An organisation whose runs are excluded.
             disabled: Parameters that are set to their `off` value instead of fitted.
         """
-        definitions = [layer_parameters()[name] for name in self.names]
+        definitions = [slowdown_parameters()[name] for name in self.names]
         fixed = dict(self._kept.get(held_out_source, self._kept[""]))
-        fixed |= {name: layer_parameters()[name].off for name in disabled}
+        fixed |= {name: slowdown_parameters()[name].off for name in disabled}
         if fixed.keys() >= set(self.names):
             return {name: fixed[name] for name in self.names}
         is_free = np.array([name not in fixed for name in self.names])

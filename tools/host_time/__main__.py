@@ -1,4 +1,4 @@
-"""Regenerate the host time of library calls in `topologies/layers/library_calls.toml`.
+"""Regenerate the host time of library calls in `simulator/profiles/slowdowns/library_calls.toml`.
 
     python -m tools.host_time --measure
 

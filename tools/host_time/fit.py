@@ -25,7 +25,7 @@ from rehearsal.simulator.prediction.step.cost_model_builder import build_cost_mo
 from rehearsal.simulator.pricing.cost_model import CostModel
 from rehearsal.simulator.pricing.library_host import CallCosts, library_host_time
 from rehearsal.simulator.primitives.workload import HostTask
-from rehearsal.topologies.units import Ratio, Seconds
+from rehearsal.units import Ratio, Seconds
 from tools.host_time.configurations import (
     FITTED,
     PLAIN,

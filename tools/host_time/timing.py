@@ -18,7 +18,7 @@ from scipy.stats import trim_mean
 
 from rehearsal.calibration.capture.user_module import compute_loss
 from rehearsal.simulator.process.garbage_collection import gc_disabled
-from rehearsal.topologies.units import Ratio, Seconds
+from rehearsal.units import Ratio, Seconds
 from tools.host_time import tiny_models
 from tools.host_time.configurations import PLAIN, Configuration
 from tools.host_time.tiny_models import TinyModel, build_tiny_model, fake_mesh

@@ -25,7 +25,7 @@ from rehearsal.calibration.backend.runner import run
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.results.step_breakdown import CommTableRow
-from rehearsal.topologies.units import Count, Ratio, Seconds, format_quantity
+from rehearsal.units import Count, Ratio, Seconds, format_quantity
 from tools.studies.random_networks import TOPOLOGIES, sample_network
 from tools.studies.study_records import (
     PlanTable,

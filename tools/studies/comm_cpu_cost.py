@@ -40,7 +40,7 @@ from rehearsal.calibration.backend.timed.clock import sleep_until
 from rehearsal.calibration.backend.timed.task import agree_on_start_time
 from rehearsal.calibration.environment import reduce_timing_noise
 from rehearsal.calibration.host_resources import count_usable_cores
-from rehearsal.topologies.units import Bytes, Count, Ratio, Seconds, format_quantity, parse_quantity
+from rehearsal.units import Bytes, Count, Ratio, Seconds, format_quantity, parse_quantity
 from tools.data_folders import RESULTS_DIR
 from tools.studies import results_file
 from tools.studies.two_host_link import (

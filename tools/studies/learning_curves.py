@@ -38,7 +38,7 @@ from rehearsal.simulator.analyses.learning.schemes.registry import ALGORITHMS
 from rehearsal.simulator.analyses.learning.training_task import Hyperparameters, TrainingTask
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.resolve import resolve_plan
-from rehearsal.topologies.units import Count, Ratio, Seconds
+from rehearsal.units import Count, Ratio, Seconds
 from tools.studies import results_file
 from tools.studies.real_loss_curves import LossPoint, measure_real_curve
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 from random import Random
 from typing import NamedTuple
 
-from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Seconds, parse_quantity
+from rehearsal.units import Bytes, BytesPerSecond, Count, Seconds, parse_quantity
 from tools.studies.study_records import PlanTable
 
 TOPOLOGIES = ("ring", "wheel", "star", "random")

@@ -29,8 +29,8 @@ from rehearsal.calibration.machine.calibrate import calibrate
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.process.atomic_write import write_text
-from rehearsal.topologies.profile_file import PROFILES_DIR
-from rehearsal.topologies.units import Count, Flop, Seconds, parse_quantity
+from rehearsal.simulator.profiles.profile_file import PROFILES_DIR
+from rehearsal.units import Count, Flop, Seconds, parse_quantity
 from tools.data_folders import RESULTS_DIR
 from tools.studies import comm_cpu_cost, results_file
 from tools.studies.random_networks import (

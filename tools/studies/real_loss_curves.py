@@ -35,7 +35,7 @@ from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray
-from rehearsal.topologies.units import Count, Seconds
+from rehearsal.units import Count, Seconds
 
 
 class ParameterSnapshot(NamedTuple):

@@ -15,7 +15,7 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.results.step_prediction import simulate_timeline
 from rehearsal.simulator.prediction.step.job import Job, build_job
-from rehearsal.topologies.units import Count, Ratio, Seconds
+from rehearsal.units import Count, Ratio, Seconds
 from tools.studies import results_file
 
 _LINK_RATE = "100 Mbit/s"

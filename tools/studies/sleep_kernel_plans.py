@@ -24,7 +24,7 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.results.step_prediction import simulate_timeline
 from rehearsal.simulator.prediction.step.job import Job, build_job
-from rehearsal.topologies.units import Bytes, Count, parse_quantity
+from rehearsal.units import Bytes, Count, parse_quantity
 from tools.studies.random_networks import (
     TOPOLOGIES,
     SampledNetwork,

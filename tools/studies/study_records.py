@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 from rehearsal.calibration.scoring.error_statistics import ErrorStats, summarize
 from rehearsal.simulator.errors import RehearsalError
-from rehearsal.topologies.units import Count, Ratio, Seconds
+from rehearsal.units import Count, Ratio, Seconds
 from tools.studies import results_file
 
 _DECIMAL_PLACES = 5

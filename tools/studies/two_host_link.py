@@ -34,7 +34,7 @@ from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLE
 from rehearsal.simulator.process.atomic_write import atomic_write
 from rehearsal.topologies.graphs.direct_networks import ring
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork
-from rehearsal.topologies.units import BytesPerSecond, Count, Seconds, parse_quantity
+from rehearsal.units import BytesPerSecond, Count, Seconds, parse_quantity
 from tools.data_folders import RESULTS_DIR
 
 CSV_PATH = RESULTS_DIR / "gloo-two-hosts.csv"

@@ -22,7 +22,7 @@ from rehearsal.topologies.graphs.network import (
     build_network,
 )
 from rehearsal.topologies.graphs.ragged_arrays import IntArray
-from rehearsal.topologies.units import BytesPerSecond, Seconds
+from rehearsal.units import BytesPerSecond, Seconds
 
 
 def ring(*, hosts: int, bandwidth: BytesPerSecond, latency: Seconds) -> Network:

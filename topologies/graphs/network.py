@@ -19,7 +19,7 @@ from numpy.typing import ArrayLike
 
 from rehearsal.topologies.graphs.closed_form_routing import ClosedFormRouting
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray
-from rehearsal.topologies.units import BytesPerSecond, Ratio, Seconds
+from rehearsal.units import BytesPerSecond, Ratio, Seconds
 
 
 class GraphError(ValueError):

@@ -20,13 +20,13 @@ from pathlib import Path
 from typing import Any, NamedTuple
 from xml.etree.ElementTree import ParseError
 
+from rehearsal.parsing.long_numbers import find_long_number
+from rehearsal.parsing.name_matching import closest_spelling
+from rehearsal.parsing.text_files import decode_text, read_bytes
+from rehearsal.parsing.toml_section import format_value
 from rehearsal.topologies.graphs.network import Cable, GraphError, Network, build_network
 from rehearsal.topologies.graphs.random_graphs import is_connected
-from rehearsal.topologies.long_numbers import find_long_number
-from rehearsal.topologies.name_matching import closest_spelling
-from rehearsal.topologies.text_files import decode_text, read_bytes
-from rehearsal.topologies.toml_section import format_value
-from rehearsal.topologies.units import BytesPerSecond, Seconds, UnitError, parse_quantity
+from rehearsal.units import BytesPerSecond, Seconds, UnitError, parse_quantity
 
 _NODE_KINDS = ("host", "switch")
 _NODE_ATTRIBUTES = ("kind",)

@@ -23,7 +23,7 @@ from rehearsal.topologies.node_files.node_topology import (
     connected_components,
     find_nvlink_groups,
 )
-from rehearsal.topologies.units import BytesPerSecond
+from rehearsal.units import BytesPerSecond
 
 _TIER_LABELS = {
     PIX: "PCIe switch",

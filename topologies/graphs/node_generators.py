@@ -21,7 +21,7 @@ from typing import Literal, NamedTuple, get_args
 
 from rehearsal.topologies.graphs.network import Cable, GraphError, build_network
 from rehearsal.topologies.graphs.node_graph import NodeGraph
-from rehearsal.topologies.units import BytesPerSecond, Seconds
+from rehearsal.units import BytesPerSecond, Seconds
 
 # NVLinks per GPU pair in a DGX-1: within each of the two identical quads, and across them from
 # device d to d + 4.

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable
 import numpy as np
 
 from rehearsal.topologies.graphs.network import Cable, GraphError, Network, build_network
-from rehearsal.topologies.units import BytesPerSecond, Ratio, Seconds
+from rehearsal.units import BytesPerSecond, Ratio, Seconds
 
 _MAX_ATTEMPTS = 100
 

@@ -31,7 +31,7 @@ from rehearsal.topologies.graphs.shortest_paths import (
     search_batch_size,
 )
 from rehearsal.topologies.graphs.topology_metrics import compute_metrics
-from rehearsal.topologies.units import format_quantity
+from rehearsal.units import format_quantity
 
 _MAX_PAIRS_PER_BATCH = 1 << 14  # bounds memory
 

@@ -21,7 +21,7 @@ from rehearsal.topologies.graphs.network import CableArray, GraphError, Network,
 from rehearsal.topologies.graphs.ragged_arrays import BoolArray, IntArray
 from rehearsal.topologies.graphs.route_table import Routes
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork
-from rehearsal.topologies.units import BytesPerSecond, Seconds, format_quantity, parse_quantity
+from rehearsal.units import BytesPerSecond, Seconds, format_quantity, parse_quantity
 
 _MIN_SITE_LATENCY = parse_quantity("0.1 ms", "s")  # 20 km of fibre
 

@@ -21,7 +21,7 @@ from rehearsal.topologies.graphs.network import (
     Network,
     build_network,
 )
-from rehearsal.topologies.units import BytesPerSecond, Ratio, Seconds
+from rehearsal.units import BytesPerSecond, Ratio, Seconds
 
 
 def star(*, hosts: int, bandwidth: BytesPerSecond, latency: Seconds) -> Network:

@@ -23,7 +23,7 @@ from rehearsal.topologies.graphs.shortest_paths import (
     compute_distances,
     search_batch_size,
 )
-from rehearsal.topologies.units import BytesPerSecond, Ratio
+from rehearsal.units import BytesPerSecond, Ratio
 
 MAX_ENUMERATED_HOSTS = 16
 _MAX_FLOW = 2**31 - 1  # scipy's maximum flow uses int32

@@ -11,6 +11,7 @@ import inspect
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from rehearsal.parsing.name_matching import closest_name
 from rehearsal.topologies.graphs import (
     direct_networks,
     network_file_loader,
@@ -20,8 +21,7 @@ from rehearsal.topologies.graphs import (
 )
 from rehearsal.topologies.graphs.network import GraphError, Network
 from rehearsal.topologies.graphs.node_graph import NodeGraph
-from rehearsal.topologies.name_matching import closest_name
-from rehearsal.topologies.units import BytesPerSecond, Seconds
+from rehearsal.units import BytesPerSecond, Seconds
 
 NetworkGenerator = Callable[..., Network]
 NodeGenerator = Callable[..., NodeGraph]

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from rehearsal.parsing.text_files import NotTextError, decode_text, read_bytes
 from rehearsal.topologies.node_files.nccl_xml import parse_nccl_xml
 from rehearsal.topologies.node_files.node_topology import NodeFileError, NodeTopology
 from rehearsal.topologies.node_files.nvidia_smi import parse_nvidia_smi_topo
-from rehearsal.topologies.text_files import NotTextError, decode_text, read_bytes
 
 _MAX_FILE_SIZE = "1 MB"
 

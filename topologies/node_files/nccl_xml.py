@@ -17,7 +17,7 @@ from rehearsal.topologies.node_files.node_topology import (
     NodeFileError,
     NodeTopology,
 )
-from rehearsal.topologies.units import parse_quantity
+from rehearsal.units import parse_quantity
 
 _NVSWITCH_PCI_CLASS = "0x068000"
 _MAX_DEPTH = 64

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from rehearsal.topologies.units import BytesPerSecond
+from rehearsal.units import BytesPerSecond
 
 IntMatrix = tuple[tuple[int, ...], ...]
 

@@ -17,7 +17,7 @@ from rehearsal.calibration.backend.async_training.worker_plans import count_work
 from rehearsal.calibration.backend.parallelism.gradient_buckets import BucketHooks
 from rehearsal.calibration.backend.timed.clock import sleep_until
 from rehearsal.calibration.backend.training.training_task import TrainingTask
-from rehearsal.topologies.units import Seconds
+from rehearsal.units import Seconds
 
 
 class BucketExchange:

@@ -43,22 +43,22 @@ class LayerwiseAverager:
         # A tied parameter belongs to the first layer that uses it.
         assigned_parameters: set[nn.Parameter] = set()
         for layer in layers:
-            layer_parameters = [
+            slowdown_parameters = [
                 parameter
                 for parameter in layer.parameters()
                 if parameter not in assigned_parameters
             ]
-            if not layer_parameters:
+            if not slowdown_parameters:
                 continue
-            assigned_parameters.update(layer_parameters)
+            assigned_parameters.update(slowdown_parameters)
             layer_index = len(self._averagers)
             fragment = layer_index % sync.fragments
             self._sync_steps.append(max(sync.period * (fragment + 1) // sync.fragments, 1))
-            self._param_groups.append({**hyperparameters, "params": layer_parameters})
-            self._averagers.append(PeriodicAverager(every_step_sync, layer_parameters, group))
+            self._param_groups.append({**hyperparameters, "params": slowdown_parameters})
+            self._averagers.append(PeriodicAverager(every_step_sync, slowdown_parameters, group))
             layer.register_forward_pre_hook(partial(self._forward_pre_hook, layer_index))
             on_grad_ready = partial(self._on_grad_ready, layer_index)
-            for parameter in layer_parameters:
+            for parameter in slowdown_parameters:
                 parameter.register_post_accumulate_grad_hook(on_grad_ready)
         optimizer.param_groups = list(self._param_groups)
         self._missing_grads = self._expected_grad_counts()

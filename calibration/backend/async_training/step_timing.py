@@ -34,7 +34,7 @@ from rehearsal.simulator.prediction.runs.step_time_noise import non_communicatio
 from rehearsal.simulator.prediction.runs.vector_costs import list_collectives, time_vector_work
 from rehearsal.simulator.prediction.runs.worker_all_reduce import WorkerAllReduce
 from rehearsal.simulator.primitives.workload import Message, SimulatedRank
-from rehearsal.topologies.units import Bytes, Count, Ratio, Seconds
+from rehearsal.units import Bytes, Count, Ratio, Seconds
 
 _SEED_OFFSET = 1  # so that a run and its prediction draw different noise
 

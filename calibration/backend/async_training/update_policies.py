@@ -10,7 +10,7 @@ import time
 from typing_extensions import override
 
 from rehearsal.simulator.planning.tables.synchronization import SynchronizationSection
-from rehearsal.topologies.units import Seconds
+from rehearsal.units import Seconds
 
 
 class UpdatePolicy:

@@ -81,7 +81,7 @@ from rehearsal.calibration.backend.training.training_task import (
     TrainingTask,
 )
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.topologies.units import Seconds, parse_quantity
+from rehearsal.units import Seconds, parse_quantity
 
 _MAX_PRELOADED_BYTES = parse_quantity("64 MiB", "B")
 _PROGRESS_INTERVAL: Seconds = 10.0

@@ -63,7 +63,7 @@ from rehearsal.simulator.prediction.collective_benchmark.result import (
 )
 from rehearsal.simulator.pricing.transport import NCCL_DEFAULT_WINDOW
 from rehearsal.topologies.hardware import RDMA_KINDS
-from rehearsal.topologies.units import (
+from rehearsal.units import (
     Bytes,
     Ratio,
     Seconds,

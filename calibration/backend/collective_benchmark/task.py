@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from rehearsal.simulator.cost_models.collectives.algorithm import CollectivePattern
 from rehearsal.simulator.cost_models.collectives.options import CollectiveOptions
-from rehearsal.topologies.units import Bytes, Seconds
+from rehearsal.units import Bytes, Seconds
 
 DTYPE_BYTES = 4  # float32, the default type of nccl-tests
 TORCH_NATIVE_COLLECTIVES = frozenset(

@@ -39,7 +39,7 @@ from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLE
 from rehearsal.simulator.cost_models.collectives.options import DEFAULT_OPTIONS, CollectiveOptions
 from rehearsal.simulator.cost_models.collectives.rounds import NO_BLOCK, CollectiveStep
 from rehearsal.simulator.engines.mapping.message_layout import MessageLayout
-from rehearsal.topologies.units import Bytes, Seconds
+from rehearsal.units import Bytes, Seconds
 
 _TAGS_PER_CHUNK = 100_000  # more than a step has ops, whose indices are their tags
 

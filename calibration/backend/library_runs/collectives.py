@@ -21,7 +21,7 @@ from rehearsal.simulator.prediction.results.step_breakdown import (
 from rehearsal.simulator.prediction.step.job import Job
 from rehearsal.simulator.primitives.mesh import ParallelDims, find_group
 from rehearsal.simulator.primitives.workload import Axis, Pattern
-from rehearsal.topologies.units import Bytes, Ratio
+from rehearsal.units import Bytes, Ratio
 
 _AXES: tuple[Axis, ...] = (
     *("tensor", "data", "shard", "replicate", "context"),

@@ -18,7 +18,7 @@ from rehearsal.simulator.output.reporting.labels import format_verdict
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.results.step_breakdown import CallCounts
 from rehearsal.simulator.primitives.workload import Axis, Pattern
-from rehearsal.topologies.units import Bytes, Ratio, format_memory
+from rehearsal.units import Bytes, Ratio, format_memory
 
 FORMAT_NAME = "rehearsal-mock-memory"
 FORMAT_VERSION = 1

@@ -28,7 +28,7 @@ from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.results.step_breakdown import CallCounts
 from rehearsal.simulator.primitives.mesh import ParallelDims
 from rehearsal.simulator.primitives.workload import Axis, Pattern
-from rehearsal.topologies.units import Bytes
+from rehearsal.units import Bytes
 
 _WARM_UP_STEPS = 1
 """The first step allocates the optimizer state, and DDP orders its buckets by it."""

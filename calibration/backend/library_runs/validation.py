@@ -55,7 +55,7 @@ from rehearsal.simulator.prediction.resolve import automatic_values, resolve_pla
 from rehearsal.simulator.prediction.results.step_breakdown import CallCounts
 from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.simulator.process.progress import Progress
-from rehearsal.topologies.units import Bytes, format_memory, format_quantity
+from rehearsal.units import Bytes, format_memory, format_quantity
 
 _PEAK_TOLERANCE = 0.05
 _NO_ALLOCATOR_NOTE = "fake tensors have no allocator and cannot be OOM"

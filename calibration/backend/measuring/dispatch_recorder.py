@@ -34,7 +34,7 @@ from rehearsal.calibration.backend.private_api.torch_api import (
 )
 from rehearsal.calibration.backend.training.training_task import CommStats
 from rehearsal.simulator.primitives.workload import Axis
-from rehearsal.topologies.units import Bytes, Flop
+from rehearsal.units import Bytes, Flop
 
 # Each operator's pattern, and the argument that has NCCL's message size.
 COMM_OPS: dict[str, tuple[str, str]] = {

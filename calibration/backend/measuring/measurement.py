@@ -29,8 +29,8 @@ from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.work_split import WorkSplit
 from rehearsal.simulator.prediction.results.step_breakdown import CommTableRow
 from rehearsal.simulator.prediction.rollout.record import Phases
-from rehearsal.topologies.step_components import KernelClass
-from rehearsal.topologies.units import Bytes, Count, Flop, PerSecond, Ratio, Seconds
+from rehearsal.simulator.profiles.step_components import KernelClass
+from rehearsal.units import Bytes, Count, Flop, PerSecond, Ratio, Seconds
 
 
 class MeasuredBreakdown(NamedTuple):

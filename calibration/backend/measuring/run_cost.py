@@ -12,7 +12,7 @@ from math import ceil
 from rehearsal.calibration.backend.plan_support.uneven_split import count_blocks_per_rank
 from rehearsal.calibration.backend.training.training_task import DeviceName
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.topologies.units import Seconds, parse_quantity
+from rehearsal.units import Seconds, parse_quantity
 
 # To start the ranks, connect them and initialize the weights.
 _CPU_START_UP_TIME: Seconds = 2.0

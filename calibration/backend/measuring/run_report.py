@@ -10,7 +10,7 @@ from rehearsal.calibration.backend.plan_support.uneven_split import format_micro
 from rehearsal.calibration.mock_gpu import MOCK_NOTE
 from rehearsal.simulator.planning.work_split import WorkSplit
 from rehearsal.simulator.prediction.results.step_breakdown import CommTableRow
-from rehearsal.topologies.units import format_memory, format_quantity
+from rehearsal.units import format_memory, format_quantity
 
 
 def format_environment(measured: RunMeasurement) -> list[str]:

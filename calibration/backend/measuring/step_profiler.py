@@ -29,8 +29,8 @@ from rehearsal.simulator.analyses.traces.kernel_names import (
 from rehearsal.simulator.analyses.traces.kineto_events import TraceEvent
 from rehearsal.simulator.analyses.traces.traced_step import classify_collective
 from rehearsal.simulator.prediction.results.kernel_classes import DetailedClass, coarsen_classes
-from rehearsal.topologies.step_components import KernelClass
-from rehearsal.topologies.units import Seconds, parse_quantity
+from rehearsal.simulator.profiles.step_components import KernelClass
+from rehearsal.units import Seconds, parse_quantity
 
 _STEP_MARKER = "profiled step"
 _SERVER_PREFIX = "served:"  # of the pushes and pulls of parameter-server workers

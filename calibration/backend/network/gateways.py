@@ -22,7 +22,7 @@ from rehearsal.topologies.graphs.ragged_arrays import IntArray
 from rehearsal.topologies.graphs.route_table import Routes, concat_routes
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork
 from rehearsal.topologies.graphs.site_network import SiteNetwork
-from rehearsal.topologies.units import BytesPerSecond, Seconds
+from rehearsal.units import BytesPerSecond, Seconds
 
 _SPARE_CAPACITY = 10  # of a cable that must not limit, over the links that it leads to
 

@@ -23,7 +23,7 @@ from rehearsal.calibration.backend.network.traffic_shaping import (
 from rehearsal.topologies.graphs.network import Network
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork
-from rehearsal.topologies.units import Bytes, Seconds
+from rehearsal.units import Bytes, Seconds
 
 HOST_INTERFACE = "eth0"  # the interface that has a node's address
 _NODES_PER_SUBNET = 250  # per /24, avoiding the addresses .0 and .255

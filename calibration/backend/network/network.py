@@ -41,7 +41,7 @@ from rehearsal.calibration.backend.network.setns import NamespacePaths
 from rehearsal.calibration.backend.network.traffic_shaping import TrafficShaping
 from rehearsal.topologies.graphs.ragged_arrays import IntArray
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork
-from rehearsal.topologies.units import Seconds
+from rehearsal.units import Seconds
 
 _PACKAGE_PARENT_DIR = Path(rehearsal.__file__).parents[1]
 _CLOSED_MESSAGE = "the emulated network is closed; use it inside its `with` block"

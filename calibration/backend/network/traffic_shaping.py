@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Literal, NamedTuple
 
-from rehearsal.topologies.units import BytesPerSecond, Count, Ratio, convert_to_unit
+from rehearsal.units import BytesPerSecond, Count, Ratio, convert_to_unit
 
 Queueing = Literal["fair", "first-come"]
 

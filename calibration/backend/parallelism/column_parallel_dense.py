@@ -32,7 +32,7 @@ from rehearsal.calibration.backend.parallelism.first_dim_collectives import (
     start_reduce_scatter,
 )
 from rehearsal.simulator.planning.tables.value_types import NeuronSplitInputScheme
-from rehearsal.topologies.units import Count
+from rehearsal.units import Count
 
 LossFn = Callable[[Any, Any], Tensor]
 

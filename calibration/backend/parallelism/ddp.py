@@ -16,7 +16,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from rehearsal.calibration.backend.parallelism.p2p_all_reduce import GradientTransport
 from rehearsal.calibration.backend.private_api.torch_api import set_ddp_ignored_parameters
-from rehearsal.topologies.units import Bytes, convert_to_unit
+from rehearsal.units import Bytes, convert_to_unit
 
 
 class ReplicaGroup(NamedTuple):

@@ -18,7 +18,7 @@ from rehearsal.calibration.backend.compression.reductions import PendingReductio
 from rehearsal.calibration.backend.models import StageModule
 from rehearsal.calibration.backend.parallelism.ddp import ReplicaGroup, start_all_reduce
 from rehearsal.calibration.backend.parallelism.gradient_reduction import PendingGradientSum
-from rehearsal.topologies.units import Bytes
+from rehearsal.units import Bytes
 
 
 class BucketHooks:

@@ -31,7 +31,7 @@ from rehearsal.calibration.backend.training.training_task import ProfiledSpan
 from rehearsal.calibration.devices import get_device
 from rehearsal.simulator.engines.mapping.device_groups import DeviceGroup
 from rehearsal.simulator.engines.mapping.message_layout import MessageLayout
-from rehearsal.topologies.units import Seconds
+from rehearsal.units import Seconds
 
 if TYPE_CHECKING:
     from rehearsal.calibration.backend.measuring.dispatch_recorder import Recorder

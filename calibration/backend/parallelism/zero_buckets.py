@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from rehearsal.calibration.backend.models import LayerModule
 from rehearsal.calibration.backend.models.initialization import is_block_matrix
 from rehearsal.calibration.backend.training.muon import MatrixSharding, matrix_shape
-from rehearsal.topologies.units import Count
+from rehearsal.units import Count
 
 
 def group_layers_into_buckets(

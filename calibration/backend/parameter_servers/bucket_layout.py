@@ -32,7 +32,7 @@ from rehearsal.calibration.backend.training.local_model import TORCH_DTYPES, get
 from rehearsal.calibration.backend.training.training_task import TrainingTask
 from rehearsal.simulator.lowering.data_parallel.parameter_servers import pulls_before_forward
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.topologies.units import Bytes, Seconds
+from rehearsal.units import Bytes, Seconds
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

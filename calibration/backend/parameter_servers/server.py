@@ -13,7 +13,7 @@ from rehearsal.calibration.backend.parameter_servers.tensor_slices import (
 )
 from rehearsal.calibration.backend.training.optimizers import make_optimizer
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.topologies.units import Count
+from rehearsal.units import Count
 
 
 class ParameterServer:

@@ -40,7 +40,7 @@ from rehearsal.simulator.planning.tables.short_keys import WINDOW_KEY
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.resolve import automatic_values, fits_in_memory, resolve_plan
 from rehearsal.simulator.prediction.step.partitioning import partition_plan
-from rehearsal.topologies.units import (
+from rehearsal.units import (
     Bytes,
     Ratio,
     Seconds,

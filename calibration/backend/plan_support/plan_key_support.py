@@ -50,9 +50,9 @@ from rehearsal.simulator.prediction.resolve import fits_in_memory, resolve_plan
 from rehearsal.simulator.prediction.runs.scheme_recording import record_scheme
 from rehearsal.simulator.primitives.compression.encoding import INTEGER_BITS
 from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
+from rehearsal.simulator.profiles.device_file import load_device
 from rehearsal.topologies.catalogue import get_link, link_names
-from rehearsal.topologies.device_file import load_device
-from rehearsal.topologies.units import format_quantity
+from rehearsal.units import format_quantity
 
 UNSUPPORTED_MESSAGE = "is not supported in real runs yet (only in simulation)"
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from pathlib import Path
 
-from rehearsal.topologies.units import Seconds
+from rehearsal.units import Seconds
 
 _SAMPLE_TIME: Seconds = 0.5
 _BUSY_FRACTION = 0.2  # of all cores

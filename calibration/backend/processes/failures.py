@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from rehearsal.calibration.backend.errors import RankError
-from rehearsal.topologies.units import Seconds
+from rehearsal.units import Seconds
 
 _TIMEOUT_KEYWORDS = ("timed out", "timeout", "timedout")
 _DISCONNECT_KEYWORDS = ("gloo", "connection closed", "connection reset", "broken pipe", "nccl")

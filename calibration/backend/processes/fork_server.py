@@ -23,7 +23,7 @@ from typing import Any
 from rehearsal.calibration.backend.network.setns import die_with_parent, enter_namespaces
 from rehearsal.calibration.backend.processes.rank_loop import serve_tasks
 from rehearsal.simulator.process.garbage_collection import gc_disabled
-from rehearsal.topologies.units import Seconds
+from rehearsal.units import Seconds
 
 PRELOADED_MODULES = (
     "rehearsal.calibration.backend.runner",

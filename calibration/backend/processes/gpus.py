@@ -19,7 +19,7 @@ from rehearsal.calibration.backend.processes.local_world import LocalWorld
 from rehearsal.calibration.backend.processes.rank_loop import RankContext, RankFn
 from rehearsal.calibration.backend.processes.rank_placement import local_slots
 from rehearsal.calibration.backend.processes.torchrun import LaunchedWorld
-from rehearsal.topologies.units import Bytes
+from rehearsal.units import Bytes
 
 Backend = Literal["nccl", "gloo"]
 

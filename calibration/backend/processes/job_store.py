@@ -24,7 +24,7 @@ from rehearsal.calibration.backend.errors import LostRankError
 from rehearsal.calibration.backend.processes.launch import LaunchInfo, is_loopback
 from rehearsal.calibration.backend.processes.plain_data import decode, encode
 from rehearsal.calibration.backend.processes.rank_loop import StoreAddress, format_root_cause
-from rehearsal.topologies.units import Seconds
+from rehearsal.units import Seconds
 
 _Value = TypeVar("_Value")
 

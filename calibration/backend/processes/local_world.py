@@ -39,7 +39,7 @@ from rehearsal.calibration.backend.processes.failures import (
 )
 from rehearsal.calibration.backend.processes.rank_loop import ProcessGroupConfig, RankFn
 from rehearsal.calibration.backend.processes.rank_placement import RankSlot
-from rehearsal.topologies.units import Seconds
+from rehearsal.units import Seconds
 
 FAILURE_GRACE_TIME: Seconds = 1.0  # for other ranks to report their errors
 _EXIT_TIMEOUT: Seconds = 5.0  # for ranks to exit on their own

@@ -23,7 +23,7 @@ from rehearsal.simulator.planning.precision.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.peak_memory import find_step_peak, iter_plans_by_device
 from rehearsal.simulator.prediction.step.job import Job
-from rehearsal.topologies.units import Bytes, Count, format_memory, parse_quantity
+from rehearsal.units import Bytes, Count, format_memory, parse_quantity
 
 _PROCESS_OVERHEAD_BYTES: Bytes = parse_quantity("127 MiB", "B")
 """A rank's memory besides tensors: its private pages after three steps of a small GPT.

@@ -22,7 +22,7 @@ from multiprocessing.connection import Connection
 from typing import Any, NamedTuple
 
 from rehearsal.calibration.backend.errors import UnrunnableError
-from rehearsal.topologies.units import Seconds
+from rehearsal.units import Seconds
 
 
 class StoreAddress(NamedTuple):

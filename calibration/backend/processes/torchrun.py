@@ -50,7 +50,7 @@ from rehearsal.calibration.backend.processes.rank_loop import (
 )
 from rehearsal.calibration.backend.processes.rank_placement import LOOPBACK_INTERFACE, RankSlot
 from rehearsal.calibration.host_resources import free_memory, list_usable_cores
-from rehearsal.topologies.units import Bytes, Seconds
+from rehearsal.units import Bytes, Seconds
 
 _Value = TypeVar("_Value")
 _GLOO_VARIABLE = "GLOO_SOCKET_IFNAME"

@@ -35,7 +35,7 @@ from rehearsal.simulator.prediction.rollout.generators import (
     lay_out_generators,
 )
 from rehearsal.simulator.prediction.rollout.lengths import split_among_generators
-from rehearsal.topologies.units import Seconds
+from rehearsal.units import Seconds
 
 _POLL_INTERVAL: Seconds = 0.01  # how often a sleeping generator checks for new weights
 

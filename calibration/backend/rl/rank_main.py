@@ -34,7 +34,7 @@ from rehearsal.calibration.backend.training.training_task import RankReport
 from rehearsal.calibration.devices import get_device
 from rehearsal.simulator.engines.rollout_schemes import TrainerTimes
 from rehearsal.simulator.prediction.rollout.generators import get_rollout
-from rehearsal.topologies.units import Bytes, Seconds
+from rehearsal.units import Bytes, Seconds
 
 _NUM_DDP_WARMUP_STEPS = 2  # DDP rebuilds its buckets in the second step
 _POLL_INTERVAL: Seconds = 0.01

@@ -13,7 +13,7 @@ from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.results.prediction import RolloutPrediction
 from rehearsal.simulator.prediction.results.step_breakdown import CommTableRow
 from rehearsal.simulator.primitives.workload import Axis
-from rehearsal.topologies.units import Seconds
+from rehearsal.units import Seconds
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

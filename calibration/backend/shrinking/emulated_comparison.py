@@ -45,7 +45,7 @@ from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.sweeping.point_evaluation import describe_error
 from rehearsal.simulator.prediction.sweeping.points import format_settings
 from rehearsal.simulator.process.progress import Progress
-from rehearsal.topologies.units import Seconds
+from rehearsal.units import Seconds
 
 _LONGEST_STEP: Seconds = 2.2
 _LONGEST_PERIOD: Seconds = 3.0

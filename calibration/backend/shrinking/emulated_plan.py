@@ -66,7 +66,7 @@ from rehearsal.simulator.prediction.runs.server_simulation import compute_copy_t
 from rehearsal.simulator.prediction.runs.step_time_noise import non_communication_time
 from rehearsal.simulator.pricing.transport import host_limit, node_bandwidth
 from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
-from rehearsal.topologies.units import BytesPerSecond, Ratio, Seconds, parse_quantity
+from rehearsal.units import BytesPerSecond, Ratio, Seconds, parse_quantity
 
 TIMED_RUN = RunOptions(network="emulated", compute="timed", warm_up=1)
 

@@ -30,15 +30,15 @@ from rehearsal.calibration.backend.validating.ratio_verdicts import (
 from rehearsal.simulator.analyses.point_columns import list_setting_columns
 from rehearsal.simulator.cost_models.collectives.algorithm_choice import UNNAMED_ALGORITHMS
 from rehearsal.simulator.interop.importing.tracked_settings import flatten_config
+from rehearsal.simulator.key_aliases import display_key
 from rehearsal.simulator.output.table import Column, Table, build_row
 from rehearsal.simulator.output.table_report import TableReport
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.tables.key_aliases import display_key
 from rehearsal.simulator.planning.text.toml_writer import toml_value
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.step.partitioning import partition_plan
 from rehearsal.simulator.version import SCHEMA_VERSION
-from rehearsal.topologies.units import Ratio, Seconds, format_quantity, parse_quantity
+from rehearsal.units import Ratio, Seconds, format_quantity, parse_quantity
 
 _NOT_EMULATED = "not emulated"
 _IN_PROPORTION = "in proportion to the hosts, bytes or period"

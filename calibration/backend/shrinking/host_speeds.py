@@ -22,7 +22,7 @@ from rehearsal.simulator.planning.network.non_blocking_network import with_ideal
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.runs.step_time_noise import non_communication_time
-from rehearsal.topologies.units import Ratio, Seconds
+from rehearsal.units import Ratio, Seconds
 
 _EVEN_STAGE_LAYERS = 2
 

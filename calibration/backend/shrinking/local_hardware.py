@@ -12,8 +12,8 @@ from rehearsal.calibration.backend.errors import UnrunnableError
 from rehearsal.calibration.backend.processes.gpus import local_gpus
 from rehearsal.calibration.backend.training.training_task import DeviceName
 from rehearsal.calibration.host_resources import count_usable_cores
-from rehearsal.topologies.text_files import decode_text
-from rehearsal.topologies.units import Bytes
+from rehearsal.parsing.text_files import decode_text
+from rehearsal.units import Bytes
 
 DEFAULT_PROFILE = Path("machine.toml")  # where `simulate calibrate` writes
 

@@ -36,7 +36,7 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_file import PlanFile
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.similarity_search.plan import SimilaritySearchPlan
-from rehearsal.topologies.units import format_quantity
+from rehearsal.units import format_quantity
 
 _PROFILE_KEYS = {"cluster.fabric", "cluster.shared_cores"}
 

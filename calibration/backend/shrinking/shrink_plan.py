@@ -56,7 +56,7 @@ from rehearsal.simulator.prediction.collective_benchmark.plan import CollectiveP
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.similarity_search.plan import SimilaritySearchPlan
-from rehearsal.topologies.units import parse_quantity
+from rehearsal.units import parse_quantity
 
 _STEP_FLOP_BUDGET = {"cpu": 7e9, "cuda": 1e13}  # per core or GPU: about 0.1 s
 _CPU_SLOWDOWN = {"fp16": 50, "bf16": 4}  # most have no GEMM kernels for these

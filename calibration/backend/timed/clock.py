@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from threading import Event
 
-from rehearsal.topologies.units import Seconds
+from rehearsal.units import Seconds
 
 
 def sleep_until(deadline: Seconds) -> None:

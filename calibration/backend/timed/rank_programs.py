@@ -19,7 +19,7 @@ from rehearsal.simulator.planning.network.node_placement import place_nodes
 from rehearsal.simulator.planning.network.worker_layout import place_servers
 from rehearsal.simulator.prediction.step.job import Job
 from rehearsal.simulator.primitives.workload import SERVER_PATTERNS, Axis, Op, Pattern, Stream
-from rehearsal.topologies.units import Bytes, Seconds
+from rehearsal.units import Bytes, Seconds
 
 OpIndices = tuple[int, ...]
 MessageKind = tuple[Pattern, Axis]

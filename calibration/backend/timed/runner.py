@@ -31,7 +31,7 @@ from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.results.step_breakdown import CommTableRow
 from rehearsal.simulator.prediction.results.timeline import Span, Timeline
 from rehearsal.simulator.prediction.step.job import Job
-from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Ratio, Seconds
+from rehearsal.units import Bytes, BytesPerSecond, Count, Ratio, Seconds
 
 _DEFAULT_TIMEOUT: Seconds = 60.0
 _BURST_TIME: Seconds = 5e-4

@@ -47,7 +47,7 @@ from rehearsal.calibration.backend.timed.rank_programs import (
     RankProgram,
 )
 from rehearsal.simulator.primitives.workload import Stream
-from rehearsal.topologies.units import Bytes, Count, Ratio, Seconds
+from rehearsal.units import Bytes, Count, Ratio, Seconds
 
 _DTYPE_BYTES = 4  # float32
 

@@ -24,7 +24,7 @@ from rehearsal.models.sample_and_logit_shapes import (
     sample_shape,
 )
 from rehearsal.simulator.errors import MissingOptional, PlanError, PlanIssue
-from rehearsal.topologies.units import Count
+from rehearsal.units import Count
 
 Array = np.ndarray[Any, np.dtype[Any]]
 _IMAGE_SUFFIXES = (".png", ".jpg", ".jpeg", ".bmp", ".ppm", ".webp")

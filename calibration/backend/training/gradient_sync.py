@@ -113,8 +113,8 @@ class GradientReducer:
                 if id(parameter) not in sharded_ids
             ]
             self._average_over_replicas(dense_parameters)
-        for layer_parameters in self.local_model.unsharded_parameters:
-            self._average_over_replicas(layer_parameters)
+        for slowdown_parameters in self.local_model.unsharded_parameters:
+            self._average_over_replicas(slowdown_parameters)
         for buckets in self.buckets_by_stage.values():
             buckets.finish()
         if self.local_model.expert_parameters and not self.is_sharded:

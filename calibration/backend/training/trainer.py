@@ -78,7 +78,7 @@ from rehearsal.calibration.devices import Device, get_device
 from rehearsal.calibration.environment import reduce_timing_noise
 from rehearsal.simulator.planning.model_setup.layer_settings import first_neuron_split_rule
 from rehearsal.simulator.primitives.workload import Axis
-from rehearsal.topologies.units import Seconds
+from rehearsal.units import Seconds
 
 
 def train(task: TrainingTask, rank_context: RankContext) -> RankReport:

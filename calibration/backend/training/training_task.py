@@ -35,8 +35,8 @@ from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
 from rehearsal.simulator.primitives.schedules.actions import Schedule
 from rehearsal.simulator.primitives.scheme_functions.usage import Storage
 from rehearsal.simulator.primitives.workload import Axis, Pattern
-from rehearsal.topologies.step_components import KernelClass
-from rehearsal.topologies.units import Bytes, Flop, Seconds
+from rehearsal.simulator.profiles.step_components import KernelClass
+from rehearsal.units import Bytes, Flop, Seconds
 
 DeviceName = Literal["cpu", "cuda"]
 

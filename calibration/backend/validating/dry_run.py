@@ -57,7 +57,7 @@ from rehearsal.simulator.prediction.resolve import automatic_values
 from rehearsal.simulator.prediction.results.step_breakdown import CommTableRow
 from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.simulator.prediction.step.partitioning import schedule_plan
-from rehearsal.topologies.units import Bytes
+from rehearsal.units import Bytes
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -47,7 +47,7 @@ from rehearsal.calibration.backend.training.training_task import (
     TrainingTask,
 )
 from rehearsal.simulator.planning.post_training.objectives import sequences_per_sample
-from rehearsal.topologies.units import Bytes
+from rehearsal.units import Bytes
 
 _INDEX_DTYPES = (torch.int64, torch.int32)
 

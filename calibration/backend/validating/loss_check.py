@@ -33,7 +33,7 @@ from rehearsal.calibration.host_resources import free_memory
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.rules.context_expert_parallelism import num_experts
 from rehearsal.simulator.prediction.step.job import Job, build_job
-from rehearsal.topologies.units import Bytes, Ratio, Seconds
+from rehearsal.units import Bytes, Ratio, Seconds
 
 _NUM_STEPS = 3  # two updates: the second uses optimizer state, and DDP's rebuilt buckets
 _MAX_SINGLE_PROCESS_TIME: Seconds = 300.0

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from rehearsal.simulator.memory.breakdown import MemoryBreakdown
-from rehearsal.topologies.units import Bytes, format_memory
+from rehearsal.units import Bytes, format_memory
 
 
 class MemoryComparison(NamedTuple):

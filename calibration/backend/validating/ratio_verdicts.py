@@ -11,7 +11,7 @@ from operator import truediv
 from statistics import median
 from typing import Any, ClassVar, Literal, NamedTuple
 
-from rehearsal.topologies.units import Ratio, Seconds
+from rehearsal.units import Ratio, Seconds
 
 NOT_RUN = "a run did not finish"
 DECISIVE_RATIO = 1.2  # a pair that is predicted this far apart must run in that order

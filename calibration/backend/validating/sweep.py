@@ -36,8 +36,8 @@ from rehearsal.simulator.prediction.results.prediction import get_resolved_plan
 from rehearsal.simulator.prediction.stored_plans import describe_plan
 from rehearsal.simulator.prediction.sweeping.point_evaluation import describe_error
 from rehearsal.simulator.process.progress import Progress
-from rehearsal.topologies.profile import scale_host_times
-from rehearsal.topologies.units import Ratio, format_quantity
+from rehearsal.simulator.profiles.profile import scale_host_times
+from rehearsal.units import Ratio, format_quantity
 
 Keep = Callable[[SweepValidation], None]
 

@@ -32,7 +32,7 @@ from rehearsal.simulator.output.table_report import TableReport
 from rehearsal.simulator.planning.variants import GPUS_KEY
 from rehearsal.simulator.prediction.results.prediction import get_resolved_plan
 from rehearsal.simulator.prediction.sweeping.points import format_settings
-from rehearsal.topologies.units import Bytes, Ratio, Seconds, format_memory, format_quantity
+from rehearsal.units import Bytes, Ratio, Seconds, format_memory, format_quantity
 
 
 @dataclass(frozen=True, slots=True)

@@ -37,7 +37,7 @@ from rehearsal.simulator.output.reporting.labels import pluralize
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.results.prediction import get_resolved_plan
 from rehearsal.simulator.prediction.results.step_breakdown import CommTableRow
-from rehearsal.topologies.units import Bytes, Ratio, Seconds, format_memory, format_quantity
+from rehearsal.units import Bytes, Ratio, Seconds, format_memory, format_quantity
 
 _RELATIVE_TOLERANCE = 1e-13  # floating-point error from the order of summation
 # Each device of a worker compresses its own shard, which can add a scale or a value and its index.

@@ -14,7 +14,7 @@ from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.results.prediction import Engine
 from rehearsal.simulator.prediction.results.step_breakdown import components_to_json
 from rehearsal.simulator.prediction.rollout.record import Phases
-from rehearsal.topologies.units import (
+from rehearsal.units import (
     Bytes,
     Count,
     Joules,

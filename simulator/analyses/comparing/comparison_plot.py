@@ -22,7 +22,7 @@ from rehearsal.simulator.output.plot.style import (
     set_figure_title,
 )
 from rehearsal.simulator.output.reporting.table_formatting import format_seconds
-from rehearsal.topologies.units import format_dollars, format_duration
+from rehearsal.units import format_dollars, format_duration
 
 _BAR_HEIGHT = 0.4  # inches
 _LABEL_LINE_HEIGHT = 0.18  # inches

@@ -7,6 +7,7 @@ from functools import partial
 from operator import attrgetter
 from typing import Any
 
+from rehearsal.parsing.name_matching import join_names
 from rehearsal.simulator.analyses.comparing.comparison_data import (
     ComparisonData,
     Difference,
@@ -28,6 +29,7 @@ from rehearsal.simulator.analyses.point_columns import (
 from rehearsal.simulator.analyses.row_differences import describe_nic_counts
 from rehearsal.simulator.analyses.table_assumptions import describe_effects, list_balance_effects
 from rehearsal.simulator.analyses.worker_caveats import describe_imbalance, describe_start
+from rehearsal.simulator.key_aliases import shortest_name
 from rehearsal.simulator.output.reporting.calibration_notes import list_fit_notes
 from rehearsal.simulator.output.reporting.guess_notes import (
     describe_guesses,
@@ -46,7 +48,6 @@ from rehearsal.simulator.output.reporting.text_layout import REPORT_WIDTH
 from rehearsal.simulator.output.reporting.update_only import list_update_notes
 from rehearsal.simulator.output.table import Column, Item, Table, build_row
 from rehearsal.simulator.output.table_report import TableReport
-from rehearsal.simulator.planning.tables.key_aliases import shortest_name
 from rehearsal.simulator.prediction.budget.run_cost import RunCost
 from rehearsal.simulator.prediction.results.phased_step import PHASE_LABELS, PHASE_PARAMETERS
 from rehearsal.simulator.prediction.rollout.record import Phases
@@ -57,8 +58,7 @@ from rehearsal.simulator.prediction.sweeping.ratio_range import (
     list_fabric_notes,
     speedup_range,
 )
-from rehearsal.topologies.name_matching import join_names
-from rehearsal.topologies.units import (
+from rehearsal.units import (
     format_dollars,
     format_duration,
     format_memory,

@@ -42,7 +42,7 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.results.phased_step import PHASE_LABELS
 from rehearsal.simulator.prediction.results.prediction import Prediction
-from rehearsal.topologies.units import (
+from rehearsal.units import (
     Seconds,
     format_count,
     format_dollars,

@@ -9,7 +9,7 @@ from importlib.resources import files
 from rehearsal.simulator.analyses.exploring.figures import Figures, Headline
 from rehearsal.simulator.output.page.html_elements import render_paragraph
 from rehearsal.simulator.output.reporting.labels import MIN_VISIBLE_FRACTION
-from rehearsal.topologies.units import Seconds, format_quantity
+from rehearsal.units import Seconds, format_quantity
 
 _MIN_SHOWN_CHANGE = 0.005  # smaller ones would round to 0 %
 

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from typing_extensions import override
 
+from rehearsal.parsing.name_matching import join_names
 from rehearsal.simulator.analyses.learning.loss_curve import LossCurve
 from rehearsal.simulator.analyses.point_columns import format_label
 from rehearsal.simulator.analyses.reported import Reported
@@ -18,8 +19,7 @@ from rehearsal.simulator.output.table import Column, Table, is_constant
 from rehearsal.simulator.output.table_report import TableReport
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.version import SCHEMA_VERSION
-from rehearsal.topologies.name_matching import join_names
-from rehearsal.topologies.units import Ratio
+from rehearsal.units import Ratio
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure

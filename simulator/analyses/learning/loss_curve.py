@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from rehearsal.topologies.units import PerSecond, Seconds
+from rehearsal.units import PerSecond, Seconds
 
 _FINAL_LOSS_DIVISOR = 20  # the final loss averages the last 1/20 of the points
 

@@ -36,7 +36,7 @@ from rehearsal.simulator.planning.variants import CLUSTER_SIZE_KEYS
 from rehearsal.simulator.prediction.assumptions.record import Assumption
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.version import SCHEMA_VERSION
-from rehearsal.topologies.units import BytesPerSecond, Seconds, format_quantity
+from rehearsal.units import BytesPerSecond, Seconds, format_quantity
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure

@@ -9,6 +9,7 @@ from math import exp, isclose, isfinite, log
 from statistics import fmean
 from typing import Any
 
+from rehearsal.parsing.name_matching import join_names
 from rehearsal.simulator.analyses.ordering import (
     MIN_LEAD,
     describe_coin_toss,
@@ -59,8 +60,7 @@ from rehearsal.simulator.prediction.sweeping.ratio_range import (
     format_ratio,
     format_uncertainty,
 )
-from rehearsal.topologies.name_matching import join_names
-from rehearsal.topologies.units import Ratio
+from rehearsal.units import Ratio
 
 _MAX_NAMED_TIES = 3
 _MAX_START_EFFECT: Ratio = 2  # pushes and pulls that take turns can share a duplex link

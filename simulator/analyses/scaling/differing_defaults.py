@@ -11,13 +11,14 @@ from contextlib import suppress
 from functools import lru_cache
 from typing import Any
 
+from rehearsal.parsing.toml_section import Section
 from rehearsal.simulator.analyses.scaling.scaling_data import ScalingData
 from rehearsal.simulator.errors import RehearsalError
+from rehearsal.simulator.key_aliases import display_key, shortest_name
 from rehearsal.simulator.output.table import Column
 from rehearsal.simulator.planning.guesses import NICS_KEY
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.default_nics import count_common_nics
-from rehearsal.simulator.planning.tables.key_aliases import display_key, shortest_name
 from rehearsal.simulator.planning.text.toml_writer import toml_value
 from rehearsal.simulator.planning.variants import Variant
 from rehearsal.simulator.prediction.assumptions.listing import list_implied_defaults
@@ -30,8 +31,7 @@ from rehearsal.simulator.prediction.sweeping.methods import predict_metrics
 from rehearsal.simulator.prediction.sweeping.points import PointMetrics, get_run
 from rehearsal.simulator.process.progress import show_elapsed_time
 from rehearsal.topologies import catalogue
-from rehearsal.topologies.toml_section import Section
-from rehearsal.topologies.units import Ratio
+from rehearsal.units import Ratio
 
 _MIN_EFFECT: Ratio = 1.05
 # These follow from the size of the cluster or of its groups, and are no choice.

@@ -11,7 +11,7 @@ from rehearsal.simulator.analyses.point_columns import PointColumn, metric_colum
 from rehearsal.simulator.output.reporting.table_formatting import format_seconds
 from rehearsal.simulator.output.table import Column, is_constant
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
-from rehearsal.topologies.units import Seconds, format_quantity
+from rehearsal.units import Seconds, format_quantity
 
 
 def _exchange_column(key: str, heading: str, format_value: Callable[[Any], str]) -> PointColumn:

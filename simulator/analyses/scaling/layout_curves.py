@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from itertools import groupby
 
+from rehearsal.parsing.name_matching import join_names
 from rehearsal.simulator.analyses.baselines import Baselines
 from rehearsal.simulator.analyses.ordering import is_probably_faster
 from rehearsal.simulator.analyses.point_columns import MEMORY
@@ -21,8 +22,7 @@ from rehearsal.simulator.prediction.sweeping.ratio_range import (
     format_uncertainty,
     speedup_range,
 )
-from rehearsal.topologies.name_matching import join_names
-from rehearsal.topologies.units import Ratio
+from rehearsal.units import Ratio
 
 _LOSSES = LOSS_NAMES | {
     "compute_s": "compute that does not scale (the optimizer, and small or overlapped kernels)"

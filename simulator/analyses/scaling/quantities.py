@@ -17,7 +17,7 @@ from rehearsal.simulator.analyses.worker_caveats import is_imbalanced
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.output.table import Column
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint, are_comparable, get_run
-from rehearsal.topologies.units import Ratio
+from rehearsal.units import Ratio
 
 TIE_TOLERANCE: Ratio = 0.01
 RUN_QUANTITIES = ("goodput", "duration", "cost", "energy")

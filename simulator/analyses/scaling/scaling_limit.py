@@ -31,7 +31,7 @@ from rehearsal.simulator.output.reporting.labels import COMPONENT_LABELS
 from rehearsal.simulator.prediction.results.step_breakdown import Breakdown
 from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPoint, are_comparable
 from rehearsal.simulator.prediction.sweeping.ratio_range import Range, speedup_range
-from rehearsal.topologies.units import Ratio, Seconds
+from rehearsal.units import Ratio, Seconds
 
 MIN_SPEEDUP_PER_DOUBLING: Ratio = 1.5
 MAX_NOTED_EFFICIENCY: Ratio = 0.95

@@ -7,6 +7,7 @@ from dataclasses import replace
 from operator import attrgetter
 from typing import TYPE_CHECKING
 
+from rehearsal.parsing.name_matching import join_names
 from rehearsal.simulator.analyses import point_columns as columns
 from rehearsal.simulator.analyses.baselines import Baselines
 from rehearsal.simulator.analyses.learn_command import format_step_warning
@@ -51,6 +52,7 @@ from rehearsal.simulator.analyses.scaling.thresholds.wording import (
 )
 from rehearsal.simulator.analyses.table_assumptions import Effect, list_step_effects
 from rehearsal.simulator.errors import RehearsalError
+from rehearsal.simulator.key_aliases import shortest_name
 from rehearsal.simulator.memory.quantized_loading import HOST_LOADING_KEY
 from rehearsal.simulator.output.reporting.calibration_notes import list_fit_notes
 from rehearsal.simulator.output.reporting.default_notes import launch_warnings, node_size_warnings
@@ -69,7 +71,6 @@ from rehearsal.simulator.planning.hardware.node_devices import has_mixed_devices
 from rehearsal.simulator.planning.network.random_draws import has_open_hash
 from rehearsal.simulator.planning.network.unseen_links import is_large_gap
 from rehearsal.simulator.planning.parallelism_kinds import KIND_KEY, find_kind, list_dropped_options
-from rehearsal.simulator.planning.tables.key_aliases import shortest_name
 from rehearsal.simulator.planning.text.overrides import format_set_options
 from rehearsal.simulator.planning.variants import CLUSTER_SIZE_KEYS, GPUS_KEY
 from rehearsal.simulator.prediction.freeze import freeze_plan
@@ -93,8 +94,7 @@ from rehearsal.simulator.prediction.sweeping.points import (
     with_work_split,
 )
 from rehearsal.simulator.prediction.sweeping.ratio_range import RANGE_HEADING, Range
-from rehearsal.topologies.name_matching import join_names
-from rehearsal.topologies.units import Ratio
+from rehearsal.units import Ratio
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure

@@ -61,7 +61,7 @@ from rehearsal.simulator.prediction.assumptions.record import Assumption
 from rehearsal.simulator.prediction.sweeping.point_ranges import complete_ranges
 from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPoint, short_names
 from rehearsal.simulator.version import SCHEMA_VERSION
-from rehearsal.topologies.units import Ratio
+from rehearsal.units import Ratio
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure

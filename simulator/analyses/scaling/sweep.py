@@ -21,6 +21,7 @@ from rehearsal.simulator.analyses.one_node_baseline import (
 )
 from rehearsal.simulator.analyses.scaling.scaling_result import Scaling
 from rehearsal.simulator.errors import PlanError, PlanIssue
+from rehearsal.simulator.key_aliases import WrittenKey
 from rehearsal.simulator.output.reporting.calibration_notes import describe_fit_caveats
 from rehearsal.simulator.output.reporting.guess_notes import describe_guesses
 from rehearsal.simulator.output.reporting.host_caveats import list_table_host_warnings
@@ -35,7 +36,6 @@ from rehearsal.simulator.planning.parallelism_kinds import (
     unknown_kind_issue,
 )
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.tables.key_aliases import WrittenKey
 from rehearsal.simulator.planning.tables.scheme_function_keys import bind_functions
 from rehearsal.simulator.planning.tables.short_keys import expand_value_key, is_plan_key
 from rehearsal.simulator.planning.text.builtin_types import to_builtin_types
@@ -69,7 +69,7 @@ from rehearsal.simulator.prediction.sweeping.points import SweepPoint, format_se
 from rehearsal.simulator.prediction.sweeping.ratio_range import list_fabric_notes
 from rehearsal.simulator.process.progress import Progress
 from rehearsal.simulator.process.resource_limits import SimulationCost, check_limits, cpu_time_limit
-from rehearsal.topologies.units import Bytes, Seconds
+from rehearsal.units import Bytes, Seconds
 
 SweepValues = Mapping[Any, Sequence[Any]]
 """Values by key, or by a tuple of keys that change together. Users may also give text."""

@@ -19,7 +19,7 @@ from rehearsal.simulator.planning.variants import (
     is_group_size_key,
     list_foreign_keys,
 )
-from rehearsal.topologies.units import UnitError, parse_quantity, split_quantity
+from rehearsal.units import UnitError, parse_quantity, split_quantity
 
 _NODES = ("cluster.nodes",)
 _DEVICE = ("cluster.device",)

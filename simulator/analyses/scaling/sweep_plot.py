@@ -52,7 +52,7 @@ from rehearsal.simulator.output.plot.style import (
 from rehearsal.simulator.output.table import DASH
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.simulator.prediction.sweeping.ratio_range import RANGE_HEADING
-from rehearsal.topologies.units import convert_to_unit
+from rehearsal.units import convert_to_unit
 
 # These sizes are in inches.
 _PANEL_WIDTH = 2.7

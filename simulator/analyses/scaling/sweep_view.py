@@ -8,6 +8,7 @@ from dataclasses import replace
 from math import prod
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from rehearsal.parsing.name_matching import join_names
 from rehearsal.simulator.analyses.baselines import Baselines
 from rehearsal.simulator.analyses.row_differences import describe_nic_counts
 from rehearsal.simulator.analyses.scaling.conclusion import conclude, find_best
@@ -18,6 +19,7 @@ from rehearsal.simulator.analyses.scaling.sweep_axes import Position, SweepGrid
 from rehearsal.simulator.analyses.scaling.thresholds.conditions import Limit
 from rehearsal.simulator.analyses.scaling.thresholds.record import Finding
 from rehearsal.simulator.analyses.table_assumptions import Effect, describe_effects
+from rehearsal.simulator.key_aliases import canonical_key, shortest_name
 from rehearsal.simulator.output.reporting.algorithm_gap import describe_algorithm_gap
 from rehearsal.simulator.output.reporting.key_words import name_value
 from rehearsal.simulator.output.reporting.text_layout import REPORT_WIDTH
@@ -25,9 +27,7 @@ from rehearsal.simulator.output.table import Column, Table, all_are
 from rehearsal.simulator.planning.guesses import NICS_KEY
 from rehearsal.simulator.planning.network.auto_algorithm import ALGORITHM_KEY
 from rehearsal.simulator.planning.network.nic_counts import count_node_nics
-from rehearsal.simulator.planning.tables.key_aliases import canonical_key, shortest_name
-from rehearsal.topologies.name_matching import join_names
-from rehearsal.topologies.units import Seconds
+from rehearsal.units import Seconds
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure

@@ -23,7 +23,7 @@ from rehearsal.simulator.analyses.search.mixed_estimator import build_estimator
 from rehearsal.simulator.analyses.search.parallel_layout import Layout
 from rehearsal.simulator.analyses.search.request import SearchRequest
 from rehearsal.simulator.analyses.search.space import LayerLayout, SearchSpace
-from rehearsal.topologies.units import Bytes, Ratio, Seconds
+from rehearsal.units import Bytes, Ratio, Seconds
 
 Candidate = tuple[Layout, LayoutEstimate]
 

@@ -7,6 +7,7 @@ from dataclasses import replace
 from math import inf
 from typing import Any, NamedTuple
 
+from rehearsal.parsing.name_matching import join_names
 from rehearsal.simulator.analyses.ordering import is_probably_faster
 from rehearsal.simulator.analyses.point_columns import (
     COST,
@@ -32,12 +33,11 @@ from rehearsal.simulator.analyses.table_assumptions import (
     Effect,
     list_step_effects,
 )
+from rehearsal.simulator.key_aliases import shortest_name
 from rehearsal.simulator.output.reporting.key_words import name_value
 from rehearsal.simulator.output.reporting.table_formatting import format_rate, format_seconds
-from rehearsal.simulator.planning.tables.key_aliases import shortest_name
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint, get_run
 from rehearsal.simulator.prediction.sweeping.ratio_range import format_uncertainty
-from rehearsal.topologies.name_matching import join_names
 
 WRITE_HINT = "`--write best.toml` saves the winner with all its settings."
 

@@ -32,7 +32,7 @@ from rehearsal.simulator.planning.precision.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.pricing.cost_model import CostModel
 from rehearsal.simulator.primitives.workload import Axis, Message, Pattern, Repeat
-from rehearsal.topologies.units import Bytes, Count, Seconds
+from rehearsal.units import Bytes, Count, Seconds
 
 
 def _compute_state_bytes_per_param(plan: ResolvedPlan) -> tuple[Bytes, Bytes]:

@@ -39,7 +39,7 @@ from rehearsal.simulator.planning.text.swept_values import load_swept_plan, pars
 from rehearsal.simulator.prediction.memory_savers import SAVER_KEYS
 from rehearsal.simulator.prediction.sweeping.point_ranges import NOISE, complete_ranges, with_ranges
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
-from rehearsal.topologies.units import Ratio, Seconds
+from rehearsal.units import Ratio, Seconds
 
 DEFAULT_MEMORY_MARGIN: Ratio = 0.05
 

@@ -33,7 +33,7 @@ from rehearsal.simulator.prediction.intervals.shared_fabric import (
 from rehearsal.simulator.prediction.sweeping.point_evaluation import PointEvaluator
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.simulator.process.garbage_collection import gc_disabled
-from rehearsal.topologies.units import Ratio
+from rehearsal.units import Ratio
 
 _MIN_SLOWDOWN: Ratio = 1.05  # of a layout that needs a tuned fabric
 _MIN_GAIN: Ratio = 1.01  # of a rival that is worth naming

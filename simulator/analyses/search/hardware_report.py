@@ -9,6 +9,7 @@ from functools import partial
 from math import inf
 from typing import Any
 
+from rehearsal.parsing.name_matching import join_names
 from rehearsal.simulator.analyses.learn_command import format_step_warning
 from rehearsal.simulator.analyses.limits import is_within_limits
 from rehearsal.simulator.analyses.named_variants import expand_variant
@@ -69,6 +70,7 @@ from rehearsal.simulator.analyses.table_assumptions import (
     describe_effects,
 )
 from rehearsal.simulator.analyses.worker_caveats import describe_imbalance, describe_start
+from rehearsal.simulator.key_aliases import canonical_key
 from rehearsal.simulator.output.reporting.calibration_notes import list_fit_notes
 from rehearsal.simulator.output.reporting.guess_notes import (
     describe_guesses,
@@ -82,9 +84,7 @@ from rehearsal.simulator.output.reporting.narrowing_advice import list_network_a
 from rehearsal.simulator.output.table import Column, Table, all_are, build_row, membership_column
 from rehearsal.simulator.output.table_report import RANGES_INTERRUPTED, TableReport
 from rehearsal.simulator.planning.guesses import NICS_KEY
-from rehearsal.simulator.planning.tables.key_aliases import canonical_key
 from rehearsal.simulator.planning.variants import is_size_key
-from rehearsal.topologies.name_matching import join_names
 
 _PRICE_KEY = "run.price"  # if a row ignores it, its cost is not at the user's price
 

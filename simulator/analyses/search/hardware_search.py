@@ -34,7 +34,7 @@ from rehearsal.simulator.prediction.sweeping.point_evaluation import describe_er
 from rehearsal.simulator.prediction.sweeping.point_ranges import NOISE, complete_ranges, with_ranges
 from rehearsal.simulator.prediction.sweeping.points import format_settings, get_run
 from rehearsal.simulator.process.progress import Progress
-from rehearsal.topologies.units import Seconds
+from rehearsal.units import Seconds
 
 _MIN_BUDGET: Seconds = 1e-3  # for a search that starts after the deadline
 

@@ -31,7 +31,7 @@ from rehearsal.simulator.planning.precision.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.pricing.cache import IdentityKey
 from rehearsal.simulator.pricing.cost_model import CostModel
-from rehearsal.topologies.units import Bytes, Ratio
+from rehearsal.units import Bytes, Ratio
 
 CostTable = NDArray[np.float64]
 CostRowCache = dict[tuple[object, ...], list[float]]

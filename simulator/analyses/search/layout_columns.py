@@ -37,6 +37,7 @@ from rehearsal.simulator.analyses.search.parallel_layout import (
 )
 from rehearsal.simulator.analyses.search.search_data import SearchData, get_rank
 from rehearsal.simulator.analyses.search.validated_layouts import is_unvalidated
+from rehearsal.simulator.key_aliases import shortest_name
 from rehearsal.simulator.output.reporting.table_formatting import format_mfu
 from rehearsal.simulator.output.reporting.text_layout import REPORT_WIDTH
 from rehearsal.simulator.output.table import (
@@ -50,11 +51,10 @@ from rehearsal.simulator.output.table import (
 )
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.rules.batch_balance import BATCH_BALANCE_KEY
-from rehearsal.simulator.planning.tables.key_aliases import shortest_name
 from rehearsal.simulator.planning.variants import BATCH_KEY
 from rehearsal.simulator.prediction.assumptions.record import format_settings
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
-from rehearsal.topologies.units import format_memory, format_quantity
+from rehearsal.units import format_memory, format_quantity
 
 _SAVERS_KEY = "memory_savers"
 _TELLING_PRIORITY = 30  # that of the parallel sizes

@@ -53,7 +53,7 @@ from rehearsal.simulator.pricing.cost_model import CostModel
 from rehearsal.simulator.pricing.transport import node_bandwidth
 from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
 from rehearsal.simulator.primitives.workload import Message
-from rehearsal.topologies.units import Bytes, Ratio, Seconds
+from rehearsal.units import Bytes, Ratio, Seconds
 
 _ACTIVATION_LOWER_BOUND: Ratio = 0.7  # relative to the activations with equal stages
 

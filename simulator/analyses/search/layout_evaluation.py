@@ -31,7 +31,7 @@ from rehearsal.simulator.prediction.sweeping.methods import FastEstimate, Predic
 from rehearsal.simulator.prediction.sweeping.point_evaluation import PointEvaluator, PointRequest
 from rehearsal.simulator.prediction.sweeping.point_ranges import INTERVAL
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
-from rehearsal.topologies.units import Bytes, Count, Seconds
+from rehearsal.units import Bytes, Count, Seconds
 
 MIN_PREDICTION_WORK: Count = 200
 _MIN_ROLLOUT_WORK: Count = 2_400  # for simulating the generators

@@ -33,7 +33,7 @@ from rehearsal.simulator.analyses.search.speed_limits import find_max_step_time
 from rehearsal.simulator.planning.hardware.node_devices import has_equal_steps
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
-from rehearsal.topologies.units import Count, Ratio, Seconds
+from rehearsal.units import Count, Ratio, Seconds
 
 NUM_ALTERNATIVES = 3
 """Layouts of different families that a search tries to offer."""

@@ -77,7 +77,7 @@ from rehearsal.simulator.prediction.sweeping.point_ranges import DRAWS, with_ran
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.simulator.process.garbage_collection import gc_disabled
 from rehearsal.simulator.process.progress import Progress, show_elapsed_time
-from rehearsal.topologies.units import Count, Ratio, Seconds
+from rehearsal.units import Count, Ratio, Seconds
 
 _MAX_RANKED_LAYOUTS = 10
 _MAX_RANKED_PER_FAMILY = 2

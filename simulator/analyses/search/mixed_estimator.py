@@ -50,7 +50,7 @@ from rehearsal.simulator.planning.hardware.node_devices import (
 from rehearsal.simulator.pricing.cost_model import CostModel
 from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
 from rehearsal.topologies import catalogue
-from rehearsal.topologies.units import Bytes, Ratio
+from rehearsal.units import Bytes, Ratio
 
 _MAX_ESTIMATED_CLASSES = 2  # those that end last; a balanced batch makes the others similar
 _MAX_REFITS = 4

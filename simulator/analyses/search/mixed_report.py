@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
+from rehearsal.parsing.name_matching import join_names
 from rehearsal.simulator.analyses.ordering import MIN_LEAD
 from rehearsal.simulator.analyses.point_columns import COST
 from rehearsal.simulator.analyses.search.layout_columns import STEP_TIME
@@ -16,7 +17,6 @@ from rehearsal.simulator.analyses.search.parallel_layout import Layout, get_reso
 from rehearsal.simulator.analyses.search.search_data import FastestType, SearchData
 from rehearsal.simulator.output.reporting.key_words import name_gpu_type
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
-from rehearsal.topologies.name_matching import join_names
 
 _MAX_LISTED_COUNTS = 8
 

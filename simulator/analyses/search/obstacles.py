@@ -34,7 +34,7 @@ from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.results.prediction import Prediction, is_out_of_memory
 from rehearsal.simulator.prediction.sweeping.point_evaluation import describe_error
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
-from rehearsal.topologies.units import format_memory
+from rehearsal.units import format_memory
 
 _MAX_NODE_DOUBLINGS = 5
 

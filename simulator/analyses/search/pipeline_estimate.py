@@ -20,7 +20,7 @@ import numpy as np
 from rehearsal.simulator.analyses.search.layer_costs import CostColumn, CostTable, LayerCosts
 from rehearsal.simulator.analyses.search.parallel_layout import Layout
 from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
-from rehearsal.topologies.units import Bytes, Count, Ratio, Seconds
+from rehearsal.units import Bytes, Count, Ratio, Seconds
 
 Times = Any
 """The time of the mean rank as a float, or of each rank as an array [s]."""

@@ -58,7 +58,7 @@ from rehearsal.simulator.output.table_report import RANGES_INTERRUPTED, TableRep
 from rehearsal.simulator.planning.libraries.memory_options import join_options
 from rehearsal.simulator.planning.libraries.registry import find_backend
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
-from rehearsal.topologies.units import Ratio
+from rehearsal.units import Ratio
 
 _RETRY_SLOWDOWN: Ratio = 2  # of a step near OOM, from allocator retries
 _CLOSE_RATIO: Ratio = 1.1  # within the range of the ratio of any two layouts; see `ratio_range`

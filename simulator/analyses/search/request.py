@@ -33,8 +33,8 @@ from rehearsal.simulator.planning.tables.section_registry import plan_keys
 from rehearsal.simulator.planning.text.unknown_keys import unknown_dotted_key_issue
 from rehearsal.simulator.prediction.memory_savers import LOSS_KEYS, SAVER_KEYS
 from rehearsal.simulator.prediction.sweeping.cache import SharedResults
-from rehearsal.topologies.moe_software import DEEPEP_DISPATCHERS
-from rehearsal.topologies.units import Bytes, Ratio, Seconds
+from rehearsal.simulator.profiles.moe_software import DEEPEP_DISPATCHERS
+from rehearsal.units import Bytes, Ratio, Seconds
 
 Objective = Literal["time", "throughput", "devices", "days", "cost", "money", "energy"]
 OBJECTIVES: tuple[Objective, ...] = get_args(Objective)

@@ -43,7 +43,7 @@ from rehearsal.simulator.prediction.memory_savers import KERNEL_KEYS
 from rehearsal.simulator.prediction.sweeping.point_evaluation import PointEvaluator
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.simulator.process.garbage_collection import gc_disabled
-from rehearsal.topologies.units import Count, Ratio, Seconds
+from rehearsal.units import Count, Ratio, Seconds
 
 MIN_GAIN: Ratio = 0.1
 """The gain in the objective from which a restriction is worth lifting."""

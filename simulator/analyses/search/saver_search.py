@@ -57,7 +57,7 @@ from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.proposals import resolve_proposal
 from rehearsal.simulator.prediction.sweeping.point_evaluation import PointEvaluator
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
-from rehearsal.topologies.units import Ratio, Seconds
+from rehearsal.units import Ratio, Seconds
 
 MIN_SAVER_GAIN: Ratio = 1.02  # a smaller one is not worth a further option
 _SURELY_FITTING: Ratio = 0.9  # of the safe memory, allowing for the error of its estimate

@@ -15,7 +15,7 @@ from rehearsal.simulator.analyses.search.search_result import Search
 from rehearsal.simulator.prediction.sweeping.point_evaluation import PointEvaluator
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.simulator.process.resource_limits import cpu_time_limit, memory_limit
-from rehearsal.topologies.units import Count
+from rehearsal.units import Count
 
 _OWN = "own"  # stands for the user's point, which a `Search` recognizes by identity
 _POINT_FIELDS = ("first_change", "closest")

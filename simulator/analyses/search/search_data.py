@@ -35,7 +35,7 @@ from rehearsal.simulator.planning.variants import BATCH_KEY
 from rehearsal.simulator.prediction.intervals.offload_range import MIN_NOTED_SLOWDOWN
 from rehearsal.simulator.prediction.option_changes import list_option_changes
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
-from rehearsal.topologies.units import format_memory, format_quantity
+from rehearsal.units import format_memory, format_quantity
 
 
 class Curves(NamedTuple):

@@ -14,12 +14,12 @@ from rehearsal.simulator.analyses.search.parallel_layout import (
     TRAINER_KEYS,
 )
 from rehearsal.simulator.errors import PlanError
+from rehearsal.simulator.key_aliases import resolve_aliases
 from rehearsal.simulator.planning.plan import Plan, build_with_any_batch
 from rehearsal.simulator.planning.plan_file import read_source
 from rehearsal.simulator.planning.plan_source import PlanSource, to_plan
 from rehearsal.simulator.planning.post_training.rollout_layout import list_generator_gpu_counts
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.tables.key_aliases import resolve_aliases
 from rehearsal.simulator.planning.tables.short_keys import GPUS_NAME, expand_key
 from rehearsal.simulator.planning.text.argument_names import resolve_overrides
 from rehearsal.simulator.planning.text.file_references import resolve_paths

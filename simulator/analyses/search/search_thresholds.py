@@ -50,7 +50,7 @@ from rehearsal.simulator.planning.variants import BATCH_KEY, CLUSTER_SIZE_KEYS
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.simulator.primitives.threshold_solver import MAX_EVALUATIONS
 from rehearsal.simulator.process.progress import Progress
-from rehearsal.topologies.units import Ratio
+from rehearsal.units import Ratio
 
 _MAX_BATCH_CHANGE: Ratio = 0.1
 _NARROW_MISS = 0.1  # the log of a figure over its limit

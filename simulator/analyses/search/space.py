@@ -60,7 +60,7 @@ from rehearsal.simulator.primitives.schedules.registry import (
     can_overlap_passes,
 )
 from rehearsal.topologies.graphs.topology_registry import SWITCHED_FAMILIES
-from rehearsal.topologies.units import Count, Ratio
+from rehearsal.units import Count, Ratio
 
 T = TypeVar("T")
 

@@ -11,7 +11,7 @@ from rehearsal.simulator.prediction.results.flops_utilization import (
     bound_gpu_time,
     count_step_tokens,
 )
-from rehearsal.topologies.units import Seconds
+from rehearsal.units import Seconds
 
 
 def find_max_step_time(request: SearchRequest) -> Seconds:

@@ -49,7 +49,7 @@ from rehearsal.simulator.prediction.rollout.rollout_prediction import simulate_r
 from rehearsal.simulator.prediction.rollout.trainer import list_sample_lengths
 from rehearsal.simulator.prediction.sweeping.point_evaluation import PointEvaluator
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
-from rehearsal.topologies.units import Ratio, Seconds
+from rehearsal.units import Ratio, Seconds
 
 _MAX_FORCED_STAGES = 16  # a trainer whose GPU count needs a deeper pipeline is not tried
 _SAMPLED_GENERATORS = 2  # the two that may end last

@@ -12,7 +12,7 @@ from rehearsal.simulator.analyses.search.layer_costs import LayerCosts
 from rehearsal.simulator.analyses.search.parallel_layout import Layout
 from rehearsal.simulator.lowering.stage_balance import StageCost, balance_stages, split_blocks
 from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
-from rehearsal.topologies.units import Ratio
+from rehearsal.units import Ratio
 
 _UNEQUAL_BLOCK_RATIO = 1.25  # ratio of block times beyond which their order matters
 

@@ -40,7 +40,7 @@ from rehearsal.simulator.prediction.sweeping.methods import extract_metrics
 from rehearsal.simulator.prediction.sweeping.point_evaluation import PointEvaluator
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.simulator.prediction.verdict import judge_job, judge_memory
-from rehearsal.topologies.units import Count, Ratio
+from rehearsal.units import Count, Ratio
 
 # Estimates use one sequence length, rounded up so that these TP and CP sizes divide it.
 _TYPICAL_SIZES = {"tensor": 8, "context": 4}

@@ -10,10 +10,10 @@ import re
 from dataclasses import dataclass
 
 from rehearsal.simulator.analyses.traces.traced_step import TracedDevice
+from rehearsal.simulator.profiles.device_file import load_device
 from rehearsal.topologies import catalogue
-from rehearsal.topologies.device_file import load_device
 from rehearsal.topologies.hardware import Device
-from rehearsal.topologies.units import Bytes, Ratio, format_memory, parse_quantity
+from rehearsal.units import Bytes, Ratio, format_memory, parse_quantity
 
 _MEMORY_TOLERANCE = 0.15  # ECC and the driver reserve some
 _SM_TOLERANCE = 0.1  # boards of one name can differ: Blackwell Ultra has "up to" 160

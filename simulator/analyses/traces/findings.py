@@ -15,7 +15,7 @@ from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.output.reporting.table_formatting import format_seconds
 from rehearsal.simulator.planning.hardware.node_devices import count_nodes_by_device
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.topologies.units import Seconds
+from rehearsal.units import Seconds
 
 _MIN_SHARE = 0.03  # of the step, for a cause to be worth a note
 _SLOW_GPU_RATIO = 1.03  # compute time relative to the median rank

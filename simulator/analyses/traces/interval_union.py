@@ -7,7 +7,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import accumulate
 
-from rehearsal.topologies.units import Seconds
+from rehearsal.units import Seconds
 
 Interval = tuple[Seconds, Seconds]
 

@@ -41,7 +41,7 @@ from rehearsal.simulator.analyses.traces.traced_step import (
     classify_collective,
 )
 from rehearsal.simulator.prediction.results.kernel_classes import SPLIT_CLASSES
-from rehearsal.topologies.units import Seconds, format_quantity, parse_quantity
+from rehearsal.units import Seconds, format_quantity, parse_quantity
 
 _NON_COMPUTE_OPERATOR = re.compile(
     rf"(?:gloo|nccl|mpi|ucc|c10d|record_param_comms)\b|{STEP_MARKER}|enumerate\(DataLoader\)"

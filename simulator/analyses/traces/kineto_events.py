@@ -11,7 +11,7 @@ from typing import Any
 
 from rehearsal.simulator.analyses.traces.interval_union import Interval
 from rehearsal.simulator.analyses.traces.traced_step import event_interval
-from rehearsal.topologies.units import Seconds
+from rehearsal.units import Seconds
 
 _GPU_CATEGORIES = frozenset({"kernel", "gpu_memcpy", "gpu_memset"})
 _HOST_CATEGORIES = frozenset({"cpu_op", "user_annotation"})

@@ -14,7 +14,8 @@ from math import inf, isfinite
 from pathlib import Path
 from typing import Any
 
-from rehearsal.models.integer_parsing import explain_json_error
+from rehearsal.parsing.integer_parsing import explain_json_error
+from rehearsal.parsing.text_files import decode_text
 from rehearsal.simulator.analyses.traces.horovod_timeline import (
     is_horovod_timeline,
     read_horovod_timeline,
@@ -27,8 +28,7 @@ from rehearsal.simulator.analyses.traces.traced_step import InvalidTraceError, T
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.process.compressed_files import read_decompressed
 from rehearsal.simulator.process.progress import Progress
-from rehearsal.topologies.text_files import decode_text
-from rehearsal.topologies.units import UnitError, parse_quantity
+from rehearsal.units import UnitError, parse_quantity
 
 _RECORDING_HINT = "record a trace with torch.profiler's export_chrome_trace() or HOROVOD_TIMELINE"
 _DEFAULT_SIZE_LIMIT = "256 MiB"  # uncompressed; parsed JSON takes several times as much memory

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from rehearsal.simulator.analyses.traces.rank_trace import RankTrace, TracedCollective
 from rehearsal.simulator.analyses.traces.traced_step import TracedRank, TracedStep
-from rehearsal.topologies.units import Seconds
+from rehearsal.units import Seconds
 
 _Key = TypeVar("_Key")
 _TIME_FIELDS = (

@@ -15,7 +15,7 @@ from rehearsal.simulator.analyses.traces.interval_union import (
 )
 from rehearsal.simulator.analyses.traces.traced_step import TracedStep
 from rehearsal.simulator.prediction.results.kernel_classes import DETAILED_CLASSES, DetailedClass
-from rehearsal.topologies.units import Seconds
+from rehearsal.units import Seconds
 
 _Key = TypeVar("_Key")
 

@@ -16,7 +16,7 @@ from statistics import median
 from rehearsal.simulator.analyses.traces.interval_union import Interval
 from rehearsal.simulator.analyses.traces.kernel_names import OPTIMIZER_ANNOTATION
 from rehearsal.simulator.analyses.traces.kineto_events import KinetoEvents, TraceEvent
-from rehearsal.topologies.units import Seconds
+from rehearsal.units import Seconds
 
 STEP_MARKER = "ProfilerStep"
 _BACKWARD_OPERATOR = "autograd::engine::"

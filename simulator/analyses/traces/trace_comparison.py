@@ -23,7 +23,7 @@ from rehearsal.simulator.prediction.results.kernel_classes import DETAILED_CLASS
 from rehearsal.simulator.prediction.results.phased_step import PHASE_LABELS
 from rehearsal.simulator.prediction.results.prediction import Prediction, get_resolved_plan
 from rehearsal.simulator.prediction.results.step_summary import summarize_step
-from rehearsal.topologies.units import Ratio, Seconds
+from rehearsal.units import Ratio, Seconds
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure

@@ -8,8 +8,8 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from rehearsal.simulator.prediction.results.kernel_classes import DetailedClass
-from rehearsal.topologies.step_components import RlPhase
-from rehearsal.topologies.units import Bytes, Seconds, parse_quantity
+from rehearsal.simulator.profiles.step_components import RlPhase
+from rehearsal.units import Bytes, Seconds, parse_quantity
 
 _MICROSECOND: Seconds = parse_quantity("1 us", "s")
 _COLLECTIVE_PATTERNS = (

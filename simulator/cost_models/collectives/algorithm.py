@@ -21,7 +21,7 @@ from rehearsal.simulator.cost_models.collectives.options import (
 )
 from rehearsal.simulator.cost_models.formulas.collectives import CollectiveCost, collective_time
 from rehearsal.simulator.primitives.workload import SERVER_PATTERNS
-from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Seconds
+from rehearsal.units import Bytes, BytesPerSecond, Count, Seconds
 
 if TYPE_CHECKING:
     from rehearsal.simulator.cost_models.collectives.rounds import CollectiveStep, Round

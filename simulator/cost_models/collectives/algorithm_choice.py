@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from rehearsal.simulator.primitives.workload import SMALL_MESSAGE_AXES, Axis, Message, Pattern
-from rehearsal.topologies.units import Bytes, format_quantity
+from rehearsal.units import Bytes, format_quantity
 
 AUTO_ALGORITHM = "auto"
 LIBRARY_ALGORITHM = "library"

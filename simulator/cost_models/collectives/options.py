@@ -9,7 +9,7 @@ from typing import Any
 
 from rehearsal.models.records import record
 from rehearsal.simulator.cost_models.formulas.scalar_or_array import where
-from rehearsal.topologies.units import Bytes, Count
+from rehearsal.units import Bytes, Count
 
 
 @record(kw_only=True)

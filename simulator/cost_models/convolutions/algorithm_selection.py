@@ -44,7 +44,7 @@ from rehearsal.simulator.cost_models.convolutions.winograd_fft import (
     estimate_winograd,
 )
 from rehearsal.simulator.cost_models.formulas.scalar_or_array import is_scalar, minimum, where
-from rehearsal.topologies.units import Bytes, Seconds, parse_quantity
+from rehearsal.units import Bytes, Seconds, parse_quantity
 
 _Estimator = Callable[[KernelWork, ConvShape, ConvRates], Iterator[ConvEstimate]]
 

@@ -20,7 +20,7 @@ from rehearsal.simulator.cost_models.formulas.kernel_time import (
     tiled_gemm_time,
 )
 from rehearsal.simulator.cost_models.formulas.scalar_or_array import ceil, maximum, minimum, where
-from rehearsal.topologies.units import Bytes, Count, Ratio, Seconds
+from rehearsal.units import Bytes, Count, Ratio, Seconds
 
 # Rows, columns and relative efficiency of the tile for few channels. The shape is from the names of
 # cuDNN's kernels (from memory); the efficiency is assumed to be that of the next larger tile.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from rehearsal.models.kernel_work import ConvShape
-from rehearsal.topologies.units import (
+from rehearsal.units import (
     Bytes,
     BytesPerSecond,
     Count,

@@ -33,7 +33,7 @@ from rehearsal.simulator.cost_models.formulas.kernel_time import (
     tiled_gemm_time,
 )
 from rehearsal.simulator.cost_models.formulas.scalar_or_array import maximum
-from rehearsal.topologies.units import Bytes, Count, Ratio
+from rehearsal.units import Bytes, Count, Ratio
 
 # Rate of fused F(2x2, 3x3) relative to a GEMM. Assumed before DeepBench was scored.
 FUSED_WINOGRAD_EFFICIENCY: Ratio = 0.8

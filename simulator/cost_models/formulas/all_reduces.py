@@ -16,7 +16,7 @@ from rehearsal.simulator.cost_models.formulas.collectives import (
     optimal_num_chunks,
 )
 from rehearsal.simulator.cost_models.formulas.scalar_or_array import floor, log2, minimum, where
-from rehearsal.topologies.units import Bytes, Count
+from rehearsal.units import Bytes, Count
 
 
 def ring_all_reduce(size: Bytes, num_ranks: Count) -> CollectiveCost:

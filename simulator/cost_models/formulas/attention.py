@@ -11,7 +11,7 @@ import math
 
 from rehearsal.simulator.cost_models.formulas.kernel_time import memory_time
 from rehearsal.simulator.cost_models.formulas.scalar_or_array import ceil, maximum, minimum, where
-from rehearsal.topologies.units import (
+from rehearsal.units import (
     Bytes,
     BytesPerSecond,
     Count,

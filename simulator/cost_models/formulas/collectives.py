@@ -19,7 +19,7 @@ from rehearsal.simulator.cost_models.formulas.scalar_or_array import (
     maximum,
     minimum,
 )
-from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Seconds
+from rehearsal.units import Bytes, BytesPerSecond, Count, Seconds
 
 _MIN_BANDWIDTH_DELAY_BYTES: Bytes = 1.0
 

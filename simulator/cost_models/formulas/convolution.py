@@ -12,7 +12,7 @@ Limits: only GEMM FLOP are counted; transforms cost their memory traffic.
 from __future__ import annotations
 
 from rehearsal.simulator.cost_models.formulas.scalar_or_array import ceil, maximum
-from rehearsal.topologies.units import Bytes, Count, Ratio
+from rehearsal.units import Bytes, Count, Ratio
 
 COMPLEX64_BYTES: Bytes = 8.0  # spectra are single precision, whatever the dtype of the tensors
 

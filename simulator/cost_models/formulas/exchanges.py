@@ -12,7 +12,7 @@ from rehearsal.simulator.cost_models.formulas.collectives import (
     num_hops,
 )
 from rehearsal.simulator.cost_models.formulas.scalar_or_array import maximum, minimum, where
-from rehearsal.topologies.units import Bytes, Count, Ratio
+from rehearsal.units import Bytes, Count, Ratio
 
 
 def pairwise_all_to_all(size: Bytes, num_ranks: Count) -> CollectiveCost:

@@ -26,7 +26,7 @@ from rehearsal.simulator.cost_models.formulas.scalar_or_array import (
     minimum,
     where,
 )
-from rehearsal.topologies.units import (
+from rehearsal.units import (
     Bytes,
     BytesPerSecond,
     Count,

@@ -7,7 +7,7 @@ reduce again and update. Parameters return along the same path.
 from __future__ import annotations
 
 from rehearsal.simulator.cost_models.formulas.scalar_or_array import maximum
-from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Seconds
+from rehearsal.units import Bytes, BytesPerSecond, Count, Seconds
 
 
 def host_copy_time(

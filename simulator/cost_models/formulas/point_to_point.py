@@ -9,7 +9,7 @@ Limits: contention is left to the network simulation.
 from __future__ import annotations
 
 from rehearsal.simulator.cost_models.formulas.scalar_or_array import maximum
-from rehearsal.topologies.units import Bytes, BytesPerSecond, Seconds
+from rehearsal.units import Bytes, BytesPerSecond, Seconds
 
 
 def transfer_time(size: Bytes, latency: Seconds, bandwidth: BytesPerSecond) -> Seconds:

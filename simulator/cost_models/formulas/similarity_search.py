@@ -10,7 +10,7 @@ Limits: the batch fills the device, and there is no per-call overhead.
 from __future__ import annotations
 
 from rehearsal.simulator.cost_models.formulas.kernel_time import FLOP_PER_MULTIPLY_ADD
-from rehearsal.topologies.units import (
+from rehearsal.units import (
     Bytes,
     BytesPerSecond,
     Count,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from rehearsal.topologies.units import Count, Ratio
+from rehearsal.units import Count, Ratio
 
 _TUKEY_LAMBDA = 0.135
 _TUKEY_SCALE = 0.1975

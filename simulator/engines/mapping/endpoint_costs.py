@@ -27,10 +27,10 @@ from rehearsal.simulator.pricing.transport import (
     get_window,
     rank_limit,
 )
+from rehearsal.simulator.profiles.profile import LinkFit, Profile
 from rehearsal.topologies.bus_bandwidths import BusBandwidths, interpolate_bus_bandwidth
 from rehearsal.topologies.hardware import Cluster, Link
-from rehearsal.topologies.profile import LinkFit, Profile
-from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Seconds
+from rehearsal.units import Bytes, BytesPerSecond, Count, Seconds
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

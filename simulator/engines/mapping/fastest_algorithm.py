@@ -21,7 +21,7 @@ from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLE
 from rehearsal.simulator.cost_models.collectives.options import CollectiveOptions
 from rehearsal.simulator.engines.network import Traffic
 from rehearsal.simulator.pricing.collective_estimates import ALL_PAIRS_PASSES
-from rehearsal.topologies.units import Seconds
+from rehearsal.units import Seconds
 
 MAX_ALL_PAIRS_MESSAGES = 40_000
 MAX_SMALL_GRAPH_NODES = 64

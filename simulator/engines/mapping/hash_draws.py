@@ -30,7 +30,7 @@ from rehearsal.simulator.planning.network.random_draws import (
 )
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray, segment_sum
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork, compute_link_loads
-from rehearsal.topologies.units import Count
+from rehearsal.units import Count
 
 _MAX_HASHED_FLOWS = 1 << 20  # over all seeds: a few tenths of a CPU second
 _MIN_DRAWS = 4

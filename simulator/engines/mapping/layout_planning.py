@@ -34,7 +34,7 @@ from rehearsal.simulator.engines.network.network_table import NETWORK_TABLE
 from rehearsal.simulator.pricing.collective_estimates import CollectiveEstimate
 from rehearsal.simulator.pricing.site_links import can_sum_within_sites
 from rehearsal.topologies.graphs.ragged_arrays import IntArray
-from rehearsal.topologies.units import Bytes, Seconds
+from rehearsal.units import Bytes, Seconds
 
 RING_ORDERED_ALGORITHMS = frozenset({*RING_ALGORITHMS, "multi-ring", "hierarchical"})
 _STREAMS_PER_TREE_RANK = 4

@@ -13,7 +13,7 @@ from rehearsal.simulator.cost_models.collectives.options import DEFAULT_OPTIONS,
 from rehearsal.simulator.engines.mapping.device_groups import DeviceGroup, PlacedMesh
 from rehearsal.simulator.pricing.cost_model import CostModel
 from rehearsal.simulator.primitives.workload import Message
-from rehearsal.topologies.units import Bytes
+from rehearsal.units import Bytes
 
 RING_ALGORITHMS = frozenset({"ring", "bidirectional-ring"})
 

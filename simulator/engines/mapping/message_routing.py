@@ -52,7 +52,7 @@ from rehearsal.simulator.pricing.collective_estimates import ALL_PAIRS_PASSES, C
 from rehearsal.simulator.process.resource_limits import SimulationCost, check_limits
 from rehearsal.topologies.cluster_graph import ClusterGraph
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
-from rehearsal.topologies.units import Bytes, Seconds
+from rehearsal.units import Bytes, Seconds
 
 _TIME_TOLERANCE = 1 - 1e-9
 PIPELINED_ALGORITHMS = frozenset({"double-binary-tree", "nvls-tree", "chain"})

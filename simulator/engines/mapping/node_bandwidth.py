@@ -20,6 +20,7 @@ from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.pricing.collective_estimates import CollectiveEstimate
 from rehearsal.simulator.pricing.link_calibration import nic_bandwidth
 from rehearsal.simulator.pricing.transport import cable_limit, forwarding_limit, host_limit
+from rehearsal.simulator.profiles.profile import Profile
 from rehearsal.topologies.catalogue import get_link
 from rehearsal.topologies.cluster_graph import ClusterGraph
 from rehearsal.topologies.graphs.closed_form_routing import MultipathPolicy
@@ -27,8 +28,7 @@ from rehearsal.topologies.graphs.routed_network import RoutedNetwork
 from rehearsal.topologies.graphs.site_network import SiteNetwork
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.nvlink_domains import NvlinkDomainGraph
-from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.units import BytesPerSecond, Ratio
+from rehearsal.units import BytesPerSecond, Ratio
 
 _RATE_TOLERANCE = 1 + 1e-9
 

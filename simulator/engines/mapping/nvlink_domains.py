@@ -5,11 +5,11 @@ from __future__ import annotations
 from rehearsal.simulator.engines.mapping.node_bandwidth import compute_host_limits
 from rehearsal.simulator.engines.mapping.workload_routing import NetworkPlacement
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
+from rehearsal.simulator.profiles.profile import Profile
 from rehearsal.topologies.cluster_graph import ClusterGraph
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.nvlink_domains import NvlinkDomainGraph
-from rehearsal.topologies.profile import Profile
 
 
 def with_nvlink_domains(

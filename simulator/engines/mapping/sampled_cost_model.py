@@ -34,7 +34,7 @@ from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.pricing.cost_model import CostModel
 from rehearsal.simulator.primitives.workload import Message, SimulatedRank
 from rehearsal.topologies.graphs import GraphError
-from rehearsal.topologies.units import Ratio, Seconds
+from rehearsal.units import Ratio, Seconds
 
 # Large stages each span many switches and look alike, so a few are enough. Small stages differ in
 # which switches they share.

@@ -16,7 +16,7 @@ from rehearsal.simulator.engines.mapping.endpoint_costs import EndpointCosts
 from rehearsal.simulator.engines.mapping.message_layout import MessageLayout
 from rehearsal.simulator.engines.network.streams import Relays
 from rehearsal.topologies.graphs.ragged_arrays import IntArray, factorize, group_by_key
-from rehearsal.topologies.units import Bytes
+from rehearsal.units import Bytes
 
 _NUM_TREES = 2
 

@@ -17,7 +17,7 @@ from rehearsal.simulator.engines.mapping.message_layout import MessageLayout
 from rehearsal.simulator.engines.mapping.node_bandwidth import get_whole_network
 from rehearsal.simulator.engines.network import Router, Traffic
 from rehearsal.simulator.engines.network.streams import LinkUses
-from rehearsal.topologies.units import BytesPerSecond, Seconds
+from rehearsal.units import BytesPerSecond, Seconds
 
 
 def send_window_time(router: Router, costs: EndpointCosts, traffic: Traffic) -> Seconds:

@@ -56,11 +56,11 @@ from rehearsal.simulator.primitives.workload import (
     Workload,
     iter_leaf_items,
 )
+from rehearsal.simulator.profiles.profile import Profile
 from rehearsal.topologies.graphs import GraphError
 from rehearsal.topologies.graphs.site_network import find_host_sites
 from rehearsal.topologies.hardware import Cluster, Link
-from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.units import Seconds
+from rehearsal.units import Seconds
 
 MAX_EVENTS = 50_000  # messages and phases per step: about one CPU second
 _MESSAGES_PER_EVENT = 256

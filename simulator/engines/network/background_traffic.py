@@ -13,7 +13,7 @@ from rehearsal.simulator.engines.network.flow_table import build_single_flow
 from rehearsal.simulator.engines.network.fluid import FluidNetwork
 from rehearsal.simulator.engines.network.router import Router
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray
-from rehearsal.topologies.units import Bytes, BytesPerSecond, Seconds
+from rehearsal.units import Bytes, BytesPerSecond, Seconds
 
 IsRunningFn = Callable[[], bool]
 

@@ -19,7 +19,7 @@ from rehearsal.simulator.engines.network.flow_table import (
 )
 from rehearsal.simulator.engines.network.routed_rounds import MIN_WIDE_MESSAGES, RoutedRound
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray, factorize, segment_sum
-from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Seconds
+from rehearsal.units import Bytes, BytesPerSecond, Count, Seconds
 
 _TOLERANCE = 2.0**-40  # smaller relative differences are rounding errors
 BANDWIDTH_BOUND_TOLERANCE = 0.01  # of the busiest link's time

@@ -17,7 +17,7 @@ from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.engines.network.fair_rates import Flows
 from rehearsal.simulator.engines.network.fluid import FluidNetwork
 from rehearsal.topologies.graphs.ragged_arrays import BoolArray, FloatArray, IntArray, segment_sum
-from rehearsal.topologies.units import Bytes, Seconds
+from rehearsal.units import Bytes, Seconds
 
 _MAX_TABLE_ELEMENTS = 1 << 22  # routes times links of the dense table
 _MAX_SCATTERED_ELEMENTS = 1 << 15

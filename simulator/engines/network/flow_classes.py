@@ -15,7 +15,7 @@ from itertools import count
 from typing import Any, NamedTuple
 
 from rehearsal.simulator.engines.clock import Callback, Clock
-from rehearsal.topologies.units import Bytes, BytesPerSecond, Ratio, Seconds
+from rehearsal.units import Bytes, BytesPerSecond, Ratio, Seconds
 
 _MAX_CACHED_RATES = 100_000
 _INFINITY = float("inf")

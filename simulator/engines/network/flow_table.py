@@ -16,7 +16,7 @@ from rehearsal.topologies.graphs.ragged_arrays import (
     expand_groups,
     segment_sum,
 )
-from rehearsal.topologies.units import BytesPerSecond, Count, Seconds, SecondsPerByte
+from rehearsal.units import BytesPerSecond, Count, Seconds, SecondsPerByte
 
 
 class FlowTable:

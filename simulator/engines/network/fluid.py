@@ -34,7 +34,7 @@ from rehearsal.simulator.engines.network.vector_solver import (
     trigger_done,
 )
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray
-from rehearsal.topologies.units import BytesPerSecond, Count, Seconds, SecondsPerByte
+from rehearsal.units import BytesPerSecond, Count, Seconds, SecondsPerByte
 
 MAX_SCALAR_LINKS = 128  # per flow
 

@@ -21,7 +21,7 @@ from rehearsal.simulator.engines.network.router import Router
 from rehearsal.topologies.graphs.network import Network
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray, segment_sum
 from rehearsal.topologies.graphs.route_table import Routes
-from rehearsal.topologies.units import BytesPerSecond
+from rehearsal.units import BytesPerSecond
 
 
 class HostLimits(NamedTuple):

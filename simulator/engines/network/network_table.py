@@ -12,7 +12,7 @@ from collections.abc import Callable, Hashable
 from functools import wraps
 from typing import Any, ParamSpec, TypeVar
 
-from rehearsal.topologies.units import Bytes
+from rehearsal.units import Bytes
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")

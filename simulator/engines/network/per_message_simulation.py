@@ -21,7 +21,7 @@ from rehearsal.simulator.engines.network.fluid import FluidNetwork
 from rehearsal.simulator.engines.network.routed_rounds import RoutedRound
 from rehearsal.simulator.engines.network.scalar_solver import Flow, build_flow_routes
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray, expand_groups
-from rehearsal.topologies.units import Seconds, SecondsPerByte
+from rehearsal.units import Seconds, SecondsPerByte
 
 MAX_SCALAR_MESSAGES = 32  # simultaneous messages that are handled one by one
 MAX_SCALAR_HOPS = 512  # total links of those messages

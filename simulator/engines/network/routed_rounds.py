@@ -25,7 +25,7 @@ from rehearsal.simulator.engines.network.streams import spread_ring_latency
 from rehearsal.topologies.graphs.network import GraphError
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray, factorize, segment_sum
 from rehearsal.topologies.graphs.route_table import Routes
-from rehearsal.topologies.units import Bytes, Seconds
+from rehearsal.units import Bytes, Seconds
 
 MAX_CACHED_MESSAGES = 20_000  # without repetitions
 # Each message that ends changes the rates of the others, so wide rounds are slow to simulate.

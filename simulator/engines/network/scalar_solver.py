@@ -18,7 +18,7 @@ import numpy as np
 from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.engines.network.fair_rates import Flows
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray
-from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Ratio, Seconds, SecondsPerByte
+from rehearsal.units import Bytes, BytesPerSecond, Count, Ratio, Seconds, SecondsPerByte
 
 TIME_TOLERANCE = 2.0**-48  # relative; flows that end this close end together
 _RATE_TOLERANCE: Ratio = 2.0**-46  # smaller relative changes are ignored

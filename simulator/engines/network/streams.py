@@ -17,7 +17,7 @@ from typing import NamedTuple
 import numpy as np
 
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray
-from rehearsal.topologies.units import Seconds
+from rehearsal.units import Seconds
 
 _MAX_TIMED_LINKS = 64  # a large tree repeats the same few kinds of link
 

@@ -63,7 +63,7 @@ from rehearsal.simulator.engines.network.routed_rounds import RoutedRound, Route
 from rehearsal.simulator.engines.network.router import Router
 from rehearsal.simulator.engines.network.scalar_solver import Flow, FlowRoute
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray, factorize
-from rehearsal.topologies.units import Bytes, Count, Seconds, SecondsPerByte
+from rehearsal.units import Bytes, Count, Seconds, SecondsPerByte
 
 MAX_EXPANDED_MESSAGES = 20_000  # takes seconds if few of them coincide
 MAX_LOCKSTEP_MESSAGES = 2_000

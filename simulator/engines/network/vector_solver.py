@@ -28,7 +28,7 @@ from rehearsal.simulator.engines.network.scalar_solver import (
     build_flow_routes,
 )
 from rehearsal.topologies.graphs.ragged_arrays import BoolArray, FloatArray, IntArray, segment_sum
-from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Ratio, Seconds, SecondsPerByte
+from rehearsal.units import Bytes, BytesPerSecond, Count, Ratio, Seconds, SecondsPerByte
 
 MAX_SCALAR_SOLVER_HOPS = 2500  # connected flows with more hops stay in arrays
 

@@ -17,7 +17,7 @@ from rehearsal.simulator.planning.libraries.families.huggingface import (
 from rehearsal.simulator.planning.libraries.families.pytorch import TORCH_CP_METHODS
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.topologies.units import parse_quantity
+from rehearsal.units import parse_quantity
 
 SUPPORTED_KEYS = (
     *("parallelism.recompute_stops", "parallelism.gather"),

@@ -10,7 +10,7 @@ from textwrap import wrap
 from typing import Any
 
 from rehearsal.models.model import Model
-from rehearsal.models.printable_text import replace_unprintable
+from rehearsal.parsing.printable_text import replace_unprintable
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.interop.conventions import ASSUMED_KEYS_HEADER, UNSET_VALUE
 from rehearsal.simulator.interop.exporting.nccl_algorithm import NcclAlgorithm
@@ -32,9 +32,9 @@ from rehearsal.simulator.planning.text.short_toml import to_short_toml
 from rehearsal.simulator.planning.text.toml_writer import toml_value
 from rehearsal.simulator.prediction.budget.run_cost import count_run_steps
 from rehearsal.simulator.prediction.launch_failures import list_kernel_failures
-from rehearsal.topologies.device_file import load_device
+from rehearsal.simulator.profiles.device_file import load_device
+from rehearsal.simulator.profiles.kernel_rates.attention import attention_kernels
 from rehearsal.topologies.hardware import Device
-from rehearsal.topologies.kernel_rates.attention import attention_kernels
 
 _DEFAULT_TRAIN_STEPS = 100
 _COMMENT_WIDTH = 86

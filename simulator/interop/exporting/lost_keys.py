@@ -21,7 +21,7 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.section_registry import SECTIONS
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.step.cost_model_builder import build_cost_model
-from rehearsal.topologies.units import Seconds
+from rehearsal.units import Seconds
 
 PlanValues = dict[str, Any]
 """TOML values by dotted key. None stands for a key that must stay unset."""

@@ -36,7 +36,7 @@ from rehearsal.simulator.planning.precision.low_precision import (
 )
 from rehearsal.simulator.planning.specs.expert_shard import assumes_real_router
 from rehearsal.simulator.planning.specs.sharding import stores_fp8_params
-from rehearsal.topologies.moe_software import DEEPEP_DISPATCHERS
+from rehearsal.simulator.profiles.moe_software import DEEPEP_DISPATCHERS
 
 SUPPORTED_KEYS = (
     *("model.fused_loss", "model.mtp_layers", "parallelism.expert_nodes"),

@@ -28,8 +28,8 @@ from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.verdict import find_verdict
 from rehearsal.simulator.pricing.nccl.topology import nccl_generation
 from rehearsal.simulator.pricing.transport import NCCL_DEFAULT_WINDOW
-from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.units import Bytes, Seconds, format_quantity
+from rehearsal.simulator.profiles.profile import Profile
+from rehearsal.units import Bytes, Seconds, format_quantity
 
 _MIN_NOTED_RATIO = 1.02
 

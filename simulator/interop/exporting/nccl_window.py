@@ -15,7 +15,7 @@ from rehearsal.simulator.memory.nccl_buffers import (
 )
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.pricing.transport import NCCL_DEFAULT_WINDOW
-from rehearsal.topologies.units import Bytes, Seconds, format_memory
+from rehearsal.units import Bytes, Seconds, format_memory
 
 
 def find_needed_window(

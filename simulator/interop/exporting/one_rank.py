@@ -42,9 +42,9 @@ from rehearsal.simulator.planning.text.overrides import Overrides, format_set_op
 from rehearsal.simulator.planning.text.toml_writer import to_toml
 from rehearsal.simulator.planning.variants import with_fixed_sizes
 from rehearsal.simulator.prediction.resolve import resolve_plan
+from rehearsal.simulator.profiles.moe_software import DEEPEP_DISPATCHERS
 from rehearsal.topologies import catalogue
-from rehearsal.topologies.moe_software import DEEPEP_DISPATCHERS
-from rehearsal.topologies.units import Ratio
+from rehearsal.units import Ratio
 
 JOB_FILE = "job.json"
 JOB_VERSION = 2

@@ -31,8 +31,8 @@ from rehearsal.simulator.planning.variants import list_fixed_sizes
 from rehearsal.simulator.prediction.peak_memory import find_step_peak
 from rehearsal.simulator.prediction.resolve import automatic_values, resolve_plan
 from rehearsal.simulator.prediction.step.partitioning import partition_plan
-from rehearsal.topologies.moe_software import DEEPEP_DISPATCHERS
-from rehearsal.topologies.units import Bytes
+from rehearsal.simulator.profiles.moe_software import DEEPEP_DISPATCHERS
+from rehearsal.units import Bytes
 
 _MAX_MICROBATCHES = 8  # more would only lengthen the run and its trace
 # Embeddings and loss do not grow with depth, so one depth cannot be scaled. From depths 1 and 2,

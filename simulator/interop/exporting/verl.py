@@ -54,7 +54,7 @@ from rehearsal.simulator.prediction.rollout.generators import (
 )
 from rehearsal.simulator.prediction.rollout.memory import find_rollout_memory
 from rehearsal.simulator.pricing.generation import count_cache_bytes
-from rehearsal.topologies.units import Ratio
+from rehearsal.units import Ratio
 
 SUPPORTED_KEYS = (
     *FSDP_KEYS,

@@ -33,7 +33,7 @@ from rehearsal.simulator.planning.libraries.tools.verl import (
 )
 from rehearsal.simulator.planning.model_setup.moe_implementation import has_experts
 from rehearsal.simulator.planning.precision.low_precision import high_precision_dtype
-from rehearsal.topologies.moe_software import DEEPEP_DISPATCHERS
+from rehearsal.simulator.profiles.moe_software import DEEPEP_DISPATCHERS
 
 Settings = Iterator[tuple[str, Any]]
 """Values by the key of an option in `VERL_OPTIONS`, or else by its own name."""

@@ -26,9 +26,9 @@ from rehearsal.simulator.planning.guesses import (
 )
 from rehearsal.simulator.planning.tables.imported import Transport
 from rehearsal.simulator.planning.tables.short_keys import QUEUE_PAIRS_KEY, WINDOW_KEY
+from rehearsal.simulator.profiles.device_file import load_device
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.catalogue import UnknownHardwareError
-from rehearsal.topologies.device_file import load_device
 from rehearsal.topologies.hardware import MAX_QUEUE_PAIRS, MAX_SOCKETS
 
 DEFAULT_GPUS_PER_NODE = 8

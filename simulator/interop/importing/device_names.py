@@ -6,9 +6,9 @@ import re
 
 from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
 from rehearsal.simulator.interop.importing.shell.expansion import abbreviate
+from rehearsal.simulator.profiles.device_file import load_device
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.catalogue import UnknownHardwareError
-from rehearsal.topologies.device_file import load_device
 
 _BRAND_WORDS = {"nvidia", "tesla", "geforce", "quadro", "amd", "instinct", "gpu", "generation"}
 _VARIANT = re.compile(r"sxm|pcie|nvl|(?<![a-z\d])(?:\d{2,3}(?=g|-|$)|\d(?=gb))")

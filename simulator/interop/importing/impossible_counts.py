@@ -5,13 +5,13 @@ from __future__ import annotations
 import re
 from itertools import pairwise
 
+from rehearsal.parsing.long_numbers import find_long_number, iter_long_numbers
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.interop.importing.job_files import InputFile, JobFiles
 from rehearsal.simulator.interop.importing.launch_command import LaunchCommand
 from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
 from rehearsal.simulator.interop.importing.tracked_settings import flatten_config
 from rehearsal.simulator.interop.importing.value_parsing import parse_int
-from rehearsal.topologies.long_numbers import find_long_number, iter_long_numbers
 
 _COUNTS_BY_PLAN_KEY = {
     "cluster.nodes": ("nnodes", "num_nodes", "num_machines", "nodes"),

@@ -16,6 +16,7 @@ from typing import Any, Literal, NamedTuple
 
 import yaml
 
+from rehearsal.parsing.long_numbers import find_long_number
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.interop.conventions import DEEPSPEED_COMMENT_KEY
 from rehearsal.simulator.interop.importing.finetuning.spellings import (
@@ -41,7 +42,6 @@ from rehearsal.simulator.interop.logs.lines import read_log_head
 from rehearsal.simulator.interop.logs.printed_job import PrintedJob
 from rehearsal.simulator.interop.logs.reader import parse_log
 from rehearsal.simulator.planning.text.file_reader import file_error, file_issue, read_text
-from rehearsal.topologies.long_numbers import find_long_number
 
 FileKind = Literal[
     "script",

@@ -25,7 +25,7 @@ from rehearsal.simulator.planning.text.toml_writer import (
     toml_comment,
     toml_value,
 )
-from rehearsal.topologies.units import format_quantity
+from rehearsal.units import format_quantity
 
 _Reason = TypeVar("_Reason")
 _SECTION_ORDER = (

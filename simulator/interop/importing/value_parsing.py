@@ -8,7 +8,7 @@ from contextlib import suppress
 from math import isfinite
 from typing import TypeVar
 
-from rehearsal.models.integer_parsing import coerce_integer
+from rehearsal.parsing.integer_parsing import coerce_integer
 
 _Value = TypeVar("_Value")
 

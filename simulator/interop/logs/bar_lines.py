@@ -10,7 +10,7 @@ import re
 from typing import NamedTuple
 
 from rehearsal.simulator.interop.logs.lines import CLOCK, parse_clock
-from rehearsal.topologies.units import Seconds
+from rehearsal.units import Seconds
 
 _RATE = r"(?P<rate>\d+(?:\.\d+)?) ?(?P<unit>s/it|it/s)"
 # It ends like "| 12/100 [01:30<11:00, 7.50s/it".

@@ -10,7 +10,7 @@ import re
 
 from rehearsal.simulator.interop.logs.lines import NUMBER
 from rehearsal.simulator.interop.logs.step_records import LogInterval, StepSize
-from rehearsal.topologies.units import parse_quantity
+from rehearsal.units import parse_quantity
 
 NAME = "DeepSpeed"
 

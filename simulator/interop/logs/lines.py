@@ -13,9 +13,9 @@ from itertools import islice
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from rehearsal.parsing.text_files import decode_text
 from rehearsal.simulator.process.compressed_files import read_decompressed
-from rehearsal.topologies.text_files import decode_text
-from rehearsal.topologies.units import Seconds
+from rehearsal.units import Seconds
 
 _MAX_LOG_BYTES = 8_000_000  # the configuration comes before the first step
 _MAX_VALUE_LENGTH = 20_000

@@ -13,7 +13,7 @@ from rehearsal.simulator.interop.importing.megatron.fields import to_megatron_op
 from rehearsal.simulator.interop.importing.value_parsing import parse_int
 from rehearsal.simulator.interop.logs.lines import NUMBER, LogLine
 from rehearsal.simulator.interop.logs.step_records import LoggedSetting, LogInterval
-from rehearsal.topologies.units import Bytes, parse_quantity
+from rehearsal.units import Bytes, parse_quantity
 
 NAME = "Megatron-LM"
 CONFIGURATION = r"(?<!\S)micro_batch_size \.{3}"

@@ -10,7 +10,7 @@ import re
 
 from rehearsal.simulator.interop.logs.lines import NUMBER, LogLine
 from rehearsal.simulator.interop.logs.step_records import LoggedSetting, LogInterval
-from rehearsal.topologies.units import parse_quantity
+from rehearsal.units import parse_quantity
 
 NAME = "NeMo"
 

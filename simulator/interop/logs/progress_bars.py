@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 
 from rehearsal.simulator.interop.logs import nemo, trainer
 from rehearsal.simulator.interop.logs.bar_lines import BarLine, BarUpdate, parse_bar_line
-from rehearsal.topologies.units import Ratio, Seconds
+from rehearsal.units import Ratio, Seconds
 
 _UNSTARTED_BAR = re.compile(r"0%\|\s*\| *0/(\d{1,12}) \[00:00<\?, \?it/s")
 _NON_TRAINING_BAR = re.compile(

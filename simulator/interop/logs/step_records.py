@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from rehearsal.topologies.units import Seconds
+from rehearsal.units import Seconds
 
 
 class LoggedSetting(NamedTuple):

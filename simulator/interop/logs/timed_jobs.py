@@ -27,7 +27,7 @@ from rehearsal.simulator.interop.logs.step_records import (
     LogInterval,
     StepSize,
 )
-from rehearsal.topologies.units import Bytes, Ratio, Seconds
+from rehearsal.units import Bytes, Ratio, Seconds
 
 _EVALUATION_OR_CHECKPOINT = re.compile(
     r"saving (?:\S+ ){0,3}checkpoint|validation loss|validate step"

@@ -22,7 +22,7 @@ from rehearsal.simulator.interop.logs.lines import (
 )
 from rehearsal.simulator.interop.logs.printed_job import PrintedJob
 from rehearsal.simulator.interop.logs.step_records import LogInterval
-from rehearsal.topologies.units import Bytes, parse_quantity
+from rehearsal.units import Bytes, parse_quantity
 
 _CONFIG = r"Running with (?:configs|args):"
 _MESH = "device mesh with "

@@ -26,8 +26,8 @@ from rehearsal.simulator.interop.importing.value_parsing import parse_int
 from rehearsal.simulator.interop.logs.lines import LogLine, parse_value
 from rehearsal.simulator.interop.logs.step_records import LoggedSetting
 from rehearsal.simulator.primitives.threshold_solver import find_root
-from rehearsal.topologies.step_components import RlPhase
-from rehearsal.topologies.units import Seconds
+from rehearsal.simulator.profiles.step_components import RlPhase
+from rehearsal.units import Seconds
 
 CONFIG_START = "{'actor_rollout_ref':"
 STEP_TIMER = "timing_s/step:"

@@ -18,7 +18,7 @@ from rehearsal.simulator.lowering.stage_lowering import LoweredStage
 from rehearsal.simulator.lowering.stage_partition import ParamCounts
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.primitives.workload import SequenceItem
-from rehearsal.topologies.units import Bytes, Count
+from rehearsal.units import Bytes, Count
 
 
 @dataclass(frozen=True)

@@ -19,7 +19,7 @@ from rehearsal.simulator.lowering.op_emitter import OpEmitter, PendingOp
 from rehearsal.simulator.lowering.pipeline_passes import StepContext
 from rehearsal.simulator.primitives.schedules.actions import Action
 from rehearsal.simulator.primitives.workload import KernelSequence, SequenceItem
-from rehearsal.topologies.units import Bytes
+from rehearsal.units import Bytes
 
 BucketCallback = Callable[[OpEmitter, Hashable, GradBucket], None]
 

@@ -45,7 +45,7 @@ from rehearsal.simulator.lowering.stage_lowering import LoweredStage, get_rank_s
 from rehearsal.simulator.lowering.stage_partition import ParamCounts
 from rehearsal.simulator.primitives.schedules.actions import Action
 from rehearsal.simulator.primitives.workload import Phase, SequenceItem
-from rehearsal.topologies.units import Bytes, Count
+from rehearsal.units import Bytes, Count
 
 _Rounds = Sequence[CompressionRound]
 

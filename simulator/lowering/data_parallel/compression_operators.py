@@ -22,7 +22,7 @@ from rehearsal.simulator.primitives.compression.encoding import (
     Encoding,
 )
 from rehearsal.simulator.primitives.workload import Repeat, SequenceItem
-from rehearsal.topologies.units import Bytes, Count
+from rehearsal.units import Bytes, Count
 
 
 def eager_operators(

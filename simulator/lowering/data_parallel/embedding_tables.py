@@ -26,7 +26,7 @@ from rehearsal.models.model import Layer, Model
 from rehearsal.models.operators import EmbeddingAllToAll, EmbeddingBag
 from rehearsal.simulator.lowering.stage_partition import PipelineStage
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.topologies.units import Bytes
+from rehearsal.units import Bytes
 
 _FP32_BYTES = 4
 _INDEX_BYTES = 8

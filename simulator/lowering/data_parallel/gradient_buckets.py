@@ -35,7 +35,7 @@ from rehearsal.simulator.lowering.stage_partition import (
 )
 from rehearsal.simulator.planning.precision.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.topologies.units import Bytes
+from rehearsal.units import Bytes
 
 
 class GradBucket(NamedTuple):

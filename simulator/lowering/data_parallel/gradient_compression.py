@@ -52,7 +52,7 @@ from rehearsal.simulator.planning.tables.synchronization import SynchronizationS
 from rehearsal.simulator.planning.tables.value_types import CAST_COMPRESSIONS
 from rehearsal.simulator.primitives.compression.encoding import Encoding
 from rehearsal.simulator.primitives.workload import Message, Pattern, Repeat, SequenceItem
-from rehearsal.topologies.units import Bytes, Count
+from rehearsal.units import Bytes, Count
 
 _HALF_BYTES: Bytes = 2
 _FP32_BYTES: Bytes = 4  # codecs decode and add in fp32

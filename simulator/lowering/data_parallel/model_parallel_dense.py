@@ -50,7 +50,7 @@ from rehearsal.simulator.primitives.workload import (
     Repeat,
     SequenceItem,
 )
-from rehearsal.topologies.units import Bytes, Count
+from rehearsal.units import Bytes, Count
 
 _INPUT_COLLECTIVE: dict[str, Pattern] = {
     "all-at-once": "all-gather",

@@ -37,7 +37,7 @@ from rehearsal.simulator.primitives.workload import (
     Message,
     SequenceItem,
 )
-from rehearsal.topologies.units import Bytes, Count
+from rehearsal.units import Bytes, Count
 
 
 def emit_gradient_sync(

@@ -41,7 +41,7 @@ from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.rules.compression import replicas_per_node
 from rehearsal.simulator.primitives.schedules.actions import Action
 from rehearsal.simulator.primitives.workload import KernelSequence, Message, SequenceItem
-from rehearsal.topologies.units import Bytes, Count, Ratio
+from rehearsal.units import Bytes, Count, Ratio
 
 
 def pulls_before_forward(plan: ResolvedPlan) -> bool:

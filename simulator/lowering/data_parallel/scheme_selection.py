@@ -26,7 +26,7 @@ from rehearsal.simulator.lowering.stage_lowering import LoweredStage
 from rehearsal.simulator.lowering.stage_partition import ParamCounts
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.primitives.workload import SequenceItem
-from rehearsal.topologies.units import Count
+from rehearsal.units import Count
 
 
 class DataParallelPassEmitter(PassEmitter, Protocol):

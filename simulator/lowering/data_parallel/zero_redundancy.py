@@ -29,7 +29,7 @@ from rehearsal.simulator.planning.precision.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.specs.sharding import ShardingConfig
 from rehearsal.simulator.primitives.workload import Axis, KernelSequence, Message
-from rehearsal.topologies.units import Count
+from rehearsal.units import Count
 
 
 @dataclass(frozen=True)

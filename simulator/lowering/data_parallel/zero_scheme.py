@@ -22,7 +22,7 @@ from rehearsal.simulator.lowering.stage_partition import ParamCounts
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.specs.sharding import ShardingConfig
 from rehearsal.simulator.primitives.workload import SequenceItem
-from rehearsal.topologies.units import Count
+from rehearsal.units import Count
 
 
 @dataclass(frozen=True)

@@ -42,7 +42,7 @@ from rehearsal.models.operators import Linear, Operator, Split
 from rehearsal.models.transformer_layers.selective_recompute import select_recomputed
 from rehearsal.simulator.lowering.layers.expert_parallel import iter_operator_shards
 from rehearsal.simulator.lowering.layers.recompute_early_stop import operators_until_early_stop
-from rehearsal.topologies.units import Bytes
+from rehearsal.units import Bytes
 
 _NAMED_POLICIES = frozenset({"all-but-qkv", "feed-forward"})
 

@@ -50,7 +50,7 @@ from rehearsal.simulator.primitives.workload import (
     Repeat,
     SequenceItem,
 )
-from rehearsal.topologies.units import Bytes
+from rehearsal.units import Bytes
 
 
 class ContextParallelOptions(NamedTuple):

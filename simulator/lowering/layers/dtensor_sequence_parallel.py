@@ -27,7 +27,7 @@ from rehearsal.models.operators import Embedding, Operator, Split
 from rehearsal.simulator.lowering.layers.parameter_tensors import operator_param_tensors
 from rehearsal.simulator.lowering.layers.pass_options import PassOptions
 from rehearsal.simulator.primitives.workload import Message, Pattern, SequenceItem
-from rehearsal.topologies.units import Bytes, Ratio
+from rehearsal.units import Bytes, Ratio
 
 
 def quantized_size_ratio(shard: ShardSpec, options: PassOptions) -> Ratio:

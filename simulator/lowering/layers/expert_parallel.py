@@ -48,7 +48,7 @@ from rehearsal.models.model import Layer
 from rehearsal.models.operators import Operator
 from rehearsal.simulator.lowering.layers.cuda_graphs import iter_is_graphed
 from rehearsal.simulator.primitives.workload import Axis, HostTask, Message, Pattern, SequenceItem
-from rehearsal.topologies.units import Bytes
+from rehearsal.units import Bytes
 
 
 def iter_operator_shards(layer: Layer, shard: ShardSpec) -> Iterator[tuple[Operator, ShardSpec]]:

@@ -20,7 +20,7 @@ from rehearsal.models.transformer_layers.hf_implementation import LLAMA
 from rehearsal.models.transformer_layers.transformer_shape import TransformerShape
 from rehearsal.simulator.lowering.layers.expert_parallel import iter_operator_shards
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.topologies.units import Bytes
+from rehearsal.units import Bytes
 
 
 def kept_activation_bytes(plan: ResolvedPlan, layer: Layer, shard: ShardSpec) -> Bytes:

@@ -26,7 +26,7 @@ from rehearsal.simulator.lowering.stage_partition import (
 )
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.primitives.workload import HostTask
-from rehearsal.topologies.units import Bytes
+from rehearsal.units import Bytes
 
 
 def add_offload_copies(

@@ -14,7 +14,7 @@ from rehearsal.models.model import Layer
 from rehearsal.models.operators import EmbeddingBag, Linear, Operator, Split
 from rehearsal.models.parameter_shapes import operator_parameter_shapes
 from rehearsal.simulator.lowering.stage_partition import count_operator_params, count_tied_params
-from rehearsal.topologies.units import Count
+from rehearsal.units import Count
 
 
 class ParamTensor(NamedTuple):

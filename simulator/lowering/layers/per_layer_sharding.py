@@ -21,7 +21,7 @@ from rehearsal.models.operators import Split
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sample_lengths import samples_per_sequence
 from rehearsal.simulator.primitives.workload import Message, Pattern, SequenceItem
-from rehearsal.topologies.units import Bytes
+from rehearsal.units import Bytes
 
 
 def apply_layer_overrides(plan: ResolvedPlan, layer: Layer, shard: ShardSpec) -> ShardSpec:

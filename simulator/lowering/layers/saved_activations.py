@@ -22,7 +22,7 @@ from rehearsal.simulator.lowering.layers.checkpoint_policy import policy_saved_b
 from rehearsal.simulator.lowering.layers.expert_parallel import iter_operator_shards
 from rehearsal.simulator.lowering.layers.per_layer_sharding import block_input_bytes
 from rehearsal.simulator.planning.tables.value_types import PER_OP_RECOMPUTE_MODES
-from rehearsal.topologies.units import Bytes
+from rehearsal.units import Bytes
 
 
 def saved_activation_bytes(layer: Layer, shard: ShardSpec, recompute: str) -> Bytes:

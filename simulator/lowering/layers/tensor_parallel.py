@@ -53,7 +53,7 @@ from rehearsal.simulator.primitives.workload import (
     Pattern,
     SequenceItem,
 )
-from rehearsal.topologies.units import Bytes
+from rehearsal.units import Bytes
 
 _FP32_BYTES = 4
 

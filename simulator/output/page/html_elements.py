@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from html import escape
 
-from rehearsal.topologies.units import Ratio
+from rehearsal.units import Ratio
 
 _LEFT = 'style="text-align:left"'  # JupyterLab aligns right, and drops untrusted style sheets
 

@@ -77,7 +77,7 @@ from rehearsal.simulator.prediction.results.prediction import (
     Prediction,
     get_resolved_plan,
 )
-from rehearsal.topologies.units import (
+from rehearsal.units import (
     format_dollars,
     format_duration,
     format_memory,

@@ -18,7 +18,7 @@ from rehearsal.simulator.prediction.results.prediction import (
 )
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.topologies import catalogue
-from rehearsal.topologies.units import Ratio
+from rehearsal.units import Ratio
 
 CLOUD_GPUS = ("a100-sxm4-80gb", "h100-sxm5-80gb", "h200-sxm-141gb", "b200-sxm-180gb")
 """Interchangeable GPUs: each comes in nodes of eight and has a known price."""

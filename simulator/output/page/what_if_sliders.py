@@ -23,7 +23,7 @@ from rehearsal.simulator.planning.variants import Variant
 from rehearsal.simulator.prediction.budget.run_cost import estimate_run_cost
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint, format_settings
-from rehearsal.topologies.units import (
+from rehearsal.units import (
     format_dollars,
     format_duration,
     format_memory,

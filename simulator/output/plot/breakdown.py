@@ -35,7 +35,7 @@ from rehearsal.simulator.output.reporting.summary import (
 from rehearsal.simulator.output.reporting.table_formatting import format_mfu, format_seconds
 from rehearsal.simulator.output.reporting.update_only import name_step
 from rehearsal.simulator.prediction.results.prediction import Prediction
-from rehearsal.topologies.units import convert_to_unit, format_memory, format_quantity
+from rehearsal.units import convert_to_unit, format_memory, format_quantity
 
 _MEMORY_COLOURS = {
     "weights": "#3b6ea5",

@@ -18,7 +18,7 @@ from rehearsal.simulator.output.plot.style import (
 from rehearsal.simulator.output.reporting.rollout import list_timeline_spans
 from rehearsal.simulator.prediction.results.phased_step import PHASE_LABELS
 from rehearsal.simulator.prediction.results.prediction import Prediction
-from rehearsal.topologies.units import convert_to_unit, format_quantity
+from rehearsal.units import convert_to_unit, format_quantity
 
 _COLOURS = {
     "generation": "#4f9d8b",

@@ -27,7 +27,7 @@ from rehearsal.simulator.output.plot.style import (
 from rehearsal.simulator.output.reporting.labels import cluster_noun, name_rank_nodes, pluralize
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.simulator.prediction.results.timeline import Span
-from rehearsal.topologies.units import Seconds, convert_to_unit, format_quantity
+from rehearsal.units import Seconds, convert_to_unit, format_quantity
 
 _PHASE_STYLES = {
     "forward": ("forward", "#3b6ea5"),

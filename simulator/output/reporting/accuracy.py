@@ -16,7 +16,7 @@ from rehearsal.simulator.prediction.intervals.shared_fabric import (
 from rehearsal.simulator.prediction.intervals.workload_categories import list_workloads
 from rehearsal.simulator.prediction.results.prediction import Prediction, get_resolved_plan
 from rehearsal.simulator.prediction.sweeping.nearest_run import find_nearest_run
-from rehearsal.topologies.units import parse_quantity
+from rehearsal.units import parse_quantity
 
 _MIN_FAST_RATE = parse_quantity("100 Gbit/s", "B/s")  # of a node's NICs together
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from rehearsal.topologies.units import Ratio
+from rehearsal.units import Ratio
 
 
 class BlindTest(NamedTuple):

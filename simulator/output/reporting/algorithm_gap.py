@@ -6,7 +6,7 @@ from rehearsal.simulator.cost_models.collectives.algorithm_choice import FASTEST
 from rehearsal.simulator.planning.network.unseen_links import is_large_gap
 from rehearsal.simulator.pricing.nccl.topology import name_collective_library
 from rehearsal.topologies.hardware import Cluster
-from rehearsal.topologies.units import Seconds, format_quantity
+from rehearsal.units import Seconds, format_quantity
 
 
 def describe_algorithm_gap(

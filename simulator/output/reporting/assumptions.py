@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from math import isclose
 
+from rehearsal.simulator.key_aliases import shortest_name
 from rehearsal.simulator.output.reporting.key_words import name_value
 from rehearsal.simulator.output.reporting.labels import format_verdict
 from rehearsal.simulator.output.reporting.network_caveats import MIN_TCP_LEAD, TCP_LEAD
@@ -12,7 +13,6 @@ from rehearsal.simulator.output.reporting.text_layout import wrap_line
 from rehearsal.simulator.planning.network.auto_algorithm import ALGORITHM_KEY
 from rehearsal.simulator.planning.network.unseen_links import has_long_links
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
-from rehearsal.simulator.planning.tables.key_aliases import shortest_name
 from rehearsal.simulator.planning.tables.short_keys import MULTIPATH_KEY, WINDOW_KEY
 from rehearsal.simulator.prediction.assumptions.effects import (
     NUM_LEADING,
@@ -29,7 +29,7 @@ from rehearsal.simulator.prediction.assumptions.transport_limits import (
     TCP_LIMIT_KEY,
 )
 from rehearsal.simulator.prediction.results.prediction import Prediction
-from rehearsal.topologies.units import Ratio, format_dollars, format_memory, format_quantity
+from rehearsal.units import Ratio, format_dollars, format_memory, format_quantity
 
 _MIN_CHANGE: Ratio = 0.005  # smaller changes round to 0 %
 _MIN_COST_GAP: Ratio = 0.05

@@ -10,7 +10,7 @@ from rehearsal.simulator.output.reporting.communication_table import format_coll
 from rehearsal.simulator.output.reporting.labels import COMPONENT_LABELS
 from rehearsal.simulator.output.reporting.sites import crosses_sites
 from rehearsal.simulator.prediction.results.prediction import Prediction
-from rehearsal.topologies.units import Ratio
+from rehearsal.units import Ratio
 
 _MIN_SECOND_BOTTLENECK: Ratio = 0.1  # fraction of the step time
 

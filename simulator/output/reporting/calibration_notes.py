@@ -22,8 +22,8 @@ from rehearsal.simulator.prediction.intervals.calibration_narrowing import get_c
 from rehearsal.simulator.prediction.outdated_fit import Miss, check_fit
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
-from rehearsal.topologies.calibrated_runs import CalibratedRun, CalibratedRuns
-from rehearsal.topologies.units import Ratio, format_memory, format_quantity
+from rehearsal.simulator.profiles.calibration_record import CalibratedRun, CalibratedRuns
+from rehearsal.units import Ratio, format_memory, format_quantity
 
 _TOLERANCE: Ratio = 0.03
 _MAX_USUAL_SHARE: Ratio = 0.25  # of the allocator; more is rarely fragmentation

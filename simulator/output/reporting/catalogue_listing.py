@@ -15,8 +15,12 @@ from typing import Any, get_args
 from typing_extensions import override
 
 from rehearsal.models import catalogue as model_catalogue
+from rehearsal.parsing.name_matching import format_choices
 from rehearsal.simulator.cost_models.collectives import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.errors import PlanError, PlanIssue
+from rehearsal.simulator.key_aliases import (
+    key_and_aliases,
+)
 from rehearsal.simulator.output.notebook import notebook_html
 from rehearsal.simulator.output.reporting.dataframes import Tabular
 from rehearsal.simulator.output.reporting.text_layout import REPORT_WIDTH, wrap_paragraphs
@@ -25,24 +29,20 @@ from rehearsal.simulator.planning.examples import find_example_plans, find_noteb
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.cluster import find_first_device
-from rehearsal.simulator.planning.tables.key_aliases import (
-    key_and_aliases,
-)
 from rehearsal.simulator.planning.tables.network_value_types import NodeTopology, Topology
 from rehearsal.simulator.planning.tables.section_registry import SECTIONS, plan_keys
 from rehearsal.simulator.planning.tables.short_keys import EVERYDAY_KEYS
 from rehearsal.simulator.planning.tables.synchronization_schemes import Scheme
 from rehearsal.simulator.planning.tables.value_types import EQUIVALENT_SETTINGS, UNSUPPORTED_VALUES
 from rehearsal.simulator.planning.text.parser import load_toml
+from rehearsal.simulator.profiles.device_file import load_device
+from rehearsal.simulator.profiles.kernel_rates.gemm import gemm_reference_device
+from rehearsal.simulator.profiles.profile_file import profile_names
 from rehearsal.simulator.version import SCHEMA_VERSION
 from rehearsal.topologies import catalogue
-from rehearsal.topologies.device_file import load_device
 from rehearsal.topologies.hardware import Device
-from rehearsal.topologies.kernel_rates.gemm import gemm_reference_device
-from rehearsal.topologies.name_matching import format_choices
 from rehearsal.topologies.price_and_carbon import describe_regions, hourly_price
-from rehearsal.topologies.profile_file import profile_names
-from rehearsal.topologies.units import format_count, format_dollars, format_quantity
+from rehearsal.units import format_count, format_dollars, format_quantity
 
 CatalogueRow = dict[str, Any]
 NETWORK_KINDS = frozenset({"infiniband", "rdma", "tcp", "ici"})

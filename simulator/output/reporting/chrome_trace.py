@@ -37,7 +37,7 @@ from rehearsal.simulator.prediction.results.step_summary import (
 from rehearsal.simulator.primitives.workload import KernelSequence
 from rehearsal.simulator.process.atomic_write import atomic_write
 from rehearsal.simulator.process.resource_limits import SimulationCost, check_limits
-from rehearsal.topologies.units import convert_to_unit
+from rehearsal.units import convert_to_unit
 
 _COST_PER_EVENT = 10e-6, 1.2e3  # minimum CPU time [s] and memory [B]
 

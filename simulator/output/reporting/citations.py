@@ -11,10 +11,10 @@ from rehearsal.simulator.prediction.intervals.first_scores import load_first_sco
 from rehearsal.simulator.prediction.intervals.kinds import WORDS
 from rehearsal.simulator.prediction.results.prediction import Prediction, list_device_jobs
 from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
-from rehearsal.topologies.kernel_rates.grouped import grouped_source
-from rehearsal.topologies.layers import layer_parameters
-from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.units import format_quantity
+from rehearsal.simulator.profiles.kernel_rates.grouped import grouped_source
+from rehearsal.simulator.profiles.profile import Profile
+from rehearsal.simulator.profiles.slowdowns import slowdown_parameters
+from rehearsal.units import format_quantity
 
 _INTERVAL_SOURCES = {
     "profile": "the [error] table of the profile",
@@ -81,7 +81,7 @@ def _format_profile_parameters(result: Prediction) -> list[str]:
     is_listed = {"rollout": result.rollout, "sites": result.plan.cluster.sites}
     return [
         f"{name} = {format_quantity(profile.parameters[name], parameter.unit)}: {parameter.meaning}"
-        for name, parameter in layer_parameters().items()
+        for name, parameter in slowdown_parameters().items()
         if profile.is_layered and is_listed.get(parameter.needs, True)
     ]
 

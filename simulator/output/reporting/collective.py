@@ -24,7 +24,7 @@ from rehearsal.simulator.prediction.collective_benchmark.result import (
 )
 from rehearsal.simulator.prediction.intervals.draw_range import describe_draws, label_draws
 from rehearsal.simulator.prediction.results.slow_cable import describe_switching_off
-from rehearsal.topologies.units import format_quantity
+from rehearsal.units import format_quantity
 
 
 def format_collective_report(result: CollectiveResult) -> str:

@@ -14,7 +14,7 @@ from rehearsal.simulator.prediction.results.message_stats import (
 )
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.simulator.prediction.runs.record import WorkerMessageStats
-from rehearsal.topologies.units import Bytes, Count, format_quantity
+from rehearsal.units import Bytes, Count, format_quantity
 
 _MAX_LINES = 8
 _SEND_LABELS = {"send F": "send forward", "send B": "send backward"}

@@ -42,7 +42,7 @@ from rehearsal.simulator.primitives.workload import (
     OverlappedMessage,
     Phase,
 )
-from rehearsal.topologies.units import Count, Ratio, Seconds, format_quantity
+from rehearsal.units import Count, Ratio, Seconds, format_quantity
 
 
 class _CitedFormula(NamedTuple):

@@ -7,8 +7,8 @@ from importlib import import_module
 from typing import Any
 
 from rehearsal.simulator.errors import MissingOptional
+from rehearsal.simulator.key_aliases import WrittenKey
 from rehearsal.simulator.output.reporting.text_encoding import format_csv
-from rehearsal.simulator.planning.tables.key_aliases import WrittenKey
 
 
 def to_data_frame(rows: list[dict[str, Any]]) -> Any:

@@ -29,7 +29,7 @@ from rehearsal.simulator.output.reporting.text_layout import format_labelled_row
 from rehearsal.simulator.output.reporting.workers import format_workers
 from rehearsal.simulator.planning.hardware.node_devices import has_equal_steps, has_mixed_devices
 from rehearsal.simulator.prediction.results.prediction import Prediction, list_node_hosts
-from rehearsal.topologies.units import format_memory
+from rehearsal.units import format_memory
 
 _NUM_CONTRIBUTIONS = 12
 

@@ -15,7 +15,7 @@ from rehearsal.simulator.prediction.assumptions.effects import iter_variants
 from rehearsal.simulator.prediction.assumptions.plan_defaults import iter_guesses
 from rehearsal.simulator.prediction.proposals import predict_proposal, resolve_proposal
 from rehearsal.simulator.prediction.results.prediction import Prediction
-from rehearsal.topologies.units import Seconds
+from rehearsal.units import Seconds
 
 _MAX_SETTING_LENGTH = 200  # characters; the plan has the whole text
 

@@ -10,7 +10,7 @@ from rehearsal.simulator.prediction.intervals.offload_range import (
 )
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
-from rehearsal.topologies.units import Ratio
+from rehearsal.units import Ratio
 
 
 def list_host_warnings(result: Prediction) -> list[str]:

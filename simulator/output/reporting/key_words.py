@@ -8,13 +8,13 @@ from collections.abc import Collection
 from functools import cache
 from pathlib import Path
 
+from rehearsal.parsing.name_matching import join_names
+from rehearsal.simulator.key_aliases import shortest_name
 from rehearsal.simulator.planning.parallelism_kinds import KIND_KEY, find_kind
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
-from rehearsal.simulator.planning.tables.key_aliases import shortest_name
 from rehearsal.simulator.planning.tables.section_registry import strip_array_indices
 from rehearsal.simulator.planning.variants import CLUSTER_SIZE_KEYS, GROUPS_KEY
-from rehearsal.topologies.name_matching import join_names
-from rehearsal.topologies.units import format_count
+from rehearsal.units import format_count
 
 _MAX_PLAIN_COUNT = 1e6  # so that token counts read as `300 B`
 

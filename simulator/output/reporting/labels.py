@@ -6,17 +6,17 @@ from collections.abc import Sequence
 from itertools import groupby
 from textwrap import shorten
 
+from rehearsal.parsing.toml_section import format_value
+from rehearsal.simulator.key_aliases import shortest_name
 from rehearsal.simulator.planning.hardware.node_devices import count_nodes_by_device
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
-from rehearsal.simulator.planning.tables.key_aliases import shortest_name
 from rehearsal.simulator.planning.tables.own_graphs import number_namesakes
 from rehearsal.simulator.prediction.results.step_breakdown import Breakdown
 from rehearsal.simulator.prediction.step.job import Job
 from rehearsal.simulator.primitives.workload import SimulatedRank
 from rehearsal.topologies.hardware import Device
-from rehearsal.topologies.toml_section import format_value
-from rehearsal.topologies.units import Seconds
+from rehearsal.units import Seconds
 
 MIN_VISIBLE_FRACTION = 5e-4
 """Plots and the HTML page omit components below this fraction of the total."""

@@ -31,7 +31,7 @@ from rehearsal.simulator.prediction.results.prediction import (
     get_resolved_plan,
     list_gpu_type_costs,
 )
-from rehearsal.topologies.units import format_dollars, format_memory, format_quantity
+from rehearsal.units import format_dollars, format_memory, format_quantity
 
 _MIN_CHANGE = 0.005  # of a time; less is shown as none
 

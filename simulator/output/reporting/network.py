@@ -30,7 +30,7 @@ from rehearsal.simulator.prediction.results.link_load import (
 from rehearsal.simulator.prediction.results.prediction import Prediction, get_link_load
 from rehearsal.topologies.graphs.cable_names import list_example_cables, list_vertex_names
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
-from rehearsal.topologies.units import Ratio, Seconds, format_quantity
+from rehearsal.units import Ratio, Seconds, format_quantity
 
 _MAX_LISTED_HOSTS = 16
 _MAX_APPROXIMATION_NOTES = 4

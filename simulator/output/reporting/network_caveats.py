@@ -8,12 +8,12 @@ from rehearsal.simulator.planning.tables.profile_networks import list_benchmarke
 from rehearsal.simulator.planning.tables.short_keys import BUS_BANDWIDTH_KEY
 from rehearsal.simulator.prediction.intervals.shared_fabric import may_be_tree_rate
 from rehearsal.simulator.pricing.transport import crosses_unmeasured_pcie
+from rehearsal.simulator.profiles.measured_networks import FollowedRate, RateOutcome
+from rehearsal.simulator.profiles.profile import Profile
+from rehearsal.simulator.profiles.profile_file import load_profile
 from rehearsal.topologies.bus_bandwidths import exceeds_line_rate
 from rehearsal.topologies.hardware import Cluster
-from rehearsal.topologies.measured_networks import FollowedRate, RateOutcome
-from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.profile_file import load_profile
-from rehearsal.topologies.units import Ratio, format_quantity
+from rehearsal.units import Ratio, format_quantity
 
 MIN_TCP_LEAD: Ratio = 1.02
 TCP_LEAD = "TCP's lead over RDMA on a long link rests on a model that no run has checked"

@@ -11,7 +11,7 @@ from rehearsal.simulator.planning.post_training.objectives import (
 from rehearsal.simulator.planning.post_training.role_plans import derive_role_plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.step.partitioning import partition_plan
-from rehearsal.topologies.units import format_memory
+from rehearsal.units import format_memory
 
 _LABELS = {
     "dpo": "DPO on pairs (a sample is two sequences)",

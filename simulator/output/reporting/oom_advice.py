@@ -15,7 +15,7 @@ from rehearsal.simulator.prediction.oom_remedies import Remedy, find_remedies
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.resolve import fits_in_memory
 from rehearsal.simulator.prediction.results.prediction import Prediction, get_memory_plan
-from rehearsal.topologies.units import format_memory
+from rehearsal.units import format_memory
 
 
 def format_oom_hint(plan: ResolvedPlan) -> str:

@@ -30,9 +30,9 @@ from rehearsal.simulator.prediction.unused_keys import find_unused_keys
 from rehearsal.simulator.pricing.collective_estimates import default_algorithm
 from rehearsal.simulator.pricing.link_calibration import get_bus_bandwidths
 from rehearsal.simulator.pricing.transport import host_limit
+from rehearsal.simulator.profiles.profile_file import find_unknown_profile_keys, load_profile
 from rehearsal.topologies import catalogue
-from rehearsal.topologies.profile_file import find_unknown_profile_keys, load_profile
-from rehearsal.topologies.units import format_quantity
+from rehearsal.units import format_quantity
 
 _MAX_NODES = 4096  # routing more nodes just for a note would be too slow
 _MAX_LISTED_KEYS = 8

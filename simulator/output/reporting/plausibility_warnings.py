@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from rehearsal.models.captured.unmodelled_kernels import find_unmodelled_kernels
 from rehearsal.models.operators import Split
 from rehearsal.models.transformer_layers.transformer_shape import UNFUSED_BACKENDS
+from rehearsal.parsing.toml_files import is_toml_path
 from rehearsal.simulator.lowering.data_parallel.sharding.fsdp_units import (
     count_stored_padding,
     describe_release_padding,
@@ -32,10 +33,9 @@ from rehearsal.simulator.prediction.results.prediction import (
 from rehearsal.simulator.pricing.link_calibration import nic_bandwidth
 from rehearsal.simulator.pricing.nccl.topology import nccl_generation
 from rehearsal.simulator.pricing.transport import crosses_unmeasured_pcie, node_bandwidth
+from rehearsal.simulator.profiles.profile import Profile
 from rehearsal.topologies.hardware import Cluster
-from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.toml_files import is_toml_path
-from rehearsal.topologies.units import Ratio, Seconds, format_quantity, parse_quantity
+from rehearsal.units import Ratio, Seconds, format_quantity, parse_quantity
 
 if TYPE_CHECKING:
     from rehearsal.simulator.prediction.collective_benchmark.result import CollectiveResult

@@ -30,7 +30,7 @@ from rehearsal.simulator.prediction.assumptions.topology_parameters import (
 )
 from rehearsal.simulator.prediction.results.phased_step import PHASE_LABELS
 from rehearsal.simulator.prediction.results.prediction import Prediction
-from rehearsal.topologies.units import Ratio, format_memory, format_quantity
+from rehearsal.units import Ratio, format_memory, format_quantity
 
 _BAR_WIDTH = 7
 _PARTIAL_BLOCKS = " ▏▎▍▌▋▊▉"

@@ -12,7 +12,7 @@ from rehearsal.simulator.output.reporting.table_formatting import align_columns
 from rehearsal.simulator.output.reporting.text_layout import format_labelled_rows
 from rehearsal.simulator.prediction.results.phased_step import PHASE_LABELS
 from rehearsal.simulator.prediction.rollout.micro_batches import get_padding
-from rehearsal.topologies.units import Ratio, Seconds, format_memory, format_quantity
+from rehearsal.units import Ratio, Seconds, format_memory, format_quantity
 
 if TYPE_CHECKING:
     from rehearsal.simulator.engines.rollout_schemes import SchemeRun

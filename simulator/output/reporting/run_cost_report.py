@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from rehearsal.simulator.output.reporting.labels import pluralize
 from rehearsal.simulator.output.reporting.text_layout import wrap_line
-from rehearsal.topologies.units import (
+from rehearsal.units import (
     Seconds,
     format_dollars,
     format_duration,

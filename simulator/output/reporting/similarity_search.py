@@ -13,7 +13,7 @@ from rehearsal.simulator.prediction.similarity_search.search_prediction import (
     SCAN_EFFICIENCY,
     SimilaritySearchResult,
 )
-from rehearsal.topologies.units import format_memory, format_quantity
+from rehearsal.units import format_memory, format_quantity
 
 
 def format_similarity_search_report(result: SimilaritySearchResult) -> str:

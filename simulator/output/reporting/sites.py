@@ -14,7 +14,7 @@ from rehearsal.simulator.prediction.results.message_stats import MessageStats
 from rehearsal.simulator.prediction.results.prediction import Prediction, get_site_traffic
 from rehearsal.simulator.prediction.results.site_traffic import SiteTraffic
 from rehearsal.simulator.primitives.workload import SERVER_PATTERNS
-from rehearsal.topologies.units import Ratio, format_quantity
+from rehearsal.units import Ratio, format_quantity
 
 _MIN_NAMED_FRACTION: Ratio = 0.01  # of the bytes between sites
 _MIN_EXPOSED_FRACTION: Ratio = 0.1  # of the step, for advice

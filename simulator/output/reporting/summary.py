@@ -99,10 +99,10 @@ from rehearsal.simulator.pricing.profile_layers import (
     takes_gh200_fit,
 )
 from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
-from rehearsal.topologies.calibrated_runs import CalibratedRuns
+from rehearsal.simulator.profiles.calibration_record import CalibratedRuns
+from rehearsal.simulator.profiles.slowdowns import default_parameter_values
 from rehearsal.topologies.hardware import Cluster
-from rehearsal.topologies.layers import default_parameter_values
-from rehearsal.topologies.units import (
+from rehearsal.units import (
     PerSecond,
     Ratio,
     format_dollars,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from math import floor, log10
 
-from rehearsal.topologies.units import PerSecond, Ratio, Seconds, format_quantity
+from rehearsal.units import PerSecond, Ratio, Seconds, format_quantity
 
 
 def align_columns(rows: Sequence[Sequence[str]], *, num_left: int) -> list[str]:

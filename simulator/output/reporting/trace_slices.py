@@ -13,7 +13,7 @@ from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-from rehearsal.topologies.units import Seconds, parse_quantity
+from rehearsal.units import Seconds, parse_quantity
 
 _NANOSECOND = parse_quantity("1 ns", "s")
 _NANOSECONDS_PER_MICROSECOND = round(parse_quantity("1 us", "s") / _NANOSECOND)

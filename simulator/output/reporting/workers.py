@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from rehearsal.simulator.output.reporting.labels import cluster_noun, pluralize
 from rehearsal.simulator.output.reporting.table_formatting import format_seconds
 from rehearsal.simulator.prediction.runs.gossip_graphs import spectral_gap
-from rehearsal.topologies.units import format_quantity
+from rehearsal.units import format_quantity
 
 if TYPE_CHECKING:
     from rehearsal.simulator.prediction.runs.record import RunRecord

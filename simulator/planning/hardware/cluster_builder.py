@@ -7,6 +7,7 @@ from functools import lru_cache
 from math import ceil, inf
 from typing import Any
 
+from rehearsal.parsing.toml_files import is_toml_path
 from rehearsal.simulator.planning.hardware.nvlink_domains import (
     GPUS_PER_TRAY,
     with_domains_as_nodes,
@@ -19,11 +20,10 @@ from rehearsal.simulator.planning.hardware.shm_transport import (
 from rehearsal.simulator.planning.hardware.topology_file import TopologyFile
 from rehearsal.simulator.planning.tables.cluster import ClusterSection, NetworkSection
 from rehearsal.simulator.planning.tables.reference_device import applies_to
+from rehearsal.simulator.profiles.device_file import load_device
 from rehearsal.topologies import catalogue
-from rehearsal.topologies.device_file import load_device
 from rehearsal.topologies.hardware import Cluster, Device, Link
-from rehearsal.topologies.toml_files import is_toml_path
-from rehearsal.topologies.units import parse_quantity
+from rehearsal.units import parse_quantity
 
 _MAX_GPUS_PER_HOST = 8
 _DEVICES_PER_RACK_HOST = GPUS_PER_TRAY  # a TPU host has as many chips

@@ -12,7 +12,7 @@ from rehearsal.simulator.planning.network.sites import one_site
 from rehearsal.simulator.planning.network.worker_layout import even_worker_layout
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.variants import list_fixed_sizes
-from rehearsal.topologies.units import format_exact_quantity
+from rehearsal.units import format_exact_quantity
 
 
 def merge_domains(plan: Plan) -> Plan | None:

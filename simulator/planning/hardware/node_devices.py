@@ -10,10 +10,10 @@ from rehearsal.simulator.planning.hardware.cluster_builder import build_cluster,
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.precision.low_precision import peak_flops
 from rehearsal.simulator.planning.tables.cluster import ClusterSection, StragglerSection
+from rehearsal.simulator.profiles.device_file import load_device
 from rehearsal.topologies import catalogue
-from rehearsal.topologies.device_file import load_device
 from rehearsal.topologies.hardware import Cluster, Device
-from rehearsal.topologies.units import FlopPerSecond, Ratio, format_exact_quantity
+from rehearsal.units import FlopPerSecond, Ratio, format_exact_quantity
 
 NOISELESS_OVERRIDES = {"cluster.jitter": None, "cluster.pauses": None}
 """Changes to a plan that make all of its steps equal."""

@@ -14,8 +14,8 @@ from math import ceil, gcd
 
 from rehearsal.simulator.planning.network.sites import list_site_nodes
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
+from rehearsal.simulator.profiles.device_file import load_device
 from rehearsal.topologies import catalogue
-from rehearsal.topologies.device_file import load_device
 
 GPUS_PER_TRAY = 4
 """GPUs of an NVL72 compute tray. A plan with larger nodes describes domains itself."""

@@ -20,10 +20,10 @@ from rehearsal.simulator.planning.hardware.shm_transport import (
     HOST_MEMORY_LINK_NAME,
     is_on_nvlink_board,
 )
+from rehearsal.simulator.profiles.kernel_rates.references import load_kernel_rates
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.hardware import Device, Link
-from rehearsal.topologies.kernel_rates.references import load_kernel_rates
-from rehearsal.topologies.units import Count, Ratio, parse_quantity
+from rehearsal.units import Count, Ratio, parse_quantity
 
 PCIE_KINDS = frozenset({"pcie", HOST_MEMORY_LINK_NAME})
 REFERENCE_GROUP_SIZE: Count = 8

@@ -12,7 +12,7 @@ from rehearsal.simulator.planning.hardware.node_devices import NodeKind, list_no
 from rehearsal.simulator.planning.lockstep import count_lockstep_replicas
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.primitives.mesh import ParallelDims
-from rehearsal.topologies.units import Ratio
+from rehearsal.units import Ratio
 
 KindShares = tuple[tuple[NodeKind, Ratio], ...]
 """The kinds of node that some ranks run on, each with its share of these ranks."""

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.hardware import Device, Link
-from rehearsal.topologies.units import Ratio, parse_quantity
+from rehearsal.units import Ratio, parse_quantity
 
 HOST_MEMORY_LINK_NAME = "host-memory"
 

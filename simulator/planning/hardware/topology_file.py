@@ -6,15 +6,15 @@ from itertools import combinations
 from math import isclose
 from typing import NamedTuple
 
+from rehearsal.simulator.profiles.device_file import load_device
 from rehearsal.topologies import catalogue
-from rehearsal.topologies.device_file import load_device
 from rehearsal.topologies.node_files.loader import load_node_topology
 from rehearsal.topologies.node_files.node_topology import (
     NodeFileError,
     NodeTopology,
     find_nvlink_groups,
 )
-from rehearsal.topologies.units import BytesPerSecond, Ratio
+from rehearsal.units import BytesPerSecond, Ratio
 
 # The NVLink generation of each architecture and the number of links per GPU.
 _NVLINK_BY_ARCHITECTURE = {

@@ -7,6 +7,7 @@ from dataclasses import replace
 from math import inf
 from typing import Any
 
+from rehearsal.parsing.toml_section import Section
 from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.planning.libraries.computed_defaults import (
     LibraryDefaults,
@@ -21,7 +22,6 @@ from rehearsal.simulator.planning.rules.sharding import has_effect_at_zero_stage
 from rehearsal.simulator.planning.tables.synchronization_schemes import SCHEME_KEYS, get_scheme_spec
 from rehearsal.simulator.planning.tables.training import TrainingSection
 from rehearsal.simulator.planning.text.toml_writer import toml_value
-from rehearsal.topologies.toml_section import Section
 
 _TRANSFORMER_KEY_PREFIXES = ("model.", "parallelism.recompute", "parallelism.sequence")
 """Prefixes of the keys that apply only to transformers."""

@@ -24,7 +24,7 @@ from rehearsal.simulator.planning.tables.value_types import (
     QuantizedGemms,
 )
 from rehearsal.simulator.planning.text.toml_writer import toml_value
-from rehearsal.topologies.moe_software import GraphedModule, GroupedGemm, MoeDispatcher
+from rehearsal.simulator.profiles.moe_software import GraphedModule, GroupedGemm, MoeDispatcher
 
 UNSUPPORTED = " does not support "
 """What separates the library from the feature in the problem of an issue."""

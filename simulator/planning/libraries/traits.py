@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 from rehearsal.models.kernel_work import MoePermutation
-from rehearsal.topologies.moe_software import GroupedGemm, MoeDispatcher, MoeRouter
+from rehearsal.simulator.profiles.moe_software import GroupedGemm, MoeDispatcher, MoeRouter
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -19,7 +19,7 @@ from rehearsal.models.attention_layers.state_space_scan import (
 from rehearsal.models.model import Model
 from rehearsal.simulator.planning.model_setup.model_customization import runs_transformers
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.topologies.device_file import load_device
+from rehearsal.simulator.profiles.device_file import load_device
 
 
 class KernelPackage(NamedTuple):

@@ -32,7 +32,7 @@ from rehearsal.simulator.planning.post_training.objectives import Role
 from rehearsal.simulator.planning.tables.model import ModelSection
 from rehearsal.simulator.planning.tables.parallelism import ParallelismSection
 from rehearsal.simulator.planning.tables.training import TrainingSection
-from rehearsal.topologies.device_file import load_device
+from rehearsal.simulator.profiles.device_file import load_device
 from rehearsal.topologies.hardware import FULL_PRECISIONS
 
 _Fusion = Literal[

@@ -21,9 +21,9 @@ from rehearsal.models.huggingface.quantization_config import (
     CheckpointFormat,
     read_checkpoint_format,
 )
+from rehearsal.parsing.text_files import FileTooLargeError, NotTextError, decode_text, read_bytes
 from rehearsal.simulator.planning.tables.model import ModelSection
-from rehearsal.topologies.text_files import FileTooLargeError, NotTextError, decode_text, read_bytes
-from rehearsal.topologies.units import parse_quantity
+from rehearsal.units import parse_quantity
 
 _MAX_CONFIG_SIZE = "1 MB"
 

@@ -10,8 +10,8 @@ from rehearsal.simulator.planning.hardware.nvlink_domains import nodes_per_domai
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.planning.tables.parallelism import ParallelismSection
 from rehearsal.simulator.planning.tables.training import TrainingSection
+from rehearsal.simulator.profiles.moe_software import DEEPEP_DISPATCHERS
 from rehearsal.topologies.catalogue import UnknownHardwareError
-from rehearsal.topologies.moe_software import DEEPEP_DISPATCHERS
 
 
 def with_moe_dispatcher(sections: dict[str, Any]) -> dict[str, Any]:

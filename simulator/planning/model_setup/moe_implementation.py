@@ -20,9 +20,8 @@ from rehearsal.simulator.planning.hardware.node_devices import (
 )
 from rehearsal.simulator.planning.model_setup.model_customization import stacks_experts
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.topologies.hardware import Cluster, Device
-from rehearsal.topologies.kernel_rates.references import with_architecture
-from rehearsal.topologies.moe_software import (
+from rehearsal.simulator.profiles.kernel_rates.references import with_architecture
+from rehearsal.simulator.profiles.moe_software import (
     DEEPEP_DISPATCHERS,
     GroupedGemm,
     GroupedGemmKernel,
@@ -30,6 +29,7 @@ from rehearsal.topologies.moe_software import (
     MoeRouter,
     MoeSoftware,
 )
+from rehearsal.topologies.hardware import Cluster, Device
 
 _PRECISIONS_WITHOUT_TORCH_KERNEL = frozenset({"fp16", "fp32", "tf32"})
 _MIN_SM100_GAIN = 8  # the bf16 peak over the fp32 peak is 30 on SM100, and at most 4 on SM120

@@ -12,7 +12,7 @@ from rehearsal.simulator.cost_models.collectives.algorithm_choice import (
 )
 from rehearsal.simulator.planning.network.sites import PlacedPlan
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
-from rehearsal.topologies.device_file import load_device
+from rehearsal.simulator.profiles.device_file import load_device
 
 ALGORITHM_KEY = "synchronization.algorithm"
 LIBRARY_CHOICES = frozenset({LIBRARY_ALGORITHM, LIBRARY_FASTEST_ALGORITHM})

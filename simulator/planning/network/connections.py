@@ -21,7 +21,7 @@ from rehearsal.simulator.planning.tables.cluster import ClusterSection, NetworkS
 from rehearsal.simulator.primitives.mesh import ParallelDims
 from rehearsal.simulator.primitives.workload import Axis
 from rehearsal.topologies.hardware import RDMA_KINDS, Cluster
-from rehearsal.topologies.units import Count
+from rehearsal.units import Count
 
 _COLLECTIVE_AXES: tuple[Axis, ...] = ("tensor", "context", "expert", "data")
 

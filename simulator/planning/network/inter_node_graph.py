@@ -8,6 +8,8 @@ from typing import Any
 
 import numpy as np
 
+from rehearsal.parsing.name_matching import closest_name
+from rehearsal.parsing.toml_section import format_value
 from rehearsal.simulator.planning.hardware.cluster_builder import build_cluster
 from rehearsal.simulator.planning.network.link_bandwidths import (
     LinkBandwidths,
@@ -25,9 +27,7 @@ from rehearsal.topologies.graphs.cable_names import list_vertex_names
 from rehearsal.topologies.graphs.network import GraphError, Network
 from rehearsal.topologies.graphs.network_file_loader import graph_to_network, read_edge_table
 from rehearsal.topologies.graphs.topology_registry import build_topology, get_network_parameters
-from rehearsal.topologies.name_matching import closest_name
-from rehearsal.topologies.toml_section import format_value
-from rehearsal.topologies.units import BytesPerSecond, Seconds
+from rehearsal.units import BytesPerSecond, Seconds
 
 RAIL_OPTIMIZED = "rail-optimized"
 

@@ -18,13 +18,13 @@ from rehearsal.simulator.planning.network.link_bandwidths import (
     fabric_bandwidth,
 )
 from rehearsal.simulator.planning.tables.cluster import ClusterSection, NodeSection
+from rehearsal.simulator.profiles.device_file import load_device
 from rehearsal.topologies import catalogue
-from rehearsal.topologies.device_file import load_device
 from rehearsal.topologies.graphs.node_from_file import NodeBandwidths, build_node_from_topology
 from rehearsal.topologies.graphs.node_graph import NodeGraph
 from rehearsal.topologies.graphs.topology_registry import build_node
 from rehearsal.topologies.node_files.node_topology import connected_components
-from rehearsal.topologies.units import BytesPerSecond
+from rehearsal.units import BytesPerSecond
 
 
 def build_intra_node_graph(

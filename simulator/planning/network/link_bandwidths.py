@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from rehearsal.simulator.planning.hardware.cluster_builder import build_cluster
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
-from rehearsal.topologies.units import BytesPerSecond
+from rehearsal.units import BytesPerSecond
 
 # The multiple of the NIC bandwidth that stands in for a missing intra-node fabric.
 _NO_FABRIC_BANDWIDTH_FACTOR = 1000.0

@@ -13,7 +13,7 @@ from math import ceil
 
 from rehearsal.simulator.primitives.mesh import GroupLayout
 from rehearsal.topologies.hardware import Cluster, Link
-from rehearsal.topologies.units import Count, parse_quantity
+from rehearsal.units import Count, parse_quantity
 
 CHANNELS_PER_NIC = 2
 """The fewest connections of a collective per NIC (NVIDIA/nccl#438)."""

@@ -20,9 +20,9 @@ from rehearsal.simulator.planning.network.inter_node_graph import RAIL_OPTIMIZED
 from rehearsal.simulator.planning.network.node_traffic import SizedPlan, estimate_node_traffic
 from rehearsal.simulator.planning.network.routed_graph import NodePlacement, build_routed_network
 from rehearsal.simulator.planning.network.sites import count_dedicated_servers, locate_sites
+from rehearsal.simulator.profiles.profile import Profile
 from rehearsal.topologies.graphs.host_placement import MAX_PLACED_HOSTS, find_best_hosts
 from rehearsal.topologies.graphs.site_network import SiteNetwork
-from rehearsal.topologies.profile import Profile
 
 
 def place_nodes(plan: SizedPlan, profile: Profile) -> NodePlacement:

@@ -25,7 +25,7 @@ from rehearsal.simulator.planning.tables.batch import BatchSection
 from rehearsal.simulator.planning.tables.rollout import RolloutSection
 from rehearsal.simulator.primitives.scheme_functions.function import SchemeFunction
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray
-from rehearsal.topologies.units import Count
+from rehearsal.units import Count
 
 _Sends = tuple[IntArray, IntArray, FloatArray | Count]
 """Sending nodes, receiving nodes and elements, which broadcast against each other."""

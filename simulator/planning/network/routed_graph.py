@@ -26,7 +26,7 @@ from rehearsal.topologies.cluster_graph import single_node_network
 from rehearsal.topologies.graphs.network import Network
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork, default_path_policy
 from rehearsal.topologies.graphs.site_network import SiteNetwork, connect_sites
-from rehearsal.topologies.units import Count
+from rehearsal.units import Count
 
 
 class NodePlacement(NamedTuple):

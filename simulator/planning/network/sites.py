@@ -16,8 +16,8 @@ from typing import Any, NamedTuple, Protocol
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.planning.tables.parallelism import ParallelismSection
 from rehearsal.simulator.planning.tables.synchronization import SynchronizationSection
-from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.units import BytesPerSecond, Seconds
+from rehearsal.simulator.profiles.profile import Profile
+from rehearsal.units import BytesPerSecond, Seconds
 
 
 class Sites(NamedTuple):

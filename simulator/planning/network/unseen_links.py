@@ -6,8 +6,8 @@ from rehearsal.simulator.cost_models.collectives.algorithm_choice import AUTO_AL
 from rehearsal.simulator.planning.network.auto_algorithm import has_fixed_algorithms
 from rehearsal.simulator.planning.network.sites import PlacedPlan, count_sites, locate_cluster_sites
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
-from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.units import Ratio, Seconds
+from rehearsal.simulator.profiles.profile import Profile
+from rehearsal.units import Ratio, Seconds
 
 _MIN_NOTED_RATIO: Ratio = 1.1
 _MIN_LONG_LATENCY: Seconds = 0.5e-3  # 100 km of fibre

@@ -14,9 +14,9 @@ from math import isclose
 from pathlib import Path
 from typing import NamedTuple
 
-from rehearsal.topologies.csv_reader import CsvError, is_summary_row, split_rows
-from rehearsal.topologies.text_files import decode_text, read_bytes
-from rehearsal.topologies.toml_section import format_value
+from rehearsal.parsing.csv_reader import CsvError, is_summary_row, split_rows
+from rehearsal.parsing.text_files import decode_text, read_bytes
+from rehearsal.parsing.toml_section import format_value
 
 _MAX_FILE_SIZE = "20 MB"
 _MAX_LENGTH = 1e9

@@ -16,7 +16,7 @@ binary point does not affect the time.
 from __future__ import annotations
 
 from rehearsal.simulator.planning.precision.low_precision import LOW_PRECISION_FORMATS
-from rehearsal.topologies.units import Bytes
+from rehearsal.units import Bytes
 
 GRAD_NORM_BYTES: Bytes = 4
 """The all-reduce of the gradient norm carries one fp32 value."""

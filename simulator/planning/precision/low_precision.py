@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from rehearsal.topologies.hardware import Device
-from rehearsal.topologies.units import Bytes, FlopPerSecond
+from rehearsal.units import Bytes, FlopPerSecond
 
 
 class LowPrecisionFormat(NamedTuple):

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+from rehearsal.parsing.toml_section import format_value
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.network.sites import count_sites
 from rehearsal.simulator.planning.tables.cluster import BackgroundSection, ClusterSection
-from rehearsal.topologies.toml_section import format_value
-from rehearsal.topologies.units import Seconds, format_quantity
+from rehearsal.units import Seconds, format_quantity
 
 JobLoader = Callable[[str], ClusterSection]
 """Returns the cluster of the background job whose plan is at a path, or raises `PlanError`."""

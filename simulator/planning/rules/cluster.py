@@ -5,6 +5,15 @@ from __future__ import annotations
 from collections.abc import Iterator
 from math import gcd
 
+from rehearsal.parsing.name_matching import (
+    closest_catalogue_name,
+    closest_name,
+    format_choices,
+    hyphenate_name,
+)
+from rehearsal.parsing.toml_files import is_toml_path
+from rehearsal.parsing.toml_section import format_value
+from rehearsal.parsing.validation_errors import InvalidFileError
 from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.planning.hardware.cluster_builder import with_one_device
 from rehearsal.simulator.planning.hardware.nvlink_domains import has_nvlink, nodes_per_domain
@@ -22,19 +31,14 @@ from rehearsal.simulator.planning.text.toml_positions import (
     explain_syntax_error,
     split_key,
 )
+from rehearsal.simulator.profiles.device_file import DeviceTomlError, load_device
+from rehearsal.simulator.profiles.profile_file import (
+    UnknownProfileError,
+    load_profile,
+    profile_names,
+)
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.catalogue import UnknownHardwareError
-from rehearsal.topologies.device_file import DeviceTomlError, load_device
-from rehearsal.topologies.name_matching import (
-    closest_catalogue_name,
-    closest_name,
-    format_choices,
-    hyphenate_name,
-)
-from rehearsal.topologies.profile_file import UnknownProfileError, load_profile, profile_names
-from rehearsal.topologies.toml_files import is_toml_path
-from rehearsal.topologies.toml_section import format_value
-from rehearsal.topologies.validation_errors import InvalidFileError
 
 _GROUPS_KEY = "cluster.groups"
 _SITE_COUNT_KEY = "cluster.sites.count"

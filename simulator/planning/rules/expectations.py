@@ -7,7 +7,7 @@ from typing import Any
 
 from rehearsal.simulator.planning.tables.section_registry import ExpectSection
 from rehearsal.simulator.planning.tables.value_types import Threshold
-from rehearsal.topologies.units import format_quantity
+from rehearsal.units import format_quantity
 
 # The keys of `[expect]` that have another name in the result's JSON.
 _JSON_KEYS = {"step_time": "step_time_s", "memory_peak": "memory_peak_bytes"}

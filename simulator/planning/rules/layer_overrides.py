@@ -13,6 +13,8 @@ from math import gcd
 from rehearsal.models.attention_layers.flash_attention import FlashAttention
 from rehearsal.models.experts.moe import ExpertLinear
 from rehearsal.models.model import Layer, Model
+from rehearsal.parsing.name_matching import format_choices
+from rehearsal.parsing.toml_section import format_value
 from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.planning.model_setup.block_selection import (
     get_blocks_per_stage,
@@ -32,8 +34,6 @@ from rehearsal.simulator.planning.model_setup.replicated_layers import check_rep
 from rehearsal.simulator.planning.rules.parallel_sizes import NON_SELECTIVE_RECOMPUTE_MODES
 from rehearsal.simulator.planning.tables.batch import BatchSection
 from rehearsal.simulator.planning.tables.parallelism import LayerSection, ParallelismSection
-from rehearsal.topologies.name_matching import format_choices
-from rehearsal.topologies.toml_section import format_value
 
 _LAYERS_KEY = "parallelism.layers"
 

@@ -7,12 +7,12 @@ from collections.abc import Iterator
 from rehearsal.models import catalogue as model_catalogue
 from rehearsal.models.built_in.hf_model_ids import is_repository_id
 from rehearsal.models.model import Model
+from rehearsal.parsing.name_matching import closest_catalogue_name, format_choices
+from rehearsal.parsing.toml_section import format_value
 from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.planning.model_setup.model_builder import build_model
 from rehearsal.simulator.planning.tables.batch import BatchSection
 from rehearsal.simulator.planning.tables.model import ModelSection
-from rehearsal.topologies.name_matching import closest_catalogue_name, format_choices
-from rehearsal.topologies.toml_section import format_value
 
 _OTHER_MODELS_HINT = (
     "`simulate list models`; for any other model, use its Hugging Face repository id"

@@ -14,6 +14,7 @@ from math import ceil
 from pathlib import Path
 from typing import Any
 
+from rehearsal.parsing.toml_section import format_value
 from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.planning.network.kept_graph import describe_kept_graph
 from rehearsal.simulator.planning.network.sites import count_sites, list_site_clusters
@@ -34,7 +35,6 @@ from rehearsal.simulator.planning.network.topology_defaults import (
 )
 from rehearsal.simulator.planning.tables.cluster import ClusterSection, NetworkSection
 from rehearsal.simulator.planning.tables.own_graphs import OwnGraph
-from rehearsal.topologies.toml_section import format_value
 
 _SECTION_KEY = "cluster.network"
 _TOO_LARGE_HINT = 'use a smaller graph, or topology = "switch", which needs no graph'

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from inspect import Parameter
 from pathlib import Path
 
+from rehearsal.parsing.toml_section import format_value
 from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.planning.hardware.topology_file import TopologyFile
 from rehearsal.simulator.planning.rules.network import issue_from_error
@@ -16,7 +17,6 @@ from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.catalogue import UnknownHardwareError
 from rehearsal.topologies.node_files.node_topology import NodeFileError
-from rehearsal.topologies.toml_section import format_value
 
 _SECTION_KEY = "cluster.node"
 _TOPOLOGY_KEY = f"{_SECTION_KEY}.topology"

@@ -12,7 +12,7 @@ from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.planning.tables.measured_times import StageTimesSection
 from rehearsal.simulator.planning.tables.parallelism import ParallelismSection
 from rehearsal.simulator.planning.tables.synchronization import SynchronizationSection
-from rehearsal.topologies.device_file import load_device
+from rehearsal.simulator.profiles.device_file import load_device
 
 _SCHEME_KEY = "synchronization.scheme"
 _SERVER_DEVICE_KEY = "synchronization.server_device"

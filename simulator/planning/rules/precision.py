@@ -12,8 +12,8 @@ from rehearsal.simulator.planning.precision.low_precision import (
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.planning.tables.model import ModelSection
 from rehearsal.simulator.planning.tables.training import TrainingSection
+from rehearsal.simulator.profiles.device_file import load_device
 from rehearsal.topologies.catalogue import UnknownHardwareError
-from rehearsal.topologies.device_file import load_device
 
 _FIXED_POINT_BITS = {"fixed16": 16, "fixed8": 8}
 _ALL_PRECISIONS = ("fp32", "tf32", "fp16", "bf16", *LOW_PRECISION_FORMATS, *_FIXED_POINT_BITS)

@@ -9,6 +9,7 @@ from typing import Any
 from rehearsal.models.attention_layers.kv_cache import block_shapes
 from rehearsal.models.model import Model
 from rehearsal.models.transformer_layers.transformer_shape import TransformerShape
+from rehearsal.parsing.toml_section import format_value
 from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.planning.model_setup.model_builder import build_model
 from rehearsal.simulator.planning.network.sites import count_sites
@@ -23,7 +24,6 @@ from rehearsal.simulator.planning.rules.parallel_sizes import nearest_divisor, s
 from rehearsal.simulator.planning.tables.batch import BatchSection
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.planning.tables.rollout import RolloutSection
-from rehearsal.topologies.toml_section import format_value
 
 MAX_GENERATED_SAMPLES = 524_288  # per step; the length of each is drawn
 

@@ -10,12 +10,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
+from rehearsal.parsing.name_matching import join_names
+from rehearsal.parsing.toml_section import format_value
 from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.planning.tables.batch import BatchSection
 from rehearsal.simulator.planning.tables.parallelism import LayerSection, ParallelismSection
 from rehearsal.simulator.planning.tables.training import TrainingSection
-from rehearsal.topologies.name_matching import join_names
-from rehearsal.topologies.toml_section import format_value
 
 
 class _ZeroStageRequirement(NamedTuple):

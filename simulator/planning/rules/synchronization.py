@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from rehearsal.models.model import Model
+from rehearsal.parsing.name_matching import format_choices, join_names
 from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.planning.hardware.cluster_builder import build_cluster
@@ -22,7 +23,6 @@ from rehearsal.simulator.planning.tables.synchronization_schemes import (
     schemes_accepting,
 )
 from rehearsal.simulator.primitives.scheme_functions.function import SchemeFunction
-from rehearsal.topologies.name_matching import format_choices, join_names
 
 _SCHEME_KEY = "synchronization.scheme"
 _WORKERS_KEY = "synchronization.workers"

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
+from rehearsal.parsing.name_matching import format_choices
+from rehearsal.parsing.toml_section import Section, format_value
 from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.planning.all_size import check_all_size
@@ -90,9 +92,7 @@ from rehearsal.simulator.planning.tables.section import DERIVED
 from rehearsal.simulator.planning.tables.synchronization import SynchronizationSection
 from rehearsal.simulator.planning.tables.training import TrainingSection
 from rehearsal.simulator.planning.tables.value_types import MAX_DEVICES
-from rehearsal.topologies.name_matching import format_choices
 from rehearsal.topologies.price_and_carbon import region_names
-from rehearsal.topologies.toml_section import Section, format_value
 
 RUN_LENGTH_KEYS = ("tokens", "samples", "epochs", "steps")
 """The keys that set the length of a run. Exactly one is required."""

@@ -8,8 +8,8 @@ from rehearsal.models.model import Model, find_experts
 from rehearsal.simulator.planning.model_setup.moe_implementation import resolve_permutation
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.precision.dtype_sizes import dispatch_dtype_bytes
-from rehearsal.topologies.moe_software import DEEPEP_DISPATCHERS
-from rehearsal.topologies.units import Count, Ratio
+from rehearsal.simulator.profiles.moe_software import DEEPEP_DISPATCHERS
+from rehearsal.units import Count, Ratio
 
 
 def build_expert_shard_spec(plan: Plan, model: Model) -> ExpertShardSpec:

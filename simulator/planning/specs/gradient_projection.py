@@ -22,7 +22,7 @@ from rehearsal.models.fine_tuning.linear_module_names import get_linear_modules
 from rehearsal.models.model import Model
 from rehearsal.models.operators import Linear, Operator
 from rehearsal.models.parameter_shapes import operator_parameter_shapes
-from rehearsal.topologies.units import Count
+from rehearsal.units import Count
 
 
 class ProjectedMatrix(NamedTuple):

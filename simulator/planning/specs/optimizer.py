@@ -32,7 +32,7 @@ from rehearsal.simulator.planning.specs.gradient_projection import (
     GradientProjection,
     project_gradients,
 )
-from rehearsal.topologies.units import Bytes
+from rehearsal.units import Bytes
 
 _LBFGS_PASSES_PER_PAIR = 2 * (2 + 3)
 _LBFGS_FIXED_PASSES = 1 + 3 + 2 + 2 + 2

@@ -23,8 +23,8 @@ from typing import NamedTuple
 
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.value_types import OuterStepLocation
-from rehearsal.topologies.device_file import load_device
-from rehearsal.topologies.units import BytesPerSecond, Seconds
+from rehearsal.simulator.profiles.device_file import load_device
+from rehearsal.units import BytesPerSecond, Seconds
 
 HOST_ALL_REDUCE_RATE: BytesPerSecond = 1.7e9  # what a rank sends per second of Gloo's CPU time
 COORDINATOR_CALL_TIME: Seconds = 2e-3  # of a quorum or a commit, without the network's latency

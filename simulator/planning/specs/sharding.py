@@ -27,7 +27,7 @@ from rehearsal.simulator.planning.precision.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.precision.low_precision import peak_dtype_for
 from rehearsal.simulator.planning.tables.value_types import CAST_COMPRESSIONS
 from rehearsal.simulator.primitives.workload import Axis
-from rehearsal.topologies.units import Bytes
+from rehearsal.units import Bytes
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -6,9 +6,9 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
+from rehearsal.parsing.toml_section import Section
 from rehearsal.simulator.planning.tables.section import DERIVED, Dimension, remove_schema_default
 from rehearsal.simulator.planning.tables.value_types import MAX_DIMENSION
-from rehearsal.topologies.toml_section import Section
 
 
 class BatchSection(Section):

@@ -12,6 +12,7 @@ from typing import Annotated, Any, Literal, Self
 from pydantic import ConfigDict, Field, ModelWrapValidatorHandler, model_validator
 from typing_extensions import override
 
+from rehearsal.parsing.toml_section import InvalidValueError, Quantity, Section
 from rehearsal.simulator.planning.hardware.topology_file import TopologyFile, load_topology_file
 from rehearsal.simulator.planning.tables.network_value_types import (
     Cable,
@@ -45,14 +46,13 @@ from rehearsal.simulator.planning.tables.section import (
     remove_schema_default,
 )
 from rehearsal.simulator.planning.tables.value_types import MAX_AMOUNT, MAX_DEVICES
+from rehearsal.simulator.profiles.device_file import load_device
+from rehearsal.simulator.profiles.profile_aliases import ProfileName, resolve_profile_alias
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.bus_bandwidths import BusBandwidths, BusBandwidthsParser
 from rehearsal.topologies.catalogue import UnknownHardwareError
-from rehearsal.topologies.device_file import load_device
 from rehearsal.topologies.hardware import MAX_QUEUE_PAIRS, MAX_SOCKETS, Device
 from rehearsal.topologies.node_files.node_topology import NodeFileError
-from rehearsal.topologies.profile_aliases import ProfileName, resolve_profile_alias
-from rehearsal.topologies.toml_section import InvalidValueError, Quantity, Section
 
 _FALLBACK_LINK = "infiniband-hdr"  # to dedicated servers, if the device has no usual network
 _SITE_FABRIC_KEYS = frozenset({"ring_step", "bus_bandwidth"})

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.hardware import RDMA_KINDS, Device, Link
-from rehearsal.topologies.units import BytesPerSecond, parse_quantity
+from rehearsal.units import BytesPerSecond, parse_quantity
 
 # EDR InfiniBand, the slowest link of which a GPU system in the catalogue has several.
 _MIN_FABRIC_BANDWIDTH = parse_quantity("100 Gbit/s", "B/s")

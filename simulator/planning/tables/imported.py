@@ -7,8 +7,8 @@ from typing import Annotated, Any, Literal, NamedTuple
 from pydantic import Field
 from typing_extensions import override
 
-from rehearsal.simulator.planning.tables.key_aliases import canonical_key
-from rehearsal.topologies.toml_section import FieldCodec, InvalidValueError, Section, format_value
+from rehearsal.parsing.toml_section import FieldCodec, InvalidValueError, Section, format_value
+from rehearsal.simulator.key_aliases import canonical_key
 
 Transport = Literal["tcp", "efa"]
 _SCALAR_TYPES = (str, int, float, bool)

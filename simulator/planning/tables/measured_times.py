@@ -6,8 +6,8 @@ from typing import Annotated
 
 from pydantic import Field
 
+from rehearsal.parsing.toml_section import Quantity, Section
 from rehearsal.simulator.planning.tables.section import Dimension
-from rehearsal.topologies.toml_section import Quantity, Section
 
 Duration = Annotated[float, Quantity("s")]
 

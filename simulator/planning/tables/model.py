@@ -18,9 +18,9 @@ from rehearsal.models.fine_tuning.lora import (
 )
 from rehearsal.models.fine_tuning.quantization import WeightFormat
 from rehearsal.models.transformer_layers.transformer_shape import AttentionKind, LossPrecision, Task
+from rehearsal.parsing.toml_section import FieldCodec, InvalidValueError, Section, format_value
 from rehearsal.simulator.planning.tables.section import Dimension, DimensionOrZero
 from rehearsal.simulator.planning.tables.value_types import MAX_CAPACITY_FACTOR, MAX_LAYERS
-from rehearsal.topologies.toml_section import FieldCodec, InvalidValueError, Section, format_value
 
 _MAX_LORA_TARGETS = 100
 

@@ -7,7 +7,7 @@ from typing import Any, Literal
 
 from typing_extensions import override
 
-from rehearsal.topologies.toml_section import FieldCodec, InvalidValueError, format_value
+from rehearsal.parsing.toml_section import FieldCodec, InvalidValueError, format_value
 
 # Listed here so that a plan on a switch imports no graph modules. A test keeps the list in sync
 # with the generators.

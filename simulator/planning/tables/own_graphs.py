@@ -11,10 +11,10 @@ from typing import Any, get_args
 
 from typing_extensions import override
 
-from rehearsal.models.printable_text import replace_unprintable
+from rehearsal.parsing.printable_text import replace_unprintable
+from rehearsal.parsing.toml_section import OrParsed
 from rehearsal.simulator.planning.tables.network_value_types import Topology
 from rehearsal.simulator.planning.tables.value_types import NeighborGraph
-from rehearsal.topologies.toml_section import OrParsed
 
 GRAPH_KEYS = ("cluster.network.topology", "synchronization.neighbors")
 _BUILT_IN_NAMES = frozenset({*get_args(Topology), *get_args(NeighborGraph), "none"})

@@ -7,6 +7,7 @@ from typing import Annotated, Literal
 from pydantic import Field
 from typing_extensions import override
 
+from rehearsal.parsing.toml_section import InvalidValueError, OrParsed, Section, format_value
 from rehearsal.simulator.planning.tables.network_value_types import SiteAxis
 from rehearsal.simulator.planning.tables.section import (
     DERIVED,
@@ -30,7 +31,6 @@ from rehearsal.simulator.planning.tables.value_types import (
 )
 from rehearsal.simulator.primitives.mesh import ParallelDims
 from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
-from rehearsal.topologies.toml_section import InvalidValueError, OrParsed, Section, format_value
 
 _MAX_LAYER_RULES = 1000
 

@@ -5,22 +5,22 @@ from __future__ import annotations
 from collections.abc import Sequence
 from math import ceil
 
+from rehearsal.parsing.toml_files import is_toml_path
 from rehearsal.simulator.planning.current_profile import load_current_profile
 from rehearsal.simulator.planning.tables.default_nics import (
     count_common_nics,
     count_default_nics,
     is_gpu_fabric,
 )
+from rehearsal.simulator.profiles.device_file import load_device
+from rehearsal.simulator.profiles.measured_networks import MeasuredNetwork
+from rehearsal.simulator.profiles.profile import Profile
+from rehearsal.simulator.profiles.profile_file import UnknownProfileError
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.bus_bandwidths import TREE_GAIN
 from rehearsal.topologies.catalogue import UnknownHardwareError
-from rehearsal.topologies.device_file import load_device
 from rehearsal.topologies.hardware import Device, Link
-from rehearsal.topologies.measured_networks import MeasuredNetwork
-from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.profile_file import UnknownProfileError
-from rehearsal.topologies.toml_files import is_toml_path
-from rehearsal.topologies.units import BytesPerSecond, Count, parse_quantity
+from rehearsal.units import BytesPerSecond, Count, parse_quantity
 
 # Assumed. Nodes seldom have several NICs that are this slow, so such a link is taken as a what-if.
 _SINGLE_NIC_BANDWIDTH = parse_quantity("10 Gbit/s", "B/s")

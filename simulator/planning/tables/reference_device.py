@@ -8,12 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from rehearsal.parsing.toml_files import is_toml_path
 from rehearsal.simulator.planning.tables.profile_networks import load_user_profile
+from rehearsal.simulator.profiles.device_file import load_device
+from rehearsal.simulator.profiles.profile_file import load_profile, profile_names
 from rehearsal.topologies.catalogue import UnknownHardwareError
-from rehearsal.topologies.device_file import load_device
 from rehearsal.topologies.hardware import Device
-from rehearsal.topologies.profile_file import load_profile, profile_names
-from rehearsal.topologies.toml_files import is_toml_path
 
 _GENERIC_PROFILE = "generic"
 

@@ -7,9 +7,9 @@ from typing import Annotated, Literal
 from pydantic import Field
 
 from rehearsal.models.fine_tuning.quantization import WeightFormat
+from rehearsal.parsing.toml_section import Section
 from rehearsal.simulator.planning.tables.section import Dimension, PositiveCount
 from rehearsal.simulator.planning.tables.value_types import MAX_DEVICES
-from rehearsal.topologies.toml_section import Section
 
 MAX_STALENESS = 64
 _MAX_TOKENS = 16_777_216  # 2 ** 24

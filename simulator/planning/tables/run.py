@@ -7,17 +7,17 @@ from typing import Annotated, Any
 from pydantic import Field
 from typing_extensions import override
 
-from rehearsal.simulator.planning.tables.value_types import MAX_AMOUNT, MAX_LAYERS
-from rehearsal.topologies.catalogue import UnknownHardwareError
-from rehearsal.topologies.device_file import load_device
-from rehearsal.topologies.toml_section import (
+from rehearsal.parsing.toml_section import (
     FieldCodec,
     InvalidValueError,
     Quantity,
     Section,
     format_value,
 )
-from rehearsal.topologies.units import parse_quantity
+from rehearsal.simulator.planning.tables.value_types import MAX_AMOUNT, MAX_LAYERS
+from rehearsal.simulator.profiles.device_file import load_device
+from rehearsal.topologies.catalogue import UnknownHardwareError
+from rehearsal.units import parse_quantity
 
 _Amount = Annotated[float, Field(gt=0, le=MAX_AMOUNT)]
 _Fraction = Annotated[float, Field(ge=0, le=10)]

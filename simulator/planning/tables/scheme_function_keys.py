@@ -10,6 +10,7 @@ from typing import Any, get_args
 
 from typing_extensions import override
 
+from rehearsal.parsing.toml_section import FieldCodec, InvalidValueError, OrParsed, format_value
 from rehearsal.simulator.planning.tables.own_graphs import GRAPH_KEYS, number_namesakes, read_graph
 from rehearsal.simulator.planning.tables.synchronization_schemes import Scheme
 from rehearsal.simulator.primitives.scheme_functions.function import (
@@ -17,7 +18,6 @@ from rehearsal.simulator.primitives.scheme_functions.function import (
     SchemeFunction,
     supplied_names,
 )
-from rehearsal.topologies.toml_section import FieldCodec, InvalidValueError, OrParsed, format_value
 
 
 def to_scheme_function(value: object) -> SchemeFunction | None:

@@ -18,8 +18,8 @@ from pydantic import (
     model_validator,
 )
 
+from rehearsal.parsing.toml_section import Section
 from rehearsal.simulator.planning.tables.value_types import MAX_DEVICES, MAX_DIMENSION
-from rehearsal.topologies.toml_section import Section
 
 PositiveCount = Annotated[int, Field(ge=1, le=MAX_DEVICES)]
 Dimension = Annotated[int, Field(ge=1, le=MAX_DIMENSION)]

@@ -11,6 +11,7 @@ from typing import Annotated
 
 from pydantic import Field
 
+from rehearsal.parsing.toml_section import Quantity, Section
 from rehearsal.simulator.planning.tables.batch import BatchSection
 from rehearsal.simulator.planning.tables.cluster import (
     BackgroundSection,
@@ -35,7 +36,6 @@ from rehearsal.simulator.planning.tables.similarity_search import SimilaritySear
 from rehearsal.simulator.planning.tables.synchronization import SynchronizationSection
 from rehearsal.simulator.planning.tables.training import TrainingSection
 from rehearsal.simulator.planning.tables.value_types import MAX_LAYERS, Threshold, ThresholdParser
-from rehearsal.topologies.toml_section import Quantity, Section
 
 # MFU can exceed 1, because fast convolution algorithms skip FLOP that are counted.
 _MAX_MFU = 10.0

@@ -12,7 +12,7 @@ from collections.abc import Collection
 from typing import NamedTuple
 
 from rehearsal.simulator.errors import PlanError, PlanIssue
-from rehearsal.simulator.planning.tables.key_aliases import canonical_key, key_and_aliases
+from rehearsal.simulator.key_aliases import canonical_key, key_and_aliases
 from rehearsal.simulator.planning.tables.section_registry import (
     ARRAY_TABLES,
     SECTIONS,

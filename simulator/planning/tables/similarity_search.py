@@ -6,9 +6,9 @@ from typing import Annotated
 
 from pydantic import Field
 
+from rehearsal.parsing.toml_section import Quantity, Section
 from rehearsal.simulator.planning.tables.section import Dimension, PositiveCount
 from rehearsal.simulator.planning.tables.value_types import MAX_AMOUNT, MAX_LAYERS
-from rehearsal.topologies.toml_section import Quantity, Section
 
 _Count = Annotated[int, Field(ge=1, le=MAX_LAYERS)]
 

@@ -6,6 +6,7 @@ from typing import Annotated, Any
 
 from pydantic import Field
 
+from rehearsal.parsing.toml_section import Quantity, Section
 from rehearsal.simulator.planning.tables.network_value_types import RingOrder, RingOrderParser
 from rehearsal.simulator.planning.tables.own_graphs import OrOwnGraph
 from rehearsal.simulator.planning.tables.scheme_function_keys import ArgumentTable, OrFunction
@@ -31,7 +32,6 @@ from rehearsal.simulator.planning.tables.value_types import (
 )
 from rehearsal.simulator.primitives.compression.encoding import DEFAULT_SHARE
 from rehearsal.simulator.primitives.scheme_functions.function import SchemeFunction
-from rehearsal.topologies.toml_section import Quantity, Section
 
 _Steps = Annotated[int, Field(ge=1, le=MAX_LAYERS)]
 _MAX_GLOBAL_PERIOD = 1000  # every period is simulated

@@ -9,6 +9,7 @@ from pydantic import Field
 from typing_extensions import override
 
 from rehearsal.models.fine_tuning.objective_heads import EntropyBonus
+from rehearsal.parsing.toml_section import FieldCodec, InvalidValueError, Section, format_value
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES, TOOLS, resolve_traits
 from rehearsal.simulator.planning.libraries.traits import Traits
 from rehearsal.simulator.planning.precision.low_precision import high_precision_dtype
@@ -23,9 +24,8 @@ from rehearsal.simulator.planning.tables.value_types import (
     Precision,
     QuantizedGemms,
 )
-from rehearsal.topologies.layers import AttentionKernel
-from rehearsal.topologies.moe_software import GraphedModule, GroupedGemm, MoeDispatcher
-from rehearsal.topologies.toml_section import FieldCodec, InvalidValueError, Section, format_value
+from rehearsal.simulator.profiles.moe_software import GraphedModule, GroupedGemm, MoeDispatcher
+from rehearsal.simulator.profiles.slowdowns import AttentionKernel
 
 Objective = Literal["supervised", "dpo", "distillation", "grpo", "ppo"]
 if TYPE_CHECKING:  # type checkers cannot compute a Literal

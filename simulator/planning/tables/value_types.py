@@ -14,14 +14,14 @@ from typing import Any, Literal, get_args
 
 from typing_extensions import override
 
-from rehearsal.topologies.toml_section import (
+from rehearsal.parsing.toml_section import (
     FieldCodec,
     InvalidValueError,
     Quantity,
     format_value,
     parse_quantity_value,
 )
-from rehearsal.topologies.units import format_exact_quantity
+from rehearsal.units import format_exact_quantity
 
 Precision = Literal[
     "fp16", "bf16", "fp32", "tf32", "fp8", "fp8-block", "mxfp8", "nvfp4", "fixed16", "fixed8"

@@ -14,8 +14,9 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
+from rehearsal.parsing.name_matching import correct_typo
 from rehearsal.simulator.errors import PlanError, PlanIssue
-from rehearsal.simulator.planning.tables.key_aliases import WrittenKey, canonical_key
+from rehearsal.simulator.key_aliases import WrittenKey, canonical_key
 from rehearsal.simulator.planning.tables.scheme_function_keys import bind_functions
 from rehearsal.simulator.planning.tables.section_registry import SECTIONS
 from rehearsal.simulator.planning.tables.short_keys import (
@@ -33,7 +34,6 @@ from rehearsal.simulator.planning.tables.synchronization_schemes import (
 )
 from rehearsal.simulator.planning.text.overrides import Override
 from rehearsal.simulator.primitives.scheme_functions.function import SchemeFunction
-from rehearsal.topologies.name_matching import correct_typo
 
 _TABLE = "synchronization"
 _SCHEME_KEY = "synchronization.scheme"

@@ -8,11 +8,11 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Literal
 
+from rehearsal.parsing.name_matching import closest_name
+from rehearsal.parsing.text_files import NotTextError, decode_text
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.examples import find_example_plans
-from rehearsal.topologies.name_matching import closest_name
-from rehearsal.topologies.text_files import NotTextError, decode_text
-from rehearsal.topologies.units import parse_quantity
+from rehearsal.units import parse_quantity
 
 _MAX_SIZE_TEXT = "10 MB"
 _MAX_SIZE_BYTES = int(parse_quantity(_MAX_SIZE_TEXT, "B"))

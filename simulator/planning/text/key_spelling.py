@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 from rehearsal.simulator.errors import PlanIssue
-from rehearsal.simulator.planning.tables.key_aliases import (
+from rehearsal.simulator.key_aliases import (
     canonical_key,
     display_key,
 )

@@ -8,7 +8,9 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple, TypeAlias
 
+from rehearsal.parsing.toml_section import Section, format_value
 from rehearsal.simulator.errors import PlanError, PlanIssue
+from rehearsal.simulator.key_aliases import WrittenKey, display_key, resolve_value
 from rehearsal.simulator.planning.parallelism_kinds import (
     KIND_KEY,
     find_kind,
@@ -16,7 +18,6 @@ from rehearsal.simulator.planning.parallelism_kinds import (
     replace_layout,
     unknown_kind_issue,
 )
-from rehearsal.simulator.planning.tables.key_aliases import WrittenKey, display_key, resolve_value
 from rehearsal.simulator.planning.tables.scheme_function_keys import bind_functions
 from rehearsal.simulator.planning.tables.section_registry import ARRAY_TABLES
 from rehearsal.simulator.planning.tables.short_keys import (
@@ -30,7 +31,6 @@ from rehearsal.simulator.planning.tables.short_keys import (
 from rehearsal.simulator.planning.text.builtin_types import to_builtin_types
 from rehearsal.simulator.planning.text.size_overrides import follow_size_overrides
 from rehearsal.simulator.planning.text.toml_writer import to_written_tables, toml_value
-from rehearsal.topologies.toml_section import Section, format_value
 
 Overrides: TypeAlias = Mapping[str, Any] | Iterable[str]
 """Values by key, or `KEY=VALUE` strings as for `--set`."""

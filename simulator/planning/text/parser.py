@@ -13,11 +13,13 @@ from typing import Any, NamedTuple
 from pydantic import ValidationError
 
 from rehearsal.models import catalogue as model_catalogue
-from rehearsal.models.integer_parsing import coerce_integer
-from rehearsal.models.printable_text import replace_unprintable
+from rehearsal.parsing.integer_parsing import coerce_integer
+from rehearsal.parsing.name_matching import match_name
+from rehearsal.parsing.printable_text import replace_unprintable
+from rehearsal.parsing.toml_section import format_value
 from rehearsal.simulator.errors import PlanError, PlanIssue
+from rehearsal.simulator.key_aliases import canonical_key, key_and_aliases
 from rehearsal.simulator.planning.guesses import update_guesses
-from rehearsal.simulator.planning.tables.key_aliases import canonical_key, key_and_aliases
 from rehearsal.simulator.planning.tables.section_registry import SECTIONS, TEXT_KEYS, table_keys
 from rehearsal.simulator.planning.text.file_reader import (
     detect_other_file_type,
@@ -48,8 +50,6 @@ from rehearsal.simulator.planning.text.validation_messages import (
     missing_key_issue,
     not_a_table_issue,
 )
-from rehearsal.topologies.name_matching import match_name
-from rehearsal.topologies.toml_section import format_value
 
 _TOP_LEVEL_KEYS = frozenset(table_keys(""))
 

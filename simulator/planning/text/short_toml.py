@@ -10,7 +10,7 @@ from typing_extensions import override
 
 from rehearsal.simulator.planning.tables.section_registry import TEXT_KEYS
 from rehearsal.simulator.planning.text.toml_writer import to_toml
-from rehearsal.topologies.units import parse_quantity
+from rehearsal.units import parse_quantity
 
 _EXACT_QUANTITY = re.compile(r"(\d+\.\d+|[\d.]+e[+-]\d+) (s|B|B/s|W)")
 _UNITS = {

@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from functools import cache
 
+from rehearsal.simulator.key_aliases import ALIASES
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES, TOOLS
-from rehearsal.simulator.planning.tables.key_aliases import ALIASES
 
 KEY_SYNONYMS: dict[str, tuple[str, ...]] = {
     "model.layers": ("n_layers", "n_layer", "depth", "num_blocks", "n_blocks"),

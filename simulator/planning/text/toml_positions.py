@@ -6,8 +6,8 @@ import re
 from collections.abc import Callable
 from typing import Any
 
+from rehearsal.parsing.toml_section import format_value
 from rehearsal.simulator.errors import PlanIssue
-from rehearsal.topologies.toml_section import format_value
 
 Position = tuple[int, int]
 KeyPath = tuple[str | int, ...]

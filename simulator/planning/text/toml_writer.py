@@ -12,7 +12,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from rehearsal.models.printable_text import replace_unprintable
+from rehearsal.parsing.printable_text import replace_unprintable
 from rehearsal.simulator.planning.tables.own_graphs import OwnGraph
 
 

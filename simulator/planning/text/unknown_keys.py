@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from rehearsal.parsing.name_matching import correct_typo, format_choices
+from rehearsal.parsing.toml_section import format_value
 from rehearsal.simulator.errors import PlanIssue
-from rehearsal.simulator.planning.tables.key_aliases import ALIASES, canonical_key, key_and_aliases
+from rehearsal.simulator.key_aliases import ALIASES, canonical_key, key_and_aliases
 from rehearsal.simulator.planning.tables.section_registry import (
     ARRAY_TABLES,
     SECTIONS,
@@ -13,8 +15,6 @@ from rehearsal.simulator.planning.tables.section_registry import (
 )
 from rehearsal.simulator.planning.text.synonyms import advice_for_option, key_for_synonym
 from rehearsal.simulator.planning.text.toml_positions import split_key
-from rehearsal.topologies.name_matching import correct_typo, format_choices
-from rehearsal.topologies.toml_section import format_value
 
 _MIN_NAME_LENGTH = 4  # shorter names resemble too many keys
 

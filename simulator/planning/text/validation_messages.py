@@ -9,6 +9,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, get_args
 
+from rehearsal.parsing.name_matching import MAX_LISTED_CHOICES, format_choices
+from rehearsal.parsing.toml_section import format_value
+from rehearsal.parsing.validation_errors import explain_error
 from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.planning.tables.section_registry import (
     ARRAY_TABLES,
@@ -23,9 +26,6 @@ from rehearsal.simulator.planning.text.unknown_keys import (
     join_key,
     unknown_key_issue,
 )
-from rehearsal.topologies.name_matching import MAX_LISTED_CHOICES, format_choices
-from rehearsal.topologies.toml_section import format_value
-from rehearsal.topologies.validation_errors import explain_error
 
 if TYPE_CHECKING:
     from pydantic import ValidationError

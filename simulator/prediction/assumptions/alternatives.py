@@ -47,11 +47,11 @@ from rehearsal.simulator.prediction.assumptions.transport_limits import (
 )
 from rehearsal.simulator.pricing.attention_choice import calls_sdpa, has_kernel_limits
 from rehearsal.simulator.pricing.transport import NCCL_DEFAULT_WINDOW
+from rehearsal.simulator.profiles.device_file import load_device
+from rehearsal.simulator.profiles.kernel_rates.attention import attention_kernels
 from rehearsal.topologies import catalogue, price_and_carbon
-from rehearsal.topologies.device_file import load_device
 from rehearsal.topologies.hardware import RDMA_KINDS
-from rehearsal.topologies.kernel_rates.attention import attention_kernels
-from rehearsal.topologies.units import format_exact_quantity, format_memory, format_quantity
+from rehearsal.units import format_exact_quantity, format_memory, format_quantity
 
 _FLAGS = frozenset(
     {

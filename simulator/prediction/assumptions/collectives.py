@@ -11,7 +11,7 @@ from rehearsal.simulator.prediction.assumptions.alternatives import iter_link_al
 from rehearsal.simulator.prediction.assumptions.record import Assumption
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
-from rehearsal.topologies.units import Seconds
+from rehearsal.units import Seconds
 
 
 def add_collective_effects(

@@ -48,7 +48,7 @@ from rehearsal.simulator.prediction.results.prediction import (
 from rehearsal.simulator.prediction.verdict import find_verdict
 from rehearsal.simulator.process.garbage_collection import gc_disabled
 from rehearsal.simulator.process.progress import show_elapsed_time
-from rehearsal.topologies.units import Ratio
+from rehearsal.units import Ratio
 
 NUM_LEADING = 3
 _MIN_LEADING_EFFECT: Ratio = 0.02

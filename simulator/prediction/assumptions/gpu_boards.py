@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+from rehearsal.parsing.toml_files import is_toml_path
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
+from rehearsal.simulator.profiles.device_file import load_device
 from rehearsal.topologies import catalogue
-from rehearsal.topologies.device_file import load_device
-from rehearsal.topologies.toml_files import is_toml_path
 
 _SXM_WORDS = ("sxm", "hgx", "dgx", "nvlink")
 _CARD_WORDS = ("pcie", "nvl")  # the H200's only card is called NVL

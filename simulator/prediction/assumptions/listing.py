@@ -62,7 +62,7 @@ from rehearsal.simulator.pricing.attention_choice import (
 )
 from rehearsal.simulator.pricing.nccl.topology import name_collective_library
 from rehearsal.topologies import catalogue
-from rehearsal.topologies.units import format_quantity
+from rehearsal.units import format_quantity
 
 COMPRESSION_KEY = "synchronization.compression"
 _Default = tuple[str, object, str]

@@ -19,7 +19,7 @@ from rehearsal.simulator.planning.tables.imported import Guess
 from rehearsal.simulator.planning.text.toml_writer import toml_comment
 from rehearsal.simulator.prediction.assumptions.record import Assumption, format_settings
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
-from rehearsal.topologies.units import format_quantity
+from rehearsal.units import format_quantity
 
 _MEAN_LENGTH_KEY = "batch.mean_length"
 

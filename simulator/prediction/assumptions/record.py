@@ -6,10 +6,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Literal
 
+from rehearsal.simulator.key_aliases import display_key
 from rehearsal.simulator.memory.oom_risk import FitVerdict
-from rehearsal.simulator.planning.tables.key_aliases import display_key
 from rehearsal.simulator.planning.text.toml_writer import toml_value
-from rehearsal.topologies.units import Bytes, Ratio, Seconds
+from rehearsal.units import Bytes, Ratio, Seconds
 
 Origin = Literal["guess", "automatic", "hardware", "library", "calibration", "default"]
 

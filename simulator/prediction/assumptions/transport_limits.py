@@ -26,7 +26,7 @@ from rehearsal.simulator.pricing.transport import (
     host_limit,
 )
 from rehearsal.topologies.hardware import RDMA_KINDS
-from rehearsal.topologies.units import (
+from rehearsal.units import (
     BytesPerSecond,
     Ratio,
     Seconds,

@@ -19,7 +19,7 @@ from math import ceil, expm1, inf, isinf, sqrt
 from random import Random
 from typing import NamedTuple
 
-from rehearsal.topologies.units import Count, Ratio, Seconds
+from rehearsal.units import Count, Ratio, Seconds
 
 _MAX_SAMPLED_FAILURES = 5_000  # the rest of a run is extrapolated
 

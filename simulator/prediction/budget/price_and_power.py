@@ -13,9 +13,9 @@ from rehearsal.simulator.planning.hardware.node_devices import (
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.tables.run import RunSection
+from rehearsal.simulator.profiles.device_file import load_device
 from rehearsal.topologies import price_and_carbon
-from rehearsal.topologies.device_file import load_device
-from rehearsal.topologies.units import Ratio, Watts
+from rehearsal.units import Ratio, Watts
 
 _CPU_HOST_PRICE_RATIO: Ratio = 1 / 8
 """Price of a CPU-only host relative to a GPU node with the same NICs.

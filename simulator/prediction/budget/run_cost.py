@@ -36,7 +36,7 @@ from rehearsal.simulator.prediction.budget.price_and_power import (
 )
 from rehearsal.simulator.prediction.rollout.lengths import count_rl_steps
 from rehearsal.topologies import price_and_carbon
-from rehearsal.topologies.units import (
+from rehearsal.units import (
     Bytes,
     Count,
     Joules,

@@ -38,8 +38,8 @@ from rehearsal.simulator.pricing.group_placement import CommGroup, build_axis_gr
 from rehearsal.simulator.pricing.transport import connection_bandwidth
 from rehearsal.simulator.primitives.mesh import ParallelDims
 from rehearsal.simulator.primitives.workload import Message
-from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.units import Bytes, Count, Seconds
+from rehearsal.simulator.profiles.profile import Profile
+from rehearsal.units import Bytes, Count, Seconds
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

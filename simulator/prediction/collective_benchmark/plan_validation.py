@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import get_args
 
+from rehearsal.parsing.name_matching import format_choices
+from rehearsal.parsing.toml_section import format_value
 from rehearsal.simulator.cost_models.collectives.algorithm import CollectivePattern
 from rehearsal.simulator.cost_models.collectives.algorithm_choice import UNNAMED_ALGORITHMS
 from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
@@ -18,8 +20,6 @@ from rehearsal.simulator.planning.tables.section_registry import CollectiveSecti
 from rehearsal.simulator.pricing.collective_estimates import find_algorithms
 from rehearsal.simulator.pricing.link_calibration import get_protocol_fits
 from rehearsal.simulator.pricing.measured_rates import load_cluster_profile
-from rehearsal.topologies.name_matching import format_choices
-from rehearsal.topologies.toml_section import format_value
 
 _SEPARATOR = "+"
 

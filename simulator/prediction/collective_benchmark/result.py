@@ -42,8 +42,8 @@ from rehearsal.simulator.prediction.results.slow_cable import SlowCable, find_sl
 from rehearsal.simulator.pricing.measured_rates import load_cluster_profile
 from rehearsal.simulator.pricing.profile_layers import with_measured_links
 from rehearsal.simulator.primitives.mesh import GroupLayout
-from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.units import BytesPerSecond, Count, Ratio, Seconds
+from rehearsal.simulator.profiles.profile import Profile
+from rehearsal.units import BytesPerSecond, Count, Ratio, Seconds
 
 if TYPE_CHECKING:
     from rehearsal.simulator.prediction.collective_benchmark.topology_prediction import (

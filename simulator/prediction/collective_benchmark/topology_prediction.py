@@ -50,9 +50,9 @@ from rehearsal.simulator.prediction.results.link_load import (
 )
 from rehearsal.simulator.prediction.simulation_cost import check_routing_cost
 from rehearsal.simulator.primitives.workload import Message
+from rehearsal.simulator.profiles.profile import Profile
 from rehearsal.topologies.graphs import GraphError
-from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.units import Seconds
+from rehearsal.units import Seconds
 
 
 class CollectiveLinkLoad(LinkLoad):

@@ -13,10 +13,10 @@ from operator import mul
 
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.pricing.measured_workloads import workload_settings, workload_sizes
-from rehearsal.topologies.calibrated_runs import CalibratedRun, CalibratedRuns
+from rehearsal.simulator.profiles.calibration_record import CalibratedRun, CalibratedRuns
+from rehearsal.simulator.profiles.profile import Profile
 from rehearsal.topologies.hardware import Device
-from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.units import Ratio
+from rehearsal.units import Ratio
 
 MIN_MEASURED_SHARE: Ratio = 0.25
 """The share of a plan's nodes that a measurement must span to show their fabric."""

@@ -17,7 +17,7 @@ from rehearsal.simulator.planning.network.sites import one_site
 from rehearsal.simulator.planning.network.topology_defaults import resolve_topology_parameters
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.prediction.intervals.published import Interval, add_spread
-from rehearsal.topologies.units import Ratio, Seconds, format_quantity
+from rehearsal.units import Ratio, Seconds, format_quantity
 
 
 def choose_cluster_draws(cluster: ClusterSection) -> Draws:

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from rehearsal.topologies.units import Ratio
+from rehearsal.units import Ratio
 
 FIRST_SCORES_FILE = Path(__file__).with_name("first_scores.toml")
 

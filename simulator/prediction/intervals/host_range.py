@@ -24,10 +24,10 @@ from rehearsal.simulator.prediction.results.step_breakdown import Breakdown
 from rehearsal.simulator.pricing.link_calibration import nic_bandwidth
 from rehearsal.simulator.pricing.omni_path import find_line_rate_ratio
 from rehearsal.simulator.pricing.transport import crosses_unmeasured_pcie
+from rehearsal.simulator.profiles.measured_networks import MeasuredNetwork
+from rehearsal.simulator.profiles.profile import Profile
 from rehearsal.topologies.hardware import RDMA_KINDS, Cluster, Link
-from rehearsal.topologies.measured_networks import MeasuredNetwork
-from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.units import BytesPerSecond, Ratio, Seconds, parse_quantity
+from rehearsal.units import BytesPerSecond, Ratio, Seconds, parse_quantity
 
 HostRange = tuple[Ratio, Ratio]
 """A time on a fast and on a slow host, relative to a typical one."""

@@ -20,9 +20,9 @@ from rehearsal.simulator.prediction.intervals.workload_categories import (
     has_workload_category,
 )
 from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
+from rehearsal.simulator.profiles.profile import Profile
 from rehearsal.topologies.hardware import RDMA_KINDS, Cluster
-from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.units import Count
+from rehearsal.units import Count
 
 IntervalKind = Literal[
     Regime,

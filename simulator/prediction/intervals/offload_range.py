@@ -28,9 +28,9 @@ from rehearsal.simulator.prediction.results.step_breakdown import Breakdown
 from rehearsal.simulator.prediction.rollout.record import RolloutRecord
 from rehearsal.simulator.pricing.host_rates import OPTIMIZER_EFFICIENCY
 from rehearsal.simulator.pricing.measured_workloads import workload_settings
-from rehearsal.topologies.calibrated_runs import CalibratedRun
-from rehearsal.topologies.profile_file import default_host_fit
-from rehearsal.topologies.units import Ratio, Seconds
+from rehearsal.simulator.profiles.calibration_record import CalibratedRun
+from rehearsal.simulator.profiles.profile_file import default_host_fit
+from rehearsal.units import Ratio, Seconds
 
 MIN_NOTED_SLOWDOWN: Ratio = 1.1
 """The slowdown on a slow host from which reports mention it; less hardly moves an interval."""

@@ -44,7 +44,7 @@ from rehearsal.simulator.prediction.intervals.workload_categories import (
     weigh_launch_bound,
 )
 from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
-from rehearsal.topologies.units import Ratio, Seconds
+from rehearsal.units import Ratio, Seconds
 
 if TYPE_CHECKING:
     from rehearsal.simulator.prediction.results.step_breakdown import Breakdown

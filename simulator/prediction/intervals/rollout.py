@@ -20,8 +20,8 @@ from rehearsal.simulator.prediction.intervals.published import Interval, compose
 from rehearsal.simulator.prediction.results.prediction import RolloutPrediction
 from rehearsal.simulator.prediction.rollout.record import RolloutRecord
 from rehearsal.simulator.pricing.omni_path import find_line_rate_ratio, has_unmeasured_omni_path
-from rehearsal.topologies.calibrated_runs import CalibratedRun
-from rehearsal.topologies.units import Ratio
+from rehearsal.simulator.profiles.calibration_record import CalibratedRun
+from rehearsal.units import Ratio
 
 _BOUNDS: tuple[Ratio, Ratio] = (-0.38, 0.7)
 """The published runs took 0.73 to 1.41 times the prediction. The interval is 1.5 times as wide on

@@ -11,7 +11,7 @@ from rehearsal.simulator.planning.specs.expert_shard import (
 )
 from rehearsal.simulator.prediction.intervals.host_range import NO_RANGE
 from rehearsal.simulator.prediction.intervals.sensitivity import step_time_with_profile
-from rehearsal.topologies.units import Ratio
+from rehearsal.units import Ratio
 
 _SPREAD_FACTORS: tuple[Ratio, Ratio] = (0.5, 1.5)
 """On the spread of the experts' loads. Measured routers have 0.35 to 1.2 times the usual one, and

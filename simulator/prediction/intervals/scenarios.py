@@ -23,9 +23,13 @@ from rehearsal.simulator.prediction.intervals.sensitivity import (
 )
 from rehearsal.simulator.pricing.measured_workloads import workload_factors
 from rehearsal.simulator.primitives.threshold_solver import find_root
-from rehearsal.topologies.calibrated_runs import CalibratedRuns
-from rehearsal.topologies.layers import ParameterValues, default_parameter_values, layer_parameters
-from rehearsal.topologies.units import Ratio
+from rehearsal.simulator.profiles.calibration_record import CalibratedRuns
+from rehearsal.simulator.profiles.slowdowns import (
+    ParameterValues,
+    default_parameter_values,
+    slowdown_parameters,
+)
+from rehearsal.units import Ratio
 
 _TAIL_PROBABILITY = 0.05  # on each side of a 90 % interval
 _TAIL_Z_SCORE = 1.645
@@ -84,7 +88,7 @@ def calibrated_bounds(
 
 def _linear_shift(factors: ParameterValues, sensitivities: Mapping[str, Ratio]) -> Ratio | None:
     """Return the first-order change in log step time, or None if a factor is too far from 1."""
-    z_scores = {name: log(factors[name]) / layer_parameters()[name].between for name in factors}
+    z_scores = {name: log(factors[name]) / slowdown_parameters()[name].between for name in factors}
     if any(abs(z_score) > _MAX_LINEAR_Z_SCORE for z_score in z_scores.values()):
         return None
     return sum(sensitivities.get(name, 0.0) * z_scores[name] for name in z_scores)

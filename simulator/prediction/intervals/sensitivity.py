@@ -18,10 +18,14 @@ from rehearsal.simulator.prediction.results.data_loading import data_loader_wait
 from rehearsal.simulator.prediction.step.partitioning import partition_plan
 from rehearsal.simulator.prediction.step.steady_state import analytical_step_time
 from rehearsal.simulator.pricing.profile_layers import PROFILE_FIELDS_BY_PARAMETER
+from rehearsal.simulator.profiles.profile import Profile
+from rehearsal.simulator.profiles.slowdowns import (
+    ParameterValues,
+    default_parameter_values,
+    slowdown_parameters,
+)
 from rehearsal.topologies.hardware import RDMA_KINDS, Cluster, Link
-from rehearsal.topologies.layers import ParameterValues, default_parameter_values, layer_parameters
-from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.units import Ratio, Seconds
+from rehearsal.units import Ratio, Seconds
 
 _PARAMETER_BY_LINK_KIND = {"nvlink": "site.nvlink", "tcp": "site.tcp"} | dict.fromkeys(
     RDMA_KINDS, "site.network"
@@ -88,7 +92,7 @@ def compute_sensitivities(
     """
     profile = profile_with_parameters(plan, values)
     names = relevant_parameters(plan, profile)
-    factors = {name: exp(layer_parameters()[name].between) for name in names}
+    factors = {name: exp(slowdown_parameters()[name].between) for name in names}
     step_time, ratios = vary_parameters(plan, profile, factors)
     return step_time, {name: log(ratio) for name, ratio in ratios.items()}
 
@@ -118,7 +122,7 @@ def applicable_parameters(plan: ResolvedPlan) -> list[str]:
         "experts": num_experts(plan.built_model) > 0,
         "rollout": plan.source.rollout is not None,
     }
-    return [name for name, entry in layer_parameters().items() if is_applicable[entry.needs]]
+    return [name for name, entry in slowdown_parameters().items() if is_applicable[entry.needs]]
 
 
 def relevant_parameters(plan: ResolvedPlan, profile: Profile) -> list[str]:
@@ -129,6 +133,6 @@ def relevant_parameters(plan: ResolvedPlan, profile: Profile) -> list[str]:
     return [
         name
         for name in applicable_parameters(plan)
-        if layer_parameters()[name].between and name not in unused
+        if slowdown_parameters()[name].between and name not in unused
         if profile.is_layered or name in PROFILE_FIELDS_BY_PARAMETER
     ]

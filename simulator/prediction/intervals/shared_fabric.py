@@ -23,10 +23,10 @@ from rehearsal.simulator.pricing.link_calibration import get_bus_bandwidths, get
 from rehearsal.simulator.pricing.link_latency import resolve_latency
 from rehearsal.simulator.pricing.nccl.tuning_constants import MAX_GPUS_PER_BOARD
 from rehearsal.simulator.pricing.transport import node_bandwidth
+from rehearsal.simulator.profiles.profile import Profile
 from rehearsal.topologies.bus_bandwidths import MIN_WIRE_RATE_NODES, TREE_GAIN
 from rehearsal.topologies.hardware import Cluster
-from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.units import (
+from rehearsal.units import (
     BytesPerSecond,
     Count,
     Seconds,

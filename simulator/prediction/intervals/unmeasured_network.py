@@ -12,7 +12,7 @@ from rehearsal.simulator.prediction.intervals.shared_fabric import count_fitted_
 from rehearsal.simulator.prediction.results.fast_step_estimate import estimate_step
 from rehearsal.simulator.prediction.results.step_breakdown import Breakdown
 from rehearsal.simulator.pricing.transport import node_bandwidth
-from rehearsal.topologies.units import Ratio, Seconds
+from rehearsal.units import Ratio, Seconds
 
 MIN_WAITING_SHARE: Ratio = 0.15
 """The share of a step from which the network's error rivals that of the kernels."""

@@ -18,9 +18,9 @@ from rehearsal.simulator.pricing.link_calibration import nic_bandwidth
 from rehearsal.simulator.primitives.compression.encoding import AveragingPattern
 from rehearsal.simulator.primitives.mesh import GroupLayout
 from rehearsal.simulator.primitives.workload import SERVER_PATTERNS
+from rehearsal.simulator.profiles.profile import Profile
 from rehearsal.topologies.hardware import Cluster
-from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.units import Bytes, Count, Ratio, Seconds
+from rehearsal.units import Bytes, Count, Ratio, Seconds
 
 if TYPE_CHECKING:
     from rehearsal.topologies.graphs.network import Network

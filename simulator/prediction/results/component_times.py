@@ -14,8 +14,8 @@ from rehearsal.simulator.prediction.results.timeline import Timeline
 from rehearsal.simulator.prediction.step.job import Job
 from rehearsal.simulator.pricing.host_rates import estimate_host_rates
 from rehearsal.simulator.primitives.workload import HostTask, Message, OverlappedMessage
-from rehearsal.topologies.step_components import TimedComponent
-from rehearsal.topologies.units import Seconds
+from rehearsal.simulator.profiles.step_components import TimedComponent
+from rehearsal.units import Seconds
 
 
 def predict_component_times(step: StepExtrapolation) -> dict[TimedComponent, Seconds]:

@@ -7,7 +7,7 @@ steady-state step time.
 from __future__ import annotations
 
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.topologies.units import Seconds
+from rehearsal.units import Seconds
 
 
 def data_loader_wait(plan: ResolvedPlan, step_time: Seconds) -> Seconds:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from rehearsal.topologies.units import Bytes, Count, Ratio
+from rehearsal.units import Bytes, Count, Ratio
 
 
 class Exchange(NamedTuple):

@@ -28,7 +28,7 @@ from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
 from rehearsal.simulator.primitives.schedules.actions import Schedule
 from rehearsal.simulator.primitives.workload import KernelSequence, Workload
 from rehearsal.simulator.process.garbage_collection import gc_disabled
-from rehearsal.topologies.units import Ratio, Seconds
+from rehearsal.units import Ratio, Seconds
 
 K = TypeVar("K")
 T = TypeVar("T")

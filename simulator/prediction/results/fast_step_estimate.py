@@ -23,7 +23,7 @@ from rehearsal.simulator.prediction.step.job import Job, place_on_network
 from rehearsal.simulator.prediction.step.partitioning import partition_plan
 from rehearsal.simulator.primitives.workload import LAYER_AXES, list_sequence_messages
 from rehearsal.simulator.process.garbage_collection import gc_disabled
-from rehearsal.topologies.units import Ratio, Seconds
+from rehearsal.units import Ratio, Seconds
 
 _NUM_SAMPLED_HASHES = 3
 _MAX_GPUS_FOR_TYPICAL_HASH = 2048  # the hashes of larger jobs differ less

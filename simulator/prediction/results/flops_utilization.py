@@ -39,7 +39,7 @@ from rehearsal.simulator.planning.sample_lengths import (
 )
 from rehearsal.simulator.planning.tables.value_types import PER_OP_RECOMPUTE_MODES
 from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
-from rehearsal.topologies.units import Count, Flop, Ratio, Seconds
+from rehearsal.units import Count, Flop, Ratio, Seconds
 
 
 def model_flop_utilization(job: ScheduledPlan, step_time: Seconds) -> Ratio:

@@ -16,7 +16,7 @@ from rehearsal.simulator.prediction.results.extrapolation import StepExtrapolati
 from rehearsal.simulator.prediction.results.timeline import Timeline
 from rehearsal.simulator.prediction.step.job import Job
 from rehearsal.topologies.hardware import Device
-from rehearsal.topologies.units import Bytes, Seconds
+from rehearsal.units import Bytes, Seconds
 
 
 class GpuType(NamedTuple):

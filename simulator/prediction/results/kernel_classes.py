@@ -10,8 +10,8 @@ from rehearsal.simulator.prediction.step.job import Job
 from rehearsal.simulator.pricing.cost_model import CostModel
 from rehearsal.simulator.pricing.kernel_classes import classify_kernel
 from rehearsal.simulator.primitives.workload import OverlappedMessage, Phase, iter_leaf_items
-from rehearsal.topologies.step_components import KernelClass
-from rehearsal.topologies.units import Count, Seconds
+from rehearsal.simulator.profiles.step_components import KernelClass
+from rehearsal.units import Count, Seconds
 
 DetailedClass = Literal[
     "gemm",

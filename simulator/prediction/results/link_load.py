@@ -22,7 +22,7 @@ from rehearsal.simulator.prediction.results.extrapolation import StepExtrapolati
 from rehearsal.simulator.prediction.results.timeline import Timeline
 from rehearsal.simulator.prediction.step.job import Job
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
-from rehearsal.topologies.units import Bytes, Ratio, Seconds
+from rehearsal.units import Bytes, Ratio, Seconds
 
 # As a fraction of the step. Flows differ from their messages only while they share links, so a
 # smaller contention delay cannot hide a significant error.

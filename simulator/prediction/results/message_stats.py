@@ -35,7 +35,7 @@ from rehearsal.simulator.primitives.workload import (
     OverlappedMessage,
     Pattern,
 )
-from rehearsal.topologies.units import Bytes, Count, Seconds
+from rehearsal.units import Bytes, Count, Seconds
 
 if TYPE_CHECKING:
     from rehearsal.simulator.prediction.results.extrapolation import StepExtrapolation

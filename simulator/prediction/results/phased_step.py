@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
-from rehearsal.topologies.step_components import RlPhase
-from rehearsal.topologies.units import Bytes, Ratio, Seconds
+from rehearsal.simulator.profiles.step_components import RlPhase
+from rehearsal.units import Bytes, Ratio, Seconds
 
 PHASE_LABELS: Mapping[str, str] = {
     "generation": "generation",

@@ -56,7 +56,7 @@ from rehearsal.simulator.prediction.verdict import Status, judge_job, judge_memo
 from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
 from rehearsal.simulator.version import SCHEMA_VERSION
 from rehearsal.topologies.hardware import Cluster, Device
-from rehearsal.topologies.units import (
+from rehearsal.units import (
     Bytes,
     FlopPerSecond,
     PerSecond,

@@ -7,8 +7,8 @@ from math import log
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.intervals.calibration_narrowing import job_distance
 from rehearsal.simulator.pricing.measured_workloads import compute_followed_share
-from rehearsal.topologies.calibrated_runs import CalibratedRun
-from rehearsal.topologies.units import Ratio
+from rehearsal.simulator.profiles.calibration_record import CalibratedRun
+from rehearsal.units import Ratio
 
 _LARGE_MISS: Ratio = 1.15  # in either direction
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from rehearsal.simulator.planning.network.sites import Sites
 from rehearsal.simulator.pricing.site_links import MessageKind, SiteBytes, busiest_link_time
-from rehearsal.topologies.units import Bytes, Ratio, Seconds
+from rehearsal.units import Bytes, Ratio, Seconds
 
 if TYPE_CHECKING:
     from rehearsal.simulator.prediction.results.extrapolation import StepExtrapolation

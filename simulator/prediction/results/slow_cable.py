@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.prediction.results.prediction import Prediction, get_link_load
-from rehearsal.topologies.units import BytesPerSecond, Ratio, Seconds, format_quantity
+from rehearsal.units import BytesPerSecond, Ratio, Seconds, format_quantity
 
 if TYPE_CHECKING:
     from rehearsal.simulator.engines.network.router import Router

@@ -35,7 +35,7 @@ from rehearsal.simulator.primitives.workload import (
     Workload,
     list_sequence_messages,
 )
-from rehearsal.topologies.units import Bytes, Seconds
+from rehearsal.units import Bytes, Seconds
 
 _ROUNDING_TOLERANCE = 1e-13  # from summing in a different order
 

@@ -61,7 +61,7 @@ from rehearsal.simulator.prediction.verdict import Status, judge_status
 from rehearsal.simulator.pricing.cost_model import CostModel
 from rehearsal.simulator.primitives.workload import HostTask, KernelSequence, iter_leaf_items
 from rehearsal.simulator.version import VERSION
-from rehearsal.topologies.units import Seconds
+from rehearsal.units import Seconds
 
 
 def predict_step(

@@ -15,7 +15,7 @@ from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.simulator.prediction.results.timeline import Timeline
 from rehearsal.simulator.prediction.step.job import Job
 from rehearsal.simulator.primitives.workload import Phase
-from rehearsal.topologies.units import Seconds
+from rehearsal.units import Seconds
 
 SUMMARY_KEY = "rehearsalStep"
 """The key under which an exported Chrome trace holds its `StepSummary`."""

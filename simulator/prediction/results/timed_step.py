@@ -26,7 +26,7 @@ from rehearsal.simulator.prediction.step.unequal_nodes import (
     split_by_replicas,
 )
 from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
-from rehearsal.topologies.units import Ratio, Seconds
+from rehearsal.units import Ratio, Seconds
 
 
 class TimedStep(NamedTuple):

@@ -15,7 +15,7 @@ from rehearsal.simulator.prediction.step.job import Job
 from rehearsal.simulator.prediction.step.step_time import step_start_times, step_time
 from rehearsal.simulator.primitives.workload import Op, SimulatedRank, Stream
 from rehearsal.simulator.process.garbage_collection import gc_disabled
-from rehearsal.topologies.units import Seconds
+from rehearsal.units import Seconds
 
 
 class Span(NamedTuple):

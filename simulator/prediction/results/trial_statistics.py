@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from statistics import quantiles
 from typing import Any
 
-from rehearsal.topologies.units import format_dollars, format_duration, format_quantity
+from rehearsal.units import format_dollars, format_duration, format_quantity
 
 _TRIAL_METRICS = ("step_time_s", "samples_per_s")
 _NUM_QUANTILES = 20

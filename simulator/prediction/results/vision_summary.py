@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple, get_args
 
 from rehearsal.models.model import Model, ModelPart
-from rehearsal.topologies.units import Ratio
+from rehearsal.units import Ratio
 
 
 class VisionSummary(NamedTuple):

@@ -12,7 +12,7 @@ from typing import NamedTuple
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.simulator.prediction.results.step_breakdown import Breakdown
-from rehearsal.topologies.units import Ratio
+from rehearsal.units import Ratio
 
 _MIN_SPEED_RATIO: Ratio = 3  # over the median worker; a convention, beyond jitter and mixed GPUs
 _MIN_EXPOSED_SHARE: Ratio = 0.05

@@ -42,7 +42,7 @@ from rehearsal.simulator.pricing.generation import (
     estimate_generator_costs,
 )
 from rehearsal.simulator.primitives.mesh import ParallelDims
-from rehearsal.topologies.units import Bytes, Ratio
+from rehearsal.units import Bytes, Ratio
 
 # Both are as in NeMo-RL's recipes.
 COLOCATED_MEMORY_FRACTION = 0.6

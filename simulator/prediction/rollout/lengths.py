@@ -29,7 +29,7 @@ from rehearsal.simulator.planning.post_training.response_lengths_file import rea
 from rehearsal.simulator.planning.tables.rollout import RolloutSection
 from rehearsal.simulator.planning.tables.run import RunSection
 from rehearsal.simulator.primitives.threshold_solver import find_root
-from rehearsal.topologies.units import Ratio
+from rehearsal.units import Ratio
 
 DEFAULT_SPREAD = 0.8
 _RUNAWAY_FRACTION: Ratio = 0.001

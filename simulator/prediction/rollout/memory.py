@@ -38,8 +38,8 @@ from rehearsal.simulator.prediction.rollout.generators import (
     size_generators,
 )
 from rehearsal.simulator.prediction.step.partitioning import partition_plan
-from rehearsal.topologies.step_components import RlPhase
-from rehearsal.topologies.units import Bytes, Ratio
+from rehearsal.simulator.profiles.step_components import RlPhase
+from rehearsal.units import Bytes, Ratio
 
 Offload = tuple[OffloadedState, ...]
 OFFLOAD_LEVELS: tuple[Offload, ...] = (

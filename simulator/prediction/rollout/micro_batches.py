@@ -30,7 +30,7 @@ from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.rules.pipeline import check_batch
 from rehearsal.simulator.prediction.rollout.generators import get_rl_traits, get_rollout
 from rehearsal.simulator.prediction.rollout.lengths import summarize_sample_lengths
-from rehearsal.topologies.units import Ratio
+from rehearsal.units import Ratio
 
 _MAX_SAMPLES = 4096  # average over the first updates with this many samples; at least one
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from rehearsal.simulator.prediction.results.phased_step import PHASE_PARAMETERS, PhasedStep
 from rehearsal.simulator.prediction.results.staleness import Staleness
-from rehearsal.topologies.units import Flop, Ratio, Seconds
+from rehearsal.units import Flop, Ratio, Seconds
 
 if TYPE_CHECKING:
     from rehearsal.simulator.engines.continuous_batching import GeneratorTotals

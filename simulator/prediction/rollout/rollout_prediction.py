@@ -48,7 +48,7 @@ from rehearsal.simulator.prediction.rollout.trainer import (
 )
 from rehearsal.simulator.prediction.rollout.weight_sync import WeightSync, estimate_weight_sync
 from rehearsal.simulator.prediction.verdict import judge_status
-from rehearsal.topologies.units import Flop, Seconds
+from rehearsal.units import Flop, Seconds
 
 _MIN_ASYNCHRONOUS_STEPS = 8
 

@@ -37,7 +37,7 @@ from rehearsal.simulator.prediction.rollout.micro_batches import (
 from rehearsal.simulator.prediction.rollout.record import HostWaits, TrainerPhases
 from rehearsal.simulator.pricing.generation import get_parameter
 from rehearsal.simulator.pricing.host_rates import estimate_host_rates
-from rehearsal.topologies.units import Seconds, parse_quantity
+from rehearsal.units import Seconds, parse_quantity
 
 _POSITION_BYTES = 24  # a padded sample's token ids, mask and positions are int64
 _SERIALIZATION_RATE = parse_quantity("0.6 GB/s", "B/s")  # measured: `torch.save` on one core

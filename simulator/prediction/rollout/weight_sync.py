@@ -46,7 +46,7 @@ from rehearsal.simulator.pricing.host_rates import estimate_host_rates
 from rehearsal.simulator.pricing.site_links import SiteBytes
 from rehearsal.simulator.primitives.mesh import GroupLayout, ParallelDims
 from rehearsal.simulator.primitives.workload import Message, Pattern, SimulatedRank
-from rehearsal.topologies.units import Bytes, Ratio, Seconds, convert_to_unit, parse_quantity
+from rehearsal.units import Bytes, Ratio, Seconds, convert_to_unit, parse_quantity
 
 _BUCKET_FRACTION: Ratio = 0.02  # of GPU memory
 _WAKE_BYTES = parse_quantity("16 GB", "B")  # the weights that `software.generator_wake` is for

@@ -38,9 +38,9 @@ from rehearsal.simulator.pricing.omni_path import with_assumed_rate
 from rehearsal.simulator.pricing.parameter_servers import ParameterServers, build_parameter_servers
 from rehearsal.simulator.pricing.transport import node_bandwidth, peer_bandwidth
 from rehearsal.simulator.primitives.workload import SequenceItem
+from rehearsal.simulator.profiles.profile import Profile
 from rehearsal.topologies.hardware import Cluster, Link
-from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Ratio, Seconds
+from rehearsal.units import Bytes, BytesPerSecond, Count, Ratio, Seconds
 
 _FP32_BYTES = 4  # workers apply an exchange to fp32 parameters or master weights
 

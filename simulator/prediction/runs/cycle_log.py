@@ -7,7 +7,7 @@ from itertools import pairwise
 from math import isclose, sqrt
 from statistics import fmean, stdev
 
-from rehearsal.topologies.units import Ratio, Seconds
+from rehearsal.units import Ratio, Seconds
 
 _NUM_EQUAL_CYCLES = 4  # establish a steady state
 _CYCLE_TOLERANCE: Ratio = 1e-8  # allows for the rounding of a late clock

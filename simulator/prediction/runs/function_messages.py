@@ -16,7 +16,7 @@ from rehearsal.simulator.prediction.runs.schemes.gossip import add_neighbor_rout
 from rehearsal.simulator.prediction.runs.vector_costs import Collectives, count_send_bytes
 from rehearsal.simulator.prediction.runs.worker import SimulatedWorker
 from rehearsal.simulator.primitives.scheme_functions.matching import Matcher
-from rehearsal.topologies.units import Bytes, Seconds
+from rehearsal.units import Bytes, Seconds
 
 _Ends = list[tuple[int, Message]]
 

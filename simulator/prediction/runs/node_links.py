@@ -19,13 +19,13 @@ from rehearsal.simulator.planning.network.node_placement import place_nodes
 from rehearsal.simulator.planning.network.routed_graph import build_routed_network
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.pricing.transport import span_limit
+from rehearsal.simulator.profiles.profile import Profile
 from rehearsal.topologies.graphs.network import PartitionError
 from rehearsal.topologies.graphs.ragged_arrays import BoolArray, FloatArray, IntArray, segment_sum
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork
 from rehearsal.topologies.graphs.topology_metrics import compute_oversubscription
 from rehearsal.topologies.hardware import Cluster
-from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.units import BytesPerSecond, Seconds
+from rehearsal.units import BytesPerSecond, Seconds
 
 _MAX_PAIRS_PER_BATCH = 1 << 14  # bounds memory
 _EQUAL_RATE_TOLERANCE = 1 + 1e-9  # allows for rounding

@@ -30,7 +30,7 @@ from rehearsal.simulator.prediction.runs.context import RunContext
 from rehearsal.simulator.pricing.link_latency import resolve_latency
 from rehearsal.simulator.primitives.compression.encoding import INTEGER_BITS, Encoding
 from rehearsal.simulator.primitives.workload import HostTask
-from rehearsal.topologies.units import Bytes, Count, Ratio, Seconds
+from rehearsal.units import Bytes, Count, Ratio, Seconds
 
 _KEPT_MESSAGES = 2  # the worker's own, and the gathered means
 _MESSAGES_IN_FLIGHT = 4  # also the pieces that its all-to-all sends and receives

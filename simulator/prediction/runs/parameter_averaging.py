@@ -28,7 +28,7 @@ from rehearsal.simulator.prediction.runs.worker import SimulatedWorker
 from rehearsal.simulator.prediction.runs.worker_all_reduce import WorkerAllReduce
 from rehearsal.simulator.prediction.runs.worker_transfers import WorkerTransfer
 from rehearsal.simulator.primitives.compression.encoding import Encoding
-from rehearsal.topologies.units import Bytes, PerSecond, Ratio, Seconds
+from rehearsal.units import Bytes, PerSecond, Ratio, Seconds
 
 
 def averaging_payload_bytes(context: RunContext) -> Bytes:

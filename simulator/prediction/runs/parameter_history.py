@@ -10,7 +10,7 @@ from bisect import bisect_left
 from math import isclose
 from typing import Literal, NamedTuple
 
-from rehearsal.topologies.units import Seconds
+from rehearsal.units import Seconds
 
 _STEADY_STATE_CYCLES = 4  # equal cycles that establish a steady state
 _FINAL_SIMULATED_CYCLES = 2  # never copied

@@ -17,7 +17,7 @@ from rehearsal.simulator.lowering.data_parallel.gradient_buckets import assign_b
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage
 from rehearsal.simulator.prediction.step.job import Job
 from rehearsal.simulator.pricing.cost_model import CostModel
-from rehearsal.topologies.units import Count, Ratio, Seconds
+from rehearsal.units import Count, Ratio, Seconds
 
 _MAX_CHUNK_FRACTION = 1 / 3
 

@@ -22,7 +22,7 @@ from rehearsal.simulator.prediction.runs.gossip_graphs import spectral_gap
 from rehearsal.simulator.prediction.runs.worker import WorkerRates
 from rehearsal.simulator.primitives.workload import Pattern
 from rehearsal.topologies.hardware import Cluster, Device
-from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, PerSecond, Ratio, Seconds
+from rehearsal.units import Bytes, BytesPerSecond, Count, PerSecond, Ratio, Seconds
 
 if TYPE_CHECKING:
     from rehearsal.simulator.prediction.runs.node_links import NodeLinks

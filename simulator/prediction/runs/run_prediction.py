@@ -64,10 +64,10 @@ from rehearsal.simulator.prediction.runs.worker_steps import (
 from rehearsal.simulator.prediction.runs.worker_transfers import build_worker_message_stats
 from rehearsal.simulator.prediction.verdict import judge_status
 from rehearsal.simulator.prediction.work_balance import balances_stages
+from rehearsal.simulator.profiles.profile import Profile
 from rehearsal.topologies.graphs import PartitionError
 from rehearsal.topologies.hardware import Cluster, Device
-from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.units import Bytes, Count, Ratio, Seconds
+from rehearsal.units import Bytes, Count, Ratio, Seconds
 
 
 def simulate_run(

@@ -24,7 +24,7 @@ from rehearsal.simulator.prediction.runs.shared_links import SharedLinks
 from rehearsal.simulator.prediction.runs.worker import SimulatedWorker, WorkerRates, combine_phases
 from rehearsal.simulator.process.resource_limits import SimulationCost, check_limits, cpu_time_limit
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
-from rehearsal.topologies.units import PerSecond, Ratio, Seconds, format_duration
+from rehearsal.units import PerSecond, Ratio, Seconds, format_duration
 
 SimProcess = Generator[simpy.Event, Any, None]
 _WARMUP_PERIODS = 2

@@ -20,7 +20,7 @@ from rehearsal.simulator.primitives.scheme_functions.usage import (
 )
 from rehearsal.simulator.primitives.scheme_functions.vector import Vector
 from rehearsal.simulator.process.resource_limits import SimulationCost, check_limits
-from rehearsal.topologies.units import Seconds
+from rehearsal.units import Seconds
 
 MAX_ROUNDS = 4096  # of a worker that runs alone
 _MAX_CALLS = 1 << 17  # likewise, for rounds of many yields, messages or slices

@@ -36,7 +36,7 @@ from rehearsal.simulator.prediction.runs.run_simulation import (
 )
 from rehearsal.simulator.prediction.runs.shared_links import SharedLinks
 from rehearsal.simulator.prediction.runs.worker import SimulatedWorker
-from rehearsal.topologies.units import Bytes, Count, Seconds
+from rehearsal.units import Bytes, Count, Seconds
 
 _PUSH = 0
 _PULL = 1

@@ -24,7 +24,7 @@ from rehearsal.simulator.engines.network.fixed_route_solvers import RouteSolver,
 from rehearsal.simulator.prediction.runs.node_links import NodeLinks, NodeMessages, NodePorts
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray, segment_sum
 from rehearsal.topologies.graphs.routed_network import compute_link_loads
-from rehearsal.topologies.units import BytesPerSecond, Count, PerSecond, Seconds
+from rehearsal.units import BytesPerSecond, Count, PerSecond, Seconds
 
 _RATE_MARGIN = 1 + 1e-9  # without contention, a collective ends within its own time
 

@@ -22,7 +22,7 @@ from rehearsal.simulator.prediction.runs.run_prediction import (
 )
 from rehearsal.simulator.prediction.runs.run_simulation import RunSimulation
 from rehearsal.simulator.prediction.runs.schemes.scheme_registry import SCHEMES
-from rehearsal.topologies.units import Ratio, Seconds
+from rehearsal.units import Ratio, Seconds
 
 _MAX_REPLICATES = 4
 _ENOUGH_PERIODS = 1000  # over all workers and replicates; batch means are then reliable

@@ -13,7 +13,7 @@ from rehearsal.simulator.prediction.runs.node_links import NodeLinks, NodeMessag
 from rehearsal.simulator.prediction.step.job import Job
 from rehearsal.simulator.prediction.step.nic_contention import count_busiest_port_bytes
 from rehearsal.topologies.graphs.ragged_arrays import segment_sum
-from rehearsal.topologies.units import Count, Ratio
+from rehearsal.units import Count, Ratio
 
 _EQUAL_PACE: Ratio = 0.99  # workers within a percent of each other share a prediction
 

@@ -16,7 +16,7 @@ from rehearsal.simulator.planning.hardware.node_devices import NodeKind
 from rehearsal.simulator.planning.tables.cluster import PauseSection
 from rehearsal.simulator.prediction.results.gpu_types import sum_node_times
 from rehearsal.simulator.prediction.results.prediction import Prediction
-from rehearsal.topologies.units import Ratio, Seconds
+from rehearsal.units import Ratio, Seconds
 
 _NORMAL_APPROXIMATION_THRESHOLD = 100  # pauses per step; above, Poisson ≈ normal
 

@@ -24,7 +24,7 @@ from rehearsal.simulator.primitives.scheme_functions.usage import (
     VectorWork,
 )
 from rehearsal.simulator.primitives.workload import SequenceItem
-from rehearsal.topologies.units import Bytes, Count, Seconds
+from rehearsal.units import Bytes, Count, Seconds
 
 Collectives = dict[Form | None, list[tuple[WorkerAllReduce, Bytes]]]
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import simpy
 
-from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, PerSecond, Ratio, Seconds
+from rehearsal.units import Bytes, BytesPerSecond, Count, PerSecond, Ratio, Seconds
 
 if TYPE_CHECKING:
     from rehearsal.simulator.prediction.runs.shared_links import SharedLinks

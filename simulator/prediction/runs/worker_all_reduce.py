@@ -37,7 +37,7 @@ from rehearsal.simulator.primitives.compression.encoding import INTEGER_BITS, Av
 from rehearsal.simulator.primitives.mesh import ParallelDims
 from rehearsal.simulator.primitives.workload import Axis, Message, SimulatedRank
 from rehearsal.topologies.hardware import Cluster
-from rehearsal.topologies.units import Bytes, Ratio, Seconds
+from rehearsal.units import Bytes, Ratio, Seconds
 
 
 @dataclass(frozen=True, eq=False)

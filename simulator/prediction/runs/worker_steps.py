@@ -35,8 +35,8 @@ from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.results.prediction import Engine, Prediction
 from rehearsal.simulator.prediction.results.step_prediction import predict_step, simulate_job
 from rehearsal.simulator.prediction.step.job import build_job
+from rehearsal.simulator.profiles.profile import Profile
 from rehearsal.topologies import catalogue
-from rehearsal.topologies.profile import Profile
 
 _INTRA_WORKER_SYNC_KEYS = {"algorithm", "overlap", "bucket"}
 

@@ -19,7 +19,7 @@ from rehearsal.simulator.prediction.runs.record import WorkerMessageStats
 from rehearsal.simulator.prediction.runs.run_simulation import RunSimulation
 from rehearsal.simulator.prediction.runs.worker import SimulatedWorker, WorkerRates
 from rehearsal.simulator.primitives.workload import Pattern
-from rehearsal.topologies.units import Bytes, BytesPerSecond, PerSecond, Seconds
+from rehearsal.units import Bytes, BytesPerSecond, PerSecond, Seconds
 
 
 class WorkerTransfer(NamedTuple):

@@ -12,6 +12,7 @@ from typing import ClassVar
 
 from typing_extensions import override
 
+from rehearsal.parsing.toml_section import Section
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.hardware.cluster_builder import build_cluster
 from rehearsal.simulator.planning.plan import check_sections
@@ -21,7 +22,6 @@ from rehearsal.simulator.planning.tables.similarity_search import SimilaritySear
 from rehearsal.simulator.planning.text.parser import TRAINING_TABLES, PlanKind
 from rehearsal.simulator.planning.text.toml_writer import to_toml
 from rehearsal.topologies.hardware import Cluster
-from rehearsal.topologies.toml_section import Section
 
 
 class SimilaritySearchPlan(PlanFile):

@@ -27,9 +27,9 @@ from rehearsal.simulator.pricing.algorithm_selection import select_algorithm
 from rehearsal.simulator.pricing.group_placement import build_axis_group
 from rehearsal.simulator.pricing.measured_rates import load_cluster_profile
 from rehearsal.simulator.primitives.mesh import ParallelDims
+from rehearsal.simulator.profiles.profile import Profile
 from rehearsal.topologies.hardware import Device
-from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, PerSecond, Ratio, Seconds
+from rehearsal.units import Bytes, BytesPerSecond, Count, PerSecond, Ratio, Seconds
 
 SCAN_EFFICIENCY: Ratio = 0.3
 """Code bytes scanned per second, as a fraction of the memory bandwidth.

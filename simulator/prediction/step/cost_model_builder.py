@@ -15,8 +15,8 @@ from rehearsal.simulator.pricing.measured_step_scaling import (
     scale_to_measured_step,
 )
 from rehearsal.simulator.pricing.server_exchange import build_server_exchange
-from rehearsal.topologies.profile import Profile, with_blocking_launch, with_graph_launch
-from rehearsal.topologies.units import Count, Ratio
+from rehearsal.simulator.profiles.profile import Profile, with_blocking_launch, with_graph_launch
+from rehearsal.units import Count, Ratio
 
 
 def build_cost_model(plan: ResolvedPlan) -> CostModel:

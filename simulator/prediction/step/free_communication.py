@@ -17,9 +17,9 @@ from rehearsal.simulator.prediction.step.steady_state import analytical_step_tim
 from rehearsal.simulator.pricing.cost_model import CostModel
 from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
 from rehearsal.simulator.primitives.workload import Message
-from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.step_components import KernelClass
-from rehearsal.topologies.units import Seconds
+from rehearsal.simulator.profiles.profile import Profile
+from rehearsal.simulator.profiles.step_components import KernelClass
+from rehearsal.units import Seconds
 
 
 class _FreeCommunication(CostModel):

@@ -43,7 +43,7 @@ from rehearsal.simulator.pricing.price import OpTiming
 from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
 from rehearsal.simulator.primitives.workload import KernelSequence, SimulatedRank, Workload
 from rehearsal.topologies import catalogue
-from rehearsal.topologies.units import Count
+from rehearsal.units import Count
 
 if TYPE_CHECKING:
     from rehearsal.simulator.engines.mapping.workload_routing import (

@@ -45,7 +45,7 @@ from rehearsal.simulator.primitives.workload import (
     iter_leaf_items,
     list_sequence_messages,
 )
-from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Ratio, Seconds
+from rehearsal.units import Bytes, BytesPerSecond, Count, Ratio, Seconds
 
 MAX_IGNORED_DELAY: Ratio = 0.02
 """Of the step. Less is not worth a second simulation, which may also lose the steady state."""

@@ -24,7 +24,7 @@ from rehearsal.simulator.primitives.workload import (
     Workload,
     iter_messages,
 )
-from rehearsal.topologies.units import Seconds
+from rehearsal.units import Seconds
 
 if TYPE_CHECKING:
     from rehearsal.simulator.engines.mapping.workload_routing import RoutedWorkload

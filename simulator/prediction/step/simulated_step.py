@@ -22,7 +22,7 @@ from rehearsal.simulator.pricing.cost_model import CostModel
 from rehearsal.simulator.pricing.node_costs import CostModels
 from rehearsal.simulator.pricing.price import OpTiming
 from rehearsal.simulator.primitives.workload import KernelSequence, Workload
-from rehearsal.topologies.units import Count, Seconds
+from rehearsal.units import Count, Seconds
 
 _MAX_CACHED_OPS = 5000
 

@@ -10,7 +10,7 @@ from rehearsal.simulator.engines.network import Router, Traffic
 from rehearsal.simulator.engines.network.traffic import total_link_bytes
 from rehearsal.simulator.prediction.step.job import Job
 from rehearsal.simulator.pricing.site_links import MessageKind, SiteBytes
-from rehearsal.topologies.units import Count
+from rehearsal.units import Count
 
 
 def count_crossing_bytes(

@@ -37,7 +37,7 @@ from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
 from rehearsal.simulator.primitives.schedules.actions import Action
 from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
 from rehearsal.simulator.primitives.workload import OpLabel, OpTable
-from rehearsal.topologies.units import Ratio, Seconds
+from rehearsal.units import Ratio, Seconds
 
 _RELATIVE_TOLERANCE: Ratio = 1e-12  # of op times, relative to the step
 _SETTLING_MICROBATCHES = (1, 12)  # first two attempts; then 4 times as many

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from rehearsal.simulator.engines.op_graph import OpTimes
 from rehearsal.simulator.prediction.step.job import Job
-from rehearsal.topologies.units import Seconds
+from rehearsal.units import Seconds
 
 
 def step_time(job: Job, times: OpTimes) -> Seconds:

@@ -42,7 +42,7 @@ from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
 from rehearsal.simulator.primitives.mesh import ParallelDims
 from rehearsal.simulator.primitives.workload import SimulatedRank
 from rehearsal.topologies import catalogue
-from rehearsal.topologies.units import Seconds
+from rehearsal.units import Seconds
 
 
 def build_device_plan(plan: ResolvedPlan, device_name: str) -> ResolvedPlan:

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from rehearsal.simulator.version import VERSION
-from rehearsal.topologies.units import Seconds
+from rehearsal.units import Seconds
 
 FORMAT_VERSION = 1
 UNSAVED_PREFIX = "unsaved "

@@ -9,11 +9,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 from math import inf
 
+from rehearsal.parsing.toml_section import Section
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.pricing.measured_rates import crosses_unmeasured_omni_path
 from rehearsal.topologies import catalogue
-from rehearsal.topologies.toml_section import Section
-from rehearsal.topologies.units import Ratio
+from rehearsal.units import Ratio
 
 _UNBOUNDED = (0.0, inf)
 _NIC_KEYS = {

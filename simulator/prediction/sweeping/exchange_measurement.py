@@ -15,7 +15,7 @@ from rehearsal.simulator.pricing.group_placement import group_ranks_per_node
 from rehearsal.simulator.primitives.compression.encoding import AveragingPattern
 from rehearsal.simulator.primitives.mesh import GroupLayout
 from rehearsal.simulator.primitives.workload import SERVER_PATTERNS, Pattern
-from rehearsal.topologies.units import Bytes, Count
+from rehearsal.units import Bytes, Count
 
 
 def measure_exchange(result: Prediction) -> Exchange:

@@ -32,7 +32,7 @@ from rehearsal.simulator.errors import MissingOptional, PlanError, PlanIssue, Re
 from rehearsal.simulator.prediction.sweeping.cache import code_version
 from rehearsal.simulator.process.atomic_write import log_to_stderr
 from rehearsal.simulator.process.garbage_collection import RARE_THRESHOLDS, gc_rarely
-from rehearsal.topologies.units import Seconds
+from rehearsal.units import Seconds
 
 _MIN_SERIAL_TIME: Seconds = 1.0  # goes into imports and caches, which later tasks reuse
 _MIN_PARALLEL_WORK: Seconds = 6.0  # that other cores must take over for workers to pay off

@@ -24,8 +24,8 @@ from rehearsal.simulator.pricing.measured_workloads import (
     workload_similarity,
     workload_sizes,
 )
-from rehearsal.topologies.calibrated_runs import CalibratedRun
-from rehearsal.topologies.units import Ratio
+from rehearsal.simulator.profiles.calibration_record import CalibratedRun
+from rehearsal.units import Ratio
 
 _RUN_NOISE: Ratio = 0.05  # each end of a 90 % interval, in log time, for runs that vary by 3 %
 

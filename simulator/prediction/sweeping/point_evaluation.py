@@ -42,7 +42,7 @@ from rehearsal.simulator.prediction.sweeping.points import (
 )
 from rehearsal.simulator.primitives.scheme_functions.function import SchemeFunction
 from rehearsal.simulator.process.garbage_collection import gc_disabled
-from rehearsal.topologies.profile import Profile
+from rehearsal.simulator.profiles.profile import Profile
 
 _SHARED_LOWERING_KEYS = ("cluster.", "run.", "batch.global")
 

@@ -70,9 +70,9 @@ from rehearsal.simulator.pricing.cache import IdentityKey
 from rehearsal.simulator.pricing.omni_path import has_unmeasured_omni_path
 from rehearsal.simulator.process.garbage_collection import gc_disabled
 from rehearsal.simulator.process.progress import Progress
-from rehearsal.topologies.calibrated_runs import CalibratedRun
-from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.units import Ratio, Seconds
+from rehearsal.simulator.profiles.calibration_record import CalibratedRun
+from rehearsal.simulator.profiles.profile import Profile
+from rehearsal.units import Ratio, Seconds
 
 INTERVAL = "interval_s"
 FABRIC = "fabric_slowdown"

@@ -8,16 +8,16 @@ from math import isclose
 from operator import attrgetter
 from typing import Any, Literal, NamedTuple
 
+from rehearsal.simulator.key_aliases import display_key, shortest_name
 from rehearsal.simulator.memory.oom_risk import FitVerdict
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.tables.key_aliases import display_key, shortest_name
 from rehearsal.simulator.planning.work_split import WorkSplit
 from rehearsal.simulator.prediction.results.exchange import Exchange
 from rehearsal.simulator.prediction.results.step_breakdown import Breakdown
 from rehearsal.simulator.prediction.results.worker_balance import Imbalance
 from rehearsal.simulator.prediction.verdict import Status, name_status
-from rehearsal.topologies.units import Bytes, Flop, FlopPerSecond, Joules, PerSecond, Ratio, Seconds
+from rehearsal.units import Bytes, Flop, FlopPerSecond, Joules, PerSecond, Ratio, Seconds
 
 _get_model = attrgetter("model.name", "model.family", "model.file")
 

@@ -20,8 +20,8 @@ from rehearsal.simulator.prediction.intervals.host_range import HostRange
 from rehearsal.simulator.prediction.intervals.wire_time import SLACK
 from rehearsal.simulator.prediction.sweeping.dominance import bound_speedup
 from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPoint
-from rehearsal.topologies.kernel_rates.references import measured_vendor
-from rehearsal.topologies.units import Ratio
+from rehearsal.simulator.profiles.kernel_rates.references import measured_vendor
+from rehearsal.units import Ratio
 
 RANGE_HEADING = "90 % range"
 SERIES_SIZE_RATIO = 4

@@ -13,7 +13,7 @@ from rehearsal.simulator.pricing.kernel_times.gemm import gemm_kernel_time
 from rehearsal.simulator.pricing.kernel_times.grouped import expert_gemm_time
 from rehearsal.simulator.pricing.kernel_times.memory_bound import memory_bound_time
 from rehearsal.simulator.pricing.kernel_times.scan import SCAN_RATES, scan_time
-from rehearsal.topologies.units import (
+from rehearsal.units import (
     Seconds,
 )
 

@@ -8,9 +8,9 @@ from rehearsal.models.kernel_work import AttentionWork, KernelWork
 from rehearsal.simulator.cost_models.formulas.attention import attention_time
 from rehearsal.simulator.cost_models.formulas.scalar_or_array import ceil, maximum, minimum, where
 from rehearsal.simulator.pricing.kernel_times.device_rates import DeviceRates
-from rehearsal.topologies.attention_call import AttentionCall
-from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.units import Ratio, Seconds
+from rehearsal.simulator.profiles.attention_kernel_limits import AttentionCall
+from rehearsal.simulator.profiles.profile import Profile
+from rehearsal.units import Ratio, Seconds
 
 _NARROW_HEAD_DIM = 64
 _REFERENCE_HEAD_DIM = 128

@@ -8,11 +8,11 @@ from functools import cached_property
 
 from rehearsal.simulator.cost_models.convolutions.rates import ConvRates
 from rehearsal.simulator.cost_models.formulas.scalar_or_array import where
+from rehearsal.simulator.profiles.kernel_rates.references import measured_vendor, with_architecture
+from rehearsal.simulator.profiles.profile import Profile
+from rehearsal.simulator.profiles.profile_file import load_profile
 from rehearsal.topologies.hardware import Device
-from rehearsal.topologies.kernel_rates.references import measured_vendor, with_architecture
-from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.profile_file import load_profile
-from rehearsal.topologies.units import (
+from rehearsal.units import (
     BytesPerSecond,
     Count,
     FlopPerSecond,

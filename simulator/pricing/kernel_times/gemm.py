@@ -12,7 +12,7 @@ from rehearsal.simulator.cost_models.formulas.kernel_time import (
 )
 from rehearsal.simulator.cost_models.formulas.scalar_or_array import where
 from rehearsal.simulator.pricing.kernel_times.device_rates import DeviceRates
-from rehearsal.topologies.units import (
+from rehearsal.units import (
     Count,
     Seconds,
 )

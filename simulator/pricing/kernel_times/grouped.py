@@ -15,7 +15,7 @@ from rehearsal.simulator.cost_models.formulas.kernel_time import memory_time
 from rehearsal.simulator.cost_models.formulas.scalar_or_array import where
 from rehearsal.simulator.pricing.kernel_times.device_rates import DeviceRates
 from rehearsal.simulator.pricing.kernel_times.gemm import gemm_kernel_time
-from rehearsal.topologies.units import Bytes, Seconds
+from rehearsal.units import Bytes, Seconds
 
 SEQUENTIAL_KERNELS = frozenset({"loop", "stacked-loop", "torch-fallback"})
 """The implementations that run one dense GEMM after another."""

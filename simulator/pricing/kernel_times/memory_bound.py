@@ -7,8 +7,8 @@ from rehearsal.models.kernel_work import KernelWork
 from rehearsal.simulator.cost_models.formulas.kernel_time import memory_time
 from rehearsal.simulator.cost_models.formulas.scalar_or_array import maximum
 from rehearsal.simulator.pricing.kernel_times.device_rates import DeviceRates
-from rehearsal.topologies.kernel_rates.references import peak_16_bit
-from rehearsal.topologies.units import BytesPerSecond, Seconds
+from rehearsal.simulator.profiles.kernel_rates.references import peak_16_bit
+from rehearsal.units import BytesPerSecond, Seconds
 
 _EFFICIENCY_BY_KIND = {
     "memory": "memory_efficiency",

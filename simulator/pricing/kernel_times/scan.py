@@ -16,7 +16,7 @@ from typing import NamedTuple
 from rehearsal.models.kernel_work import KernelWork
 from rehearsal.simulator.cost_models.formulas.scalar_or_array import maximum
 from rehearsal.simulator.pricing.kernel_times.device_rates import DeviceRates
-from rehearsal.topologies.units import Count, Ratio, Seconds, parse_quantity
+from rehearsal.units import Count, Ratio, Seconds, parse_quantity
 
 _CACHED_BYTES = parse_quantity("96 MiB", "B")
 """The L2 cache of an RTX 5090 or L40S. GPUs with HBM have less, but are bound by their SMs."""

@@ -30,7 +30,7 @@ from rehearsal.simulator.pricing.nccl.tuning_constants import (
     NVLINK_DOMAINS,
     Generation,
 )
-from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Ratio, Seconds, parse_quantity
+from rehearsal.units import Bytes, BytesPerSecond, Count, Ratio, Seconds, parse_quantity
 
 _FABRIC_EFFICIENCY: Ratio = 0.8  # fraction of the data-sheet rate that NCCL assumes
 _PCIE_TREE_EFFICIENCY: Ratio = 0.37  # a tree's upward and downward traffic share PCIe slots

@@ -23,7 +23,7 @@ from typing import Literal, NamedTuple, get_args
 from rehearsal.simulator.cost_models.collectives.algorithm import CollectivePattern
 from rehearsal.simulator.pricing.nccl.tuner import NUM_PASSES, Communicator
 from rehearsal.simulator.pricing.nccl.tuning_constants import INFINITY, MICROSECOND, NET_OVERHEAD
-from rehearsal.topologies.units import Bytes, Ratio, Seconds
+from rehearsal.units import Bytes, Ratio, Seconds
 
 Architecture = Literal["cdna-2", "cdna-3", "cdna-4"]
 

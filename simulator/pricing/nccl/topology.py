@@ -22,9 +22,9 @@ from rehearsal.simulator.pricing.nccl.tuning_constants import (
     NET_OVERHEAD,
     Generation,
 )
+from rehearsal.simulator.profiles.profile import Profile
 from rehearsal.topologies.hardware import RDMA_KINDS, Cluster
-from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.units import BytesPerSecond, Count, Ratio, Seconds, parse_quantity
+from rehearsal.units import BytesPerSecond, Count, Ratio, Seconds, parse_quantity
 
 # NCCL gives Volta's constants to every GPU below compute capability 8.0. GPUs before Volta keep a
 # ring: they lack LL128, and their published runs predate NCCL's trees.

@@ -28,7 +28,7 @@ from rehearsal.simulator.pricing.nccl.tuning_constants import (
     Protocol,
     TunerLatencies,
 )
-from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Ratio, Seconds
+from rehearsal.units import Bytes, BytesPerSecond, Count, Ratio, Seconds
 
 NUM_PASSES: dict[CollectivePattern, Count] = {"all-reduce": 2, "all-gather": 1, "reduce-scatter": 1}
 _PLATEAU_MIN_BYTES: Bytes = 64.0  # per rank and channel; the ring plateau starts here

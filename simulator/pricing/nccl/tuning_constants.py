@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Literal, NamedTuple
 
 from rehearsal.simulator.pricing.transport import NCCL_DEFAULT_WINDOW, NCCL_SLOTS
-from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Ratio, Seconds, parse_quantity
+from rehearsal.units import Bytes, BytesPerSecond, Count, Ratio, Seconds, parse_quantity
 
 Protocol = Literal["ll", "ll128", "simple"]
 Generation = Literal["volta", "ampere", "hopper", "blackwell"]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from math import ceil
 from typing import Literal, NamedTuple
 
-from rehearsal.topologies.units import Bytes, Count, Ratio
+from rehearsal.units import Bytes, Count, Ratio
 
 FLOAT_BITS = {"fp32": 32, "fp16": 16, "bf16": 16}
 INTEGER_BITS = {"int8": 8, "int4": 4}

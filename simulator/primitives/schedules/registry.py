@@ -29,7 +29,7 @@ from rehearsal.simulator.primitives.schedules.zero_bubble_search import (
     PassTimes,
     search_zero_bubble_schedule,
 )
-from rehearsal.topologies.units import Count
+from rehearsal.units import Count
 
 
 class ScheduleConfig(NamedTuple):

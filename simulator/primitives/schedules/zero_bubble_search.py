@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 from rehearsal.simulator.primitives.schedules.actions import Action, PassKind, Schedule
 from rehearsal.simulator.primitives.schedules.generators import zero_bubble_schedule
-from rehearsal.topologies.units import Count, Ratio, Seconds
+from rehearsal.units import Count, Ratio, Seconds
 
 
 class PassTimes(NamedTuple):

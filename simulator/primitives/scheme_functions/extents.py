@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from itertools import chain
 from typing import NamedTuple
 
-from rehearsal.topologies.units import Ratio
+from rehearsal.units import Ratio
 
 MAX_SLICES = 2048
 _MAX_DEPTH = 10

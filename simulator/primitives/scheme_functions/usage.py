@@ -8,7 +8,7 @@ from typing import Literal, NamedTuple
 from rehearsal.simulator.primitives.compression.encoding import Encoding
 from rehearsal.simulator.primitives.scheme_functions import extents
 from rehearsal.simulator.primitives.scheme_functions.extents import Extent
-from rehearsal.topologies.units import Bytes, Count
+from rehearsal.units import Bytes, Count
 
 CodecCall = Literal["encode", "decode", "average"]
 MemoryEvent = Literal["allocate", "free", "step"] | CodecCall

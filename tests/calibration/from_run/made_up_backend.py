@@ -14,8 +14,8 @@ from rehearsal.calibration.backend.validating.loss_check import LossComparison
 from rehearsal.simulator.prediction.intervals.sensitivity import profile_with_parameters
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.results.component_times import predict_component_times
-from rehearsal.topologies.layers import default_parameter_values
-from rehearsal.topologies.step_components import KernelClass
+from rehearsal.simulator.profiles.slowdowns import default_parameter_values
+from rehearsal.simulator.profiles.step_components import KernelClass
 
 
 class Site(NamedTuple):

@@ -16,9 +16,9 @@ from rehearsal.simulator.planning.tables import profile_networks
 from rehearsal.simulator.planning.tables.section_registry import SECTIONS
 from rehearsal.simulator.prediction import outdated_fit, resolve
 from rehearsal.simulator.prediction.stored_runs import load_stored_runs
+from rehearsal.simulator.profiles.device_file import load_device
+from rehearsal.simulator.profiles.profile_file import load_profile
 from rehearsal.topologies import catalogue
-from rehearsal.topologies.device_file import load_device
-from rehearsal.topologies.profile_file import load_profile
 from tests.calibration.from_run.calibration_helpers import predict, step_time, with_profile
 from tests.calibration.from_run.test_outdated_fit import edit, load_fit
 from tests.calibration.from_run.test_rl_calibration import PLAN as RL_PLAN

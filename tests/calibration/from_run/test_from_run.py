@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from rehearsal import Plan, PlanError, calibrate, simulate
-from rehearsal.topologies.profile_file import load_profile
+from rehearsal.simulator.profiles.profile_file import load_profile
 from tests.calibration.from_run.calibration_helpers import (
     ONE_NODE_PLAN,
     exit_code,

@@ -8,7 +8,7 @@ from rehearsal import Plan, calibrate, scale, simulate
 from rehearsal.simulator.prediction import outdated_fit
 from rehearsal.simulator.prediction.stored_runs import load_stored_runs
 from rehearsal.simulator.prediction.sweeping.ratio_range import error_range
-from rehearsal.topologies.profile_file import load_profile
+from rehearsal.simulator.profiles.profile_file import load_profile
 from tests.calibration.from_run.calibration_helpers import with_profile
 
 TWO_NODES = Plan.from_mapping(

@@ -8,8 +8,8 @@ from rehearsal.calibration.from_run.measurement import RunMeasurement
 from rehearsal.calibration.from_run.probe_runs import iter_probes
 from rehearsal.calibration.from_run.responses import Response
 from rehearsal.simulator.prediction.resolve import automatic_values, resolve_plan
-from rehearsal.topologies.layers import default_parameter_values
-from rehearsal.topologies.units import parse_quantity
+from rehearsal.simulator.profiles.slowdowns import default_parameter_values
+from rehearsal.units import parse_quantity
 from tests.calibration.from_run.calibration_helpers import plan_on_nodes, step_time, with_profile
 from tests.twins.suggested_runs import predict_as_printed, read_promises
 

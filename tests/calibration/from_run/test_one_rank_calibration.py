@@ -12,7 +12,7 @@ from rehearsal import Plan, PlanError, calibrate, scale, search, simulate
 from rehearsal.calibration.from_run.measurement_reader import read_measurement
 from rehearsal.calibration.one_rank.result_file import EMPTY_FIELDS
 from rehearsal.simulator.prediction.resolve import resolve_plan
-from rehearsal.topologies.layers import layer_parameters
+from rehearsal.simulator.profiles.slowdowns import slowdown_parameters
 from tests.calibration.from_run.calibration_helpers import (
     exit_code,
     predict,
@@ -106,7 +106,7 @@ def test_one_rank_run_leaves_communication_to_the_site_layer(folder, calibration
     before, after = (resolve_plan(p) for p in (PLAN, with_profile(PLAN, folder / "site.toml")))
     fitted = {name for name in calibration.parameters if name.startswith("site.")}
 
-    assert not any(layer_parameters()[name].needs for name in fitted)
+    assert not any(slowdown_parameters()[name].needs for name in fitted)
     assert {"site.network", "site.nvlink"} <= set(calibration.unknown)
     assert after.profile.is_layered
     for name in ("links", "network_slowdown", "overlap_slowdown", "device_spread"):

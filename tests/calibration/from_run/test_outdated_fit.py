@@ -19,7 +19,7 @@ from rehearsal.simulator.planning.current_profile import load_current_profile
 from rehearsal.simulator.prediction import outdated_fit
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.step.free_communication import predict_isolated_step
-from rehearsal.topologies.profile_file import load_profile
+from rehearsal.simulator.profiles.profile_file import load_profile
 from tests.calibration.from_run.calibration_helpers import ONE_NODE_PLAN, exit_code, with_profile
 from tests.calibration.from_run.test_rl_calibration import PLAN as RL_PLAN
 from tests.calibration.from_run.test_stored_runs import CONFIG, PLAN_TEXT

@@ -10,7 +10,7 @@ import pytest
 from rehearsal import Plan, PlanError, calibrate
 from rehearsal.calibration.from_run import calibrate_runs, profile_writer
 from rehearsal.simulator.output.reporting.report import text_report
-from rehearsal.topologies.units import parse_quantity
+from rehearsal.units import parse_quantity
 from tests.calibration.from_run.calibration_helpers import (
     MEGATRON_PLAN,
     ONE_NODE_PLAN,

@@ -30,7 +30,7 @@ from rehearsal.simulator.planning.text.toml_writer import to_toml
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
 from rehearsal.simulator.prediction.resolve import resolve_plan
-from rehearsal.topologies.units import parse_quantity
+from rehearsal.units import parse_quantity
 from tests.calibration.backend.test_run_and_validate_commands import CPU_PROFILE, run_cli
 from tests.calibration.backend.timed.timed_plans import make_plan_mapping, needs_emulation
 from tests.calibration.backend.worlds import build_child_environment

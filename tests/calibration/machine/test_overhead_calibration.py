@@ -13,7 +13,7 @@ from rehearsal.calibration.machine.operator_replay import record_operators  # no
 from rehearsal.calibration.machine.operator_timing import iter_operator_calls  # noqa: E402
 from rehearsal.models.kernel_work import ShardSpec  # noqa: E402
 from rehearsal.models.operators import Linear  # noqa: E402
-from rehearsal.topologies.profile_schema import CONSTANT_UNITS  # noqa: E402
+from rehearsal.simulator.profiles.profile_schema import CONSTANT_UNITS  # noqa: E402
 
 PROFILE_HEADER = """
 basis = "a test"

@@ -14,9 +14,9 @@ from torch.utils.flop_counter import FlopCounterMode  # noqa: E402
 from rehearsal.calibration.devices import Cuda  # noqa: E402
 from rehearsal.calibration.machine.kernel_sweep import KernelSweep  # noqa: E402
 from rehearsal.calibration.machine.timer import BenchmarkTimer  # noqa: E402
-from rehearsal.topologies.attention_call import AttentionCall  # noqa: E402
-from rehearsal.topologies.device_file import load_device  # noqa: E402
-from rehearsal.topologies.kernel_rates.attention import select_fallback_kernel  # noqa: E402
+from rehearsal.simulator.profiles.attention_kernel_limits import AttentionCall  # noqa: E402
+from rehearsal.simulator.profiles.device_file import load_device  # noqa: E402
+from rehearsal.simulator.profiles.kernel_rates.attention import select_fallback_kernel  # noqa: E402
 
 pytestmark = pytest.mark.mock_gpu
 

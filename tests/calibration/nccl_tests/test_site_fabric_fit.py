@@ -7,7 +7,7 @@ import pytest
 from rehearsal.calibration.nccl_tests.links import fit_log
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
-from rehearsal.topologies.profile_file import load_profile
+from rehearsal.simulator.profiles.profile_file import load_profile
 from tests.calibration.nccl_tests.test_nccl_tests import make_log
 
 # The site follows a power law, and its times come from a formula of their own, not from the model.

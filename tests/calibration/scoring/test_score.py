@@ -10,7 +10,7 @@ from rehearsal import Plan, simulate
 from rehearsal.calibration.scoring.predictions import predict_quantities
 from rehearsal.calibration.scoring.score import score_files
 from rehearsal.simulator.errors import PlanError
-from rehearsal.topologies.layers import layer_parameters
+from rehearsal.simulator.profiles.slowdowns import slowdown_parameters
 
 PLAN = {
     "model": {"family": "mlp", "widths": [784, 4096, 4096, 10]},
@@ -384,7 +384,7 @@ def test_scoring_picks_the_same_automatic_defaults_and_step_time_as_simulate():
 
 def test_table_that_set_a_constant_is_called_a_fit(tmp_path, score_text):
     rows = row_toml("one", "step_time_s", 1.0)
-    url = layer_parameters()["site.gh200"].fitted_to[0]
+    url = slowdown_parameters()["site.gh200"].fitted_to[0]
     path = tmp_path / "fitted.toml"
     path.write_text(SCORE_FILE_HEADER.replace("[meta]", f'[meta]\nurl = "{url}"') + rows)
 

@@ -19,7 +19,7 @@ from hypothesis import strategies as st
 
 import rehearsal.simulator.cost_models.formulas
 from rehearsal.simulator.pricing import price
-from rehearsal.topologies.units import Bytes, BytesPerSecond, Seconds
+from rehearsal.units import Bytes, BytesPerSecond, Seconds
 from tests.samples.small_plans import get_unit, rescale_quantities
 
 # NumPy wrappers, which have no units.
@@ -79,7 +79,7 @@ def strategy_for_annotation(hint):
                 for field in fields(hint)
             },
         )
-    raise TypeError(f"{hint} has no unit; annotate it, as in topologies/units.py")
+    raise TypeError(f"{hint} has no unit; annotate it, as in rehearsal/units.py")
 
 
 def get_unit_hints(function):

@@ -7,8 +7,8 @@ from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.output.reporting.summary import format_heading, format_memory_fit
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.sweeping.methods import predict_metrics
+from rehearsal.simulator.profiles.device_file import load_device
 from rehearsal.topologies import price_and_carbon
-from rehearsal.topologies.device_file import load_device
 
 H100, A100, A100_40GB = "h100-sxm5-80gb", "a100-sxm4-80gb", "a100-sxm4-40gb"
 SHARDED = {"batch.micro": 1, "parallelism.zero": 3}

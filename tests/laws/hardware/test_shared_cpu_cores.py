@@ -19,7 +19,7 @@ from rehearsal.simulator.prediction.results.step_prediction import simulate_time
 from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.simulator.pricing.price import kernel_timing, message_timing
 from rehearsal.simulator.primitives.workload import KernelSequence, Op, SimulatedRank, Workload
-from rehearsal.topologies.profile_file import load_profile
+from rehearsal.simulator.profiles.profile_file import load_profile
 from tests.samples.small_plans import random_plans
 
 RTOL = 1e-9  # sums in another order

@@ -5,7 +5,7 @@ import re
 import pytest
 
 from rehearsal import Plan, export_plan, scale, simulate
-from rehearsal.topologies.units import format_quantity
+from rehearsal.units import format_quantity
 
 TOPOLOGY = "cluster.network.topology"
 ON_A_RING = Plan.from_mapping(

@@ -7,7 +7,7 @@ import pytest
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.pricing.group_placement import build_axis_group
 from rehearsal.simulator.primitives.mesh import ParallelDims, find_group, list_groups
-from rehearsal.topologies.profile_file import load_profile
+from rehearsal.simulator.profiles.profile_file import load_profile
 
 GPUS_PER_NODE = 8
 AXES = ("tensor", "context", "expert", "data", "expert-data", "shard", "replicate")

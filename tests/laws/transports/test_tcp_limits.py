@@ -9,7 +9,7 @@ from rehearsal.calibration.from_run.profile_writer import format_calibrated_prof
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
 from rehearsal.simulator.prediction.resolve import resolve_plan
-from rehearsal.topologies.profile_file import load_profile
+from rehearsal.simulator.profiles.profile_file import load_profile
 from tests.paths import TESTS_DIR
 
 LINE_RATES = (1, 10, 25, 40, 50, 100, 200, 400, 800)

@@ -11,7 +11,7 @@ from rehearsal import Plan, PlanError, catalog, explore, search, simulate
 from rehearsal.simulator.analyses.exploring.controls import SCHEME_KEY, TOPOLOGY_KEY, build_controls
 from rehearsal.simulator.analyses.exploring.plan_edits import apply_edits
 from rehearsal.simulator.errors import MissingOptional
-from rehearsal.topologies.units import format_dollars, format_duration, format_quantity
+from rehearsal.units import format_dollars, format_duration, format_quantity
 from tests.paths import ROOT
 
 PLANS = ROOT / "plans"

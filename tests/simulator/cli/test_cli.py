@@ -12,7 +12,7 @@ from rehearsal import Plan, catalog
 from rehearsal.simulator import cli
 from rehearsal.simulator.cli.commands import cli as group
 from rehearsal.simulator.errors import MissingOptional
-from rehearsal.topologies.units import format_count
+from rehearsal.units import format_count
 from tests.paths import ROOT
 
 GPT = str(ROOT / "plans" / "gpt-175b-512gpu.toml")

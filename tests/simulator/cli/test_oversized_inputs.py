@@ -5,12 +5,12 @@ import time
 import pytest
 
 from rehearsal import Plan
+from rehearsal.parsing.csv_reader import CsvError, read_csv_table
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.text.parser import check_plan_size
-from rehearsal.topologies.csv_reader import CsvError, read_csv_table
+from rehearsal.simulator.profiles.profile_file import UnknownProfileError, load_profile
 from rehearsal.topologies.graphs.network import GraphError
 from rehearsal.topologies.graphs.network_file_loader import from_file
-from rehearsal.topologies.profile_file import UnknownProfileError, load_profile
 
 
 @pytest.mark.parametrize(

@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 
 from rehearsal import Plan, search, simulate, topologies
+from rehearsal.simulator.profiles.device_file import load_device
 from rehearsal.topologies.catalogue import device_names
-from rehearsal.topologies.device_file import load_device
 
 GIB = 2**30
 SPARK = {"device": "gb10", "nodes": 1, "gpus_per_node": 1}

@@ -8,7 +8,7 @@ import pytest
 
 import rehearsal
 from rehearsal import Plan
-from rehearsal.topologies.units import format_quantity
+from rehearsal.units import format_quantity
 from tests.paths import ROOT
 
 HOSTILE_TITLE = "a <b>bold</b> & \"quoted\" </script><script>alert('no')</script> title"

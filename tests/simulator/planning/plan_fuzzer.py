@@ -16,12 +16,12 @@ from random import Random
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.cli.plan_json_schema import json_schema
 from rehearsal.simulator.errors import RehearsalError
+from rehearsal.simulator.key_aliases import resolve_aliases
 from rehearsal.simulator.output.reporting.collective import format_collective_report
 from rehearsal.simulator.output.reporting.plan_notes import plan_notes
 from rehearsal.simulator.output.reporting.report import text_report
 from rehearsal.simulator.output.reporting.similarity_search import format_similarity_search_report
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.tables.key_aliases import resolve_aliases
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
 from rehearsal.simulator.prediction.freeze import freeze_plan

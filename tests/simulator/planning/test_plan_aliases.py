@@ -6,12 +6,12 @@ import jsonschema
 import pytest
 
 from rehearsal import Plan, scale, simulate
+from rehearsal.parsing.name_matching import suggest_names
 from rehearsal.simulator.cli.plan_json_schema import json_schema
 from rehearsal.simulator.cli.plan_key_reference import key_reference
 from rehearsal.simulator.errors import PlanError
-from rehearsal.simulator.planning.tables.key_aliases import ALIASES, resolve_aliases
+from rehearsal.simulator.key_aliases import ALIASES, resolve_aliases
 from rehearsal.simulator.planning.tables.section_registry import plan_keys
-from rehearsal.topologies.name_matching import suggest_names
 from tests.paths import ROOT
 
 H100 = ROOT / "topologies/catalogue/devices/h100-sxm5-80gb.toml"

@@ -9,8 +9,8 @@ from rehearsal.simulator.analyses.exploring.plan_edits import apply_edits
 from rehearsal.simulator.output.page.html_report import predict_variants
 from rehearsal.simulator.planning.variants import Variant
 from rehearsal.simulator.prediction.proposals import predict_proposal, resolve_proposal
-from rehearsal.topologies.profile_file import load_profile
-from rehearsal.topologies.units import format_dollars, format_memory
+from rehearsal.simulator.profiles.profile_file import load_profile
+from rehearsal.units import format_dollars, format_memory
 from tests.oracles.plan_generator import generate_plan
 from tests.oracles.proposal_law import check_proposals
 from tests.oracles.simulator_access import is_benchmark

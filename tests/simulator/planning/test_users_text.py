@@ -9,7 +9,7 @@ import pytest
 from rehearsal import Plan, simulate
 from rehearsal.calibration.one_rank.result_file import to_one_line
 from rehearsal.models.captured.file_format import VERSION, parse_capture
-from rehearsal.models.printable_text import is_printable
+from rehearsal.parsing.printable_text import is_printable
 from rehearsal.simulator.cli.command_io import _to_terminal_line
 from rehearsal.simulator.interop.exporting.export_job import one_line
 from rehearsal.simulator.planning.tables.own_graphs import _new_graph

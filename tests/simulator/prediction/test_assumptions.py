@@ -11,7 +11,7 @@ from rehearsal.simulator.output.reporting.assumptions import format_alternative
 from rehearsal.simulator.prediction import proposals
 from rehearsal.simulator.prediction.assumptions.effects import select_leading
 from rehearsal.simulator.prediction.predict import predict
-from rehearsal.topologies.units import format_dollars
+from rehearsal.units import format_dollars
 from tests.simulator.reports import find_assumption, unwrap
 
 GIB = 2**30

@@ -19,9 +19,9 @@ from rehearsal.simulator.prediction.budget.failures import (
 )
 from rehearsal.simulator.prediction.budget.run_cost import estimate_run_cost, sample_run_duration
 from rehearsal.simulator.prediction.freeze import freeze_plan
+from rehearsal.simulator.profiles.device_file import load_device
 from rehearsal.topologies import price_and_carbon
-from rehearsal.topologies.device_file import load_device
-from rehearsal.topologies.units import format_duration
+from rehearsal.units import format_duration
 from tests.samples.small_plans import make_small_plan
 
 MINUTE, HOUR, DAY = 60.0, 3600.0, 86400.0

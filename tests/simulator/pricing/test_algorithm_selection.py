@@ -19,10 +19,10 @@ from rehearsal.simulator.pricing.collective_estimates import (
 )
 from rehearsal.simulator.pricing.group_placement import build_axis_group
 from rehearsal.simulator.primitives.mesh import ParallelDims
+from rehearsal.simulator.profiles.profile_file import load_profile
 from rehearsal.topologies.catalogue import get_link
 from rehearsal.topologies.hardware import Cluster
-from rehearsal.topologies.profile_file import load_profile
-from rehearsal.topologies.units import parse_quantity
+from rehearsal.units import parse_quantity
 
 PLATFORMS = {  # profile: device, fabric, devices in a node, network
     "a100": ("a100-sxm4-80gb", "nvlink-3", 8, "infiniband-hdr"),

@@ -11,7 +11,7 @@ from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.simulator.pricing.group_placement import build_all_to_all_group
 from rehearsal.simulator.primitives.mesh import list_groups
 from rehearsal.simulator.primitives.workload import Message
-from rehearsal.topologies.profile_file import load_profile
+from rehearsal.simulator.profiles.profile_file import load_profile
 from tests.samples.cp_ep_plans import MOE_KEYS, make_cp_ep_plan
 
 

@@ -4,7 +4,7 @@ import pytest
 
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
-from rehearsal.topologies.profile_file import load_profile
+from rehearsal.simulator.profiles.profile_file import load_profile
 
 ONE_GIB = "1 GiB"
 

@@ -16,8 +16,8 @@ from rehearsal.simulator.primitives.workload import (
     OverlappedMessage,
     Repeat,
 )
-from rehearsal.topologies.profile_file import load_profile
-from rehearsal.topologies.profile_schema import CONSTANT_UNITS
+from rehearsal.simulator.profiles.profile_file import load_profile
+from rehearsal.simulator.profiles.profile_schema import CONSTANT_UNITS
 from tests.samples.small_plans import make_small_plan
 
 

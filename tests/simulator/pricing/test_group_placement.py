@@ -9,8 +9,8 @@ from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.simulator.pricing.group_placement import build_axis_group
 from rehearsal.simulator.pricing.link_calibration import get_link_fit
 from rehearsal.simulator.primitives.mesh import ParallelDims
+from rehearsal.simulator.profiles.profile_file import load_profile
 from rehearsal.topologies.catalogue import get_link
-from rehearsal.topologies.profile_file import load_profile
 from tests.samples.small_plans import make_small_plan
 
 

@@ -13,7 +13,7 @@ from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.simulator.pricing.group_placement import build_axis_group
 from rehearsal.simulator.primitives.mesh import ParallelDims
 from rehearsal.simulator.primitives.workload import Message
-from rehearsal.topologies.profile_file import load_profile
+from rehearsal.simulator.profiles.profile_file import load_profile
 
 SIZE = 2**32
 

@@ -10,9 +10,9 @@ from rehearsal import simulate
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.pricing.parameter_servers import effective_num_servers, variable_sizes
+from rehearsal.simulator.profiles.device_file import load_device
+from rehearsal.simulator.profiles.profile_file import load_profile
 from rehearsal.topologies import catalogue
-from rehearsal.topologies.device_file import load_device
-from rehearsal.topologies.profile_file import load_profile
 from tests.samples.small_plans import small_plan_sections
 
 NUM_PARAMETERS = 3 * 64 * 64 + 3 * 64  # three layers of 64 x 64 with bias

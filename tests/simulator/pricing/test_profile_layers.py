@@ -8,10 +8,10 @@ import pytest
 
 from rehearsal import Plan, calibrate, simulate
 from rehearsal.simulator.errors import PlanError
-from rehearsal.topologies.device_file import load_device
-from rehearsal.topologies.kernel_rates.elementwise import memory_pass_rates
-from rehearsal.topologies.kernel_rates.references import load_kernel_rates
-from rehearsal.topologies.layers import default_parameter_values, layer_parameters
+from rehearsal.simulator.profiles.device_file import load_device
+from rehearsal.simulator.profiles.kernel_rates.elementwise import memory_pass_rates
+from rehearsal.simulator.profiles.kernel_rates.references import load_kernel_rates
+from rehearsal.simulator.profiles.slowdowns import default_parameter_values, slowdown_parameters
 from tests.simulator.reports import explained_report
 
 DENSE = {
@@ -279,7 +279,7 @@ def test_reports_call_the_constant_of_gh200_a_fit():
 
 
 def test_step_times_set_at_most_eight_constants_and_each_within_measured_bounds():
-    fitted = [parameter for parameter in layer_parameters().values() if parameter.spread]
+    fitted = [parameter for parameter in slowdown_parameters().values() if parameter.spread]
     assert 0 < len(fitted) <= 8
     for parameter in fitted:
         low, high = parameter.bounds

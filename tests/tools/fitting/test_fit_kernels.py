@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from rehearsal.topologies.profile_file import load_profile
+from rehearsal.simulator.profiles.profile_file import load_profile
 from tools.fitting.kernels import fit_all_constants, load_kernel_problem
 
 MAX_HELD_OUT_MAPE = {  # by fit and kind of kernel

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from rehearsal.calibration.machine.link_fit_problem import fit_links
-from rehearsal.topologies.profile_file import PROFILES_DIR, load_profile
+from rehearsal.simulator.profiles.profile_file import PROFILES_DIR, load_profile
 from tools.fitting.links import format_profile, load_link_problem
 
 PROFILE_NAMES = [

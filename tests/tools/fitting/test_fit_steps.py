@@ -5,7 +5,11 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from rehearsal.topologies.profile_file import UnknownProfileError, load_profile, rebase_profile
+from rehearsal.simulator.profiles.profile_file import (
+    UnknownProfileError,
+    load_profile,
+    rebase_profile,
+)
 from tools.fitting.kernels import leave_one_out_ranges, load_step_dataset
 
 

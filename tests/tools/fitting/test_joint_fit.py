@@ -13,7 +13,11 @@ from rehearsal.calibration.scoring.cross_validation_folds import load_cross_vali
 from rehearsal.calibration.scoring.score import score_files
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.intervals.sensitivity import step_time_at
-from rehearsal.topologies.layers import LAYERS_DIR, default_parameter_values, layer_parameters
+from rehearsal.simulator.profiles.slowdowns import (
+    SLOWDOWNS_DIR,
+    default_parameter_values,
+    slowdown_parameters,
+)
 from tests.paths import ROOT
 from tools.fitting.joint import replace_layer_values
 from tools.fitting.kernels import KERNEL_FITS_DIR
@@ -40,7 +44,7 @@ TRUE_VALUES = {"site.clock": 1.12, "site.network": 1.35}
 
 def synthetic_steps(num_sources):
     """Return one step per organisation, with a time that follows `TRUE_VALUES` exactly."""
-    priors = {name: layer_parameters()[name].prior for name in fitted_parameter_names()}
+    priors = {name: slowdown_parameters()[name].prior for name in fitted_parameter_names()}
     linearized_steps = []
     for i, network_fraction in enumerate(np.linspace(0.0, 0.8, num_sources)):
         tangent = Tangent(
@@ -56,7 +60,7 @@ def synthetic_steps(num_sources):
 def test_fit_recovers_true_parameters_and_leaves_unobserved_ones_at_their_priors():
     values = Surrogate(synthetic_steps(40)).fit()
     assert {name: values[name] for name in TRUE_VALUES} == pytest.approx(TRUE_VALUES, rel=0.01)
-    assert values["software.host_moe"] == layer_parameters()["software.host_moe"].prior
+    assert values["software.host_moe"] == slowdown_parameters()["software.host_moe"].prior
 
 
 def test_a_partial_refit_keeps_the_other_values_of_each_fold():
@@ -80,7 +84,7 @@ def test_fit_stops_at_the_bound_that_component_measurements_set():
     ]
     values = Surrogate(twice_as_slow).fit()
     for name in TRUE_VALUES:
-        assert values[name] == pytest.approx(layer_parameters()[name].bounds[1], rel=0.01)
+        assert values[name] == pytest.approx(slowdown_parameters()[name].bounds[1], rel=0.01)
 
 
 def test_organisations_times_do_not_affect_the_fold_that_holds_it_out():
@@ -118,7 +122,7 @@ def test_single_node_step_does_not_depend_on_the_network():
 
 
 def test_writing_fitted_values_leaves_the_rest_of_the_parameter_file_unchanged():
-    text = (LAYERS_DIR / "site.toml").read_text("utf-8")
+    text = (SLOWDOWNS_DIR / "site.toml").read_text("utf-8")
     values = {"site.network": 2.5, "software.host_moe": 1.0}
     expected = tomllib.loads(text)
     expected["parameters"]["network"]["value"] = 2.5

@@ -15,17 +15,17 @@ from rehearsal.simulator.pricing.kernel_times.analytical import analytical_kerne
 from rehearsal.simulator.pricing.kernel_times.device_rates import DeviceRates
 from rehearsal.simulator.primitives.mesh import ParallelDims
 from rehearsal.simulator.primitives.workload import Message
-from rehearsal.topologies.catalogue import device_names, get_link
-from rehearsal.topologies.device_file import load_device
-from rehearsal.topologies.hardware import Cluster
-from rehearsal.topologies.kernel_rates.attention import attention_kernels
-from rehearsal.topologies.kernel_rates.gemm import gemm_reference_device
-from rehearsal.topologies.kernel_rates.profile_fields import (
+from rehearsal.simulator.profiles.device_file import load_device
+from rehearsal.simulator.profiles.kernel_rates.attention import attention_kernels
+from rehearsal.simulator.profiles.kernel_rates.gemm import gemm_reference_device
+from rehearsal.simulator.profiles.kernel_rates.profile_fields import (
     microbenchmark_profile_fields,
     replace_profile_fields,
 )
-from rehearsal.topologies.kernel_rates.references import load_kernel_rates
-from rehearsal.topologies.profile_file import load_profile
+from rehearsal.simulator.profiles.kernel_rates.references import load_kernel_rates
+from rehearsal.simulator.profiles.profile_file import load_profile
+from rehearsal.topologies.catalogue import device_names, get_link
+from rehearsal.topologies.hardware import Cluster
 from tools.fitting.microbenchmarks.__main__ import main
 from tools.fitting.microbenchmarks.gemm import iter_gemm_problems
 from tools.fitting.microbenchmarks.problem import fit_parameters

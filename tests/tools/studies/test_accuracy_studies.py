@@ -10,7 +10,7 @@ import pytest
 
 pytest.importorskip("torch.distributed")
 
-from rehearsal.topologies.units import parse_quantity
+from rehearsal.units import parse_quantity
 from tests.calibration.backend.timed.timed_plans import needs_emulation
 from tools.studies import (
     comm_cpu_cost,

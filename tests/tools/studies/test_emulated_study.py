@@ -16,8 +16,8 @@ pytest.importorskip("torch.distributed")
 from rehearsal.calibration.scoring.error_statistics import summarize
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.prediction.results.step_prediction import simulate_timeline
-from rehearsal.topologies.profile_file import load_profile
-from rehearsal.topologies.units import parse_quantity
+from rehearsal.simulator.profiles.profile_file import load_profile
+from rehearsal.units import parse_quantity
 from tools.data_folders import RESULTS_DIR
 from tools.fitting.links import load_link_problem
 from tools.studies import ring_orders, sleep_kernel_plans

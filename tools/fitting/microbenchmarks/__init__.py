@@ -1,4 +1,4 @@
-"""Fit `rehearsal.topologies.kernel_rates` to microbenchmarks.
+"""Fit `rehearsal.simulator.profiles.kernel_rates` to microbenchmarks.
 
 The fit needs extracts of the sources, most of which are not shipped.
 `simulate score calibration/components` gives the errors on the shipped samples.

@@ -11,7 +11,7 @@ from pathlib import Path
 import click
 
 from rehearsal.calibration.command_runner import run_program
-from rehearsal.topologies.kernel_rates.references import COMPONENTS, KERNEL_RATES_DIR
+from rehearsal.simulator.profiles.kernel_rates.references import COMPONENTS, KERNEL_RATES_DIR
 from tools.fitting.microbenchmarks.fit_rates import (
     BenchmarkScore,
     fit_kernel_rates,
@@ -29,7 +29,7 @@ def _format_score(score: BenchmarkScore) -> str:
 
 @click.command("tools.fitting.microbenchmarks")
 @click.argument("folder", type=click.Path(exists=True, file_okay=False, path_type=Path))
-@click.option("--write", is_flag=True, help="Replace the files in topologies/kernel_rates.")
+@click.option("--write", is_flag=True, help="Replace the files in simulator/profiles/kernel_rates.")
 @click.option(
     "--only", multiple=True, type=click.Choice(COMPONENTS), help="Fit only this component."
 )

@@ -21,15 +21,15 @@ import numpy as np
 from numpy.typing import NDArray
 
 from rehearsal.models.kernel_work import AttentionWork, KernelWork, ShardSpec
-from rehearsal.topologies.device_file import load_device
-from rehearsal.topologies.hardware import Device
-from rehearsal.topologies.kernel_rates.attention import (
+from rehearsal.simulator.profiles.device_file import load_device
+from rehearsal.simulator.profiles.kernel_rates.attention import (
     FP32_KERNEL,
     attention_kernels,
     forward_efficiency,
     kernel_coefficients,
 )
-from rehearsal.topologies.profile import Profile
+from rehearsal.simulator.profiles.profile import Profile
+from rehearsal.topologies.hardware import Device
 from tools.fitting.microbenchmarks.attention_timings import (
     AttentionTiming,
     attention_operator,

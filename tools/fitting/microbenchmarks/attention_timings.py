@@ -10,8 +10,8 @@ from typing import NamedTuple
 from rehearsal.calibration.data_folders import PUBLISHED_DIR
 from rehearsal.models.attention_layers.flash_attention import FlashAttention
 from rehearsal.models.kernel_work import KernelWork, ShardSpec
-from rehearsal.topologies.kernel_rates.attention import FP32_KERNEL
-from rehearsal.topologies.units import Flop, Seconds
+from rehearsal.simulator.profiles.kernel_rates.attention import FP32_KERNEL
+from rehearsal.units import Flop, Seconds
 from tools.fitting.kernels import measured_time, parse_attention_row
 from tools.fitting.microbenchmarks.harness import BF16_BYTES, FP32_BYTES
 from tools.fitting.microbenchmarks.problem import row_time

@@ -18,16 +18,16 @@ from rehearsal.models.kernel_work import KernelKind, KernelWork, memory_kernel
 from rehearsal.simulator.pricing.kernel_times.analytical import analytical_kernel_time
 from rehearsal.simulator.pricing.kernel_times.device_rates import DeviceRates
 from rehearsal.simulator.pricing.kernel_times.memory_bound import memory_bound_time
-from rehearsal.topologies.device_file import load_device
-from rehearsal.topologies.kernel_rates.elementwise import (
+from rehearsal.simulator.profiles.device_file import load_device
+from rehearsal.simulator.profiles.kernel_rates.elementwise import (
     PATTERN_PREFIX,
     STREAMING_SECTION,
     memory_pass_rates,
 )
-from rehearsal.topologies.kernel_rates.references import measured_vendor, peak_16_bit
-from rehearsal.topologies.memory_pass_rate import MemoryPassRate
-from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.units import parse_quantity
+from rehearsal.simulator.profiles.kernel_rates.references import measured_vendor, peak_16_bit
+from rehearsal.simulator.profiles.memory_pass_rate import MemoryPassRate
+from rehearsal.simulator.profiles.profile import Profile
+from rehearsal.units import parse_quantity
 from tools.fitting.microbenchmarks.harness import (
     BF16_BYTES,
     FP32_BYTES,

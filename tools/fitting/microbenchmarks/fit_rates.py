@@ -12,14 +12,14 @@ import numpy as np
 import tomlkit
 from numpy.typing import NDArray
 
-from rehearsal.topologies.graphs.ragged_arrays import FloatArray
-from rehearsal.topologies.kernel_rates.references import (
+from rehearsal.simulator.profiles.kernel_rates.references import (
     COMPONENTS,
     FORMAT_VERSION,
     KernelRates,
     read_rates_file,
 )
-from rehearsal.topologies.profile import Profile
+from rehearsal.simulator.profiles.profile import Profile
+from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from tools.fitting.microbenchmarks import (
     attention,
     collectives,

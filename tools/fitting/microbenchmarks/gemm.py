@@ -14,7 +14,7 @@ from rehearsal.models.kernel_work import (
     gemm_kernel,
 )
 from rehearsal.simulator.planning.precision.low_precision import peak_dtype_for
-from rehearsal.topologies.profile import Profile
+from rehearsal.simulator.profiles.profile import Profile
 from tools.fitting.microbenchmarks.gemm_tables import (
     GEMM_RANGES,
     LOW_PRECISION_RANGES,

@@ -15,10 +15,10 @@ from rehearsal.simulator.planning.precision.low_precision import high_precision_
 from rehearsal.simulator.pricing.kernel_times.analytical import analytical_kernel_time
 from rehearsal.simulator.pricing.kernel_times.device_rates import DeviceRates
 from rehearsal.simulator.pricing.kernel_times.gemm import is_unaligned_bmm
-from rehearsal.topologies.device_file import load_device
-from rehearsal.topologies.kernel_rates.gemm import FP32_SECTION
-from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.units import parse_quantity
+from rehearsal.simulator.profiles.device_file import load_device
+from rehearsal.simulator.profiles.kernel_rates.gemm import FP32_SECTION
+from rehearsal.simulator.profiles.profile import Profile
+from rehearsal.units import parse_quantity
 from tools.fitting.microbenchmarks.harness import BF16_BYTES, FP32_BYTES
 from tools.fitting.microbenchmarks.problem import (
     BenchmarkProblem,

@@ -28,11 +28,11 @@ from rehearsal.simulator.planning.model_setup.model_builder import build_model
 from rehearsal.simulator.planning.tables.model import ModelSection
 from rehearsal.simulator.pricing.kernel_times.analytical import analytical_kernel_time
 from rehearsal.simulator.pricing.moe_host import CUBLAS_CALL
+from rehearsal.simulator.profiles.kernel_rates.grouped import grouped_section
+from rehearsal.simulator.profiles.moe_software import GroupedGemmKernel, MoeSoftware
+from rehearsal.simulator.profiles.profile import Profile
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
-from rehearsal.topologies.kernel_rates.grouped import grouped_section
-from rehearsal.topologies.moe_software import GroupedGemmKernel, MoeSoftware
-from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.units import Seconds
+from rehearsal.units import Seconds
 from tools.fitting.kernels import measured_time, parse_gemm_row
 from tools.fitting.microbenchmarks.harness import (
     AICONFIGURATOR_SOURCE,

@@ -17,14 +17,14 @@ from rehearsal.models.kernel_work import (
 )
 from rehearsal.simulator.pricing.kernel_times.analytical import analytical_kernel_time
 from rehearsal.simulator.pricing.kernel_times.device_rates import DeviceRates
-from rehearsal.topologies.device_file import load_device
-from rehearsal.topologies.kernel_rates.profile_fields import (
+from rehearsal.simulator.profiles.device_file import load_device
+from rehearsal.simulator.profiles.kernel_rates.profile_fields import (
     microbenchmark_profile_fields,
     replace_profile_fields,
 )
-from rehearsal.topologies.kernel_rates.references import KernelRates
-from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.profile_file import load_profile
+from rehearsal.simulator.profiles.kernel_rates.references import KernelRates
+from rehearsal.simulator.profiles.profile import Profile
+from rehearsal.simulator.profiles.profile_file import load_profile
 from tools.fitting.microbenchmarks.problem import (
     ParamRange,
     ParamValues,

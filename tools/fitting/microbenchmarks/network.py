@@ -14,7 +14,7 @@ import numpy as np
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
-from rehearsal.topologies.units import parse_quantity
+from rehearsal.units import parse_quantity
 from tools.data_folders import COMPONENTS_DIR
 from tools.fitting.microbenchmarks.problem import (
     BenchmarkProblem,

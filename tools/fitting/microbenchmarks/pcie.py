@@ -22,9 +22,9 @@ from rehearsal.simulator.planning.hardware.pcie_hosts import (
     slot_efficiency,
 )
 from rehearsal.simulator.prediction.collective_benchmark.result import bus_factor
+from rehearsal.simulator.profiles.device_file import load_device
 from rehearsal.topologies.catalogue import get_link
-from rehearsal.topologies.device_file import load_device
-from rehearsal.topologies.units import Ratio, parse_quantity
+from rehearsal.units import Ratio, parse_quantity
 from tools.data_folders import COMPONENTS_DIR
 from tools.fitting.microbenchmarks.network import scored_ratios
 from tools.fitting.microbenchmarks.problem import (

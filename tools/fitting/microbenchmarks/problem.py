@@ -12,9 +12,9 @@ import numpy as np
 from numpy.typing import NDArray
 from scipy.optimize import least_squares
 
+from rehearsal.simulator.profiles.profile import Profile
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
-from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.units import Seconds, parse_quantity
+from rehearsal.units import Seconds, parse_quantity
 from tools.fitting.published_tables import CsvRow
 
 ParamValues = Mapping[str, float]

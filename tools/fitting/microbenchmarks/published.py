@@ -11,10 +11,10 @@ from rehearsal.calibration.data_folders import PUBLISHED_DIR
 from rehearsal.models.kernel_work import KernelWork
 from rehearsal.simulator.pricing.kernel_times.analytical import analytical_kernel_time
 from rehearsal.simulator.pricing.kernel_times.device_rates import DeviceRates
-from rehearsal.topologies.device_file import load_device
+from rehearsal.simulator.profiles.device_file import load_device
+from rehearsal.simulator.profiles.kernel_rates.attention import attention_kernels
+from rehearsal.simulator.profiles.profile import Profile
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
-from rehearsal.topologies.kernel_rates.attention import attention_kernels
-from rehearsal.topologies.profile import Profile
 from tools.fitting.kernels import (
     measured_time,
     parse_gemm_row,

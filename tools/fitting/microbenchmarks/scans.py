@@ -12,8 +12,8 @@ import numpy as np
 
 from rehearsal.models.kernel_work import KernelWork
 from rehearsal.simulator.pricing.kernel_times.scan import ScanRate, scan_time
-from rehearsal.topologies.kernel_rates.references import load_kernel_rates
-from rehearsal.topologies.units import Seconds
+from rehearsal.simulator.profiles.kernel_rates.references import load_kernel_rates
+from rehearsal.units import Seconds
 from tools.fitting.microbenchmarks import harness
 from tools.fitting.microbenchmarks.problem import ParamRange, fit_parameters
 

@@ -12,7 +12,7 @@ from rehearsal.simulator.analyses.scaling.quantities import Quantity
 from rehearsal.simulator.analyses.scaling.thresholds.curve import Condition, Curve
 from rehearsal.simulator.memory.oom_risk import PEAK_ERROR
 from rehearsal.simulator.prediction.sweeping.ratio_range import error_range
-from rehearsal.topologies.units import Ratio
+from rehearsal.units import Ratio
 
 RANGED_RATIOS = frozenset({"step time", "throughput", "duration", "cost"})
 """The quantities whose ratio between two points has the range of their speeds' ratio."""

@@ -7,7 +7,7 @@ from dataclasses import dataclass, fields
 from typing import Any, Literal, NamedTuple
 
 from rehearsal.simulator.prediction.results.lazy_fields import LazyFields
-from rehearsal.topologies.units import Ratio
+from rehearsal.units import Ratio
 
 Kind = Literal["limit", "memory", "crossing", "knee"]
 MAX_NAMED_CURVES = 2

@@ -19,7 +19,7 @@ from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.sweeping.executor import SweepExecutor
 from rehearsal.simulator.prediction.sweeping.point_evaluation import PointEvaluator
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
-from rehearsal.topologies.units import Ratio
+from rehearsal.units import Ratio
 
 _MAX_FREE_SLOWDOWN: Ratio = 1.1
 

@@ -6,6 +6,7 @@ from collections.abc import Container, Mapping, Sequence
 from math import inf, log2
 from typing import Any, NamedTuple
 
+from rehearsal.parsing.name_matching import join_names
 from rehearsal.simulator.analyses.scaling.quantities import Quantity
 from rehearsal.simulator.analyses.scaling.sweep_axes import Position, SweepAxis, SweepGrid
 from rehearsal.simulator.analyses.scaling.thresholds.conditions import (
@@ -26,7 +27,6 @@ from rehearsal.simulator.output.table import DASH, Column
 from rehearsal.simulator.prediction.assumptions.record import format_settings
 from rehearsal.simulator.prediction.memory_savers import SAVER_KEYS
 from rehearsal.simulator.prediction.sweeping.ratio_range import format_uncertainty
-from rehearsal.topologies.name_matching import join_names
 
 
 class _Words(NamedTuple):

@@ -26,7 +26,7 @@ from rehearsal.simulator.interop.importing.tracked_settings import TrackedSettin
 from rehearsal.simulator.interop.logs.printed_job import PrintedJob
 from rehearsal.simulator.planning.model_setup.model_source import resolve_model_source
 from rehearsal.simulator.planning.tables.model import ModelSection
-from rehearsal.topologies.units import Ratio
+from rehearsal.units import Ratio
 
 _PARAMETER_TOLERANCE: Ratio = 0.001
 _MIN_TRAINABLE_FRACTION: Ratio = 0.9  # not 1, as logs count tied embeddings differently

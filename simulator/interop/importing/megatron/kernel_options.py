@@ -13,7 +13,7 @@ from rehearsal.simulator.planning.libraries.families.megatron import (
     MEGATRON_OPTIONS,
 )
 from rehearsal.simulator.planning.libraries.option_names import to_plan_value
-from rehearsal.topologies.moe_software import DEEPEP_DISPATCHERS
+from rehearsal.simulator.profiles.moe_software import DEEPEP_DISPATCHERS
 
 _WHOLE_LAYER = ("attention", "mlp", "moe")
 _NEW_DEFAULTS_SINCE = (0, 21)

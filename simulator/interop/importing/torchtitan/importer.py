@@ -45,7 +45,7 @@ from rehearsal.simulator.planning.libraries.families.torchtitan import (
     TORCHTITAN_SCHEDULES,
 )
 from rehearsal.simulator.planning.libraries.option_names import to_plan_value
-from rehearsal.topologies.moe_software import DEEPEP_DISPATCHERS
+from rehearsal.simulator.profiles.moe_software import DEEPEP_DISPATCHERS
 
 _GPU_COUNT_PATTERN = re.compile(r"\b(\d{1,6})\s*x?\s*(?:[A-Z]{1,2}\d{3}\w*\s+)?GPUs?\b")
 _ASK_SCHEDULE = Question(

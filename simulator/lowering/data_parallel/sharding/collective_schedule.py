@@ -23,7 +23,7 @@ from rehearsal.simulator.lowering.data_parallel.sharding.fsdp_units import Shard
 from rehearsal.simulator.lowering.pass_dependencies import last_grad_pass_by_stage
 from rehearsal.simulator.planning.specs.sharding import ShardingConfig
 from rehearsal.simulator.primitives.schedules.actions import Action, PassKind, RankSchedule
-from rehearsal.topologies.units import Count
+from rehearsal.units import Count
 
 _PASSES_THAT_GATHER: dict[int, tuple[PassKind, ...]] = {
     0: (),

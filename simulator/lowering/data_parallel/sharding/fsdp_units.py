@@ -31,7 +31,7 @@ from rehearsal.simulator.lowering.stage_partition import (
 from rehearsal.simulator.planning.model_setup.layer_settings import LayerSettings
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.specs.sharding import ShardingConfig
-from rehearsal.topologies.units import Count
+from rehearsal.units import Count
 
 _PERSISTENCE_THRESHOLD: Count = 100_000
 MAX_LIVE_PARAMS = 1_000_000_000

@@ -63,7 +63,7 @@ from rehearsal.simulator.primitives.workload import (
     SequenceItem,
     Stream,
 )
-from rehearsal.topologies.units import Count
+from rehearsal.units import Count
 
 
 class GradReduction(NamedTuple):

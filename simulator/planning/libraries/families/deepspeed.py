@@ -40,7 +40,7 @@ from rehearsal.simulator.planning.libraries.traits import Traits
 from rehearsal.simulator.planning.model_setup.model_builder import build_model
 from rehearsal.simulator.planning.tables.model import ModelSection
 from rehearsal.simulator.planning.tables.parallelism import ParallelismSection
-from rehearsal.topologies.units import parse_quantity
+from rehearsal.units import parse_quantity
 
 
 def _deepspeed_attention(values: SectionValues) -> str | None:

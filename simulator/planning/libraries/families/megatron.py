@@ -34,7 +34,7 @@ from rehearsal.simulator.planning.libraries.record import Library
 from rehearsal.simulator.planning.libraries.traits import Traits
 from rehearsal.simulator.planning.model_setup.model_builder import build_model
 from rehearsal.simulator.planning.tables.parallelism import ParallelismSection
-from rehearsal.topologies.units import parse_quantity
+from rehearsal.units import parse_quantity
 
 
 def _default_scatter_sends(values: SectionValues) -> bool | None:

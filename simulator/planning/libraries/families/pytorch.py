@@ -23,7 +23,7 @@ from rehearsal.simulator.planning.libraries.memory_options import MemoryOptions,
 from rehearsal.simulator.planning.libraries.record import Library
 from rehearsal.simulator.planning.libraries.torch_limits import TORCH_LIMITS
 from rehearsal.simulator.planning.libraries.traits import Traits
-from rehearsal.topologies.units import parse_quantity
+from rehearsal.units import parse_quantity
 
 DDP_BUCKET_BYTES = parse_quantity("25 MiB", "B")
 

@@ -23,7 +23,7 @@ from rehearsal.simulator.prediction.runs.worker_transfers import (
     mean_send_rate,
     mean_server_transfer_time,
 )
-from rehearsal.topologies.units import Bytes, Count, Seconds
+from rehearsal.units import Bytes, Count, Seconds
 
 
 class SchemeTiming(ABC):

@@ -31,7 +31,7 @@ from rehearsal.simulator.prediction.runs.schemes.gossip import (
 from rehearsal.simulator.prediction.runs.server_simulation import ServerSimulation
 from rehearsal.simulator.prediction.runs.worker import SimulatedWorker, WorkerRates
 from rehearsal.simulator.prediction.runs.worker_transfers import WorkerTransfer
-from rehearsal.topologies.units import Seconds
+from rehearsal.units import Seconds
 
 _ELASTIC_UPDATE_PASSES = 5  # reads x, c and x again; writes d and x
 _PASSES_PER_NEIGHBOR = 3  # reads two models, writes their sum (finally x)

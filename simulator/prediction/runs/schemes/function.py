@@ -40,7 +40,7 @@ from rehearsal.simulator.prediction.runs.worker_all_reduce import WorkerAllReduc
 from rehearsal.simulator.prediction.runs.worker_transfers import WorkerTransfer
 from rehearsal.simulator.primitives.scheme_functions.usage import Form
 from rehearsal.simulator.primitives.workload import Pattern
-from rehearsal.topologies.units import Bytes
+from rehearsal.units import Bytes
 
 _Rounds = Sequence[tuple[Round, bool]]  # with whether each is an update
 _NUM_SAMPLE_PERIODS = 5  # a run simulates at least this many, so it passes once over a sample

@@ -48,7 +48,7 @@ from rehearsal.simulator.prediction.runs.worker_neighbors import find_neighbors
 from rehearsal.simulator.prediction.runs.worker_transfers import WorkerTransfer, mean_receive_rate
 from rehearsal.simulator.pricing.link_calibration import get_link_fit
 from rehearsal.simulator.primitives.workload import Pattern
-from rehearsal.topologies.units import Bytes, Seconds
+from rehearsal.units import Bytes, Seconds
 
 _AXPY_PASSES = 3  # reads two models, writes one
 _MIXING_PASSES = 6  # flattens the parameters, scales them, and copies the result back

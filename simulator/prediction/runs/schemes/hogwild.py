@@ -30,7 +30,7 @@ from rehearsal.simulator.prediction.runs.context import RunContext
 from rehearsal.simulator.prediction.runs.run_simulation import RunSimulation, SimProcess
 from rehearsal.simulator.prediction.runs.schemes.base import SchemeTiming
 from rehearsal.simulator.prediction.runs.worker import SimulatedWorker
-from rehearsal.topologies.units import Bytes, Count, Seconds, parse_quantity
+from rehearsal.units import Bytes, Count, Seconds, parse_quantity
 
 _CACHE_LINE_BYTES: Bytes = 64.0
 _SAME_SOCKET_LINE_TIME: Seconds = parse_quantity("28 ns", "s")

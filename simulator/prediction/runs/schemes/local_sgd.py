@@ -44,7 +44,7 @@ from rehearsal.simulator.prediction.runs.schemes.base import SchemeTiming
 from rehearsal.simulator.prediction.runs.worker import SimulatedWorker, WorkerRates
 from rehearsal.simulator.prediction.runs.worker_all_reduce import WorkerAllReduce
 from rehearsal.simulator.prediction.runs.worker_transfers import WorkerTransfer
-from rehearsal.topologies.units import Count, PerSecond
+from rehearsal.units import Count, PerSecond
 
 
 class AveragingAction(NamedTuple):

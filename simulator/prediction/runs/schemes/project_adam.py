@@ -34,9 +34,9 @@ from rehearsal.simulator.prediction.runs.server_simulation import (
 from rehearsal.simulator.prediction.runs.worker import SimulatedWorker
 from rehearsal.simulator.pricing.kernel_times.analytical import analytical_kernel_time
 from rehearsal.simulator.pricing.kernel_times.device_rates import DeviceRates
-from rehearsal.topologies.device_file import load_device
-from rehearsal.topologies.profile_file import load_profile
-from rehearsal.topologies.units import Bytes, Count, Seconds
+from rehearsal.simulator.profiles.device_file import load_device
+from rehearsal.simulator.profiles.profile_file import load_profile
+from rehearsal.units import Bytes, Count, Seconds
 
 _FP32_BYTES = 4  # servers compute in fp32
 

@@ -29,7 +29,7 @@ from rehearsal.simulator.prediction.runs.server_simulation import (
 )
 from rehearsal.simulator.prediction.runs.worker import SimulatedWorker
 from rehearsal.simulator.pricing.link_calibration import get_link_fit
-from rehearsal.topologies.units import Seconds
+from rehearsal.units import Seconds
 
 
 class SandblasterScheme(ParameterServerScheme):

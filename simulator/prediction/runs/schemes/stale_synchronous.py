@@ -30,7 +30,7 @@ from rehearsal.simulator.prediction.runs.run_simulation import (
 from rehearsal.simulator.prediction.runs.schemes.base import ParameterServerScheme
 from rehearsal.simulator.prediction.runs.server_simulation import ServerSimulation
 from rehearsal.simulator.prediction.runs.worker import SimulatedWorker
-from rehearsal.topologies.units import Seconds
+from rehearsal.units import Seconds
 
 
 class StaleSynchronousScheme(ParameterServerScheme):

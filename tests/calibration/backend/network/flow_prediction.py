@@ -9,7 +9,7 @@ from typing import NamedTuple
 from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.engines.network.fluid import FluidNetwork
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork
-from rehearsal.topologies.units import Ratio, Seconds
+from rehearsal.units import Ratio, Seconds
 from tests.calibration.backend.network.tcp_flows import Flow
 
 

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 from rehearsal.calibration.backend.network.errors import EmulationError
 from rehearsal.calibration.backend.network.network import EmulatedNetwork, require_pipe
-from rehearsal.topologies.units import Seconds
+from rehearsal.units import Seconds
 
 _AGENT_SCRIPT = Path(__file__).with_name("flow_agent.py")
 _PORT = 29_500

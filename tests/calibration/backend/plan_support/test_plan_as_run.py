@@ -19,8 +19,8 @@ from rehearsal.calibration.backend.validating.validation import (
 from rehearsal.simulator.errors import Infeasible
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.results.prediction import get_resolved_plan
-from rehearsal.topologies.device_file import load_device
-from rehearsal.topologies.units import format_memory, format_quantity
+from rehearsal.simulator.profiles.device_file import load_device
+from rehearsal.units import format_memory, format_quantity
 from tests.calibration.backend.manual_sweeps import list_manual_sweeps
 from tests.calibration.from_run.made_up_backend import Site, use_site
 from tests.laws.transports.test_rdma_window import HUGE_BUFFERS

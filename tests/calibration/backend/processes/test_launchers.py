@@ -27,7 +27,7 @@ from rehearsal.calibration.backend.processes.plan_ranks import (
 )
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.freeze import freeze_plan
-from rehearsal.topologies.profile_file import load_profile
+from rehearsal.simulator.profiles.profile_file import load_profile
 from tests.calibration.backend.small_plans import MLP, make_plan
 from tests.calibration.backend.worlds import build_child_environment, launch
 

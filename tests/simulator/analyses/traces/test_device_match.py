@@ -13,8 +13,8 @@ from rehearsal.simulator.analyses.traces.device_match import (
     find_catalogue_device,
 )
 from rehearsal.simulator.analyses.traces.traced_step import TracedDevice
+from rehearsal.simulator.profiles.device_file import load_device
 from rehearsal.topologies.catalogue import device_names
-from rehearsal.topologies.device_file import load_device
 
 # Name, SMs, MiB, and the devices that it may be.
 REPORTED = [

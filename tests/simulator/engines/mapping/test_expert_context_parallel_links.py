@@ -5,7 +5,7 @@ import pytest
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import build_job
-from rehearsal.topologies.profile_file import load_profile
+from rehearsal.simulator.profiles.profile_file import load_profile
 from tests.conftest import disable_nccl_model
 from tests.samples.cp_ep_plans import MOE_KEYS, make_cp_ep_plan
 

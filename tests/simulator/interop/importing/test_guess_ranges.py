@@ -6,7 +6,7 @@ from math import ceil
 import pytest
 
 from rehearsal import Plan, simulate
-from rehearsal.topologies.units import format_memory
+from rehearsal.units import format_memory
 from tests.simulator.interop.importing.helpers import import_files
 from tests.simulator.reports import find_assumption, unwrap
 

@@ -4,7 +4,7 @@ import pytest
 
 from rehearsal import Plan, export_plan, simulate
 from rehearsal.simulator.planning.model_setup.moe_implementation import resolve_moe_software
-from rehearsal.topologies.device_file import load_device
+from rehearsal.simulator.profiles.device_file import load_device
 from tests.simulator.interop.importing.helpers import has_warning, import_files
 
 ACTOR, ROLLOUT = "actor_rollout_ref.actor.", "actor_rollout_ref.rollout."

@@ -9,8 +9,8 @@ from rehearsal.simulator.analyses.search.parallel_layout import get_layout, layo
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.pricing.nccl.topology import nccl_generation
+from rehearsal.simulator.profiles.device_file import load_device
 from rehearsal.topologies import catalogue
-from rehearsal.topologies.device_file import load_device
 from tests.simulator.interop.exporting.helpers import job_settings, make_plan
 
 WITHOUT_TUNER = {"", "fermi", "kepler", "maxwell", "pascal"}

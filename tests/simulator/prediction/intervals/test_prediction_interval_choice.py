@@ -11,7 +11,7 @@ from rehearsal.simulator.prediction.collective_benchmark.plan import CollectiveP
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
 from rehearsal.simulator.prediction.intervals.kinds import WORDS
 from rehearsal.simulator.prediction.intervals.published import INTERVALS_FILE, published
-from rehearsal.topologies.profile_file import load_profile, profile_names
+from rehearsal.simulator.profiles.profile_file import load_profile, profile_names
 from tests.paths import ROOT
 
 GPT = Plan.load(ROOT / "plans" / "gpt-175b-512gpu.toml").replace(

@@ -9,10 +9,13 @@ from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.results.kernel_classes import kernel_class_times
 from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.simulator.pricing.attention_choice import resolve_attention_kernel
+from rehearsal.simulator.profiles.device_file import load_device
+from rehearsal.simulator.profiles.kernel_rates.attention import (
+    attention_kernels,
+    kernel_coefficients,
+)
+from rehearsal.simulator.profiles.kernel_rates.references import load_kernel_rates
 from rehearsal.topologies.catalogue import device_names
-from rehearsal.topologies.device_file import load_device
-from rehearsal.topologies.kernel_rates.attention import attention_kernels, kernel_coefficients
-from rehearsal.topologies.kernel_rates.references import load_kernel_rates
 
 PLAN = {
     "model": {"name": "llama3-8b", "layers": 1, "sequence_length": 8192},

@@ -7,8 +7,8 @@ from rehearsal.models.kernel_work import ShardSpec
 from rehearsal.simulator.cost_models.formulas.attention import attention_time
 from rehearsal.simulator.pricing.kernel_times.analytical import analytical_kernel_time
 from rehearsal.simulator.pricing.kernel_times.device_rates import DeviceRates
-from rehearsal.topologies.device_file import load_device
-from rehearsal.topologies.profile_file import load_profile
+from rehearsal.simulator.profiles.device_file import load_device
+from rehearsal.simulator.profiles.profile_file import load_profile
 
 A100 = load_device("a100")
 DEVICE_RATES = DeviceRates(A100, load_profile("a100"), A100.peak["bf16"], 0.0)

@@ -21,8 +21,8 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.simulator.pricing.kernel_times.device_rates import DeviceRates
-from rehearsal.topologies.device_file import load_device
-from rehearsal.topologies.profile_file import load_profile
+from rehearsal.simulator.profiles.device_file import load_device
+from rehearsal.simulator.profiles.profile_file import load_profile
 
 DIRECTIONS = ("forward", "backward_input", "backward_weight")
 

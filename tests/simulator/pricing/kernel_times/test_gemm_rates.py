@@ -9,19 +9,19 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.freeze import build_plan_profile
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.step.cost_model_builder import build_cost_model
-from rehearsal.topologies.catalogue import device_names
-from rehearsal.topologies.device_file import load_device
-from rehearsal.topologies.kernel_rates.profile_fields import (
+from rehearsal.simulator.profiles.device_file import load_device
+from rehearsal.simulator.profiles.kernel_rates.profile_fields import (
     microbenchmark_profile_fields,
     replace_profile_fields,
 )
-from rehearsal.topologies.kernel_rates.references import (
+from rehearsal.simulator.profiles.kernel_rates.references import (
     has_cut_down_tensor_cores,
     load_kernel_rates,
     measured_vendor,
     reference_devices,
 )
-from rehearsal.topologies.profile_file import load_profile
+from rehearsal.simulator.profiles.profile_file import load_profile
+from rehearsal.topologies.catalogue import device_names
 from tools.fitting.microbenchmarks.gemm_tables import iter_table_problems
 from tools.fitting.microbenchmarks.problem import fit_parameters
 

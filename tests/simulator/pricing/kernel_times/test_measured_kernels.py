@@ -9,7 +9,7 @@ from rehearsal.simulator.pricing.kernel_interpolation import (
     interpolate_kernel_time,
     table_roofline_time,
 )
-from rehearsal.topologies.measured_kernels import KernelMeasurement, KernelTable
+from rehearsal.simulator.profiles.measured_kernels import KernelMeasurement, KernelTable
 
 RELU_BYTES = (4000.0, 64_000.0, 8_000_000.0)
 RELU_TIMES = (2e-6, 9e-6, 3e-3)

@@ -15,7 +15,7 @@ from rehearsal.simulator.prediction.collective_benchmark.plan import CollectiveP
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
 from rehearsal.simulator.pricing.nccl.channel_search import NcclTopology, build_communicator
 from rehearsal.simulator.pricing.nccl.tuner import iter_tuner_estimates
-from rehearsal.topologies.units import parse_quantity
+from rehearsal.units import parse_quantity
 
 CHOICES_PATH = Path(__file__).with_name("nccl-choices.csv")
 NCCL_CHOICES = list(csv.DictReader(CHOICES_PATH.read_text("utf-8").splitlines()))

@@ -8,7 +8,7 @@ from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.simulator.pricing.nccl.rccl_tuner import rccl_tuner_time
 from rehearsal.simulator.pricing.nccl.tuner import Communicator, NcclChannels
 from rehearsal.simulator.primitives.workload import Message
-from rehearsal.topologies.units import parse_quantity
+from rehearsal.units import parse_quantity
 
 MICROSECOND = parse_quantity("1 us", "s")
 BANDWIDTH = parse_quantity("400 GB/s", "B/s")
