@@ -165,7 +165,7 @@ class Result(LazyFields, Prediction):
 
         The sensitivity chart and the sliders simulate up to 100 variants of the plan.
         """
-        from rehearsal.simulator.output.page import render_page
+        from rehearsal.simulator.output.html_page import render_page
 
         html = render_page(self)
         if path is not None:
@@ -184,7 +184,7 @@ class Result(LazyFields, Prediction):
     @notebook_html
     def _repr_html_(self) -> str:
         """Render the summary of the HTML report in a notebook."""
-        from rehearsal.simulator.output.page.notebook_summary import render_summary
+        from rehearsal.simulator.output.html_page.notebook_summary import render_summary
 
         notes = plan_notes(get_resolved_plan(self), self.engine, int(self.provenance["seed"]))
         return render_summary(self, text_report(self, explain=True), notes, _format_trials(self))

@@ -9,7 +9,7 @@ from importlib.util import find_spec
 import pytest
 from hypothesis import settings
 
-from rehearsal.simulator.pricing.nccl import topology
+from rehearsal.simulator.timing.nccl import topology
 from tests.tiers.assignment import INSTALL_TIME_BY_RELEASES, Tiers
 from tests.tiers.costs import load_costs
 from tests.tiers.files import EXTRAS_FILES, REAL_RUN_FILES, find_files

@@ -106,7 +106,7 @@ class Link:
         latency: Time of an empty message, including software.
         efficiency: Fraction of `bandwidth` that large messages reach.
         source: Citation for the numbers.
-        latency_offset: The plan's latency minus the data sheet's. `pricing/link_latency.py` says
+        latency_offset: The plan's latency minus the data sheet's. `timing/link_latency.py` says
             what it adds to a fit.
         rated_bandwidth: Data-sheet bandwidth if the plan overrides it, else 0. Libraries choose
             algorithms by this value, or by `bandwidth` if that is higher.

@@ -6,7 +6,7 @@ import sys
 from collections.abc import Sequence
 from typing import Any
 
-from rehearsal.calibration.backend.network.network import EmulatedNetwork, NamespaceProcess
+from rehearsal.calibration.backend.emulated_network.network import EmulatedNetwork, NamespaceProcess
 
 
 def start_torchrun(

@@ -28,7 +28,7 @@ from typing import Any
 
 from benchmarks import build_parser
 from rehearsal import Plan, PlanError, RehearsalError, simulate, validate
-from rehearsal.simulator.planning.tables.synchronization_schemes import SCHEME_SPECS
+from rehearsal.simulator.planning.sections.synchronization_schemes import SCHEME_SPECS
 from rehearsal.simulator.process.atomic_write import write_text
 
 PAIR_SCHEMES = ("all-reduce", "parameter-server", "asynchronous", "local-sgd", "gossip")

@@ -39,7 +39,7 @@ import torch.distributed as dist
 
 import rehearsal
 from rehearsal import Plan
-from rehearsal.calibration.backend.network.setns import die_with_parent, enter_namespaces
+from rehearsal.calibration.backend.emulated_network.setns import die_with_parent, enter_namespaces
 from rehearsal.calibration.backend.processes.rank_placement import (
     RankSlot,
     emulated_slots,

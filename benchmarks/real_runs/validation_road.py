@@ -19,7 +19,7 @@ from tempfile import TemporaryDirectory
 from benchmarks import build_parser
 from benchmarks.real_runs.emulated_torchrun import start_torchrun
 from rehearsal import Plan
-from rehearsal.calibration.backend.network.network import EmulatedNetwork
+from rehearsal.calibration.backend.emulated_network.network import EmulatedNetwork
 from rehearsal.calibration.backend.timed.runner import create_network
 from rehearsal.simulator.prediction.resolve import resolve_plan
 

@@ -36,7 +36,7 @@ from rehearsal.simulator.memory.oom_risk import fit_verdict
 from rehearsal.simulator.planning.libraries.application import check_library_support
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.rules.context_expert_parallelism import num_experts
-from rehearsal.simulator.planning.tables.value_types import RANK_ORDERS, RECOMPUTE_MODES, Schedule
+from rehearsal.simulator.planning.sections.value_types import RANK_ORDERS, RECOMPUTE_MODES, Schedule
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.peak_memory import find_step_peak
 from rehearsal.simulator.prediction.predict import predict

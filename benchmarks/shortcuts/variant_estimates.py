@@ -16,7 +16,7 @@ import numpy as np
 
 from benchmarks import build_parser
 from rehearsal import Plan, simulate
-from rehearsal.simulator.output.page.sensitivity import list_single_changes
+from rehearsal.simulator.output.html_page.sensitivity import list_single_changes
 from rehearsal.simulator.prediction.proposals import get_baseline
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.sweeping.point_evaluation import PointRequest, predict_point

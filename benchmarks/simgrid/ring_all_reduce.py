@@ -43,7 +43,7 @@ from benchmarks.timing import (
     run_interleaved,
     time_function,
 )
-from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
+from rehearsal.simulator.algorithms.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.engines.network import FluidNetwork, Router, Traffic
 from rehearsal.simulator.process.garbage_collection import gc_disabled

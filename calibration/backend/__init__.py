@@ -9,7 +9,7 @@ Before a run:
 * `plan_support/` decides what can run, and which plan keys a run has to change.
 * `processes/` starts the ranks. Each is forked from a server that has already imported torch,
   also in a job that torchrun, srun or mpirun has started.
-* `network/` emulates a cluster network on one machine.
+* `emulated_network/` emulates a cluster network on one machine.
 
 On each rank:
 

@@ -29,6 +29,10 @@ from rehearsal.calibration.backend.async_training.worker_plans import (
     list_worker_plans,
     threads_as_processes,
 )
+from rehearsal.calibration.backend.emulated_network.emulated_cluster import (
+    build_emulated_topology,
+    with_switch_as_star,
+)
 from rehearsal.calibration.backend.errors import RankError, UnrunnableError, require_torch
 from rehearsal.calibration.backend.measuring.measurement import RunMeasurement, aggregate_reports
 from rehearsal.calibration.backend.measuring.run_cost import (
@@ -38,10 +42,6 @@ from rehearsal.calibration.backend.measuring.run_cost import (
     estimate_duration,
     estimate_observer_time,
     format_duration,
-)
-from rehearsal.calibration.backend.network.emulated_cluster import (
-    build_emulated_topology,
-    with_switch_as_star,
 )
 from rehearsal.calibration.backend.plan_support.all_reduce_choice import select_python_sends
 from rehearsal.calibration.backend.plan_support.plan_as_run import (

@@ -67,7 +67,6 @@ from rehearsal.simulator.prediction.stored_runs import (
     find_replaced_runs,
     load_stored_runs,
 )
-from rehearsal.simulator.pricing.profile_layers import is_grace_hopper, takes_gh200_fit
 from rehearsal.simulator.process.progress import show_elapsed_time
 from rehearsal.simulator.profiles.calibration_record import (
     CalibratedRun,
@@ -77,6 +76,7 @@ from rehearsal.simulator.profiles.calibration_record import (
 from rehearsal.simulator.profiles.measured_networks import MeasuredNetwork
 from rehearsal.simulator.profiles.profile_file import UnknownProfileError, load_profile
 from rehearsal.simulator.profiles.slowdowns import ParameterValues, default_parameter_values
+from rehearsal.simulator.timing.profile_layers import is_grace_hopper, takes_gh200_fit
 from rehearsal.units import Ratio, format_memory
 
 _MIN_RELEVANT_STD: Ratio = 0.025  # relative, in the target's step time

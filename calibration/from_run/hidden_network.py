@@ -19,8 +19,8 @@ from rehearsal.calibration.network_evidence import compute_certainty, weigh_netw
 from rehearsal.simulator.prediction.intervals.calibration_narrowing import is_job_of
 from rehearsal.simulator.prediction.intervals.sensitivity import get_link_parameter
 from rehearsal.simulator.prediction.stored_runs import MeasuredRun
-from rehearsal.simulator.pricing.link_calibration import weigh_site_losses
 from rehearsal.simulator.profiles.slowdowns import ParameterValues
+from rehearsal.simulator.timing.link_calibration import weigh_site_losses
 from rehearsal.units import Ratio
 
 _NETWORK_PARAMETERS = SITE_CAUSES[NETWORK].parameters

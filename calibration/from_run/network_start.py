@@ -25,8 +25,8 @@ from rehearsal.simulator.prediction.intervals.sensitivity import (
     profile_with_parameters,
 )
 from rehearsal.simulator.prediction.stored_runs import MeasuredRun
-from rehearsal.simulator.pricing.transport import node_bandwidth
 from rehearsal.simulator.profiles.slowdowns import ParameterValues
+from rehearsal.simulator.timing.transport import node_bandwidth
 from rehearsal.units import Ratio
 
 _NODE_PARAMETERS = ("site.compute", "site.host")

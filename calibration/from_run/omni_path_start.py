@@ -14,10 +14,10 @@ from rehearsal.calibration.from_run.responses import Response
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.intervals.sensitivity import profile_with_parameters
 from rehearsal.simulator.prediction.stored_runs import MeasuredRun
-from rehearsal.simulator.pricing.measured_rates import crosses_unmeasured_omni_path
-from rehearsal.simulator.pricing.omni_path import NCCL_RATE
-from rehearsal.simulator.pricing.transport import node_bandwidth
 from rehearsal.simulator.profiles.slowdowns import ParameterValues
+from rehearsal.simulator.timing.measured_rates import crosses_unmeasured_omni_path
+from rehearsal.simulator.timing.omni_path import NCCL_RATE
+from rehearsal.simulator.timing.transport import node_bandwidth
 
 _PARAMETER = "site.network"
 _NUM_ITERATIONS = 4  # a slow link has only a part of the site's losses

@@ -40,11 +40,6 @@ from rehearsal.calibration.from_run.responses import (
 from rehearsal.calibration.from_run.run_networks import record_run_networks
 from rehearsal.simulator.prediction.intervals.sensitivity import LINK_PARAMETERS
 from rehearsal.simulator.prediction.stored_runs import MeasuredRun
-from rehearsal.simulator.pricing.measured_workloads import (
-    workload_settings,
-    workload_similarity,
-    workload_sizes,
-)
 from rehearsal.simulator.profiles.calibration_record import (
     MAX_STORED_FACTOR,
     CalibratedRuns,
@@ -52,6 +47,11 @@ from rehearsal.simulator.profiles.calibration_record import (
 )
 from rehearsal.simulator.profiles.measured_networks import MeasuredNetwork
 from rehearsal.simulator.profiles.slowdowns import ParameterValues
+from rehearsal.simulator.timing.measured_workloads import (
+    workload_settings,
+    workload_similarity,
+    workload_sizes,
+)
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from rehearsal.units import Ratio, Seconds
 

@@ -22,10 +22,10 @@ from rehearsal.simulator.prediction.intervals.sensitivity import (
 )
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.results.phased_step import PHASE_PARAMETERS, PhasedStep
-from rehearsal.simulator.pricing.generation import get_parameter
 from rehearsal.simulator.profiles.calibration_record import CalibratedRun
 from rehearsal.simulator.profiles.slowdowns import ParameterValues
 from rehearsal.simulator.profiles.step_components import WAN_PARAMETERS, RlPhase
+from rehearsal.simulator.timing.generation import get_parameter
 from rehearsal.units import Ratio, Seconds
 
 _OFFSET: Ratio = 0.01  # of the step; it keeps a tiny phase from deciding the diagnosis

@@ -20,7 +20,7 @@ from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.planning.hardware.nvlink_domains import nodes_per_domain
 from rehearsal.simulator.planning.network.sites import count_sites
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.tables.short_keys import BUS_BANDWIDTH_KEY
+from rehearsal.simulator.planning.sections.short_keys import BUS_BANDWIDTH_KEY
 from rehearsal.simulator.prediction.assumptions.candidates import Candidate, iter_candidates
 from rehearsal.simulator.prediction.intervals.sensitivity import (
     profile_with_parameters,
@@ -35,10 +35,10 @@ from rehearsal.simulator.prediction.step.free_communication import (
     predict_isolated_kernels,
     predict_isolated_step,
 )
-from rehearsal.simulator.pricing.transport import node_bandwidth
 from rehearsal.simulator.profiles.calibration_record import CalibratedRun
 from rehearsal.simulator.profiles.slowdowns import ParameterValues, slowdown_parameters
 from rehearsal.simulator.profiles.step_components import KernelClass, TimedComponent
+from rehearsal.simulator.timing.transport import node_bandwidth
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from rehearsal.units import BytesPerSecond, Ratio, Seconds, format_quantity

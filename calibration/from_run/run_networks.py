@@ -10,10 +10,10 @@ from rehearsal.calibration.from_run.responses import Response, parameter_values_
 from rehearsal.simulator.planning.hardware.nvlink_domains import nodes_per_domain
 from rehearsal.simulator.planning.network.sites import count_sites
 from rehearsal.simulator.prediction.intervals.sensitivity import profile_with_parameters
-from rehearsal.simulator.pricing.link_calibration import weigh_site_losses
-from rehearsal.simulator.pricing.transport import node_bandwidth
 from rehearsal.simulator.profiles.measured_networks import MeasuredNetwork
 from rehearsal.simulator.profiles.slowdowns import ParameterValues
+from rehearsal.simulator.timing.link_calibration import weigh_site_losses
+from rehearsal.simulator.timing.transport import node_bandwidth
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from rehearsal.units import Ratio
 

@@ -14,8 +14,8 @@ from math import copysign, exp, log
 from rehearsal.calibration.from_run.parameter_fit import ParameterFit
 from rehearsal.calibration.from_run.responses import Response
 from rehearsal.simulator.prediction.stored_runs import MeasuredRun
-from rehearsal.simulator.pricing.measured_workloads import SIZE_PARAMETERS
 from rehearsal.simulator.profiles.slowdowns import ParameterValues
+from rehearsal.simulator.timing.measured_workloads import SIZE_PARAMETERS
 from rehearsal.units import Ratio
 
 _PROBE_CHANGE = 0.05  # in log value, like the next two

@@ -26,7 +26,7 @@ from rehearsal.calibration.nccl_tests.protocol_fitting import (
     base_profile_name,
     bottleneck_link,
 )
-from rehearsal.simulator.cost_models.collectives.algorithm import CollectivePattern
+from rehearsal.simulator.algorithms.collectives.algorithm import CollectivePattern
 from rehearsal.simulator.planning.guesses import LINK_KEY
 from rehearsal.simulator.planning.text.overrides import parse_override
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan

@@ -15,12 +15,12 @@ from rehearsal.calibration.machine.operator_replay import OperatorReplay, flatte
 from rehearsal.calibration.machine.timer import BenchmarkFn, BenchmarkTimer, CallTiming
 from rehearsal.models.kernel_work import KernelWork, ShardSpec
 from rehearsal.models.operators import Convolution, Linear
-from rehearsal.simulator.pricing.kernel_interpolation import interpolate_kernel_time, kernel_dims
 from rehearsal.simulator.profiles.measured_kernels import (
     GEMM_PREFIX,
     KernelMeasurement,
     KernelTable,
 )
+from rehearsal.simulator.timing.kernel_interpolation import interpolate_kernel_time, kernel_dims
 from rehearsal.units import Ratio, Seconds
 
 _STANDALONE_PREFIXES = (GEMM_PREFIX, "bias ")  # kernels benchmarked on their own

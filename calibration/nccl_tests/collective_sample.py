@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from rehearsal.simulator.planning.tables.cluster import ClusterSection
+from rehearsal.simulator.planning.sections.cluster import ClusterSection
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.units import Bytes, Seconds
 

@@ -28,8 +28,8 @@ from rehearsal.simulator.prediction.collective_benchmark.result import (
     bus_factor,
     predict_collective,
 )
-from rehearsal.simulator.pricing.nccl.tuner import NUM_PASSES
 from rehearsal.simulator.profiles.profile import LinkFit, Profile
+from rehearsal.simulator.timing.nccl.tuner import NUM_PASSES
 from rehearsal.units import BytesPerSecond, Ratio
 
 _LOG_NOISE: Ratio = 0.01

@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 from itertools import groupby
 
 from rehearsal.parsing.long_numbers import LongNumber, iter_long_numbers
-from rehearsal.simulator.cost_models.collectives.algorithm import CollectivePattern
+from rehearsal.simulator.algorithms.collectives.algorithm import CollectivePattern
 from rehearsal.simulator.prediction.collective_benchmark.result import bus_factor
 from rehearsal.units import Bytes, Ratio, Seconds, parse_quantity
 

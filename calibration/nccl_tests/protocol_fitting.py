@@ -22,11 +22,11 @@ from scipy.optimize import brentq, least_squares
 
 from rehearsal.calibration.nccl_tests.anchors import find_similar_network
 from rehearsal.calibration.nccl_tests.collective_sample import CollectiveSample
-from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
+from rehearsal.simulator.algorithms.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
-from rehearsal.simulator.pricing.link_calibration import get_link_fit, get_protocol_fits
 from rehearsal.simulator.profiles.profile import LinkFit, Profile
+from rehearsal.simulator.timing.link_calibration import get_link_fit, get_protocol_fits
 from rehearsal.topologies.bus_bandwidths import MIN_WIRE_RATE_NODES, BusBandwidths
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from rehearsal.topologies.hardware import Cluster, Link

@@ -12,7 +12,7 @@ from rehearsal.parsing.toml_section import format_value
 from rehearsal.parsing.validation_errors import KeyIssue
 from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.key_aliases import canonical_key
-from rehearsal.simulator.planning.tables.section_registry import plan_keys
+from rehearsal.simulator.planning.sections.section_registry import plan_keys
 from rehearsal.simulator.planning.text.toml_positions import KeyPath, build_key_locator
 
 

@@ -22,9 +22,9 @@ from rehearsal.simulator.prediction.results.kernel_classes import kernel_class_t
 from rehearsal.simulator.prediction.simulation_cost import check_simulation_cost
 from rehearsal.simulator.prediction.step.cost_model_builder import build_cost_model
 from rehearsal.simulator.prediction.step.job import build_job
-from rehearsal.simulator.pricing.price import concat_timings
 from rehearsal.simulator.primitives.workload import Phase
 from rehearsal.simulator.profiles.slowdowns import slowdown_parameters
+from rehearsal.simulator.timing.op_timing import concat_timings
 from rehearsal.units import Seconds
 
 _NAME_IN_MODEL = {

@@ -39,8 +39,8 @@ from rehearsal.simulator.prediction.simulation_cost import check_simulation_cost
 from rehearsal.simulator.prediction.step.partitioning import partition_plan
 from rehearsal.simulator.prediction.step.steady_state import analytical_step_time
 from rehearsal.simulator.prediction.verdict import judge_job, judge_memory, judge_status
-from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
 from rehearsal.simulator.profiles.slowdowns import ParameterValues
+from rehearsal.simulator.timing.scheduled_plan import ScheduledPlan
 from rehearsal.units import Bytes, Count, Flop, Ratio, Seconds
 
 

@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from typing import Any
 
-from rehearsal.simulator.planning.tables.short_keys import parse_indexed_key
+from rehearsal.simulator.planning.sections.short_keys import parse_indexed_key
 
 
 def get_by_dotted_key(tables: Any, key: str) -> Any:

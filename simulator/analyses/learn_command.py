@@ -12,8 +12,8 @@ from rehearsal.simulator.analyses.dotted_keys import get_by_dotted_key
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_source import PlanSource
-from rehearsal.simulator.planning.tables.own_graphs import OwnGraph
-from rehearsal.simulator.planning.tables.section_registry import plan_keys
+from rehearsal.simulator.planning.sections.own_graphs import OwnGraph
+from rehearsal.simulator.planning.sections.section_registry import plan_keys
 from rehearsal.simulator.planning.text.overrides import (
     Overrides,
     format_assignments,

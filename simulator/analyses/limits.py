@@ -10,12 +10,12 @@ from rehearsal.parsing.toml_section import format_value
 from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.planning.hardware.node_devices import count_nodes_by_device
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.prediction.budget.price_and_power import (
+from rehearsal.simulator.prediction.sweeping.points import SweepPoint, get_run
+from rehearsal.simulator.prediction.training_run.price_and_power import (
     list_unpriced_devices,
     mean_device_power,
     mean_device_price,
 )
-from rehearsal.simulator.prediction.sweeping.points import SweepPoint, get_run
 from rehearsal.units import (
     Ratio,
     UnitError,

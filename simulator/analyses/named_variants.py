@@ -9,8 +9,8 @@ from typing import Any
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_file import PlanFile
-from rehearsal.simulator.planning.tables.section_registry import SECTIONS
-from rehearsal.simulator.planning.tables.short_keys import expand_key, is_plan_key
+from rehearsal.simulator.planning.sections.section_registry import SECTIONS
+from rehearsal.simulator.planning.sections.short_keys import expand_key, is_plan_key
 from rehearsal.simulator.planning.text.argument_names import (
     list_changed_schemes,
     list_swept_schemes,

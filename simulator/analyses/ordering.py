@@ -23,7 +23,7 @@ from rehearsal.simulator.prediction.sweeping.ratio_range import (
     error_range,
     has_other_scheme,
 )
-from rehearsal.simulator.pricing.measured_rates import crosses_unmeasured_omni_path
+from rehearsal.simulator.timing.measured_rates import crosses_unmeasured_omni_path
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.hardware import RDMA_KINDS
 from rehearsal.units import Ratio, Seconds

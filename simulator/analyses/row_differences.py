@@ -13,9 +13,9 @@ from rehearsal.simulator.planning.network.nic_counts import (
 )
 from rehearsal.simulator.planning.parallelism_kinds import KIND_KEY
 from rehearsal.simulator.planning.plan_file import PlanFile
-from rehearsal.simulator.planning.tables.cluster import ClusterSection
-from rehearsal.simulator.planning.tables.parallelism import SIZE_NAMES
-from rehearsal.simulator.planning.tables.section_registry import TEXT_KEYS
+from rehearsal.simulator.planning.sections.cluster import ClusterSection
+from rehearsal.simulator.planning.sections.parallelism import SIZE_NAMES
+from rehearsal.simulator.planning.sections.section_registry import TEXT_KEYS
 from rehearsal.simulator.planning.text.dotted_values import iter_dotted_values
 from rehearsal.simulator.planning.variants import COUNT_KEYS
 

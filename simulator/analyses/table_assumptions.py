@@ -16,7 +16,7 @@ from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.key_aliases import shortest_name
 from rehearsal.simulator.output.reporting.assumptions import format_time_ratio, shows_tcp_lead
 from rehearsal.simulator.output.reporting.labels import format_verdict
-from rehearsal.simulator.planning.tables.short_keys import MULTIPATH_KEY, WINDOW_KEY
+from rehearsal.simulator.planning.sections.short_keys import MULTIPATH_KEY, WINDOW_KEY
 from rehearsal.simulator.planning.text.toml_writer import toml_value
 from rehearsal.simulator.prediction.assumptions.collectives import add_collective_effects
 from rehearsal.simulator.prediction.assumptions.effects import (

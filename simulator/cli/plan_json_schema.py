@@ -18,7 +18,7 @@ from rehearsal.models import catalogue as model_catalogue
 from rehearsal.simulator.key_aliases import ALIASES, BOOLEAN_ALIASES
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_file import PlanFile
-from rehearsal.simulator.planning.tables.section_registry import SECTIONS
+from rehearsal.simulator.planning.sections.section_registry import SECTIONS
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.similarity_search.plan import SimilaritySearchPlan
 from rehearsal.simulator.profiles.profile_file import profile_names

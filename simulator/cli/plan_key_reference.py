@@ -1,7 +1,7 @@
 """Generate the Markdown reference of all plan keys from the pydantic models.
 
 `simulate schema --markdown > docs/plan-keys.md` writes the page. Descriptions,
-defaults, limits and aliases are defined once, in `planning/tables`.
+defaults, limits and aliases are defined once, in `planning/sections`.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ from rehearsal.simulator.key_aliases import (
 )
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_file import PlanFile
-from rehearsal.simulator.planning.tables.section_registry import ARRAY_TABLES, SECTIONS, TEXT_KEYS
-from rehearsal.simulator.planning.tables.short_keys import EVERYDAY_KEYS
-from rehearsal.simulator.planning.tables.synchronization_schemes import (
+from rehearsal.simulator.planning.sections.section_registry import ARRAY_TABLES, SECTIONS, TEXT_KEYS
+from rehearsal.simulator.planning.sections.short_keys import EVERYDAY_KEYS
+from rehearsal.simulator.planning.sections.synchronization_schemes import (
     FUNCTION_KEYS,
     schemes_accepting,
 )

@@ -25,7 +25,7 @@ def parse_over_options(
     Raises:
         PlanError: lists every invalid option.
     """
-    from rehearsal.simulator.planning.tables.short_keys import expand_value_key
+    from rehearsal.simulator.planning.sections.short_keys import expand_value_key
     from rehearsal.simulator.planning.text.swept_values import parse_swept_values
 
     values_by_key: dict[Any, list[Any]] = {}
@@ -53,7 +53,7 @@ def _iter_key_issues(
     keys: tuple[str, ...], earlier_keys: list[str], option_text: str
 ) -> Iterator[PlanIssue]:
     from rehearsal.simulator.planning.parallelism_kinds import KIND_KEY
-    from rehearsal.simulator.planning.tables.short_keys import is_plan_key
+    from rehearsal.simulator.planning.sections.short_keys import is_plan_key
     from rehearsal.simulator.planning.text.unknown_keys import unknown_dotted_key_issue
     from rehearsal.simulator.primitives.scheme_functions.function import supplied_names
 

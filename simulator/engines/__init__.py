@@ -27,7 +27,7 @@ all-reduced on a second stream, and the optimizer waits for both:
 
 Start with `op_graph.py`, which states the rule that both engines follow and builds such a graph
 from a `Workload`. `event.py` is the SimPy engine, and `longest_path.py` the analytical one. On a
-topology graph, `mapping/` routes the messages, and `shared_network.py` lets them contend in the
+topology graph, `routing/` routes the messages, and `shared_network.py` lets them contend in the
 flow model of `network/`. `continuous_batching.py` and `rollout_schemes.py` simulate the generation
 of RL.
 """

@@ -23,7 +23,7 @@ from math import ceil, inf
 from typing import NamedTuple
 
 from rehearsal.simulator.engines.rollout_schemes import GeneratedShard
-from rehearsal.simulator.pricing.generation import GeneratorCosts, IterationTime
+from rehearsal.simulator.timing.generation import GeneratorCosts, IterationTime
 from rehearsal.units import Bytes, Ratio, Seconds
 
 

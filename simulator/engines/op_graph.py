@@ -29,8 +29,8 @@ from rehearsal.simulator.engines.op_dependencies import (
     get_workload_order,
 )
 from rehearsal.simulator.errors import Infeasible
-from rehearsal.simulator.pricing.price import OpTiming
 from rehearsal.simulator.primitives.workload import KernelSequence, Workload
+from rehearsal.simulator.timing.op_timing import OpTiming
 from rehearsal.units import Count, Ratio, Seconds
 
 

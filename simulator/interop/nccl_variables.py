@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Mapping
 from math import gcd
 
-from rehearsal.simulator.cost_models.collectives.algorithm_choice import NCCL_ALL_REDUCES
+from rehearsal.simulator.algorithms.collectives.algorithm_choice import NCCL_ALL_REDUCES
 from rehearsal.simulator.interop.conventions import (
     NCCL_DISABLE_VARIABLES,
     NCCL_QUEUE_PAIRS_VARIABLE,
     NCCL_SOCKET_VARIABLES,
 )
 from rehearsal.simulator.memory.nccl_buffers import NCCL_BUFFER_VARIABLE
-from rehearsal.simulator.planning.tables.cluster import ClusterSection
+from rehearsal.simulator.planning.sections.cluster import ClusterSection
 
 _ALGORITHM_VARIABLE = "NCCL_ALGO"
 _SOCKET_THREADS = 4  # what NCCL's manual suggests for 100 Gbit/s

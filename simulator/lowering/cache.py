@@ -18,7 +18,7 @@ from rehearsal.simulator.lowering.stage_lowering import LoweredStage, lower_stag
 from rehearsal.simulator.planning.post_training.objectives import Role, other_reference_name
 from rehearsal.simulator.planning.post_training.role_plans import derive_role_plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.tables.value_types import RANK_ORDERS
+from rehearsal.simulator.planning.sections.value_types import RANK_ORDERS
 from rehearsal.simulator.primitives.schedules.actions import Schedule
 from rehearsal.simulator.primitives.workload import Workload
 from rehearsal.simulator.process.resource_limits import SimulationCost, check_limits

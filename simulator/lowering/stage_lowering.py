@@ -43,7 +43,7 @@ from rehearsal.simulator.planning.post_training.objectives import runs_reference
 from rehearsal.simulator.planning.post_training.role_plans import derive_role_plan
 from rehearsal.simulator.planning.precision.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.tables.value_types import Recompute
+from rehearsal.simulator.planning.sections.value_types import Recompute
 from rehearsal.simulator.primitives.schedules.actions import PassKind
 from rehearsal.simulator.primitives.workload import (
     HostTask,

@@ -27,8 +27,8 @@ from rehearsal.simulator.lowering.stage_lowering import count_params_by_zero_sta
 from rehearsal.simulator.memory.other_models import reference_shard_bytes
 from rehearsal.simulator.planning.precision.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.pricing.parameter_servers import build_parameter_servers
-from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
+from rehearsal.simulator.timing.parameter_servers import build_parameter_servers
+from rehearsal.simulator.timing.scheduled_plan import ScheduledPlan
 from rehearsal.units import Bytes
 
 

@@ -46,7 +46,7 @@ from rehearsal.simulator.planning.post_training.objectives import (
     runs_reference_in_step,
 )
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
+from rehearsal.simulator.timing.scheduled_plan import ScheduledPlan
 from rehearsal.units import Bytes
 
 

@@ -25,8 +25,8 @@ from rehearsal.models.kernel_work import KernelWork
 from rehearsal.models.model import Layer
 from rehearsal.models.operators import Convolution
 from rehearsal.models.records import record
-from rehearsal.simulator.cost_models.convolutions.algorithm_selection import conv_workspace_bytes
-from rehearsal.simulator.cost_models.convolutions.rates import ConvRates
+from rehearsal.simulator.algorithms.convolutions.algorithm_selection import conv_workspace_bytes
+from rehearsal.simulator.algorithms.convolutions.rates import ConvRates
 from rehearsal.simulator.lowering.layers.per_layer_sharding import apply_layer_overrides
 from rehearsal.simulator.lowering.stage_lowering import (
     LoweredStage,
@@ -54,11 +54,11 @@ from rehearsal.simulator.memory.resident import (
 )
 from rehearsal.simulator.memory.tracker import MemoryTracker
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.pricing.cache import override_profile
-from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
 from rehearsal.simulator.primitives.schedules.actions import PassKind, Schedule
 from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
 from rehearsal.simulator.profiles.profile import Profile
+from rehearsal.simulator.timing.cache import override_profile
+from rehearsal.simulator.timing.scheduled_plan import ScheduledPlan
 from rehearsal.units import Bytes, Ratio
 
 _PASS_DESCRIPTIONS: Mapping[PassKind, str] = {

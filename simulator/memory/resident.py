@@ -54,7 +54,7 @@ from rehearsal.simulator.memory.other_models import (
 )
 from rehearsal.simulator.planning.precision.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
+from rehearsal.simulator.timing.scheduled_plan import ScheduledPlan
 from rehearsal.units import Bytes, Count
 
 _REDUCE_BUCKET_SIZE: Count = 5e8

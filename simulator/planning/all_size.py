@@ -15,9 +15,9 @@ from rehearsal.parsing.name_matching import join_names
 from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.planning.network.sites import with_default_workers
 from rehearsal.simulator.planning.post_training.rollout_layout import trainer_cluster
-from rehearsal.simulator.planning.tables.cluster import ClusterSection
-from rehearsal.simulator.planning.tables.parallelism import ALL, ParallelismSection
-from rehearsal.simulator.planning.tables.synchronization import SynchronizationSection
+from rehearsal.simulator.planning.sections.cluster import ClusterSection
+from rehearsal.simulator.planning.sections.parallelism import ALL, ParallelismSection
+from rehearsal.simulator.planning.sections.synchronization import SynchronizationSection
 
 
 def with_all_size(sections: Mapping[str, Any]) -> Mapping[str, Any]:

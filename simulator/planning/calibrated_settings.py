@@ -16,7 +16,7 @@ from rehearsal.parsing.toml_files import is_toml_path
 from rehearsal.parsing.toml_section import format_value
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.current_profile import load_current_profile
-from rehearsal.simulator.planning.tables.section_registry import SECTIONS
+from rehearsal.simulator.planning.sections.section_registry import SECTIONS
 from rehearsal.simulator.profiles.calibration_record import SettingValue
 from rehearsal.simulator.profiles.profile_file import UnknownProfileError
 

@@ -10,14 +10,14 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 from rehearsal.parsing.toml_section import Section
-from rehearsal.simulator.planning.tables.cluster import list_group_devices
-from rehearsal.simulator.planning.tables.default_nics import count_common_nics
-from rehearsal.simulator.planning.tables.imported import Guess, ImportedSection, Transport
-from rehearsal.simulator.planning.tables.profile_networks import (
+from rehearsal.simulator.planning.sections.cluster import list_group_devices
+from rehearsal.simulator.planning.sections.default_nics import count_common_nics
+from rehearsal.simulator.planning.sections.imported import Guess, ImportedSection, Transport
+from rehearsal.simulator.planning.sections.profile_networks import (
     find_stated_network,
     load_measured_networks,
 )
-from rehearsal.simulator.planning.tables.section import SizedSection
+from rehearsal.simulator.planning.sections.section import SizedSection
 from rehearsal.simulator.planning.text.size_overrides import count_nodes
 from rehearsal.simulator.planning.text.toml_positions import split_key
 from rehearsal.simulator.profiles.device_file import load_device

@@ -12,8 +12,8 @@ from typing import NamedTuple
 
 from rehearsal.models.model import Model
 from rehearsal.models.operators.embedding import EmbeddingBag
-from rehearsal.simulator.planning.tables.parallelism import ParallelismSection
-from rehearsal.simulator.planning.tables.training import TrainingSection
+from rehearsal.simulator.planning.sections.parallelism import ParallelismSection
+from rehearsal.simulator.planning.sections.training import TrainingSection
 
 
 class Lockstep(NamedTuple):

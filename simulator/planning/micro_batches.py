@@ -10,8 +10,8 @@ from collections.abc import Iterator
 
 from rehearsal.simulator.planning.rules.parallel_sizes import sorted_divisors
 from rehearsal.simulator.planning.rules.pipeline import check_batch
-from rehearsal.simulator.planning.tables.batch import BatchSection
-from rehearsal.simulator.planning.tables.parallelism import ParallelismSection
+from rehearsal.simulator.planning.sections.batch import BatchSection
+from rehearsal.simulator.planning.sections.parallelism import ParallelismSection
 
 # With this many, the pipeline bubble is negligible (Huang et al., arXiv:1811.06965).
 MIN_MICROBATCHES_PER_RANK = 4

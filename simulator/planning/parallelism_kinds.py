@@ -18,8 +18,8 @@ from rehearsal.simulator.planning.model_setup.layer_settings import get_dense_li
 from rehearsal.simulator.planning.model_setup.model_builder import build_model
 from rehearsal.simulator.planning.rules.model import check_model
 from rehearsal.simulator.planning.rules.sharding import has_effect_at_zero_stage
-from rehearsal.simulator.planning.tables.model import ModelSection
-from rehearsal.simulator.planning.tables.parallelism import ALL, SIZE_NAMES, ParallelismSection
+from rehearsal.simulator.planning.sections.model import ModelSection
+from rehearsal.simulator.planning.sections.parallelism import ALL, SIZE_NAMES, ParallelismSection
 
 KIND_KEY = "parallelism"
 KINDS: Mapping[str, Mapping[str, Any]] = {

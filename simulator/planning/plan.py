@@ -52,18 +52,21 @@ from rehearsal.simulator.planning.precision.adapter_precision import with_adapte
 from rehearsal.simulator.planning.precision.gradient_precision import resolve_gradient_precision
 from rehearsal.simulator.planning.rules.batch_balance import find_microbatch_steps
 from rehearsal.simulator.planning.rules.validation import resolve_parallelism, validate_sections
-from rehearsal.simulator.planning.tables.batch import BatchSection
-from rehearsal.simulator.planning.tables.cluster import ClusterSection
-from rehearsal.simulator.planning.tables.imported import ImportedSection
-from rehearsal.simulator.planning.tables.measured_times import DeviceStepSection, StageTimesSection
-from rehearsal.simulator.planning.tables.model import ModelSection
-from rehearsal.simulator.planning.tables.own_graphs import OwnGraph, with_size
-from rehearsal.simulator.planning.tables.parallelism import ParallelismSection
-from rehearsal.simulator.planning.tables.rollout import RolloutSection
-from rehearsal.simulator.planning.tables.run import RunSection
-from rehearsal.simulator.planning.tables.section_registry import ExpectSection
-from rehearsal.simulator.planning.tables.synchronization import SynchronizationSection
-from rehearsal.simulator.planning.tables.training import TrainingSection
+from rehearsal.simulator.planning.sections.batch import BatchSection
+from rehearsal.simulator.planning.sections.cluster import ClusterSection
+from rehearsal.simulator.planning.sections.imported import ImportedSection
+from rehearsal.simulator.planning.sections.measured_times import (
+    DeviceStepSection,
+    StageTimesSection,
+)
+from rehearsal.simulator.planning.sections.model import ModelSection
+from rehearsal.simulator.planning.sections.own_graphs import OwnGraph, with_size
+from rehearsal.simulator.planning.sections.parallelism import ParallelismSection
+from rehearsal.simulator.planning.sections.rollout import RolloutSection
+from rehearsal.simulator.planning.sections.run import RunSection
+from rehearsal.simulator.planning.sections.section_registry import ExpectSection
+from rehearsal.simulator.planning.sections.synchronization import SynchronizationSection
+from rehearsal.simulator.planning.sections.training import TrainingSection
 from rehearsal.simulator.planning.text.file_references import has_files, with_file_digests
 from rehearsal.simulator.planning.text.overrides import Overrides, apply_overrides, to_overrides
 from rehearsal.simulator.planning.text.parser import PlanKind, load_toml, parse_sections

@@ -22,10 +22,10 @@ from rehearsal.simulator.errors import InvalidPlanError, PlanError, PlanIssue
 from rehearsal.simulator.key_aliases import resolve_aliases
 from rehearsal.simulator.planning.guesses import get_written_value
 from rehearsal.simulator.planning.parallelism_kinds import is_kind
-from rehearsal.simulator.planning.tables.cluster import ClusterSection
-from rehearsal.simulator.planning.tables.section import DerivingSection
-from rehearsal.simulator.planning.tables.section_registry import SECTIONS, TEXT_KEYS
-from rehearsal.simulator.planning.tables.short_keys import GPUS_NAME, expand_key, is_plan_key
+from rehearsal.simulator.planning.sections.cluster import ClusterSection
+from rehearsal.simulator.planning.sections.section import DerivingSection
+from rehearsal.simulator.planning.sections.section_registry import SECTIONS, TEXT_KEYS
+from rehearsal.simulator.planning.sections.short_keys import GPUS_NAME, expand_key, is_plan_key
 from rehearsal.simulator.planning.text.argument_names import expand_gpus, resolve_overrides
 from rehearsal.simulator.planning.text.builtin_types import to_builtin_types
 from rehearsal.simulator.planning.text.file_references import (

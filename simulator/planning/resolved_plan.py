@@ -24,6 +24,18 @@ from rehearsal.simulator.planning.model_setup.transformers_tp import (
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.precision.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.sample_lengths import computed_work_fractions
+from rehearsal.simulator.planning.sections.batch import BatchSection
+from rehearsal.simulator.planning.sections.cluster import ClusterSection
+from rehearsal.simulator.planning.sections.measured_times import (
+    DeviceStepSection,
+    StageTimesSection,
+)
+from rehearsal.simulator.planning.sections.model import ModelSection
+from rehearsal.simulator.planning.sections.parallelism import ParallelismSection
+from rehearsal.simulator.planning.sections.rollout import RolloutSection
+from rehearsal.simulator.planning.sections.run import RunSection
+from rehearsal.simulator.planning.sections.synchronization import SynchronizationSection
+from rehearsal.simulator.planning.sections.training import TrainingSection
 from rehearsal.simulator.planning.specs.data_parallel import (
     DataParallelSpec,
     build_data_parallel_spec,
@@ -34,15 +46,6 @@ from rehearsal.simulator.planning.specs.sharding import (
     ShardingConfig,
     build_sharding_config,
 )
-from rehearsal.simulator.planning.tables.batch import BatchSection
-from rehearsal.simulator.planning.tables.cluster import ClusterSection
-from rehearsal.simulator.planning.tables.measured_times import DeviceStepSection, StageTimesSection
-from rehearsal.simulator.planning.tables.model import ModelSection
-from rehearsal.simulator.planning.tables.parallelism import ParallelismSection
-from rehearsal.simulator.planning.tables.rollout import RolloutSection
-from rehearsal.simulator.planning.tables.run import RunSection
-from rehearsal.simulator.planning.tables.synchronization import SynchronizationSection
-from rehearsal.simulator.planning.tables.training import TrainingSection
 from rehearsal.simulator.planning.work_split import WorkSplit
 from rehearsal.simulator.profiles.profile import Profile
 from rehearsal.topologies.hardware import Cluster

@@ -23,7 +23,7 @@ from typing import NamedTuple
 from rehearsal.models.model import Model
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.post_training.objectives import sequences_per_sample
-from rehearsal.simulator.planning.tables.batch import BatchSection
+from rehearsal.simulator.planning.sections.batch import BatchSection
 from rehearsal.units import Ratio
 
 _NUM_QUANTILES = 512

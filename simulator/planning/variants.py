@@ -22,13 +22,13 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_file import PlanFile
 from rehearsal.simulator.planning.rules.network import get_family_parameters
 from rehearsal.simulator.planning.rules.sharding import overrides_for_zero_stage
-from rehearsal.simulator.planning.tables.cluster import ClusterSection
-from rehearsal.simulator.planning.tables.network_value_types import Topology
-from rehearsal.simulator.planning.tables.own_graphs import OwnGraph
-from rehearsal.simulator.planning.tables.parallelism import ALL
-from rehearsal.simulator.planning.tables.reference_device import describes_site
-from rehearsal.simulator.planning.tables.short_keys import ARGUMENTS_KEY, parse_indexed_key
-from rehearsal.simulator.planning.tables.synchronization_schemes import (
+from rehearsal.simulator.planning.sections.cluster import ClusterSection
+from rehearsal.simulator.planning.sections.network_value_types import Topology
+from rehearsal.simulator.planning.sections.own_graphs import OwnGraph
+from rehearsal.simulator.planning.sections.parallelism import ALL
+from rehearsal.simulator.planning.sections.reference_device import describes_site
+from rehearsal.simulator.planning.sections.short_keys import ARGUMENTS_KEY, parse_indexed_key
+from rehearsal.simulator.planning.sections.synchronization_schemes import (
     SCHEME_KEYS,
     SCHEME_SPECS,
     get_scheme_spec,

@@ -4,5 +4,6 @@ Start with `predict.py`. It takes a plan whose defaults `resolve.py` has chosen,
 `step/` for a synchronous step, to `runs/` for workers that drift apart, or to `rollout/` for RL.
 `results/` holds what they return.
 
-`intervals/`, `assumptions/` and `budget/` add to a prediction on demand, and `sweeping/` runs many.
+`intervals/`, `assumptions/` and `training_run/` add to a prediction on demand, and `sweeping/` runs
+many.
 """

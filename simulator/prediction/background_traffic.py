@@ -11,13 +11,6 @@ from typing import NamedTuple
 
 from rehearsal.simulator.engines.event import SendFn
 from rehearsal.simulator.engines.longest_path import compute_longest_path
-from rehearsal.simulator.engines.mapping.node_bandwidth import (
-    count_node_gpus,
-    get_whole_network,
-    has_rails,
-)
-from rehearsal.simulator.engines.mapping.traffic_builder import TrafficBuilder
-from rehearsal.simulator.engines.mapping.workload_routing import NetworkPlacement, RoutedWorkload
 from rehearsal.simulator.engines.network import FluidNetwork
 from rehearsal.simulator.engines.network.background_traffic import (
     build_periodic_messages,
@@ -30,6 +23,13 @@ from rehearsal.simulator.engines.network.traffic import (
     share_links_evenly,
 )
 from rehearsal.simulator.engines.op_graph import OpGraph, OpTimes, raise_deadlock
+from rehearsal.simulator.engines.routing.node_bandwidth import (
+    count_node_gpus,
+    get_whole_network,
+    has_rails,
+)
+from rehearsal.simulator.engines.routing.traffic_builder import TrafficBuilder
+from rehearsal.simulator.engines.routing.workload_routing import NetworkPlacement, RoutedWorkload
 from rehearsal.simulator.engines.shared_network import (
     BackgroundSource,
     NetworkTenant,
@@ -38,7 +38,7 @@ from rehearsal.simulator.engines.shared_network import (
 )
 from rehearsal.simulator.errors import Infeasible
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.tables.cluster import BackgroundSection
+from rehearsal.simulator.planning.sections.cluster import BackgroundSection
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.step.job import Job, build_job, build_job_graph
 from rehearsal.simulator.prediction.step.simulated_step import SimulatedStep, run_ops

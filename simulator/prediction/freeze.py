@@ -8,15 +8,15 @@ from rehearsal.models.model import Model
 from rehearsal.parsing.toml_files import is_toml_path
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.pricing.link_calibration import (
-    nic_bandwidth,
-)
-from rehearsal.simulator.pricing.measured_rates import follow_measurements
-from rehearsal.simulator.pricing.omni_path import with_assumed_rate
-from rehearsal.simulator.pricing.profile_layers import build_layered_profile, scale_profile
-from rehearsal.simulator.pricing.transport import node_bandwidth
 from rehearsal.simulator.profiles.profile import Profile
 from rehearsal.simulator.profiles.slowdowns import ParameterValues
+from rehearsal.simulator.timing.link_calibration import (
+    nic_bandwidth,
+)
+from rehearsal.simulator.timing.measured_rates import follow_measurements
+from rehearsal.simulator.timing.omni_path import with_assumed_rate
+from rehearsal.simulator.timing.profile_layers import build_layered_profile, scale_profile
+from rehearsal.simulator.timing.transport import node_bandwidth
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.units import Ratio

@@ -6,7 +6,7 @@ from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.planning.libraries.application import check_library_support
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.step.unequal_nodes import list_device_plans
-from rehearsal.simulator.pricing.attention_choice import describe_unusable_kernel, has_kernel_limits
+from rehearsal.simulator.timing.attention_choice import describe_unusable_kernel, has_kernel_limits
 
 
 def list_launch_failures(plan: ResolvedPlan) -> list[PlanIssue]:

@@ -28,7 +28,7 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.post_training.objectives import has_reference
 from rehearsal.simulator.planning.precision.low_precision import supports_precision
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.pricing.attention_choice import has_kernel_limits
+from rehearsal.simulator.timing.attention_choice import has_kernel_limits
 from rehearsal.topologies.hardware import FULL_PRECISIONS
 
 Change = Mapping[str, Any]

@@ -17,7 +17,7 @@ from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.planning.current_profile import load_current_profile
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.tables.cluster import ClusterSection
+from rehearsal.simulator.planning.sections.cluster import ClusterSection
 from rehearsal.simulator.planning.text.file_references import with_file_digests
 from rehearsal.simulator.prediction.intervals.draw_range import cover_draws_s
 from rehearsal.simulator.prediction.predict import predict

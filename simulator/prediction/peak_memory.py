@@ -28,7 +28,7 @@ from rehearsal.simulator.prediction.step.partitioning import (
 )
 from rehearsal.simulator.prediction.step.steady_state import iter_short_steps
 from rehearsal.simulator.prediction.step.unequal_nodes import build_device_plan
-from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
+from rehearsal.simulator.timing.scheduled_plan import ScheduledPlan
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.hardware import Device
 from rehearsal.units import Bytes, Ratio

@@ -30,7 +30,7 @@ from rehearsal.simulator.prediction.results.timed_step import TimedStep, time_st
 from rehearsal.simulator.prediction.step.job import Job, lower_and_time
 from rehearsal.simulator.prediction.step.partitioning import partition_plan
 from rehearsal.simulator.prediction.step.simulated_step import run_ops
-from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
+from rehearsal.simulator.timing.scheduled_plan import ScheduledPlan
 from rehearsal.units import Count, Ratio, Seconds
 
 

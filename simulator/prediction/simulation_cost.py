@@ -14,7 +14,7 @@ from itertools import chain
 from rehearsal.simulator.planning.model_setup.model_builder import build_model
 from rehearsal.simulator.planning.network.sites import count_sites, one_site
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.tables.cluster import ClusterSection
+from rehearsal.simulator.planning.sections.cluster import ClusterSection
 from rehearsal.simulator.process.resource_limits import SimulationCost, check_limits
 from rehearsal.units import Seconds
 

@@ -8,7 +8,6 @@ from typing import Any
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.post_training.objectives import is_reinforcement_learning
-from rehearsal.simulator.prediction.budget.run_cost import sample_run_duration
 from rehearsal.simulator.prediction.results.prediction import Prediction, get_resolved_plan
 from rehearsal.simulator.prediction.results.trial_statistics import (
     get_trial_metrics,
@@ -16,6 +15,7 @@ from rehearsal.simulator.prediction.results.trial_statistics import (
     summarize_trials,
 )
 from rehearsal.simulator.prediction.sweeping.monte_carlo_trials import run_trials
+from rehearsal.simulator.prediction.training_run.run_cost import sample_run_duration
 from rehearsal.simulator.process.resource_limits import SimulationCost, check_limits
 from rehearsal.units import Seconds
 

@@ -29,9 +29,9 @@ from rehearsal.simulator.planning.sample_lengths import pads_to_longest
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.results.timed_step import time_step
 from rehearsal.simulator.prediction.step.partitioning import partition_plan
-from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
 from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
 from rehearsal.simulator.primitives.workload import Message
+from rehearsal.simulator.timing.scheduled_plan import ScheduledPlan
 from rehearsal.units import Ratio, Seconds
 
 _MIN_LEAD: Ratio = 1.002  # for what a `_StepOutline` leaves out, such as the host's step overhead

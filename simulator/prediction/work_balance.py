@@ -38,8 +38,8 @@ from rehearsal.simulator.prediction.peak_memory import (
 from rehearsal.simulator.prediction.results.timed_step import time_balanced_step
 from rehearsal.simulator.prediction.step.partitioning import partition_plan
 from rehearsal.simulator.prediction.step.unequal_nodes import build_node_jobs
-from rehearsal.simulator.pricing.cost_model import CostModel
-from rehearsal.simulator.pricing.price import concat_timings
+from rehearsal.simulator.timing.cost_model import CostModel
+from rehearsal.simulator.timing.op_timing import concat_timings
 from rehearsal.topologies import catalogue
 from rehearsal.units import Ratio, Seconds
 

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from rehearsal import Plan, catalog, simulate
+from rehearsal.simulator.algorithms.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.cli.commands import cli
-from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.memory.oom_risk import PEAK_ERROR
 from rehearsal.simulator.output.reporting.accuracy_figures import BLIND_TESTS, KIND_SCORES
 from rehearsal.simulator.version import VERSION

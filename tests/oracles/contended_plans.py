@@ -5,7 +5,7 @@ from typing import NamedTuple
 from unittest.mock import patch
 
 from rehearsal import Plan, simulate
-from rehearsal.simulator.engines.mapping import workload_routing
+from rehearsal.simulator.engines.routing import workload_routing
 
 
 def contended_plan(seed: int) -> Plan:

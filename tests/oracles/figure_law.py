@@ -24,8 +24,8 @@ from rehearsal.simulator.analyses.scaling.scaling_report import (
     list_sweep_effects,
 )
 from rehearsal.simulator.errors import RehearsalError
-from rehearsal.simulator.output.page.html_report import predict_variants
-from rehearsal.simulator.output.page.sensitivity import list_single_changes
+from rehearsal.simulator.output.html_page.html_report import predict_variants
+from rehearsal.simulator.output.html_page.sensitivity import list_single_changes
 from rehearsal.simulator.planning.libraries.application import check_library_support
 from rehearsal.simulator.planning.variants import Variant
 from rehearsal.simulator.prediction.assumptions.effects import select_leading

@@ -18,8 +18,8 @@ from tempfile import TemporaryDirectory
 import networkx as nx
 
 from rehearsal import PlanError, simulate
-from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
-from rehearsal.simulator.engines.mapping.node_bandwidth import get_whole_network
+from rehearsal.simulator.algorithms.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
+from rehearsal.simulator.engines.routing.node_bandwidth import get_whole_network
 
 SWITCHLESS = ("ring", "wheel", "random", "random-regular", "full", "torus", "mesh", "hypercube")
 SWITCHED = ("star", "fat-tree", "leaf-spine", "clos", "dragonfly")

@@ -17,7 +17,7 @@ import pytest
 from rehearsal import PlanError, simulate
 from rehearsal.simulator.analyses.exploring.plan_edits import apply_edits
 from rehearsal.simulator.errors import RehearsalError
-from rehearsal.simulator.output.page.html_report import predict_variants
+from rehearsal.simulator.output.html_page.html_report import predict_variants
 from rehearsal.simulator.output.reporting.assumptions import format_alternative
 from rehearsal.simulator.output.reporting.oom_advice import list_oom_advice
 from rehearsal.simulator.planning.variants import Variant

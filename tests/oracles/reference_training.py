@@ -30,7 +30,7 @@ from rehearsal.simulator.planning.model_setup.layer_settings import (
     first_neuron_split_rule,
     neuron_split_layers,
 )
-from rehearsal.simulator.planning.tables.value_types import NeuronSplitInputScheme
+from rehearsal.simulator.planning.sections.value_types import NeuronSplitInputScheme
 
 
 def train_single_process(task: TrainingTask, member: RankContext) -> dict[str, Any]:

@@ -187,7 +187,7 @@ def observe_ranks(job, warm_up):
 @cache
 def list_names_read_by_ranks():
     paths = [path for folder in RANK_FOLDERS for path in (BACKEND / folder).glob("*.py")]
-    paths.append(ROOT / "simulator/planning/tables/synchronization_schemes.py")  # which they call
+    paths.append(ROOT / "simulator/planning/sections/synchronization_schemes.py")  # which they call
     trees = [ast.parse(path.read_text("utf-8")) for path in paths if path.name not in DRIVER_FILES]
     nodes = [node for tree in trees for node in ast.walk(tree)]
     return {node.attr for node in nodes if isinstance(node, ast.Attribute)}

@@ -1,8 +1,8 @@
 """Turn pipeline schedules into ops, and give their published bubble and memory formulas."""
 
-from rehearsal.simulator.pricing.price import OpTiming
 from rehearsal.simulator.primitives.schedules.actions import Action
 from rehearsal.simulator.primitives.workload import KernelSequence, Op, SimulatedRank, Workload
+from rehearsal.simulator.timing.op_timing import OpTiming
 
 
 def build_schedule_workload(schedule, times, send_time=0.0, pairs=None):

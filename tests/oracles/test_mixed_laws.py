@@ -2,7 +2,7 @@
 
 import pytest
 
-from rehearsal.simulator.pricing.node_costs import NodeCosts
+from rehearsal.simulator.timing.node_costs import NodeCosts
 from tests.oracles.mixed_laws import (
     RECURRENCE_RTOL,
     check_order,

@@ -9,8 +9,8 @@ from rehearsal.simulator.engines.longest_path import compute_longest_path
 from rehearsal.simulator.engines.op_graph import build_op_graph
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import build_job
-from rehearsal.simulator.pricing.price import kernel_timing
 from rehearsal.simulator.primitives.workload import KernelSequence, Op, SimulatedRank, Workload
+from rehearsal.simulator.timing.op_timing import kernel_timing
 from tests.oracles.reference_engine import simulate_reference
 from tests.samples.small_plans import random_plans
 

@@ -16,8 +16,8 @@ from rehearsal.calibration.backend.entry_points import EmulatedExecution
 from rehearsal.simulator.analyses.learning import Learning
 from rehearsal.simulator.cli.commands import cli
 from rehearsal.simulator.key_aliases import ALIASES
-from rehearsal.simulator.planning.tables.section_registry import plan_keys
-from rehearsal.simulator.planning.tables.short_keys import EVERYDAY_KEYS, expand_key
+from rehearsal.simulator.planning.sections.section_registry import plan_keys
+from rehearsal.simulator.planning.sections.short_keys import EVERYDAY_KEYS, expand_key
 
 PLANS = Path(__file__).parents[2] / "plans"
 TRAINING_EXAMPLES = [

@@ -344,7 +344,7 @@ FREEZE_PLAN_CALLERS = {
         for name in ("search_input", "layout_estimator", "parallel_layout")
     ),
     "simulator.interop.importing.importer",
-    "simulator.output.page.what_if_sliders",
+    "simulator.output.html_page.what_if_sliders",
     "simulator.prediction.assumptions.transport_limits",
     "simulator.output.reporting.narrowing_advice",
     "simulator.analyses.search.layout_evaluation",  # no automatic choice changes the kernel
@@ -373,8 +373,8 @@ def test_lowering_cost_model_and_engine_modules_do_not_import_the_unresolved_pla
     importers = importers_of("simulator.planning.plan.Plan")
     # Building the profile is a part of resolving.
     assert {name for name in importers if name.startswith(prefixes)} == {
-        "simulator.pricing.profile_layers",
-        "simulator.pricing.attention_choice",
-        "simulator.pricing.measured_workloads",
-        "simulator.pricing.scheduled_plan",  # only returns it, as the public `Result.job.plan`
+        "simulator.timing.profile_layers",
+        "simulator.timing.attention_choice",
+        "simulator.timing.measured_workloads",
+        "simulator.timing.scheduled_plan",  # only returns it, as the public `Result.job.plan`
     }

@@ -9,7 +9,7 @@ from typing import get_type_hints
 
 import pytest
 
-import rehearsal.simulator.cost_models.formulas
+import rehearsal.simulator.formulas
 from rehearsal.units import Bytes, Seconds
 
 REQUIRED_SECTIONS = ("Assumes", "Source")
@@ -19,13 +19,10 @@ def formula_modules():
     """Import the cost formula modules, except for the NumPy wrappers."""
     names = [
         module_info.name
-        for module_info in pkgutil.iter_modules(rehearsal.simulator.cost_models.formulas.__path__)
+        for module_info in pkgutil.iter_modules(rehearsal.simulator.formulas.__path__)
     ]
     names.remove("scalar_or_array")
-    return [
-        importlib.import_module(f"rehearsal.simulator.cost_models.formulas.{name}")
-        for name in names
-    ]
+    return [importlib.import_module(f"rehearsal.simulator.formulas.{name}") for name in names]
 
 
 def public_functions(module):

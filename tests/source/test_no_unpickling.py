@@ -14,7 +14,7 @@ UNPICKLING = re.compile(
 PRIVATE_READERS = {
     "calibration/backend/processes/local_world.py",
     "calibration/backend/processes/rank_loop.py",
-    "simulator/planning/tables/own_graphs.py",
+    "simulator/planning/sections/own_graphs.py",
     "simulator/primitives/scheme_functions/function.py",
 }
 

@@ -16,7 +16,7 @@ def find_files(*patterns):
 # The backend decides these things before it starts a rank, so their tests need no torch.
 _TORCH_FREE_FILES = find_files(
     "calibration/backend/communication/test_gpu_transports.py",
-    "calibration/backend/network/test_long_links.py",
+    "calibration/backend/emulated_network/test_long_links.py",
     "calibration/backend/plan_support/test_*.py",
     "calibration/backend/shrinking/test_emulated_comparison.py",
     "calibration/backend/shrinking/test_shrinking.py",

@@ -12,7 +12,7 @@ from rehearsal.calibration.machine.kernel_sweep import KernelSweep
 from rehearsal.calibration.machine.link_fitting import assumed_cluster, device_links
 from rehearsal.calibration.machine.profile_writer import MachineMeasurements, format_machine_profile
 from rehearsal.calibration.machine.timer import CallTiming
-from rehearsal.simulator.pricing.cost_model import CostModel
+from rehearsal.simulator.timing.cost_model import CostModel
 from tests.twins.jobs import load
 
 _KERNEL_NOISE = 0.02

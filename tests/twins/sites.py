@@ -10,9 +10,9 @@ from rehearsal.simulator.prediction.intervals.sensitivity import profile_with_pa
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.resolve import automatic_values, resolve_plan
 from rehearsal.simulator.prediction.step.cost_model_builder import build_cost_model
-from rehearsal.simulator.pricing.host_rates import estimate_host_rates
 from rehearsal.simulator.profiles.profile import HostFit
 from rehearsal.simulator.profiles.slowdowns import slowdown_parameters
+from rehearsal.simulator.timing.host_rates import estimate_host_rates
 
 SLOWDOWN_RANGES = {
     "none": (1.0, 1.0),

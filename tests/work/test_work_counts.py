@@ -2,7 +2,7 @@
 
 import pytest
 
-from rehearsal.simulator.planning.tables.synchronization_schemes import SCHEME_SPECS
+from rehearsal.simulator.planning.sections.synchronization_schemes import SCHEME_SPECS
 from tests.work import __main__ as storing
 from tests.work import commands
 from tests.work.commands import (

@@ -49,11 +49,11 @@ from rehearsal.simulator.prediction.intervals.sensitivity import (
 )
 from rehearsal.simulator.prediction.intervals.workload_categories import classify_workload
 from rehearsal.simulator.prediction.step.partitioning import partition_plan
-from rehearsal.simulator.pricing.measured_workloads import workload_factors
 from rehearsal.simulator.process.atomic_write import write_text
 from rehearsal.simulator.process.garbage_collection import gc_disabled
 from rehearsal.simulator.process.progress import Progress
 from rehearsal.simulator.profiles.slowdowns import default_parameter_values
+from rehearsal.simulator.timing.measured_workloads import workload_factors
 from tools.fitting.observed_step_times import (
     Observation,
     is_fast_to_simulate,

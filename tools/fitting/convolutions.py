@@ -18,10 +18,10 @@ from typing import Any, NamedTuple
 import numpy as np
 from scipy.optimize import least_squares
 
-from rehearsal.simulator.cost_models.convolutions.algorithm_selection import select_conv_algorithm
-from rehearsal.simulator.cost_models.convolutions.rates import ConvEfficiencies, ConvRates
-from rehearsal.simulator.pricing.kernel_times.device_rates import DeviceRates
+from rehearsal.simulator.algorithms.convolutions.algorithm_selection import select_conv_algorithm
+from rehearsal.simulator.algorithms.convolutions.rates import ConvEfficiencies, ConvRates
 from rehearsal.simulator.profiles.device_file import load_device
+from rehearsal.simulator.timing.kernel_times.device_rates import DeviceRates
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from rehearsal.units import FlopPerSecond
 from tools.data_folders import FIT_CONFIGS_DIR

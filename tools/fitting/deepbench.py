@@ -11,13 +11,13 @@ from typing import NamedTuple
 from rehearsal.calibration.data_folders import PUBLISHED_DIR
 from rehearsal.models.kernel_work import Direction, KernelWork, ShardSpec
 from rehearsal.models.operators import Convolution
-from rehearsal.simulator.cost_models.convolutions.algorithm_selection import (
+from rehearsal.simulator.algorithms.convolutions.algorithm_selection import (
     CUDNN_5_0_ALGORITHMS,
 )
-from rehearsal.simulator.cost_models.convolutions.rates import ConvRates
-from rehearsal.simulator.pricing.kernel_times.device_rates import DeviceRates
+from rehearsal.simulator.algorithms.convolutions.rates import ConvRates
 from rehearsal.simulator.profiles.device_file import load_device
 from rehearsal.simulator.profiles.profile_file import load_profile
+from rehearsal.simulator.timing.kernel_times.device_rates import DeviceRates
 from rehearsal.units import Seconds, parse_quantity
 from tools.fitting.published_tables import CsvRow, read_csv_rows
 

@@ -36,11 +36,11 @@ from rehearsal.calibration.scoring.error_statistics import ErrorStats, summarize
 from rehearsal.models.attention_layers.flash_attention import FlashAttention
 from rehearsal.models.kernel_work import KernelWork, ShardSpec, gemm_kernel
 from rehearsal.simulator.planning.precision.dtype_sizes import get_dtype_bytes
-from rehearsal.simulator.pricing.cost_model import CostModel
 from rehearsal.simulator.primitives.mesh import ParallelDims
 from rehearsal.simulator.profiles.device_file import load_device
 from rehearsal.simulator.profiles.profile import Profile
 from rehearsal.simulator.profiles.profile_file import load_profile
+from rehearsal.simulator.timing.cost_model import CostModel
 from rehearsal.topologies.catalogue import get_link
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from rehearsal.topologies.hardware import Cluster

@@ -13,8 +13,8 @@ import tomlkit
 
 from rehearsal.simulator.interop.importing.versions import parse_specifiers
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES
-from rehearsal.simulator.pricing.library_host import CALL_COSTS_FILE, CallCosts
 from rehearsal.simulator.process.atomic_write import write_text
+from rehearsal.simulator.timing.library_host import CALL_COSTS_FILE, CallCosts
 from tools.host_time.fit import BlockTimes
 
 _BLOCK_TIMES_FILE = Path(__file__).with_name("block_times.toml")

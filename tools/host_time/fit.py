@@ -22,9 +22,9 @@ from rehearsal.simulator.lowering.stage_lowering import lower_layer
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.step.cost_model_builder import build_cost_model
-from rehearsal.simulator.pricing.cost_model import CostModel
-from rehearsal.simulator.pricing.library_host import CallCosts, library_host_time
 from rehearsal.simulator.primitives.workload import HostTask
+from rehearsal.simulator.timing.cost_model import CostModel
+from rehearsal.simulator.timing.library_host import CallCosts, library_host_time
 from rehearsal.units import Ratio, Seconds
 from tools.host_time.configurations import (
     FITTED,

@@ -32,7 +32,7 @@ from torch import multiprocessing
 from rehearsal.calibration.backend.communication.p2p_collectives import (
     P2PCommunicator,
 )
-from rehearsal.calibration.backend.network.setns import die_with_parent
+from rehearsal.calibration.backend.emulated_network.setns import die_with_parent
 from rehearsal.calibration.backend.processes.local_world import LocalWorld
 from rehearsal.calibration.backend.processes.rank_loop import RankContext
 from rehearsal.calibration.backend.processes.rank_placement import local_slots

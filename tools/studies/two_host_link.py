@@ -23,14 +23,14 @@ from rehearsal.calibration.backend.communication.p2p_collectives import (
     P2PCommunicator,
     run_collective_algorithm,
 )
-from rehearsal.calibration.backend.network.network import EmulatedNetwork
+from rehearsal.calibration.backend.emulated_network.network import EmulatedNetwork
 from rehearsal.calibration.backend.processes.local_world import LocalWorld
 from rehearsal.calibration.backend.processes.rank_loop import RankContext
 from rehearsal.calibration.backend.processes.rank_placement import emulated_slots
 from rehearsal.calibration.backend.timed.clock import sleep_until
 from rehearsal.calibration.backend.timed.runner import default_link_shape
 from rehearsal.calibration.backend.timed.task import agree_on_start_time
-from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
+from rehearsal.simulator.algorithms.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.process.atomic_write import atomic_write
 from rehearsal.topologies.graphs.direct_networks import ring
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork

@@ -25,8 +25,8 @@ from rehearsal.calibration.backend.async_training.flat_parameters import (
 from rehearsal.calibration.backend.communication.process_groups import ProcessGroups
 from rehearsal.calibration.backend.processes.failures import is_peer_disconnect
 from rehearsal.simulator.planning.network.neighbor_graphs import NeighborLists
-from rehearsal.simulator.planning.tables.synchronization import SynchronizationSection
-from rehearsal.simulator.planning.tables.synchronization_schemes import EASGD_MOVING_RATE
+from rehearsal.simulator.planning.sections.synchronization import SynchronizationSection
+from rehearsal.simulator.planning.sections.synchronization_schemes import EASGD_MOVING_RATE
 from rehearsal.simulator.prediction.runs.gossip_graphs import to_undirected
 
 

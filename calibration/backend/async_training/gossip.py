@@ -18,7 +18,7 @@ from rehearsal.calibration.backend.async_training.flat_parameters import (
     load_flat_parameters,
 )
 from rehearsal.simulator.planning.network.neighbor_graphs import NeighborLists
-from rehearsal.simulator.planning.tables.synchronization import SynchronizationSection
+from rehearsal.simulator.planning.sections.synchronization import SynchronizationSection
 from rehearsal.simulator.prediction.runs.gossip_graphs import (
     gossip_rounds,
     metropolis_weight,

@@ -13,7 +13,7 @@ import torch
 
 from rehearsal.models.model import Model
 from rehearsal.models.operators import Linear
-from rehearsal.simulator.pricing.parameter_servers import assign_variables, variable_sizes
+from rehearsal.simulator.timing.parameter_servers import assign_variables, variable_sizes
 
 
 class OperatorSlice(NamedTuple):

@@ -23,7 +23,7 @@ from torch import nn
 
 from rehearsal.calibration.backend.async_training.flat_parameters import flatten_parameters
 from rehearsal.calibration.backend.communication.plain_messages import all_gather_value
-from rehearsal.simulator.planning.tables.value_types import WritePolicy
+from rehearsal.simulator.planning.sections.value_types import WritePolicy
 
 _SHARED_MEMORY_DIR = Path("/dev/shm")  # noqa: S108 - RAM-backed, where it exists
 

@@ -18,7 +18,7 @@ from rehearsal.calibration.backend.async_training.optimizer_state import (
     OptimizersWithParameters,
 )
 from rehearsal.calibration.backend.parallelism.ddp import ReplicaGroup
-from rehearsal.simulator.planning.tables.synchronization import SynchronizationSection
+from rehearsal.simulator.planning.sections.synchronization import SynchronizationSection
 
 
 class LayerwiseAverager:

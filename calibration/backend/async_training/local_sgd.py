@@ -26,8 +26,8 @@ from rehearsal.calibration.backend.async_training.shard_ownership import (
 from rehearsal.calibration.backend.compression.delta_all_reduce import start_payload_all_reduce
 from rehearsal.calibration.backend.compression.reductions import PendingReduction
 from rehearsal.calibration.backend.parallelism.ddp import ReplicaGroup
-from rehearsal.simulator.planning.tables.synchronization import SynchronizationSection
-from rehearsal.simulator.planning.tables.synchronization_schemes import (
+from rehearsal.simulator.planning.sections.synchronization import SynchronizationSection
+from rehearsal.simulator.planning.sections.synchronization_schemes import (
     OUTER_LEARNING_RATE,
     OUTER_MOMENTUM,
     synchronous_period_fraction,

@@ -66,7 +66,7 @@ from rehearsal.calibration.backend.training.optimizers import (
 )
 from rehearsal.calibration.backend.training.training_task import RankReport, TrainingTask
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.tables.synchronization import SynchronizationSection
+from rehearsal.simulator.planning.sections.synchronization import SynchronizationSection
 from rehearsal.simulator.primitives.compression.codecs import Codec
 
 

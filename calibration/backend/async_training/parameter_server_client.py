@@ -24,7 +24,7 @@ from rehearsal.calibration.backend.async_training.optimizer_state import (
     merge_state_shards,
 )
 from rehearsal.calibration.backend.compression.codecs import build_gradient_encoder
-from rehearsal.simulator.planning.tables.synchronization import SynchronizationSection
+from rehearsal.simulator.planning.sections.synchronization import SynchronizationSection
 from rehearsal.simulator.primitives.compression.codecs import Codec
 
 

@@ -42,8 +42,8 @@ from rehearsal.calibration.backend.communication.process_groups import ProcessGr
 from rehearsal.calibration.backend.parallelism.ddp import ReplicaGroup
 from rehearsal.calibration.backend.parallelism.p2p_all_reduce import GradientTransport
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.tables.synchronization import SynchronizationSection
-from rehearsal.simulator.planning.tables.synchronization_schemes import Scheme
+from rehearsal.simulator.planning.sections.synchronization import SynchronizationSection
+from rehearsal.simulator.planning.sections.synchronization_schemes import Scheme
 from rehearsal.simulator.prediction.runs.worker_neighbors import find_neighbors
 
 _Parameters = Sequence[nn.Parameter]

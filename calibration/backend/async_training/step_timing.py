@@ -16,8 +16,8 @@ from rehearsal.calibration.backend.training.training_task import (
     TrainingTask,
     WorkerScript,
 )
-from rehearsal.simulator.cost_models.collectives.algorithm_choice import UNNAMED_ALGORITHMS
-from rehearsal.simulator.engines.mapping.message_layout import MessageLayout
+from rehearsal.simulator.algorithms.collectives.algorithm_choice import UNNAMED_ALGORITHMS
+from rehearsal.simulator.engines.routing.message_layout import MessageLayout
 from rehearsal.simulator.lowering.message_ops import SentMessage
 from rehearsal.simulator.planning.network.worker_layout import is_model_parallel
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan

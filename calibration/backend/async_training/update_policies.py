@@ -9,7 +9,7 @@ import time
 
 from typing_extensions import override
 
-from rehearsal.simulator.planning.tables.synchronization import SynchronizationSection
+from rehearsal.simulator.planning.sections.synchronization import SynchronizationSection
 from rehearsal.units import Seconds
 
 

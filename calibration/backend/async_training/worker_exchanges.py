@@ -26,7 +26,7 @@ from rehearsal.calibration.backend.async_training.worker_plans import count_work
 from rehearsal.calibration.backend.models.matmul import LinearModule
 from rehearsal.calibration.backend.parameter_servers.process_layout import build_process_layout
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.tables.synchronization_schemes import EASGD_MOVING_RATE
+from rehearsal.simulator.planning.sections.synchronization_schemes import EASGD_MOVING_RATE
 
 
 class ServerWorker(NamedTuple):

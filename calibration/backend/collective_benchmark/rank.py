@@ -23,7 +23,7 @@ from rehearsal.calibration.backend.communication.p2p_collectives import (
 from rehearsal.calibration.backend.processes.rank_environment import describe_environment
 from rehearsal.calibration.backend.processes.rank_loop import RankContext
 from rehearsal.calibration.devices import get_device
-from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
+from rehearsal.simulator.algorithms.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
 
 _TEST_DATA_PERIOD = 251  # a prime, and small enough for exact sums in fp32
 _GATHER_PATTERNS = {"all-gather", "gather"}

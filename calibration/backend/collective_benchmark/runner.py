@@ -39,18 +39,18 @@ from rehearsal.calibration.backend.run_options import RunOptions
 from rehearsal.calibration.backend.validating.hardware_match import compare_device, compare_nodes
 from rehearsal.calibration.host_resources import free_memory
 from rehearsal.calibration.mock_gpu import MOCK_NOTE, is_mock_device
-from rehearsal.simulator.cost_models.collectives.algorithm import CollectivePattern
-from rehearsal.simulator.cost_models.collectives.algorithm_choice import (
+from rehearsal.simulator.algorithms.collectives.algorithm import CollectivePattern
+from rehearsal.simulator.algorithms.collectives.algorithm_choice import (
     LIBRARY_ALGORITHM,
     UNNAMED_ALGORITHMS,
 )
-from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
+from rehearsal.simulator.algorithms.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.errors import Infeasible, PlanError, PlanIssue
 from rehearsal.simulator.interop.nccl_variables import build_nccl_variables
 from rehearsal.simulator.memory.nccl_buffers import NCCL_BUFFER_VARIABLE
 from rehearsal.simulator.planning.network.auto_algorithm import LIBRARY_CHOICES, resolve_auto
 from rehearsal.simulator.planning.network.unseen_links import has_long_links, has_several_sites
-from rehearsal.simulator.planning.tables.short_keys import WINDOW_KEY
+from rehearsal.simulator.planning.sections.short_keys import WINDOW_KEY
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.plan_validation import (
     collective_options,
@@ -61,7 +61,7 @@ from rehearsal.simulator.prediction.collective_benchmark.result import (
     bus_factor,
     predict_collective,
 )
-from rehearsal.simulator.pricing.transport import NCCL_DEFAULT_WINDOW
+from rehearsal.simulator.timing.transport import NCCL_DEFAULT_WINDOW
 from rehearsal.topologies.hardware import RDMA_KINDS
 from rehearsal.units import (
     Bytes,

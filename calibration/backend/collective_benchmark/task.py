@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from rehearsal.simulator.cost_models.collectives.algorithm import CollectivePattern
-from rehearsal.simulator.cost_models.collectives.options import CollectiveOptions
+from rehearsal.simulator.algorithms.collectives.algorithm import CollectivePattern
+from rehearsal.simulator.algorithms.collectives.options import CollectiveOptions
 from rehearsal.units import Bytes, Seconds
 
 DTYPE_BYTES = 4  # float32, the default type of nccl-tests

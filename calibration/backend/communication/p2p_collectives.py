@@ -34,11 +34,11 @@ from torch import Tensor, distributed
 from torch.distributed import ProcessGroup
 
 from rehearsal.calibration.backend.timed.rank_programs import count_participants
-from rehearsal.simulator.cost_models.collectives.algorithm import CollectiveAlgorithm
-from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
-from rehearsal.simulator.cost_models.collectives.options import DEFAULT_OPTIONS, CollectiveOptions
-from rehearsal.simulator.cost_models.collectives.rounds import NO_BLOCK, CollectiveStep
-from rehearsal.simulator.engines.mapping.message_layout import MessageLayout
+from rehearsal.simulator.algorithms.collectives.algorithm import CollectiveAlgorithm
+from rehearsal.simulator.algorithms.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
+from rehearsal.simulator.algorithms.collectives.options import DEFAULT_OPTIONS, CollectiveOptions
+from rehearsal.simulator.algorithms.collectives.rounds import NO_BLOCK, CollectiveStep
+from rehearsal.simulator.engines.routing.message_layout import MessageLayout
 from rehearsal.units import Bytes, Seconds
 
 _TAGS_PER_CHUNK = 100_000  # more than a step has ops, whose indices are their tags

@@ -12,7 +12,7 @@ import torch.distributed as dist
 from torch.distributed.device_mesh import DeviceMesh
 
 from rehearsal.calibration.backend.processes.rank_loop import new_group
-from rehearsal.simulator.planning.tables.parallelism import ParallelismSection
+from rehearsal.simulator.planning.sections.parallelism import ParallelismSection
 from rehearsal.simulator.primitives.mesh import ParallelDims, list_groups
 from rehearsal.simulator.primitives.workload import Axis
 

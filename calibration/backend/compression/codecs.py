@@ -11,7 +11,7 @@ from typing_extensions import override
 
 from rehearsal.calibration.backend.compression import tensor_operations  # noqa: F401 - registers them
 from rehearsal.simulator.lowering.data_parallel.gradient_compression import get_gradient_encoding
-from rehearsal.simulator.planning.tables.synchronization import SynchronizationSection
+from rehearsal.simulator.planning.sections.synchronization import SynchronizationSection
 from rehearsal.simulator.primitives.compression.arrays import Array, name_dtype
 from rehearsal.simulator.primitives.compression.codecs import (
     CastCodec,

@@ -25,7 +25,7 @@ from rehearsal.calibration.backend.parallelism.p2p_all_reduce import (
     TransportedGroup,
 )
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.tables.synchronization import SynchronizationSection
+from rehearsal.simulator.planning.sections.synchronization import SynchronizationSection
 
 _CAST_HOOKS: dict[str, Any] = {
     "fp16": default_hooks.fp16_compress_hook,

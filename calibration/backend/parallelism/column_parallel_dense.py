@@ -31,7 +31,7 @@ from rehearsal.calibration.backend.parallelism.first_dim_collectives import (
     start_all_gather,
     start_reduce_scatter,
 )
-from rehearsal.simulator.planning.tables.value_types import NeuronSplitInputScheme
+from rehearsal.simulator.planning.sections.value_types import NeuronSplitInputScheme
 from rehearsal.units import Count
 
 LossFn = Callable[[Any, Any], Tensor]

@@ -18,8 +18,8 @@ from rehearsal.calibration.backend.models import LayerModule, StageModule
 from rehearsal.calibration.backend.models.matmul import ExpertLinearModule
 from rehearsal.calibration.backend.parallelism.ddp import ReplicaGroup, start_all_reduce
 from rehearsal.simulator.planning.model_setup.layer_settings import resolve_layer_settings
+from rehearsal.simulator.planning.sections.parallelism import ParallelismSection
 from rehearsal.simulator.planning.specs.sharding import ShardingConfig
-from rehearsal.simulator.planning.tables.parallelism import ParallelismSection
 
 
 class ExpertFsdpConfig(NamedTuple):

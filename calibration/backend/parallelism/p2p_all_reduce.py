@@ -29,8 +29,8 @@ from rehearsal.calibration.backend.communication.process_groups import ProcessGr
 from rehearsal.calibration.backend.processes.rank_loop import new_group
 from rehearsal.calibration.backend.training.training_task import ProfiledSpan
 from rehearsal.calibration.devices import get_device
-from rehearsal.simulator.engines.mapping.device_groups import DeviceGroup
-from rehearsal.simulator.engines.mapping.message_layout import MessageLayout
+from rehearsal.simulator.engines.routing.device_groups import DeviceGroup
+from rehearsal.simulator.engines.routing.message_layout import MessageLayout
 from rehearsal.units import Seconds
 
 if TYPE_CHECKING:

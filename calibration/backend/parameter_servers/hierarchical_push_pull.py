@@ -29,8 +29,8 @@ from rehearsal.calibration.backend.parameter_servers.tensor_slices import (
     total_length,
     write_slices,
 )
-from rehearsal.simulator.cost_models.collectives import COLLECTIVE_ALGORITHMS, CollectiveOptions
-from rehearsal.simulator.cost_models.collectives.algorithm import CollectivePattern
+from rehearsal.simulator.algorithms.collectives import COLLECTIVE_ALGORITHMS, CollectiveOptions
+from rehearsal.simulator.algorithms.collectives.algorithm import CollectivePattern
 
 
 class ServerGroups(NamedTuple):

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from rehearsal.calibration.backend.models import LayerModule, StageModule
-from rehearsal.simulator.pricing.parameter_servers import assign_variables
+from rehearsal.simulator.timing.parameter_servers import assign_variables
 
 
 class TensorSlice(NamedTuple):

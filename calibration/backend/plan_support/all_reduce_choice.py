@@ -8,14 +8,14 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 
-from rehearsal.simulator.cost_models.collectives.algorithm_choice import (
+from rehearsal.simulator.algorithms.collectives.algorithm_choice import (
     FASTEST_ALGORITHM,
     LIBRARY_ALGORITHM,
     NCCL_ALL_REDUCES,
     UNNAMED_ALGORITHMS,
     is_gradient_all_reduce,
 )
-from rehearsal.simulator.engines.mapping.message_layout import MessageLayout, list_switch_layouts
+from rehearsal.simulator.engines.routing.message_layout import MessageLayout, list_switch_layouts
 from rehearsal.simulator.planning.network.auto_algorithm import resolve_algorithm
 from rehearsal.simulator.planning.network.sites import locate_sites, one_site
 from rehearsal.simulator.planning.network.unseen_links import has_several_sites, has_unseen_links

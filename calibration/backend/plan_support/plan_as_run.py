@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
-from rehearsal.calibration.backend.network.emulated_cluster import list_network_changes
+from rehearsal.calibration.backend.emulated_network.emulated_cluster import list_network_changes
 from rehearsal.calibration.backend.plan_support.all_reduce_choice import select_nccl_all_reduce
 from rehearsal.calibration.backend.plan_support.plan_key_support import (
     KeyChange,
@@ -23,12 +23,12 @@ from rehearsal.calibration.backend.plan_support.uneven_split import (
     with_split_of,
 )
 from rehearsal.calibration.backend.run_options import RunOptions
-from rehearsal.simulator.api import Result, simulate
-from rehearsal.simulator.cost_models.collectives.algorithm_choice import (
+from rehearsal.simulator.algorithms.collectives.algorithm_choice import (
     LIBRARY_ALGORITHM,
     NVLS_ALGORITHMS,
     UNNAMED_ALGORITHMS,
 )
+from rehearsal.simulator.api import Result, simulate
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.interop.nccl_variables import build_nccl_variables
 from rehearsal.simulator.memory.nccl_buffers import build_buffer_variables, find_nccl_window
@@ -36,7 +36,7 @@ from rehearsal.simulator.planning.network.auto_algorithm import ALGORITHM_KEY
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_file import with_absolute_paths
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.tables.short_keys import WINDOW_KEY
+from rehearsal.simulator.planning.sections.short_keys import WINDOW_KEY
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.resolve import automatic_values, fits_in_memory, resolve_plan
 from rehearsal.simulator.prediction.step.partitioning import partition_plan

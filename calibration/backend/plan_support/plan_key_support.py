@@ -22,7 +22,7 @@ from rehearsal.calibration.backend.plan_support.library_defaults import (
     SOFTWARE_KEYS,
     state_library_defaults,
 )
-from rehearsal.simulator.cost_models.collectives.algorithm_choice import (
+from rehearsal.simulator.algorithms.collectives.algorithm_choice import (
     LIBRARY_ALGORITHM,
     UNNAMED_ALGORITHMS,
 )
@@ -37,13 +37,13 @@ from rehearsal.simulator.planning.post_training.objectives import (
     build_reference_section,
     is_reinforcement_learning,
 )
-from rehearsal.simulator.planning.specs.outer_step import locate_outer_step
-from rehearsal.simulator.planning.tables.cluster import NetworkSection
-from rehearsal.simulator.planning.tables.short_keys import WINDOW_KEY
-from rehearsal.simulator.planning.tables.value_types import (
+from rehearsal.simulator.planning.sections.cluster import NetworkSection
+from rehearsal.simulator.planning.sections.short_keys import WINDOW_KEY
+from rehearsal.simulator.planning.sections.value_types import (
     CAST_COMPRESSIONS,
     PER_OP_RECOMPUTE_MODES,
 )
+from rehearsal.simulator.planning.specs.outer_step import locate_outer_step
 from rehearsal.simulator.planning.text.toml_writer import toml_value
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.resolve import fits_in_memory, resolve_plan

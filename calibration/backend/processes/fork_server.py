@@ -20,7 +20,7 @@ from importlib import import_module
 from multiprocessing.connection import Connection, wait
 from typing import Any
 
-from rehearsal.calibration.backend.network.setns import die_with_parent, enter_namespaces
+from rehearsal.calibration.backend.emulated_network.setns import die_with_parent, enter_namespaces
 from rehearsal.calibration.backend.processes.rank_loop import serve_tasks
 from rehearsal.simulator.process.garbage_collection import gc_disabled
 from rehearsal.units import Seconds

@@ -7,10 +7,10 @@ from collections.abc import Mapping, Sequence
 from types import MappingProxyType
 from typing import TYPE_CHECKING, NamedTuple
 
-from rehearsal.calibration.backend.network.setns import NamespacePaths
+from rehearsal.calibration.backend.emulated_network.setns import NamespacePaths
 
 if TYPE_CHECKING:
-    from rehearsal.calibration.backend.network.network import EmulatedNetwork
+    from rehearsal.calibration.backend.emulated_network.network import EmulatedNetwork
 
 LOOPBACK_INTERFACE = "lo" if sys.platform == "linux" else "lo0"
 _EMPTY_ENV: Mapping[str, str] = MappingProxyType({})

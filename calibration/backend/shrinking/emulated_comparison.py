@@ -15,8 +15,8 @@ from statistics import fmean, median
 from typing import Any
 
 from rehearsal.calibration.backend.async_training.step_timing import count_period_steps
+from rehearsal.calibration.backend.emulated_network.capabilities import require_support
 from rehearsal.calibration.backend.errors import require_torch
-from rehearsal.calibration.backend.network.capabilities import require_support
 from rehearsal.calibration.backend.plan_support.plan_as_run import plan_for_backend
 from rehearsal.calibration.backend.processes.cpu_load import check_cpu_load
 from rehearsal.calibration.backend.run_options import RunOptions

@@ -46,8 +46,8 @@ from rehearsal.calibration.backend.shrinking.host_speeds import (
     select_slowest_quantiles,
     shrink_host_work,
 )
+from rehearsal.simulator.algorithms.collectives.algorithm_choice import UNNAMED_ALGORITHMS
 from rehearsal.simulator.api import simulate
-from rehearsal.simulator.cost_models.collectives.algorithm_choice import UNNAMED_ALGORITHMS
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.hardware.node_devices import NOISELESS_OVERRIDES
 from rehearsal.simulator.planning.network.auto_algorithm import resolve_algorithm
@@ -64,8 +64,8 @@ from rehearsal.simulator.prediction.runs.context import RunContext
 from rehearsal.simulator.prediction.runs.run_prediction import build_run_context
 from rehearsal.simulator.prediction.runs.server_simulation import compute_copy_time
 from rehearsal.simulator.prediction.runs.step_time_noise import non_communication_time
-from rehearsal.simulator.pricing.transport import host_limit, node_bandwidth
 from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
+from rehearsal.simulator.timing.transport import host_limit, node_bandwidth
 from rehearsal.units import BytesPerSecond, Ratio, Seconds, parse_quantity
 
 TIMED_RUN = RunOptions(network="emulated", compute="timed", warm_up=1)

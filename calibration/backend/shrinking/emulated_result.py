@@ -27,8 +27,8 @@ from rehearsal.calibration.backend.validating.ratio_verdicts import (
     RatioVerdicts,
     are_apart,
 )
+from rehearsal.simulator.algorithms.collectives.algorithm_choice import UNNAMED_ALGORITHMS
 from rehearsal.simulator.analyses.point_columns import list_setting_columns
-from rehearsal.simulator.cost_models.collectives.algorithm_choice import UNNAMED_ALGORITHMS
 from rehearsal.simulator.interop.importing.tracked_settings import flatten_config
 from rehearsal.simulator.key_aliases import display_key
 from rehearsal.simulator.output.table import Column, Table, build_row

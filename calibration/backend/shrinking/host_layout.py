@@ -11,7 +11,7 @@ from math import gcd, prod
 from typing import Any, NamedTuple
 
 from rehearsal.calibration.backend.async_training.worker_plans import count_workers
-from rehearsal.simulator.cost_models.collectives.algorithm_choice import FASTEST_ALGORITHM
+from rehearsal.simulator.algorithms.collectives.algorithm_choice import FASTEST_ALGORITHM
 from rehearsal.simulator.planning.network.auto_algorithm import resolve_algorithm
 from rehearsal.simulator.planning.network.inter_node_graph import load_own_graph
 from rehearsal.simulator.planning.network.routed_graph import build_routed_network
@@ -23,7 +23,7 @@ from rehearsal.simulator.planning.network.sites import (
 )
 from rehearsal.simulator.planning.network.topology_defaults import resolve_topology_parameters
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.tables.cluster import NIC_KEYS, ClusterSection
+from rehearsal.simulator.planning.sections.cluster import NIC_KEYS, ClusterSection
 
 MAX_HOSTS = 8
 _MAX_HOSTS_WITH_SERVERS = 10

@@ -12,9 +12,9 @@ from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from rehearsal.calibration.backend.errors import UnrunnableError
-from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
-from rehearsal.simulator.cost_models.collectives.options import CollectiveOptions
-from rehearsal.simulator.engines.mapping.message_layout import MessageLayout
+from rehearsal.simulator.algorithms.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
+from rehearsal.simulator.algorithms.collectives.options import CollectiveOptions
+from rehearsal.simulator.engines.routing.message_layout import MessageLayout
 from rehearsal.simulator.planning.network.node_placement import place_nodes
 from rehearsal.simulator.planning.network.worker_layout import place_servers
 from rehearsal.simulator.prediction.step.job import Job

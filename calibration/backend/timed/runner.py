@@ -13,10 +13,10 @@ from statistics import median
 from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
+from rehearsal.calibration.backend.emulated_network.emulated_cluster import build_emulated_topology
+from rehearsal.calibration.backend.emulated_network.network import EmulatedNetwork
+from rehearsal.calibration.backend.emulated_network.traffic_shaping import TrafficShaping
 from rehearsal.calibration.backend.errors import RunError
-from rehearsal.calibration.backend.network.emulated_cluster import build_emulated_topology
-from rehearsal.calibration.backend.network.network import EmulatedNetwork
-from rehearsal.calibration.backend.network.traffic_shaping import TrafficShaping
 from rehearsal.calibration.backend.processes.local_world import LocalWorld, WorldTimeouts
 from rehearsal.calibration.backend.processes.plan_ranks import PlanRanks
 from rehearsal.calibration.backend.processes.rank_placement import emulated_slots

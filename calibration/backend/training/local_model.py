@@ -80,7 +80,7 @@ from rehearsal.simulator.planning.model_setup.layer_settings import (
 from rehearsal.simulator.planning.post_training.objectives import reference_shares_weights
 from rehearsal.simulator.planning.post_training.role_plans import derive_role_plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.tables.parallelism import ParallelismSection
+from rehearsal.simulator.planning.sections.parallelism import ParallelismSection
 from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
 from rehearsal.simulator.primitives.workload import Axis
 

@@ -17,7 +17,7 @@ from rehearsal.calibration.backend.plan_support.all_reduce_choice import (
     select_python_sends,
 )
 from rehearsal.calibration.backend.training.datasets import DiskDataset
-from rehearsal.simulator.engines.mapping.message_layout import MessageLayout
+from rehearsal.simulator.engines.routing.message_layout import MessageLayout
 from rehearsal.simulator.lowering.cache import get_role_stages
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage
 from rehearsal.simulator.planning.post_training.objectives import (
@@ -31,11 +31,11 @@ from rehearsal.simulator.prediction.runs.scheme_recording import Recording
 from rehearsal.simulator.prediction.step.job import Job
 from rehearsal.simulator.prediction.step.partitioning import schedule_plan
 from rehearsal.simulator.prediction.step.schedule_choice import choose_schedule
-from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
 from rehearsal.simulator.primitives.schedules.actions import Schedule
 from rehearsal.simulator.primitives.scheme_functions.usage import Storage
 from rehearsal.simulator.primitives.workload import Axis, Pattern
 from rehearsal.simulator.profiles.step_components import KernelClass
+from rehearsal.simulator.timing.scheduled_plan import ScheduledPlan
 from rehearsal.units import Bytes, Flop, Seconds
 
 DeviceName = Literal["cpu", "cuda"]

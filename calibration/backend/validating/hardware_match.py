@@ -20,7 +20,7 @@ from rehearsal.simulator.output.reporting.labels import pluralize
 from rehearsal.simulator.planning.hardware.node_devices import build_device, node_device_names
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.tables.cluster import ClusterSection
+from rehearsal.simulator.planning.sections.cluster import ClusterSection
 from rehearsal.topologies.hardware import Device
 
 _MAX_NAMED_NODES = 4

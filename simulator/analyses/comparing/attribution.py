@@ -26,7 +26,6 @@ from rehearsal.simulator.planning.plan_source import PlanSource, to_plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.text.overrides import Overrides
 from rehearsal.simulator.planning.variants import COUNT_KEYS, DP_SIZE_KEY, GROUPS_KEY
-from rehearsal.simulator.prediction.budget.run_cost import estimate_run_cost
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.resolve import automatic_values, resolve_plan
 from rehearsal.simulator.prediction.results.prediction import Engine, Prediction
@@ -40,6 +39,7 @@ from rehearsal.simulator.prediction.sweeping.point_ranges import (
     with_ranges,
 )
 from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPoint
+from rehearsal.simulator.prediction.training_run.run_cost import estimate_run_cost
 from rehearsal.simulator.process.progress import show_elapsed_time
 
 _KeyGroup = tuple[str, ...]

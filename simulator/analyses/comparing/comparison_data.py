@@ -9,11 +9,11 @@ from typing import Any
 
 from rehearsal.simulator.analyses.learn_command import UNSAVED, PlanOrigin, build_learn_command
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.prediction.budget.run_cost import RunCost, estimate_run_cost
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.results.prediction import Engine
 from rehearsal.simulator.prediction.results.step_breakdown import components_to_json
 from rehearsal.simulator.prediction.rollout.record import Phases
+from rehearsal.simulator.prediction.training_run.run_cost import RunCost, estimate_run_cost
 from rehearsal.units import (
     Bytes,
     Count,

@@ -48,7 +48,6 @@ from rehearsal.simulator.output.reporting.text_layout import REPORT_WIDTH
 from rehearsal.simulator.output.reporting.update_only import list_update_notes
 from rehearsal.simulator.output.table import Column, Item, Table, build_row
 from rehearsal.simulator.output.table_report import TableReport
-from rehearsal.simulator.prediction.budget.run_cost import RunCost
 from rehearsal.simulator.prediction.results.phased_step import PHASE_LABELS, PHASE_PARAMETERS
 from rehearsal.simulator.prediction.rollout.record import Phases
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
@@ -58,6 +57,7 @@ from rehearsal.simulator.prediction.sweeping.ratio_range import (
     list_fabric_notes,
     speedup_range,
 )
+from rehearsal.simulator.prediction.training_run.run_cost import RunCost
 from rehearsal.units import (
     format_dollars,
     format_duration,

@@ -10,14 +10,14 @@ from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.output.reporting.catalogue_listing import NETWORK_KINDS, catalog
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.rules.network import get_family_parameters
-from rehearsal.simulator.planning.tables.network_value_types import Multipath, Topology
-from rehearsal.simulator.planning.tables.short_keys import (
+from rehearsal.simulator.planning.sections.network_value_types import Multipath, Topology
+from rehearsal.simulator.planning.sections.short_keys import (
     MULTIPATH_KEY,
     QUEUE_PAIRS_KEY,
     is_plan_key,
 )
-from rehearsal.simulator.planning.tables.synchronization_schemes import Scheme
-from rehearsal.simulator.planning.tables.value_types import RECOMPUTE_MODES, Precision, Schedule
+from rehearsal.simulator.planning.sections.synchronization_schemes import Scheme
+from rehearsal.simulator.planning.sections.value_types import RECOMPUTE_MODES, Precision, Schedule
 from rehearsal.simulator.planning.text.argument_names import expand_gpus, resolve_key
 from rehearsal.simulator.planning.text.unknown_keys import unknown_dotted_key_issue
 from rehearsal.simulator.prediction.assumptions.load_balancing import has_switch_tiers

@@ -26,8 +26,8 @@ from rehearsal.simulator.analyses.exploring.plan_edits import (
 )
 from rehearsal.simulator.analyses.search import search
 from rehearsal.simulator.errors import PlanError, RehearsalError
+from rehearsal.simulator.output.html_page.html_elements import render_collapsible
 from rehearsal.simulator.output.notebook import NO_MATH_CLASSES
-from rehearsal.simulator.output.page.html_elements import render_collapsible
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.text.overrides import parse_value
 from rehearsal.simulator.planning.text.short_toml import to_short_toml

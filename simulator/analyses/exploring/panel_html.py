@@ -7,7 +7,7 @@ from html import escape
 from importlib.resources import files
 
 from rehearsal.simulator.analyses.exploring.figures import Figures, Headline
-from rehearsal.simulator.output.page.html_elements import render_paragraph
+from rehearsal.simulator.output.html_page.html_elements import render_paragraph
 from rehearsal.simulator.output.reporting.labels import MIN_VISIBLE_FRACTION
 from rehearsal.units import Seconds, format_quantity
 

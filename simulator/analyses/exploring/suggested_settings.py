@@ -13,7 +13,10 @@ from typing import Any
 from rehearsal.simulator.analyses.exploring.controls import SCHEME_KEY, find_run_length
 from rehearsal.simulator.planning.network.sites import count_replicas_per_site
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.tables.synchronization_schemes import SchemeSpec, get_scheme_spec
+from rehearsal.simulator.planning.sections.synchronization_schemes import (
+    SchemeSpec,
+    get_scheme_spec,
+)
 
 
 def suggest_settings(plan: Plan, edits: Mapping[str, Any]) -> dict[str, Any]:

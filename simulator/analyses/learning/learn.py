@@ -26,9 +26,9 @@ from rehearsal.simulator.analyses.scaling.sweep import MIN_ANALYSIS_TIME, expand
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_source import PlanSource, list_sources, to_plan
-from rehearsal.simulator.planning.tables.scheme_function_keys import bind_functions
-from rehearsal.simulator.planning.tables.short_keys import ARGUMENTS_KEY
-from rehearsal.simulator.planning.tables.synchronization_schemes import OUTER_MOMENTUM
+from rehearsal.simulator.planning.sections.scheme_function_keys import bind_functions
+from rehearsal.simulator.planning.sections.short_keys import ARGUMENTS_KEY
+from rehearsal.simulator.planning.sections.synchronization_schemes import OUTER_MOMENTUM
 from rehearsal.simulator.planning.text.argument_names import (
     list_changed_schemes,
     list_swept_schemes,

@@ -12,7 +12,7 @@ from rehearsal.simulator.analyses.learning.batch_sampler import BatchSampler
 from rehearsal.simulator.analyses.learning.gradient_prefetch import GradientPrefetcher, LocalSteps
 from rehearsal.simulator.analyses.learning.optimizers import OPTIMIZERS, Optimizer, lbfgs
 from rehearsal.simulator.analyses.learning.problems.problem_protocol import Problem
-from rehearsal.simulator.planning.tables.synchronization_schemes import (
+from rehearsal.simulator.planning.sections.synchronization_schemes import (
     EASGD_MOVING_RATE,
     OUTER_LEARNING_RATE,
     OUTER_MOMENTUM,

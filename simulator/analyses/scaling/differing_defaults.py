@@ -18,7 +18,7 @@ from rehearsal.simulator.key_aliases import display_key, shortest_name
 from rehearsal.simulator.output.table import Column
 from rehearsal.simulator.planning.guesses import NICS_KEY
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.tables.default_nics import count_common_nics
+from rehearsal.simulator.planning.sections.default_nics import count_common_nics
 from rehearsal.simulator.planning.text.toml_writer import toml_value
 from rehearsal.simulator.planning.variants import Variant
 from rehearsal.simulator.prediction.assumptions.listing import list_implied_defaults

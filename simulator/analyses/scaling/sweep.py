@@ -36,8 +36,8 @@ from rehearsal.simulator.planning.parallelism_kinds import (
     unknown_kind_issue,
 )
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.tables.scheme_function_keys import bind_functions
-from rehearsal.simulator.planning.tables.short_keys import expand_value_key, is_plan_key
+from rehearsal.simulator.planning.sections.scheme_function_keys import bind_functions
+from rehearsal.simulator.planning.sections.short_keys import expand_value_key, is_plan_key
 from rehearsal.simulator.planning.text.builtin_types import to_builtin_types
 from rehearsal.simulator.planning.text.overrides import apply_overrides, overrides_from_mapping
 from rehearsal.simulator.planning.text.size_overrides import count_nodes

@@ -30,8 +30,8 @@ from rehearsal.simulator.memory.model_states import (
 )
 from rehearsal.simulator.planning.precision.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.pricing.cost_model import CostModel
 from rehearsal.simulator.primitives.workload import Axis, Message, Pattern, Repeat
+from rehearsal.simulator.timing.cost_model import CostModel
 from rehearsal.units import Bytes, Count, Seconds
 
 

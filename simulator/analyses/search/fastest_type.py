@@ -10,7 +10,7 @@ from rehearsal.simulator.analyses.search.search_data import FastestType
 from rehearsal.simulator.analyses.search.search_result import Search
 from rehearsal.simulator.analyses.search.search_series import SearchSeries
 from rehearsal.simulator.planning.hardware.node_devices import has_mixed_devices
-from rehearsal.simulator.planning.tables.cluster import ClusterSection
+from rehearsal.simulator.planning.sections.cluster import ClusterSection
 from rehearsal.simulator.planning.variants import GROUPS_KEY
 from rehearsal.simulator.prediction.mixed_options import find_fastest_device, keep_only_device
 from rehearsal.topologies import catalogue

@@ -29,10 +29,10 @@ from rehearsal.simulator.analyses.search.search_series import SearchSeries
 from rehearsal.simulator.analyses.worker_caveats import is_imbalanced
 from rehearsal.simulator.errors import Infeasible, PlanError, PlanIssue
 from rehearsal.simulator.planning.variants import GPUS_KEY, find_kept_nics, is_group_size_key
-from rehearsal.simulator.prediction.budget.price_and_power import list_unpriced_devices
 from rehearsal.simulator.prediction.sweeping.point_evaluation import describe_error, has_function
 from rehearsal.simulator.prediction.sweeping.point_ranges import NOISE, complete_ranges, with_ranges
 from rehearsal.simulator.prediction.sweeping.points import format_settings, get_run
+from rehearsal.simulator.prediction.training_run.price_and_power import list_unpriced_devices
 from rehearsal.simulator.process.progress import Progress
 from rehearsal.units import Seconds
 

@@ -29,8 +29,8 @@ from rehearsal.simulator.planning.post_training.objectives import (
 from rehearsal.simulator.planning.post_training.role_plans import derive_role_plan
 from rehearsal.simulator.planning.precision.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.pricing.cache import IdentityKey
-from rehearsal.simulator.pricing.cost_model import CostModel
+from rehearsal.simulator.timing.cache import IdentityKey
+from rehearsal.simulator.timing.cost_model import CostModel
 from rehearsal.units import Bytes, Ratio
 
 CostTable = NDArray[np.float64]

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from rehearsal.simulator.analyses.search.parallel_layout import Layout, get_resolved_point_plan
 from rehearsal.simulator.key_aliases import shortest_name
 from rehearsal.simulator.output.reporting.labels import pluralize
-from rehearsal.simulator.planning.tables.value_types import RANK_ORDERS
+from rehearsal.simulator.planning.sections.value_types import RANK_ORDERS
 from rehearsal.simulator.prediction.assumptions.record import format_settings
 from rehearsal.simulator.prediction.step.partitioning import partition_plan
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint

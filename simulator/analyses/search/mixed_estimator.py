@@ -47,8 +47,8 @@ from rehearsal.simulator.planning.hardware.node_devices import (
     NodeKind,
     build_device,
 )
-from rehearsal.simulator.pricing.cost_model import CostModel
 from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
+from rehearsal.simulator.timing.cost_model import CostModel
 from rehearsal.topologies import catalogue
 from rehearsal.units import Bytes, Ratio
 

@@ -10,7 +10,7 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.rules.batch_balance import BATCH_BALANCE_KEY
 from rehearsal.simulator.planning.rules.sharding import overrides_for_zero_stage
-from rehearsal.simulator.planning.tables.value_types import RANK_ORDERS
+from rehearsal.simulator.planning.sections.value_types import RANK_ORDERS
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.memory_savers import SAVER_KEYS
 from rehearsal.simulator.prediction.resolve import resolve_plan

@@ -26,7 +26,7 @@ from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.key_aliases import key_and_aliases, resolve_aliases
 from rehearsal.simulator.planning.parallelism_kinds import KIND_KEY, is_kind
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.tables.short_keys import IndexedKey, parse_indexed_key
+from rehearsal.simulator.planning.sections.short_keys import IndexedKey, parse_indexed_key
 from rehearsal.simulator.planning.text.file_references import resolve_paths
 from rehearsal.simulator.planning.text.overrides import (
     apply_overrides,

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 
 from rehearsal.simulator.analyses.search.parallel_layout import Layout
 from rehearsal.simulator.planning.hardware.node_devices import NodeKind
-from rehearsal.simulator.planning.tables.value_types import RANK_ORDERS
+from rehearsal.simulator.planning.sections.value_types import RANK_ORDERS
 from rehearsal.simulator.primitives.mesh import ParallelDims
 
 RankKinds = tuple[frozenset[int], ...]

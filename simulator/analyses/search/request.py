@@ -28,8 +28,8 @@ from rehearsal.simulator.planning.model_setup.moe_implementation import (
 from rehearsal.simulator.planning.parallelism_kinds import KIND_KEY, is_kind
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.tables.parallelism import SIZE_NAMES
-from rehearsal.simulator.planning.tables.section_registry import plan_keys
+from rehearsal.simulator.planning.sections.parallelism import SIZE_NAMES
+from rehearsal.simulator.planning.sections.section_registry import plan_keys
 from rehearsal.simulator.planning.text.unknown_keys import unknown_dotted_key_issue
 from rehearsal.simulator.prediction.memory_savers import LOSS_KEYS, SAVER_KEYS
 from rehearsal.simulator.prediction.sweeping.cache import SharedResults

@@ -35,9 +35,9 @@ from rehearsal.simulator.planning.model_setup.kernel_packages import list_kernel
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.variants import without_library
 from rehearsal.simulator.prediction.assumptions.record import Assumption
-from rehearsal.simulator.prediction.budget.run_cost import RunCost, estimate_run_cost
 from rehearsal.simulator.prediction.resolve import automatic_values
 from rehearsal.simulator.prediction.sweeping.point_ranges import complete_ranges
+from rehearsal.simulator.prediction.training_run.run_cost import RunCost, estimate_run_cost
 from rehearsal.simulator.version import SCHEMA_VERSION
 
 if TYPE_CHECKING:

@@ -49,9 +49,9 @@ from rehearsal.simulator.planning.rules.context_expert_parallelism import (
     num_experts,
 )
 from rehearsal.simulator.planning.rules.parallel_sizes import check_tensor_parallelism
-from rehearsal.simulator.planning.tables.cluster import ClusterSection
-from rehearsal.simulator.planning.tables.parallelism import ParallelismSection
-from rehearsal.simulator.planning.tables.value_types import RANK_ORDERS, RECOMPUTE_MODES
+from rehearsal.simulator.planning.sections.cluster import ClusterSection
+from rehearsal.simulator.planning.sections.parallelism import ParallelismSection
+from rehearsal.simulator.planning.sections.value_types import RANK_ORDERS, RECOMPUTE_MODES
 from rehearsal.simulator.planning.text.overrides import overrides_from_mapping
 from rehearsal.simulator.planning.text.parser import parse_sections
 from rehearsal.simulator.primitives.schedules.registry import (

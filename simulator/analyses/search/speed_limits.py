@@ -6,11 +6,11 @@ from math import inf
 
 from rehearsal.simulator.analyses.search.request import SearchRequest
 from rehearsal.simulator.planning.hardware.node_devices import has_mixed_devices
-from rehearsal.simulator.prediction.budget.run_cost import count_run_steps
 from rehearsal.simulator.prediction.results.flops_utilization import (
     bound_gpu_time,
     count_step_tokens,
 )
+from rehearsal.simulator.prediction.training_run.run_cost import count_run_steps
 from rehearsal.units import Seconds
 
 

@@ -30,7 +30,7 @@ from rehearsal.simulator.planning.post_training.rollout_layout import (
     round_up_tokens,
     trainer_cluster,
 )
-from rehearsal.simulator.planning.tables.cluster import ClusterSection
+from rehearsal.simulator.planning.sections.cluster import ClusterSection
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.rollout.generators import GeneratorLayout, get_rollout

@@ -16,7 +16,7 @@ from typing import NamedTuple, overload
 import numpy as np
 from typing_extensions import override
 
-from rehearsal.simulator.cost_models.collectives.rounds import Round
+from rehearsal.simulator.algorithms.collectives.rounds import Round
 from rehearsal.simulator.engines.network.fair_rates import Flows
 from rehearsal.simulator.engines.network.flow_table import select_flows
 from rehearsal.simulator.engines.network.network_table import NETWORK_TABLE

@@ -39,7 +39,7 @@ from typing import Any, Literal, NamedTuple
 
 import numpy as np
 
-from rehearsal.simulator.cost_models.collectives.rounds import Round
+from rehearsal.simulator.algorithms.collectives.rounds import Round
 from rehearsal.simulator.engines.clock import Callback, Clock
 from rehearsal.simulator.engines.event import SendFn
 from rehearsal.simulator.engines.network.collective_phases import (

@@ -30,8 +30,8 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.text.short_toml import to_short_toml
 from rehearsal.simulator.planning.text.toml_writer import toml_value
-from rehearsal.simulator.prediction.budget.run_cost import count_run_steps
 from rehearsal.simulator.prediction.launch_failures import list_kernel_failures
+from rehearsal.simulator.prediction.training_run.run_cost import count_run_steps
 from rehearsal.simulator.profiles.device_file import load_device
 from rehearsal.simulator.profiles.kernel_rates.attention import attention_kernels
 from rehearsal.topologies.hardware import Device

@@ -18,7 +18,7 @@ from rehearsal.simulator.interop.importing.importer import import_plan
 from rehearsal.simulator.interop.importing.tracked_settings import flatten_config
 from rehearsal.simulator.lowering.stage_lowering import lower_layer
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.tables.section_registry import SECTIONS
+from rehearsal.simulator.planning.sections.section_registry import SECTIONS
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.step.cost_model_builder import build_cost_model
 from rehearsal.units import Seconds

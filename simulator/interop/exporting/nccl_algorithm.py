@@ -8,7 +8,7 @@ from functools import partial
 from math import inf
 from typing import NamedTuple
 
-from rehearsal.simulator.cost_models.collectives.algorithm_choice import (
+from rehearsal.simulator.algorithms.collectives.algorithm_choice import (
     FASTEST_ALGORITHM,
     LIBRARY_ALGORITHM,
     NCCL_ALL_REDUCES,
@@ -21,14 +21,14 @@ from rehearsal.simulator.memory.nccl_buffers import find_nccl_window
 from rehearsal.simulator.planning.network.auto_algorithm import ALGORITHM_KEY, has_fixed_algorithms
 from rehearsal.simulator.planning.network.unseen_links import has_several_sites, has_unseen_links
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.tables.short_keys import WINDOW_KEY
+from rehearsal.simulator.planning.sections.short_keys import WINDOW_KEY
 from rehearsal.simulator.prediction.assumptions.transport_limits import assumes_wide_window
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.verdict import find_verdict
-from rehearsal.simulator.pricing.nccl.topology import nccl_generation
-from rehearsal.simulator.pricing.transport import NCCL_DEFAULT_WINDOW
 from rehearsal.simulator.profiles.profile import Profile
+from rehearsal.simulator.timing.nccl.topology import nccl_generation
+from rehearsal.simulator.timing.transport import NCCL_DEFAULT_WINDOW
 from rehearsal.units import Bytes, Seconds, format_quantity
 
 _MIN_NOTED_RATIO = 1.02

@@ -16,7 +16,7 @@ from rehearsal.models.model import Model
 from rehearsal.models.transformer_layers.transformer import build_transformer
 from rehearsal.models.transformer_layers.transformer_shape import TransformerShape
 from rehearsal.simulator.planning.model_setup.model_source import resolve_model_source
-from rehearsal.simulator.planning.tables.model import ModelSection
+from rehearsal.simulator.planning.sections.model import ModelSection
 
 Config = dict[str, Any]
 

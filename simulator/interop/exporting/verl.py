@@ -46,14 +46,14 @@ from rehearsal.simulator.planning.post_training.rollout_layout import (
     get_token_budget,
     trainer_cluster,
 )
-from rehearsal.simulator.planning.tables.rollout import RolloutSection
+from rehearsal.simulator.planning.sections.rollout import RolloutSection
 from rehearsal.simulator.prediction.rollout.generators import (
     GeneratorMemory,
     get_rollout,
     size_generators,
 )
 from rehearsal.simulator.prediction.rollout.memory import find_rollout_memory
-from rehearsal.simulator.pricing.generation import count_cache_bytes
+from rehearsal.simulator.timing.generation import count_cache_bytes
 from rehearsal.units import Ratio
 
 SUPPORTED_KEYS = (

@@ -24,8 +24,8 @@ from rehearsal.simulator.planning.guesses import (
     describe_unknown_nodes,
     guess_network,
 )
-from rehearsal.simulator.planning.tables.imported import Transport
-from rehearsal.simulator.planning.tables.short_keys import QUEUE_PAIRS_KEY, WINDOW_KEY
+from rehearsal.simulator.planning.sections.imported import Transport
+from rehearsal.simulator.planning.sections.short_keys import QUEUE_PAIRS_KEY, WINDOW_KEY
 from rehearsal.simulator.profiles.device_file import load_device
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.catalogue import UnknownHardwareError

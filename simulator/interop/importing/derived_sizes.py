@@ -16,7 +16,7 @@ from rehearsal.simulator.planning.all_size import check_all_size, with_all_size
 from rehearsal.simulator.planning.parallelism_kinds import is_kind
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.rules.cluster import check_gpu_count
-from rehearsal.simulator.planning.tables.parallelism import SIZE_NAMES, ParallelismSection
+from rehearsal.simulator.planning.sections.parallelism import SIZE_NAMES, ParallelismSection
 from rehearsal.simulator.planning.text.argument_names import resolve_gpus
 from rehearsal.simulator.planning.text.overrides import (
     Override,

@@ -16,8 +16,8 @@ from rehearsal.simulator.planning.libraries.registry import LIBRARIES
 from rehearsal.simulator.planning.libraries.traits import Traits
 from rehearsal.simulator.planning.model_setup.model_builder import FINETUNING_KEYS, build_model
 from rehearsal.simulator.planning.rules.model import check_model
-from rehearsal.simulator.planning.tables.imported import DroppedSetting, Guess, Transport
-from rehearsal.simulator.planning.tables.model import ModelSection
+from rehearsal.simulator.planning.sections.imported import DroppedSetting, Guess, Transport
+from rehearsal.simulator.planning.sections.model import ModelSection
 from rehearsal.simulator.planning.text.toml_writer import (
     TomlRows,
     to_toml,

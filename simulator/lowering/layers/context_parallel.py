@@ -41,8 +41,8 @@ from rehearsal.models.attention_layers.context_parallel import (
 from rehearsal.models.attention_layers.flash_attention import FlashAttention
 from rehearsal.models.attention_layers.state_space_scan import ChunkedScan
 from rehearsal.models.kernel_work import KernelWork, ShardSpec
-from rehearsal.simulator.cost_models.formulas.scalar_or_array import minimum
-from rehearsal.simulator.planning.tables.value_types import ContextMethod
+from rehearsal.simulator.formulas.scalar_or_array import minimum
+from rehearsal.simulator.planning.sections.value_types import ContextMethod
 from rehearsal.simulator.primitives.workload import (
     Message,
     OverlappedMessage,

@@ -2,7 +2,7 @@
 
 The modules are those of Megatron-Core 0.21's `cuda_graph_modules`. `router` reaches from the MLP's
 norm to the top-k selection, and includes the shared experts. `preprocess` covers only small
-operators of the dispatcher, which `pricing/moe_host.py` counts.
+operators of the dispatcher, which `timing/moe_host.py` counts.
 
 Limits: the replay of a graph takes no host time. `attention` also stands for a recurrent mixer.
 """

@@ -70,7 +70,7 @@ from rehearsal.simulator.lowering.layers.tensor_parallel import (
 )
 from rehearsal.simulator.lowering.stage_partition import count_operator_params
 from rehearsal.simulator.planning.precision.dtype_sizes import get_dtype_bytes
-from rehearsal.simulator.planning.tables.value_types import PER_OP_RECOMPUTE_MODES, Recompute
+from rehearsal.simulator.planning.sections.value_types import PER_OP_RECOMPUTE_MODES, Recompute
 from rehearsal.simulator.primitives.schedules.actions import PassKind
 from rehearsal.simulator.primitives.workload import Message, OverlappedMessage, Repeat, SequenceItem
 

@@ -27,7 +27,7 @@ from rehearsal.simulator.lowering.layers.recompute_early_stop import uses_early_
 from rehearsal.simulator.lowering.library_parallelism import is_fsdp_block, is_lora_a
 from rehearsal.simulator.planning.model_setup.moe_implementation import has_expert_modules
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.tables.value_types import PER_OP_RECOMPUTE_MODES, Recompute
+from rehearsal.simulator.planning.sections.value_types import PER_OP_RECOMPUTE_MODES, Recompute
 from rehearsal.simulator.primitives.workload import HostTask, Repeat, SequenceItem
 
 CallCounts = dict[str, int]

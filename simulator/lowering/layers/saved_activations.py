@@ -21,7 +21,7 @@ from rehearsal.models.transformer_layers.selective_recompute import select_recom
 from rehearsal.simulator.lowering.layers.checkpoint_policy import policy_saved_bytes
 from rehearsal.simulator.lowering.layers.expert_parallel import iter_operator_shards
 from rehearsal.simulator.lowering.layers.per_layer_sharding import block_input_bytes
-from rehearsal.simulator.planning.tables.value_types import PER_OP_RECOMPUTE_MODES
+from rehearsal.simulator.planning.sections.value_types import PER_OP_RECOMPUTE_MODES
 from rehearsal.units import Bytes
 
 

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from rehearsal.simulator.cost_models.collectives.algorithm_choice import FASTEST_ALGORITHM
+from rehearsal.simulator.algorithms.collectives.algorithm_choice import FASTEST_ALGORITHM
 from rehearsal.simulator.planning.network.unseen_links import is_large_gap
-from rehearsal.simulator.pricing.nccl.topology import name_collective_library
+from rehearsal.simulator.timing.nccl.topology import name_collective_library
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.units import Seconds, format_quantity
 

@@ -12,8 +12,8 @@ from rehearsal.simulator.output.reporting.network_caveats import MIN_TCP_LEAD, T
 from rehearsal.simulator.output.reporting.text_layout import wrap_line
 from rehearsal.simulator.planning.network.auto_algorithm import ALGORITHM_KEY
 from rehearsal.simulator.planning.network.unseen_links import has_long_links
-from rehearsal.simulator.planning.tables.cluster import ClusterSection
-from rehearsal.simulator.planning.tables.short_keys import MULTIPATH_KEY, WINDOW_KEY
+from rehearsal.simulator.planning.sections.cluster import ClusterSection
+from rehearsal.simulator.planning.sections.short_keys import MULTIPATH_KEY, WINDOW_KEY
 from rehearsal.simulator.prediction.assumptions.effects import (
     NUM_LEADING,
     find_cost_ratio,

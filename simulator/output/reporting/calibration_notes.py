@@ -21,8 +21,8 @@ from rehearsal.simulator.prediction.freeze import build_user_profile
 from rehearsal.simulator.prediction.intervals.calibration_narrowing import get_calibration_runs
 from rehearsal.simulator.prediction.outdated_fit import Miss, check_fit
 from rehearsal.simulator.prediction.results.prediction import Prediction
-from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
 from rehearsal.simulator.profiles.calibration_record import CalibratedRun, CalibratedRuns
+from rehearsal.simulator.timing.scheduled_plan import ScheduledPlan
 from rehearsal.units import Ratio, format_memory, format_quantity
 
 _TOLERANCE: Ratio = 0.03

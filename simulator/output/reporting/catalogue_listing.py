@@ -16,7 +16,7 @@ from typing_extensions import override
 
 from rehearsal.models import catalogue as model_catalogue
 from rehearsal.parsing.name_matching import format_choices
-from rehearsal.simulator.cost_models.collectives import COLLECTIVE_ALGORITHMS
+from rehearsal.simulator.algorithms.collectives import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.key_aliases import (
     key_and_aliases,
@@ -28,12 +28,15 @@ from rehearsal.simulator.output.table import Column, Table
 from rehearsal.simulator.planning.examples import find_example_plans, find_notebooks
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.tables.cluster import find_first_device
-from rehearsal.simulator.planning.tables.network_value_types import NodeTopology, Topology
-from rehearsal.simulator.planning.tables.section_registry import SECTIONS, plan_keys
-from rehearsal.simulator.planning.tables.short_keys import EVERYDAY_KEYS
-from rehearsal.simulator.planning.tables.synchronization_schemes import Scheme
-from rehearsal.simulator.planning.tables.value_types import EQUIVALENT_SETTINGS, UNSUPPORTED_VALUES
+from rehearsal.simulator.planning.sections.cluster import find_first_device
+from rehearsal.simulator.planning.sections.network_value_types import NodeTopology, Topology
+from rehearsal.simulator.planning.sections.section_registry import SECTIONS, plan_keys
+from rehearsal.simulator.planning.sections.short_keys import EVERYDAY_KEYS
+from rehearsal.simulator.planning.sections.synchronization_schemes import Scheme
+from rehearsal.simulator.planning.sections.value_types import (
+    EQUIVALENT_SETTINGS,
+    UNSUPPORTED_VALUES,
+)
 from rehearsal.simulator.planning.text.parser import load_toml
 from rehearsal.simulator.profiles.device_file import load_device
 from rehearsal.simulator.profiles.kernel_rates.gemm import gemm_reference_device

@@ -10,10 +10,10 @@ from rehearsal.simulator.output.reporting.critical_path import compute_contribut
 from rehearsal.simulator.prediction.intervals.first_scores import load_first_scores
 from rehearsal.simulator.prediction.intervals.kinds import WORDS
 from rehearsal.simulator.prediction.results.prediction import Prediction, list_device_jobs
-from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
 from rehearsal.simulator.profiles.kernel_rates.grouped import grouped_source
 from rehearsal.simulator.profiles.profile import Profile
 from rehearsal.simulator.profiles.slowdowns import slowdown_parameters
+from rehearsal.simulator.timing.scheduled_plan import ScheduledPlan
 from rehearsal.units import format_quantity
 
 _INTERVAL_SOURCES = {

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from rehearsal.simulator.cost_models.collectives.algorithm_choice import UNNAMED_ALGORITHMS
+from rehearsal.simulator.algorithms.collectives.algorithm_choice import UNNAMED_ALGORITHMS
 from rehearsal.simulator.output.reporting.labels import GROUP_LABELS, cluster_noun
 from rehearsal.simulator.output.reporting.table_formatting import align_columns, format_seconds
 from rehearsal.simulator.prediction.results.message_stats import (

@@ -13,26 +13,21 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from rehearsal.models.kernel_work import KernelWork
-from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
-from rehearsal.simulator.cost_models.formulas.attention import attention_time
-from rehearsal.simulator.cost_models.formulas.collectives import collective_time
-from rehearsal.simulator.cost_models.formulas.kernel_time import (
+from rehearsal.simulator.algorithms.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
+from rehearsal.simulator.engines.op_graph import build_op_graph
+from rehearsal.simulator.formulas.attention import attention_time
+from rehearsal.simulator.formulas.collectives import collective_time
+from rehearsal.simulator.formulas.kernel_time import (
     best_gemm_time,
     grouped_gemm_time,
     memory_time,
     roofline_time,
 )
-from rehearsal.simulator.cost_models.formulas.point_to_point import exchange_time, transfer_time
-from rehearsal.simulator.engines.op_graph import build_op_graph
+from rehearsal.simulator.formulas.point_to_point import exchange_time, transfer_time
 from rehearsal.simulator.output.reporting.text_layout import wrap_line
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.simulator.prediction.results.timeline import Timeline
 from rehearsal.simulator.prediction.step.job import Job
-from rehearsal.simulator.pricing.collective_estimates import get_cost_formula
-from rehearsal.simulator.pricing.cost_model import CostModel
-from rehearsal.simulator.pricing.nccl.channel_search import corrected_tuner_time
-from rehearsal.simulator.pricing.node_costs import TimedItem
-from rehearsal.simulator.pricing.price import OpTiming
 from rehearsal.simulator.primitives.workload import (
     HostTask,
     KernelSequence,
@@ -42,6 +37,11 @@ from rehearsal.simulator.primitives.workload import (
     OverlappedMessage,
     Phase,
 )
+from rehearsal.simulator.timing.collective_estimates import get_cost_formula
+from rehearsal.simulator.timing.cost_model import CostModel
+from rehearsal.simulator.timing.nccl.channel_search import corrected_tuner_time
+from rehearsal.simulator.timing.node_costs import TimedItem
+from rehearsal.simulator.timing.op_timing import OpTiming
 from rehearsal.units import Count, Ratio, Seconds, format_quantity
 
 
@@ -59,7 +59,8 @@ PASS_LEGEND = "F forward, I input gradient, W weight gradient"
 _SYMBOLS = "T time, S bytes, F FLOPs, α latency, m n k GEMM dimensions"
 
 _LAUNCH_FORMULA = _CitedFormula(
-    "the device idles until the CPU launches the next kernel", "rehearsal.simulator.pricing.price"
+    "the device idles until the CPU launches the next kernel",
+    "rehearsal.simulator.timing.op_timing",
 )
 _OVERLAP_FORMULA = _CitedFormula(
     "overlapped communication takes SMs and memory bandwidth from compute kernels",
@@ -86,7 +87,7 @@ _ROUNDING_ERROR: Ratio = 1e-7  # of the step time
 _MEASURED_FORMULA = _CitedFormula("measured time", "the plan")
 _CPU_OPTIMIZER_FORMULA = _CitedFormula(
     "T = copies to and from the host + bytes moved / a GPU's share of host memory bandwidth",
-    "rehearsal.simulator.pricing.host_rates",
+    "rehearsal.simulator.timing.host_rates",
 )
 _HOST_COPY_FORMULA = _CitedFormula(
     "T = S / host link bandwidth - time of the pass that overlaps the copy",

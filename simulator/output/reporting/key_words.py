@@ -11,8 +11,8 @@ from pathlib import Path
 from rehearsal.parsing.name_matching import join_names
 from rehearsal.simulator.key_aliases import shortest_name
 from rehearsal.simulator.planning.parallelism_kinds import KIND_KEY, find_kind
-from rehearsal.simulator.planning.tables.cluster import ClusterSection
-from rehearsal.simulator.planning.tables.section_registry import strip_array_indices
+from rehearsal.simulator.planning.sections.cluster import ClusterSection
+from rehearsal.simulator.planning.sections.section_registry import strip_array_indices
 from rehearsal.simulator.planning.variants import CLUSTER_SIZE_KEYS, GROUPS_KEY
 from rehearsal.units import format_count
 

@@ -10,8 +10,8 @@ from rehearsal.parsing.toml_section import format_value
 from rehearsal.simulator.key_aliases import shortest_name
 from rehearsal.simulator.planning.hardware.node_devices import count_nodes_by_device
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.tables.cluster import ClusterSection
-from rehearsal.simulator.planning.tables.own_graphs import number_namesakes
+from rehearsal.simulator.planning.sections.cluster import ClusterSection
+from rehearsal.simulator.planning.sections.own_graphs import number_namesakes
 from rehearsal.simulator.prediction.results.step_breakdown import Breakdown
 from rehearsal.simulator.prediction.step.job import Job
 from rehearsal.simulator.primitives.workload import SimulatedRank

@@ -22,7 +22,7 @@ from rehearsal.simulator.planning.network.inter_node_graph import build_network
 from rehearsal.simulator.planning.network.kept_graph import format_sizes_to_state
 from rehearsal.simulator.planning.network.link_bandwidths import datasheet_bandwidths
 from rehearsal.simulator.planning.network.sites import one_site
-from rehearsal.simulator.planning.tables.cluster import BackgroundSection, ClusterSection
+from rehearsal.simulator.planning.sections.cluster import BackgroundSection, ClusterSection
 from rehearsal.simulator.prediction.results.link_load import (
     LinkLoad,
     compute_link_bytes,

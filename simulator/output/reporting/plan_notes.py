@@ -7,7 +7,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from pathlib import Path
 
-from rehearsal.simulator.cost_models.collectives.algorithm_choice import (
+from rehearsal.simulator.algorithms.collectives.algorithm_choice import (
     FASTEST_ALGORITHM,
     UNNAMED_ALGORITHMS,
 )
@@ -25,12 +25,12 @@ from rehearsal.simulator.planning.network.worker_layout import even_worker_layou
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.profile_selection import select_profile
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.tables.cluster import ClusterSection, NetworkSection
+from rehearsal.simulator.planning.sections.cluster import ClusterSection, NetworkSection
 from rehearsal.simulator.prediction.unused_keys import find_unused_keys
-from rehearsal.simulator.pricing.collective_estimates import default_algorithm
-from rehearsal.simulator.pricing.link_calibration import get_bus_bandwidths
-from rehearsal.simulator.pricing.transport import host_limit
 from rehearsal.simulator.profiles.profile_file import find_unknown_profile_keys, load_profile
+from rehearsal.simulator.timing.collective_estimates import default_algorithm
+from rehearsal.simulator.timing.link_calibration import get_bus_bandwidths
+from rehearsal.simulator.timing.transport import host_limit
 from rehearsal.topologies import catalogue
 from rehearsal.units import format_quantity
 

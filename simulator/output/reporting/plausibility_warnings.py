@@ -30,10 +30,10 @@ from rehearsal.simulator.prediction.results.prediction import (
     get_resolved_plan,
     list_device_jobs,
 )
-from rehearsal.simulator.pricing.link_calibration import nic_bandwidth
-from rehearsal.simulator.pricing.nccl.topology import nccl_generation
-from rehearsal.simulator.pricing.transport import crosses_unmeasured_pcie, node_bandwidth
 from rehearsal.simulator.profiles.profile import Profile
+from rehearsal.simulator.timing.link_calibration import nic_bandwidth
+from rehearsal.simulator.timing.nccl.topology import nccl_generation
+from rehearsal.simulator.timing.transport import crosses_unmeasured_pcie, node_bandwidth
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.units import Ratio, Seconds, format_quantity, parse_quantity
 

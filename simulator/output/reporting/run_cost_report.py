@@ -15,8 +15,8 @@ from rehearsal.units import (
 )
 
 if TYPE_CHECKING:
-    from rehearsal.simulator.planning.tables.run import RunSection
-    from rehearsal.simulator.prediction.budget.run_cost import RunCost
+    from rehearsal.simulator.planning.sections.run import RunSection
+    from rehearsal.simulator.prediction.training_run.run_cost import RunCost
 
 
 def format_run_cost(cost: RunCost, run: RunSection, interval: Sequence[Seconds], noun: str) -> str:

@@ -60,7 +60,7 @@ from rehearsal.simulator.planning.hardware.node_devices import (
 from rehearsal.simulator.planning.model_setup.layer_settings import format_layer_rule
 from rehearsal.simulator.planning.model_setup.model_builder import materializes_attention_scores
 from rehearsal.simulator.planning.precision.low_precision import LOW_PRECISION_FORMATS
-from rehearsal.simulator.planning.tables.parallelism import ParallelismSection
+from rehearsal.simulator.planning.sections.parallelism import ParallelismSection
 from rehearsal.simulator.prediction.assumptions.plan_defaults import iter_automatic_choices
 from rehearsal.simulator.prediction.intervals.calibration_narrowing import get_calibration_runs
 from rehearsal.simulator.prediction.intervals.draw_range import describe_draws, label_draws
@@ -93,14 +93,14 @@ from rehearsal.simulator.prediction.results.slow_cable import (
     find_step_slow_cable,
 )
 from rehearsal.simulator.prediction.results.worker_balance import find_imbalance
-from rehearsal.simulator.pricing.attention_choice import resolve_attention_kernel
-from rehearsal.simulator.pricing.profile_layers import (
+from rehearsal.simulator.profiles.calibration_record import CalibratedRuns
+from rehearsal.simulator.profiles.slowdowns import default_parameter_values
+from rehearsal.simulator.timing.attention_choice import resolve_attention_kernel
+from rehearsal.simulator.timing.profile_layers import (
     has_measured_gemms,
     takes_gh200_fit,
 )
-from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
-from rehearsal.simulator.profiles.calibration_record import CalibratedRuns
-from rehearsal.simulator.profiles.slowdowns import default_parameter_values
+from rehearsal.simulator.timing.scheduled_plan import ScheduledPlan
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.units import (
     PerSecond,

@@ -14,7 +14,7 @@ from rehearsal.simulator.planning.network.topology_defaults import (
     PLAN_KEY_BY_PARAMETER,
     derive_topology_parameters,
 )
-from rehearsal.simulator.planning.tables.cluster import NetworkSection
+from rehearsal.simulator.planning.sections.cluster import NetworkSection
 from rehearsal.simulator.planning.text.toml_writer import toml_value
 from rehearsal.topologies.graphs.topology_metrics import compute_metrics
 from rehearsal.topologies.graphs.topology_registry import (

@@ -18,8 +18,8 @@ from rehearsal.simulator.planning.hardware.shm_transport import (
     uses_host_memory,
 )
 from rehearsal.simulator.planning.hardware.topology_file import TopologyFile
-from rehearsal.simulator.planning.tables.cluster import ClusterSection, NetworkSection
-from rehearsal.simulator.planning.tables.reference_device import applies_to
+from rehearsal.simulator.planning.sections.cluster import ClusterSection, NetworkSection
+from rehearsal.simulator.planning.sections.reference_device import applies_to
 from rehearsal.simulator.profiles.device_file import load_device
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.hardware import Cluster, Device, Link

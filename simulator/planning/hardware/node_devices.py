@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 from rehearsal.simulator.planning.hardware.cluster_builder import build_cluster, with_one_device
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.precision.low_precision import peak_flops
-from rehearsal.simulator.planning.tables.cluster import ClusterSection, StragglerSection
+from rehearsal.simulator.planning.sections.cluster import ClusterSection, StragglerSection
 from rehearsal.simulator.profiles.device_file import load_device
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.hardware import Cluster, Device

@@ -13,7 +13,7 @@ from __future__ import annotations
 from math import ceil, gcd
 
 from rehearsal.simulator.planning.network.sites import list_site_nodes
-from rehearsal.simulator.planning.tables.cluster import ClusterSection
+from rehearsal.simulator.planning.sections.cluster import ClusterSection
 from rehearsal.simulator.profiles.device_file import load_device
 from rehearsal.topologies import catalogue
 

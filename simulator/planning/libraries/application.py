@@ -19,8 +19,11 @@ from rehearsal.simulator.planning.libraries.job_defaults import list_job_default
 from rehearsal.simulator.planning.libraries.layout_support_check import UNSUPPORTED, PlanSections
 from rehearsal.simulator.planning.libraries.registry import TOOLS, find_backend, resolve_library
 from rehearsal.simulator.planning.rules.sharding import has_effect_at_zero_stage
-from rehearsal.simulator.planning.tables.synchronization_schemes import SCHEME_KEYS, get_scheme_spec
-from rehearsal.simulator.planning.tables.training import TrainingSection
+from rehearsal.simulator.planning.sections.synchronization_schemes import (
+    SCHEME_KEYS,
+    get_scheme_spec,
+)
+from rehearsal.simulator.planning.sections.training import TrainingSection
 from rehearsal.simulator.planning.text.toml_writer import toml_value
 
 _TRANSFORMER_KEY_PREFIXES = ("model.", "parallelism.recompute", "parallelism.sequence")

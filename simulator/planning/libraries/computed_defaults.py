@@ -7,7 +7,7 @@ from typing import Any
 
 from rehearsal.models.transformer_layers.transformer_shape import TransformerShape
 from rehearsal.simulator.planning.model_setup.model_builder import build_model
-from rehearsal.simulator.planning.tables.model import ModelSection
+from rehearsal.simulator.planning.sections.model import ModelSection
 from rehearsal.simulator.profiles.device_file import load_device
 from rehearsal.topologies.catalogue import UnknownHardwareError
 from rehearsal.topologies.hardware import Device

@@ -19,7 +19,7 @@ from rehearsal.simulator.planning.libraries.layout_support_check import LAYOUT_F
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES
 from rehearsal.simulator.planning.libraries.tool_record import Backend, FinetuningDefaults, Tool
 from rehearsal.simulator.planning.rules.rollout import list_generator_tp_sizes
-from rehearsal.simulator.planning.tables.parallelism import ParallelismSection
+from rehearsal.simulator.planning.sections.parallelism import ParallelismSection
 
 _AXES = ("tensor", "pipeline", "context", "expert")
 _GENERATOR_KEYS = ("samples_per_prompt", "memory_fraction", "max_sequences", "max_batched_tokens")

@@ -19,7 +19,7 @@ from rehearsal.simulator.planning.model_setup.model_builder import (
     build_model,
     tp_sharded_dimensions,
 )
-from rehearsal.simulator.planning.tables.parallelism import ParallelismSection
+from rehearsal.simulator.planning.sections.parallelism import ParallelismSection
 
 
 def _parse_checkpoint_rule(parallelism: ParallelismSection, key: str, pattern: str) -> int | None:

@@ -12,13 +12,13 @@ from rehearsal.simulator.planning.libraries.traits import Traits
 from rehearsal.simulator.planning.model_setup.model_builder import (
     build_model,
 )
-from rehearsal.simulator.planning.tables.batch import BatchSection
-from rehearsal.simulator.planning.tables.cluster import ClusterSection
-from rehearsal.simulator.planning.tables.model import ModelSection
-from rehearsal.simulator.planning.tables.parallelism import LayerSection, ParallelismSection
-from rehearsal.simulator.planning.tables.rollout import RolloutSection
-from rehearsal.simulator.planning.tables.synchronization import SynchronizationSection
-from rehearsal.simulator.planning.tables.value_types import (
+from rehearsal.simulator.planning.sections.batch import BatchSection
+from rehearsal.simulator.planning.sections.cluster import ClusterSection
+from rehearsal.simulator.planning.sections.model import ModelSection
+from rehearsal.simulator.planning.sections.parallelism import LayerSection, ParallelismSection
+from rehearsal.simulator.planning.sections.rollout import RolloutSection
+from rehearsal.simulator.planning.sections.synchronization import SynchronizationSection
+from rehearsal.simulator.planning.sections.value_types import (
     AmaxReductionGroup,
     Precision,
     QuantizedGemms,

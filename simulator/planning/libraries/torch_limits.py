@@ -17,8 +17,8 @@ from rehearsal.simulator.planning.model_setup.layer_settings import (
     resolve_layer_settings,
 )
 from rehearsal.simulator.planning.model_setup.model_builder import build_model
-from rehearsal.simulator.planning.tables.parallelism import ParallelismSection
-from rehearsal.simulator.planning.tables.value_types import PER_OP_RECOMPUTE_MODES
+from rehearsal.simulator.planning.sections.parallelism import ParallelismSection
+from rehearsal.simulator.planning.sections.value_types import PER_OP_RECOMPUTE_MODES
 from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
 
 _SPLIT = "a schedule that splits the backward pass"

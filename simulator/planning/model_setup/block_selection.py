@@ -23,7 +23,7 @@ from dataclasses import replace
 from itertools import accumulate, chain, pairwise
 
 from rehearsal.models.model import Layer, Model
-from rehearsal.simulator.planning.tables.parallelism import LayerSection, ParallelismSection
+from rehearsal.simulator.planning.sections.parallelism import LayerSection, ParallelismSection
 
 _INDEX = r"(-?\d{1,7})"
 _INDEX_OR_SLICE = re.compile(rf"{_INDEX}|{_INDEX}?:{_INDEX}?(?::([1-9]\d{{0,6}})?)?")

@@ -8,7 +8,7 @@ from rehearsal.models.captured.file_format import Precision
 from rehearsal.models.captured.loader import load_captured_model
 from rehearsal.models.model import LayerRole, Model
 from rehearsal.simulator.planning.model_setup.model_source import ModelSource
-from rehearsal.simulator.planning.tables.model import ModelSection
+from rehearsal.simulator.planning.sections.model import ModelSection
 
 KERNEL_KEYS = ("attention", "kernels", "fused_loss", "loss_chunks", "loss_metrics")
 """Keys that libraries set. A capture fixes its kernels, except that they can be compiled."""

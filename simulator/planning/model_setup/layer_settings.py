@@ -13,8 +13,8 @@ from typing import NamedTuple, TypeVar
 
 from rehearsal.models.model import Layer, Model
 from rehearsal.models.operators import Linear
-from rehearsal.simulator.planning.tables.parallelism import LayerSection, ParallelismSection
-from rehearsal.simulator.planning.tables.value_types import ContextMethod, Recompute
+from rehearsal.simulator.planning.sections.parallelism import LayerSection, ParallelismSection
+from rehearsal.simulator.planning.sections.value_types import ContextMethod, Recompute
 
 T = TypeVar("T")
 

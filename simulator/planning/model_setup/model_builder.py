@@ -33,7 +33,7 @@ from rehearsal.models.transformer_layers.vision_encoder import (
 from rehearsal.models.transformer_layers.vision_shape import VisionInput
 from rehearsal.simulator.planning.model_setup.captured_models import build_captured_model
 from rehearsal.simulator.planning.model_setup.model_source import ModelSource, resolve_model_source
-from rehearsal.simulator.planning.tables.model import ModelSection
+from rehearsal.simulator.planning.sections.model import ModelSection
 from rehearsal.simulator.profiles.attention_kernel_limits import AttentionCall
 
 _ADAPTER_KEYS = {

@@ -29,9 +29,9 @@ from rehearsal.simulator.planning.model_setup.model_builder import build_model
 from rehearsal.simulator.planning.model_setup.replicated_layers import with_replicated_layers
 from rehearsal.simulator.planning.model_setup.transformers_tp import with_tp_plan
 from rehearsal.simulator.planning.post_training.objectives import Role
-from rehearsal.simulator.planning.tables.model import ModelSection
-from rehearsal.simulator.planning.tables.parallelism import ParallelismSection
-from rehearsal.simulator.planning.tables.training import TrainingSection
+from rehearsal.simulator.planning.sections.model import ModelSection
+from rehearsal.simulator.planning.sections.parallelism import ParallelismSection
+from rehearsal.simulator.planning.sections.training import TrainingSection
 from rehearsal.simulator.profiles.device_file import load_device
 from rehearsal.topologies.hardware import FULL_PRECISIONS
 

@@ -22,7 +22,7 @@ from rehearsal.models.huggingface.quantization_config import (
     read_checkpoint_format,
 )
 from rehearsal.parsing.text_files import FileTooLargeError, NotTextError, decode_text, read_bytes
-from rehearsal.simulator.planning.tables.model import ModelSection
+from rehearsal.simulator.planning.sections.model import ModelSection
 from rehearsal.units import parse_quantity
 
 _MAX_CONFIG_SIZE = "1 MB"

@@ -7,9 +7,9 @@ from math import gcd
 from typing import Any
 
 from rehearsal.simulator.planning.hardware.nvlink_domains import nodes_per_domain
-from rehearsal.simulator.planning.tables.cluster import ClusterSection
-from rehearsal.simulator.planning.tables.parallelism import ParallelismSection
-from rehearsal.simulator.planning.tables.training import TrainingSection
+from rehearsal.simulator.planning.sections.cluster import ClusterSection
+from rehearsal.simulator.planning.sections.parallelism import ParallelismSection
+from rehearsal.simulator.planning.sections.training import TrainingSection
 from rehearsal.simulator.profiles.moe_software import DEEPEP_DISPATCHERS
 from rehearsal.topologies.catalogue import UnknownHardwareError
 

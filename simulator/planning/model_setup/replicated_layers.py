@@ -20,7 +20,7 @@ from rehearsal.models.model import Layer, Model
 from rehearsal.models.operators import Split
 from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.planning.model_setup.layer_settings import matching_layers, rule_matches
-from rehearsal.simulator.planning.tables.parallelism import LayerSection, ParallelismSection
+from rehearsal.simulator.planning.sections.parallelism import LayerSection, ParallelismSection
 
 _LAYERS_KEY = "parallelism.layers"
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from rehearsal.models.model import Model
 from rehearsal.models.transformer_layers.hf_tensor_parallel import apply_tp_plan
 from rehearsal.models.transformer_layers.transformer_shape import HF_MODULE_KERNELS
-from rehearsal.simulator.planning.tables.model import ModelSection
-from rehearsal.simulator.planning.tables.parallelism import ParallelismSection
-from rehearsal.simulator.planning.tables.training import TrainingSection
+from rehearsal.simulator.planning.sections.model import ModelSection
+from rehearsal.simulator.planning.sections.parallelism import ParallelismSection
+from rehearsal.simulator.planning.sections.training import TrainingSection
 
 
 def has_dtensor_parameters(

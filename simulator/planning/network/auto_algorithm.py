@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from rehearsal.simulator.cost_models.collectives.algorithm_choice import (
+from rehearsal.simulator.algorithms.collectives.algorithm_choice import (
     AUTO_ALGORITHM,
     FASTEST_ALGORITHM,
     LIBRARY_ALGORITHM,
@@ -11,7 +11,7 @@ from rehearsal.simulator.cost_models.collectives.algorithm_choice import (
     NVLS_ALGORITHMS,
 )
 from rehearsal.simulator.planning.network.sites import PlacedPlan
-from rehearsal.simulator.planning.tables.cluster import ClusterSection
+from rehearsal.simulator.planning.sections.cluster import ClusterSection
 from rehearsal.simulator.profiles.device_file import load_device
 
 ALGORITHM_KEY = "synchronization.algorithm"

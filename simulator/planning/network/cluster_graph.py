@@ -21,7 +21,7 @@ from rehearsal.simulator.planning.network.routed_graph import (
     NodePlacement,
     build_routed_network,
 )
-from rehearsal.simulator.planning.tables.cluster import ClusterSection
+from rehearsal.simulator.planning.sections.cluster import ClusterSection
 from rehearsal.topologies.cluster_graph import ClusterGraph
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork
 

@@ -17,7 +17,7 @@ from rehearsal.simulator.planning.network.nccl_channels import (
     count_group_nics,
 )
 from rehearsal.simulator.planning.network.topology_defaults import count_host_nics
-from rehearsal.simulator.planning.tables.cluster import ClusterSection, NetworkSection
+from rehearsal.simulator.planning.sections.cluster import ClusterSection, NetworkSection
 from rehearsal.simulator.primitives.mesh import ParallelDims
 from rehearsal.simulator.primitives.workload import Axis
 from rehearsal.topologies.hardware import RDMA_KINDS, Cluster

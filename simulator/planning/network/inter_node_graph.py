@@ -20,9 +20,9 @@ from rehearsal.simulator.planning.network.topology_defaults import (
     resolve_topology_parameters,
     topology_family,
 )
-from rehearsal.simulator.planning.tables.cluster import ClusterSection, NetworkSection
-from rehearsal.simulator.planning.tables.network_value_types import Cable, Endpoint
-from rehearsal.simulator.planning.tables.own_graphs import OwnGraph
+from rehearsal.simulator.planning.sections.cluster import ClusterSection, NetworkSection
+from rehearsal.simulator.planning.sections.network_value_types import Cable, Endpoint
+from rehearsal.simulator.planning.sections.own_graphs import OwnGraph
 from rehearsal.topologies.graphs.cable_names import list_vertex_names
 from rehearsal.topologies.graphs.network import GraphError, Network
 from rehearsal.topologies.graphs.network_file_loader import graph_to_network, read_edge_table

@@ -17,7 +17,7 @@ from rehearsal.simulator.planning.network.link_bandwidths import (
     datasheet_bandwidths,
     fabric_bandwidth,
 )
-from rehearsal.simulator.planning.tables.cluster import ClusterSection, NodeSection
+from rehearsal.simulator.planning.sections.cluster import ClusterSection, NodeSection
 from rehearsal.simulator.profiles.device_file import load_device
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.graphs.node_from_file import NodeBandwidths, build_node_from_topology

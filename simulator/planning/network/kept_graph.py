@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from rehearsal.simulator.planning.network.sites import one_site
 from rehearsal.simulator.planning.network.topology_defaults import resolve_topology_parameters
-from rehearsal.simulator.planning.tables.cluster import ClusterSection
+from rehearsal.simulator.planning.sections.cluster import ClusterSection
 
 _SIZES = ("hosts_per_leaf", "spines", "spines_per_pod", "cores_per_spine")
 

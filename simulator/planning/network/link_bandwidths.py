@@ -7,7 +7,7 @@ from math import isfinite
 from typing import NamedTuple
 
 from rehearsal.simulator.planning.hardware.cluster_builder import build_cluster
-from rehearsal.simulator.planning.tables.cluster import ClusterSection
+from rehearsal.simulator.planning.sections.cluster import ClusterSection
 from rehearsal.units import BytesPerSecond
 
 # The multiple of the NIC bandwidth that stands in for a missing intra-node fabric.

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from random import Random
 
-from rehearsal.simulator.planning.tables.own_graphs import OwnGraph, with_size
-from rehearsal.simulator.planning.tables.synchronization import SynchronizationSection
-from rehearsal.simulator.planning.tables.value_types import NeighborGraph
+from rehearsal.simulator.planning.sections.own_graphs import OwnGraph, with_size
+from rehearsal.simulator.planning.sections.synchronization import SynchronizationSection
+from rehearsal.simulator.planning.sections.value_types import NeighborGraph
 
 NeighborLists = Sequence[Sequence[int]]
 """Each worker's neighbours, in the order in which it contacts them."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from rehearsal.simulator.planning.network.sites import one_site
-from rehearsal.simulator.planning.tables.cluster import ClusterSection
+from rehearsal.simulator.planning.sections.cluster import ClusterSection
 
 _ONE_CABLE_TOPOLOGIES = frozenset({"switch", "rail-optimized"})  # rails share the node's NICs
 

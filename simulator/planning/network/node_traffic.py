@@ -14,15 +14,15 @@ from typing import Protocol
 import numpy as np
 
 from rehearsal.models.model import Model
-from rehearsal.simulator.cost_models.collectives import COLLECTIVE_ALGORITHMS, CollectivePattern
-from rehearsal.simulator.cost_models.collectives.algorithm_choice import FASTEST_ALGORITHM
+from rehearsal.simulator.algorithms.collectives import COLLECTIVE_ALGORITHMS, CollectivePattern
+from rehearsal.simulator.algorithms.collectives.algorithm_choice import FASTEST_ALGORITHM
 from rehearsal.simulator.planning.network.auto_algorithm import resolve_algorithm
 from rehearsal.simulator.planning.network.neighbor_graphs import build_neighbor_graph
 from rehearsal.simulator.planning.network.sites import PlacedPlan
 from rehearsal.simulator.planning.network.worker_layout import place_servers
 from rehearsal.simulator.planning.post_training.rollout_layout import trainer_cluster
-from rehearsal.simulator.planning.tables.batch import BatchSection
-from rehearsal.simulator.planning.tables.rollout import RolloutSection
+from rehearsal.simulator.planning.sections.batch import BatchSection
+from rehearsal.simulator.planning.sections.rollout import RolloutSection
 from rehearsal.simulator.primitives.scheme_functions.function import SchemeFunction
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray
 from rehearsal.units import Count

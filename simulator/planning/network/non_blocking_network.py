@@ -6,7 +6,7 @@ from typing import Any
 
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.tables.cluster import NIC_KEYS
+from rehearsal.simulator.planning.sections.cluster import NIC_KEYS
 
 _IDEAL_NETWORK = {"link": "infiniband-ndr", "bandwidth": "1000 TB/s", "latency": "0 s"}
 

@@ -16,7 +16,7 @@ from contextlib import suppress
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from rehearsal.simulator.planning.tables.cluster import ClusterSection, NetworkSection
+from rehearsal.simulator.planning.sections.cluster import ClusterSection, NetworkSection
 
 if TYPE_CHECKING:
     from rehearsal.topologies.graphs.network import Network

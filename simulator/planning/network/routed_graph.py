@@ -21,7 +21,7 @@ from rehearsal.simulator.planning.network.sites import (
     list_site_clusters,
     locate_cluster_sites,
 )
-from rehearsal.simulator.planning.tables.cluster import ClusterSection, NetworkSection
+from rehearsal.simulator.planning.sections.cluster import ClusterSection, NetworkSection
 from rehearsal.topologies.cluster_graph import single_node_network
 from rehearsal.topologies.graphs.network import Network
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork, default_path_policy

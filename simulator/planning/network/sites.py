@@ -13,9 +13,9 @@ from itertools import accumulate
 from math import ceil, gcd
 from typing import Any, NamedTuple, Protocol
 
-from rehearsal.simulator.planning.tables.cluster import ClusterSection
-from rehearsal.simulator.planning.tables.parallelism import ParallelismSection
-from rehearsal.simulator.planning.tables.synchronization import SynchronizationSection
+from rehearsal.simulator.planning.sections.cluster import ClusterSection
+from rehearsal.simulator.planning.sections.parallelism import ParallelismSection
+from rehearsal.simulator.planning.sections.synchronization import SynchronizationSection
 from rehearsal.simulator.profiles.profile import Profile
 from rehearsal.units import BytesPerSecond, Seconds
 

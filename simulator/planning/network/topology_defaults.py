@@ -17,7 +17,7 @@ from rehearsal.simulator.planning.network.random_draws import (
     has_open_seed,
     is_random_graph,
 )
-from rehearsal.simulator.planning.tables.cluster import NIC_KEYS, ClusterSection, NetworkSection
+from rehearsal.simulator.planning.sections.cluster import NIC_KEYS, ClusterSection, NetworkSection
 
 TopologyParameters = dict[str, Any]
 

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from rehearsal.simulator.cost_models.collectives.algorithm_choice import AUTO_ALGORITHM
+from rehearsal.simulator.algorithms.collectives.algorithm_choice import AUTO_ALGORITHM
 from rehearsal.simulator.planning.network.auto_algorithm import has_fixed_algorithms
 from rehearsal.simulator.planning.network.sites import PlacedPlan, count_sites, locate_cluster_sites
-from rehearsal.simulator.planning.tables.cluster import ClusterSection
+from rehearsal.simulator.planning.sections.cluster import ClusterSection
 from rehearsal.simulator.profiles.profile import Profile
 from rehearsal.units import Ratio, Seconds
 

@@ -6,8 +6,8 @@ from typing import Literal
 
 from rehearsal.simulator.planning.libraries.computed_defaults import RL_OBJECTIVES
 from rehearsal.simulator.planning.model_setup.model_builder import FINETUNING_KEYS, build_model
-from rehearsal.simulator.planning.tables.model import ModelSection
-from rehearsal.simulator.planning.tables.training import TrainingSection, is_model_path
+from rehearsal.simulator.planning.sections.model import ModelSection
+from rehearsal.simulator.planning.sections.training import TrainingSection, is_model_path
 
 Role = Literal["policy", "reference", "critic"]
 """A model of a job. The policy is the plan's own; the teacher of distillation is a reference."""

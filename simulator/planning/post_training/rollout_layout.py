@@ -8,10 +8,10 @@ from math import ceil, lcm
 from typing import Any
 
 from rehearsal.simulator.planning.network.sites import count_sites, list_site_nodes
-from rehearsal.simulator.planning.tables.batch import BatchSection
-from rehearsal.simulator.planning.tables.cluster import ClusterSection
-from rehearsal.simulator.planning.tables.parallelism import ParallelismSection
-from rehearsal.simulator.planning.tables.rollout import RolloutSection
+from rehearsal.simulator.planning.sections.batch import BatchSection
+from rehearsal.simulator.planning.sections.cluster import ClusterSection
+from rehearsal.simulator.planning.sections.parallelism import ParallelismSection
+from rehearsal.simulator.planning.sections.rollout import RolloutSection
 
 _TENSOR_CORE_ROWS = 8
 

@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from typing import Any
 
 from rehearsal.models.transformer_layers.transformer_shape import HF_MODULE_KERNELS
-from rehearsal.simulator.planning.tables.model import ModelSection
-from rehearsal.simulator.planning.tables.training import TrainingSection
+from rehearsal.simulator.planning.sections.model import ModelSection
+from rehearsal.simulator.planning.sections.training import TrainingSection
 from rehearsal.topologies.hardware import FULL_PRECISIONS
 
 

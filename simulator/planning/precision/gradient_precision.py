@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from rehearsal.simulator.planning.tables.batch import BatchSection
-from rehearsal.simulator.planning.tables.parallelism import ParallelismSection
-from rehearsal.simulator.planning.tables.training import TrainingSection
+from rehearsal.simulator.planning.sections.batch import BatchSection
+from rehearsal.simulator.planning.sections.parallelism import ParallelismSection
+from rehearsal.simulator.planning.sections.training import TrainingSection
 
 
 def resolve_gradient_precision(

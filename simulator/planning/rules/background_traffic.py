@@ -8,7 +8,7 @@ from pathlib import Path
 from rehearsal.parsing.toml_section import format_value
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.network.sites import count_sites
-from rehearsal.simulator.planning.tables.cluster import BackgroundSection, ClusterSection
+from rehearsal.simulator.planning.sections.cluster import BackgroundSection, ClusterSection
 from rehearsal.units import Seconds, format_quantity
 
 JobLoader = Callable[[str], ClusterSection]

@@ -9,10 +9,10 @@ from math import lcm
 from rehearsal.models.model import Model
 from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.planning.lockstep import iter_layout_locksteps, iter_locksteps
-from rehearsal.simulator.planning.tables.batch import BatchSection
-from rehearsal.simulator.planning.tables.parallelism import ParallelismSection
-from rehearsal.simulator.planning.tables.synchronization import SynchronizationSection
-from rehearsal.simulator.planning.tables.training import TrainingSection
+from rehearsal.simulator.planning.sections.batch import BatchSection
+from rehearsal.simulator.planning.sections.parallelism import ParallelismSection
+from rehearsal.simulator.planning.sections.synchronization import SynchronizationSection
+from rehearsal.simulator.planning.sections.training import TrainingSection
 from rehearsal.simulator.primitives.schedules.registry import SCHEDULES, ScheduleConfig
 
 BATCH_BALANCE_KEY = "batch.balance"

@@ -24,8 +24,8 @@ from rehearsal.simulator.planning.rules.background_traffic import (
 )
 from rehearsal.simulator.planning.rules.network import check_network, num_network_nodes
 from rehearsal.simulator.planning.rules.node_topology import check_node_topology
-from rehearsal.simulator.planning.tables.cluster import ClusterSection
-from rehearsal.simulator.planning.tables.value_types import MAX_DEVICES
+from rehearsal.simulator.planning.sections.cluster import ClusterSection
+from rehearsal.simulator.planning.sections.value_types import MAX_DEVICES
 from rehearsal.simulator.planning.text.toml_positions import (
     build_key_locator,
     explain_syntax_error,

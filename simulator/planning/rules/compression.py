@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import get_args
 
-from rehearsal.simulator.cost_models.collectives.algorithm_choice import UNNAMED_ALGORITHMS
+from rehearsal.simulator.algorithms.collectives.algorithm_choice import UNNAMED_ALGORITHMS
 from rehearsal.simulator.errors import PlanIssue
-from rehearsal.simulator.planning.tables.cluster import ClusterSection
-from rehearsal.simulator.planning.tables.parallelism import ParallelismSection
-from rehearsal.simulator.planning.tables.synchronization import SynchronizationSection
-from rehearsal.simulator.planning.tables.training import TrainingSection
-from rehearsal.simulator.planning.tables.value_types import (
+from rehearsal.simulator.planning.sections.cluster import ClusterSection
+from rehearsal.simulator.planning.sections.parallelism import ParallelismSection
+from rehearsal.simulator.planning.sections.synchronization import SynchronizationSection
+from rehearsal.simulator.planning.sections.training import TrainingSection
+from rehearsal.simulator.planning.sections.value_types import (
     CAST_COMPRESSIONS,
     Compression,
 )

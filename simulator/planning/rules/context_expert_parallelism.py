@@ -21,8 +21,8 @@ from rehearsal.simulator.planning.rules.parallel_sizes import (
     exact_quotient_or_zero,
     nearest_divisor,
 )
-from rehearsal.simulator.planning.tables.parallelism import ParallelismSection
-from rehearsal.simulator.planning.tables.training import TrainingSection
+from rehearsal.simulator.planning.sections.parallelism import ParallelismSection
+from rehearsal.simulator.planning.sections.training import TrainingSection
 
 _MODEL_SOURCE_KEYS = ("model.name", "model.family", "model.file")
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from rehearsal.simulator.planning.tables.section_registry import ExpectSection
-from rehearsal.simulator.planning.tables.value_types import Threshold
+from rehearsal.simulator.planning.sections.section_registry import ExpectSection
+from rehearsal.simulator.planning.sections.value_types import Threshold
 from rehearsal.units import format_quantity
 
 # The keys of `[expect]` that have another name in the result's JSON.

@@ -32,8 +32,8 @@ from rehearsal.simulator.planning.model_setup.layer_settings import (
 from rehearsal.simulator.planning.model_setup.model_builder import layer_has_attention
 from rehearsal.simulator.planning.model_setup.replicated_layers import check_replicated_layers
 from rehearsal.simulator.planning.rules.parallel_sizes import NON_SELECTIVE_RECOMPUTE_MODES
-from rehearsal.simulator.planning.tables.batch import BatchSection
-from rehearsal.simulator.planning.tables.parallelism import LayerSection, ParallelismSection
+from rehearsal.simulator.planning.sections.batch import BatchSection
+from rehearsal.simulator.planning.sections.parallelism import LayerSection, ParallelismSection
 
 _LAYERS_KEY = "parallelism.layers"
 

@@ -11,8 +11,8 @@ from rehearsal.parsing.name_matching import closest_catalogue_name, format_choic
 from rehearsal.parsing.toml_section import format_value
 from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.planning.model_setup.model_builder import build_model
-from rehearsal.simulator.planning.tables.batch import BatchSection
-from rehearsal.simulator.planning.tables.model import ModelSection
+from rehearsal.simulator.planning.sections.batch import BatchSection
+from rehearsal.simulator.planning.sections.model import ModelSection
 
 _OTHER_MODELS_HINT = (
     "`simulate list models`; for any other model, use its Hugging Face repository id"

@@ -33,8 +33,8 @@ from rehearsal.simulator.planning.network.topology_defaults import (
     smallest_fat_tree_radix,
     topology_family,
 )
-from rehearsal.simulator.planning.tables.cluster import ClusterSection, NetworkSection
-from rehearsal.simulator.planning.tables.own_graphs import OwnGraph
+from rehearsal.simulator.planning.sections.cluster import ClusterSection, NetworkSection
+from rehearsal.simulator.planning.sections.own_graphs import OwnGraph
 
 _SECTION_KEY = "cluster.network"
 _TOO_LARGE_HINT = 'use a smaller graph, or topology = "switch", which needs no graph'

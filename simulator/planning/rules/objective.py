@@ -20,9 +20,9 @@ from rehearsal.simulator.planning.rules.context_expert_parallelism import (
 )
 from rehearsal.simulator.planning.rules.model import check_model
 from rehearsal.simulator.planning.rules.parallel_sizes import check_tensor_parallelism
-from rehearsal.simulator.planning.tables.model import ModelSection
-from rehearsal.simulator.planning.tables.parallelism import ParallelismSection
-from rehearsal.simulator.planning.tables.training import TrainingSection
+from rehearsal.simulator.planning.sections.model import ModelSection
+from rehearsal.simulator.planning.sections.parallelism import ParallelismSection
+from rehearsal.simulator.planning.sections.training import TrainingSection
 
 _REFERENCE_KEY = "training.reference_model"
 _MAX_VOCABULARY_RATIO = 1.05  # models of one tokenizer pad their tables differently

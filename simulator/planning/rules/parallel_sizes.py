@@ -14,9 +14,12 @@ from rehearsal.simulator.planning.model_setup.model_builder import (
     has_attention,
     tp_sharded_dimensions,
 )
-from rehearsal.simulator.planning.tables.cluster import ClusterSection
-from rehearsal.simulator.planning.tables.parallelism import ParallelismSection
-from rehearsal.simulator.planning.tables.value_types import PER_OP_RECOMPUTE_MODES, RECOMPUTE_MODES
+from rehearsal.simulator.planning.sections.cluster import ClusterSection
+from rehearsal.simulator.planning.sections.parallelism import ParallelismSection
+from rehearsal.simulator.planning.sections.value_types import (
+    PER_OP_RECOMPUTE_MODES,
+    RECOMPUTE_MODES,
+)
 
 # The checkpointing modes of layers that save no attention scores.
 NON_SELECTIVE_RECOMPUTE_MODES = ", ".join(kind for kind in RECOMPUTE_MODES if kind != "selective")

@@ -8,10 +8,10 @@ from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.planning.network.sites import count_dedicated_servers, count_sites
 from rehearsal.simulator.planning.rules.cluster import check_catalogue_name
 from rehearsal.simulator.planning.rules.network import num_network_nodes
-from rehearsal.simulator.planning.tables.cluster import ClusterSection
-from rehearsal.simulator.planning.tables.measured_times import StageTimesSection
-from rehearsal.simulator.planning.tables.parallelism import ParallelismSection
-from rehearsal.simulator.planning.tables.synchronization import SynchronizationSection
+from rehearsal.simulator.planning.sections.cluster import ClusterSection
+from rehearsal.simulator.planning.sections.measured_times import StageTimesSection
+from rehearsal.simulator.planning.sections.parallelism import ParallelismSection
+from rehearsal.simulator.planning.sections.synchronization import SynchronizationSection
 from rehearsal.simulator.profiles.device_file import load_device
 
 _SCHEME_KEY = "synchronization.scheme"

@@ -13,10 +13,10 @@ from rehearsal.simulator.planning.rules.parallel_sizes import (
     exact_quotient_or_zero,
     nearest_divisor,
 )
-from rehearsal.simulator.planning.tables.batch import BatchSection
-from rehearsal.simulator.planning.tables.parallelism import ParallelismSection
-from rehearsal.simulator.planning.tables.synchronization import SynchronizationSection
-from rehearsal.simulator.planning.tables.training import TrainingSection
+from rehearsal.simulator.planning.sections.batch import BatchSection
+from rehearsal.simulator.planning.sections.parallelism import ParallelismSection
+from rehearsal.simulator.planning.sections.synchronization import SynchronizationSection
+from rehearsal.simulator.planning.sections.training import TrainingSection
 from rehearsal.simulator.primitives.schedules.registry import (
     SCHEDULES,
     ScheduleConfig,

@@ -9,9 +9,9 @@ from rehearsal.simulator.planning.precision.low_precision import (
     LOW_PRECISION_FORMATS,
     supports_precision,
 )
-from rehearsal.simulator.planning.tables.cluster import ClusterSection
-from rehearsal.simulator.planning.tables.model import ModelSection
-from rehearsal.simulator.planning.tables.training import TrainingSection
+from rehearsal.simulator.planning.sections.cluster import ClusterSection
+from rehearsal.simulator.planning.sections.model import ModelSection
+from rehearsal.simulator.planning.sections.training import TrainingSection
 from rehearsal.simulator.profiles.device_file import load_device
 from rehearsal.topologies.catalogue import UnknownHardwareError
 

@@ -21,9 +21,9 @@ from rehearsal.simulator.planning.post_training.rollout_layout import (
 )
 from rehearsal.simulator.planning.rules.model import check_model
 from rehearsal.simulator.planning.rules.parallel_sizes import nearest_divisor, sorted_divisors
-from rehearsal.simulator.planning.tables.batch import BatchSection
-from rehearsal.simulator.planning.tables.cluster import ClusterSection
-from rehearsal.simulator.planning.tables.rollout import RolloutSection
+from rehearsal.simulator.planning.sections.batch import BatchSection
+from rehearsal.simulator.planning.sections.cluster import ClusterSection
+from rehearsal.simulator.planning.sections.rollout import RolloutSection
 
 MAX_GENERATED_SAMPLES = 524_288  # per step; the length of each is drawn
 

@@ -13,9 +13,9 @@ from typing import Any, NamedTuple
 from rehearsal.parsing.name_matching import join_names
 from rehearsal.parsing.toml_section import format_value
 from rehearsal.simulator.errors import PlanIssue
-from rehearsal.simulator.planning.tables.batch import BatchSection
-from rehearsal.simulator.planning.tables.parallelism import LayerSection, ParallelismSection
-from rehearsal.simulator.planning.tables.training import TrainingSection
+from rehearsal.simulator.planning.sections.batch import BatchSection
+from rehearsal.simulator.planning.sections.parallelism import LayerSection, ParallelismSection
+from rehearsal.simulator.planning.sections.training import TrainingSection
 
 
 class _ZeroStageRequirement(NamedTuple):

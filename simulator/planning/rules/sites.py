@@ -13,9 +13,9 @@ from rehearsal.simulator.planning.network.sites import (
     list_site_nodes,
 )
 from rehearsal.simulator.planning.rules.cluster import check_cluster, check_sites
-from rehearsal.simulator.planning.tables.cluster import ClusterSection
-from rehearsal.simulator.planning.tables.parallelism import ParallelismSection
-from rehearsal.simulator.planning.tables.synchronization import SynchronizationSection
+from rehearsal.simulator.planning.sections.cluster import ClusterSection
+from rehearsal.simulator.planning.sections.parallelism import ParallelismSection
+from rehearsal.simulator.planning.sections.synchronization import SynchronizationSection
 
 _COUNT_KEY = "cluster.sites.count"
 _AXIS_KEY = "parallelism.site_axis"

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from rehearsal.parsing.name_matching import format_choices
 from rehearsal.parsing.toml_section import Section, format_value
-from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
+from rehearsal.simulator.algorithms.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.planning.all_size import check_all_size
 from rehearsal.simulator.planning.micro_batches import resolve_micro_batch_size
@@ -81,17 +81,20 @@ from rehearsal.simulator.planning.rules.synchronization import (
     check_worker_groups,
     check_workers,
 )
-from rehearsal.simulator.planning.tables.batch import BatchSection
-from rehearsal.simulator.planning.tables.cluster import ClusterSection
-from rehearsal.simulator.planning.tables.measured_times import DeviceStepSection, StageTimesSection
-from rehearsal.simulator.planning.tables.model import ModelSection
-from rehearsal.simulator.planning.tables.parallelism import ParallelismSection
-from rehearsal.simulator.planning.tables.rollout import RolloutSection
-from rehearsal.simulator.planning.tables.run import RunSection
-from rehearsal.simulator.planning.tables.section import DERIVED
-from rehearsal.simulator.planning.tables.synchronization import SynchronizationSection
-from rehearsal.simulator.planning.tables.training import TrainingSection
-from rehearsal.simulator.planning.tables.value_types import MAX_DEVICES
+from rehearsal.simulator.planning.sections.batch import BatchSection
+from rehearsal.simulator.planning.sections.cluster import ClusterSection
+from rehearsal.simulator.planning.sections.measured_times import (
+    DeviceStepSection,
+    StageTimesSection,
+)
+from rehearsal.simulator.planning.sections.model import ModelSection
+from rehearsal.simulator.planning.sections.parallelism import ParallelismSection
+from rehearsal.simulator.planning.sections.rollout import RolloutSection
+from rehearsal.simulator.planning.sections.run import RunSection
+from rehearsal.simulator.planning.sections.section import DERIVED
+from rehearsal.simulator.planning.sections.synchronization import SynchronizationSection
+from rehearsal.simulator.planning.sections.training import TrainingSection
+from rehearsal.simulator.planning.sections.value_types import MAX_DEVICES
 from rehearsal.topologies.price_and_carbon import region_names
 
 RUN_LENGTH_KEYS = ("tokens", "samples", "epochs", "steps")

@@ -22,7 +22,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.tables.value_types import OuterStepLocation
+from rehearsal.simulator.planning.sections.value_types import OuterStepLocation
 from rehearsal.simulator.profiles.device_file import load_device
 from rehearsal.units import BytesPerSecond, Seconds
 

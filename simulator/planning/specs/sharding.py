@@ -25,7 +25,7 @@ from rehearsal.simulator.planning.lockstep import all_reduces_each_microbatch
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.precision.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.precision.low_precision import peak_dtype_for
-from rehearsal.simulator.planning.tables.value_types import CAST_COMPRESSIONS
+from rehearsal.simulator.planning.sections.value_types import CAST_COMPRESSIONS
 from rehearsal.simulator.primitives.workload import Axis
 from rehearsal.units import Bytes
 

@@ -17,16 +17,16 @@ from typing import Any
 from rehearsal.parsing.name_matching import correct_typo
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.key_aliases import WrittenKey, canonical_key
-from rehearsal.simulator.planning.tables.scheme_function_keys import bind_functions
-from rehearsal.simulator.planning.tables.section_registry import SECTIONS
-from rehearsal.simulator.planning.tables.short_keys import (
+from rehearsal.simulator.planning.sections.scheme_function_keys import bind_functions
+from rehearsal.simulator.planning.sections.section_registry import SECTIONS
+from rehearsal.simulator.planning.sections.short_keys import (
     ARGUMENTS_KEY,
     GPUS_NAME,
     expand_key,
     expand_value_key,
     is_plan_key,
 )
-from rehearsal.simulator.planning.tables.synchronization_schemes import (
+from rehearsal.simulator.planning.sections.synchronization_schemes import (
     FUNCTION_KEYS,
     SCHEME_KEYS,
     SCHEME_SPECS,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
-from rehearsal.simulator.planning.tables.section_registry import SECTIONS
+from rehearsal.simulator.planning.sections.section_registry import SECTIONS
 
 
 def iter_dotted_values(tables: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:

@@ -14,7 +14,7 @@ from rehearsal.parsing.toml_files import is_toml_path, parse_toml_cached
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.key_aliases import canonical_key, resolve_aliases
 from rehearsal.simulator.planning.model_setup.model_source import resolve_config_path
-from rehearsal.simulator.planning.tables.training import is_model_path
+from rehearsal.simulator.planning.sections.training import is_model_path
 from rehearsal.simulator.planning.text.file_reader import remove_fence
 from rehearsal.simulator.planning.text.toml_positions import split_key
 

@@ -18,9 +18,9 @@ from rehearsal.simulator.planning.parallelism_kinds import (
     replace_layout,
     unknown_kind_issue,
 )
-from rehearsal.simulator.planning.tables.scheme_function_keys import bind_functions
-from rehearsal.simulator.planning.tables.section_registry import ARRAY_TABLES
-from rehearsal.simulator.planning.tables.short_keys import (
+from rehearsal.simulator.planning.sections.scheme_function_keys import bind_functions
+from rehearsal.simulator.planning.sections.section_registry import ARRAY_TABLES
+from rehearsal.simulator.planning.sections.short_keys import (
     ARGUMENTS_KEY,
     GPUS_NAME,
     IndexedKey,

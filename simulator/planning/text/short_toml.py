@@ -8,7 +8,7 @@ from typing import Any
 
 from typing_extensions import override
 
-from rehearsal.simulator.planning.tables.section_registry import TEXT_KEYS
+from rehearsal.simulator.planning.sections.section_registry import TEXT_KEYS
 from rehearsal.simulator.planning.text.toml_writer import to_toml
 from rehearsal.units import parse_quantity
 

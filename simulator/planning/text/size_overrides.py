@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import Any
 
-from rehearsal.simulator.planning.tables.cluster import count_filled_nodes, find_first_device
+from rehearsal.simulator.planning.sections.cluster import count_filled_nodes, find_first_device
 
 
 def follow_size_overrides(original: object, cluster: object, keys: Collection[str]) -> None:

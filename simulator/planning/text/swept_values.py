@@ -8,7 +8,7 @@ from re import match, split
 from typing import Any, TypeVar
 
 from rehearsal.simulator.errors import PlanError, PlanIssue
-from rehearsal.simulator.planning.tables.short_keys import expand_value_key
+from rehearsal.simulator.planning.sections.short_keys import expand_value_key
 from rehearsal.simulator.planning.text.overrides import Overrides, parse_value, to_overrides
 from rehearsal.simulator.primitives.value_ranges import RANGE_HELP, expand_range
 

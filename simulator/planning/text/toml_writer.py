@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from rehearsal.parsing.printable_text import replace_unprintable
-from rehearsal.simulator.planning.tables.own_graphs import OwnGraph
+from rehearsal.simulator.planning.sections.own_graphs import OwnGraph
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,7 +6,7 @@ from rehearsal.parsing.name_matching import correct_typo, format_choices
 from rehearsal.parsing.toml_section import format_value
 from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.key_aliases import ALIASES, canonical_key, key_and_aliases
-from rehearsal.simulator.planning.tables.section_registry import (
+from rehearsal.simulator.planning.sections.section_registry import (
     ARRAY_TABLES,
     SECTIONS,
     plan_keys,

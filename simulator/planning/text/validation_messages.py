@@ -13,13 +13,16 @@ from rehearsal.parsing.name_matching import MAX_LISTED_CHOICES, format_choices
 from rehearsal.parsing.toml_section import format_value
 from rehearsal.parsing.validation_errors import explain_error
 from rehearsal.simulator.errors import PlanIssue
-from rehearsal.simulator.planning.tables.section_registry import (
+from rehearsal.simulator.planning.sections.section_registry import (
     ARRAY_TABLES,
     SECTIONS,
     strip_array_indices,
     table_keys,
 )
-from rehearsal.simulator.planning.tables.value_types import EQUIVALENT_SETTINGS, UNSUPPORTED_VALUES
+from rehearsal.simulator.planning.sections.value_types import (
+    EQUIVALENT_SETTINGS,
+    UNSUPPORTED_VALUES,
+)
 from rehearsal.simulator.planning.text.synonyms import value_for_synonym
 from rehearsal.simulator.planning.text.unknown_keys import (
     intended_key_at,

@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from math import ceil
 from typing import Any
 
-from rehearsal.simulator.cost_models.collectives.algorithm_choice import FASTEST_ALGORITHM
+from rehearsal.simulator.algorithms.collectives.algorithm_choice import FASTEST_ALGORITHM
 from rehearsal.simulator.planning.guesses import (
     FAST_ETHERNET,
     LINK_KEY,
@@ -27,8 +27,8 @@ from rehearsal.simulator.planning.model_setup.model_builder import list_attentio
 from rehearsal.simulator.planning.model_setup.moe_implementation import list_other_dispatchers
 from rehearsal.simulator.planning.network.auto_algorithm import ALGORITHM_KEY
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.tables.cluster import ClusterSection
-from rehearsal.simulator.planning.tables.short_keys import (
+from rehearsal.simulator.planning.sections.cluster import ClusterSection
+from rehearsal.simulator.planning.sections.short_keys import (
     BUS_BANDWIDTH_KEY,
     MULTIPATH_KEY,
     QUEUE_PAIRS_KEY,
@@ -45,10 +45,10 @@ from rehearsal.simulator.prediction.assumptions.transport_limits import (
     TCP_LIMIT_KEY,
     TCP_WINDOW_KEY,
 )
-from rehearsal.simulator.pricing.attention_choice import calls_sdpa, has_kernel_limits
-from rehearsal.simulator.pricing.transport import NCCL_DEFAULT_WINDOW
 from rehearsal.simulator.profiles.device_file import load_device
 from rehearsal.simulator.profiles.kernel_rates.attention import attention_kernels
+from rehearsal.simulator.timing.attention_choice import calls_sdpa, has_kernel_limits
+from rehearsal.simulator.timing.transport import NCCL_DEFAULT_WINDOW
 from rehearsal.topologies import catalogue, price_and_carbon
 from rehearsal.topologies.hardware import RDMA_KINDS
 from rehearsal.units import format_exact_quantity, format_memory, format_quantity

@@ -21,7 +21,7 @@ from rehearsal.simulator.planning.network.auto_algorithm import ALGORITHM_KEY
 from rehearsal.simulator.planning.network.unseen_links import is_large_gap
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.tables.short_keys import MULTIPATH_KEY
+from rehearsal.simulator.planning.sections.short_keys import MULTIPATH_KEY
 from rehearsal.simulator.planning.variants import Variant
 from rehearsal.simulator.prediction.assumptions.alternatives import iter_alternatives
 from rehearsal.simulator.prediction.assumptions.listing import (
@@ -34,7 +34,6 @@ from rehearsal.simulator.prediction.assumptions.ranges import (
     find_upper_end,
 )
 from rehearsal.simulator.prediction.assumptions.record import Assumption
-from rehearsal.simulator.prediction.budget.run_cost import estimate_run_cost
 from rehearsal.simulator.prediction.proposals import (
     list_fixed_choices,
     predict_proposal,
@@ -45,6 +44,7 @@ from rehearsal.simulator.prediction.results.prediction import (
     get_resolved_plan,
     is_out_of_memory,
 )
+from rehearsal.simulator.prediction.training_run.run_cost import estimate_run_cost
 from rehearsal.simulator.prediction.verdict import find_verdict
 from rehearsal.simulator.process.garbage_collection import gc_disabled
 from rehearsal.simulator.process.progress import show_elapsed_time

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from rehearsal.parsing.toml_files import is_toml_path
-from rehearsal.simulator.planning.tables.cluster import ClusterSection
+from rehearsal.simulator.planning.sections.cluster import ClusterSection
 from rehearsal.simulator.profiles.device_file import load_device
 from rehearsal.topologies import catalogue
 

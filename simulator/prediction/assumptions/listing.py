@@ -8,7 +8,7 @@ from itertools import chain
 from rehearsal.models.experts.moe import ExpertLinear
 from rehearsal.models.fine_tuning.objective_heads import find_tiled_logits
 from rehearsal.models.fine_tuning.quantization import BITSANDBYTES_FORMATS, find_dequantization
-from rehearsal.simulator.cost_models.collectives.algorithm_choice import (
+from rehearsal.simulator.algorithms.collectives.algorithm_choice import (
     AUTO_ALGORITHM,
 )
 from rehearsal.simulator.planning.libraries.application import (
@@ -31,8 +31,8 @@ from rehearsal.simulator.planning.network.auto_algorithm import ALGORITHM_KEY
 from rehearsal.simulator.planning.network.unseen_links import may_gain_from_custom_algorithm
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.sections.value_types import CAST_COMPRESSIONS
 from rehearsal.simulator.planning.specs.expert_shard import assumes_real_router
-from rehearsal.simulator.planning.tables.value_types import CAST_COMPRESSIONS
 from rehearsal.simulator.prediction.assumptions.gpu_boards import list_written_devices
 from rehearsal.simulator.prediction.assumptions.load_balancing import iter_load_balancing
 from rehearsal.simulator.prediction.assumptions.plan_defaults import (
@@ -49,18 +49,18 @@ from rehearsal.simulator.prediction.assumptions.transport_limits import (
     iter_rdma_window,
     iter_tcp_limits,
 )
-from rehearsal.simulator.prediction.budget.price_and_power import mean_list_price
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.results.message_stats import find_main_algorithm
 from rehearsal.simulator.prediction.results.prediction import Prediction, get_resolved_plan
 from rehearsal.simulator.prediction.rollout.lengths import DEFAULT_SPREAD
 from rehearsal.simulator.prediction.rollout.record import RolloutRecord
 from rehearsal.simulator.prediction.step.unequal_nodes import list_device_plans
-from rehearsal.simulator.pricing.attention_choice import (
+from rehearsal.simulator.prediction.training_run.price_and_power import mean_list_price
+from rehearsal.simulator.timing.attention_choice import (
     find_fallback_kernels,
     resolve_attention_kernel,
 )
-from rehearsal.simulator.pricing.nccl.topology import name_collective_library
+from rehearsal.simulator.timing.nccl.topology import name_collective_library
 from rehearsal.topologies import catalogue
 from rehearsal.units import format_quantity
 

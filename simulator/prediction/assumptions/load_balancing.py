@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from rehearsal.simulator.planning.tables.cluster import ClusterSection
-from rehearsal.simulator.planning.tables.short_keys import MULTIPATH_KEY, QUEUE_PAIRS_KEY
+from rehearsal.simulator.planning.sections.cluster import ClusterSection
+from rehearsal.simulator.planning.sections.short_keys import MULTIPATH_KEY, QUEUE_PAIRS_KEY
 from rehearsal.simulator.prediction.assumptions.record import Assumption
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.hardware import RDMA_KINDS, Link

@@ -14,8 +14,8 @@ from rehearsal.simulator.planning.libraries.application import library_defaults
 from rehearsal.simulator.planning.network.nic_counts import count_node_nics
 from rehearsal.simulator.planning.network.sites import count_sites
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.sections.imported import Guess
 from rehearsal.simulator.planning.specs.outer_step import locate_outer_step
-from rehearsal.simulator.planning.tables.imported import Guess
 from rehearsal.simulator.planning.text.toml_writer import toml_comment
 from rehearsal.simulator.prediction.assumptions.record import Assumption, format_settings
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan

@@ -11,7 +11,7 @@ from rehearsal.simulator.planning.network.topology_defaults import (
     count_host_nics,
     derive_topology_parameters,
 )
-from rehearsal.simulator.planning.tables.cluster import ClusterSection
+from rehearsal.simulator.planning.sections.cluster import ClusterSection
 from rehearsal.simulator.planning.text.toml_writer import toml_value
 from rehearsal.simulator.prediction.assumptions.record import Assumption
 

@@ -9,18 +9,18 @@ from math import inf
 from rehearsal.simulator.memory.nccl_buffers import estimate_buffer_growth
 from rehearsal.simulator.planning.network.unseen_links import find_route_latency, has_long_links
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.tables.short_keys import BUS_BANDWIDTH_KEY, WINDOW_KEY
+from rehearsal.simulator.planning.sections.short_keys import BUS_BANDWIDTH_KEY, WINDOW_KEY
 from rehearsal.simulator.prediction.assumptions.record import Assumption, Origin
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.intervals.host_range import NO_RANGE, tcp_time_range
-from rehearsal.simulator.pricing.link_calibration import nic_bandwidth
-from rehearsal.simulator.pricing.measured_rates import (
+from rehearsal.simulator.timing.link_calibration import nic_bandwidth
+from rehearsal.simulator.timing.measured_rates import (
     crosses_unmeasured_omni_path,
     load_cluster_profile,
 )
-from rehearsal.simulator.pricing.omni_path import NCCL_RATE
-from rehearsal.simulator.pricing.transport import (
+from rehearsal.simulator.timing.omni_path import NCCL_RATE
+from rehearsal.simulator.timing.transport import (
     NCCL_DEFAULT_WINDOW,
     connection_bandwidth,
     host_limit,

@@ -10,15 +10,15 @@ from math import inf
 
 from typing_extensions import override
 
-from rehearsal.simulator.cost_models.collectives.algorithm import CollectivePattern
-from rehearsal.simulator.cost_models.collectives.algorithm_choice import (
+from rehearsal.simulator.algorithms.collectives.algorithm import CollectivePattern
+from rehearsal.simulator.algorithms.collectives.algorithm_choice import (
     FASTEST_ALGORITHM,
     UNNAMED_ALGORITHMS,
 )
-from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
-from rehearsal.simulator.cost_models.collectives.options import CollectiveOptions
-from rehearsal.simulator.cost_models.formulas.scalar_or_array import maximum
+from rehearsal.simulator.algorithms.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
+from rehearsal.simulator.algorithms.collectives.options import CollectiveOptions
 from rehearsal.simulator.errors import PlanError, PlanIssue
+from rehearsal.simulator.formulas.scalar_or_array import maximum
 from rehearsal.simulator.planning.network.auto_algorithm import LIBRARY_CHOICES, resolve_auto
 from rehearsal.simulator.planning.network.sites import locate_cluster_sites
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
@@ -26,19 +26,19 @@ from rehearsal.simulator.prediction.collective_benchmark.plan_validation import 
     collective_options,
     parse_patterns,
 )
-from rehearsal.simulator.pricing.algorithm_selection import select_algorithm
-from rehearsal.simulator.pricing.collective_estimates import (
+from rehearsal.simulator.primitives.mesh import ParallelDims
+from rehearsal.simulator.primitives.workload import Message
+from rehearsal.simulator.profiles.profile import Profile
+from rehearsal.simulator.timing.algorithm_selection import select_algorithm
+from rehearsal.simulator.timing.collective_estimates import (
     AllowedAlgorithms,
     CollectiveEstimate,
     default_algorithm,
     find_algorithms,
 )
-from rehearsal.simulator.pricing.cost_model import CostModel
-from rehearsal.simulator.pricing.group_placement import CommGroup, build_axis_group
-from rehearsal.simulator.pricing.transport import connection_bandwidth
-from rehearsal.simulator.primitives.mesh import ParallelDims
-from rehearsal.simulator.primitives.workload import Message
-from rehearsal.simulator.profiles.profile import Profile
+from rehearsal.simulator.timing.cost_model import CostModel
+from rehearsal.simulator.timing.group_placement import CommGroup, build_axis_group
+from rehearsal.simulator.timing.transport import connection_bandwidth
 from rehearsal.units import Bytes, Count, Seconds
 
 

@@ -17,8 +17,8 @@ from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.hardware.cluster_builder import build_cluster
 from rehearsal.simulator.planning.plan import check_sections
 from rehearsal.simulator.planning.plan_file import PlanFile, restore_written_size
-from rehearsal.simulator.planning.tables.cluster import ClusterSection
-from rehearsal.simulator.planning.tables.section_registry import CollectiveSection
+from rehearsal.simulator.planning.sections.cluster import ClusterSection
+from rehearsal.simulator.planning.sections.section_registry import CollectiveSection
 from rehearsal.simulator.planning.text.parser import TRAINING_TABLES, PlanKind
 from rehearsal.simulator.planning.text.toml_writer import to_toml
 from rehearsal.simulator.prediction.collective_benchmark.plan_validation import (

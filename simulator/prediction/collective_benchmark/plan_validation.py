@@ -7,19 +7,19 @@ from typing import get_args
 
 from rehearsal.parsing.name_matching import format_choices
 from rehearsal.parsing.toml_section import format_value
-from rehearsal.simulator.cost_models.collectives.algorithm import CollectivePattern
-from rehearsal.simulator.cost_models.collectives.algorithm_choice import UNNAMED_ALGORITHMS
-from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
-from rehearsal.simulator.cost_models.collectives.options import CollectiveOptions
+from rehearsal.simulator.algorithms.collectives.algorithm import CollectivePattern
+from rehearsal.simulator.algorithms.collectives.algorithm_choice import UNNAMED_ALGORITHMS
+from rehearsal.simulator.algorithms.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
+from rehearsal.simulator.algorithms.collectives.options import CollectiveOptions
 from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.planning.hardware.cluster_builder import build_cluster
 from rehearsal.simulator.planning.plan import check_sections
 from rehearsal.simulator.planning.rules.node_topology import check_ring_order
-from rehearsal.simulator.planning.tables.cluster import ClusterSection
-from rehearsal.simulator.planning.tables.section_registry import CollectiveSection
-from rehearsal.simulator.pricing.collective_estimates import find_algorithms
-from rehearsal.simulator.pricing.link_calibration import get_protocol_fits
-from rehearsal.simulator.pricing.measured_rates import load_cluster_profile
+from rehearsal.simulator.planning.sections.cluster import ClusterSection
+from rehearsal.simulator.planning.sections.section_registry import CollectiveSection
+from rehearsal.simulator.timing.collective_estimates import find_algorithms
+from rehearsal.simulator.timing.link_calibration import get_protocol_fits
+from rehearsal.simulator.timing.measured_rates import load_cluster_profile
 
 _SEPARATOR = "+"
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any
 
-from rehearsal.simulator.cost_models.collectives.algorithm import CollectivePattern
-from rehearsal.simulator.cost_models.collectives.algorithm_choice import (
+from rehearsal.simulator.algorithms.collectives.algorithm import CollectivePattern
+from rehearsal.simulator.algorithms.collectives.algorithm_choice import (
     AUTO_ALGORITHM,
     FASTEST_ALGORITHM,
 )
@@ -39,10 +39,10 @@ from rehearsal.simulator.prediction.intervals.wire_time import (
     time_on_switch,
 )
 from rehearsal.simulator.prediction.results.slow_cable import SlowCable, find_slow_cable
-from rehearsal.simulator.pricing.measured_rates import load_cluster_profile
-from rehearsal.simulator.pricing.profile_layers import with_measured_links
 from rehearsal.simulator.primitives.mesh import GroupLayout
 from rehearsal.simulator.profiles.profile import Profile
+from rehearsal.simulator.timing.measured_rates import load_cluster_profile
+from rehearsal.simulator.timing.profile_layers import with_measured_links
 from rehearsal.units import BytesPerSecond, Count, Ratio, Seconds
 
 if TYPE_CHECKING:
@@ -120,7 +120,7 @@ class CollectiveResult:
             ]
             has_sharp = any("in-network" in part.algorithm for part in self.parts)
             return time_on_switch(transfers, cluster, has_sharp=has_sharp)
-        from rehearsal.simulator.engines.mapping.node_bandwidth import get_whole_network  # noqa: PLC0415 - NumPy
+        from rehearsal.simulator.engines.routing.node_bandwidth import get_whole_network  # noqa: PLC0415 - NumPy
 
         network = get_whole_network(self.network.builder.router).network
         return time_on_links(network, self.network.link_bytes, cluster, self.profile)

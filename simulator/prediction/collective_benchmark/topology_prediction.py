@@ -12,23 +12,23 @@ from typing import Any
 import numpy as np
 from typing_extensions import override
 
-from rehearsal.simulator.cost_models.collectives.algorithm import (
+from rehearsal.simulator.algorithms.collectives.algorithm import (
     CollectiveAlgorithm,
 )
-from rehearsal.simulator.cost_models.collectives.algorithm_choice import (
+from rehearsal.simulator.algorithms.collectives.algorithm_choice import (
     LIBRARY_ALGORITHM,
     UNNAMED_ALGORITHMS,
 )
-from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
-from rehearsal.simulator.engines.mapping.device_groups import DeviceGroup
-from rehearsal.simulator.engines.mapping.hash_draws import rank_traffic_hashes
-from rehearsal.simulator.engines.mapping.nvlink_domains import with_nvlink_domains
-from rehearsal.simulator.engines.mapping.traffic_builder import TrafficBuilder
-from rehearsal.simulator.engines.mapping.workload_routing import (
+from rehearsal.simulator.algorithms.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
+from rehearsal.simulator.engines.network import Traffic
+from rehearsal.simulator.engines.routing.device_groups import DeviceGroup
+from rehearsal.simulator.engines.routing.hash_draws import rank_traffic_hashes
+from rehearsal.simulator.engines.routing.nvlink_domains import with_nvlink_domains
+from rehearsal.simulator.engines.routing.traffic_builder import TrafficBuilder
+from rehearsal.simulator.engines.routing.workload_routing import (
     build_network_placement,
     build_traffic_builder,
 )
-from rehearsal.simulator.engines.network import Traffic
 from rehearsal.simulator.errors import Infeasible
 from rehearsal.simulator.planning.network.auto_algorithm import resolve_auto
 from rehearsal.simulator.planning.network.random_draws import NO_DRAWS, has_open_hash

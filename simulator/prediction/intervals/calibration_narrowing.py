@@ -12,9 +12,9 @@ from math import exp, inf, log2, sqrt
 from operator import mul
 
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.pricing.measured_workloads import workload_settings, workload_sizes
 from rehearsal.simulator.profiles.calibration_record import CalibratedRun, CalibratedRuns
 from rehearsal.simulator.profiles.profile import Profile
+from rehearsal.simulator.timing.measured_workloads import workload_settings, workload_sizes
 from rehearsal.topologies.hardware import Device
 from rehearsal.units import Ratio
 

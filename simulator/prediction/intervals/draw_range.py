@@ -15,7 +15,7 @@ from rehearsal.simulator.planning.network.random_draws import (
 )
 from rehearsal.simulator.planning.network.sites import one_site
 from rehearsal.simulator.planning.network.topology_defaults import resolve_topology_parameters
-from rehearsal.simulator.planning.tables.cluster import ClusterSection
+from rehearsal.simulator.planning.sections.cluster import ClusterSection
 from rehearsal.simulator.prediction.intervals.published import Interval, add_spread
 from rehearsal.units import Ratio, Seconds, format_quantity
 

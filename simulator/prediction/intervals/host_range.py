@@ -21,11 +21,11 @@ from rehearsal.simulator.prediction.intervals.calibration_narrowing import get_c
 from rehearsal.simulator.prediction.intervals.kinds import has_measured_compute_time
 from rehearsal.simulator.prediction.intervals.sensitivity import step_time_with_profile
 from rehearsal.simulator.prediction.results.step_breakdown import Breakdown
-from rehearsal.simulator.pricing.link_calibration import nic_bandwidth
-from rehearsal.simulator.pricing.omni_path import find_line_rate_ratio
-from rehearsal.simulator.pricing.transport import crosses_unmeasured_pcie
 from rehearsal.simulator.profiles.measured_networks import MeasuredNetwork
 from rehearsal.simulator.profiles.profile import Profile
+from rehearsal.simulator.timing.link_calibration import nic_bandwidth
+from rehearsal.simulator.timing.omni_path import find_line_rate_ratio
+from rehearsal.simulator.timing.transport import crosses_unmeasured_pcie
 from rehearsal.topologies.hardware import RDMA_KINDS, Cluster, Link
 from rehearsal.units import BytesPerSecond, Ratio, Seconds, parse_quantity
 

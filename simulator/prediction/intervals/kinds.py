@@ -19,8 +19,8 @@ from rehearsal.simulator.prediction.intervals.workload_categories import (
     classify_workload,
     has_workload_category,
 )
-from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
 from rehearsal.simulator.profiles.profile import Profile
+from rehearsal.simulator.timing.scheduled_plan import ScheduledPlan
 from rehearsal.topologies.hardware import RDMA_KINDS, Cluster
 from rehearsal.units import Count
 

@@ -26,10 +26,10 @@ from rehearsal.simulator.prediction.intervals.sensitivity import step_time_with_
 from rehearsal.simulator.prediction.results.prediction import Prediction, get_resolved_plan
 from rehearsal.simulator.prediction.results.step_breakdown import Breakdown
 from rehearsal.simulator.prediction.rollout.record import RolloutRecord
-from rehearsal.simulator.pricing.host_rates import OPTIMIZER_EFFICIENCY
-from rehearsal.simulator.pricing.measured_workloads import workload_settings
 from rehearsal.simulator.profiles.calibration_record import CalibratedRun
 from rehearsal.simulator.profiles.profile_file import default_host_fit
+from rehearsal.simulator.timing.host_rates import OPTIMIZER_EFFICIENCY
+from rehearsal.simulator.timing.measured_workloads import workload_settings
 from rehearsal.units import Ratio, Seconds
 
 MIN_NOTED_SLOWDOWN: Ratio = 1.1

@@ -43,7 +43,7 @@ from rehearsal.simulator.prediction.intervals.workload_categories import (
     has_workload_category,
     weigh_launch_bound,
 )
-from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
+from rehearsal.simulator.timing.scheduled_plan import ScheduledPlan
 from rehearsal.units import Ratio, Seconds
 
 if TYPE_CHECKING:

@@ -19,8 +19,8 @@ from rehearsal.simulator.prediction.intervals.offload_range import rollout_offlo
 from rehearsal.simulator.prediction.intervals.published import Interval, compose_interval
 from rehearsal.simulator.prediction.results.prediction import RolloutPrediction
 from rehearsal.simulator.prediction.rollout.record import RolloutRecord
-from rehearsal.simulator.pricing.omni_path import find_line_rate_ratio, has_unmeasured_omni_path
 from rehearsal.simulator.profiles.calibration_record import CalibratedRun
+from rehearsal.simulator.timing.omni_path import find_line_rate_ratio, has_unmeasured_omni_path
 from rehearsal.units import Ratio
 
 _BOUNDS: tuple[Ratio, Ratio] = (-0.38, 0.7)

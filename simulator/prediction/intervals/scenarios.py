@@ -21,7 +21,6 @@ from rehearsal.simulator.prediction.intervals.sensitivity import (
     relevant_parameters,
     step_time_with_profile,
 )
-from rehearsal.simulator.pricing.measured_workloads import workload_factors
 from rehearsal.simulator.primitives.threshold_solver import find_root
 from rehearsal.simulator.profiles.calibration_record import CalibratedRuns
 from rehearsal.simulator.profiles.slowdowns import (
@@ -29,6 +28,7 @@ from rehearsal.simulator.profiles.slowdowns import (
     default_parameter_values,
     slowdown_parameters,
 )
+from rehearsal.simulator.timing.measured_workloads import workload_factors
 from rehearsal.units import Ratio
 
 _TAIL_PROBABILITY = 0.05  # on each side of a 90 % interval

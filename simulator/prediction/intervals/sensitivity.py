@@ -17,13 +17,13 @@ from rehearsal.simulator.prediction.freeze import build_plan_profile
 from rehearsal.simulator.prediction.results.data_loading import data_loader_wait
 from rehearsal.simulator.prediction.step.partitioning import partition_plan
 from rehearsal.simulator.prediction.step.steady_state import analytical_step_time
-from rehearsal.simulator.pricing.profile_layers import PROFILE_FIELDS_BY_PARAMETER
 from rehearsal.simulator.profiles.profile import Profile
 from rehearsal.simulator.profiles.slowdowns import (
     ParameterValues,
     default_parameter_values,
     slowdown_parameters,
 )
+from rehearsal.simulator.timing.profile_layers import PROFILE_FIELDS_BY_PARAMETER
 from rehearsal.topologies.hardware import RDMA_KINDS, Cluster, Link
 from rehearsal.units import Ratio, Seconds
 

@@ -11,19 +11,19 @@ from __future__ import annotations
 from dataclasses import replace
 
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.tables.cluster import ClusterSection
-from rehearsal.simulator.planning.tables.profile_networks import list_run_networks
-from rehearsal.simulator.planning.tables.short_keys import BUS_BANDWIDTH_KEY
+from rehearsal.simulator.planning.sections.cluster import ClusterSection
+from rehearsal.simulator.planning.sections.profile_networks import list_run_networks
+from rehearsal.simulator.planning.sections.short_keys import BUS_BANDWIDTH_KEY
 from rehearsal.simulator.planning.variants import Variant
 from rehearsal.simulator.prediction.intervals.calibration_narrowing import (
     MIN_MEASURED_SHARE,
     get_calibration_runs,
 )
-from rehearsal.simulator.pricing.link_calibration import get_bus_bandwidths, get_ring_step
-from rehearsal.simulator.pricing.link_latency import resolve_latency
-from rehearsal.simulator.pricing.nccl.tuning_constants import MAX_GPUS_PER_BOARD
-from rehearsal.simulator.pricing.transport import node_bandwidth
 from rehearsal.simulator.profiles.profile import Profile
+from rehearsal.simulator.timing.link_calibration import get_bus_bandwidths, get_ring_step
+from rehearsal.simulator.timing.link_latency import resolve_latency
+from rehearsal.simulator.timing.nccl.tuning_constants import MAX_GPUS_PER_BOARD
+from rehearsal.simulator.timing.transport import node_bandwidth
 from rehearsal.topologies.bus_bandwidths import MIN_WIRE_RATE_NODES, TREE_GAIN
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.units import (

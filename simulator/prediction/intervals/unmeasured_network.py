@@ -11,7 +11,7 @@ from rehearsal.simulator.prediction.intervals.sensitivity import step_time_with_
 from rehearsal.simulator.prediction.intervals.shared_fabric import count_fitted_nodes
 from rehearsal.simulator.prediction.results.fast_step_estimate import estimate_step
 from rehearsal.simulator.prediction.results.step_breakdown import Breakdown
-from rehearsal.simulator.pricing.transport import node_bandwidth
+from rehearsal.simulator.timing.transport import node_bandwidth
 from rehearsal.units import Ratio, Seconds
 
 MIN_WAITING_SHARE: Ratio = 0.15

@@ -14,11 +14,11 @@ from typing import TYPE_CHECKING, NamedTuple, get_args
 from rehearsal.simulator.planning.hardware.shm_transport import HOST_MEMORY_LINK_NAME
 from rehearsal.simulator.prediction.intervals.published import Interval
 from rehearsal.simulator.prediction.results.prediction import Prediction, get_site_traffic
-from rehearsal.simulator.pricing.link_calibration import nic_bandwidth
 from rehearsal.simulator.primitives.compression.encoding import AveragingPattern
 from rehearsal.simulator.primitives.mesh import GroupLayout
 from rehearsal.simulator.primitives.workload import SERVER_PATTERNS
 from rehearsal.simulator.profiles.profile import Profile
+from rehearsal.simulator.timing.link_calibration import nic_bandwidth
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.units import Bytes, Count, Ratio, Seconds
 
@@ -99,7 +99,7 @@ def find_link_bytes(result: Prediction) -> tuple[Network, FloatArray] | None:
         return usage.links.routed_network.network, usage.rates * result.step_time_s
     if not result.routed or (link_bytes := result.link_bytes) is None:
         return None
-    from rehearsal.simulator.engines.mapping.node_bandwidth import get_whole_network  # noqa: PLC0415 - NumPy
+    from rehearsal.simulator.engines.routing.node_bandwidth import get_whole_network  # noqa: PLC0415 - NumPy
 
     return get_whole_network(result.routed.builder.router).network, link_bytes
 

@@ -12,9 +12,9 @@ from rehearsal.simulator.prediction.results.kernel_classes import (
 from rehearsal.simulator.prediction.results.step_breakdown import compute_breakdown
 from rehearsal.simulator.prediction.results.timeline import Timeline
 from rehearsal.simulator.prediction.step.job import Job
-from rehearsal.simulator.pricing.host_rates import estimate_host_rates
 from rehearsal.simulator.primitives.workload import HostTask, Message, OverlappedMessage
 from rehearsal.simulator.profiles.step_components import TimedComponent
+from rehearsal.simulator.timing.host_rates import estimate_host_rates
 from rehearsal.units import Seconds
 
 

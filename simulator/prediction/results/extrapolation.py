@@ -22,12 +22,12 @@ from rehearsal.simulator.prediction.step.op_timings import estimate_timings
 from rehearsal.simulator.prediction.step.schedule_choice import choose_schedule
 from rehearsal.simulator.prediction.step.steady_state import SteadyState, TimeWindow
 from rehearsal.simulator.prediction.step.unequal_nodes import with_all_nodes
-from rehearsal.simulator.pricing.node_costs import CostModels, NodeCosts
-from rehearsal.simulator.pricing.price import OpTiming
-from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
 from rehearsal.simulator.primitives.schedules.actions import Schedule
 from rehearsal.simulator.primitives.workload import KernelSequence, Workload
 from rehearsal.simulator.process.garbage_collection import gc_disabled
+from rehearsal.simulator.timing.node_costs import CostModels, NodeCosts
+from rehearsal.simulator.timing.op_timing import OpTiming
+from rehearsal.simulator.timing.scheduled_plan import ScheduledPlan
 from rehearsal.units import Ratio, Seconds
 
 K = TypeVar("K")

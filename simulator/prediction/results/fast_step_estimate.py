@@ -41,7 +41,7 @@ def estimate_step(plan: ResolvedPlan, seed: int | None = None) -> Prediction | N
     """
     if not _has_only_collectives(plan):
         return None
-    from rehearsal.simulator.engines.mapping.sampled_cost_model import build_sampled_cost_model
+    from rehearsal.simulator.engines.routing.sampled_cost_model import build_sampled_cost_model
 
     check_simulation_cost(plan.source)
     partitioned = partition_plan(plan)
@@ -93,7 +93,7 @@ def measure_message_overlap(estimate: Prediction) -> Ratio:
 
 def _sum_layer_message_times(job: Job) -> Seconds:
     """Return the time of the TP, CP and EP messages between nodes, summed over simulated ranks."""
-    from rehearsal.simulator.engines.mapping.workload_routing import list_intra_node_axes
+    from rehearsal.simulator.engines.routing.workload_routing import list_intra_node_axes
 
     axes = set(LAYER_AXES).difference(list_intra_node_axes(job.cost_model))
     messages = list_sequence_messages(job.workload.sequences)

@@ -37,8 +37,8 @@ from rehearsal.simulator.planning.sample_lengths import (
     non_padding_work_fractions,
     samples_per_sequence,
 )
-from rehearsal.simulator.planning.tables.value_types import PER_OP_RECOMPUTE_MODES
-from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
+from rehearsal.simulator.planning.sections.value_types import PER_OP_RECOMPUTE_MODES
+from rehearsal.simulator.timing.scheduled_plan import ScheduledPlan
 from rehearsal.units import Count, Flop, Ratio, Seconds
 
 

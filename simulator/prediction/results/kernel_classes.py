@@ -7,10 +7,10 @@ from typing import Literal, get_args
 
 from rehearsal.models.kernel_work import KernelWork
 from rehearsal.simulator.prediction.step.job import Job
-from rehearsal.simulator.pricing.cost_model import CostModel
-from rehearsal.simulator.pricing.kernel_classes import classify_kernel
 from rehearsal.simulator.primitives.workload import OverlappedMessage, Phase, iter_leaf_items
 from rehearsal.simulator.profiles.step_components import KernelClass
+from rehearsal.simulator.timing.cost_model import CostModel
+from rehearsal.simulator.timing.kernel_classes import classify_kernel
 from rehearsal.units import Count, Seconds
 
 DetailedClass = Literal[

@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from operator import itemgetter
 from typing import TYPE_CHECKING, NamedTuple
 
-from rehearsal.simulator.cost_models.collectives.algorithm_choice import Collective
+from rehearsal.simulator.algorithms.collectives.algorithm_choice import Collective
 from rehearsal.simulator.prediction.results.step_breakdown import (
     count_messages,
     overlap_durations,
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from rehearsal.simulator.prediction.results.extrapolation import StepExtrapolation
     from rehearsal.simulator.prediction.step.job import Job
     from rehearsal.simulator.prediction.step.steady_state import TimeWindow
-    from rehearsal.simulator.pricing.cost_model import CostModel
+    from rehearsal.simulator.timing.cost_model import CostModel
 
 _ROUNDING_TOLERANCE = 1e-11  # from summing in a different order
 _TIME_DIGITS = 10  # of a time in seconds

@@ -22,8 +22,6 @@ from rehearsal.simulator.planning.network.random_draws import NO_DRAWS, Draws
 from rehearsal.simulator.planning.network.sites import list_site_nodes, locate_sites
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.prediction.budget.price_and_power import list_type_prices
-from rehearsal.simulator.prediction.budget.run_cost import RunCost, estimate_run_cost
 from rehearsal.simulator.prediction.intervals.kinds import IntervalKind
 from rehearsal.simulator.prediction.launch_failures import list_launch_failures
 from rehearsal.simulator.prediction.measured_peak import bound_peak, judge_peak
@@ -52,8 +50,10 @@ from rehearsal.simulator.prediction.rollout.record import RolloutRecord
 from rehearsal.simulator.prediction.step.job import Job
 from rehearsal.simulator.prediction.step.partitioning import partition_plan
 from rehearsal.simulator.prediction.step.unequal_nodes import build_device_plan
+from rehearsal.simulator.prediction.training_run.price_and_power import list_type_prices
+from rehearsal.simulator.prediction.training_run.run_cost import RunCost, estimate_run_cost
 from rehearsal.simulator.prediction.verdict import Status, judge_job, judge_memory
-from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
+from rehearsal.simulator.timing.scheduled_plan import ScheduledPlan
 from rehearsal.simulator.version import SCHEMA_VERSION
 from rehearsal.topologies.hardware import Cluster, Device
 from rehearsal.units import (
@@ -66,7 +66,7 @@ from rehearsal.units import (
 )
 
 if TYPE_CHECKING:
-    from rehearsal.simulator.engines.mapping.workload_routing import RoutedWorkload
+    from rehearsal.simulator.engines.routing.workload_routing import RoutedWorkload
     from rehearsal.simulator.prediction.results.link_load import LinkLoad
     from rehearsal.simulator.prediction.runs.record import RunRecord
     from rehearsal.topologies.graphs.ragged_arrays import FloatArray

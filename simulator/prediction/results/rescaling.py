@@ -6,8 +6,8 @@ from math import log
 
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.intervals.calibration_narrowing import job_distance
-from rehearsal.simulator.pricing.measured_workloads import compute_followed_share
 from rehearsal.simulator.profiles.calibration_record import CalibratedRun
+from rehearsal.simulator.timing.measured_workloads import compute_followed_share
 from rehearsal.units import Ratio
 
 _LARGE_MISS: Ratio = 1.15  # in either direction

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from rehearsal.simulator.planning.network.sites import Sites
-from rehearsal.simulator.pricing.site_links import MessageKind, SiteBytes, busiest_link_time
+from rehearsal.simulator.timing.site_links import MessageKind, SiteBytes, busiest_link_time
 from rehearsal.units import Bytes, Ratio, Seconds
 
 if TYPE_CHECKING:

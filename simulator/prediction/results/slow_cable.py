@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from rehearsal.simulator.errors import RehearsalError
-from rehearsal.simulator.planning.tables.cluster import ClusterSection
+from rehearsal.simulator.planning.sections.cluster import ClusterSection
 from rehearsal.simulator.prediction.results.prediction import Prediction, get_link_load
 from rehearsal.units import BytesPerSecond, Ratio, Seconds, format_quantity
 
@@ -40,7 +40,7 @@ def find_slow_cable(
     """Return the busiest link if it is a slow cable between nodes, and is busy enough to matter."""
     import numpy as np
 
-    from rehearsal.simulator.engines.mapping.node_bandwidth import get_whole_network
+    from rehearsal.simulator.engines.routing.node_bandwidth import get_whole_network
     from rehearsal.topologies.graphs.site_network import SiteNetwork
 
     if not _may_have_slow_cables(cluster):

@@ -58,8 +58,8 @@ from rehearsal.simulator.prediction.step.op_timings import with_routed_times
 from rehearsal.simulator.prediction.step.partitioning import partition_plan
 from rehearsal.simulator.prediction.step.simulated_step import SimulatedStep, run_ops
 from rehearsal.simulator.prediction.verdict import Status, judge_status
-from rehearsal.simulator.pricing.cost_model import CostModel
 from rehearsal.simulator.primitives.workload import HostTask, KernelSequence, iter_leaf_items
+from rehearsal.simulator.timing.cost_model import CostModel
 from rehearsal.simulator.version import VERSION
 from rehearsal.units import Seconds
 

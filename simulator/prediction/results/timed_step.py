@@ -25,7 +25,7 @@ from rehearsal.simulator.prediction.step.unequal_nodes import (
     can_split_by_replicas,
     split_by_replicas,
 )
-from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
+from rehearsal.simulator.timing.scheduled_plan import ScheduledPlan
 from rehearsal.units import Ratio, Seconds
 
 

@@ -18,7 +18,7 @@ from statistics import NormalDist
 
 from rehearsal.simulator.planning.post_training.rollout_layout import get_token_budget
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.tables.rollout import RolloutSection
+from rehearsal.simulator.planning.sections.rollout import RolloutSection
 from rehearsal.simulator.prediction.rollout.generators import get_rollout
 from rehearsal.simulator.prediction.rollout.lengths import SHARED_VARIANCE, summarize_sample_lengths
 from rehearsal.simulator.prediction.rollout.micro_batches import (

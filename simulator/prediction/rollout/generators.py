@@ -25,15 +25,16 @@ from rehearsal.simulator.planning.precision.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.precision.low_precision import high_precision_dtype
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.rules.rollout import count_generator_gpus, list_generator_tp_sizes
-from rehearsal.simulator.planning.tables.rollout import RolloutSection
-from rehearsal.simulator.planning.tables.training import TrainingSection
+from rehearsal.simulator.planning.sections.rollout import RolloutSection
+from rehearsal.simulator.planning.sections.training import TrainingSection
 from rehearsal.simulator.prediction.freeze import build_plan_profile
 from rehearsal.simulator.prediction.rollout.lengths import (
     select_representative_shares,
     split_among_generators,
 )
-from rehearsal.simulator.pricing.cost_model import CostModel
-from rehearsal.simulator.pricing.generation import (
+from rehearsal.simulator.primitives.mesh import ParallelDims
+from rehearsal.simulator.timing.cost_model import CostModel
+from rehearsal.simulator.timing.generation import (
     EngineSettings,
     GeneratorCosts,
     build_generator_model,
@@ -41,7 +42,6 @@ from rehearsal.simulator.pricing.generation import (
     count_weight_bytes,
     estimate_generator_costs,
 )
-from rehearsal.simulator.primitives.mesh import ParallelDims
 from rehearsal.units import Bytes, Ratio
 
 # Both are as in NeMo-RL's recipes.

@@ -26,8 +26,8 @@ from statistics import NormalDist, fmean
 from typing import NamedTuple
 
 from rehearsal.simulator.planning.post_training.response_lengths_file import read_response_lengths
-from rehearsal.simulator.planning.tables.rollout import RolloutSection
-from rehearsal.simulator.planning.tables.run import RunSection
+from rehearsal.simulator.planning.sections.rollout import RolloutSection
+from rehearsal.simulator.planning.sections.run import RunSection
 from rehearsal.simulator.primitives.threshold_solver import find_root
 from rehearsal.units import Ratio
 

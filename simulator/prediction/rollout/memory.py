@@ -22,7 +22,7 @@ from rehearsal.simulator.memory.oom_risk import FitVerdict, fit_verdict, release
 from rehearsal.simulator.memory.other_models import reference_shard_bytes
 from rehearsal.simulator.planning.post_training.objectives import Role
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.tables.rollout import OffloadedState
+from rehearsal.simulator.planning.sections.rollout import OffloadedState
 from rehearsal.simulator.prediction.post_training_passes import (
     list_idle_states,
     scoring_peaks,

@@ -13,12 +13,12 @@ if TYPE_CHECKING:
     from rehearsal.simulator.engines.continuous_batching import GeneratorTotals
     from rehearsal.simulator.engines.rollout_schemes import SchemeRun
     from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-    from rehearsal.simulator.planning.tables.rollout import RolloutSection
+    from rehearsal.simulator.planning.sections.rollout import RolloutSection
     from rehearsal.simulator.prediction.rollout.generators import GeneratorLayout
     from rehearsal.simulator.prediction.rollout.memory import RolloutMemory
     from rehearsal.simulator.prediction.rollout.micro_batches import MicroBatches
     from rehearsal.simulator.prediction.rollout.weight_sync import WeightSync
-    from rehearsal.simulator.pricing.site_links import SiteBytes
+    from rehearsal.simulator.timing.site_links import SiteBytes
 
 
 class Phases(NamedTuple):

@@ -14,7 +14,7 @@ from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.simulator.prediction.results.site_traffic import count_step_site_bytes
 from rehearsal.simulator.prediction.rollout.generators import get_rollout
 from rehearsal.simulator.prediction.rollout.weight_sync import WeightSync
-from rehearsal.simulator.pricing.site_links import SiteBytes
+from rehearsal.simulator.timing.site_links import SiteBytes
 
 
 def count_rl_site_bytes(plan: ResolvedPlan, update: Prediction, sync: WeightSync) -> SiteBytes:

@@ -35,8 +35,8 @@ from rehearsal.simulator.prediction.rollout.micro_batches import (
     shape_micro_batch,
 )
 from rehearsal.simulator.prediction.rollout.record import HostWaits, TrainerPhases
-from rehearsal.simulator.pricing.generation import get_parameter
-from rehearsal.simulator.pricing.host_rates import estimate_host_rates
+from rehearsal.simulator.timing.generation import get_parameter
+from rehearsal.simulator.timing.host_rates import estimate_host_rates
 from rehearsal.units import Seconds, parse_quantity
 
 _POSITION_BYTES = 24  # a padded sample's token ids, mask and positions are int64

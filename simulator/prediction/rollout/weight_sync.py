@@ -41,11 +41,11 @@ from rehearsal.simulator.prediction.rollout.generators import (
 from rehearsal.simulator.prediction.rollout.memory import RolloutMemory
 from rehearsal.simulator.prediction.step.cost_model_builder import build_cost_model
 from rehearsal.simulator.prediction.step.job import place_on_network
-from rehearsal.simulator.pricing.generation import get_parameter
-from rehearsal.simulator.pricing.host_rates import estimate_host_rates
-from rehearsal.simulator.pricing.site_links import SiteBytes
 from rehearsal.simulator.primitives.mesh import GroupLayout, ParallelDims
 from rehearsal.simulator.primitives.workload import Message, Pattern, SimulatedRank
+from rehearsal.simulator.timing.generation import get_parameter
+from rehearsal.simulator.timing.host_rates import estimate_host_rates
+from rehearsal.simulator.timing.site_links import SiteBytes
 from rehearsal.units import Bytes, Ratio, Seconds, convert_to_unit, parse_quantity
 
 _BUCKET_FRACTION: Ratio = 0.02  # of GPU memory
@@ -193,7 +193,7 @@ def _price_collective(
     dims = ParallelDims(layout.stride, num_ranks // layout.stride, 1, shard=layout.ranks)
     cost_model = replace(build_cost_model(plan), dims=dims, sites=None)
     if plan.cluster.has_graph:
-        from rehearsal.simulator.engines.mapping.workload_routing import make_traffic_builder  # noqa: PLC0415 - NumPy
+        from rehearsal.simulator.engines.routing.workload_routing import make_traffic_builder  # noqa: PLC0415 - NumPy
         from rehearsal.simulator.prediction.step.site_bytes import count_crossing_bytes  # noqa: PLC0415 - NumPy
 
         placement = place_on_network(plan, seed)._replace(first_device=num_devices - num_ranks)

@@ -22,7 +22,7 @@ from rehearsal.simulator.planning.network.random_draws import NO_DRAWS, Draws
 from rehearsal.simulator.planning.network.sites import count_sites
 from rehearsal.simulator.planning.network.worker_layout import WorkerLayout
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.tables.synchronization import SynchronizationSection
+from rehearsal.simulator.planning.sections.synchronization import SynchronizationSection
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.simulator.prediction.runs.node_links import NodeLinks, NodeMessages, NodePorts
 from rehearsal.simulator.prediction.runs.parameter_history import RunHistory
@@ -31,14 +31,14 @@ from rehearsal.simulator.prediction.runs.step_time_noise import (
     non_communication_time,
     sample_step_times,
 )
-from rehearsal.simulator.pricing.collective_estimates import count_crossings
-from rehearsal.simulator.pricing.link_calibration import nic_bandwidth
-from rehearsal.simulator.pricing.measured_rates import follow_measurements
-from rehearsal.simulator.pricing.omni_path import with_assumed_rate
-from rehearsal.simulator.pricing.parameter_servers import ParameterServers, build_parameter_servers
-from rehearsal.simulator.pricing.transport import node_bandwidth, peer_bandwidth
 from rehearsal.simulator.primitives.workload import SequenceItem
 from rehearsal.simulator.profiles.profile import Profile
+from rehearsal.simulator.timing.collective_estimates import count_crossings
+from rehearsal.simulator.timing.link_calibration import nic_bandwidth
+from rehearsal.simulator.timing.measured_rates import follow_measurements
+from rehearsal.simulator.timing.omni_path import with_assumed_rate
+from rehearsal.simulator.timing.parameter_servers import ParameterServers, build_parameter_servers
+from rehearsal.simulator.timing.transport import node_bandwidth, peer_bandwidth
 from rehearsal.topologies.hardware import Cluster, Link
 from rehearsal.units import Bytes, BytesPerSecond, Count, Ratio, Seconds
 

@@ -7,7 +7,7 @@ from functools import partial
 from math import lcm
 
 from rehearsal.simulator.planning.network.neighbor_graphs import NeighborLists
-from rehearsal.simulator.planning.tables.value_types import GossipAlgorithm
+from rehearsal.simulator.planning.sections.value_types import GossipAlgorithm
 from rehearsal.units import Ratio
 
 _MAX_ROUNDS = 840  # a multiple of all degrees up to 8; longer cycles restart here

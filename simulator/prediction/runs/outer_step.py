@@ -27,9 +27,9 @@ from rehearsal.simulator.planning.specs.outer_step import (
 )
 from rehearsal.simulator.prediction.results.step_breakdown import Breakdown
 from rehearsal.simulator.prediction.runs.context import RunContext
-from rehearsal.simulator.pricing.link_latency import resolve_latency
 from rehearsal.simulator.primitives.compression.encoding import INTEGER_BITS, Encoding
 from rehearsal.simulator.primitives.workload import HostTask
+from rehearsal.simulator.timing.link_latency import resolve_latency
 from rehearsal.units import Bytes, Count, Ratio, Seconds
 
 _KEPT_MESSAGES = 2  # the worker's own, and the gathered means

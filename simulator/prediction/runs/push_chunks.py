@@ -16,7 +16,7 @@ from typing import NamedTuple
 from rehearsal.simulator.lowering.data_parallel.gradient_buckets import assign_buckets
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage
 from rehearsal.simulator.prediction.step.job import Job
-from rehearsal.simulator.pricing.cost_model import CostModel
+from rehearsal.simulator.timing.cost_model import CostModel
 from rehearsal.units import Count, Ratio, Seconds
 
 _MAX_CHUNK_FRACTION = 1 / 3

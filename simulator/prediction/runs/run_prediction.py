@@ -7,7 +7,7 @@ from dataclasses import astuple, fields, replace
 from math import inf
 from statistics import fmean
 
-from rehearsal.simulator.engines.mapping.hash_draws import rank_hashes
+from rehearsal.simulator.engines.routing.hash_draws import rank_hashes
 from rehearsal.simulator.errors import Infeasible, PlanError
 from rehearsal.simulator.memory.host_memory import HostMemory, estimate_server_bytes
 from rehearsal.simulator.memory.nccl_buffers import estimate_buffer_growth

@@ -16,7 +16,7 @@ from typing import Any
 import simpy
 
 from rehearsal.simulator.engines.clock import Clock
-from rehearsal.simulator.engines.mapping.hash_draws import HostTraffic
+from rehearsal.simulator.engines.routing.hash_draws import HostTraffic
 from rehearsal.simulator.prediction.runs.context import RunContext
 from rehearsal.simulator.prediction.runs.cycle_log import CycleLog
 from rehearsal.simulator.prediction.runs.parameter_history import ParameterEvent, ParameterEventKind

@@ -1,6 +1,6 @@
 """Run the plan's parameter servers for workers that push and pull at their own pace.
 
-`pricing/parameter_servers.py` says what each stage costs. Here the workers contend for the links,
+`timing/parameter_servers.py` says what each stage costs. Here the workers contend for the links,
 and for one queue that represents all servers.
 
 A gradient push or parameter pull progresses equally to all servers. Each worker's traffic is routed

@@ -18,9 +18,9 @@ import simpy
 from numpy.typing import ArrayLike
 
 from rehearsal.simulator.engines.clock import Callback, Clock
-from rehearsal.simulator.engines.mapping.hash_draws import HostTraffic
 from rehearsal.simulator.engines.network.fair_rates import Flows
 from rehearsal.simulator.engines.network.fixed_route_solvers import RouteSolver, build_shared_routes
+from rehearsal.simulator.engines.routing.hash_draws import HostTraffic
 from rehearsal.simulator.prediction.runs.node_links import NodeLinks, NodeMessages, NodePorts
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray, segment_sum
 from rehearsal.topologies.graphs.routed_network import compute_link_loads

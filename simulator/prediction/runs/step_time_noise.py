@@ -13,7 +13,7 @@ from math import exp, log1p, sqrt
 from random import Random
 
 from rehearsal.simulator.planning.hardware.node_devices import NodeKind
-from rehearsal.simulator.planning.tables.cluster import PauseSection
+from rehearsal.simulator.planning.sections.cluster import PauseSection
 from rehearsal.simulator.prediction.results.gpu_types import sum_node_times
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.units import Ratio, Seconds

@@ -13,16 +13,16 @@ from functools import cached_property
 
 import numpy as np
 
-from rehearsal.simulator.cost_models.collectives.algorithm_choice import LIBRARY_ALGORITHM
-from rehearsal.simulator.cost_models.collectives.options import CollectiveOptions
-from rehearsal.simulator.engines.mapping.device_groups import DeviceGroup
-from rehearsal.simulator.engines.mapping.message_layout import MessageLayout, list_switch_layouts
-from rehearsal.simulator.engines.mapping.traffic_builder import TrafficBuilder
-from rehearsal.simulator.engines.mapping.workload_routing import (
+from rehearsal.simulator.algorithms.collectives.algorithm_choice import LIBRARY_ALGORITHM
+from rehearsal.simulator.algorithms.collectives.options import CollectiveOptions
+from rehearsal.simulator.engines.network import Traffic
+from rehearsal.simulator.engines.routing.device_groups import DeviceGroup
+from rehearsal.simulator.engines.routing.message_layout import MessageLayout, list_switch_layouts
+from rehearsal.simulator.engines.routing.traffic_builder import TrafficBuilder
+from rehearsal.simulator.engines.routing.workload_routing import (
     build_network_placement,
     make_traffic_builder,
 )
-from rehearsal.simulator.engines.network import Traffic
 from rehearsal.simulator.lowering.message_ops import SentMessage
 from rehearsal.simulator.lowering.stage_lowering import get_rank_stages
 from rehearsal.simulator.planning.network.node_placement import place_nodes
@@ -32,10 +32,10 @@ from rehearsal.simulator.prediction.runs.context import RunContext
 from rehearsal.simulator.prediction.runs.node_links import NodeMessages
 from rehearsal.simulator.prediction.runs.node_messages import pair_messages
 from rehearsal.simulator.prediction.runs.step_messages import list_node_messages
-from rehearsal.simulator.pricing.cost_model import CostModel
 from rehearsal.simulator.primitives.compression.encoding import INTEGER_BITS, AveragingPattern
 from rehearsal.simulator.primitives.mesh import ParallelDims
 from rehearsal.simulator.primitives.workload import Axis, Message, SimulatedRank
+from rehearsal.simulator.timing.cost_model import CostModel
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.units import Bytes, Ratio, Seconds
 

@@ -9,8 +9,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from rehearsal.simulator.engines.mapping.ring_planning import NodeOrder
-from rehearsal.simulator.engines.mapping.workload_routing import (
+from rehearsal.simulator.engines.routing.ring_planning import NodeOrder
+from rehearsal.simulator.engines.routing.workload_routing import (
     NetworkPlacement,
     build_network_placement,
     find_library_order,
@@ -28,8 +28,8 @@ from rehearsal.simulator.planning.network.sites import one_site
 from rehearsal.simulator.planning.network.worker_layout import WorkerLayout
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.tables.cluster import NIC_KEYS
-from rehearsal.simulator.planning.tables.reference_device import choose_reference_device
+from rehearsal.simulator.planning.sections.cluster import NIC_KEYS
+from rehearsal.simulator.planning.sections.reference_device import choose_reference_device
 from rehearsal.simulator.planning.variants import list_fixed_sizes
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.results.prediction import Engine, Prediction

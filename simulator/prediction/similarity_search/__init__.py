@@ -1,5 +1,5 @@
 """Predictions for distributed nearest-neighbour search, as in Faiss.
 
 `plan.py` declares such a plan. Start with `search_prediction.py`, which applies the formulas of
-`cost_models/formulas/similarity_search.py`.
+`formulas/similarity_search.py`.
 """

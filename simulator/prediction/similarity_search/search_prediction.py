@@ -14,20 +14,20 @@ from dataclasses import asdict, dataclass
 from math import ceil, isqrt
 from typing import Any
 
-from rehearsal.simulator.cost_models.collectives.algorithm import CollectivePattern
-from rehearsal.simulator.cost_models.formulas.similarity_search import (
+from rehearsal.simulator.algorithms.collectives.algorithm import CollectivePattern
+from rehearsal.simulator.formulas.similarity_search import (
     DISTANCE_BYTES,
     PQ_CENTROIDS,
     cell_search_time,
     scan_time,
 )
-from rehearsal.simulator.planning.tables.similarity_search import SimilaritySearchSection
+from rehearsal.simulator.planning.sections.similarity_search import SimilaritySearchSection
 from rehearsal.simulator.prediction.similarity_search.plan import SimilaritySearchPlan
-from rehearsal.simulator.pricing.algorithm_selection import select_algorithm
-from rehearsal.simulator.pricing.group_placement import build_axis_group
-from rehearsal.simulator.pricing.measured_rates import load_cluster_profile
 from rehearsal.simulator.primitives.mesh import ParallelDims
 from rehearsal.simulator.profiles.profile import Profile
+from rehearsal.simulator.timing.algorithm_selection import select_algorithm
+from rehearsal.simulator.timing.group_placement import build_axis_group
+from rehearsal.simulator.timing.measured_rates import load_cluster_profile
 from rehearsal.topologies.hardware import Device
 from rehearsal.units import Bytes, BytesPerSecond, Count, PerSecond, Ratio, Seconds
 

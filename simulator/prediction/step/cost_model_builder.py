@@ -2,20 +2,20 @@
 
 from __future__ import annotations
 
-from rehearsal.simulator.cost_models.convolutions.algorithm_selection import LEGACY_CONV_LIBRARIES
-from rehearsal.simulator.cost_models.formulas.stragglers import straggler_slowdown
+from rehearsal.simulator.algorithms.convolutions.algorithm_selection import LEGACY_CONV_LIBRARIES
+from rehearsal.simulator.formulas.stragglers import straggler_slowdown
 from rehearsal.simulator.planning.network.auto_algorithm import resolve_algorithm, runs_library
 from rehearsal.simulator.planning.network.sites import locate_sites
 from rehearsal.simulator.planning.precision.low_precision import high_precision_dtype, peak_flops
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.pricing.cache import override_profile
-from rehearsal.simulator.pricing.cost_model import CostModel
-from rehearsal.simulator.pricing.measured_step_scaling import (
+from rehearsal.simulator.profiles.profile import Profile, with_blocking_launch, with_graph_launch
+from rehearsal.simulator.timing.cache import override_profile
+from rehearsal.simulator.timing.cost_model import CostModel
+from rehearsal.simulator.timing.measured_step_scaling import (
     node_contention_slowdown,
     scale_to_measured_step,
 )
-from rehearsal.simulator.pricing.server_exchange import build_server_exchange
-from rehearsal.simulator.profiles.profile import Profile, with_blocking_launch, with_graph_launch
+from rehearsal.simulator.timing.server_exchange import build_server_exchange
 from rehearsal.units import Count, Ratio
 
 

@@ -14,11 +14,11 @@ from rehearsal.simulator.prediction.results.kernel_classes import (
 from rehearsal.simulator.prediction.step.job import lower_and_time
 from rehearsal.simulator.prediction.step.partitioning import add_schedule, partition_plan
 from rehearsal.simulator.prediction.step.steady_state import analytical_step_time
-from rehearsal.simulator.pricing.cost_model import CostModel
-from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
 from rehearsal.simulator.primitives.workload import Message
 from rehearsal.simulator.profiles.profile import Profile
 from rehearsal.simulator.profiles.step_components import KernelClass
+from rehearsal.simulator.timing.cost_model import CostModel
+from rehearsal.simulator.timing.scheduled_plan import ScheduledPlan
 from rehearsal.units import Seconds
 
 

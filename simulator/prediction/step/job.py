@@ -32,21 +32,21 @@ from rehearsal.simulator.prediction.step.rank_classes import (
     split_sends_by_class,
 )
 from rehearsal.simulator.prediction.step.unequal_nodes import with_all_nodes
-from rehearsal.simulator.pricing.cost_model import CostModel
-from rehearsal.simulator.pricing.node_costs import (
+from rehearsal.simulator.primitives.workload import KernelSequence, SimulatedRank, Workload
+from rehearsal.simulator.timing.cost_model import CostModel
+from rehearsal.simulator.timing.node_costs import (
     CostModels,
     TimedItem,
     iter_timed_items,
     time_in_lockstep,
 )
-from rehearsal.simulator.pricing.price import OpTiming
-from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
-from rehearsal.simulator.primitives.workload import KernelSequence, SimulatedRank, Workload
+from rehearsal.simulator.timing.op_timing import OpTiming
+from rehearsal.simulator.timing.scheduled_plan import ScheduledPlan
 from rehearsal.topologies import catalogue
 from rehearsal.units import Count
 
 if TYPE_CHECKING:
-    from rehearsal.simulator.engines.mapping.workload_routing import (
+    from rehearsal.simulator.engines.routing.workload_routing import (
         NetworkPlacement,
         RoutedWorkload,
     )
@@ -215,7 +215,7 @@ def _route_step(
     may_merge: bool,
 ) -> RoutedWorkload:
     """Route a step's messages, with a typical ECMP hash unless one is asked for."""
-    from rehearsal.simulator.engines.mapping.workload_routing import (  # noqa: PLC0415 - NumPy
+    from rehearsal.simulator.engines.routing.workload_routing import (  # noqa: PLC0415 - NumPy
         rank_step_hashes,
         route_workload,
     )
@@ -234,8 +234,8 @@ def _route_step(
 
 def place_on_network(plan: ResolvedPlan, seed: int) -> NetworkPlacement:
     """Build the topology graph of a plan that has one, and place the plan's ranks on it."""
-    from rehearsal.simulator.engines.mapping.nvlink_domains import with_nvlink_domains  # noqa: PLC0415 - NumPy
-    from rehearsal.simulator.engines.mapping.workload_routing import build_network_placement  # noqa: PLC0415 - NumPy
+    from rehearsal.simulator.engines.routing.nvlink_domains import with_nvlink_domains  # noqa: PLC0415 - NumPy
+    from rehearsal.simulator.engines.routing.workload_routing import build_network_placement  # noqa: PLC0415 - NumPy
     from rehearsal.simulator.planning.network.node_placement import place_nodes  # noqa: PLC0415 - NumPy
 
     hardware = plan.cluster, plan.built_cluster, plan.profile

@@ -18,8 +18,8 @@ from functools import lru_cache
 from itertools import product
 from math import inf, prod
 
-from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
-from rehearsal.simulator.cost_models.collectives.options import DEFAULT_OPTIONS
+from rehearsal.simulator.algorithms.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
+from rehearsal.simulator.algorithms.collectives.options import DEFAULT_OPTIONS
 from rehearsal.simulator.engines.op_graph import OpGraph, OpTimes
 from rehearsal.simulator.engines.shared_ports import (
     PortLoads,
@@ -27,11 +27,6 @@ from rehearsal.simulator.engines.shared_ports import (
     measure_overload,
 )
 from rehearsal.simulator.prediction.step.job import Job
-from rehearsal.simulator.pricing.collective_estimates import nic_bound_time
-from rehearsal.simulator.pricing.cost_model import CostModel
-from rehearsal.simulator.pricing.group_placement import group_ranks_per_node
-from rehearsal.simulator.pricing.site_links import busiest_link_time
-from rehearsal.simulator.pricing.transport import node_bandwidth
 from rehearsal.simulator.primitives.mesh import ParallelDims
 from rehearsal.simulator.primitives.workload import (
     LAYER_AXES,
@@ -45,6 +40,11 @@ from rehearsal.simulator.primitives.workload import (
     iter_leaf_items,
     list_sequence_messages,
 )
+from rehearsal.simulator.timing.collective_estimates import nic_bound_time
+from rehearsal.simulator.timing.cost_model import CostModel
+from rehearsal.simulator.timing.group_placement import group_ranks_per_node
+from rehearsal.simulator.timing.site_links import busiest_link_time
+from rehearsal.simulator.timing.transport import node_bandwidth
 from rehearsal.units import Bytes, BytesPerSecond, Count, Ratio, Seconds
 
 MAX_IGNORED_DELAY: Ratio = 0.02

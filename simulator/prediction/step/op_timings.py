@@ -10,10 +10,6 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
-from rehearsal.simulator.pricing.cost_model import CostModel
-from rehearsal.simulator.pricing.node_costs import CostModels
-from rehearsal.simulator.pricing.price import OpTiming, concat_timings, message_timing
-from rehearsal.simulator.pricing.server_exchange import ServerExchange
 from rehearsal.simulator.primitives.workload import (
     KernelSequence,
     Message,
@@ -24,10 +20,14 @@ from rehearsal.simulator.primitives.workload import (
     Workload,
     iter_messages,
 )
+from rehearsal.simulator.timing.cost_model import CostModel
+from rehearsal.simulator.timing.node_costs import CostModels
+from rehearsal.simulator.timing.op_timing import OpTiming, concat_timings, message_timing
+from rehearsal.simulator.timing.server_exchange import ServerExchange
 from rehearsal.units import Seconds
 
 if TYPE_CHECKING:
-    from rehearsal.simulator.engines.mapping.workload_routing import RoutedWorkload
+    from rehearsal.simulator.engines.routing.workload_routing import RoutedWorkload
 
 
 def with_routed_times(cost_model: CostModel, routed: RoutedWorkload | None) -> CostModel:

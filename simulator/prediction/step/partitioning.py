@@ -14,9 +14,9 @@ from rehearsal.simulator.lowering.stage_lowering import LoweredStage, lower_laye
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.step.cost_model_builder import build_cost_model
 from rehearsal.simulator.prediction.step.schedule_choice import choose_schedule
-from rehearsal.simulator.pricing.cache import IdentityKey
-from rehearsal.simulator.pricing.cost_model import CostModel
-from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
+from rehearsal.simulator.timing.cache import IdentityKey
+from rehearsal.simulator.timing.cost_model import CostModel
+from rehearsal.simulator.timing.scheduled_plan import ScheduledPlan
 
 
 def schedule_plan(plan: ResolvedPlan) -> ScheduledPlan:

@@ -9,10 +9,10 @@ from rehearsal.simulator.lowering.plan_schedule import (
 )
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.pricing.cost_model import CostModel
 from rehearsal.simulator.primitives.schedules.actions import PassKind, Schedule
 from rehearsal.simulator.primitives.schedules.zero_bubble_search import PassTimes
 from rehearsal.simulator.primitives.workload import Message
+from rehearsal.simulator.timing.cost_model import CostModel
 
 _SPLIT_PASS_KINDS: tuple[PassKind, ...] = ("F", "I", "W")
 

@@ -18,10 +18,10 @@ from rehearsal.simulator.engines.op_graph import OpGraph, OpTimes, raise_deadloc
 from rehearsal.simulator.prediction.step.job import Job, build_job_graph
 from rehearsal.simulator.prediction.step.nic_contention import share_nics
 from rehearsal.simulator.prediction.step.step_time import step_time
-from rehearsal.simulator.pricing.cost_model import CostModel
-from rehearsal.simulator.pricing.node_costs import CostModels
-from rehearsal.simulator.pricing.price import OpTiming
 from rehearsal.simulator.primitives.workload import KernelSequence, Workload
+from rehearsal.simulator.timing.cost_model import CostModel
+from rehearsal.simulator.timing.node_costs import CostModels
+from rehearsal.simulator.timing.op_timing import OpTiming
 from rehearsal.units import Count, Seconds
 
 _MAX_CACHED_OPS = 5000

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 
-from rehearsal.simulator.engines.mapping.node_bandwidth import find_site_network
 from rehearsal.simulator.engines.network import Router, Traffic
 from rehearsal.simulator.engines.network.traffic import total_link_bytes
+from rehearsal.simulator.engines.routing.node_bandwidth import find_site_network
 from rehearsal.simulator.prediction.step.job import Job
-from rehearsal.simulator.pricing.site_links import MessageKind, SiteBytes
+from rehearsal.simulator.timing.site_links import MessageKind, SiteBytes
 from rehearsal.units import Count
 
 

@@ -28,15 +28,15 @@ from weakref import WeakKeyDictionary
 
 from rehearsal.simulator.engines.op_graph import OpGraph
 from rehearsal.simulator.lowering.plan_schedule import build_plan_schedule
-from rehearsal.simulator.planning.tables.cluster import ClusterSection
+from rehearsal.simulator.planning.sections.cluster import ClusterSection
 from rehearsal.simulator.prediction.step.job import Job, lower_and_time
 from rehearsal.simulator.prediction.step.nic_contention import nic_wait_time
 from rehearsal.simulator.prediction.step.partitioning import add_schedule
 from rehearsal.simulator.prediction.step.simulated_step import SimulatedStep, run_ops
-from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
 from rehearsal.simulator.primitives.schedules.actions import Action
 from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
 from rehearsal.simulator.primitives.workload import OpLabel, OpTable
+from rehearsal.simulator.timing.scheduled_plan import ScheduledPlan
 from rehearsal.units import Ratio, Seconds
 
 _RELATIVE_TOLERANCE: Ratio = 1e-12  # of op times, relative to the step

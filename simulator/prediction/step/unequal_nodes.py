@@ -36,11 +36,11 @@ from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.cost_model_builder import build_cost_model
 from rehearsal.simulator.prediction.step.partitioning import partition_plan
-from rehearsal.simulator.pricing.cost_model import CostModel
-from rehearsal.simulator.pricing.node_costs import NodeCosts
-from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
 from rehearsal.simulator.primitives.mesh import ParallelDims
 from rehearsal.simulator.primitives.workload import SimulatedRank
+from rehearsal.simulator.timing.cost_model import CostModel
+from rehearsal.simulator.timing.node_costs import NodeCosts
+from rehearsal.simulator.timing.scheduled_plan import ScheduledPlan
 from rehearsal.topologies import catalogue
 from rehearsal.units import Seconds
 

@@ -11,10 +11,10 @@ from rehearsal.simulator.prediction.results.exchange import Exchange
 from rehearsal.simulator.prediction.results.message_stats import find_main_algorithm
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.simulator.prediction.runs.gossip_graphs import spectral_gap
-from rehearsal.simulator.pricing.group_placement import group_ranks_per_node
 from rehearsal.simulator.primitives.compression.encoding import AveragingPattern
 from rehearsal.simulator.primitives.mesh import GroupLayout
 from rehearsal.simulator.primitives.workload import SERVER_PATTERNS, Pattern
+from rehearsal.simulator.timing.group_placement import group_ranks_per_node
 from rehearsal.units import Bytes, Count
 
 

@@ -10,8 +10,6 @@ from rehearsal.simulator.errors import Infeasible
 from rehearsal.simulator.memory.oom_risk import risks_allocator_retries
 from rehearsal.simulator.memory.quantized_loading import find_loading_oom
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.prediction.budget.price_and_power import list_unpriced_devices
-from rehearsal.simulator.prediction.budget.run_cost import estimate_run_cost
 from rehearsal.simulator.prediction.intervals.host_range import NO_RANGE, find_transfer_ranges
 from rehearsal.simulator.prediction.intervals.offload_range import (
     find_offload_range,
@@ -39,6 +37,8 @@ from rehearsal.simulator.prediction.results.rescaling import find_unexplained_ra
 from rehearsal.simulator.prediction.results.worker_balance import find_imbalance
 from rehearsal.simulator.prediction.sweeping.exchange_measurement import measure_exchange
 from rehearsal.simulator.prediction.sweeping.points import PointMetrics, RunFigures
+from rehearsal.simulator.prediction.training_run.price_and_power import list_unpriced_devices
+from rehearsal.simulator.prediction.training_run.run_cost import estimate_run_cost
 
 
 @dataclass(frozen=True, slots=True)

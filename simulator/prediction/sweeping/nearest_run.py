@@ -19,12 +19,12 @@ from rehearsal.simulator.prediction.intervals.calibration_narrowing import (
 from rehearsal.simulator.prediction.intervals.published import Interval, add_spread
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.simulator.prediction.sweeping.ratio_range import error_range
-from rehearsal.simulator.pricing.measured_workloads import (
+from rehearsal.simulator.profiles.calibration_record import CalibratedRun
+from rehearsal.simulator.timing.measured_workloads import (
     workload_settings,
     workload_similarity,
     workload_sizes,
 )
-from rehearsal.simulator.profiles.calibration_record import CalibratedRun
 from rehearsal.units import Ratio
 
 _RUN_NOISE: Ratio = 0.05  # each end of a 90 % interval, in log time, for runs that vary by 3 %

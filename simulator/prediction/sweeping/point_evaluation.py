@@ -11,7 +11,7 @@ from rehearsal.simulator.engines.op_graph import DeadlockError
 from rehearsal.simulator.errors import PlanError, PlanIssue, RehearsalError
 from rehearsal.simulator.planning.guesses import get_written_value
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.tables.own_graphs import GRAPH_KEYS, OwnGraph
+from rehearsal.simulator.planning.sections.own_graphs import GRAPH_KEYS, OwnGraph
 from rehearsal.simulator.planning.text.file_references import has_files, with_file_digests
 from rehearsal.simulator.planning.text.overrides import nest_overrides
 from rehearsal.simulator.planning.variants import is_size_key

@@ -18,7 +18,7 @@ from typing import Any
 
 from typing_extensions import override
 
-from rehearsal.simulator.cost_models.collectives.algorithm_choice import FASTEST_ALGORITHM
+from rehearsal.simulator.algorithms.collectives.algorithm_choice import FASTEST_ALGORITHM
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.planning.hardware.node_devices import has_equal_steps
 from rehearsal.simulator.planning.network.auto_algorithm import ALGORITHM_KEY
@@ -66,12 +66,12 @@ from rehearsal.simulator.prediction.sweeping.points import (
     SweepPoint,
     with_work_split,
 )
-from rehearsal.simulator.pricing.cache import IdentityKey
-from rehearsal.simulator.pricing.omni_path import has_unmeasured_omni_path
 from rehearsal.simulator.process.garbage_collection import gc_disabled
 from rehearsal.simulator.process.progress import Progress
 from rehearsal.simulator.profiles.calibration_record import CalibratedRun
 from rehearsal.simulator.profiles.profile import Profile
+from rehearsal.simulator.timing.cache import IdentityKey
+from rehearsal.simulator.timing.omni_path import has_unmeasured_omni_path
 from rehearsal.units import Ratio, Seconds
 
 INTERVAL = "interval_s"

@@ -17,8 +17,8 @@ from rehearsal.calibration.backend.collective_benchmark.task import (  # noqa: E
     CollectiveTask,
 )
 from rehearsal.calibration.nccl_tests.log_parser import parse_nccl_log  # noqa: E402
+from rehearsal.simulator.algorithms.collectives.options import DEFAULT_OPTIONS  # noqa: E402
 from rehearsal.simulator.cli.run import validate  # noqa: E402
-from rehearsal.simulator.cost_models.collectives.options import DEFAULT_OPTIONS  # noqa: E402
 from rehearsal.simulator.errors import Infeasible, PlanError  # noqa: E402
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan  # noqa: E402
 from tests.calibration.backend.nccl_rules import run_observed  # noqa: E402

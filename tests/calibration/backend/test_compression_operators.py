@@ -26,7 +26,7 @@ from rehearsal.simulator.lowering.data_parallel.gradient_compression import (  #
     build_compression_rounds,
 )
 from rehearsal.simulator.lowering.layers.parameter_tensors import ParamTensor  # noqa: E402
-from rehearsal.simulator.planning.tables.synchronization import SynchronizationSection  # noqa: E402
+from rehearsal.simulator.planning.sections.synchronization import SynchronizationSection  # noqa: E402
 from rehearsal.simulator.primitives.compression.encoding import METHODS, Encoding  # noqa: E402
 from rehearsal.simulator.primitives.scheme_functions.usage import VectorUsage  # noqa: E402
 from rehearsal.simulator.primitives.scheme_functions.vector import Vector, decode, encode  # noqa: E402

@@ -10,11 +10,11 @@ from rehearsal import Plan, simulate
 from rehearsal.calibration.backend.run_options import RunOptions
 from rehearsal.calibration.backend.training.training_task import build_comm_table
 from rehearsal.calibration.backend.validating.validation import predict_and_run
-from rehearsal.simulator.cost_models.collectives.algorithm_choice import (
+from rehearsal.simulator.algorithms.collectives.algorithm_choice import (
     NVLS_ALGORITHMS,
     UNNAMED_ALGORITHMS,
 )
-from rehearsal.simulator.planning.tables.value_types import AllReduceAlgorithm
+from rehearsal.simulator.planning.sections.value_types import AllReduceAlgorithm
 from tests.calibration.backend.nccl_rules import check_nccl_rules
 from tests.calibration.backend.nccl_rules.communication_log import LoggedCall
 from tests.calibration.backend.small_plans import GPT, MLP, MOE, make_plan

@@ -19,7 +19,7 @@ from rehearsal.calibration.backend.processes.rank_placement import host_slots, l
 from rehearsal.calibration.backend.training.training_task import build_comm_table, build_task  # noqa: E402
 from rehearsal.simulator.prediction.freeze import freeze_plan  # noqa: E402
 from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402
-from rehearsal.simulator.pricing.parameter_servers import effective_num_servers, variable_sizes  # noqa: E402
+from rehearsal.simulator.timing.parameter_servers import effective_num_servers, variable_sizes  # noqa: E402
 from tests.calibration.backend.small_plans import GPT, LLAMA, MLP, MOE, make_plan  # noqa: E402
 from tests.calibration.backend.worlds import train_with_killed_rank  # noqa: E402
 from tests.oracles.reference_training import max_relative_error  # noqa: E402

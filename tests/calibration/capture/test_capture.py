@@ -16,7 +16,7 @@ from rehearsal.calibration.capture.errors import CaptureError  # noqa: E402
 from rehearsal.calibration.capture.recorder import build_without_data, record_trace  # noqa: E402
 from rehearsal.models.kernel_work import ShardSpec  # noqa: E402
 from rehearsal.simulator.cli import main  # noqa: E402
-from rehearsal.simulator.planning.tables.synchronization_schemes import SCHEME_SPECS  # noqa: E402
+from rehearsal.simulator.planning.sections.synchronization_schemes import SCHEME_SPECS  # noqa: E402
 from tests.calibration.capture import modules  # noqa: E402
 from tests.calibration.capture.real_step import make_capture_plan  # noqa: E402
 

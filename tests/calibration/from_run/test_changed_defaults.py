@@ -12,8 +12,8 @@ from rehearsal.calibration.from_run import calibrate_runs
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.output.reporting.calibration_notes import describe_fit_caveats
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES, TOOLS
-from rehearsal.simulator.planning.tables import profile_networks
-from rehearsal.simulator.planning.tables.section_registry import SECTIONS
+from rehearsal.simulator.planning.sections import profile_networks
+from rehearsal.simulator.planning.sections.section_registry import SECTIONS
 from rehearsal.simulator.prediction import outdated_fit, resolve
 from rehearsal.simulator.prediction.stored_runs import load_stored_runs
 from rehearsal.simulator.profiles.device_file import load_device

@@ -11,8 +11,8 @@ pytest.importorskip("torch")
 
 from benchmarks.real_runs.emulated_torchrun import start_torchrun
 from rehearsal import Plan
+from rehearsal.calibration.backend.emulated_network.traffic_shaping import TrafficShaping
 from rehearsal.calibration.backend.errors import RunError
-from rehearsal.calibration.backend.network.traffic_shaping import TrafficShaping
 from rehearsal.calibration.backend.processes.rank_loop import RankContext
 from rehearsal.calibration.backend.timed.runner import create_network
 from rehearsal.calibration.machine import link_benchmark, link_calibration

@@ -39,9 +39,9 @@ from rehearsal.simulator.planning.plan import Plan  # noqa: E402
 from rehearsal.simulator.planning.text.toml_writer import to_toml  # noqa: E402
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan  # noqa: E402
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective  # noqa: E402
-from rehearsal.simulator.pricing.kernel_interpolation import interpolate_kernel_time  # noqa: E402
 from rehearsal.simulator.profiles.measured_kernels import KernelMeasurement  # noqa: E402
 from rehearsal.simulator.profiles.profile_file import load_profile  # noqa: E402
+from rehearsal.simulator.timing.kernel_interpolation import interpolate_kernel_time  # noqa: E402
 
 TIME_BUDGET = 3000.0  # seconds; the suite takes 30 on an idle machine
 pytestmark = pytest.mark.timeout(TIME_BUDGET)

@@ -6,11 +6,10 @@ import numpy as np
 import pytest
 
 from rehearsal import Plan, simulate
-from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
-from rehearsal.simulator.cost_models.collectives.options import DEFAULT_OPTIONS
-from rehearsal.simulator.cost_models.collectives.rounds import Round
+from rehearsal.simulator.algorithms.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
+from rehearsal.simulator.algorithms.collectives.options import DEFAULT_OPTIONS
+from rehearsal.simulator.algorithms.collectives.rounds import Round
 from rehearsal.simulator.engines.clock import Clock
-from rehearsal.simulator.engines.mapping import ring_planning, workload_routing
 from rehearsal.simulator.engines.network import FluidNetwork, Traffic
 from rehearsal.simulator.engines.network.collective_phases import build_bandwidth_bound_phase
 from rehearsal.simulator.engines.network.traffic import (
@@ -18,6 +17,7 @@ from rehearsal.simulator.engines.network.traffic import (
     share_links_evenly,
     simulate_isolated,
 )
+from rehearsal.simulator.engines.routing import ring_planning, workload_routing
 from rehearsal.topologies.graphs import build_topology
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork
 from tests.oracles.contended_plans import (

@@ -12,12 +12,12 @@ the slides' rounding and the headers.
 import numpy as np
 import pytest
 
+from rehearsal.simulator.algorithms.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
+from rehearsal.simulator.algorithms.collectives.options import CollectiveOptions
+from rehearsal.simulator.algorithms.collectives.rounds import Round
 from rehearsal.simulator.api import simulate
-from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
-from rehearsal.simulator.cost_models.collectives.options import CollectiveOptions
-from rehearsal.simulator.cost_models.collectives.rounds import Round
-from rehearsal.simulator.cost_models.formulas.point_to_point import transfer_time
 from rehearsal.simulator.engines.network import Traffic
+from rehearsal.simulator.formulas.point_to_point import transfer_time
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.graphs import build_topology
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork

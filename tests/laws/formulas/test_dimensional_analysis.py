@@ -17,23 +17,21 @@ import pytest
 from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 
-import rehearsal.simulator.cost_models.formulas
-from rehearsal.simulator.pricing import price
+import rehearsal.simulator.formulas
+from rehearsal.simulator.timing import op_timing
 from rehearsal.units import Bytes, BytesPerSecond, Seconds
 from tests.samples.small_plans import get_unit, rescale_quantities
 
 # NumPy wrappers, which have no units.
-ELEMENTWISE = "rehearsal.simulator.cost_models.formulas.scalar_or_array"
+ELEMENTWISE = "rehearsal.simulator.formulas.scalar_or_array"
 
 
 def cost_functions():
-    """Return every public function of simulator/cost_models/formulas."""
-    package = rehearsal.simulator.cost_models.formulas
+    """Return every public function of simulator/formulas."""
+    package = rehearsal.simulator.formulas
     names = [
         module_info.name
-        for module_info in pkgutil.iter_modules(
-            package.__path__, "rehearsal.simulator.cost_models.formulas."
-        )
+        for module_info in pkgutil.iter_modules(package.__path__, "rehearsal.simulator.formulas.")
     ]
     modules = [importlib.import_module(name) for name in names if name != ELEMENTWISE]
     return [
@@ -45,11 +43,11 @@ def cost_functions():
 
 
 TIMING_FUNCTIONS = [
-    price.kernel_timing,
-    price.message_timing,
-    price.OpTiming.followed_by,
-    price.OpTiming.overlapped_with,
-    price.OpTiming.repeat,
+    op_timing.kernel_timing,
+    op_timing.message_timing,
+    op_timing.OpTiming.followed_by,
+    op_timing.OpTiming.overlapped_with,
+    op_timing.OpTiming.repeat,
 ]
 FORMULAS = [*cost_functions(), *TIMING_FUNCTIONS]
 
@@ -93,7 +91,7 @@ def get_unit_hints(function):
         for name, hint in get_type_hints(function, include_extras=True).items()
     }
     if "self" in names:
-        hints["self"] = price.OpTiming
+        hints["self"] = op_timing.OpTiming
     missing = [name for name in (*names, "return") if name not in hints]
     if missing:
         raise TypeError(f"{function.__name__}: {missing} have no annotation")

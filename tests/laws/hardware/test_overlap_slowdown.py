@@ -11,8 +11,8 @@ from rehearsal.simulator.engines.op_graph import build_op_graph
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.results.step_prediction import simulate_timeline
 from rehearsal.simulator.prediction.step.job import build_job
-from rehearsal.simulator.pricing.price import kernel_timing, message_timing
 from rehearsal.simulator.primitives.workload import KernelSequence, Op, SimulatedRank, Workload
+from rehearsal.simulator.timing.op_timing import kernel_timing, message_timing
 from tests.samples.small_plans import (
     make_networked_plan,
     make_small_plan,

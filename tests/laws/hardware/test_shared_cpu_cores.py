@@ -17,9 +17,9 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.results.step_prediction import simulate_timeline
 from rehearsal.simulator.prediction.step.job import build_job
-from rehearsal.simulator.pricing.price import kernel_timing, message_timing
 from rehearsal.simulator.primitives.workload import KernelSequence, Op, SimulatedRank, Workload
 from rehearsal.simulator.profiles.profile_file import load_profile
+from rehearsal.simulator.timing.op_timing import kernel_timing, message_timing
 from tests.samples.small_plans import random_plans
 
 RTOL = 1e-9  # sums in another order

@@ -3,7 +3,7 @@
 import pytest
 
 from rehearsal.simulator.api import simulate
-from rehearsal.simulator.cost_models.formulas.stragglers import straggler_slowdown
+from rehearsal.simulator.formulas.stragglers import straggler_slowdown
 from rehearsal.simulator.profiles.profile_file import load_profile
 from rehearsal.simulator.profiles.slowdowns import default_parameter_values
 from tests.samples.small_plans import make_small_plan

@@ -9,7 +9,7 @@ from itertools import pairwise
 import pytest
 
 from rehearsal.simulator.output.reporting.calibration_notes import describe_fit_caveats
-from rehearsal.simulator.planning.tables.default_nics import is_gpu_fabric
+from rehearsal.simulator.planning.sections.default_nics import is_gpu_fabric
 from rehearsal.topologies import catalogue
 from tests.twins.measured_sites import (
     LARGE_JOB,

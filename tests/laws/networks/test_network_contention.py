@@ -11,8 +11,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from rehearsal.simulator.algorithms.collectives.rounds import Round
 from rehearsal.simulator.api import simulate
-from rehearsal.simulator.cost_models.collectives.rounds import Round
 from rehearsal.simulator.engines.network import Traffic
 from rehearsal.simulator.engines.network.background_traffic import (
     build_periodic_messages,
@@ -21,7 +21,7 @@ from rehearsal.simulator.engines.network.background_traffic import (
 from rehearsal.simulator.engines.op_graph import OpGraph
 from rehearsal.simulator.engines.shared_network import NetworkTenant, simulate_on_shared_network
 from rehearsal.simulator.planning.precision.dtype_sizes import GRAD_NORM_BYTES
-from rehearsal.simulator.planning.tables.cluster import BackgroundSection
+from rehearsal.simulator.planning.sections.cluster import BackgroundSection
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.topologies.graphs import build_topology

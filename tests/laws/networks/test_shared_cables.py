@@ -7,7 +7,7 @@ from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.runs import server_simulation
 from rehearsal.simulator.prediction.runs.run_prediction import build_run_context
 from rehearsal.simulator.prediction.runs.worker_all_reduce import WorkerAllReduce
-from rehearsal.simulator.pricing.link_calibration import nic_bandwidth
+from rehearsal.simulator.timing.link_calibration import nic_bandwidth
 
 GPT_1_3B = {"family": "gpt", "layers": 24, "hidden": 2048, "heads": 16}
 GPT_1_3B |= {"sequence_length": 2048, "vocabulary": 51200}

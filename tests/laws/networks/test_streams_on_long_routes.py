@@ -6,8 +6,8 @@ import networkx as nx
 import pytest
 
 from rehearsal import simulate
-from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
-from rehearsal.simulator.cost_models.collectives.options import CollectiveOptions
+from rehearsal.simulator.algorithms.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
+from rehearsal.simulator.algorithms.collectives.options import CollectiveOptions
 from rehearsal.simulator.output.reporting.critical_path import compute_contributions
 from tests.oracles.chunk_reference import simulate_chunks
 from tests.oracles.network_bounds import CABLE_EFFICIENCY

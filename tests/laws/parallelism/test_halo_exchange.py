@@ -12,8 +12,8 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.results.step_breakdown import build_comm_table
 from rehearsal.simulator.prediction.step.job import build_job
-from rehearsal.simulator.pricing.cost_model import compute_peak_traffic
 from rehearsal.simulator.primitives.workload import Transfer
+from rehearsal.simulator.timing.cost_model import compute_peak_traffic
 
 DTYPE_BYTES = 4  # fp32
 

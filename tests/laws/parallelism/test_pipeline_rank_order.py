@@ -3,7 +3,7 @@
 import pytest
 
 from rehearsal.simulator.api import simulate
-from rehearsal.simulator.engines.mapping.device_groups import PlacedMesh
+from rehearsal.simulator.engines.routing.device_groups import PlacedMesh
 from rehearsal.simulator.primitives.mesh import ParallelDims
 from rehearsal.simulator.primitives.workload import Message, SimulatedRank
 from tests.samples.small_plans import make_networked_plan, make_small_plan

@@ -5,9 +5,9 @@ import itertools
 import pytest
 
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.pricing.group_placement import build_axis_group
 from rehearsal.simulator.primitives.mesh import ParallelDims, find_group, list_groups
 from rehearsal.simulator.profiles.profile_file import load_profile
+from rehearsal.simulator.timing.group_placement import build_axis_group
 
 GPUS_PER_NODE = 8
 AXES = ("tensor", "context", "expert", "data", "expert-data", "shard", "replicate")

@@ -3,8 +3,8 @@
 import pytest
 
 from rehearsal import Plan, compare, scale, search, simulate
-from rehearsal.simulator.engines.mapping.message_routing import MessageRouter
 from rehearsal.simulator.engines.network.network_table import NetworkTable
+from rehearsal.simulator.engines.routing.message_routing import MessageRouter
 from rehearsal.simulator.prediction import background_traffic
 from rehearsal.topologies.graphs import host_placement
 from tests.oracles.figure_law import (

@@ -15,7 +15,7 @@ from rehearsal import Plan, RehearsalError, simulate
 from rehearsal.simulator.cli import main
 from rehearsal.simulator.planning.libraries.application import library_defaults
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES
-from rehearsal.simulator.planning.tables.section_registry import SECTIONS, plan_keys
+from rehearsal.simulator.planning.sections.section_registry import SECTIONS, plan_keys
 from rehearsal.simulator.prediction import unused_keys as module
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.unused_keys import find_unused_keys

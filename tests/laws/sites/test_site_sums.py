@@ -6,7 +6,7 @@ import networkx as nx
 import pytest
 
 from rehearsal import simulate
-from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
+from rehearsal.simulator.algorithms.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.planning.network.unseen_links import has_several_sites
 from tests.oracles.network_bounds import CABLE_EFFICIENCY
 from tests.oracles.simulator_access import collective_json, load_short_keys

@@ -29,7 +29,7 @@ from rehearsal.simulator.planning.model_setup.model_builder import (
     build_model,
     tp_sharded_dimensions,
 )
-from rehearsal.simulator.planning.tables.model import ModelSection
+from rehearsal.simulator.planning.sections.model import ModelSection
 from tests.programs.command_line import build_parser
 
 NAMES = [record.name for record in OPEN_WEIGHT_MODELS]

@@ -6,7 +6,7 @@ import pytest
 
 from rehearsal.models.fine_tuning.quantization import Dequantize
 from rehearsal.simulator.planning.model_setup.model_builder import build_model
-from rehearsal.simulator.planning.tables.model import ModelSection
+from rehearsal.simulator.planning.sections.model import ModelSection
 
 pytestmark = pytest.mark.filterwarnings("ignore")
 

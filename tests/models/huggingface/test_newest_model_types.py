@@ -16,7 +16,7 @@ from rehearsal import Plan, export_plan, simulate
 from rehearsal.models.attention_layers.hf_indexer import freeze_indexers
 from rehearsal.models.huggingface import build_from_config
 from rehearsal.simulator.planning.model_setup.model_builder import build_model
-from rehearsal.simulator.planning.tables.model import ModelSection
+from rehearsal.simulator.planning.sections.model import ModelSection
 from tests.models.huggingface.newest_configs import (
     SEQUENCE_LENGTH,
     TEXT_CONFIGS,

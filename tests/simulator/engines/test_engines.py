@@ -10,8 +10,8 @@ from rehearsal.simulator.engines.longest_path import compute_longest_path
 from rehearsal.simulator.engines.op_graph import build_op_graph
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import build_job
-from rehearsal.simulator.pricing.price import kernel_timing
 from rehearsal.simulator.primitives.workload import KernelSequence, Op, SimulatedRank, Workload
+from rehearsal.simulator.timing.op_timing import kernel_timing
 from tests.samples.small_plans import make_small_plan
 
 for_each_engine = pytest.mark.parametrize("engine", [compute_longest_path, simulate_events])

@@ -5,8 +5,8 @@ import pytest
 from rehearsal.simulator.engines.event import simulate_events
 from rehearsal.simulator.engines.longest_path import compute_longest_path
 from rehearsal.simulator.engines.op_graph import DeadlockError, build_op_graph, raise_deadlock
-from rehearsal.simulator.pricing.price import kernel_timing
 from rehearsal.simulator.primitives.workload import KernelSequence, Op, SimulatedRank, Workload
+from rehearsal.simulator.timing.op_timing import kernel_timing
 
 SEQUENCE = KernelSequence("body", "message", ())
 TIMINGS = {SEQUENCE: kernel_timing(1.0, 0.0)}

@@ -15,8 +15,8 @@ from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.simulator.prediction.step.partitioning import schedule_plan
 from rehearsal.simulator.prediction.unused_keys import find_unused_keys
-from rehearsal.simulator.pricing.host_rates import estimate_host_rates
 from rehearsal.simulator.primitives.workload import Message
+from rehearsal.simulator.timing.host_rates import estimate_host_rates
 from tests.samples.small_plans import make_small_plan
 
 LBFGS_HISTORY = 5

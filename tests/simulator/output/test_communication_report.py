@@ -7,12 +7,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from rehearsal.simulator.algorithms.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.api import simulate
-from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.engines.network import traffic
 from rehearsal.simulator.output.reporting.communication_table import format_communication_table
 from rehearsal.simulator.prediction.results.message_stats import mean_message_count
-from rehearsal.simulator.pricing.algorithm_selection import select_algorithm
+from rehearsal.simulator.timing.algorithm_selection import select_algorithm
 from tests.samples.small_plans import make_networked_plan, make_small_plan, random_plans
 from tests.simulator.reports import explained_report
 

@@ -9,7 +9,7 @@ from rehearsal import load_example, scale
 from rehearsal.simulator.key_aliases import canonical_key
 from rehearsal.simulator.output.reporting import key_words
 from rehearsal.simulator.output.reporting.key_words import name_key, name_value
-from rehearsal.simulator.planning.tables.short_keys import expand_value_key, is_plan_key
+from rehearsal.simulator.planning.sections.short_keys import expand_value_key, is_plan_key
 
 
 @pytest.fixture(scope="module")

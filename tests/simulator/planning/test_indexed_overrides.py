@@ -4,8 +4,8 @@ import pytest
 
 from rehearsal import Plan
 from rehearsal.simulator.errors import PlanError
-from rehearsal.simulator.planning.tables.section_registry import ARRAY_TABLES, table_keys
-from rehearsal.simulator.planning.tables.short_keys import expand_key, is_plan_key
+from rehearsal.simulator.planning.sections.section_registry import ARRAY_TABLES, table_keys
+from rehearsal.simulator.planning.sections.short_keys import expand_key, is_plan_key
 from rehearsal.simulator.planning.text.overrides import apply_overrides, to_overrides
 from rehearsal.simulator.planning.variants import Variant
 

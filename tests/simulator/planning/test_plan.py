@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.tables.section_registry import plan_keys
+from rehearsal.simulator.planning.sections.section_registry import plan_keys
 from tests.paths import ROOT
 
 TRAINING_PLAN_PATHS = [

@@ -11,7 +11,7 @@ from rehearsal.simulator.cli.plan_json_schema import json_schema
 from rehearsal.simulator.cli.plan_key_reference import key_reference
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.key_aliases import ALIASES, resolve_aliases
-from rehearsal.simulator.planning.tables.section_registry import plan_keys
+from rehearsal.simulator.planning.sections.section_registry import plan_keys
 from tests.paths import ROOT
 
 H100 = ROOT / "topologies/catalogue/devices/h100-sxm5-80gb.toml"

@@ -17,8 +17,8 @@ import pytest
 from rehearsal.models.transformer_layers import transformer_shape
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.tables import value_types
-from rehearsal.simulator.planning.tables.section_registry import SECTIONS, plan_keys
+from rehearsal.simulator.planning.sections import value_types
+from rehearsal.simulator.planning.sections.section_registry import SECTIONS, plan_keys
 from rehearsal.simulator.planning.text import synonyms
 from tests.paths import ROOT
 

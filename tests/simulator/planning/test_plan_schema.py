@@ -11,7 +11,7 @@ from rehearsal.simulator.cli.command_io import load_plan
 from rehearsal.simulator.cli.plan_json_schema import json_schema
 from rehearsal.simulator.cli.plan_key_reference import key_reference
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.tables.section_registry import (
+from rehearsal.simulator.planning.sections.section_registry import (
     ARRAY_TABLES,
     SECTIONS,
     plan_keys,

@@ -6,7 +6,7 @@ import pytest
 
 from rehearsal import Plan, PlanError, scale, search, simulate
 from rehearsal.simulator.analyses.exploring.plan_edits import apply_edits
-from rehearsal.simulator.output.page.html_report import predict_variants
+from rehearsal.simulator.output.html_page.html_report import predict_variants
 from rehearsal.simulator.planning.variants import Variant
 from rehearsal.simulator.prediction.proposals import predict_proposal, resolve_proposal
 from rehearsal.simulator.profiles.profile_file import load_profile

@@ -11,10 +11,10 @@ from rehearsal.models.model import Layer
 from rehearsal.simulator.memory.host_memory import estimate_host_memory
 from rehearsal.simulator.planning import resolved_plan
 from rehearsal.simulator.planning.specs.optimizer import UPDATE_RULES
-from rehearsal.simulator.prediction.budget.run_cost import checkpoint_bytes
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.peak_memory import find_step_peak
 from rehearsal.simulator.prediction.step.job import build_job
+from rehearsal.simulator.prediction.training_run.run_cost import checkpoint_bytes
 from tests.conftest import clear_caches
 
 BASE_CONFIG = {

@@ -12,7 +12,7 @@ from rehearsal.models.captured.file_format import VERSION, parse_capture
 from rehearsal.parsing.printable_text import is_printable
 from rehearsal.simulator.cli.command_io import _to_terminal_line
 from rehearsal.simulator.interop.exporting.export_job import one_line
-from rehearsal.simulator.planning.tables.own_graphs import _new_graph
+from rehearsal.simulator.planning.sections.own_graphs import _new_graph
 from rehearsal.simulator.planning.text.toml_writer import toml_comment
 from tests.samples.small_plans import make_small_plan
 

@@ -10,15 +10,18 @@ from rehearsal import Plan, compare, scale, search
 from rehearsal import simulate as predict
 from rehearsal.simulator.analyses.search.parallel_layout import LAYOUT_KEYS
 from rehearsal.simulator.errors import Infeasible, PlanError
-from rehearsal.simulator.prediction.budget.failures import (
+from rehearsal.simulator.prediction.freeze import freeze_plan
+from rehearsal.simulator.prediction.training_run.failures import (
     FailureModel,
     optimal_checkpoint_interval,
     repair_wait_fraction,
     simulate_failures,
     wall_time_factor,
 )
-from rehearsal.simulator.prediction.budget.run_cost import estimate_run_cost, sample_run_duration
-from rehearsal.simulator.prediction.freeze import freeze_plan
+from rehearsal.simulator.prediction.training_run.run_cost import (
+    estimate_run_cost,
+    sample_run_duration,
+)
 from rehearsal.simulator.profiles.device_file import load_device
 from rehearsal.topologies import price_and_carbon
 from rehearsal.units import format_duration

@@ -6,7 +6,7 @@ from collections import defaultdict
 import pytest
 
 from rehearsal.calibration.scoring.error_statistics import summarize
-from rehearsal.simulator.cost_models.convolutions.algorithm_selection import select_conv_algorithm
+from rehearsal.simulator.algorithms.convolutions.algorithm_selection import select_conv_algorithm
 from tools.fitting import deepbench
 
 # The current errors, rounded up.

@@ -4,7 +4,7 @@ import tomllib
 
 import pytest
 
-from rehearsal.simulator.cost_models.convolutions.rates import ConvEfficiencies
+from rehearsal.simulator.algorithms.convolutions.rates import ConvEfficiencies
 from tools.fitting import convolutions, kernels
 
 

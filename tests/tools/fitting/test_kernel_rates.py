@@ -10,9 +10,6 @@ import pytest
 from rehearsal.calibration.data_folders import PUBLISHED_DIR
 from rehearsal.models.attention_layers.flash_attention import FlashAttention
 from rehearsal.models.kernel_work import ShardSpec, gemm_kernel
-from rehearsal.simulator.pricing.cost_model import CostModel
-from rehearsal.simulator.pricing.kernel_times.analytical import analytical_kernel_time
-from rehearsal.simulator.pricing.kernel_times.device_rates import DeviceRates
 from rehearsal.simulator.primitives.mesh import ParallelDims
 from rehearsal.simulator.primitives.workload import Message
 from rehearsal.simulator.profiles.device_file import load_device
@@ -24,6 +21,9 @@ from rehearsal.simulator.profiles.kernel_rates.profile_fields import (
 )
 from rehearsal.simulator.profiles.kernel_rates.references import load_kernel_rates
 from rehearsal.simulator.profiles.profile_file import load_profile
+from rehearsal.simulator.timing.cost_model import CostModel
+from rehearsal.simulator.timing.kernel_times.analytical import analytical_kernel_time
+from rehearsal.simulator.timing.kernel_times.device_rates import DeviceRates
 from rehearsal.topologies.catalogue import device_names, get_link
 from rehearsal.topologies.hardware import Cluster
 from tools.fitting.microbenchmarks.__main__ import main

@@ -4,7 +4,7 @@ from itertools import product
 
 import pytest
 
-from rehearsal.simulator.pricing.library_host import load_call_costs
+from rehearsal.simulator.timing.library_host import load_call_costs
 from tests.tools.host_time.fsdp_charge import (
     SHARDINGS,
     WRAPPINGS,

@@ -11,7 +11,7 @@ pytest.importorskip("torch.distributed")
 
 from rehearsal.calibration.backend.processes.local_world import LocalWorld
 from rehearsal.calibration.backend.processes.rank_placement import local_slots
-from rehearsal.simulator.planning.tables.synchronization_schemes import Scheme
+from rehearsal.simulator.planning.sections.synchronization_schemes import Scheme
 from tools.data_folders import RESULTS_DIR
 from tools.studies import learning_curves
 from tools.studies.async_plans import (

@@ -11,14 +11,14 @@ from typing import Any
 
 import numpy as np
 
-from rehearsal.simulator.pricing.cost_model import CostModel
-from rehearsal.simulator.pricing.link_calibration import get_link_fit
 from rehearsal.simulator.primitives.mesh import ParallelDims
 from rehearsal.simulator.primitives.workload import Message
 from rehearsal.simulator.profiles.device_file import load_device
 from rehearsal.simulator.profiles.kernel_rates.profile_fields import replace_profile_fields
 from rehearsal.simulator.profiles.profile import LinkFit, Profile
 from rehearsal.simulator.profiles.profile_file import load_profile
+from rehearsal.simulator.timing.cost_model import CostModel
+from rehearsal.simulator.timing.link_calibration import get_link_fit
 from rehearsal.topologies.catalogue import get_link
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from rehearsal.topologies.hardware import Cluster

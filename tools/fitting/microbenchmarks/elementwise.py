@@ -15,9 +15,6 @@ from rehearsal.models.attention_layers.attention_softmax import scores_kernel_ki
 from rehearsal.models.elementwise import elementwise_costs as costs
 from rehearsal.models.elementwise.memory_passes import MemoryPass, build_passes
 from rehearsal.models.kernel_work import KernelKind, KernelWork, memory_kernel
-from rehearsal.simulator.pricing.kernel_times.analytical import analytical_kernel_time
-from rehearsal.simulator.pricing.kernel_times.device_rates import DeviceRates
-from rehearsal.simulator.pricing.kernel_times.memory_bound import memory_bound_time
 from rehearsal.simulator.profiles.device_file import load_device
 from rehearsal.simulator.profiles.kernel_rates.elementwise import (
     PATTERN_PREFIX,
@@ -27,6 +24,9 @@ from rehearsal.simulator.profiles.kernel_rates.elementwise import (
 from rehearsal.simulator.profiles.kernel_rates.references import measured_vendor, peak_16_bit
 from rehearsal.simulator.profiles.memory_pass_rate import MemoryPassRate
 from rehearsal.simulator.profiles.profile import Profile
+from rehearsal.simulator.timing.kernel_times.analytical import analytical_kernel_time
+from rehearsal.simulator.timing.kernel_times.device_rates import DeviceRates
+from rehearsal.simulator.timing.kernel_times.memory_bound import memory_bound_time
 from rehearsal.units import parse_quantity
 from tools.fitting.microbenchmarks.harness import (
     BF16_BYTES,

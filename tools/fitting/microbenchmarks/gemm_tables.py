@@ -12,12 +12,12 @@ import numpy as np
 from rehearsal.calibration.data_folders import PUBLISHED_DIR
 from rehearsal.models.kernel_work import KernelWork, gemm_kernel
 from rehearsal.simulator.planning.precision.low_precision import high_precision_dtype, peak_flops
-from rehearsal.simulator.pricing.kernel_times.analytical import analytical_kernel_time
-from rehearsal.simulator.pricing.kernel_times.device_rates import DeviceRates
-from rehearsal.simulator.pricing.kernel_times.gemm import is_unaligned_bmm
 from rehearsal.simulator.profiles.device_file import load_device
 from rehearsal.simulator.profiles.kernel_rates.gemm import FP32_SECTION
 from rehearsal.simulator.profiles.profile import Profile
+from rehearsal.simulator.timing.kernel_times.analytical import analytical_kernel_time
+from rehearsal.simulator.timing.kernel_times.device_rates import DeviceRates
+from rehearsal.simulator.timing.kernel_times.gemm import is_unaligned_bmm
 from rehearsal.units import parse_quantity
 from tools.fitting.microbenchmarks.harness import BF16_BYTES, FP32_BYTES
 from tools.fitting.microbenchmarks.problem import (

@@ -25,12 +25,12 @@ from rehearsal.models.kernel_work import (
 )
 from rehearsal.models.operators import Operator, Split
 from rehearsal.simulator.planning.model_setup.model_builder import build_model
-from rehearsal.simulator.planning.tables.model import ModelSection
-from rehearsal.simulator.pricing.kernel_times.analytical import analytical_kernel_time
-from rehearsal.simulator.pricing.moe_host import CUBLAS_CALL
+from rehearsal.simulator.planning.sections.model import ModelSection
 from rehearsal.simulator.profiles.kernel_rates.grouped import grouped_section
 from rehearsal.simulator.profiles.moe_software import GroupedGemmKernel, MoeSoftware
 from rehearsal.simulator.profiles.profile import Profile
+from rehearsal.simulator.timing.kernel_times.analytical import analytical_kernel_time
+from rehearsal.simulator.timing.moe_host import CUBLAS_CALL
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from rehearsal.units import Seconds
 from tools.fitting.kernels import measured_time, parse_gemm_row

@@ -15,8 +15,6 @@ import numpy as np
 from rehearsal.models.kernel_work import (
     KernelWork,
 )
-from rehearsal.simulator.pricing.kernel_times.analytical import analytical_kernel_time
-from rehearsal.simulator.pricing.kernel_times.device_rates import DeviceRates
 from rehearsal.simulator.profiles.device_file import load_device
 from rehearsal.simulator.profiles.kernel_rates.profile_fields import (
     microbenchmark_profile_fields,
@@ -25,6 +23,8 @@ from rehearsal.simulator.profiles.kernel_rates.profile_fields import (
 from rehearsal.simulator.profiles.kernel_rates.references import KernelRates
 from rehearsal.simulator.profiles.profile import Profile
 from rehearsal.simulator.profiles.profile_file import load_profile
+from rehearsal.simulator.timing.kernel_times.analytical import analytical_kernel_time
+from rehearsal.simulator.timing.kernel_times.device_rates import DeviceRates
 from tools.fitting.microbenchmarks.problem import (
     ParamRange,
     ParamValues,

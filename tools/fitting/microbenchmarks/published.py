@@ -9,11 +9,11 @@ import numpy as np
 
 from rehearsal.calibration.data_folders import PUBLISHED_DIR
 from rehearsal.models.kernel_work import KernelWork
-from rehearsal.simulator.pricing.kernel_times.analytical import analytical_kernel_time
-from rehearsal.simulator.pricing.kernel_times.device_rates import DeviceRates
 from rehearsal.simulator.profiles.device_file import load_device
 from rehearsal.simulator.profiles.kernel_rates.attention import attention_kernels
 from rehearsal.simulator.profiles.profile import Profile
+from rehearsal.simulator.timing.kernel_times.analytical import analytical_kernel_time
+from rehearsal.simulator.timing.kernel_times.device_rates import DeviceRates
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from tools.fitting.kernels import (
     measured_time,

@@ -11,8 +11,8 @@ from typing import Any
 import numpy as np
 
 from rehearsal.models.kernel_work import KernelWork
-from rehearsal.simulator.pricing.kernel_times.scan import ScanRate, scan_time
 from rehearsal.simulator.profiles.kernel_rates.references import load_kernel_rates
+from rehearsal.simulator.timing.kernel_times.scan import ScanRate, scan_time
 from rehearsal.units import Seconds
 from tools.fitting.microbenchmarks import harness
 from tools.fitting.microbenchmarks.problem import ParamRange, fit_parameters

@@ -25,7 +25,7 @@ from rehearsal.simulator.interop.importing.shell.expansion import abbreviate
 from rehearsal.simulator.interop.importing.tracked_settings import TrackedSettings
 from rehearsal.simulator.interop.logs.printed_job import PrintedJob
 from rehearsal.simulator.planning.model_setup.model_source import resolve_model_source
-from rehearsal.simulator.planning.tables.model import ModelSection
+from rehearsal.simulator.planning.sections.model import ModelSection
 from rehearsal.units import Ratio
 
 _PARAMETER_TOLERANCE: Ratio = 0.001

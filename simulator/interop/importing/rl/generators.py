@@ -19,7 +19,7 @@ from rehearsal.simulator.interop.importing.questions import ASK_WEIGHT_FORMAT, Q
 from rehearsal.simulator.interop.importing.rl.tool_options import ToolOptions
 from rehearsal.simulator.interop.importing.value_parsing import match_first, parse_int
 from rehearsal.simulator.planning.model_setup.model_source import resolve_model_source
-from rehearsal.simulator.planning.tables.model import ModelSection
+from rehearsal.simulator.planning.sections.model import ModelSection
 from rehearsal.simulator.prediction.rollout.generators import COLOCATED_MEMORY_FRACTION
 
 _QUANTIZATIONS = {

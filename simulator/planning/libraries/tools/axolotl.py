@@ -33,7 +33,7 @@ from rehearsal.simulator.planning.libraries.trainer_backends import (
     spell_micro_batch,
     spell_sync_each_batch,
 )
-from rehearsal.simulator.planning.tables.section import DERIVED
+from rehearsal.simulator.planning.sections.section import DERIVED
 
 _OPTIONS = OptionNames(
     "{name}: {value}",

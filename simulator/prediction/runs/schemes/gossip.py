@@ -46,8 +46,8 @@ from rehearsal.simulator.prediction.runs.shared_links import SharedLinks
 from rehearsal.simulator.prediction.runs.worker import SimulatedWorker, WorkerRates
 from rehearsal.simulator.prediction.runs.worker_neighbors import find_neighbors
 from rehearsal.simulator.prediction.runs.worker_transfers import WorkerTransfer, mean_receive_rate
-from rehearsal.simulator.pricing.link_calibration import get_link_fit
 from rehearsal.simulator.primitives.workload import Pattern
+from rehearsal.simulator.timing.link_calibration import get_link_fit
 from rehearsal.units import Bytes, Seconds
 
 _AXPY_PASSES = 3  # reads two models, writes one

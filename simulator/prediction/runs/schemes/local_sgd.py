@@ -26,8 +26,10 @@ from typing import ClassVar, NamedTuple
 import simpy
 from typing_extensions import override
 
+from rehearsal.simulator.planning.sections.synchronization_schemes import (
+    synchronous_period_fraction,
+)
 from rehearsal.simulator.planning.specs.outer_step import get_outer_step_spec
-from rehearsal.simulator.planning.tables.synchronization_schemes import synchronous_period_fraction
 from rehearsal.simulator.prediction.results.step_breakdown import CommTableRow
 from rehearsal.simulator.prediction.runs.context import RunContext
 from rehearsal.simulator.prediction.runs.outer_step import OuterStep

@@ -32,10 +32,10 @@ from rehearsal.simulator.prediction.runs.server_simulation import (
     ServerSimulation,
 )
 from rehearsal.simulator.prediction.runs.worker import SimulatedWorker
-from rehearsal.simulator.pricing.kernel_times.analytical import analytical_kernel_time
-from rehearsal.simulator.pricing.kernel_times.device_rates import DeviceRates
 from rehearsal.simulator.profiles.device_file import load_device
 from rehearsal.simulator.profiles.profile_file import load_profile
+from rehearsal.simulator.timing.kernel_times.analytical import analytical_kernel_time
+from rehearsal.simulator.timing.kernel_times.device_rates import DeviceRates
 from rehearsal.units import Bytes, Count, Seconds
 
 _FP32_BYTES = 4  # servers compute in fp32

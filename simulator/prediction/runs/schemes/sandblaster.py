@@ -28,7 +28,7 @@ from rehearsal.simulator.prediction.runs.server_simulation import (
     ServerSimulation,
 )
 from rehearsal.simulator.prediction.runs.worker import SimulatedWorker
-from rehearsal.simulator.pricing.link_calibration import get_link_fit
+from rehearsal.simulator.timing.link_calibration import get_link_fit
 from rehearsal.units import Seconds
 
 

@@ -10,7 +10,7 @@ At first score, the step times were within 2 %.
 from statistics import median
 
 from rehearsal import Plan, validate
-from tests.calibration.backend.network.long_link_runs import JOB
+from tests.calibration.backend.emulated_network.long_link_runs import JOB
 from tests.programs.command_line import build_parser
 from tests.samples.published_schemes import choco_sgd, distributed_lion, motef
 

@@ -18,8 +18,8 @@ from rehearsal.calibration.backend.parameter_servers.process_layout import num_p
 from rehearsal.calibration.backend.processes.local_world import LocalWorld
 from rehearsal.calibration.backend.processes.rank_placement import local_slots
 from rehearsal.simulator.analyses.learning.schemes.registry import ALGORITHMS
-from rehearsal.simulator.planning.tables.synchronization import SynchronizationSection
-from rehearsal.simulator.planning.tables.synchronization_schemes import (
+from rehearsal.simulator.planning.sections.synchronization import SynchronizationSection
+from rehearsal.simulator.planning.sections.synchronization_schemes import (
     SCHEME_KEYS,
     SCHEME_SPECS,
     Scheme,

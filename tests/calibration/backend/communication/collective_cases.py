@@ -8,7 +8,7 @@ from rehearsal.calibration.backend.communication.p2p_collectives import (
     P2PCommunicator,
     run_collective_algorithm,
 )
-from rehearsal.simulator.cost_models.collectives import COLLECTIVE_ALGORITHMS, CollectiveOptions
+from rehearsal.simulator.algorithms.collectives import COLLECTIVE_ALGORITHMS, CollectiveOptions
 
 WORLD_SIZE = 8
 BLOCK_NUMEL = 840  # divisible by 1 to 8, so all blocks are equal

@@ -13,7 +13,7 @@ from rehearsal.calibration.backend.training.training_task import build_task
 from rehearsal.calibration.from_run.backend_measurement import measure_backend_run
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.tables.synchronization_schemes import SCHEME_SPECS
+from rehearsal.simulator.planning.sections.synchronization_schemes import SCHEME_SPECS
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.step.job import build_job
 from tests.paths import TESTS_DIR

@@ -16,7 +16,7 @@ from rehearsal.calibration.backend.communication.p2p_collectives import (  # noq
     P2PCommunicator,
     run_collective_algorithm,
 )
-from rehearsal.simulator.cost_models.collectives import COLLECTIVE_ALGORITHMS  # noqa: E402
+from rehearsal.simulator.algorithms.collectives import COLLECTIVE_ALGORITHMS  # noqa: E402
 from tests.calibration.backend.communication.collective_cases import (  # noqa: E402
     WORLD_SIZE,
     all_cases,

@@ -18,7 +18,7 @@ from rehearsal.models.operators import Split
 from rehearsal.models.transformer_layers.hf_tensor_parallel import apply_tp_plan, find_tp_plan
 from rehearsal.simulator.memory.peak import find_peak
 from rehearsal.simulator.planning.model_setup import model_builder
-from rehearsal.simulator.planning.tables.model import ModelSection
+from rehearsal.simulator.planning.sections.model import ModelSection
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.step.job import build_job
 from tests.calibration.backend.library_runs.library_architectures import (

@@ -19,7 +19,7 @@ import pytest
 pytest.importorskip("torch")
 
 from rehearsal import Plan, export_plan
-from rehearsal.calibration.backend.network.capabilities import (
+from rehearsal.calibration.backend.emulated_network.capabilities import (
     UNSHARE_FLAGS,
     probe_support,
     search_path,

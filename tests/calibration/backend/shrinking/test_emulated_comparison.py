@@ -11,9 +11,9 @@ import pytest
 
 import rehearsal
 from rehearsal import Plan, PlanError
+from rehearsal.calibration.backend.emulated_network import capabilities
+from rehearsal.calibration.backend.emulated_network.emulated_cluster import build_emulated_topology
 from rehearsal.calibration.backend.errors import RunError
-from rehearsal.calibration.backend.network import capabilities
-from rehearsal.calibration.backend.network.emulated_cluster import build_emulated_topology
 from rehearsal.calibration.backend.plan_support.plan_as_run import plan_for_backend
 from rehearsal.calibration.backend.plan_support.plan_checks import check_runnable
 from rehearsal.calibration.backend.plan_support.uneven_split import find_uneven_split

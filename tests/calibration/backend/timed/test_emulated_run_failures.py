@@ -17,8 +17,8 @@ import pytest
 
 pytest.importorskip("torch.distributed")
 
+from rehearsal.calibration.backend.emulated_network.traffic_shaping import TrafficShaping
 from rehearsal.calibration.backend.errors import RankError
-from rehearsal.calibration.backend.network.traffic_shaping import TrafficShaping
 from rehearsal.calibration.backend.processes.local_world import LocalWorld
 from rehearsal.calibration.backend.processes.rank_placement import local_slots
 from rehearsal.calibration.backend.timed.runner import run_timed

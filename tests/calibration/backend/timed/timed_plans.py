@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from rehearsal.calibration.backend.network.capabilities import probe_support
+from rehearsal.calibration.backend.emulated_network.capabilities import probe_support
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import build_job

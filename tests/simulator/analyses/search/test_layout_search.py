@@ -14,7 +14,7 @@ from rehearsal.simulator.analyses.search.search_input import SearchInput
 from rehearsal.simulator.api import simulate as predict
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.libraries.application import check_library_support
-from rehearsal.simulator.planning.tables.section_registry import plan_keys
+from rehearsal.simulator.planning.sections.section_registry import plan_keys
 from tests.oracles.search_claims import Report
 from tests.samples.small_plans import make_small_plan
 from tests.simulator.output.label_overlap import find_overlaps

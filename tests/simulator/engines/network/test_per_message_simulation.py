@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rehearsal.simulator.cost_models.collectives.rounds import Round
+from rehearsal.simulator.algorithms.collectives.rounds import Round
 from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.engines.network import FluidNetwork, Traffic
 from rehearsal.topologies.graphs import build_topology

@@ -5,12 +5,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
-from rehearsal.simulator.cost_models.collectives.options import CollectiveOptions
-from rehearsal.simulator.cost_models.collectives.rounds import Round
-from rehearsal.simulator.cost_models.formulas.all_reduces import double_tree_chunks
+from rehearsal.simulator.algorithms.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
+from rehearsal.simulator.algorithms.collectives.options import CollectiveOptions
+from rehearsal.simulator.algorithms.collectives.rounds import Round
 from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.engines.network import FluidNetwork, Traffic, traffic
+from rehearsal.simulator.formulas.all_reduces import double_tree_chunks
 from rehearsal.topologies.graphs import GraphError, build_topology
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork, default_path_policy
 

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from rehearsal.simulator.cost_models.collectives.rounds import Round
+from rehearsal.simulator.algorithms.collectives.rounds import Round
 from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.engines.network import FluidNetwork, Traffic
 from rehearsal.topologies.graphs import build_topology

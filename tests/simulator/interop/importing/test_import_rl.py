@@ -8,7 +8,7 @@ import yaml
 
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.interop.importing.importer import import_plan
-from rehearsal.simulator.planning.tables.rollout import RolloutSection
+from rehearsal.simulator.planning.sections.rollout import RolloutSection
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.rollout.lengths import draw_response_lengths
 

@@ -14,7 +14,7 @@ from benchmarks.libraries.vision_language import compare_step
 from rehearsal.models.built_in.open_weight_models import build_config
 from rehearsal.models.catalogue import create_model
 from rehearsal.simulator.planning.model_setup.model_builder import build_model
-from rehearsal.simulator.planning.tables.model import ModelSection
+from rehearsal.simulator.planning.sections.model import ModelSection
 
 DENSE = ("qwen2-vl-2b", "qwen2.5-vl-7b", "qwen3-vl-8b", "qwen3.5-4b", "gemma3-4b", "internvl3-2b")
 

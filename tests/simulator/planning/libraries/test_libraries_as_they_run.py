@@ -8,8 +8,8 @@ from rehearsal import Plan, export_plan, import_plan, simulate
 from rehearsal.simulator.analyses.search.parallel_layout import get_layout, layout_overrides
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES
 from rehearsal.simulator.prediction.resolve import resolve_plan
-from rehearsal.simulator.pricing.nccl.topology import nccl_generation
 from rehearsal.simulator.profiles.device_file import load_device
+from rehearsal.simulator.timing.nccl.topology import nccl_generation
 from rehearsal.topologies import catalogue
 from tests.simulator.interop.exporting.helpers import job_settings, make_plan
 

@@ -13,7 +13,7 @@ from rehearsal.simulator.planning.libraries.registry import LIBRARIES
 from rehearsal.simulator.prediction.assumptions.listing import iter_library_defaults
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.partitioning import partition_plan
-from rehearsal.simulator.pricing.attention_choice import resolve_attention_kernel
+from rehearsal.simulator.timing.attention_choice import resolve_attention_kernel
 from tests.golden.hints import REGENERATE_HINT
 from tests.golden.library_table import (
     EIGHT_GPU_SECTIONS,

@@ -10,7 +10,7 @@ from rehearsal.simulator.cli.commands import run_command
 from rehearsal.simulator.planning.libraries.application import check_library_support
 from rehearsal.simulator.planning.libraries.layout_support_check import LAYOUT_FEATURES
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES
-from rehearsal.simulator.planning.tables.parallelism import ParallelismSection
+from rehearsal.simulator.planning.sections.parallelism import ParallelismSection
 from tests.simulator.reports import unwrap
 
 INTERLEAVED = {"pipeline": 2, "schedule": "interleaved", "virtual_stages": 2}

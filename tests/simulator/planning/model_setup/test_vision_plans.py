@@ -14,7 +14,7 @@ from rehearsal.simulator.output.reporting.summary import format_summary
 from rehearsal.simulator.planning.model_setup.model_builder import build_model
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.sample_lengths import samples_per_sequence
-from rehearsal.simulator.planning.tables.model import ModelSection
+from rehearsal.simulator.planning.sections.model import ModelSection
 from rehearsal.simulator.prediction.resolve import resolve_plan
 
 TABLES = {

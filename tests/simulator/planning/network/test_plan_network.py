@@ -30,8 +30,8 @@ from rehearsal.simulator.planning.network.topology_defaults import (
 )
 from rehearsal.simulator.planning.plan import Plan, load_background_cluster
 from rehearsal.simulator.planning.rules.node_topology import check_ring_order
-from rehearsal.simulator.planning.tables.cluster import NetworkSection, NodeSection
-from rehearsal.simulator.planning.tables.network_value_types import (
+from rehearsal.simulator.planning.sections.cluster import NetworkSection, NodeSection
+from rehearsal.simulator.planning.sections.network_value_types import (
     Multipath,
     NodeTopology,
     Routing,

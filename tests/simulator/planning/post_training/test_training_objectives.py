@@ -6,9 +6,9 @@ import pytest
 
 from rehearsal import Plan, PlanError, search, simulate
 from rehearsal.simulator.prediction import post_training_passes as passes
-from rehearsal.simulator.prediction.budget.run_cost import count_run_steps
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.results.flops_utilization import hardware_flop, model_flop
+from rehearsal.simulator.prediction.training_run.run_cost import count_run_steps
 from tests.simulator.reports import unwrap
 
 BASE = Plan.from_mapping(

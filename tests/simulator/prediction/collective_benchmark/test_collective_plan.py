@@ -5,8 +5,8 @@ import tomllib
 
 import pytest
 
+from rehearsal.simulator.algorithms.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.cli import main
-from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.output.reporting.collective import format_collective_report
 from rehearsal.simulator.planning.plan import Plan

@@ -10,7 +10,7 @@ from rehearsal.simulator.engines.continuous_batching import (
     BatchingLimits,
     ContinuousBatchingGenerator,
 )
-from rehearsal.simulator.pricing.generation import GeneratorCosts, IterationTime, PerToken
+from rehearsal.simulator.timing.generation import GeneratorCosts, IterationTime, PerToken
 
 FLAT = GeneratorCosts(
     iterations=(IterationTime(1.0, 0.0),) * 8,

@@ -6,7 +6,7 @@ import pytest
 
 from rehearsal.models.attention_layers.kv_cache import count_state_elements, list_cached_tokens
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.tables.rollout import RolloutSection
+from rehearsal.simulator.planning.sections.rollout import RolloutSection
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.rollout.generators import lay_out_generators
 from rehearsal.simulator.prediction.rollout.lengths import (

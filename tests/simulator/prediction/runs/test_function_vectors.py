@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from rehearsal import Plan, PlanError, learn, scale, simulate
-from rehearsal.simulator.planning.tables.value_types import Compression, PayloadDtype
+from rehearsal.simulator.planning.sections.value_types import Compression, PayloadDtype
 from rehearsal.simulator.primitives.compression.codecs import ShardedMessages, build_codec
 from rehearsal.simulator.primitives.compression.encoding import METHODS, Encoding
 from rehearsal.simulator.primitives.scheme_functions.extents import WHOLE

@@ -7,7 +7,7 @@ from rehearsal.calibration.backend.plan_support.plan_key_support import list_bac
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.unused_keys import find_unused_keys
-from rehearsal.simulator.pricing.host_rates import estimate_host_rates
+from rehearsal.simulator.timing.host_rates import estimate_host_rates
 
 WIDTH = 4096
 PARAMETER_BYTES = 4 * 2 * (WIDTH * WIDTH + WIDTH)

@@ -6,7 +6,7 @@ import pytest
 
 from rehearsal import Plan, simulate
 from rehearsal.simulator.output.reporting.communication_table import format_communication_table
-from rehearsal.simulator.planning.tables.synchronization_schemes import Scheme
+from rehearsal.simulator.planning.sections.synchronization_schemes import Scheme
 
 SYNC = "synchronization__"
 SLOW_NETWORK = {"cluster__network__bandwidth": "1 Gbit/s"}
