@@ -17,7 +17,7 @@ PYTEST := $(BIN)/pytest $(BY_FILE)
 QUICK_LIMITS := --fail-slow 20s --fail-slow-setup 20s
 ALWAYS_LIMITS := --fail-slow 4min
 LIBRARY_TESTS := tests/simulator/interop/exporting/against_libraries.py \
-  tests/simulator/interop/exporting/one_rank_against_libraries.py tests/calibration/backend/library_runs/test_library_validation.py \
+  tests/simulator/interop/exporting/one_rank_against_libraries.py tests/calibration/backend/library_validation/test_library_validation.py \
   tests/calibration/one_rank/test_one_rank_job.py tests/simulator/interop/exporting/against_verl.py \
   tests/simulator/memory/against_torch/test_finetuning_memory.py tests/simulator/interop/exporting/one_rank_on_cpu.py
 

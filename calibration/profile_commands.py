@@ -20,7 +20,7 @@ from rehearsal.simulator.process.atomic_write import back_up
 from rehearsal.units import Seconds
 
 if TYPE_CHECKING:
-    from rehearsal.calibration.from_run.result import Calibration
+    from rehearsal.calibration.from_training.result import Calibration
 
 _RUNS_HEADER = "[[calibration."
 
@@ -110,7 +110,7 @@ def calibrate_links(
     _check_output(Path(out), paths, changes)
     base_profile = Path(str(_read_values(changes).get("cluster.profile")))
     if base_profile.is_file() and _RUNS_HEADER in decode_text(base_profile.read_bytes(), "replace"):
-        from rehearsal.calibration.from_run.calibrate_runs import refit_with_links
+        from rehearsal.calibration.from_training.entry_point import refit_with_links
 
         calibration = refit_with_links(base_profile, paths, changes)
         save_with_backup(calibration, Path(out))

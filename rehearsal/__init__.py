@@ -20,11 +20,11 @@ if not Path(__file__).with_name("simulator").is_dir():
 
 if TYPE_CHECKING:
     from rehearsal.calibration.backend.entry_points import run, validate
-    from rehearsal.calibration.backend.library_runs.validation import validate_in_library
+    from rehearsal.calibration.backend.library_validation.validation import validate_in_library
     from rehearsal.calibration.capture.capturing import Capture, capture
-    from rehearsal.calibration.from_run.calibrate_runs import calibrate
-    from rehearsal.calibration.from_run.result import Calibration
-    from rehearsal.calibration.from_run.trace_diagnosis import compare_trace
+    from rehearsal.calibration.from_training.entry_point import calibrate
+    from rehearsal.calibration.from_training.result import Calibration
+    from rehearsal.calibration.from_training.trace_diagnosis import compare_trace
     from rehearsal.calibration.profile_commands import calibrate_links, calibrate_machine
     from rehearsal.calibration.scoring.entry_point import score
     from rehearsal.simulator.analyses.comparing import Comparison, compare
@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from rehearsal.simulator.prediction.any_plan import load_example
 else:
     _MODULE_BY_NAME = {
-        "Calibration": "rehearsal.calibration.from_run.result",
+        "Calibration": "rehearsal.calibration.from_training.result",
         "Capture": "rehearsal.calibration.capture.capturing",
         "Comparison": "rehearsal.simulator.analyses.comparing",
         "Explorer": "rehearsal.simulator.analyses.exploring",
@@ -53,13 +53,13 @@ else:
         "Result": "rehearsal.simulator.api",
         "Scaling": "rehearsal.simulator.analyses.scaling",
         "Search": "rehearsal.simulator.analyses.search",
-        "calibrate": "rehearsal.calibration.from_run.calibrate_runs",
+        "calibrate": "rehearsal.calibration.from_training.entry_point",
         "calibrate_links": "rehearsal.calibration.profile_commands",
         "calibrate_machine": "rehearsal.calibration.profile_commands",
         "capture": "rehearsal.calibration.capture.capturing",
         "catalog": "rehearsal.simulator.output.reporting.catalogue_listing",
         "compare": "rehearsal.simulator.analyses.comparing",
-        "compare_trace": "rehearsal.calibration.from_run.trace_diagnosis",
+        "compare_trace": "rehearsal.calibration.from_training.trace_diagnosis",
         "explore": "rehearsal.simulator.analyses.exploring",
         "export_one_rank": "rehearsal.simulator.interop.exporting.one_rank",
         "export_plan": "rehearsal.simulator.interop.exporting",
@@ -75,7 +75,7 @@ else:
         "search": "rehearsal.simulator.analyses.search",
         "simulate": "rehearsal.simulator.api",
         "validate": "rehearsal.calibration.backend.entry_points",
-        "validate_in_library": "rehearsal.calibration.backend.library_runs.validation",
+        "validate_in_library": "rehearsal.calibration.backend.library_validation.validation",
     }
 
     def __getattr__(name: str) -> object:

@@ -310,7 +310,7 @@ def compare_with_published() -> None:
             for candidate in plans
             if isinstance(candidate, Plan)
             and candidate.world_size >= MIN_LARGE_RUN_GPUS
-            and not (candidate.stage_times or candidate.device_step or candidate.is_run)
+            and not (candidate.stage_times or candidate.device_step or candidate.simulates_workers)
         ]
         if not large_plans:
             continue

@@ -82,7 +82,7 @@ def iter_layout_groups(file: ScoreFile) -> Iterator[list[tuple[float, Plan]]]:
             plan = build_row_plan(file, row)
         except RehearsalError:
             continue
-        if isinstance(plan, Plan) and not plan.is_run:
+        if isinstance(plan, Plan) and not plan.simulates_workers:
             if plan.cluster.nodes == 1 < plan.cluster.gpus_per_node:
                 plan = plan.replace(NODE_OVERRIDES.get(stem, {}))
             non_layout_keys = {k: v for k, v in row.overrides.items() if k not in VARYING_KEYS}

@@ -31,7 +31,7 @@ from benchmarks.timing import (
 from rehearsal import Plan, explore, scale, simulate
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
-from rehearsal.simulator.prediction.runs import scheme_recording
+from rehearsal.simulator.prediction.workers import scheme_recording
 
 Runs = dict[str, Callable[[], BenchmarkSample]]
 

@@ -33,9 +33,9 @@ from rehearsal.simulator.engines.longest_path import compute_longest_path
 from rehearsal.simulator.engines.op_graph import OpGraph, build_op_graph
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.resolve import resolve_plan
-from rehearsal.simulator.prediction.runs.run_prediction import build_run_context
-from rehearsal.simulator.prediction.runs.schemes.asynchronous_sgd import AsynchronousScheme
 from rehearsal.simulator.prediction.step.job import build_job, build_job_graph
+from rehearsal.simulator.prediction.workers.schemes.asynchronous_sgd import AsynchronousScheme
+from rehearsal.simulator.prediction.workers.workers_prediction import build_simulation_context
 from rehearsal.simulator.process.garbage_collection import gc_disabled
 
 NUM_WORKERS = 1_000
@@ -149,7 +149,7 @@ def build_asynchronous_plan(*, is_on_graph: bool) -> Plan:
 def compare_updates(repeats: int, *, is_on_graph: bool) -> None:
     """Print the simulated parameter updates per CPU second, against bare SimPy."""
     plan = resolve_plan(build_asynchronous_plan(is_on_graph=is_on_graph))
-    run_config = build_run_context(plan, engine="event", seed=0)
+    run_config = build_simulation_context(plan, engine="event", seed=0)
 
     def run() -> float:
         return sum(worker.steps for worker in AsynchronousScheme(run_config).simulate().workers)

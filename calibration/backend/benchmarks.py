@@ -8,10 +8,10 @@ from typing import Any, Protocol
 
 from rehearsal.calibration.backend.collective_benchmark.runner import run_collective
 from rehearsal.calibration.backend.errors import UnrunnableError
-from rehearsal.calibration.backend.run_options import RunOptions
+from rehearsal.calibration.backend.execution_options import ExecutionOptions
 from rehearsal.calibration.backend.validating.hardware_match import format_other_hardware
 from rehearsal.calibration.backend.validating.validation import (
-    RunComparison,
+    ExecutionComparison,
     combine_loss_verdicts,
     format_comparison_table,
     validate_training,
@@ -69,7 +69,7 @@ class _SimilaritySearchBenchmark:
         return format_search_report(self.measured)
 
 
-def run_benchmark(plan: PlanFile, options: RunOptions) -> BenchmarkResult:
+def run_benchmark(plan: PlanFile, options: ExecutionOptions) -> BenchmarkResult:
     """Run a `[collective]` or `[similarity_search]` plan.
 
     Raises:
@@ -89,7 +89,7 @@ def run_benchmark(plan: PlanFile, options: RunOptions) -> BenchmarkResult:
 class BenchmarkValidation:
     """The `simulate validate` results of training and benchmark plans, by plan name."""
 
-    results: Sequence[tuple[str, BenchmarkResult | RunComparison]]
+    results: Sequence[tuple[str, BenchmarkResult | ExecutionComparison]]
 
     @property
     def is_comm_as_predicted(self) -> bool:
@@ -117,7 +117,7 @@ class BenchmarkValidation:
             notices += format_other_hardware(name, result.other_hardware)
         reports = "\n\n".join(
             format_comparison_table(result)
-            if isinstance(result, RunComparison)
+            if isinstance(result, ExecutionComparison)
             else f"{name}\n\n{result.format_comparison()}"
             for name, result in self.results
         )
@@ -125,8 +125,8 @@ class BenchmarkValidation:
 
 
 def validate_plan(
-    name: str, plan: PlanFile, options: RunOptions
-) -> BenchmarkResult | RunComparison:
+    name: str, plan: PlanFile, options: ExecutionOptions
+) -> BenchmarkResult | ExecutionComparison:
     """Run a training, collective or similarity search plan next to its prediction."""
     if isinstance(plan, Plan):
         return validate_training(name, plan, options)
@@ -134,7 +134,7 @@ def validate_plan(
 
 
 def validate_benchmarks(
-    plans: Sequence[tuple[str, PlanFile]], options: RunOptions
+    plans: Sequence[tuple[str, PlanFile]], options: ExecutionOptions
 ) -> BenchmarkValidation:
     """Predict and run each plan in order."""
     return BenchmarkValidation([(name, validate_plan(name, plan, options)) for name, plan in plans])

@@ -15,10 +15,14 @@ from typing import TYPE_CHECKING, Any, cast
 from typing_extensions import override
 
 from rehearsal.calibration.backend import runner
+from rehearsal.calibration.backend.execution_options import (
+    ComputeMode,
+    ExecutionOptions,
+    NetworkMode,
+)
 from rehearsal.calibration.backend.private_api import name_untested_releases
 from rehearsal.calibration.backend.processes.gpus import Backend
 from rehearsal.calibration.backend.processes.launch import is_first_process
-from rehearsal.calibration.backend.run_options import ComputeMode, NetworkMode, RunOptions
 from rehearsal.calibration.backend.training.training_task import DeviceName
 from rehearsal.calibration.backend.validating.validation_file import Origin, ValidationFile
 from rehearsal.simulator.analyses.reported import Reported
@@ -147,10 +151,10 @@ def run(  # noqa: PLR0913 - public API
     )  # fmt: skip
     _check_outputs([loaded_plan], options, checkpoint)
     if isinstance(loaded_plan, Plan):
-        from rehearsal.calibration.backend.measuring.run_report import format_run_report
+        from rehearsal.calibration.backend.measuring.execution_report import format_execution_report
 
         measurement = runner.run(loaded_plan, options)
-        return Execution(measurement, format_run_report(measurement))
+        return Execution(measurement, format_execution_report(measurement))
     from rehearsal.calibration.backend.benchmarks import run_benchmark
 
     benchmark = run_benchmark(loaded_plan, options)
@@ -267,7 +271,7 @@ def validate(  # noqa: PLR0913 - public API
 
 def _check_outputs(
     plans: Sequence[PlanFile],
-    options: RunOptions,
+    options: ExecutionOptions,
     *outputs: _Path | None,
     over: SweepValues | None = None,
 ) -> None:
@@ -292,7 +296,7 @@ def _build_origin(overrides: Overrides | None, out: _Path | None) -> Origin:
 def _run_plans(
     named_plans: list[tuple[str, Plan]],
     over: SweepValues | None,
-    options: RunOptions,
+    options: ExecutionOptions,
     origin: Origin,
     keep: Callable[[SweepExecution], None] | None,
 ) -> Any:
@@ -324,13 +328,13 @@ def save_overlay(report: Any, path: Path) -> None:
         write_overlay(report.comparisons[0], path)
 
 
-def _build_options(**values: Any) -> RunOptions:
+def _build_options(**values: Any) -> ExecutionOptions:
     for name in ("data", "checkpoint", "resume"):
         if values.get(name) is not None:
             values[name] = Path(values[name])
     if is_first_process():
         values["log"] = _log_to_stderr
-    return RunOptions(**values)
+    return ExecutionOptions(**values)
 
 
 def _log_to_stderr(line: str) -> None:
@@ -342,7 +346,7 @@ def _log_to_stderr(line: str) -> None:
 def _validate_without_gpus(named_plans: list[tuple[str, Plan]], *, library: bool) -> Any:
     """Run plans on fake tensors, in their own library or in the backend."""
     if library:
-        from rehearsal.calibration.backend.library_runs.validation import validate_plans
+        from rehearsal.calibration.backend.library_validation.validation import validate_plans
 
         with name_untested_releases("transformers"):
             return validate_plans(named_plans)
@@ -354,7 +358,7 @@ def _validate_without_gpus(named_plans: list[tuple[str, Plan]], *, library: bool
 def _run_emulated(
     named_plans: list[tuple[str, Plan]],
     over: SweepValues | None,
-    options: RunOptions,
+    options: ExecutionOptions,
     keep: Callable[[SweepExecution], None] | None,
 ) -> EmulatedExecution:
     from rehearsal.calibration.backend.shrinking.emulated_comparison import compare_emulated
@@ -369,7 +373,7 @@ def _run_emulated(
 
 def _run_shrunk(
     named_plans: list[tuple[str, AnyPlan]],
-    options: RunOptions,
+    options: ExecutionOptions,
     device: DeviceName | None,
     profile: _Path | None,
 ) -> Any:

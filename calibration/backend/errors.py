@@ -10,11 +10,11 @@ from rehearsal.simulator.errors import MissingOptional, RehearsalError
 NO_GPU_KERNELS = "the profiler recorded no GPU kernel; look for CUPTI errors in the job's output"
 
 
-class RunError(RehearsalError):
+class ExecutionError(RehearsalError):
     """The processes of a run could not start, or one of them failed."""
 
 
-class LostRankError(RunError):
+class LostRankError(ExecutionError):
     """A process that a launcher started has exited, so the job cannot run any further task."""
 
 
@@ -24,7 +24,7 @@ class UnrunnableError(RehearsalError):
     exit_code: ClassVar[int] = 2
 
 
-class RankError(RunError):
+class RankError(ExecutionError):
     """A rank failed; the message names the rank and quotes its error.
 
     Fields:

@@ -1,6 +1,6 @@
 """`simulate run`: execute a plan on a real or an emulated network.
 
-`prepare_run` checks a plan and starts no rank, so a sweep can check all of its points first.
+`prepare_execution` checks a plan and starts no rank, so a sweep can check all of its points first.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from rehearsal.calibration.backend.async_training.step_timing import (
 )
 from rehearsal.calibration.backend.async_training.worker_plans import (
     check_workers_match,
-    find_run_split,
+    find_executed_split,
     has_model_parallel_workers,
     list_worker_plans,
     threads_as_processes,
@@ -34,8 +34,8 @@ from rehearsal.calibration.backend.emulated_network.emulated_cluster import (
     with_switch_as_star,
 )
 from rehearsal.calibration.backend.errors import RankError, UnrunnableError, require_torch
-from rehearsal.calibration.backend.measuring.measurement import RunMeasurement, aggregate_reports
-from rehearsal.calibration.backend.measuring.run_cost import (
+from rehearsal.calibration.backend.execution_options import ExecutionOptions
+from rehearsal.calibration.backend.measuring.execution_cost import (
     ProgressLog,
     check_profile_size,
     count_operators,
@@ -43,12 +43,16 @@ from rehearsal.calibration.backend.measuring.run_cost import (
     estimate_observer_time,
     format_duration,
 )
+from rehearsal.calibration.backend.measuring.measurement import (
+    ExecutionMeasurement,
+    aggregate_reports,
+)
 from rehearsal.calibration.backend.plan_support.all_reduce_choice import select_python_sends
 from rehearsal.calibration.backend.plan_support.plan_as_run import (
     adapt_plan,
     compare_jobs,
+    list_backend_changes,
     list_chosen_keys,
-    list_run_changes,
     list_split_changes,
     plan_for_backend,
     replays_messages,
@@ -66,8 +70,7 @@ from rehearsal.calibration.backend.processes.gpus import Backend
 from rehearsal.calibration.backend.processes.launch import detect_launch
 from rehearsal.calibration.backend.processes.plan_ranks import PlanRanks
 from rehearsal.calibration.backend.processes.rank_loop import RankFn, call_on_rank
-from rehearsal.calibration.backend.rl.run import aggregate_rollout_reports, build_rollout_task
-from rehearsal.calibration.backend.run_options import RunOptions
+from rehearsal.calibration.backend.rl.runner import aggregate_rollout_reports, build_rollout_task
 from rehearsal.calibration.backend.timed.rank_programs import build_rank_programs
 from rehearsal.calibration.backend.training.datasets import load_dataset
 from rehearsal.calibration.backend.training.training_task import (
@@ -91,9 +94,9 @@ from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.results.prediction import get_resolved_plan
-from rehearsal.simulator.prediction.runs.push_chunks import list_push_buckets
-from rehearsal.simulator.prediction.runs.scheme_recording import record_scheme
 from rehearsal.simulator.prediction.step.job import build_job
+from rehearsal.simulator.prediction.workers.push_chunks import list_push_buckets
+from rehearsal.simulator.prediction.workers.scheme_recording import record_scheme
 from rehearsal.units import Seconds
 
 OnProgress = Callable[[str], None]
@@ -112,11 +115,11 @@ class _Program(NamedTuple):
     ranks: PlanRanks | None
     num_steps: int
     observer_time: Seconds
-    execute: Callable[[OnProgress], RunMeasurement]
+    execute: Callable[[OnProgress], ExecutionMeasurement]
 
 
 @dataclass(frozen=True, slots=True)
-class PreparedRun:
+class PreparedExecution:
     """A run that has passed every check.
 
     Fields:
@@ -127,7 +130,7 @@ class PreparedRun:
 
     written: Plan
     plan: ResolvedPlan
-    options: RunOptions
+    options: ExecutionOptions
     predicted: Result | None
     _program: _Program
 
@@ -150,23 +153,23 @@ class PreparedRun:
         if warning := ranks.check_cores():
             yield f"warning: {warning}"
 
-    def execute(self, progress: ProgressLog | None = None) -> RunMeasurement:
+    def execute(self, progress: ProgressLog | None = None) -> ExecutionMeasurement:
         """Start the ranks, and return their measurements."""
         measured = self._program.execute(progress or ProgressLog(self.options.log))
         ranks = self._program.ranks
-        changes = list_run_changes(self.written, self.options)
+        changes = list_backend_changes(self.written, self.options)
         changes += list_split_changes(self.written, self.plan)
         measured = replace(
             measured,
             changes=changes + measured.changes,
             chosen_keys=list_chosen_keys(self.plan),
-            work_split=find_run_split(self.plan),
+            work_split=find_executed_split(self.plan),
             has_replayed_kernels=self.options.compute == "timed",
             num_nodes=ranks.num_nodes if ranks else None,
         )
         return replace(measured, losses=()) if measured.is_mock else measured
 
-    def predict_as_run(self, measured: RunMeasurement) -> Result | None:
+    def predict_as_run(self, measured: ExecutionMeasurement) -> Result | None:
         """Return the prediction with what only the ranks could tell, and with their split."""
         kernel = measured.environment.get("attention")
         if self.predicted is None or not kernel:
@@ -181,14 +184,16 @@ class PreparedRun:
         resolved = with_split_of(resolve_plan(with_absolute_paths(plan)), self.plan)
         return wrap_prediction(predict(resolved, seed=self.options.seed))
 
-    def add_job_gap(self, measured: RunMeasurement, predicted: Result | None) -> RunMeasurement:
+    def add_job_gap(
+        self, measured: ExecutionMeasurement, predicted: Result | None
+    ) -> ExecutionMeasurement:
         """Add the figures of the plan as written and as run, if any key was changed."""
         if predicted is None or not measured.changes:
             return measured
         return replace(measured, gap=compare_jobs(self.written, predicted, self.options.seed))
 
 
-def run(plan: Plan, options: RunOptions = RunOptions()) -> RunMeasurement:  # noqa: B008 - frozen
+def run(plan: Plan, options: ExecutionOptions = ExecutionOptions()) -> ExecutionMeasurement:  # noqa: B008 - frozen
     """Execute a plan on torch.distributed processes and return its measurements.
 
     Under a launcher, every rank calls this function and gets the result, but only rank 0 gets the
@@ -201,7 +206,7 @@ def run(plan: Plan, options: RunOptions = RunOptions()) -> RunMeasurement:  # no
         PlanError: The plan uses a feature that real runs lack.
         RankError: A rank failed.
     """
-    prepared = prepare_run(plan, options)
+    prepared = prepare_execution(plan, options)
     if duration := prepared.expected_duration:
         options.log(f"expected duration: {format_duration(duration)}")
     for warning in prepared.iter_warnings():
@@ -210,7 +215,7 @@ def run(plan: Plan, options: RunOptions = RunOptions()) -> RunMeasurement:  # no
     return prepared.add_job_gap(measured, prepared.predict_as_run(measured))
 
 
-def predict_for_backend(plan: Plan, options: RunOptions) -> Result:
+def predict_for_backend(plan: Plan, options: ExecutionOptions) -> Result:
     """Predict the job that the backend will run for a plan."""
     is_folded = not replays_messages(plan, options.compute)
     as_run = plan_for_backend(plan, options)
@@ -220,7 +225,9 @@ def predict_for_backend(plan: Plan, options: RunOptions) -> Result:
     return wrap_prediction(predict(resolved, is_folded=is_folded, seed=options.seed))
 
 
-def prepare_run(plan: Plan, options: RunOptions, predicted: Result | None = None) -> PreparedRun:
+def prepare_execution(
+    plan: Plan, options: ExecutionOptions, predicted: Result | None = None
+) -> PreparedExecution:
     """Check that a plan can run here; raise the errors of `run` but `RankError` if it cannot.
 
     Args:
@@ -242,16 +249,16 @@ def prepare_run(plan: Plan, options: RunOptions, predicted: Result | None = None
     try:
         program = _prepare_program(resolved, options)
     except Infeasible as error:
-        is_changed = bool(list_run_changes(plan, options))
+        is_changed = bool(list_backend_changes(plan, options))
         gap = compare_jobs(plan, predicted, options.seed) if predicted and is_changed else None
         if gap is None:
             raise
         reason = "Real runs use PyTorch's eager kernels and their own sharding"
         raise Infeasible(f"{error}\n{reason}: {gap.describe()}.") from None
-    return PreparedRun(plan, resolved, options, predicted, program)
+    return PreparedExecution(plan, resolved, options, predicted, program)
 
 
-def _check_plan(plan: ResolvedPlan, options: RunOptions) -> None:
+def _check_plan(plan: ResolvedPlan, options: ExecutionOptions) -> None:
     """Raise an error if a plan and the options cannot be combined, on any machine."""
     _check_checkpoint_options(plan, options)
     if options.module and (options.data or options.compute == "timed"):
@@ -284,7 +291,7 @@ def _check_plan(plan: ResolvedPlan, options: RunOptions) -> None:
         raise PlanError(issues)
 
 
-def _prepare_program(plan: ResolvedPlan, options: RunOptions) -> _Program:
+def _prepare_program(plan: ResolvedPlan, options: ExecutionOptions) -> _Program:
     is_replay = replays_messages(plan.source, options.compute)
     if is_replay or (options.compute == "timed" and options.network == "emulated"):
         plan = with_switch_as_star(plan)  # so that collectives run as predicted
@@ -299,7 +306,7 @@ def _prepare_program(plan: ResolvedPlan, options: RunOptions) -> _Program:
     return program
 
 
-def _prepare_rollout(plan: ResolvedPlan, options: RunOptions) -> _Program:
+def _prepare_rollout(plan: ResolvedPlan, options: ExecutionOptions) -> _Program:
     """Prepare to generate and train in the plan's RL scheme."""
     ranks = PlanRanks(plan, options)
     record = simulate(plan.source, seed=options.seed).rollout
@@ -316,7 +323,7 @@ def _prepare_rollout(plan: ResolvedPlan, options: RunOptions) -> _Program:
     check_device_support(task.update, plan, options.backend)
     backend = ranks.select_backend(record.update.job)
 
-    def execute(on_progress: OnProgress) -> RunMeasurement:
+    def execute(on_progress: OnProgress) -> ExecutionMeasurement:
         rank_fn = partial(call_on_rank, "rl.rank_main", "train_rl", task)
         reports = ranks.run(rank_fn, backend, on_progress)
         return ranks.combine(reports, partial(aggregate_rollout_reports, task, backend=backend))
@@ -324,7 +331,7 @@ def _prepare_rollout(plan: ResolvedPlan, options: RunOptions) -> _Program:
     return _Program(ranks, task.update.warm_up + task.update.steps + 1, 0.0, execute)
 
 
-def _prepare_training(plan: ResolvedPlan, options: RunOptions) -> _Program:
+def _prepare_training(plan: ResolvedPlan, options: ExecutionOptions) -> _Program:
     """Prepare to train the model."""
     is_async = plan.synchronization.spec.has_independent_workers
     is_timed = options.compute == "timed"
@@ -383,7 +390,7 @@ def _prepare_training(plan: ResolvedPlan, options: RunOptions) -> _Program:
     backend = ranks.select_backend(job)
     train_fn = _select_train_fn(task, plan, options)
 
-    def execute(on_progress: OnProgress) -> RunMeasurement:
+    def execute(on_progress: OnProgress) -> ExecutionMeasurement:
         measured = _train(ranks, plan, train_fn, backend, on_progress)
         return replace(
             measured,
@@ -402,7 +409,7 @@ def _prepare_training(plan: ResolvedPlan, options: RunOptions) -> _Program:
 
 def _train(
     ranks: PlanRanks, plan: ResolvedPlan, train_fn: RankFn, backend: str, on_progress: OnProgress
-) -> RunMeasurement:
+) -> ExecutionMeasurement:
     """Run the ranks and combine their reports. A failure of the profiled step loses nothing."""
     published: list[tuple[int, RankReport]] = []
     reports: list[Any] | None
@@ -424,7 +431,7 @@ def _train(
     return measured or shared
 
 
-def _prepare_replay(plan: ResolvedPlan, options: RunOptions) -> _Program:
+def _prepare_replay(plan: ResolvedPlan, options: ExecutionOptions) -> _Program:
     """Prepare to send a plan's messages, and to sleep in place of its kernels."""
     slowdowns = sample_slowdowns(plan, options.seed, options.steps)
     job = build_job(plan, is_folded=False)
@@ -436,20 +443,20 @@ def _prepare_replay(plan: ResolvedPlan, options: RunOptions) -> _Program:
         ranks = PlanRanks(plan, options, range(num_processes))
         replay = partial(timed_runner.run_timed_on_ranks, job, ranks)
 
-    def execute(on_progress: OnProgress) -> RunMeasurement:
-        timed_run = replay(
+    def execute(on_progress: OnProgress) -> ExecutionMeasurement:
+        timed_execution = replay(
             repeats=options.steps,
             slowdowns=slowdowns,
             timeout=options.choose_timeout(),
             on_progress=on_progress,
         )
-        return RunMeasurement(
-            step_times=timed_run.step_times,
+        return ExecutionMeasurement(
+            step_times=timed_execution.step_times,
             warm_up=1,
             world_size=plan.world_size,
             samples=plan.batch.global_,
             tokens=num_sequences(plan) * job.model.tokens_per_sample,
-            comm_table=timed_run.comm_table,
+            comm_table=timed_execution.comm_table,
         )
 
     return _Program(ranks, 1 + options.steps, 0.0, execute)
@@ -495,7 +502,7 @@ def find_p2p_feature(task: TrainingTask, global_plan: ResolvedPlan) -> str:
     return next((name for name, is_used in features.items() if is_used), "")
 
 
-def _select_train_fn(task: TrainingTask, plan: ResolvedPlan, options: RunOptions) -> RankFn:
+def _select_train_fn(task: TrainingTask, plan: ResolvedPlan, options: ExecutionOptions) -> RankFn:
     """Return the function that each rank runs."""
     if options.module:
         module_target = resolve_module_target(options.module)
@@ -506,8 +513,8 @@ def _select_train_fn(task: TrainingTask, plan: ResolvedPlan, options: RunOptions
 
 
 def _note_python_sends(
-    result: RunMeasurement, plan: ResolvedPlan, reports: Sequence[Any]
-) -> RunMeasurement:
+    result: ExecutionMeasurement, plan: ResolvedPlan, reports: Sequence[Any]
+) -> ExecutionMeasurement:
     """Record in the result which algorithms replaced NCCL's all-reduce, if any did."""
     names = sorted({name for report in reports if report for name in report.python_sends})
     if not names:
@@ -517,7 +524,7 @@ def _note_python_sends(
     return replace(result, changes=(KeyChange(ALGORITHM_KEY, algorithm, algorithm, reason),))
 
 
-def _check_checkpoint_options(plan: ResolvedPlan, options: RunOptions) -> None:
+def _check_checkpoint_options(plan: ResolvedPlan, options: ExecutionOptions) -> None:
     """Raise `UnrunnableError` if `--checkpoint` or `--resume` cannot be used."""
     paths_by_flag = {"--checkpoint": options.checkpoint, "--resume": options.resume}
     for flag in (flag for flag, path in paths_by_flag.items() if path is not None):

@@ -16,7 +16,7 @@ from multiprocessing.synchronize import Semaphore
 from pathlib import Path
 from typing import Any
 
-from rehearsal.calibration.backend.errors import RunError, UnrunnableError
+from rehearsal.calibration.backend.errors import ExecutionError, UnrunnableError
 from rehearsal.calibration.backend.processes.cpu_load import check_cpu_load
 from rehearsal.calibration.backend.processes.launch import detect_launch
 from rehearsal.calibration.devices import get_device
@@ -87,7 +87,7 @@ def calibrate(  # noqa: PLR0913 - one per command-line option
         OSError: The file cannot be written.
         DeviceUnavailable: There is no GPU.
         UnrunnableError: Nothing fit in the budget.
-        RunError: The link benchmark failed. The kernels are written first.
+        ExecutionError: The link benchmark failed. The kernels are written first.
     """
     links = LinkCalibration(device, changes, log)
     reduce_timing_noise()
@@ -126,7 +126,7 @@ def calibrate(  # noqa: PLR0913 - one per command-line option
     _wait_for_rank_zero(links)
     if failure and links.is_rank_zero:
         content = "incomplete links" if links.sections else "kernels but no links"
-        raise RunError(f"{out} has {content}: {failure}")
+        raise ExecutionError(f"{out} has {content}: {failure}")
     return out
 
 
@@ -137,7 +137,7 @@ def _wait_for_rank_zero(links: LinkCalibration) -> None:
     if not links.is_rank_zero:
         links.world.all_gather(None, _KERNEL_SWEEP_TIMEOUT)
         return
-    with suppress(RunError):  # a rank may have died, but the profile is written
+    with suppress(ExecutionError):  # a rank may have died, but the profile is written
         links.world.all_gather(None, TIMEOUT)
 
 

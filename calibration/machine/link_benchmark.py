@@ -18,7 +18,7 @@ import numpy as np
 import torch
 import torch.distributed as dist
 
-from rehearsal.calibration.backend.errors import RunError, UnrunnableError
+from rehearsal.calibration.backend.errors import ExecutionError, UnrunnableError
 from rehearsal.calibration.backend.processes.gpus import assign_gpus, select_gpu_backend
 from rehearsal.calibration.backend.processes.local_world import LocalWorld, WorldTimeouts
 from rehearsal.calibration.backend.processes.rank_loop import RankContext, new_group
@@ -80,7 +80,7 @@ class LinkBenchmarkResults(NamedTuple):
 
     timings: Sequence[CollectiveTiming] = ()
     memory_overhead: Bytes = 0.0
-    failure: RunError | KeyboardInterrupt | None = None
+    failure: ExecutionError | KeyboardInterrupt | None = None
 
 
 class LinkBenchmarkOptions(NamedTuple):
@@ -166,7 +166,7 @@ def benchmark_links(
             timeouts = WorldTimeouts(collective=TIMEOUT)
             with LocalWorld(local_slots(len(ranks)), timeouts=timeouts) as local_world:
                 overheads = local_world.run(task, backend=backend, on_publish=collector.add)
-    except (RunError, KeyboardInterrupt) as error:
+    except (ExecutionError, KeyboardInterrupt) as error:
         return LinkBenchmarkResults(collector.timings, failure=error)
     # The first GPU also holds the context of the process that started the ranks.
     return LinkBenchmarkResults(collector.timings, overheads[-1] if overheads else 0.0)

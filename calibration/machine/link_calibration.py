@@ -63,7 +63,7 @@ def calibrate_only_links(  # noqa: PLR0913 - one per command-line option
 
     Raises:
         UnrunnableError: There is only one rank.
-        KeyboardInterrupt, RunError: Re-raised after the links that were measured are written.
+        KeyboardInterrupt, ExecutionError: Re-raised after the links that were measured are written.
     """
     links = LinkCalibration(device, changes, log)
     if not links.groups:

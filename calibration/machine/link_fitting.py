@@ -20,7 +20,7 @@ from rehearsal.calibration.nccl_tests.links import (
     fit_all_links,
     format_link_tables,
 )
-from rehearsal.calibration.nccl_tests.log_parser import NcclTestRun
+from rehearsal.calibration.nccl_tests.log_parser import NcclBenchmark
 from rehearsal.calibration.nccl_tests.measured_network import with_enough_nics
 from rehearsal.calibration.nccl_tests.protocol_fitting import (
     base_profile_name,
@@ -68,7 +68,7 @@ def assumed_cluster(
     device = match_catalogue_device(gpu_name or "") or _PLACEHOLDER_DEVICE
     link_overrides = () if gpu_name else _CPU_LINK_OVERRIDES[: None if num_nodes > 1 else 1]
     all_overrides = (f"cluster.device={device}", *link_overrides, *overrides)
-    empty_run = NcclTestRun((), num_ranks, num_nodes, "")
+    empty_run = NcclBenchmark((), num_ranks, num_nodes, "")
     cluster = infer_cluster(empty_run, all_overrides, "the command line")
     cluster.pop("profile", None)  # a benchmark starts a new one
     cluster |= {"nodes": num_nodes, "gpus_per_node": num_ranks // num_nodes}

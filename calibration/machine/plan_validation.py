@@ -13,7 +13,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from rehearsal.calibration.backend.run_options import RunOptions
+from rehearsal.calibration.backend.execution_options import ExecutionOptions
 from rehearsal.calibration.backend.training.training_task import DeviceName
 from rehearsal.calibration.backend.validating.validation import validate_training
 from rehearsal.calibration.devices import get_device
@@ -136,7 +136,9 @@ def validate_plan(
         plan = Plan.from_mapping(_get_plan_sections(plan) | {"cluster": cluster})
     # NCCL cannot run several ranks on one GPU.
     is_shared = shares_gpus(plan, device)
-    options = RunOptions(device=device, backend="gloo" if is_shared else None, log=log_to_stderr)
+    options = ExecutionOptions(
+        device=device, backend="gloo" if is_shared else None, log=log_to_stderr
+    )
     comparison = validate_training(name, plan, options)
     measured = comparison.measured
     step_comparison = comparison.metrics[0]

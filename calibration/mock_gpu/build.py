@@ -14,7 +14,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from rehearsal.calibration.backend.errors import (
-    RunError,
+    ExecutionError,
     UnrunnableError,
     has_torch,
     require_torch,
@@ -40,7 +40,7 @@ def build_library() -> Path:
     Raises:
         MissingOptional: torch is not installed.
         UnrunnableError: A compiler, a CUDA 13 build of torch or NVIDIA's headers are missing.
-        RunError: The compiler failed.
+        ExecutionError: The compiler failed.
     """
     require_torch()
     if missing := find_missing_prerequisite():
@@ -117,5 +117,7 @@ def _format_no_ops(packages: Path) -> str:
 def _run_tool(command: Sequence[str | os.PathLike[str]]) -> str:
     process = subprocess.run(command, capture_output=True, text=True, check=False)  # noqa: S603 - fixed commands
     if process.returncode:
-        raise RunError(f"cannot build the mock GPU: {command[0]} failed:\n{process.stderr.strip()}")
+        raise ExecutionError(
+            f"cannot build the mock GPU: {command[0]} failed:\n{process.stderr.strip()}"
+        )
     return process.stdout

@@ -6,7 +6,7 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from rehearsal.calibration.nccl_tests.log_parser import DEFAULT_GPUS_PER_NODE, NcclTestRun
+from rehearsal.calibration.nccl_tests.log_parser import DEFAULT_GPUS_PER_NODE, NcclBenchmark
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.sections.profile_networks import (
     find_stated_network,
@@ -27,7 +27,9 @@ _DEVICE_HINT = (
 _RANKS_HINT = "add --set cluster.nodes=N --set cluster.gpus_per_node=N"
 
 
-def infer_cluster(run: NcclTestRun, overrides: Sequence[str], source: str) -> dict[str, Any]:
+def infer_cluster(
+    benchmark: NcclBenchmark, overrides: Sequence[str], source: str
+) -> dict[str, Any]:
     """Build a plan's `[cluster]` section from an nccl-tests log and command-line overrides.
 
     Raises:
@@ -35,20 +37,20 @@ def infer_cluster(run: NcclTestRun, overrides: Sequence[str], source: str) -> di
     """
     cluster_config = _parse_cluster_overrides(overrides)
     if "device" not in cluster_config:
-        cluster_config["device"] = match_catalogue_device(run.gpu_name)
+        cluster_config["device"] = match_catalogue_device(benchmark.gpu_name)
         if not cluster_config["device"]:
-            message = f"the log's GPU, {run.gpu_name!r}, is not in the device catalogue"
+            message = f"the log's GPU, {benchmark.gpu_name!r}, is not in the device catalogue"
             hint = _DEVICE_HINT
-            if not run.gpu_name:
+            if not benchmark.gpu_name:
                 message = "the log has no header with the GPU name and the number of ranks"
                 hint = f"{_RANKS_HINT} --set cluster.device=NAME"
-            raise PlanError([PlanIssue("cluster.device", message, hint, run.line)], source)
-    if not run.num_ranks and not {"nodes", "gpus_per_node"} <= cluster_config.keys():
+            raise PlanError([PlanIssue("cluster.device", message, hint, benchmark.line)], source)
+    if not benchmark.num_ranks and not {"nodes", "gpus_per_node"} <= cluster_config.keys():
         message = "the log does not state the number of ranks"
-        raise PlanError([PlanIssue("cluster.nodes", message, _RANKS_HINT, run.line)], source)
+        raise PlanError([PlanIssue("cluster.nodes", message, _RANKS_HINT, benchmark.line)], source)
     gpus_per_node = cluster_config.get("gpus_per_node")
-    num_gpus = run.num_ranks * run.groups_per_node
-    default_nodes = run.num_nodes or _num_groups(num_gpus, DEFAULT_GPUS_PER_NODE)
+    num_gpus = benchmark.num_ranks * benchmark.groups_per_node
+    default_nodes = benchmark.num_nodes or _num_groups(num_gpus, DEFAULT_GPUS_PER_NODE)
     num_nodes = cluster_config.setdefault(
         "nodes", _num_groups(num_gpus, gpus_per_node) if gpus_per_node else default_nodes
     )

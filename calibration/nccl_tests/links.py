@@ -24,7 +24,7 @@ import numpy as np
 from rehearsal.calibration.nccl_tests.cluster_inference import describe_cluster, infer_cluster
 from rehearsal.calibration.nccl_tests.collective_sample import CollectiveSample
 from rehearsal.calibration.nccl_tests.log_parser import (
-    NcclTestRun,
+    NcclBenchmark,
     find_long_result,
     parse_nccl_log,
 )
@@ -175,15 +175,17 @@ def _read_samples(
     paths: Sequence[Path], overrides: Sequence[str], report: LogFn
 ) -> list[CollectiveSample]:
     """Return the usable results of all runs, and report the runs that are skipped."""
-    runs = [(path, run) for path in paths for run in _read_runs(path)]
+    benchmarks = [(path, benchmark) for path in paths for benchmark in _read_runs(path)]
     samples = []
-    for path, run in runs:
-        if not run.problem:
-            samples += _check_samples(run, path, overrides, report)
-        elif all(other.problem for _, other in runs):
-            raise PlanError([PlanIssue("file", f"the run {run.problem}", "", run.line)], str(path))
+    for path, benchmark in benchmarks:
+        if not benchmark.problem:
+            samples += _check_samples(benchmark, path, overrides, report)
+        elif all(other.problem for _, other in benchmarks):
+            raise PlanError(
+                [PlanIssue("file", f"the run {benchmark.problem}", "", benchmark.line)], str(path)
+            )
         else:
-            report(f"{path.name}:{run.line}: skipped a run that {run.problem}")
+            report(f"{path.name}:{benchmark.line}: skipped a run that {benchmark.problem}")
     samples = with_enough_nics(samples, overrides)
     for name, link_samples in _group_by_link(samples).items():
         small = [sample for sample in link_samples if not is_bandwidth_bound(sample)]
@@ -205,25 +207,27 @@ def _merge_repeats(samples: Sequence[CollectiveSample]) -> list[CollectiveSample
     return [same[0]._replace(time=median(s.time for s in same)) for same in repeats.values()]
 
 
-def _read_runs(path: Path) -> list[NcclTestRun]:
+def _read_runs(path: Path) -> list[NcclBenchmark]:
     text = read_text(path, errors="replace")
     if number := find_long_result(text):
         issue = PlanIssue("file", number.problem, "", number.line, number.column)
         raise PlanError([issue], str(path))
-    if runs := list(parse_nccl_log(text)):
-        return runs
+    if benchmarks := list(parse_nccl_log(text)):
+        return benchmarks
     raise file_error(path, "has no nccl-tests result rows (size, count, type, time and bandwidths)")
 
 
 def _check_samples(
-    run: NcclTestRun, path: Path, overrides: Sequence[str], report: LogFn
+    benchmark: NcclBenchmark, path: Path, overrides: Sequence[str], report: LogFn
 ) -> list[CollectiveSample]:
     """Return a run's samples, and check that the assumed links can be that fast."""
-    cluster = infer_cluster(run, overrides, str(path))
-    samples = _build_samples(run, path, cluster)
-    description = f"{path.name}:{run.line}: {run.pattern} on {describe_cluster(cluster)}"
-    if run.groups_per_node > 1:
-        description += f", as {run.groups_per_node} groups that ran at once"
+    cluster = infer_cluster(benchmark, overrides, str(path))
+    samples = _build_samples(benchmark, path, cluster)
+    description = (
+        f"{path.name}:{benchmark.line}: {benchmark.pattern} on {describe_cluster(cluster)}"
+    )
+    if benchmark.groups_per_node > 1:
+        description += f", as {benchmark.groups_per_node} groups that ran at once"
     report(description)
     largest = max(samples, key=lambda sample: sample.plan.collective.size)
     (largest,) = with_enough_nics([largest], overrides)
@@ -235,7 +239,7 @@ def _check_samples(
         return samples
     if link.name == HOST_MEMORY_LINK_NAME and "peer_to_peer" not in cluster:
         report("the log is too fast for host memory, so the profile has peer-to-peer access")
-        return _build_samples(run, path, cluster | {"peer_to_peer": True})
+        return _build_samples(benchmark, path, cluster | {"peer_to_peer": True})
     keys = "cluster.fabric"
     if "network" in cluster:
         keys = "cluster.network.link or cluster.network.nics_per_node"
@@ -247,20 +251,20 @@ def _check_samples(
 
 
 def _build_samples(
-    run: NcclTestRun, path: Path, cluster: Mapping[str, Any]
+    benchmark: NcclBenchmark, path: Path, cluster: Mapping[str, Any]
 ) -> list[CollectiveSample]:
-    ranks_key = {"ranks": run.num_ranks} if run.num_ranks else {}
+    ranks_key = {"ranks": benchmark.num_ranks} if benchmark.num_ranks else {}
     samples = []
-    num_groups = run.groups_per_node
-    for row in sorted(run.rows, key=lambda row: row.size):
-        collective = {"pattern": run.pattern, "size": f"{row.size:.0f} B", **ranks_key}
+    num_groups = benchmark.groups_per_node
+    for row in sorted(benchmark.rows, key=lambda row: row.size):
+        collective = {"pattern": benchmark.pattern, "size": f"{row.size:.0f} B", **ranks_key}
         plan = CollectivePlan.from_mapping({"collective": collective, "cluster": cluster})
         whole_cluster = None
         if num_groups > 1:
             whole_cluster = plan.cluster
-            if (hardware := plan.build_cluster()).num_nodes < run.num_nodes:
+            if (hardware := plan.build_cluster()).num_nodes < benchmark.num_nodes:
                 message = "the run's groups share an NVLink domain (allowed: one group on it)"
-                raise PlanError([PlanIssue("file", message, "", run.line)], str(path))
+                raise PlanError([PlanIssue("file", message, "", benchmark.line)], str(path))
             # One group gets its share of each node. Groups on one NIC act as one larger message.
             num_nics = int(hardware.nics_per_node)
             num_rails = math.gcd(num_groups, num_nics)

@@ -82,7 +82,7 @@ class NcclTestRow:
 
 
 @dataclass(frozen=True, slots=True)
-class NcclTestRun:
+class NcclBenchmark:
     """The timings and the cluster of one run of one test. Unknown values are 0 or empty.
 
     Fields:
@@ -119,7 +119,7 @@ def find_long_result(text: str) -> LongNumber | None:
     return None
 
 
-def parse_nccl_log(text: str) -> Iterator[NcclTestRun]:
+def parse_nccl_log(text: str) -> Iterator[NcclBenchmark]:
     """Yield each run of a log that has results. One without a rank list keeps the previous one."""
     test_name = ""
     first_line = 0
@@ -150,7 +150,7 @@ def parse_nccl_log(text: str) -> Iterator[NcclTestRun]:
 
 def _build_run(
     test_name: str, ranks: Mapping[int, re.Match[str]], rows: Sequence[NcclTestRow]
-) -> NcclTestRun:
+) -> NcclBenchmark:
     """Determine a run's collective and cluster, and check that its results agree with them."""
     test_name = test_name or _infer_test_name(max(rows, key=lambda row: row.size))
     pattern = _COLLECTIVE_BY_TEST_NAME.get(test_name, "all-reduce")
@@ -184,7 +184,7 @@ def _build_run(
     elif num_ranks == 1:
         problem = "is from a single rank; run the test on two GPUs or more"
     gpu_name = statistics.mode([rank["gpu"] for rank in ranks.values()] or [""])
-    return NcclTestRun(
+    return NcclBenchmark(
         tuple(rows), num_ranks, num_nodes, gpu_name, pattern, groups_per_node, problem=problem
     )
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import click
 
-from rehearsal.calibration.backend.errors import RunError, UnrunnableError, require_torch
+from rehearsal.calibration.backend.errors import ExecutionError, UnrunnableError, require_torch
 from rehearsal.calibration.backend.private_api import name_untested_releases
 from rehearsal.calibration.command_runner import run_program
 from rehearsal.calibration.mock_gpu import MOCK_NOTE, is_mock_device
@@ -75,7 +75,7 @@ def command(
             click.echo(f"{out} holds what was measured so far.", err=True)
         raise
     if defect := runner.result.find_defect():
-        raise RunError(defect)
+        raise ExecutionError(defect)
     for failure in runner.result.describe_failures():
         click.echo(f"warning: {failure}", err=True)
     if is_mock_device(runner.result.environment.get("device", "")):

@@ -8,7 +8,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
-from rehearsal.calibration.backend.errors import RunError
+from rehearsal.calibration.backend.errors import ExecutionError
 from rehearsal.calibration.mock_gpu.environment import build_job_environment
 from rehearsal.calibration.one_rank.launching import describe_exit, start_program
 from rehearsal.calibration.one_rank.turns import Reply
@@ -66,7 +66,7 @@ class MemoryCheck(NamedTuple):
     environment: Mapping[str, str]
 
 
-class _OutOfMemoryError(RunError):
+class _OutOfMemoryError(ExecutionError):
     """The job raised OOM in a step."""
 
     def __init__(self, step: int) -> None:
@@ -78,7 +78,7 @@ def check_memory(job: OneRankJob, gpu: Device, context_bytes: Bytes) -> MemoryCh
     """Run a job on a mock of `gpu`. If that is OOM, run it again to find how much it needs.
 
     Raises:
-        RunError: The library failed.
+        ExecutionError: The library failed.
     """
     try:
         return _run_steps(job, build_job_environment(gpu, context_bytes))
@@ -108,7 +108,7 @@ def _run_steps(job: OneRankJob, environment: Mapping[str, str]) -> MemoryCheck:
                 if reply.error.startswith(_OOM_ERROR):
                     raise _OutOfMemoryError(step)
                 if reply.error:
-                    raise RunError(reply.error)
+                    raise ExecutionError(reply.error)
                 findings.append(reply.findings)
     machine, second, third = findings
     peak_bytes = max(second.allocated_bytes, third.allocated_bytes)

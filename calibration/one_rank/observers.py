@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from typing_extensions import override
 
-from rehearsal.calibration.backend.errors import NO_GPU_KERNELS, RunError
+from rehearsal.calibration.backend.errors import NO_GPU_KERNELS, ExecutionError
 from rehearsal.calibration.backend.measuring.dispatch_recorder import Recorder
 from rehearsal.calibration.backend.private_api.torch_api import (
     FakeTensor,
@@ -140,7 +140,7 @@ def _track_tensors() -> Observer:
     """Return the peak bytes of a CPU's live tensors in the passes and the optimizer."""
     # Under a dispatch mode, compiled code either fails or falls back to eager kernels.
     if dynamo_counters["stats"]["unique_graphs"]:
-        raise RunError("the tensors of compiled code can be measured only on a GPU")
+        raise ExecutionError("the tensors of compiled code can be measured only on a GPU")
     tracker = _TensorTracker({})
     gc.collect()
     tracker.track_tensors(list(_iter_live_tensors()))
@@ -185,9 +185,9 @@ def _profile_kernels(device_name: str) -> Observer:
         profiler.export_chrome_trace(str(path))
         trace = read_trace(path)
     if device.is_asynchronous and not trace.device.is_gpu:  # its classes are host operators
-        raise RunError(NO_GPU_KERNELS)
+        raise ExecutionError(NO_GPU_KERNELS)
     if not trace.kernel_classes_s:
-        raise RunError("; ".join(trace.notes) or "the trace has no kernels")
+        raise ExecutionError("; ".join(trace.notes) or "the trace has no kernels")
     times = coarsen_classes(trace.kernel_classes_s)
     # A prediction counts copies within a GPU as element-wise kernels.
     times["elementwise"] = times.get("elementwise", 0.0) + trace.device_copies_s

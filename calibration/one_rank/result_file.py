@@ -154,26 +154,26 @@ class OneRankResult(Section):
 
     def find_defect(self) -> str | None:
         """Return why the result cannot calibrate a plan, or None if it can."""
-        return next(filter(None, (run.find_defect() for run in self.runs)), None)
+        return next(filter(None, (measured.find_defect() for measured in self.runs)), None)
 
     def describe_failures(self) -> Iterator[str]:
         """Yield a sentence on each failed observation, unless another depth has the same error."""
         errors = set()
-        for run in self.runs:
-            for observation, error in run.failures.items():
+        for measured in self.runs:
+            for observation, error in measured.failures.items():
                 if (observation, error) not in errors:
                     errors.add((observation, error))
-                    yield run.describe_failure(observation)
+                    yield measured.describe_failure(observation)
 
     @field_validator("runs")
     @classmethod
-    def _check_depths(cls, runs: list[MeasuredDepth]) -> list[MeasuredDepth]:
-        depths = [run.layers for run in runs if not run.is_host_probe]
-        probed = [run.layers for run in runs if run.is_host_probe]
+    def _check_depths(cls, measured_depths: list[MeasuredDepth]) -> list[MeasuredDepth]:
+        depths = [measured.layers for measured in measured_depths if not measured.is_host_probe]
+        probed = [measured.layers for measured in measured_depths if measured.is_host_probe]
         if len(depths) not in {1, 2} or depths != sorted(set(depths)) or probed not in ([], depths):
             problem = "needs one or two ascending depths, with a host probe at each or at none"
             raise InvalidValueError(problem)
-        return runs
+        return measured_depths
 
 
 class _Header(Section):

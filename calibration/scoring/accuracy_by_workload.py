@@ -22,7 +22,7 @@ ACCURACY_TABLE_HEADER = (
 )
 
 
-class RunAccuracy(NamedTuple):
+class PublishedAccuracy(NamedTuple):
     """The step-time error and interval coverage of one published transformer run.
 
     Fields:
@@ -64,7 +64,7 @@ class RegimeAccuracy(NamedTuple):
 
 def accuracy_by_regime(files: Iterable[FileScore]) -> Mapping[str, RegimeAccuracy]:
     """Return the step-time accuracy of each class of transformer workloads, then of `all`."""
-    rows_by_regime: dict[str, list[RunAccuracy]] = defaultdict(list)
+    rows_by_regime: dict[str, list[PublishedAccuracy]] = defaultdict(list)
     for file_score in files:
         for regime, row in _iter_run_accuracies(file_score):
             rows_by_regime[regime].append(row)
@@ -96,7 +96,7 @@ def format_accuracy_rows(accuracies: Mapping[str, RegimeAccuracy]) -> list[tuple
     ]
 
 
-def _iter_run_accuracies(file_score: FileScore) -> Iterator[tuple[str, RunAccuracy]]:
+def _iter_run_accuracies(file_score: FileScore) -> Iterator[tuple[str, PublishedAccuracy]]:
     file = file_score.file
     if file.composed:
         return
@@ -107,7 +107,7 @@ def _iter_run_accuracies(file_score: FileScore) -> Iterator[tuple[str, RunAccura
         if not isinstance(predicted, TrainingPrediction) or interval is None or time_error is None:
             continue
         if interval.kind in REGIMES:
-            run_accuracy = RunAccuracy(
+            run_accuracy = PublishedAccuracy(
                 table=file.path,
                 source=row.source,
                 error=1 / (1 + time_error) - 1,
@@ -135,7 +135,7 @@ def _group_means(pairs: Iterable[tuple[str, float]]) -> list[float]:
 
 
 def _summarize_regime(
-    rows: Sequence[RunAccuracy], calibrated_error: Ratio | None
+    rows: Sequence[PublishedAccuracy], calibrated_error: Ratio | None
 ) -> RegimeAccuracy:
     return RegimeAccuracy(
         sources=len({row.source for row in rows}),

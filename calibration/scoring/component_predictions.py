@@ -64,7 +64,7 @@ def predict_kernel_classes(plan: Plan) -> ComponentPrediction:
     """
     check_simulation_cost(plan)
     resolved = resolve_plan(plan)
-    if resolved.is_run:
+    if resolved.simulates_workers:
         problem = "kernel classes need synchronous training on identical GPUs"
         raise PlanError([PlanIssue("synchronization", problem)])
     job = build_job(resolved)

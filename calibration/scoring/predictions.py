@@ -20,7 +20,11 @@ from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
 from rehearsal.simulator.prediction.freeze import build_plan_profile
-from rehearsal.simulator.prediction.intervals.published import Interval, run_interval, step_interval
+from rehearsal.simulator.prediction.intervals.published import (
+    Interval,
+    step_interval,
+    workers_interval,
+)
 from rehearsal.simulator.prediction.intervals.rollout import cover_hosts, rollout_interval
 from rehearsal.simulator.prediction.intervals.wire_time import compute_wire_time, limit_to_wire
 from rehearsal.simulator.prediction.measured_peak import judge_peak
@@ -164,11 +168,11 @@ def predict_training(
     staleness = 0.0
     job: ScheduledPlan
     result: Prediction | None = None
-    if values and not plan.is_run:
+    if values and not plan.simulates_workers:
         plan = plan.with_profile(build_plan_profile(plan, values))
     if plan.source.rollout:
         return _predict_rl_step(plan, engine, has_interval=has_interval)
-    if engine == "analytical" and not plan.is_run:
+    if engine == "analytical" and not plan.simulates_workers:
         job = partition_plan(plan)
         step_time = analytical_step_time(job)
         step_time += data_loader_wait(plan, step_time)
@@ -192,8 +196,8 @@ def predict_training(
     interval = None
     if has_interval:
         simulated = result or _simulate(plan, engine)
-        if plan.is_run:
-            interval = run_interval(plan, job, lambda: simulated.breakdown, simulated.breakdown)
+        if plan.simulates_workers:
+            interval = workers_interval(plan, job, lambda: simulated.breakdown, simulated.breakdown)
         else:
             interval = step_interval(plan, job, lambda: simulated.breakdown)
         interval = limit_to_wire(interval, step_time, compute_wire_time(simulated))

@@ -200,7 +200,7 @@ def _predict_effects(
             plan = freeze_plan(point.plan, source.profile if source else None)  # it has its choices
             plan = with_work_split(plan, point.measures)
             engine = source.engine if source else "event"
-            if plan.is_run or plan.source.rollout:
+            if plan.simulates_workers or plan.source.rollout:
                 result = predict(plan, engine=engine)
             else:
                 result = recall_step(plan, point.measures.step_time_s, engine)

@@ -180,7 +180,9 @@ def calibrate(  # noqa: PLR0913, PLR0917 - one parameter per option
         run_files = [file for run in runs for name in run for file in list_measurement_files(name)]
         check_output_paths([*run_files, target, refit], out, updated=profiles)
         with Heartbeat("calibrating"):
-            calibration = import_module("rehearsal.calibration.from_run.calibrate_runs").calibrate(
+            calibration = import_module(
+                "rehearsal.calibration.from_training.entry_point"
+            ).calibrate(
                 measured_runs,
                 overrides=changes or None,  # they also replace those of a validation
                 target=target_plan,

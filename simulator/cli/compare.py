@@ -79,7 +79,7 @@ def compare(  # noqa: PLR0913, PLR0917 - one parameter per option
         plan = load_training_plan(first, changes, "compare")
         # Imported by name, because `calibration` is a layer above `simulator`.
         compare_trace = import_module(
-            "rehearsal.calibration.from_run.trace_diagnosis"
+            "rehearsal.calibration.from_training.trace_diagnosis"
         ).compare_trace
         comparison = compare_trace(plan, second, num_steps=steps, engine=engine)
     elif steps:

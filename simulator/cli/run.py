@@ -42,7 +42,7 @@ _UNEQUAL_LOSSES = "the losses differ from those of a single process"
 _Function = TypeVar("_Function", bound=Callable[..., Any])
 
 
-def _add_run_options(function: _Function) -> _Function:
+def _add_execution_options(function: _Function) -> _Function:
     """Add the options of every command that runs a plan."""
     for option in (
         debug_option,
@@ -107,7 +107,7 @@ def _add_run_options(function: _Function) -> _Function:
 
 @click.command()
 @click.argument("plan", metavar="PLAN.toml")
-@_add_run_options
+@_add_execution_options
 @click.option(
     "--checkpoint",
     type=OUTPUT_FILE,
@@ -132,7 +132,7 @@ def run(plan: str, changes: Sequence[str], as_json: bool, **options: Any) -> Non
 
 @click.command()
 @click.argument("plans", metavar="PLAN.toml...", nargs=-1, required=True)
-@_add_run_options
+@_add_execution_options
 @click.option(
     "--trace",
     type=OUTPUT_FILE,
@@ -310,7 +310,7 @@ def _validate_sweep(
         raise ExpectationFailed(_UNEQUAL_LOSSES)
     if comparison.reversed_pairs:
         raise ExpectationFailed("two points predicted at least 20 % apart ran in the other order")
-    if comparison.has_failed_runs:
+    if comparison.has_failed_executions:
         raise RehearsalError("a run failed")
 
 

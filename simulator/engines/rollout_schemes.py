@@ -88,7 +88,7 @@ class GeneratorSpan(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class SchemeRun:
+class SchemeOutcome:
     """The events of a simulated RL run. Its statistics exclude the warm-up steps.
 
     Fields:
@@ -156,7 +156,7 @@ def simulate_scheme(  # noqa: PLR0913 - generators, trainer, scheme and the leng
     num_steps: int,
     num_warmup_steps: int = 0,
     is_colocated: bool = False,
-) -> SchemeRun:
+) -> SchemeOutcome:
     """Simulate `num_warmup_steps` and then `num_steps` RL steps."""
     loop = _TrainingLoop(generators, times, max_staleness, has_in_flight_updates)
     trainer = loop.env.process(loop.train(num_warmup_steps + num_steps))
@@ -166,7 +166,7 @@ def simulate_scheme(  # noqa: PLR0913 - generators, trainer, scheme and the leng
         for index in range(len(generators)):
             loop.env.process(loop.generate(index))
     loop.env.run(until=trainer)
-    return SchemeRun(
+    return SchemeOutcome(
         len(generators),
         num_warmup_steps,
         tuple(span.end for span in loop.trainer_spans if span.phase == "weight_sync"),

@@ -199,7 +199,7 @@ class Plan(PlanFile):
         object.__setattr__(self, "training", training)
 
     @property
-    def is_run(self) -> bool:
+    def simulates_workers(self) -> bool:
         """Whether workers step at different times, due to a relaxed scheme or uneven nodes."""
         return self.synchronization.spec.has_independent_workers or self.cluster.has_uneven_nodes
 
@@ -458,7 +458,7 @@ def load_background_cluster(path: str) -> ClusterSection:
         hint = "remove it from one of the two plans"
         raise PlanError([PlanIssue("cluster.background", problem, hint)])
     plan = Plan.load(path)
-    if plan.is_run:
+    if plan.simulates_workers:
         problem = "a background job must be synchronous and run on identical nodes"
         hint = 'use a job with scheme = "all-reduce" on one GPU type, without stragglers'
         hint += ", jitter or pauses"

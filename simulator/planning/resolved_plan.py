@@ -90,7 +90,7 @@ class ResolvedPlan:
     world_size: int = field(init=False)
     num_microbatches: int = field(init=False)
     moe_dispatcher: str = field(init=False)
-    is_run: bool = field(init=False)
+    simulates_workers: bool = field(init=False)
     has_run_budget: bool = field(init=False)
 
     def __post_init__(self) -> None:
@@ -112,7 +112,7 @@ class ResolvedPlan:
         """Whether ranks differ in their nodes, or replicas in their shares of the batch."""
         if self.work_split and self.work_split.microbatches:
             return True
-        return self.is_run and self.cluster.has_unequal_nodes
+        return self.simulates_workers and self.cluster.has_unequal_nodes
 
     @cached_property
     def traits(self) -> Traits:

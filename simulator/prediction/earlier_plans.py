@@ -17,19 +17,19 @@ from typing import Any
 from rehearsal.simulator.key_aliases import resolve_aliases
 from rehearsal.simulator.planning.text.dotted_values import iter_dotted_values, without_keys
 from rehearsal.simulator.planning.text.toml_writer import to_toml
-from rehearsal.simulator.prediction.stored_plans import PlanValues, describe_run
-from rehearsal.simulator.profiles.calibration_record import CalibratedRun
+from rehearsal.simulator.prediction.stored_plans import PlanValues, describe_measured_plan
+from rehearsal.simulator.profiles.calibration_record import StoredMeasurement
 
 # Profiles name their release since 0.7. Before that, a key that it introduced shows it.
 _FIRST_RELEASES = {"training.expandable_segments": "0.6", "batch.attends_across_samples": "0.5"}
 _LORA_KEYS = ("model.adapter_precision", "training.parameter_precision")
 
 
-def infer_stated_plan(run: CalibratedRun, release: str) -> CalibratedRun:
+def infer_stated_plan(measurement: StoredMeasurement, release: str) -> StoredMeasurement:
     """Return a run of a profile of `release` whose plan lacks the defaults of that time."""
-    values = describe_run(run).stated
+    values = describe_measured_plan(measurement).stated
     # A plan does not name the library that its tool selects.
-    names = [run.settings.get("library"), values.get("training.tool")]
+    names = [measurement.settings.get("library"), values.get("training.tool")]
     earlier = _load_earlier_defaults()
     defaults = {
         key
@@ -49,9 +49,11 @@ def infer_stated_plan(run: CalibratedRun, release: str) -> CalibratedRun:
         elif len(keys) == 1:  # the user is as likely to have stated it
             uncertain |= keys & defaults
             defaults -= keys
-    tables = without_keys(resolve_aliases(tomllib.loads(run.plan)), defaults)
+    tables = without_keys(resolve_aliases(tomllib.loads(measurement.plan)), defaults)
     possible = {key: value for key, value in values.items() if key in defaults | uncertain}
-    return run.model_copy(update={"plan": to_toml(tables), "possibly_stated": to_toml(possible)})
+    return measurement.model_copy(
+        update={"plan": to_toml(tables), "possibly_stated": to_toml(possible)}
+    )
 
 
 @cache

@@ -22,25 +22,25 @@ from rehearsal.simulator.planning.text.file_references import with_file_digests
 from rehearsal.simulator.prediction.intervals.draw_range import cover_draws_s
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.step.free_communication import predict_isolated_step
+from rehearsal.simulator.prediction.stored_measurements import (
+    TIME_TOLERANCE,
+    MeasuredPlan,
+    check_and_resolve,
+    find_measurements_of_plan,
+    load_stored_measurements,
+)
 from rehearsal.simulator.prediction.stored_plans import (
     JobValues,
     PlanValues,
+    describe_measured_plan,
     describe_plan,
-    describe_run,
     find_changed_values,
     is_same_job,
     may_be_plan_of,
     parse_values,
 )
-from rehearsal.simulator.prediction.stored_runs import (
-    TIME_TOLERANCE,
-    MeasuredRun,
-    check_and_resolve,
-    find_runs_of_plan,
-    load_stored_runs,
-)
 from rehearsal.simulator.prediction.sweeping.cache import code_version
-from rehearsal.simulator.profiles.calibration_record import CalibratedRun
+from rehearsal.simulator.profiles.calibration_record import StoredMeasurement
 from rehearsal.simulator.profiles.device_file import load_device
 from rehearsal.simulator.profiles.profile import Profile
 from rehearsal.simulator.profiles.profile_file import (
@@ -85,7 +85,7 @@ class FitCheck(NamedTuple):
 class _CheckedFile(NamedTuple):
     """The runs of a profile, each with its miss if it has one, and the problem of `FitCheck`."""
 
-    runs: Sequence[tuple[MeasuredRun, Miss | None]] = ()
+    runs: Sequence[tuple[MeasuredPlan, Miss | None]] = ()
     problem: str = ""
 
 
@@ -136,7 +136,7 @@ def _refit(path: str, digest: str) -> Profile | None:
         try:
             if not _can_repair(_check_file(copy, digest)):
                 return None
-            fit = import_module("rehearsal.calibration.from_run.calibrate_runs")
+            fit = import_module("rehearsal.calibration.from_training.entry_point")
             file.write_text(fit.calibrate(refit=copy).profile, encoding="utf-8")
             return load_profile(copy)
         except RehearsalError:  # `check_fit` reports the misses
@@ -151,7 +151,10 @@ def _can_repair(checked: _CheckedFile) -> bool:
     Before format 9, a profile did not tell a stated value from a default. If such a default has
     changed, the old fit may still be right for the user's plan.
     """
-    if any(run.earlier_defaults and run.record.possibly_stated for run, _ in checked.runs):
+    if any(
+        measured.earlier_defaults and measured.record.possibly_stated
+        for measured, _ in checked.runs
+    ):
         return False
     return any(miss for _, miss in checked.runs)
 
@@ -173,56 +176,56 @@ def _check_file(path: str, _digest: str) -> _CheckedFile:
         stored = load_current_profile(path).calibration
         if stored is None:
             return _CheckedFile()
-        loaded = load_stored_runs(stored, {"cluster.profile": path})
+        loaded = load_stored_measurements(stored, {"cluster.profile": path})
         is_other_model = stored.release != get_release()
         stored_defaults = {run.defaults for run in (*stored.runs, *stored.rl_runs)}
-        runs = []
+        misses = []
         for run in loaded.runs:
             miss = None
             if is_other_model or run.record.defaults not in stored_defaults:
                 time = _predict_time(run.plan, is_one_rank=run.record.is_one_rank)
                 miss = _find_miss(run.record, time, run.earlier_defaults)
-            runs.append((run, miss))
+            misses.append((run, miss))
     except (RehearsalError, UnknownProfileError) as error:
         return _CheckedFile(problem=str(error).partition("\n")[0])
-    return _CheckedFile(runs, next((reason for _, reason in loaded.skipped), ""))
+    return _CheckedFile(misses, next((reason for _, reason in loaded.skipped), ""))
 
 
 def _iter_misses_with_plan(plan: Plan, checked: _CheckedFile, digest: str) -> Iterator[Miss | None]:
     """Yield the miss of each run, as the user's plan describes that run if it does."""
     values = describe_plan(plan)
     # The plan of a one-rank run is not the user's.
-    whole_runs = [run for run, _ in checked.runs if not run.record.is_one_rank]
+    whole_runs = [measured for measured, _ in checked.runs if not measured.record.is_one_rank]
     own_runs = []
-    if any(may_be_plan_of(values, run.record) for run in whole_runs):
-        own_runs = find_runs_of_plan(_resolve(plan, digest).source, whole_runs)
-    for run, miss in checked.runs:
-        if any(run is each for each in own_runs):
-            yield _check_own_run(run, plan, digest)
-        elif confirmed := _find_confirmed_defaults(values, run):
-            yield _check_own_run(run, run.plan.source.replace(confirmed), digest)
+    if any(may_be_plan_of(values, measured.record) for measured in whole_runs):
+        own_runs = find_measurements_of_plan(_resolve(plan, digest).source, whole_runs)
+    for measured, miss in checked.runs:
+        if any(measured is each for each in own_runs):
+            yield _check_own_measurement(measured, plan, digest)
+        elif confirmed := _find_confirmed_defaults(values, measured):
+            yield _check_own_measurement(measured, measured.plan.source.replace(confirmed), digest)
         else:
             yield miss
 
 
-def _find_confirmed_defaults(plan: JobValues, run: MeasuredRun) -> PlanValues:
+def _find_confirmed_defaults(plan: JobValues, measured: MeasuredPlan) -> PlanValues:
     """Return the old defaults of a run that the same plan at another size states."""
-    possible = parse_values(run.record.possibly_stated)
-    changed = find_changed_values(possible, describe_run(run.record).used)
+    possible = parse_values(measured.record.possibly_stated)
+    changed = find_changed_values(possible, describe_measured_plan(measured.record).used)
     confirmed = {key: value for key, value in changed.items() if key in plan.stated}
-    if confirmed and may_be_plan_of(plan, run.record, at_any_size=True):
+    if confirmed and may_be_plan_of(plan, measured.record, at_any_size=True):
         return confirmed
     return {}
 
 
-def _check_own_run(run: MeasuredRun, plan: Plan, digest: str) -> Miss | None:
+def _check_own_measurement(measured: MeasuredPlan, plan: Plan, digest: str) -> Miss | None:
     """Return the miss of a run if `plan` is its plan."""
     resolved = _resolve(plan, digest)
     own = describe_plan(resolved.source)
-    loaded = describe_run(run.record)
-    fitted_values = find_changed_values({**loaded.used, **run.earlier_defaults}, own.used)
-    time = _predict_time(resolved, is_one_rank=run.record.is_one_rank)
-    miss = _find_miss(run.record, time, fitted_values)
+    loaded = describe_measured_plan(measured.record)
+    fitted_values = find_changed_values({**loaded.used, **measured.earlier_defaults}, own.used)
+    time = _predict_time(resolved, is_one_rank=measured.record.is_one_rank)
+    miss = _find_miss(measured.record, time, fitted_values)
     return miss and miss._replace(can_refit=is_same_job(own, loaded))
 
 
@@ -240,9 +243,11 @@ def _predict_time(plan: ResolvedPlan, *, is_one_rank: bool) -> Seconds:
     return predict(plan, engine="event" if needs_events else "analytical").step_time_s
 
 
-def _find_miss(run: CalibratedRun, time: Seconds, fitted_values: PlanValues) -> Miss | None:
-    measured = run.step_time_s
-    fitted = run.fitted_time_s or measured
+def _find_miss(
+    measurement: StoredMeasurement, time: Seconds, fitted_values: PlanValues
+) -> Miss | None:
+    measured = measurement.step_time_s
+    fitted = measurement.fitted_time_s or measured
     # A run that the fit did not follow, such as one with a fault, may also keep its fitted time.
     margin = _ROUNDING if _is_close(fitted, measured) else TIME_TOLERANCE
     if _is_close(time, measured) or _is_close(time, fitted, margin):

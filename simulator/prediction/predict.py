@@ -32,10 +32,10 @@ def predict(  # noqa: PLR0913 - a plan and five options
     resolved = resolve_plan(plan, profile)
     if resolved.source is not plan:
         check_simulation_cost(resolved.source)  # an automatic ZeRO-3 costs more to simulate
-    if resolved.is_run:
-        from rehearsal.simulator.prediction.runs.run_prediction import simulate_run  # noqa: PLC0415 - NumPy
+    if resolved.simulates_workers:
+        from rehearsal.simulator.prediction.workers.workers_prediction import simulate_workers  # noqa: PLC0415 - NumPy
 
-        return simulate_run(
+        return simulate_workers(
             resolved, engine=engine, seed=seed, is_folded=is_folded, is_expanded=is_expanded
         )
     predict_one_step = partial(

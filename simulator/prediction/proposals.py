@@ -81,7 +81,7 @@ class Baseline:
         if is_alike and (estimate := _estimate_if_uncontended(plan, self.hash_seed)):
             return Outcome(estimate, self.correction * estimate.step_time_s, is_estimate=True)
         engine = self.engine
-        if not (plan.is_run or plan.cluster.has_graph or plan.cluster.shared_cores):
+        if not (plan.simulates_workers or plan.cluster.has_graph or plan.cluster.shared_cores):
             engine = "analytical"  # it gives the same result here, and is faster
         prediction = predict(plan, engine=engine, seed=self.seed)
         return Outcome(prediction, prediction.step_time_s, is_estimate=False)
@@ -174,7 +174,7 @@ def predict_random_start(result: Prediction) -> Seconds | None:
     """Return the step time from random starts, if the start decides it."""
     if result.run is None or not may_depend_on_start(result.plan, result.breakdown):
         return None
-    from rehearsal.simulator.prediction.runs.standard_error import run_replicates  # noqa: PLC0415 - NumPy
+    from rehearsal.simulator.prediction.workers.standard_error import run_replicates  # noqa: PLC0415 - NumPy
 
     with show_elapsed_time("simulating random starts"):
         replicates = run_replicates(result.run.resolved, result.step_time_s, result.engine)

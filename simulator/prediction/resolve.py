@@ -47,7 +47,7 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sample_lengths import pads_to_longest
 from rehearsal.simulator.prediction.freeze import freeze_plan
-from rehearsal.simulator.prediction.measured_peak import has_run_in_memory
+from rehearsal.simulator.prediction.measured_peak import has_measured_fit
 from rehearsal.simulator.prediction.peak_memory import find_step_peak, find_worst_device
 from rehearsal.simulator.prediction.step.partitioning import partition_plan
 from rehearsal.simulator.prediction.variant_ranking import VariantRanking
@@ -294,7 +294,7 @@ def needs_fused_loss(plan: ResolvedPlan) -> bool:
     is_patched = model.kernels in get_args(PatchedKernels)  # these packages replace the loss too
     if not is_fused or plan.source.is_written(key) or is_tool_default or is_patched:
         return False
-    if has_run_in_memory(plan):
+    if has_measured_fit(plan):
         return False
     return not _fits_with_margin(_with_unfused_loss(plan))
 

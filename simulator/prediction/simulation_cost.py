@@ -112,7 +112,7 @@ def _stage_costs(plan: Plan) -> Iterator[SimulationCost]:
 
 def _worker_costs(plan: Plan) -> Iterator[SimulationCost]:
     """Yield the costs of simulating each worker as a separate process."""
-    if not plan.is_run:
+    if not plan.simulates_workers:
         return
     cluster = plan.cluster
     sync = plan.synchronization

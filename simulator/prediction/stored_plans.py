@@ -19,7 +19,7 @@ from rehearsal.simulator.planning.text.toml_writer import to_toml
 from rehearsal.simulator.planning.variants import COUNT_KEYS, GPUS_KEY
 from rehearsal.simulator.prediction.resolve import AUTOMATIC_KEYS
 from rehearsal.simulator.prediction.stored_files import compute_file_key, pack_file
-from rehearsal.simulator.profiles.calibration_record import CalibratedRun
+from rehearsal.simulator.profiles.calibration_record import StoredMeasurement
 
 PlanValues = Mapping[str, Any]
 
@@ -60,10 +60,10 @@ def describe_plan(plan: Plan) -> JobValues:
     return JobValues(list_values(is_stated_only=True), list_values(is_stated_only=False))
 
 
-def describe_run(run: CalibratedRun) -> JobValues:
+def describe_measured_plan(measurement: StoredMeasurement) -> JobValues:
     """Return the values of a stored run's plan. Before format 9, all count as stated."""
-    stated = parse_values(run.plan)
-    return JobValues(stated, {**stated, **parse_values(run.defaults)})
+    stated = parse_values(measurement.plan)
+    return JobValues(stated, {**stated, **parse_values(measurement.defaults)})
 
 
 @lru_cache(maxsize=256)  # each point of a sweep is compared with each run
@@ -87,7 +87,9 @@ def is_same_job(first: JobValues, second: JobValues) -> bool:
     return {**first.used, GPUS_KEY: None} == {**second.used, GPUS_KEY: None}
 
 
-def may_be_plan_of(plan: JobValues, run: CalibratedRun, *, at_any_size: bool = False) -> bool:
+def may_be_plan_of(
+    plan: JobValues, measurement: StoredMeasurement, *, at_any_size: bool = False
+) -> bool:
     """Return whether a plan may be the one that a run was measured with, whatever its defaults.
 
     It states nothing that the run's plan cannot have stated, and has each value that it did state.
@@ -96,8 +98,8 @@ def may_be_plan_of(plan: JobValues, run: CalibratedRun, *, at_any_size: bool = F
         at_any_size: Whether it may have another number of GPUs and another global batch size.
     """
     ignored = _SIZE_KEYS if at_any_size else frozenset()
-    stated = describe_run(run).stated
-    possible = parse_values(run.possibly_stated)
+    stated = describe_measured_plan(measurement).stated
+    possible = parse_values(measurement.possibly_stated)
     allowed = {**possible, **stated}
     if any(allowed.get(key) != plan.stated[key] for key in plan.stated.keys() - ignored):
         return False

@@ -60,4 +60,6 @@ def summarize_monte_carlo(
 
 
 def _is_random(plan: Plan) -> bool:
-    return plan.is_run or plan.cluster.has_graph or is_reinforcement_learning(plan.training)
+    return (
+        plan.simulates_workers or plan.cluster.has_graph or is_reinforcement_learning(plan.training)
+    )

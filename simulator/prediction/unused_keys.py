@@ -404,7 +404,7 @@ def _is_quick_to_predict(plan: ResolvedPlan) -> bool:
         return False
     if num_blocks > _MAX_LAYERS or passes_per_microbatch * in_flight > _MAX_PASSES:
         return False
-    if not (plan.is_run or plan.cluster.has_graph or plan.cluster.shared_cores):
+    if not (plan.simulates_workers or plan.cluster.has_graph or plan.cluster.shared_cores):
         return True
     sync = plan.synchronization
     period = max(sync.period * sync.global_period, sync.n_push, sync.n_fetch, sync.bound)

@@ -35,7 +35,7 @@ def _check_parameter_names(factors: dict[str, float]) -> dict[str, float]:
 _Factors = Annotated[dict[str, _Factor], AfterValidator(_check_parameter_names)]
 
 
-class CalibratedRun(Section):
+class StoredMeasurement(Section):
     """One measured training run, stored so that a later calibration can refit it.
 
     Fields:
@@ -43,7 +43,7 @@ class CalibratedRun(Section):
         step_time_s: Measured step time [s].
         reserved_bytes, used_bytes: Peak memory from PyTorch and from `nvidia-smi` [B].
         allocated_bytes, components_s, input_wait_s, rank_wait_s, is_profiled, is_one_rank: As in
-            `RunMeasurement`.
+            `TrainingMeasurement`.
         phases_s: The measured phases of an RL step [s].
         is_backend: Whether the real backend ran the job, since format 9.
         is_trusted: Whether the user ruled out faults of this run, so that the fit follows it.
@@ -58,7 +58,7 @@ class CalibratedRun(Section):
         sizes, settings: Job properties used to measure similarity to other jobs.
         network: The network of a run on several nodes, stored since format 8.
         plan: What the user stated, as TOML text. It names files by their key in
-            `CalibratedRuns.files`. Before format 9, it has most defaults written out too.
+            `CalibrationRecord.files`. Before format 9, it has most defaults written out too.
         defaults: The other values that the fit used, as TOML text by dotted key, since format 9.
         possibly_stated: The values of an older format's plan that may have been stated or
             defaults, in the same form.
@@ -97,12 +97,12 @@ class CalibratedRun(Section):
         return not (self.is_profiled or self.is_one_rank)
 
 
-def _read_older_network(run: CalibratedRun, device: str) -> MeasuredNetwork | None:
+def _read_older_network(measurement: StoredMeasurement, device: str) -> MeasuredNetwork | None:
     """Return the network in the plan of a run from before format 8."""
     try:
-        cluster = tomllib.loads(run.plan)["cluster"]
+        cluster = tomllib.loads(measurement.plan)["cluster"]
         network = cluster.get("network", {})
-        if cluster["nodes"] == 1 or run.is_one_rank:
+        if cluster["nodes"] == 1 or measurement.is_one_rank:
             return None
         keys = {key: network[key] for key in ("bandwidth", "latency") if key in network}
         return MeasuredNetwork(
@@ -143,7 +143,7 @@ class Scenario(Section):
     is_job_fault: bool = False
 
 
-class CalibratedRuns(Section):
+class CalibrationRecord(Section):
     """The calibration runs and the parameter uncertainty that remains after the fit.
 
     Fields:
@@ -177,8 +177,8 @@ class CalibratedRuns(Section):
     settings: Annotated[list[CalibratedSetting], Field(max_length=_MAX_SETTINGS)] = Field(
         default_factory=list
     )
-    runs: list[CalibratedRun] = Field(default_factory=list)
-    rl_runs: list[CalibratedRun] = Field(default_factory=list)
+    runs: list[StoredMeasurement] = Field(default_factory=list)
+    rl_runs: list[StoredMeasurement] = Field(default_factory=list)
     files: dict[str, str] = Field(default_factory=dict)
 
     @model_validator(mode="after")
@@ -189,11 +189,15 @@ class CalibratedRuns(Section):
 
     @field_validator("runs")
     @classmethod
-    def _add_networks(cls, runs: list[CalibratedRun], info: ValidationInfo) -> list[CalibratedRun]:
+    def _add_networks(
+        cls, measurements: list[StoredMeasurement], info: ValidationInfo
+    ) -> list[StoredMeasurement]:
         device = info.data.get("device", "")
         return [
-            run.with_derived(network=run.network or _read_older_network(run, device))
-            for run in runs
+            measurement.with_derived(
+                network=measurement.network or _read_older_network(measurement, device)
+            )
+            for measurement in measurements
         ]
 
     @field_validator("start")

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
 from rehearsal.simulator.profiles.attention_kernel_limits import AttentionCall
-from rehearsal.simulator.profiles.calibration_record import CalibratedRuns
+from rehearsal.simulator.profiles.calibration_record import CalibrationRecord
 from rehearsal.simulator.profiles.measured_kernels import KernelTable
 from rehearsal.simulator.profiles.measured_networks import FollowedRate, MeasuredNetwork
 from rehearsal.simulator.profiles.memory_pass_rate import MemoryPassRate
@@ -335,7 +335,7 @@ class Profile:
     components: ComponentSlowdowns = field(default_factory=ComponentSlowdowns)
     software: SoftwareVersion = field(default_factory=SoftwareVersion)
     parameters: ParameterValues = field(default_factory=dict)
-    calibration: CalibratedRuns | None = None
+    calibration: CalibrationRecord | None = None
     networks: tuple[MeasuredNetwork, ...] = ()
     followed_rates: tuple[FollowedRate, ...] = ()
     measured_line_rate: float = 0.0

@@ -245,7 +245,7 @@ def _explicit_profile_fields(keys: ProfileKeys) -> dict[str, Any]:
 def _was_fitted_with_tcp_limit(keys: ProfileKeys) -> bool:
     if not keys.calibration or keys.format >= TCP_PROFILE_FORMAT_VERSION:
         return False
-    plans = (run.plan for run in keys.calibration.runs)
+    plans = (measurement.plan for measurement in keys.calibration.runs)
     return "site.tcp" in keys.parameters and any(map(_EARLIER_TCP_LINKS.search, plans))
 
 

@@ -21,7 +21,7 @@ from pydantic import (
 
 from rehearsal.parsing.name_matching import format_choices
 from rehearsal.parsing.toml_section import InvalidValueError, Quantity, Section, StringTuple
-from rehearsal.simulator.profiles.calibration_record import CalibratedRuns
+from rehearsal.simulator.profiles.calibration_record import CalibrationRecord
 from rehearsal.simulator.profiles.measured_kernels import KernelMeasurement, KernelTable
 from rehearsal.simulator.profiles.measured_networks import MeasuredNetwork
 from rehearsal.simulator.profiles.profile import HostFit, LinkFit, Profile
@@ -222,7 +222,7 @@ class ProfileKeys(Section):
     constants: _ConstantsTable | None = None
     software: SoftwareTable | None = None
     parameters: dict[str, Any] = Field(default_factory=dict)
-    calibration: CalibratedRuns | None = None
+    calibration: CalibrationRecord | None = None
     host: _HostTable | None = None
     error: ErrorTable | None = None
     device: DeviceTable | None = None

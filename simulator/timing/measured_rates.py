@@ -28,7 +28,7 @@ from rehearsal.simulator.planning.sections.cluster import ClusterSection, Networ
 from rehearsal.simulator.planning.sections.profile_networks import (
     count_measured_nics,
     list_benchmarked_networks,
-    list_run_networks,
+    list_measured_networks,
 )
 from rehearsal.simulator.primitives.mesh import ParallelDims
 from rehearsal.simulator.profiles.device_file import load_device
@@ -118,8 +118,8 @@ def follow_measurements(
 
 @lru_cache(maxsize=128)  # the cost model's caches are keyed by the identity of the profile
 def _follow(key: IdentityKey, cluster: ClusterSection, nics: _Nics, follows_runs: bool) -> Profile:
-    if follows_runs and list_run_networks(key.value):
-        return _follow_runs(key.value, cluster, nics)
+    if follows_runs and list_measured_networks(key.value):
+        return _follow_measurements(key.value, cluster, nics)
     return _follow_benchmarks(key.value, cluster, nics)
 
 
@@ -148,9 +148,9 @@ def _follow_benchmarks(profile: Profile, cluster: ClusterSection, nics: _Nics) -
     )
 
 
-def _follow_runs(profile: Profile, cluster: ClusterSection, nics: _Nics) -> Profile:
+def _follow_measurements(profile: Profile, cluster: ClusterSection, nics: _Nics) -> Profile:
     """Carry over the site's factors on the network, which apply on top of any fit of `[links]`."""
-    measurement = _select_measurement(list_run_networks(profile), cluster, nics)
+    measurement = _select_measurement(list_measured_networks(profile), cluster, nics)
     usual = partial(_follow_benchmarks, _without_fitted_slowdowns(profile), cluster)
 
     def at_rate(nics: _Nics, rate: BytesPerSecond) -> Profile:
@@ -166,7 +166,7 @@ def _follow_runs(profile: Profile, cluster: ClusterSection, nics: _Nics) -> Prof
 
 def _with_own_slowdown(profile: Profile, cluster: ClusterSection, run: _Measurement) -> Profile:
     """Apply the factor of the runs on some NICs, interpolated for the cluster's nodes."""
-    networks = list_run_networks(profile)
+    networks = list_measured_networks(profile)
     same_nics = (each for each in networks if _Measurement(each, cluster).nics == run.nics)
     by_nodes = {network.nodes: network.slowdown for network in same_nics}
     factor = interpolate_bus_bandwidth(tuple(sorted(by_nodes.items())), cluster.nodes)

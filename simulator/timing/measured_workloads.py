@@ -14,12 +14,12 @@ from math import log2
 
 from rehearsal.models.model import Model
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.profiles.calibration_record import CalibratedRun, CalibratedRuns
+from rehearsal.simulator.profiles.calibration_record import CalibrationRecord, StoredMeasurement
 from rehearsal.topologies.bus_bandwidths import interpolate_bus_bandwidth
 from rehearsal.units import Ratio
 
 SIZE_PARAMETERS = ("site.compute", "site.host")
-"""The parameters that `CalibratedRuns.size_factors` scale."""
+"""The parameters that `CalibrationRecord.size_factors` scale."""
 
 _SIZE_NAMES = ("parameters", "sequence_length")
 _SETTING_NAMES = ("precision", "library", "kernels", "attention", "offload", "lora")
@@ -42,32 +42,44 @@ def workload_settings(plan: Plan) -> dict[str, str]:
 
 
 def workload_similarity(
-    sizes: Mapping[str, float], settings: Mapping[str, str], runs: Iterable[CalibratedRun]
+    sizes: Mapping[str, float],
+    settings: Mapping[str, str],
+    measurements: Iterable[StoredMeasurement],
 ) -> Ratio:
     """Return how closely a workload resembles the nearest of some runs, from 0 to 1."""
     distances = (
-        sum(abs(log2(sizes[name] / run.sizes.get(name, sizes[name]))) for name in _SIZE_NAMES)
-        for run in runs
-        if all(settings[name] == run.settings.get(name, settings[name]) for name in _SETTING_NAMES)
+        sum(
+            abs(log2(sizes[name] / measurement.sizes.get(name, sizes[name])))
+            for name in _SIZE_NAMES
+        )
+        for measurement in measurements
+        if all(
+            settings[name] == measurement.settings.get(name, settings[name])
+            for name in _SETTING_NAMES
+        )
     )
     return max(1 - min(distances, default=_MAX_DOUBLINGS) / _MAX_DOUBLINGS, 0.0)
 
 
-def compute_followed_share(plan: Plan, model: Model, runs: CalibratedRuns) -> Ratio:
+def compute_followed_share(plan: Plan, model: Model, calibration: CalibrationRecord) -> Ratio:
     """Return how far a plan moves from the cautious parameters to those that reproduce the runs."""
-    followed_runs = (run for run in runs.runs if not run.fault)
+    followed_runs = (measurement for measurement in calibration.runs if not measurement.fault)
     return workload_similarity(workload_sizes(model), workload_settings(plan), followed_runs)
 
 
-def workload_factors(plan: Plan, model: Model, runs: CalibratedRuns | None) -> dict[str, Ratio]:
+def workload_factors(
+    plan: Plan, model: Model, calibration: CalibrationRecord | None
+) -> dict[str, Ratio]:
     """Return the factors on a calibrated profile's parameters for a plan's workload."""
-    if runs is None or not (runs.workload_factors or runs.size_factors):
+    if calibration is None or not (calibration.workload_factors or calibration.size_factors):
         return {}
-    factors = dict(runs.workload_factors)
-    if runs.size_factors:
-        table = sorted((int(num_gpus), factor) for num_gpus, factor in runs.size_factors.items())
+    factors = dict(calibration.workload_factors)
+    if calibration.size_factors:
+        table = sorted(
+            (int(num_gpus), factor) for num_gpus, factor in calibration.size_factors.items()
+        )
         size_factor = interpolate_bus_bandwidth(tuple(table), plan.world_size)
         for name in SIZE_PARAMETERS:
             factors[name] = size_factor * factors.get(name, 1.0)
-    share = compute_followed_share(plan, model, runs)
+    share = compute_followed_share(plan, model, calibration)
     return {name: factor**share for name, factor in factors.items() if share}

@@ -5,7 +5,7 @@ pushes one gradient bucket at a time. Once the pushes of an update have arrived,
 them and take one optimizer step on that bucket, which workers then pull while they push the next.
 
 `server_exchange.py` times these stages as the ops of a synchronous step, and
-`prediction/runs/server_simulation.py` runs them for workers that do not step together.
+`prediction/workers/server_simulation.py` runs them for workers that do not step together.
 
 Limits: a worker copies and sends its next bucket only after the servers have acknowledged the
 last one. The servers act in lockstep, at the pace of the one with the largest shard.

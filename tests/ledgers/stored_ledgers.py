@@ -49,7 +49,7 @@ class StoredLedger:
         self._path.write_text(f"{{\n{text}\n}}\n", "utf-8")
 
     def check_comparison(self, comparison):
-        """Check the ledger of a `RunComparison`, without the messages of random volume."""
+        """Check the ledger of a `ExecutionComparison`, without the messages of random volume."""
         randomized = comparison.randomized_rows
         rows = [row for row in comparison.measured.comm_table if row not in randomized]
         self.check(comparison.predicted.plan, rows)

@@ -14,7 +14,7 @@ from statistics import fmean
 from typing import NamedTuple
 
 from rehearsal import Plan, simulate, validate_in_library
-from rehearsal.calibration.from_run.one_rank_traffic import predict_traffic
+from rehearsal.calibration.from_training.one_rank_traffic import predict_traffic
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from tests.library_jobs.random_jobs import draw_job
 from tests.programs.command_line import build_parser

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from rehearsal import Plan, simulate
-from rehearsal.calibration.from_run.one_rank_traffic import predict_traffic
+from rehearsal.calibration.from_training.one_rank_traffic import predict_traffic
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from tests.library_jobs.measured_jobs import score_job
 

@@ -94,7 +94,7 @@ def generate_comparison(seed):
 
 def bound_by_hand(plan):
     """Return the time in which a node's NICs can send its share of an all-reduce of gradients."""
-    if plan.is_run:
+    if plan.simulates_workers:
         return 0.0
     cluster = plan.build_cluster()
     is_fp32 = plan.training.gradient_precision == "fp32" and not plan.parallelism.zero

@@ -84,7 +84,7 @@ def fit_logs(logs, out, **overrides):
     calibrate_links(paths, out, overrides=overrides)
 
 
-def fit_runs(slowdowns, out, profile=None):
+def fit_measurements(slowdowns, out, profile=None):
     """Write the profile of runs of `JOB` with other keys, which are slower than predicted."""
     runs = []
     for keys, slowdown in slowdowns:
@@ -122,7 +122,9 @@ def _from_logs(*logs, **overrides):
 
 def _from_runs(*slowdowns, profile=None):
     # A fit may blame the network alone for the time that a run has lost.
-    return ProfileKind(partial(fit_runs, slowdowns, profile=profile), 1e9, 60e-6, slowdown=3.0)
+    return ProfileKind(
+        partial(fit_measurements, slowdowns, profile=profile), 1e9, 60e-6, slowdown=3.0
+    )
 
 
 PROFILE_KINDS = {

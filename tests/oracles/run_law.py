@@ -29,18 +29,18 @@ from torch.utils._pytree import tree_leaves
 from rehearsal import Plan
 from rehearsal.calibration.backend import runner
 from rehearsal.calibration.backend.async_training.worker_plans import has_model_parallel_workers
+from rehearsal.calibration.backend.execution_options import ExecutionOptions
 from rehearsal.calibration.backend.measuring.dispatch_recorder import Recorder
 from rehearsal.calibration.backend.models import build_module, make_random_batch
 from rehearsal.calibration.backend.parallelism.p2p_all_reduce import GradientTransport
 from rehearsal.calibration.backend.plan_support.plan_as_run import (
     build_rank_variables,
-    list_run_changes,
+    list_backend_changes,
     plan_for_backend,
 )
 from rehearsal.calibration.backend.plan_support.plan_checks import check_runnable
 from rehearsal.calibration.backend.plan_support.plan_key_support import KEY_HANDLING, HardwareKey
 from rehearsal.calibration.backend.processes.rank_loop import RankContext
-from rehearsal.calibration.backend.run_options import RunOptions
 from rehearsal.calibration.backend.validating.fake_ranks import fake_world, with_stage_boundaries
 from rehearsal.models.catalogue import model_names
 from rehearsal.models.kernel_work import ShardSpec
@@ -105,7 +105,7 @@ class AbsentRanks:
 class RunJob(NamedTuple):
     """A plan's run, up to the start of its ranks."""
 
-    prepared: runner.PreparedRun
+    prepared: runner.PreparedExecution
     rank_fn: object
 
     @property
@@ -119,7 +119,7 @@ class RunJob(NamedTuple):
 
 def prepare_job(plan, options, predicted):
     with patch.object(runner, "PlanRanks", AbsentRanks):
-        prepared = runner.prepare_run(plan, options, predicted)
+        prepared = runner.prepare_execution(plan, options, predicted)
     try:
         prepared.execute()
     except TaskTakenError as taken:
@@ -236,7 +236,7 @@ def load_base(name):
     """Return a base plan, its options, its predicted figures and its job."""
     device, keys = BASE_PLANS[name]
     plan = Plan.from_mapping({}, keys)
-    options = RunOptions(device=device, **OPTIONS)
+    options = ExecutionOptions(device=device, **OPTIONS)
     predicted, figures = predict_figures(plan, options)
     return plan, options, figures, prepare_job(plan, options, predicted)
 
@@ -251,7 +251,7 @@ def check_value(base_name, key, value):
     base, options, base_figures, _ = load_base(base_name)
     try:
         plan = base.replace({key: value})
-        if key in {change.key for change in list_run_changes(plan, options)}:
+        if key in {change.key for change in list_backend_changes(plan, options)}:
             return None
         predicted, figures = predict_figures(plan, options)
         if figures == base_figures:
@@ -323,7 +323,7 @@ def check_model(name):
         return {}  # its operators are all that there is, and the modules' tests count their FLOP
     length = max(2 * shape.window, 960)  # on which the routing of every model is balanced
     plan = plan.replace({"model.sequence_length": length})
-    resolved = resolve_plan(plan_for_backend(plan, RunOptions(device="cuda")))
+    resolved = resolve_plan(plan_for_backend(plan, ExecutionOptions(device="cuda")))
     try:
         check_runnable(resolved)
     except RehearsalError:

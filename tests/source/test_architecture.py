@@ -26,7 +26,7 @@ FUNCTION_NODES = (ast.FunctionDef, ast.AsyncFunctionDef)
 # Heavy dependencies, and the only paths that may import them.
 HEAVY_DEPENDENCIES = {
     "torch": "calibration tools",
-    "simpy": "simulator/engines simulator/prediction/runs calibration",
+    "simpy": "simulator/engines simulator/prediction/workers calibration",
     "networkx": "topologies simulator/planning/network/neighbor_graphs.py",
     "matplotlib": "simulator/output/plot simulator/analyses simulator/api.py"
     " calibration/backend/entry_points.py calibration/backend/validating/sweep_plot.py",
@@ -348,7 +348,7 @@ FREEZE_PLAN_CALLERS = {
     "simulator.prediction.assumptions.transport_limits",
     "simulator.output.reporting.narrowing_advice",
     "simulator.analyses.search.layout_evaluation",  # no automatic choice changes the kernel
-    "calibration.from_run.probe_runs",
+    "calibration.from_training.probe_plans",
     "calibration.backend.validating.dry_run",
     "calibration.backend.plan_support.plan_as_run",
     "calibration.backend.shrinking.shrink_plan",

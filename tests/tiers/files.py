@@ -97,6 +97,6 @@ OLDEST_RELEASE_FILES = _TORCH_RELEASE_FILES + find_files(
     "simulator/interop/exporting/test_exported_transformers_script.py",
     "simulator/prediction/sweeping/test_sweeping.py",
     "notebooks/test_jupyterlab.py",
-    "calibration/backend/library_runs/test_library_validation.py",
+    "calibration/backend/library_validation/test_library_validation.py",
     "calibration/one_rank/test_one_rank_job.py",
 )

@@ -4,7 +4,7 @@ import shlex
 from typing import NamedTuple
 
 from rehearsal import calibrate
-from rehearsal.calibration.from_run.result import format_explanations
+from rehearsal.calibration.from_training.result import format_explanations
 from rehearsal.simulator.planning.plan_source import to_plan
 from rehearsal.simulator.prediction.intervals.sensitivity import profile_with_parameters
 from rehearsal.simulator.prediction.predict import predict

@@ -63,7 +63,7 @@ PROBES = (
     Probe("queued layouts", "analyses.search.candidate_queue:CandidateQueue.advance"),
     Probe(
         "worker steps",
-        f"{_RUNS}.run_simulation:RunSimulation.run_workers",
+        f"{_RUNS}.run_simulation:WorkerSimulation.run_workers",
         lambda run, *_: sum(worker.steps for worker in run.workers),
     ),
     # NumPy does this work, so it can grow without any further call.

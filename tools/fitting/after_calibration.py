@@ -27,10 +27,10 @@ import click
 
 from rehearsal.calibration.command_runner import run_program
 from rehearsal.calibration.data_folders import PUBLISHED_DIR
-from rehearsal.calibration.from_run.followed_runs import fit_runs
-from rehearsal.calibration.from_run.measurement import RunMeasurement, make_measured_run
-from rehearsal.calibration.from_run.parameter_fit import record_fit
-from rehearsal.calibration.from_run.setting_inference import apply_settings, infer_settings
+from rehearsal.calibration.from_training.followed_measurements import fit_measurements
+from rehearsal.calibration.from_training.measurement import TrainingMeasurement, make_measured_plan
+from rehearsal.calibration.from_training.parameter_fit import record_fit
+from rehearsal.calibration.from_training.setting_inference import apply_settings, infer_settings
 from rehearsal.calibration.score_files.parser import read_score_files
 from rehearsal.calibration.score_files.records import ScoreFile
 from rehearsal.calibration.scoring.calibrated_errors import (
@@ -85,19 +85,19 @@ def _run_size(run: Observation) -> tuple[int, float]:
 
 def evaluate_site(runs: Sequence[Observation]) -> Iterator[CalibratedError]:
     """Calibrate on a cluster's smallest runs and yield step-time errors on larger ones."""
-    calibration_runs = runs[: min(_NUM_CALIBRATION_RUNS, len(runs) - 1)]
-    test_runs = runs[len(calibration_runs) :]
+    calibration_record = runs[: min(_NUM_CALIBRATION_RUNS, len(runs) - 1)]
+    test_runs = runs[len(calibration_record) :]
 
     # Calibrate as a user would, from parameters that have never seen this organisation's runs.
     initial_values = load_held_out_values().get(runs[0].file.organisation, {})
     measurements = [
-        make_measured_run(run.plan, RunMeasurement(step_time=run.measured_time()))
-        for run in calibration_runs
+        make_measured_plan(run.plan, TrainingMeasurement(step_time=run.measured_time()))
+        for run in calibration_record
     ]
     prior_values = {**default_parameter_values(), **initial_values}
     inference = infer_settings(measurements, prior_values)
     responses = inference.given.responses
-    followed_runs, fit = fit_runs(inference)
+    followed_runs, fit = fit_measurements(inference)
     record = record_fit(followed_runs, fit, initial_values)
 
     # The baseline only multiplies every prediction by one common factor.

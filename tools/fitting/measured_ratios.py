@@ -97,11 +97,11 @@ def _classify(first: PublishedRun, second: PublishedRun) -> RatioKind | None:
     return "pairs" if size_ratio == len(chosen) == 1 and not chosen & _OTHER_JOB_KEYS else None
 
 
-def predict_run(file: ScoreFile, run: PublishedRun) -> tuple[SweepPoint, float]:
+def predict_steps(file: ScoreFile, run: PublishedRun) -> tuple[SweepPoint, float]:
     """Return a run's prediction without its source, and the log of measured ÷ predicted time."""
     plan = resolve_plan(run.plan)
     quantity = timed_quantity(file, run.row)
-    if not plan.is_run and (values := load_held_out_values().get(file.organisation)):
+    if not plan.simulates_workers and (values := load_held_out_values().get(file.organisation)):
         plan = plan.with_profile(build_plan_profile(plan, values))
     metrics = add_ranges(predict_metrics(plan, "analytical"), plan, [FABRIC, *HOST_PARTS])
     assert quantity

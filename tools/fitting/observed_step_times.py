@@ -72,7 +72,7 @@ def iter_observations(file: ScoreFile) -> Iterator[Observation]:
             plan = build_row_plan(file, row)
         except PlanError:
             continue
-        if not isinstance(plan, Plan) or plan.is_run:
+        if not isinstance(plan, Plan) or plan.simulates_workers:
             continue
         resolved = resolve_plan(plan)
         if resolved.profile.is_layered:

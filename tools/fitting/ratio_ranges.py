@@ -39,7 +39,7 @@ from rehearsal.simulator.prediction.sweeping.ratio_range import (
 )
 from rehearsal.simulator.process.atomic_write import write_text
 from rehearsal.units import Ratio
-from tools.fitting.measured_ratios import RatioKind, find_ratios, predict_run
+from tools.fitting.measured_ratios import RatioKind, find_ratios, predict_steps
 
 RATIOS_FILE = Path(__file__).with_name("ratios.json")
 FORMAT_VERSION = 3
@@ -84,7 +84,7 @@ def measure_ratios(file: ScoreFile) -> Iterator[MeasuredRatio]:
     """Predict and yield the series and pairs of a table."""
     ratios = list(find_ratios(file))
     runs = {run.row.id: run for _, first, second in ratios for run in (first, second)}
-    predictions = {row_id: predict_run(file, run) for row_id, run in runs.items()}
+    predictions = {row_id: predict_steps(file, run) for row_id, run in runs.items()}
     for kind, first, second in ratios:
         row_ids = first.row.id, second.row.id
         (baseline, baseline_error), (point, error) = (predictions[row_id] for row_id in row_ids)

@@ -67,7 +67,7 @@ def read_rl_runs(paths: Sequence[str | Path] = (RL_RUNS_DIR,)) -> list[RlRun]:
     ]
 
 
-def predict_run(run: RlRun, values: ParameterValues | None = None) -> dict[str, float]:
+def predict_steps(run: RlRun, values: ParameterValues | None = None) -> dict[str, float]:
     """Predict the quantities that a run measured, with some parameters overridden."""
     prediction = predict_training(run.plan, has_interval=False, values=values)
     return {name: prediction.quantity(name) for name in run.measured}
@@ -82,8 +82,8 @@ def _get_current_values() -> dict[str, float]:
 
 def _linearize(run: RlRun) -> Iterator[_Observation]:
     values = _get_current_values()
-    base = predict_run(run, values)
-    raised = [predict_run(run, {**values, n: (1 + _SLOPE_STEP) * x}) for n, x in values.items()]
+    base = predict_steps(run, values)
+    raised = [predict_steps(run, {**values, n: (1 + _SLOPE_STEP) * x}) for n, x in values.items()]
     for quantity, measured in run.measured.items():
         changes = [(times[quantity] - base[quantity]) / _SLOPE_STEP for times in raised]
         slopes = [change / value for change, value in zip(changes, values.values(), strict=True)]
@@ -157,7 +157,7 @@ def main(paths: Sequence[str]) -> None:
     for name, value in _fit_values(observations).items():
         others = ", ".join(f"{values[name]:.3g}" for values in values_without.values())
         print(f"{name} = {value:.3g}   (without each source: {others})")
-    _print_errors(runs, [predict_run(run, values_without[run.source]) for run in runs])
+    _print_errors(runs, [predict_steps(run, values_without[run.source]) for run in runs])
 
 
 if __name__ == "__main__":

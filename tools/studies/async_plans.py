@@ -19,8 +19,8 @@ from math import sqrt
 from os import getloadavg
 from random import Random
 
+from rehearsal.calibration.backend.execution_options import ExecutionOptions
 from rehearsal.calibration.backend.plan_support.plan_key_support import apply_backend_overrides
-from rehearsal.calibration.backend.run_options import RunOptions
 from rehearsal.calibration.backend.runner import run
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.planning.plan import Plan
@@ -199,7 +199,7 @@ def measure_row(row: StudyRow, repeats: Count) -> StudyRow:
     if sync.portions:
         num_steps *= num_workers / sync.portions
     num_steps = max(round(num_steps), int(repeats) * sync.cycle_steps)
-    options = RunOptions(network="emulated", compute="timed", steps=num_steps, warm_up=2)
+    options = ExecutionOptions(network="emulated", compute="timed", steps=num_steps, warm_up=2)
     result = run(plan, options)
     variable_ops = sync.spec.variable_messages(sync)
     sent = [

@@ -23,14 +23,14 @@ from typing import Any, NamedTuple
 import torch
 
 from rehearsal.calibration.backend.async_training.worker_plans import threads_as_processes
+from rehearsal.calibration.backend.execution_options import ExecutionOptions
 from rehearsal.calibration.backend.models import build_module, get_loss_function
 from rehearsal.calibration.backend.models.problem import ModuleProblem
 from rehearsal.calibration.backend.plan_support.plan_key_support import apply_backend_overrides
 from rehearsal.calibration.backend.processes.local_world import LocalWorld
 from rehearsal.calibration.backend.processes.plan_ranks import start_world
-from rehearsal.calibration.backend.run_options import RunOptions
 from rehearsal.simulator.analyses.learning.batch_sampler import BatchSampler
-from rehearsal.simulator.analyses.learning.learn import record_run
+from rehearsal.simulator.analyses.learning.learn import record_history
 from rehearsal.simulator.analyses.learning.loss_curve import LossCurve
 from rehearsal.simulator.analyses.learning.problems.digits_mlp import read_digits
 from rehearsal.simulator.analyses.learning.replay import replay
@@ -163,8 +163,8 @@ def simulate_curve(
     plan: Plan, problem: ModuleProblem, seed: int, num_steps: Count
 ) -> tuple[LossCurve, BatchSampler]:
     """Return the simulated loss curve and the batches that it used."""
-    recording = record_run(plan, int(num_steps), seed)
-    assert recording.history is not None, "`record_run` always keeps the history"
+    recording = record_history(plan, int(num_steps), seed)
+    assert recording.history is not None, "`record_history` always keeps the history"
     batches = BatchSampler(problem.samples, _GLOBAL_BATCH_SIZE, recording.steps_per_batch, seed)
     task = TrainingTask(recording, problem, batches, _LEARNING_RATE, Hyperparameters())
     algorithm = ALGORITHMS[plan.synchronization.scheme](task)
@@ -202,7 +202,7 @@ def run_all_schemes(
         plan = build_scheme_plan(scheme)
         if remaining_seeds:
             with start_world(
-                threads_as_processes(resolve_plan(plan)), run_options(scheme)
+                threads_as_processes(resolve_plan(plan)), execution_options(scheme)
             ) as world:
                 for seed in remaining_seeds:
                     on_result(compare_curves(plan, seed, world))
@@ -211,9 +211,9 @@ def run_all_schemes(
         list(pool.map(run_scheme, SCHEMES))
 
 
-def run_options(scheme: str) -> RunOptions:
+def execution_options(scheme: str) -> ExecutionOptions:
     """Return a scheme's run options. Hogwild threads need no network."""
-    return RunOptions(network="host" if scheme == "hogwild" else "emulated")
+    return ExecutionOptions(network="host" if scheme == "hogwild" else "emulated")
 
 
 def median_errors(runs: Iterable[TimeToLoss]) -> dict[str, Ratio]:

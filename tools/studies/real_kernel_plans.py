@@ -21,8 +21,8 @@ from pathlib import Path
 from random import Random
 from typing import Any, NamedTuple
 
+from rehearsal.calibration.backend.execution_options import ExecutionOptions
 from rehearsal.calibration.backend.plan_support.plan_key_support import apply_backend_overrides
-from rehearsal.calibration.backend.run_options import RunOptions
 from rehearsal.calibration.backend.validating.validation import predict_and_run
 from rehearsal.calibration.host_resources import count_usable_cores
 from rehearsal.calibration.machine.calibrate import calibrate
@@ -307,7 +307,7 @@ def build_plan(tables: PlanTable, folder: Path = RESULTS_DIR) -> Plan:
 def measure_row(row: StudyRow, repeats: Count, folder: Path = RESULTS_DIR) -> StudyRow:
     """Run a plan for `repeats` timed steps and return its measured row."""
     load = os.getloadavg()[0]
-    options = RunOptions(
+    options = ExecutionOptions(
         network="emulated", steps=int(repeats), warm_up=_WARMUP_STEPS, is_profiled=False
     )
     comparison = predict_and_run(

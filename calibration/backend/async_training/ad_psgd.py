@@ -28,7 +28,7 @@ from rehearsal.calibration.backend.communication.process_groups import ProcessGr
 from rehearsal.calibration.backend.measuring.dispatch_recorder import Recorder
 from rehearsal.calibration.backend.processes.failures import is_peer_disconnect
 from rehearsal.simulator.planning.network.neighbor_graphs import NeighborLists
-from rehearsal.simulator.prediction.runs.gossip_graphs import list_swap_partners
+from rehearsal.simulator.prediction.workers.gossip_graphs import list_swap_partners
 
 
 class AdPsgdExchange:

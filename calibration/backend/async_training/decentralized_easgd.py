@@ -27,7 +27,7 @@ from rehearsal.calibration.backend.processes.failures import is_peer_disconnect
 from rehearsal.simulator.planning.network.neighbor_graphs import NeighborLists
 from rehearsal.simulator.planning.sections.synchronization import SynchronizationSection
 from rehearsal.simulator.planning.sections.synchronization_schemes import EASGD_MOVING_RATE
-from rehearsal.simulator.prediction.runs.gossip_graphs import to_undirected
+from rehearsal.simulator.prediction.workers.gossip_graphs import to_undirected
 
 
 class DecentralizedElasticAveraging:

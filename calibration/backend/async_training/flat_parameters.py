@@ -13,7 +13,7 @@ from rehearsal.calibration.backend.async_training.shard_ownership import (
     unpadded_shard,
 )
 from rehearsal.calibration.backend.communication.flat_tensors import copy_from_flat
-from rehearsal.calibration.backend.errors import RunError
+from rehearsal.calibration.backend.errors import ExecutionError
 
 ParameterExchange = Callable[[int], None]
 """Called after each step of a worker, with the number of steps completed in this run."""
@@ -23,10 +23,10 @@ ParameterExchange = Callable[[int], None]
 def restore_parameters(
     checkpoint: TrainingCheckpoint, parameters: Mapping[str, nn.Parameter]
 ) -> None:
-    """Load a checkpoint's parameters; raise `RunError` if it is of another model."""
+    """Load a checkpoint's parameters; raise `ExecutionError` if it is of another model."""
     shapes = {name: tuple(parameter.shape) for name, parameter in parameters.items()}
     if shapes != {name: array.shape for name, array in checkpoint.parameters.items()}:
-        raise RunError("the checkpoint's parameters belong to a different model")
+        raise ExecutionError("the checkpoint's parameters belong to a different model")
     for name, parameter in parameters.items():
         parameter.copy_(torch.from_numpy(checkpoint.parameters[name]))
 

@@ -19,7 +19,7 @@ from rehearsal.calibration.backend.async_training.flat_parameters import (
 )
 from rehearsal.simulator.planning.network.neighbor_graphs import NeighborLists
 from rehearsal.simulator.planning.sections.synchronization import SynchronizationSection
-from rehearsal.simulator.prediction.runs.gossip_graphs import (
+from rehearsal.simulator.prediction.workers.gossip_graphs import (
     gossip_rounds,
     metropolis_weight,
     reverse_graph,

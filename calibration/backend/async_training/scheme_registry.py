@@ -44,7 +44,7 @@ from rehearsal.calibration.backend.parallelism.p2p_all_reduce import GradientTra
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sections.synchronization import SynchronizationSection
 from rehearsal.simulator.planning.sections.synchronization_schemes import Scheme
-from rehearsal.simulator.prediction.runs.worker_neighbors import find_neighbors
+from rehearsal.simulator.prediction.workers.worker_neighbors import find_neighbors
 
 _Parameters = Sequence[nn.Parameter]
 _PeerExchangeFactory = Callable[[ResolvedPlan, _Parameters, ProcessGroups, int], ParameterExchange]

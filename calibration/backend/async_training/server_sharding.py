@@ -17,7 +17,7 @@ from rehearsal.calibration.backend.async_training.gradient_factors import (
     assign_operators_to_servers,
 )
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.prediction.runs.push_chunks import PushBucket
+from rehearsal.simulator.prediction.workers.push_chunks import PushBucket
 
 IndexRange = tuple[int, int]
 """Start and end of a contiguous range of the flattened parameters."""

@@ -21,18 +21,20 @@ from rehearsal.simulator.engines.routing.message_layout import MessageLayout
 from rehearsal.simulator.lowering.message_ops import SentMessage
 from rehearsal.simulator.planning.network.worker_layout import is_model_parallel
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.prediction.runs.context import RunContext
-from rehearsal.simulator.prediction.runs.parameter_averaging import (
+from rehearsal.simulator.prediction.workers.context import SimulationContext
+from rehearsal.simulator.prediction.workers.parameter_averaging import (
     averaging_payload_bytes,
 )
-from rehearsal.simulator.prediction.runs.run_prediction import build_run_context
-from rehearsal.simulator.prediction.runs.scheme_recording import record_scheme
-from rehearsal.simulator.prediction.runs.scheme_rounds import RoundLog
-from rehearsal.simulator.prediction.runs.schemes.asynchronous_diloco import local_steps_per_worker
-from rehearsal.simulator.prediction.runs.schemes.local_sgd import get_parameter_chunks
-from rehearsal.simulator.prediction.runs.step_time_noise import non_communication_time
-from rehearsal.simulator.prediction.runs.vector_costs import list_collectives, time_vector_work
-from rehearsal.simulator.prediction.runs.worker_all_reduce import WorkerAllReduce
+from rehearsal.simulator.prediction.workers.scheme_recording import record_scheme
+from rehearsal.simulator.prediction.workers.scheme_rounds import RoundLog
+from rehearsal.simulator.prediction.workers.schemes.asynchronous_diloco import (
+    local_steps_per_worker,
+)
+from rehearsal.simulator.prediction.workers.schemes.local_sgd import get_parameter_chunks
+from rehearsal.simulator.prediction.workers.step_time_noise import non_communication_time
+from rehearsal.simulator.prediction.workers.vector_costs import list_collectives, time_vector_work
+from rehearsal.simulator.prediction.workers.worker_all_reduce import WorkerAllReduce
+from rehearsal.simulator.prediction.workers.workers_prediction import build_simulation_context
 from rehearsal.simulator.primitives.workload import Message, SimulatedRank
 from rehearsal.units import Bytes, Count, Ratio, Seconds
 
@@ -47,7 +49,7 @@ def sample_step_times(
     Args:
         includes_communication: Whether the times include a step's own communication.
     """
-    simulation = build_run_context(plan, engine="event", seed=seed)
+    simulation = build_simulation_context(plan, engine="event", seed=seed)
     simulation = replace(simulation, seed=seed + _SEED_OFFSET)
     num_samples = int(max_steps) if simulation.has_noise else 1
     step = simulation.median_step
@@ -68,7 +70,7 @@ def sample_slowdowns(plan: ResolvedPlan, seed: int, num_steps: Count) -> list[li
     """
     if not (plan.cluster.jitter or plan.cluster.pauses):
         return []
-    context = build_run_context(plan, engine="event", seed=seed)
+    context = build_simulation_context(plan, engine="event", seed=seed)
     compute_time = non_communication_time(context.median_step)
     times_by_node = sample_step_times(plan, seed, num_steps, includes_communication=False)
     return [
@@ -99,7 +101,7 @@ def build_worker_scripts(
     rounds = log.extend(len(recording.lead_in) + num_periods * recording.period_rounds)
     if not is_timed:
         return tuple(map(WorkerScript, log.received))
-    times = time_vector_work(build_run_context(plan, engine="event", seed=seed), rounds)
+    times = time_vector_work(build_simulation_context(plan, engine="event", seed=seed), rounds)
     return tuple(
         WorkerScript(received, [times[action.work] for row in rounds for action in row[rank]])
         for rank, received in enumerate(log.received)
@@ -110,7 +112,7 @@ def dynamic_worker_periods(plan: ResolvedPlan, seed: int) -> tuple[int, ...]:
     """Return each worker's local steps between exchanges; empty without `dynamic_steps`."""
     if not plan.synchronization.dynamic_steps:
         return ()
-    return local_steps_per_worker(build_run_context(plan, engine="event", seed=seed))
+    return local_steps_per_worker(build_simulation_context(plan, engine="event", seed=seed))
 
 
 def list_averaging_specs(plan: ResolvedPlan, seed: int) -> tuple[MessageLayout, ...]:
@@ -119,7 +121,7 @@ def list_averaging_specs(plan: ResolvedPlan, seed: int) -> tuple[MessageLayout, 
     is_fixed = plan.cluster.has_graph or sync.bandwidth or sync.algorithm not in UNNAMED_ALGORITHMS
     if not (is_fixed and (sync.all_reduces_parameters or sync.is_function)):
         return ()
-    context = build_run_context(plan, engine="event", seed=seed)
+    context = build_simulation_context(plan, engine="event", seed=seed)
     job = context.median_step.job
     rank = SimulatedRank(0, 0, 0, 1)
     layouts = list(iter_all_reduce_specs(job))
@@ -133,7 +135,7 @@ def list_averaging_specs(plan: ResolvedPlan, seed: int) -> tuple[MessageLayout, 
     return tuple(layout for layout in layouts if layout.has_disjoint_groups)
 
 
-def _list_averages(context: RunContext) -> list[tuple[WorkerAllReduce, Bytes]]:
+def _list_averages(context: SimulationContext) -> list[tuple[WorkerAllReduce, Bytes]]:
     """Return the distinct collectives between workers, with their sizes."""
     if context.sync.is_function:
         forms = record_scheme(context.plan, context.seed).list_averaged_forms()

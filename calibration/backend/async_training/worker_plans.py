@@ -21,10 +21,10 @@ from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.variants import list_fixed_sizes
 from rehearsal.simulator.planning.work_split import WorkSplit
 from rehearsal.simulator.prediction.resolve import resolve_plan
-from rehearsal.simulator.prediction.runs.run_prediction import build_run_context
-from rehearsal.simulator.prediction.runs.schemes.scheme_registry import SCHEMES
-from rehearsal.simulator.prediction.runs.worker_steps import build_worker_plan
 from rehearsal.simulator.prediction.step.partitioning import partition_plan
+from rehearsal.simulator.prediction.workers.schemes.scheme_registry import SCHEMES
+from rehearsal.simulator.prediction.workers.worker_steps import build_worker_plan
+from rehearsal.simulator.prediction.workers.workers_prediction import build_simulation_context
 
 
 def build_local_plan(global_plan: ResolvedPlan) -> ResolvedPlan:
@@ -44,7 +44,7 @@ def list_worker_plans(global_plan: ResolvedPlan) -> list[ResolvedPlan]:
         return [global_plan]
     if global_plan.synchronization.has_threads or not global_plan.cluster.has_unequal_nodes:
         return [build_local_plan(global_plan)] * count_workers(global_plan)
-    context = build_run_context(global_plan, engine="event", seed=0)
+    context = build_simulation_context(global_plan, engine="event", seed=0)
     return [step.job.resolved for step in context.worker_steps]
 
 
@@ -78,7 +78,7 @@ def _list_choices(plan: ResolvedPlan) -> dict[str, object]:
     }
 
 
-def find_run_split(plan: ResolvedPlan) -> WorkSplit:
+def find_executed_split(plan: ResolvedPlan) -> WorkSplit:
     """Return a plan's uneven shares; under a relaxed scheme, those of all its workers' replicas."""
     if not plan.synchronization.spec.has_independent_workers:
         return find_uneven_split(plan)

@@ -18,7 +18,11 @@ from rehearsal.calibration.backend.collective_benchmark.task import (
     OperationTiming,
 )
 from rehearsal.calibration.backend.errors import UnrunnableError, require_torch
-from rehearsal.calibration.backend.measuring.run_cost import estimate_duration, format_duration
+from rehearsal.calibration.backend.execution_options import ExecutionOptions
+from rehearsal.calibration.backend.measuring.execution_cost import (
+    estimate_duration,
+    format_duration,
+)
 from rehearsal.calibration.backend.plan_support.plan_as_run import uses_nccl
 from rehearsal.calibration.backend.plan_support.plan_key_support import (
     NO_MPI,
@@ -35,7 +39,6 @@ from rehearsal.calibration.backend.processes.plan_ranks import check_process_cou
 from rehearsal.calibration.backend.processes.rank_loop import call_on_rank
 from rehearsal.calibration.backend.processes.rank_placement import local_slots
 from rehearsal.calibration.backend.processes.torchrun import LaunchedWorld, join_launched_job
-from rehearsal.calibration.backend.run_options import RunOptions
 from rehearsal.calibration.backend.validating.hardware_match import compare_device, compare_nodes
 from rehearsal.calibration.host_resources import free_memory
 from rehearsal.calibration.mock_gpu import MOCK_NOTE, is_mock_device
@@ -72,7 +75,7 @@ from rehearsal.units import (
     format_quantity,
 )
 
-_DEFAULT_OPTIONS = RunOptions()
+_DEFAULT_OPTIONS = ExecutionOptions()
 _BUFFERS_PER_RANK = 5  # input, output, the expected result and temporaries
 
 _ROW_FORMAT = "{:>12}  {:>12}  {:>8}  {:>6}  {:>6}  {:>9}  {:>6}  {:>6}  {:>6}"
@@ -248,7 +251,7 @@ class MeasuredCollective:
 
 
 def run_collective(
-    plan: CollectivePlan, options: RunOptions = _DEFAULT_OPTIONS
+    plan: CollectivePlan, options: ExecutionOptions = _DEFAULT_OPTIONS
 ) -> MeasuredCollective:
     """Run a collective on local ranks, or on those of torchrun or srun.
 
@@ -299,7 +302,7 @@ def run_collective(
     return MeasuredCollective(predicted, measured, reports[0].environment, num_nodes)
 
 
-def _iter_changes(plan: CollectivePlan, options: RunOptions) -> Iterator[KeyChange]:
+def _iter_changes(plan: CollectivePlan, options: ExecutionOptions) -> Iterator[KeyChange]:
     """Yield the settings of the library that the benchmark cannot have."""
     cluster = plan.cluster
     if cluster.backend:
@@ -315,7 +318,7 @@ def _uses_rdma(plan: CollectivePlan) -> bool:
     return plan.cluster.nodes > 1 and plan.build_cluster().network.kind in RDMA_KINDS
 
 
-def _build_variables(plan: CollectivePlan, options: RunOptions) -> dict[str, str]:
+def _build_variables(plan: CollectivePlan, options: ExecutionOptions) -> dict[str, str]:
     """Return the environment with which NCCL runs as predicted."""
     if not uses_nccl(options):
         return {}
@@ -360,7 +363,7 @@ def _plan_issues(plan: CollectivePlan, task: CollectiveTask) -> Iterator[PlanIss
 
 
 def _run_on_ranks(
-    task: CollectiveTask, num_ranks: int, options: RunOptions, variables: Mapping[str, str]
+    task: CollectiveTask, num_ranks: int, options: ExecutionOptions, variables: Mapping[str, str]
 ) -> tuple[list[CollectiveRankReport], int | None]:
     """Run the benchmark, and return all ranks' reports and the node count to every process."""
     launched_world = join_launched_job()
@@ -381,7 +384,7 @@ def _run_on_ranks(
 
 
 def _select_backend(
-    task: CollectiveTask, num_ranks: int, options: RunOptions, world: LaunchedWorld | None
+    task: CollectiveTask, num_ranks: int, options: ExecutionOptions, world: LaunchedWorld | None
 ) -> str:
     """Select NCCL or Gloo, and check that it can run the benchmark and the buffers fit."""
     if options.device == "cuda":

@@ -20,7 +20,7 @@ from torch.distributed.tensor import DTensor
 from torch.utils.flop_counter import flop_registry
 from typing_extensions import override
 
-from rehearsal.calibration.backend.errors import RunError
+from rehearsal.calibration.backend.errors import ExecutionError
 from rehearsal.calibration.backend.private_api.torch_api import (
     TorchDispatchMode,
     active_fake_mode,
@@ -180,7 +180,7 @@ class Recorder(TorchDispatchMode):
         if name in _IGNORED_OPS:
             return
         if name not in COMM_OPS:
-            raise RunError(f"cannot record the communication of {name}")
+            raise ExecutionError(f"cannot record the communication of {name}")
         pattern, message_argument = COMM_OPS[name]
         group = _get_call_group(arguments)
         if group.group_name in self.transport_group_names:
@@ -190,7 +190,7 @@ class Recorder(TorchDispatchMode):
         if axis is None and group.size() == 1:  # it sends nothing
             return
         if axis is None:
-            raise RunError(
+            raise ExecutionError(
                 f"{name} ran in a process group that belongs to no parallelism dimension"
             )
         num_bytes = _nbytes(arguments[message_argument] if message_argument else result)

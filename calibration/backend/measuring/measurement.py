@@ -62,7 +62,7 @@ class RolloutMeasurement(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class RunMeasurement:
+class ExecutionMeasurement:
     """The measurements of one real run.
 
     Fields:
@@ -223,7 +223,7 @@ def losses_to_json(losses: Sequence[float]) -> list[float | None]:
 
 def aggregate_reports(
     plan: ResolvedPlan, warm_up: int, rank_results: Sequence[RankReport | WorkerExit]
-) -> RunMeasurement:
+) -> ExecutionMeasurement:
     """Combine the reports of all ranks into one measurement.
 
     Parameter-server hosts contribute only their step times and communication.
@@ -263,7 +263,7 @@ def aggregate_reports(
     if profiled:
         has_pipeline = plan.parallelism.pipeline > 1
         breakdown = _compute_breakdown(profiled, median(step_times), has_pipeline=has_pipeline)
-    return RunMeasurement(
+    return ExecutionMeasurement(
         step_times=step_times,
         warm_up=warm_up,
         world_size=plan.world_size,

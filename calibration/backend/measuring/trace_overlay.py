@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from pathlib import Path
 
-from rehearsal.calibration.backend.validating.validation import RunComparison
+from rehearsal.calibration.backend.validating.validation import ExecutionComparison
 from rehearsal.simulator.output.reporting.chrome_trace import write_trace_json
 from rehearsal.simulator.output.reporting.trace_slices import (
     Slice,
@@ -23,7 +23,7 @@ _PREDICTED_PID = 1
 _MEASURED_PID = 2
 
 
-def write_overlay(comparison: RunComparison, path: Path) -> None:
+def write_overlay(comparison: ExecutionComparison, path: Path) -> None:
     """Write the predicted and measured timelines as one Chrome trace, gzipped for `.gz`."""
     measured_name = "; ".join(["measured", *comparison.other_hardware])
     slices = [*_iter_predicted_slices(comparison), *_iter_measured_slices(comparison)]
@@ -35,7 +35,7 @@ def write_overlay(comparison: RunComparison, path: Path) -> None:
     write_trace_json({"traceEvents": events, "displayTimeUnit": "ms"}, path)
 
 
-def _iter_predicted_slices(comparison: RunComparison) -> Iterator[Slice]:
+def _iter_predicted_slices(comparison: ExecutionComparison) -> Iterator[Slice]:
     timeline = comparison.predicted.timeline
     for span in timeline.spans:
         name = f"stage {timeline.sim_ranks[span.rank].pipeline} {span.stream}"
@@ -43,7 +43,7 @@ def _iter_predicted_slices(comparison: RunComparison) -> Iterator[Slice]:
         yield Slice(track, span.start, span.end, {"name": span.op.name})
 
 
-def _iter_measured_slices(comparison: RunComparison) -> Iterator[Slice]:
+def _iter_measured_slices(comparison: ExecutionComparison) -> Iterator[Slice]:
     for rank, spans in enumerate(comparison.measured.spans):
         for span in spans:
             track = Track(_MEASURED_PID, rank, f"rank {rank} {span.stream}")

@@ -10,6 +10,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
 from rehearsal.calibration.backend.emulated_network.emulated_cluster import list_network_changes
+from rehearsal.calibration.backend.execution_options import ExecutionOptions
 from rehearsal.calibration.backend.plan_support.all_reduce_choice import select_nccl_all_reduce
 from rehearsal.calibration.backend.plan_support.plan_key_support import (
     KeyChange,
@@ -22,7 +23,6 @@ from rehearsal.calibration.backend.plan_support.uneven_split import (
     describe_batch_change,
     with_split_of,
 )
-from rehearsal.calibration.backend.run_options import RunOptions
 from rehearsal.simulator.algorithms.collectives.algorithm_choice import (
     LIBRARY_ALGORITHM,
     NVLS_ALGORITHMS,
@@ -70,8 +70,8 @@ def adapt_plan(
     """Return the job that the backend runs for a plan.
 
     Args:
-        changed_keys: The values of `list_run_changes`. Only those of the network are read, since
-            the others follow from the plan.
+        changed_keys: The values of `list_backend_changes`. Only those of the network are read,
+            since the others follow from the plan.
         is_replay: Whether the run only replays the plan's own kernels and messages.
         chosen_keys: The values of `list_chosen_keys`. Another kernel or profile could otherwise
             lead to another micro-batch size.
@@ -88,7 +88,7 @@ def adapt_plan(
     return plan.replace(observed) if observed else plan
 
 
-def plan_for_backend(plan: Plan, options: RunOptions) -> Plan:
+def plan_for_backend(plan: Plan, options: ExecutionOptions) -> Plan:
     """Return the job that the backend will run with these options."""
     changed_keys = {change.key: change.used for change in _list_transport_changes(plan, options)}
     return adapt_plan(plan, changed_keys, is_replay=replays_messages(plan, options.compute))
@@ -127,7 +127,7 @@ def list_split_changes(written: Plan, as_run: ResolvedPlan) -> tuple[KeyChange, 
     return tuple(changes)
 
 
-def list_run_changes(plan: Plan, options: RunOptions) -> tuple[KeyChange, ...]:
+def list_backend_changes(plan: Plan, options: ExecutionOptions) -> tuple[KeyChange, ...]:
     """Return the keys in which `plan_for_backend` differs from the plan."""
     changes = _list_transport_changes(plan, options)
     if replays_messages(plan, options.compute):
@@ -150,12 +150,12 @@ def replays_messages(plan: Plan, compute: str | None) -> bool:
     return compute == "timed" and not has_own_loop
 
 
-def uses_nccl(options: RunOptions) -> bool:
+def uses_nccl(options: ExecutionOptions) -> bool:
     """Return whether the workers of a run communicate through NCCL."""
     return options.device == "cuda" and options.backend != "gloo"
 
 
-def build_rank_variables(plan: ResolvedPlan, options: RunOptions) -> dict[str, str]:
+def build_rank_variables(plan: ResolvedPlan, options: ExecutionOptions) -> dict[str, str]:
     """Return the environment with which the ranks run a job as it is predicted."""
     if not uses_nccl(options):
         return {}
@@ -163,7 +163,7 @@ def build_rank_variables(plan: ResolvedPlan, options: RunOptions) -> dict[str, s
     return build_nccl_variables(plan.cluster, select_nccl_all_reduce(plan.source), buffer_variables)
 
 
-def _list_transport_changes(plan: Plan, options: RunOptions) -> tuple[KeyChange, ...]:
+def _list_transport_changes(plan: Plan, options: ExecutionOptions) -> tuple[KeyChange, ...]:
     """Return the changes that depend on how the ranks communicate."""
     changes = (*_list_link_changes(plan, options), *_iter_algorithm_changes(plan, options))
     if options.network == "emulated" or uses_nccl(options):
@@ -172,7 +172,7 @@ def _list_transport_changes(plan: Plan, options: RunOptions) -> tuple[KeyChange,
     return *changes, *(each for each in iter_nccl_removals(plan) if each.key not in changed_keys)
 
 
-def _iter_algorithm_changes(plan: Plan, options: RunOptions) -> Iterator[KeyChange]:
+def _iter_algorithm_changes(plan: Plan, options: ExecutionOptions) -> Iterator[KeyChange]:
     """Yield the change to the library's all-reduce, if the run cannot have the named one."""
     sync = plan.synchronization
     algorithm = sync.algorithm
@@ -194,7 +194,7 @@ def _iter_algorithm_changes(plan: Plan, options: RunOptions) -> Iterator[KeyChan
         yield KeyChange(ALGORITHM_KEY, algorithm, LIBRARY_ALGORITHM, reason)
 
 
-def _list_link_changes(plan: Plan, options: RunOptions) -> tuple[KeyChange, ...]:
+def _list_link_changes(plan: Plan, options: ExecutionOptions) -> tuple[KeyChange, ...]:
     if options.network == "emulated":
         return list_network_changes(plan)
     if replays_messages(plan, options.compute):

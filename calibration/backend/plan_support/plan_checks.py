@@ -21,14 +21,14 @@ from rehearsal.models.model import Model
 from rehearsal.models.operators import Elementwise, Linear
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.libraries.layout_support_check import UNSUPPORTED, qualify_key
-from rehearsal.simulator.planning.libraries.torch_limits import REAL_RUN_LIMITS
+from rehearsal.simulator.planning.libraries.torch_limits import BACKEND_LIMITS
 from rehearsal.simulator.planning.model_setup.layer_settings import (
     balances_context,
     neuron_split_layers,
 )
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.text.toml_writer import toml_value
-from rehearsal.simulator.prediction.runs.schemes.scheme_registry import SCHEMES
+from rehearsal.simulator.prediction.workers.schemes.scheme_registry import SCHEMES
 from rehearsal.simulator.primitives.compression.codecs import MAX_TOP_K_LENGTH
 
 _LORA_KERNELS = (" adapter sum", " adapter gradient")  # run by the LoRA module
@@ -436,7 +436,7 @@ def _zero_issues(plan: ResolvedPlan) -> Iterator[PlanIssue]:
 
 def _torch_issues(plan: ResolvedPlan) -> Iterator[PlanIssue]:
     """Yield PyTorch's own limits. A new one belongs in that table, which libraries share."""
-    for limit in REAL_RUN_LIMITS:
+    for limit in BACKEND_LIMITS:
         if limit.applies(plan.source, plan.parallelism):
             problem = f"PyTorch{UNSUPPORTED}{limit.name}"
             # A search picks the schedule last, but a scale model keeps it and drops this key.

@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from importlib import metadata
 
-from rehearsal.calibration.backend.errors import RunError
+from rehearsal.calibration.backend.errors import ExecutionError
 from rehearsal.simulator.errors import RehearsalError
 
 TESTED_RELEASES = {"torch": ("2.11", "2.16"), "transformers": ("5.0", "5.27")}
@@ -53,11 +53,11 @@ def name_untested_releases(*packages: str) -> Iterator[None]:
     except (OSError, MemoryError):
         raise
     except RehearsalError as error:
-        is_from_library = isinstance(error, RunError) or error.__cause__ is not None
+        is_from_library = isinstance(error, ExecutionError) or error.__cause__ is not None
         if is_from_library and (note := describe_untested(*packages)):
             error.args = (f"{error}\n{note}",)
         raise
     except Exception as error:
         if note := describe_untested(*packages):
-            raise RunError(f"{type(error).__name__}: {error}\n{note}") from error
+            raise ExecutionError(f"{type(error).__name__}: {error}\n{note}") from error
         raise

@@ -14,7 +14,7 @@ from pathlib import Path
 from runpy import run_path
 from typing import Literal, NamedTuple
 
-from rehearsal.calibration.backend.errors import RunError, UnrunnableError
+from rehearsal.calibration.backend.errors import ExecutionError, UnrunnableError
 from rehearsal.calibration.backend.processes.local_world import LocalWorld
 from rehearsal.calibration.backend.processes.rank_loop import RankContext, RankFn
 from rehearsal.calibration.backend.processes.rank_placement import local_slots
@@ -110,7 +110,7 @@ def _query_in_rank(query: RankFn) -> list[GpuInfo]:
     try:
         with LocalWorld(local_slots(1)) as world:
             gpus: list[GpuInfo] = world.run(query)[0]
-    except RunError as error:
+    except ExecutionError as error:
         raise UnrunnableError(f"--device cuda: {error}; use --device cpu") from None
     if not gpus:
         raise UnrunnableError("--device cuda: torch finds no GPU; use --device cpu")

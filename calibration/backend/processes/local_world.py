@@ -25,8 +25,8 @@ from typing import IO, Any, NamedTuple, Self
 
 import rehearsal
 from rehearsal.calibration.backend.errors import (
+    ExecutionError,
     RankError,
-    RunError,
     UnrunnableError,
     require_torch,
 )
@@ -139,10 +139,10 @@ class ForkClient:
                 return int(control.recv())
         raise self._build_start_error(_EXITED_MESSAGE)
 
-    def _build_start_error(self, reason: str) -> RunError:
+    def _build_start_error(self, reason: str) -> ExecutionError:
         """Build an error from the server's last output, or else from `reason`."""
         last_line = read_last_line(self._output)
-        return RunError(f"cannot start the ranks: {last_line or reason}")
+        return ExecutionError(f"cannot start the ranks: {last_line or reason}")
 
 
 @cache
@@ -244,7 +244,7 @@ class LocalWorld:
             UnrunnableError: A rank rejected its input. All ranks are stopped.
         """
         if not self._ranks:
-            raise RunError("no ranks are running; use the World inside its `with` block")
+            raise ExecutionError("no ranks are running; use the World inside its `with` block")
         fd, store_path = tempfile.mkstemp(prefix="rehearsal-")
         os.close(fd)
         try:

@@ -20,6 +20,7 @@ from rehearsal.calibration.backend.async_training.worker_plans import (
     list_worker_plans,
 )
 from rehearsal.calibration.backend.errors import UnrunnableError
+from rehearsal.calibration.backend.execution_options import ExecutionOptions
 from rehearsal.calibration.backend.parameter_servers.process_layout import (
     build_process_layout,
     list_process_nodes,
@@ -46,7 +47,6 @@ from rehearsal.calibration.backend.processes.rank_placement import (
     local_slots,
 )
 from rehearsal.calibration.backend.processes.torchrun import LaunchedWorld, join_launched_job
-from rehearsal.calibration.backend.run_options import RunOptions
 from rehearsal.calibration.host_resources import free_memory, name_cpu_thread
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.output.reporting.labels import pluralize
@@ -68,7 +68,10 @@ class PlanRanks:
     """
 
     def __init__(
-        self, plan: ResolvedPlan, options: RunOptions, process_nodes: Sequence[int] | None = None
+        self,
+        plan: ResolvedPlan,
+        options: ExecutionOptions,
+        process_nodes: Sequence[int] | None = None,
     ) -> None:
         """Find the plan's place in the launched job, or check that this machine can run it.
 
@@ -322,7 +325,7 @@ def check_process_count(num_ranks: int) -> None:
         )
 
 
-def _check_local_capacity(plan: ResolvedPlan, options: RunOptions) -> None:
+def _check_local_capacity(plan: ResolvedPlan, options: ExecutionOptions) -> None:
     """Raise `UnrunnableError` if the plan has too many ranks for this machine."""
     check_process_count(num_processes(plan))
     num_cores = os.cpu_count() or 1
@@ -336,7 +339,7 @@ def _check_local_capacity(plan: ResolvedPlan, options: RunOptions) -> None:
 
 
 @contextmanager
-def start_world(plan: ResolvedPlan, options: RunOptions) -> Iterator[LocalWorld]:
+def start_world(plan: ResolvedPlan, options: ExecutionOptions) -> Iterator[LocalWorld]:
     """Start a plan's ranks, on this machine or in the hosts of an emulated network."""
     timeouts = WorldTimeouts.from_collective(options.choose_timeout())
     if options.network == "host":

@@ -19,7 +19,7 @@ from functools import cache, partial
 from math import inf
 from typing import Any, NamedTuple, TypeVar
 
-from rehearsal.calibration.backend.errors import RankError, RunError, UnrunnableError
+from rehearsal.calibration.backend.errors import ExecutionError, RankError, UnrunnableError
 from rehearsal.calibration.backend.processes.failures import RankFailure, build_root_cause_error
 from rehearsal.calibration.backend.processes.gloo_interface import (
     find_source_address,
@@ -182,7 +182,7 @@ class LaunchedWorld:
         except KeyboardInterrupt:
             self._report_interrupt()
             raise
-        except RunError as error:  # the others would wait for this process
+        except ExecutionError as error:  # the others would wait for this process
             self._store.report_loss(f"rank {self.launch.rank}: {error}")
             raise
         finally:

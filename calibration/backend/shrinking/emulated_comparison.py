@@ -17,11 +17,11 @@ from typing import Any
 from rehearsal.calibration.backend.async_training.step_timing import count_period_steps
 from rehearsal.calibration.backend.emulated_network.capabilities import require_support
 from rehearsal.calibration.backend.errors import require_torch
+from rehearsal.calibration.backend.execution_options import ExecutionOptions
 from rehearsal.calibration.backend.plan_support.plan_as_run import plan_for_backend
 from rehearsal.calibration.backend.processes.cpu_load import check_cpu_load
-from rehearsal.calibration.backend.run_options import RunOptions
 from rehearsal.calibration.backend.shrinking.emulated_plan import (
-    TIMED_RUN,
+    TIMED_EXECUTION,
     Factors,
     PlanReducer,
 )
@@ -69,7 +69,7 @@ Times = dict[int, Seconds]
 def compare_emulated(
     plans: Sequence[tuple[str, Plan]],
     over: SweepValues | None,
-    options: RunOptions,
+    options: ExecutionOptions,
     keep: Callable[[EmulatedComparison], None] | None = None,
 ) -> EmulatedComparison:
     """Reduce and run each point; one that fails, or Ctrl-C, leaves the finished ones.
@@ -209,7 +209,7 @@ def _reduce_point(point: EmulatedPoint, reducer: PlanReducer, factors: Factors) 
 
 
 def _predict(plan: Plan) -> Seconds:
-    return simulate(plan_for_backend(plan, TIMED_RUN)).step_time_s
+    return simulate(plan_for_backend(plan, TIMED_EXECUTION)).step_time_s
 
 
 def _fit_job(points: Sequence[EmulatedPoint], reducers: Reducers) -> Factors:
@@ -259,7 +259,7 @@ def _fit_factor(
     return next(each for each, miss in misses.items() if miss <= min(misses.values()) + _TOLERANCE)
 
 
-def _run_point(point: EmulatedPoint, options: RunOptions) -> EmulatedPoint:
+def _run_point(point: EmulatedPoint, options: ExecutionOptions) -> EmulatedPoint:
     """Run a reduced plan; return its point with the measurement, or with why there is none."""
     if (plan := point.reduced) is None:
         return point
@@ -267,12 +267,12 @@ def _run_point(point: EmulatedPoint, options: RunOptions) -> EmulatedPoint:
     is_drifting = sync.has_central_servers or sync.exchanges_in_background
     num_periods = _MIN_DRIFTING_PERIODS if is_drifting else _MIN_PERIODS
     options = replace(
-        TIMED_RUN,
+        TIMED_EXECUTION,
         network="host" if sync.spec.shares_memory else "emulated",
         steps=max(
             options.steps, num_periods * count_period_steps(resolve_plan(plan), options.seed)
         ),
-        warm_up=TIMED_RUN.warm_up + sync.bound,  # until fast workers have used up their lead
+        warm_up=TIMED_EXECUTION.warm_up + sync.bound,  # until fast workers have used up their lead
         seed=options.seed,
         timeout=options.timeout,
     )

@@ -23,10 +23,10 @@ from statistics import median_high
 from typing import Any, NamedTuple
 
 from rehearsal.calibration.backend.async_training.step_timing import count_period_steps
+from rehearsal.calibration.backend.execution_options import ExecutionOptions
 from rehearsal.calibration.backend.plan_support.plan_as_run import plan_for_backend
 from rehearsal.calibration.backend.plan_support.plan_checks import check_runnable
 from rehearsal.calibration.backend.plan_support.uneven_split import with_split_of
-from rehearsal.calibration.backend.run_options import RunOptions
 from rehearsal.calibration.backend.shrinking.host_layout import (
     HostLayout,
     count_devices_per_host,
@@ -60,15 +60,15 @@ from rehearsal.simulator.planning.rules.batch_balance import BATCH_BALANCE_KEY
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.resolve import automatic_values, resolve_plan
 from rehearsal.simulator.prediction.results.message_stats import MessageStats, find_main_algorithm
-from rehearsal.simulator.prediction.runs.context import RunContext
-from rehearsal.simulator.prediction.runs.run_prediction import build_run_context
-from rehearsal.simulator.prediction.runs.server_simulation import compute_copy_time
-from rehearsal.simulator.prediction.runs.step_time_noise import non_communication_time
+from rehearsal.simulator.prediction.workers.context import SimulationContext
+from rehearsal.simulator.prediction.workers.server_simulation import compute_copy_time
+from rehearsal.simulator.prediction.workers.step_time_noise import non_communication_time
+from rehearsal.simulator.prediction.workers.workers_prediction import build_simulation_context
 from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
 from rehearsal.simulator.timing.transport import host_limit, node_bandwidth
 from rehearsal.units import BytesPerSecond, Ratio, Seconds, parse_quantity
 
-TIMED_RUN = RunOptions(network="emulated", compute="timed", warm_up=1)
+TIMED_EXECUTION = ExecutionOptions(network="emulated", compute="timed", warm_up=1)
 
 _DEVICE_FILE = Path(__file__).with_name("timed_host.toml")
 _MIN_RATE = parse_quantity("10 Mbit/s", "B/s")
@@ -126,8 +126,8 @@ class PlanReducer:
     plan: ResolvedPlan
 
     @cached_property
-    def _context(self) -> RunContext:
-        return build_run_context(self.plan, engine="event", seed=0)
+    def _context(self) -> SimulationContext:
+        return build_simulation_context(self.plan, engine="event", seed=0)
 
     @cached_property
     def full(self) -> HostLayout:
@@ -290,7 +290,9 @@ class PlanReducer:
             try:
                 plan = Plan.from_mapping({}, keys)
                 if plan.synchronization.spec.has_independent_workers:
-                    check_runnable(resolve_plan(plan_for_backend(plan, TIMED_RUN)), is_timed=True)
+                    check_runnable(
+                        resolve_plan(plan_for_backend(plan, TIMED_EXECUTION)), is_timed=True
+                    )
             except PlanError as error:
                 faulty = {issue.key.partition("[")[0] for issue in error.faults}
                 faulty &= keys.keys() - _ESSENTIAL_KEYS

@@ -16,7 +16,7 @@ from typing_extensions import override
 from rehearsal.calibration.backend.plan_support.plan_as_run import plan_for_backend
 from rehearsal.calibration.backend.plan_support.plan_key_support import KeyChange
 from rehearsal.calibration.backend.plan_support.uneven_split import describe_batch_change
-from rehearsal.calibration.backend.shrinking.emulated_plan import TIMED_RUN, Factors
+from rehearsal.calibration.backend.shrinking.emulated_plan import TIMED_EXECUTION, Factors
 from rehearsal.calibration.backend.validating.ratio_verdicts import (
     DECISIVE_RATIO,
     NOT_RUN,
@@ -89,7 +89,7 @@ class EmulatedPoint:
         """The keys that differ between the full-size plan and the plan that ran."""
         if self.requested is None or self.reduced is None:
             return []
-        plans = self.requested, plan_for_backend(self.reduced, TIMED_RUN)
+        plans = self.requested, plan_for_backend(self.reduced, TIMED_EXECUTION)
         planned, used = map(_dump, plans)
         stated = _dump(self.requested, is_written=True)
         # The defaults in their tables would hide the GPU types.
@@ -194,7 +194,7 @@ class EmulatedComparison(RatioVerdicts):
         return all(point.is_ledger_equal is not False for point in self.points)
 
     @property
-    def has_failed_runs(self) -> bool:
+    def has_failed_executions(self) -> bool:
         """Whether a point was reduced, but its run failed."""
         return any(point.reduced and point.reason for point in self.points)
 

@@ -21,7 +21,7 @@ from rehearsal.simulator.planning.hardware.node_devices import list_node_kinds, 
 from rehearsal.simulator.planning.network.non_blocking_network import with_ideal_network
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.predict import predict
-from rehearsal.simulator.prediction.runs.step_time_noise import non_communication_time
+from rehearsal.simulator.prediction.workers.step_time_noise import non_communication_time
 from rehearsal.units import Ratio, Seconds
 
 _EVEN_STAGE_LAYERS = 2

@@ -10,11 +10,14 @@ from typing import Any
 
 from rehearsal.calibration.backend.benchmarks import BenchmarkResult, validate_plan
 from rehearsal.calibration.backend.errors import UnrunnableError, require_torch
-from rehearsal.calibration.backend.measuring.run_report import format_changes, format_environment
+from rehearsal.calibration.backend.execution_options import ExecutionOptions
+from rehearsal.calibration.backend.measuring.execution_report import (
+    format_changes,
+    format_environment,
+)
 from rehearsal.calibration.backend.plan_support.plan_key_support import KeyChange
 from rehearsal.calibration.backend.processes.cpu_load import check_cpu_load
 from rehearsal.calibration.backend.processes.launch import detect_launch
-from rehearsal.calibration.backend.run_options import RunOptions
 from rehearsal.calibration.backend.shrinking.local_hardware import (
     DEFAULT_PROFILE,
     Hardware,
@@ -26,7 +29,7 @@ from rehearsal.calibration.backend.shrinking.shrink_plan import ShrunkPlan, shri
 from rehearsal.calibration.backend.training.training_task import DeviceName
 from rehearsal.calibration.backend.validating.hardware_match import format_other_hardware
 from rehearsal.calibration.backend.validating.validation import (
-    RunComparison,
+    ExecutionComparison,
     combine_loss_verdicts,
     format_comm_table,
     format_comparison_table,
@@ -42,18 +45,18 @@ _PROFILE_KEYS = {"cluster.fabric", "cluster.shared_cores"}
 
 
 @dataclass(frozen=True, slots=True)
-class ShrunkRun:
+class ShrunkExecution:
     """A plan scaled down to this machine, with its name and its validation result."""
 
     name: str
     shrunk: ShrunkPlan
-    result: RunComparison | BenchmarkResult
+    result: ExecutionComparison | BenchmarkResult
 
     @property
     def is_finite(self) -> bool:
         """Whether no loss is NaN or infinite."""
         result = self.result
-        losses = result.measured.losses if isinstance(result, RunComparison) else ()
+        losses = result.measured.losses if isinstance(result, ExecutionComparison) else ()
         return all(map(math.isfinite, losses))
 
     def to_json(self) -> dict[str, Any]:
@@ -77,12 +80,12 @@ class ShrunkRun:
         lines += [header, *(f"  {change}" for change in shrunk.changes), ""]
         if shrunk.profile is None:
             lines += _format_without_prediction(result)
-        elif isinstance(result, RunComparison):
+        elif isinstance(result, ExecutionComparison):
             renamed_result = replace(result, name=f"predicted with {shrunk.profile}")
             lines.append(format_comparison_table(renamed_result))
         else:
             lines += [f"predicted with {shrunk.profile}", "", result.format_comparison()]
-        if isinstance(result, RunComparison) and (losses := result.measured.losses):
+        if isinstance(result, ExecutionComparison) and (losses := result.measured.losses):
             lines.append(f"{'loss of the timed run':<24}{losses[0]:.4g} → {losses[-1]:.4g}")
         if shrunk.profile is None:
             lines += ["", _format_calibration_hint(shrunk)]
@@ -93,22 +96,26 @@ class ShrunkRun:
 class ShrunkValidation:
     """The results of `simulate validate --shrink` for several plans."""
 
-    runs: Sequence[ShrunkRun]
+    runs: Sequence[ShrunkExecution]
 
     @property
     def is_comm_as_predicted(self) -> bool:
         """Whether every plan's communication equals its prediction."""
-        return all(run.result.is_comm_as_predicted for run in self.runs)
+        return all(execution.result.is_comm_as_predicted for execution in self.runs)
 
     @property
     def is_finite(self) -> bool:
         """Whether all losses are finite."""
-        return all(run.is_finite for run in self.runs)
+        return all(execution.is_finite for execution in self.runs)
 
     @property
-    def comparisons(self) -> list[RunComparison]:
+    def comparisons(self) -> list[ExecutionComparison]:
         """The prediction and the real run of each training plan, without the benchmarks."""
-        return [run.result for run in self.runs if isinstance(run.result, RunComparison)]
+        return [
+            execution.result
+            for execution in self.runs
+            if isinstance(execution.result, ExecutionComparison)
+        ]
 
     @property
     def are_losses_equal(self) -> bool | None:
@@ -117,7 +124,7 @@ class ShrunkValidation:
 
     def to_json(self) -> dict[str, Any]:
         """Return the results as JSON-serializable data."""
-        plans = [run.to_json() for run in self.runs]
+        plans = [execution.to_json() for execution in self.runs]
         return {
             "ledger_equal": self.is_comm_as_predicted,
             "losses_equal": self.are_losses_equal,
@@ -126,12 +133,12 @@ class ShrunkValidation:
 
     def text(self) -> str:
         """Format one report per plan."""
-        return "\n\n".join(run.text() for run in self.runs)
+        return "\n\n".join(execution.text() for execution in self.runs)
 
 
 def validate_shrunk(
     plans: Sequence[tuple[str, PlanFile]],
-    options: RunOptions,
+    options: ExecutionOptions,
     *,
     device: DeviceName | None = None,
     profile: Path | None = None,
@@ -165,11 +172,13 @@ def validate_shrunk(
     ]
     if warning := check_cpu_load():
         warn(f"{warning}, so measured times will be too long")
-    runs = []
+    executions = []
     for name, shrunk in shrunk_plans:
-        run_options = replace(options, device=shrunk.hardware.device, is_shrunk=True)
-        runs.append(ShrunkRun(name, shrunk, validate_plan(name, shrunk.plan, run_options)))
-    return ShrunkValidation(runs)
+        execution_options = replace(options, device=shrunk.hardware.device, is_shrunk=True)
+        executions.append(
+            ShrunkExecution(name, shrunk, validate_plan(name, shrunk.plan, execution_options))
+        )
+    return ShrunkValidation(executions)
 
 
 def _shrink_to_first_fit(
@@ -208,9 +217,9 @@ def _list_job_changes(shrunk: ShrunkPlan) -> list[KeyChange]:
     return [change for change in shrunk.changes if change.key not in _PROFILE_KEYS]
 
 
-def _format_without_prediction(result: RunComparison | BenchmarkResult) -> list[str]:
+def _format_without_prediction(result: ExecutionComparison | BenchmarkResult) -> list[str]:
     """Format only the measurement; times predicted for other hardware mean nothing."""
-    if not isinstance(result, RunComparison):
+    if not isinstance(result, ExecutionComparison):
         verdict = "equal" if result.is_comm_as_predicted else "UNEQUAL"
         return [result.text(), f"communication: {verdict} to the prediction"]
     measured = result.measured

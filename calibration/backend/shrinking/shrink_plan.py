@@ -19,7 +19,7 @@ from typing import Any
 
 from rehearsal.calibration.backend.async_training.worker_plans import (
     devices_per_worker,
-    find_run_split,
+    find_executed_split,
 )
 from rehearsal.calibration.backend.plan_support.plan_checks import check_runnable
 from rehearsal.calibration.backend.plan_support.plan_key_support import (
@@ -338,7 +338,7 @@ def shrink_plan(
     builder = _SmallPlanBuilder(sections, hardware, profile)
     split = WorkSplit()
     if isinstance(resolved, ResolvedPlan):
-        split = find_run_split(resolved)
+        split = find_executed_split(resolved)
         small_plan, overrides, reasons = _shrink_training(resolved, split, builder)
     else:
         assert isinstance(plan, CollectivePlan | SimilaritySearchPlan), "the remaining plan kinds"
@@ -395,7 +395,7 @@ def _iter_split_changes(split: WorkSplit, small_plan: Plan) -> Iterator[KeyChang
     if split.blocks_per_stage and split.blocks_per_stage != stages:
         yield KeyChange(_STAGES_KEY, split.blocks_per_stage, stages, "")
     if split.microbatches:
-        counts = find_run_split(resolve_plan(small_plan)).microbatches
+        counts = find_executed_split(resolve_plan(small_plan)).microbatches
         counts = counts or (small_plan.num_microbatches,) * small_plan.parallelism.data
         if counts != split.microbatches:
             yield describe_batch_change(split.microbatches, counts)

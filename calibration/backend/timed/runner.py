@@ -16,7 +16,7 @@ from typing import NamedTuple
 from rehearsal.calibration.backend.emulated_network.emulated_cluster import build_emulated_topology
 from rehearsal.calibration.backend.emulated_network.network import EmulatedNetwork
 from rehearsal.calibration.backend.emulated_network.traffic_shaping import TrafficShaping
-from rehearsal.calibration.backend.errors import RunError
+from rehearsal.calibration.backend.errors import ExecutionError
 from rehearsal.calibration.backend.processes.local_world import LocalWorld, WorldTimeouts
 from rehearsal.calibration.backend.processes.plan_ranks import PlanRanks
 from rehearsal.calibration.backend.processes.rank_placement import emulated_slots
@@ -38,7 +38,7 @@ _BURST_TIME: Seconds = 5e-4
 _MIN_BURST_BYTES = 1_500  # one Ethernet MTU
 
 
-class TimedRun(NamedTuple):
+class TimedExecution(NamedTuple):
     """The step times and traffic measured by replaying a job on an emulated network.
 
     Fields:
@@ -69,10 +69,9 @@ def run_timed(  # noqa: PLR0913 - all but the job are options
     slowdowns: Sequence[Sequence[Ratio]] = (),
     link_shape: TrafficShaping | None = None,
     timeout: Seconds = _DEFAULT_TIMEOUT,
-    run_context: Callable[[EmulatedNetwork, LocalWorld], AbstractContextManager[object]]
-    | None = None,
+    context: Callable[[EmulatedNetwork, LocalWorld], AbstractContextManager[object]] | None = None,
     on_progress: Callable[[str], None] = lambda _: None,
-) -> TimedRun:
+) -> TimedExecution:
     """Replay a job on an emulated network: send its messages, and sleep for its kernels.
 
     Args:
@@ -81,14 +80,14 @@ def run_timed(  # noqa: PLR0913 - all but the job are options
         slowdowns: For each rank, a further factor on its kernel times in each step, for jitter.
         link_shape: Traffic shaping of the links. Defaults to `default_link_shape`.
         timeout: Per message [s].
-        run_context: Builds a context around the run, for example to inject faults.
+        context: Builds a context around the run, for example to inject faults.
         on_progress: Receives the progress messages of rank 0.
 
     Raises:
         UnrunnableError: The job has communication that cannot be executed.
         EmulationUnavailable: This machine cannot emulate a network.
         RankError: A rank failed.
-        RunError: A rank received wrong data.
+        ExecutionError: A rank received wrong data.
     """
     rank_programs = build_rank_programs(job)
     load_average = os.getloadavg()[0]
@@ -99,7 +98,7 @@ def run_timed(  # noqa: PLR0913 - all but the job are options
         with LocalWorld(
             rank_slots, timeouts=timeouts, failure_hint=network.describe_down_links
         ) as world:
-            context = run_context(network, world) if run_context else nullcontext()
+            context = context(network, world) if context else nullcontext()
             with context:
                 task = partial(run_rank_program, rank_programs=rank_programs, options=options)
                 results: list[TimedRankResult] = world.run(task, on_progress=on_progress)
@@ -114,16 +113,16 @@ def run_timed_on_ranks(  # noqa: PLR0913 - the options of `run_timed`
     slowdowns: Sequence[Sequence[Ratio]],
     timeout: Seconds,
     on_progress: Callable[[str], None],
-) -> TimedRun:
+) -> TimedExecution:
     """Replay a job as `run_timed` does, but on the network of a launched job."""
     options = ReplayOptions(repeats, timeout, slowdowns)
     task = partial(run_rank_program, rank_programs=build_rank_programs(job), options=options)
     load_average = os.getloadavg()[0]
 
-    def summarize(results: Sequence[TimedRankResult]) -> TimedRun:
-        timed_run = _aggregate_results(job, results, load_average)
+    def summarize(results: Sequence[TimedRankResult]) -> TimedExecution:
+        timed_execution = _aggregate_results(job, results, load_average)
         # The spans are too many to send to every process.
-        return timed_run._replace(timeline=replace(timed_run.timeline, spans=()))
+        return timed_execution._replace(timeline=replace(timed_execution.timeline, spans=()))
 
     return ranks.combine(ranks.run(task, "gloo", on_progress), summarize)
 
@@ -146,21 +145,21 @@ def default_link_shape(bandwidth: BytesPerSecond) -> TrafficShaping:
 
 def _aggregate_results(
     job: Job, results: Sequence[TimedRankResult], load_average: float
-) -> TimedRun:
+) -> TimedExecution:
     errors = [
         f"rank {rank}: {error}"
         for rank, result in enumerate(results)
         for error in result.data_errors
     ]
     if errors:
-        raise RunError("; ".join(errors))
+        raise ExecutionError("; ".join(errors))
     timelines = [_build_timeline(job, results, k) for k in range(len(results[0].op_times_by_step))]
     step_times = [timeline.step_time for timeline in timelines]
     num_cores = count_usable_cores()
     cpu_fraction = sum(result.cpu_time for result in results) / (sum(step_times) * num_cores)
     median_index = sorted(range(len(step_times)), key=step_times.__getitem__)[len(step_times) // 2]
     wire_bytes = sum(result.wire_bytes for result in results)
-    return TimedRun(
+    return TimedExecution(
         tuple(step_times),
         wire_bytes,
         _build_comm_table(results),

@@ -26,11 +26,11 @@ from rehearsal.simulator.planning.post_training.objectives import (
 )
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.results.step_breakdown import CommTableRow
-from rehearsal.simulator.prediction.runs.push_chunks import PushBucket
-from rehearsal.simulator.prediction.runs.scheme_recording import Recording
 from rehearsal.simulator.prediction.step.job import Job
 from rehearsal.simulator.prediction.step.partitioning import schedule_plan
 from rehearsal.simulator.prediction.step.schedule_choice import choose_schedule
+from rehearsal.simulator.prediction.workers.push_chunks import PushBucket
+from rehearsal.simulator.prediction.workers.scheme_recording import Recording
 from rehearsal.simulator.primitives.schedules.actions import Schedule
 from rehearsal.simulator.primitives.scheme_functions.usage import Storage
 from rehearsal.simulator.primitives.workload import Axis, Pattern

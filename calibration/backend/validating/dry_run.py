@@ -17,8 +17,8 @@ from importlib import import_module
 from typing import Any, Generic, Literal, Protocol, TypeVar
 
 from rehearsal.calibration.backend.errors import require_torch
+from rehearsal.calibration.backend.measuring.execution_report import format_work_split
 from rehearsal.calibration.backend.measuring.measurement import work_split_to_json
-from rehearsal.calibration.backend.measuring.run_report import format_work_split
 from rehearsal.calibration.backend.plan_support.plan_as_run import (
     JobGap,
     compare_jobs,
@@ -124,7 +124,7 @@ class DryRun:
         return "\n".join(lines)
 
 
-class FakeTensorRun(Protocol):
+class FakeTensorExecution(Protocol):
     """The comparison of one plan with its step on fake tensors."""
 
     @property
@@ -138,14 +138,14 @@ class FakeTensorRun(Protocol):
         """Format the report."""
 
 
-RunT = TypeVar("RunT", bound=FakeTensorRun)
+ExecutionT = TypeVar("ExecutionT", bound=FakeTensorExecution)
 
 
 @dataclass(frozen=True)
-class DryRunValidation(Generic[RunT]):
+class DryRunValidation(Generic[ExecutionT]):
     """The results of `simulate validate --dry-run` or `--library` for several plans."""
 
-    runs: Sequence[RunT]
+    runs: Sequence[ExecutionT]
     mode: Literal["dry_run", "library"] = "dry_run"
 
     @property

@@ -13,15 +13,15 @@ from functools import partial
 from itertools import accumulate, pairwise
 from typing import Any
 
+from rehearsal.calibration.backend.execution_options import ExecutionOptions
+from rehearsal.calibration.backend.measuring.execution_cost import estimate_duration
 from rehearsal.calibration.backend.measuring.measurement import losses_to_json
-from rehearsal.calibration.backend.measuring.run_cost import estimate_duration
 from rehearsal.calibration.backend.processes.local_world import LocalWorld, WorldTimeouts
 from rehearsal.calibration.backend.processes.memory_check import required_bytes_per_rank
 from rehearsal.calibration.backend.processes.plan_ranks import PlanRanks
 from rehearsal.calibration.backend.processes.rank_loop import call_on_rank
 from rehearsal.calibration.backend.processes.rank_placement import local_slots
 from rehearsal.calibration.backend.processes.torchrun import LaunchedWorld
-from rehearsal.calibration.backend.run_options import RunOptions
 from rehearsal.calibration.backend.training.datasets import load_dataset
 from rehearsal.calibration.backend.training.training_task import (
     TrainingTask,
@@ -132,7 +132,7 @@ def find_inexact_feature(plan: ResolvedPlan) -> str:
 
 
 def estimate_loss_check_time(
-    runs: Iterable[tuple[ResolvedPlan, Seconds]], options: RunOptions
+    runs: Iterable[tuple[ResolvedPlan, Seconds]], options: ExecutionOptions
 ) -> Seconds:
     """Return how long `compare_losses` takes for plans with these predicted step times."""
     total = 0.0
@@ -165,7 +165,7 @@ def _describe_single_process(plan: ResolvedPlan) -> str:
 
 def compare_losses(
     plan: ResolvedPlan,
-    options: RunOptions,
+    options: ExecutionOptions,
     step_time: Seconds,
     on_progress: Callable[[str], None] = lambda _: None,
     known_losses: KnownLosses | None = None,
@@ -207,7 +207,7 @@ def compare_losses(
     return LossComparison(losses, expected, _compute_tolerances(plan, expected))
 
 
-def _find_skip_reason(plan: ResolvedPlan, options: RunOptions, step_time: Seconds) -> str:
+def _find_skip_reason(plan: ResolvedPlan, options: ExecutionOptions, step_time: Seconds) -> str:
     """Return why a single process cannot check the plan's losses, or "" if it can."""
     if feature := find_inexact_feature(plan):
         return feature

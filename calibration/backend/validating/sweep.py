@@ -11,15 +11,15 @@ from dataclasses import replace
 from typing import Any
 
 from rehearsal.calibration.backend.errors import LostRankError, require_torch
-from rehearsal.calibration.backend.measuring.run_cost import ProgressLog
+from rehearsal.calibration.backend.execution_options import ExecutionOptions
+from rehearsal.calibration.backend.measuring.execution_cost import ProgressLog
 from rehearsal.calibration.backend.processes.gpus import gather_gpus
 from rehearsal.calibration.backend.processes.torchrun import join_launched_job
-from rehearsal.calibration.backend.run_options import RunOptions
-from rehearsal.calibration.backend.runner import PreparedRun
+from rehearsal.calibration.backend.runner import PreparedExecution
 from rehearsal.calibration.backend.validating.loss_check import KnownLosses
 from rehearsal.calibration.backend.validating.sweep_result import SweepValidation, ValidatedPoint
 from rehearsal.calibration.backend.validating.validation import (
-    announce_runs,
+    announce_executions,
     iter_comparisons,
     prepare_comparison,
 )
@@ -48,7 +48,7 @@ _MAX_HOST_EFFECT: Ratio = 1.1  # half of what contradicts a ratio
 def validate_sweep(
     plans: Sequence[tuple[str, Plan]],
     over: SweepValues,
-    options: RunOptions,
+    options: ExecutionOptions,
     keep: Keep = lambda _: None,
 ) -> SweepValidation:
     """Run every point that can run. A failure, Ctrl-C or SIGTERM leaves the finished ones.
@@ -68,9 +68,11 @@ def validate_sweep(
     for number, point in enumerate(points, start=1):
         if point.is_skipped:
             options.log(f"skipping point {number} ({point.label}): {point.reason}")
-    runs = {index: run for index, (_, run) in enumerate(checked) if run is not None}
-    groups = _group_equal_runs(runs)
-    progress = announce_runs([runs[indices[0]] for indices in groups], options)
+    executions = {
+        index: prepared for index, (_, prepared) in enumerate(checked) if prepared is not None
+    }
+    groups = _group_equal_executions(executions)
+    progress = announce_executions([executions[indices[0]] for indices in groups], options)
     title = ", ".join(dict.fromkeys(plan.title or name for name, plan in plans))
     result = SweepValidation(title, tuple(points), is_interrupted=True)
     known_losses: KnownLosses = {}
@@ -78,7 +80,7 @@ def validate_sweep(
         for indices in groups:
             first = points[indices[0]]
             progress.label = f"point {indices[0] + 1} of {len(points)} ({first.label}): "
-            for outcome in _iter_outcomes(first, runs[indices[0]], progress, known_losses):
+            for outcome in _iter_outcomes(first, executions[indices[0]], progress, known_losses):
                 for index in indices:
                     points[index] = points[index].with_outcome_of(outcome)
                 result = replace(result, points=tuple(points))
@@ -91,8 +93,8 @@ def validate_sweep(
 
 
 def _check_points(
-    plans: Sequence[tuple[str, Plan]], over: SweepValues, options: RunOptions
-) -> list[tuple[ValidatedPoint, PreparedRun | None]]:
+    plans: Sequence[tuple[str, Plan]], over: SweepValues, options: ExecutionOptions
+) -> list[tuple[ValidatedPoint, PreparedExecution | None]]:
     """Predict and check every point; one that cannot run has its reason instead of a run."""
     schemes = [plan.synchronization.scheme for _, plan in plans]
     is_rl = any(plan.rollout for _, plan in plans)
@@ -101,7 +103,7 @@ def _check_points(
     world = join_launched_job()
     if world and options.device == "cuda":
         gather_gpus(world)  # now, since a process may reject a point before it asks for them
-    checked: list[tuple[ValidatedPoint, PreparedRun | None]] = []
+    checked: list[tuple[ValidatedPoint, PreparedExecution | None]] = []
     with Progress("checking", len(plans) * len(all_settings)) as progress:
         for name, plan in plans:
             labels = {"plan": name} if len(plans) > 1 else {}
@@ -121,22 +123,22 @@ def _check_points(
 
 
 def _check_point(
-    point: ValidatedPoint, plan: Plan, settings: Mapping[str, Any], options: RunOptions
-) -> tuple[ValidatedPoint, PreparedRun | None]:
+    point: ValidatedPoint, plan: Plan, settings: Mapping[str, Any], options: ExecutionOptions
+) -> tuple[ValidatedPoint, PreparedExecution | None]:
     try:
         changes = list_point_overrides(plan, settings)
-        run = prepare_comparison(plan.replace(changes), options)
+        prepared = prepare_comparison(plan.replace(changes), options)
     except LostRankError:
         raise
     except RehearsalError as error:
         return replace(point, reason=describe_error(error), is_skipped=True), None
-    assert run.predicted is not None, "a comparison needs one"
+    assert prepared.predicted is not None, "a comparison needs one"
     overrides = tuple(to_assignments(changes))
-    point = replace(point, overrides=overrides, planned=run.predicted)
-    return replace(point, is_launch_bound=_is_launch_bound(run.predicted, options)), run
+    point = replace(point, overrides=overrides, planned=prepared.predicted)
+    return replace(point, is_launch_bound=_is_launch_bound(prepared.predicted, options)), prepared
 
 
-def _is_launch_bound(predicted: Result, options: RunOptions) -> bool:
+def _is_launch_bound(predicted: Result, options: ExecutionOptions) -> bool:
     """Return whether the step time of a run on GPUs depends on how fast its host runs Python."""
     if options.device != "cuda" or options.compute == "timed":
         return False
@@ -146,23 +148,28 @@ def _is_launch_bound(predicted: Result, options: RunOptions) -> bool:
     return slow.step_time_s > _MAX_HOST_EFFECT * usual.step_time_s
 
 
-def _group_equal_runs(runs: Mapping[int, PreparedRun]) -> list[list[int]]:
+def _group_equal_executions(executions: Mapping[int, PreparedExecution]) -> list[list[int]]:
     """Group the points that run one job, as all kinds of parallelism do on a single GPU."""
     groups: dict[object, list[int]] = {}
-    for index, run in runs.items():
+    for index, prepared in executions.items():
         # A scheme function has no text by which to compare it.
-        job = index if run.plan.is_run else repr(describe_plan(run.written).used)
+        job = (
+            index if prepared.plan.simulates_workers else repr(describe_plan(prepared.written).used)
+        )
         groups.setdefault(job, []).append(index)
     return list(groups.values())
 
 
 def _iter_outcomes(
-    point: ValidatedPoint, run: PreparedRun, progress: ProgressLog, known_losses: KnownLosses
+    point: ValidatedPoint,
+    prepared: PreparedExecution,
+    progress: ProgressLog,
+    known_losses: KnownLosses,
 ) -> Iterator[ValidatedPoint]:
     """Run a point; yield it with each new comparison, or with the reason why it failed."""
     progress.write("starting")
     try:
-        for comparison in iter_comparisons(point.name, run, progress, known_losses):
+        for comparison in iter_comparisons(point.name, prepared, progress, known_losses):
             point = replace(point, comparison=comparison)
             yield point
     except LostRankError:

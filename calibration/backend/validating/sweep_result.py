@@ -11,7 +11,7 @@ from typing import Any
 
 from typing_extensions import override
 
-from rehearsal.calibration.backend.measuring.run_report import format_environment
+from rehearsal.calibration.backend.measuring.execution_report import format_environment
 from rehearsal.calibration.backend.plan_support.plan_as_run import EXPORT_ADVICE, JobGap
 from rehearsal.calibration.backend.validating.hardware_match import find_described_difference
 from rehearsal.calibration.backend.validating.ratio_verdicts import (
@@ -21,7 +21,7 @@ from rehearsal.calibration.backend.validating.ratio_verdicts import (
     RatioVerdicts,
 )
 from rehearsal.calibration.backend.validating.validation import (
-    RunComparison,
+    ExecutionComparison,
     combine_loss_verdicts,
 )
 from rehearsal.calibration.backend.validating.validation_file import Origin
@@ -52,7 +52,7 @@ class ValidatedPoint:
     settings: Mapping[str, Any]
     overrides: tuple[str, ...] = ()
     planned: Result | None = None
-    comparison: RunComparison | None = None
+    comparison: ExecutionComparison | None = None
     reason: str = ""
     is_skipped: bool = False
     is_launch_bound: bool = False
@@ -107,7 +107,9 @@ def _get_measured_peak(point: ValidatedPoint) -> Bytes | None:
     return point.comparison.measured.memory_reserved_bytes if point.comparison else None
 
 
-def _get_run_value(read: Callable[[RunComparison], Any]) -> Callable[[ValidatedPoint], Any]:
+def _get_execution_value(
+    read: Callable[[ExecutionComparison], Any],
+) -> Callable[[ValidatedPoint], Any]:
     return lambda point: read(point.comparison) if point.comparison else None
 
 
@@ -150,8 +152,8 @@ _JOB_COLUMNS: list[Column[ValidatedPoint]] = [
 ]
 _DATA_COLUMNS: list[Column[ValidatedPoint]] = [
     Column("measured_reserved_bytes", None, _get_measured_peak),
-    Column("ledger_equal", None, _get_run_value(attrgetter("is_comm_as_predicted"))),
-    Column("losses_equal", None, _get_run_value(attrgetter("losses.is_equal"))),
+    Column("ledger_equal", None, _get_execution_value(attrgetter("is_comm_as_predicted"))),
+    Column("losses_equal", None, _get_execution_value(attrgetter("losses.is_equal"))),
     Column("skipped", None, attrgetter("is_skipped")),
     Column("reason", None, attrgetter("reason")),
 ]
@@ -171,7 +173,7 @@ class SweepValidation(RatioVerdicts):
     expectation = "in the prediction"
 
     @property
-    def comparisons(self) -> list[RunComparison]:
+    def comparisons(self) -> list[ExecutionComparison]:
         """The runs of the finished points."""
         return [point.comparison for point in self.points if point.comparison]
 
@@ -191,7 +193,7 @@ class SweepValidation(RatioVerdicts):
         return [pair for pair in super().reversed_pairs if not self._explain_unchecked(pair)]
 
     @property
-    def has_failed_runs(self) -> bool:
+    def has_failed_executions(self) -> bool:
         """Whether the run of a point failed."""
         return any(point.reason and not point.is_skipped for point in self.points)
 
@@ -241,15 +243,17 @@ class SweepValidation(RatioVerdicts):
                 return f"the same machines ran both, so {key} is wrong for one of them"
             is_launch_bound = any(self.points[index].is_launch_bound for index in pair)
             return "a point is launch-bound" if is_launch_bound else ""
-        runs = [self.points[index].comparison for index in pair]
-        if any(run and run.measured.is_mock for run in runs):
+        comparisons = [self.points[index].comparison for index in pair]
+        if any(comparison and comparison.measured.is_mock for comparison in comparisons):
             return "the mock GPU has no times"
-        return "a run had other hardware than its plan" if all(runs) else NOT_RUN
+        return "a run had other hardware than its plan" if all(comparisons) else NOT_RUN
 
     def _find_described_difference(self, pair: Pair) -> str | None:
-        runs = [run for index in pair if (run := self.points[index].comparison)]
-        plans = [run.written for run in runs if run.written]
-        measured = runs[0].measured
+        comparisons = [
+            comparison for index in pair if (comparison := self.points[index].comparison)
+        ]
+        plans = [comparison.written for comparison in comparisons if comparison.written]
+        measured = comparisons[0].measured
         if measured.num_nodes is None:  # an emulated network is built as each plan describes it
             return None
         return find_described_difference(plans, is_timed=measured.has_replayed_kernels)
@@ -291,19 +295,22 @@ class SweepValidation(RatioVerdicts):
     def to_json(self) -> dict[str, Any]:
         """Return the result as JSON-serializable data.
 
-        `points` has every point, and its `run` is an index into `plans`. That has each run once,
-        as a validation without a sweep does.
+        `points` has every point, and its `comparison` is an index into `plans`. That has each run
+        once, as a validation without a sweep does.
         """
         columns = self._list_columns()
         runs: dict[int, dict[str, Any]] = {}
         points = []
         for point in self.points:
             index = None
-            if run := point.comparison:
-                if id(run) not in runs:
-                    runs[id(run)] = run.to_json()
-                    runs[id(run)] |= {"label": point.label, "overrides": list(point.overrides)}
-                index = list(runs).index(id(run))
+            if comparison := point.comparison:
+                if id(comparison) not in runs:
+                    runs[id(comparison)] = comparison.to_json()
+                    runs[id(comparison)] |= {
+                        "label": point.label,
+                        "overrides": list(point.overrides),
+                    }
+                index = list(runs).index(id(comparison))
             points.append({"set": dict(point.settings), **build_row(columns, point), "run": index})
         return {
             **self._verdicts_to_json(),
@@ -345,10 +352,14 @@ class SweepValidation(RatioVerdicts):
 
     def _describe_checks(self) -> Iterator[str]:
         """Yield what the runs show apart from their times."""
-        runs = self.comparisons
-        if runs and self.median_error is None and self.is_comm_as_predicted:
+        comparisons = self.comparisons
+        if comparisons and self.median_error is None and self.is_comm_as_predicted:
             yield "All ledgers are equal to their predictions."
-        errors = [run.memory["reserved"].error for run in runs if "reserved" in run.memory]
+        errors = [
+            comparison.memory["reserved"].error
+            for comparison in comparisons
+            if "reserved" in comparison.memory
+        ]
         if errors:
             yield f"The largest error of the reserved peak is {100 * max(errors, key=abs):+.1f} %."
 
@@ -356,12 +367,18 @@ class SweepValidation(RatioVerdicts):
         if self.baseline:
             number = next(n for n, point in enumerate(self.points, 1) if point is self.baseline)
             yield f"Speedups are throughputs relative to row {number}."
-        runs = [comparison.measured for comparison in self.comparisons]
-        if keys := dict.fromkeys(each.key for run in runs for each in run.changes):
+        measurements = [comparison.measured for comparison in self.comparisons]
+        if keys := dict.fromkeys(
+            each.key for measurement in measurements for each in measurement.changes
+        ):
             yield f"Changed in both the runs and their predictions: {', '.join(keys)}."
-        if any(run.gap and run.gap.is_large for run in runs):
+        if any(measurement.gap and measurement.gap.is_large for measurement in measurements):
             yield f"The backend runs other jobs than the plan describes; {EXPORT_ADVICE}."
-        lines = (line for run in runs for line in format_environment(replace(run, failures={})))
+        lines = (
+            line
+            for measurement in measurements
+            for line in format_environment(replace(measurement, failures={}))
+        )
         for line in dict.fromkeys(lines):
             text = " ".join(line.split())
             yield f"{text[0].upper()}{text[1:].rstrip('.')}."
@@ -374,14 +391,14 @@ def _get_predicted_rate(point: ValidatedPoint) -> float:
 def _iter_problems(point: ValidatedPoint) -> Iterator[str]:
     if point.reason:
         yield f"{'skipped' if point.is_skipped else 'FAILED'} ({point.reason.rstrip('.')})"
-    if (run := point.comparison) is None:
+    if (comparison := point.comparison) is None:
         return
-    yield from run.other_hardware
+    yield from comparison.other_hardware
     if point.is_launch_bound and point.error is not None:
         yield "launch-bound, so its time depends on the host's speed; use a larger micro-batch"
-    if not run.is_comm_as_predicted:
+    if not comparison.is_comm_as_predicted:
         yield "communication UNEQUAL to the prediction"
-    if run.losses.is_equal is False:
+    if comparison.losses.is_equal is False:
         yield "losses UNEQUAL to a single process's"
-    if not run.measured.is_mock:
-        yield from (f"no breakdown, as {why}" for why in run.measured.failures.values())
+    if not comparison.measured.is_mock:
+        yield from (f"no breakdown, as {why}" for why in comparison.measured.failures.values())

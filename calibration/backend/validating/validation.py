@@ -6,17 +6,21 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
-from rehearsal.calibration.backend.measuring.measurement import RunMeasurement
-from rehearsal.calibration.backend.measuring.run_cost import ProgressLog, format_duration
-from rehearsal.calibration.backend.measuring.run_report import (
+from rehearsal.calibration.backend.execution_options import ExecutionOptions
+from rehearsal.calibration.backend.measuring.execution_cost import ProgressLog, format_duration
+from rehearsal.calibration.backend.measuring.execution_report import (
     format_changes,
     format_comm_row,
     format_environment,
     format_rollout,
 )
+from rehearsal.calibration.backend.measuring.measurement import ExecutionMeasurement
 from rehearsal.calibration.backend.rl.task import iter_predicted_rows
-from rehearsal.calibration.backend.run_options import RunOptions
-from rehearsal.calibration.backend.runner import PreparedRun, predict_for_backend, prepare_run
+from rehearsal.calibration.backend.runner import (
+    PreparedExecution,
+    predict_for_backend,
+    prepare_execution,
+)
 from rehearsal.calibration.backend.validating.hardware_match import (
     compare_hardware,
     format_other_hardware,
@@ -83,7 +87,7 @@ class MetricComparison(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class RunComparison:
+class ExecutionComparison:
     """A plan's simulated result next to the measurements of its real run.
 
     Fields:
@@ -92,7 +96,7 @@ class RunComparison:
 
     name: str
     predicted: Result
-    measured: RunMeasurement
+    measured: ExecutionMeasurement
     losses: LossComparison = LossComparison(skip_reason="not requested")  # noqa: RUF009 - frozen
     written: Plan | None = None
 
@@ -114,7 +118,7 @@ class RunComparison:
     def can_calibrate(self) -> bool:
         """Whether the run shows the plan's hardware, and is of a kind that calibration reads."""
         is_real = self.are_times_compared and self.measured.num_nodes is not None
-        return is_real and not get_resolved_plan(self.predicted).is_run
+        return is_real and not get_resolved_plan(self.predicted).simulates_workers
 
     @property
     def is_comm_as_predicted(self) -> bool:
@@ -136,10 +140,14 @@ class RunComparison:
         """Return whether bytes differ only because each rank sends whole elements."""
         if not (predicted and sent):
             return False
-        run = self.predicted.run
+        record = self.predicted.run
         if self.measured.flop is None:  # a replay sends fp32 elements
             bytes_per_rank = _HALF_ELEMENT_BYTES
-        elif run and run.plan.synchronization.is_function and run.workers.devices_per_worker > 1:
+        elif (
+            record
+            and record.plan.synchronization.is_function
+            and record.workers.devices_per_worker > 1
+        ):
             bytes_per_rank = _SHARD_ROUNDING_BYTES
         else:
             return False
@@ -160,23 +168,23 @@ class RunComparison:
     @property
     def randomized_rows(self) -> dict[CommTableRow, Bytes]:
         """The measured messages whose volume is random, mapped to their predicted mean bytes."""
-        predicted_run = self.predicted.run
-        if predicted_run is None:
+        predicted_workers = self.predicted.run
+        if predicted_workers is None:
             return {}
         if not self.measured.is_periodic:  # the prediction has the messages of a longer sample
-            steps: float = self.measured.period * predicted_run.workers.num_workers
+            steps: float = self.measured.period * predicted_workers.workers.num_workers
             sizes = {row.op + row.axis: row.bytes for row in _predicted_comm_table(self.predicted)}
-            scale = steps / predicted_run.steps_per_period
+            scale = steps / predicted_workers.steps_per_period
             rows = self.measured.comm_table
             return {row: scale * sizes.get(row.op + row.axis, 0.0) for row in rows}
-        sync = predicted_run.plan.synchronization
+        sync = predicted_workers.plan.synchronization
         random_volume_rows = (
             row for row in self.measured.comm_table if row.op in sync.spec.variable_messages(sync)
         )
         steps = self.measured.period
         if sync.portions:
-            steps *= sync.portions / predicted_run.workers.num_workers
-        return {row: predicted_run.bytes_per_step(row.op) * steps for row in random_volume_rows}
+            steps *= sync.portions / predicted_workers.workers.num_workers
+        return {row: predicted_workers.bytes_per_step(row.op) * steps for row in random_volume_rows}
 
     @property
     def metrics(self) -> list[MetricComparison]:
@@ -219,7 +227,7 @@ class RunComparison:
     def to_json(self) -> dict[str, Any]:
         """Return the comparison as JSON-serializable data."""
         predicted = self.predicted.to_json()
-        has_common_step = not get_resolved_plan(self.predicted).is_run
+        has_common_step = not get_resolved_plan(self.predicted).simulates_workers
         written = self.written if has_common_step else None
         return {
             "plan": self.name,
@@ -244,11 +252,16 @@ def _predicted_comm_table(predicted: Result) -> Iterable[CommTableRow]:
     """
     if predicted.rollout is not None:
         return iter_predicted_rows(predicted.rollout)
-    predicted_run = predicted.run
-    if predicted_run is None or not predicted_run.plan.synchronization.spec.has_independent_workers:
+    predicted_workers = predicted.run
+    if (
+        predicted_workers is None
+        or not predicted_workers.plan.synchronization.spec.has_independent_workers
+    ):
         return predicted.ledger
-    steps = predicted_run.plan.synchronization.portions or predicted_run.steps_per_period
-    rows_by_op_and_axis = {(row.op, row.axis): row for row in predicted_run.exchanges_per_period}
+    steps = predicted_workers.plan.synchronization.portions or predicted_workers.steps_per_period
+    rows_by_op_and_axis = {
+        (row.op, row.axis): row for row in predicted_workers.exchanges_per_period
+    }
     for row in predicted.ledger:
         exchange_row = rows_by_op_and_axis.get((row.op, row.axis), replace(row, bytes=0.0, count=0))
         num_bytes = steps * row.bytes + exchange_row.bytes
@@ -257,46 +270,56 @@ def _predicted_comm_table(predicted: Result) -> Iterable[CommTableRow]:
     return rows_by_op_and_axis.values()
 
 
-def prepare_comparison(plan: Plan, options: RunOptions) -> PreparedRun:
+def prepare_comparison(plan: Plan, options: ExecutionOptions) -> PreparedExecution:
     """Predict the backend's job for a plan, and check that it can run here."""
-    return prepare_run(plan, options, predict_for_backend(plan, options))
+    return prepare_execution(plan, options, predict_for_backend(plan, options))
 
 
-def predict_and_run(name: str, plan: Plan, options: RunOptions) -> RunComparison:
+def predict_and_run(name: str, plan: Plan, options: ExecutionOptions) -> ExecutionComparison:
     """Simulate a plan, execute it for real, and return both results."""
-    return _compare_run(name, prepare_comparison(plan, options), ProgressLog(options.log))
+    return _compare_execution(name, prepare_comparison(plan, options), ProgressLog(options.log))
 
 
-def _compare_run(name: str, run: PreparedRun, progress: ProgressLog) -> RunComparison:
-    measured = run.execute(progress)
-    predicted = run.predict_as_run(measured)
+def _compare_execution(
+    name: str, prepared: PreparedExecution, progress: ProgressLog
+) -> ExecutionComparison:
+    measured = prepared.execute(progress)
+    predicted = prepared.predict_as_run(measured)
     assert predicted is not None, "`prepare_comparison` has predicted it"
-    return RunComparison(name, predicted, measured, written=run.written)
+    return ExecutionComparison(name, predicted, measured, written=prepared.written)
 
 
-def announce_runs(runs: Sequence[PreparedRun], options: RunOptions) -> ProgressLog:
+def announce_executions(
+    executions: Sequence[PreparedExecution], options: ExecutionOptions
+) -> ProgressLog:
     """Log how long some runs and their loss checks will take, and start the clock."""
-    duration = estimate_validation_time(runs)
-    count = f" for {len(runs)} runs" if len(runs) > 1 else ""
+    duration = estimate_validation_time(executions)
+    count = f" for {len(executions)} runs" if len(executions) > 1 else ""
     options.log(f"expected duration: {format_duration(duration)}{count}")
-    for warning in dict.fromkeys(warning for run in runs for warning in run.iter_warnings()):
+    for warning in dict.fromkeys(
+        warning for prepared in executions for warning in prepared.iter_warnings()
+    ):
         options.log(warning)
     return ProgressLog(options.log, duration)
 
 
-def estimate_validation_time(runs: Sequence[PreparedRun]) -> Seconds:
+def estimate_validation_time(executions: Sequence[PreparedExecution]) -> Seconds:
     """Return how long some runs and their loss checks take on the plans' hardware."""
-    step_times = [(run.plan, run.predicted.step_time_s) for run in runs if run.predicted]
-    check_time = estimate_loss_check_time(step_times, runs[0].options)
-    return sum(run.expected_duration or 0.0 for run in runs) + check_time
+    step_times = [
+        (prepared.plan, prepared.predicted.step_time_s)
+        for prepared in executions
+        if prepared.predicted
+    ]
+    check_time = estimate_loss_check_time(step_times, executions[0].options)
+    return sum(prepared.expected_duration or 0.0 for prepared in executions) + check_time
 
 
 def iter_comparisons(
-    name: str, run: PreparedRun, progress: ProgressLog, known_losses: KnownLosses
-) -> Iterator[RunComparison]:
+    name: str, prepared: PreparedExecution, progress: ProgressLog, known_losses: KnownLosses
+) -> Iterator[ExecutionComparison]:
     """Yield a run's comparison once its steps are timed, and again with its losses."""
-    comparison = _compare_run(name, run, progress)
-    measured = run.add_job_gap(comparison.measured, comparison.predicted)
+    comparison = _compare_execution(name, prepared, progress)
+    measured = prepared.add_job_gap(comparison.measured, comparison.predicted)
     if measured.is_mock:
         skipped = LossComparison(skip_reason="the mock GPU computes none")
         yield replace(comparison, measured=measured, losses=skipped)
@@ -304,18 +327,22 @@ def iter_comparisons(
     unfinished = LossComparison(skip_reason="the check did not finish")
     comparison = replace(comparison, measured=measured, losses=unfinished)
     yield comparison
-    losses = compare_losses(run.plan, run.options, measured.step_time_s, progress, known_losses)
+    losses = compare_losses(
+        prepared.plan, prepared.options, measured.step_time_s, progress, known_losses
+    )
     yield replace(comparison, losses=losses)
 
 
-def validate_training(name: str, plan: Plan, options: RunOptions) -> RunComparison:
+def validate_training(name: str, plan: Plan, options: ExecutionOptions) -> ExecutionComparison:
     """Predict and execute a plan, and compare its losses with those of a single process."""
     return validate([(name, plan)], options).comparisons[0]
 
 
 def combine_loss_verdicts(comparisons: Iterable[object]) -> bool | None:
     """Return whether all compared losses are equal; None if no training plan's were compared."""
-    verdicts = {each.losses.is_equal for each in comparisons if isinstance(each, RunComparison)}
+    verdicts = {
+        each.losses.is_equal for each in comparisons if isinstance(each, ExecutionComparison)
+    }
     return all(verdicts - {None}) if verdicts - {None} else None
 
 
@@ -323,7 +350,7 @@ def combine_loss_verdicts(comparisons: Iterable[object]) -> bool | None:
 class Validation:
     """The `simulate validate` results: each training plan's prediction and real run."""
 
-    comparisons: Sequence[RunComparison]
+    comparisons: Sequence[ExecutionComparison]
     origin: Origin = Origin()  # noqa: RUF009 - a tuple
 
     @property
@@ -381,7 +408,7 @@ class Validation:
 
 def validate(
     plans: Sequence[tuple[str, Plan]],
-    options: RunOptions,
+    options: ExecutionOptions,
     keep: Callable[[Validation], None] = lambda _: None,
 ) -> Validation:
     """Check every `(name, plan)` pair, then execute each, and collect the comparisons.
@@ -389,20 +416,22 @@ def validate(
     Args:
         keep: Receives the result so far whenever a run has been timed, or has ended.
     """
-    runs = [prepare_comparison(plan, options) for _, plan in plans]
-    progress = announce_runs(runs, options)
+    executions = [prepare_comparison(plan, options) for _, plan in plans]
+    progress = announce_executions(executions, options)
     result = Validation([])
     known_losses: KnownLosses = {}
-    for (name, _), run in zip(plans, runs, strict=True):
+    for (name, _), prepared in zip(plans, executions, strict=True):
         progress.label = f"{name}: " if len(plans) > 1 else ""
         finished = result.comparisons
-        for comparison in iter_comparisons(name, run, progress, known_losses):
+        for comparison in iter_comparisons(name, prepared, progress, known_losses):
             result = Validation([*finished, comparison])
             keep(result)
     return result
 
 
-def _format_summary_line(comparison: RunComparison, width: int, memory_names: Iterable[str]) -> str:
+def _format_summary_line(
+    comparison: ExecutionComparison, width: int, memory_names: Iterable[str]
+) -> str:
     step_time = comparison.metrics[0]
     predicted, measured = _format_values(step_time)
     step_time_columns = f"{predicted:>11}  {measured:>11}"
@@ -416,7 +445,7 @@ def _format_summary_line(comparison: RunComparison, width: int, memory_names: It
     )
 
 
-def format_comparison_table(comparison: RunComparison) -> str:
+def format_comparison_table(comparison: ExecutionComparison) -> str:
     """Format one plan's predicted and measured times, throughput, memory and communication."""
     lines = [comparison.name, ""]
     if rows := [*_format_time_rows(comparison), *_format_memory_rows(comparison)]:
@@ -438,7 +467,7 @@ def format_comparison_table(comparison: RunComparison) -> str:
     return "\n".join(lines)
 
 
-def _format_time_rows(comparison: RunComparison) -> Iterator[str]:
+def _format_time_rows(comparison: ExecutionComparison) -> Iterator[str]:
     """Yield a row for the step time, each of its parts and the throughput, if they are compared."""
     if not comparison.are_times_compared:
         return
@@ -450,7 +479,7 @@ def _format_time_rows(comparison: RunComparison) -> Iterator[str]:
         yield f"{name:<24}{predicted:>14}{measured:>14}{_format_percent(metric.error):>10}"
 
 
-def _format_intervals(comparison: RunComparison) -> Iterator[str]:
+def _format_intervals(comparison: ExecutionComparison) -> Iterator[str]:
     """Yield the predicted and the measured range of the step time, where they mean something."""
     predicted = comparison.predicted
     measured = comparison.measured
@@ -464,7 +493,7 @@ def _format_intervals(comparison: RunComparison) -> Iterator[str]:
         yield f"measured interval       {interval} ({pluralize(num_steps, 'step')})"
 
 
-def _format_memory_rows(comparison: RunComparison) -> Iterator[str]:
+def _format_memory_rows(comparison: ExecutionComparison) -> Iterator[str]:
     """Yield a row with the prediction, the measurement and the error of each of a GPU's peaks."""
     for name, peak in comparison.memory.items():
         predicted, measured = map(format_memory, peak)
@@ -472,7 +501,7 @@ def _format_memory_rows(comparison: RunComparison) -> Iterator[str]:
         yield f"{label:<24}{predicted:>14}{measured:>14}{_format_percent(peak.error):>10}"
 
 
-def _format_comm_comparison(comparison: RunComparison) -> list[str]:
+def _format_comm_comparison(comparison: ExecutionComparison) -> list[str]:
     randomized_rows = comparison.randomized_rows
     deterministic_rows = [
         row for row in comparison.measured.comm_table if row not in randomized_rows

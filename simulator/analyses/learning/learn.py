@@ -39,15 +39,15 @@ from rehearsal.simulator.planning.text.builtin_types import to_builtin_types
 from rehearsal.simulator.planning.text.overrides import Overrides, parse_override
 from rehearsal.simulator.planning.text.swept_values import parse_swept_values
 from rehearsal.simulator.prediction.resolve import resolve_plan
-from rehearsal.simulator.prediction.runs.context import RunContext
-from rehearsal.simulator.prediction.runs.gossip_graphs import spectral_gap
-from rehearsal.simulator.prediction.runs.parameter_history import RunHistory
-from rehearsal.simulator.prediction.runs.run_prediction import (
-    build_run_context,
+from rehearsal.simulator.prediction.simulation_cost import check_simulation_cost
+from rehearsal.simulator.prediction.workers.context import SimulationContext
+from rehearsal.simulator.prediction.workers.gossip_graphs import spectral_gap
+from rehearsal.simulator.prediction.workers.parameter_history import ParameterHistory
+from rehearsal.simulator.prediction.workers.schemes.scheme_registry import SCHEMES
+from rehearsal.simulator.prediction.workers.workers_prediction import (
+    build_simulation_context,
     with_merged_domains,
 )
-from rehearsal.simulator.prediction.runs.schemes.scheme_registry import SCHEMES
-from rehearsal.simulator.prediction.simulation_cost import check_simulation_cost
 from rehearsal.simulator.primitives.scheme_functions.function import SchemeFunction
 
 _LR_MULTIPLIERS = (1.0, 0.3, 0.1, 0.03)  # applied to the problem's default rate
@@ -126,25 +126,22 @@ def learn(  # noqa: PLR0913 - public API
     def train(plan: Plan, changes: Mapping[str, Any]) -> TrainingResult:
         plan = plan.replace(_without_rival_arguments(plan, changes, all_schemes))
         # Timing does not depend on the learning rate, so one recording serves all rates.
-        run_context = record_run(plan, batches, seed)
-        assert run_context.history is not None
+        context = record_history(plan, batches, seed)
+        assert context.history is not None
         batch_size = batch or min(plan.batch.global_, problem_instance.samples)
-        sampler = BatchSampler(
-            problem_instance.samples, batch_size, run_context.steps_per_batch, seed
-        )
+        sampler = BatchSampler(problem_instance.samples, batch_size, context.steps_per_batch, seed)
         tasks = [
-            TrainingTask(run_context, problem_instance, sampler, lr, others)
-            for lr in learning_rates
+            TrainingTask(context, problem_instance, sampler, lr, others) for lr in learning_rates
         ]
-        variants = [(ALGORITHMS[run_context.sync.implementation](task), task) for task in tasks]
-        curves = replay_variants(run_context.history, variants, target_loss)
+        variants = [(ALGORITHMS[context.sync.implementation](task), task) for task in tasks]
+        curves = replay_variants(context.history, variants, target_loss)
         trials = tuple(zip(learning_rates, curves, strict=True))
         lr, curve = min(trials, key=lambda trial: _curve_sort_key(trial[1], target_loss))
-        neighbors = SCHEMES[run_context.sync.implementation](run_context).neighbors
+        neighbors = SCHEMES[context.sync.implementation](context).neighbors
         return TrainingResult(
             plan=plan,
             settings=changes,
-            workers=run_context.workers.num_workers,
+            workers=context.workers.num_workers,
             lr=lr,
             curve=curve,
             lr_trials=trials,
@@ -200,7 +197,7 @@ def vary_scheme(
     return variants or [plan]
 
 
-def record_run(plan: Plan, num_batches: int, seed: int) -> RunContext:
+def record_history(plan: Plan, num_batches: int, seed: int) -> SimulationContext:
     """Simulate `num_batches` global batches, recording each parameter read and update.
 
     Raises:
@@ -208,18 +205,18 @@ def record_run(plan: Plan, num_batches: int, seed: int) -> RunContext:
     """
     check_simulation_cost(plan)
     resolved = with_merged_domains(resolve_plan(plan))
-    run_context = build_run_context(resolved, engine="event", seed=seed)
-    num_gradients = num_batches * run_context.steps_per_batch
+    context = build_simulation_context(resolved, engine="event", seed=seed)
+    num_gradients = num_batches * context.steps_per_batch
     if num_gradients > MAX_GRADIENTS:
         problem = (
             f"{num_batches:,} batches need {num_gradients:,} gradient computations, which exceeds"
             " the limit"
         )
-        hint = f"use at most {MAX_GRADIENTS // run_context.steps_per_batch:,} batches"
+        hint = f"use at most {MAX_GRADIENTS // context.steps_per_batch:,} batches"
         raise PlanError([PlanIssue("batches", problem, hint)])
-    history = RunHistory(run_context.workers.num_workers, num_gradients)
-    run_context = replace(run_context, history=history)
-    SCHEMES[run_context.sync.implementation](run_context).simulate()
+    history = ParameterHistory(context.workers.num_workers, num_gradients)
+    context = replace(context, history=history)
+    SCHEMES[context.sync.implementation](context).simulate()
     # Workers always finish their period, so a long period can overshoot the request.
     if (num_recorded := history.cumulative_steps[-1]) > num_gradients + MAX_GRADIENTS:
         problem = (
@@ -228,7 +225,7 @@ def record_run(plan: Plan, num_batches: int, seed: int) -> RunContext:
         )
         hint = "use a shorter period or fewer workers"
         raise PlanError([PlanIssue("synchronization", problem, hint)])
-    return run_context
+    return context
 
 
 def _curve_sort_key(curve: LossCurve, target: float) -> tuple[float, float]:

@@ -10,20 +10,27 @@ import numpy as np
 from rehearsal.simulator.analyses.learning.loss_curve import LossCurve, LossPoint
 from rehearsal.simulator.analyses.learning.schemes.algorithm_protocol import TrainingAlgorithm
 from rehearsal.simulator.analyses.learning.training_task import TrainingTask
-from rehearsal.simulator.prediction.runs.parameter_history import ParameterEventKind, RunHistory
+from rehearsal.simulator.prediction.workers.parameter_history import (
+    ParameterEventKind,
+    ParameterHistory,
+)
 from rehearsal.simulator.process.progress import Progress
 
 _POINTS_PER_CURVE = 200  # approximate
 _DIVERGENCE_FACTOR = 10.0  # a run has diverged above this multiple of its initial loss
 
 
-def replay(history: RunHistory, algorithm: TrainingAlgorithm, task: TrainingTask) -> LossCurve:
+def replay(
+    history: ParameterHistory, algorithm: TrainingAlgorithm, task: TrainingTask
+) -> LossCurve:
     """Return the loss curve of the shared parameters over the entire run."""
     return replay_variants(history, [(algorithm, task)], -inf)[0]
 
 
 def replay_variants(
-    history: RunHistory, variants: Sequence[tuple[TrainingAlgorithm, TrainingTask]], target: float
+    history: ParameterHistory,
+    variants: Sequence[tuple[TrainingAlgorithm, TrainingTask]],
+    target: float,
 ) -> list[LossCurve]:
     """Replay one run with several hyperparameter settings and return each loss curve.
 
@@ -54,7 +61,7 @@ class _Replay:
 
     def __init__(
         self,
-        history: RunHistory,
+        history: ParameterHistory,
         next_step_counts: list[int],
         algorithm: TrainingAlgorithm,
         task: TrainingTask,
@@ -82,7 +89,9 @@ class _Replay:
         rates = (self._algorithm.num_updates / now, samples / now) if now else (0.0, 0.0)
         return LossCurve(self.points, *rates, diverged_at=self._diverged_at)
 
-    def _iter_points(self, history: RunHistory, next_step_counts: list[int]) -> Iterator[LossPoint]:
+    def _iter_points(
+        self, history: ParameterHistory, next_step_counts: list[int]
+    ) -> Iterator[LossPoint]:
         algorithm = self._algorithm
         task = self._task
         handle_event = algorithm.handle_event
@@ -110,7 +119,7 @@ class _Replay:
 
 
 def _next_step_counts(
-    history: RunHistory, passive_events: Collection[ParameterEventKind]
+    history: ParameterHistory, passive_events: Collection[ParameterEventKind]
 ) -> list[int]:
     """For each event, return the step count at the same worker's next event.
 

@@ -17,7 +17,7 @@ from rehearsal.simulator.planning.sections.synchronization_schemes import (
     OUTER_LEARNING_RATE,
     OUTER_MOMENTUM,
 )
-from rehearsal.simulator.prediction.runs.context import RunContext
+from rehearsal.simulator.prediction.workers.context import SimulationContext
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 
 
@@ -45,7 +45,7 @@ class TrainingTask:
         lr: Learning rate. Momentum, Adam and Adagrad multiply it by a constant of their own.
     """
 
-    run: RunContext
+    context: SimulationContext
     problem: Problem
     sampler: BatchSampler
     lr: float
@@ -54,7 +54,7 @@ class TrainingTask:
     @property
     def workers(self) -> range:
         """The indices of the workers that compute gradients."""
-        return range(self.run.workers.num_workers)
+        return range(self.context.workers.num_workers)
 
     @cached_property
     def prefetcher(self) -> GradientPrefetcher:
@@ -63,7 +63,7 @@ class TrainingTask:
 
     def build_optimizer(self) -> Optimizer:
         """Build a fresh instance of the plan's optimizer."""
-        training = self.run.plan.training
+        training = self.context.plan.training
         if training.optimizer == "lbfgs":
             return lbfgs(self.lr, training.history)
         return OPTIMIZERS[training.optimizer](self.lr)

@@ -101,7 +101,7 @@ def sweep_plan(  # noqa: PLR0913 - the arguments of `scale`
     changed_keys = tuple(dict.fromkeys(chain(*changes)))
     notes = _list_size_notes(plan, changes, weak=weak) + dropped_option_notes(plan, changes)
     compares_exchanges = (
-        plan.is_run
+        plan.simulates_workers
         or show in {"traffic", "staleness"}
         or any(key.startswith("synchronization.") for key in changed_keys)
         or any(_has_names({each[key] for each in settings}) for key in swept_keys)

@@ -23,14 +23,14 @@ from rehearsal.simulator.planning.network.worker_layout import even_worker_layou
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.launch_failures import list_kernel_failures
-from rehearsal.simulator.prediction.measured_peak import has_run_in_memory
+from rehearsal.simulator.prediction.measured_peak import has_measured_fit
 from rehearsal.simulator.prediction.resolve import find_utilization, needs_fused_loss
-from rehearsal.simulator.prediction.runs.worker_steps import build_worker_plan
 from rehearsal.simulator.prediction.step.steady_state import num_simulated_microbatches
 from rehearsal.simulator.prediction.sweeping.methods import FastEstimate, PredictionMethod
 from rehearsal.simulator.prediction.sweeping.point_evaluation import PointEvaluator, PointRequest
 from rehearsal.simulator.prediction.sweeping.point_ranges import INTERVAL
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
+from rehearsal.simulator.prediction.workers.worker_steps import build_worker_plan
 from rehearsal.units import Bytes, Count, Seconds
 
 MIN_PREDICTION_WORK: Count = 200
@@ -94,7 +94,7 @@ class LayoutEvaluator:
                 return LayoutCheck(f"not launchable: {issues[0].problem}")
             memory = find_utilization(worker_plan) * request.capacity
             is_safe = memory <= request.safe_memory_limit and not needs_fused_loss(worker_plan)
-            is_safe = is_safe or has_run_in_memory(worker_plan)
+            is_safe = is_safe or has_measured_fit(worker_plan)
         except PlanError as error:
             return LayoutCheck(f"invalid: {error.faults[0].key}")
         except RehearsalError as error:

@@ -22,7 +22,7 @@ def find_max_step_time(request: SearchRequest) -> Seconds:
     plan = request.resolved
     limits = request.limits
     # The steps of RL and of independent workers do not each train on one global batch.
-    if request.plan.rollout or request.plan.is_run:
+    if request.plan.rollout or request.plan.simulates_workers:
         return inf
     max_times = [limits.get("step", inf)]
     if "throughput" in limits:

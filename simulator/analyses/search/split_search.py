@@ -372,10 +372,10 @@ class SplitOptimizer:
         if generators is None:
             return inf
         if (tp_size, times) not in split.step_times:
-            run, _ = simulate_rl_steps(
+            outcome, _ = simulate_rl_steps(
                 split.plan, generators, self._response_lengths, times, _SAMPLED_GENERATORS
             )
-            split.step_times[tp_size, times] = run.step_time
+            split.step_times[tp_size, times] = outcome.step_time
         return split.step_times[tp_size, times]
 
     def _choose_tp_size(self, split: _Split, times: TrainerTimes) -> tuple[Seconds, int]:

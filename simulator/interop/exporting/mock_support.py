@@ -34,7 +34,7 @@ def can_check_on_mock(plan: ResolvedPlan) -> bool:
         and plan.parallelism.pipeline == 1
         and plan.model.kernels not in {"compiled", "unsloth"}
         and plan.training.objective in {"supervised", "dpo"}
-        and not (plan.is_run or plan.built_model.has_images)
+        and not (plan.simulates_workers or plan.built_model.has_images)
         and all(device.is_cuda for device in plan.cluster.list_devices())
     )
 

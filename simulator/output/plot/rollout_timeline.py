@@ -35,16 +35,19 @@ def draw_rollout_timeline(result: Prediction) -> Figure:
     """Draw the first steps after the warm-up, with a row for the trainer and each generator."""
     record = result.rollout
     assert record is not None
-    run = record.run
-    num_rows = 1 + min(run.num_generators, _MAX_GENERATORS)
-    duration = run.step_ends[run.num_warmup_steps + min(_NUM_STEPS, run.num_steps) - 1] - run.start
+    outcome = record.outcome
+    num_rows = 1 + min(outcome.num_generators, _MAX_GENERATORS)
+    duration = (
+        outcome.step_ends[outcome.num_warmup_steps + min(_NUM_STEPS, outcome.num_steps) - 1]
+        - outcome.start
+    )
     unit = extract_unit(format_quantity(duration, "s"))
     figure = Figure(figsize=(11.0, 1.8 + 0.26 * num_rows), layout="constrained")
     axes = figure.subplots()
 
     # Each span is clipped to the steps that are shown. A bar shows its step's number if it fits.
-    for row, phase, step, start, end in list_timeline_spans(run):
-        left, right = max(start - run.start, 0.0), min(end - run.start, duration)
+    for row, phase, step, start, end in list_timeline_spans(outcome):
+        left, right = max(start - outcome.start, 0.0), min(end - outcome.start, duration)
         if row < num_rows and left < right:
             is_wide = right - left > _MIN_LABELLED_FRACTION * duration
             bounds = convert_to_unit(left, unit), convert_to_unit(right, unit)

@@ -9,13 +9,13 @@ from rehearsal.simulator.output.reporting.accuracy_figures import (
     KindScore,
 )
 from rehearsal.simulator.prediction.intervals.calibration_narrowing import MIN_MEASURED_SHARE
+from rehearsal.simulator.prediction.intervals.nearest_measurement import find_nearest_measurement
 from rehearsal.simulator.prediction.intervals.shared_fabric import (
     count_fitted_nodes,
     on_shared_fabric,
 )
 from rehearsal.simulator.prediction.intervals.workload_categories import list_workloads
 from rehearsal.simulator.prediction.results.prediction import Prediction, get_resolved_plan
-from rehearsal.simulator.prediction.sweeping.nearest_run import find_nearest_run
 from rehearsal.units import parse_quantity
 
 _MIN_FAST_RATE = parse_quantity("100 Gbit/s", "B/s")  # of a node's NICs together
@@ -35,7 +35,7 @@ def list_job_kinds(result: Prediction) -> list[str]:
         or ("other-vendor" in kinds and not cluster.device.architecture.startswith(("cdna", "tpu")))
         or (model.attention == "none" and not model.is_captured)
         or objective == "distillation"
-        or (not is_relaxed and (plan.is_run or sync.scheme != "all-reduce"))
+        or (not is_relaxed and (plan.simulates_workers or sync.scheme != "all-reduce"))
     ):
         return []
     network = cluster.network
@@ -79,7 +79,7 @@ def format_accuracy(result: Prediction) -> str:
 def _describe_calibrated_interval(result: Prediction) -> str:
     """Say whether the profile has measured this job, and why the interval is wide far from it."""
     plan = get_resolved_plan(result)
-    if not find_nearest_run(plan):
+    if not find_nearest_measurement(plan):
         return (
             "calibrated on other jobs, so the interval is narrow only as far as they resemble"
             " this one"

@@ -18,10 +18,10 @@ from rehearsal.simulator.planning.calibrated_settings import get_calibrated_sett
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.assumptions.record import format_settings
 from rehearsal.simulator.prediction.freeze import build_user_profile
-from rehearsal.simulator.prediction.intervals.calibration_narrowing import get_calibration_runs
+from rehearsal.simulator.prediction.intervals.calibration_narrowing import get_calibration_record
 from rehearsal.simulator.prediction.outdated_fit import Miss, check_fit
 from rehearsal.simulator.prediction.results.prediction import Prediction
-from rehearsal.simulator.profiles.calibration_record import CalibratedRun, CalibratedRuns
+from rehearsal.simulator.profiles.calibration_record import CalibrationRecord, StoredMeasurement
 from rehearsal.simulator.timing.scheduled_plan import ScheduledPlan
 from rehearsal.units import Ratio, format_memory, format_quantity
 
@@ -38,10 +38,10 @@ class PeakDescription(NamedTuple):
     is_unusual: bool
 
 
-def describe_peak(run: CalibratedRun, allocator_share: Ratio) -> PeakDescription | None:
+def describe_peak(measurement: StoredMeasurement, allocator_share: Ratio) -> PeakDescription | None:
     """Compare a run's measured peak memory with the fitted one; None without both."""
-    measured = run.reserved_bytes or run.used_bytes
-    fitted = run.fitted_bytes
+    measured = measurement.reserved_bytes or measurement.used_bytes
+    fitted = measurement.fitted_bytes
     if not measured or not fitted:
         return None
     measured_text = format_memory(measured)
@@ -77,7 +77,7 @@ def describe_fit_caveats(*plans: Plan | None) -> list[str]:
         cluster = plan.build_cluster()
         if profile := build_user_profile(plan):
             warnings += iter_profile_caveats(cluster, profile)
-            warnings += _describe_doubts(get_calibration_runs(profile, cluster.device))
+            warnings += _describe_doubts(get_calibration_record(profile, cluster.device))
         warnings += iter_stated_rate_caveats(cluster, profile)
         if table := cluster.network.bus_bandwidth:
             line_rates[table].add(cluster.nics_per_node * cluster.network.bandwidth)
@@ -102,16 +102,20 @@ def _describe_outdated_fits(*plans: Plan | None) -> list[str]:
     return warnings
 
 
-def _describe_doubts(calibration: CalibratedRuns | None) -> list[str]:
+def _describe_doubts(calibration: CalibrationRecord | None) -> list[str]:
     """Return a warning on the run that most probably was another job than its plan's."""
-    runs = calibration.runs if calibration else []
-    doubtful = [(run.step_time_s / run.unfitted_time_s, run) for run in runs if run.unfitted_time_s]
+    measurements = calibration.runs if calibration else []
+    doubtful = [
+        (measurement.step_time_s / measurement.unfitted_time_s, measurement)
+        for measurement in measurements
+        if measurement.unfitted_time_s
+    ]
     if not doubtful:
         return []
-    ratio, run = max(doubtful, key=lambda pair: abs(log(pair[0])))
+    ratio, measurement = max(doubtful, key=lambda pair: abs(log(pair[0])))
     remedy = "check its plan's sequence length and batch size"
-    if run.doubtful_keys:
-        remedy = f"state its guessed {' and '.join(run.doubtful_keys)}"
+    if measurement.doubtful_keys:
+        remedy = f"state its guessed {' and '.join(measurement.doubtful_keys)}"
     finding = f"a run of the profile took {ratio:.2g} times its predicted time"
     return [f"{finding}, so it may not be its plan's job; {remedy}, and calibrate a new profile"]
 
@@ -145,22 +149,24 @@ def calibration_warnings(job: ScheduledPlan) -> list[str]:
         return []
     warnings = [
         f"run {number} of profile {job.profile.name}: {text}"
-        for number, run in enumerate([*calibration.runs, *calibration.rl_runs], start=1)
-        for text in _iter_run_warnings(run, job.profile.allocator_share)
+        for number, measurement in enumerate([*calibration.runs, *calibration.rl_runs], start=1)
+        for text in _iter_measurement_warnings(measurement, job.profile.allocator_share)
     ]
     if (num_omitted := len(warnings) - _MAX_WARNINGS) > 1:
         return [*warnings[:_MAX_WARNINGS], f"{num_omitted} more such warnings on its runs"]
     return warnings
 
 
-def _iter_run_warnings(run: CalibratedRun, allocator_share: Ratio) -> Iterator[str]:
-    if (peak := describe_peak(run, allocator_share)) and peak.is_unusual:
+def _iter_measurement_warnings(
+    measurement: StoredMeasurement, allocator_share: Ratio
+) -> Iterator[str]:
+    if (peak := describe_peak(measurement, allocator_share)) and peak.is_unusual:
         yield f"peak memory {peak.text}"
-    fitted_time = run.fitted_time_s or run.step_time_s
-    if abs(fitted_time / run.step_time_s - 1) > _TOLERANCE and run.fault:
-        measured = format_quantity(run.step_time_s, "s")
+    fitted_time = measurement.fitted_time_s or measurement.step_time_s
+    if abs(fitted_time / measurement.step_time_s - 1) > _TOLERANCE and measurement.fault:
+        measured = format_quantity(measurement.step_time_s, "s")
         fitted = format_quantity(fitted_time, "s")
         yield (
             f"{measured} measured, {fitted} after calibration, as predictions exclude the run's"
-            f" suspected fault ({run.fault.replace('_', ' ')}); a second run would settle it"
+            f" suspected fault ({measurement.fault.replace('_', ' ')}); a second run would settle it"
         )

@@ -17,7 +17,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
-from rehearsal.simulator.engines.rollout_schemes import SchemeRun
+from rehearsal.simulator.engines.rollout_schemes import SchemeOutcome
 from rehearsal.simulator.output.reporting.labels import name_rank_nodes
 from rehearsal.simulator.output.reporting.rollout import list_timeline_spans
 from rehearsal.simulator.output.reporting.trace_slices import (
@@ -49,7 +49,7 @@ def build_trace_events(result: Prediction) -> list[dict[str, Any]]:
         TooExpensive: the step has too many ops.
     """
     if result.rollout:
-        return _build_rollout_events(result.rollout.run)
+        return _build_rollout_events(result.rollout.outcome)
 
     # Refuse a trace that would take too much time or memory, before any event is built.
     num_ops = len(result.job.workload.ops)
@@ -80,11 +80,11 @@ def build_trace_events(result: Prediction) -> list[dict[str, Any]]:
     return events + build_slice_events(slices)
 
 
-def _build_rollout_events(run: SchemeRun) -> list[dict[str, Any]]:
-    names = ["trainer", *(f"generator {index}" for index in range(run.num_generators))]
+def _build_rollout_events(outcome: SchemeOutcome) -> list[dict[str, Any]]:
+    names = ["trainer", *(f"generator {index}" for index in range(outcome.num_generators))]
     events = [metadata_event("process_name", row, 0, name) for row, name in enumerate(names)]
     slices = []
-    for row, phase, step, start, end in list_timeline_spans(run):
+    for row, phase, step, start, end in list_timeline_spans(outcome):
         fields = {"name": f"{PHASE_LABELS[phase]} {step}", "cat": phase, "args": {"step": step}}
         slices.append(Slice(Track(row, 0, "phases"), start, end, fields))
     return events + build_slice_events(slices)

@@ -13,7 +13,7 @@ from rehearsal.simulator.prediction.results.message_stats import (
     mean_message_count,
 )
 from rehearsal.simulator.prediction.results.prediction import Prediction
-from rehearsal.simulator.prediction.runs.record import WorkerMessageStats
+from rehearsal.simulator.prediction.workers.record import WorkerMessageStats
 from rehearsal.units import Bytes, Count, format_quantity
 
 _MAX_LINES = 8

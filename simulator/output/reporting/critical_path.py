@@ -81,7 +81,7 @@ _NIC_FORMULA = _CitedFormula(
     "rehearsal.simulator.prediction.step.nic_contention",
 )
 _RUN_FORMULA = _CitedFormula(
-    "mean over the workers and steps of a simulated run", "rehearsal.simulator.prediction.runs"
+    "mean over the workers and steps of a simulated run", "rehearsal.simulator.prediction.workers"
 )
 _ROUNDING_ERROR: Ratio = 1e-7  # of the step time
 _MEASURED_FORMULA = _CitedFormula("measured time", "the plan")
@@ -153,16 +153,16 @@ def _add_waits(result: Prediction, path_times: _Times) -> _Times:
     """Complete the times of one step's ops with the waits that lie outside its timeline."""
     local_time = result.step_time_s
     times = dict(path_times)
-    if run := result.run:
+    if record := result.run:
         # The path is the median worker's, and stands for the time in which all take local steps.
-        local_time = run.compute_fraction * result.step_time_s
-        times = {part: time * local_time / run.step_time_s for part, time in times.items()}
+        local_time = record.compute_fraction * result.step_time_s
+        times = {part: time * local_time / record.step_time_s for part, time in times.items()}
     stall_time = local_time - sum(times.values())
     loader_time = min(result.breakdown.data_loading_s, stall_time)
     times["data loading", _LOADER_FORMULA] = loader_time
     times["shared NICs or cores", _NIC_FORMULA] = stall_time - loader_time
-    if run:
-        wait_time = run.wait_fraction * result.step_time_s
+    if record:
+        wait_time = record.wait_fraction * result.step_time_s
         times["waiting for other workers", _RUN_FORMULA] = wait_time
         exchange_time = result.step_time_s - local_time - wait_time
         times["exchange between workers", _RUN_FORMULA] = exchange_time

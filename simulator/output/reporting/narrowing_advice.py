@@ -9,7 +9,7 @@ from rehearsal.simulator.memory.breakdown import LOADING
 from rehearsal.simulator.planning.network.sites import count_sites
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.freeze import freeze_plan
-from rehearsal.simulator.prediction.intervals.calibration_narrowing import get_calibration_runs
+from rehearsal.simulator.prediction.intervals.calibration_narrowing import get_calibration_record
 from rehearsal.simulator.prediction.intervals.offload_range import offloads_to_unmeasured_host
 from rehearsal.simulator.prediction.intervals.unmeasured_network import (
     MIN_WAITING_SHARE,
@@ -77,12 +77,12 @@ def _select_measurement(plan: ResolvedPlan, breakdown: Breakdown) -> str:
         return _HOST_ADVICE  # one rank would have the host to itself
     if not can_measure_one_rank(plan):
         return ""
-    calibration = get_calibration_runs(plan.profile, plan.built_cluster.device)
+    calibration = get_calibration_record(plan.profile, plan.built_cluster.device)
     if calibration is None:
         if plan.built_model.is_captured:
             return f"{ONE_RANK_ADVICE} --module FILE.py:FUNCTION"
         return ONE_RANK_ADVICE
-    has_whole_run = not all(run.is_one_rank for run in calibration.runs)
+    has_whole_run = not all(measurement.is_one_rank for measurement in calibration.runs)
     # A bound on the network is enough for a step that does not wait for it.
     is_network_known = has_bounded_network(plan) or not has_unmeasured_network(plan)
     if plan.world_size == 1 or (has_whole_run and is_network_known):
@@ -100,6 +100,6 @@ def can_measure_one_rank(plan: ResolvedPlan) -> bool:
         (model.is_captured or model.shape is not None)
         and plan.synchronization.scheme == "all-reduce"
         and plan.training.objective == "supervised"
-        and not (plan.is_run or plan.device_step or plan.stage_times)
+        and not (plan.simulates_workers or plan.device_step or plan.stage_times)
         and plan.built_cluster.device.is_cuda
     )

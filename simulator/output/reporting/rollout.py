@@ -15,7 +15,7 @@ from rehearsal.simulator.prediction.rollout.micro_batches import get_padding
 from rehearsal.units import Ratio, Seconds, format_memory, format_quantity
 
 if TYPE_CHECKING:
-    from rehearsal.simulator.engines.rollout_schemes import SchemeRun
+    from rehearsal.simulator.engines.rollout_schemes import SchemeOutcome
     from rehearsal.simulator.prediction.rollout.record import RolloutRecord
 
 _MIN_LISTED_SHARE: Ratio = 0.005  # of the samples
@@ -106,7 +106,7 @@ def list_phase_memory(record: RolloutRecord) -> list[str]:
 
 def format_rollout(record: RolloutRecord) -> str:
     """Format the phases with their memory, then idle time, staleness and details."""
-    step_time = record.run.step_time
+    step_time = record.outcome.step_time
     phases = record.step.times
     rows = [("phase", "time", "of step", "peak memory")] + [
         (PHASE_LABELS[name], format_quantity(time, "s"), f"{time / step_time:.1%}", memory)
@@ -187,14 +187,16 @@ def _format_weight_sync(record: RolloutRecord) -> str:
     return ", ".join(f"{name} {format_quantity(time, 's')}" for name, time in times.items())
 
 
-def list_timeline_spans(run: SchemeRun) -> list[tuple[int, str, int, Seconds, Seconds]]:
+def list_timeline_spans(outcome: SchemeOutcome) -> list[tuple[int, str, int, Seconds, Seconds]]:
     """Return `(row, phase, step, start, end)` for the trainer in row 0 and each generator below.
 
     The step of a generator's span is that of its oldest unfinished batch. Adjacent spans of one
     step are merged.
     """
-    spans: list[tuple[int, str, int, Seconds, Seconds]] = [(0, *span) for span in run.trainer_spans]
-    for generator, step, start, end in sorted(run.generator_spans):
+    spans: list[tuple[int, str, int, Seconds, Seconds]] = [
+        (0, *span) for span in outcome.trainer_spans
+    ]
+    for generator, step, start, end in sorted(outcome.generator_spans):
         key = (1 + generator, "generation", step)
         if spans[-1][:3] == key and isclose(spans[-1][4], start):
             spans[-1] = (*key, spans[-1][3], end)

@@ -62,7 +62,7 @@ from rehearsal.simulator.planning.model_setup.model_builder import materializes_
 from rehearsal.simulator.planning.precision.low_precision import LOW_PRECISION_FORMATS
 from rehearsal.simulator.planning.sections.parallelism import ParallelismSection
 from rehearsal.simulator.prediction.assumptions.plan_defaults import iter_automatic_choices
-from rehearsal.simulator.prediction.intervals.calibration_narrowing import get_calibration_runs
+from rehearsal.simulator.prediction.intervals.calibration_narrowing import get_calibration_record
 from rehearsal.simulator.prediction.intervals.draw_range import describe_draws, label_draws
 from rehearsal.simulator.prediction.intervals.kinds import (
     has_fitted_kernels,
@@ -93,7 +93,7 @@ from rehearsal.simulator.prediction.results.slow_cable import (
     find_step_slow_cable,
 )
 from rehearsal.simulator.prediction.results.worker_balance import find_imbalance
-from rehearsal.simulator.profiles.calibration_record import CalibratedRuns
+from rehearsal.simulator.profiles.calibration_record import CalibrationRecord
 from rehearsal.simulator.profiles.slowdowns import default_parameter_values
 from rehearsal.simulator.timing.attention_choice import resolve_attention_kernel
 from rehearsal.simulator.timing.profile_layers import (
@@ -447,10 +447,10 @@ def format_calibration(result: Prediction) -> str:
 
 def _format_device_calibration(result: Prediction, job: ScheduledPlan) -> str:
     name = f"profile {job.profile.name}"
-    if calibration_runs := get_calibration_runs(job.profile, job.cluster.device):
+    if calibration_record := get_calibration_record(job.profile, job.cluster.device):
         if check_fit(result.plan.cluster, result.plan).misses:
             name += " (out of date)"
-        return f"{name}, {_describe_calibration_runs(calibration_runs, job.cluster)}"
+        return f"{name}, {_describe_calibration_runs(calibration_record, job.cluster)}"
     if has_measured_compute_time(get_resolved_plan(result)):
         text = f"compute times from the plan, the rest from {name}"
     elif result.interval_kind == "profile":
@@ -465,14 +465,17 @@ def _format_device_calibration(result: Prediction, job: ScheduledPlan) -> str:
     return text if has_links else f"{text}; interconnect not calibrated"
 
 
-def _describe_calibration_runs(runs: CalibratedRuns, cluster: Cluster) -> str:
+def _describe_calibration_runs(calibration: CalibrationRecord, cluster: Cluster) -> str:
     """Describe the runs a calibration profile was fitted to, and any links they did not use."""
-    num_runs = len(runs.runs)
-    max_gpus = max(1 if run.is_one_rank else run.sizes.get("gpus", 1) for run in runs.runs)
+    num_runs = len(calibration.runs)
+    max_gpus = max(
+        1 if measurement.is_one_rank else measurement.sizes.get("gpus", 1)
+        for measurement in calibration.runs
+    )
     text = f"fitted to {pluralize(num_runs, 'measured run')}"
     up_to = "up to " if num_runs > 1 else ""
     text += f" on {up_to}{pluralize(round(max_gpus), 'GPU')}"
-    uncalibrated = sorted(link_parameters(cluster) - set(runs.names))
+    uncalibrated = sorted(link_parameters(cluster) - set(calibration.names))
     return f"{text}; no run shows {' or '.join(uncalibrated)}" if uncalibrated else text
 
 

@@ -1,6 +1,6 @@
 """The limits of PyTorch's pipelines, FSDP and optimizers, for every library that runs that code.
 
-Real runs refuse the `REAL_RUN_LIMITS` too. A schedule that splits the backward pass calls
+Real runs refuse the `BACKEND_LIMITS` too. A schedule that splits the backward pass calls
 `autograd.grad` once for the inputs, and once more for each module with weights.
 
 Source: torch 2.13 and 2.16 on a CPU; `torch/distributed/pipelining/`, `_backward.py`, `stage.py`
@@ -92,7 +92,7 @@ DDP_SPLIT_BACKWARD = LayoutConflict(
     is_fatal=False,
 )
 
-REAL_RUN_LIMITS = (
+BACKEND_LIMITS = (
     RECOMPUTE_PER_WEIGHT,
     LayoutConflict(
         "schedule",  # such a region allows only one backward pass
@@ -135,5 +135,5 @@ REAL_RUN_LIMITS = (
         is_fatal=False,
     ),
 )
-TORCH_LIMITS = (*REAL_RUN_LIMITS, COMPILED_SPLIT_BACKWARD, DDP_SPLIT_BACKWARD)
+TORCH_LIMITS = (*BACKEND_LIMITS, COMPILED_SPLIT_BACKWARD, DDP_SPLIT_BACKWARD)
 """Real runs escape the last two: they do not compile, and they have buckets of their own."""

@@ -32,12 +32,16 @@ def list_benchmarked_networks(profile: Profile) -> list[MeasuredNetwork]:
     return _select_nics([each for each in profile.networks if each.link in profile.links])
 
 
-def list_run_networks(profile: Profile) -> list[MeasuredNetwork]:
+def list_measured_networks(profile: Profile) -> list[MeasuredNetwork]:
     """Return the networks of the runs that a profile follows."""
     if profile.calibration is None:
         return []
-    runs = (run for run in profile.calibration.runs if not run.fault)
-    return _select_nics([run.network for run in runs if run.network])
+    measurements = (
+        measurement for measurement in profile.calibration.runs if not measurement.fault
+    )
+    return _select_nics(
+        [measurement.network for measurement in measurements if measurement.network]
+    )
 
 
 def _select_nics(networks: Sequence[MeasuredNetwork]) -> list[MeasuredNetwork]:
@@ -66,7 +70,7 @@ def _load_networks(profile_name: str | None, device: Device) -> list[MeasuredNet
     profile = load_user_profile(profile_name, device)
     if profile is None:
         return []
-    networks = [*list_run_networks(profile), *list_benchmarked_networks(profile)]
+    networks = [*list_measured_networks(profile), *list_benchmarked_networks(profile)]
     return [network for network in networks if network.device in {None, device.name}]
 
 

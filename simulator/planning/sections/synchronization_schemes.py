@@ -1,8 +1,8 @@
 """The properties of each synchronization scheme, such as all-reduce or local SGD.
 
 Other modules query `plan.synchronization.spec` instead of comparing scheme names. Each scheme is
-implemented three times, each with its own registry: timing in `prediction/runs/schemes`, numerics
-in `analyses/learning/schemes`, and real execution in `calibration/backend/async_training`.
+implemented three times, each with its own registry: timing in `prediction/workers/schemes`,
+numerics in `analyses/learning/schemes`, and real execution in `calibration/backend/async_training`.
 """
 
 from __future__ import annotations

@@ -14,7 +14,7 @@ tensor. Page faults of new host tensors are not counted.
 
 Source: torchft 0.2.0, local_sgd.py; PrimeIntellect-ai/prime 006b3f67, src/zeroband/diloco.py;
 PrimeIntellect-ai/OpenDiloco, hivemind_diloco.py. Passes and times are from
-`benchmarks/real_runs/outer_step.py`, rounded.
+`benchmarks/executions/outer_step.py`, rounded.
 """
 
 from __future__ import annotations

@@ -130,7 +130,7 @@ def find_fit_limit(result: Prediction, assumption: Assumption) -> dict[str, Any]
     def margin(total: float) -> int | None:
         try:
             job = resolve_proposal(result, build_overrides(total))
-            if job.is_run:
+            if job.simulates_workers:
                 verdict = predict_proposal(result, job).prediction.fits
             else:
                 verdict = find_verdict(job)

@@ -17,7 +17,7 @@ from math import inf
 
 from rehearsal.simulator.planning.hardware.pcie_hosts import host_bandwidth_range
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.prediction.intervals.calibration_narrowing import get_calibration_runs
+from rehearsal.simulator.prediction.intervals.calibration_narrowing import get_calibration_record
 from rehearsal.simulator.prediction.intervals.kinds import has_measured_compute_time
 from rehearsal.simulator.prediction.intervals.sensitivity import step_time_with_profile
 from rehearsal.simulator.prediction.results.step_breakdown import Breakdown
@@ -45,8 +45,10 @@ _SLOW_TCP_HOST = parse_quantity("0.4 GB/s", "B/s")
 
 def pcie_time_range(cluster: Cluster, profile: Profile) -> HostRange:
     """Return the range of the time per byte within a node."""
-    runs = get_calibration_runs(profile, cluster.device)
-    if not crosses_unmeasured_pcie(cluster, profile) or (runs and "site.fabric" in runs.names):
+    calibration = get_calibration_record(profile, cluster.device)
+    if not crosses_unmeasured_pcie(cluster, profile) or (
+        calibration and "site.fabric" in calibration.names
+    ):
         return NO_RANGE
     slow, fast = host_bandwidth_range()
     return max(1 / fast, cluster.fabric.efficiency), 1 / slow  # no host exceeds the line rate
@@ -58,9 +60,9 @@ def tcp_time_range(cluster: Cluster, profile: Profile, max_rate: BytesPerSecond 
     A slow host adds the same time to every byte, which matters little on a slow link.
     """
     link = cluster.network
-    runs = get_calibration_runs(profile, cluster.device)
+    calibration = get_calibration_record(profile, cluster.device)
     is_stated = profile.tcp_slowdown != 1 or profile.tcp_collective_rate < inf
-    is_fitted = link.name in profile.links or (runs and "site.tcp" in runs.names)
+    is_fitted = link.name in profile.links or (calibration and "site.tcp" in calibration.names)
     if cluster.num_nodes == 1 or link.socket_rate == inf or is_stated or is_fitted:
         return NO_RANGE
     link_rate = min(nic_bandwidth(link, profile), max_rate)
@@ -141,7 +143,7 @@ def step_time_range(plan: ResolvedPlan) -> HostRange:
     return vary_host(predict, plan.profile, plan.built_cluster.network, *ranges)
 
 
-def run_time_range(plan: ResolvedPlan, breakdown: Breakdown) -> HostRange:
+def workers_time_range(plan: ResolvedPlan, breakdown: Breakdown) -> HostRange:
     """Estimate the range of a run from its exposed communication, without further runs."""
     sites = plan.cluster.sites
     max_rate = plan.synchronization.bandwidth or (sites.bandwidth if sites else inf)

@@ -89,7 +89,7 @@ def classify_prediction(
         kernels_are_fitted = has_fitted_kernels(model, profile, fitted_profiles)
         if not kernels_are_fitted or not has_measured_links(cluster, profile):
             return "other-hardware"
-    if plan.is_run:
+    if plan.simulates_workers:
         return "assumed"
     return "measured-step" if has_measured_compute_time(plan) else "measured-device"
 

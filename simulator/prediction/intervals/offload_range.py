@@ -18,7 +18,7 @@ from rehearsal.simulator.planning.profile_selection import select_profile
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.specs.outer_step import get_outer_step_spec
 from rehearsal.simulator.prediction.intervals.calibration_narrowing import (
-    get_calibration_runs,
+    get_calibration_record,
     job_distance,
 )
 from rehearsal.simulator.prediction.intervals.host_range import NO_RANGE, HostRange
@@ -26,7 +26,7 @@ from rehearsal.simulator.prediction.intervals.sensitivity import step_time_with_
 from rehearsal.simulator.prediction.results.prediction import Prediction, get_resolved_plan
 from rehearsal.simulator.prediction.results.step_breakdown import Breakdown
 from rehearsal.simulator.prediction.rollout.record import RolloutRecord
-from rehearsal.simulator.profiles.calibration_record import CalibratedRun
+from rehearsal.simulator.profiles.calibration_record import StoredMeasurement
 from rehearsal.simulator.profiles.profile_file import default_host_fit
 from rehearsal.simulator.timing.host_rates import OPTIMIZER_EFFICIENCY
 from rehearsal.simulator.timing.measured_workloads import workload_settings
@@ -67,7 +67,11 @@ def find_offload_range(result: Prediction) -> HostRange:
     if result.rollout:
         return rollout_offload_range(result.rollout)
     plan = get_resolved_plan(result)
-    return run_offload_range(plan, result.breakdown) if plan.is_run else step_offload_range(plan)
+    return (
+        workers_offload_range(plan, result.breakdown)
+        if plan.simulates_workers
+        else step_offload_range(plan)
+    )
 
 
 def step_offload_range(plan: ResolvedPlan) -> HostRange:
@@ -78,7 +82,7 @@ def step_offload_range(plan: ResolvedPlan) -> HostRange:
     return min(fast / usual, 1.0), max(slow / usual, 1.0)
 
 
-def run_offload_range(plan: ResolvedPlan, breakdown: Breakdown) -> HostRange:
+def workers_offload_range(plan: ResolvedPlan, breakdown: Breakdown) -> HostRange:
     """Estimate the range of a run from its wait for the host, without further runs."""
     is_offloaded = plan.training.offloads or _has_outer_step_on_host(plan)
     hosts = _find_hosts(plan) if is_offloaded else ()
@@ -92,21 +96,25 @@ def run_offload_range(plan: ResolvedPlan, breakdown: Breakdown) -> HostRange:
 def rollout_offload_range(record: RolloutRecord) -> HostRange:
     """Estimate the range of an RL step from the time that each phase waits for the host."""
     hosts = _find_hosts(record.resolved)
-    if not hosts or _has_rl_run(record.resolved):
+    if not hosts or _has_rl_measurement(record.resolved):
         return NO_RANGE
     fast, slow = (_estimate_rollout_ratio(host, record) for host in hosts)
     return fast, slow
 
 
-def has_suspected_run(plan: ResolvedPlan) -> bool:
+def has_suspected_measurement(plan: ResolvedPlan) -> bool:
     """Return whether the fit blames a fault for a slow run that offloaded as the plan does.
 
     The prediction does not follow that run, but the scenarios span the hosts that could explain it.
     """
-    calibration = get_calibration_runs(plan.profile, plan.built_cluster.device)
+    calibration = get_calibration_record(plan.profile, plan.built_cluster.device)
     if calibration is None or not plan.training.offload:
         return False
-    return any(_has_same_settings(plan, run) for run in calibration.runs if run.fault)
+    return any(
+        _has_same_settings(plan, measurement)
+        for measurement in calibration.runs
+        if measurement.fault
+    )
 
 
 def _find_hosts(plan: ResolvedPlan) -> tuple[_Host, ...]:
@@ -133,22 +141,28 @@ def _is_known(parameter: str, plan: ResolvedPlan) -> bool:
     # A fit also moves parameters that no run depends on, so only their first value was stated.
     if profile.calibration.start.get(parameter, 1.0) != 1:
         return True
-    runs = get_calibration_runs(profile, device)
-    if runs is None or parameter not in runs.names:
+    calibration = get_calibration_record(profile, device)
+    if calibration is None or parameter not in calibration.names:
         return False
     # One rank has the host to itself, which says little about a full node.
-    if plan.cluster.gpus_per_node > 1 and all(run.is_one_rank for run in runs.runs):
+    if plan.cluster.gpus_per_node > 1 and all(
+        measurement.is_one_rank for measurement in calibration.runs
+    ):
         return False
     if parameter == _COPY_PARAMETER:  # a run whose kernels hid the copies has bounded them too
         return True
-    if plan.training.offload and any(_is_run_of(plan, run) for run in runs.runs):
+    if plan.training.offload and any(
+        _is_measurement_of(plan, measurement) for measurement in calibration.runs
+    ):
         return True
-    index = runs.names.index(parameter)
-    return runs.covariance[index][index] < _MAX_MEASURED_VARIANCE
+    index = calibration.names.index(parameter)
+    return calibration.covariance[index][index] < _MAX_MEASURED_VARIANCE
 
 
-def _is_run_of(plan: ResolvedPlan, run: CalibratedRun) -> bool:
-    return run.is_whole_step and not run.fault and job_distance(plan, run) == 0
+def _is_measurement_of(plan: ResolvedPlan, measurement: StoredMeasurement) -> bool:
+    return (
+        measurement.is_whole_step and not measurement.fault and job_distance(plan, measurement) == 0
+    )
 
 
 def _has_outer_step_on_host(plan: ResolvedPlan) -> bool:
@@ -157,17 +171,21 @@ def _has_outer_step_on_host(plan: ResolvedPlan) -> bool:
     return get_outer_step_spec(plan.source).reduces_on_host
 
 
-def _has_rl_run(plan: ResolvedPlan) -> bool:
+def _has_rl_measurement(plan: ResolvedPlan) -> bool:
     """Return whether the profile follows an RL run whose phases include the same offloading."""
     calibration = plan.profile.calibration
     if calibration is None or calibration.device != plan.built_cluster.device.name:
         return False
-    return any(_has_same_settings(plan, run) for run in calibration.rl_runs if not run.fault)
+    return any(
+        _has_same_settings(plan, measurement)
+        for measurement in calibration.rl_runs
+        if not measurement.fault
+    )
 
 
-def _has_same_settings(plan: ResolvedPlan, run: CalibratedRun) -> bool:
+def _has_same_settings(plan: ResolvedPlan, measurement: StoredMeasurement) -> bool:
     settings = workload_settings(plan.source).items()
-    return all(run.settings.get(name, value) == value for name, value in settings)
+    return all(measurement.settings.get(name, value) == value for name, value in settings)
 
 
 def _predict_on(host: _Host, plan: ResolvedPlan) -> Seconds:

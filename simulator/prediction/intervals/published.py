@@ -15,13 +15,13 @@ from typing import TYPE_CHECKING, Any
 
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.specs.expert_shard import assumes_real_router
-from rehearsal.simulator.prediction.intervals.calibration_narrowing import get_calibration_runs
+from rehearsal.simulator.prediction.intervals.calibration_narrowing import get_calibration_record
 from rehearsal.simulator.prediction.intervals.host_range import (
     NO_RANGE,
     HostRange,
     find_transfer_ranges,
-    run_time_range,
     step_time_range,
+    workers_time_range,
 )
 from rehearsal.simulator.prediction.intervals.kinds import (
     IntervalKind,
@@ -30,10 +30,10 @@ from rehearsal.simulator.prediction.intervals.kinds import (
     has_measured_compute_time,
 )
 from rehearsal.simulator.prediction.intervals.offload_range import (
-    has_suspected_run,
+    has_suspected_measurement,
     offloads_to_unmeasured_host,
-    run_offload_range,
     step_offload_range,
+    workers_offload_range,
 )
 from rehearsal.simulator.prediction.intervals.router_range import router_time_range
 from rehearsal.simulator.prediction.intervals.scenarios import calibrated_bounds
@@ -231,19 +231,19 @@ def step_interval(  # noqa: PLR0913 - a step and the ranges that are already kno
     if doubling_fraction := published().twice_at.get(interval.kind):
         widening = widening_factor(doubling_fraction, get_breakdown())
         interval = compose_interval(interval, widening=widening)
-    if plan.is_run:
+    if plan.simulates_workers:
         return compose_interval(
             interval, host_range=host_range or NO_RANGE, offload_range=offload_range or NO_RANGE
         )
-    runs = get_calibration_runs(job.profile, job.cluster.device)
-    if runs and narrows:
+    calibration = get_calibration_record(job.profile, job.cluster.device)
+    if calibration and narrows:
         bounds = interval.low, interval.high
-        bounds = calibrated_bounds(plan, job.profile.parameters, runs, bounds)
+        bounds = calibrated_bounds(plan, job.profile.parameters, calibration, bounds)
         interval = Interval("calibrated", *bounds, interval.is_measured)
-        if has_suspected_run(plan):
+        if has_suspected_measurement(plan):
             offload_range = NO_RANGE
     # Measured runs and steps had the user's own router.
-    has_router = runs or interval.kind in {"profile", "measured-step"}
+    has_router = calibration or interval.kind in {"profile", "measured-step"}
     router_range = NO_RANGE if has_router else router_time_range(job.resolved)
     host_range = host_range or step_time_range(job.resolved)
     offload_range = offload_range or step_offload_range(job.resolved)
@@ -257,15 +257,15 @@ def step_interval(  # noqa: PLR0913 - a step and the ranges that are already kno
     return replace(composed, widening=interval.widening)
 
 
-def run_interval(
+def workers_interval(
     plan: ResolvedPlan,
     job: ScheduledPlan,
     get_step_breakdown: Callable[[], Breakdown],
     breakdown: Breakdown,
 ) -> Interval:
     """Return the interval of a simulated run with a `breakdown`, given one worker's job."""
-    host_range = run_time_range(plan, breakdown)
-    offload_range = run_offload_range(plan, breakdown)
+    host_range = workers_time_range(plan, breakdown)
+    offload_range = workers_offload_range(plan, breakdown)
     return step_interval(plan, job, get_step_breakdown, host_range, offload_range)
 
 
@@ -273,17 +273,17 @@ def classify_interval(plan: ResolvedPlan, job: ScheduledPlan) -> tuple[IntervalK
     """Return the `kind` and `is_measured` of a synchronous step's interval, without its bounds."""
     interval = _base_interval(plan, job)
     # Runs on equal nodes do not narrow the interval of unequal ones.
-    if not plan.is_run and get_calibration_runs(job.profile, job.cluster.device):
+    if not plan.simulates_workers and get_calibration_record(job.profile, job.cluster.device):
         return "calibrated", interval.is_measured
     return interval.kind, interval.is_measured
 
 
 def needs_further_steps(plan: ResolvedPlan) -> bool:
     """Return whether a plan's interval is lazy, and may cost predictions of other steps."""
-    return not (plan.is_run or plan.source.rollout) and bool(
+    return not (plan.simulates_workers or plan.source.rollout) and bool(
         assumes_real_router(plan.source)
         or at_wire_rate(plan)
-        or get_calibration_runs(plan.profile, plan.built_cluster.device)
+        or get_calibration_record(plan.profile, plan.built_cluster.device)
         or find_transfer_ranges(plan) != (NO_RANGE, NO_RANGE)
         or offloads_to_unmeasured_host(plan)
     )

@@ -13,13 +13,13 @@ from rehearsal.simulator.prediction.intervals.calibration_narrowing import job_d
 from rehearsal.simulator.prediction.intervals.host_range import (
     NO_RANGE,
     HostRange,
-    run_time_range,
+    workers_time_range,
 )
 from rehearsal.simulator.prediction.intervals.offload_range import rollout_offload_range
 from rehearsal.simulator.prediction.intervals.published import Interval, compose_interval
 from rehearsal.simulator.prediction.results.prediction import RolloutPrediction
 from rehearsal.simulator.prediction.rollout.record import RolloutRecord
-from rehearsal.simulator.profiles.calibration_record import CalibratedRun
+from rehearsal.simulator.profiles.calibration_record import StoredMeasurement
 from rehearsal.simulator.timing.omni_path import find_line_rate_ratio, has_unmeasured_omni_path
 from rehearsal.units import Ratio
 
@@ -40,11 +40,13 @@ def rollout_interval(record: RolloutPrediction | None = None) -> Interval:
     if record is None:
         return Interval("rollout", *_BOUNDS, is_measured=False)
     low, high = map(log1p, _BOUNDS)
-    if run := _find_nearest_phase_run(record.resolved):
-        similarity = exp(-job_distance(record.resolved, run) / _CORRELATION_LENGTH)
+    if measurement := _find_nearest_phase_measurement(record.resolved):
+        similarity = exp(-job_distance(record.resolved, measurement) / _CORRELATION_LENGTH)
         width = 1 - similarity * (1 - _MEASURED_JOB_WIDTH)
         # Time in no phase, such as that of rewards, is not predicted but will recur.
-        misfit = similarity * log(run.step_time_s / (run.fitted_time_s or run.step_time_s))
+        misfit = similarity * log(
+            measurement.step_time_s / (measurement.fitted_time_s or measurement.step_time_s)
+        )
         low, high = width * low + min(misfit, 0.0), width * high + max(misfit, 0.0)
     imported = record.resolved.source.imported
     if imported and any(guess.key == "rollout.response_length" for guess in imported.guesses):
@@ -67,7 +69,7 @@ def rollout_omni_path_range(record: RolloutPrediction) -> HostRange:
     plan = record.resolved
     if not has_unmeasured_omni_path(plan.built_cluster, plan.profile):
         return NO_RANGE
-    update_ratio, _ = run_time_range(plan, record.update.breakdown)
+    update_ratio, _ = workers_time_range(plan, record.update.breakdown)
     sync = record.weight_sync
     gain = 1 - find_line_rate_ratio(plan.built_cluster, plan.profile)
     sync_ratio = 1 - gain * sync.communication_time / sync.time
@@ -76,13 +78,17 @@ def rollout_omni_path_range(record: RolloutPrediction) -> HostRange:
     return fast.step_time / step.step_time, 1.0
 
 
-def _find_nearest_phase_run(plan: ResolvedPlan) -> CalibratedRun | None:
+def _find_nearest_phase_measurement(plan: ResolvedPlan) -> StoredMeasurement | None:
     """Return the most similar run with measured phases that the plan's profile was fitted to."""
     calibration = plan.profile.calibration
     if calibration is None or calibration.device != plan.built_cluster.device.name:
         return None
-    runs = (run for run in calibration.rl_runs if run.phases_s and not run.fault)
-    return min(runs, key=lambda run: job_distance(plan, run), default=None)
+    measurements = (
+        measurement
+        for measurement in calibration.rl_runs
+        if measurement.phases_s and not measurement.fault
+    )
+    return min(measurements, key=lambda measurement: job_distance(plan, measurement), default=None)
 
 
 def _estimate_time_ratio(record: RolloutRecord, length_factor: Ratio) -> Ratio:

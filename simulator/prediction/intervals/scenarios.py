@@ -2,7 +2,7 @@
 
 A few runs seldom show which component is slow. Calibration therefore keeps several scenarios, each
 a weighted set of slowdown factors that explains the runs, and the interval covers all of them.
-A measured job's interval starts from its run instead (`sweeping/nearest_run.py`).
+A measured job's interval starts from its run instead (`intervals/nearest_measurement.py`).
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from rehearsal.simulator.prediction.intervals.sensitivity import (
     step_time_with_profile,
 )
 from rehearsal.simulator.primitives.threshold_solver import find_root
-from rehearsal.simulator.profiles.calibration_record import CalibratedRuns
+from rehearsal.simulator.profiles.calibration_record import CalibrationRecord
 from rehearsal.simulator.profiles.slowdowns import (
     ParameterValues,
     default_parameter_values,
@@ -41,7 +41,10 @@ _QUANTILE_TOLERANCE: Ratio = 1e-8
 
 
 def calibrated_bounds(
-    plan: ResolvedPlan, values: ParameterValues, runs: CalibratedRuns, bounds: tuple[Ratio, Ratio]
+    plan: ResolvedPlan,
+    values: ParameterValues,
+    calibration: CalibrationRecord,
+    bounds: tuple[Ratio, Ratio],
 ) -> tuple[Ratio, Ratio]:
     """Return the bounds on measured ÷ predicted - 1 after calibration.
 
@@ -54,9 +57,11 @@ def calibrated_bounds(
         bounds: The bounds of the uncalibrated interval.
     """
     step_time, sensitivities = compute_sensitivities(plan, values)
-    factor = narrowing_factor(plan, sensitivities, runs)
-    scenarios = runs.scenarios
-    if any(is_job_of(plan, run) for run in runs.runs):  # it keeps its fault on any number of GPUs
+    factor = narrowing_factor(plan, sensitivities, calibration)
+    scenarios = calibration.scenarios
+    if any(
+        is_job_of(plan, measurement) for measurement in calibration.runs
+    ):  # it keeps its fault on any number of GPUs
         scenarios = [scenario for scenario in scenarios if not scenario.is_job_fault]
     # As far as the runs may have had a fault of their own job, they say nothing about this one.
     doubt = min(sum(scenario.weight for scenario in scenarios if scenario.is_job_fault), 1.0)
@@ -66,7 +71,7 @@ def calibrated_bounds(
         profile = profile_with_parameters(plan, values)
         base_values = {**default_parameter_values(), **profile.parameters}
         relevant = relevant_parameters(plan, profile)
-        applied_factors = workload_factors(plan.source, plan.built_model, runs)
+        applied_factors = workload_factors(plan.source, plan.built_model, calibration)
         shifts = []
         for scenario in scenarios:
             factors = {

@@ -12,12 +12,12 @@ from dataclasses import replace
 
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sections.cluster import ClusterSection
-from rehearsal.simulator.planning.sections.profile_networks import list_run_networks
+from rehearsal.simulator.planning.sections.profile_networks import list_measured_networks
 from rehearsal.simulator.planning.sections.short_keys import BUS_BANDWIDTH_KEY
 from rehearsal.simulator.planning.variants import Variant
 from rehearsal.simulator.prediction.intervals.calibration_narrowing import (
     MIN_MEASURED_SHARE,
-    get_calibration_runs,
+    get_calibration_record,
 )
 from rehearsal.simulator.profiles.profile import Profile
 from rehearsal.simulator.timing.link_calibration import get_bus_bandwidths, get_ring_step
@@ -136,7 +136,9 @@ def count_fitted_nodes(cluster: Cluster, profile: Profile) -> Count:
     """Return the most nodes on which the profile has measured a cluster's network; 0 if none."""
     followed = (each.network for each in profile.followed_rates if each.outcome != "unused")
     links = {cluster.network.name, *(each.link for each in followed if each.is_absolute)}
-    runs = list_run_networks(profile) if get_calibration_runs(profile, cluster.device) else []
+    runs = (
+        list_measured_networks(profile) if get_calibration_record(profile, cluster.device) else []
+    )
     counts: list[Count] = [each.nodes for each in (*profile.networks, *runs) if each.link in links]
     if f"links.{cluster.network.name}" in profile.stated:  # perhaps by hand
         fit = profile.links.get(cluster.network.name)

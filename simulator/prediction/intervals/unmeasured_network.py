@@ -40,7 +40,12 @@ def waits_for_unmeasured_network(plan: ResolvedPlan, breakdown: Breakdown) -> bo
         return False
     cluster = plan.built_cluster
     is_all_between_nodes = cluster.gpus_per_node == 1 or plan.parallelism.data == plan.world_size
-    if is_all_between_nodes or plan.is_run or plan.source.rollout or count_sites(plan.cluster) > 1:
+    if (
+        is_all_between_nodes
+        or plan.simulates_workers
+        or plan.source.rollout
+        or count_sites(plan.cluster) > 1
+    ):
         return True
     # TP, CP and EP may wait within a node. Half the rate doubles only the wait for the network.
     half_rate = node_bandwidth(cluster, plan.profile) / 2

@@ -171,12 +171,12 @@ def _time_at_servers(result: Prediction, transfers: Sequence[Transfer]) -> Secon
 
 def _time_between_workers(result: Prediction) -> Seconds:
     """Return the time on the wire of what independent workers exchange in a global step."""
-    run = result.run
+    record = result.run
     cluster = result.cluster
     sync = result.plan.synchronization
-    assert run
-    num_workers = run.workers.num_workers
-    stride = run.workers.devices_per_worker
+    assert record
+    num_workers = record.workers.num_workers
+    stride = record.workers.devices_per_worker
     num_nodes = cluster.num_nodes
     node_size = cluster.gpus_per_node
     node_rate = cluster.nics_per_node * cluster.network.bandwidth
@@ -189,21 +189,21 @@ def _time_between_workers(result: Prediction) -> Seconds:
     if sync.has_central_servers:
         num_ports = min(sync.servers or num_nodes, num_nodes)
         pushed = pulled = 0.0
-        for worker, rates in enumerate(run.worker_rates):
+        for worker, rates in enumerate(record.worker_rates):
             has_server = not sync.dedicated_servers and worker * stride // node_size < num_ports
             share = 1 - 1 / num_ports if has_server else 1
             pushed += share * rates.sent_bytes_per_s
             pulled += share * rates.received_bytes_per_s
         return max(pushed, pulled) * result.step_time_s / (num_ports * node_rate)
     sent = 0.0
-    for stats in run.messages:
+    for stats in record.messages:
         size = num_workers * stats.count * stats.kind.bytes
         if stats.kind.op in get_args(AveragingPattern):
             layout = GroupLayout(stats.kind.ranks, stride)
             transfer = Transfer(stats.kind.op, layout, size / layout.ranks)
             is_reduced = "in-network" in sync.algorithm
             sent += _count_sent_bytes([transfer], node_size, is_reduced=is_reduced)
-        elif run.pairs:
-            crosses = [a * stride // node_size != b * stride // node_size for a, b in run.pairs]
+        elif record.pairs:
+            crosses = [a * stride // node_size != b * stride // node_size for a, b in record.pairs]
             sent += size * sum(crosses) / len(crosses)
     return sent / (num_nodes * node_rate)

@@ -49,7 +49,7 @@ _UNAFFECTED_RATIO: Ratio = 0.6  # assumed: up to here, a slower host rarely stal
 
 def has_workload_category(plan: ResolvedPlan, profile: Profile) -> bool:
     """Return whether `classify_workload` applies: to a synchronous step with a layered profile."""
-    return profile.is_layered and not plan.is_run
+    return profile.is_layered and not plan.simulates_workers
 
 
 def classify_workload(job: ScheduledPlan) -> Regime:

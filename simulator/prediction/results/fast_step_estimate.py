@@ -61,7 +61,7 @@ def _has_only_collectives(plan: ResolvedPlan) -> bool:
     return (
         cluster.has_graph
         and not (cluster.node or cluster.background or cluster.shared_cores)
-        and not (plan.is_run or is_reinforcement_learning(plan.training))
+        and not (plan.simulates_workers or is_reinforcement_learning(plan.training))
         and plan.synchronization.scheme == "all-reduce"
     )
 

@@ -67,7 +67,7 @@ def hardware_flop_utilization(job: ScheduledPlan, step_time: Seconds) -> Ratio:
 def peak_flop_rate(job: ScheduledPlan) -> float:
     """Return the total peak FLOP/s of all devices in the plan's precision."""
     plan = job.resolved
-    if plan.is_run:
+    if plan.simulates_workers:
         return plan.world_size * mean_peak_flops(plan.source)
     return plan.world_size * peak_flops(job.cluster.device, plan.training.precision)
 
@@ -84,7 +84,7 @@ def model_flop(job: ScheduledPlan) -> Flop:
 def bound_gpu_time(plan: ResolvedPlan) -> Seconds:
     """Return the time that one GPU would need for a whole step at the mean peak FLOP/s."""
     flop = _num_sequences(plan) * training_flop(plan) * causal_flop_fraction(plan.built_model)
-    if plan.is_run:
+    if plan.simulates_workers:
         return flop / mean_peak_flops(plan.source)
     return flop / peak_flops(plan.built_cluster.device, plan.training.precision)
 

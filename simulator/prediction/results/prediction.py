@@ -68,7 +68,7 @@ from rehearsal.units import (
 if TYPE_CHECKING:
     from rehearsal.simulator.engines.routing.workload_routing import RoutedWorkload
     from rehearsal.simulator.prediction.results.link_load import LinkLoad
-    from rehearsal.simulator.prediction.runs.record import RunRecord
+    from rehearsal.simulator.prediction.workers.record import WorkersRecord
     from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 
 Engine = Literal["analytical", "event"]
@@ -136,7 +136,7 @@ class Prediction:
     job: Job
     timeline: Timeline
     rounds: StepExtrapolation | None = None
-    run: RunRecord | None = None
+    run: WorkersRecord | None = None
     is_expanded: bool = False
     rollout: RolloutPrediction | None = None
     gpu_types: tuple[GpuType, ...] = ()

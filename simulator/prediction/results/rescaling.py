@@ -6,7 +6,7 @@ from math import log
 
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.intervals.calibration_narrowing import job_distance
-from rehearsal.simulator.profiles.calibration_record import CalibratedRun
+from rehearsal.simulator.profiles.calibration_record import StoredMeasurement
 from rehearsal.simulator.timing.measured_workloads import compute_followed_share
 from rehearsal.units import Ratio
 
@@ -21,18 +21,24 @@ def find_unexplained_ratio(plan: ResolvedPlan) -> Ratio | None:
     calibration = plan.profile.calibration
     if calibration is None or calibration.device != plan.built_cluster.device.name:
         return None
-    runs = (plan.source.rollout and calibration.rl_runs) or calibration.runs
-    whole_steps = (run for run in runs if run.is_whole_step)
-    run = min(whole_steps, key=lambda run: job_distance(plan, run), default=None)
+    measurements = (plan.source.rollout and calibration.rl_runs) or calibration.runs
+    whole_steps = (measurement for measurement in measurements if measurement.is_whole_step)
+    measurement = min(
+        whole_steps, key=lambda measurement: job_distance(plan, measurement), default=None
+    )
     share = compute_followed_share(plan.source, plan.built_model, calibration)
-    return find_large_miss(run, share) if run else None
+    return find_large_miss(measurement, share) if measurement else None
 
 
-def find_large_miss(run: CalibratedRun, followed_share: Ratio = 1.0) -> Ratio | None:
+def find_large_miss(measurement: StoredMeasurement, followed_share: Ratio = 1.0) -> Ratio | None:
     """Return a run's measured ÷ calibrated time; None if they are close, or the cause is known."""
-    if run.fitted_time_s is None or run.is_fault_certain or not run.is_whole_step:
+    if (
+        measurement.fitted_time_s is None
+        or measurement.is_fault_certain
+        or not measurement.is_whole_step
+    ):
         return None
-    cautious_time = run.cautious_time_s or run.fitted_time_s
-    time = cautious_time * (run.fitted_time_s / cautious_time) ** followed_share
-    ratio: Ratio = run.step_time_s / time
+    cautious_time = measurement.cautious_time_s or measurement.fitted_time_s
+    time = cautious_time * (measurement.fitted_time_s / cautious_time) ** followed_share
+    ratio: Ratio = measurement.step_time_s / time
     return ratio if abs(log(ratio)) > log(_LARGE_MISS) else None

@@ -13,8 +13,8 @@ from rehearsal.units import Bytes, Ratio, Seconds
 if TYPE_CHECKING:
     from rehearsal.simulator.prediction.results.extrapolation import StepExtrapolation
     from rehearsal.simulator.prediction.results.timeline import Timeline
-    from rehearsal.simulator.prediction.runs.record import RunRecord
     from rehearsal.simulator.prediction.step.job import Job
+    from rehearsal.simulator.prediction.workers.record import WorkersRecord
 
 
 class SiteTraffic(NamedTuple):
@@ -70,12 +70,12 @@ def summarize_site_bytes(sites: Sites, site_bytes: SiteBytes, step_time: Seconds
 
 
 def measure_site_traffic(
-    sites: Sites, step: StepExtrapolation, run: RunRecord | None, step_time: Seconds
+    sites: Sites, step: StepExtrapolation, record: WorkersRecord | None, step_time: Seconds
 ) -> SiteTraffic | None:
     """Return a training step's traffic between sites, or None if the step was not routed."""
     from rehearsal.topologies.graphs.site_network import SiteNetwork  # noqa: PLC0415 - NumPy
 
-    if run is not None and (usage := run.link_usage) is not None:
+    if record is not None and (usage := record.link_usage) is not None:
         network = usage.links.routed_network
         assert isinstance(network, SiteNetwork)
         rates = usage.rates[network.between_sites]

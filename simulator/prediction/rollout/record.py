@@ -11,7 +11,7 @@ from rehearsal.units import Flop, Ratio, Seconds
 
 if TYPE_CHECKING:
     from rehearsal.simulator.engines.continuous_batching import GeneratorTotals
-    from rehearsal.simulator.engines.rollout_schemes import SchemeRun
+    from rehearsal.simulator.engines.rollout_schemes import SchemeOutcome
     from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
     from rehearsal.simulator.planning.sections.rollout import RolloutSection
     from rehearsal.simulator.prediction.rollout.generators import GeneratorLayout
@@ -75,7 +75,7 @@ class RolloutRecord:
     phases: Phases
     idle: IdleShares
     memory: RolloutMemory
-    run: SchemeRun
+    outcome: SchemeOutcome
     generators: GeneratorLayout
     generator_totals: GeneratorTotals
     micro_batches: MicroBatches
@@ -96,7 +96,7 @@ class RolloutRecord:
     def step(self) -> PhasedStep:
         """The step with the time and peak memory of each phase."""
         return PhasedStep(
-            step_time=self.run.step_time,
+            step_time=self.outcome.step_time,
             times=dict(zip(PHASE_PARAMETERS, self.phases, strict=True)),
             peaks=dict(zip(PHASE_PARAMETERS, self.memory.by_phase, strict=False)),
             is_overlapped=bool(self.section.gpus and self.section.max_staleness),
@@ -110,12 +110,12 @@ class RolloutRecord:
     @property
     def staleness(self) -> Staleness:
         """The mean, percentiles and maximum of the samples' staleness, in RL steps."""
-        return Staleness.from_histogram(self.run.staleness)
+        return Staleness.from_histogram(self.outcome.staleness)
 
     @property
     def staleness_shares(self) -> list[Ratio]:
         """The fraction of the samples with a staleness of 0, 1 and so on up to the bound."""
-        counts = self.run.staleness
+        counts = self.outcome.staleness
         return [counts[steps] / counts.total() for steps in range(self.section.max_staleness + 1)]
 
     def to_json(self) -> dict[str, Any]:

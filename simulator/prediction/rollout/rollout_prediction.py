@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from rehearsal.models.kernel_work import ShardSpec
 from rehearsal.simulator.engines.continuous_batching import GeneratorTotals
-from rehearsal.simulator.engines.rollout_schemes import SchemeRun, TrainerTimes, simulate_scheme
+from rehearsal.simulator.engines.rollout_schemes import SchemeOutcome, TrainerTimes, simulate_scheme
 from rehearsal.simulator.planning.precision.low_precision import peak_flops
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.intervals.rollout import rollout_interval
@@ -74,13 +74,13 @@ def predict_rollout(
     sample_lengths = list_sample_lengths(plan, lengths_by_step)
     trainer_step = predict_trainer(plan, sample_lengths, predict_update, seed)
     micro_batches, update, memory, trainer, sync, times = trainer_step
-    run, generator_totals = simulate_rl_steps(plan, layout, lengths_by_step, times)
+    outcome, generator_totals = simulate_rl_steps(plan, layout, lengths_by_step, times)
     record = RolloutPrediction(
         resolved=plan,
-        phases=Phases(run.generation_time, *times),
-        idle=_find_idle_shares(plan, layout, run, times),
+        phases=Phases(outcome.generation_time, *times),
+        idle=_find_idle_shares(plan, layout, outcome, times),
         memory=memory,
-        run=run,
+        outcome=outcome,
         generators=layout,
         generator_totals=generator_totals,
         micro_batches=micro_batches,
@@ -116,7 +116,7 @@ def simulate_rl_steps(
     lengths_by_step: Sequence[Sequence[int]],
     times: TrainerTimes,
     max_generators: int | None = None,
-) -> tuple[SchemeRun, GeneratorTotals]:
+) -> tuple[SchemeOutcome, GeneratorTotals]:
     """Simulate generators and trainer in their steady state, with each step's response lengths.
 
     Args:
@@ -133,7 +133,7 @@ def simulate_rl_steps(
     generators = build_generators(
         rollout, layout, lengths_by_step, num_warmup_steps + num_steps, max_generators
     )
-    run = simulate_scheme(
+    outcome = simulate_scheme(
         generators,
         times,
         max_staleness=rollout.max_staleness,
@@ -142,24 +142,24 @@ def simulate_rl_steps(
         num_steps=num_steps,
         num_warmup_steps=num_warmup_steps,
     )
-    return run, sum((generator.totals for generator in generators), GeneratorTotals())
+    return outcome, sum((generator.totals for generator in generators), GeneratorTotals())
 
 
-def _mean_busy_time(plan: ResolvedPlan, layout: GeneratorLayout, run: SchemeRun) -> Seconds:
+def _mean_busy_time(plan: ResolvedPlan, layout: GeneratorLayout, outcome: SchemeOutcome) -> Seconds:
     """Return the mean busy time per step over all generators, including any without responses."""
     rollout = get_rollout(plan)
     num_responses = rollout.num_generated_prompts * rollout.samples_per_prompt
-    return run.mean_busy_time * min(num_responses / layout.count, 1.0)
+    return outcome.mean_busy_time * min(num_responses / layout.count, 1.0)
 
 
 def _find_idle_shares(
-    plan: ResolvedPlan, layout: GeneratorLayout, run: SchemeRun, times: TrainerTimes
+    plan: ResolvedPlan, layout: GeneratorLayout, outcome: SchemeOutcome, times: TrainerTimes
 ) -> IdleShares:
-    busy_time = _mean_busy_time(plan, layout, run)
+    busy_time = _mean_busy_time(plan, layout, outcome)
     busy_times = [busy_time + times.weight_sync, sum(times)]
     if not get_rollout(plan).gpus:  # colocated: each GPU does the work of both
         busy_times = [busy_time + sum(times)] * 2
-    return IdleShares(*(max(1 - time / run.step_time, 0.0) for time in busy_times))
+    return IdleShares(*(max(1 - time / outcome.step_time, 0.0) for time in busy_times))
 
 
 def _count_sample_flop(plan: ResolvedPlan, sample_lengths: Sequence[int]) -> Flop:
@@ -185,7 +185,7 @@ def _build_prediction(record: RolloutPrediction) -> Prediction:
     """Return the RL step's `Prediction`; fields that it does not change describe one update."""
     plan = record.resolved
     update = record.update
-    step_time = record.run.step_time
+    step_time = record.outcome.step_time
     device = plan.built_cluster.device
     num_gpus = plan.cluster.num_devices
     peak = record.memory.peak
@@ -235,12 +235,14 @@ def _build_breakdown(record: RolloutPrediction) -> Breakdown:
     training_scale = training_time / record.update.step_time_s
     parts = {name: training_scale * time for name, time in asdict(record.update.breakdown).items()}
     # A decode iteration can overlap the start of the weight sync; count that time only once.
-    busy_time = min(_mean_busy_time(plan, layout, record.run), record.run.step_time - sync.time)
+    busy_time = min(
+        _mean_busy_time(plan, layout, record.outcome), record.outcome.step_time - sync.time
+    )
     scale = busy_time / totals.busy_time * layout.count * layout.tp_size / num_gpus
     compute_time = totals.busy_time - totals.communication_time - totals.host_time
     parts["compute_s"] += scale * compute_time + sync.copy_time
     parts["exposed_communication_s"] += scale * totals.communication_time + sync.communication_time
     parts["host_s"] += scale * totals.host_time + sync.host_time
     parts["host_copies_s"] += sync.offload_time
-    parts["synchronization_s"] += max(record.run.step_time - sum(parts.values()), 0.0)
+    parts["synchronization_s"] += max(record.outcome.step_time - sum(parts.values()), 0.0)
     return Breakdown(**parts)

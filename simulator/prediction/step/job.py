@@ -103,7 +103,7 @@ def build_job(
         Infeasible: Failed links disconnect the network.
         ValueError: The workers are asynchronous.
     """
-    if plan.is_run and plan.synchronization.spec.has_independent_workers:
+    if plan.simulates_workers and plan.synchronization.spec.has_independent_workers:
         raise ValueError("asynchronous workers have no common step")
     scheduled_plan = schedule_plan(plan)
     return lower_and_time(

@@ -10,7 +10,7 @@ from rehearsal.simulator.prediction.intervals.wire_time import find_link_bytes
 from rehearsal.simulator.prediction.results.exchange import Exchange
 from rehearsal.simulator.prediction.results.message_stats import find_main_algorithm
 from rehearsal.simulator.prediction.results.prediction import Prediction
-from rehearsal.simulator.prediction.runs.gossip_graphs import spectral_gap
+from rehearsal.simulator.prediction.workers.gossip_graphs import spectral_gap
 from rehearsal.simulator.primitives.compression.encoding import AveragingPattern
 from rehearsal.simulator.primitives.mesh import GroupLayout
 from rehearsal.simulator.primitives.workload import SERVER_PATTERNS, Pattern
@@ -21,23 +21,23 @@ from rehearsal.units import Bytes, Count
 def measure_exchange(result: Prediction) -> Exchange:
     """Return what a prediction's workers exchange, how often, and over which links."""
     plan = result.plan
-    run = result.run
+    record = result.run
     sync = result.plan.synchronization
-    staleness = result.rollout.staleness if result.rollout else run and run.all_staleness
+    staleness = result.rollout.staleness if result.rollout else record and record.all_staleness
     exchange = Exchange(
         bytes_per_step=None if result.rollout else _count_sent_bytes(result),
         inter_node_bytes_per_step=None if result.rollout else _count_inter_node_bytes(result),
         period=max(sync.period, sync.n_push),
-        workers=run.workers.num_workers
-        if run and sync.spec.has_independent_workers
+        workers=record.workers.num_workers
+        if record and sync.spec.has_independent_workers
         else plan.parallelism.data,
         staleness=staleness.mean if staleness else 0.0,
-        spectral_gap=spectral_gap(run.neighbors) if run and run.neighbors else None,
-        algorithm=find_main_algorithm(run.messages if run else (), result.known_from) or None,
+        spectral_gap=spectral_gap(record.neighbors) if record and record.neighbors else None,
+        algorithm=find_main_algorithm(record.messages if record else (), result.known_from) or None,
     )
-    if run and sync.is_function:
-        steps_per_update = run.steps_per_s / run.updates_per_s
-        exchange = exchange._replace(period=round(steps_per_update / run.workers.num_workers))
+    if record and sync.is_function:
+        steps_per_update = record.steps_per_s / record.updates_per_s
+        exchange = exchange._replace(period=round(steps_per_update / record.workers.num_workers))
     if plan.cluster.nodes == 1:
         return exchange
     return _add_link_load(exchange._replace(cables_per_node=1.0), result)
@@ -58,10 +58,10 @@ def _count_sent_bytes(result: Prediction) -> Bytes:
     sent = 0.0
     for row in result.ledger:
         sent += count(row.op, dims.group_layout(row.axis).ranks, row.bytes, step_plan.world_size)
-    if run := result.run:
-        for stats in run.messages:
+    if record := result.run:
+        for stats in record.messages:
             kind = stats.kind
-            num_groups = run.workers.num_workers / kind.ranks
+            num_groups = record.workers.num_workers / kind.ranks
             size = num_groups * stats.count * kind.bytes
             sent += count(kind.op, kind.ranks, size, result.world_size)
     return sent
@@ -70,7 +70,7 @@ def _count_sent_bytes(result: Prediction) -> Bytes:
 def _count_inter_node_bytes(result: Prediction) -> Bytes:
     """Return the bytes per node and step that cross the network, within and between workers."""
     dims = result.job.plan.parallelism.parallel_dims
-    run = result.run
+    record = result.run
     is_dedicated = result.plan.synchronization.dedicated_servers
 
     def count_crossings(op: Pattern, layout: GroupLayout, *, is_direct: bool) -> Count:
@@ -96,21 +96,21 @@ def _count_inter_node_bytes(result: Prediction) -> Bytes:
             sent += row.bytes * crossings
         elif crossings:  # the first and the last stage each send the whole gradient
             sent += row.bytes * 2
-    if run is None:
+    if record is None:
         return sent / result.plan.cluster.nodes
-    stride = run.workers.devices_per_worker
-    local = run.workers.workers_per_node
-    for stats in run.messages:
+    stride = record.workers.devices_per_worker
+    local = record.workers.workers_per_node
+    for stats in record.messages:
         kind = stats.kind
         size = stats.count * kind.bytes
-        if run.pairs and kind.op not in get_args(AveragingPattern):
-            sent += size * fmean(a // local != b // local for a, b in run.pairs)
+        if record.pairs and kind.op not in get_args(AveragingPattern):
+            sent += size * fmean(a // local != b // local for a, b in record.pairs)
         else:
             layout = GroupLayout(kind.ranks, stride)
             is_direct = kind.op in {*SERVER_PATTERNS, "all-to-all"}
             crossings = count_crossings(kind.op, layout, is_direct=is_direct)
             sent += size * crossings / kind.ranks
-    return sent * run.workers.num_workers / result.plan.cluster.nodes
+    return sent * record.workers.num_workers / result.plan.cluster.nodes
 
 
 def _add_link_load(exchange: Exchange, result: Prediction) -> Exchange:

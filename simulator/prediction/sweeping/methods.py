@@ -94,7 +94,7 @@ def with_run_figures(metrics: PointMetrics, plan: ResolvedPlan) -> PointMetrics:
 
 def _has_costly_offload_range(plan: ResolvedPlan) -> bool:
     """Return whether that range takes further predictions, and so waits until it is read."""
-    return not (plan.is_run or plan.source.rollout) and offloads_to_unmeasured_host(plan)
+    return not (plan.simulates_workers or plan.source.rollout) and offloads_to_unmeasured_host(plan)
 
 
 def extract_metrics(result: Prediction) -> PointMetrics:

@@ -36,8 +36,12 @@ from rehearsal.simulator.prediction.intervals.draw_range import (
 )
 from rehearsal.simulator.prediction.intervals.host_range import (
     HostRange,
-    run_time_range,
     step_time_range,
+    workers_time_range,
+)
+from rehearsal.simulator.prediction.intervals.nearest_measurement import (
+    bound_from_measurement,
+    find_nearest_measurement,
 )
 from rehearsal.simulator.prediction.intervals.offload_range import step_offload_range
 from rehearsal.simulator.prediction.intervals.published import step_interval
@@ -53,13 +57,9 @@ from rehearsal.simulator.prediction.results.lazy_fields import LazyFields, new_l
 from rehearsal.simulator.prediction.results.prediction import Engine, Prediction, get_resolved_plan
 from rehearsal.simulator.prediction.results.worker_balance import may_depend_on_start
 from rehearsal.simulator.prediction.step.partitioning import partition_plan
-from rehearsal.simulator.prediction.stored_runs import load_stored_runs
+from rehearsal.simulator.prediction.stored_measurements import load_stored_measurements
 from rehearsal.simulator.prediction.sweeping.executor import SweepExecutor
 from rehearsal.simulator.prediction.sweeping.methods import extract_metrics
-from rehearsal.simulator.prediction.sweeping.nearest_run import (
-    bound_from_run,
-    find_nearest_run,
-)
 from rehearsal.simulator.prediction.sweeping.points import (
     PointMetrics,
     RunFigures,
@@ -68,7 +68,7 @@ from rehearsal.simulator.prediction.sweeping.points import (
 )
 from rehearsal.simulator.process.garbage_collection import gc_disabled
 from rehearsal.simulator.process.progress import Progress
-from rehearsal.simulator.profiles.calibration_record import CalibratedRun
+from rehearsal.simulator.profiles.calibration_record import StoredMeasurement
 from rehearsal.simulator.profiles.profile import Profile
 from rehearsal.simulator.timing.cache import IdentityKey
 from rehearsal.simulator.timing.omni_path import has_unmeasured_omni_path
@@ -101,13 +101,13 @@ def reading_at_once(*, all_ranges: bool = False) -> Iterator[None]:
 
 
 def _estimate_host_ratios(plan: ResolvedPlan, metrics: PointMetrics, engine: Engine) -> HostRange:
-    if not (plan.is_run or plan.source.rollout):
+    if not (plan.simulates_workers or plan.source.rollout):
         return step_time_range(plan)
     if plan.source.rollout and has_unmeasured_omni_path(plan.built_cluster, plan.profile):
         record = predict(plan, engine=engine).rollout  # the metrics lack the phases' own parts
         assert record is not None
         return rollout_omni_path_range(record)
-    return run_time_range(plan, metrics.breakdown)
+    return workers_time_range(plan, metrics.breakdown)
 
 
 def _estimate_offload_ratios(plan: ResolvedPlan, *_: object) -> HostRange:
@@ -121,10 +121,12 @@ def _estimate_interval(
     job = partition_plan(plan)
     ranges = metrics.host_ratios, metrics.offload_ratios
     estimate = partial(step_interval, plan, job, lambda: metrics.breakdown, *ranges)
-    run = find_nearest_run(plan)
-    if run and (baseline := _predict_run(plan, run, engine)):
+    measurement = find_nearest_measurement(plan)
+    if measurement and (baseline := _predict_run(plan, measurement, engine)):
         point = _to_point(plan, metrics, engine)
-        interval = bound_from_run(run, baseline, point, estimate, is_same_job=is_job_of(plan, run))
+        interval = bound_from_measurement(
+            measurement, baseline, point, estimate, is_same_job=is_job_of(plan, measurement)
+        )
     else:
         interval = estimate()
     time = metrics.step_time_s
@@ -132,16 +134,18 @@ def _estimate_interval(
     return cover_misses(interval.around(time), time, plan.cluster, plan.source)
 
 
-def _predict_run(plan: ResolvedPlan, run: CalibratedRun, engine: Engine) -> SweepPoint | None:
+def _predict_run(
+    plan: ResolvedPlan, measurement: StoredMeasurement, engine: Engine
+) -> SweepPoint | None:
     """Predict a run of the plan's profile; None if its stored plan is no longer valid."""
     calibration = IdentityKey(plan.profile.calibration)
     profile = IdentityKey(plan.explicit_profile)
     names = (plan.cluster.profile, plan.cluster.device)
-    return _predict_stored_run(calibration, IdentityKey(run), profile, names, engine)
+    return _predict_measured_plan(calibration, IdentityKey(measurement), profile, names, engine)
 
 
 @lru_cache(maxsize=16)  # all points of a sweep start from a few runs
-def _predict_stored_run(
+def _predict_measured_plan(
     calibration: IdentityKey,
     run: IdentityKey,
     explicit_profile: IdentityKey,
@@ -151,7 +155,7 @@ def _predict_stored_run(
     stored = calibration.value.model_copy(update={"runs": [run.value], "rl_runs": []})
     overrides = dict(zip(("cluster.profile", "cluster.device"), names, strict=True))
     try:
-        for loaded in load_stored_runs(stored, overrides).runs:
+        for loaded in load_stored_measurements(stored, overrides).runs:
             plan = resolve_plan(loaded.plan.source, explicit_profile.value)
             return _to_point(plan, extract_metrics(predict(plan, engine=engine)), engine)
     except RehearsalError:  # the check of the fit reports it
@@ -170,7 +174,7 @@ def _to_point(plan: ResolvedPlan, metrics: PointMetrics, engine: Engine) -> Swee
 def estimate_interval(result: Prediction) -> tuple[Seconds, Seconds]:
     """Return the interval of a prediction on one network, as a sweep's point has it."""
     plan = get_resolved_plan(result)
-    if find_nearest_run(plan):
+    if find_nearest_measurement(plan):
         return add_ranges(extract_metrics(result), plan, [INTERVAL], result.engine).interval_s
     return cover_misses(result.interval_s, result.step_time_s, plan.cluster, plan.source)
 
@@ -180,7 +184,7 @@ def _estimate_fabric_slowdown(plan: ResolvedPlan, metrics: PointMetrics, _: Engi
     shared = None if plan.cluster.has_graph else on_shared_fabric(plan)
     if shared is None:
         return 1.0
-    if plan.is_run or plan.source.rollout:
+    if plan.simulates_workers or plan.source.rollout:
         shared_time = predict(shared, engine="analytical").step_time_s
     else:
         shared_time = step_time_with_profile(shared, shared.profile)
@@ -188,7 +192,7 @@ def _estimate_fabric_slowdown(plan: ResolvedPlan, metrics: PointMetrics, _: Engi
 
 
 def _add_replicates(plan: ResolvedPlan, metrics: PointMetrics, engine: Engine) -> PointMetrics:
-    from rehearsal.simulator.prediction.runs.standard_error import run_replicates
+    from rehearsal.simulator.prediction.workers.standard_error import run_replicates
 
     error, drifted = run_replicates(plan, metrics.step_time_s, engine)
     return replace(metrics, standard_error_s=error, random_start_step_time_s=drifted)
@@ -237,7 +241,11 @@ def add_ranges(
 ) -> PointMetrics:
     """Return plain metrics with those of `parts` that they lacked."""
     if INTERVAL in parts:  # the interval includes the hosts, and a measured job's also the fabric
-        parts = (*HOST_PARTS, FABRIC, *parts) if find_nearest_run(plan) else (*HOST_PARTS, *parts)
+        parts = (
+            (*HOST_PARTS, FABRIC, *parts)
+            if find_nearest_measurement(plan)
+            else (*HOST_PARTS, *parts)
+        )
     for part in parts:
         if not _is_missing(part, plan.source, metrics):
             continue

@@ -16,7 +16,7 @@ from rehearsal.calibration.backend.measuring.measurement import aggregate_report
 from rehearsal.calibration.backend.plan_support.plan_checks import check_runnable  # noqa: E402
 from rehearsal.calibration.backend.training.trainer import train  # noqa: E402
 from rehearsal.calibration.backend.training.training_task import build_comm_table, build_task  # noqa: E402
-from rehearsal.calibration.backend.validating.validation import RunComparison  # noqa: E402
+from rehearsal.calibration.backend.validating.validation import ExecutionComparison  # noqa: E402
 from rehearsal.simulator.prediction.freeze import freeze_plan  # noqa: E402
 from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402
 from rehearsal.simulator.primitives.compression.codecs import ScaledSignCodec  # noqa: E402
@@ -115,7 +115,7 @@ def test_compressed_pushes_to_a_parameter_server_learn_the_reference_weights(wor
     )
     reports = worlds.run(partial(train_async, task, freeze_plan(plan)), 2)
     assert_matches_reference(reports[:1], compressed_training.train_reference(plan, STEPS), method)
-    assert not RunComparison(
+    assert not ExecutionComparison(
         "", simulate(plan), aggregate_reports(freeze_plan(plan), 2, reports)
     ).comm_mismatches
 

@@ -12,7 +12,7 @@ import pytest
 
 pytest.importorskip("torch")
 
-from rehearsal.calibration.backend.run_options import RunOptions
+from rehearsal.calibration.backend.execution_options import ExecutionOptions
 from rehearsal.calibration.backend.validating.dry_run import dry_run
 from rehearsal.calibration.backend.validating.loss_check import find_inexact_feature
 from rehearsal.calibration.backend.validating.validation import validate_training
@@ -45,7 +45,7 @@ def test_plan_has_the_predicted_ledger_and_the_losses_of_a_single_process(name):
     plan = make_plan(plan_toml, **overrides)
 
     # DDP rebuilds its buckets in the second step.
-    options = RunOptions(warm_up=2, steps=1, is_profiled=True)
+    options = ExecutionOptions(warm_up=2, steps=1, is_profiled=True)
     comparison = validate_training(name, plan, options)
 
     assert comparison.comm_mismatches == []

@@ -7,7 +7,7 @@ import pytest
 pytest.importorskip("torch")
 
 from rehearsal import Plan, simulate
-from rehearsal.calibration.backend.run_options import RunOptions
+from rehearsal.calibration.backend.execution_options import ExecutionOptions
 from rehearsal.calibration.backend.training.training_task import build_comm_table
 from rehearsal.calibration.backend.validating.validation import predict_and_run
 from rehearsal.simulator.algorithms.collectives.algorithm_choice import (
@@ -73,7 +73,7 @@ def test_an_algorithm_does_not_change_what_compressed_gradients_learn(worlds, co
 def test_algorithms_run_in_their_predicted_order_on_an_emulated_switch():
     plan = Plan(make_plan_mapping("switch", 4, "10 Mbit/s", 4)).replace(multipath=None)
     plan = plan.replace(widths=[256, 256])
-    options = RunOptions(network="emulated", steps=2, warm_up=2, is_profiled=False)
+    options = ExecutionOptions(network="emulated", steps=2, warm_up=2, is_profiled=False)
     times = []
     for algorithm in ("ring", "tree", "parameter-server"):
         comparison = predict_and_run("", plan.replace(algorithm=algorithm), options)

@@ -25,8 +25,8 @@ from rehearsal.calibration.machine.benchmark_grids import TOY_GRID  # noqa: E402
 from rehearsal.calibration.machine.kernel_sweep import KernelSweep  # noqa: E402
 from rehearsal.calibration.machine.timer import BenchmarkTimer  # noqa: E402
 from rehearsal.simulator.prediction.freeze import freeze_plan  # noqa: E402
-from rehearsal.simulator.prediction.runs.schemes.scheme_registry import SCHEMES  # noqa: E402
 from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402
+from rehearsal.simulator.prediction.workers.schemes.scheme_registry import SCHEMES  # noqa: E402
 from tests.calibration.backend.layout_plans import PLANS, build_named_plan  # noqa: E402
 from tests.calibration.backend.nccl_rules import GPU, check_nccl_rules, run_observed  # noqa: E402
 from tests.calibration.backend.nccl_rules.communication_log import LoggedCall, LoggedWait  # noqa: E402
@@ -145,7 +145,7 @@ def test_nccl_rule_checker_detects_tensors_and_dtensors_in_one_optimizer_group(w
     "name", ["pipeline of 4", "ring attention", "sgp", "all-reduce on a graph"]
 )
 def test_gloo_backend_rejects_point_to_point_gpu_plans(name):
-    options = runner.RunOptions(device="cuda", backend="gloo")
+    options = runner.ExecutionOptions(device="cuda", backend="gloo")
     with pytest.raises(UnrunnableError, match="Gloo cannot send"):
         runner.run(build_named_plan(name), options)
 

@@ -11,7 +11,7 @@ pytest.importorskip("torch")
 
 import rehearsal
 from rehearsal.calibration.backend import private_api, runner
-from rehearsal.calibration.backend.errors import RankError, RunError, UnrunnableError
+from rehearsal.calibration.backend.errors import ExecutionError, RankError, UnrunnableError
 from rehearsal.calibration.backend.private_api import TESTED_RELEASES, parse_release, torch_api
 from rehearsal.calibration.backend.validating import fake_ranks
 from tests.calibration.backend.layout_plans import build_named_plan
@@ -115,7 +115,7 @@ def test_failed_dry_run_is_an_internal_error_only_on_a_tested_torch(monkeypatch,
     with pytest.raises(AssertionError):
         rehearsal.validate(build_named_plan("ddp"), dry_run=True)
     note = request.getfixturevalue("untested_torch")
-    with pytest.raises(RunError, match="AssertionError: no wait") as failure:
+    with pytest.raises(ExecutionError, match="AssertionError: no wait") as failure:
         rehearsal.validate(build_named_plan("ddp"), dry_run=True)
     assert note in str(failure.value)
 

@@ -9,13 +9,13 @@ pytest.importorskip("torch")
 
 import torch
 
-from rehearsal.calibration.backend.errors import RunError
+from rehearsal.calibration.backend.errors import ExecutionError
+from rehearsal.calibration.backend.execution_options import ExecutionOptions
 from rehearsal.calibration.backend.measuring.dispatch_recorder import Recorder
 from rehearsal.calibration.backend.models import StageModule, build_module
 from rehearsal.calibration.backend.rl.generation import Generator
 from rehearsal.calibration.backend.rl.log_probabilities import compute_log_probabilities
 from rehearsal.calibration.backend.rl.weight_sync import WeightGatherer
-from rehearsal.calibration.backend.run_options import RunOptions
 from rehearsal.calibration.backend.runner import run
 from rehearsal.calibration.backend.validating.validation import Validation, predict_and_run
 from rehearsal.simulator.errors import PlanError
@@ -42,7 +42,7 @@ SLOW_GENERATORS = {  # they set the pace, so the mean staleness is below the bou
     "model__sequence_length": 32,
 }
 TWO_SMALL_UPDATES = {"rollout__prompts": 2, "batch__global": 4, "model__layers": 2}
-SHORT_RUN = RunOptions(steps=2, warm_up=2)
+SHORT_RUN = ExecutionOptions(steps=2, warm_up=2)
 
 
 def make_rl_plan(plan_toml, **changes):
@@ -77,7 +77,7 @@ def test_an_rl_step_sends_the_predicted_messages_within_the_staleness_bound(
 def test_mean_staleness_is_as_predicted_with_timed_compute(changes, use_ranks):  # noqa: F811
     use_ranks()
     plan = make_rl_plan(LLAMA, batch__global=16, **changes)
-    comparison = predict_and_run("timed", plan, RunOptions(steps=6, compute="timed"))
+    comparison = predict_and_run("timed", plan, ExecutionOptions(steps=6, compute="timed"))
     assert comparison.comm_mismatches == []
     predicted = comparison.predicted.rollout.staleness.mean
     assert comparison.measured.mean_staleness == pytest.approx(predicted, abs=0.3)
@@ -89,7 +89,7 @@ def without_weight_loading():
 
 def test_a_run_fails_if_the_generators_keep_their_old_weights(use_ranks):  # noqa: F811
     use_ranks(without_weight_loading)
-    with pytest.raises(RunError, match="differs from the trainer's"):
+    with pytest.raises(ExecutionError, match="differs from the trainer's"):
         run(make_rl_plan(LLAMA, **SEPARATE), SHORT_RUN)
 
 

@@ -78,7 +78,7 @@ def test_communication_mismatch_exits_with_code_4(capsys, plan_file, monkeypatch
     def predict_smaller_model(run, _measured):
         return simulate(run.plan.source.replace({"model.widths": (16, 10)}))
 
-    monkeypatch.setattr(validation.PreparedRun, "predict_as_run", predict_smaller_model)
+    monkeypatch.setattr(validation.PreparedExecution, "predict_as_run", predict_smaller_model)
     code, out, err = run_cli(capsys, "validate", plan_file, "--steps", "1")
     assert code == 4
     assert "UNEQUAL" in out

@@ -12,22 +12,22 @@ from rehearsal import PlanError, simulate, validate
 from rehearsal.calibration.backend.async_training.rank_main import train_async
 from rehearsal.calibration.backend.async_training.step_timing import sample_slowdowns
 from rehearsal.calibration.backend.async_training.worker_plans import (
-    find_run_split,
+    find_executed_split,
     list_worker_plans,
 )
+from rehearsal.calibration.backend.execution_options import ExecutionOptions
 from rehearsal.calibration.backend.measuring.measurement import aggregate_reports
 from rehearsal.calibration.backend.parameter_servers.process_layout import num_processes
 from rehearsal.calibration.backend.plan_support.plan_checks import check_runnable
 from rehearsal.calibration.backend.plan_support.plan_key_support import apply_backend_overrides
 from rehearsal.calibration.backend.plan_support.uneven_split import find_uneven_split
-from rehearsal.calibration.backend.run_options import RunOptions
-from rehearsal.calibration.backend.runner import prepare_run
+from rehearsal.calibration.backend.runner import prepare_execution
 from rehearsal.calibration.backend.timed.rank_programs import build_rank_programs
 from rehearsal.calibration.backend.training.trainer import train
 from rehearsal.calibration.backend.training.training_task import build_task, list_worker_shares
 from rehearsal.calibration.backend.validating.dry_run import dry_run
 from rehearsal.calibration.backend.validating.single_process import train_alone
-from rehearsal.calibration.backend.validating.validation import RunComparison
+from rehearsal.calibration.backend.validating.validation import ExecutionComparison
 from rehearsal.simulator.planning.work_split import WorkSplit
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.results.prediction import get_resolved_plan
@@ -145,7 +145,7 @@ def train_workers(worlds, plan):
     )
     reports = worlds.run(partial(train_async, task, resolved), num_processes(resolved))
     measured = aggregate_reports(resolved, 2, reports)
-    assert not RunComparison("", simulate(plan), measured).comm_mismatches
+    assert not ExecutionComparison("", simulate(plan), measured).comm_mismatches
     return reports[: plan.world_size]
 
 
@@ -161,7 +161,7 @@ def test_workers_with_their_own_shares_learn_what_even_workers_do(worlds, scheme
     """Only the first worker has a slow node."""
     even = make_mixed_plan(MLP, len(counts), slow_nodes=[0], synchronization=scheme)
     balanced = even.replace({"batch.balance": "time"})
-    assert find_run_split(resolve_plan(balanced)).microbatches == counts
+    assert find_executed_split(resolve_plan(balanced)).microbatches == counts
     expected = train_workers(worlds, even)[0].trained_parameters
     for report in train_workers(worlds, balanced):
         assert max_relative_error(report.trained_parameters, expected) < TOLERANCE
@@ -175,7 +175,7 @@ def test_workers_that_would_have_different_stages_are_refused():
         synchronization={"scheme": "local-sgd", "workers": 2},
     )
     with pytest.raises(PlanError, match=r"parallelism.stages: workers on unequal nodes choose"):
-        prepare_run(plan, RunOptions())
+        prepare_execution(plan, ExecutionOptions())
 
 
 def test_validate_runs_a_plan_with_two_gpu_types_and_reports_its_split():
@@ -193,7 +193,7 @@ def test_validate_runs_a_plan_with_two_gpu_types_and_reports_its_split():
 
 def test_prediction_of_a_run_keeps_the_split_that_ran():
     """The kernel that SDPA selects is known only afterwards, and could change the balance."""
-    prepared = prepare_run(balanced_batch(GPT), RunOptions())
+    prepared = prepare_execution(balanced_batch(GPT), ExecutionOptions())
     ran = replace(prepared.plan, work_split=WorkSplit(microbatches=(1, 7)))
     measured = SimpleNamespace(environment={"attention": "efficient"}, changes=(), chosen_keys={})
     predicted = replace(prepared, plan=ran).predict_as_run(measured)

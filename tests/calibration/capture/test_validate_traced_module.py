@@ -5,7 +5,7 @@ import pytest
 pytest.importorskip("torch")
 
 from rehearsal import PlanError, capture
-from rehearsal.calibration.backend.run_options import RunOptions
+from rehearsal.calibration.backend.execution_options import ExecutionOptions
 from rehearsal.calibration.backend.runner import run
 from rehearsal.calibration.backend.validating.validation import predict_and_run
 from rehearsal.simulator.cli import main
@@ -23,7 +23,7 @@ def validate_module(name, folder, sections, num_microbatches=1):
     plan = make_capture_plan(
         file, micro_batch=3, num_microbatches=num_microbatches, gpus=2, **sections
     )
-    options = RunOptions(steps=1, warm_up=2, is_profiled=False, module=target)
+    options = ExecutionOptions(steps=1, warm_up=2, is_profiled=False, module=target)
     return predict_and_run(name, plan, options)
 
 
@@ -85,8 +85,9 @@ def test_real_run_requires_both_the_traced_model_file_and_its_module(tmp_path):
         run(make_capture_plan(file))
     with pytest.raises(PlanError, match="DDP and FSDP only"):
         run(
-            make_capture_plan(file, 2, 2, 2, parallelism={"pipeline": 2}), RunOptions(module=target)
+            make_capture_plan(file, 2, 2, 2, parallelism={"pipeline": 2}),
+            ExecutionOptions(module=target),
         )
     builtin_plan = make_capture_plan(None, model={"family": "mlp", "widths": [4, 4]})
     with pytest.raises(PlanError, match="needs the module's capture"):
-        run(builtin_plan, RunOptions(module=target))
+        run(builtin_plan, ExecutionOptions(module=target))

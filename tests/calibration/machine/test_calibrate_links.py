@@ -9,10 +9,10 @@ import pytest
 
 pytest.importorskip("torch")
 
-from benchmarks.real_runs.emulated_torchrun import start_torchrun
+from benchmarks.executions.emulated_torchrun import start_torchrun
 from rehearsal import Plan
 from rehearsal.calibration.backend.emulated_network.traffic_shaping import TrafficShaping
-from rehearsal.calibration.backend.errors import RunError
+from rehearsal.calibration.backend.errors import ExecutionError
 from rehearsal.calibration.backend.processes.rank_loop import RankContext
 from rehearsal.calibration.backend.timed.runner import create_network
 from rehearsal.calibration.machine import link_benchmark, link_calibration
@@ -109,7 +109,7 @@ def test_sizes_and_repeats_fit_the_budget_and_the_network_comes_first(monkeypatc
     assert not updates[0].timings, "one small message shows no rate"
 
 
-@pytest.mark.parametrize("error", [KeyboardInterrupt, RunError])
+@pytest.mark.parametrize("error", [KeyboardInterrupt, ExecutionError])
 def test_early_end_writes_the_links_next_to_an_older_profile(monkeypatch, error):
     def stop_in_second_round(line):
         if "round 2" in line:

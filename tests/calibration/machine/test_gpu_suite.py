@@ -16,7 +16,7 @@ from click.testing import CliRunner  # noqa: E402
 
 from rehearsal import simulate  # noqa: E402
 from rehearsal.calibration import gpu_suite  # noqa: E402
-from rehearsal.calibration.backend.errors import RunError, UnrunnableError  # noqa: E402
+from rehearsal.calibration.backend.errors import ExecutionError, UnrunnableError  # noqa: E402
 from rehearsal.calibration.devices import Device  # noqa: E402
 from rehearsal.calibration.machine import link_benchmark, plan_validation, timer  # noqa: E402
 from rehearsal.calibration.machine.benchmark_grids import GRIDS  # noqa: E402
@@ -151,7 +151,7 @@ def exit_abruptly(*_, **__):
 def test_rank_crash_during_link_calibration_keeps_kernel_results(tmp_path, monkeypatch):
     monkeypatch.setattr(link_benchmark, "benchmark_on_rank", exit_abruptly)
     profile_path = tmp_path / "machine.toml"
-    with pytest.raises(RunError, match=r"has kernels but no links: rank \d"):
+    with pytest.raises(ExecutionError, match=r"has kernels but no links: rank \d"):
         calibrate(profile_path, grid="toy", log=lambda _: None)
     assert load_profile(str(profile_path)).kernels
 

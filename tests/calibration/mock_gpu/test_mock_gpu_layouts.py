@@ -8,7 +8,7 @@ import pytest
 
 pytest.importorskip("torch")
 
-from rehearsal.calibration.backend.run_options import RunOptions
+from rehearsal.calibration.backend.execution_options import ExecutionOptions
 from rehearsal.calibration.backend.validating.validation import Validation, predict_and_run
 from rehearsal.calibration.machine.plan_validation import PARALLEL_LAYOUTS, built_in_plans
 from tests.calibration.backend.layout_plans import build_named_plan, layout_case, scheme_case
@@ -17,7 +17,7 @@ from tests.calibration.backend.small_plans import LLAMA, make_plan
 pytestmark = pytest.mark.mock_gpu
 
 # DDP rebuilds its buckets in the second step.
-OPTIONS = RunOptions(device="cuda", warm_up=2, steps=1, is_profiled=False)
+OPTIONS = ExecutionOptions(device="cuda", warm_up=2, steps=1, is_profiled=False)
 MAX_PEAK_ERROR = 0.03
 LLAMA_SIZES = {"family": "llama", "layers": 8, "kv_heads": 8, "feed_forward": 11008}
 

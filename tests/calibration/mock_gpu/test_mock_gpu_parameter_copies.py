@@ -6,7 +6,7 @@ import pytest
 
 pytest.importorskip("torch")
 
-from rehearsal.calibration.backend.run_options import RunOptions
+from rehearsal.calibration.backend.execution_options import ExecutionOptions
 from rehearsal.calibration.backend.validating.validation import predict_and_run
 from rehearsal.simulator.primitives.compression.encoding import METHODS
 from tests.calibration.backend.small_plans import MLP, make_plan
@@ -23,7 +23,7 @@ from tests.samples.scheme_functions import (
 
 pytestmark = pytest.mark.mock_gpu
 
-OPTIONS = RunOptions(device="cuda", warm_up=2, steps=3, is_profiled=False)
+OPTIONS = ExecutionOptions(device="cuda", warm_up=2, steps=3, is_profiled=False)
 WIDTH, NUM_LAYERS = 4096, 16
 LARGE_BATCH = 8 * WIDTH  # its activations are as large as eight copies
 NUM_STATES = 4  # weights, gradients and Adam's two moments

@@ -9,8 +9,8 @@ pytest.importorskip("torch")
 
 import torch
 
+from rehearsal.calibration.backend.execution_options import ExecutionOptions
 from rehearsal.calibration.backend.processes.plan_ranks import PlanRanks
-from rehearsal.calibration.backend.run_options import RunOptions
 from rehearsal.calibration.backend.runner import predict_for_backend
 from rehearsal.calibration.backend.training.trainer import build_trainer, select_device
 from rehearsal.calibration.backend.training.training_task import build_task
@@ -21,7 +21,7 @@ from tests.calibration.backend.small_plans import LLAMA, make_plan
 
 pytestmark = pytest.mark.mock_gpu
 
-OPTIONS = RunOptions(device="cuda")
+OPTIONS = ExecutionOptions(device="cuda")
 LAYOUTS = {
     "data": ({}, None),
     "fsdp": ({"zero": 3}, None),

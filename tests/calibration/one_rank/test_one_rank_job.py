@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from rehearsal import Plan, PlanError, calibrate, capture, export_one_rank, simulate
-from rehearsal.calibration.from_run.measurement_reader import read_measurement
+from rehearsal.calibration.from_training.measurement_reader import read_measurement
 from rehearsal.simulator.interop.torchtitan_models import DEBUG_MODEL
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from tests.installation.releases import needs_transformers_tp

@@ -22,7 +22,7 @@ def iter_published_layout_kinds():
                 plan = build_row_plan(score_file, row)
             except PlanError:  # test_published_accuracy.py counts refused rows
                 continue
-            if isinstance(plan, Plan) and not plan.is_run:
+            if isinstance(plan, Plan) and not plan.simulates_workers:
                 yield get_layout_kind(plan)
 
 

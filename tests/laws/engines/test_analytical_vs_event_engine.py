@@ -43,7 +43,7 @@ def test_example_plans_have_the_same_time_memory_and_bytes_in_both_engines(path)
     plan = Plan.load(path)
     pipeline = plan.parallelism.pipeline
     max_microbatches = pipeline * (1 if plan.cluster.has_graph else 2)  # more just repeat
-    if not plan.is_run and plan.num_microbatches > max_microbatches:
+    if not plan.simulates_workers and plan.num_microbatches > max_microbatches:
         global_batch = plan.batch.global_ * max_microbatches // plan.num_microbatches
         plan = plan.replace({"batch.global": global_batch})
     analytical = simulate(plan, engine="analytical").to_json()

@@ -13,7 +13,7 @@ from rehearsal.simulator.output.reporting.critical_path import compute_contribut
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.results.message_stats import find_main_algorithm
 from rehearsal.simulator.prediction.results.prediction import get_resolved_plan
-from rehearsal.simulator.prediction.runs.run_prediction import build_run_context
+from rehearsal.simulator.prediction.workers.workers_prediction import build_simulation_context
 from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
 from tests.oracles.mixed_laws import iter_unexplained_times
 
@@ -264,7 +264,7 @@ def test_relaxed_workers_keep_even_stages_if_balanced_ones_exchange_more_slowly(
     )
     balanced = even.replace(STAGES_BY_TIME)
     result = simulate(balanced)
-    context = build_run_context(resolve_plan(balanced), engine="event", seed=0)
+    context = build_simulation_context(resolve_plan(balanced), engine="event", seed=0)
 
     on_equal_nodes = [simulate(plan.replace(device="a100")) for plan in (balanced, even)]
     assert on_equal_nodes[0].step_time_s == on_equal_nodes[1].step_time_s

@@ -5,11 +5,11 @@ import pytest
 from rehearsal import scale, simulate
 from rehearsal.simulator.analyses.one_node_baseline import compare_capacity
 from rehearsal.simulator.planning.hardware.node_devices import list_node_kinds
-from rehearsal.simulator.prediction.runs.step_time_noise import compute_node_loads
 from rehearsal.simulator.prediction.training_run.price_and_power import (
     list_unpriced_devices,
     mean_list_price,
 )
+from rehearsal.simulator.prediction.workers.step_time_noise import compute_node_loads
 from rehearsal.topologies.price_and_carbon import hourly_price
 from tests.oracles.data_sheets import PEAK_TFLOPS
 from tests.oracles.mixed_laws import iter_unexplained_times, sum_busy_time

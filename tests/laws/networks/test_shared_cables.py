@@ -4,9 +4,9 @@ import pytest
 
 from rehearsal import Plan, simulate
 from rehearsal.simulator.prediction.freeze import freeze_plan
-from rehearsal.simulator.prediction.runs import server_simulation
-from rehearsal.simulator.prediction.runs.run_prediction import build_run_context
-from rehearsal.simulator.prediction.runs.worker_all_reduce import WorkerAllReduce
+from rehearsal.simulator.prediction.workers import server_simulation
+from rehearsal.simulator.prediction.workers.worker_all_reduce import WorkerAllReduce
+from rehearsal.simulator.prediction.workers.workers_prediction import build_simulation_context
 from rehearsal.simulator.timing.link_calibration import nic_bandwidth
 
 GPT_1_3B = {"family": "gpt", "layers": 24, "hidden": 2048, "heads": 16}
@@ -158,7 +158,7 @@ def test_groups_of_local_sgd_share_their_cables():
 def test_real_runs_get_the_rings_of_each_group():
     groups = {"scheme": "local-sgd", "groups": 2, "global_period": 2, "algorithm": "multi-ring"}
     plan = freeze_plan(build_plan(SMALL_GPT, 12, RANDOM | {"placement": "rank"}, **groups))
-    context = build_run_context(plan, engine="event", seed=0)
+    context = build_simulation_context(plan, engine="event", seed=0)
     layouts = WorkerAllReduce(context, within_groups=True).list_layouts(1e6)
     assert [sorted(*layout.groups) for layout in layouts] == [[*range(6)], [*range(6, 12)]]
     assert [layout.size for layout in layouts] == [1e6, 1e6]

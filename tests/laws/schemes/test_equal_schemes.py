@@ -3,7 +3,7 @@
 import pytest
 
 from rehearsal import Plan, simulate
-from rehearsal.simulator.prediction.runs import push_chunks
+from rehearsal.simulator.prediction.workers import push_chunks
 
 GPT = {
     "model": {

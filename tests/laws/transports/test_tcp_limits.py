@@ -5,7 +5,7 @@ from itertools import pairwise
 import pytest
 
 from rehearsal import Plan
-from rehearsal.calibration.from_run.profile_writer import format_calibrated_profile
+from rehearsal.calibration.from_training.profile_writer import format_calibrated_profile
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
 from rehearsal.simulator.prediction.resolve import resolve_plan

@@ -28,7 +28,7 @@ from rehearsal.models.huggingface.model_types import MODEL_TYPES, detect_model_t
 from rehearsal.simulator.planning.model_setup.kernel_packages import list_kernel_packages
 from rehearsal.simulator.planning.model_setup.model_builder import has_attention
 from rehearsal.simulator.prediction.resolve import resolve_plan
-from tests.calibration.backend.library_runs.library_architectures import build_config
+from tests.calibration.backend.library_validation.library_architectures import build_config
 
 WINDOW, SHORT, LONG = 16, 8, 32
 WITHOUT_A_CLASS = {"deepseek", "kimi_k2", "mimo", "nemotron-nas"}

@@ -7,7 +7,7 @@ import pytest
 from rehearsal import Plan, PlanError, compare, scale, search, simulate
 from rehearsal.simulator.analyses import table_assumptions
 from rehearsal.simulator.prediction.sweeping import point_ranges
-from tests.calibration.from_run.calibration_helpers import exit_code
+from tests.calibration.from_training.calibration_helpers import exit_code
 
 GBIT = 1e9 / 8
 FSDP = {"zero": 3, "recompute": "full", "micro": 1, "gpus_per_node": 8}

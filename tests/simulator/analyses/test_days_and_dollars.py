@@ -12,8 +12,8 @@ from rehearsal import Plan, PlanError, compare, export_plan, scale, search
 from rehearsal import simulate as predict
 from rehearsal.simulator.analyses.scaling.multi_plan_scaling import run_study
 from rehearsal.simulator.analyses.search.parallel_layout import LAYOUT_KEYS
-from rehearsal.simulator.prediction.runs import run_simulation
 from rehearsal.simulator.prediction.sweeping.ratio_range import error_range
+from rehearsal.simulator.prediction.workers import worker_simulation
 from tests.simulator.output.label_overlap import find_overlaps
 
 DAY = 86_400
@@ -216,7 +216,7 @@ def test_hardware_without_measured_rates_is_marked_in_the_table():
 @pytest.fixture
 def short_runs(monkeypatch):
     """Simulate a tenth of the usual steps, which are only needed for a precise step time."""
-    monkeypatch.setattr(run_simulation, "_MAX_STEPS_WITH_NOISE", 2000)
+    monkeypatch.setattr(worker_simulation, "_MAX_STEPS_WITH_NOISE", 2000)
 
 
 def test_asynchronous_rows_have_a_standard_error(short_runs):

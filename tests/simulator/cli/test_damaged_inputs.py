@@ -9,7 +9,7 @@ import huggingface_hub
 import pytest
 
 from rehearsal import Plan, PlanError, compare_trace, import_plan, simulate
-from rehearsal.calibration.from_run.measurement_reader import read_measurement
+from rehearsal.calibration.from_training.measurement_reader import read_measurement
 from rehearsal.calibration.score_files.parser import read_score_file
 from rehearsal.models.huggingface import hub
 from rehearsal.simulator.cli.commands import run_command

@@ -98,7 +98,11 @@ def mutate_plan(plan, path, rng):
     except RehearsalError:
         return plan
     is_small = mutated.world_size <= 64 and mutated.model.layers == plan.model.layers
-    return mutated if is_small and not (mutated.is_run or mutated.cluster.has_graph) else plan
+    return (
+        mutated
+        if is_small and not (mutated.simulates_workers or mutated.cluster.has_graph)
+        else plan
+    )
 
 
 @pytest.mark.parametrize("base", BASE_PLANS)

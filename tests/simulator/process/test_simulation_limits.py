@@ -11,9 +11,9 @@ from rehearsal.simulator.cli.program import _report_error
 from rehearsal.simulator.errors import TooExpensive
 from rehearsal.simulator.lowering.stage_balance import balance_stages
 from rehearsal.simulator.planning.network.neighbor_graphs import build_neighbor_graph
-from rehearsal.simulator.prediction.runs import mixing_matrix
-from rehearsal.simulator.prediction.runs.gossip_graphs import spectral_gap
 from rehearsal.simulator.prediction.simulation_cost import check_simulation_cost
+from rehearsal.simulator.prediction.workers import mixing_matrix
+from rehearsal.simulator.prediction.workers.gossip_graphs import spectral_gap
 from rehearsal.simulator.process import resource_limits
 
 LOCAL_SGD = {"synchronization.scheme": "local-sgd"}

@@ -14,7 +14,7 @@ from rehearsal.simulator.planning.text.toml_writer import to_toml
 from rehearsal.simulator.profiles.profile_schema import ProfileKeys
 from rehearsal.simulator.profiles.slowdowns import slowdown_parameters
 from rehearsal.topologies.device_schema import DataSheet
-from tests.calibration.from_run.calibration_helpers import exit_code
+from tests.calibration.from_training.calibration_helpers import exit_code
 
 BAD_VALUES = [0, -1, math.nan, "text", [0], {"a": 0}]
 BAD_QUANTITIES = ["0 s", "0 B"]

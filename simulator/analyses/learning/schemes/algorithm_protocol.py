@@ -4,7 +4,10 @@ from __future__ import annotations
 
 from typing import ClassVar, Protocol
 
-from rehearsal.simulator.prediction.runs.parameter_history import ParameterEvent, ParameterEventKind
+from rehearsal.simulator.prediction.workers.parameter_history import (
+    ParameterEvent,
+    ParameterEventKind,
+)
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 
 

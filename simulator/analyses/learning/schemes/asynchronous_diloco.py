@@ -17,7 +17,10 @@ import numpy as np
 
 from rehearsal.simulator.analyses.learning.outer_optimizer import OuterOptimizer
 from rehearsal.simulator.analyses.learning.training_task import ModelReplica, TrainingTask
-from rehearsal.simulator.prediction.runs.parameter_history import ParameterEvent, ParameterEventKind
+from rehearsal.simulator.prediction.workers.parameter_history import (
+    ParameterEvent,
+    ParameterEventKind,
+)
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 
 

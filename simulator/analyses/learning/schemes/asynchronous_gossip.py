@@ -20,7 +20,10 @@ from rehearsal.simulator.analyses.learning.training_task import (
     TrainingTask,
     average_parameters,
 )
-from rehearsal.simulator.prediction.runs.parameter_history import ParameterEvent, ParameterEventKind
+from rehearsal.simulator.prediction.workers.parameter_history import (
+    ParameterEvent,
+    ParameterEventKind,
+)
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 
 

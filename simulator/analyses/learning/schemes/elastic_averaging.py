@@ -19,9 +19,12 @@ from rehearsal.simulator.analyses.learning.training_task import (
     TrainingTask,
     average_parameters,
 )
-from rehearsal.simulator.prediction.runs.gossip_graphs import to_undirected
-from rehearsal.simulator.prediction.runs.parameter_history import ParameterEvent, ParameterEventKind
-from rehearsal.simulator.prediction.runs.schemes.gossip import build_gossip_graph
+from rehearsal.simulator.prediction.workers.gossip_graphs import to_undirected
+from rehearsal.simulator.prediction.workers.parameter_history import (
+    ParameterEvent,
+    ParameterEventKind,
+)
+from rehearsal.simulator.prediction.workers.schemes.gossip import build_gossip_graph
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 
 
@@ -37,8 +40,8 @@ class ElasticAveraging:
         self.num_updates = 0
         self.models = [ModelReplica(task, worker) for worker in task.workers]
         self.centre: FloatArray = start.copy()
-        self._has_centre = task.run.sync.centre == "servers"
-        self._neighbors = to_undirected(build_gossip_graph(task.run))
+        self._has_centre = task.context.sync.centre == "servers"
+        self._neighbors = to_undirected(build_gossip_graph(task.context))
         self._elasticity = task.hyperparameters.elastic
         self._pulled_parameters = [start] * num_workers
         self._sent_deltas = [0 * start] * num_workers

@@ -13,8 +13,11 @@ from rehearsal.simulator.analyses.learning.training_task import (
     TrainingTask,
     average_parameters,
 )
-from rehearsal.simulator.prediction.runs.parameter_history import ParameterEvent, ParameterEventKind
-from rehearsal.simulator.prediction.runs.scheme_recording import record_scheme
+from rehearsal.simulator.prediction.workers.parameter_history import (
+    ParameterEvent,
+    ParameterEventKind,
+)
+from rehearsal.simulator.prediction.workers.scheme_recording import record_scheme
 from rehearsal.simulator.primitives.scheme_functions.execution import Execution
 from rehearsal.simulator.primitives.scheme_functions.requests import Batch
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
@@ -54,7 +57,7 @@ class FunctionTraining:
 
     def __init__(self, task: TrainingTask) -> None:
         """Start all replicas from the same parameters."""
-        program = record_scheme(task.run.plan, task.run.seed).program
+        program = record_scheme(task.context.plan, task.context.seed).program
         self.models = [_FunctionReplica(task, worker) for worker in task.workers]
         self.num_updates = self._num_rounds = 0
         self._execution = Execution(program, self.models, self._compute)

@@ -21,9 +21,12 @@ from typing import ClassVar
 import numpy as np
 
 from rehearsal.simulator.analyses.learning.training_task import ModelReplica, TrainingTask
-from rehearsal.simulator.prediction.runs.gossip_graphs import gossip_rounds, metropolis_weight
-from rehearsal.simulator.prediction.runs.parameter_history import ParameterEvent, ParameterEventKind
-from rehearsal.simulator.prediction.runs.schemes.gossip import build_gossip_graph
+from rehearsal.simulator.prediction.workers.gossip_graphs import gossip_rounds, metropolis_weight
+from rehearsal.simulator.prediction.workers.parameter_history import (
+    ParameterEvent,
+    ParameterEventKind,
+)
+from rehearsal.simulator.prediction.workers.schemes.gossip import build_gossip_graph
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 
 
@@ -40,11 +43,11 @@ class SynchronousGossip:
 
     def __init__(self, task: TrainingTask) -> None:
         """Start all replicas from the same parameters."""
-        exchange = task.run.sync.exchange
-        graph = build_gossip_graph(task.run)
+        exchange = task.context.sync.exchange
+        graph = build_gossip_graph(task.context)
         self._is_push_sum = exchange == "sgp"
         self._graph = graph
-        self._sends_before_step = task.run.sync.prefetch > 0
+        self._sends_before_step = task.context.sync.prefetch > 0
         self._rounds = gossip_rounds(exchange, graph)
         self._num_receivers = [
             Counter(sender for senders in gossip_round for sender in senders)

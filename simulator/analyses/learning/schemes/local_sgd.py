@@ -4,7 +4,7 @@ On a `join` event, a worker contributes a slice (fragment) of its parameters to 
 it adopts that mean or, in DiLoCo, outer = outer - Nesterov(outer - mean). With `overlap_steps` it
 has kept training, so it moves only halfway to outer.
 
-Source: the scheme's timing model in `prediction/runs/schemes`; for keeping half of the progress
+Source: the scheme's timing model in `prediction/workers/schemes`; for keeping half of the progress
 made during the overlap, Douillard et al., arXiv:2501.18512 (from memory).
 """
 
@@ -21,8 +21,11 @@ from rehearsal.simulator.analyses.learning.training_task import (
     TrainingTask,
     average_parameters,
 )
-from rehearsal.simulator.prediction.runs.parameter_history import ParameterEvent, ParameterEventKind
-from rehearsal.simulator.prediction.runs.schemes.local_sgd import get_parameter_chunks
+from rehearsal.simulator.prediction.workers.parameter_history import (
+    ParameterEvent,
+    ParameterEventKind,
+)
+from rehearsal.simulator.prediction.workers.schemes.local_sgd import get_parameter_chunks
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 
 _AverageKey = tuple[int, int, int]  # group size, group index, fragment index
@@ -35,11 +38,11 @@ class PeriodicAveraging:
 
     def __init__(self, task: TrainingTask) -> None:
         """Split the parameters into the same separately averaged fragments as the simulated run."""
-        sync_config = task.run.sync
+        sync_config = task.context.sync
         start = task.problem.start
         self._sync_config = sync_config
         self._models = [ModelReplica(task, worker) for worker in task.workers]
-        fragment_fractions = [fragment.fraction for fragment in get_parameter_chunks(task.run)]
+        fragment_fractions = [fragment.fraction for fragment in get_parameter_chunks(task.context)]
         boundaries = [
             round(end * len(start)) for end in accumulate(fragment_fractions, initial=0.0)
         ]

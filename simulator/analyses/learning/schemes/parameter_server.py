@@ -11,7 +11,7 @@ under n-softsync, the work items per batch in Sandblaster, and otherwise 1. Unde
 each push has the weight 1 / p. With `is_divided`, a push that is k updates old has the weight 1 /
 k.
 
-Source: `prediction/runs/schemes`; Zhang et al., arXiv:1511.05950, for staleness-aware learning
+Source: `prediction/workers/schemes`; Zhang et al., arXiv:1511.05950, for staleness-aware learning
 rates.
 """
 
@@ -22,7 +22,10 @@ from typing import ClassVar
 
 from rehearsal.simulator.analyses.learning.gradient_prefetch import LocalSteps
 from rehearsal.simulator.analyses.learning.training_task import TrainingTask
-from rehearsal.simulator.prediction.runs.parameter_history import ParameterEvent, ParameterEventKind
+from rehearsal.simulator.prediction.workers.parameter_history import (
+    ParameterEvent,
+    ParameterEventKind,
+)
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 
 # An accumulated gradient, and the version of the parameters it was computed from.
@@ -44,7 +47,7 @@ class ParameterServerSGD:
             has_local_updates: Whether a worker applies its own gradients between pulls.
             is_pull_blocking: Whether a worker waits for its pull to complete.
         """
-        sync_config = task.run.sync
+        sync_config = task.context.sync
         num_workers = len(task.workers)
         start = task.problem.start
         self.num_updates = 0

@@ -21,13 +21,13 @@ from rehearsal.simulator.planning.plan import Plan
 
 def build_gossip(task: TrainingTask) -> TrainingAlgorithm:
     """Build asynchronous gossip for AD-PSGD, and synchronous gossip otherwise."""
-    is_asynchronous = task.run.sync.exchange == "ad-psgd"
+    is_asynchronous = task.context.sync.exchange == "ad-psgd"
     return AsynchronousGossip(task) if is_asynchronous else SynchronousGossip(task)
 
 
 def build_downpour(task: TrainingTask) -> TrainingAlgorithm:
     """Build Downpour, which updates locally unless every step starts with a pull."""
-    return ParameterServerSGD(task, has_local_updates=task.run.sync.n_fetch > 1)
+    return ParameterServerSGD(task, has_local_updates=task.context.sync.n_fetch > 1)
 
 
 ALGORITHMS: Mapping[str, Callable[[TrainingTask], TrainingAlgorithm]] = {

@@ -27,13 +27,13 @@ from rehearsal.calibration.backend.async_training.worker_plans import (  # noqa:
     expendable_ranks,
 )
 from rehearsal.calibration.backend.errors import RankError, UnrunnableError  # noqa: E402
+from rehearsal.calibration.backend.execution_options import ExecutionOptions  # noqa: E402
+from rehearsal.calibration.backend.measuring.execution_report import format_execution_report  # noqa: E402
 from rehearsal.calibration.backend.measuring.measurement import aggregate_reports  # noqa: E402
-from rehearsal.calibration.backend.measuring.run_report import format_run_report  # noqa: E402
 from rehearsal.calibration.backend.parameter_servers.process_layout import num_processes  # noqa: E402
 from rehearsal.calibration.backend.processes.failures import WorkerExit  # noqa: E402
 from rehearsal.calibration.backend.processes.local_world import LocalWorld  # noqa: E402
 from rehearsal.calibration.backend.processes.rank_placement import host_slots, local_slots  # noqa: E402
-from rehearsal.calibration.backend.run_options import RunOptions  # noqa: E402
 from rehearsal.calibration.backend.runner import run  # noqa: E402
 from rehearsal.calibration.backend.training.training_task import build_task  # noqa: E402
 from rehearsal.simulator.prediction.freeze import freeze_plan  # noqa: E402
@@ -83,7 +83,9 @@ def test_run_survives_a_killed_worker_and_reports_it():
     measured = aggregate_reports(freeze_plan(BACKUP_WORKER_PLAN), 1, results)
     assert len(measured.step_times) == 4
     assert measured.to_json()["deaths"] == [{"rank": 1, "how": results[1].how}]
-    assert "rank 1 was killed by SIGKILL; the other ranks continued" in format_run_report(measured)
+    assert "rank 1 was killed by SIGKILL; the other ranks continued" in format_execution_report(
+        measured
+    )
 
 
 @pytest.mark.parametrize(
@@ -172,7 +174,7 @@ def test_invalid_checkpoint_is_rejected_with_a_clear_message(tmp_path, content, 
     elif content is not None:
         np.savez(path, **content)
     with pytest.raises(UnrunnableError, match=message):
-        run(STALE_SYNCHRONOUS_PLAN, RunOptions(resume=path))
+        run(STALE_SYNCHRONOUS_PLAN, ExecutionOptions(resume=path))
 
 
 def test_failed_checkpoint_write_leaves_the_previous_checkpoint_intact(tmp_path):
@@ -193,4 +195,4 @@ class UnwritableArray:
 def test_checkpoint_option_is_rejected_for_all_reduce(tmp_path):
     plan = make_plan(MLP)
     with pytest.raises(UnrunnableError, match=r"--checkpoint requires a scheme"):
-        run(plan, RunOptions(checkpoint=tmp_path / "learnt.npz"))
+        run(plan, ExecutionOptions(checkpoint=tmp_path / "learnt.npz"))

@@ -46,14 +46,14 @@ from rehearsal.calibration.backend.plan_support.plan_checks import check_runnabl
 from rehearsal.calibration.backend.plan_support.plan_key_support import can_push_buckets  # noqa: E402
 from rehearsal.calibration.backend.training.optimizers import make_optimizer  # noqa: E402
 from rehearsal.calibration.backend.training.training_task import build_comm_table, build_task  # noqa: E402
-from rehearsal.calibration.backend.validating.validation import RunComparison  # noqa: E402
+from rehearsal.calibration.backend.validating.validation import ExecutionComparison  # noqa: E402
 from rehearsal.simulator.errors import PlanError  # noqa: E402
 from rehearsal.simulator.planning.plan import Plan  # noqa: E402
 from rehearsal.simulator.prediction.freeze import freeze_plan  # noqa: E402
 from rehearsal.simulator.prediction.resolve import resolve_plan  # noqa: E402
-from rehearsal.simulator.prediction.runs.push_chunks import list_push_buckets  # noqa: E402
-from rehearsal.simulator.prediction.runs.worker_neighbors import find_neighbors  # noqa: E402
 from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402
+from rehearsal.simulator.prediction.workers.push_chunks import list_push_buckets  # noqa: E402
+from rehearsal.simulator.prediction.workers.worker_neighbors import find_neighbors  # noqa: E402
 from tests.calibration.backend.small_plans import MLP, make_plan  # noqa: E402
 from tests.oracles.reference_training import max_relative_error, params_to_numpy  # noqa: E402
 
@@ -480,7 +480,7 @@ def test_async_scheme_learns_the_reference_weights_and_sends_the_predicted_messa
             assert max_relative_error(report.trained_parameters, expected) < TOLERANCE
     measured = aggregate_reports(freeze_plan(plan), WARM_UP, reports)
     assert measured.comm_table
-    assert not RunComparison(case, simulate(plan), measured).comm_mismatches
+    assert not ExecutionComparison(case, simulate(plan), measured).comm_mismatches
 
 
 def test_dynamic_steps_give_a_slow_worker_fewer_local_steps_per_period(worlds):
@@ -500,7 +500,7 @@ def test_dynamic_steps_give_a_slow_worker_fewer_local_steps_per_period(worlds):
     )
     assert [len(report.losses) for report in reports[:3]] == [12, 12, 6]
     measured = aggregate_reports(freeze_plan(plan), 1, reports)
-    assert not RunComparison("", simulate(plan), measured).comm_mismatches
+    assert not ExecutionComparison("", simulate(plan), measured).comm_mismatches
 
 
 def replicate_shard(rank_context, plan):
@@ -651,7 +651,7 @@ def test_project_adam_threads_learn_like_one_worker_and_send_the_predicted_pushe
         # would give 1/2.
         assert max_relative_error(thread0_parameters, expected) < 0.4 * update_size
     measured = aggregate_reports(process_plan, WARM_UP, reports)
-    assert not RunComparison("", simulate(plan), measured).comm_mismatches
+    assert not ExecutionComparison("", simulate(plan), measured).comm_mismatches
 
 
 @pytest.mark.parametrize(

@@ -12,14 +12,14 @@ torch = pytest.importorskip("torch")
 from rehearsal import simulate  # noqa: E402
 from rehearsal.calibration.backend.async_training.rank_main import train_async  # noqa: E402
 from rehearsal.calibration.backend.async_training.worker_plans import build_local_plan  # noqa: E402
+from rehearsal.calibration.backend.execution_options import ExecutionOptions  # noqa: E402
 from rehearsal.calibration.backend.measuring.measurement import aggregate_reports  # noqa: E402
 from rehearsal.calibration.backend.models import build_module  # noqa: E402
 from rehearsal.calibration.backend.parameter_servers.process_layout import num_processes  # noqa: E402
 from rehearsal.calibration.backend.plan_support.plan_as_run import plan_for_backend  # noqa: E402
 from rehearsal.calibration.backend.plan_support.plan_checks import check_runnable  # noqa: E402
-from rehearsal.calibration.backend.run_options import RunOptions  # noqa: E402
 from rehearsal.calibration.backend.training.training_task import build_task  # noqa: E402
-from rehearsal.calibration.backend.validating.validation import RunComparison  # noqa: E402
+from rehearsal.calibration.backend.validating.validation import ExecutionComparison  # noqa: E402
 from rehearsal.simulator.prediction.freeze import freeze_plan  # noqa: E402
 from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402
 from tests.calibration.backend.small_plans import GPT, LLAMA, LOCALLY_CONNECTED, MLP, make_plan  # noqa: E402
@@ -61,8 +61,8 @@ def train_and_check_communication(worlds, plan):
     )
     measured = aggregate_reports(freeze_plan(plan), 2, reports)
     assert measured.comm_table
-    assert not RunComparison(
-        "", simulate(plan_for_backend(plan, RunOptions())), measured
+    assert not ExecutionComparison(
+        "", simulate(plan_for_backend(plan, ExecutionOptions())), measured
     ).comm_mismatches
     return reports[: plan.world_size]
 

@@ -21,7 +21,7 @@ from rehearsal.calibration.backend.processes import plan_ranks  # noqa: E402
 from rehearsal.calibration.backend.validating.validation import Validation, predict_and_run  # noqa: E402
 from rehearsal.simulator.errors import PlanError  # noqa: E402
 from rehearsal.simulator.prediction.resolve import resolve_plan  # noqa: E402
-from rehearsal.simulator.prediction.runs.scheme_recording import record_scheme  # noqa: E402
+from rehearsal.simulator.prediction.workers.scheme_recording import record_scheme  # noqa: E402
 from rehearsal.simulator.primitives.scheme_functions.execution import Execution  # noqa: E402
 from tests.calibration.backend.nccl_rules import check_nccl_rules  # noqa: E402
 from tests.calibration.backend.processes.test_launchers import free_port, run_concurrently  # noqa: E402
@@ -116,12 +116,14 @@ def run_plan(worlds, plan, **options):
 
         yield SimpleNamespace(run=run)
 
-    run_options = replace(runner.RunOptions(warm_up=2, steps=2, is_profiled=False), **options)
+    execution_options = replace(
+        runner.ExecutionOptions(warm_up=2, steps=2, is_profiled=False), **options
+    )
     with (
         mock.patch.object(plan_ranks, "start_world", start_world),
         mock.patch.object(runner, "build_task", build_task),
     ):
-        comparison = predict_and_run("plan", plan, run_options)
+        comparison = predict_and_run("plan", plan, execution_options)
     assert comparison.comm_mismatches == []
     return comparison, reports
 

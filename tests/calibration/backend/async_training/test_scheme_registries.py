@@ -25,7 +25,7 @@ from rehearsal.simulator.planning.sections.synchronization_schemes import (
     Scheme,
 )
 from rehearsal.simulator.prediction.freeze import freeze_plan
-from rehearsal.simulator.prediction.runs.schemes.scheme_registry import SCHEMES
+from rehearsal.simulator.prediction.workers.schemes.scheme_registry import SCHEMES
 from tools.studies import learning_curves
 from tools.studies.real_loss_curves import measure_real_curve
 

@@ -10,7 +10,7 @@ torch = pytest.importorskip("torch")
 import torch.distributed as dist  # noqa: E402
 
 from rehearsal.calibration.backend import runner  # noqa: E402
-from rehearsal.calibration.backend.measuring.measurement import RunMeasurement  # noqa: E402
+from rehearsal.calibration.backend.measuring.measurement import ExecutionMeasurement  # noqa: E402
 from rehearsal.calibration.backend.plan_support.attention_choice import find_attention_kernel  # noqa: E402
 from rehearsal.calibration.backend.processes import plan_ranks  # noqa: E402
 from rehearsal.calibration.backend.processes.gpus import NCCL_BACKEND  # noqa: E402
@@ -35,7 +35,7 @@ def test_only_groups_of_workers_get_nccl():
         with mock.patch.object(dist, "new_group", lambda *_, backend, **__: backend):
             return [backend, *task(RankContext(0, 3, print))]
 
-    ranks = plan_ranks.PlanRanks(freeze_plan(make_plan(MLP, **SERVERS)), runner.RunOptions())
+    ranks = plan_ranks.PlanRanks(freeze_plan(make_plan(MLP, **SERVERS)), runner.ExecutionOptions())
     with mock.patch.object(plan_ranks, "start_world") as start_world:
         start_world().__enter__().run = run_as_rank_0
         backends = ranks.run(lambda _: list(map(new_group, (None, [0, 2], [0, 1]))), NCCL_BACKEND)
@@ -87,13 +87,15 @@ def test_ranks_report_the_attention_kernel_only_if_torch_selects_a_named_one():
 def test_prediction_uses_the_attention_kernel_that_ran():
     changes = {"model__sequence_length": 32768, "model__hidden": 512, "training__precision": "bf16"}
     plan = make_plan(LLAMA, cluster__device="h100", **changes)
-    measured = RunMeasurement(
+    measured = ExecutionMeasurement(
         step_times=(1.0,), warm_up=0, world_size=2, samples=8, tokens=8, comm_table=()
     )
 
     def predict(kernel):
         ran = replace(measured, environment={"attention": kernel})
         with mock.patch.object(runner, "_train", return_value=ran):
-            return validation.predict_and_run("", plan, runner.RunOptions()).predicted.step_time_s
+            return validation.predict_and_run(
+                "", plan, runner.ExecutionOptions()
+            ).predicted.step_time_s
 
     assert predict("cudnn") < 0.9 * predict("flash-2")

@@ -5,12 +5,12 @@ import json
 import pytest
 
 from rehearsal.calibration.backend.async_training.step_timing import list_averaging_specs
+from rehearsal.calibration.backend.execution_options import ExecutionOptions
 from rehearsal.calibration.backend.plan_support.all_reduce_choice import select_python_sends
 from rehearsal.calibration.backend.plan_support.plan_as_run import plan_for_backend
 from rehearsal.calibration.backend.plan_support.plan_key_support import iter_gloo_changes
-from rehearsal.calibration.backend.run_options import RunOptions
 from rehearsal.calibration.backend.training.training_task import build_task
-from rehearsal.calibration.from_run.backend_measurement import measure_backend_run
+from rehearsal.calibration.from_training.backend_measurement import measure_execution
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.sections.synchronization_schemes import SCHEME_SPECS
@@ -18,7 +18,7 @@ from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.step.job import build_job
 from tests.paths import TESTS_DIR
 
-ON_GPUS = RunOptions(device="cuda")
+ON_GPUS = ExecutionOptions(device="cuda")
 LINK, NICS = "cluster.network.link", "cluster.network.nics_per_node"
 SCHEME, TOPOLOGY = "synchronization.scheme", "cluster.network.topology"
 ALGORITHM, WORKERS = "synchronization.algorithm", "synchronization.workers"
@@ -54,9 +54,11 @@ def predict(overrides, options=ON_GPUS):
 
 
 def test_servers_on_infiniband_are_predicted_as_tcp():
-    assert predict({}, RunOptions()) == pytest.approx(1.03, abs=0.005)
+    assert predict({}, ExecutionOptions()) == pytest.approx(1.03, abs=0.005)
     assert predict({}) == pytest.approx(2.48, abs=0.005)
-    assert predict({}) == pytest.approx(predict({LINK: "ethernet-100"}, RunOptions()), rel=0.001)
+    assert predict({}) == pytest.approx(
+        predict({LINK: "ethernet-100"}, ExecutionOptions()), rel=0.001
+    )
     assert [*map(str, list_changes({}).values())] == [
         'cluster.network.link: "infiniband-ndr" → "ethernet-400" (Gloo uses TCP on one NIC)'
     ]
@@ -107,12 +109,12 @@ def test_only_the_links_that_gloo_uses_are_changed(overrides, used):
     changes = list_changes(overrides)
     assert {key: change.used for key, change in changes.items()} == used
     json.dumps([change._asdict() for change in changes.values()])
-    assert predict(overrides) >= 0.999 * predict(overrides, RunOptions())
+    assert predict(overrides) >= 0.999 * predict(overrides, ExecutionOptions())
 
 
 @pytest.mark.parametrize("scheme", [{}, {SCHEME: "asynchronous"}, EASGD_NEIGHBORS])
 def test_gloo_within_one_node_is_slower_than_pcie_and_nvlink(scheme):
-    assert predict(ONE_NODE | scheme) > 1.1 * predict(ONE_NODE | scheme, RunOptions())
+    assert predict(ONE_NODE | scheme) > 1.1 * predict(ONE_NODE | scheme, ExecutionOptions())
 
 
 def test_backend_gloo_is_predicted_as_tcp_on_all_links():
@@ -131,8 +133,8 @@ def test_nccl_keeps_the_network_within_a_worker_of_several_nodes():
     overrides = {SCHEME: "asynchronous", WORKERS: 2}
     (change,) = list_changes(overrides).values()
     assert (change.key, change.used) == ("synchronization.bandwidth", "3.20 GB/s")
-    all_tcp = predict(overrides | {LINK: "ethernet-400"}, RunOptions())
-    assert predict(overrides, RunOptions()) < predict(overrides) < all_tcp
+    all_tcp = predict(overrides | {LINK: "ethernet-400"}, ExecutionOptions())
+    assert predict(overrides, ExecutionOptions()) < predict(overrides) < all_tcp
     # Sites have no such key, and the report says what that implies.
     assert "NCCL between nodes is predicted so too" in list_changes(overrides | SITES)[LINK].reason
 
@@ -141,7 +143,7 @@ def test_calibration_fits_a_server_run_to_the_links_that_it_used():
     changes = [change._asdict() for change in list_changes({}).values()]
     run = {"engine": "torch", "step_time_s": 2.5, "step_times_s": [2.5], "changed_keys": changes}
     run |= {"world_size": 4, "samples_per_s": 3.2}
-    fitted = measure_backend_run(run, resolve_plan(build_plan({}))).plan
+    fitted = measure_execution(run, resolve_plan(build_plan({}))).plan
     assert fitted.built_cluster.network.uses_sockets
 
 

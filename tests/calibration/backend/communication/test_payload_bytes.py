@@ -15,7 +15,7 @@ from rehearsal.calibration.backend.parameter_servers.process_layout import num_p
 from rehearsal.calibration.backend.plan_support.plan_checks import check_runnable
 from rehearsal.calibration.backend.training.trainer import train
 from rehearsal.calibration.backend.training.training_task import build_task
-from rehearsal.calibration.backend.validating.validation import RunComparison
+from rehearsal.calibration.backend.validating.validation import ExecutionComparison
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import build_job
 from tests.calibration.backend.small_plans import MLP, make_plan
@@ -60,12 +60,14 @@ def test_sockets_carry_gradients_and_parameters_in_their_own_types(
     )
     resolved = freeze_plan(plan)
     check_runnable(resolved)
-    job = build_job(build_local_plan(resolved) if resolved.is_run else resolved)
+    job = build_job(build_local_plan(resolved) if resolved.simulates_workers else resolved)
     task = build_task(job, warm_up=2, steps=1)
-    run = partial(train_async, task, resolved) if resolved.is_run else partial(train, task)
+    run = (
+        partial(train_async, task, resolved) if resolved.simulates_workers else partial(train, task)
+    )
     results = worlds.run(partial(count_written_bytes, run), num_processes(resolved))
     reports, written_bytes = zip(*results, strict=True)
     bytes_per_step = sum(written_bytes) / NUM_STEPS
     assert bytes_per_step / job.model.parameters == pytest.approx(bytes_per_parameter, rel=0.02)
     measured = aggregate_reports(resolved, 2, reports)
-    assert not RunComparison("", simulate(plan), measured).comm_mismatches
+    assert not ExecutionComparison("", simulate(plan), measured).comm_mismatches

@@ -8,8 +8,8 @@ from rehearsal.calibration.backend.emulated_network.emulated_cluster import (
     list_network_changes,
 )
 from rehearsal.calibration.backend.emulated_network.namespace_config import find_longest_routes
+from rehearsal.calibration.backend.execution_options import ExecutionOptions
 from rehearsal.calibration.backend.plan_support.plan_as_run import plan_for_backend
-from rehearsal.calibration.backend.run_options import RunOptions
 from rehearsal.simulator.prediction.resolve import resolve_plan
 
 JOB = {"model.family": "mlp", "model.widths": [256] * 5, "batch.micro": 1, "batch.global": 4}
@@ -69,7 +69,7 @@ def test_a_tree_behind_a_switch_waits_for_the_route_of_every_level(nodes, num_ro
     ids=["link", "link of a graph", "hop", "sites", "workers", "uplinks"],
 )
 def test_every_stated_latency_reaches_the_emulated_cables(keys):
-    plan = plan_for_backend(Plan.from_mapping({}, JOB | keys), RunOptions(network="emulated"))
+    plan = plan_for_backend(Plan.from_mapping({}, JOB | keys), ExecutionOptions(network="emulated"))
     latency, _ = find_longest_routes(build_emulated_topology(resolve_plan(plan)))
     assert latency == pytest.approx(0.03)
 

@@ -9,8 +9,8 @@ pytest.importorskip("torch.distributed")
 
 from rehearsal import Plan, simulate
 from rehearsal.calibration.backend.emulated_network.emulated_cluster import build_emulated_topology
+from rehearsal.calibration.backend.execution_options import ExecutionOptions
 from rehearsal.calibration.backend.plan_support.plan_as_run import plan_for_backend
-from rehearsal.calibration.backend.run_options import RunOptions
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from tests.calibration.backend.test_run_and_validate_commands import run_cli
 from tests.calibration.backend.timed.timed_plans import make_plan_mapping, needs_emulation
@@ -61,7 +61,7 @@ def test_diloco_on_a_random_graph_is_within_15_percent(workers, seed, placement,
 def test_emulated_hosts_are_those_of_the_predicted_placement(tmp_path, zero):
     plan = make_pipeline(tmp_path, [0, 3, 6, 1, 4, 7, 2, 5], "10 Mbit/s")
     plan = plan.replace(pipeline=4, zero=zero)
-    backend_plan = plan_for_backend(plan, RunOptions(network="emulated"))
+    backend_plan = plan_for_backend(plan, ExecutionOptions(network="emulated"))
     labels = build_emulated_topology(resolve_plan(backend_plan)).network.labels
     assert list(map(int, labels)) == simulate(backend_plan).to_json()["placement"]
 
@@ -87,6 +87,6 @@ def test_placed_run_sends_the_predicted_messages_over_its_slow_links(capsys, tmp
 @pytest.mark.parametrize(("hosts", "multipath"), [(8, "one"), (6, "split")])  # 2 x 4, 2 x 3
 def test_emulated_torus_takes_one_way_where_both_are_equally_long(hosts, multipath):
     plan = Plan(make_plan_mapping("torus", hosts)).replace(multipath=None)
-    backend_plan = plan_for_backend(plan, RunOptions(network="emulated"))
+    backend_plan = plan_for_backend(plan, ExecutionOptions(network="emulated"))
     assert backend_plan.cluster.network.multipath == multipath
     assert build_emulated_topology(resolve_plan(backend_plan)).num_endpoints == hosts

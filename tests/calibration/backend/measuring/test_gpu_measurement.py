@@ -13,8 +13,8 @@ from torch.autograd.profiler_util import FunctionEvent  # noqa: E402
 
 from rehearsal import simulate  # noqa: E402
 from rehearsal.calibration.backend.errors import NO_GPU_KERNELS  # noqa: E402
+from rehearsal.calibration.backend.measuring.execution_report import format_execution_report  # noqa: E402
 from rehearsal.calibration.backend.measuring.measurement import aggregate_reports  # noqa: E402
-from rehearsal.calibration.backend.measuring.run_report import format_run_report  # noqa: E402
 from rehearsal.calibration.backend.measuring.step_profiler import (  # noqa: E402
     events_to_spans,
     lacks_gpu_kernels,
@@ -26,7 +26,7 @@ from rehearsal.calibration.backend.training.training_task import (  # noqa: E402
     RankReport,
     build_task,
 )
-from rehearsal.calibration.backend.validating.validation import RunComparison, Validation  # noqa: E402
+from rehearsal.calibration.backend.validating.validation import ExecutionComparison, Validation  # noqa: E402
 from rehearsal.calibration.devices import Cuda, Device  # noqa: E402
 from rehearsal.simulator.prediction.freeze import freeze_plan  # noqa: E402
 from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402
@@ -115,13 +115,13 @@ def test_gpu_profile_without_a_kernel_is_a_failed_observation():
     reports = [replace(report, spans=spans), replace(report, profile_failure=NO_GPU_KERNELS)]
     plan = make_plan(MLP)
     measured = aggregate_reports(freeze_plan(plan), 1, reports)
-    comparison = RunComparison("plan", simulate(plan), measured)
+    comparison = ExecutionComparison("plan", simulate(plan), measured)
 
     assert measured.to_json()["failures"] == {"kernels": NO_GPU_KERNELS}
     assert comparison.to_json()["error"]["compute_s"] is None
-    for text in (format_run_report(measured), Validation([comparison]).text()):
+    for text in (format_execution_report(measured), Validation([comparison]).text()):
         assert f"warning: no breakdown, as {NO_GPU_KERNELS}" in text
-    assert "compute" not in format_run_report(measured)
+    assert "compute" not in format_execution_report(measured)
 
 
 def train_with_mock_device(task, rank_context):
@@ -154,8 +154,8 @@ def test_run_reports_the_step_times_and_peak_memory_that_the_device_measured():
         "backend": "gloo",
         "torch": torch.__version__,
     }
-    assert f"backend gloo, torch {torch.__version__}" in format_run_report(measured)
-    assert "peak allocated memory" in format_run_report(measured)
+    assert f"backend gloo, torch {torch.__version__}" in format_execution_report(measured)
+    assert "peak allocated memory" in format_execution_report(measured)
 
 
 def measure_peaks(tasks, rank_context):

@@ -14,12 +14,12 @@ from rehearsal.calibration.backend import runner
 from rehearsal.calibration.backend.async_training import worker
 from rehearsal.calibration.backend.errors import RankError
 from rehearsal.calibration.backend.measuring import step_profiler
-from rehearsal.calibration.backend.measuring.run_report import format_run_report
+from rehearsal.calibration.backend.measuring.execution_report import format_execution_report
 from rehearsal.calibration.backend.processes.local_world import LocalWorld
 from rehearsal.calibration.backend.training import trainer
 from tests.calibration.backend.small_plans import LLAMA, MLP, make_plan
 
-SHORT_RUN = runner.RunOptions(steps=1, warm_up=1)
+SHORT_RUN = runner.ExecutionOptions(steps=1, warm_up=1)
 
 
 def wrap_ranks(monkeypatch, wrapper):
@@ -56,7 +56,7 @@ def test_a_failed_profiler_leaves_the_timed_steps(monkeypatch, fault, reason, sc
     assert len(measured.step_times) == 1
     assert measured.comm_table == expected.comm_table
     assert measured.breakdown is None
-    assert reason in format_run_report(measured)
+    assert reason in format_execution_report(measured)
 
 
 def test_a_failure_before_the_timed_steps_have_ended_is_an_error(monkeypatch):
@@ -89,7 +89,9 @@ def test_ten_times_the_period_takes_at_most_half_as_much_memory_again(
     peaks = {}
     for period in periods:
         keys = {"synchronization__scheme": "local-sgd", "synchronization__period": period}
-        runner.run(make_plan(plan_toml, **changes, **keys), runner.RunOptions(steps=1, warm_up=0))
+        runner.run(
+            make_plan(plan_toml, **changes, **keys), runner.ExecutionOptions(steps=1, warm_up=0)
+        )
         peaks[period] = int(path.read_text())
     ratios = [peaks[10 * period] / peaks[period] for period in periods if 10 * period in peaks]
     assert max(ratios) <= 1.5
@@ -105,7 +107,7 @@ def test_a_period_beyond_the_preloaded_batches_reads_the_same_samples(monkeypatc
     path = tmp_path / "tokens.npy"
     np.save(path, np.random.default_rng(0).integers(0, 64, 20_000))
     plan = make_plan(LLAMA, synchronization__scheme="local-sgd", synchronization__period=3)
-    options = runner.RunOptions(steps=1, warm_up=0, data=path, is_profiled=False)
+    options = runner.ExecutionOptions(steps=1, warm_up=0, data=path, is_profiled=False)
     expected = runner.run(plan, options).losses
     wrap_ranks(monkeypatch, run_without_preloading)
     assert runner.run(plan, options).losses == expected

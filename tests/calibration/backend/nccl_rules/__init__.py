@@ -18,7 +18,7 @@ from unittest import mock
 from rehearsal.calibration.backend import runner
 from rehearsal.calibration.backend.parameter_servers.process_layout import num_processes
 from rehearsal.calibration.backend.processes import plan_ranks
-from rehearsal.calibration.backend.validating.validation import RunComparison, predict_and_run
+from rehearsal.calibration.backend.validating.validation import ExecutionComparison, predict_and_run
 from tests.calibration.backend.nccl_rules.communication_log import log_messages
 from tests.calibration.backend.nccl_rules.log_replay import find_violations
 from tests.calibration.backend.nccl_rules.tensor_placement import GPU, track_placement
@@ -28,7 +28,7 @@ class RuleCheckResult(NamedTuple):
     """A run's NCCL rule violations, its comparison with the prediction and its rank logs."""
 
     violations: list[str]
-    comparison: RunComparison
+    comparison: ExecutionComparison
     logs: list[list]
 
 
@@ -39,7 +39,7 @@ def check_nccl_rules(plan, *, worlds=None, inject_bug=ExitStack, backend="nccl",
         worlds: A `WorldPool`, to reuse processes between plans.
         inject_bug: Picklable; returns a context manager that each rank runs inside.
         backend: The backend that would carry the GPU tensors.
-        options: Fields of `RunOptions`.
+        options: Fields of `ExecutionOptions`.
     """
     observations, original_start_world = [], plan_ranks.start_world
 
@@ -62,8 +62,8 @@ def check_nccl_rules(plan, *, worlds=None, inject_bug=ExitStack, backend="nccl",
     # DDP rebuilds its buckets in the second step.
     defaults = {"warm_up": 2, "steps": 1, "is_profiled": False}
     with mock.patch.object(plan_ranks, "start_world", start_observed_world):
-        run_options = runner.RunOptions(device=GPU, **defaults | options)
-        comparison = predict_and_run("plan", plan, run_options)
+        execution_options = runner.ExecutionOptions(device=GPU, **defaults | options)
+        comparison = predict_and_run("plan", plan, execution_options)
     logs = [log for _, log in observations]
     violations = set().union(
         *(rank_violations for rank_violations, _ in observations), find_violations(logs, backend)

@@ -6,20 +6,20 @@ import pytest
 
 from rehearsal import PlanError, simulate, validate
 from rehearsal.calibration.backend.collective_benchmark import runner as benchmark_runner
+from rehearsal.calibration.backend.execution_options import ExecutionOptions
 from rehearsal.calibration.backend.plan_support.plan_as_run import (
     build_rank_variables,
-    list_run_changes,
+    list_backend_changes,
     plan_for_backend,
 )
-from rehearsal.calibration.backend.run_options import RunOptions
 from rehearsal.simulator.interop.exporting.exporter import export_plan
 from rehearsal.simulator.interop.exporting.transformers_config import build_transformers_config
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.resolve import resolve_plan
-from tests.calibration.from_run.made_up_backend import Site, use_site
+from tests.calibration.from_training.made_up_backend import Site, use_site
 from tests.oracles.simulator_access import load_short_keys
 
-ON_GPUS = RunOptions(device="cuda")
+ON_GPUS = ExecutionOptions(device="cuda")
 NODE = {"device": "h100", "gpus_per_node": 8}
 LLAMA = {"model.family": "llama", "model.layers": 8, "hidden": 2048, "heads": 16}
 LLAMA |= {"feed_forward": 5632, "sequence_length": 2048, "vocabulary": 16384}
@@ -33,7 +33,7 @@ def list_variables(plan, options=ON_GPUS):
 
 
 def list_changes(plan, options=ON_GPUS):
-    return {change.key: change.used for change in list_run_changes(plan, options)}
+    return {change.key: change.used for change in list_backend_changes(plan, options)}
 
 
 def predict_as_run(plan, options=ON_GPUS):
@@ -80,7 +80,7 @@ def test_nccl_algo_is_not_set_where_it_would_run_another_job(keys):
         ({"algorithm": "nvls-tree"}, ON_GPUS, "synchronization.algorithm", "library"),
         (
             {"algorithm": "tree"},
-            RunOptions(module="a.py:b"),
+            ExecutionOptions(module="a.py:b"),
             "synchronization.algorithm",
             "library",
         ),
@@ -90,13 +90,13 @@ def test_nccl_algo_is_not_set_where_it_would_run_another_job(keys):
             "synchronization.algorithm",
             "library",
         ),
-        ({"sockets": 16}, RunOptions(), "cluster.network.sockets", None),
-        ({"p2p": False}, RunOptions(), "cluster.peer_to_peer", None),
+        ({"sockets": 16}, ExecutionOptions(), "cluster.network.sockets", None),
+        ({"p2p": False}, ExecutionOptions(), "cluster.peer_to_peer", None),
         ({"schedule": "zb-h1"}, ON_GPUS, "parallelism.schedule", "1f1b"),
         ({"pipeline": 2}, ON_GPUS, "parallelism.overlap_sends", True),
         (
             {"pipeline": 2, "overlap_sends": True, "device": "xeon-8480", "gpus_per_node": 1},
-            RunOptions(),
+            ExecutionOptions(),
             "parallelism.overlap_sends",
             None,
         ),
@@ -122,7 +122,7 @@ def test_a_collective_benchmark_gets_nccls_settings_or_is_predicted_without(monk
     )
     lines = []
     with pytest.raises(InterruptedError) as caught:
-        benchmark_runner.run_collective(plan, RunOptions(device=device, log=lines.append))
+        benchmark_runner.run_collective(plan, ExecutionOptions(device=device, log=lines.append))
     assert caught.value.args[0] == ({"NCCL_P2P_DISABLE": "1"} if device == "cuda" else {})
     assert "cluster.backend" in lines[0]
     assert ("only NCCL" in lines[1]) == (device == "cpu")

@@ -4,13 +4,13 @@ import pytest
 
 from rehearsal import Plan, PlanError, load_example, run, simulate, validate
 from rehearsal.calibration.backend import runner
+from rehearsal.calibration.backend.execution_options import ExecutionOptions
 from rehearsal.calibration.backend.plan_support.plan_as_run import (
     build_rank_variables,
     list_split_changes,
     plan_for_backend,
 )
 from rehearsal.calibration.backend.processes import gpus, plan_ranks
-from rehearsal.calibration.backend.run_options import RunOptions
 from rehearsal.calibration.backend.runner import predict_for_backend
 from rehearsal.calibration.backend.validating.validation import (
     estimate_validation_time,
@@ -22,11 +22,11 @@ from rehearsal.simulator.prediction.results.prediction import get_resolved_plan
 from rehearsal.simulator.profiles.device_file import load_device
 from rehearsal.units import format_memory, format_quantity
 from tests.calibration.backend.manual_sweeps import list_manual_sweeps
-from tests.calibration.from_run.made_up_backend import Site, use_site
+from tests.calibration.from_training.made_up_backend import Site, use_site
 from tests.laws.transports.test_rdma_window import HUGE_BUFFERS
 from tests.oracles.simulator_access import load_short_keys
 
-ON_GPUS = RunOptions(device="cuda")
+ON_GPUS = ExecutionOptions(device="cuda")
 OTHER_JOB = {"model.name": "llama3-8b", "model.layers": 2, "global": 4, "micro": 4}
 OTHER_JOB |= {"library": "nemo", "device": "h100", "gpus_per_node": 1}
 
@@ -70,15 +70,15 @@ def test_a_report_gives_both_jobs_and_points_to_export_if_they_differ(command, n
 @pytest.mark.usefixtures("_made_up_ranks")
 def test_a_run_sets_the_buffers_that_its_prediction_has():
     plan = load_short_keys(HUGE_BUFFERS)
-    prepared = runner.prepare_run(plan, ON_GPUS)
+    prepared = runner.prepare_execution(plan, ON_GPUS)
     variables = build_rank_variables(prepared.plan, ON_GPUS)
     assert int(variables["NCCL_BUFFSIZE"]) == prepared.predicted.plan.cluster.network.window > 2**22
     assert "NCCL_LL128_BUFFSIZE" not in variables
     assert "NCCL_BUFFSIZE" in run(plan, device="cuda").text()
-    for options in (RunOptions(), RunOptions(device="cuda", backend="gloo")):
+    for options in (ExecutionOptions(), ExecutionOptions(device="cuda", backend="gloo")):
         assert not build_rank_variables(resolve_plan(plan_for_backend(plan, options)), options)
     with pytest.raises(PlanError, match="buffers cannot be that large"):
-        runner.prepare_run(plan.replace(window="2 GiB"), ON_GPUS)
+        runner.prepare_execution(plan.replace(window="2 GiB"), ON_GPUS)
 
 
 def test_local_ranks_start_with_those_buffers(monkeypatch):
@@ -91,12 +91,15 @@ def test_local_ranks_start_with_those_buffers(monkeypatch):
 @pytest.mark.usefixtures("_made_up_ranks")
 def test_a_long_period_gets_its_duration_and_timeout_and_no_profile(capsys):
     plan = load_example("diloco-intellect-1")
-    prepared = runner.prepare_run(plan, ON_GPUS)
+    prepared = runner.prepare_execution(plan, ON_GPUS)
     period_time = 100 * prepared.predicted.step_time_s
     assert prepared.options.timeout > 10 * period_time
     # One period each warms up, is recorded and is timed.
     assert 3 * period_time < prepared.expected_duration < 4 * period_time
-    assert runner.prepare_run(plan, RunOptions(device="cuda", timeout=7.0)).options.timeout == 7
+    assert (
+        runner.prepare_execution(plan, ExecutionOptions(device="cuda", timeout=7.0)).options.timeout
+        == 7
+    )
     assert "100 steps is too long to profile" in run(plan, device="cuda").text()
     assert capsys.readouterr().err.startswith("expected duration: ")
 
@@ -107,7 +110,7 @@ def test_top_k_is_refused_beyond_its_indices():
         {"tensor": 1, "sequence": None, "scheme": "asynchronous", "compression": "top-k"}
     )
     with pytest.raises(PlanError, match="32-bit indices"):
-        runner.prepare_run(plan, ON_GPUS)
+        runner.prepare_execution(plan, ON_GPUS)
 
 
 @pytest.mark.usefixtures("_made_up_ranks")
@@ -132,7 +135,7 @@ def test_a_run_keeps_the_predicted_stages_unless_eager_kernels_do_not_fit_with_t
     layout = {"library": "megatron-lm", "tensor": 2, "pipeline": 4, "balance": "time", "zero": 1}
     cluster = {"cluster.groups": groups, "gpus_per_node": 8, "link": "infiniband-hdr"}
     plan = Plan.from_mapping({}, job | layout | cluster | {"recompute": "none"})
-    predicted = predict_for_backend(plan, RunOptions())
+    predicted = predict_for_backend(plan, ExecutionOptions())
     as_run = get_resolved_plan(predicted)
     planned_split = resolve_plan(plan).work_split
     assert resolve_plan(as_run.source).work_split != planned_split

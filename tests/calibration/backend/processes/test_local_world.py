@@ -15,7 +15,7 @@ from tests.paths import ROOT
 
 torch = pytest.importorskip("torch.distributed")
 
-from rehearsal.calibration.backend.errors import RankError, RunError  # noqa: E402
+from rehearsal.calibration.backend.errors import ExecutionError, RankError  # noqa: E402
 from rehearsal.calibration.backend.processes import local_world  # noqa: E402
 from rehearsal.calibration.backend.processes.local_world import (  # noqa: E402
     ForkClient,
@@ -126,7 +126,10 @@ def test_a_start_that_is_interrupted_leaves_no_rank_and_does_not_disturb_the_nex
 
 def test_error_quotes_a_fork_server_that_cannot_start(monkeypatch):
     monkeypatch.setattr(local_world, "_SERVER_MODULE", "no_such_server")
-    with closing(ForkClient()) as client, pytest.raises(RunError, match="named no_such_server"):
+    with (
+        closing(ForkClient()) as client,
+        pytest.raises(ExecutionError, match="named no_such_server"),
+    ):
         client.start(0, 1, *local_slots(1))
 
 

@@ -88,7 +88,7 @@ def selected_backend(monkeypatch, free_bytes_by_gpu, plan, **options):
     monkeypatch.setattr(plan_ranks.LocalWorld, "__enter__", lambda world: world)
     monkeypatch.setattr(plan_ranks.LocalWorld, "run", raise_backend)
     with pytest.raises(StartedError) as caught:
-        runner.run(plan, runner.RunOptions(device="cuda", **options))
+        runner.run(plan, runner.ExecutionOptions(device="cuda", **options))
     return str(caught.value)
 
 
@@ -136,7 +136,7 @@ def test_nccl_backend_is_rejected_on_cpu(capsys, plan_file):  # noqa: F811
 def test_hogwild_is_rejected_on_gpus():
     plan = Plan.load("plans/hogwild-rcv1-10threads.toml")
     with pytest.raises(UnrunnableError, match="share their weights in host memory"):
-        runner.run(plan, runner.RunOptions(device="cuda"))
+        runner.run(plan, runner.ExecutionOptions(device="cuda"))
 
 
 def test_rocm_build_counts_as_a_gpu_build(monkeypatch):

@@ -13,13 +13,13 @@ import rehearsal
 from rehearsal import Plan, PlanError
 from rehearsal.calibration.backend.emulated_network import capabilities
 from rehearsal.calibration.backend.emulated_network.emulated_cluster import build_emulated_topology
-from rehearsal.calibration.backend.errors import RunError
+from rehearsal.calibration.backend.errors import ExecutionError
 from rehearsal.calibration.backend.plan_support.plan_as_run import plan_for_backend
 from rehearsal.calibration.backend.plan_support.plan_checks import check_runnable
 from rehearsal.calibration.backend.plan_support.uneven_split import find_uneven_split
 from rehearsal.calibration.backend.shrinking import emulated_comparison
 from rehearsal.calibration.backend.shrinking.emulated_comparison import reduce_comparison
-from rehearsal.calibration.backend.shrinking.emulated_plan import TIMED_RUN, PlanReducer
+from rehearsal.calibration.backend.shrinking.emulated_plan import TIMED_EXECUTION, PlanReducer
 from rehearsal.calibration.backend.timed.rank_programs import build_rank_programs
 from rehearsal.simulator.cli import main
 from rehearsal.simulator.planning.hardware.node_devices import (
@@ -335,7 +335,7 @@ def test_plans_are_named_by_their_titles():
 @pytest.mark.parametrize("seed", [9, 25, 41, 76, 85, 99, 280])
 def test_generated_plans_reduce_to_plans_that_the_backend_accepts(seed):
     (point,) = reduce_comparison([("job", load(generate_plan(seed)[0]))]).points
-    plan = plan_for_backend(point.reduced, TIMED_RUN)
+    plan = plan_for_backend(point.reduced, TIMED_EXECUTION)
     assert build_emulated_topology(resolve_plan(plan)).num_endpoints >= plan.cluster.nodes > 1
     if plan.synchronization.spec.has_independent_workers:
         check_runnable(resolve_plan(plan), is_timed=True)
@@ -377,7 +377,7 @@ def substitute(monkeypatch):
         ((2.0, 1.2, 1.1), 0),
         ((2.0, 1.1, 1.2), 0),  # the last two are predicted 5 % apart
         ((1.15, 1.2, 1.1), 4),
-        ((2.0, RunError("rank 1 died"), 1.1), 1),
+        ((2.0, ExecutionError("rank 1 died"), 1.1), 1),
         ((2.0, KeyboardInterrupt()), 130),
     ],
 )

@@ -10,7 +10,7 @@ from tests.paths import ROOT
 pytest.importorskip("torch")
 
 from rehearsal.calibration.backend.benchmarks import run_benchmark
-from rehearsal.calibration.backend.run_options import RunOptions
+from rehearsal.calibration.backend.execution_options import ExecutionOptions
 from rehearsal.calibration.backend.shrinking.local_hardware import Hardware
 from rehearsal.calibration.backend.shrinking.shrink_plan import shrink_plan
 from rehearsal.calibration.backend.validating.validation import predict_and_run
@@ -22,7 +22,7 @@ from tests.calibration.backend.nccl_rules import check_nccl_rules
 PLANS = sorted((ROOT / "plans").glob("*.toml"))
 # These shrink to the layouts of llama3-70b-64gpu and gpt-175b-512gpu, so they run one replica.
 SIMILAR_PLANS = {"llama3-405b-2048gpu", "gpt-1t-3072gpu"}
-SHORT_RUN = RunOptions(steps=1, warm_up=2, is_profiled=False)
+SHORT_RUN = ExecutionOptions(steps=1, warm_up=2, is_profiled=False)
 
 
 @cache

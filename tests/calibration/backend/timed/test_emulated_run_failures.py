@@ -63,13 +63,13 @@ def delayed_fault(inject_fault):
     """Return a run context that calls `inject_fault(network, world)` after startup."""
 
     @contextmanager
-    def run_context(network, world):
+    def context(network, world):
         timer = threading.Timer(STARTUP_TIME, inject_fault, (network, world))
         timer.start()
         yield
         timer.join()
 
-    return run_context
+    return context
 
 
 def error_after_fault(inject_fault):
@@ -79,7 +79,7 @@ def error_after_fault(inject_fault):
             make_all_ranks_job(**LONG_RUN),
             link_shape=TrafficShaping(num_retries=2),
             timeout=TIMEOUT,
-            run_context=delayed_fault(inject_fault),
+            context=delayed_fault(inject_fault),
         )
     assert caught.value.exit_code == 1
     return str(caught.value)
@@ -130,7 +130,7 @@ def print_namespaces(network, world):
 
 signal.signal(signal.SIGINT, signal.default_int_handler)  # ignored in background jobs
 job = build_job(resolve_plan(Plan.load(sys.argv[1])), is_folded=False)
-run_timed(job, run_context=print_namespaces)
+run_timed(job, context=print_namespaces)
 """
 
 

@@ -112,23 +112,24 @@ def test_timed_run_rejects_a_plan_without_an_explicit_network_topology():
 def test_timed_run_sends_the_predicted_bytes(overrides):
     """The run itself raises an error if a sum or a received message is wrong."""
     job = make_all_ranks_job(**overrides)
-    timed_run = run_timed(job, repeats=1)
-    assert approx_bytes(expected_wire_bytes(job)) == timed_run.wire_bytes
+    timed_execution = run_timed(job, repeats=1)
+    assert approx_bytes(expected_wire_bytes(job)) == timed_execution.wire_bytes
     assert (
-        build_comm_table(job.workload, job.plan.parallelism.parallel_dims) == timed_run.comm_table
+        build_comm_table(job.workload, job.plan.parallelism.parallel_dims)
+        == timed_execution.comm_table
     )
-    (step_time,) = timed_run.step_times
-    assert step_time == max(span.end for span in timed_run.timeline.spans)
-    assert len(timed_run.timeline.spans) == sum(len(op.ranks) for op in job.workload.ops)
+    (step_time,) = timed_execution.step_times
+    assert step_time == max(span.end for span in timed_execution.timeline.spans)
+    assert len(timed_execution.timeline.spans) == sum(len(op.ranks) for op in job.workload.ops)
 
 
 @needs_emulation
 def test_replayed_ops_start_after_their_dependencies_and_stream_predecessors():
     job = make_all_ranks_job(**PIPELINE_AND_DATA)
-    timed_run = run_timed(job, repeats=1)
-    end_times = {(id(span.op), span.rank): span.end for span in timed_run.timeline.spans}
+    timed_execution = run_timed(job, repeats=1)
+    end_times = {(id(span.op), span.rank): span.end for span in timed_execution.timeline.spans}
     last_end_by_stream = {}
-    for span in timed_run.timeline.spans:
+    for span in timed_execution.timeline.spans:
         dependency_ends = [
             end_times.get((id(job.workload.ops[k]), span.rank)) for k in span.op.dependencies
         ]

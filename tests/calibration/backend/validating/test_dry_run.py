@@ -6,7 +6,7 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from rehearsal.calibration.backend.run_options import RunOptions  # noqa: E402
+from rehearsal.calibration.backend.execution_options import ExecutionOptions  # noqa: E402
 from rehearsal.calibration.backend.runner import run  # noqa: E402
 from rehearsal.calibration.backend.validating.dry_run import dry_run  # noqa: E402
 from rehearsal.simulator.errors import PlanError  # noqa: E402
@@ -46,7 +46,7 @@ def test_dry_run_matches_predicted_communication_and_model_states(case):
 def test_dry_run_matches_real_communication_and_peak_memory():
     plan = make_plan(LLAMA, parallelism__zero=3, model__hidden=128, batch__global=8)
     dry = dry_run("FSDP", plan)
-    real = run(plan, RunOptions(steps=1, warm_up=1, is_profiled=False))
+    real = run(plan, ExecutionOptions(steps=1, warm_up=1, is_profiled=False))
     assert dry.measured == real.comm_table
     assert dry.peak_memory[0].measured == pytest.approx(real.memory_peak_bytes, rel=0.05)
 

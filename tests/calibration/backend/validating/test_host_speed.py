@@ -3,10 +3,10 @@
 import pytest
 
 from rehearsal import load_example, simulate, validate
-from rehearsal.calibration.backend.run_options import RunOptions
+from rehearsal.calibration.backend.execution_options import ExecutionOptions
 from rehearsal.calibration.backend.runner import predict_for_backend
 from tests.calibration.backend.manual_sweeps import list_manual_sweeps
-from tests.calibration.from_run.made_up_backend import Site, use_site
+from tests.calibration.from_training.made_up_backend import Site, use_site
 
 SMALL_PASSES = {"micro": 2, "sequence_length": 2048}
 
@@ -50,7 +50,7 @@ def count_waits(result):
 
 def test_pytorch_alone_does_not_wait_between_micro_batches():
     plan = load_example("llama-480m-validation").replace(SMALL_PASSES | {"gpus": 2, "zero": 3})
-    result = predict_for_backend(plan, RunOptions(device="cuda"))
+    result = predict_for_backend(plan, ExecutionOptions(device="cuda"))
     assert count_waits(result) == 1  # for the gradient norm
     assert result.step_time_s == pytest.approx(0.175, rel=0.02)
 

@@ -62,7 +62,7 @@ def use_ranks(worlds, monkeypatch):
 
 def check(plan, step_time=0.1, **options):
     resolved = resolve_plan(apply_backend_overrides(plan))
-    return compare_losses(resolved, runner.RunOptions(**options), step_time)
+    return compare_losses(resolved, runner.ExecutionOptions(**options), step_time)
 
 
 @pytest.mark.parametrize(

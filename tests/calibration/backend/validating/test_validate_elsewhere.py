@@ -12,7 +12,7 @@ from rehearsal import Plan
 from rehearsal.calibration.backend.measuring.measurement import aggregate_reports
 from rehearsal.calibration.backend.training.training_task import RankReport
 from rehearsal.calibration.backend.validating.hardware_match import compare_hardware
-from rehearsal.calibration.from_run.measurement_reader import read_measurement
+from rehearsal.calibration.from_training.measurement_reader import read_measurement
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from tests.calibration.backend.test_run_and_validate_commands import CPU_PROFILE
 

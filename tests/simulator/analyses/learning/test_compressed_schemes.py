@@ -7,7 +7,7 @@ import pytest
 
 from rehearsal import learn, load_example
 from rehearsal.simulator.prediction.resolve import resolve_plan
-from rehearsal.simulator.prediction.runs.scheme_recording import record_scheme
+from rehearsal.simulator.prediction.workers.scheme_recording import record_scheme
 from rehearsal.simulator.primitives.scheme_functions.execution import Execution
 from tests.samples.published_schemes import choco_sgd, distributed_lion, motef
 from tests.samples.scheme_functions import compressed_sgd

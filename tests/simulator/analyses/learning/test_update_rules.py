@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from rehearsal.simulator.analyses.learning.batch_sampler import BatchSampler
-from rehearsal.simulator.analyses.learning.learn import learn, record_run
+from rehearsal.simulator.analyses.learning.learn import learn, record_history
 from rehearsal.simulator.analyses.learning.optimizers import lbfgs
 from rehearsal.simulator.analyses.learning.problems.digits_mlp import Digits
 from rehearsal.simulator.analyses.learning.problems.noisy_quadratic import Quadratic
@@ -12,7 +12,10 @@ from rehearsal.simulator.analyses.learning.problems.registry import PROBLEMS
 from rehearsal.simulator.analyses.learning.replay import replay
 from rehearsal.simulator.analyses.learning.schemes.registry import ALGORITHMS
 from rehearsal.simulator.analyses.learning.training_task import Hyperparameters, TrainingTask
-from rehearsal.simulator.prediction.runs.parameter_history import ParameterEvent, RunHistory
+from rehearsal.simulator.prediction.workers.parameter_history import (
+    ParameterEvent,
+    ParameterHistory,
+)
 from tests.simulator.analyses.learning.conftest import DEFAULT_HYPERPARAMETERS
 
 
@@ -21,7 +24,7 @@ def make_algorithm(make_plan):
     """Return a builder of a scheme's update rule (learning rate 0) and its simulated events."""
 
     def build(scheme, hyperparameters=DEFAULT_HYPERPARAMETERS, **changes):
-        run_config = record_run(make_plan(scheme, **changes), num_batches=8, seed=0)
+        run_config = record_history(make_plan(scheme, **changes), num_batches=8, seed=0)
         problem = Quadratic(0)
         sampler = BatchSampler(problem.samples, 64, run_config.workers.num_workers, 0)
         task = TrainingTask(run_config, problem, sampler, 0.0, hyperparameters)
@@ -179,7 +182,9 @@ def test_batched_gradient_prefetching_gives_the_same_parameters_as_sequential_st
     class UnstackedDigits(Digits):
         gradients = None
 
-    run_config = record_run(make_plan(scheme, **changes, **JITTER_AND_ADAM), num_batches=12, seed=0)
+    run_config = record_history(
+        make_plan(scheme, **changes, **JITTER_AND_ADAM), num_batches=12, seed=0
+    )
     sampler = BatchSampler(Digits(0).samples, 64, run_config.steps_per_batch, 0)
     tasks = [
         TrainingTask(run_config, problem_class(0), sampler, 0.3, DEFAULT_HYPERPARAMETERS)
@@ -229,10 +234,10 @@ def test_extrapolated_parameter_events_equal_fully_simulated_ones(
     make_plan, monkeypatch, scheme, changes
 ):
     plan = make_plan(scheme, **changes)
-    extrapolated = record_run(plan, num_batches=150, seed=0).history
+    extrapolated = record_history(plan, num_batches=150, seed=0).history
     assert extrapolated._extrapolated[1] > 30
-    monkeypatch.setattr(RunHistory, "extrapolate", lambda *_: None)
-    simulated = record_run(plan, num_batches=150, seed=0).history
+    monkeypatch.setattr(ParameterHistory, "extrapolate", lambda *_: None)
+    simulated = record_history(plan, num_batches=150, seed=0).history
     assert [event[1:] for event in extrapolated.events] == [event[1:] for event in simulated.events]
     times = [event.time for event in simulated.events]
     assert [event.time for event in extrapolated.events] == pytest.approx(times)

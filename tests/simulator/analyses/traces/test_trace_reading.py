@@ -7,7 +7,7 @@ import pytest
 
 import rehearsal
 from rehearsal import Plan, PlanError, compare_trace
-from rehearsal.calibration.from_run.measurement_reader import read_measurement
+from rehearsal.calibration.from_training.measurement_reader import read_measurement
 from rehearsal.simulator.analyses.traces.loader import read_trace
 from rehearsal.simulator.output.reporting.chrome_trace import write_trace
 from rehearsal.simulator.prediction.resolve import resolve_plan

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from rehearsal.calibration.from_run.one_rank_traffic import (
+from rehearsal.calibration.from_training.one_rank_traffic import (
     describe_differences,
     predict_traffic,
     sum_traffic,

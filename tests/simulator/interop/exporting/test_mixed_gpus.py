@@ -132,7 +132,7 @@ def test_one_rank_job_names_the_overrides_with_which_calibrate_accepts_it():
 
     calibrated = resolve_plan(plan.replace(command.split(" --set ")[1:]))
 
-    assert not calibrated.is_run
+    assert not calibrated.simulates_workers
     assert calibrated.built_model.shape == plan.build_model().shape
     assert describe_job(build_stage_plan(calibrated)) == job.description["settings"]
 

@@ -14,7 +14,7 @@ from rehearsal.simulator.interop.exporting.one_rank_plans import (
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.profiles.device_file import load_device
 from rehearsal.topologies import catalogue
-from tests.calibration.from_run.calibration_helpers import exit_code
+from tests.calibration.from_training.calibration_helpers import exit_code
 from tests.simulator.interop.exporting.helpers import make_plan, run_script
 
 

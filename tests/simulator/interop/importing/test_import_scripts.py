@@ -47,7 +47,7 @@ SCRIPTS = {
     ),
     "written config": (
         (
-            f"RANK=64\nFILE=runs/$(date +%s).yml\ncat > $FILE <<END\n{AXOLOTL}\nEND\n"
+            f"RANK=64\nFILE=workers/$(date +%s).yml\ncat > $FILE <<END\n{AXOLOTL}\nEND\n"
             "echo 'gradient_accumulation_steps: 8' >> $FILE\n"
             "CUDA_VISIBLE_DEVICES=0 accelerate launch -m axolotl.cli.train $FILE"
         ),

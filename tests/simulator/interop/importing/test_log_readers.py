@@ -3,9 +3,9 @@
 import pytest
 
 from rehearsal import compare_trace
-from rehearsal.calibration.from_run import log_measurement
-from rehearsal.calibration.from_run.measurement import get_planned_settings
-from rehearsal.calibration.from_run.measurement_reader import read_measurement
+from rehearsal.calibration.from_training import log_measurement
+from rehearsal.calibration.from_training.measurement import get_planned_settings
+from rehearsal.calibration.from_training.measurement_reader import read_measurement
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from tests.simulator.interop.importing.helpers import import_files
 

@@ -5,8 +5,8 @@ import textwrap
 import pytest
 
 from rehearsal import PlanError, import_plan
-from rehearsal.calibration.from_run.measurement import UnusableMeasurementError
-from rehearsal.calibration.from_run.verl_measurement import measure_verl_log
+from rehearsal.calibration.from_training.measurement import UnusableMeasurementError
+from rehearsal.calibration.from_training.verl_measurement import measure_verl_log
 from rehearsal.simulator.interop.logs.lines import iter_lines
 from rehearsal.simulator.interop.logs.verl import find_step_time, read_verl_log
 from rehearsal.simulator.prediction.resolve import resolve_plan

@@ -9,7 +9,7 @@ from collections import Counter
 import pytest
 
 from rehearsal import Plan
-from rehearsal.calibration.backend.library_runs.collectives import (
+from rehearsal.calibration.backend.library_validation.collectives import (
     count_rank_calls,
     small_message_limit,
 )

@@ -12,8 +12,8 @@ from rehearsal.simulator.output.reporting.default_notes import launch_warnings
 from rehearsal.simulator.planning.libraries.application import check_library_support
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES, TOOLS, resolve_library
 from rehearsal.simulator.planning.libraries.torch_limits import (
+    BACKEND_LIMITS,
     COMPILED_SPLIT_BACKWARD,
-    REAL_RUN_LIMITS,
     TORCH_LIMITS,
     splits_backward,
 )
@@ -86,7 +86,7 @@ def test_every_library_with_pytorchs_schedules_has_the_limit(limit):
     assert missing == ["torchtitan-0.4"] * (limit is COMPILED_SPLIT_BACKWARD)
 
 
-@pytest.mark.parametrize("limit", REAL_RUN_LIMITS, ids=lambda limit: limit.name)
+@pytest.mark.parametrize("limit", BACKEND_LIMITS, ids=lambda limit: limit.name)
 def test_real_runs_refuse_the_limit(limit):
     plan = freeze_plan(ZB_V.replace(CHANGES_BY_LIMIT[limit]))
 

@@ -29,13 +29,13 @@ from rehearsal.simulator.cli.plan_json_schema import json_schema
 from rehearsal.simulator.planning.network.neighbor_graphs import build_neighbor_graph
 from rehearsal.simulator.planning.network.routed_graph import build_routed_network
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
-from rehearsal.simulator.prediction.runs.gossip_graphs import (
+from rehearsal.simulator.prediction.sweeping import cache
+from rehearsal.simulator.prediction.workers.gossip_graphs import (
     gossip_rounds,
     list_swap_partners,
     metropolis_weight,
     spectral_gap,
 )
-from rehearsal.simulator.prediction.sweeping import cache
 
 BASE = Plan(
     model={

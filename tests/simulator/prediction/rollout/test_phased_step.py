@@ -9,8 +9,8 @@ import os
 import pytest
 
 from rehearsal import Plan, PlanError, calibrate, compare, compare_trace, simulate
-from tests.calibration.from_run.calibration_helpers import exit_code
-from tests.calibration.from_run.test_rl_calibration import (
+from tests.calibration.from_training.calibration_helpers import exit_code
+from tests.calibration.from_training.test_rl_calibration import (
     with_profile,
     write_log,
     write_predicted_log,

@@ -1,0 +1,171 @@
+"""Find the runs in the JSON of `simulate validate`, and the plan of each."""
+
+from __future__ import annotations
+
+import json
+import os
+import zlib
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Annotated, Any, NamedTuple
+
+from pydantic import Field, field_validator
+from typing_extensions import override
+
+from rehearsal.calibration.backend.validating.validation_file import list_stated_keys
+from rehearsal.parsing.text_files import decode_text
+from rehearsal.parsing.toml_section import Section, format_value
+from rehearsal.parsing.validation_errors import InvalidKeysError, validate_section
+from rehearsal.simulator.errors import PlanError, PlanIssue
+from rehearsal.simulator.key_aliases import canonical_key
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.text.overrides import Overrides
+from rehearsal.simulator.prediction.stored_plans import describe_plan
+from rehearsal.simulator.process.compressed_files import read_decompressed
+from rehearsal.simulator.version import SCHEMA_VERSION
+from rehearsal.units import parse_quantity
+
+_MAX_FILE_BYTES = int(parse_quantity("64 MiB", "B"))
+_PLAN_HINT = "pass the plan that was validated, without changes outside [cluster]"
+
+
+class _Run(Section):
+    plan: str = ""
+    label: str = ""
+    has_common_step: bool = True
+    overrides: list[str] = Field(default_factory=list)
+    stated_keys: dict[str, Any] | None = None
+    measured: dict[str, Any]
+
+    @field_validator("stated_keys")
+    @classmethod
+    def _rename_keys(cls, values: dict[str, Any] | None) -> dict[str, Any] | None:
+        """Give the keys of version 1, such as `cluster.devices_per_node`, their present names."""
+        return values and {canonical_key(key): value for key, value in values.items()}
+
+
+class _Document(Section):
+    schema_version: Annotated[int, Field(ge=1, le=SCHEMA_VERSION)] = 1
+    overrides: list[str] = Field(default_factory=list)
+    plans: list[_Run]
+
+
+@dataclass(frozen=True, slots=True)
+class ValidatedPlan:
+    """One run of a validation.
+
+    Fields:
+        path: The validation's file.
+        label: The values that a sweep gave it, or empty.
+        plan: The user's plan with the overrides of that run.
+        document: Its measurements, as in the JSON of `simulate run`.
+    """
+
+    path: str
+    label: str
+    plan: Plan
+    document: Mapping[str, Any]
+
+    @override
+    def __str__(self) -> str:
+        return self.path
+
+
+class ValidatedPlans(NamedTuple):
+    """The runs of one plan that can be fitted, and the number of relaxed or uneven ones."""
+
+    runs: list[ValidatedPlan]
+    num_ignored: int
+
+
+def read_validated_plans(
+    source: object, plan: Plan, overrides: Overrides | None = None
+) -> ValidatedPlans | None:
+    """Return a plan's runs in a validation, or None for any other measurement.
+
+    Args:
+        overrides: They replace those of the validation, but not the values that it swept.
+
+    Raises:
+        PlanError: The file is damaged, or has no run of this plan.
+    """
+    path = str(source)
+    document = _read_document(path)
+    if document is None:
+        return None
+    runs_by_name: dict[str, list[_Run]] = {}
+    for run in document.plans:
+        if run.has_common_step:
+            runs_by_name.setdefault(run.plan, []).append(run)
+    if not runs_by_name:
+        problem = "has only runs of asynchronous or heterogeneous workers"
+        raise PlanError([PlanIssue("measurement", problem, "validate a synchronous plan")], path)
+    base = plan.replace(document.overrides) if document.overrides else plan
+    if overrides:
+        base = base.replace(overrides)
+
+    # The file may hold several plans, and the user's may have been renamed since.
+    matches = []
+    errors = []
+    for runs in runs_by_name.values():
+        try:
+            matches.append([_match_plan(path, base, run) for run in runs])
+        except PlanError as error:
+            errors.append(error)
+    if not matches:
+        raise errors[0]
+    closest = min(matches, key=lambda pairs: sum(num_changed for _, num_changed in pairs))
+    num_ignored = sum(not run.has_common_step for run in document.plans)
+    return ValidatedPlans([run for run, _ in closest], num_ignored)
+
+
+def _read_document(path: str) -> _Document | None:
+    if not os.path.isfile(path):  # noqa: PTH113 - Path raises on long names
+        return None
+    try:
+        content = read_decompressed(Path(path), _MAX_FILE_BYTES)
+        text = decode_text(content, errors="replace")
+        if '"plans"' not in text or '"step_times_s"' not in text:
+            return None
+    except (OSError, ValueError, EOFError, zlib.error):  # the reader of logs reports these
+        return None
+    try:
+        document = validate_section(_Document, json.loads(text), ignore_unknown=True)
+    except (InvalidKeysError, ValueError, RecursionError) as error:
+        problem = error.issues[0].text() if isinstance(error, InvalidKeysError) else str(error)
+        hint = "pass the file that `simulate validate --out` wrote"
+        raise PlanError([PlanIssue("measurement", f"is damaged: {problem}", hint)], path) from None
+    return document if document.plans else None
+
+
+def _match_plan(path: str, base: Plan, run: _Run) -> tuple[ValidatedPlan, int]:
+    """Return a run with its plan, and the number of changed keys in `[cluster]`.
+
+    A user may describe the cluster better after the run, but any other change is another job.
+    """
+    plan = base.replace(run.overrides) if run.overrides else base
+    changed: dict[str, Any] = {}
+    stated: dict[str, Any] = {}
+    if run.stated_keys is not None:
+        stated = list_stated_keys(plan)
+        # A plan may leave a value to its default, where the run's plan stated it.
+        values = {**describe_plan(plan).used, **stated}
+        for key in {**run.stated_keys, **stated}:
+            if run.stated_keys.get(key) != values.get(key):
+                changed[key] = run.stated_keys.get(key)
+    issues = [
+        PlanIssue(key, _describe_change(value, stated.get(key)), _PLAN_HINT)
+        for key, value in changed.items()
+        if not key.startswith("cluster.")
+    ]
+    if issues:
+        raise PlanError(issues, path)
+    return ValidatedPlan(path, run.label, plan, run.measured), len(changed)
+
+
+def _describe_change(in_run: object, in_plan: object) -> str:
+    run_text, plan_text = (
+        "no value" if value is None else format_value(value) for value in (in_run, in_plan)
+    )
+    return f"the run has {run_text}, but the plan has {plan_text}"

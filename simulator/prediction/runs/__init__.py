@@ -1,9 +1,0 @@
-"""Multi-step simulation of asynchronous, local-update and heterogeneous training.
-
-A worker is a group of devices that synchronize in every step. One step of a worker is an ordinary
-prediction of a smaller plan. `simulate_run` then runs the workers as SimPy processes, with that
-step time and the messages of the synchronization scheme.
-
-Start with `run_prediction.py`, then `run_simulation.py` and a scheme in `schemes/`. A run here is
-simulated; real runs are in `calibration/backend/`.
-"""

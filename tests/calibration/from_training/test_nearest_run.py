@@ -1,0 +1,79 @@
+"""The interval of a measured job starts from its nearest run."""
+
+from pathlib import Path
+
+import pytest
+
+from rehearsal import Plan, calibrate, scale, simulate
+from rehearsal.simulator.prediction import outdated_fit
+from rehearsal.simulator.prediction.stored_measurements import load_stored_measurements
+from rehearsal.simulator.prediction.sweeping.ratio_range import error_range
+from rehearsal.simulator.profiles.profile_file import load_profile
+from tests.calibration.from_training.calibration_helpers import with_profile
+
+TWO_NODES = Plan.from_mapping(
+    {
+        "model": {"name": "llama3-8b", "sequence_length": 1024},
+        "batch": {"global": 32, "micro": 1},
+        "parallelism": {"zero": 3, "recompute": "full"},
+        "training": {"library": "deepspeed"},
+        "cluster": {
+            "device": "h100",
+            "nodes": 2,
+            "gpus_per_node": 4,
+            "network": {"link": "infiniband-hdr", "nics_per_node": 4},
+        },
+    }
+)
+ONE_NODE = TWO_NODES.replace({"nodes": 1, "global": 16})
+
+
+@pytest.fixture(scope="module")
+def plan(tmp_path_factory):
+    profile = tmp_path_factory.mktemp("site") / "site.toml"
+    calibrate([(ONE_NODE, 2.6), (TWO_NODES, 5.9)], target=ONE_NODE).save(profile)
+    return with_profile(TWO_NODES, profile)
+
+
+@pytest.mark.parametrize(("nodes", "measured"), [(1, 2.6), (2, 5.9)])
+def test_measured_run_has_a_narrow_interval_around_its_time(plan, nodes, measured):
+    result = simulate(plan.replace({"nodes": nodes, "global": 16 * nodes}))
+    assert result.interval_s == pytest.approx((0.95 * measured, 1.05 * measured), rel=0.01)
+    assert result.interval_kind == "calibrated"
+    assert "calibrated on this job" in result.text()
+
+
+def test_more_nodes_get_the_range_of_the_sweep_in_every_output(plan):
+    measured, larger = scale(plan, over={"nodes": [2, 8]}, weak=True).points
+    time = larger.measures.step_time_s
+    speed = error_range(measured, larger)
+    result = simulate(plan.replace({"nodes": 8, "global": 128}))
+    assert result.interval_s == pytest.approx((time / speed.high, time / speed.low), rel=0.025)
+    assert result.interval_s == pytest.approx((6.1, 8.9), rel=0.03)
+    assert result.to_json()["interval_s"] == pytest.approx(larger.measures.interval_s)
+
+
+def test_another_layout_is_less_certain_than_more_nodes(plan):
+    def width(changes):
+        low, high = simulate(plan.replace(changes)).interval_s
+        return high / low
+
+    assert width({}) < width({"nodes": 4, "global": 64}) < width({"micro": 4})
+
+
+def test_another_workload_does_not_start_from_the_run(plan):
+    text = simulate(plan.replace({"model.name": "llama3.2-1b"})).text()
+    assert "calibrated on other jobs" in text
+
+
+def test_older_profile_also_spans_its_explanations_until_it_is_refitted(tmp_path, monkeypatch):
+    monkeypatch.setattr(outdated_fit, "refit_if_outdated", lambda *_: None)  # it misses its runs
+    old = Path(__file__).with_name("site-format-1.toml")
+    calibrate(refit=old).save(tmp_path / "site.toml")
+    widths = []
+    for profile in (old, tmp_path / "site.toml"):
+        stored = load_profile(str(profile)).calibration
+        run = load_stored_measurements(stored, {"cluster.profile": str(profile)}).runs[0]
+        low, high = simulate(run.plan.source).interval_s
+        widths.append(high / low)
+    assert widths[0] > widths[1] == pytest.approx(1.105, rel=0.01)
