@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 
-from rehearsal.simulator.planning.guesses import LINK_KEY, NICS_KEY
+from rehearsal.simulator.planning.import_guesses import LINK_KEY, NICS_KEY
 from rehearsal.simulator.planning.sections.cluster import ClusterSection
-from rehearsal.simulator.planning.sections.profile_networks import load_measured_networks
+from rehearsal.simulator.planning.sections.network_defaults_from_profile import (
+    load_measured_networks,
+)
 from rehearsal.simulator.profiles.device_file import load_device
 from rehearsal.simulator.profiles.measured_networks import MIN_PLAUSIBLE_SHARE, MeasuredNetwork
 from rehearsal.topologies import catalogue

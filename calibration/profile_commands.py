@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any
 from rehearsal.calibration.backend.private_api import name_untested_releases
 from rehearsal.parsing.text_files import decode_text
 from rehearsal.simulator.errors import MissingOptional, PlanError, PlanIssue
-from rehearsal.simulator.planning.text.output_paths import check_output_paths, list_inputs
 from rehearsal.simulator.planning.text.overrides import Overrides, to_assignments, to_overrides
+from rehearsal.simulator.planning.text.overwrite_protection import check_output_paths, list_inputs
 from rehearsal.simulator.process.atomic_write import back_up
 from rehearsal.units import Seconds
 

@@ -24,8 +24,8 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_file import list_plan_files, with_absolute_paths
 from rehearsal.simulator.planning.plan_source import PlanSource
 from rehearsal.simulator.planning.text.builtin_types import to_builtin_types
-from rehearsal.simulator.planning.text.output_paths import check_output_paths
 from rehearsal.simulator.planning.text.overrides import Overrides
+from rehearsal.simulator.planning.text.overwrite_protection import check_output_paths
 from rehearsal.simulator.prediction.any_plan import to_any_plan
 from rehearsal.simulator.prediction.assumptions.effects import rank_assumptions
 from rehearsal.simulator.prediction.assumptions.record import Assumption

@@ -33,7 +33,7 @@ from rehearsal.calibration.scoring.score import build_row_plan
 from rehearsal.simulator.analyses.search.search_input import SearchInput
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.memory.oom_risk import fit_verdict
-from rehearsal.simulator.planning.libraries.application import check_library_support
+from rehearsal.simulator.planning.libraries.plan_defaults import check_library_support
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.rules.context_expert_parallelism import num_experts
 from rehearsal.simulator.planning.sections.value_types import RANK_ORDERS, RECOMPUTE_MODES, Schedule

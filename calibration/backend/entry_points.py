@@ -31,8 +31,8 @@ from rehearsal.simulator.output.table_report import TableReport
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_file import PlanFile, list_plan_files
 from rehearsal.simulator.planning.plan_source import PlanSource, list_sources
-from rehearsal.simulator.planning.text.output_paths import check_output_paths, list_inputs
 from rehearsal.simulator.planning.text.overrides import Overrides, to_assignments
+from rehearsal.simulator.planning.text.overwrite_protection import check_output_paths, list_inputs
 from rehearsal.simulator.planning.text.swept_values import load_swept_plan, parse_swept_values
 from rehearsal.simulator.prediction.any_plan import AnyPlan, to_any_plan
 from rehearsal.units import Seconds

@@ -27,7 +27,7 @@ from rehearsal.models.captured.unmodelled_kernels import find_unmodelled_kernels
 from rehearsal.models.kernel_work import ShardSpec
 from rehearsal.models.model import Model
 from rehearsal.simulator.errors import MissingOptional
-from rehearsal.simulator.planning.text.output_paths import check_output_paths, list_inputs
+from rehearsal.simulator.planning.text.overwrite_protection import check_output_paths, list_inputs
 from rehearsal.simulator.process.atomic_write import write_text
 from rehearsal.units import format_quantity, parse_quantity
 

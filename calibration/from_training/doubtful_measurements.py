@@ -11,7 +11,7 @@ from math import log
 
 from rehearsal.calibration.from_training.causes import MAX_PLAUSIBLE_RATIO, NETWORK, WAN_CAUSES
 from rehearsal.calibration.from_training.setting_inference import Inference
-from rehearsal.simulator.planning.guesses import LINK_KEY, NICS_KEY
+from rehearsal.simulator.planning.import_guesses import LINK_KEY, NICS_KEY
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.profiles.calibration_record import StoredMeasurement
 from rehearsal.units import Ratio

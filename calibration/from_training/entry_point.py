@@ -51,12 +51,12 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_file import list_plan_files
 from rehearsal.simulator.planning.plan_source import PlanSource, to_plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.text.output_paths import (
+from rehearsal.simulator.planning.text.overrides import Overrides
+from rehearsal.simulator.planning.text.overwrite_protection import (
     FilePath,
     list_inputs,
     list_measurement_files,
 )
-from rehearsal.simulator.planning.text.overrides import Overrides
 from rehearsal.simulator.prediction.assumptions.record import format_settings
 from rehearsal.simulator.prediction.intervals.calibration_narrowing import site_variances
 from rehearsal.simulator.prediction.intervals.sensitivity import (
@@ -82,7 +82,7 @@ from rehearsal.simulator.profiles.calibration_record import (
 from rehearsal.simulator.profiles.measured_networks import MeasuredNetwork
 from rehearsal.simulator.profiles.profile_file import UnknownProfileError, load_profile
 from rehearsal.simulator.profiles.slowdowns import ParameterValues, default_parameter_values
-from rehearsal.simulator.timing.profile_layers import is_grace_hopper, takes_gh200_fit
+from rehearsal.simulator.timing.plan_profile import is_grace_hopper, takes_gh200_fit
 from rehearsal.units import Ratio, format_memory
 
 _MIN_RELEVANT_STD: Ratio = 0.025  # relative, in the target's step time

@@ -12,7 +12,7 @@ import numpy as np
 
 from rehearsal.calibration.from_training.causes import NETWORK, slowdown_prior
 from rehearsal.calibration.from_training.responses import STEP, Response
-from rehearsal.simulator.planning.guesses import LINK_KEY, NICS_KEY
+from rehearsal.simulator.planning.import_guesses import LINK_KEY, NICS_KEY
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.assumptions.candidates import Candidate, CandidateKind
 from rehearsal.simulator.prediction.assumptions.listing import list_assumptions

@@ -20,8 +20,8 @@ from itertools import permutations
 from math import inf, log
 from typing import NamedTuple
 
+from rehearsal.calibration.from_training.backend_only_costs import limit_eager_costs
 from rehearsal.calibration.from_training.causes import NETWORK
-from rehearsal.calibration.from_training.eager_costs import limit_eager_costs
 from rehearsal.calibration.from_training.explanations import Explanation
 from rehearsal.calibration.from_training.faults import CATCH_ALL_FAULTS
 from rehearsal.calibration.from_training.hidden_network import HeldNetwork, find_held_network
@@ -41,7 +41,7 @@ from rehearsal.calibration.from_training.posterior import Posterior, infer_poste
 from rehearsal.calibration.from_training.responses import Response
 from rehearsal.calibration.from_training.setting_inference import Inference
 from rehearsal.calibration.from_training.size_factors import with_size_factors
-from rehearsal.simulator.planning.guesses import LINK_KEY, NICS_KEY
+from rehearsal.simulator.planning.import_guesses import LINK_KEY, NICS_KEY
 from rehearsal.simulator.prediction.intervals.calibration_narrowing import describe_job
 from rehearsal.simulator.prediction.intervals.sensitivity import get_link_parameter
 from rehearsal.simulator.prediction.stored_measurements import MeasuredPlan

@@ -20,7 +20,7 @@ from rehearsal.simulator.prediction.intervals.calibration_narrowing import is_jo
 from rehearsal.simulator.prediction.intervals.sensitivity import get_link_parameter
 from rehearsal.simulator.prediction.stored_measurements import MeasuredPlan
 from rehearsal.simulator.profiles.slowdowns import ParameterValues
-from rehearsal.simulator.timing.link_calibration import weigh_site_losses
+from rehearsal.simulator.timing.effective_link_rates import weigh_site_losses
 from rehearsal.units import Ratio
 
 _NETWORK_PARAMETERS = SITE_CAUSES[NETWORK].parameters

@@ -23,7 +23,7 @@ from rehearsal.calibration.from_training.parameter_fit import (
 )
 from rehearsal.calibration.from_training.posterior import Posterior
 from rehearsal.calibration.from_training.responses import Response, calibrated_parameter_names
-from rehearsal.simulator.planning.guesses import LINK_KEY, NICS_KEY
+from rehearsal.simulator.planning.import_guesses import LINK_KEY, NICS_KEY
 from rehearsal.simulator.profiles.calibration_record import MAX_STORED_FACTOR, Scenario
 from rehearsal.simulator.profiles.slowdowns import ParameterValues
 from rehearsal.units import Ratio

@@ -12,8 +12,8 @@ from rehearsal.simulator.planning.network.sites import count_sites
 from rehearsal.simulator.prediction.intervals.sensitivity import profile_with_parameters
 from rehearsal.simulator.profiles.measured_networks import MeasuredNetwork
 from rehearsal.simulator.profiles.slowdowns import ParameterValues
-from rehearsal.simulator.timing.link_calibration import weigh_site_losses
-from rehearsal.simulator.timing.transport import node_bandwidth
+from rehearsal.simulator.timing.connection_and_host_limits import node_bandwidth
+from rehearsal.simulator.timing.effective_link_rates import weigh_site_losses
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from rehearsal.units import Ratio
 

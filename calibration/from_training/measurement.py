@@ -14,7 +14,7 @@ from rehearsal.calibration.network_record import describe_network
 from rehearsal.parsing.toml_section import format_value
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.interop.logs.step_records import LoggedSetting
-from rehearsal.simulator.planning.guesses import LINK_KEY, NICS_KEY
+from rehearsal.simulator.planning.import_guesses import LINK_KEY, NICS_KEY
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.intervals.calibration_narrowing import job_settings, job_sizes
 from rehearsal.simulator.prediction.stored_measurements import MeasuredPlan

@@ -17,7 +17,7 @@ from scipy.optimize import brentq
 from rehearsal.calibration.from_training.probe_plans import vary_plan
 from rehearsal.calibration.from_training.responses import Response
 from rehearsal.calibration.network_record import iter_larger_nic_counts
-from rehearsal.simulator.planning.guesses import NICS_KEY
+from rehearsal.simulator.planning.import_guesses import NICS_KEY
 from rehearsal.simulator.planning.network.sites import count_sites
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.intervals.sensitivity import (
@@ -26,7 +26,7 @@ from rehearsal.simulator.prediction.intervals.sensitivity import (
 )
 from rehearsal.simulator.prediction.stored_measurements import MeasuredPlan
 from rehearsal.simulator.profiles.slowdowns import ParameterValues
-from rehearsal.simulator.timing.transport import node_bandwidth
+from rehearsal.simulator.timing.connection_and_host_limits import node_bandwidth
 from rehearsal.units import Ratio
 
 _NODE_PARAMETERS = ("site.compute", "site.host")

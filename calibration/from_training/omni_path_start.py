@@ -15,9 +15,9 @@ from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.intervals.sensitivity import profile_with_parameters
 from rehearsal.simulator.prediction.stored_measurements import MeasuredPlan
 from rehearsal.simulator.profiles.slowdowns import ParameterValues
-from rehearsal.simulator.timing.measured_rates import crosses_unmeasured_omni_path
+from rehearsal.simulator.timing.connection_and_host_limits import node_bandwidth
+from rehearsal.simulator.timing.measured_network_rates import crosses_unmeasured_omni_path
 from rehearsal.simulator.timing.omni_path import NCCL_RATE
-from rehearsal.simulator.timing.transport import node_bandwidth
 
 _PARAMETER = "site.network"
 _NUM_ITERATIONS = 4  # a slow link has only a part of the site's losses

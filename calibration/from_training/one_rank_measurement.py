@@ -195,7 +195,7 @@ def _extrapolate_kernels(
     for name in measured_depths[-1].kernels_s:
         times[name] = _extrapolate(
             measured_depths, num_layers, lambda measured: measured.kernels_s.get(name, 0.0)
-        )  # noqa: B023 - called at once
+        )
     if "elementwise" in times:
         times["elementwise"] -= _extrapolate(
             measured_depths, num_layers, lambda measured: measured.collective_copies_s

@@ -38,7 +38,7 @@ from rehearsal.simulator.prediction.step.free_communication import (
 from rehearsal.simulator.profiles.calibration_record import StoredMeasurement
 from rehearsal.simulator.profiles.slowdowns import ParameterValues, slowdown_parameters
 from rehearsal.simulator.profiles.step_components import KernelClass, TimedComponent
-from rehearsal.simulator.timing.transport import node_bandwidth
+from rehearsal.simulator.timing.connection_and_host_limits import node_bandwidth
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from rehearsal.units import BytesPerSecond, Ratio, Seconds, format_quantity

@@ -18,8 +18,8 @@ from rehearsal.calibration.from_training.setting_inference import Inference
 from rehearsal.simulator.output.notebook import notebook_html
 from rehearsal.simulator.output.reporting.narrowing_advice import ONE_RANK_ADVICE
 from rehearsal.simulator.output.reporting.table_formatting import align_columns
-from rehearsal.simulator.planning.text.output_paths import check_output_paths
 from rehearsal.simulator.planning.text.overrides import format_set_options
+from rehearsal.simulator.planning.text.overwrite_protection import check_output_paths
 from rehearsal.simulator.prediction.assumptions.record import format_settings
 from rehearsal.simulator.prediction.results.phased_step import PHASE_LABELS
 from rehearsal.simulator.process.atomic_write import write_text

@@ -27,7 +27,7 @@ from rehearsal.calibration.nccl_tests.protocol_fitting import (
     bottleneck_link,
 )
 from rehearsal.simulator.algorithms.collectives.algorithm import CollectivePattern
-from rehearsal.simulator.planning.guesses import LINK_KEY
+from rehearsal.simulator.planning.import_guesses import LINK_KEY
 from rehearsal.simulator.planning.text.overrides import parse_override
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.result import bus_factor

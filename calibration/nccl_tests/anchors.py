@@ -16,7 +16,7 @@ import numpy as np
 from scipy.optimize import brentq
 
 from rehearsal.calibration.nccl_tests.collective_sample import CollectiveSample
-from rehearsal.simulator.planning.guesses import NICS_KEY
+from rehearsal.simulator.planning.import_guesses import NICS_KEY
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
 from rehearsal.simulator.profiles.profile import Profile

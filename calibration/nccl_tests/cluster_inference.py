@@ -8,7 +8,7 @@ from typing import Any
 
 from rehearsal.calibration.nccl_tests.log_parser import DEFAULT_GPUS_PER_NODE, NcclBenchmark
 from rehearsal.simulator.errors import PlanError, PlanIssue
-from rehearsal.simulator.planning.sections.profile_networks import (
+from rehearsal.simulator.planning.sections.network_defaults_from_profile import (
     find_stated_network,
     load_measured_networks,
 )

@@ -21,8 +21,10 @@ from rehearsal.calibration.network_record import (
     describe_network,
     iter_larger_nic_counts,
 )
-from rehearsal.simulator.planning.guesses import NICS_KEY
-from rehearsal.simulator.planning.sections.profile_networks import list_benchmarked_networks
+from rehearsal.simulator.planning.import_guesses import NICS_KEY
+from rehearsal.simulator.planning.sections.network_defaults_from_profile import (
+    list_benchmarked_networks,
+)
 from rehearsal.simulator.planning.text.overrides import parse_override
 from rehearsal.simulator.profiles.measured_networks import MeasuredNetwork
 from rehearsal.simulator.profiles.profile import LinkFit, Profile, split_fit_name

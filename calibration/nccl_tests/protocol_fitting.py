@@ -26,7 +26,7 @@ from rehearsal.simulator.algorithms.collectives.algorithm_registry import COLLEC
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
 from rehearsal.simulator.profiles.profile import LinkFit, Profile
-from rehearsal.simulator.timing.link_calibration import get_link_fit, get_protocol_fits
+from rehearsal.simulator.timing.effective_link_rates import get_link_fit, get_protocol_fits
 from rehearsal.topologies.bus_bandwidths import MIN_WIRE_RATE_NODES, BusBandwidths
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from rehearsal.topologies.hardware import Cluster, Link

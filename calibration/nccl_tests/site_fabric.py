@@ -31,7 +31,7 @@ from rehearsal.simulator.prediction.collective_benchmark.result import (
 )
 from rehearsal.simulator.profiles.profile import LinkFit, Profile
 from rehearsal.simulator.timing.algorithm_selection import MIN_RING_STEP
-from rehearsal.simulator.timing.link_calibration import get_link_fit, large_message_bandwidth
+from rehearsal.simulator.timing.effective_link_rates import get_link_fit, large_message_bandwidth
 from rehearsal.units import BytesPerSecond, Ratio, Seconds
 
 # Their bus bandwidth is the rate at which each node sends.

@@ -26,7 +26,10 @@ from rehearsal.simulator.prediction.intervals.published import (
     workers_interval,
 )
 from rehearsal.simulator.prediction.intervals.rollout import cover_hosts, rollout_interval
-from rehearsal.simulator.prediction.intervals.wire_time import compute_wire_time, limit_to_wire
+from rehearsal.simulator.prediction.intervals.step_time_bound import (
+    compute_wire_time,
+    limit_to_wire,
+)
 from rehearsal.simulator.prediction.measured_peak import judge_peak
 from rehearsal.simulator.prediction.peak_memory import find_step_peak
 from rehearsal.simulator.prediction.predict import predict

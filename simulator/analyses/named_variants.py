@@ -11,7 +11,7 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_file import PlanFile
 from rehearsal.simulator.planning.sections.section_registry import SECTIONS
 from rehearsal.simulator.planning.sections.short_keys import expand_key, is_plan_key
-from rehearsal.simulator.planning.text.argument_names import (
+from rehearsal.simulator.planning.text.bare_key_names import (
     list_changed_schemes,
     list_swept_schemes,
     resolve_for_schemes,

@@ -9,7 +9,7 @@ from operator import attrgetter, itemgetter
 from textwrap import fill
 from typing import Any
 
-from rehearsal.simulator.analyses.baselines import Baselines
+from rehearsal.simulator.analyses.efficiency_baselines import Baselines
 from rehearsal.simulator.output.reporting.key_words import label_value, name_key
 from rehearsal.simulator.output.reporting.labels import RETRY_WARNING
 from rehearsal.simulator.output.reporting.table_formatting import (

@@ -166,7 +166,7 @@ def calibrate(  # noqa: PLR0913, PLR0917 - one parameter per option
     # Imported by name, because `calibration` is a layer above `simulator`.
     commands = import_module("rehearsal.calibration.profile_commands")
     if runs or refit:
-        from rehearsal.simulator.planning.text.output_paths import list_measurement_files
+        from rehearsal.simulator.planning.text.overwrite_protection import list_measurement_files
         from rehearsal.simulator.process.progress import Heartbeat
 
         out = out or refit or Path("site.toml")

@@ -70,7 +70,7 @@ def compare(  # noqa: PLR0913, PLR0917 - one parameter per option
     of a difference. A profiler trace gives the time per kernel class, and a directory
     with one trace per rank also separates waiting from transfer.
     """
-    from rehearsal.simulator.planning.text.output_paths import list_measurement_files
+    from rehearsal.simulator.planning.text.overwrite_protection import list_measurement_files
 
     check_plot_path(plot)
     check_output_paths([first, *(list_measurement_files(second) if second else ())], csv, plot)

@@ -47,7 +47,7 @@ def check_output_paths(
     """
     if not any(outputs):
         return
-    from rehearsal.simulator.planning.text import output_paths  # noqa: PLC0415 - keeps start-up fast
+    from rehearsal.simulator.planning.text import overwrite_protection  # noqa: PLC0415 - keeps start-up fast
 
     context = click.get_current_context()
     options = context.params
@@ -56,7 +56,9 @@ def check_output_paths(
     for assignment in (*options.get("changes", ()), *options.get("over", ())):
         value = assignment.partition("=")[2]
         names += [value, *map(str.strip, _VALUE_SEPARATORS.split(value))]
-    output_paths.check_output_paths(output_paths.list_inputs(names, updated), *outputs)
+    overwrite_protection.check_output_paths(
+        overwrite_protection.list_inputs(names, updated), *outputs
+    )
 
 
 # `program` scans the arguments for this flag, since an error can precede parsing.

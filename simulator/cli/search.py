@@ -130,7 +130,7 @@ def search(  # noqa: PLR0913, PLR0917 - one parameter per option
     from rehearsal.simulator.analyses.search import search as run_search
     from rehearsal.simulator.analyses.search.search_input import SearchInput
     from rehearsal.simulator.planning.plan import Plan
-    from rehearsal.simulator.planning.text.argument_names import resolve_overrides
+    from rehearsal.simulator.planning.text.bare_key_names import resolve_overrides
     from rehearsal.simulator.planning.text.overrides import parse_override, to_overrides
     from rehearsal.simulator.planning.text.parser import load_toml
     from rehearsal.simulator.planning.text.swept_values import load_swept_plan

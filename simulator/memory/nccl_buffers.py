@@ -28,13 +28,13 @@ from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sections.short_keys import WINDOW_KEY
 from rehearsal.simulator.primitives.mesh import GroupLayout, ParallelDims
 from rehearsal.simulator.primitives.workload import Axis
-from rehearsal.simulator.timing.nccl.topology import nccl_generation
-from rehearsal.simulator.timing.transport import (
+from rehearsal.simulator.timing.connection_and_host_limits import (
     NCCL_DEFAULT_WINDOW,
     NCCL_SEND_SHARE,
     NCCL_SLOTS,
     count_send_channels,
 )
+from rehearsal.simulator.timing.nccl.topology import nccl_generation
 from rehearsal.topologies.hardware import RDMA_KINDS
 from rehearsal.units import Bytes, Count, format_memory, parse_quantity
 

@@ -29,7 +29,7 @@ from rehearsal.simulator.planning.calibrated_settings import (
 )
 from rehearsal.simulator.planning.hardware.cluster_builder import build_cluster
 from rehearsal.simulator.planning.hardware.nvlink_domains import host_level_key
-from rehearsal.simulator.planning.libraries.application import (
+from rehearsal.simulator.planning.libraries.plan_defaults import (
     annotate_library_defaults,
     list_job_keys,
     list_library_keys,

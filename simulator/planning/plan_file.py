@@ -20,13 +20,13 @@ from rehearsal.parsing.text_files import PinnedFile, ignore_pinned_files
 from rehearsal.parsing.toml_section import Section
 from rehearsal.simulator.errors import InvalidPlanError, PlanError, PlanIssue
 from rehearsal.simulator.key_aliases import resolve_aliases
-from rehearsal.simulator.planning.guesses import get_written_value
+from rehearsal.simulator.planning.import_guesses import get_written_value
 from rehearsal.simulator.planning.parallelism_kinds import is_kind
 from rehearsal.simulator.planning.sections.cluster import ClusterSection
 from rehearsal.simulator.planning.sections.section import DerivingSection
 from rehearsal.simulator.planning.sections.section_registry import SECTIONS, TEXT_KEYS
 from rehearsal.simulator.planning.sections.short_keys import GPUS_NAME, expand_key, is_plan_key
-from rehearsal.simulator.planning.text.argument_names import expand_gpus, resolve_overrides
+from rehearsal.simulator.planning.text.bare_key_names import expand_gpus, resolve_overrides
 from rehearsal.simulator.planning.text.builtin_types import to_builtin_types
 from rehearsal.simulator.planning.text.file_references import (
     has_files,
@@ -35,7 +35,6 @@ from rehearsal.simulator.planning.text.file_references import (
     snapshot_files,
 )
 from rehearsal.simulator.planning.text.key_spelling import respell_issues
-from rehearsal.simulator.planning.text.output_paths import check_output_paths, list_inputs
 from rehearsal.simulator.planning.text.overrides import (
     Override,
     Overrides,
@@ -43,6 +42,7 @@ from rehearsal.simulator.planning.text.overrides import (
     overrides_from_mapping,
     to_overrides,
 )
+from rehearsal.simulator.planning.text.overwrite_protection import check_output_paths, list_inputs
 from rehearsal.simulator.planning.text.parser import (
     PlanKind,
     load_toml,

@@ -14,8 +14,8 @@ from operator import attrgetter
 from typing import Any, NamedTuple, get_args
 
 from rehearsal.simulator.errors import RehearsalError
-from rehearsal.simulator.planning.guesses import LINK_KEY, NICS_KEY, get_written_value
-from rehearsal.simulator.planning.libraries.application import library_defaults
+from rehearsal.simulator.planning.import_guesses import LINK_KEY, NICS_KEY, get_written_value
+from rehearsal.simulator.planning.libraries.plan_defaults import library_defaults
 from rehearsal.simulator.planning.network.topology_defaults import TOPOLOGY_KEYS
 from rehearsal.simulator.planning.parallelism_kinds import KIND_KEY
 from rehearsal.simulator.planning.plan import Plan

@@ -10,13 +10,13 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.profiles.profile import Profile
 from rehearsal.simulator.profiles.slowdowns import ParameterValues
-from rehearsal.simulator.timing.link_calibration import (
+from rehearsal.simulator.timing.connection_and_host_limits import node_bandwidth
+from rehearsal.simulator.timing.effective_link_rates import (
     nic_bandwidth,
 )
-from rehearsal.simulator.timing.measured_rates import follow_measurements
+from rehearsal.simulator.timing.measured_network_rates import follow_measurements
 from rehearsal.simulator.timing.omni_path import with_assumed_rate
-from rehearsal.simulator.timing.profile_layers import build_layered_profile, scale_profile
-from rehearsal.simulator.timing.transport import node_bandwidth
+from rehearsal.simulator.timing.plan_profile import build_layered_profile, scale_profile
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.units import Ratio

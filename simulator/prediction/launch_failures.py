@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from rehearsal.simulator.errors import PlanIssue
-from rehearsal.simulator.planning.libraries.application import check_library_support
+from rehearsal.simulator.planning.libraries.plan_defaults import check_library_support
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.step.unequal_nodes import list_device_plans
 from rehearsal.simulator.timing.attention_choice import describe_unusable_kernel, has_kernel_limits

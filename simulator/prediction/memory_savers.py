@@ -17,11 +17,11 @@ from rehearsal.simulator.memory.quantized_loading import (
     spell_host_loading,
 )
 from rehearsal.simulator.planning.hardware.node_devices import count_nodes_by_device
-from rehearsal.simulator.planning.libraries.registry import TOOLS, resolve_library
-from rehearsal.simulator.planning.libraries.torch_limits import (
+from rehearsal.simulator.planning.libraries.pytorch_pipeline_limits import (
     RECOMPUTE_PER_WEIGHT,
     splits_backward,
 )
+from rehearsal.simulator.planning.libraries.registry import TOOLS, resolve_library
 from rehearsal.simulator.planning.model_setup.model_builder import materializes_attention_scores
 from rehearsal.simulator.planning.model_setup.moe_implementation import has_experts
 from rehearsal.simulator.planning.plan import Plan

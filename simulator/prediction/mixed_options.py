@@ -16,7 +16,7 @@ from rehearsal.simulator.planning.hardware.node_devices import (
     list_node_kinds,
 )
 from rehearsal.simulator.planning.hardware.replica_classes import find_replica_classes
-from rehearsal.simulator.planning.libraries.uneven_work import list_launchable_balances
+from rehearsal.simulator.planning.libraries.launchable_splits import list_launchable_balances
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.rules.batch_balance import BATCH_BALANCE_KEY

@@ -33,7 +33,7 @@ from rehearsal.simulator.memory.quantized_loading import (
     find_loading_oom,
     spell_host_loading,
 )
-from rehearsal.simulator.planning.libraries.application import check_library_support
+from rehearsal.simulator.planning.libraries.plan_defaults import check_library_support
 from rehearsal.simulator.planning.post_training.rollout_layout import get_token_budget
 from rehearsal.simulator.planning.variants import Variant, list_written_defaults
 from rehearsal.simulator.prediction.freeze import freeze_plan

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
 from rehearsal.simulator.planning.network.auto_algorithm import resolve_algorithm
-from rehearsal.simulator.planning.network.random_draws import Draws, has_open_hash
+from rehearsal.simulator.planning.network.typical_random_graph import Draws, has_open_hash
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.intervals.draw_range import (
     choose_cluster_draws,

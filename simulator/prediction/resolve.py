@@ -39,7 +39,7 @@ from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.memory.oom_risk import PEAK_ERROR, fit_verdict, price_utilization
 from rehearsal.simulator.memory.peak import min_required_bytes
 from rehearsal.simulator.planning.hardware.node_devices import count_nodes_by_device
-from rehearsal.simulator.planning.libraries.application import check_library_support
+from rehearsal.simulator.planning.libraries.plan_defaults import check_library_support
 from rehearsal.simulator.planning.libraries.registry import find_backend
 from rehearsal.simulator.planning.micro_batches import iter_micro_batch_sizes
 from rehearsal.simulator.planning.network.sites import count_replicas_per_site

@@ -18,13 +18,13 @@ from typing import Any, NamedTuple
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.key_aliases import resolve_aliases
 from rehearsal.simulator.planning.calibrated_settings import get_calibrated_settings
-from rehearsal.simulator.planning.guesses import LINK_KEY, NICS_KEY, get_written_value
+from rehearsal.simulator.planning.import_guesses import LINK_KEY, NICS_KEY, get_written_value
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.profile_selection import without_profile
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.text.file_references import map_paths
-from rehearsal.simulator.prediction.earlier_plans import infer_stated_plan
 from rehearsal.simulator.prediction.intervals.calibration_narrowing import job_settings, job_sizes
+from rehearsal.simulator.prediction.plans_before_format_9 import infer_stated_plan
 from rehearsal.simulator.prediction.resolve import AUTOMATIC_KEYS, automatic_values, resolve_plan
 from rehearsal.simulator.prediction.simulation_cost import check_simulation_cost
 from rehearsal.simulator.prediction.stored_files import DamagedFileError, is_file_key, unpack_file

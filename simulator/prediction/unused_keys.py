@@ -20,7 +20,7 @@ from typing import Any, Literal, NamedTuple, TypeVar, get_args, get_origin
 from rehearsal.models.operators.convolution import Convolution
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.memory.quantized_loading import shards_after_loading
-from rehearsal.simulator.planning.libraries.application import list_library_keys
+from rehearsal.simulator.planning.libraries.plan_defaults import list_library_keys
 from rehearsal.simulator.planning.libraries.registry import find_backend
 from rehearsal.simulator.planning.model_setup.model_builder import VISION_KEYS
 from rehearsal.simulator.planning.model_setup.moe_implementation import has_experts

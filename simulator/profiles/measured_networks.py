@@ -1,7 +1,8 @@
 """The network on which a profile's links or runs were measured, since profile format 8.
 
 Fitted constants are shares of a line rate. With the network that they were fitted on, they are an
-absolute rate, which `timing/measured_rates.py` carries over to the network of any other plan.
+absolute rate, which `timing/measured_network_rates.py` carries over to the network of any other
+plan.
 """
 
 from __future__ import annotations

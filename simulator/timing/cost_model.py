@@ -63,6 +63,12 @@ from rehearsal.simulator.timing.collective_estimates import (
     sends_rounds_over_gloo,
     uses_gloo,
 )
+from rehearsal.simulator.timing.connection_and_host_limits import (
+    channel_bandwidth,
+    connection_bandwidth,
+    node_bandwidth,
+)
+from rehearsal.simulator.timing.effective_link_rates import nic_bandwidth
 from rehearsal.simulator.timing.group_placement import (
     CommGroup,
     GroupPlacement,
@@ -80,7 +86,6 @@ from rehearsal.simulator.timing.kernel_interpolation import (
 from rehearsal.simulator.timing.kernel_times.analytical import analytical_kernel_time
 from rehearsal.simulator.timing.kernel_times.device_rates import DeviceRates
 from rehearsal.simulator.timing.library_host import library_host_time
-from rehearsal.simulator.timing.link_calibration import nic_bandwidth
 from rehearsal.simulator.timing.moe_host import (
     expert_gemm_timing,
     host_launch_time,
@@ -99,11 +104,6 @@ from rehearsal.simulator.timing.site_links import (
     can_sum_within_sites,
     count_spanned_sites,
     site_transfer_time,
-)
-from rehearsal.simulator.timing.transport import (
-    channel_bandwidth,
-    connection_bandwidth,
-    node_bandwidth,
 )
 from rehearsal.topologies.hardware import RDMA_KINDS, Cluster
 from rehearsal.units import Bytes, BytesPerSecond, FlopPerSecond, Ratio, Seconds

@@ -24,7 +24,18 @@ from rehearsal.simulator.planning.hardware.pcie_hosts import PCIE_KINDS
 from rehearsal.simulator.primitives.mesh import GroupLayout, ParallelDims
 from rehearsal.simulator.primitives.workload import Axis
 from rehearsal.simulator.profiles.profile import LinkFit, Profile
-from rehearsal.simulator.timing.link_calibration import (
+from rehearsal.simulator.timing.connection_and_host_limits import (
+    channel_bandwidth,
+    connection_bandwidth,
+    host_limit,
+    limit_to_benchmarked_nics,
+    nic_limit,
+    node_bandwidth,
+    on_own_part_of_host,
+    rank_limit,
+    span_limit,
+)
+from rehearsal.simulator.timing.effective_link_rates import (
     get_flight_time,
     get_link_fit,
     get_protocol_fits,
@@ -40,17 +51,6 @@ from rehearsal.simulator.timing.nccl.topology import (
     build_nccl_topology,
     net_overhead_time,
     with_host_limit,
-)
-from rehearsal.simulator.timing.transport import (
-    channel_bandwidth,
-    connection_bandwidth,
-    host_limit,
-    limit_to_benchmarked_nics,
-    nic_limit,
-    node_bandwidth,
-    on_own_part_of_host,
-    rank_limit,
-    span_limit,
 )
 from rehearsal.topologies.hardware import Cluster, Link
 from rehearsal.units import BytesPerSecond, Count, Ratio, Seconds

@@ -15,7 +15,7 @@ from rehearsal.simulator.planning.hardware.cluster_builder import build_cluster
 from rehearsal.simulator.planning.sections.cluster import ClusterSection
 from rehearsal.simulator.profiles.profile import Profile
 from rehearsal.simulator.timing.cache import IdentityKey
-from rehearsal.simulator.timing.transport import node_bandwidth
+from rehearsal.simulator.timing.connection_and_host_limits import node_bandwidth
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.units import BytesPerSecond, Ratio, parse_quantity

@@ -26,7 +26,7 @@ from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.profiles.device_file import load_device
 from rehearsal.simulator.profiles.profile import Profile
 from rehearsal.simulator.profiles.profile_file import load_profile
-from rehearsal.simulator.timing.link_calibration import get_link_fit, nic_bandwidth
+from rehearsal.simulator.timing.effective_link_rates import get_link_fit, nic_bandwidth
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.units import Bytes, BytesPerSecond, Count, Ratio, Seconds
 

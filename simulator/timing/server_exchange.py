@@ -31,15 +31,15 @@ from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sections.value_types import ReduceLocation
 from rehearsal.simulator.primitives.mesh import ParallelDims
 from rehearsal.simulator.profiles.profile import Profile
+from rehearsal.simulator.timing.connection_and_host_limits import node_bandwidth, peer_bandwidth
+from rehearsal.simulator.timing.effective_link_rates import nic_bandwidth
 from rehearsal.simulator.timing.group_placement import group_ranks_per_node
-from rehearsal.simulator.timing.link_calibration import nic_bandwidth
 from rehearsal.simulator.timing.parameter_servers import (
     ParameterServers,
     build_parameter_servers,
     effective_num_servers,
     variable_sizes,
 )
-from rehearsal.simulator.timing.transport import node_bandwidth, peer_bandwidth
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.units import Bytes, Count, Ratio, Seconds
 

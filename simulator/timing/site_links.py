@@ -92,9 +92,9 @@ def site_transfer_time(  # noqa: PLR0913 - a message, and where and how it runs
 
     T = crossings in sequence · latency + groups · bytes of one group on a link / bandwidth
 
-    This is the closed form of `engines/network/streams.py`. A block of a ring enters each site once
-    per pass. A double binary tree has four edges between neighbouring sites, each with half of the
-    buffer, and they keep the link busy while earlier chunks travel.
+    This is the closed form of `engines/network/byte_stream_latency.py`. A block of a ring enters
+    each site once per pass. A double binary tree has four edges between neighbouring sites, each
+    with half of the buffer, and they keep the link busy while earlier chunks travel.
 
     Args:
         peer_rate: The limit of the connections between a group's nodes at two sites.

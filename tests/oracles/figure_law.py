@@ -26,7 +26,7 @@ from rehearsal.simulator.analyses.scaling.scaling_report import (
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.output.html_page.html_report import predict_variants
 from rehearsal.simulator.output.html_page.sensitivity import list_single_changes
-from rehearsal.simulator.planning.libraries.application import check_library_support
+from rehearsal.simulator.planning.libraries.plan_defaults import check_library_support
 from rehearsal.simulator.planning.variants import Variant
 from rehearsal.simulator.prediction.assumptions.effects import select_leading
 from rehearsal.simulator.prediction.memory_savers import KERNEL_KEYS

@@ -6,7 +6,7 @@ from random import Random
 import pytest
 
 from rehearsal import Plan, scale, simulate
-from rehearsal.simulator.analyses.baselines import Baselines
+from rehearsal.simulator.analyses.efficiency_baselines import Baselines
 from tests.oracles.parallelism_laws import check_seed, iter_reversed_efficiencies
 from tests.oracles.plan_generator import generate_plan
 from tests.oracles.simulator_access import is_benchmark, load

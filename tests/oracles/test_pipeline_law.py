@@ -3,7 +3,7 @@
 import pytest
 
 from rehearsal import Plan
-from rehearsal.simulator.planning.libraries.application import check_library_support
+from rehearsal.simulator.planning.libraries.plan_defaults import check_library_support
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from tests.oracles.pipeline_law import (
     check_seed,

@@ -40,8 +40,8 @@ from rehearsal.calibration.scoring.calibrated_errors import (
 )
 from rehearsal.calibration.scoring.coverage import interval_without_source
 from rehearsal.calibration.scoring.cross_validation_folds import load_held_out_values
+from rehearsal.simulator.prediction.intervals.calibrated_interval import calibrated_bounds
 from rehearsal.simulator.prediction.intervals.published import published
-from rehearsal.simulator.prediction.intervals.scenarios import calibrated_bounds
 from rehearsal.simulator.prediction.intervals.sensitivity import (
     profile_with_parameters,
     step_time_at,

@@ -67,7 +67,7 @@ from rehearsal.simulator.prediction.step.partitioning import partition_plan
 from rehearsal.simulator.process.atomic_write import write_text
 from rehearsal.simulator.process.progress import Progress
 from rehearsal.simulator.profiles.slowdowns import ParameterValues
-from rehearsal.simulator.timing.transport import crosses_unmeasured_pcie
+from rehearsal.simulator.timing.connection_and_host_limits import crosses_unmeasured_pcie
 from rehearsal.units import Ratio
 from tools.fitting.observed_step_times import timed_quantity
 

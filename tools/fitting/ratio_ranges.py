@@ -31,7 +31,7 @@ from rehearsal.calibration.score_files.parser import read_score_files
 from rehearsal.calibration.score_files.records import ScoreFile
 from rehearsal.calibration.scoring.conformal import COVERAGE_LEVEL
 from rehearsal.calibration.scoring.row_scores import get_source
-from rehearsal.simulator.analyses.ordering import MIN_LEAD, PairKind, classify_pair
+from rehearsal.simulator.analyses.order_confidence import MIN_LEAD, PairKind, classify_pair
 from rehearsal.simulator.prediction.sweeping.ratio_range import (
     Differences,
     SlowdownBound,

@@ -64,7 +64,7 @@ from rehearsal.simulator.prediction.collective_benchmark.result import (
     bus_factor,
     predict_collective,
 )
-from rehearsal.simulator.timing.transport import NCCL_DEFAULT_WINDOW
+from rehearsal.simulator.timing.connection_and_host_limits import NCCL_DEFAULT_WINDOW
 from rehearsal.topologies.hardware import RDMA_KINDS
 from rehearsal.units import (
     Bytes,

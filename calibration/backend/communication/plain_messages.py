@@ -10,7 +10,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from rehearsal.calibration.backend.processes.plain_data import decode, encode
+from rehearsal.calibration.backend.processes.rank_message_encoding import decode, encode
 
 
 def all_gather_value(value: object, group: dist.ProcessGroup | None = None) -> list[Any]:

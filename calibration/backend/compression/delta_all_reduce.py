@@ -28,7 +28,7 @@ from rehearsal.simulator.primitives.compression.codecs import (
     ShardedMessages,
     build_codec,
 )
-from rehearsal.simulator.primitives.compression.encoding import INTEGER_BITS, Encoding
+from rehearsal.simulator.primitives.compression.compressed_sizes import INTEGER_BITS, Encoding
 
 
 def start_payload_all_reduce(

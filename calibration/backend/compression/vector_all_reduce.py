@@ -19,7 +19,10 @@ from rehearsal.calibration.backend.compression.tensor_operations import as_bytes
 from rehearsal.calibration.backend.parallelism.p2p_all_reduce import GradientTransport
 from rehearsal.simulator.primitives.compression import arrays
 from rehearsal.simulator.primitives.compression.codecs import FLOAT_DTYPES, ShardedMessages
-from rehearsal.simulator.primitives.compression.encoding import INTEGER_BITS, AveragingPattern
+from rehearsal.simulator.primitives.compression.compressed_sizes import (
+    INTEGER_BITS,
+    AveragingPattern,
+)
 from rehearsal.simulator.primitives.scheme_functions.vector import Vector, count_elements, get_codec
 
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from rehearsal.simulator.planning.libraries.application import library_defaults
+from rehearsal.simulator.planning.libraries.plan_defaults import library_defaults
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.text.dotted_values import iter_dotted_values
 

@@ -21,7 +21,7 @@ from rehearsal.models.model import Model
 from rehearsal.models.operators import Elementwise, Linear
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.libraries.layout_support_check import UNSUPPORTED, qualify_key
-from rehearsal.simulator.planning.libraries.torch_limits import BACKEND_LIMITS
+from rehearsal.simulator.planning.libraries.pytorch_pipeline_limits import BACKEND_LIMITS
 from rehearsal.simulator.planning.model_setup.layer_settings import (
     balances_context,
     neuron_split_layers,

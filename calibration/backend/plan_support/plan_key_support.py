@@ -48,7 +48,7 @@ from rehearsal.simulator.planning.text.toml_writer import toml_value
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.resolve import fits_in_memory, resolve_plan
 from rehearsal.simulator.prediction.workers.scheme_recording import record_scheme
-from rehearsal.simulator.primitives.compression.encoding import INTEGER_BITS
+from rehearsal.simulator.primitives.compression.compressed_sizes import INTEGER_BITS
 from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
 from rehearsal.simulator.profiles.device_file import load_device
 from rehearsal.topologies.catalogue import get_link, link_names

@@ -22,8 +22,8 @@ from typing import TypeVar
 
 from rehearsal.calibration.backend.errors import LostRankError
 from rehearsal.calibration.backend.processes.launch import LaunchInfo, is_loopback
-from rehearsal.calibration.backend.processes.plain_data import decode, encode
 from rehearsal.calibration.backend.processes.rank_loop import StoreAddress, format_root_cause
+from rehearsal.calibration.backend.processes.rank_message_encoding import decode, encode
 from rehearsal.units import Seconds
 
 _Value = TypeVar("_Value")

@@ -39,7 +39,7 @@ from rehearsal.simulator.analyses.scaling.sweep import (
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.errors import PlanError, PlanIssue, RehearsalError
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.text.argument_names import resolve_swept_keys
+from rehearsal.simulator.planning.text.bare_key_names import resolve_swept_keys
 from rehearsal.simulator.planning.text.swept_values import parse_swept_values
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.sweeping.point_evaluation import describe_error

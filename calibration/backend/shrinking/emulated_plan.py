@@ -65,7 +65,7 @@ from rehearsal.simulator.prediction.workers.server_simulation import compute_cop
 from rehearsal.simulator.prediction.workers.step_time_noise import non_communication_time
 from rehearsal.simulator.prediction.workers.workers_prediction import build_simulation_context
 from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
-from rehearsal.simulator.timing.transport import host_limit, node_bandwidth
+from rehearsal.simulator.timing.connection_and_host_limits import host_limit, node_bandwidth
 from rehearsal.units import BytesPerSecond, Ratio, Seconds, parse_quantity
 
 TIMED_EXECUTION = ExecutionOptions(network="emulated", compute="timed", warm_up=1)

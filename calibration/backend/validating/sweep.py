@@ -28,7 +28,7 @@ from rehearsal.simulator.analyses.scaling.sweep import MIN_ANALYSIS_TIME, SweepV
 from rehearsal.simulator.api import Result
 from rehearsal.simulator.errors import PlanError, PlanIssue, RehearsalError
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.text.argument_names import resolve_swept_keys
+from rehearsal.simulator.planning.text.bare_key_names import resolve_swept_keys
 from rehearsal.simulator.planning.text.overrides import to_assignments
 from rehearsal.simulator.planning.text.swept_values import parse_swept_values
 from rehearsal.simulator.prediction.predict import predict

@@ -25,8 +25,8 @@ from rehearsal.simulator.analyses.point_columns import (
 from rehearsal.simulator.analyses.reported import Reported
 from rehearsal.simulator.output.reporting.calibration_notes import describe_fit_caveats
 from rehearsal.simulator.output.reporting.guess_notes import describe_guesses
-from rehearsal.simulator.output.reporting.host_caveats import list_table_host_warnings
 from rehearsal.simulator.output.reporting.kernel_notes import list_kernel_notes
+from rehearsal.simulator.output.reporting.offload_caveats import list_table_host_warnings
 from rehearsal.simulator.output.table import build_row
 from rehearsal.simulator.output.table_report import TableReport
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint, get_run

@@ -16,7 +16,7 @@ from rehearsal.simulator.analyses.comparing.comparison_data import (
     find_winning_scheme,
 )
 from rehearsal.simulator.analyses.learn_command import format_step_warning
-from rehearsal.simulator.analyses.ordering import (
+from rehearsal.simulator.analyses.order_confidence import (
     describe_coin_toss,
     describe_tcp_lead,
     is_probably_faster,
@@ -35,7 +35,6 @@ from rehearsal.simulator.output.reporting.guess_notes import (
     describe_guesses,
     list_guess_notes,
 )
-from rehearsal.simulator.output.reporting.host_caveats import list_host_notes
 from rehearsal.simulator.output.reporting.kernel_notes import format_kernel_notes
 from rehearsal.simulator.output.reporting.labels import (
     COMPONENT_LABELS,
@@ -43,6 +42,7 @@ from rehearsal.simulator.output.reporting.labels import (
     plan_name,
     pluralize,
 )
+from rehearsal.simulator.output.reporting.offload_caveats import list_host_notes
 from rehearsal.simulator.output.reporting.table_formatting import format_seconds
 from rehearsal.simulator.output.reporting.text_layout import REPORT_WIDTH
 from rehearsal.simulator.output.reporting.update_only import list_update_notes

@@ -18,7 +18,7 @@ from rehearsal.simulator.planning.sections.short_keys import (
 )
 from rehearsal.simulator.planning.sections.synchronization_schemes import Scheme
 from rehearsal.simulator.planning.sections.value_types import RECOMPUTE_MODES, Precision, Schedule
-from rehearsal.simulator.planning.text.argument_names import expand_gpus, resolve_key
+from rehearsal.simulator.planning.text.bare_key_names import expand_gpus, resolve_key
 from rehearsal.simulator.planning.text.unknown_keys import unknown_dotted_key_issue
 from rehearsal.simulator.prediction.assumptions.load_balancing import has_switch_tiers
 from rehearsal.topologies import catalogue

@@ -29,7 +29,7 @@ from rehearsal.simulator.planning.plan_source import PlanSource, list_sources, t
 from rehearsal.simulator.planning.sections.scheme_function_keys import bind_functions
 from rehearsal.simulator.planning.sections.short_keys import ARGUMENTS_KEY
 from rehearsal.simulator.planning.sections.synchronization_schemes import OUTER_MOMENTUM
-from rehearsal.simulator.planning.text.argument_names import (
+from rehearsal.simulator.planning.text.bare_key_names import (
     list_changed_schemes,
     list_swept_schemes,
     resolve_key,

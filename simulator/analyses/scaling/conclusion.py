@@ -10,7 +10,7 @@ from statistics import fmean
 from typing import Any
 
 from rehearsal.parsing.name_matching import join_names
-from rehearsal.simulator.analyses.ordering import (
+from rehearsal.simulator.analyses.order_confidence import (
     MIN_LEAD,
     describe_coin_toss,
     describe_tcp_lead,

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from math import exp, log
 from typing import Any
 
-from rehearsal.simulator.analyses.ordering import MIN_LEAD, is_probably_faster
+from rehearsal.simulator.analyses.order_confidence import MIN_LEAD, is_probably_faster
 from rehearsal.simulator.analyses.scaling.grid_table import list_rows
 from rehearsal.simulator.analyses.scaling.quantities import TIE_TOLERANCE, Quantity
 from rehearsal.simulator.analyses.scaling.sweep_axes import SweepAxis, SweepGrid

@@ -16,7 +16,7 @@ from rehearsal.simulator.analyses.scaling.scaling_data import ScalingData
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.key_aliases import display_key, shortest_name
 from rehearsal.simulator.output.table import Column
-from rehearsal.simulator.planning.guesses import NICS_KEY
+from rehearsal.simulator.planning.import_guesses import NICS_KEY
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.sections.default_nics import count_common_nics
 from rehearsal.simulator.planning.text.toml_writer import toml_value

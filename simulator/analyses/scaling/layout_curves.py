@@ -6,8 +6,8 @@ from collections.abc import Mapping, Sequence
 from itertools import groupby
 
 from rehearsal.parsing.name_matching import join_names
-from rehearsal.simulator.analyses.baselines import Baselines
-from rehearsal.simulator.analyses.ordering import is_probably_faster
+from rehearsal.simulator.analyses.efficiency_baselines import Baselines
+from rehearsal.simulator.analyses.order_confidence import is_probably_faster
 from rehearsal.simulator.analyses.point_columns import MEMORY
 from rehearsal.simulator.analyses.scaling.quantities import TIE_TOLERANCE, Quantity
 from rehearsal.simulator.analyses.scaling.scaling_limit import (

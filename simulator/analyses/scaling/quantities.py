@@ -9,7 +9,7 @@ from operator import attrgetter
 from typing import Any, NamedTuple
 
 from rehearsal.simulator.analyses import point_columns as columns
-from rehearsal.simulator.analyses.baselines import Baselines
+from rehearsal.simulator.analyses.efficiency_baselines import Baselines
 from rehearsal.simulator.analyses.scaling.exchange_columns import BYTES_SENT, STALENESS
 from rehearsal.simulator.analyses.scaling.scaling_data import ScalingData, build_baselines
 from rehearsal.simulator.analyses.scaling.sweep_axes import SweepGrid

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from operator import attrgetter
 
-from rehearsal.simulator.analyses.baselines import Baselines, FindBaseline
+from rehearsal.simulator.analyses.efficiency_baselines import Baselines, FindBaseline
 from rehearsal.simulator.analyses.learn_command import UNSAVED, PlanOrigin, build_learn_command
 from rehearsal.simulator.analyses.named_variants import expand_variant
 from rehearsal.simulator.analyses.one_node_baseline import predict_on_one_node

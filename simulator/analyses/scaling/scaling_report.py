@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING
 
 from rehearsal.parsing.name_matching import join_names
 from rehearsal.simulator.analyses import point_columns as columns
-from rehearsal.simulator.analyses.baselines import Baselines
+from rehearsal.simulator.analyses.efficiency_baselines import Baselines
 from rehearsal.simulator.analyses.learn_command import format_step_warning
 from rehearsal.simulator.analyses.limits import LIMIT_KINDS
 from rehearsal.simulator.analyses.named_variants import PLAN_KEY, expand_variant
-from rehearsal.simulator.analyses.ordering import MIN_LEAD
+from rehearsal.simulator.analyses.order_confidence import MIN_LEAD
 from rehearsal.simulator.analyses.row_differences import describe_plan_differences
 from rehearsal.simulator.analyses.scaling import exchange_columns
 from rehearsal.simulator.analyses.scaling.baseline_names import describe_baselines
@@ -57,18 +57,18 @@ from rehearsal.simulator.memory.quantized_loading import HOST_LOADING_KEY
 from rehearsal.simulator.output.reporting.calibration_notes import list_fit_notes
 from rehearsal.simulator.output.reporting.default_notes import launch_warnings, node_size_warnings
 from rehearsal.simulator.output.reporting.guess_notes import list_guess_notes
-from rehearsal.simulator.output.reporting.host_caveats import list_host_notes
 from rehearsal.simulator.output.reporting.kernel_notes import format_kernel_notes
 from rehearsal.simulator.output.reporting.key_words import name_hardware
 from rehearsal.simulator.output.reporting.labels import cluster_noun, plan_name
 from rehearsal.simulator.output.reporting.narrowing_advice import list_network_advice
+from rehearsal.simulator.output.reporting.offload_caveats import list_host_notes
 from rehearsal.simulator.output.reporting.oom_advice import format_oom_hint
 from rehearsal.simulator.output.reporting.table_formatting import format_seconds
 from rehearsal.simulator.output.reporting.update_only import list_update_notes
 from rehearsal.simulator.output.table import Column, is_constant
 from rehearsal.simulator.output.table_report import RANGES_INTERRUPTED, TableReport
 from rehearsal.simulator.planning.hardware.node_devices import has_mixed_devices
-from rehearsal.simulator.planning.network.random_draws import has_open_hash
+from rehearsal.simulator.planning.network.typical_random_graph import has_open_hash
 from rehearsal.simulator.planning.network.unseen_links import is_large_gap
 from rehearsal.simulator.planning.parallelism_kinds import KIND_KEY, find_kind, list_dropped_options
 from rehearsal.simulator.planning.text.overrides import format_set_options

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from typing_extensions import override
 
-from rehearsal.simulator.analyses.baselines import find_reference
+from rehearsal.simulator.analyses.efficiency_baselines import find_reference
 from rehearsal.simulator.analyses.one_node_baseline import predict_on_one_node
 from rehearsal.simulator.analyses.point_columns import (
     BREAKDOWN,

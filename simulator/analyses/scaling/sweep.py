@@ -24,10 +24,10 @@ from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.key_aliases import WrittenKey
 from rehearsal.simulator.output.reporting.calibration_notes import describe_fit_caveats
 from rehearsal.simulator.output.reporting.guess_notes import describe_guesses
-from rehearsal.simulator.output.reporting.host_caveats import list_table_host_warnings
 from rehearsal.simulator.output.reporting.kernel_notes import list_kernel_notes
+from rehearsal.simulator.output.reporting.offload_caveats import list_table_host_warnings
 from rehearsal.simulator.output.reporting.plan_notes import automatic_default_notes
-from rehearsal.simulator.planning.guesses import NICS_KEY, get_written_value
+from rehearsal.simulator.planning.import_guesses import NICS_KEY, get_written_value
 from rehearsal.simulator.planning.parallelism_kinds import (
     KIND_KEY,
     KINDS,

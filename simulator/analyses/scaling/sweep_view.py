@@ -9,7 +9,7 @@ from math import prod
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from rehearsal.parsing.name_matching import join_names
-from rehearsal.simulator.analyses.baselines import Baselines
+from rehearsal.simulator.analyses.efficiency_baselines import Baselines
 from rehearsal.simulator.analyses.row_differences import describe_nic_counts
 from rehearsal.simulator.analyses.scaling.conclusion import conclude, find_best
 from rehearsal.simulator.analyses.scaling.grid_table import build_grid_table, build_label_table
@@ -24,7 +24,7 @@ from rehearsal.simulator.output.reporting.algorithm_gap import describe_algorith
 from rehearsal.simulator.output.reporting.key_words import name_value
 from rehearsal.simulator.output.reporting.text_layout import REPORT_WIDTH
 from rehearsal.simulator.output.table import Column, Table, all_are
-from rehearsal.simulator.planning.guesses import NICS_KEY
+from rehearsal.simulator.planning.import_guesses import NICS_KEY
 from rehearsal.simulator.planning.network.auto_algorithm import ALGORITHM_KEY
 from rehearsal.simulator.planning.network.nic_counts import count_node_nics
 from rehearsal.units import Seconds

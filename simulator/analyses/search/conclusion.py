@@ -8,7 +8,7 @@ from math import inf
 from typing import Any, NamedTuple
 
 from rehearsal.parsing.name_matching import join_names
-from rehearsal.simulator.analyses.ordering import is_probably_faster
+from rehearsal.simulator.analyses.order_confidence import is_probably_faster
 from rehearsal.simulator.analyses.point_columns import (
     COST,
     DEVICES,

@@ -13,7 +13,7 @@ from rehearsal.parsing.name_matching import join_names
 from rehearsal.simulator.analyses.learn_command import format_step_warning
 from rehearsal.simulator.analyses.limits import is_within_limits
 from rehearsal.simulator.analyses.named_variants import expand_variant
-from rehearsal.simulator.analyses.ordering import describe_coin_toss, describe_tcp_lead
+from rehearsal.simulator.analyses.order_confidence import describe_coin_toss, describe_tcp_lead
 from rehearsal.simulator.analyses.point_columns import (
     STANDARD_ERROR,
     PointColumn,
@@ -76,14 +76,14 @@ from rehearsal.simulator.output.reporting.guess_notes import (
     describe_guesses,
     list_guess_notes,
 )
-from rehearsal.simulator.output.reporting.host_caveats import list_host_notes
 from rehearsal.simulator.output.reporting.kernel_notes import format_kernel_notes
 from rehearsal.simulator.output.reporting.key_words import name_hardware, name_key, name_value
 from rehearsal.simulator.output.reporting.labels import pluralize
 from rehearsal.simulator.output.reporting.narrowing_advice import list_network_advice
+from rehearsal.simulator.output.reporting.offload_caveats import list_host_notes
 from rehearsal.simulator.output.table import Column, Table, all_are, build_row, membership_column
 from rehearsal.simulator.output.table_report import RANGES_INTERRUPTED, TableReport
-from rehearsal.simulator.planning.guesses import NICS_KEY
+from rehearsal.simulator.planning.import_guesses import NICS_KEY
 from rehearsal.simulator.planning.variants import is_size_key
 
 _PRICE_KEY = "run.price"  # if a row ignores it, its cost is not at the user's price

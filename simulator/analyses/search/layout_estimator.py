@@ -51,8 +51,8 @@ from rehearsal.simulator.prediction.step.cost_model_builder import (
 from rehearsal.simulator.prediction.step.unequal_nodes import build_device_plan
 from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
 from rehearsal.simulator.primitives.workload import Message
+from rehearsal.simulator.timing.connection_and_host_limits import node_bandwidth
 from rehearsal.simulator.timing.cost_model import CostModel
-from rehearsal.simulator.timing.transport import node_bandwidth
 from rehearsal.units import Bytes, Ratio, Seconds
 
 _ACTIVATION_LOWER_BOUND: Ratio = 0.7  # relative to the activations with equal stages

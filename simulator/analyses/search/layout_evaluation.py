@@ -18,7 +18,7 @@ from rehearsal.simulator.analyses.search.parallel_layout import (
 from rehearsal.simulator.analyses.search.request import SearchRequest
 from rehearsal.simulator.errors import PlanError, RehearsalError
 from rehearsal.simulator.planning.hardware.node_devices import with_equal_nodes
-from rehearsal.simulator.planning.libraries.application import check_library_support
+from rehearsal.simulator.planning.libraries.plan_defaults import check_library_support
 from rehearsal.simulator.planning.network.worker_layout import even_worker_layout
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.freeze import freeze_plan

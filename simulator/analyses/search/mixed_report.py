@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from rehearsal.parsing.name_matching import join_names
-from rehearsal.simulator.analyses.ordering import MIN_LEAD
+from rehearsal.simulator.analyses.order_confidence import MIN_LEAD
 from rehearsal.simulator.analyses.point_columns import COST
 from rehearsal.simulator.analyses.search.layout_columns import STEP_TIME
 from rehearsal.simulator.analyses.search.layout_formatting import (

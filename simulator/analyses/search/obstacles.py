@@ -20,8 +20,8 @@ from rehearsal.simulator.analyses.search.search_data import Obstacle, is_short_o
 from rehearsal.simulator.analyses.search.search_result import Search
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.memory.breakdown import LOADING
-from rehearsal.simulator.planning.guesses import FAST_ETHERNET, LINK_KEY
-from rehearsal.simulator.planning.libraries.application import check_library_support
+from rehearsal.simulator.planning.import_guesses import FAST_ETHERNET, LINK_KEY
+from rehearsal.simulator.planning.libraries.plan_defaults import check_library_support
 from rehearsal.simulator.planning.variants import BATCH_KEY
 from rehearsal.simulator.prediction.assumptions.record import format_settings
 from rehearsal.simulator.prediction.launch_failures import list_kernel_failures

@@ -18,8 +18,8 @@ from rehearsal.simulator.analyses.search.restrictions import Restriction
 from rehearsal.simulator.analyses.search.search_data import SearchData, get_shown_layout
 from rehearsal.simulator.key_aliases import shortest_name
 from rehearsal.simulator.output.table import build_row
-from rehearsal.simulator.planning.libraries.application import check_library_support
 from rehearsal.simulator.planning.libraries.layout_support_check import UNSUPPORTED
+from rehearsal.simulator.planning.libraries.plan_defaults import check_library_support
 from rehearsal.simulator.planning.text.overrides import format_set_options
 
 _FIGURES = (DEVICES, metric_column("step_time_s"), DURATION, COST, ENERGY)

@@ -29,7 +29,7 @@ from rehearsal.simulator.analyses.search.parallel_layout import (
 )
 from rehearsal.simulator.analyses.search.request import SearchRequest
 from rehearsal.simulator.analyses.search.restrictions import Restriction
-from rehearsal.simulator.planning.libraries.application import check_library_support
+from rehearsal.simulator.planning.libraries.plan_defaults import check_library_support
 from rehearsal.simulator.planning.libraries.registry import find_backend
 from rehearsal.simulator.planning.variants import BATCH_KEY
 from rehearsal.simulator.prediction.intervals.offload_range import MIN_NOTED_SLOWDOWN

@@ -21,7 +21,7 @@ from rehearsal.simulator.planning.plan_source import PlanSource, to_plan
 from rehearsal.simulator.planning.post_training.rollout_layout import list_generator_gpu_counts
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sections.short_keys import GPUS_NAME, expand_key
-from rehearsal.simulator.planning.text.argument_names import resolve_overrides
+from rehearsal.simulator.planning.text.bare_key_names import resolve_overrides
 from rehearsal.simulator.planning.text.file_references import resolve_paths
 from rehearsal.simulator.planning.text.overrides import (
     Override,

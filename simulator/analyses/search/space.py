@@ -25,9 +25,9 @@ from rehearsal.simulator.analyses.search.replica_kinds import ReplicaKinds
 from rehearsal.simulator.analyses.search.request import SearchRequest
 from rehearsal.simulator.planning.hardware.node_devices import list_node_kinds
 from rehearsal.simulator.planning.hardware.nvlink_domains import nodes_per_domain
-from rehearsal.simulator.planning.libraries.application import with_library_defaults
+from rehearsal.simulator.planning.libraries.launchable_splits import list_launchable_balances
+from rehearsal.simulator.planning.libraries.plan_defaults import with_library_defaults
 from rehearsal.simulator.planning.libraries.registry import resolve_library
-from rehearsal.simulator.planning.libraries.uneven_work import list_launchable_balances
 from rehearsal.simulator.planning.lockstep import count_lockstep_replicas
 from rehearsal.simulator.planning.model_setup.model_builder import (
     count_recurrent_heads,

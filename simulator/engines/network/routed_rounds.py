@@ -17,11 +17,11 @@ import numpy as np
 from typing_extensions import override
 
 from rehearsal.simulator.algorithms.collectives.rounds import Round
+from rehearsal.simulator.engines.network.byte_stream_latency import spread_ring_latency
 from rehearsal.simulator.engines.network.fair_rates import Flows
 from rehearsal.simulator.engines.network.flow_table import select_flows
 from rehearsal.simulator.engines.network.network_table import NETWORK_TABLE
 from rehearsal.simulator.engines.network.router import Router
-from rehearsal.simulator.engines.network.streams import spread_ring_latency
 from rehearsal.topologies.graphs.network import GraphError
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray, factorize, segment_sum
 from rehearsal.topologies.graphs.route_table import Routes

@@ -12,21 +12,21 @@ import numpy as np
 from rehearsal.simulator.algorithms.collectives.rounds import BoolArray, Round
 from rehearsal.simulator.engines.network import CpuCost
 from rehearsal.simulator.engines.routing.device_groups import DeviceGroup
-from rehearsal.simulator.planning.network.connections import has_pxn
+from rehearsal.simulator.planning.network.flows_and_pxn import has_pxn
 from rehearsal.simulator.profiles.profile import LinkFit, Profile
 from rehearsal.simulator.timing.collective_estimates import count_crossings
-from rehearsal.simulator.timing.link_calibration import (
+from rehearsal.simulator.timing.connection_and_host_limits import (
+    channel_bandwidth,
+    connection_bandwidth,
+    get_window,
+    rank_limit,
+)
+from rehearsal.simulator.timing.effective_link_rates import (
     get_bus_bandwidths,
     get_flight_time,
     get_link_fit,
     get_ring_step,
     nic_bandwidth,
-)
-from rehearsal.simulator.timing.transport import (
-    channel_bandwidth,
-    connection_bandwidth,
-    get_window,
-    rank_limit,
 )
 from rehearsal.topologies.bus_bandwidths import BusBandwidths, interpolate_bus_bandwidth
 from rehearsal.topologies.hardware import Cluster, Link

@@ -15,6 +15,7 @@ from rehearsal.simulator.algorithms.collectives.hierarchical import find_slice_o
 from rehearsal.simulator.algorithms.collectives.options import CollectiveOptions
 from rehearsal.simulator.engines.network import Traffic
 from rehearsal.simulator.engines.network.network_table import NETWORK_TABLE
+from rehearsal.simulator.engines.routing.connection_windows import sum_link_latencies
 from rehearsal.simulator.engines.routing.device_groups import DeviceGroup
 from rehearsal.simulator.engines.routing.fastest_algorithm import (
     MAX_SMALL_GRAPH_NODES,
@@ -29,7 +30,6 @@ from rehearsal.simulator.engines.routing.ring_planning import (
     grid_shape,
     iter_grid_layouts,
 )
-from rehearsal.simulator.engines.routing.windows import sum_link_latencies
 from rehearsal.simulator.formulas.collectives import bandwidth_delay_product
 from rehearsal.simulator.timing.collective_estimates import CollectiveEstimate
 from rehearsal.simulator.timing.site_links import can_sum_within_sites

@@ -27,10 +27,16 @@ from rehearsal.simulator.algorithms.collectives.hierarchical import (
 )
 from rehearsal.simulator.algorithms.collectives.rounds import Round
 from rehearsal.simulator.engines.network import Router, Traffic
-from rehearsal.simulator.engines.network.host_limits import HostLimits
+from rehearsal.simulator.engines.network.byte_stream_latency import LinkUses, Relays, time_streams
+from rehearsal.simulator.engines.network.host_limit_links import HostLimits
 from rehearsal.simulator.engines.network.network_table import NETWORK_TABLE
 from rehearsal.simulator.engines.network.rail_relays import RelayRouter
-from rehearsal.simulator.engines.network.streams import LinkUses, Relays, time_streams
+from rehearsal.simulator.engines.routing.connection_windows import (
+    collective_window_time,
+    iter_channel_uses,
+    send_window_time,
+    sum_link_latencies,
+)
 from rehearsal.simulator.engines.routing.device_groups import DeviceGroup
 from rehearsal.simulator.engines.routing.endpoint_costs import EndpointCosts
 from rehearsal.simulator.engines.routing.message_layout import RING_ALGORITHMS, MessageLayout
@@ -42,12 +48,6 @@ from rehearsal.simulator.engines.routing.node_bandwidth import (
     with_spread,
 )
 from rehearsal.simulator.engines.routing.tree_streams import build_tree_streams, find_chunk_bytes
-from rehearsal.simulator.engines.routing.windows import (
-    collective_window_time,
-    iter_channel_uses,
-    send_window_time,
-    sum_link_latencies,
-)
 from rehearsal.simulator.process.resource_limits import SimulationCost, check_limits
 from rehearsal.simulator.timing.collective_estimates import ALL_PAIRS_PASSES, CollectiveEstimate
 from rehearsal.topologies.cluster_graph import ClusterGraph

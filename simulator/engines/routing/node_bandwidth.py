@@ -10,7 +10,7 @@ from math import inf
 import numpy as np
 
 from rehearsal.simulator.engines.network import Router
-from rehearsal.simulator.engines.network.host_limits import (
+from rehearsal.simulator.engines.network.host_limit_links import (
     NO_LIMITS,
     HostLimits,
     find_limited_hosts,
@@ -19,8 +19,12 @@ from rehearsal.simulator.planning.hardware.pcie_hosts import get_transport
 from rehearsal.simulator.planning.sections.cluster import ClusterSection
 from rehearsal.simulator.profiles.profile import Profile
 from rehearsal.simulator.timing.collective_estimates import CollectiveEstimate
-from rehearsal.simulator.timing.link_calibration import nic_bandwidth
-from rehearsal.simulator.timing.transport import cable_limit, forwarding_limit, host_limit
+from rehearsal.simulator.timing.connection_and_host_limits import (
+    cable_limit,
+    forwarding_limit,
+    host_limit,
+)
+from rehearsal.simulator.timing.effective_link_rates import nic_bandwidth
 from rehearsal.topologies.catalogue import get_link
 from rehearsal.topologies.cluster_graph import ClusterGraph
 from rehearsal.topologies.graphs.closed_form_routing import MultipathPolicy

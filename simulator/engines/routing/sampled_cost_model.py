@@ -22,8 +22,8 @@ from typing_extensions import override
 
 from rehearsal.simulator.engines.network.network_table import NETWORK_TABLE
 from rehearsal.simulator.engines.network.traffic import MAX_SCALAR_BYTES
+from rehearsal.simulator.engines.routing.connection_windows import sum_link_latencies
 from rehearsal.simulator.engines.routing.traffic_builder import TrafficBuilder
-from rehearsal.simulator.engines.routing.windows import sum_link_latencies
 from rehearsal.simulator.engines.routing.workload_routing import (
     NetworkPlacement,
     make_traffic_builder,

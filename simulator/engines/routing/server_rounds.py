@@ -9,10 +9,10 @@ import numpy as np
 
 from rehearsal.simulator.algorithms.collectives.rounds import Round
 from rehearsal.simulator.engines.network.traffic import Traffic, busiest_link_time
+from rehearsal.simulator.engines.routing.connection_windows import send_window_time
 from rehearsal.simulator.engines.routing.device_groups import DeviceGroup
 from rehearsal.simulator.engines.routing.message_routing import MessageRouter
 from rehearsal.simulator.engines.routing.ring_planning import RingPlanner
-from rehearsal.simulator.engines.routing.windows import send_window_time
 from rehearsal.simulator.primitives.workload import Message
 from rehearsal.simulator.timing.parameter_servers import count_trips
 from rehearsal.simulator.timing.server_exchange import ServerExchange

@@ -19,6 +19,7 @@ from rehearsal.simulator.algorithms.collectives.options import CollectiveOptions
 from rehearsal.simulator.algorithms.collectives.rounds import Round
 from rehearsal.simulator.engines.network import Router, Traffic
 from rehearsal.simulator.engines.network.traffic import MAX_SCALAR_BYTES
+from rehearsal.simulator.engines.routing.connection_windows import sum_link_latencies
 from rehearsal.simulator.engines.routing.device_groups import DeviceGroup, PlacedMesh
 from rehearsal.simulator.engines.routing.endpoint_costs import EndpointCosts
 from rehearsal.simulator.engines.routing.fastest_algorithm import (
@@ -34,7 +35,6 @@ from rehearsal.simulator.engines.routing.ring_planning import (
     RingPlanner,
 )
 from rehearsal.simulator.engines.routing.server_rounds import route_server_message
-from rehearsal.simulator.engines.routing.windows import sum_link_latencies
 from rehearsal.simulator.lowering.message_ops import SentMessage
 from rehearsal.simulator.primitives.workload import SERVER_PATTERNS, Message, Transfer
 from rehearsal.simulator.timing.collective_estimates import CollectiveEstimate

@@ -11,7 +11,7 @@ import numpy as np
 
 from rehearsal.simulator.algorithms.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.algorithms.collectives.rounds import CollectiveStep, Round
-from rehearsal.simulator.engines.network.streams import Relays
+from rehearsal.simulator.engines.network.byte_stream_latency import Relays
 from rehearsal.simulator.engines.routing.device_groups import DeviceGroup
 from rehearsal.simulator.engines.routing.endpoint_costs import EndpointCosts
 from rehearsal.simulator.engines.routing.message_layout import MessageLayout

@@ -17,11 +17,10 @@ from typing import NamedTuple
 
 from rehearsal.simulator.algorithms.collectives.options import DEFAULT_OPTIONS, CollectiveOptions
 from rehearsal.simulator.engines.network import Router, Traffic
-from rehearsal.simulator.engines.network.host_limits import NO_LIMITS, HostLimits
+from rehearsal.simulator.engines.network.host_limit_links import NO_LIMITS, HostLimits
 from rehearsal.simulator.engines.network.traffic import busiest_link_time
 from rehearsal.simulator.engines.routing.device_groups import PlacedMesh
 from rehearsal.simulator.engines.routing.endpoint_costs import EndpointCosts
-from rehearsal.simulator.engines.routing.hash_draws import rank_traffic_hashes
 from rehearsal.simulator.engines.routing.layout_planning import LayoutPlanner
 from rehearsal.simulator.engines.routing.message_routing import get_message_router
 from rehearsal.simulator.engines.routing.node_bandwidth import (
@@ -34,13 +33,14 @@ from rehearsal.simulator.engines.routing.node_bandwidth import (
 )
 from rehearsal.simulator.engines.routing.ring_planning import WITHIN_NODES, NodeOrder, RingPlanner
 from rehearsal.simulator.engines.routing.traffic_builder import TrafficBuilder
+from rehearsal.simulator.engines.routing.typical_ecmp_hash import rank_traffic_hashes
 from rehearsal.simulator.errors import Infeasible
 from rehearsal.simulator.lowering.message_ops import MergedSequence, SentMessage, split_message_ops
 from rehearsal.simulator.planning.network.cluster_graph import build_cluster_graph
 from rehearsal.simulator.planning.network.link_bandwidths import LinkBandwidths
-from rehearsal.simulator.planning.network.random_draws import NO_DRAWS, Draws
 from rehearsal.simulator.planning.network.routed_graph import DEFAULT_PLACEMENT, NodePlacement
 from rehearsal.simulator.planning.network.sites import Sites, locate_sites
+from rehearsal.simulator.planning.network.typical_random_graph import NO_DRAWS, Draws
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sections.cluster import ClusterSection
 from rehearsal.simulator.primitives.workload import (
@@ -54,9 +54,9 @@ from rehearsal.simulator.primitives.workload import (
 )
 from rehearsal.simulator.profiles.profile import Profile
 from rehearsal.simulator.timing.collective_estimates import CollectiveEstimate
+from rehearsal.simulator.timing.connection_and_host_limits import on_own_part_of_host
 from rehearsal.simulator.timing.cost_model import CostModel
-from rehearsal.simulator.timing.link_calibration import nic_bandwidth
-from rehearsal.simulator.timing.transport import on_own_part_of_host
+from rehearsal.simulator.timing.effective_link_rates import nic_bandwidth
 from rehearsal.topologies.graphs import GraphError
 from rehearsal.topologies.graphs.site_network import find_host_sites
 from rehearsal.topologies.hardware import Cluster, Link

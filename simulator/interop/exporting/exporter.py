@@ -47,12 +47,12 @@ from rehearsal.simulator.memory.quantized_loading import (
     shards_after_loading,
     spell_host_loading,
 )
-from rehearsal.simulator.planning.libraries.application import (
+from rehearsal.simulator.planning.libraries.layout_support_check import LAYOUT_FEATURES
+from rehearsal.simulator.planning.libraries.plan_defaults import (
     check_library_support,
     library_defaults,
     list_job_keys,
 )
-from rehearsal.simulator.planning.libraries.layout_support_check import LAYOUT_FEATURES
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES, TOOLS, find_backend
 from rehearsal.simulator.planning.libraries.tools.verl import FSDP_LIBRARY, MEGATRON_LIBRARY, VERL
 from rehearsal.simulator.planning.model_setup.model_builder import TEXT_ONLY

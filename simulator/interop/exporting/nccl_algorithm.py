@@ -27,8 +27,8 @@ from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.verdict import find_verdict
 from rehearsal.simulator.profiles.profile import Profile
+from rehearsal.simulator.timing.connection_and_host_limits import NCCL_DEFAULT_WINDOW
 from rehearsal.simulator.timing.nccl.topology import nccl_generation
-from rehearsal.simulator.timing.transport import NCCL_DEFAULT_WINDOW
 from rehearsal.units import Bytes, Seconds, format_quantity
 
 _MIN_NOTED_RATIO = 1.02

@@ -14,7 +14,7 @@ from rehearsal.simulator.memory.nccl_buffers import (
     estimate_buffer_growth,
 )
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.timing.transport import NCCL_DEFAULT_WINDOW
+from rehearsal.simulator.timing.connection_and_host_limits import NCCL_DEFAULT_WINDOW
 from rehearsal.units import Bytes, Seconds, format_memory
 
 

@@ -26,7 +26,7 @@ from rehearsal.simulator.interop.exporting.verl_trainers import (
     list_fsdp_settings,
     list_megatron_settings,
 )
-from rehearsal.simulator.planning.libraries.application import check_library_support
+from rehearsal.simulator.planning.libraries.plan_defaults import check_library_support
 from rehearsal.simulator.planning.libraries.tools.verl import (
     ACTOR,
     FSDP,

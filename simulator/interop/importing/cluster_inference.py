@@ -18,7 +18,7 @@ from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
 from rehearsal.simulator.interop.importing.value_parsing import parse_int
 from rehearsal.simulator.interop.logs.printed_job import PrintedJob
 from rehearsal.simulator.memory.nccl_buffers import NCCL_BUFFER_VARIABLE
-from rehearsal.simulator.planning.guesses import (
+from rehearsal.simulator.planning.import_guesses import (
     LINK_KEY,
     NICS_KEY,
     describe_unknown_nodes,

@@ -17,7 +17,7 @@ from rehearsal.simulator.planning.parallelism_kinds import is_kind
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.rules.cluster import check_gpu_count
 from rehearsal.simulator.planning.sections.parallelism import SIZE_NAMES, ParallelismSection
-from rehearsal.simulator.planning.text.argument_names import resolve_gpus
+from rehearsal.simulator.planning.text.bare_key_names import resolve_gpus
 from rehearsal.simulator.planning.text.overrides import (
     Override,
     apply_overrides,

@@ -15,7 +15,7 @@ from __future__ import annotations
 from rehearsal.models.elementwise.memory_passes import MemoryPass
 from rehearsal.models.kernel_work import KernelWork
 from rehearsal.simulator.lowering.layers.parameter_tensors import ParamTensor
-from rehearsal.simulator.primitives.compression.encoding import (
+from rehearsal.simulator.primitives.compression.compressed_sizes import (
     FLOAT_BITS,
     INTEGER_BITS,
     SIGN_METHODS,

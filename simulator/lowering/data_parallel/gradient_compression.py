@@ -50,7 +50,7 @@ from rehearsal.simulator.lowering.data_parallel.compression_operators import (
 from rehearsal.simulator.lowering.layers.parameter_tensors import ParamTensor
 from rehearsal.simulator.planning.sections.synchronization import SynchronizationSection
 from rehearsal.simulator.planning.sections.value_types import CAST_COMPRESSIONS
-from rehearsal.simulator.primitives.compression.encoding import Encoding
+from rehearsal.simulator.primitives.compression.compressed_sizes import Encoding
 from rehearsal.simulator.primitives.workload import Message, Pattern, Repeat, SequenceItem
 from rehearsal.units import Bytes, Count
 

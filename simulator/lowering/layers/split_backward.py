@@ -18,7 +18,7 @@ from rehearsal.models.model import Layer
 from rehearsal.simulator.lowering.layers.layer_passes import LayerPasses
 from rehearsal.simulator.lowering.layers.library_calls import count_projections
 from rehearsal.simulator.lowering.library_parallelism import has_projection_modules
-from rehearsal.simulator.planning.libraries.torch_limits import splits_backward
+from rehearsal.simulator.planning.libraries.pytorch_pipeline_limits import splits_backward
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sections.value_types import Recompute
 from rehearsal.simulator.primitives.workload import Repeat

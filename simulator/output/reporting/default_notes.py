@@ -8,10 +8,10 @@ from rehearsal.simulator.planning.hardware.nvlink_domains import (
     host_level_key,
     requested_nodes_per_domain,
 )
-from rehearsal.simulator.planning.libraries.application import (
+from rehearsal.simulator.planning.libraries.layout_support_check import UNSUPPORTED
+from rehearsal.simulator.planning.libraries.plan_defaults import (
     check_library_support,
 )
-from rehearsal.simulator.planning.libraries.layout_support_check import UNSUPPORTED
 from rehearsal.simulator.planning.libraries.registry import resolve_library
 from rehearsal.simulator.planning.network.sites import one_site
 from rehearsal.simulator.planning.network.worker_layout import even_worker_layout, is_model_parallel

@@ -7,7 +7,12 @@ from typing import Any
 
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.planning.calibrated_settings import get_calibrated_settings
-from rehearsal.simulator.planning.guesses import FAST_ETHERNET, LINK_KEY, NICS_KEY, SLOW_ETHERNET
+from rehearsal.simulator.planning.import_guesses import (
+    FAST_ETHERNET,
+    LINK_KEY,
+    NICS_KEY,
+    SLOW_ETHERNET,
+)
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.text.toml_writer import toml_comment
 from rehearsal.simulator.planning.variants import Variant

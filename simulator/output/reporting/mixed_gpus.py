@@ -15,7 +15,7 @@ from rehearsal.simulator.output.reporting.labels import (
     pluralize,
 )
 from rehearsal.simulator.output.reporting.text_layout import label_lines
-from rehearsal.simulator.planning.libraries.uneven_work import list_launchable_balances
+from rehearsal.simulator.planning.libraries.launchable_splits import list_launchable_balances
 from rehearsal.simulator.planning.rules.batch_balance import BATCH_BALANCE_KEY
 from rehearsal.simulator.planning.text.overrides import format_set_options
 from rehearsal.simulator.prediction.mixed_options import (

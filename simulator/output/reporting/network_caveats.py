@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from rehearsal.simulator.planning.sections.profile_networks import list_benchmarked_networks
+from rehearsal.simulator.planning.sections.network_defaults_from_profile import (
+    list_benchmarked_networks,
+)
 from rehearsal.simulator.planning.sections.short_keys import BUS_BANDWIDTH_KEY
 from rehearsal.simulator.prediction.intervals.shared_fabric import may_be_tree_rate
 from rehearsal.simulator.profiles.measured_networks import FollowedRate, RateOutcome
 from rehearsal.simulator.profiles.profile import Profile
 from rehearsal.simulator.profiles.profile_file import load_profile
-from rehearsal.simulator.timing.transport import crosses_unmeasured_pcie
+from rehearsal.simulator.timing.connection_and_host_limits import crosses_unmeasured_pcie
 from rehearsal.topologies.bus_bandwidths import exceeds_line_rate
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.units import Ratio, format_quantity

@@ -29,8 +29,8 @@ from rehearsal.simulator.planning.sections.cluster import ClusterSection, Networ
 from rehearsal.simulator.prediction.unused_keys import find_unused_keys
 from rehearsal.simulator.profiles.profile_file import find_unknown_profile_keys, load_profile
 from rehearsal.simulator.timing.collective_estimates import default_algorithm
-from rehearsal.simulator.timing.link_calibration import get_bus_bandwidths
-from rehearsal.simulator.timing.transport import host_limit
+from rehearsal.simulator.timing.connection_and_host_limits import host_limit
+from rehearsal.simulator.timing.effective_link_rates import get_bus_bandwidths
 from rehearsal.topologies import catalogue
 from rehearsal.units import format_quantity
 

@@ -15,12 +15,12 @@ from rehearsal.simulator.lowering.data_parallel.sharding.fsdp_units import (
 )
 from rehearsal.simulator.output.reporting.calibration_notes import calibration_warnings
 from rehearsal.simulator.output.reporting.guess_notes import guess_warnings
-from rehearsal.simulator.output.reporting.host_caveats import (
-    list_host_warnings,
-)
 from rehearsal.simulator.output.reporting.network_caveats import (
     iter_profile_caveats,
     iter_stated_rate_caveats,
+)
+from rehearsal.simulator.output.reporting.offload_caveats import (
+    list_host_warnings,
 )
 from rehearsal.simulator.planning.hardware.pcie_hosts import host_bandwidth_range
 from rehearsal.simulator.planning.model_setup.captured_models import find_ignored_kernel_keys
@@ -31,9 +31,12 @@ from rehearsal.simulator.prediction.results.prediction import (
     list_device_jobs,
 )
 from rehearsal.simulator.profiles.profile import Profile
-from rehearsal.simulator.timing.link_calibration import nic_bandwidth
+from rehearsal.simulator.timing.connection_and_host_limits import (
+    crosses_unmeasured_pcie,
+    node_bandwidth,
+)
+from rehearsal.simulator.timing.effective_link_rates import nic_bandwidth
 from rehearsal.simulator.timing.nccl.topology import nccl_generation
-from rehearsal.simulator.timing.transport import crosses_unmeasured_pcie, node_bandwidth
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.units import Ratio, Seconds, format_quantity, parse_quantity
 

@@ -96,7 +96,7 @@ from rehearsal.simulator.prediction.results.worker_balance import find_imbalance
 from rehearsal.simulator.profiles.calibration_record import CalibrationRecord
 from rehearsal.simulator.profiles.slowdowns import default_parameter_values
 from rehearsal.simulator.timing.attention_choice import resolve_attention_kernel
-from rehearsal.simulator.timing.profile_layers import (
+from rehearsal.simulator.timing.plan_profile import (
     has_measured_gemms,
     takes_gh200_fit,
 )

@@ -29,7 +29,7 @@ class Backend:
     Fields:
         defaults: The values of unset plan keys, which override the library's.
         job_defaults: Returns the plan values of this backend's options, where a job leaves them
-            unset. They add to those that `job_defaults.py` derives from the tool's record.
+            unset. They add to those that `unset_option_defaults.py` derives from the tool's record.
         patched_keys: The keys whose defaults need its patches of the library, which exports lack.
         support: The layouts that it can launch, if they are not the library's.
         memory_options: Its spellings in OOM advice and search, which replace the library's. None

@@ -12,7 +12,7 @@ from __future__ import annotations
 import numpy as np
 
 from rehearsal.simulator.planning.hardware.nvlink_domains import nodes_per_domain
-from rehearsal.simulator.planning.network.connections import (
+from rehearsal.simulator.planning.network.flows_and_pxn import (
     count_widest_group_gpus,
     without_hashing,
 )

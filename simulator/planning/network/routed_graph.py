@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import lru_cache
 from typing import NamedTuple
 
-from rehearsal.simulator.planning.network.connections import count_hashed_flows
+from rehearsal.simulator.planning.network.flows_and_pxn import count_hashed_flows
 from rehearsal.simulator.planning.network.inter_node_graph import (
     build_network,
     count_hosts_per_node,
@@ -15,12 +15,12 @@ from rehearsal.simulator.planning.network.link_bandwidths import (
     LinkBandwidths,
     datasheet_bandwidths,
 )
-from rehearsal.simulator.planning.network.random_draws import is_random_graph
 from rehearsal.simulator.planning.network.sites import (
     Sites,
     list_site_clusters,
     locate_cluster_sites,
 )
+from rehearsal.simulator.planning.network.typical_random_graph import is_random_graph
 from rehearsal.simulator.planning.sections.cluster import ClusterSection, NetworkSection
 from rehearsal.topologies.cluster_graph import single_node_network
 from rehearsal.topologies.graphs.network import Network

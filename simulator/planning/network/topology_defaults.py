@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from math import ceil, isqrt, log, prod
 from typing import Any
 
-from rehearsal.simulator.planning.network.random_draws import (
+from rehearsal.simulator.planning.network.typical_random_graph import (
     choose_draws,
     has_open_seed,
     is_random_graph,

@@ -15,7 +15,7 @@ from rehearsal.simulator.planning.sections.value_types import (
     CAST_COMPRESSIONS,
     Compression,
 )
-from rehearsal.simulator.primitives.compression.encoding import SPARSE_METHODS, Encoding
+from rehearsal.simulator.primitives.compression.compressed_sizes import SPARSE_METHODS, Encoding
 
 _COMPRESSION_KEY = "synchronization.compression"
 _ZERO_KEYS = ("parallelism.zero",)

@@ -14,6 +14,13 @@ from typing_extensions import override
 
 from rehearsal.parsing.toml_section import InvalidValueError, Quantity, Section
 from rehearsal.simulator.planning.hardware.topology_file import TopologyFile, load_topology_file
+from rehearsal.simulator.planning.sections.network_defaults_from_profile import (
+    count_nics,
+    count_nics_for_stated_rate,
+    find_stated_network,
+    has_measured_peer_access,
+    load_measured_networks,
+)
 from rehearsal.simulator.planning.sections.network_value_types import (
     Cable,
     EndpointsParser,
@@ -29,13 +36,6 @@ from rehearsal.simulator.planning.sections.own_graphs import (
     OrOwnGraph,
     OwnGraph,
     with_size,
-)
-from rehearsal.simulator.planning.sections.profile_networks import (
-    count_nics,
-    count_nics_for_stated_rate,
-    find_stated_network,
-    has_measured_peer_access,
-    load_measured_networks,
 )
 from rehearsal.simulator.planning.sections.reference_device import choose_reference_device
 from rehearsal.simulator.planning.sections.section import (

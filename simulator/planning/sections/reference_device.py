@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from rehearsal.parsing.toml_files import is_toml_path
-from rehearsal.simulator.planning.sections.profile_networks import load_user_profile
+from rehearsal.simulator.planning.sections.network_defaults_from_profile import load_user_profile
 from rehearsal.simulator.profiles.device_file import load_device
 from rehearsal.simulator.profiles.profile_file import load_profile, profile_names
 from rehearsal.topologies.catalogue import UnknownHardwareError

@@ -30,7 +30,7 @@ from rehearsal.simulator.planning.sections.value_types import (
     ReduceLocation,
     WritePolicy,
 )
-from rehearsal.simulator.primitives.compression.encoding import DEFAULT_SHARE
+from rehearsal.simulator.primitives.compression.compressed_sizes import DEFAULT_SHARE
 from rehearsal.simulator.primitives.scheme_functions.function import SchemeFunction
 
 _Steps = Annotated[int, Field(ge=1, le=MAX_LAYERS)]

@@ -19,7 +19,7 @@ from rehearsal.parsing.printable_text import replace_unprintable
 from rehearsal.parsing.toml_section import format_value
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.key_aliases import canonical_key, key_and_aliases
-from rehearsal.simulator.planning.guesses import update_guesses
+from rehearsal.simulator.planning.import_guesses import update_guesses
 from rehearsal.simulator.planning.sections.section_registry import SECTIONS, TEXT_KEYS, table_keys
 from rehearsal.simulator.planning.text.file_reader import (
     detect_other_file_type,

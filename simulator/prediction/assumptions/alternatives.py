@@ -13,14 +13,14 @@ from math import ceil
 from typing import Any
 
 from rehearsal.simulator.algorithms.collectives.algorithm_choice import FASTEST_ALGORITHM
-from rehearsal.simulator.planning.guesses import (
+from rehearsal.simulator.planning.hardware.cluster_builder import build_cluster
+from rehearsal.simulator.planning.import_guesses import (
     FAST_ETHERNET,
     LINK_KEY,
     NICS_KEY,
     SLOW_ETHERNET,
     describe_unknown_nodes,
 )
-from rehearsal.simulator.planning.hardware.cluster_builder import build_cluster
 from rehearsal.simulator.planning.libraries.computed_defaults import FLASH_PACKAGE_KERNELS
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES, USUAL_LIBRARIES
 from rehearsal.simulator.planning.model_setup.model_builder import list_attention_calls
@@ -48,7 +48,7 @@ from rehearsal.simulator.prediction.assumptions.transport_limits import (
 from rehearsal.simulator.profiles.device_file import load_device
 from rehearsal.simulator.profiles.kernel_rates.attention import attention_kernels
 from rehearsal.simulator.timing.attention_choice import calls_sdpa, has_kernel_limits
-from rehearsal.simulator.timing.transport import NCCL_DEFAULT_WINDOW
+from rehearsal.simulator.timing.connection_and_host_limits import NCCL_DEFAULT_WINDOW
 from rehearsal.topologies import catalogue, price_and_carbon
 from rehearsal.topologies.hardware import RDMA_KINDS
 from rehearsal.units import format_exact_quantity, format_memory, format_quantity

@@ -11,11 +11,11 @@ from rehearsal.models.fine_tuning.quantization import BITSANDBYTES_FORMATS, find
 from rehearsal.simulator.algorithms.collectives.algorithm_choice import (
     AUTO_ALGORITHM,
 )
-from rehearsal.simulator.planning.libraries.application import (
+from rehearsal.simulator.planning.libraries.layout_support_check import attends_to_own_chunks
+from rehearsal.simulator.planning.libraries.plan_defaults import (
     describe_default_source,
     library_defaults,
 )
-from rehearsal.simulator.planning.libraries.layout_support_check import attends_to_own_chunks
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES, resolve_library
 from rehearsal.simulator.planning.model_setup.model_builder import (
     has_attention,

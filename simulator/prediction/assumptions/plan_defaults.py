@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from rehearsal.simulator.planning.calibrated_settings import get_calibrated_settings
-from rehearsal.simulator.planning.guesses import LINK_KEY, NICS_KEY
 from rehearsal.simulator.planning.hardware.cluster_builder import build_cluster, with_one_device
 from rehearsal.simulator.planning.hardware.node_devices import has_mixed_devices, node_device_names
 from rehearsal.simulator.planning.hardware.nvlink_domains import nodes_per_domain
 from rehearsal.simulator.planning.hardware.shm_transport import HOST_MEMORY_LINK_NAME
-from rehearsal.simulator.planning.libraries.application import library_defaults
+from rehearsal.simulator.planning.import_guesses import LINK_KEY, NICS_KEY
+from rehearsal.simulator.planning.libraries.plan_defaults import library_defaults
 from rehearsal.simulator.planning.network.nic_counts import count_node_nics
 from rehearsal.simulator.planning.network.sites import count_sites
 from rehearsal.simulator.planning.plan import Plan

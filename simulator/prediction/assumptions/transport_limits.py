@@ -13,18 +13,18 @@ from rehearsal.simulator.planning.sections.short_keys import BUS_BANDWIDTH_KEY, 
 from rehearsal.simulator.prediction.assumptions.record import Assumption, Origin
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.freeze import freeze_plan
-from rehearsal.simulator.prediction.intervals.host_range import NO_RANGE, tcp_time_range
-from rehearsal.simulator.timing.link_calibration import nic_bandwidth
-from rehearsal.simulator.timing.measured_rates import (
-    crosses_unmeasured_omni_path,
-    load_cluster_profile,
-)
-from rehearsal.simulator.timing.omni_path import NCCL_RATE
-from rehearsal.simulator.timing.transport import (
+from rehearsal.simulator.prediction.intervals.unmeasured_link_range import NO_RANGE, tcp_time_range
+from rehearsal.simulator.timing.connection_and_host_limits import (
     NCCL_DEFAULT_WINDOW,
     connection_bandwidth,
     host_limit,
 )
+from rehearsal.simulator.timing.effective_link_rates import nic_bandwidth
+from rehearsal.simulator.timing.measured_network_rates import (
+    crosses_unmeasured_omni_path,
+    load_cluster_profile,
+)
+from rehearsal.simulator.timing.omni_path import NCCL_RATE
 from rehearsal.topologies.hardware import RDMA_KINDS
 from rehearsal.units import (
     BytesPerSecond,

@@ -36,9 +36,9 @@ from rehearsal.simulator.timing.collective_estimates import (
     default_algorithm,
     find_algorithms,
 )
+from rehearsal.simulator.timing.connection_and_host_limits import connection_bandwidth
 from rehearsal.simulator.timing.cost_model import CostModel
 from rehearsal.simulator.timing.group_placement import CommGroup, build_axis_group
-from rehearsal.simulator.timing.transport import connection_bandwidth
 from rehearsal.units import Bytes, Count, Seconds
 
 

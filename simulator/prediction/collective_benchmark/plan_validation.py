@@ -18,8 +18,8 @@ from rehearsal.simulator.planning.rules.node_topology import check_ring_order
 from rehearsal.simulator.planning.sections.cluster import ClusterSection
 from rehearsal.simulator.planning.sections.section_registry import CollectiveSection
 from rehearsal.simulator.timing.collective_estimates import find_algorithms
-from rehearsal.simulator.timing.link_calibration import get_protocol_fits
-from rehearsal.simulator.timing.measured_rates import load_cluster_profile
+from rehearsal.simulator.timing.effective_link_rates import get_protocol_fits
+from rehearsal.simulator.timing.measured_network_rates import load_cluster_profile
 
 _SEPARATOR = "+"
 

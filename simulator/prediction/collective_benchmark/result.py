@@ -11,7 +11,7 @@ from rehearsal.simulator.algorithms.collectives.algorithm_choice import (
     FASTEST_ALGORITHM,
 )
 from rehearsal.simulator.planning.network.auto_algorithm import has_fixed_algorithms
-from rehearsal.simulator.planning.network.random_draws import Draws, has_open_hash
+from rehearsal.simulator.planning.network.typical_random_graph import Draws, has_open_hash
 from rehearsal.simulator.planning.network.unseen_links import has_unseen_links
 from rehearsal.simulator.prediction.collective_benchmark.non_blocking_prediction import (
     PatternPrediction,
@@ -23,26 +23,26 @@ from rehearsal.simulator.prediction.intervals.draw_range import (
     cover_draws,
     list_other_draws,
 )
-from rehearsal.simulator.prediction.intervals.host_range import (
-    NO_RANGE,
-    network_time_range,
-    pcie_time_range,
-    vary_host,
-)
 from rehearsal.simulator.prediction.intervals.kinds import collective_kind
 from rehearsal.simulator.prediction.intervals.published import Interval, compose_interval, published
 from rehearsal.simulator.prediction.intervals.shared_fabric import shared_fabric_variant
-from rehearsal.simulator.prediction.intervals.wire_time import (
+from rehearsal.simulator.prediction.intervals.step_time_bound import (
     Transfer,
     limit_to_wire,
     time_on_links,
     time_on_switch,
 )
+from rehearsal.simulator.prediction.intervals.unmeasured_link_range import (
+    NO_RANGE,
+    network_time_range,
+    pcie_time_range,
+    vary_host,
+)
 from rehearsal.simulator.prediction.results.slow_cable import SlowCable, find_slow_cable
 from rehearsal.simulator.primitives.mesh import GroupLayout
 from rehearsal.simulator.profiles.profile import Profile
-from rehearsal.simulator.timing.measured_rates import load_cluster_profile
-from rehearsal.simulator.timing.profile_layers import with_measured_links
+from rehearsal.simulator.timing.measured_network_rates import load_cluster_profile
+from rehearsal.simulator.timing.plan_profile import with_measured_links
 from rehearsal.units import BytesPerSecond, Count, Ratio, Seconds
 
 if TYPE_CHECKING:

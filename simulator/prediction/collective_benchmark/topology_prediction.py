@@ -22,17 +22,17 @@ from rehearsal.simulator.algorithms.collectives.algorithm_choice import (
 from rehearsal.simulator.algorithms.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.engines.network import Traffic
 from rehearsal.simulator.engines.routing.device_groups import DeviceGroup
-from rehearsal.simulator.engines.routing.hash_draws import rank_traffic_hashes
 from rehearsal.simulator.engines.routing.nvlink_domains import with_nvlink_domains
 from rehearsal.simulator.engines.routing.traffic_builder import TrafficBuilder
+from rehearsal.simulator.engines.routing.typical_ecmp_hash import rank_traffic_hashes
 from rehearsal.simulator.engines.routing.workload_routing import (
     build_network_placement,
     build_traffic_builder,
 )
 from rehearsal.simulator.errors import Infeasible
 from rehearsal.simulator.planning.network.auto_algorithm import resolve_auto
-from rehearsal.simulator.planning.network.random_draws import NO_DRAWS, has_open_hash
 from rehearsal.simulator.planning.network.routed_graph import NodePlacement
+from rehearsal.simulator.planning.network.typical_random_graph import NO_DRAWS, has_open_hash
 from rehearsal.simulator.prediction.background_traffic import simulate_collective_series
 from rehearsal.simulator.prediction.collective_benchmark.non_blocking_prediction import (
     PatternPrediction,

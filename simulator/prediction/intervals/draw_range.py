@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from rehearsal.simulator.planning.network.random_draws import (
+from rehearsal.simulator.planning.network.sites import one_site
+from rehearsal.simulator.planning.network.topology_defaults import resolve_topology_parameters
+from rehearsal.simulator.planning.network.typical_random_graph import (
     NUM_DRAWS,
     SEED_KEY,
     Draws,
@@ -13,8 +15,6 @@ from rehearsal.simulator.planning.network.random_draws import (
     has_open_hash,
     has_open_seed,
 )
-from rehearsal.simulator.planning.network.sites import one_site
-from rehearsal.simulator.planning.network.topology_defaults import resolve_topology_parameters
 from rehearsal.simulator.planning.sections.cluster import ClusterSection
 from rehearsal.simulator.prediction.intervals.published import Interval, add_spread
 from rehearsal.units import Ratio, Seconds, format_quantity

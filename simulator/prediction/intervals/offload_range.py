@@ -2,8 +2,8 @@
 
 A plan names its GPUs, but not the CPUs, their memory channels or the cores that each rank gets.
 Intervals, the ranges of ratios and OOM advice therefore include the times on a fast and on a slow
-host. This range is independent of that in `host_range.py`: a plan that offloads does not cancel
-the risk of one that waits for PCIe or TCP.
+host. This range is independent of that in `unmeasured_link_range.py`: a plan that offloads does not
+cancel the risk of one that waits for PCIe or TCP.
 
 Limits: relaxed schemes and RL steps scale only the time that a typical host exposes, and so miss
 copies that a slow host could no longer hide behind kernels.
@@ -21,8 +21,8 @@ from rehearsal.simulator.prediction.intervals.calibration_narrowing import (
     get_calibration_record,
     job_distance,
 )
-from rehearsal.simulator.prediction.intervals.host_range import NO_RANGE, HostRange
 from rehearsal.simulator.prediction.intervals.sensitivity import step_time_with_profile
+from rehearsal.simulator.prediction.intervals.unmeasured_link_range import NO_RANGE, HostRange
 from rehearsal.simulator.prediction.results.prediction import Prediction, get_resolved_plan
 from rehearsal.simulator.prediction.results.step_breakdown import Breakdown
 from rehearsal.simulator.prediction.rollout.record import RolloutRecord

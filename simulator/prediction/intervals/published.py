@@ -15,14 +15,8 @@ from typing import TYPE_CHECKING, Any
 
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.specs.expert_shard import assumes_real_router
+from rehearsal.simulator.prediction.intervals.calibrated_interval import calibrated_bounds
 from rehearsal.simulator.prediction.intervals.calibration_narrowing import get_calibration_record
-from rehearsal.simulator.prediction.intervals.host_range import (
-    NO_RANGE,
-    HostRange,
-    find_transfer_ranges,
-    step_time_range,
-    workers_time_range,
-)
 from rehearsal.simulator.prediction.intervals.kinds import (
     IntervalKind,
     ProfilesByFamily,
@@ -36,9 +30,15 @@ from rehearsal.simulator.prediction.intervals.offload_range import (
     workers_offload_range,
 )
 from rehearsal.simulator.prediction.intervals.router_range import router_time_range
-from rehearsal.simulator.prediction.intervals.scenarios import calibrated_bounds
 from rehearsal.simulator.prediction.intervals.sensitivity import step_time_with_profile
 from rehearsal.simulator.prediction.intervals.shared_fabric import at_wire_rate
+from rehearsal.simulator.prediction.intervals.unmeasured_link_range import (
+    NO_RANGE,
+    HostRange,
+    find_transfer_ranges,
+    step_time_range,
+    workers_time_range,
+)
 from rehearsal.simulator.prediction.intervals.workload_categories import (
     has_workload_category,
     weigh_launch_bound,

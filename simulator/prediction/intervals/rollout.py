@@ -10,13 +10,13 @@ from math import exp, expm1, hypot, log, log1p
 
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.intervals.calibration_narrowing import job_distance
-from rehearsal.simulator.prediction.intervals.host_range import (
+from rehearsal.simulator.prediction.intervals.offload_range import rollout_offload_range
+from rehearsal.simulator.prediction.intervals.published import Interval, compose_interval
+from rehearsal.simulator.prediction.intervals.unmeasured_link_range import (
     NO_RANGE,
     HostRange,
     workers_time_range,
 )
-from rehearsal.simulator.prediction.intervals.offload_range import rollout_offload_range
-from rehearsal.simulator.prediction.intervals.published import Interval, compose_interval
 from rehearsal.simulator.prediction.results.prediction import RolloutPrediction
 from rehearsal.simulator.prediction.rollout.record import RolloutRecord
 from rehearsal.simulator.profiles.calibration_record import StoredMeasurement

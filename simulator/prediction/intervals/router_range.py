@@ -9,8 +9,8 @@ from rehearsal.simulator.planning.specs.expert_shard import (
     assumes_real_router,
     estimate_router_imbalance,
 )
-from rehearsal.simulator.prediction.intervals.host_range import NO_RANGE
 from rehearsal.simulator.prediction.intervals.sensitivity import step_time_with_profile
+from rehearsal.simulator.prediction.intervals.unmeasured_link_range import NO_RANGE
 from rehearsal.units import Ratio
 
 _SPREAD_FACTORS: tuple[Ratio, Ratio] = (0.5, 1.5)

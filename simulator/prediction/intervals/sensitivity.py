@@ -23,7 +23,7 @@ from rehearsal.simulator.profiles.slowdowns import (
     default_parameter_values,
     slowdown_parameters,
 )
-from rehearsal.simulator.timing.profile_layers import PROFILE_FIELDS_BY_PARAMETER
+from rehearsal.simulator.timing.plan_profile import PROFILE_FIELDS_BY_PARAMETER
 from rehearsal.topologies.hardware import RDMA_KINDS, Cluster, Link
 from rehearsal.units import Ratio, Seconds
 

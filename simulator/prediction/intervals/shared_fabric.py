@@ -12,7 +12,9 @@ from dataclasses import replace
 
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sections.cluster import ClusterSection
-from rehearsal.simulator.planning.sections.profile_networks import list_measured_networks
+from rehearsal.simulator.planning.sections.network_defaults_from_profile import (
+    list_measured_networks,
+)
 from rehearsal.simulator.planning.sections.short_keys import BUS_BANDWIDTH_KEY
 from rehearsal.simulator.planning.variants import Variant
 from rehearsal.simulator.prediction.intervals.calibration_narrowing import (
@@ -20,10 +22,10 @@ from rehearsal.simulator.prediction.intervals.calibration_narrowing import (
     get_calibration_record,
 )
 from rehearsal.simulator.profiles.profile import Profile
-from rehearsal.simulator.timing.link_calibration import get_bus_bandwidths, get_ring_step
+from rehearsal.simulator.timing.connection_and_host_limits import node_bandwidth
+from rehearsal.simulator.timing.effective_link_rates import get_bus_bandwidths, get_ring_step
 from rehearsal.simulator.timing.link_latency import resolve_latency
 from rehearsal.simulator.timing.nccl.tuning_constants import MAX_GPUS_PER_BOARD
-from rehearsal.simulator.timing.transport import node_bandwidth
 from rehearsal.topologies.bus_bandwidths import MIN_WIRE_RATE_NODES, TREE_GAIN
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.units import (

@@ -6,12 +6,12 @@ from dataclasses import replace
 
 from rehearsal.simulator.planning.network.sites import count_sites
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.prediction.intervals.host_range import find_closest_measurement
 from rehearsal.simulator.prediction.intervals.sensitivity import step_time_with_profile
 from rehearsal.simulator.prediction.intervals.shared_fabric import count_fitted_nodes
+from rehearsal.simulator.prediction.intervals.unmeasured_link_range import find_closest_measurement
 from rehearsal.simulator.prediction.results.fast_step_estimate import estimate_step
 from rehearsal.simulator.prediction.results.step_breakdown import Breakdown
-from rehearsal.simulator.timing.transport import node_bandwidth
+from rehearsal.simulator.timing.connection_and_host_limits import node_bandwidth
 from rehearsal.units import Ratio, Seconds
 
 MIN_WAITING_SHARE: Ratio = 0.15

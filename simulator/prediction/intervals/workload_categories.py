@@ -10,7 +10,7 @@ from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.rules.context_expert_parallelism import num_experts
 from rehearsal.simulator.profiles.kernel_rates.references import with_architecture
 from rehearsal.simulator.profiles.profile import Profile
-from rehearsal.simulator.timing.profile_layers import has_measured_gemms
+from rehearsal.simulator.timing.plan_profile import has_measured_gemms
 from rehearsal.simulator.timing.scheduled_plan import ScheduledPlan
 from rehearsal.topologies.hardware import RDMA_KINDS, Cluster
 from rehearsal.units import Ratio

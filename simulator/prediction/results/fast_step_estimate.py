@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import replace
 
-from rehearsal.simulator.planning.network.random_draws import has_open_hash
+from rehearsal.simulator.planning.network.typical_random_graph import has_open_hash
 from rehearsal.simulator.planning.post_training.objectives import is_reinforcement_learning
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.results.prediction import Prediction

@@ -17,7 +17,7 @@ from rehearsal.simulator.engines.network import Traffic
 from rehearsal.simulator.engines.network.traffic import total_link_bytes
 from rehearsal.simulator.engines.routing.traffic_builder import TrafficBuilder
 from rehearsal.simulator.engines.routing.workload_routing import RoutedWorkload
-from rehearsal.simulator.planning.network.random_draws import NO_DRAWS, Draws
+from rehearsal.simulator.planning.network.typical_random_graph import NO_DRAWS, Draws
 from rehearsal.simulator.prediction.results.extrapolation import StepExtrapolation
 from rehearsal.simulator.prediction.results.timeline import Timeline
 from rehearsal.simulator.prediction.step.job import Job

@@ -18,8 +18,8 @@ from rehearsal.simulator.memory.quantized_loading import find_loading_oom
 from rehearsal.simulator.planning.calibrated_settings import get_calibrated_settings
 from rehearsal.simulator.planning.hardware.node_devices import mean_peak_flops
 from rehearsal.simulator.planning.model_setup.kernel_packages import list_kernel_packages
-from rehearsal.simulator.planning.network.random_draws import NO_DRAWS, Draws
 from rehearsal.simulator.planning.network.sites import list_site_nodes, locate_sites
+from rehearsal.simulator.planning.network.typical_random_graph import NO_DRAWS, Draws
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.intervals.kinds import IntervalKind

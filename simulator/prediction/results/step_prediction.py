@@ -13,7 +13,10 @@ from rehearsal.simulator.memory.peak import find_peak
 from rehearsal.simulator.planning.hardware.node_devices import has_mixed_devices
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.intervals.published import classify_interval, step_interval
-from rehearsal.simulator.prediction.intervals.wire_time import compute_wire_time, limit_to_wire
+from rehearsal.simulator.prediction.intervals.step_time_bound import (
+    compute_wire_time,
+    limit_to_wire,
+)
 from rehearsal.simulator.prediction.peak_memory import (
     DevicePeak,
     find_device_peaks,

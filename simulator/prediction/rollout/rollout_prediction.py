@@ -14,7 +14,10 @@ from rehearsal.simulator.engines.rollout_schemes import SchemeOutcome, TrainerTi
 from rehearsal.simulator.planning.precision.low_precision import peak_flops
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.intervals.rollout import rollout_interval
-from rehearsal.simulator.prediction.intervals.wire_time import compute_wire_time, limit_to_wire
+from rehearsal.simulator.prediction.intervals.step_time_bound import (
+    compute_wire_time,
+    limit_to_wire,
+)
 from rehearsal.simulator.prediction.post_training_passes import (
     scoring_roles,
     trained_roles,

@@ -27,7 +27,7 @@ from rehearsal.simulator.primitives.mesh import ParallelDims
 from rehearsal.simulator.profiles.profile import Profile
 from rehearsal.simulator.timing.algorithm_selection import select_algorithm
 from rehearsal.simulator.timing.group_placement import build_axis_group
-from rehearsal.simulator.timing.measured_rates import load_cluster_profile
+from rehearsal.simulator.timing.measured_network_rates import load_cluster_profile
 from rehearsal.topologies.hardware import Device
 from rehearsal.units import Bytes, BytesPerSecond, Count, PerSecond, Ratio, Seconds
 

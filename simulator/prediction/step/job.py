@@ -17,7 +17,7 @@ from rehearsal.simulator.lowering.cache import get_workload
 from rehearsal.simulator.lowering.expand_ranks import unfold_workload
 from rehearsal.simulator.lowering.joined_workloads import join_workloads
 from rehearsal.simulator.planning.hardware.node_devices import NodeKind
-from rehearsal.simulator.planning.network.random_draws import has_open_hash
+from rehearsal.simulator.planning.network.typical_random_graph import has_open_hash
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.step.op_timings import (
     add_routed_times,

@@ -41,10 +41,10 @@ from rehearsal.simulator.primitives.workload import (
     list_sequence_messages,
 )
 from rehearsal.simulator.timing.collective_estimates import nic_bound_time
+from rehearsal.simulator.timing.connection_and_host_limits import node_bandwidth
 from rehearsal.simulator.timing.cost_model import CostModel
 from rehearsal.simulator.timing.group_placement import group_ranks_per_node
 from rehearsal.simulator.timing.site_links import busiest_link_time
-from rehearsal.simulator.timing.transport import node_bandwidth
 from rehearsal.units import Bytes, BytesPerSecond, Count, Ratio, Seconds
 
 MAX_IGNORED_DELAY: Ratio = 0.02

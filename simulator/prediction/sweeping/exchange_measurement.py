@@ -6,12 +6,12 @@ from statistics import fmean
 from typing import get_args
 
 from rehearsal.simulator.prediction.collective_benchmark.result import bus_factor
-from rehearsal.simulator.prediction.intervals.wire_time import find_link_bytes
+from rehearsal.simulator.prediction.intervals.step_time_bound import find_link_bytes
 from rehearsal.simulator.prediction.results.exchange import Exchange
 from rehearsal.simulator.prediction.results.message_stats import find_main_algorithm
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.simulator.prediction.workers.gossip_graphs import spectral_gap
-from rehearsal.simulator.primitives.compression.encoding import AveragingPattern
+from rehearsal.simulator.primitives.compression.compressed_sizes import AveragingPattern
 from rehearsal.simulator.primitives.mesh import GroupLayout
 from rehearsal.simulator.primitives.workload import SERVER_PATTERNS, Pattern
 from rehearsal.simulator.timing.group_placement import group_ranks_per_node

@@ -10,13 +10,16 @@ from rehearsal.simulator.errors import Infeasible
 from rehearsal.simulator.memory.oom_risk import risks_allocator_retries
 from rehearsal.simulator.memory.quantized_loading import find_loading_oom
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.prediction.intervals.host_range import NO_RANGE, find_transfer_ranges
 from rehearsal.simulator.prediction.intervals.offload_range import (
     find_offload_range,
     offloads_to_unmeasured_host,
 )
 from rehearsal.simulator.prediction.intervals.published import needs_further_steps
-from rehearsal.simulator.prediction.intervals.wire_time import compute_wire_time
+from rehearsal.simulator.prediction.intervals.step_time_bound import compute_wire_time
+from rehearsal.simulator.prediction.intervals.unmeasured_link_range import (
+    NO_RANGE,
+    find_transfer_ranges,
+)
 from rehearsal.simulator.prediction.intervals.workload_categories import has_measured_hardware
 from rehearsal.simulator.prediction.outdated_fit import cover_misses
 from rehearsal.simulator.prediction.predict import predict

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 from rehearsal.simulator.engines.op_graph import DeadlockError
 from rehearsal.simulator.errors import PlanError, PlanIssue, RehearsalError
-from rehearsal.simulator.planning.guesses import get_written_value
+from rehearsal.simulator.planning.import_guesses import get_written_value
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.sections.own_graphs import GRAPH_KEYS, OwnGraph
 from rehearsal.simulator.planning.text.file_references import has_files, with_file_digests

@@ -22,7 +22,7 @@ from rehearsal.simulator.algorithms.collectives.algorithm_choice import FASTEST_
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.planning.hardware.node_devices import has_equal_steps
 from rehearsal.simulator.planning.network.auto_algorithm import ALGORITHM_KEY
-from rehearsal.simulator.planning.network.random_draws import has_open_hash
+from rehearsal.simulator.planning.network.typical_random_graph import has_open_hash
 from rehearsal.simulator.planning.network.unseen_links import may_gain_from_custom_algorithm
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
@@ -34,11 +34,6 @@ from rehearsal.simulator.prediction.intervals.draw_range import (
     list_other_draws,
     may_have_other_draws,
 )
-from rehearsal.simulator.prediction.intervals.host_range import (
-    HostRange,
-    step_time_range,
-    workers_time_range,
-)
 from rehearsal.simulator.prediction.intervals.nearest_measurement import (
     bound_from_measurement,
     find_nearest_measurement,
@@ -48,7 +43,12 @@ from rehearsal.simulator.prediction.intervals.published import step_interval
 from rehearsal.simulator.prediction.intervals.rollout import rollout_omni_path_range
 from rehearsal.simulator.prediction.intervals.sensitivity import step_time_with_profile
 from rehearsal.simulator.prediction.intervals.shared_fabric import on_shared_fabric
-from rehearsal.simulator.prediction.intervals.wire_time import limit_to_wire
+from rehearsal.simulator.prediction.intervals.step_time_bound import limit_to_wire
+from rehearsal.simulator.prediction.intervals.unmeasured_link_range import (
+    HostRange,
+    step_time_range,
+    workers_time_range,
+)
 from rehearsal.simulator.prediction.outdated_fit import cover_misses
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.proposals import Baseline, predict_draw_ratios, resolve_proposal

@@ -16,10 +16,10 @@ from typing import Literal, NamedTuple
 
 from rehearsal.simulator.planning.hardware.node_devices import count_nodes_by_device
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.prediction.intervals.host_range import HostRange
-from rehearsal.simulator.prediction.intervals.wire_time import SLACK
-from rehearsal.simulator.prediction.sweeping.dominance import bound_speedup
+from rehearsal.simulator.prediction.intervals.step_time_bound import SLACK
+from rehearsal.simulator.prediction.intervals.unmeasured_link_range import HostRange
 from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPoint
+from rehearsal.simulator.prediction.sweeping.ratio_bounds import bound_speedup
 from rehearsal.simulator.profiles.kernel_rates.references import measured_vendor
 from rehearsal.units import Ratio
 

@@ -15,7 +15,7 @@ from numpy.typing import ArrayLike
 
 from rehearsal.simulator.engines.network.ring_order import best_ring_order, best_two_way_order
 from rehearsal.simulator.errors import Infeasible
-from rehearsal.simulator.planning.network.connections import without_hashing
+from rehearsal.simulator.planning.network.flows_and_pxn import without_hashing
 from rehearsal.simulator.planning.network.inter_node_graph import count_hosts_per_node
 from rehearsal.simulator.planning.network.neighbor_graphs import (
     NeighborLists,

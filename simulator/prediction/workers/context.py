@@ -18,8 +18,8 @@ from rehearsal.simulator.lowering.data_parallel.gradient_compression import (
 )
 from rehearsal.simulator.lowering.stage_lowering import count_params_by_zero_stage, get_rank_stages
 from rehearsal.simulator.memory.resident import rank_state_bytes
-from rehearsal.simulator.planning.network.random_draws import NO_DRAWS, Draws
 from rehearsal.simulator.planning.network.sites import count_sites
+from rehearsal.simulator.planning.network.typical_random_graph import NO_DRAWS, Draws
 from rehearsal.simulator.planning.network.worker_layout import WorkerLayout
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sections.synchronization import SynchronizationSection
@@ -34,11 +34,11 @@ from rehearsal.simulator.prediction.workers.step_time_noise import (
 from rehearsal.simulator.primitives.workload import SequenceItem
 from rehearsal.simulator.profiles.profile import Profile
 from rehearsal.simulator.timing.collective_estimates import count_crossings
-from rehearsal.simulator.timing.link_calibration import nic_bandwidth
-from rehearsal.simulator.timing.measured_rates import follow_measurements
+from rehearsal.simulator.timing.connection_and_host_limits import node_bandwidth, peer_bandwidth
+from rehearsal.simulator.timing.effective_link_rates import nic_bandwidth
+from rehearsal.simulator.timing.measured_network_rates import follow_measurements
 from rehearsal.simulator.timing.omni_path import with_assumed_rate
 from rehearsal.simulator.timing.parameter_servers import ParameterServers, build_parameter_servers
-from rehearsal.simulator.timing.transport import node_bandwidth, peer_bandwidth
 from rehearsal.topologies.hardware import Cluster, Link
 from rehearsal.units import Bytes, BytesPerSecond, Count, Ratio, Seconds
 

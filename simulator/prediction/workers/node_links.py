@@ -10,8 +10,8 @@ import numpy as np
 
 from rehearsal.simulator.engines.network import Router
 from rehearsal.simulator.engines.network.fair_rates import Flows
-from rehearsal.simulator.engines.routing.hash_draws import HostTraffic
 from rehearsal.simulator.engines.routing.node_bandwidth import compute_host_limits
+from rehearsal.simulator.engines.routing.typical_ecmp_hash import HostTraffic
 from rehearsal.simulator.engines.routing.workload_routing import calibrate_bandwidths
 from rehearsal.simulator.errors import Infeasible
 from rehearsal.simulator.planning.network.inter_node_graph import count_hosts_per_node
@@ -19,7 +19,7 @@ from rehearsal.simulator.planning.network.node_placement import place_nodes
 from rehearsal.simulator.planning.network.routed_graph import build_routed_network
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.profiles.profile import Profile
-from rehearsal.simulator.timing.transport import span_limit
+from rehearsal.simulator.timing.connection_and_host_limits import span_limit
 from rehearsal.topologies.graphs.network import PartitionError
 from rehearsal.topologies.graphs.ragged_arrays import BoolArray, FloatArray, IntArray, segment_sum
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork

@@ -27,7 +27,7 @@ from rehearsal.simulator.planning.specs.outer_step import (
 )
 from rehearsal.simulator.prediction.results.step_breakdown import Breakdown
 from rehearsal.simulator.prediction.workers.context import SimulationContext
-from rehearsal.simulator.primitives.compression.encoding import INTEGER_BITS, Encoding
+from rehearsal.simulator.primitives.compression.compressed_sizes import INTEGER_BITS, Encoding
 from rehearsal.simulator.primitives.workload import HostTask
 from rehearsal.simulator.timing.link_latency import resolve_latency
 from rehearsal.units import Bytes, Count, Ratio, Seconds

@@ -31,7 +31,7 @@ from rehearsal.simulator.prediction.workers.worker_simulation import (
     WorkerSimulation,
 )
 from rehearsal.simulator.prediction.workers.worker_transfers import WorkerTransfer
-from rehearsal.simulator.primitives.compression.encoding import Encoding
+from rehearsal.simulator.primitives.compression.compressed_sizes import Encoding
 from rehearsal.units import Bytes, PerSecond, Ratio, Seconds
 
 

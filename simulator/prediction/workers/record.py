@@ -11,7 +11,7 @@ from typing_extensions import override
 
 from rehearsal.simulator.memory.host_memory import HostMemory
 from rehearsal.simulator.planning.network.neighbor_graphs import NeighborLists
-from rehearsal.simulator.planning.network.random_draws import NO_DRAWS, Draws
+from rehearsal.simulator.planning.network.typical_random_graph import NO_DRAWS, Draws
 from rehearsal.simulator.planning.network.worker_layout import WorkerLayout
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan

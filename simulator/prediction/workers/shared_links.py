@@ -20,7 +20,7 @@ from numpy.typing import ArrayLike
 from rehearsal.simulator.engines.clock import Callback, Clock
 from rehearsal.simulator.engines.network.fair_rates import Flows
 from rehearsal.simulator.engines.network.fixed_route_solvers import RouteSolver, build_shared_routes
-from rehearsal.simulator.engines.routing.hash_draws import HostTraffic
+from rehearsal.simulator.engines.routing.typical_ecmp_hash import HostTraffic
 from rehearsal.simulator.prediction.workers.node_links import NodeLinks, NodeMessages, NodePorts
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray, segment_sum
 from rehearsal.topologies.graphs.routed_network import compute_link_loads

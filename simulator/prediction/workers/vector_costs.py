@@ -14,7 +14,7 @@ from rehearsal.simulator.lowering.data_parallel.compression_operators import (
 from rehearsal.simulator.prediction.workers.context import SimulationContext
 from rehearsal.simulator.prediction.workers.scheme_rounds import MemoryLog, Round, iter_work
 from rehearsal.simulator.prediction.workers.worker_all_reduce import WorkerAllReduce
-from rehearsal.simulator.primitives.compression.encoding import AveragingPattern
+from rehearsal.simulator.primitives.compression.compressed_sizes import AveragingPattern
 from rehearsal.simulator.primitives.scheme_functions.extents import count_elements, get_fraction
 from rehearsal.simulator.primitives.scheme_functions.requests import NUMBER_BYTES
 from rehearsal.simulator.primitives.scheme_functions.usage import (

@@ -32,7 +32,10 @@ from rehearsal.simulator.prediction.workers.context import SimulationContext
 from rehearsal.simulator.prediction.workers.node_links import NodeMessages
 from rehearsal.simulator.prediction.workers.node_messages import pair_messages
 from rehearsal.simulator.prediction.workers.step_messages import list_node_messages
-from rehearsal.simulator.primitives.compression.encoding import INTEGER_BITS, AveragingPattern
+from rehearsal.simulator.primitives.compression.compressed_sizes import (
+    INTEGER_BITS,
+    AveragingPattern,
+)
 from rehearsal.simulator.primitives.mesh import ParallelDims
 from rehearsal.simulator.primitives.workload import Axis, Message, SimulatedRank
 from rehearsal.simulator.timing.cost_model import CostModel

@@ -16,7 +16,7 @@ from typing import Any
 import simpy
 
 from rehearsal.simulator.engines.clock import Clock
-from rehearsal.simulator.engines.routing.hash_draws import HostTraffic
+from rehearsal.simulator.engines.routing.typical_ecmp_hash import HostTraffic
 from rehearsal.simulator.prediction.workers.context import SimulationContext
 from rehearsal.simulator.prediction.workers.cycle_log import CycleLog
 from rehearsal.simulator.prediction.workers.parameter_history import (

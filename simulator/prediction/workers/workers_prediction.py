@@ -7,7 +7,7 @@ from dataclasses import astuple, fields, replace
 from math import inf
 from statistics import fmean
 
-from rehearsal.simulator.engines.routing.hash_draws import rank_hashes
+from rehearsal.simulator.engines.routing.typical_ecmp_hash import rank_hashes
 from rehearsal.simulator.errors import Infeasible, PlanError
 from rehearsal.simulator.memory.host_memory import HostMemory, estimate_server_bytes
 from rehearsal.simulator.memory.nccl_buffers import estimate_buffer_growth
@@ -25,7 +25,7 @@ from rehearsal.simulator.planning.hardware.node_devices import (
     with_smallest_devices,
     with_uniform_device,
 )
-from rehearsal.simulator.planning.network.random_draws import NO_DRAWS, Draws, has_open_hash
+from rehearsal.simulator.planning.network.typical_random_graph import NO_DRAWS, Draws, has_open_hash
 from rehearsal.simulator.planning.network.worker_layout import (
     even_worker_layout,
     thread_worker_layout,
@@ -35,7 +35,10 @@ from rehearsal.simulator.planning.precision.low_precision import peak_flops
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sample_lengths import non_padding_work_fractions
 from rehearsal.simulator.prediction.intervals.published import step_interval, workers_interval
-from rehearsal.simulator.prediction.intervals.wire_time import compute_wire_time, limit_to_wire
+from rehearsal.simulator.prediction.intervals.step_time_bound import (
+    compute_wire_time,
+    limit_to_wire,
+)
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.results.gpu_types import GpuType, list_gpu_types, sum_busy_times
 from rehearsal.simulator.prediction.results.lazy_fields import (

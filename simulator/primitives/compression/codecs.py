@@ -16,7 +16,7 @@ import numpy as np
 
 from rehearsal.simulator.primitives.compression import arrays
 from rehearsal.simulator.primitives.compression.arrays import Array, from_bytes, to_bytes, widen
-from rehearsal.simulator.primitives.compression.encoding import (
+from rehearsal.simulator.primitives.compression.compressed_sizes import (
     BLOCK_SIZE,
     INDEX_BYTES,
     INTEGER_BITS,

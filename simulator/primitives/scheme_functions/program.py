@@ -13,7 +13,7 @@ from types import CodeType
 from typing import Any, NamedTuple
 
 from rehearsal.simulator.errors import PlanError, PlanIssue
-from rehearsal.simulator.primitives.scheme_functions.batching import Batcher, MisuseError
+from rehearsal.simulator.primitives.scheme_functions.call_semantics import Batcher, MisuseError
 from rehearsal.simulator.primitives.scheme_functions.function import SchemeFunction
 from rehearsal.simulator.primitives.scheme_functions.requests import Batch, Replica
 from rehearsal.simulator.primitives.scheme_functions.worker import Worker

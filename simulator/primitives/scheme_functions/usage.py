@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Literal, NamedTuple
 
-from rehearsal.simulator.primitives.compression.encoding import Encoding
+from rehearsal.simulator.primitives.compression.compressed_sizes import Encoding
 from rehearsal.simulator.primitives.scheme_functions import extents
 from rehearsal.simulator.primitives.scheme_functions.extents import Extent
 from rehearsal.units import Bytes, Count

@@ -9,7 +9,7 @@ from typing import Any, NoReturn
 
 from rehearsal.simulator.primitives.compression import arrays
 from rehearsal.simulator.primitives.compression.codecs import Codec, build_codec
-from rehearsal.simulator.primitives.compression.encoding import Encoding
+from rehearsal.simulator.primitives.compression.compressed_sizes import Encoding
 from rehearsal.simulator.primitives.scheme_functions import extents
 from rehearsal.simulator.primitives.scheme_functions.usage import PLAIN, Form, Storage, VectorUsage
 

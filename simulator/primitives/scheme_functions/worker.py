@@ -8,14 +8,18 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from numbers import Real
 from typing import Any
 
-from rehearsal.simulator.primitives.compression.encoding import (
+from rehearsal.simulator.primitives.compression.compressed_sizes import (
     DEFAULT_SHARE,
     METHODS,
     SPARSE_METHODS,
     Encoding,
 )
 from rehearsal.simulator.primitives.scheme_functions import extents
-from rehearsal.simulator.primitives.scheme_functions.batching import Batcher, Handle, MisuseError
+from rehearsal.simulator.primitives.scheme_functions.call_semantics import (
+    Batcher,
+    Handle,
+    MisuseError,
+)
 from rehearsal.simulator.primitives.scheme_functions.requests import Request, RequestKind
 from rehearsal.simulator.primitives.scheme_functions.usage import Form
 from rehearsal.simulator.primitives.scheme_functions.vector import (

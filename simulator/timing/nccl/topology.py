@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from rehearsal.simulator.formulas.scalar_or_array import maximum, minimum
 from rehearsal.simulator.profiles.profile import Profile
-from rehearsal.simulator.timing.link_calibration import intra_node_link_fraction
+from rehearsal.simulator.timing.effective_link_rates import intra_node_link_fraction
 from rehearsal.simulator.timing.link_latency import resolve_latency
 from rehearsal.simulator.timing.nccl.channel_search import (
     DEFAULT_LATENCY_FACTOR,

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Literal, NamedTuple
 
-from rehearsal.simulator.timing.transport import NCCL_DEFAULT_WINDOW, NCCL_SLOTS
+from rehearsal.simulator.timing.connection_and_host_limits import NCCL_DEFAULT_WINDOW, NCCL_SLOTS
 from rehearsal.units import Bytes, BytesPerSecond, Count, Ratio, Seconds, parse_quantity
 
 Protocol = Literal["ll", "ll128", "simple"]

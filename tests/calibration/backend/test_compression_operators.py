@@ -27,7 +27,7 @@ from rehearsal.simulator.lowering.data_parallel.gradient_compression import (  #
 )
 from rehearsal.simulator.lowering.layers.parameter_tensors import ParamTensor  # noqa: E402
 from rehearsal.simulator.planning.sections.synchronization import SynchronizationSection  # noqa: E402
-from rehearsal.simulator.primitives.compression.encoding import METHODS, Encoding  # noqa: E402
+from rehearsal.simulator.primitives.compression.compressed_sizes import METHODS, Encoding  # noqa: E402
 from rehearsal.simulator.primitives.scheme_functions.usage import VectorUsage  # noqa: E402
 from rehearsal.simulator.primitives.scheme_functions.vector import Vector, decode, encode  # noqa: E402
 from rehearsal.simulator.primitives.workload import iter_leaf_items  # noqa: E402

@@ -16,7 +16,7 @@ from rehearsal.calibration.backend.async_training import gossip  # noqa: E402
 from rehearsal.calibration.backend.async_training.worker_plans import build_local_plan  # noqa: E402
 from rehearsal.calibration.backend.errors import RankError, UnrunnableError  # noqa: E402
 from rehearsal.calibration.backend.parallelism import ring_attention  # noqa: E402
-from rehearsal.calibration.backend.processes.plain_data import decode, encode  # noqa: E402
+from rehearsal.calibration.backend.processes.rank_message_encoding import decode, encode  # noqa: E402
 from rehearsal.calibration.backend.runner import find_p2p_feature  # noqa: E402
 from rehearsal.calibration.backend.training import local_model, optimizers, trainer  # noqa: E402
 from rehearsal.calibration.backend.training.training_task import build_task  # noqa: E402

@@ -12,7 +12,7 @@ from rehearsal.calibration.from_training import entry_point
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.output.reporting.calibration_notes import describe_fit_caveats
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES, TOOLS
-from rehearsal.simulator.planning.sections import profile_networks
+from rehearsal.simulator.planning.sections import network_defaults_from_profile
 from rehearsal.simulator.planning.sections.section_registry import SECTIONS
 from rehearsal.simulator.prediction import outdated_fit, resolve
 from rehearsal.simulator.prediction.stored_measurements import load_stored_measurements
@@ -222,7 +222,7 @@ def test_a_run_keeps_the_choices_that_only_its_own_fit_would_change(path):
 
 def test_a_run_keeps_its_number_of_nics(path, monkeypatch):
     measured = fit(make_plan(link="roce-100"), path)
-    monkeypatch.setattr(profile_networks, "count_common_nics", lambda *_: 1)
+    monkeypatch.setattr(network_defaults_from_profile, "count_common_nics", lambda *_: 1)
     assert make_plan(link="roce-100").cluster.network.nics_per_node == 1
     assert check(make_plan(link="roce-100"), path, measured) == (False, "")
 

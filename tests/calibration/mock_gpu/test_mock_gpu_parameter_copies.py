@@ -8,7 +8,7 @@ pytest.importorskip("torch")
 
 from rehearsal.calibration.backend.execution_options import ExecutionOptions
 from rehearsal.calibration.backend.validating.validation import predict_and_run
-from rehearsal.simulator.primitives.compression.encoding import METHODS
+from rehearsal.simulator.primitives.compression.compressed_sizes import METHODS
 from tests.calibration.backend.small_plans import MLP, make_plan
 from tests.samples.scheme_functions import (
     compressed_diloco,

@@ -7,7 +7,7 @@ from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.workers import server_simulation
 from rehearsal.simulator.prediction.workers.worker_all_reduce import WorkerAllReduce
 from rehearsal.simulator.prediction.workers.workers_prediction import build_simulation_context
-from rehearsal.simulator.timing.link_calibration import nic_bandwidth
+from rehearsal.simulator.timing.effective_link_rates import nic_bandwidth
 
 GPT_1_3B = {"family": "gpt", "layers": 24, "hidden": 2048, "heads": 16}
 GPT_1_3B |= {"sequence_length": 2048, "vocabulary": 51200}

@@ -9,7 +9,7 @@ from rehearsal.simulator.output.reporting.default_notes import (
     hardware_default_warnings,
 )
 from rehearsal.simulator.output.reporting.plan_notes import plan_notes
-from rehearsal.simulator.planning.libraries.application import check_library_support
+from rehearsal.simulator.planning.libraries.plan_defaults import check_library_support
 from rehearsal.simulator.prediction.freeze import freeze_plan
 
 DENSE_PLAN = {

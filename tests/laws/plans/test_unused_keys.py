@@ -13,7 +13,7 @@ import pytest
 
 from rehearsal import Plan, RehearsalError, simulate
 from rehearsal.simulator.cli import main
-from rehearsal.simulator.planning.libraries.application import library_defaults
+from rehearsal.simulator.planning.libraries.plan_defaults import library_defaults
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES
 from rehearsal.simulator.planning.sections.section_registry import SECTIONS, plan_keys
 from rehearsal.simulator.prediction import unused_keys as module

@@ -10,7 +10,7 @@ from rehearsal import Plan, PlanError, simulate
 from rehearsal.simulator.output.reporting.report import text_report
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.unused_keys import find_unused_keys
-from rehearsal.simulator.timing.link_calibration import nic_bandwidth
+from rehearsal.simulator.timing.effective_link_rates import nic_bandwidth
 
 RATE = 1.25e9  # 10 Gbit/s
 SITES = {"cluster.sites": {"count": 2, "bandwidth": "10 Gbit/s", "latency": "1 ms"}}

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from rehearsal import Plan, simulate
-from rehearsal.simulator.engines.network.host_limits import HostLimits
+from rehearsal.simulator.engines.network.host_limit_links import HostLimits
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
 from rehearsal.topologies import catalogue

@@ -5,7 +5,7 @@ import pytest
 from rehearsal import Plan, PlanError, compare, export_plan, scale, search, simulate
 from rehearsal.calibration.from_training.one_rank_traffic import predict_traffic
 from rehearsal.simulator.memory.breakdown import LOADING
-from rehearsal.simulator.planning.libraries.application import check_library_support
+from rehearsal.simulator.planning.libraries.plan_defaults import check_library_support
 from rehearsal.simulator.prediction.oom_remedies import find_remedies
 from rehearsal.simulator.prediction.resolve import resolve_plan
 

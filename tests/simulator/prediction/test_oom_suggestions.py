@@ -6,7 +6,7 @@ import pytest
 
 from rehearsal import Plan, export_plan, simulate
 from rehearsal.simulator.output.reporting.oom_advice import list_oom_advice
-from rehearsal.simulator.planning.libraries.application import check_library_support
+from rehearsal.simulator.planning.libraries.plan_defaults import check_library_support
 from rehearsal.simulator.prediction import oom_remedies
 from rehearsal.simulator.prediction.oom_remedies import find_remedies
 from rehearsal.simulator.prediction.predict import predict

@@ -5,7 +5,7 @@ import pytest
 from rehearsal import Plan, PlanError, export_plan, simulate
 from rehearsal.models.attention_layers.flash_attention import FlashAttention
 from rehearsal.models.kernel_work import ShardSpec
-from rehearsal.simulator.planning.libraries.application import check_library_support
+from rehearsal.simulator.planning.libraries.plan_defaults import check_library_support
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.results.kernel_classes import kernel_class_times
 from rehearsal.simulator.prediction.step.job import build_job

@@ -8,8 +8,8 @@ from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.simulator.primitives.mesh import ParallelDims
 from rehearsal.simulator.profiles.profile_file import load_profile
+from rehearsal.simulator.timing.effective_link_rates import get_link_fit
 from rehearsal.simulator.timing.group_placement import build_axis_group
-from rehearsal.simulator.timing.link_calibration import get_link_fit
 from rehearsal.topologies.catalogue import get_link
 from tests.samples.small_plans import make_small_plan
 

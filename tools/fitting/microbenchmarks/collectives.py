@@ -18,7 +18,7 @@ from rehearsal.simulator.profiles.kernel_rates.profile_fields import replace_pro
 from rehearsal.simulator.profiles.profile import LinkFit, Profile
 from rehearsal.simulator.profiles.profile_file import load_profile
 from rehearsal.simulator.timing.cost_model import CostModel
-from rehearsal.simulator.timing.link_calibration import get_link_fit
+from rehearsal.simulator.timing.effective_link_rates import get_link_fit
 from rehearsal.topologies.catalogue import get_link
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from rehearsal.topologies.hardware import Cluster

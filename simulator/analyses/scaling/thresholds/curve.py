@@ -12,7 +12,7 @@ from rehearsal.simulator.analyses.dotted_keys import get_by_dotted_key
 from rehearsal.simulator.analyses.scaling.sweep_axes import Position, SweepAxis, SweepGrid
 from rehearsal.simulator.analyses.scaling.thresholds.record import Kind, LazyThreshold, Threshold
 from rehearsal.simulator.output.reporting.key_words import name_key
-from rehearsal.simulator.planning.guesses import get_written_value
+from rehearsal.simulator.planning.import_guesses import get_written_value
 from rehearsal.simulator.planning.plan_file import PlanFile
 from rehearsal.simulator.planning.variants import GPUS_KEY
 from rehearsal.simulator.prediction.memory_savers import SAVER_KEYS

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from rehearsal.simulator.analyses.baselines import find_reference, select_job_settings
+from rehearsal.simulator.analyses.efficiency_baselines import find_reference, select_job_settings
 from rehearsal.simulator.analyses.scaling.scaling_data import ScalingData, build_baselines
 from rehearsal.simulator.analyses.scaling.scaling_report import build_view
 from rehearsal.simulator.analyses.scaling.sweep import build_request

@@ -20,8 +20,8 @@ from rehearsal.simulator.planning.libraries.layout_rules import (
 )
 from rehearsal.simulator.planning.libraries.layout_support_check import LibrarySupport
 from rehearsal.simulator.planning.libraries.memory_options import MemoryOptions, Spelling
+from rehearsal.simulator.planning.libraries.pytorch_pipeline_limits import TORCH_LIMITS
 from rehearsal.simulator.planning.libraries.record import Library
-from rehearsal.simulator.planning.libraries.torch_limits import TORCH_LIMITS
 from rehearsal.simulator.planning.libraries.traits import Traits
 from rehearsal.units import parse_quantity
 

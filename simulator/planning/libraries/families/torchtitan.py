@@ -32,11 +32,11 @@ from rehearsal.simulator.planning.libraries.layout_support_check import (
 )
 from rehearsal.simulator.planning.libraries.memory_options import MemoryOptions, Spelling
 from rehearsal.simulator.planning.libraries.option_names import OptionNames
-from rehearsal.simulator.planning.libraries.record import Library
-from rehearsal.simulator.planning.libraries.torch_limits import (
+from rehearsal.simulator.planning.libraries.pytorch_pipeline_limits import (
     COMPILED_SPLIT_BACKWARD,
     TORCH_LIMITS,
 )
+from rehearsal.simulator.planning.libraries.record import Library
 from rehearsal.simulator.planning.libraries.traits import Traits
 from rehearsal.simulator.planning.model_setup.model_builder import build_model
 

@@ -50,7 +50,7 @@ from rehearsal.simulator.prediction.workers.worker_transfers import (
     mean_receive_rate,
 )
 from rehearsal.simulator.primitives.workload import Pattern
-from rehearsal.simulator.timing.link_calibration import get_link_fit
+from rehearsal.simulator.timing.effective_link_rates import get_link_fit
 from rehearsal.units import Bytes, Seconds
 
 _AXPY_PASSES = 3  # reads two models, writes one

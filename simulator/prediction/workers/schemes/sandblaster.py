@@ -28,7 +28,7 @@ from rehearsal.simulator.prediction.workers.server_simulation import (
 )
 from rehearsal.simulator.prediction.workers.worker import SimulatedWorker
 from rehearsal.simulator.prediction.workers.worker_simulation import SimProcess, WorkerSimulation
-from rehearsal.simulator.timing.link_calibration import get_link_fit
+from rehearsal.simulator.timing.effective_link_rates import get_link_fit
 from rehearsal.units import Seconds
 
 

@@ -13,7 +13,7 @@ from rehearsal.calibration.backend.async_training.step_timing import build_worke
 from rehearsal.calibration.backend.compression import tensor_operations  # noqa: E402, F401
 from rehearsal.simulator.prediction.resolve import resolve_plan  # noqa: E402
 from rehearsal.simulator.primitives.compression.codecs import build_codec  # noqa: E402
-from rehearsal.simulator.primitives.compression.encoding import METHODS, Encoding  # noqa: E402
+from rehearsal.simulator.primitives.compression.compressed_sizes import METHODS, Encoding  # noqa: E402
 from tests.calibration.backend.async_training.test_scheme_function_runs import (  # noqa: E402
     MOMENTUM,
     NUM_WORKERS,

@@ -13,7 +13,7 @@ import torch
 
 from rehearsal.calibration.backend.errors import RankError
 from rehearsal.calibration.backend.processes.failures import RankFailure
-from rehearsal.calibration.backend.processes.plain_data import decode, encode
+from rehearsal.calibration.backend.processes.rank_message_encoding import decode, encode
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from tests.calibration.backend.processes.test_launchers import free_port, run_concurrently

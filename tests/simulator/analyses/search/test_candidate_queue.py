@@ -13,7 +13,7 @@ from rehearsal.simulator.analyses.search.layout_optimizer import _EXPLORATION_RA
 from rehearsal.simulator.analyses.search.parallel_layout import LAYOUT_KEYS, Layout
 from rehearsal.simulator.analyses.search.request import SearchRequest
 from rehearsal.simulator.analyses.search.space import LayerLayout, SearchSpace
-from rehearsal.simulator.planning.libraries.application import check_library_support
+from rehearsal.simulator.planning.libraries.plan_defaults import check_library_support
 from rehearsal.simulator.prediction.resolve import resolve_plan
 
 GPU_MEMORY = 80e9

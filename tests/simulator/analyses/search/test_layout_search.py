@@ -13,7 +13,7 @@ from rehearsal.simulator.analyses.search.parallel_layout import LAYOUT_KEYS, Lay
 from rehearsal.simulator.analyses.search.search_input import SearchInput
 from rehearsal.simulator.api import simulate as predict
 from rehearsal.simulator.errors import PlanError
-from rehearsal.simulator.planning.libraries.application import check_library_support
+from rehearsal.simulator.planning.libraries.plan_defaults import check_library_support
 from rehearsal.simulator.planning.sections.section_registry import plan_keys
 from tests.oracles.search_claims import Report
 from tests.samples.small_plans import make_small_plan

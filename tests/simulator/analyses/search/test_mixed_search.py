@@ -14,7 +14,7 @@ from rehearsal.simulator.analyses.search.plan_editing import apply_layout_to_tex
 from rehearsal.simulator.analyses.search.request import SearchRequest
 from rehearsal.simulator.analyses.search.space import SearchSpace
 from rehearsal.simulator.errors import PlanError
-from rehearsal.simulator.planning.libraries.application import check_library_support
+from rehearsal.simulator.planning.libraries.plan_defaults import check_library_support
 from rehearsal.simulator.planning.sections.value_types import RANK_ORDERS
 from rehearsal.simulator.prediction.resolve import resolve_plan
 

@@ -15,7 +15,7 @@ import torch
 from transformers import AutoConfig
 
 from rehearsal import export_plan, search
-from rehearsal.simulator.planning.libraries.application import check_library_support
+from rehearsal.simulator.planning.libraries.plan_defaults import check_library_support
 from tests.simulator.interop.exporting import validators
 from tests.simulator.interop.exporting.helpers import (
     MOE_SOFTWARE,

@@ -12,7 +12,7 @@ from types import ModuleType
 
 from rehearsal import Plan, PlanError
 from rehearsal.calibration.backend.processes.rank_placement import LOOPBACK_INTERFACE
-from rehearsal.simulator.planning.libraries.application import check_library_support
+from rehearsal.simulator.planning.libraries.plan_defaults import check_library_support
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.step.partitioning import partition_plan

@@ -10,7 +10,7 @@ import pytest
 
 from rehearsal import PlanError, export_plan, simulate
 from rehearsal.models.built_in.open_weight_models import build_config
-from rehearsal.simulator.planning.libraries.application import check_library_support
+from rehearsal.simulator.planning.libraries.plan_defaults import check_library_support
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.rollout.generators import size_generators
 from tests.simulator.interop.exporting.helpers import job_settings, make_plan

@@ -6,7 +6,7 @@ import pytest
 
 from rehearsal import export_plan, search, simulate
 from rehearsal.simulator.analyses.search.parallel_layout import get_layout
-from rehearsal.simulator.planning.libraries.application import check_library_support
+from rehearsal.simulator.planning.libraries.plan_defaults import check_library_support
 from rehearsal.simulator.planning.variants import Variant
 from rehearsal.simulator.prediction.memory_savers import MemorySavers
 from rehearsal.simulator.prediction.oom_remedies import find_remedies

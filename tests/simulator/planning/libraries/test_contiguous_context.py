@@ -4,7 +4,7 @@ import pytest
 
 from rehearsal import Plan, export_plan, simulate
 from rehearsal.models.attention_layers.context_parallel import full_score_block, ring_score_blocks
-from rehearsal.simulator.planning.libraries.application import check_library_support
+from rehearsal.simulator.planning.libraries.plan_defaults import check_library_support
 from tests.simulator.interop.importing.helpers import import_files
 
 KEY = "parallelism.context_balanced"

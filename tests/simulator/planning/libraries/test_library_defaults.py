@@ -8,7 +8,7 @@ from rehearsal import Plan, simulate
 from rehearsal.models.operators import Elementwise
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.lowering.layers.saved_activations import saved_activation_bytes
-from rehearsal.simulator.planning.libraries.application import library_defaults
+from rehearsal.simulator.planning.libraries.plan_defaults import library_defaults
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES
 from rehearsal.simulator.prediction.assumptions.listing import iter_library_defaults
 from rehearsal.simulator.prediction.freeze import freeze_plan

@@ -7,8 +7,8 @@ import pytest
 from rehearsal import Plan, catalog
 from rehearsal.simulator.cli import main
 from rehearsal.simulator.cli.commands import run_command
-from rehearsal.simulator.planning.libraries.application import check_library_support
 from rehearsal.simulator.planning.libraries.layout_support_check import LAYOUT_FEATURES
+from rehearsal.simulator.planning.libraries.plan_defaults import check_library_support
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES
 from rehearsal.simulator.planning.sections.parallelism import ParallelismSection
 from tests.simulator.reports import unwrap

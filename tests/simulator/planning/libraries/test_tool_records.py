@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from rehearsal import Plan, export_plan, search
-from rehearsal.simulator.planning.libraries.application import check_library_support
+from rehearsal.simulator.planning.libraries.plan_defaults import check_library_support
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES, TOOLS
 from rehearsal.simulator.planning.libraries.tool_record import Backend, Tool
 from rehearsal.simulator.prediction.assumptions.listing import iter_library_defaults

@@ -9,14 +9,14 @@ import pytest
 from rehearsal import Plan, PlanError, export_plan, search, simulate
 from rehearsal.calibration.backend.plan_support import plan_checks
 from rehearsal.simulator.output.reporting.default_notes import launch_warnings
-from rehearsal.simulator.planning.libraries.application import check_library_support
-from rehearsal.simulator.planning.libraries.registry import LIBRARIES, TOOLS, resolve_library
-from rehearsal.simulator.planning.libraries.torch_limits import (
+from rehearsal.simulator.planning.libraries.plan_defaults import check_library_support
+from rehearsal.simulator.planning.libraries.pytorch_pipeline_limits import (
     BACKEND_LIMITS,
     COMPILED_SPLIT_BACKWARD,
     TORCH_LIMITS,
     splits_backward,
 )
+from rehearsal.simulator.planning.libraries.registry import LIBRARIES, TOOLS, resolve_library
 from rehearsal.simulator.prediction.freeze import freeze_plan
 
 SLOW_NETWORK = Plan.from_mapping(

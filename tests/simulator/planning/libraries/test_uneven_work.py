@@ -3,8 +3,8 @@
 import pytest
 
 from rehearsal import Plan
-from rehearsal.simulator.planning.libraries.application import check_library_support
-from rehearsal.simulator.planning.libraries.uneven_work import list_launchable_balances
+from rehearsal.simulator.planning.libraries.launchable_splits import list_launchable_balances
+from rehearsal.simulator.planning.libraries.plan_defaults import check_library_support
 
 STAGES = "parallelism.balance"
 BATCH = "batch.balance"

@@ -6,7 +6,7 @@ import pytest
 
 from rehearsal import PlanError, export_plan, simulate
 from rehearsal.models.kernel_work import ShardSpec
-from rehearsal.simulator.planning.libraries.application import check_library_support
+from rehearsal.simulator.planning.libraries.plan_defaults import check_library_support
 from tests.paths import TESTS_DIR
 from tests.simulator.interop.exporting.helpers import make_plan
 

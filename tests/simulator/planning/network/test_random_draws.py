@@ -8,8 +8,8 @@ import pytest
 
 from rehearsal import Plan, compare, scale, search, simulate
 from rehearsal.simulator.errors import PlanError
-from rehearsal.simulator.planning.network.random_draws import NUM_DRAWS, SEED_KEY
 from rehearsal.simulator.planning.network.routed_graph import build_routed_network
+from rehearsal.simulator.planning.network.typical_random_graph import NUM_DRAWS, SEED_KEY
 from rehearsal.simulator.prediction import proposals
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
 from rehearsal.simulator.prediction.intervals.draw_range import choose_cluster_draws

@@ -4,7 +4,7 @@ import pytest
 
 from rehearsal import Plan, scale, simulate
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
-from rehearsal.simulator.prediction.intervals.host_range import NO_RANGE, tcp_time_range
+from rehearsal.simulator.prediction.intervals.unmeasured_link_range import NO_RANGE, tcp_time_range
 from rehearsal.simulator.prediction.resolve import resolve_plan
 
 NETWORK = {"link": "ethernet-50", "nics_per_node": 1}

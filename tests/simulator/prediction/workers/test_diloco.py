@@ -3,7 +3,7 @@
 import pytest
 
 from rehearsal import Plan, simulate
-from rehearsal.simulator.timing.link_calibration import get_link_fit
+from rehearsal.simulator.timing.effective_link_rates import get_link_fit
 
 SYNC = "synchronization__"
 ON_DEVICE = {SYNC + "outer_step": "device"}  # without the copies of `test_outer_step.py`

@@ -2,7 +2,7 @@
 
 import pytest
 
-from rehearsal.simulator.timing.link_calibration import nic_bandwidth
+from rehearsal.simulator.timing.effective_link_rates import nic_bandwidth
 
 SYNC = "synchronization__"
 

@@ -12,7 +12,7 @@ import pytest
 from rehearsal import Plan, PlanError, learn, scale, simulate
 from rehearsal.simulator.planning.sections.value_types import Compression, PayloadDtype
 from rehearsal.simulator.primitives.compression.codecs import ShardedMessages, build_codec
-from rehearsal.simulator.primitives.compression.encoding import METHODS, Encoding
+from rehearsal.simulator.primitives.compression.compressed_sizes import METHODS, Encoding
 from rehearsal.simulator.primitives.scheme_functions.extents import WHOLE
 from rehearsal.simulator.primitives.scheme_functions.usage import VectorUsage
 from rehearsal.simulator.primitives.scheme_functions.vector import Vector, concat

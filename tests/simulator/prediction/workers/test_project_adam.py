@@ -4,7 +4,7 @@ import pytest
 
 from rehearsal import Plan, simulate
 from rehearsal.simulator.errors import PlanError
-from rehearsal.simulator.timing.link_calibration import nic_bandwidth
+from rehearsal.simulator.timing.effective_link_rates import nic_bandwidth
 
 SYNC = "synchronization__"
 SINGLE_LAYER_MODEL = {"model__name": None, "model__family": "mlp", "model__widths": [4096, 4096]}

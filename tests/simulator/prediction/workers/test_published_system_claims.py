@@ -5,7 +5,7 @@ from functools import cache
 import pytest
 
 from rehearsal import Plan, simulate
-from rehearsal.simulator.timing.link_calibration import nic_bandwidth
+from rehearsal.simulator.timing.effective_link_rates import nic_bandwidth
 from tests.paths import ROOT
 
 PLANS_DIR = ROOT / "plans"

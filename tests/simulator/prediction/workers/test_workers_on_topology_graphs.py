@@ -11,7 +11,7 @@ from rehearsal.simulator.output.reporting.plan_notes import topology_notes
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.workers.node_links import NodeLinks
 from rehearsal.simulator.prediction.workers.standard_error import run_replicates
-from rehearsal.simulator.timing.link_calibration import nic_bandwidth
+from rehearsal.simulator.timing.effective_link_rates import nic_bandwidth
 
 SYNC, NETWORK = "synchronization__", "cluster__network__"
 SLOW_NETWORK = {NETWORK + "bandwidth": "10 Gbit/s"}

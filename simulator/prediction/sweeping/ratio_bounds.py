@@ -11,7 +11,7 @@ from math import inf
 
 from rehearsal.parsing.toml_section import Section
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.timing.measured_rates import crosses_unmeasured_omni_path
+from rehearsal.simulator.timing.measured_network_rates import crosses_unmeasured_omni_path
 from rehearsal.topologies import catalogue
 from rehearsal.units import Ratio
 

@@ -13,7 +13,7 @@ from rehearsal.parsing.toml_section import Section
 from rehearsal.simulator.planning.sections.cluster import list_group_devices
 from rehearsal.simulator.planning.sections.default_nics import count_common_nics
 from rehearsal.simulator.planning.sections.imported import Guess, ImportedSection, Transport
-from rehearsal.simulator.planning.sections.profile_networks import (
+from rehearsal.simulator.planning.sections.network_defaults_from_profile import (
     find_stated_network,
     load_measured_networks,
 )

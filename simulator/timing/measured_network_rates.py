@@ -25,7 +25,7 @@ from typing import NamedTuple
 
 from rehearsal.simulator.planning.hardware.cluster_builder import build_cluster
 from rehearsal.simulator.planning.sections.cluster import ClusterSection, NetworkSection
-from rehearsal.simulator.planning.sections.profile_networks import (
+from rehearsal.simulator.planning.sections.network_defaults_from_profile import (
     count_measured_nics,
     list_benchmarked_networks,
     list_measured_networks,
@@ -44,14 +44,14 @@ from rehearsal.simulator.profiles.slowdowns import default_parameter_values
 from rehearsal.simulator.timing.algorithm_selection import selected_algorithm_time
 from rehearsal.simulator.timing.cache import IdentityKey
 from rehearsal.simulator.timing.collective_estimates import AllowedAlgorithms, default_algorithm
+from rehearsal.simulator.timing.connection_and_host_limits import node_bandwidth
+from rehearsal.simulator.timing.effective_link_rates import weigh_site_losses
 from rehearsal.simulator.timing.group_placement import build_axis_group
-from rehearsal.simulator.timing.link_calibration import weigh_site_losses
 from rehearsal.simulator.timing.omni_path import (
     OMNI_PATH,
     has_unmeasured_omni_path,
     with_assumed_rate,
 )
-from rehearsal.simulator.timing.transport import node_bandwidth
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.bus_bandwidths import TREE_GAIN, interpolate_bus_bandwidth
 from rehearsal.topologies.hardware import Cluster, Link

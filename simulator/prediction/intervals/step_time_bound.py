@@ -14,11 +14,11 @@ from typing import TYPE_CHECKING, NamedTuple, get_args
 from rehearsal.simulator.planning.hardware.shm_transport import HOST_MEMORY_LINK_NAME
 from rehearsal.simulator.prediction.intervals.published import Interval
 from rehearsal.simulator.prediction.results.prediction import Prediction, get_site_traffic
-from rehearsal.simulator.primitives.compression.encoding import AveragingPattern
+from rehearsal.simulator.primitives.compression.compressed_sizes import AveragingPattern
 from rehearsal.simulator.primitives.mesh import GroupLayout
 from rehearsal.simulator.primitives.workload import SERVER_PATTERNS
 from rehearsal.simulator.profiles.profile import Profile
-from rehearsal.simulator.timing.link_calibration import nic_bandwidth
+from rehearsal.simulator.timing.effective_link_rates import nic_bandwidth
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.units import Bytes, Count, Ratio, Seconds
 

@@ -13,7 +13,7 @@ from math import inf
 import numpy as np
 
 from rehearsal.simulator.engines.network import Router, Traffic
-from rehearsal.simulator.engines.network.streams import LinkUses
+from rehearsal.simulator.engines.network.byte_stream_latency import LinkUses
 from rehearsal.simulator.engines.routing.endpoint_costs import EndpointCosts
 from rehearsal.simulator.engines.routing.message_layout import MessageLayout
 from rehearsal.simulator.engines.routing.node_bandwidth import get_whole_network

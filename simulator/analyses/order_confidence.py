@@ -11,8 +11,8 @@ from typing import Any, Literal
 
 from rehearsal.simulator.analyses.named_variants import PLAN_KEY, VARIANT_KEY
 from rehearsal.simulator.output.reporting.network_caveats import MIN_TCP_LEAD, TCP_LEAD
-from rehearsal.simulator.planning.guesses import LINK_KEY, NICS_KEY
 from rehearsal.simulator.planning.hardware.node_devices import count_nodes_by_device
+from rehearsal.simulator.planning.import_guesses import LINK_KEY, NICS_KEY
 from rehearsal.simulator.planning.network.unseen_links import has_long_links
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.assumptions.transport_limits import TCP_WINDOW_KEY
@@ -23,7 +23,7 @@ from rehearsal.simulator.prediction.sweeping.ratio_range import (
     error_range,
     has_other_scheme,
 )
-from rehearsal.simulator.timing.measured_rates import crosses_unmeasured_omni_path
+from rehearsal.simulator.timing.measured_network_rates import crosses_unmeasured_omni_path
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.hardware import RDMA_KINDS
 from rehearsal.units import Ratio, Seconds

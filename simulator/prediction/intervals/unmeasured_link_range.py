@@ -23,9 +23,9 @@ from rehearsal.simulator.prediction.intervals.sensitivity import step_time_with_
 from rehearsal.simulator.prediction.results.step_breakdown import Breakdown
 from rehearsal.simulator.profiles.measured_networks import MeasuredNetwork
 from rehearsal.simulator.profiles.profile import Profile
-from rehearsal.simulator.timing.link_calibration import nic_bandwidth
+from rehearsal.simulator.timing.connection_and_host_limits import crosses_unmeasured_pcie
+from rehearsal.simulator.timing.effective_link_rates import nic_bandwidth
 from rehearsal.simulator.timing.omni_path import find_line_rate_ratio
-from rehearsal.simulator.timing.transport import crosses_unmeasured_pcie
 from rehearsal.topologies.hardware import RDMA_KINDS, Cluster, Link
 from rehearsal.units import BytesPerSecond, Ratio, Seconds, parse_quantity
 

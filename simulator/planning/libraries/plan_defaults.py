@@ -15,9 +15,12 @@ from rehearsal.simulator.planning.libraries.computed_defaults import (
     device_fuses_kernels,
     is_transformer,
 )
-from rehearsal.simulator.planning.libraries.job_defaults import list_job_defaults, select_library
 from rehearsal.simulator.planning.libraries.layout_support_check import UNSUPPORTED, PlanSections
 from rehearsal.simulator.planning.libraries.registry import TOOLS, find_backend, resolve_library
+from rehearsal.simulator.planning.libraries.unset_option_defaults import (
+    list_job_defaults,
+    select_library,
+)
 from rehearsal.simulator.planning.rules.sharding import has_effect_at_zero_stage
 from rehearsal.simulator.planning.sections.synchronization_schemes import (
     SCHEME_KEYS,

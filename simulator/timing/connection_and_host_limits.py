@@ -29,7 +29,7 @@ from rehearsal.simulator.planning.hardware.pcie_hosts import (
 )
 from rehearsal.simulator.planning.network.nccl_channels import count_channels
 from rehearsal.simulator.profiles.profile import Profile
-from rehearsal.simulator.timing.link_calibration import get_bus_bandwidths, nic_bandwidth
+from rehearsal.simulator.timing.effective_link_rates import get_bus_bandwidths, nic_bandwidth
 from rehearsal.topologies.bus_bandwidths import interpolate_bus_bandwidth
 from rehearsal.topologies.hardware import Cluster, Link
 from rehearsal.units import Bytes, BytesPerSecond, Count, Ratio, Seconds, parse_quantity

@@ -22,7 +22,7 @@ from rehearsal.simulator.engines.routing.node_bandwidth import (
     has_rails,
 )
 from rehearsal.simulator.engines.routing.traffic_builder import TrafficBuilder
-from rehearsal.simulator.planning.network.random_draws import (
+from rehearsal.simulator.planning.network.typical_random_graph import (
     NO_DRAWS,
     NUM_DRAWS,
     Draws,
