@@ -1,4 +1,4 @@
-"""The simulator: planning, cost models, engines, prediction, analyses and output.
+"""The simulator: planning, timing, engines, prediction, analyses and output.
 
 A prediction passes through `planning/`, `lowering/`, `timing/`, `engines/` and `memory/`, in that
 order, and `prediction/` drives them. Start with `simulate` in `api.py`. `analyses/` builds sweeps

@@ -25,7 +25,16 @@ import pytest
 
 from benchmarks import ROOT, build_parser
 
-LAYERS = ("primitives", "cost_models", "lowering", "pricing", "engines", "memory", "prediction")
+LAYERS = (
+    "primitives",
+    "formulas",
+    "algorithms",
+    "lowering",
+    "timing",
+    "engines",
+    "memory",
+    "prediction",
+)
 PREDICTION_PATH = ("models", *(f"simulator/{layer}" for layer in LAYERS))
 ARITHMETIC = (ast.Add, ast.Sub, ast.Mult, ast.Div)
 COMPARISONS = (ast.Lt, ast.LtE, ast.Gt, ast.GtE, ast.Eq, ast.NotEq)

@@ -115,7 +115,9 @@ def suggest_next_run(
     """
     posterior = inference.given
     first, *rivals = _list_leading(inference.explanations)
-    has_one_rank = any(run.run and run.run.is_one_rank for run in posterior.responses)
+    has_one_rank = any(
+        each.measurement and each.measurement.is_one_rank for each in posterior.responses
+    )
     one_rank_first = can_measure_one_rank(target.plan) and not has_one_rank
     best = None
     best_separated = [False] * len(rivals)

@@ -194,7 +194,9 @@ def _extrapolate_kernels(
     times: dict[TimedComponent, Seconds] = {}
     for name in measured_depths[-1].kernels_s:
         times[name] = _extrapolate(
-            measured_depths, num_layers, lambda measured: measured.kernels_s.get(name, 0.0)
+            measured_depths,
+            num_layers,
+            lambda measured: measured.kernels_s.get(name, 0.0),  # noqa: B023 - called at once
         )
     if "elementwise" in times:
         times["elementwise"] -= _extrapolate(

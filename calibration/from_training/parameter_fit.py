@@ -178,7 +178,9 @@ def fit_parameters(posterior: Posterior, held: Mapping[str, float] | None = None
     cautious = np.where(is_stored, cautious, 0.0)
     faults = _explain_exclusions(posterior, is_included)
     included_runs = [
-        r.run for r, fault in zip(responses, faults, strict=True) if r.run and not fault
+        response.measurement
+        for response, fault in zip(responses, faults, strict=True)
+        if response.measurement and not fault
     ]
     times = []
     for response in responses:

@@ -1,7 +1,6 @@
-"""Closed-form times of kernels and collectives, independent of the training plan.
+"""The algorithms among which NCCL and cuDNN choose, independent of the training plan.
 
-`formulas/` holds the plain functions, each with its assumptions and source. `collectives/` pairs
-those of collectives with their message schedules, and `convolutions/` selects among cuDNN's
-algorithms. Start with `formulas/collectives.py` and `formulas/kernel_time.py`. `timing/` applies
-them to a plan's hardware.
+`collectives/` pairs each collective algorithm's rounds of messages with its closed form from
+`formulas/`, and `convolutions/` selects among cuDNN's algorithms. `timing/` applies them to a
+plan's hardware.
 """

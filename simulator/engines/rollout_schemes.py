@@ -89,7 +89,7 @@ class GeneratorSpan(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class SchemeOutcome:
-    """The events of a simulated RL run. Its statistics exclude the warm-up steps.
+    """The events of a simulation of RL. Its statistics exclude the warm-up steps.
 
     Fields:
         step_ends: When each step's weights had reached the generators.
@@ -147,7 +147,7 @@ class SchemeOutcome:
                 yield max(span.start, start), min(span.end, end)
 
 
-def simulate_scheme(  # noqa: PLR0913 - generators, trainer, scheme and the length of the run
+def simulate_scheme(  # noqa: PLR0913 - generators, trainer, scheme and the length of the simulation
     generators: Sequence[Generator],
     times: TrainerTimes,
     *,

@@ -64,8 +64,8 @@ def upcast_activation_bytes(
     if not plan.has_upcast_frozen_weights:
         return 0.0, 0.0
     # With these kernels, the operators have an fp32 residual stream already.
-    is_priced = plan.model.kernels == "huggingface-autocast"
-    growth = 0.0 if is_priced else _FP32_BYTES / plan.dtype_bytes - 1
+    is_counted = plan.model.kernels == "huggingface-autocast"
+    growth = 0.0 if is_counted else _FP32_BYTES / plan.dtype_bytes - 1
     if plan.uses_bitsandbytes:
         added_bytes = growth * sum(_iter_widened_bytes(layer, shard))
     else:  # autocast saves its copy of each weight

@@ -21,7 +21,7 @@ FitVerdict = Literal["yes", "close", "no"]
 
 PEAK_ERROR: tuple[Ratio, Ratio] = (0.91, 1.16)
 """5 % and 95 % quantiles of measured ÷ predicted peaks."""
-_PRICE_OF_ROOM: Ratio = 3.0
+_WEIGHT_OF_ROOM: Ratio = 3.0
 """The relative step time that a share of the capacity is worth, where no candidate is safe.
 
 Over the last 14 % of the capacity, the chance of OOM or allocator retries rises from 5 to 50 %
@@ -36,9 +36,9 @@ def get_allocator_share(plan: ResolvedPlan, profile: Profile) -> Ratio:
     return profile.allocator_share * (_EXPANDABLE_GAPS if plan.training.expandable_segments else 1)
 
 
-def price_utilization(utilization: Ratio) -> Ratio:
+def utilization_penalty(utilization: Ratio) -> Ratio:
     """Return the factor by which a nearly full GPU counts against a choice's step time."""
-    return exp(_PRICE_OF_ROOM * utilization)
+    return exp(_WEIGHT_OF_ROOM * utilization)
 
 
 def peak_interval(memory: MemoryBreakdown) -> tuple[Bytes, Bytes]:

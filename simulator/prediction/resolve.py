@@ -36,7 +36,7 @@ from typing import TYPE_CHECKING, Any, get_args
 
 from rehearsal.models.transformer_layers.transformer_shape import PatchedKernels
 from rehearsal.simulator.errors import PlanError
-from rehearsal.simulator.memory.oom_risk import PEAK_ERROR, fit_verdict, price_utilization
+from rehearsal.simulator.memory.oom_risk import PEAK_ERROR, fit_verdict, utilization_penalty
 from rehearsal.simulator.memory.peak import min_required_bytes
 from rehearsal.simulator.planning.hardware.node_devices import count_nodes_by_device
 from rehearsal.simulator.planning.libraries.plan_defaults import check_library_support
@@ -198,7 +198,7 @@ def _count_failures(plan: ResolvedPlan) -> int:
 
 
 def _price_memory(plan: ResolvedPlan) -> Ratio:
-    return price_utilization(_find_trainer_utilization(plan))
+    return utilization_penalty(_find_trainer_utilization(plan))
 
 
 def _iter_low_memory_variants(plan: ResolvedPlan) -> Iterator[ResolvedPlan]:

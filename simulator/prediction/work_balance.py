@@ -19,7 +19,7 @@ from rehearsal.models.model import Layer
 from rehearsal.models.transformer_layers.multi_token_prediction import num_mtp_layers
 from rehearsal.simulator.lowering.stage_balance import StageCost, split_blocks
 from rehearsal.simulator.lowering.stage_lowering import get_rank_stages, lower_layer
-from rehearsal.simulator.memory.oom_risk import PEAK_ERROR, price_utilization
+from rehearsal.simulator.memory.oom_risk import PEAK_ERROR, utilization_penalty
 from rehearsal.simulator.planning.hardware.node_devices import NodeKind
 from rehearsal.simulator.planning.hardware.replica_classes import (
     ReplicaClass,
@@ -126,7 +126,7 @@ def choose_work_split(plans: Sequence[ResolvedPlan]) -> ResolvedPlan:
 def _price_split(plan: ResolvedPlan) -> Seconds:
     """Return a split's step time, with a penalty if it risks OOM."""
     utilization = max(find_worst_device(plan).utilization, _SAFE_UTILIZATION)
-    return _time_split(plan) * price_utilization(utilization)
+    return _time_split(plan) * utilization_penalty(utilization)
 
 
 def _has_same_split(plan: ResolvedPlan, other: ResolvedPlan) -> bool:

@@ -49,7 +49,7 @@ from rehearsal.simulator.profiles.profile_schema import (
 )
 from rehearsal.simulator.profiles.slowdowns import SoftwareVersion
 
-PROFILES_DIR = Path(__file__).parent / "profiles"
+PROFILES_DIR = Path(__file__).parent / "built_in"
 _PROFILE_NAMES = tuple(sorted(path.stem for path in PROFILES_DIR.glob("*.toml")))
 _EARLIER_HOST_MODEL = {"software.library_host": 0.0, "software.zero_3_hooks": 3.75}
 """What fits to runs assumed before format 5. Their parameters absorbed the wrappers' host time."""

@@ -20,7 +20,7 @@ RlPhase = Literal[
 
 
 class ComponentSlowdowns(NamedTuple):
-    """The factor on each component's time, named like its parameter in `profiles/slowdowns/site.toml`."""
+    """The factor on each component's time, named like its parameter in `site.toml`."""
 
     gemm: Ratio = 1.0
     attention: Ratio = 1.0

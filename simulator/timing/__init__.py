@@ -1,8 +1,7 @@
 """Time estimates for the kernels and messages of each op on a cluster.
 
-A price here is a time; money is in `prediction/training_run/`. Start with `CostModel` in
-`cost_model.py`, which returns the `OpTiming` of `op_timing.py`. Kernels go to `kernel_times/`. A
-message gets its group's links from `group_placement.py` and its algorithm from
-`algorithm_selection.py`, and `collective_estimates.py` times it. `plan_profile.py` assembles the
-constants for all of them.
+Start with `CostModel` in `cost_model.py`, which returns the `OpTiming` of `op_timing.py`. Kernels
+go to `kernel_times/`. A message gets its group's links from `group_placement.py` and its algorithm
+from `algorithm_selection.py`, and `collective_estimates.py` times it. `plan_profile.py` assembles
+the constants for all of them.
 """

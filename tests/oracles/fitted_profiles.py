@@ -22,7 +22,7 @@ from tests.oracles.transfer_bounds import GBIT, to_rate, to_seconds
 
 PROFILE_KEY = "cluster.profile"
 STORED = FILES / "inputs" / "profiles"
-FROM_RUN = FILES.parent / "calibration" / "from_run"
+FROM_TRAINING = FILES.parent / "calibration" / "from_training"
 SIZES = (2**10, 2**16, 2**22, 2**26, 2**30)
 JOB = {
     "model.name": "gpt2",
@@ -155,8 +155,8 @@ PROFILE_KINDS = {
     "log-format-1": ProfileKind(STORED / "log-format-1.toml", latency=50e-6),
     "fabric-format-4": ProfileKind(STORED / "fabric-format-4.toml", latency=120e-6),
     "log-format-8": ProfileKind(STORED / "log-format-8.toml", 5e9, 50e-6),
-    "runs-format-1": ProfileKind(FROM_RUN / "site-format-1.toml", slowdown=3.0),
-    "rl-format-3": ProfileKind(FROM_RUN / "rl-format-3.toml"),
+    "runs-format-1": ProfileKind(FROM_TRAINING / "site-format-1.toml", slowdown=3.0),
+    "rl-format-3": ProfileKind(FROM_TRAINING / "rl-format-3.toml"),
     "tcp-run-format-5": ProfileKind(STORED / "tcp-run-format-5.toml", slowdown=3.0),
 }
 _kinds_by_path = {}

@@ -1,4 +1,4 @@
-"""Imports follow the layering: models, topologies <- simulator <- calibration <- tools."""
+"""Imports follow the layers: parsing <- models, topologies <- simulator <- calibration <- tools."""
 
 import ast
 import re
@@ -11,15 +11,19 @@ import pytest
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES
 from tests.paths import ROOT
 
-ALLOWED_IMPORTS = {"models": "", "topologies": "", "simulator": "models topologies"}
-ALLOWED_IMPORTS["calibration"] = "models topologies simulator"
-ALLOWED_IMPORTS["tools"] = "models topologies simulator calibration"
+ALLOWED_IMPORTS = {
+    "parsing": "",
+    "models": "parsing",
+    "topologies": "parsing",
+    "simulator": "parsing models topologies",
+    "calibration": "parsing models topologies simulator",
+}
 PROJECT_PACKAGES = set(ALLOWED_IMPORTS)
 # The parts of simulator/, lowest first, as in docs/architecture.md.
 LAYERS = [
-    *("version", "errors", "process", "primitives", "cost_models", "planning"),
-    *("lowering", "pricing", "engines", "memory", "prediction", "output", "api"),
-    *("analyses", "interop", "cli"),
+    *("version", "errors", "key_aliases", "process", "primitives", "formulas", "algorithms"),
+    *("profiles", "planning", "lowering", "timing", "engines", "memory", "prediction", "output"),
+    *("api", "analyses", "interop", "cli"),
 ]
 FUNCTION_NODES = (ast.FunctionDef, ast.AsyncFunctionDef)
 
@@ -34,20 +38,22 @@ HEAVY_DEPENDENCIES = {
     "ipywidgets": "simulator/analyses/exploring/panel.py",
     "joblib": "simulator/prediction/sweeping",
     "click": "simulator/cli calibration tools",
-    "pydantic": "topologies calibration tools simulator/planning"
+    "pydantic": "rehearsal/parsing topologies calibration simulator/profiles"
+    " tools simulator/planning"
     " simulator/cli/plan_json_schema.py simulator/prediction/collective_benchmark/plan.py"
     " simulator/prediction/similarity_search/plan.py",
 }
 
 
 def package_files(package):
-    return sorted((ROOT / package).rglob("*.py"))
+    folder = ROOT / "rehearsal" / package if package == "parsing" else ROOT / package
+    return sorted(folder.rglob("*.py"))
 
 
 def module_name(path):
     """Return the dotted name of a module or package."""
     parts = path.relative_to(ROOT).with_suffix("").parts
-    return ".".join(parts[:-1] if parts[-1] == "__init__" else parts)
+    return ".".join(parts).removeprefix("rehearsal.").removesuffix(".__init__")
 
 
 def top_level_imports(source, *, at_load_only=False):
@@ -162,7 +168,7 @@ def test_each_folder_of_tests_has_the_name_of_its_package():
     exceptions = {"against_torch"}
     folders = {
         path.parent.relative_to(ROOT / "tests")
-        for package in PROJECT_PACKAGES
+        for package in PROJECT_PACKAGES - {"parsing"}
         for path in (ROOT / "tests" / package).rglob("test_*.py")
     }
     assert {folder.name for folder in folders if not (ROOT / folder).is_dir()} == exceptions
@@ -271,7 +277,7 @@ def iter_library_name_tests(source):
 
 
 def test_prediction_code_does_not_know_a_library_by_name():
-    layers = ("lowering", "pricing", "engines", "memory", "prediction", "analyses")
+    layers = ("profiles", "lowering", "timing", "engines", "memory", "prediction", "analyses")
     folders = ("topologies", "models", *(f"simulator/{layer}" for layer in layers))
     found = [
         f"{path.relative_to(ROOT)}: {expression}"
@@ -298,7 +304,7 @@ def test_name_scanner_finds_each_way_to_test_a_name(source):
 def test_every_import_is_a_declared_dependency():
     """Every import is from the project, the standard library or pyproject.toml."""
     project = read_source(ROOT / "pyproject.toml").replace("-", "_")
-    builtin_names = PROJECT_PACKAGES | set(sys.stdlib_module_names) | {"rehearsal"}
+    builtin_names = PROJECT_PACKAGES | set(sys.stdlib_module_names) | {"rehearsal", "units"}
     builtin_names |= {"typing_extensions", "pydantic_core"}
     for package in sorted(PROJECT_PACKAGES):
         for path in package_files(package):
@@ -368,7 +374,7 @@ def test_only_allowlisted_modules_import_freeze_plan():
 
 
 def test_lowering_cost_model_and_engine_modules_do_not_import_the_unresolved_plan():
-    layers = ("lowering", "cost_models", "pricing", "engines", "memory")
+    layers = ("lowering", "formulas", "algorithms", "timing", "engines", "memory")
     prefixes = tuple(f"simulator.{layer}." for layer in layers)
     importers = importers_of("simulator.planning.plan.Plan")
     # Building the profile is a part of resolving.

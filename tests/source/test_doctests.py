@@ -22,7 +22,7 @@ PROMPT = re.compile(rb"^ *>>> ", re.MULTILINE)
 
 def find_modules_with_doctests():
     """Return the import name of each module whose text has a prompt."""
-    paths = sorted(ROOT.glob("rehearsal/*.py"))
+    paths = sorted(ROOT.glob("rehearsal/*.py")) + sorted(ROOT.glob("rehearsal/parsing/*.py"))
     for package in (*SOURCE_PACKAGES, *OTHER_PACKAGES):
         paths += sorted((ROOT / package).rglob("*.py"))
     names = []

@@ -20,9 +20,8 @@ PRIVATE_READERS = {
 
 
 def test_only_known_files_unpickle_and_none_of_them_has_a_port():
-    folders = (
-        ROOT / name for name in ("calibration", "models", "simulator", "tools", "topologies")
-    )
+    names = ("calibration", "models", "rehearsal/parsing", "simulator", "tools", "topologies")
+    folders = (ROOT / name for name in names)
     paths = [path for folder in folders for path in folder.rglob("*.py*")]
     texts = {
         path.relative_to(ROOT).as_posix(): path.read_text("utf-8")

@@ -6,8 +6,8 @@ import pytest
 
 from tests.paths import ROOT
 
-PACKAGES = ["simulator", "models", "topologies", "calibration", "tools"]
-UNITS_MODULE = ROOT / "topologies" / "units.py"
+PACKAGES = ["rehearsal/parsing", "simulator", "models", "topologies", "calibration", "tools"]
+UNITS_MODULE = ROOT / "rehearsal" / "units.py"
 
 # Large powers always count as prefixes, except in comparisons and `MAX_*` limits.
 LARGE_PREFIXES = {10.0**n for n in (6, 9, 12, 15, 18)} | {2.0**n for n in (20, 30, 40, 50)}

@@ -124,7 +124,7 @@ def replace_layer_values(text: str, layer: str, values: ParameterValues) -> str:
 def write_results(surrogate: Surrogate, max_error: Ratio) -> None:
     """Write the fitted parameter values and the cross-validation report to their files."""
     values = surrogate.fit()
-    for layer in slowdowns.LAYERS:
+    for layer in slowdowns.SLOWDOWN_KINDS:
         path = slowdowns.SLOWDOWNS_DIR / f"{layer}.toml"
         write_text(path, replace_layer_values(path.read_text("utf-8"), layer, values))
     write_text(

@@ -38,7 +38,7 @@ def build_rollout_task(
     if rollout.has_in_flight_updates:  # batches arrive in bursts, so whole cycles are timed
         period = rollout.max_staleness + 1
         steps = period * ceil(steps / period)
-    warm_up = max(warm_up, prediction.run.num_warmup_steps)
+    warm_up = max(warm_up, prediction.outcome.num_warmup_steps)
     update = build_task(job, steps=steps, warm_up=warm_up, **task_fields)
     reference_stages = (
         get_role_stages(job.resolved, job.stages, "reference")[1]

@@ -69,7 +69,8 @@ def run_timed(  # noqa: PLR0913 - all but the job are options
     slowdowns: Sequence[Sequence[Ratio]] = (),
     link_shape: TrafficShaping | None = None,
     timeout: Seconds = _DEFAULT_TIMEOUT,
-    context: Callable[[EmulatedNetwork, LocalWorld], AbstractContextManager[object]] | None = None,
+    make_context: Callable[[EmulatedNetwork, LocalWorld], AbstractContextManager[object]]
+    | None = None,
     on_progress: Callable[[str], None] = lambda _: None,
 ) -> TimedExecution:
     """Replay a job on an emulated network: send its messages, and sleep for its kernels.
@@ -80,7 +81,7 @@ def run_timed(  # noqa: PLR0913 - all but the job are options
         slowdowns: For each rank, a further factor on its kernel times in each step, for jitter.
         link_shape: Traffic shaping of the links. Defaults to `default_link_shape`.
         timeout: Per message [s].
-        context: Builds a context around the run, for example to inject faults.
+        make_context: Builds a context around the execution, for example to inject faults.
         on_progress: Receives the progress messages of rank 0.
 
     Raises:
@@ -98,7 +99,7 @@ def run_timed(  # noqa: PLR0913 - all but the job are options
         with LocalWorld(
             rank_slots, timeouts=timeouts, failure_hint=network.describe_down_links
         ) as world:
-            context = context(network, world) if context else nullcontext()
+            context = make_context(network, world) if make_context else nullcontext()
             with context:
                 task = partial(run_rank_program, rank_programs=rank_programs, options=options)
                 results: list[TimedRankResult] = world.run(task, on_progress=on_progress)

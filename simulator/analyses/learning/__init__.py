@@ -1,6 +1,6 @@
 """Convergence of asynchronous and local-update schemes, in simulated time.
 
-A simulated run records when workers read and update parameters. This package replays those events
+A simulation records when workers read and update parameters. This package replays those events
 on a small problem with real gradients. Each gradient is thus computed from the possibly stale
 parameters that its worker held at that time.
 

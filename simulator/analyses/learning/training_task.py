@@ -39,7 +39,7 @@ class Hyperparameters:
 
 @dataclass(frozen=True, eq=False)
 class TrainingTask:
-    """A training problem with the simulated run, sampler and hyperparameters to train it with.
+    """A training problem with the simulation, sampler and hyperparameters to train it with.
 
     Fields:
         lr: Learning rate. Momentum, Adam and Adagrad multiply it by a constant of their own.

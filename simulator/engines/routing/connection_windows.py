@@ -1,7 +1,8 @@
 """The least time in which routed messages pass the windows of their connections.
 
-`pricing.transport` gives the rate of a connection. Here it gets the latency of each route, so the
-result is the same whether the link, an edge of a graph or the way between sites has it.
+`timing/connection_and_host_limits.py` gives the rate of a connection. Here it gets the latency of
+each route, so the result is the same whether the link, an edge of a graph or the way between sites
+has it.
 """
 
 from __future__ import annotations

@@ -168,5 +168,6 @@ def _iter_measurement_warnings(
         fitted = format_quantity(fitted_time, "s")
         yield (
             f"{measured} measured, {fitted} after calibration, as predictions exclude the run's"
-            f" suspected fault ({measurement.fault.replace('_', ' ')}); a second run would settle it"
+            f" suspected fault ({measurement.fault.replace('_', ' ')});"
+            " a second run would settle it"
         )

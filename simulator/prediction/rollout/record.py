@@ -1,4 +1,4 @@
-"""The results of a simulated RL run: phases, idle time, staleness and memory."""
+"""The results of a simulation of RL: phases, idle time, staleness and memory."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ class IdleShares(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
 class RolloutRecord:
-    """The outcome of a simulated RL run.
+    """The outcome of a simulation of RL.
 
     Fields:
         resolved: The whole job's plan.

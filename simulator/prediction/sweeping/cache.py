@@ -7,12 +7,14 @@ lines are skipped. Files from other code versions are deleted.
 from __future__ import annotations
 
 import hashlib
+import inspect
 import json
 import os
 import sys
 import time
 from collections.abc import Iterator
 from functools import cache
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -23,8 +25,7 @@ FORMAT_VERSION = 1
 UNSAVED_PREFIX = "unsaved "
 """Starts the key of a plan or result with a function, whose imports can change unseen."""
 _MIN_SWEEP_TIME: Seconds = 1.0  # faster sweeps write no file
-_SOURCE_ROOT = Path(__file__).parents[3]
-_HASHED_PACKAGES = ("simulator", "models", "topologies")
+_HASHED_PACKAGES = ("parsing", "models", "topologies", "simulator")
 
 SharedResults = dict[str, dict[str, Any]]
 """The contents of several caches by plan, which a worker process can return."""
@@ -120,9 +121,11 @@ def user_cache_dir() -> Path:
 def code_version() -> str:
     """Return a hash of the code, hardware data, calibration profiles and Python version."""
     digest = hashlib.sha256(f"{VERSION} {sys.version_info[:2]}".encode())
-    root = f"{_SOURCE_ROOT}{os.sep}"
+    units_file = inspect.getfile(import_module("rehearsal.units"))
+    digest.update(Path(units_file).read_bytes())
     for package in _HASHED_PACKAGES:
-        for directory, subdirectories, file_names in os.walk(f"{root}{package}"):
+        (root,) = import_module(f"rehearsal.{package}").__path__
+        for directory, subdirectories, file_names in os.walk(root):
             # Sorting in place makes `os.walk`, and so the hash, deterministic.
             subdirectories.sort()
             for file_name in sorted(file_names):

@@ -4,6 +4,5 @@ A worker is a group of devices that synchronize in every step. One step of a wor
 prediction of a smaller plan. `simulate_workers` then runs the workers as SimPy processes, with that
 step time and the messages of the synchronization scheme.
 
-Start with `workers_prediction.py`, then `worker_simulation.py` and a scheme in `schemes/`. A run
-here is simulated; real runs are in `calibration/backend/`.
+Start with `workers_prediction.py`, then `worker_simulation.py` and a scheme in `schemes/`.
 """

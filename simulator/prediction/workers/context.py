@@ -58,7 +58,7 @@ def _rank_step(step: Prediction) -> tuple[Seconds, str]:
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class SimulationContext:
-    """The plan, cluster and worker step times from which a multi-worker run is simulated.
+    """The plan, cluster and worker step times from which workers are simulated.
 
     Fields:
         worker_steps: Prediction of each worker's local step. Identical workers share one.

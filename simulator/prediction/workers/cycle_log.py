@@ -1,4 +1,4 @@
-"""When each worker ends its cycles of steps, which shows whether a run is periodic or noisy."""
+"""When each worker ends its cycles of steps, which shows whether they are periodic or noisy."""
 
 from __future__ import annotations
 
@@ -54,7 +54,8 @@ class CycleLog:
     def is_balanced(self) -> bool:
         """Whether all workers were measured for about as many cycles, or for about as long.
 
-        Slow workers end their warm-up late, so a short run gives the fast ones too much weight.
+        Slow workers end their warm-up late, so a short simulation gives the fast ones too much
+        weight.
         """
         counts = [len(times) for times in self._times]
         if max(counts) - min(counts) <= 1:

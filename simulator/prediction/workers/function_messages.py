@@ -1,4 +1,4 @@
-"""The messages of a scheme function on the shared links of a run."""
+"""The messages of a scheme function on the shared links of a simulation."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""An optional log of the parameter reads and updates in a run, in time order.
+"""An optional log of the parameter reads and updates in a simulation, in time order.
 
-Parameter values never affect timing, so a run can be simulated first and its history replayed later
+Parameter values never affect timing, so a simulation can run first and its history replayed later
 with real gradients (`simulator/analyses/learning`).
 """
 
@@ -50,11 +50,11 @@ class ParameterEvent(NamedTuple):
 
 
 class ParameterHistory:
-    """The parameter events of a run that lasts for a given number of steps.
+    """The parameter events of a simulation that lasts for a given number of steps.
 
     Fields:
         cumulative_steps: Steps completed by all workers at each event.
-        target_steps: Total steps of all workers after which the run may end.
+        target_steps: Total steps of all workers after which the simulation may end.
     """
 
     def __init__(self, num_workers: int, target_steps: int) -> None:

@@ -1,9 +1,9 @@
 """The gradient buckets that a worker pushes during its backward pass, in a few chunks.
 
-One event per bucket would make a run of many workers too slow, so consecutive buckets form a chunk.
-A chunk's push starts when its first bucket is ready. Its buckets would be pulled while the rest of
-it is still being pushed, so all but the last of them join the pull of the chunk before. Pulls thus
-lag pushes by one bucket, however large the chunks are.
+One event per bucket would make a simulation of many workers too slow, so consecutive buckets form a
+chunk. A chunk's push starts when its first bucket is ready. Its buckets would be pulled while the
+rest of it is still being pushed, so all but the last of them join the pull of the chunk before.
+Pulls thus lag pushes by one bucket, however large the chunks are.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The results of a run: throughput, worker utilization and gradient staleness."""
+"""The results of a simulation: throughput, worker utilization and gradient staleness."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ class WorkerMessageStats(MessageStats):
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class LinkUsage:
+class MeanLinkUsage:
     """The mean traffic on every link of the network [B/s]."""
 
     links: NodeLinks
@@ -74,7 +74,7 @@ class LinkUsage:
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
 class WorkersRecord:
-    """The outcome of a simulated multi-worker run.
+    """The outcome of a simulation of workers.
 
     Fields:
         resolved_memory_plan, memory_device: The worker plan and device that are closest to OOM.
@@ -112,7 +112,7 @@ class WorkersRecord:
     rounds_examined: int | None = None
     pairs: Sequence[tuple[int, int]] = ()
     worker_plans: tuple[ResolvedPlan, ...] = ()
-    link_usage: LinkUsage | None = None
+    link_usage: MeanLinkUsage | None = None
     messages: tuple[WorkerMessageStats, ...] = ()
     host_memory: HostMemory | None = None
     hash_draws: Draws = NO_DRAWS
@@ -155,7 +155,7 @@ class WorkersRecord:
         return Staleness.from_histogram(sum(self.staleness, Counter()))
 
     def to_json(self) -> dict[str, Any]:
-        """Return the run's throughput, utilization and staleness as a dict in SI units."""
+        """Return the simulation's throughput, utilization and staleness as a dict in SI units."""
         staleness = [Staleness.from_histogram(histogram) for histogram in self.staleness]
         exchanges = [asdict(row) for row in self.exchanges_per_period]
         return {

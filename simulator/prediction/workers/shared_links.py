@@ -1,4 +1,4 @@
-"""The one network that all messages of a run share, and the account of its links.
+"""The one network that all messages of a simulation share, and the account of its links.
 
 A *route* is a group of messages between nodes that progress together: a push to all servers, the
 parameters of all neighbours, an average, or the collectives of a worker's own step. Workers charge

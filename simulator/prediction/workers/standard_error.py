@@ -1,4 +1,4 @@
-"""Estimate how far the simulated step time of a run is from that of a typical run.
+"""Estimate how far a simulation's step time is from that of a typical simulation.
 
 Workers that share links or servers can be chaotic: a negligible change reorders their messages and
 moves the mean step time by several percent. Without jitter, they can also keep the order in which
@@ -37,8 +37,9 @@ class Replicates(NamedTuple):
     """What further runs from random starts say about a predicted step time.
 
     Fields:
-        standard_error_s: The largest of the noise within a replicate, the spread between runs, and
-            the distance of the step time from the replicates. It is 0 if they all give it again.
+        standard_error_s: The largest of the noise within a replicate, the spread between
+            replicates, and the distance of the step time from the replicates. It is 0 if they all
+            give it again.
         random_start_step_time_s: The mean time of the replicates that differ by over 10 % because
             of their start, if any do.
     """
@@ -58,7 +59,7 @@ def run_replicates(plan: ResolvedPlan, step_time: Seconds, engine: Engine = "eve
     error = 0.0
     for seed in range(1, _MAX_REPLICATES + 1):
         replicate = replace(context, seed=seed, random_start=worker_step_time)
-        simulation, time = _run(replicate)
+        simulation, time = _simulate(replicate)
         step_times.append(time)
         noise.append(simulation.cycles.estimate_relative_error() * step_time)
         num_periods += simulation.num_periods
@@ -75,13 +76,13 @@ def run_replicates(plan: ResolvedPlan, step_time: Seconds, engine: Engine = "eve
     min_gap = max(_MIN_START_EFFECT * step_time, _MIN_Z_SCORE * fmean(noise))
     drifted = [time for time in step_times if abs(time - step_time) > min_gap]
     if drifted and _has_random_routes(context):
-        _, time = _run(replace(context, random_start=worker_step_time))  # on the same routes
+        _, time = _simulate(replace(context, random_start=worker_step_time))  # on the same routes
         drifted = [time] if abs(time - step_time) > min_gap else []
     return Replicates(error, fmean(drifted) if drifted else None)
 
 
-def _run(context: SimulationContext) -> tuple[WorkerSimulation, Seconds]:
-    """Simulate a run, and return it with its step time."""
+def _simulate(context: SimulationContext) -> tuple[WorkerSimulation, Seconds]:
+    """Simulate the workers, and return the simulation with its step time."""
     simulation = SCHEMES[context.sync.implementation](context).simulate()
     useful_rate = sum(
         rates.steps_per_s - rates.lost_steps_per_s for rates in simulation.worker_rates
@@ -90,7 +91,7 @@ def _run(context: SimulationContext) -> tuple[WorkerSimulation, Seconds]:
 
 
 def _has_random_routes(context: SimulationContext) -> bool:
-    """Return whether the seed chooses paths or neighbours, of which one run sees only one draw."""
+    """Return whether the seed chooses paths or neighbours, of which a simulation sees one draw."""
     links = context.node_links
     is_hashed = links is not None and links.routed_network.spread == "hashed"
     return is_hashed or context.sync.neighbors == "random"

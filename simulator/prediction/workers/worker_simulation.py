@@ -1,7 +1,7 @@
 """Run workers as SimPy processes until the throughput of each is measured.
 
-A run ends when it has become periodic, when the standard error of its throughput is small, or at
-its full length. It is extended if its workers' rates add up to more than a link can carry.
+A simulation ends when it has become periodic, when the standard error of its throughput is small,
+or at its full length. It is extended if its workers' rates add up to more than a link can carry.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from rehearsal.units import PerSecond, Ratio, Seconds, format_duration
 SimProcess = Generator[simpy.Event, Any, None]
 _WARMUP_PERIODS = 2
 _MIN_PERIODS_PER_WORKER = 3  # after warm-up, on average
-# The full length of a run, over all workers and after warm-up.
+# The full length of a simulation, over all workers and after warm-up.
 _MAX_STEPS = 2000
 _MAX_STEPS_WITH_NOISE = 20_000
 _MAX_REPLICATE_STEPS = 1000
@@ -77,7 +77,7 @@ class WorkerSimulation:
             period: Steps after which a worker's actions repeat.
             is_lockstep: Whether all workers synchronize in every period, so that equal step times
                 give identical periods.
-            num_chunks: Separate exchanges per step. The run has as many times fewer steps.
+            num_chunks: Separate exchanges per step. The simulation has as many times fewer steps.
         """
         self.context = context
         self.env = Clock()
@@ -161,7 +161,7 @@ class WorkerSimulation:
             worker_loop: The endless SimPy process of one worker.
             stagger: Whether to spread the workers' start times over one step.
             cycle_steps: Steps after which `worker_loop` repeats, if it has no randomness or timers.
-                The run then ends once it is periodic, and its log of parameter events can be
+                The simulation then ends once it is periodic, and its log of parameter events can be
                 extrapolated.
         """
         self._cycle_steps = None if self.context.has_noise else cycle_steps
@@ -265,7 +265,7 @@ class WorkerSimulation:
     def end_period(self, worker: SimulatedWorker) -> None:
         """Mark the end of a worker's cycle of steps and exchanges; stop once enough are measured.
 
-        A run that logs a `ParameterHistory` instead stops at its `target_steps`.
+        A simulation that logs a `ParameterHistory` instead stops at its `target_steps`.
         """
         history = self.context.history
         if history is not None:
@@ -274,7 +274,7 @@ class WorkerSimulation:
             if history.is_complete and not self._finished.triggered:
                 self._finished.succeed()
             return
-        if worker.steps % self._period:  # a short run would end between two rare messages
+        if worker.steps % self._period:  # a short simulation would end between two rare messages
             self._may_stop_early = False
         ends_cycle = worker.steps % (self._cycle_steps or 1) == 0
         if self._is_steady and not ends_cycle:
@@ -298,7 +298,7 @@ class WorkerSimulation:
             self._check_steady_state()
 
     def _finish_or_extend(self) -> None:
-        """End the run, or double its length if its rates are not yet those of a steady state."""
+        """End the simulation, or double its length if its rates have not reached a steady state."""
         if self._num_extensions < _MAX_EXTENSIONS and self._overfills_link():
             self._num_extensions += 1
             self._periods_left = self.num_periods
@@ -308,8 +308,8 @@ class WorkerSimulation:
     def _overfills_link(self) -> bool:
         """Return whether the workers' rates add up to more than a link of a graph can carry.
 
-        Each rate covers that worker's own cycles. If fast workers use up the run, slow ones have
-        only a few, and their rates describe another interval than those of the others.
+        Each rate covers that worker's own cycles. If fast workers use up the simulation, slow ones
+        have only a few, and their rates describe another interval than those of the others.
         """
         links = self.context.node_links
         if links is None or self.cycles.is_balanced:
@@ -319,7 +319,7 @@ class WorkerSimulation:
 
     def _is_precise(self) -> bool:
         """Return whether the standard error of the throughput is small enough to stop."""
-        # A periodic run has an exact result after a few more cycles.
+        # A periodic simulation has an exact result after a few more cycles.
         if not self._may_stop_early or self._is_steady or not self.cycles.shows_error:
             return False
         error = self.cycles.estimate_relative_error()
@@ -328,7 +328,7 @@ class WorkerSimulation:
         return error <= _TARGET_ERROR and self.cycles.is_balanced
 
     def _check_steady_state(self) -> None:
-        """Once the run is periodic, discard its transient and measure only a few more cycles."""
+        """Once the workers are periodic, discard the transient and measure only a few more cycles."""
         if self._is_steady or self._finished.triggered or not self._cycle_steps:
             return
         if self.cycles.is_periodic:
@@ -341,8 +341,10 @@ class WorkerSimulation:
 
 
 def _suits_short_simulation(context: SimulationContext) -> bool:
-    """Return whether a precise throughput shows that a run is long enough."""
-    if context.plan.cluster.pauses:  # a short run may meet none, and then misjudges its error
+    """Return whether a precise throughput shows that a simulation is long enough."""
+    if (
+        context.plan.cluster.pauses
+    ):  # a short simulation may meet none, and then misjudges its error
         return False
     if context.sync.has_threads:  # their staleness settles much later than their throughput
         return False

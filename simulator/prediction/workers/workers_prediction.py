@@ -54,7 +54,7 @@ from rehearsal.simulator.prediction.work_balance import balances_stages
 from rehearsal.simulator.prediction.workers.context import SimulationContext, slice_worker_nodes
 from rehearsal.simulator.prediction.workers.node_links import NodeLinks
 from rehearsal.simulator.prediction.workers.outer_step import OuterStep
-from rehearsal.simulator.prediction.workers.record import LinkUsage, WorkersRecord
+from rehearsal.simulator.prediction.workers.record import MeanLinkUsage, WorkersRecord
 from rehearsal.simulator.prediction.workers.schemes.base import SchemeTiming
 from rehearsal.simulator.prediction.workers.schemes.scheme_registry import SCHEMES
 from rehearsal.simulator.prediction.workers.step_messages import find_slowest_workers
@@ -108,7 +108,7 @@ def _simulate_context(context: SimulationContext, stated: ResolvedPlan | None = 
 
 
 class _LazyRecord(LazyFields, WorkersRecord):
-    """A run that is simulated when one of its results is first read."""
+    """A simulation that runs when one of its results is first read."""
 
     __slots__ = ("_getters",)
 
@@ -147,10 +147,10 @@ def build_simulation_context(plan: ResolvedPlan, *, engine: Engine, seed: int) -
 
 
 def _list_contexts(plan: ResolvedPlan, engine: Engine, seed: int) -> list[SimulationContext]:
-    """Return a run's context, and that with even stages if balanced ones may be slower.
+    """Return a simulation's context, and that with even stages if balanced ones may be slower.
 
-    A worker balances its own step. Only a run shows what its exchanges then cost, which wait for
-    the stage with the most parameters.
+    A worker balances its own step. Only a simulation shows what its exchanges then cost, which wait
+    for the stage with the most parameters.
     """
     context = _build_typical_context(plan, engine, seed)
     if not (context.sync.spec.has_independent_workers and balances_stages(plan)):
@@ -177,12 +177,12 @@ def _rank_simulation(result: Prediction) -> Seconds:
 
 
 def _build_typical_context(plan: ResolvedPlan, engine: Engine, seed: int) -> SimulationContext:
-    """Return a run's context, under a typical ECMP hash unless `seed` chooses one."""
+    """Return a simulation's context, under a typical ECMP hash unless `seed` chooses one."""
     context = _build_context(plan, engine, seed, NO_DRAWS)
     is_open = not seed and has_open_hash(plan.cluster)
     if not (is_open and context.sync.spec.has_independent_workers and context.node_links):
         return context
-    # Only a run shows who sends how much to whom, on which a typical ECMP hash depends.
+    # Only a simulation shows who sends how much to whom, on which a typical ECMP hash depends.
     pilot = SCHEMES[context.sync.implementation](context).simulate()
     draws = rank_hashes(context.node_links.routed_network, [pilot.list_host_traffic()])
     return _build_context(plan, engine, seed, draws)
@@ -336,7 +336,7 @@ def _compare_peak_rates(plan: ResolvedPlan, step: Prediction) -> Ratio:
 def _bound_step_time(
     plan: ResolvedPlan, step: Prediction, result: Prediction
 ) -> tuple[Seconds, Seconds]:
-    """Return the interval of a run's step time, given the step of one worker."""
+    """Return the interval of a simulation's step time, given the step of one worker."""
     interval = workers_interval(plan, step.job, lambda: step.breakdown, result.breakdown)
     step_time = result.step_time_s
     return limit_to_wire(interval, step_time, compute_wire_time(result)).around(step_time)
@@ -360,7 +360,7 @@ def _build_prediction(
     simulation: WorkerSimulation,
     plan: ResolvedPlan,
 ) -> Prediction:
-    """Turn the prediction of one worker's step into that of the whole run of the user's `plan`."""
+    """Turn the prediction of one worker's step into that of all workers of the user's `plan`."""
     step = context.median_step
     worker_rates = simulation.worker_rates
     steps_per_s = sum(rates.steps_per_s for rates in worker_rates)
@@ -371,7 +371,7 @@ def _build_prediction(
     link_usage = None
     # A synchronous all-reduce is part of the step, so only independent workers add traffic.
     if context.node_links is not None and context.sync.spec.has_independent_workers:
-        link_usage = LinkUsage(context.node_links, simulation.compute_link_rates())
+        link_usage = MeanLinkUsage(context.node_links, simulation.compute_link_rates())
     record = WorkersRecord(
         resolved=plan,
         cluster=context.cluster,

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Literal, NamedTuple
 
 SLOWDOWNS_DIR = Path(__file__).parent
-LAYERS = ("software", "site")
+SLOWDOWN_KINDS = ("software", "site")
 
 ParameterValues = Mapping[str, float]
 """Parameter values in SI units by dotted name, such as `site.network`."""
@@ -73,12 +73,12 @@ class SoftwareVersion(NamedTuple):
 def slowdown_parameters() -> Mapping[str, SlowdownParameter]:
     """Return all software and site slowdown parameters by dotted name, like `site.network`."""
     files = {
-        layer: tomllib.loads((SLOWDOWNS_DIR / f"{layer}.toml").read_text("utf-8"))
-        for layer in LAYERS
+        kind: tomllib.loads((SLOWDOWNS_DIR / f"{kind}.toml").read_text("utf-8"))
+        for kind in SLOWDOWN_KINDS
     }
     return {
-        f"{layer}.{name}": SlowdownParameter(**parameter_fields)
-        for layer, file in files.items()
+        f"{kind}.{name}": SlowdownParameter(**parameter_fields)
+        for kind, file in files.items()
         for name, parameter_fields in file["parameters"].items()
     }
 

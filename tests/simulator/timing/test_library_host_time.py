@@ -95,7 +95,7 @@ def test_a_profile_fitted_without_library_calls_does_not_get_them(
     tmp_path, monkeypatch, library, changes
 ):
     monkeypatch.setattr(outdated_fit, "refit_if_outdated", lambda *_: None)  # it misses its runs
-    stored = (TESTS_DIR / "calibration" / "from_run" / "site-format-1.toml").read_text()
+    stored = (TESTS_DIR / "calibration" / "from_training" / "site-format-1.toml").read_text()
     profiles = []
     for version in (1, 5):
         path = tmp_path / f"{version}.toml"

@@ -43,7 +43,7 @@ from rehearsal.simulator.primitives.workload import Pattern
 from rehearsal.units import Bytes
 
 _Rounds = Sequence[tuple[Round, bool]]  # with whether each is an update
-_NUM_SAMPLE_PERIODS = 5  # a run simulates at least this many, so it passes once over a sample
+_NUM_SAMPLE_PERIODS = 5  # a simulation has at least this many, so it passes once over a sample
 
 
 class _MessageKind(NamedTuple):

@@ -79,7 +79,7 @@ def error_after_fault(inject_fault):
             make_all_ranks_job(**LONG_RUN),
             link_shape=TrafficShaping(num_retries=2),
             timeout=TIMEOUT,
-            context=delayed_fault(inject_fault),
+            make_context=delayed_fault(inject_fault),
         )
     assert caught.value.exit_code == 1
     return str(caught.value)
@@ -130,7 +130,7 @@ def print_namespaces(network, world):
 
 signal.signal(signal.SIGINT, signal.default_int_handler)  # ignored in background jobs
 job = build_job(resolve_plan(Plan.load(sys.argv[1])), is_folded=False)
-run_timed(job, context=print_namespaces)
+run_timed(job, make_context=print_namespaces)
 """
 
 
