@@ -9,6 +9,7 @@ from pydantic import AfterValidator, Field, ValidationInfo, field_validator, mod
 
 from rehearsal.parsing.name_matching import format_choices
 from rehearsal.parsing.toml_section import InvalidValueError, Section
+from rehearsal.simulator.key_aliases import canonical_key, resolve_aliases
 from rehearsal.simulator.profiles.measured_networks import MeasuredNetwork
 from rehearsal.simulator.profiles.slowdowns import slowdown_parameters
 from rehearsal.simulator.profiles.step_components import RlPhase, TimedComponent
@@ -20,6 +21,8 @@ _Probability = Annotated[float, Field(ge=0, le=1)]
 MAX_STORED_FACTOR = 1e3
 _Factor = Annotated[float, Field(ge=1 / MAX_STORED_FACTOR, le=MAX_STORED_FACTOR)]
 _GpuCount = Annotated[str, Field(pattern=r"^[1-9][0-9]{0,8}$")]
+# A stored key may have a name that is now an alias.
+_PlanKey = Annotated[str, AfterValidator(canonical_key)]
 _MAX_SCENARIOS = 64  # each costs a prediction one more simulation
 _MAX_SETTINGS = 64  # each costs a plan one more validation
 _REPAIR_HINT = "restore the file, or calibrate again"
@@ -79,7 +82,7 @@ class StoredMeasurement(Section):
     is_trusted: bool = False
     fault: str = ""
     is_fault_certain: bool = False
-    doubtful_keys: list[str] = Field(default_factory=list)
+    doubtful_keys: list[_PlanKey] = Field(default_factory=list)
     unfitted_time_s: _Positive | None = None
     cautious_time_s: _Positive | None = None
     fitted_time_s: _Positive | None = None
@@ -100,7 +103,7 @@ class StoredMeasurement(Section):
 def _read_older_network(measurement: StoredMeasurement, device: str) -> MeasuredNetwork | None:
     """Return the network in the plan of a run from before format 8."""
     try:
-        cluster = tomllib.loads(measurement.plan)["cluster"]
+        cluster = resolve_aliases(tomllib.loads(measurement.plan))["cluster"]
         network = cluster.get("network", {})
         if cluster["nodes"] == 1 or measurement.is_one_rank:
             return None
@@ -110,8 +113,8 @@ def _read_older_network(measurement: StoredMeasurement, device: str) -> Measured
             is_link_stated="link" in network,
             device=device,
             nodes=cluster["nodes"],
-            gpus_per_node=cluster.get("gpus_per_node", cluster.get("devices_per_node", 1)),
-            nics_per_node=network.get("nics_per_node", network.get("adapters_per_node")),
+            gpus_per_node=cluster.get("gpus_per_node", 1),
+            nics_per_node=network.get("nics_per_node"),
             **keys,
         )
     except (ValueError, KeyError, TypeError, AttributeError):  # a refit reports the damage
@@ -122,7 +125,7 @@ class CalibratedSetting(Section):
     """A value of a dotted plan key that explained runs, and is now the default of their library."""
 
     library: str | None = None
-    key: str
+    key: _PlanKey
     value: SettingValue
 
 

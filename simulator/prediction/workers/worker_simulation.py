@@ -328,7 +328,7 @@ class WorkerSimulation:
         return error <= _TARGET_ERROR and self.cycles.is_balanced
 
     def _check_steady_state(self) -> None:
-        """Once the workers are periodic, discard the transient and measure only a few more cycles."""
+        """Once the workers are periodic, discard the transient and measure a few more cycles."""
         if self._is_steady or self._finished.triggered or not self._cycle_steps:
             return
         if self.cycles.is_periodic:

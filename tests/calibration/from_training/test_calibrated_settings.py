@@ -104,6 +104,13 @@ def test_a_carried_setting_predicts_what_the_written_key_does(tmp_path, library)
         assert step_time(carried) == step_time(plan.replace({key: value})), key
 
 
+def test_a_stored_setting_applies_under_its_old_name(tmp_path):
+    plan = Plan(model="gpt2", global_=8, device="h100", library="megatron", precision="fp8")
+    calibrated = with_setting(plan, tmp_path, "training.scale_group", "tensor", "megatron")
+    assert calibrated.training.amax_reduction_group == "tensor"
+    assert plan.training.amax_reduction_group != "tensor"
+
+
 def test_a_setting_that_a_plan_does_not_allow_is_skipped(tmp_path):
     assert with_setting(MOE_PLAN, tmp_path, "parallelism.tensor", 7).parallelism.tensor == 1
 

@@ -3,6 +3,8 @@
 import pytest
 
 from rehearsal import Plan, calibrate, scale, simulate
+from rehearsal.simulator.prediction.stored_plans import describe_measured_plan
+from rehearsal.simulator.profiles.profile_file import load_profile
 from tests.calibration.from_training.calibration_helpers import step_time, with_profile
 
 GUESS = {"key": "model.sequence_length", "value": 2048, "reason": "the job sets no maximum length"}
@@ -43,6 +45,17 @@ def test_reports_and_sweeps_keep_the_doubt(far_off):
     warning = f"12 times its predicted time, so it {DOUBT}; state its guessed model.sequence_length"
     assert warning in words(simulate(plan.replace({"micro": 2})).text())
     assert warning in words(scale(plan, over={"micro": [1, 2]}).text())
+
+
+def test_stored_keys_are_read_under_their_old_names(far_off, tmp_path):
+    text = far_off[0].profile.replace("cluster.nvls", "cluster.switch_sums")
+    text = text.replace('["model.sequence_length"]', '["model.adapter_rank"]')
+    assert "switch_sums" in text
+    (tmp_path / "old.toml").write_text(text, "utf-8")
+    (old,) = load_profile(str(tmp_path / "old.toml")).calibration.runs
+    (new,) = load_profile(far_off[1].cluster.profile).calibration.runs
+    assert old.doubtful_keys == ["model.lora_rank"]
+    assert describe_measured_plan(old) == describe_measured_plan(new)
 
 
 def test_refit_keeps_the_doubt(far_off, tmp_path):

@@ -88,7 +88,7 @@ def test_older_fit_to_runs_keeps_the_limit_that_it_was_fitted_with(tmp_path, ver
     text = CALIBRATED_PROFILE.read_text().replace("format = 2", f"format = {version}")
     text = text.replace('"site.network"', '"site.tcp"', 1)
     path = tmp_path / "site.toml"
-    path.write_text(text.replace("nvls = true", f'network.link = \\"{link}\\"'))
+    path.write_text(text.replace("switch_sums = true", f'network.link = \\"{link}\\"'))
     profile = load_profile(str(path))
     assert profile.tcp_collective_rate == rate
 
