@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from difflib import get_close_matches
 from typing import Literal, get_args
 
 from rehearsal.models.built_in.non_transformer_catalogue import NON_TRANSFORMERS
@@ -45,6 +44,7 @@ from rehearsal.models.transformer_layers.transformer import build_transformer
 from rehearsal.models.transformer_layers.transformer_shape import Kernels as TransformerKernels
 from rehearsal.models.transformer_layers.transformer_shape import PatchedKernels
 from rehearsal.models.transformer_layers.transformer_traits import Family as TransformerFamily
+from rehearsal.parsing.name_matching import suggest_names
 
 MLP_KEYS = ("widths",)
 LSTM_KEYS = ("layers", "hidden", "sequence_length", "vocabulary")
@@ -201,7 +201,7 @@ def _parse_widths(value: object) -> tuple[int, ...]:
 
 def _unknown_model_message(name: str) -> str:
     known_names = (*model_names(), *FAMILIES)
-    close_matches = get_close_matches(name, known_names, n=3, cutoff=0.7)
+    close_matches = suggest_names(name, known_names)[:3]
     label, names = ("nearest", close_matches) if close_matches else ("known", known_names)
     hint = f"{label}: {', '.join(names)}"
     return f"model: unknown model {name!r}; {hint}"
