@@ -27,9 +27,9 @@ from rehearsal.calibration.from_training.validation_reader import (
 from rehearsal.calibration.from_training.verl_measurement import measure_verl_log
 from rehearsal.calibration.one_rank.result_file import FORMAT_NAME
 from rehearsal.parsing.long_numbers import iter_long_numbers
-from rehearsal.parsing.text_files import decode_text
 from rehearsal.simulator.analyses.traces.loader import read_trace
 from rehearsal.simulator.errors import PlanError, PlanIssue
+from rehearsal.simulator.interop.logs.lines import decode_log
 from rehearsal.simulator.interop.logs.verl import STEP_TIMER
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.stored_plans import describe_plan
@@ -130,9 +130,7 @@ def _read_file(path: Path, plan: ResolvedPlan, num_steps: int | None) -> Trainin
     except (OSError, EOFError, zlib.error) as error:
         reason = getattr(error, "strerror", None) or error
         raise UnusableMeasurementError(f"cannot be read: {reason}", "") from None
-    if content.startswith(bytes(4)):  # as a log does that was truncated while its job ran
-        raise UnusableMeasurementError("starts with zero bytes", "remove them with tr -d '\\0'")
-    text = decode_text(content, errors="replace")
+    text = decode_log(content)
     is_json = _JSON_START.match(text)
     if is_json and ('"traceEvents"' in text or "[" in is_json[0]):
         return measure_trace(read_trace(path, num_steps), plan, str(path))

@@ -62,7 +62,12 @@ def read_log_head(path: Path) -> str:
         content = read_decompressed(path, _MAX_LOG_BYTES) if path.is_file() else b""
     except (OSError, ValueError, EOFError, zlib.error):
         return ""
-    return decode_text(content, errors="replace")
+    return decode_log(content)
+
+
+def decode_log(content: bytes | bytearray) -> str:
+    """Return a log's text, without the zeros that replace its start if it is rotated while open."""
+    return decode_text(content.lstrip(b"\0"), errors="replace")
 
 
 def iter_lines(text: str) -> Iterator[LogLine]:

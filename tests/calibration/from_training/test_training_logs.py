@@ -52,6 +52,11 @@ def titan_lines(step: int, seconds: float, label: str = "step") -> str:
     )
 
 
+def test_log_that_was_rotated_while_open_is_read_after_its_zeros(tmp_path: Path) -> None:
+    log = "".join(megatron_line(step, 900) for step in range(1, 9))
+    assert read_content(tmp_path, "\0" * 4096 + log).step_time == pytest.approx(0.9)
+
+
 @pytest.mark.parametrize("source", [4.1, "4.1", "4.1 s", "4100ms", "4.1 s, 62 GiB"])
 def test_step_time_is_parsed_from_numbers_and_text(source: float | str) -> None:
     assert read_measurement(source, freeze_plan(PLAN)).step_time == pytest.approx(4.1)
@@ -154,7 +159,6 @@ def test_log_that_contradicts_the_plan_is_rejected(tmp_path: Path, line: str, me
     ("log", "message"),
     [
         ("", "has no step times"),
-        ("\0" * 8 + megatron_line(1, 9000), "starts with zero bytes"),
         (megatron_line(1, 9000), "only one logged step"),
         (megatron_line(1, 9000, 32) + megatron_line(2, 900, 32), "global batch size 32"),
     ],
