@@ -1,7 +1,7 @@
 """The limits that a host puts on messages, however fast its links are.
 
 Every message takes its limits from this module: collectives, sends, pushes and pulls, gossip and
-weight syncs, in both engines and on every topology. `link_calibration` gives the links' own
+weight syncs, in both engines and on every topology. `effective_link_rates` gives the links' own
 latencies and rates, with the site's factors.
 
 A connection has a window of bytes in flight: the send buffers of its sockets over TCP, and NCCL's

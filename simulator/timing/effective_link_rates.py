@@ -173,7 +173,7 @@ def get_protocol_fits(link: Link, profile: Profile) -> list[LinkFit]:
 
 
 def nic_bandwidth(link: Link, profile: Profile, line_rate: BytesPerSecond = 0.0) -> BytesPerSecond:
-    """Return one link's bandwidth for large messages, before the limits of `transport`.
+    """Return one link's bandwidth for large messages, before the limits of connections and hosts.
 
     Args:
         line_rate: Replaces the link's own, as for an edge of a graph file.

@@ -48,7 +48,7 @@ _RETURN_ONLY_CLASSES = (
 )
 # Members without an underscore that exist for the simulator's own packages.
 _INTERNAL_MEMBERS = {
-    *("from_text", "has_files", "has_grpc", "simulates_workers", "known_from", "made"),
+    *("from_text", "has_files", "has_grpc", "simulates_workers", "known_from", "from_getters"),
     *("model_post_init", "routed", "with_derived", "with_divided_states"),
     *("with_micro_batches", "with_recomputation", "written"),
 }

@@ -279,7 +279,7 @@ class Traffic:
         at the max-min fair rate of the links it shares with concurrent messages
 
         Source: fair rates, Bertsekas and Gallager, Data Networks, section 6.5.2, from
-            memory; the chain, `cost_models.collectives.rounds.Round`.
+            memory; the chain, `Round` in `algorithms/collectives/rounds.py`.
         """
         return max(self._isolated_time, self.min_time) + self.flight_time
 

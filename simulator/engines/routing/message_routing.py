@@ -5,7 +5,8 @@ own rings, trees and chains, it is also the minimum time, because that is what t
 on idle links. Other algorithms can beat a switch by using several cables of a host.
 
 Trees and chains send on all their edges at once, because NCCL pipelines their chunks and overlaps
-a tree's reduce with its broadcast. `network.streams` gives what the routes' latencies add.
+a tree's reduce with its broadcast. `network.byte_stream_latency` gives what the routes' latencies
+add.
 
 Limits: all groups that one op represents start and end together. Links run at the rate of their
 default protocol. Multi-node trees and chains put only their inter-node messages on links. A

@@ -133,7 +133,7 @@ class SlowdownBound(NamedTuple):
             scheme, unmeasured GPUs and hosts, a random topology's draw, and a run's noise.
         limit: The most that is physically plausible, unless `independent` alone exceeds it.
         floor: The least bound between two sizes, which follows from the predicted loss.
-        possible: The most that the plans' keys allow, whatever the other terms; see `dominance`.
+        possible: The most that the plans' keys allow, whatever the other terms; see `ratio_bounds`.
     """
 
     differences: Differences
