@@ -209,7 +209,7 @@ class PlanFile(DerivingSection):
         """
         if key == GPUS_NAME:
             key = expand_gpus(key, is_rl=vars(self).get("rollout") is not None)
-        key = expand_key(key, type(self).model_fields)
+        key = expand_key(key.removesuffix("_"), type(self).model_fields)
         if "[" in key:
             return get_written_value(dict(self), key) is not None
         table: Any = self

@@ -107,6 +107,7 @@ def test_override_replaces_a_plan_key_whichever_alias_either_uses(load):
         ("parallelism.tp", True),
         ("tp", True),
         ("batch.global", True),
+        ("global_", True),
         ("nics_per_node", True),
         ("parallelism.pp", False),
         ("gpus", False),
