@@ -170,8 +170,8 @@ class TraceComparison(Reported):
         if self._diagnosis and self._diagnosis.explanations:
             cause = self._diagnosis.explanations[0]
             conclusion.append(f"The likeliest cause ({cause.weight:.0%}): {cause.description}.")
-            if cause.overrides:
-                notes.append(f"That cause as a plan: {format_set_options(cause.overrides)}")
+            if cause.plan_changes:
+                notes.append(f"That cause as a plan: {format_set_options(cause.plan_changes)}")
         return TableReport(
             title=self._heading,
             conclusion=conclusion,
