@@ -55,6 +55,7 @@ from rehearsal.calibration.trimmed_mean import trimmed_mean
 from rehearsal.simulator.interop.exporting.one_rank import build_one_rank_job
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.step.free_communication import predict_isolated_step
+from rehearsal.simulator.profiles.profile_file import PROFILES_DIR
 
 LAYOUTS = ("DDP", "FSDP", "TP", "DDP", "FSDP", "DDP") * 2
 NUM_SLOW_LINK_JOBS = 3  # the first, one of each layout
@@ -140,8 +141,7 @@ def write_profile(folder: Path, given: Path | None) -> Path:
         if not given:
             command = [sys.executable, "-m", "rehearsal", "calibrate", "--out", str(source)]
             subprocess.run(command, check=True)
-        emulated = Path(import_module("rehearsal.topologies").__path__[0], "profiles")
-        links = tomlkit.parse((emulated / "gloo-emulated.toml").read_text()).unwrap()["links"]
+        links = tomlkit.parse((PROFILES_DIR / "gloo-emulated.toml").read_text()).unwrap()["links"]
         document = tomlkit.parse(source.read_text())
         document.setdefault("links", {})[SLOW_LINK] = links[SLOW_LINK]
         path.write_text(tomlkit.dumps(document))

@@ -90,7 +90,7 @@ def test_unknown_model_name_raises_error_suggesting_similar_names():
         create_model("resnet-50")
     with pytest.raises(UnknownModel, match=r"known: lenet-5"):
         create_model("zzzzz")
-    with pytest.raises(UnknownModel, match=r"nearest: .*gpt2"):
+    with pytest.raises(UnknownModel, match=r"nearest: gpt3-175b"):
         describe_model("gpt3")
 
 

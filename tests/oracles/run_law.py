@@ -58,7 +58,7 @@ OPTIONS = {"steps": 0, "warm_up": 0, "is_profiled": False}
 BACKEND = ROOT / "calibration" / "backend"
 RANK_FOLDERS = ("async_training", "parameter_servers", "compression", "rl", "training")
 # These prepare the task, so what they read shows in it.
-DRIVER_FILES = {"worker_plans.py", "step_timing.py", "run.py", "training_task.py"}
+DRIVER_FILES = {"worker_plans.py", "step_timing.py", "runner.py", "training_task.py"}
 
 
 class OperatorLog(TorchDispatchMode):

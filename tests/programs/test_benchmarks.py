@@ -11,7 +11,7 @@ from tests.paths import ROOT
 SMALL_RUNS = {
     "algorithm_selection": ("speed.calls --repeats 1 selection/small", "÷ ring"),
     "collectives": ("simgrid.ring_all_reduce --repeats 1 --ranks 8", "ring of 8"),
-    "mixed_runs": ("real_runs.mixed_runs --predict-only", "6/6/2/2"),
+    "mixed_runs": ("executions.mixed_runs --predict-only", "6/6/2/2"),
     "mixed_predictions": ("speed.calls --repeats 1 mixed-report/fsdp", "÷ uniform"),
     "mixed_search": ("speed.commands --repeats 1 mixed-4", "÷ reference"),
     "first_answers": ("speed.commands --repeats 1 report --against .", "÷ other checkout"),
@@ -73,6 +73,6 @@ def test_measured_order_keeps_stored_runs_and_counts_a_reversed_pair(tmp_path):
     pairs[0]["measured_s"].reverse()
     path = tmp_path / "pairs.jsonl"
     path.write_text("\n".join(map(json.dumps, pairs)), "utf-8")
-    output = run_benchmark("real_runs.measured_order", path)
+    output = run_benchmark("executions.measured_order", path)
     assert "11 of 15 pairs have the order" in output
     assert "11 of the 12 that are 20 % apart" in output

@@ -31,13 +31,13 @@ from tests.work.notebook_questions import QUESTIONS
 ROOT = Path(__file__).parents[2]
 CALLS = "function calls"
 START_UP = "a small report with all its imports"
-_NETWORK, _RUNS = "engines.network", "prediction.runs"
+_NETWORK, _WORKERS = "engines.network", "prediction.workers"
 # Their imports would dilute each count, and Matplotlib's depends on the machine's fonts.
 _PRELOADED_MODULES = (
     "rehearsal.simulator.api",
     "rehearsal.simulator.analyses.scaling",
     "rehearsal.simulator.analyses.search",
-    f"rehearsal.simulator.{_RUNS}.run_prediction",
+    f"rehearsal.simulator.{_WORKERS}.workers_prediction",
     "matplotlib.figure",
     "networkx",
     "pandas",
@@ -63,8 +63,8 @@ PROBES = (
     Probe("queued layouts", "analyses.search.candidate_queue:CandidateQueue.advance"),
     Probe(
         "worker steps",
-        f"{_RUNS}.run_simulation:WorkerSimulation.run_workers",
-        lambda run, *_: sum(worker.steps for worker in run.workers),
+        f"{_WORKERS}.worker_simulation:WorkerSimulation.run_workers",
+        lambda simulation, *_: sum(worker.steps for worker in simulation.workers),
     ),
     # NumPy does this work, so it can grow without any further call.
     Probe("flows in solves", f"{_NETWORK}.fair_rates:progressive_fill", lambda f, _: len(f.weight)),

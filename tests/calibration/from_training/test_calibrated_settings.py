@@ -105,8 +105,8 @@ def test_a_carried_setting_predicts_what_the_written_key_does(tmp_path, library)
 
 
 def test_a_stored_setting_applies_under_its_old_name(tmp_path):
-    plan = Plan(model="gpt2", global_=8, device="h100", library="megatron", precision="fp8")
-    calibrated = with_setting(plan, tmp_path, "training.scale_group", "tensor", "megatron")
+    plan = Plan(model="gpt2", global_=8, device="h100", library="megatron-lm", precision="fp8")
+    calibrated = with_setting(plan, tmp_path, "training.scale_group", "tensor", "megatron-lm")
     assert calibrated.training.amax_reduction_group == "tensor"
     assert plan.training.amax_reduction_group != "tensor"
 

@@ -73,7 +73,7 @@ def test_older_profile_also_spans_its_explanations_until_it_is_refitted(tmp_path
     widths = []
     for profile in (old, tmp_path / "site.toml"):
         stored = load_profile(str(profile)).calibration
-        run = load_stored_measurements(stored, {"cluster.profile": str(profile)}).runs[0]
+        run = load_stored_measurements(stored, {"cluster.profile": str(profile)}).plans[0]
         low, high = simulate(run.plan.source).interval_s
         widths.append(high / low)
     assert widths[0] > widths[1] == pytest.approx(1.105, rel=0.01)

@@ -16,7 +16,7 @@ def test_only_the_devices_module_uses_torch_cuda():
     root = Path(devices.__file__).parent
     for folder in ("backend", "machine", "one_rank"):
         for path in (root / folder).rglob("*.py"):
-            is_stub = "library_runs" in path.parts  # these hide CUDA from other libraries
+            is_stub = "library_validation" in path.parts  # these hide CUDA from other libraries
             is_private_name = "private_api" in path.parts
             assert is_stub or is_private_name or "torch.cuda" not in path.read_text(), path
 

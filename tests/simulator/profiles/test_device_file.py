@@ -9,8 +9,8 @@ from rehearsal import Plan, simulate, topologies
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.profiles.device_file import load_device
 from rehearsal.topologies.catalogue import device_names
+from tests.paths import ROOT
 
-ROOT = Path(__file__).parents[2]
 DEVICES_DIR = Path(topologies.__file__).parent / "catalogue" / "devices"
 PLAN_TEMPLATE = """
 [model]

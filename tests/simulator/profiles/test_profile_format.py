@@ -2,7 +2,6 @@
 
 import re
 import tomllib
-from pathlib import Path
 
 import pytest
 
@@ -16,8 +15,8 @@ from rehearsal.simulator.profiles.profile_file import (
     find_unknown_profile_keys,
     load_profile,
 )
+from tests.paths import ROOT
 
-ROOT = Path(__file__).parents[2]
 MEASURED_PROFILE = ROOT / "benchmarks" / "results" / "cpu-profile-2026-11-21.toml"
 UNKNOWN_KEY_EDITS = {
     "constants.kernel_tme": ("[constants]", '[constants]\nkernel_tme = "1 us"'),

@@ -71,7 +71,7 @@ def test_every_output_names_the_generators(found):
     expected = {"rollout.gpus": rollout.gpus, "rollout.tensor": rollout.tensor}
     assert found.to_json()["plans"][0]["set"].items() >= expected.items()
     assert found.rows[0].items() >= expected.items()
-    assert "rollout.gpus,rollout.tensor,needs_tuned_fabric" in found.to_csv().splitlines()[0]
+    assert "rollout.gpus,rollout.tensor" in found.to_csv().splitlines()[0]
     assert max(map(len, found.text().splitlines())) <= 100
     label = found.plot().axes[0].get_yticklabels()[0].get_text()
     for text in (found.text(), found._repr_html_(), label):
