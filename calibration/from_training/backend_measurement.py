@@ -32,7 +32,7 @@ _NUMBER_KEYS = ("step_time_s", "samples_per_s", "world_size", "memory_reserved_b
 
 
 def measure_execution(
-    run: Mapping[str, Any], plan: ResolvedPlan, label: str = ""
+    execution: Mapping[str, Any], plan: ResolvedPlan, label: str = ""
 ) -> TrainingMeasurement:
     """Return a run's measurement, with the job that the backend ran for the plan.
 
@@ -42,33 +42,33 @@ def measure_execution(
     Raises:
         UnusableMeasurementError: It is a prediction, from the mock GPU, or of another kind of job.
     """
-    check_finite(run, _NUMBER_KEYS)
-    if run.get("engine") != "torch":
+    check_finite(execution, _NUMBER_KEYS)
+    if execution.get("engine") != "torch":
         raise UnusableMeasurementError("is a prediction", "pass the JSON of `simulate run`")
-    environment = run.get("environment", {})
+    environment = execution.get("environment", {})
     reject_mock_device(environment.get("device", ""))
-    if ("phases" in run) != bool(plan.source.rollout):
-        problem = "is a run of RL" if "phases" in run else "is no run of RL"
+    if ("phases" in execution) != bool(plan.source.rollout):
+        problem = "is a run of RL" if "phases" in execution else "is no run of RL"
         raise UnusableMeasurementError(f"{problem}, unlike the plan", "pass the plan of that run")
 
     notes: list[str] = []
-    is_timed = run.get("compute") == "timed"
+    is_timed = execution.get("compute") == "timed"
     if is_timed:
         notes.append("the run replayed predicted kernel times, so it says nothing about the device")
-    if "nodes" in run and run["nodes"] is None:
+    if "nodes" in execution and execution["nodes"] is None:
         notes.append("the run's network was emulated")
-    devices = "" if is_timed else run.get("rank_devices") or environment.get("device", "")
-    if differences := compare_hardware(plan, devices, run.get("nodes")):
+    devices = "" if is_timed else execution.get("rank_devices") or environment.get("device", "")
+    if differences := compare_hardware(plan, devices, execution.get("nodes")):
         notes.append(f"its time is not that of the plan's hardware: it {'; it '.join(differences)}")
 
-    changed_keys = {change["key"]: change["used"] for change in run.get("changed_keys", ())}
+    changed_keys = {change["key"]: change["used"] for change in execution.get("changed_keys", ())}
     as_run = None
     if changed_keys or environment.get("attention"):
         adapted = adapt_plan(
             plan.source,
             changed_keys,
-            is_replay=replays_messages(plan.source, run.get("compute")),
-            chosen_keys=run.get("chosen_keys"),
+            is_replay=replays_messages(plan.source, execution.get("compute")),
+            chosen_keys=execution.get("chosen_keys"),
             attention_kernel=environment.get("attention"),
         )
         as_run = resolve_plan(adapted)
@@ -76,22 +76,24 @@ def measure_execution(
 
     # What the allocator reserves for eager kernels says little about fused ones.
     has_other_kernels = "model.kernels" in changed_keys and not plan.source.rollout
-    reserved = None if has_other_kernels else run.get("memory_reserved_bytes")
-    step_time = float(run["step_time_s"])
+    reserved = None if has_other_kernels else execution.get("memory_reserved_bytes")
+    step_time = float(execution["step_time_s"])
     measurement = TrainingMeasurement(
         step_time=step_time,
-        origin=f"{label or '`simulate run`'}, median of {len(run['step_times_s'])} steps",
+        origin=f"{label or '`simulate run`'}, median of {len(execution['step_times_s'])} steps",
         reserved_bytes=float(reserved) if reserved else None,
-        components=_read_kernel_times(run, plan),
+        components=_read_kernel_times(execution, plan),
         is_backend=not differences,
         plan=as_run,
         notes=tuple(notes),
         settings={
-            "cluster": LoggedSetting(run["world_size"]),
-            "batch.global": LoggedSetting(round(run["samples_per_s"] * step_time)),
+            "cluster": LoggedSetting(execution["world_size"]),
+            "batch.global": LoggedSetting(round(execution["samples_per_s"] * step_time)),
         },
     )
-    return _with_phases(measurement, run["phases"], plan) if plan.source.rollout else measurement
+    return (
+        _with_phases(measurement, execution["phases"], plan) if plan.source.rollout else measurement
+    )
 
 
 def _describe_job(plan: ResolvedPlan, as_run: ResolvedPlan) -> Iterator[str]:
@@ -102,14 +104,16 @@ def _describe_job(plan: ResolvedPlan, as_run: ResolvedPlan) -> Iterator[str]:
         yield EXPORT_ADVICE
 
 
-def _read_kernel_times(run: Mapping[str, Any], plan: ResolvedPlan) -> dict[TimedComponent, Seconds]:
+def _read_kernel_times(
+    execution: Mapping[str, Any], plan: ResolvedPlan
+) -> dict[TimedComponent, Seconds]:
     """Return a GPU's time by class of kernels, which tells its GEMMs from the eager kernels."""
-    times = run.get("kernel_times_s", {})
+    times = execution.get("kernel_times_s", {})
     check_finite(times, list(times), "kernel_times_s.")
-    check_finite(run, ["overlapped_fraction"])
+    check_finite(execution, ["overlapped_fraction"])
     # A prediction adds the slowdown from overlapped communication itself.
     slowdown = plan.profile.overlap_slowdown
-    overlapped = min(max(float(run.get("overlapped_fraction", 0.0)), 0.0), 1.0)
+    overlapped = min(max(float(execution.get("overlapped_fraction", 0.0)), 0.0), 1.0)
     share = 1 - overlapped * slowdown / (1 + slowdown)
     return {name: share * times[name] for name in get_args(KernelClass) if times.get(name, 0) > 0}
 

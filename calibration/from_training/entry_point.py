@@ -136,7 +136,7 @@ def calibrate(  # noqa: PLR0913 - public API
     plans_and_sources, skipped = _expand_measurements(measured, overrides)
     resolved_target = None if target_plan is None else check_and_resolve(target_plan)
     _check_plans([plan for plan, _ in plans_and_sources], resolved_target)
-    new_runs = []
+    new_plans = []
     notes = []
     mock_peaks = []
     for plan, source in plans_and_sources:
@@ -149,13 +149,13 @@ def calibrate(  # noqa: PLR0913 - public API
         # The profiler names its files after the host, which a shared profile must not reveal.
         is_named = measurement.origin != "given" and not measurement.origin.startswith("trace of")
         name = f"{Path(str(source)).name}: " if is_named else ""
-        for run in (measurement, *measurement.companions):
-            named = replace(run, origin=name + run.origin)
-            new_runs.append(make_measured_plan(plan, named, is_trusted=trust_runs))
-            notes.append(run.notes)
+        for each in (measurement, *measurement.companions):
+            named = replace(each, origin=name + each.origin)
+            new_plans.append(make_measured_plan(plan, named, is_trusted=trust_runs))
+            notes.append(each.notes)
         if measurement.is_one_rank:
             resolved_target = resolved_target or plan
-    if not new_runs:
+    if not new_plans:
         return replace(calibrate_memory(mock_peaks), _inputs=inputs)
     first_plan = plans_and_sources[0][0]
     profile_name = get_profile_name(first_plan)
@@ -164,47 +164,47 @@ def calibrate(  # noqa: PLR0913 - public API
         earlier if earlier and earlier.device == first_plan.built_cluster.device.name else None,
         {"cluster.profile": profile_name, "cluster.device": first_plan.cluster.device},
     )
-    replaced = [old for run in new_runs for old in find_replaced_measurements(run, stored.runs)]
-    retained_runs = [run for run in stored.runs if run not in replaced]
-    runs_and_notes = [(run, tuple[str, ...]()) for run in retained_runs]
-    runs_and_notes += zip(new_runs, notes, strict=True)
-    runs_and_notes.sort(key=lambda pair: _is_rl(pair[0]))  # the order of the fits and the report
-    numbered_notes = _number_notes([run_notes for _, run_notes in runs_and_notes])
-    all_runs = stored._replace(runs=[run for run, _ in runs_and_notes], mock_peaks=mock_peaks)
+    replaced = [old for each in new_plans for old in find_replaced_measurements(each, stored.plans)]
+    retained_plans = [each for each in stored.plans if each not in replaced]
+    plans_and_notes = [(each, tuple[str, ...]()) for each in retained_plans]
+    plans_and_notes += zip(new_plans, notes, strict=True)
+    plans_and_notes.sort(key=lambda pair: _is_rl(pair[0]))  # the order of the fits and the report
+    numbered_notes = _number_notes([run_notes for _, run_notes in plans_and_notes])
+    all_plans = stored._replace(plans=[each for each, _ in plans_and_notes], mock_peaks=mock_peaks)
     guesses = describe_guesses(*(plan.source for plan, _ in plans_and_sources))
     with show_elapsed_time("calibrating"):
         calibration = _fit_measurements(
-            all_runs, resolved_target, [*numbered_notes, *skipped, *guesses]
+            all_plans, resolved_target, [*numbered_notes, *skipped, *guesses]
         )
     return replace(calibration, _inputs=inputs)
 
 
 def _list_inputs(
-    runs: Sequence[tuple[Plan, MeasurementSource]], target: Plan | None
+    plans_and_sources: Sequence[tuple[Plan, MeasurementSource]], target: Plan | None
 ) -> tuple[Path, ...]:
     """Return the files that the profile must not replace: all but the profile that it extends."""
-    plans = [*(plan for plan, _ in runs), *filter(None, [target])]
+    plans = [*(plan for plan, _ in plans_and_sources), *filter(None, [target])]
     files: list[FilePath] = [file for plan in plans for file in list_plan_files(plan)]
-    for _, source in runs:
+    for _, source in plans_and_sources:
         if isinstance(source, str | os.PathLike):
             files += list_measurement_files(source)
     return tuple(list_inputs(files, [plan.cluster.profile for plan in plans]))
 
 
 def _expand_measurements(
-    runs: Iterable[tuple[Plan, MeasurementSource]], overrides: Overrides | None
+    plans_and_sources: Iterable[tuple[Plan, MeasurementSource]], overrides: Overrides | None
 ) -> tuple[list[tuple[ResolvedPlan, MeasurementSource | ValidatedPlan]], list[str]]:
     """Return every run with its plan, and notes on the points of validations that have no use."""
     expanded: list[tuple[ResolvedPlan, MeasurementSource | ValidatedPlan]] = []
     notes = []
-    for plan, source in runs:
+    for plan, source in plans_and_sources:
         validated = read_validated_plans(source, plan, overrides)
         if validated is None:
             expanded.append((check_and_resolve(plan), source))
             continue
         expanded += [
             (check_and_resolve(validated_plan.plan), validated_plan)
-            for validated_plan in validated.runs
+            for validated_plan in validated.plans
         ]
         if validated.num_ignored:
             count = pluralize(validated.num_ignored, "run")
@@ -232,7 +232,7 @@ def _load_measurements(profile: Path) -> LoadedMeasurements:
     except UnknownProfileError as error:
         raise PlanError([PlanIssue("profile", str(error))], _ERROR_SOURCE) from None
     loaded = load_stored_measurements(stored, {"cluster.profile": str(profile)})
-    if not loaded.runs:
+    if not loaded.plans:
         reason = loaded.skipped[0][1] if loaded.skipped else "the profile holds no runs"
         issue = PlanIssue("calibration.runs", f"cannot be fitted again: {reason}")
         raise PlanError([issue], "the profile")
@@ -241,19 +241,19 @@ def _load_measurements(profile: Path) -> LoadedMeasurements:
 
 def _refit(profile: Path) -> Calibration:
     loaded = _load_measurements(profile)
-    notes = _number_notes([_describe_changed_defaults(measured) for measured in loaded.runs])
+    notes = _number_notes([_describe_changed_defaults(measured) for measured in loaded.plans])
     result = _fit_measurements(loaded, None, notes)
     # A run that had no fault has none now. It is the model that has changed.
     measured_plans = [
         measured._replace(record=measured.record.model_copy(update={"is_trusted": True}))
         if step.fault and not measured.record.fault
         else measured
-        for measured, step in zip(loaded.runs, result.runs, strict=True)
+        for measured, step in zip(loaded.plans, result.runs, strict=True)
     ]
     return (
         result
-        if measured_plans == loaded.runs
-        else _fit_measurements(loaded._replace(runs=measured_plans), None, notes)
+        if measured_plans == loaded.plans
+        else _fit_measurements(loaded._replace(plans=measured_plans), None, notes)
     )
 
 
@@ -294,19 +294,19 @@ def _fit_measurements(
     loaded: LoadedMeasurements, target: ResolvedPlan | None, notes: list[str]
 ) -> Calibration:
     """Fit the site to the ordinary runs, and then the phases of RL to the others."""
-    profile = load_profile(get_profile_name(loaded.runs[0].plan))
+    profile = load_profile(get_profile_name(loaded.plans[0].plan))
     # Start from the original priors; earlier posteriors would count the stored runs twice.
     prior_means = profile.calibration.start if profile.calibration else profile.parameters
-    prior_means = _with_one_gh200_speed(prior_means, [measured.plan for measured in loaded.runs])
-    non_rl = loaded._replace(runs=[measured for measured in loaded.runs if not _is_rl(measured)])
+    prior_means = _with_one_gh200_speed(prior_means, [measured.plan for measured in loaded.plans])
+    non_rl = loaded._replace(plans=[measured for measured in loaded.plans if not _is_rl(measured)])
     site = None
-    if non_rl.runs:
+    if non_rl.plans:
         # A next run is suggested for ordinary training only.
         site_target = None if target and target.source.rollout else target
         site = _fit_site(non_rl, site_target, prior_means)
     result = (
         site.calibration
-        if site and len(non_rl.runs) == len(loaded.runs)
+        if site and len(non_rl.plans) == len(loaded.plans)
         else _fit_rl(loaded, site, prior_means)
     )
     skipped = (f"a stored run is kept but not fitted: {why}" for _, why in loaded.skipped)
@@ -329,8 +329,8 @@ def _fit_rl(
     loaded: LoadedMeasurements, site: _SiteFit | None, prior_means: ParameterValues
 ) -> Calibration:
     """Fit the phases of the RL runs, on top of the site's fit to the other runs if there is one."""
-    measured_plans = list(filter(_is_rl, loaded.runs))
-    plan = loaded.runs[0].plan
+    measured_plans = list(filter(_is_rl, loaded.plans))
+    plan = loaded.plans[0].plan
     base, stored, constants = site or _unchanged_site_fit(loaded, prior_means)
 
     # The phase parameters start from their usual values, even if the profile has fitted ones.
@@ -373,14 +373,14 @@ def _get_stored_settings(plan: ResolvedPlan) -> list[CalibratedSetting]:
 def _unchanged_site_fit(loaded: LoadedMeasurements, prior_means: ParameterValues) -> _SiteFit:
     """Return a fit that leaves the site parameters unchanged, for when all runs are RL."""
     stored = CalibrationRecord(
-        device=loaded.runs[0].plan.built_cluster.device.name,
+        device=loaded.plans[0].plan.built_cluster.device.name,
         misfit=0.0,
         names=[],
         covariance=[],
         start=dict(prior_means),
-        settings=_get_stored_settings(loaded.runs[0].plan),
-        runs=[run for run, _ in loaded.skipped],
-        rl_runs=[run.record for run in loaded.runs],
+        settings=_get_stored_settings(loaded.plans[0].plan),
+        runs=[each for each, _ in loaded.skipped],
+        rl_runs=[each.record for each in loaded.plans],
     )
     memory = fit_memory(loaded.mock_peaks)
     calibration = Calibration(
@@ -388,7 +388,7 @@ def _unchanged_site_fit(loaded: LoadedMeasurements, prior_means: ParameterValues
         parameters={},
         usual={},
         unknown=(),
-        target_gpus=max(run.plan.cluster.num_devices for run in loaded.runs),
+        target_gpus=max(each.plan.cluster.num_devices for each in loaded.plans),
         next_run=None,
         memory=memory.lines,
         notes=(),
@@ -400,30 +400,30 @@ def _unchanged_site_fit(loaded: LoadedMeasurements, prior_means: ParameterValues
 def _fit_site(
     loaded: LoadedMeasurements, target: ResolvedPlan | None, prior_means: ParameterValues
 ) -> _SiteFit:
-    first_plan = loaded.runs[0].plan
-    prior_values = with_omni_path_start({**default_parameter_values(), **prior_means}, loaded.runs)
-    inference = infer_settings(loaded.runs, prior_values)
+    first_plan = loaded.plans[0].plan
+    prior_values = with_omni_path_start({**default_parameter_values(), **prior_means}, loaded.plans)
+    inference = infer_settings(loaded.plans, prior_values)
     settings = merge_settings(_get_stored_settings(first_plan), inference.settings)
     measured_plans, fit = fit_measurements(inference)
-    memory = fit_memory([*(run.peak for run in measured_plans), *loaded.mock_peaks])
+    memory = fit_memory([*(each.peak for each in measured_plans), *loaded.mock_peaks])
     record = record_fit(measured_plans, fit, prior_means)
     records = [
-        run.model_copy(update={"fitted_bytes": peak and float(round(peak))})
-        for run, peak in zip(
+        each.model_copy(update={"fitted_bytes": peak and float(round(peak))})
+        for each, peak in zip(
             iter_marked_measurements(record.runs, inference), memory.peaks, strict=False
         )
     ]
-    all_records = records + [run for run, _ in loaded.skipped]
+    all_records = records + [each for each, _ in loaded.skipped]
     stored = record.model_copy(update={"runs": all_records, "settings": settings})
     # Largest by GPU time, so that a suggested probe run is not mistaken for the user's job.
-    gpu_times = [run.plan.world_size * run.record.step_time_s for run in measured_plans]
+    gpu_times = [each.plan.world_size * each.record.step_time_s for each in measured_plans]
     largest = gpu_times.index(max(gpu_times))
-    base = (target, "the target") if target else (loaded.runs[largest].plan, f"run {largest + 1}")
+    base = (target, "the target") if target else (loaded.plans[largest].plan, f"run {largest + 1}")
     target = target or scale_up_plan(base[0])
     adapted_target = apply_settings(target, inference.settings)
-    peaks = (describe_peak(run, memory.constants.get("allocator_share", 0.0)) for run in records)
+    peaks = (describe_peak(each, memory.constants.get("allocator_share", 0.0)) for each in records)
     peak_lines = _number_notes([[peak.text] if peak else [] for peak in peaks])
-    networks = [run.network for run in records if run.network]
+    networks = [each.network for each in records if each.network]
     calibration = Calibration(
         runs=describe_steps(inference, fit),
         explanations=inference.explanations,
@@ -440,9 +440,9 @@ def _fit_site(
         notes=(
             *fit.notes,
             *_describe_lower_bound(networks, target),
-            *dict.fromkeys(_iter_network_notes(loaded.runs, records)),
-            *_number_notes([_describe_miss(run) for run in records]),
-            *_number_notes([_describe_doubt(run) for run in records]),
+            *dict.fromkeys(_iter_network_notes(loaded.plans, records)),
+            *_number_notes([_describe_miss(each) for each in records]),
+            *_number_notes([_describe_doubt(each) for each in records]),
         ),
         profile=format_calibrated_profile(first_plan, fit.values, stored, memory.constants),
     )

@@ -55,13 +55,13 @@ _MAX_HOST_SHARE: Ratio = 0.05  # of a traced step; the most that the profiler ca
 class FollowedMeasurements(NamedTuple):
     """Runs as the profile stores them, and the fit to them."""
 
-    runs: Sequence[MeasuredPlan]
+    plans: Sequence[MeasuredPlan]
     fit: ParameterFit
 
 
 def fit_measurements(inference: Inference) -> FollowedMeasurements:
     """Fit the parameters to all runs if they can be trusted, and else to those without a fault."""
-    records = [measured.record for measured in inference.runs]
+    records = [measured.record for measured in inference.plans]
     is_trusted = all(record.is_trusted for record in records)
     # A log and a trace of one plan may be of the same run.
     num_runs = max(
@@ -80,12 +80,14 @@ def fit_measurements(inference: Inference) -> FollowedMeasurements:
     contradiction = _describe_contradiction(followed)
     if contradiction and not is_trusted:
         fit = _fit_with_faults(inference).fit
-        return FollowedMeasurements(inference.runs, fit._replace(notes=[*fit.notes, contradiction]))
+        return FollowedMeasurements(
+            inference.plans, fit._replace(notes=[*fit.notes, contradiction])
+        )
     fit = with_job_faults(followed.fit, inference.posterior)
     if not (is_trusted or _is_one_job(measured_plans)):  # no run confirms what another shows
         fit = limit_to_measured_workloads(fit, inference.posterior)
     fit = limit_eager_costs(fit, measured_plans, responses)
-    pairs = zip(followed.runs, records, strict=True)
+    pairs = zip(followed.plans, records, strict=True)
     marked = [_mark(measured, is_profiled=given.is_profiled) for measured, given in pairs]
     if _is_one_job(measured_plans):
         fit = with_size_factors(fit, marked, responses)
@@ -96,9 +98,9 @@ def _fit_with_faults(inference: Inference) -> FollowedMeasurements:
     """Fit the runs that the diagnosis finds no fault with."""
     posterior = inference.posterior
     fit = fit_parameters(posterior)
-    if held := find_held_network(inference.runs, posterior.responses, fit):
+    if held := find_held_network(inference.plans, posterior.responses, fit):
         fit = _fit_with_network(posterior, held)
-    return FollowedMeasurements(inference.runs, fit)
+    return FollowedMeasurements(inference.plans, fit)
 
 
 def _fit_with_network(posterior: Posterior, held: HeldNetwork) -> ParameterFit:
@@ -114,11 +116,11 @@ def _with_network_bound_traces(inference: Inference) -> tuple[list[MeasuredPlan]
     A trace's step time is otherwise only an upper bound. But the profiler slows the host, for which
     a GPU behind a slow network hardly waits.
     """
-    measured_plans = list(inference.runs)
+    measured_plans = list(inference.plans)
     responses = list(inference.posterior.responses)
     if inference.explanations[0].cause != NETWORK:
         return measured_plans, responses
-    for index, measured in enumerate(inference.runs):
+    for index, measured in enumerate(inference.plans):
         record = measured.record
         host_wait = record.components_s.get("host", inf)
         host_share = host_wait / record.step_time_s
@@ -220,8 +222,8 @@ def _iter_posteriors(
     if not is_network_suspected:
         yield measured_plans, infer_posterior(responses, has_faults=False)
     if start:
-        moved = [Response(measured.plan, start.values, measured.record) for measured in start.runs]
-        yield start.runs, infer_posterior(moved, has_faults=False)
+        moved = [Response(measured.plan, start.values, measured.record) for measured in start.plans]
+        yield start.plans, infer_posterior(moved, has_faults=False)
     if is_network_suspected:
         yield measured_plans, infer_posterior(responses, has_faults=False)
 

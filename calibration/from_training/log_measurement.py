@@ -85,22 +85,24 @@ def _measure_runs(
     jobs: Sequence[TimedJob], plan: ResolvedPlan
 ) -> list[tuple[int, TrainingMeasurement]]:
     """Return each run that has a step time, with the line at which it starts."""
-    candidates = [(job, run) for job in jobs for run in _list_candidates(job, plan)]
+    candidates = [(job, candidate) for job in jobs for candidate in _list_candidates(job, plan)]
     if not candidates:
         candidates = [
             (job, _from_bar(bar, job, plan))
             for job in jobs
             for bar in job.bars.find_named_training_bars()
         ]
-    certain = [(job, run) for job, run in candidates if run.is_training]
+    certain = [(job, candidate) for job, candidate in candidates if candidate.is_training]
     # Bars before the announcement of a training loop are set-up work, even if no step follows.
     if certain or any(job.has_started for job in jobs):
         candidates = certain
     error = _explain_missing_steps(jobs)
     measurements = []
-    for job, run in candidates:
+    for job, candidate in candidates:
         try:
-            measurements.append((run.line_number, _add_job_details(run.measure(), job, plan)))
+            measurements.append(
+                (candidate.line_number, _add_job_details(candidate.measure(), job, plan))
+            )
         except UnusableMeasurementError as unusable:  # such as a job that crashed at its start
             error = unusable
     if not measurements:

@@ -139,7 +139,7 @@ def _read_file(path: Path, plan: ResolvedPlan, num_steps: int | None) -> Trainin
     if is_json and f'"{FORMAT_NAME}"' in text:
         return read_one_rank_measurement(bytes(content), plan, str(path))
     if is_json and (validated := read_validated_plans(path, plan.source)):
-        return _measure_validated_plan(validated.runs, plan)
+        return _measure_validated_plan(validated.plans, plan)
     try:
         if is_json and (measurement := _parse_json(text, plan)):
             return measurement

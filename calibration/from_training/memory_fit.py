@@ -35,7 +35,7 @@ class MemoryFit(NamedTuple):
     lines: tuple[str, ...]
 
 
-def fit_memory(runs: Sequence[MeasuredPeak]) -> MemoryFit:
+def fit_memory(measured_peaks: Sequence[MeasuredPeak]) -> MemoryFit:
     """Return the means of the constants that the runs' peaks imply.
 
     All memory beyond the predicted tensors counts as the allocator's, so that it grows with them.
@@ -44,7 +44,7 @@ def fit_memory(runs: Sequence[MeasuredPeak]) -> MemoryFit:
     lines = []
     for name, (low, high) in _BOUNDS.items():
         values = []
-        for number, measured in enumerate(runs, start=1):
+        for number, measured in enumerate(measured_peaks, start=1):
             value = _solve(measured, name, constants)
             if value is None:
                 continue
@@ -59,9 +59,10 @@ def fit_memory(runs: Sequence[MeasuredPeak]) -> MemoryFit:
         if values:
             constants[name] = round(fmean(values), _DECIMAL_PLACES)
     peaks = [
-        _predict_peak(measured, constants) if _get_peak(measured) else None for measured in runs
+        _predict_peak(measured, constants) if _get_peak(measured) else None
+        for measured in measured_peaks
     ]
-    return MemoryFit(constants, peaks, (*_describe_tensors(runs, constants), *lines))
+    return MemoryFit(constants, peaks, (*_describe_tensors(measured_peaks, constants), *lines))
 
 
 def _get_peak(measured: MeasuredPeak) -> Bytes | None:
@@ -89,10 +90,10 @@ def _solve(measured: MeasuredPeak, name: str, constants: Mapping[str, Ratio]) ->
 def _describe_tensors(
     peaks: Sequence[MeasuredPeak], constants: Mapping[str, Ratio]
 ) -> Iterator[str]:
-    for number, run in enumerate(peaks, start=1):
-        if measured := run.allocated_bytes:
-            before = _predict(run, {"transient_scale": 1}).allocated
-            after = _predict(run, constants).allocated
+    for number, each in enumerate(peaks, start=1):
+        if measured := each.allocated_bytes:
+            before = _predict(each, {"transient_scale": 1}).allocated
+            after = _predict(each, constants).allocated
             text = "tensors of {} measured, {} predicted, {} after calibration".format(
                 *map(format_memory, (measured, before, after))
             )

@@ -38,7 +38,7 @@ _LINE_RATE_MARGIN: Ratio = 1.1  # of a step time, before another NIC is needed
 class NetworkStart(NamedTuple):
     """Runs with enough NICs, and prior values with the network's factor that explains them."""
 
-    runs: Sequence[MeasuredPlan]
+    plans: Sequence[MeasuredPlan]
     values: ParameterValues
     has_more_nics: bool
 

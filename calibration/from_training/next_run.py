@@ -146,13 +146,13 @@ def suggest_next_run(
             continue
         changes = dict(variant.changes)
         purpose = variant.label
-        run = NextRun(changes, width, base_name, plan.source, purpose, times, one_rank_first)
+        suggestion = NextRun(changes, width, base_name, plan.source, purpose, times, one_rank_first)
         gaps = (abs(np.log(times[each.cause] / times[first.cause])) for each in rivals)
         separated = [gap > _MIN_SEPARATION for gap in gaps]
         if spanning or all(separated):
-            return run
+            return suggestion
         if separated > best_separated:
-            best = run
+            best = suggestion
             best_separated = separated
     return best
 

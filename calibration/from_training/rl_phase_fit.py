@@ -72,7 +72,7 @@ def fit_rl_phases(
         format_profile: Returns the profile with some values, as a text that is valid in any folder.
         known: The parameters that ordinary runs have determined.
     """
-    measured_plans = inference.runs
+    measured_plans = inference.plans
     groups = [*PHASE_PARAMETERS.values()]
     has_phases = any(measured.record.phases_s for measured in measured_plans)
     is_wan_bound = _is_wan_bound(inference)

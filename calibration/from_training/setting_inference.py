@@ -35,7 +35,7 @@ class Inference(NamedTuple):
     explanations: tuple[Explanation, ...]
     given: Posterior
     settings: list[CalibratedSetting]
-    runs: Sequence[MeasuredPlan]
+    plans: Sequence[MeasuredPlan]
     posterior: Posterior
 
 

@@ -30,7 +30,7 @@ _MAX_FILE_BYTES = int(parse_quantity("64 MiB", "B"))
 _PLAN_HINT = "pass the plan that was validated, without changes outside [cluster]"
 
 
-class _Run(Section):
+class _Entry(Section):
     plan: str = ""
     label: str = ""
     has_common_step: bool = True
@@ -48,7 +48,7 @@ class _Run(Section):
 class _Document(Section):
     schema_version: Annotated[int, Field(ge=1, le=SCHEMA_VERSION)] = 1
     overrides: list[str] = Field(default_factory=list)
-    plans: list[_Run]
+    plans: list[_Entry]
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,7 +75,7 @@ class ValidatedPlan:
 class ValidatedPlans(NamedTuple):
     """The runs of one plan that can be fitted, and the number of relaxed or uneven ones."""
 
-    runs: list[ValidatedPlan]
+    plans: list[ValidatedPlan]
     num_ignored: int
 
 
@@ -94,11 +94,11 @@ def read_validated_plans(
     document = _read_document(path)
     if document is None:
         return None
-    runs_by_name: dict[str, list[_Run]] = {}
-    for run in document.plans:
-        if run.has_common_step:
-            runs_by_name.setdefault(run.plan, []).append(run)
-    if not runs_by_name:
+    entries_by_name: dict[str, list[_Entry]] = {}
+    for entry in document.plans:
+        if entry.has_common_step:
+            entries_by_name.setdefault(entry.plan, []).append(entry)
+    if not entries_by_name:
         problem = "has only runs of asynchronous or heterogeneous workers"
         raise PlanError([PlanIssue("measurement", problem, "validate a synchronous plan")], path)
     base = plan.replace(document.overrides) if document.overrides else plan
@@ -108,16 +108,16 @@ def read_validated_plans(
     # The file may hold several plans, and the user's may have been renamed since.
     matches = []
     errors = []
-    for runs in runs_by_name.values():
+    for entries in entries_by_name.values():
         try:
-            matches.append([_match_plan(path, base, run) for run in runs])
+            matches.append([_match_plan(path, base, entry) for entry in entries])
         except PlanError as error:
             errors.append(error)
     if not matches:
         raise errors[0]
     closest = min(matches, key=lambda pairs: sum(num_changed for _, num_changed in pairs))
-    num_ignored = sum(not run.has_common_step for run in document.plans)
-    return ValidatedPlans([run for run, _ in closest], num_ignored)
+    num_ignored = sum(not entry.has_common_step for entry in document.plans)
+    return ValidatedPlans([entry for entry, _ in closest], num_ignored)
 
 
 def _read_document(path: str) -> _Document | None:
@@ -139,21 +139,21 @@ def _read_document(path: str) -> _Document | None:
     return document if document.plans else None
 
 
-def _match_plan(path: str, base: Plan, run: _Run) -> tuple[ValidatedPlan, int]:
+def _match_plan(path: str, base: Plan, entry: _Entry) -> tuple[ValidatedPlan, int]:
     """Return a run with its plan, and the number of changed keys in `[cluster]`.
 
     A user may describe the cluster better after the run, but any other change is another job.
     """
-    plan = base.replace(run.overrides) if run.overrides else base
+    plan = base.replace(entry.overrides) if entry.overrides else base
     changed: dict[str, Any] = {}
     stated: dict[str, Any] = {}
-    if run.stated_keys is not None:
+    if entry.stated_keys is not None:
         stated = list_stated_keys(plan)
         # A plan may leave a value to its default, where the run's plan stated it.
         values = {**describe_plan(plan).used, **stated}
-        for key in {**run.stated_keys, **stated}:
-            if run.stated_keys.get(key) != values.get(key):
-                changed[key] = run.stated_keys.get(key)
+        for key in {**entry.stated_keys, **stated}:
+            if entry.stated_keys.get(key) != values.get(key):
+                changed[key] = entry.stated_keys.get(key)
     issues = [
         PlanIssue(key, _describe_change(value, stated.get(key)), _PLAN_HINT)
         for key, value in changed.items()
@@ -161,7 +161,7 @@ def _match_plan(path: str, base: Plan, run: _Run) -> tuple[ValidatedPlan, int]:
     ]
     if issues:
         raise PlanError(issues, path)
-    return ValidatedPlan(path, run.label, plan, run.measured), len(changed)
+    return ValidatedPlan(path, entry.label, plan, entry.measured), len(changed)
 
 
 def _describe_change(in_run: object, in_plan: object) -> str:

@@ -32,7 +32,7 @@ _RANK_COMMAND = (sys.executable, "-m", "rehearsal.calibration.one_rank.rank")
 _EXIT_TIMEOUT: Seconds = 5.0
 _LOG_TAIL_LENGTH = 300
 
-_Run = Mapping[str, Any]
+_Program = Mapping[str, Any]
 """An entry of the job's `groups`, which describes one program."""
 
 
@@ -48,7 +48,9 @@ class JobRunner:
         self._arguments = arguments
         self._out = out
         self._is_gpu = job["device"] == "cuda"
-        self._loops = {run["program"]: self._create_loop(run) for run in chain(*job["groups"])}
+        self._loops = {
+            program["program"]: self._create_loop(program) for program in chain(*job["groups"])
+        }
         self.is_saved = False
 
     @property
@@ -67,37 +69,41 @@ class JobRunner:
 
     def measure(self, num_steps: int, *, is_sequential: bool) -> None:
         """Measure the programs. With `is_sequential`, only one at a time uses the device."""
-        for runs in self._job["groups"]:
+        for programs in self._job["groups"]:
             if is_sequential:
-                for run in runs:
-                    self._measure_together([run], num_steps)
+                for program in programs:
+                    self._measure_together([program], num_steps)
             else:
-                failed_runs = self._measure_together(runs, num_steps)
-                for run in failed_runs:
-                    click.echo(f"{run['program']} failed; running it again alone.", err=True)
-                    self._measure_together([run], num_steps)
-            if any(self._loops[run["program"]].depth.find_defect() for run in runs):
+                failed_programs = self._measure_together(programs, num_steps)
+                for program in failed_programs:
+                    click.echo(f"{program['program']} failed; running it again alone.", err=True)
+                    self._measure_together([program], num_steps)
+            if any(self._loops[program["program"]].depth.find_defect() for program in programs):
                 return
 
-    def _create_loop(self, run: _Run) -> Loop:
-        return Loop(run["layers"], is_gpu=self._is_gpu, is_host_probe=run["is_host_probe"])
+    def _create_loop(self, program: _Program) -> Loop:
+        return Loop(program["layers"], is_gpu=self._is_gpu, is_host_probe=program["is_host_probe"])
 
-    def _measure_together(self, runs: Sequence[_Run], num_steps: int) -> list[_Run]:
+    def _measure_together(self, programs: Sequence[_Program], num_steps: int) -> list[_Program]:
         """Measure programs in turns, and return those that may have failed because of the others.
 
         Two programs cannot share a GPU that is in exclusive mode, or short of memory.
         """
         with ExitStack() as stack:
-            loops = [self._start_loop(stack, runs[0])]
+            loops = [self._start_loop(stack, programs[0])]
             if loops[0].connections:
-                loops += (self._start_loop(stack, run) for run in runs[1:])
+                loops += (self._start_loop(stack, program) for program in programs[1:])
             measure_in_turns(loops, num_steps, self._save)
         depths = [loop.depth for loop in loops]
         if len(depths) == 1 or any(depth.has_finite_weights is False for depth in depths):
             return []
-        return [run for run, depth in zip(runs, depths, strict=True) if not depth.step_times_s]
+        return [
+            program
+            for program, depth in zip(programs, depths, strict=True)
+            if not depth.step_times_s
+        ]
 
-    def _start_loop(self, stack: ExitStack, run: _Run) -> Loop:
+    def _start_loop(self, stack: ExitStack, run: _Program) -> Loop:
         """Start a program and wait for its first step, so that no two compile the same files."""
         program = self._folder / run["program"]
         logs = Path(f"{self._out.stem}-logs")
@@ -140,7 +146,7 @@ def describe_exit(process: subprocess.Popen[bytes], log: Path) -> str:
 @contextmanager
 def start_program(
     program: Path,
-    run: _Run,
+    run: _Program,
     log_path: Path,
     arguments: Sequence[str] = (),
     environment: Mapping[str, str] = {},

@@ -178,14 +178,14 @@ def _check_file(path: str, _digest: str) -> _CheckedFile:
             return _CheckedFile()
         loaded = load_stored_measurements(stored, {"cluster.profile": path})
         is_other_model = stored.release != get_release()
-        stored_defaults = {run.defaults for run in (*stored.runs, *stored.rl_runs)}
+        stored_defaults = {measured.defaults for measured in (*stored.runs, *stored.rl_runs)}
         misses = []
-        for run in loaded.runs:
+        for measured in loaded.plans:
             miss = None
-            if is_other_model or run.record.defaults not in stored_defaults:
-                time = _predict_time(run.plan, is_one_rank=run.record.is_one_rank)
-                miss = _find_miss(run.record, time, run.earlier_defaults)
-            misses.append((run, miss))
+            if is_other_model or measured.record.defaults not in stored_defaults:
+                time = _predict_time(measured.plan, is_one_rank=measured.record.is_one_rank)
+                miss = _find_miss(measured.record, time, measured.earlier_defaults)
+            misses.append((measured, miss))
     except (RehearsalError, UnknownProfileError) as error:
         return _CheckedFile(problem=str(error).partition("\n")[0])
     return _CheckedFile(misses, next((reason for _, reason in loaded.skipped), ""))

@@ -88,7 +88,7 @@ class LoadedMeasurements(NamedTuple):
         mock_peaks: Results of the mock GPU, which join the fit of memory but are not stored.
     """
 
-    runs: list[MeasuredPlan]
+    plans: list[MeasuredPlan]
     skipped: list[tuple[StoredMeasurement, str]]
     mock_peaks: Sequence[MeasuredPeak] = ()
 
@@ -112,16 +112,16 @@ def load_stored_measurements(
         return loaded
     tables = {"runs": stored.runs, "rl_runs": stored.rl_runs}
     records = {
-        f"{name}[{i}]": run
+        f"{name}[{i}]": measured
         for name, measurements in tables.items()
-        for i, run in enumerate(measurements)
+        for i, measured in enumerate(measurements)
     }
     for key, record in records.items():
         # A plan may refer to files that the profile does not hold. If those have changed, the run
         # is skipped. Any other invalid plan means that the profile is damaged.
         outside_paths: list[str] = []
         try:
-            run = _load_measurement(record, stored, overrides, outside_paths)
+            measured = _load_measurement(record, stored, overrides, outside_paths)
         except DamagedFileError:
             raise
         except (tomllib.TOMLDecodeError, PlanError) as error:
@@ -133,11 +133,11 @@ def load_stored_measurements(
             hint = "restore the file, or delete that run from it"
             issue = PlanIssue(f"calibration.{key}.plan", problem, hint)
             raise PlanError([issue], "the profile") from None
-        num_parameters = job_sizes(run.plan)["parameters"]
+        num_parameters = job_sizes(measured.plan)["parameters"]
         if outside_paths and record.sizes.get("parameters", num_parameters) != num_parameters:
             loaded.skipped.append((record, f"{outside_paths[0]} now describes another model"))
             continue
-        loaded.runs.append(run)
+        loaded.plans.append(measured)
     return loaded
 
 

@@ -164,13 +164,15 @@ def _follow_measurements(profile: Profile, cluster: ClusterSection, nics: _Nics)
     return replace(moved, followed_rates=(*moved.followed_rates, followed))
 
 
-def _with_own_slowdown(profile: Profile, cluster: ClusterSection, run: _Measurement) -> Profile:
+def _with_own_slowdown(
+    profile: Profile, cluster: ClusterSection, measurement: _Measurement
+) -> Profile:
     """Apply the factor of the runs on some NICs, interpolated for the cluster's nodes."""
     networks = list_measured_networks(profile)
-    same_nics = (each for each in networks if _Measurement(each, cluster).nics == run.nics)
+    same_nics = (each for each in networks if _Measurement(each, cluster).nics == measurement.nics)
     by_nodes = {network.nodes: network.slowdown for network in same_nics}
     factor = interpolate_bus_bandwidth(tuple(sorted(by_nodes.items())), cluster.nodes)
-    if catalogue.get_link(run.nics.link).uses_sockets:
+    if catalogue.get_link(measurement.nics.link).uses_sockets:
         return replace(profile, tcp_slowdown=factor * profile.tcp_slowdown)
     return replace(profile, network_slowdown=factor * profile.network_slowdown)
 

@@ -151,31 +151,33 @@ class DryRunValidation(Generic[ExecutionT]):
     @property
     def is_comm_as_predicted(self) -> bool:
         """Whether all plans issued the predicted collectives."""
-        return all(run.is_comm_as_predicted for run in self.runs)
+        return all(execution.is_comm_as_predicted for execution in self.runs)
 
     def to_json(self) -> dict[str, Any]:
         """Return the results as JSON-serializable data."""
         return {
             "ledger_equal": self.is_comm_as_predicted,
             self.mode: True,
-            "plans": [run.to_json() for run in self.runs],
+            "plans": [execution.to_json() for execution in self.runs],
         }
 
     def text(self) -> str:
         """Format one report per plan."""
-        return "\n\n".join(run.text() for run in self.runs)
+        return "\n\n".join(execution.text() for execution in self.runs)
 
 
 def dry_run_plans(plans: Sequence[tuple[str, Plan]]) -> DryRunValidation[DryRun]:
     """Dry-run named plans, after checking that all of them are supported."""
     resolved_plans = [(name, plan, _resolve_and_check(plan)) for name, plan in plans]
-    runs = []
+    executions = []
     for name, plan, resolved in resolved_plans:
-        run = _dry_run_resolved(name, plan, resolved)
+        execution = _dry_run_resolved(name, plan, resolved)
         with suppress(TooExpensive):  # the run itself has a shorter step
-            run = replace(run, gap=compare_jobs(plan, wrap_prediction(predict(resolved))))
-        runs.append(run)
-    return DryRunValidation(runs)
+            execution = replace(
+                execution, gap=compare_jobs(plan, wrap_prediction(predict(resolved)))
+            )
+        executions.append(execution)
+    return DryRunValidation(executions)
 
 
 def dry_run(name: str, plan: Plan) -> DryRun:

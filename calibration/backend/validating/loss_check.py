@@ -132,12 +132,12 @@ def find_inexact_feature(plan: ResolvedPlan) -> str:
 
 
 def estimate_loss_check_time(
-    runs: Iterable[tuple[ResolvedPlan, Seconds]], options: ExecutionOptions
+    executions: Iterable[tuple[ResolvedPlan, Seconds]], options: ExecutionOptions
 ) -> Seconds:
     """Return how long `compare_losses` takes for plans with these predicted step times."""
     total = 0.0
     time_alone_by_job: dict[str, Seconds] = {}
-    for plan, step_time in runs:
+    for plan, step_time in executions:
         if _find_skip_reason(plan, options, step_time):
             continue
         total += estimate_duration(_NUM_STEPS * step_time, options.device)

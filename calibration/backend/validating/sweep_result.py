@@ -299,25 +299,25 @@ class SweepValidation(RatioVerdicts):
         once, as a validation without a sweep does.
         """
         columns = self._list_columns()
-        runs: dict[int, dict[str, Any]] = {}
+        executions: dict[int, dict[str, Any]] = {}
         points = []
         for point in self.points:
             index = None
             if comparison := point.comparison:
-                if id(comparison) not in runs:
-                    runs[id(comparison)] = comparison.to_json()
-                    runs[id(comparison)] |= {
+                if id(comparison) not in executions:
+                    executions[id(comparison)] = comparison.to_json()
+                    executions[id(comparison)] |= {
                         "label": point.label,
                         "overrides": list(point.overrides),
                     }
-                index = list(runs).index(id(comparison))
+                index = list(executions).index(id(comparison))
             points.append({"set": dict(point.settings), **build_row(columns, point), "run": index})
         return {
             **self._verdicts_to_json(),
             "losses_equal": self.are_losses_equal,
             **self.origin.to_json(),
             "points": points,
-            "plans": list(runs.values()),
+            "plans": list(executions.values()),
         }
 
     def text(self) -> str:

@@ -21,7 +21,7 @@ from rehearsal.simulator.version import SCHEMA_VERSION
 DEFAULT_FILE = "validation.json"
 
 
-class _Run(Protocol):
+class _Execution(Protocol):
     @property
     def name(self) -> str: ...
 
@@ -44,9 +44,9 @@ class Origin(NamedTuple):
         """Return the entries of a validation's JSON that `calibrate` needs."""
         return {"schema_version": SCHEMA_VERSION, "overrides": list(self.overrides)}
 
-    def advise(self, runs: Iterable[_Run]) -> tuple[list[str], list[str]]:
+    def advise(self, executions: Iterable[_Execution]) -> tuple[list[str], list[str]]:
         """Return the sentence and the command that end a report; none if no run can calibrate."""
-        names = dict.fromkeys(run.name for run in runs if run.can_calibrate)
+        names = dict.fromkeys(execution.name for execution in executions if execution.can_calibrate)
         if not names:
             return [], []
         words = ["simulate", "calibrate"]

@@ -155,7 +155,7 @@ def _predict_measured_plan(
     stored = calibration.value.model_copy(update={"runs": [run.value], "rl_runs": []})
     overrides = dict(zip(("cluster.profile", "cluster.device"), names, strict=True))
     try:
-        for loaded in load_stored_measurements(stored, overrides).runs:
+        for loaded in load_stored_measurements(stored, overrides).plans:
             plan = resolve_plan(loaded.plan.source, explicit_profile.value)
             return _to_point(plan, extract_metrics(predict(plan, engine=engine)), engine)
     except RehearsalError:  # the check of the fit reports it
