@@ -103,16 +103,16 @@ class JobRunner:
             if not depth.step_times_s
         ]
 
-    def _start_loop(self, stack: ExitStack, run: _Program) -> Loop:
+    def _start_loop(self, stack: ExitStack, settings: _Program) -> Loop:
         """Start a program and wait for its first step, so that no two compile the same files."""
-        program = self._folder / run["program"]
+        program = self._folder / settings["program"]
         logs = Path(f"{self._out.stem}-logs")
         log = self._out.parent / logs / f"{program.stem}.log"
         log.parent.mkdir(exist_ok=True)
-        loop = self._loops[run["program"]] = self._create_loop(run)
+        loop = self._loops[settings["program"]] = self._create_loop(settings)
         loop.update(log=to_one_line(str(logs / log.name)))
         connection, process = stack.enter_context(
-            start_program(program, {**self._job, **run}, log, self._arguments)
+            start_program(program, {**self._job, **settings}, log, self._arguments)
         )
         loop.connections = [connection]
         loop.describe_exit = partial(describe_exit, process, log)
@@ -146,25 +146,25 @@ def describe_exit(process: subprocess.Popen[bytes], log: Path) -> str:
 @contextmanager
 def start_program(
     program: Path,
-    run: _Program,
+    settings: _Program,
     log_path: Path,
     arguments: Sequence[str] = (),
     environment: Mapping[str, str] = {},
 ) -> Iterator[tuple[Connection, subprocess.Popen[bytes]]]:
     """Start one program. Closing its connection stops it."""
-    arguments = [str(program), *run["arguments"], *arguments]
+    arguments = [str(program), *settings["arguments"], *arguments]
     command = [*_RANK_COMMAND, *arguments]
     if program.suffix == ".sh":
         replace_torchrun = f'torchrun() {{ exec {shlex.join(_RANK_COMMAND)} "$@"; }}; source "$0"'
         command = ["bash", "-c", replace_torchrun, *arguments]
     ours, theirs = Pipe()
-    variables = {JOB_VARIABLE: json.dumps(run), CONNECTION_VARIABLE: str(theirs.fileno())}
+    variables = {JOB_VARIABLE: json.dumps(settings), CONNECTION_VARIABLE: str(theirs.fileno())}
     # What the scripts of several nodes, and of torchtitan 0.2.2, ask of their caller.
     variables |= {"MASTER_ADDR": "127.0.0.1", "NODE_RANK": "0", "PYTHON": sys.executable}
     variables |= environment
     defaults = {"CONFIG_FILE": os.devnull, "OMP_NUM_THREADS": "1"}  # the second as under torchrun
     defaults |= {"PYTHONUNBUFFERED": "1", "PYTHONFAULTHANDLER": "1"}  # for the log of a crash
-    if run["device"] == "cpu":
+    if settings["device"] == "cpu":
         variables["CUDA_VISIBLE_DEVICES"] = ""
     with theirs, log_path.open("wb") as log:
         process = subprocess.Popen(  # noqa: S603 - the user's own job
