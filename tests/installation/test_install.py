@@ -203,7 +203,7 @@ assert rehearsal.simulate("alexnet-k20.toml").step_time_s > 0
 
 WITHOUT_POSIX = """
 import os, signal, sys
-import click, pydantic, simpy  # these choose their own imports by platform
+import click, platformdirs, pydantic, simpy  # these choose their own imports by platform
 for name in ("fcntl", "grp", "pty", "pwd", "resource", "termios", "tty"):
     sys.modules[name] = None
 for name in ("SIGHUP", "SIGKILL", "SIGPIPE", "SIGALRM", "SIGUSR1", "pthread_sigmask"):

@@ -16,7 +16,6 @@ from rehearsal.simulator.planning.sections import network_defaults_from_profile
 from rehearsal.simulator.planning.sections.section_registry import SECTIONS
 from rehearsal.simulator.prediction import outdated_fit, resolve
 from rehearsal.simulator.prediction.stored_measurements import load_stored_measurements
-from rehearsal.simulator.profiles.device_file import load_device
 from rehearsal.simulator.profiles.profile_file import load_profile
 from rehearsal.topologies import catalogue
 from tests.calibration.from_training.calibration_helpers import predict, step_time, with_profile
@@ -229,9 +228,9 @@ def test_a_run_keeps_its_number_of_nics(path, monkeypatch):
 
 def test_a_refit_follows_the_usual_link_of_a_device(path, monkeypatch):
     measured = fit(make_plan(), path)
-    get_device = load_device
     monkeypatch.setattr(
-        catalogue, "get_device", lambda name: replace(get_device(name), network="roce-100")
+        "rehearsal.simulator.profiles.device_file.get_builtin_device",
+        lambda name: replace(catalogue.get_builtin_device(name), network="roce-100"),
     )
     rh.calibrate(refit=path).save(path)
     assert check(make_plan(), path, measured) == (False, "")
@@ -274,7 +273,7 @@ def test_a_one_rank_run_is_checked_after_a_default_has_changed(path, monkeypatch
 def load_runs(path):
     return load_stored_measurements(
         load_profile(str(path)).calibration, {"profile": str(path)}
-    ).runs
+    ).plans
 
 
 def test_a_run_records_what_was_stated_apart_from_its_defaults(path):
