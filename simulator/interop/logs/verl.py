@@ -46,7 +46,7 @@ _WRAPPED_LINE = re.compile(r"(?:\S*(?:(?:^| )- \S+)+|\S*[\d.)])(?: -)?")
 _CUT_VALUE = re.compile(r"(?<!/step):\d+$")
 _MAX_CONFIG_LINES = 5000
 _MAX_SPREAD = 3.0
-_SPREAD_TOLERANCE = 1e-6
+_SPREAD_TOLERANCE = 1e-5  # the spread is rounded to two decimals
 
 StepMetrics = Mapping[str, float]
 
