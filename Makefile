@@ -9,7 +9,8 @@ VENV := .venv
 BIN := $(VENV)/bin
 PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt $(PIP_ARGS)
 # For those who run pytest itself under PYTHONDONTWRITEBYTECODE.
-COMPILE := $(BIN)/python -m compileall -q -j 0 rehearsal/parsing simulator models topologies calibration
+COMPILE := $(BIN)/python -m compileall -q -j 0 rehearsal/units.py rehearsal/parsing \
+  simulator models topologies calibration
 # A file stays on one worker, so that its tests share their fixtures and cached predictions.
 BY_FILE := --dist loadfile --no-loadscope-reorder
 PYTEST := $(BIN)/pytest $(BY_FILE)
