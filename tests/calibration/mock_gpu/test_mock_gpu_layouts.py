@@ -85,12 +85,12 @@ def test_nccl_runs_its_own_all_reduce_behind_switches(plan):
 
 
 def test_report_lists_the_python_sends_that_replace_nccl():
-    comparison = run_on_mock(on_topology("leaf-spine", algorithm="ring"))
+    comparison = run_on_mock(on_topology("leaf-spine", algorithm="recursive-doubling"))
     line = (
-        'synchronization.algorithm: "ring"'
-        " (send/recv calls run ring in place of NCCL's all-reduce)"
+        'synchronization.algorithm: "recursive-doubling"'
+        " (send/recv calls run recursive-doubling in place of NCCL's all-reduce)"
     )
-    assert line in Validation([comparison]).text()
+    assert line in " ".join(Validation([comparison]).text().split())
 
 
 @pytest.mark.parametrize("name", ["parameter-server", "ad-psgd"])
