@@ -14,8 +14,7 @@ RehearsalError                 1   base class; otherwise an internal error
 ├── NoCluster                  5   Dask or Ray is unreachable (`sweeping/executor.py`)
 ├── DeviceUnavailable          5   the device is not available (`calibration/machine`)
 ├── EmulationUnavailable       5   the kernel or its tools cannot emulate a network
-└── EmulationError             1   an emulated network failed
-(`calibration/backend/emulated_network`)
+└── EmulationError             1   an emulated network failed (`backend/emulated_network`)
 
 A `PlanError` carries every `PlanIssue` found, so that all can be fixed at once.
 """

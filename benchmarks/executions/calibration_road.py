@@ -1,7 +1,7 @@
 """Calibrate on two emulated nodes, and check the predictions for six against real runs.
 
-    python -m benchmarks.executions.calibration_road MBIT_PER_S... [--budget SECONDS] [--keep
-    FOLDER]
+    python -m benchmarks.executions.calibration_road MBIT_PER_S... [--budget SECONDS]
+        [--keep FOLDER]
 
 For each rate, `calibrate --links` runs under torchrun on two nodes whose links have that rate. Four
 schemes are then predicted with and without its profile, from a plan that names only Gigabit

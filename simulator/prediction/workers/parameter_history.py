@@ -1,6 +1,6 @@
 """An optional log of the parameter reads and updates in a simulation, in time order.
 
-Parameter values never affect timing, so a simulation can run first and its history replayed later
+Parameter values never affect timing, so a simulation can run first. Its history is replayed later
 with real gradients (`simulator/analyses/learning`).
 """
 
