@@ -59,9 +59,8 @@ def calibrated_bounds(
     step_time, sensitivities = compute_sensitivities(plan, values)
     factor = narrowing_factor(plan, sensitivities, calibration)
     scenarios = calibration.scenarios
-    if any(
-        is_job_of(plan, measurement) for measurement in calibration.runs
-    ):  # it keeps its fault on any number of GPUs
+    # A measured job keeps its fault on any number of GPUs.
+    if any(is_job_of(plan, measurement) for measurement in calibration.runs):
         scenarios = [scenario for scenario in scenarios if not scenario.is_job_fault]
     # As far as the runs may have had a fault of their own job, they say nothing about this one.
     doubt = min(sum(scenario.weight for scenario in scenarios if scenario.is_job_fault), 1.0)

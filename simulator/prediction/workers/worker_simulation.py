@@ -342,9 +342,8 @@ class WorkerSimulation:
 
 def _suits_short_simulation(context: SimulationContext) -> bool:
     """Return whether a precise throughput shows that a simulation is long enough."""
-    if (
-        context.plan.cluster.pauses
-    ):  # a short simulation may meet none, and then misjudges its error
+    # A short simulation may meet no pause, and then misjudges its error.
+    if context.plan.cluster.pauses:
         return False
     if context.sync.has_threads:  # their staleness settles much later than their throughput
         return False
