@@ -81,7 +81,8 @@ def test_the_record_has_verls_defaults():
     ["model_engine=dp", "model_engine=megatron", "trainer.v1.trainer_mode=colocate_async"],
 )
 def test_a_command_imports_as_the_config_that_hydra_composes(override, tmp_path):
-    overrides = [override, "actor_rollout_ref.model.path=Qwen/Qwen3-8B"]
+    models = ["actor_rollout_ref.model.path=Qwen/Qwen3-8B", "critic.model.path=Qwen/Qwen3-8B"]
+    overrides = [override, *models]
     script = f"pip install verl=={VERL.version}\npython3 -m {MAIN} {' '.join(overrides)}"
     config = OmegaConf.to_yaml(compose_config(MAIN, *overrides))
     plans = [import_files(tmp_path, files).plan for files in ({"a.sh": script}, {"a.yaml": config})]
