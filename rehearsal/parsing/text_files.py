@@ -118,6 +118,4 @@ def decode_text(content: bytes | bytearray, errors: Literal["strict", "replace"]
         text = content.decode(json.detect_encoding(content), errors)
     except UnicodeDecodeError as error:
         raise NotTextError(error.object[: error.start].decode(error.encoding)) from None
-    if errors == "strict" and "\0" in text:
-        raise NotTextError(text.partition("\0")[0])
     return text if "\n" in text else text.replace("\r", "\n")

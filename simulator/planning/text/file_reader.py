@@ -131,12 +131,17 @@ def read_text(path: str | os.PathLike[str], errors: Literal["strict", "replace"]
     try:
         text = remove_fence(decode_text(content, errors))
     except NotTextError as error:
-        issue = PlanIssue("file", str(error), "", error.line, error.column)
-        raise PlanError([issue], file_name) from None
+        raise _locate_error(error, file_name) from None
+    if errors == "strict" and "\0" in text:  # a program or an archive may be valid UTF-8
+        raise _locate_error(NotTextError(text.partition("\0")[0]), file_name)
     if not text.strip():
         hint = "a plan needs the tables [model], [batch] and [cluster]"
         raise file_error(path, "is empty", hint)
     return text
+
+
+def _locate_error(error: NotTextError, file_name: str) -> PlanError:
+    return PlanError([PlanIssue("file", str(error), "", error.line, error.column)], file_name)
 
 
 def _unreadable_issue(path: Path, error: OSError | ValueError) -> PlanIssue:

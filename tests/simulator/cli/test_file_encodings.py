@@ -9,6 +9,7 @@ import tomllib
 import pytest
 
 from rehearsal.calibration.score_files.parser import read_score_files
+from rehearsal.parsing.csv_reader import read_csv_table
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.interop.logs.lines import read_log_head
 from rehearsal.simulator.output.reporting.text_encoding import format_csv, register_ascii_fallback
@@ -43,7 +44,7 @@ def test_plan_loads_in_any_encoding_and_line_ending(tmp_path, encoding, line_end
     assert plan.model.widths == (784, 256, 10)
 
 
-@pytest.mark.parametrize("content", [PLAN.encode("cp1252"), b"\x7fELF\x02\x01\x01\x00"])
+@pytest.mark.parametrize("content", [PLAN.encode("cp1252"), b"\x89PNG\r\n\x1a\n\x00"])
 @pytest.mark.parametrize(
     ("key", "name"),
     [
@@ -68,6 +69,12 @@ def test_log_keeps_the_lines_around_invalid_bytes(tmp_path, encoding):
     path = tmp_path / "train.log"
     path.write_bytes("Größe\nstep 1\n".encode(encoding) + b"\xe9")
     assert read_log_head(path) == "Größe\nstep 1\n\ufffd"
+
+
+def test_table_may_have_a_zero_byte_in_a_cell(tmp_path):
+    path = tmp_path / "rows.csv"
+    path.write_bytes(b"id,time\na\0,0.2\n")
+    assert read_csv_table(path).cells[0]["time"] == "0.2"
 
 
 def test_plan_may_be_inside_markdown_fence(tmp_path):
