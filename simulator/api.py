@@ -29,10 +29,12 @@ from rehearsal.simulator.planning.text.overwrite_protection import check_output_
 from rehearsal.simulator.prediction.any_plan import to_any_plan
 from rehearsal.simulator.prediction.assumptions.effects import rank_assumptions
 from rehearsal.simulator.prediction.assumptions.record import Assumption
-from rehearsal.simulator.prediction.intervals.draw_range import cover_draws_s
+from rehearsal.simulator.prediction.intervals.kinds import IntervalKind, classify_prediction
+from rehearsal.simulator.prediction.intervals.step_uncertainty import get_uncertainty
+from rehearsal.simulator.prediction.intervals.uncertainty import UnknownEffect
 from rehearsal.simulator.prediction.oom_remedies import remedies_to_json
 from rehearsal.simulator.prediction.predict import predict
-from rehearsal.simulator.prediction.proposals import predict_draw_ratios, predict_random_start
+from rehearsal.simulator.prediction.proposals import predict_random_start
 from rehearsal.simulator.prediction.results.lazy_fields import LazyFields
 from rehearsal.simulator.prediction.results.prediction import (
     Engine,
@@ -43,7 +45,6 @@ from rehearsal.simulator.prediction.results.prediction import (
 )
 from rehearsal.simulator.prediction.results.slow_cable import find_step_slow_cable
 from rehearsal.simulator.prediction.results.worker_balance import find_imbalance
-from rehearsal.simulator.prediction.sweeping.point_ranges import estimate_interval
 from rehearsal.simulator.process.atomic_write import write_text
 from rehearsal.simulator.process.progress import show_elapsed_time
 from rehearsal.simulator.profiles.profile import Profile
@@ -73,6 +74,27 @@ class Result(LazyFields, Prediction):
     def assumptions(self) -> list[Assumption]:
         """What the plan leaves unstated, the largest effect first; predicted when first read."""
         return rank_assumptions(self)
+
+    @property
+    def interval_s(self) -> tuple[Seconds, Seconds]:
+        """90 % prediction interval of the step time [s]."""
+        low, high = get_uncertainty(self).interval.times(self.step_time_s)
+        return low, high
+
+    @property
+    def unknowns(self) -> list[UnknownEffect]:
+        """What the interval is made of, the largest effect first."""
+        return get_uncertainty(self).rank(self.step_time_s)
+
+    @property
+    def interval_kind(self) -> IntervalKind:
+        """The kind of job, by which `simulate score` groups its errors."""
+        return classify_prediction(get_resolved_plan(self), self.job)
+
+    @property
+    def is_interval_measured(self) -> bool:
+        """Whether published runs have checked the largest of the `unknowns`."""
+        return get_uncertainty(self).is_measured
 
     @property
     def duration_s(self) -> Seconds | None:
@@ -114,6 +136,10 @@ class Result(LazyFields, Prediction):
                 `fastest_type_alone`, as `--json` does. It takes several more predictions.
         """
         content = super().to_json() | remedies_to_json(self) | guesses_to_json(self)
+        content["interval_s"] = list(self.interval_s)
+        content["interval_basis"] = "measured" if self.is_interval_measured else "assumed"
+        content["interval_kind"] = self.interval_kind
+        content["unknowns"] = [effect._asdict() for effect in self.unknowns]
         content["accuracy"] = format_accuracy(self)
         if cable := find_step_slow_cable(self):
             content["slow_cable"] = cable._asdict()
@@ -283,13 +309,9 @@ def wrap_prediction(
         seed = int(prediction.provenance["seed"])
         trials = summarize_monte_carlo(prediction, num_trials, seed, options or {})
 
-    def widen_interval(result: Result) -> tuple[Seconds, Seconds]:
-        bounds = estimate_interval(prediction)
-        return cover_draws_s(bounds, result.step_time_s, predict_draw_ratios(result))
-
     # Fields are forwarded on first access, because most are computed lazily.
     getters = {name: partial(_get_field, prediction, name) for name in _PREDICTION_FIELDS}
-    return Result.from_getters({"_trials": trials}, getters | {"interval_s": widen_interval})
+    return Result.from_getters({"_trials": trials}, getters)
 
 
 def format_optional_sections(result: Result, *, explain: bool, sources: bool) -> dict[str, str]:

@@ -79,6 +79,7 @@ def get_link(name: str) -> Link:
         uses_sockets=link_entry.get("sockets", False),
         copy_rate=_parse_limit(link_entry, "copy_rate", "B/s"),
         socket_rate=_parse_limit(link_entry, "socket_rate", "B/s"),
+        nccl_rate=_parse_limit(link_entry, "nccl_rate", "B/s"),
         send_buffer=_parse_limit(link_entry, "send_buffer", "B"),
         max_nics_per_gpu=link_entry.get("max_nics_per_gpu", float("inf")),
         num_cables=link_entry.get("cables", 1),

@@ -114,6 +114,8 @@ class Link:
         copy_rate: Total rate per direction at which the host CPUs copy between memory and these
             links. Infinite if the NICs do the copying.
         socket_rate: The same limit for one of these links.
+        nccl_rate: The bus bandwidth that NCCL is known to reach, if that is far below the line
+            rate.
         send_buffer: Most bytes that one connection has in flight, over all its sockets.
         slot_rate: Limit on the rate per direction from the PCIe slots of a node's GPUs to all its
             NICs.
@@ -144,6 +146,7 @@ class Link:
     uses_sockets: bool = False
     copy_rate: BytesPerSecond = float("inf")
     socket_rate: BytesPerSecond = float("inf")
+    nccl_rate: BytesPerSecond = float("inf")
     send_buffer: Bytes = float("inf")
     slot_rate: BytesPerSecond = float("inf")
     max_nics_per_gpu: Ratio = float("inf")

@@ -9,6 +9,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
+from rehearsal.calibration.from_training.assumed_rate_start import with_assumed_rate_start
 from rehearsal.calibration.from_training.doubtful_measurements import iter_marked_measurements
 from rehearsal.calibration.from_training.followed_measurements import fit_measurements
 from rehearsal.calibration.from_training.measurement import TrainingMeasurement, make_measured_plan
@@ -19,7 +20,6 @@ from rehearsal.calibration.from_training.measurement_reader import (
 from rehearsal.calibration.from_training.memory_fit import fit_memory
 from rehearsal.calibration.from_training.mock_memory import calibrate_memory, read_mock_peak
 from rehearsal.calibration.from_training.next_run import suggest_next_run
-from rehearsal.calibration.from_training.omni_path_start import with_omni_path_start
 from rehearsal.calibration.from_training.parameter_fit import record_fit
 from rehearsal.calibration.from_training.probe_plans import scale_up_plan
 from rehearsal.calibration.from_training.profile_writer import (
@@ -59,11 +59,11 @@ from rehearsal.simulator.planning.text.overwrite_protection import (
 )
 from rehearsal.simulator.prediction.assumptions.record import format_settings
 from rehearsal.simulator.prediction.intervals.calibration_narrowing import site_variances
+from rehearsal.simulator.prediction.intervals.measured_links import has_unmeasured_network
 from rehearsal.simulator.prediction.intervals.sensitivity import (
     compute_sensitivities,
     link_parameters,
 )
-from rehearsal.simulator.prediction.intervals.unmeasured_network import has_unmeasured_network
 from rehearsal.simulator.prediction.results.phased_step import PHASE_PARAMETERS
 from rehearsal.simulator.prediction.results.rescaling import find_large_miss
 from rehearsal.simulator.prediction.stored_measurements import (
@@ -401,7 +401,9 @@ def _fit_site(
     loaded: LoadedMeasurements, target: ResolvedPlan | None, prior_means: ParameterValues
 ) -> _SiteFit:
     first_plan = loaded.plans[0].plan
-    prior_values = with_omni_path_start({**default_parameter_values(), **prior_means}, loaded.plans)
+    prior_values = with_assumed_rate_start(
+        {**default_parameter_values(), **prior_means}, loaded.plans
+    )
     inference = infer_settings(loaded.plans, prior_values)
     settings = merge_settings(_get_stored_settings(first_plan), inference.settings)
     measured_plans, fit = fit_measurements(inference)

@@ -30,8 +30,8 @@ from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.output.reporting.narrowing_advice import can_measure_one_rank
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.prediction.intervals.measured_links import has_unmeasured_network
 from rehearsal.simulator.prediction.intervals.sensitivity import profile_with_parameters
-from rehearsal.simulator.prediction.intervals.unmeasured_network import has_unmeasured_network
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.profiles.measured_networks import MeasuredNetwork

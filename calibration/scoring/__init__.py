@@ -2,5 +2,5 @@
 
 Start with `entry_point.py` and `score.py`. `predictions.py` predicts each row, `row_scores.py` and
 `file_scores.py` hold the errors, and `report.py` and `markdown_report.py` format them.
-`conformal.py` and `coverage.py` derive and check prediction intervals.
+`coverage.py` checks prediction intervals.
 """

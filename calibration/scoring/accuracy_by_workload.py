@@ -113,7 +113,7 @@ def _iter_run_accuracies(file_score: FileScore) -> Iterator[tuple[str, Published
                 error=1 / (1 + time_error) - 1,
                 baseline_error=predicted.mfu / BASELINE_MFU / (1 + time_error) - 1,
                 is_inside=interval.contains(time_error),
-                interval_width=interval.high - interval.low,
+                interval_width=interval.ends.high - interval.ends.low,
             )
             yield interval.kind, run_accuracy
 

@@ -2,23 +2,13 @@
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Iterable, Mapping
-from functools import cache
 from typing import NamedTuple
 
-from rehearsal.calibration.scoring.conformal import ErrorsBySource, fit_bounds
 from rehearsal.calibration.scoring.file_scores import FileScore
-from rehearsal.calibration.scoring.first_score_errors import first_score_bounds
 from rehearsal.simulator.output.reporting.table_formatting import align_columns
 from rehearsal.simulator.prediction.intervals.kinds import WORDS, IntervalKind
-from rehearsal.simulator.prediction.intervals.published import (
-    Interval,
-    compose_interval,
-    cover_launch_bound,
-    published,
-)
-from rehearsal.simulator.prediction.intervals.workload_categories import REGIMES
 from rehearsal.units import Ratio
 
 
@@ -57,40 +47,3 @@ def format_coverage(coverage_by_kind: Mapping[IntervalKind, IntervalCoverage]) -
     ]
     header = ("coverage of 90 % prediction intervals", "rows", "inside")
     return "\n".join(align_columns([header, *table_rows], num_left=1)) if table_rows else ""
-
-
-def interval_without_source(interval: Interval, source: str) -> Interval:
-    """Recompute a prediction interval without the errors of the organisation `source`."""
-    if interval.kind in {"profile", "calibrated", "rollout", "post-training"}:
-        return interval
-    base = Interval(
-        interval.kind, *_bounds_without_source(interval.kind, source), interval.is_measured
-    )
-    return compose_interval(
-        cover_launch_bound(base, interval.launch_weight),
-        widening=interval.widening,
-        host_range=interval.host_range,
-        shared_fabric=interval.shared_fabric,
-        router_range=interval.router_range,
-        offload_range=interval.offload_range,
-    )
-
-
-@cache
-def _bounds_without_source(kind: IntervalKind, source: str) -> tuple[float, float]:
-    errors = published().errors
-    pool = pooled_errors(kind, errors)
-    return fit_bounds(errors[kind], pool, first_score_bounds(kind), held_out=source)
-
-
-def pooled_errors(
-    kind: IntervalKind, errors: Mapping[IntervalKind, ErrorsBySource]
-) -> ErrorsBySource:
-    """Return all transformer errors by organisation, or {} if `kind` is not in `REGIMES`."""
-    pool: dict[str, list[float]] = defaultdict(list)
-    if kind not in REGIMES:
-        return pool
-    for regime in REGIMES:
-        for source, source_errors in errors.get(regime, {}).items():
-            pool[source] += source_errors
-    return pool

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from rehearsal.calibration.score_files.records import (
     COMPONENT_QUANTITIES,
@@ -20,16 +21,13 @@ from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
 from rehearsal.simulator.prediction.freeze import build_plan_profile
-from rehearsal.simulator.prediction.intervals.published import (
-    Interval,
-    step_interval,
-    workers_interval,
+from rehearsal.simulator.prediction.intervals.formula import Range
+from rehearsal.simulator.prediction.intervals.kinds import (
+    IntervalKind,
+    classify_prediction,
+    collective_kind,
 )
-from rehearsal.simulator.prediction.intervals.rollout import cover_hosts, rollout_interval
-from rehearsal.simulator.prediction.intervals.step_time_bound import (
-    compute_wire_time,
-    limit_to_wire,
-)
+from rehearsal.simulator.prediction.intervals.step_uncertainty import find_uncertainty
 from rehearsal.simulator.prediction.measured_peak import judge_peak
 from rehearsal.simulator.prediction.peak_memory import find_step_peak
 from rehearsal.simulator.prediction.predict import predict
@@ -41,7 +39,7 @@ from rehearsal.simulator.prediction.results.flops_utilization import (
     model_flop_utilization,
     peak_flop_rate,
 )
-from rehearsal.simulator.prediction.results.prediction import Engine, Prediction
+from rehearsal.simulator.prediction.results.prediction import Engine, Prediction, get_resolved_plan
 from rehearsal.simulator.prediction.simulation_cost import check_simulation_cost
 from rehearsal.simulator.prediction.step.partitioning import partition_plan
 from rehearsal.simulator.prediction.step.steady_state import analytical_step_time
@@ -49,6 +47,17 @@ from rehearsal.simulator.prediction.verdict import judge_job, judge_memory, judg
 from rehearsal.simulator.profiles.slowdowns import ParameterValues
 from rehearsal.simulator.timing.scheduled_plan import ScheduledPlan
 from rehearsal.units import Bytes, Count, Flop, Ratio, Seconds
+
+
+class Interval(NamedTuple):
+    """The 90 % interval of measured ÷ predicted time, and the kind of prediction."""
+
+    ends: Range
+    kind: IntervalKind
+
+    def contains(self, error: float) -> bool:
+        """Return whether `error`, as measured ÷ predicted - 1, is in the interval."""
+        return self.ends.contains(1 + error)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -147,9 +156,11 @@ def predict_quantities(
     """
     if isinstance(plan, CollectivePlan):
         result = predict_collective(plan)
-        return CollectivePrediction(
-            collective_time_s=result.time_s, interval=result.interval if has_interval else None
-        )
+        interval = None
+        if has_interval:
+            kind = collective_kind(plan.build_cluster().num_nodes)
+            interval = Interval(result.uncertainty.interval, kind)
+        return CollectivePrediction(collective_time_s=result.time_s, interval=interval)
     return predict_training(plan, engine, has_interval=has_interval, values=values)
 
 
@@ -161,8 +172,6 @@ def predict_training(
     values: ParameterValues | None = None,
 ) -> TrainingPrediction:
     """Predict a training plan's step time, throughput and peak memory.
-
-    `has_interval` looks up the stored intervals, so it must be false while those are computed.
 
     Raises:
         DeadlockError: The schedule cannot run.
@@ -196,14 +205,7 @@ def predict_training(
         fits = judge_status(plan, is_oom=memory.total > capacity) == "completed"
         peak_verdict = judge_peak(job.resolved, memory, capacity)
         verdict = judge_job(plan, judge_memory(job.resolved, peak_verdict))
-    interval = None
-    if has_interval:
-        simulated = result or _simulate(plan, engine)
-        if plan.simulates_workers:
-            interval = workers_interval(plan, job, lambda: simulated.breakdown, simulated.breakdown)
-        else:
-            interval = step_interval(plan, job, lambda: simulated.breakdown)
-        interval = limit_to_wire(interval, step_time, compute_wire_time(simulated))
+    interval = _find_interval(result or _simulate(plan, engine)) if has_interval else None
     return TrainingPrediction(
         step_time_s=step_time,
         ideal_time_s=hardware_flop(job) / peak_flop_rate(job),
@@ -246,9 +248,14 @@ def _predict_rl_step(
         staleness_mean=record.staleness.mean,
         fits=result.status == "completed",
         verdict=result.fits,
-        interval=cover_hosts(rollout_interval(), record) if has_interval else None,
+        interval=_find_interval(result) if has_interval else None,
         phases=dict(zip(PHASE_QUANTITIES, phase_times, strict=True)),
     )
+
+
+def _find_interval(result: Prediction) -> Interval:
+    kind = classify_prediction(get_resolved_plan(result), result.job)
+    return Interval(find_uncertainty(result).interval, kind)
 
 
 def _simulate(plan: ResolvedPlan, engine: Engine) -> Prediction:

@@ -13,8 +13,11 @@ from rehearsal.calibration.score_files.records import (
     ScoreRow,
 )
 from rehearsal.calibration.scoring.component_predictions import ComponentPrediction
-from rehearsal.calibration.scoring.predictions import CollectivePrediction, TrainingPrediction
-from rehearsal.simulator.prediction.intervals.published import Interval
+from rehearsal.calibration.scoring.predictions import (
+    CollectivePrediction,
+    Interval,
+    TrainingPrediction,
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -54,7 +57,7 @@ class RowScore:
         main: The primary quantity, or None if nothing was compared.
         others: The other measured quantities.
         prediction: None if the plan is invalid.
-        interval: The time's prediction interval, with the row's source held out.
+        interval: The time's prediction interval.
         reason: Why nothing was compared, or empty.
     """
 

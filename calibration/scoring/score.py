@@ -34,7 +34,6 @@ from rehearsal.calibration.scoring.component_predictions import (
     predict_kernel,
     predict_kernel_classes,
 )
-from rehearsal.calibration.scoring.coverage import interval_without_source
 from rehearsal.calibration.scoring.cross_validation_folds import load_held_out_values
 from rehearsal.calibration.scoring.error_statistics import constant_mfu, summarize
 from rehearsal.calibration.scoring.file_scores import BaselineScore, FileScore
@@ -224,7 +223,6 @@ def _score_row(
             baseline = prediction_by_id[row.relative_to]
             value = predicted.quantity(rate_name) / baseline.quantity(rate_name)
         comparisons.append(Comparison(quantity=name, measured=row.measured[name], predicted=value))
-    interval = predicted.interval and interval_without_source(predicted.interval, source)
     main = next((c for c in comparisons if _is_memory(c.quantity) == is_memory_file), None)
     return RowScore(
         row=row,
@@ -232,7 +230,7 @@ def _score_row(
         main=main,
         others=tuple(comparison for comparison in comparisons if comparison is not main),
         prediction=predicted,
-        interval=interval,
+        interval=predicted.interval,
         reason="" if comparisons else reason,
     )
 

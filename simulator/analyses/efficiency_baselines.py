@@ -17,11 +17,12 @@ from rehearsal.simulator.analyses.one_node_baseline import (
 )
 from rehearsal.simulator.planning.parallelism_kinds import is_layout_key
 from rehearsal.simulator.planning.variants import is_size_key
+from rehearsal.simulator.prediction.intervals.formula import Range
 from rehearsal.simulator.prediction.sweeping.points import (
     SweepPoint,
     is_comparable,
 )
-from rehearsal.simulator.prediction.sweeping.ratio_range import Range, error_range
+from rehearsal.simulator.prediction.sweeping.ratio_range import error_range
 from rehearsal.units import Ratio
 
 FindBaseline = Callable[[SweepPoint], SweepPoint | None]

@@ -17,7 +17,7 @@ from rehearsal.simulator.prediction.proposals import list_fixed_choices
 from rehearsal.simulator.prediction.results.prediction import Engine
 from rehearsal.simulator.prediction.sweeping.executor import SweepExecutor
 from rehearsal.simulator.prediction.sweeping.point_evaluation import PointEvaluator, PointRequest
-from rehearsal.simulator.prediction.sweeping.point_ranges import FABRIC, get_range_source
+from rehearsal.simulator.prediction.sweeping.point_ranges import UNCERTAINTY, get_range_source
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.units import Ratio
 
@@ -135,7 +135,7 @@ def _predict(plan: Plan, engine: Engine) -> SweepPoint:
 
 @lru_cache(maxsize=64)
 def _predict_content(plan: Plan, engine: Engine, _content_hash: str) -> SweepPoint:
-    request = PointRequest(plan, {}, {}, engine, plan.cluster.num_devices, [FABRIC])
+    request = PointRequest(plan, {}, {}, engine, plan.cluster.num_devices, (), [UNCERTAINTY])
     with SweepExecutor(None) as executor:
         ((_, point),) = PointEvaluator(plan, executor).evaluate([request])
     return point

@@ -18,6 +18,7 @@ from rehearsal.simulator.output.reporting.table_formatting import (
     format_seconds,
 )
 from rehearsal.simulator.output.table import Column, all_are, is_constant
+from rehearsal.simulator.prediction.intervals.formula import Range
 from rehearsal.simulator.prediction.results.step_breakdown import components_to_json
 from rehearsal.simulator.prediction.sweeping.points import (
     PointMetrics,
@@ -25,7 +26,7 @@ from rehearsal.simulator.prediction.sweeping.points import (
     SweepPoint,
     get_run,
 )
-from rehearsal.simulator.prediction.sweeping.ratio_range import RANGE_HEADING, Range
+from rehearsal.simulator.prediction.sweeping.ratio_range import RANGE_HEADING
 from rehearsal.units import (
     format_dollars,
     format_duration,

@@ -10,12 +10,12 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.profiles.profile import Profile
 from rehearsal.simulator.profiles.slowdowns import ParameterValues
+from rehearsal.simulator.timing.assumed_rates import with_assumed_rate
 from rehearsal.simulator.timing.connection_and_host_limits import node_bandwidth
 from rehearsal.simulator.timing.effective_link_rates import (
     nic_bandwidth,
 )
 from rehearsal.simulator.timing.measured_network_rates import follow_measurements
-from rehearsal.simulator.timing.omni_path import with_assumed_rate
 from rehearsal.simulator.timing.plan_profile import build_layered_profile, scale_profile
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.hardware import Cluster

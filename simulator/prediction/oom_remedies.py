@@ -37,7 +37,7 @@ from rehearsal.simulator.planning.libraries.plan_defaults import check_library_s
 from rehearsal.simulator.planning.post_training.rollout_layout import get_token_budget
 from rehearsal.simulator.planning.variants import Variant, list_written_defaults
 from rehearsal.simulator.prediction.freeze import freeze_plan
-from rehearsal.simulator.prediction.intervals.offload_range import find_offload_range
+from rehearsal.simulator.prediction.intervals.step_uncertainty import find_uncertainty
 from rehearsal.simulator.prediction.launch_failures import list_launch_failures
 from rehearsal.simulator.prediction.memory_savers import (
     TRAINING_KEYS,
@@ -63,6 +63,12 @@ from rehearsal.simulator.prediction.results.prediction import (
 )
 from rehearsal.simulator.prediction.work_balance import balance_work
 from rehearsal.units import Bytes, Ratio
+
+OFFLOADING = "offloading"
+"""The row of the table of unknowns that most remedies depend on."""
+
+MIN_NOTED_SLOWDOWN: Ratio = 1.1
+"""The slowdown on a slow host from which advice mentions it."""
 
 _SAFE_UTILIZATION: Ratio = 1 / PEAK_ERROR[1]
 _MAX_UTILIZATION: Ratio = 0.999
@@ -340,7 +346,7 @@ class _RemedySearch:
             return None
         options = list_option_changes(self._resolved, plan, change)
         time_ratio = step_time / result.step_time_s
-        _, slow_host = find_offload_range(other)
+        slow_host = find_offload_slowdown(other)
         return Remedy(
             overrides,
             options,
@@ -355,7 +361,7 @@ class _RemedySearch:
     @cached_property
     def _slow_host(self) -> Ratio:
         """The slowdown of the user's own plan on a slow host."""
-        return find_offload_range(self._result)[1]
+        return find_offload_slowdown(self._result)
 
     def _list_overrides(self, change: Change) -> dict[str, Any]:
         """Return a change's overrides, which also unset the written defaults that it replaces."""
@@ -392,3 +398,10 @@ def _merge(rung: Change, adjustments: Iterable[Change]) -> Change:
     for adjustment in adjustments:
         merged |= {key: value for key, value in adjustment.items() if key not in rung}
     return merged
+
+
+def find_offload_slowdown(result: Prediction) -> Ratio:
+    """Return the step time on a slow host for offloading ÷ the predicted one."""
+    if not (result.host_memory.total or result.rollout):
+        return 1.0
+    return find_uncertainty(result).get_range(OFFLOADING).high

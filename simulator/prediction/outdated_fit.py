@@ -19,7 +19,6 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sections.cluster import ClusterSection
 from rehearsal.simulator.planning.text.file_references import with_file_digests
-from rehearsal.simulator.prediction.intervals.draw_range import cover_draws_s
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.step.free_communication import predict_isolated_step
 from rehearsal.simulator.prediction.stored_measurements import (
@@ -157,17 +156,6 @@ def _can_repair(checked: _CheckedFile) -> bool:
     ):
         return False
     return any(miss for _, miss in checked.runs)
-
-
-def cover_misses(
-    bounds: tuple[Seconds, Seconds],
-    time: Seconds,
-    cluster: ClusterSection,
-    plan: Plan | None = None,
-) -> tuple[Seconds, Seconds]:
-    """Widen the bounds of a predicted time by the misses of an out-of-date fit."""
-    misses = check_fit(cluster, plan).misses
-    return cover_draws_s(bounds, time, [miss.measured_s / miss.predicted_s for miss in misses])
 
 
 @lru_cache(maxsize=256)

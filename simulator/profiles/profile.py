@@ -232,6 +232,8 @@ class Profile:
         link_benchmarks: The benchmark behind the fit of that plan's link, by its name; not stored.
         rdma_factor: A further factor on the time per byte of RDMA NICs, by which intervals vary
             them; not stored.
+        expert_load: A further factor on the busiest rank's expert GEMMs and all-to-alls, by which
+            intervals vary the router; not stored.
         assumed_rates: The bus bandwidth of an unmeasured link, by its name; not stored.
         is_throttled: Whether `network_slowdown` stands for NICs below their line rate; not stored.
         takes_layers: False if the constants already describe whole steps.
@@ -342,6 +344,7 @@ class Profile:
     link_benchmarks: Mapping[str, MeasuredNetwork] = field(default_factory=dict)
     is_throttled: bool = False
     rdma_factor: float = 1.0
+    expert_load: float = 1.0
     assumed_rates: Mapping[str, float] = field(default_factory=dict)
     takes_layers: bool = True
     is_layered: bool = False

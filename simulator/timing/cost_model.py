@@ -156,6 +156,7 @@ class CostModel:
         sites: None if the cluster is at one site.
         routed_times: Times of messages on a topology, which replace their closed forms.
         runs_library: Whether the collectives are the library's, and not the user's own sends.
+        time_scale: The product of the factors on all kernel times.
         is_sampled: Whether its message times include the plan's graph, so that none is routed.
     """
 
@@ -184,7 +185,7 @@ class CostModel:
     )
     _kernel_cache: TimingCache = field(init=False, repr=False, compare=False)
     _group_cache: dict[GroupPlacement, CommGroup] = field(init=False, repr=False, compare=False)
-    _time_scale: Ratio = field(init=False, repr=False, compare=False)
+    time_scale: Ratio = field(init=False, repr=False, compare=False)
     _collective_times: dict[tuple[object, ...], Seconds] = field(
         default_factory=dict, init=False, repr=False, compare=False
     )
@@ -212,7 +213,7 @@ class CostModel:
         group_cache = get_group_cache(IdentityKey(cluster), IdentityKey(profile))
         # The dataclass is frozen, so derived fields need `object.__setattr__`.
         object.__setattr__(self, "device_rates", device_rates)
-        object.__setattr__(self, "_time_scale", time_scale)
+        object.__setattr__(self, "time_scale", time_scale)
         object.__setattr__(self, "_kernel_cache", kernel_cache)
         object.__setattr__(self, "_group_cache", group_cache)
 
@@ -337,11 +338,11 @@ class CostModel:
         """Return the device time of a kernel with all its launches, without `slowdown`."""
         time = _kernel_slowdown(kernel, self.profile) * self.unscaled_kernel_time(kernel)
         if kernel.expert_direction:
-            time = time + kernel.batch * self.profile.expert_time
+            time = self.profile.expert_load * time + kernel.batch * self.profile.expert_time
         if kernel.is_compression:
             time = time / self.measured_scale
         site_slowdown: Ratio = getattr(self.profile.components, classify_kernel(kernel, phase))
-        return self._time_scale * site_slowdown * time
+        return self.time_scale * site_slowdown * time
 
     @property
     def copy_bandwidth(self) -> BytesPerSecond:
@@ -401,6 +402,8 @@ class CostModel:
         if group.num_ranks <= 1:
             return 0.0
         time = self._single_site_time(message, group)
+        if message.axis == "expert":
+            time = self.profile.expert_load * time
         if self.sites is None or (num_sites := self.count_sites(message)) == 1:
             return time
         return self._multi_site_time(message, num_sites, time)

@@ -60,7 +60,8 @@ def get_flight_time(link: Link, profile: Profile) -> Seconds:
 def get_bus_bandwidths(link: Link, profile: Profile) -> BusBandwidths:
     """Return the bus bandwidths that the plan, or else the profile, states or assumes."""
     if not link.bus_bandwidth and link.name in profile.assumed_rates:
-        return ((inf, profile.assumed_rates[link.name]),)  # on any number of nodes
+        rate = profile.assumed_rates[link.name] / profile.rdma_factor
+        return ((inf, rate),)  # on any number of nodes
     fit = profile.links.get(link.name)
     return link.bus_bandwidth or (fit.bus_bandwidth if fit else ())
 

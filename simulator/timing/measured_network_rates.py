@@ -42,16 +42,16 @@ from rehearsal.simulator.profiles.profile import LinkFit, Profile, split_fit_nam
 from rehearsal.simulator.profiles.profile_file import load_profile
 from rehearsal.simulator.profiles.slowdowns import default_parameter_values
 from rehearsal.simulator.timing.algorithm_selection import selected_algorithm_time
+from rehearsal.simulator.timing.assumed_rates import (
+    get_nccl_rate,
+    has_assumed_rate,
+    with_assumed_rate,
+)
 from rehearsal.simulator.timing.cache import IdentityKey
 from rehearsal.simulator.timing.collective_estimates import AllowedAlgorithms, default_algorithm
 from rehearsal.simulator.timing.connection_and_host_limits import node_bandwidth
 from rehearsal.simulator.timing.effective_link_rates import weigh_site_losses
 from rehearsal.simulator.timing.group_placement import build_axis_group
-from rehearsal.simulator.timing.omni_path import (
-    OMNI_PATH,
-    has_unmeasured_omni_path,
-    with_assumed_rate,
-)
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.bus_bandwidths import TREE_GAIN, interpolate_bus_bandwidth
 from rehearsal.topologies.hardware import Cluster, Link
@@ -90,12 +90,11 @@ def load_cluster_profile(cluster: ClusterSection) -> Profile:
     return with_assumed_rate(follow_measurements(profile, cluster, follows_runs=False), cluster)
 
 
-def crosses_unmeasured_omni_path(cluster: ClusterSection) -> bool:
-    """Return whether a plan's `[cluster]` has Omni-Path at the assumed rate."""
-    network = cluster.network
-    if network is None or catalogue.get_link(network.link).name != OMNI_PATH:
+def crosses_assumed_rate(cluster: ClusterSection) -> bool:
+    """Return whether a plan's `[cluster]` has a link at its `nccl_rate`."""
+    if get_nccl_rate(cluster) == inf:
         return False
-    return has_unmeasured_omni_path(build_cluster(cluster), load_cluster_profile(cluster))
+    return has_assumed_rate(build_cluster(cluster), load_cluster_profile(cluster))
 
 
 def follow_measurements(

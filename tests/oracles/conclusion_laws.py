@@ -16,7 +16,7 @@ from random import Random
 from rehearsal import Plan, scale, simulate
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.key_aliases import shortest_name
-from rehearsal.simulator.prediction.sweeping.ratio_bounds import bound_speedup
+from rehearsal.simulator.prediction.intervals.ratio_bounds import bound_speedup
 from tests.oracles.arguments import parse_seeds
 from tests.oracles.network_bounds import lower_bound_seconds
 from tests.oracles.network_laws import NetworkCase

@@ -33,7 +33,7 @@ from rehearsal.simulator.process.progress import Progress
 from rehearsal.simulator.profiles import slowdowns
 from rehearsal.simulator.profiles.slowdowns import ParameterValues, slowdown_parameters
 from rehearsal.units import Ratio
-from tools.fitting import after_calibration, intervals
+from tools.fitting import after_calibration
 from tools.fitting.observed_step_times import Observation, sample_observations
 from tools.fitting.surrogate import (
     KeptValues,
@@ -162,8 +162,6 @@ def _fit_command(dry_run: bool, only: tuple[str, ...]) -> None:
         click.echo(f"{name} = {value:g}")
     if not dry_run:
         write_results(surrogate, max_error)
-        # Order matters: the calibration test uses the intervals, which use the new folds.
-        intervals.main()
         after_calibration.main()
 
 

@@ -39,6 +39,7 @@ from rehearsal.calibration.backend.validating.validation_file import Origin, lis
 from rehearsal.simulator.api import Result
 from rehearsal.simulator.output.reporting.labels import pluralize
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.intervals.step_uncertainty import get_uncertainty
 from rehearsal.simulator.prediction.results.prediction import get_resolved_plan
 from rehearsal.simulator.prediction.results.step_breakdown import CommTableRow
 from rehearsal.units import Bytes, Ratio, Seconds, format_memory, format_quantity
@@ -484,8 +485,10 @@ def _format_intervals(comparison: ExecutionComparison) -> Iterator[str]:
     predicted = comparison.predicted
     measured = comparison.measured
     if comparison.are_times_compared:
-        interval = " … ".join(format_quantity(end, "s") for end in predicted.interval_s)
-        kind = "90 % interval" if predicted.is_interval_measured else "assumed"
+        uncertainty = get_uncertainty(predicted)
+        ends = uncertainty.interval.times(predicted.step_time_s)
+        interval = " … ".join(format_quantity(end, "s") for end in ends)
+        kind = "90 % interval" if uncertainty.is_measured else "assumed"
         yield f"predicted interval      {interval} ({kind})"
     if not measured.is_mock:
         interval = " … ".join(format_quantity(end, "s") for end in measured.interval_s)

@@ -54,7 +54,6 @@ from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.simulator.prediction.sweeping.ratio_range import (
     format_ratio,
     format_uncertainty,
-    list_fabric_notes,
     speedup_range,
 )
 from rehearsal.simulator.prediction.training_run.run_cost import RunCost
@@ -302,5 +301,5 @@ def _list_notes(comparison: ComparisonData, points: Sequence[SweepPoint]) -> lis
 
 def _list_details(comparison: ComparisonData, points: Sequence[SweepPoint]) -> list[str]:
     lines = [f"Each effect is a mean over {pluralize(comparison.num_orders, 'order')} of changes."]
-    notes = [*describe_guesses(comparison.first, comparison.second), *list_fabric_notes(points)]
+    notes = [*describe_guesses(comparison.first, comparison.second)]
     return [*lines, *list_retry_warnings(points), *(f"Note: {note}." for note in notes)]

@@ -39,6 +39,7 @@ from rehearsal.simulator.output.reporting.table_formatting import (
 )
 from rehearsal.simulator.planning.network.nic_counts import count_node_nics, format_count_range
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.intervals.step_uncertainty import get_uncertainty
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.results.phased_step import PHASE_LABELS
 from rehearsal.simulator.prediction.results.prediction import Prediction
@@ -127,7 +128,7 @@ def _describe_estimate(
 ) -> Headline:
     """Describe a figure that is proportional to the step time, with its interval."""
     low, high = map(format_value, scale_interval(result, value))
-    label = format_interval_label(is_measured=result.is_interval_measured)
+    label = format_interval_label(is_measured=get_uncertainty(result).is_measured)
     condition = "" if result.status == "completed" else f"{TIME_CONDITIONS[result.status]}; "
     return Headline(format_value(value), value, f"{condition}{label}: {low} … {high}")
 

@@ -109,7 +109,7 @@ def _predict_point(request: _Request) -> CollectivePoint:
     try:
         plan = base_plan.replace(list_point_overrides(base_plan, settings))
         result = predict_collective(plan)
-        interval = result.interval.around(result.time_s)
+        interval = result.uncertainty.interval.times(result.time_s)
     except RehearsalError as error:
         status = "invalid" if isinstance(error, PlanError) else "infeasible"
         return CollectivePoint(

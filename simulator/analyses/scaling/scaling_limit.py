@@ -28,9 +28,10 @@ from operator import attrgetter
 
 from rehearsal.simulator.analyses.one_node_baseline import compare_capacity, has_other_gpu_mix
 from rehearsal.simulator.output.reporting.labels import COMPONENT_LABELS
+from rehearsal.simulator.prediction.intervals.formula import Range
 from rehearsal.simulator.prediction.results.step_breakdown import Breakdown
 from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPoint, are_comparable
-from rehearsal.simulator.prediction.sweeping.ratio_range import Range, speedup_range
+from rehearsal.simulator.prediction.sweeping.ratio_range import speedup_range
 from rehearsal.units import Ratio, Seconds
 
 MIN_SPEEDUP_PER_DOUBLING: Ratio = 1.5

@@ -78,13 +78,13 @@ from rehearsal.simulator.prediction.intervals.draw_range import (
     choose_cluster_draws,
     describe_draws,
 )
+from rehearsal.simulator.prediction.intervals.formula import Range
 from rehearsal.simulator.prediction.mixed_options import predict_balanced
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.sweeping.point_ranges import (
     ALGORITHM,
     DRAWS,
-    FABRIC,
-    HOST_PARTS,
+    UNCERTAINTY,
     complete_ranges,
 )
 from rehearsal.simulator.prediction.sweeping.points import (
@@ -93,7 +93,7 @@ from rehearsal.simulator.prediction.sweeping.points import (
     get_run,
     with_work_split,
 )
-from rehearsal.simulator.prediction.sweeping.ratio_range import RANGE_HEADING, Range
+from rehearsal.simulator.prediction.sweeping.ratio_range import RANGE_HEADING
 from rehearsal.units import Ratio
 
 if TYPE_CHECKING:
@@ -183,7 +183,7 @@ def build_scaling_report(
     if explain:
         complete_ranges([*view.grid.points.values()])
     elif view.grid.size_axis and (len(view.grid.axes) == 1 or view.quantity.name == "efficiency"):
-        parts = [*HOST_PARTS, FABRIC, DRAWS]  # of the efficiency
+        parts = [UNCERTAINTY, DRAWS]  # of the efficiency
         complete_ranges([*view.grid.points.values()], parts)
     figures = _list_columns(scalings, view, has_energy=has_energy, explain=explain)
     has_rows = explain or len(view.grid.axes) < 2
@@ -460,9 +460,10 @@ def _iter_fabric_warning(view: SweepView) -> Iterator[str]:
     }
 
     def on_shared_fabric(position: Position) -> float:
-        return tuned[position] * (grid.points[position].measures.fabric_slowdown or 1)
+        uncertainty = grid.points[position].measures.uncertainty
+        slowdown: float = uncertainty.get_range("shared-fabric").high
+        return tuned[position] * slowdown
 
-    # No point is faster on a shared fabric, so most need no prediction there.
     to_beat = on_shared_fabric(best) / _MIN_NOTED_GAIN
     robust = min((p for p in tuned if tuned[p] < to_beat), key=on_shared_fabric, default=best)
     if on_shared_fabric(robust) < to_beat:

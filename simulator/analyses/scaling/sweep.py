@@ -62,11 +62,11 @@ from rehearsal.simulator.prediction.sweeping.point_evaluation import PointEvalua
 from rehearsal.simulator.prediction.sweeping.point_ranges import (
     ALL_PARTS,
     NOISE,
+    UNCERTAINTY,
     reads_all_ranges,
     without_missing_ranges,
 )
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint, format_settings
-from rehearsal.simulator.prediction.sweeping.ratio_range import list_fabric_notes
 from rehearsal.simulator.process.progress import Progress
 from rehearsal.simulator.process.resource_limits import SimulationCost, check_limits, cpu_time_limit
 from rehearsal.units import Bytes, Seconds
@@ -109,11 +109,11 @@ def sweep_plan(  # noqa: PLR0913 - the arguments of `scale`
     method = WithExchange(engine) if compares_exchanges else engine
     # The text of a sweep over one key has a row for each point, with its standard error.
     is_one_key = sum(len(values) > 1 for values in over.values()) < 2
-    eager_parts: tuple[str, ...] = ()
+    eager_parts: tuple[str, ...] = (UNCERTAINTY,)
     if on or reads_all_ranges.get():
         eager_parts = ALL_PARTS
     elif is_one_key:
-        eager_parts = (NOISE,)
+        eager_parts = (UNCERTAINTY, NOISE)
     requests_or_points = [
         build_request(plan, each, method, eager_parts, weak=weak) for each in settings
     ]
@@ -173,7 +173,7 @@ def sweep_plan(  # noqa: PLR0913 - the arguments of `scale`
 
 
 def _list_range_notes(points: Sequence[SweepPoint]) -> list[str]:
-    return [*list_table_host_warnings(points), *list_fabric_notes(points)]
+    return list_table_host_warnings(points)
 
 
 class _LazyScaling(LazyFields, Scaling):

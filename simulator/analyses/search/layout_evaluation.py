@@ -28,7 +28,7 @@ from rehearsal.simulator.prediction.resolve import find_utilization, needs_fused
 from rehearsal.simulator.prediction.step.steady_state import num_simulated_microbatches
 from rehearsal.simulator.prediction.sweeping.methods import FastEstimate, PredictionMethod
 from rehearsal.simulator.prediction.sweeping.point_evaluation import PointEvaluator, PointRequest
-from rehearsal.simulator.prediction.sweeping.point_ranges import INTERVAL
+from rehearsal.simulator.prediction.sweeping.point_ranges import UNCERTAINTY
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.simulator.prediction.workers.worker_steps import build_worker_plan
 from rehearsal.units import Bytes, Count, Seconds
@@ -134,7 +134,7 @@ class LayoutEvaluator:
         num_devices = layout.nodes * plan.cluster.gpus_per_node
         changes = {**layout_overrides(plan, layout), **self._changes}
         # A time budget also covers the intervals that a table of the best layouts will read.
-        eager_parts = [INTERVAL] if self._request.budget else []
+        eager_parts = [UNCERTAINTY] if self._request.budget else []
         request = PointRequest(plan, layout.settings, changes, method, num_devices, (), eager_parts)
         ((_, point),) = self._predictions.evaluate([request])
         return point

@@ -32,7 +32,7 @@ from rehearsal.simulator.analyses.search.restrictions import Restriction
 from rehearsal.simulator.planning.libraries.plan_defaults import check_library_support
 from rehearsal.simulator.planning.libraries.registry import find_backend
 from rehearsal.simulator.planning.variants import BATCH_KEY
-from rehearsal.simulator.prediction.intervals.offload_range import MIN_NOTED_SLOWDOWN
+from rehearsal.simulator.prediction.oom_remedies import MIN_NOTED_SLOWDOWN, OFFLOADING
 from rehearsal.simulator.prediction.option_changes import list_option_changes
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.units import format_memory, format_quantity
@@ -86,8 +86,9 @@ class Obstacle(NamedTuple):
         if not (metrics := self.point and self.point.measures):
             return ""
         step = f"{format_quantity(metrics.step_time_s, 's')} per step"
-        if metrics.offload_ratios and metrics.offload_ratios[1] > MIN_NOTED_SLOWDOWN:
-            slow_time = metrics.offload_ratios[1] * metrics.step_time_s
+        slowdown = metrics.whole_uncertainty.get_range(OFFLOADING).high
+        if slowdown > MIN_NOTED_SLOWDOWN:
+            slow_time = slowdown * metrics.step_time_s
             step += f", or {format_quantity(slow_time, 's')} on a slow host"
         peak = metrics.memory_peak_bytes
         risk = "" if metrics.verdict_if_launched == "yes" else ", OOM risk"

@@ -72,6 +72,7 @@ from rehearsal.simulator.prediction.assumptions.effects import rank_assumptions
 from rehearsal.simulator.prediction.assumptions.topology_parameters import (
     describe_topology_defaults,
 )
+from rehearsal.simulator.prediction.intervals.step_uncertainty import get_uncertainty
 from rehearsal.simulator.prediction.results.phased_step import PHASE_LABELS
 from rehearsal.simulator.prediction.results.prediction import (
     Prediction,
@@ -91,7 +92,7 @@ def render_headline(result: Prediction) -> str:
     hardware_line = format_hardware(result)
     lead_in = f"One {name_step(result.plan)} takes"
     headline = _spell_out_unit(format_quantity(result.step_time_s, "s"))
-    low, high = map(format_seconds, result.interval_s)
+    low, high = map(format_seconds, get_uncertainty(result).interval.times(result.step_time_s))
     if cost := result.cost:
         lead_in = "The full run takes"
         headline = _spell_out_unit(format_duration(cost.time_s))
@@ -102,7 +103,7 @@ def render_headline(result: Prediction) -> str:
         lead_in = lead_in.replace("takes", "would take, if it fit in memory,")
     elif result.status == "cannot_launch":
         lead_in = lead_in.replace("takes", "would take, if it could launch,")
-    interval_label = format_interval_label(is_measured=result.is_interval_measured)
+    interval_label = format_interval_label(is_measured=get_uncertainty(result).is_measured)
     return "".join(
         [
             f"<header><h1>{escape(title)}</h1>{render_paragraph(hardware_line)}</header>",
@@ -179,7 +180,7 @@ def _iter_context_rows(result: Prediction) -> Iterator[tuple[str, ...]]:
     if guesses := format_other_guesses(result):
         yield "also guessed", guesses
     yield "accuracy", format_accuracy(result)
-    if advice := suggest_measurement(get_resolved_plan(result), result.breakdown):
+    if advice := suggest_measurement(result):
         yield "next step", advice
 
 

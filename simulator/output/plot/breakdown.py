@@ -34,6 +34,7 @@ from rehearsal.simulator.output.reporting.summary import (
 )
 from rehearsal.simulator.output.reporting.table_formatting import format_mfu, format_seconds
 from rehearsal.simulator.output.reporting.update_only import name_step
+from rehearsal.simulator.prediction.intervals.step_uncertainty import get_uncertainty
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.units import convert_to_unit, format_memory, format_quantity
 
@@ -95,7 +96,7 @@ def _draw_step_bar(axes: Axes, result: Prediction) -> None:
         if seconds / result.step_time_s >= MIN_VISIBLE_FRACTION
     ]
     unit = extract_unit(format_quantity(result.step_time_s, "s"))
-    low, high = result.interval_s
+    low, high = get_uncertainty(result).interval.times(result.step_time_s)
     time_text = format_step_time_interval(result)
     axes.set_title(f"{name_step(result.plan)} time {time_text}  ·  MFU {format_mfu(result.mfu)}")
     bar = _StackedBar(bar_segments, result.step_time_s, unit, format_seconds)

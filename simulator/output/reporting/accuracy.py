@@ -8,11 +8,14 @@ from rehearsal.simulator.output.reporting.accuracy_figures import (
     MIXED_GPU_SCORE,
     KindScore,
 )
-from rehearsal.simulator.prediction.intervals.calibration_narrowing import MIN_MEASURED_SHARE
-from rehearsal.simulator.prediction.intervals.nearest_measurement import find_nearest_measurement
+from rehearsal.simulator.prediction.intervals.calibrated import find_nearest_measurement
+from rehearsal.simulator.prediction.intervals.calibration_narrowing import (
+    MIN_MEASURED_SHARE,
+    is_job_of,
+)
+from rehearsal.simulator.prediction.intervals.kinds import IntervalKind, classify_prediction
 from rehearsal.simulator.prediction.intervals.shared_fabric import (
     count_fitted_nodes,
-    on_shared_fabric,
 )
 from rehearsal.simulator.prediction.intervals.workload_categories import list_workloads
 from rehearsal.simulator.prediction.results.prediction import Prediction, get_resolved_plan
@@ -52,15 +55,16 @@ def list_job_kinds(result: Prediction) -> list[str]:
     }
     if scored_kinds := [kind for kind in KIND_SCORES if kind in kinds or further.get(kind)]:
         return scored_kinds
-    return ["dense"] if result.interval_kind in {"dense", "very-large"} else []
+    return ["dense"] if _classify(result) in {"dense", "very-large"} else []
 
 
 def format_accuracy(result: Prediction) -> str:
     """Say in one sentence how far off this kind of job is, or what a calibration gives."""
-    if result.interval_kind == "profile":
-        models = "" if result.is_interval_measured else ", which trained other types of model"
+    if stated := result.job.profile.error:
+        is_measured = result.job.model.family in stated.families
+        models = "" if is_measured else ", which trained other types of model"
         return f"the interval is the range of errors on the profile's own test runs{models}"
-    if result.interval_kind == "calibrated":
+    if _classify(result) == "calibrated":
         return _describe_calibrated_interval(result)
     score = _select_score(result)
     if score is None:
@@ -76,10 +80,15 @@ def format_accuracy(result: Prediction) -> str:
     return f"{claim} ({basis}; {score.caveat})"
 
 
+def _classify(result: Prediction) -> IntervalKind:
+    return classify_prediction(get_resolved_plan(result), result.job)
+
+
 def _describe_calibrated_interval(result: Prediction) -> str:
     """Say whether the profile has measured this job, and why the interval is wide far from it."""
     plan = get_resolved_plan(result)
-    if not find_nearest_measurement(plan):
+    measurement = find_nearest_measurement(plan)
+    if not (measurement and is_job_of(plan, measurement)):
         return (
             "calibrated on other jobs, so the interval is narrow only as far as they resemble"
             " this one"
@@ -87,7 +96,7 @@ def _describe_calibrated_interval(result: Prediction) -> str:
     text = "calibrated on this job, so the interval is narrow near the measured runs"
     num_measured = count_fitted_nodes(plan.built_cluster, plan.profile)
     is_far = num_measured < MIN_MEASURED_SHARE * plan.cluster.nodes
-    if is_far and not plan.cluster.has_graph and on_shared_fabric(plan):
+    if is_far and not plan.cluster.has_graph:
         text += (
             "; here it is wide, because runs on under a quarter of the nodes cannot show"
             " congestion in the switches"

@@ -7,23 +7,14 @@ from collections.abc import Iterator
 from rehearsal.simulator.output.reporting.accuracy import format_accuracy
 from rehearsal.simulator.output.reporting.accuracy_figures import BLIND_TESTS
 from rehearsal.simulator.output.reporting.critical_path import compute_contributions
-from rehearsal.simulator.prediction.intervals.first_scores import load_first_scores
-from rehearsal.simulator.prediction.intervals.kinds import WORDS
+from rehearsal.simulator.prediction.intervals.step_uncertainty import get_uncertainty
+from rehearsal.simulator.prediction.intervals.table import load_table
 from rehearsal.simulator.prediction.results.prediction import Prediction, list_device_jobs
 from rehearsal.simulator.profiles.kernel_rates.grouped import grouped_source
 from rehearsal.simulator.profiles.profile import Profile
 from rehearsal.simulator.profiles.slowdowns import slowdown_parameters
 from rehearsal.simulator.timing.scheduled_plan import ScheduledPlan
 from rehearsal.units import format_quantity
-
-_INTERVAL_SOURCES = {
-    "profile": "the [error] table of the profile",
-    "calibrated": "the profile's runs, and the errors on published runs and their ratios",
-    "rollout": "errors on the few published RL steps of NeMo-RL and verl, widened by judgement",
-    "post-training": "errors on published supervised runs, for lack of DPO and distillation runs",
-    "assumed": "errors on all published steps, because few resemble this job",
-}
-"""The kinds of interval that do not come from published runs of their own kind."""
 
 
 def format_sources(result: Prediction) -> str:
@@ -39,7 +30,7 @@ def format_sources(result: Prediction) -> str:
         *dict.fromkeys(line for job in jobs for line in _format_grouped_gemm(job)),
         *_format_profile_parameters(result),
         f"accuracy: {format_accuracy(result)}",
-        f"interval: {_interval_source(result)}",
+        *_format_unknowns(result),
         *_format_blind_tests(),
         *(f"formula: {source}" for source in formula_citations),
         *(f"price or carbon intensity: {source}" for source in rate_sources if source),
@@ -95,10 +86,8 @@ def _format_blind_tests() -> list[str]:
     ]
 
 
-def _interval_source(result: Prediction) -> str:
-    """Name the measurements from which the step time's prediction interval is derived."""
-    if result.interval_kind in _INTERVAL_SOURCES:
-        return _INTERVAL_SOURCES[result.interval_kind]
-    is_widened = any(result.interval_kind in kind.regimes for kind in load_first_scores())
-    widening = ", widened to cover first-try errors" if is_widened else ""
-    return f"errors on published {WORDS[result.interval_kind]}{widening}"
+def _format_unknowns(result: Prediction) -> list[str]:
+    """Cite the ends of each unknown in the step time's interval."""
+    unknowns = load_table().unknowns
+    effects = get_uncertainty(result).rank(result.step_time_s)
+    return [f"interval, {effect.title}: {unknowns[effect.name].source}" for effect in effects]

@@ -36,11 +36,9 @@ def format_collective_report(result: CollectiveResult) -> str:
     cluster_text = format_nodes(cluster.num_nodes, cluster.gpus_per_node, cluster.device)
     calls_text = f", in {collective_section.calls} calls" if collective_section.calls > 1 else ""
     time_text = format_quantity(result.time_s, "s")
-    interval = result.interval
-    low, high = (format_quantity(bound, "s") for bound in interval.around(result.time_s))
-    interval_label = format_interval_label(is_measured=interval.is_measured)
-    if interval.high == interval.shared_fabric - 1:  # that slowdown sets the upper bound
-        high += " on a shared fabric"
+    uncertainty = result.uncertainty
+    low, high = (format_quantity(bound, "s") for bound in uncertainty.interval.times(result.time_s))
+    interval_label = format_interval_label(is_measured=uncertainty.is_measured)
 
     # The headline figures come first, followed by any caveats.
     lines = [

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from rehearsal.simulator.prediction.intervals.offload_range import (
+from rehearsal.simulator.prediction.oom_remedies import (
     MIN_NOTED_SLOWDOWN,
-    find_offload_range,
+    OFFLOADING,
+    find_offload_slowdown,
 )
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
@@ -15,14 +16,18 @@ from rehearsal.units import Ratio
 
 def list_host_warnings(result: Prediction) -> list[str]:
     """Return the warnings of one prediction."""
-    _, slowdown = find_offload_range(result)
+    slowdown = find_offload_slowdown(result)
     return _list_offload_warnings(slowdown)
 
 
 def list_table_host_warnings(points: Iterable[SweepPoint]) -> list[str]:
     """Return the warnings that apply to any row of a table, each once."""
-    rows = [point.measures for point in points if point.plan and point.measures]
-    slowdowns = (metrics.offload_ratios[1] for metrics in rows if metrics.offload_ratios)
+    rows = [
+        point.measures
+        for point in points
+        if point.plan and point.measures and point.plan.training.offloads
+    ]
+    slowdowns = (metrics.whole_uncertainty.get_range(OFFLOADING).high for metrics in rows)
     return _list_offload_warnings(max(slowdowns, default=1.0))
 
 

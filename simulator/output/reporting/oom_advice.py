@@ -10,8 +10,7 @@ from rehearsal.simulator.memory.quantized_loading import (
 from rehearsal.simulator.output.reporting.labels import cluster_noun
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.assumptions.record import format_settings
-from rehearsal.simulator.prediction.intervals.offload_range import MIN_NOTED_SLOWDOWN
-from rehearsal.simulator.prediction.oom_remedies import Remedy, find_remedies
+from rehearsal.simulator.prediction.oom_remedies import MIN_NOTED_SLOWDOWN, Remedy, find_remedies
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.resolve import fits_in_memory
 from rehearsal.simulator.prediction.results.prediction import Prediction, get_memory_plan

@@ -22,9 +22,9 @@ from rehearsal.simulator.output.reporting.network_caveats import (
 from rehearsal.simulator.output.reporting.offload_caveats import (
     list_host_warnings,
 )
-from rehearsal.simulator.planning.hardware.pcie_hosts import host_bandwidth_range
 from rehearsal.simulator.planning.model_setup.captured_models import find_ignored_kernel_keys
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.prediction.intervals.table import load_table
 from rehearsal.simulator.prediction.results.prediction import (
     Prediction,
     get_resolved_plan,
@@ -179,16 +179,16 @@ def _depends_on_pcie_host(cluster: Cluster, profile: Profile, num_ranks: int) ->
     """Return whether NCCL's ranks fit into a node, or a slow host would be slower than its NICs."""
     if nccl_generation(cluster) is None and cluster.device.peer_to_peer:
         return False  # the logs cover no such GPU
-    slow_bandwidth = host_bandwidth_range()[0] * nic_bandwidth(cluster.fabric, profile)
+    slow_bandwidth = nic_bandwidth(cluster.fabric, profile) / load_table().unknowns["pcie"].slow
     network_bandwidth = node_bandwidth(cluster, profile)
     return num_ranks <= cluster.gpus_per_node or slow_bandwidth < network_bandwidth
 
 
 def _format_pcie_warning() -> str:
-    slow_host, fast_host = host_bandwidth_range()
+    pcie = load_table().unknowns["pcie"]
     return (
-        f"PCIe hosts reach {slow_host:.1f} to {fast_host:.1f} times the assumed bandwidth: run"
-        " all_reduce_perf of nccl-tests on yours, and then"
+        f"PCIe hosts reach {1 / pcie.slow:.1f} to {1 / pcie.fast:.1f} times the assumed bandwidth:"
+        " run all_reduce_perf of nccl-tests on yours, and then"
         " `simulate calibrate --from-nccl-tests LOG`"
     )
 

@@ -64,13 +64,10 @@ from rehearsal.simulator.planning.sections.parallelism import ParallelismSection
 from rehearsal.simulator.prediction.assumptions.plan_defaults import iter_automatic_choices
 from rehearsal.simulator.prediction.intervals.calibration_narrowing import get_calibration_record
 from rehearsal.simulator.prediction.intervals.draw_range import describe_draws, label_draws
-from rehearsal.simulator.prediction.intervals.kinds import (
-    has_fitted_kernels,
-    has_measured_compute_time,
-    has_measured_links,
-)
-from rehearsal.simulator.prediction.intervals.published import published
+from rehearsal.simulator.prediction.intervals.measured_links import has_measured_links
 from rehearsal.simulator.prediction.intervals.sensitivity import link_parameters
+from rehearsal.simulator.prediction.intervals.step_uncertainty import get_uncertainty
+from rehearsal.simulator.prediction.intervals.workload_categories import has_measured_compute_time
 from rehearsal.simulator.prediction.launch_failures import list_launch_failures
 from rehearsal.simulator.prediction.outdated_fit import check_fit
 from rehearsal.simulator.prediction.proposals import (
@@ -137,7 +134,7 @@ def format_summary(result: Prediction) -> str:
         *iter_mixed_rows(result),
         *label_lines("vision", describe_vision(get_resolved_plan(result).built_model)),
         ("accuracy", format_accuracy(result)),
-        ("next step", suggest_measurement(get_resolved_plan(result), result.breakdown)),
+        ("next step", suggest_measurement(result)),
     ]
     if _has_unusual_calibration(result):
         rows.append(("calibration", format_calibration(result)))
@@ -384,16 +381,18 @@ def format_interval_label(*, is_measured: bool) -> str:
 
 def scale_interval(result: Prediction, value: float) -> list[float]:
     """Return the two bounds of a figure that is proportional to the step time, such as a cost."""
-    return [bound / result.step_time_s * value for bound in result.interval_s]
+    return [*get_uncertainty(result).interval.times(value)]
 
 
 def format_step_time_interval(result: Prediction) -> str:
     """Format the step time and its prediction interval."""
-    low, high = (format_quantity(bound, "s") for bound in result.interval_s)
+    low, high = (
+        format_quantity(bound, "s") for bound in scale_interval(result, result.step_time_s)
+    )
     time = format_quantity(result.step_time_s, "s")
     if condition := TIME_CONDITIONS.get(result.status):
         time += f" {condition}"
-    name = format_interval_label(is_measured=result.is_interval_measured)
+    name = format_interval_label(is_measured=get_uncertainty(result).is_measured)
     return f"{time}   ({name}: {low} … {high})"
 
 
@@ -453,14 +452,12 @@ def _format_device_calibration(result: Prediction, job: ScheduledPlan) -> str:
         return f"{name}, {_describe_calibration_runs(calibration_record, job.cluster)}"
     if has_measured_compute_time(get_resolved_plan(result)):
         text = f"compute times from the plan, the rest from {name}"
-    elif result.interval_kind == "profile":
+    elif job.profile.error:
         return f"{name}, from its own measurements"
     elif job.profile.is_layered:
         return f"{name}; {_describe_rate_sources(job)}"
-    elif has_fitted_kernels(job.model, job.profile, published().fitted):
-        text = f"{name}, fitted to published training runs of this model type"
     else:
-        text = f"{name}, not fitted to training runs of this model type"
+        text = f"{name}, whose basis --sources gives"
     has_links = has_measured_links(result.cluster, job.profile)
     return text if has_links else f"{text}; interconnect not calibrated"
 

@@ -71,11 +71,5 @@ def on_typical_host(device: Device, fabric: Link, num_gpus: Count = _PAIR) -> Li
     return replace(fabric, efficiency=efficiency)
 
 
-def host_bandwidth_range() -> tuple[Ratio, Ratio]:
-    """Return the 5 % and 95 % quantiles of a host's bandwidth over that of the typical host."""
-    constants = _load_constants()
-    return constants["slow_host"], constants["fast_host"]
-
-
 def _load_constants() -> Mapping[str, Any]:
     return load_kernel_rates()[PCIE_SECTION_DEVICE][PCIE_SECTION]

@@ -167,8 +167,8 @@ class NetworkSection(Section):
         default=None,
         description="Bus bandwidth of a large all-reduce as nccl-tests prints it, by the number of"
         " nodes, or one value for all. It is interpolated between counts, and limits all traffic"
-        " between nodes. Default: the profile's, or that of a tuned fabric. On Omni-Path without"
-        " this key or a measurement, NCCL gets 5.06 GB/s per node.",
+        " between nodes. Default: the profile's, or that of a tuned fabric. On a link that NCCL"
+        " is known to use badly, it is the rate that was measured there.",
         examples=[{"2": "362 GB/s", "8": "100 GB/s"}],
     )
     hop_latency: Annotated[float, Quantity("s", is_positive=False)] = Field(

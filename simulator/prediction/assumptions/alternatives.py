@@ -160,7 +160,7 @@ def iter_link_alternatives(
         yield from (
             each for each in _iter_networks(cluster) if not (keeps_nics and NICS_KEY in each)
         )
-    elif key == BUS_BANDWIDTH_KEY and value:  # the known rate of Omni-Path
+    elif key == BUS_BANDWIDTH_KEY and value:  # a link's `nccl_rate`
         nodes = build_cluster(cluster)
         line_rate = nodes.nics_per_node * nodes.network.efficiency * nodes.network.bandwidth
         yield {key: format_quantity(line_rate, "B/s")}

@@ -45,7 +45,7 @@ from rehearsal.simulator.prediction.assumptions.record import Assumption, format
 from rehearsal.simulator.prediction.assumptions.topology_parameters import iter_topology_defaults
 from rehearsal.simulator.prediction.assumptions.transport_limits import (
     iter_bucket_size,
-    iter_omni_path_rate,
+    iter_nccl_rate,
     iter_rdma_window,
     iter_tcp_limits,
 )
@@ -116,7 +116,7 @@ def list_link_assumptions(plan: Plan | CollectivePlan) -> list[Assumption]:
         *iter_topology_defaults(plan.cluster),
         *iter_load_balancing(plan.cluster),
         *iter_tcp_limits(plan),
-        *iter_omni_path_rate(plan),
+        *iter_nccl_rate(plan),
         *iter_rdma_window(plan),
         *iter_bucket_size(plan),
         *iter_default_hardware(plan),

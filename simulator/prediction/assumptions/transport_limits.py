@@ -13,7 +13,8 @@ from rehearsal.simulator.planning.sections.short_keys import BUS_BANDWIDTH_KEY, 
 from rehearsal.simulator.prediction.assumptions.record import Assumption, Origin
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.freeze import freeze_plan
-from rehearsal.simulator.prediction.intervals.unmeasured_link_range import NO_RANGE, tcp_time_range
+from rehearsal.simulator.prediction.intervals.facts import has_open_tcp_host
+from rehearsal.simulator.timing.assumed_rates import get_nccl_rate
 from rehearsal.simulator.timing.connection_and_host_limits import (
     NCCL_DEFAULT_WINDOW,
     connection_bandwidth,
@@ -21,10 +22,9 @@ from rehearsal.simulator.timing.connection_and_host_limits import (
 )
 from rehearsal.simulator.timing.effective_link_rates import nic_bandwidth
 from rehearsal.simulator.timing.measured_network_rates import (
-    crosses_unmeasured_omni_path,
+    crosses_assumed_rate,
     load_cluster_profile,
 )
-from rehearsal.simulator.timing.omni_path import NCCL_RATE
 from rehearsal.topologies.hardware import RDMA_KINDS
 from rehearsal.units import (
     BytesPerSecond,
@@ -96,20 +96,20 @@ def iter_tcp_limits(plan: Plan | CollectivePlan) -> Iterator[Assumption]:
         yield Assumption(TCP_LIMIT_KEY, None, "default", f"a TCP limit of {limit} per node")
 
 
-def iter_omni_path_rate(plan: Plan | CollectivePlan) -> Iterator[Assumption]:
-    """Yield the rate that NCCL is assumed to reach on Omni-Path, if messages cross it."""
-    if not crosses_unmeasured_omni_path(plan.cluster):
+def iter_nccl_rate(plan: Plan | CollectivePlan) -> Iterator[Assumption]:
+    """Yield the rate that NCCL is assumed to reach on a link that it uses badly."""
+    if not crosses_assumed_rate(plan.cluster):
         return
     if isinstance(plan, CollectivePlan) or freeze_plan(plan).profile.assumed_rates:
-        description = (
-            f"NCCL's known rate on Omni-Path, {format_quantity(NCCL_RATE, 'B/s')} per node"
-        )
-        yield Assumption(BUS_BANDWIDTH_KEY, NCCL_RATE, "hardware", description)
+        rate = get_nccl_rate(plan.cluster)
+        link = plan.build_cluster().network.name
+        description = f"NCCL's known rate on {link}, {format_quantity(rate, 'B/s')} per node"
+        yield Assumption(BUS_BANDWIDTH_KEY, rate, "hardware", description)
 
 
 def find_tcp_loss(plan: Plan | CollectivePlan) -> Ratio:
     """Return the share of its cables' rate that a node loses to the assumed limit of its host."""
-    if tcp_time_range(plan.build_cluster(), load_cluster_profile(plan.cluster)) == NO_RANGE:
+    if not has_open_tcp_host(plan.build_cluster(), load_cluster_profile(plan.cluster)):
         return 0.0  # the rate was measured or stated
     limit, cable_rate = _find_node_rates(plan)
     return max(1 - limit / cable_rate, 0.0)

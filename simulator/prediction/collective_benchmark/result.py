@@ -20,24 +20,24 @@ from rehearsal.simulator.prediction.collective_benchmark.non_blocking_prediction
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.intervals.draw_range import (
     choose_cluster_draws,
-    cover_draws,
     list_other_draws,
 )
+from rehearsal.simulator.prediction.intervals.facts import describe_links
 from rehearsal.simulator.prediction.intervals.kinds import collective_kind
-from rehearsal.simulator.prediction.intervals.published import Interval, compose_interval, published
 from rehearsal.simulator.prediction.intervals.shared_fabric import shared_fabric_variant
+from rehearsal.simulator.prediction.intervals.shifts import (
+    is_neutral,
+    list_shifts,
+    shift_to_extremes,
+)
 from rehearsal.simulator.prediction.intervals.step_time_bound import (
     Transfer,
-    limit_to_wire,
     time_on_links,
     time_on_switch,
 )
-from rehearsal.simulator.prediction.intervals.unmeasured_link_range import (
-    NO_RANGE,
-    network_time_range,
-    pcie_time_range,
-    vary_host,
-)
+from rehearsal.simulator.prediction.intervals.table import Facts, Unknown, select_unknowns
+from rehearsal.simulator.prediction.intervals.uncertainty import Uncertainty
+from rehearsal.simulator.prediction.intervals.variations import Hardware, build_variation
 from rehearsal.simulator.prediction.results.slow_cable import SlowCable, find_slow_cable
 from rehearsal.simulator.primitives.mesh import GroupLayout
 from rehearsal.simulator.profiles.profile import Profile
@@ -87,28 +87,30 @@ class CollectiveResult:
         return self.algbw * sum(bus_factor(part.pattern, num_ranks) for part in self.parts)
 
     @property
-    def interval(self) -> Interval:
-        """The 90 % interval of the time, which reaches a shared fabric and other random draws."""
+    def uncertainty(self) -> Uncertainty:
+        """What the interval of the time is made of."""
+        if not self.time_s:
+            return Uncertainty(())
         plan = self.plan
-        cluster = self.plan.build_cluster()
-        slowdown = 1.0
-        if self.time_s and (variant := shared_fabric_variant(plan.cluster, cluster, self.profile)):
-            shared = predict_collective(plan.replace(variant.changes), self.profile)
-            slowdown = shared.time_s / self.time_s
-        host_range = pcie_time_range(cluster, self.profile)
-        network_range = network_time_range(cluster, self.profile)
-        if network_range != NO_RANGE and self.time_s:
-            host_range = vary_host(
-                lambda profile: predict_collective(plan, profile).time_s,
-                self.profile,
-                cluster.network,
-                host_range,
-                network_range,
-            )
-        base = published().intervals[collective_kind(cluster.num_nodes)]
-        interval = compose_interval(base, host_range=host_range, shared_fabric=slowdown)
-        interval = limit_to_wire(interval, self.time_s, self._compute_wire_time())
-        return cover_draws(interval, predict_collective_draws(self))
+        facts = Facts(plan, describe_links(plan.cluster, plan.build_cluster(), self.profile))
+        shifts = list_shifts(select_unknowns(facts), facts, self._compare)
+        shifts += shift_to_extremes("draw", facts, predict_collective_draws(self))
+        return Uncertainty(shifts, self._compute_wire_time() / self.time_s)
+
+    def _compare(self, unknown: Unknown, end: float) -> Ratio:
+        """Return the time with an unknown at some value ÷ the predicted one."""
+        target = unknown.varies[0]
+        if is_neutral(target, end):
+            return 1.0
+        if target == "communication":
+            return end
+        plan = self.plan
+        hardware = Hardware(plan.build_cluster(), self.profile)
+        if target != "shared fabric":
+            hardware = build_variation(unknown, end)(hardware)
+        elif variant := shared_fabric_variant(plan.cluster, *hardware, share=end):
+            plan = plan.replace(variant.changes)
+        return predict_collective(plan, hardware.profile).time_s / self.time_s
 
     def _compute_wire_time(self) -> Seconds:
         plan = self.plan
@@ -146,12 +148,13 @@ class CollectiveResult:
 
     def to_json(self) -> dict[str, Any]:
         """Return the predicted time, its interval and the bandwidths as JSON in SI units."""
-        interval = self.interval
+        uncertainty = self.uncertainty
         return {
             "collective_time_s": self.time_s,
-            "interval_s": list(interval.around(self.time_s)),
-            "interval_basis": interval.basis,
-            "interval_kind": interval.kind,
+            "interval_s": list(uncertainty.interval.times(self.time_s)),
+            "interval_basis": "measured" if uncertainty.is_measured else "assumed",
+            "interval_kind": collective_kind(self.plan.build_cluster().num_nodes),
+            "unknowns": [effect._asdict() for effect in uncertainty.rank(self.time_s)],
             "algbw_bytes_per_s": self.algbw,
             "busbw_bytes_per_s": self.busbw,
             "size_bytes": self.plan.collective.size,

@@ -1,7 +1,5 @@
-"""Prediction intervals for step times, based on the errors of similar runs.
+"""How sure a prediction is: intervals of times, ranges of ratios, and the budget.
 
-Start with `published.py`, which composes an interval from the stored errors of the job's kind
-(`kinds.py`). The modules that end in `_range` widen it for what nobody has measured,
-`calibrated_interval.py` handles a calibrated profile, and `step_time_bound.py` gives a physical
-lower bound.
+Start with `unknowns.toml`, the table of what a plan leaves open. `shifts.py` finds how far each
+row moves a prediction, and `formula.py` derives every range from those shifts.
 """

@@ -1,14 +1,9 @@
-"""Narrow a prediction interval using the user's calibration runs.
-
-The prediction error sums three components: uncertainty in the cluster's slowdown factors ("site
-parameters"), which the runs reduce; a model error that similar jobs share; and noise. The interval
-shrinks with the standard deviation of that sum.
-"""
+"""The runs of a calibrated profile: how much each resembles a job, and what they leave open."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from math import exp, inf, log2, sqrt
+from math import log2
 from operator import mul
 
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
@@ -21,14 +16,7 @@ from rehearsal.units import Ratio
 MIN_MEASURED_SHARE: Ratio = 0.25
 """The share of a plan's nodes that a measurement must span to show their fabric."""
 
-_NETWORK_PARAMETERS = ("site.network", "site.tcp")
-
-# Tuned for the coverage that `calibration` measures on published runs.
-_NOISE_STD: Ratio = 0.04
-_MODEL_ERROR_STD: Ratio = 0.08
-_CORRELATION_LENGTH = 2.0  # of the model error, in doublings of a job size
 _SETTING_DISTANCE = 2.0  # doublings that one differing setting counts as
-_MISFIT_VARIANCE_FACTOR = 3.0  # out-of-sample ÷ in-sample variance of the fit
 
 
 def get_calibration_record(profile: Profile, device: Device) -> CalibrationRecord | None:
@@ -39,6 +27,14 @@ def get_calibration_record(profile: Profile, device: Device) -> CalibrationRecor
         if calibration and calibration.runs and calibration.device == device.name
         else None
     )
+
+
+def list_measurements(plan: ResolvedPlan) -> list[StoredMeasurement]:
+    """Return the runs of a plan's profile that are of its device, and RL runs if it is one."""
+    calibration = plan.profile.calibration
+    if calibration is None or calibration.device != plan.built_cluster.device.name:
+        return []
+    return calibration.rl_runs if plan.source.rollout else calibration.runs
 
 
 def job_sizes(plan: ResolvedPlan) -> dict[str, float]:
@@ -82,43 +78,6 @@ def is_job_of(plan: ResolvedPlan, measurement: StoredMeasurement) -> bool:
     """Return whether a plan is the job of a calibration run, on any number of GPUs."""
     job = describe_job(job_sizes(plan), job_settings(plan))
     return job == describe_job(measurement.sizes, measurement.settings)
-
-
-def narrowing_factor(
-    plan: ResolvedPlan, sensitivities: Mapping[str, Ratio], calibration: CalibrationRecord
-) -> Ratio:
-    """Return the factor by which calibration shrinks the prediction error's std. deviation.
-
-    `sensitivities` is the result of `compute_sensitivities` for the plan.
-    """
-    site_variance = max(sum(site_variances(sensitivities, calibration).values()), 0.0)
-    num_measured = max(
-        (
-            measurement.network.nodes
-            for measurement in calibration.runs
-            if measurement.network and not measurement.fault
-        ),
-        default=inf,
-    )
-    if num_measured < MIN_MEASURED_SHARE * plan.cluster.nodes:
-        # The job crosses switches that no run did, which differ as much as sites do.
-        site_variance += sum(sensitivities.get(name, 0.0) ** 2 for name in _NETWORK_PARAMETERS)
-    # The model error shrinks with the distance to the most similar run. A run that was diagnosed
-    # with a fault says nothing about it.
-    distance = min(
-        (
-            job_distance(plan, measurement)
-            for measurement in calibration.runs
-            if not measurement.fault
-        ),
-        default=inf,
-    )
-    model_variance = _MODEL_ERROR_STD**2 * (1 - exp(-distance / _CORRELATION_LENGTH))
-    misfit_variance = _MISFIT_VARIANCE_FACTOR * calibration.misfit**2
-    posterior_variance = site_variance + model_variance + misfit_variance + _NOISE_STD**2
-    prior_site_variance = sum(sensitivity**2 for sensitivity in sensitivities.values())
-    prior_variance = prior_site_variance + _MODEL_ERROR_STD**2 + _NOISE_STD**2
-    return sqrt(posterior_variance / prior_variance)
 
 
 def site_variances(

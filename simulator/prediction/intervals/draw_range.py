@@ -16,7 +16,6 @@ from rehearsal.simulator.planning.network.typical_random_graph import (
     has_open_seed,
 )
 from rehearsal.simulator.planning.sections.cluster import ClusterSection
-from rehearsal.simulator.prediction.intervals.published import Interval, add_spread
 from rehearsal.units import Ratio, Seconds, format_quantity
 
 
@@ -38,21 +37,6 @@ def may_have_other_draws(cluster: ClusterSection) -> bool:
 def list_other_draws(draws: Draws) -> list[dict[str, Any]]:
     """Return the overrides that select the best and the worst draw."""
     return [{SEED_KEY: seed} for seed in draws.extremes]
-
-
-def cover_draws(interval: Interval, ratios: Sequence[Ratio]) -> Interval:
-    """Widen an interval by the times of other draws, given relative to the predicted one."""
-    return add_spread(interval, (min([1.0, *ratios]), max([1.0, *ratios])))
-
-
-def cover_draws_s(
-    bounds: tuple[Seconds, Seconds], time: Seconds, ratios: Sequence[Ratio]
-) -> tuple[Seconds, Seconds]:
-    """Widen the bounds of a predicted time as `cover_draws` does."""
-    if not ratios:
-        return bounds
-    interval = Interval("assumed", bounds[0] / time - 1, bounds[1] / time - 1)
-    return cover_draws(interval, ratios).around(time)
 
 
 def describe_draws(time: Seconds, ratios: Sequence[Ratio], num_draws: int = NUM_DRAWS) -> str:

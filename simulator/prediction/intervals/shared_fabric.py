@@ -27,10 +27,11 @@ from rehearsal.simulator.timing.effective_link_rates import get_bus_bandwidths, 
 from rehearsal.simulator.timing.link_latency import resolve_latency
 from rehearsal.simulator.timing.nccl.tuning_constants import MAX_GPUS_PER_BOARD
 from rehearsal.topologies.bus_bandwidths import MIN_WIRE_RATE_NODES, TREE_GAIN
-from rehearsal.topologies.hardware import Cluster
+from rehearsal.topologies.hardware import Cluster, Link
 from rehearsal.units import (
     BytesPerSecond,
     Count,
+    Ratio,
     Seconds,
     format_exact_quantity,
     parse_quantity,
@@ -47,40 +48,63 @@ _LINE_RATE = 400.0
 _RING_STEP: Seconds = parse_quantity("16 us", "s")
 
 
-def shared_fabric_variant(
-    section: ClusterSection, cluster: Cluster, profile: Profile
-) -> Variant | None:
-    """Return the change that puts a plan on a shared fabric, which is nowhere a faster one.
-
-    Returns None if no message passes through a NIC, or if the fabric is known at the plan's size.
-    Whatever was measured or stated of fewer nodes is kept.
+def may_share_fabric(section: ClusterSection, cluster: Cluster, profile: Profile) -> bool:
+    """Return whether messages pass through NICs, on a fabric that is unknown at the plan's size.
 
     Args:
         section, cluster: The plan's `[cluster]`, and the hardware built from it.
     """
-    network = cluster.network
-    if cluster.num_nodes == 1 or not network.is_nic:
-        return None
-    changes: dict[str, object] = {}
+    if cluster.num_nodes == 1 or not cluster.network.is_nic:
+        return False
     is_fitted = count_fitted_nodes(cluster, profile) >= MIN_MEASURED_SHARE * section.nodes
-    if is_fitted and not may_be_tree_rate(cluster):
-        return None
-    hosts_per_domain = cluster.gpus_per_node // section.gpus_per_node
-    if rates := _list_shared_rates(cluster, profile):
-        if network.bus_bandwidth:  # it may be one value, and not a table
-            changes[BUS_BANDWIDTH_KEY] = None
-        for num_domains, rate in rates.items():
-            key = f"{BUS_BANDWIDTH_KEY}.{round(num_domains * hosts_per_domain)}"
-            changes[key] = format_exact_quantity(rate, "B/s")
+    return not is_fitted or may_be_tree_rate(cluster)
+
+
+def build_shared_link(cluster: Cluster, profile: Profile, share: Ratio = 1.0) -> Link:
+    """Return a cluster's NIC on a shared fabric, which is nowhere a faster one.
+
+    Whatever was measured or stated of fewer nodes is kept.
+
+    Args:
+        share: How far to go from a tuned fabric towards the published ones.
+    """
+    network = cluster.network
+    if cluster.num_nodes == 1:
+        return network
+    if rates := _list_shared_rates(cluster, profile, share):
+        network = replace(network, bus_bandwidth=tuple(sorted(rates.items())))
     # Rings between NVLink racks do not advance at the pace of the network.
     if not network.ring_step and cluster.gpus_per_node <= MAX_GPUS_PER_BOARD:
-        pacing = resolve_latency(network, profile).pacing
-        ring_step = max(_RING_STEP, pacing, get_ring_step(network, profile))
-        changes["cluster.network.ring_step"] = format_exact_quantity(ring_step, "s")
+        usual = max(resolve_latency(network, profile).pacing, get_ring_step(network, profile))
+        ring_step = max(share * _RING_STEP, usual)
+        network = replace(network, ring_step=ring_step)
+    return network
+
+
+def shared_fabric_variant(
+    section: ClusterSection, cluster: Cluster, profile: Profile, share: Ratio = 1.0
+) -> Variant | None:
+    """Return the keys that put a plan on a shared fabric; None if its fabric is known."""
+    if not may_share_fabric(section, cluster, profile):
+        return None
+    network = cluster.network
+    shared = build_shared_link(cluster, profile, share)
+    changes: dict[str, object] = {}
+    if shared.bus_bandwidth != network.bus_bandwidth:
+        if network.bus_bandwidth:  # it may be one value, and not a table
+            changes[BUS_BANDWIDTH_KEY] = None
+        hosts_per_domain = cluster.gpus_per_node // section.gpus_per_node
+        for num_domains, rate in shared.bus_bandwidth:
+            key = f"{BUS_BANDWIDTH_KEY}.{round(num_domains * hosts_per_domain)}"
+            changes[key] = format_exact_quantity(rate, "B/s")
+    if shared.ring_step != network.ring_step:
+        changes["cluster.network.ring_step"] = format_exact_quantity(shared.ring_step, "s")
     return Variant(changes, "a shared fabric") if changes else None
 
 
-def _list_shared_rates(cluster: Cluster, profile: Profile) -> dict[Count, BytesPerSecond]:
+def _list_shared_rates(
+    cluster: Cluster, profile: Profile, share: Ratio
+) -> dict[Count, BytesPerSecond]:
     """Return a shared fabric's bus bandwidths by nodes; empty if the stated ones cover the plan."""
     known = dict(get_bus_bandwidths(cluster.network, profile))
     num_known = max(known, default=0)
@@ -95,7 +119,7 @@ def _list_shared_rates(cluster: Cluster, profile: Profile) -> dict[Count, BytesP
     # The losses were measured on a fast network; a slow NIC needs less of its switches.
     line_rate = cluster.nics_per_node * max(cluster.network.bandwidth, profile.fast_network)
     return known | {
-        num_nodes: min(median / _LINE_RATE * line_rate, tuned_rate)
+        num_nodes: tuned_rate * min(median / _LINE_RATE * line_rate / tuned_rate, 1.0) ** share
         for num_nodes, median in _MEDIAN_BUS_BANDWIDTHS.items()
         if num_nodes > num_known
     }
@@ -105,26 +129,6 @@ def may_be_tree_rate(cluster: Cluster) -> bool:
     """Return whether all stated bus bandwidths are of so few nodes that a tree may inflate them."""
     table = cluster.network.bus_bandwidth
     return bool(table) and table[-1][0] < MIN_WIRE_RATE_NODES and cluster.gpus_per_node > 1
-
-
-def at_wire_rate(plan: ResolvedPlan) -> ResolvedPlan | None:
-    """Return a larger plan with the rate that it has if a tree inflated its bus bandwidth."""
-    cluster = plan.built_cluster
-    table = cluster.network.bus_bandwidth
-    if not may_be_tree_rate(cluster) or cluster.num_nodes <= table[-1][0]:
-        return None
-    table = (*table, (MIN_WIRE_RATE_NODES, table[-1][1] / TREE_GAIN))
-    network = replace(cluster.network, bus_bandwidth=table)
-    return replace(plan, built_cluster=replace(cluster, network=network))
-
-
-def on_shared_fabric(plan: ResolvedPlan) -> ResolvedPlan | None:
-    """Return a training plan on a shared fabric, with the defaults already chosen for it.
-
-    Returns None where `shared_fabric_variant` does.
-    """
-    variant = shared_fabric_variant(plan.cluster, plan.built_cluster, plan.profile)
-    return None if variant is None else with_network(plan, variant)
 
 
 def with_network(plan: ResolvedPlan, variant: Variant) -> ResolvedPlan:

@@ -7,12 +7,10 @@ bytes that any algorithm must send from a node, and from a GPU.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import replace
 from math import ceil
 from typing import TYPE_CHECKING, NamedTuple, get_args
 
 from rehearsal.simulator.planning.hardware.shm_transport import HOST_MEMORY_LINK_NAME
-from rehearsal.simulator.prediction.intervals.published import Interval
 from rehearsal.simulator.prediction.results.prediction import Prediction, get_site_traffic
 from rehearsal.simulator.primitives.compression.compressed_sizes import AveragingPattern
 from rehearsal.simulator.primitives.mesh import GroupLayout
@@ -20,14 +18,11 @@ from rehearsal.simulator.primitives.workload import SERVER_PATTERNS
 from rehearsal.simulator.profiles.profile import Profile
 from rehearsal.simulator.timing.effective_link_rates import nic_bandwidth
 from rehearsal.topologies.hardware import Cluster
-from rehearsal.units import Bytes, Count, Ratio, Seconds
+from rehearsal.units import Bytes, Count, Seconds
 
 if TYPE_CHECKING:
     from rehearsal.topologies.graphs.network import Network
     from rehearsal.topologies.graphs.ragged_arrays import FloatArray
-
-SLACK: Ratio = 1.05
-"""No physical bound moves the end of a range closer to the prediction than this factor."""
 
 
 class Transfer(NamedTuple):
@@ -38,17 +33,10 @@ class Transfer(NamedTuple):
     size: Bytes
 
 
-def limit_to_wire(interval: Interval, time: Seconds, wire_time: Seconds) -> Interval:
-    """Raise the low end of the interval of a predicted time to the time on the wire."""
-    # A measured step can beat the bound, which shows that the plan's links are not the real ones.
-    if not 0 < wire_time <= SLACK * time:
-        return interval
-    lowest = min(wire_time / time, 1 / SLACK) - 1
-    return replace(interval, low=max(interval.low, lowest))
-
-
 def compute_wire_time(result: Prediction) -> Seconds:
     """Return the least time in which the links can carry the messages of a step."""
+    if result.rollout:
+        return result.rollout.num_updates * compute_wire_time(result.rollout.update)
     if result.world_size == 1:
         return 0.0
     if result.plan.cluster.has_graph and not result.job.cost_model.is_sampled:

@@ -1,4 +1,4 @@
-"""A transformer job's workload category (dense, MoE, ...), which sets its error interval."""
+"""A transformer job's workload category (dense, MoE, ...), by which errors are reported."""
 
 from __future__ import annotations
 
@@ -6,13 +6,14 @@ from collections.abc import Mapping
 from typing import Literal
 
 from rehearsal.simulator.planning.hardware.pcie_hosts import PCIE_KINDS
+from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.rules.context_expert_parallelism import num_experts
 from rehearsal.simulator.profiles.kernel_rates.references import with_architecture
 from rehearsal.simulator.profiles.profile import Profile
 from rehearsal.simulator.timing.plan_profile import has_measured_gemms
 from rehearsal.simulator.timing.scheduled_plan import ScheduledPlan
-from rehearsal.topologies.hardware import RDMA_KINDS, Cluster
+from rehearsal.topologies.hardware import RDMA_KINDS, Cluster, Device
 from rehearsal.units import Ratio
 
 Regime = Literal[
@@ -44,12 +45,7 @@ REGIMES: Mapping[Regime, str] = {
 
 _LONG_CONTEXT_TOKENS = 32_768
 _LAUNCH_BOUND_RATIO: Ratio = 0.8  # host ÷ device time; hosts vary by more than 20 %
-_UNAFFECTED_RATIO: Ratio = 0.6  # assumed: up to here, a slower host rarely stalls the GPU
-
-
-def has_workload_category(plan: ResolvedPlan, profile: Profile) -> bool:
-    """Return whether `classify_workload` applies: to a synchronous step with a layered profile."""
-    return profile.is_layered and not plan.simulates_workers
+_PRE_2016_ARCHITECTURES = frozenset({"fermi", "kepler", "maxwell"})
 
 
 def classify_workload(job: ScheduledPlan) -> Regime:
@@ -68,17 +64,26 @@ def list_workloads(job: ScheduledPlan) -> list[Regime]:
         "moe": num_experts(job.model) > 0,
         "launch-bound": _host_to_device_ratio(job) > _LAUNCH_BOUND_RATIO,
         "long-context": job.model.tokens_per_sample >= _LONG_CONTEXT_TOKENS,
-        "fine-tuning": plan.model.lora_rank is not None or plan.training.traits.runs_hf_trainer,
+        "fine-tuning": is_fine_tuning(plan),
         "very-large": plan.world_size >= 1024,
     }
     return [category for category, applies in conditions.items() if applies]
 
 
-def weigh_launch_bound(job: ScheduledPlan) -> Ratio:
-    """Return 1 for a launch-bound job, 0 for one far from it, and a linear weight in between."""
-    excess = _host_to_device_ratio(job) - _UNAFFECTED_RATIO
-    weight = excess / (_LAUNCH_BOUND_RATIO - _UNAFFECTED_RATIO)
-    return min(max(weight, 0.0), 1.0)
+def is_fine_tuning(plan: Plan) -> bool:
+    """Return whether a job has adapters or a loss of post-training, or runs the HF Trainer."""
+    has_own_loss = plan.training.objective in {"dpo", "distillation"}
+    return plan.model.lora_rank is not None or plan.training.traits.runs_hf_trainer or has_own_loss
+
+
+def is_pre_2016(device: Device) -> bool:
+    """Return whether a GPU is of a generation whose convolution libraries were still immature."""
+    return device.architecture in _PRE_2016_ARCHITECTURES
+
+
+def has_measured_compute_time(plan: ResolvedPlan) -> bool:
+    """Return whether the plan gives a measured device step or measured stage times."""
+    return plan.device_step is not None or plan.stage_times is not None
 
 
 def has_measured_hardware(cluster: Cluster, profile: Profile) -> bool:

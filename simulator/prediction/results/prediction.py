@@ -22,7 +22,6 @@ from rehearsal.simulator.planning.network.sites import list_site_nodes, locate_s
 from rehearsal.simulator.planning.network.typical_random_graph import NO_DRAWS, Draws
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.prediction.intervals.kinds import IntervalKind
 from rehearsal.simulator.prediction.launch_failures import list_launch_failures
 from rehearsal.simulator.prediction.measured_peak import bound_peak, judge_peak
 from rehearsal.simulator.prediction.peak_memory import find_worst_device
@@ -96,10 +95,6 @@ class Prediction:
         breakdown: compute, exposed communication, bubble and waits; they sum to the
             step time.
         ledger: bytes and calls per step, by collective and mesh axis.
-        interval_s: 90 % prediction interval of the step time [s], sized to cover the
-            errors on jobs that the model had not seen.
-        interval_kind: the class of published runs whose errors give the interval.
-        is_interval_measured: whether those runs resemble this job.
         provenance: versions, seed, profile and plan hash.
         job: the workload that was simulated, with the time of each op.
         timeline: start and end of each op.
@@ -129,9 +124,6 @@ class Prediction:
     memory_when: str
     breakdown: Breakdown
     ledger: tuple[CommTableRow, ...]
-    interval_s: tuple[Seconds, Seconds]
-    interval_kind: IntervalKind = "assumed"
-    is_interval_measured: bool
     provenance: dict[str, str | int]
     job: Job
     timeline: Timeline
@@ -289,9 +281,6 @@ class Prediction:
             },
             "ledger": [asdict(row) for row in self.ledger],
             "staleness": self._staleness_json(),
-            "interval_s": list(self.interval_s),
-            "interval_basis": "measured" if self.is_interval_measured else "assumed",
-            "interval_kind": self.interval_kind,
             "messages": [row.to_json() for row in messages],
             "kernels_slowed_s": slowdown_time,
             **self._optional_json(),

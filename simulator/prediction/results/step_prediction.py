@@ -12,11 +12,6 @@ from rehearsal.simulator.engines.event import simulate_events
 from rehearsal.simulator.memory.peak import find_peak
 from rehearsal.simulator.planning.hardware.node_devices import has_mixed_devices
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.prediction.intervals.published import classify_interval, step_interval
-from rehearsal.simulator.prediction.intervals.step_time_bound import (
-    compute_wire_time,
-    limit_to_wire,
-)
 from rehearsal.simulator.prediction.peak_memory import (
     DevicePeak,
     find_device_peaks,
@@ -144,7 +139,6 @@ def build_prediction(
     get_peaks = compute_once(lambda: _find_peaks(timed_step))
     get_peak = compute_once(lambda: select_worst_device(get_peaks().values()).peak)
     get_breakdown = compute_once(lambda: _step_breakdown(timed_step))
-    get_interval_class = compute_once(lambda: classify_interval(plan, job))
     eager_fields = {
         "engine": engine,
         "step_time_s": step_time,
@@ -174,11 +168,6 @@ def build_prediction(
             "gpu_types": lambda _: _describe_gpu_types(timed_step, get_peaks),
             "ledger": lambda _: _build_ledger(extrapolation),
             "provenance": lambda _: get_provenance(),
-            "interval_s": lambda result: limit_to_wire(
-                step_interval(plan, job, get_breakdown), step_time, compute_wire_time(result)
-            ).around(step_time),
-            "interval_kind": lambda _: get_interval_class()[0],
-            "is_interval_measured": lambda _: get_interval_class()[1],
         },
     )
 

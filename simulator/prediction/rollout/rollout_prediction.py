@@ -13,15 +13,7 @@ from rehearsal.simulator.engines.continuous_batching import GeneratorTotals
 from rehearsal.simulator.engines.rollout_schemes import SchemeOutcome, TrainerTimes, simulate_scheme
 from rehearsal.simulator.planning.precision.low_precision import peak_flops
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.prediction.intervals.rollout import rollout_interval
-from rehearsal.simulator.prediction.intervals.step_time_bound import (
-    compute_wire_time,
-    limit_to_wire,
-)
-from rehearsal.simulator.prediction.post_training_passes import (
-    scoring_roles,
-    trained_roles,
-)
+from rehearsal.simulator.prediction.post_training_passes import scoring_roles, trained_roles
 from rehearsal.simulator.prediction.results.flops_utilization import forward_flop
 from rehearsal.simulator.prediction.results.prediction import Prediction, RolloutPrediction
 from rehearsal.simulator.prediction.results.step_breakdown import Breakdown
@@ -199,8 +191,6 @@ def _build_prediction(record: RolloutPrediction) -> Prediction:
         record.num_updates * update.step_time_s / step_time * plan.world_size / num_gpus
     )
     fits = peak.breakdown.total <= device.memory and record.generators.fits
-    wire_time = record.num_updates * compute_wire_time(update)
-    interval = limit_to_wire(rollout_interval(record), step_time, wire_time)
     return replace(
         update,
         status=judge_status(plan, is_oom=not fits),
@@ -215,9 +205,6 @@ def _build_prediction(record: RolloutPrediction) -> Prediction:
         memory_rank=peak.rank,
         memory_when=peak.location,
         breakdown=_build_breakdown(record),
-        interval_s=interval.around(step_time),
-        interval_kind=interval.kind,
-        is_interval_measured=interval.is_measured,
         provenance={**update.provenance, "plan_sha256": plan.source.content_hash},
         rollout=record,
     )

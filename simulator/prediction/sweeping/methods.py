@@ -3,25 +3,14 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from math import nan
 from typing import NamedTuple
 
 from rehearsal.simulator.errors import Infeasible
 from rehearsal.simulator.memory.oom_risk import risks_allocator_retries
 from rehearsal.simulator.memory.quantized_loading import find_loading_oom
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.prediction.intervals.offload_range import (
-    find_offload_range,
-    offloads_to_unmeasured_host,
-)
-from rehearsal.simulator.prediction.intervals.published import needs_further_steps
-from rehearsal.simulator.prediction.intervals.step_time_bound import compute_wire_time
-from rehearsal.simulator.prediction.intervals.unmeasured_link_range import (
-    NO_RANGE,
-    find_transfer_ranges,
-)
+from rehearsal.simulator.prediction.intervals.step_uncertainty import find_uncertainty
 from rehearsal.simulator.prediction.intervals.workload_categories import has_measured_hardware
-from rehearsal.simulator.prediction.outdated_fit import cover_misses
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.proposals import Baseline
 from rehearsal.simulator.prediction.results.fast_step_estimate import estimate_step
@@ -58,19 +47,34 @@ class WithExchange(NamedTuple):
 PredictionMethod = Engine | FastEstimate | Baseline | WithExchange
 
 
-def predict_metrics(plan: ResolvedPlan, method: PredictionMethod) -> PointMetrics:
-    """Predict the metrics of a plan by the given method."""
+def predict_metrics(
+    plan: ResolvedPlan, method: PredictionMethod, *, has_uncertainty: bool = False
+) -> PointMetrics:
+    """Predict the metrics of a plan by the given method.
+
+    Args:
+        has_uncertainty: Whether it will be read. It is also found if that would be costly later.
+    """
     if isinstance(method, FastEstimate):
-        metrics = extract_metrics(estimate_step(plan) or predict(plan))
-    elif isinstance(method, Baseline):
+        return with_run_figures(extract_metrics(estimate_step(plan) or predict(plan)), plan)
+    if isinstance(method, Baseline):
         result, step_time, _ = method.predict(plan)
         metrics = extract_metrics(result).scale_times(step_time / result.step_time_s)
     elif isinstance(method, WithExchange):
         result = predict(plan, engine=method.engine)
         metrics = replace(extract_metrics(result), exchange=measure_exchange(result))
     else:
-        metrics = extract_metrics(predict(plan, engine=method))
+        result = predict(plan, engine=method)
+        metrics = extract_metrics(result)
+    if has_uncertainty or is_costly_to_repeat(plan):
+        metrics = replace(metrics, uncertainty=find_uncertainty(result))
     return with_run_figures(metrics, plan)
+
+
+def is_costly_to_repeat(plan: ResolvedPlan) -> bool:
+    """Return whether a prediction routes messages or simulates many steps."""
+    has_many_steps = plan.synchronization.spec.has_independent_workers or plan.source.rollout
+    return bool(has_many_steps) or plan.cluster.has_graph
 
 
 def with_run_figures(metrics: PointMetrics, plan: ResolvedPlan) -> PointMetrics:
@@ -95,29 +99,14 @@ def with_run_figures(metrics: PointMetrics, plan: ResolvedPlan) -> PointMetrics:
     return replace(metrics, run=run)
 
 
-def _has_costly_offload_range(plan: ResolvedPlan) -> bool:
-    """Return whether that range takes further predictions, and so waits until it is read."""
-    return not (plan.simulates_workers or plan.source.rollout) and offloads_to_unmeasured_host(plan)
-
-
 def extract_metrics(result: Prediction) -> PointMetrics:
     """Extract the metrics that a sweep keeps from a prediction; `with_ranges` adds the rest."""
     plan = get_resolved_plan(result)
     has_tokens = result.job.model.tokens_per_sample > 1
-    interval = (nan, nan)
-    wire_share = 0.0
-    if needs_further_steps(plan):
-        wire_share = compute_wire_time(result) / result.step_time_s
-    else:
-        interval = cover_misses(result.interval_s, result.step_time_s, plan.cluster, plan.source)
     return PointMetrics(
         devices=result.world_size,
         step_time_s=result.step_time_s,
-        interval_s=interval,
-        wire_share=wire_share,
         imbalance=find_imbalance(result),
-        host_ratios=NO_RANGE if find_transfer_ranges(plan) == (NO_RANGE, NO_RANGE) else None,
-        offload_ratios=None if _has_costly_offload_range(plan) else find_offload_range(result),
         unexplained_ratio=find_unexplained_ratio(plan),
         samples_per_s=result.samples_per_s,
         tokens_per_s=result.tokens_per_s if has_tokens else None,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import fields, replace
+from itertools import starmap
 from typing import Any, NamedTuple
 
 from rehearsal.simulator.engines.op_graph import DeadlockError
@@ -16,6 +17,8 @@ from rehearsal.simulator.planning.text.file_references import has_files, with_fi
 from rehearsal.simulator.planning.text.overrides import nest_overrides
 from rehearsal.simulator.planning.variants import is_size_key
 from rehearsal.simulator.planning.work_split import WorkSplit
+from rehearsal.simulator.prediction.intervals.formula import Shift
+from rehearsal.simulator.prediction.intervals.uncertainty import Uncertainty
 from rehearsal.simulator.prediction.resolve import resolve_plan, with_activation_offload
 from rehearsal.simulator.prediction.results.exchange import Exchange
 from rehearsal.simulator.prediction.results.prediction import Engine
@@ -26,7 +29,7 @@ from rehearsal.simulator.prediction.sweeping.cache import UNSAVED_PREFIX, Shared
 from rehearsal.simulator.prediction.sweeping.executor import SweepExecutor
 from rehearsal.simulator.prediction.sweeping.methods import PredictionMethod, predict_metrics
 from rehearsal.simulator.prediction.sweeping.point_ranges import (
-    INTERVAL,
+    UNCERTAINTY,
     RangeSource,
     add_ranges,
     get_range_source,
@@ -180,7 +183,7 @@ def has_function(plan: Plan) -> bool:
 def _with_file_ranges(request: PointRequest) -> PointRequest:
     """Estimate ranges with the point if its files may have changed by the time they are read."""
     if reads_all_ranges.get() is None and (request.plan.has_files or _digest_files(request)):
-        return request._replace(eager_parts=(INTERVAL, *request.parts))
+        return request._replace(eager_parts=(UNCERTAINTY, *request.parts))
     return request
 
 
@@ -258,21 +261,20 @@ def _from_cache_entry(request: PointRequest, cache_entry: Mapping[str, Any]) -> 
     metrics = None
     if stored_metrics := cache_entry["measures"]:
         breakdown = Breakdown(**stored_metrics["breakdown"])
-        interval = tuple(stored_metrics["interval_s"])
         run = stored_metrics["run"] and RunFigures(*stored_metrics["run"])
         exchange = stored_metrics["exchange"] and Exchange(*stored_metrics["exchange"])
         restored = {
             "breakdown": breakdown,
-            "interval_s": interval,
             "run": run,
             "exchange": exchange,
             "imbalance": stored_metrics["imbalance"] and Imbalance(*stored_metrics["imbalance"]),
             "worker_choices": tuple(map(tuple, stored_metrics["worker_choices"])),
             "draw_ratios": tuple(stored_metrics["draw_ratios"]),
-            "host_ratios": stored_metrics["host_ratios"] and tuple(stored_metrics["host_ratios"]),
+            "draw_shifts": tuple(starmap(Shift, stored_metrics["draw_shifts"])),
         }
-        if offload_ratios := stored_metrics["offload_ratios"]:
-            restored["offload_ratios"] = tuple(offload_ratios)
+        if uncertainty := stored_metrics["uncertainty"]:
+            shifts, wire_share = uncertainty
+            restored["uncertainty"] = Uncertainty(tuple(starmap(Shift, shifts)), wire_share)
         if split := stored_metrics["work_split"]:
             restored["work_split"] = WorkSplit(*(counts and tuple(counts) for counts in split))
         metrics = PointMetrics(**{**stored_metrics, **restored})
@@ -297,7 +299,8 @@ def predict_point(request: PointRequest) -> SweepPoint:
         check_simulation_cost(point_plan)  # choosing defaults is slow on such a plan, too
         resolved = resolve_plan(point_plan, request.profile)
         point_plan = resolved.source
-        metrics = predict_metrics(resolved, request.method)
+        has_uncertainty = UNCERTAINTY in request.eager_parts
+        metrics = predict_metrics(resolved, request.method, has_uncertainty=has_uncertainty)
         if not metrics.is_estimate:  # nobody reads the ranges of an estimate
             metrics = add_ranges(metrics, resolved, request.eager_parts, request.engine)
         status: PointStatus = metrics.status

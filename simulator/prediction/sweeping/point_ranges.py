@@ -12,14 +12,11 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field, fields, replace
-from functools import lru_cache, partial
-from math import isnan
 from typing import Any
 
 from typing_extensions import override
 
 from rehearsal.simulator.algorithms.collectives.algorithm_choice import FASTEST_ALGORITHM
-from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.planning.hardware.node_devices import has_equal_steps
 from rehearsal.simulator.planning.network.auto_algorithm import ALGORITHM_KEY
 from rehearsal.simulator.planning.network.typical_random_graph import has_open_hash
@@ -27,39 +24,22 @@ from rehearsal.simulator.planning.network.unseen_links import may_gain_from_cust
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.freeze import freeze_plan
-from rehearsal.simulator.prediction.intervals.calibration_narrowing import is_job_of
 from rehearsal.simulator.prediction.intervals.draw_range import (
     choose_cluster_draws,
-    cover_draws_s,
     list_other_draws,
     may_have_other_draws,
 )
-from rehearsal.simulator.prediction.intervals.nearest_measurement import (
-    bound_from_measurement,
-    find_nearest_measurement,
+from rehearsal.simulator.prediction.intervals.formula import Shift
+from rehearsal.simulator.prediction.intervals.step_uncertainty import (
+    find_uncertainty,
+    shift_to_draws,
 )
-from rehearsal.simulator.prediction.intervals.offload_range import step_offload_range
-from rehearsal.simulator.prediction.intervals.published import step_interval
-from rehearsal.simulator.prediction.intervals.rollout import rollout_omni_path_range
-from rehearsal.simulator.prediction.intervals.sensitivity import step_time_with_profile
-from rehearsal.simulator.prediction.intervals.shared_fabric import on_shared_fabric
-from rehearsal.simulator.prediction.intervals.step_time_bound import limit_to_wire
-from rehearsal.simulator.prediction.intervals.unmeasured_link_range import (
-    HostRange,
-    step_time_range,
-    workers_time_range,
-)
-from rehearsal.simulator.prediction.outdated_fit import cover_misses
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.proposals import Baseline, predict_draw_ratios, resolve_proposal
-from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.results.lazy_fields import LazyFields, new_lazy
-from rehearsal.simulator.prediction.results.prediction import Engine, Prediction, get_resolved_plan
+from rehearsal.simulator.prediction.results.prediction import Engine
 from rehearsal.simulator.prediction.results.worker_balance import may_depend_on_start
-from rehearsal.simulator.prediction.step.partitioning import partition_plan
-from rehearsal.simulator.prediction.stored_measurements import load_stored_measurements
 from rehearsal.simulator.prediction.sweeping.executor import SweepExecutor
-from rehearsal.simulator.prediction.sweeping.methods import extract_metrics
 from rehearsal.simulator.prediction.sweeping.points import (
     PointMetrics,
     RunFigures,
@@ -68,22 +48,16 @@ from rehearsal.simulator.prediction.sweeping.points import (
 )
 from rehearsal.simulator.process.garbage_collection import gc_disabled
 from rehearsal.simulator.process.progress import Progress
-from rehearsal.simulator.profiles.calibration_record import StoredMeasurement
 from rehearsal.simulator.profiles.profile import Profile
-from rehearsal.simulator.timing.cache import IdentityKey
-from rehearsal.simulator.timing.omni_path import has_unmeasured_omni_path
-from rehearsal.units import Ratio, Seconds
+from rehearsal.units import Seconds
 
-INTERVAL = "interval_s"
-FABRIC = "fabric_slowdown"
+UNCERTAINTY = "uncertainty"
 NOISE = "standard_error_s"
 DRAWS = "draw_ratios"
 ALGORITHM = "algorithm_ratio"
-HOST = "host_ratios"
-OFFLOAD = "offload_ratios"
 _RANDOM_START = "random_start_step_time_s"  # comes with the noise
-HOST_PARTS = (HOST, OFFLOAD)
-RANGE_PARTS = (*HOST_PARTS, INTERVAL, FABRIC, NOISE, DRAWS)
+_DRAW_SHIFTS = "draw_shifts"  # comes with the draws
+RANGE_PARTS = (UNCERTAINTY, NOISE, DRAWS)
 ALL_PARTS = (*RANGE_PARTS, ALGORITHM)
 
 reads_all_ranges: ContextVar[bool | None] = ContextVar("reads_all_ranges", default=None)
@@ -100,95 +74,9 @@ def reading_at_once(*, all_ranges: bool = False) -> Iterator[None]:
         reads_all_ranges.reset(token)
 
 
-def _estimate_host_ratios(plan: ResolvedPlan, metrics: PointMetrics, engine: Engine) -> HostRange:
-    if not (plan.simulates_workers or plan.source.rollout):
-        return step_time_range(plan)
-    if plan.source.rollout and has_unmeasured_omni_path(plan.built_cluster, plan.profile):
-        record = predict(plan, engine=engine).rollout  # the metrics lack the phases' own parts
-        assert record is not None
-        return rollout_omni_path_range(record)
-    return workers_time_range(plan, metrics.breakdown)
-
-
-def _estimate_offload_ratios(plan: ResolvedPlan, *_: object) -> HostRange:
-    """Return those of a synchronous step; the metrics of any other job already have them."""
-    return step_offload_range(plan)
-
-
-def _estimate_interval(
-    plan: ResolvedPlan, metrics: PointMetrics, engine: Engine
-) -> tuple[Seconds, ...]:
-    job = partition_plan(plan)
-    ranges = metrics.host_ratios, metrics.offload_ratios
-    estimate = partial(step_interval, plan, job, lambda: metrics.breakdown, *ranges)
-    measurement = find_nearest_measurement(plan)
-    if measurement and (baseline := _predict_run(plan, measurement, engine)):
-        point = _to_point(plan, metrics, engine)
-        interval = bound_from_measurement(
-            measurement, baseline, point, estimate, is_same_job=is_job_of(plan, measurement)
-        )
-    else:
-        interval = estimate()
-    time = metrics.step_time_s
-    interval = limit_to_wire(interval, time, metrics.wire_share * time)
-    return cover_misses(interval.around(time), time, plan.cluster, plan.source)
-
-
-def _predict_run(
-    plan: ResolvedPlan, measurement: StoredMeasurement, engine: Engine
-) -> SweepPoint | None:
-    """Predict a run of the plan's profile; None if its stored plan is no longer valid."""
-    calibration = IdentityKey(plan.profile.calibration)
-    profile = IdentityKey(plan.explicit_profile)
-    names = (plan.cluster.profile, plan.cluster.device)
-    return _predict_measured_plan(calibration, IdentityKey(measurement), profile, names, engine)
-
-
-@lru_cache(maxsize=16)  # all points of a sweep start from a few runs
-def _predict_measured_plan(
-    calibration: IdentityKey,
-    run: IdentityKey,
-    explicit_profile: IdentityKey,
-    names: tuple[str | None, str],
-    engine: Engine,
-) -> SweepPoint | None:
-    stored = calibration.value.model_copy(update={"runs": [run.value], "rl_runs": []})
-    overrides = dict(zip(("cluster.profile", "cluster.device"), names, strict=True))
-    try:
-        for loaded in load_stored_measurements(stored, overrides).plans:
-            plan = resolve_plan(loaded.plan.source, explicit_profile.value)
-            return _to_point(plan, extract_metrics(predict(plan, engine=engine)), engine)
-    except RehearsalError:  # the check of the fit reports it
-        pass
-    return None
-
-
-def _to_point(plan: ResolvedPlan, metrics: PointMetrics, engine: Engine) -> SweepPoint:
-    """Return a point with the parts that the range of a ratio reads."""
-    metrics = add_ranges(metrics, plan, (*HOST_PARTS, FABRIC), engine)
-    return SweepPoint(
-        settings={}, devices=metrics.devices, plan=plan.source, status="completed", measures=metrics
-    )
-
-
-def estimate_interval(result: Prediction) -> tuple[Seconds, Seconds]:
-    """Return the interval of a prediction on one network, as a sweep's point has it."""
-    plan = get_resolved_plan(result)
-    if find_nearest_measurement(plan):
-        return add_ranges(extract_metrics(result), plan, [INTERVAL], result.engine).interval_s
-    return cover_misses(result.interval_s, result.step_time_s, plan.cluster, plan.source)
-
-
-def _estimate_fabric_slowdown(plan: ResolvedPlan, metrics: PointMetrics, _: Engine) -> Ratio:
-    """Return 1 if the plan describes its fabric, by keys, a fitted profile or a topology graph."""
-    shared = None if plan.cluster.has_graph else on_shared_fabric(plan)
-    if shared is None:
-        return 1.0
-    if plan.simulates_workers or plan.source.rollout:
-        shared_time = predict(shared, engine="analytical").step_time_s
-    else:
-        shared_time = step_time_with_profile(shared, shared.profile)
-    return max(1.0, shared_time / metrics.step_time_s)
+def _add_uncertainty(plan: ResolvedPlan, metrics: PointMetrics, engine: Engine) -> PointMetrics:
+    result = Baseline(engine).predict(plan).prediction
+    return replace(metrics, uncertainty=find_uncertainty(result))
 
 
 def _add_replicates(plan: ResolvedPlan, metrics: PointMetrics, engine: Engine) -> PointMetrics:
@@ -198,36 +86,34 @@ def _add_replicates(plan: ResolvedPlan, metrics: PointMetrics, engine: Engine) -
     return replace(metrics, standard_error_s=error, random_start_step_time_s=drifted)
 
 
-def _predict_draws(plan: ResolvedPlan, metrics: PointMetrics, engine: Engine) -> tuple[Ratio, ...]:
+def _add_draws(plan: ResolvedPlan, metrics: PointMetrics, engine: Engine) -> PointMetrics:
     if has_open_hash(plan.cluster):
         # Without other draws, a ratio of 1 marks this part as known.
-        return predict_draw_ratios(predict(plan, engine=engine)) or (1.0,)
-    draws = list_other_draws(choose_cluster_draws(plan.cluster))
-    return tuple(_predict_time(plan, draw, engine) / metrics.step_time_s for draw in draws)
+        ratios = predict_draw_ratios(predict(plan, engine=engine)) or (1.0,)
+    else:
+        draws = list_other_draws(choose_cluster_draws(plan.cluster))
+        ratios = tuple(_predict_time(plan, draw, engine) / metrics.step_time_s for draw in draws)
+    return replace(metrics, draw_ratios=ratios, draw_shifts=shift_to_draws(plan, ratios))
 
 
-def _predict_custom_algorithm(plan: ResolvedPlan, metrics: PointMetrics, engine: Engine) -> Ratio:
-    overrides = {ALGORITHM_KEY: FASTEST_ALGORITHM}
-    return _predict_time(plan, overrides, engine) / metrics.step_time_s
+def _add_algorithm(plan: ResolvedPlan, metrics: PointMetrics, engine: Engine) -> PointMetrics:
+    time = _predict_time(plan, {ALGORITHM_KEY: FASTEST_ALGORITHM}, engine)
+    return replace(metrics, algorithm_ratio=time / metrics.step_time_s)
 
 
 def _predict_time(plan: ResolvedPlan, overrides: dict[str, Any], engine: Engine) -> Seconds:
     return Baseline(engine).predict(resolve_proposal(plan, overrides)).step_time_s
 
 
-_ESTIMATORS: dict[str, Callable[[ResolvedPlan, PointMetrics, Engine], Any]] = {
-    HOST: _estimate_host_ratios,
-    OFFLOAD: _estimate_offload_ratios,
-    INTERVAL: _estimate_interval,
-    FABRIC: _estimate_fabric_slowdown,
-    DRAWS: _predict_draws,
-    ALGORITHM: _predict_custom_algorithm,
+_ESTIMATORS: dict[str, Callable[[ResolvedPlan, PointMetrics, Engine], PointMetrics]] = {
+    UNCERTAINTY: _add_uncertainty,
+    NOISE: _add_replicates,
+    DRAWS: _add_draws,
+    ALGORITHM: _add_algorithm,
 }
 
 
 def _is_missing(part: str, plan: Plan, metrics: PointMetrics) -> bool:
-    if part == INTERVAL:
-        return isnan(metrics.interval_s[0])
     if part == ALGORITHM:
         return metrics.algorithm_ratio is None and may_gain_from_custom_algorithm(plan)
     if part == DRAWS:
@@ -240,19 +126,9 @@ def add_ranges(
     metrics: PointMetrics, plan: ResolvedPlan, parts: Collection[str], engine: Engine = "event"
 ) -> PointMetrics:
     """Return plain metrics with those of `parts` that they lacked."""
-    if INTERVAL in parts:  # the interval includes the hosts, and a measured job's also the fabric
-        parts = (
-            (*HOST_PARTS, FABRIC, *parts)
-            if find_nearest_measurement(plan)
-            else (*HOST_PARTS, *parts)
-        )
     for part in parts:
-        if not _is_missing(part, plan.source, metrics):
-            continue
-        if part == NOISE:
-            metrics = _add_replicates(plan, metrics, engine)
-        else:
-            metrics = replace(metrics, **{part: _ESTIMATORS[part](plan, metrics, engine)})
+        if _is_missing(part, plan.source, metrics):
+            metrics = _ESTIMATORS[part](plan, metrics, engine)
     return metrics
 
 
@@ -262,7 +138,7 @@ class RangeSource:
 
     Fields:
         plan: The point's plan, which has its automatic choices.
-        known: Plain metrics. Their interval is that of the typical draw.
+        known: Plain metrics.
         on_update: Receives `known` whenever it gains a part.
         one_node: The baseline of the point's efficiency, once it is known.
         effects: Those of the point's assumptions, by the keys that were asked for.
@@ -322,6 +198,10 @@ def _read_random_start(metrics: _LazyMetrics) -> Seconds | None:
     return source.known.random_start_step_time_s
 
 
+def _read_draw_shifts(metrics: _LazyMetrics) -> tuple[Shift, ...]:
+    return metrics.source.known.draw_shifts if metrics.draw_ratios else ()
+
+
 class _LazyMetrics(LazyFields, PointMetrics):
     """Metrics whose `parts` are read from a `source`. Copies and pickles have all their values."""
 
@@ -329,15 +209,11 @@ class _LazyMetrics(LazyFields, PointMetrics):
     parts: Collection[str]
     source: RangeSource
     _getters = {  # noqa: RUF012 - a constant
-        HOST: lambda self: self.source.read(HOST),
-        OFFLOAD: lambda self: self.source.read(OFFLOAD),
-        FABRIC: lambda self: self.source.read(FABRIC),
+        UNCERTAINTY: lambda self: self.source.read(UNCERTAINTY),
         NOISE: lambda self: self.source.read(NOISE) if NOISE in self.parts else None,
         DRAWS: lambda self: self.source.read(DRAWS) if DRAWS in self.parts else (),
         ALGORITHM: lambda self: self.source.read(ALGORITHM) if ALGORITHM in self.parts else None,
-        INTERVAL: lambda self: cover_draws_s(
-            self.source.read(INTERVAL), self.step_time_s, self.draw_ratios
-        ),
+        _DRAW_SHIFTS: _read_draw_shifts,
         _RANDOM_START: _read_random_start,
         "run": lambda self: _bound_run(self, self.source.known.run),
     }
@@ -347,13 +223,13 @@ class _LazyMetrics(LazyFields, PointMetrics):
         return super().__repr__().replace(type(self).__name__, PointMetrics.__name__, 1)
 
 
-_PLAIN_FIELDS = {each.name for each in fields(PointMetrics)} - {*ALL_PARTS, _RANDOM_START, "run"}
+_PLAIN_FIELDS = {each.name for each in fields(PointMetrics)} - _LazyMetrics._getters.keys()  # noqa: SLF001
 
 
 def with_ranges(
     point: SweepPoint, parts: Collection[str], source: RangeSource | None = None
 ) -> SweepPoint:
-    """Return a point whose interval, hosts, fabric and further `parts` are estimated when read.
+    """Return a point whose uncertainty and further `parts` are estimated when read.
 
     Args:
         source: By default that of an earlier call, whose parts then stay.
@@ -363,7 +239,7 @@ def with_ranges(
             return point
         parts = (*parts, *_get_parts(point))
     known = {name: getattr(source.known, name) for name in _PLAIN_FIELDS}
-    parts = [part for part in ALL_PARTS if part in (*HOST_PARTS, INTERVAL, FABRIC, *parts)]
+    parts = [part for part in ALL_PARTS if part in (UNCERTAINTY, *parts)]
     return replace(point, measures=new_lazy(_LazyMetrics, **known, parts=parts, source=source))
 
 
@@ -374,14 +250,6 @@ def get_range_source(point: SweepPoint) -> RangeSource | None:
 
 def _get_parts(point: SweepPoint) -> Collection[str]:
     return getattr(point.measures, "parts", ())
-
-
-def without_ranges(point: SweepPoint) -> SweepPoint:
-    """Return a point as if no host, fabric, noise or draw could change its time."""
-    if (source := get_range_source(point)) is None:
-        return point
-    certain: dict[str, Any] = {HOST: None, OFFLOAD: None, FABRIC: None, NOISE: None, DRAWS: ()}
-    return replace(point, measures=replace(source.known, **certain))
 
 
 def without_missing_ranges(point: SweepPoint) -> SweepPoint:

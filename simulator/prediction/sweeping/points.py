@@ -13,6 +13,8 @@ from rehearsal.simulator.memory.oom_risk import FitVerdict
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.work_split import WorkSplit
+from rehearsal.simulator.prediction.intervals.formula import Range, Shift
+from rehearsal.simulator.prediction.intervals.uncertainty import Uncertainty
 from rehearsal.simulator.prediction.results.exchange import Exchange
 from rehearsal.simulator.prediction.results.step_breakdown import Breakdown
 from rehearsal.simulator.prediction.results.worker_balance import Imbalance
@@ -51,7 +53,6 @@ class PointMetrics:
     """The step time, throughput and memory predicted for one configuration in a sweep.
 
     Fields:
-        interval_s: 90 % prediction interval of the step time.
         tokens_per_s: None if samples have no tokens.
         sample_flop: Forward and backward model FLOP per sample.
         memory_peak_bytes: The highest peak of any device.
@@ -63,16 +64,14 @@ class PointMetrics:
         has_measured_rates: Whether the rates of the GPU and its links come from measurements.
         standard_error_s: Noise of a simulated run's step time. None unless it was estimated.
         exchange: Traffic, period, workers and cables. None unless the sweep compares them.
-        fabric_slowdown: The step time on a shared fabric ÷ this one. None unless it was estimated.
         run: None if the plan has no `[run]`.
         cross_site_bytes: Bytes per step between sites. None if the step time is an estimate.
         unexplained_ratio: The rescaled step time ÷ this one, after a calibration run's large miss.
         draw_ratios: The step times on the extreme draws of a graph or an ECMP hash ÷ this one.
         algorithm_ratio: The step time with `algorithm = "fastest"` ÷ this one.
             None unless it can differ and was estimated.
-        host_ratios: The step times on a fast and a slow unmeasured host ÷ this one, if estimated.
-        offload_ratios: The same for the host that the job offloads to.
-        wire_share: The least time on the wire ÷ the step time, for an interval that is read later.
+        uncertainty: That of the predicted draw. None unless it was estimated.
+        draw_shifts: Those of `draw_ratios`.
         imbalance: The few workers that take most steps, if there are such.
         random_start_step_time_s: The step time from random starts, if the start decides it.
         loading_oom_bytes: The size of a quantized model that must stay on the host while it loads.
@@ -82,7 +81,6 @@ class PointMetrics:
 
     devices: int
     step_time_s: Seconds
-    interval_s: tuple[Seconds, Seconds]
     samples_per_s: PerSecond
     tokens_per_s: PerSecond | None
     sample_flop: Flop
@@ -96,22 +94,31 @@ class PointMetrics:
     has_measured_rates: bool = True
     standard_error_s: Seconds | None = None
     exchange: Exchange | None = None
-    fabric_slowdown: Ratio | None = None
     run: RunFigures | None = None
     cross_site_bytes: Bytes | None = 0.0
     unexplained_ratio: Ratio | None = None
     draw_ratios: tuple[Ratio, ...] = ()
     algorithm_ratio: Ratio | None = None
-    host_ratios: tuple[Ratio, Ratio] | None = None
-    wire_share: Ratio = 0.0
+    uncertainty: Uncertainty | None = None
+    draw_shifts: tuple[Shift, ...] = ()
     imbalance: Imbalance | None = None
     random_start_step_time_s: Seconds | None = None
     loading_oom_bytes: Bytes | None = None
     worker_choices: tuple[tuple[str, Any], ...] = ()
     work_split: WorkSplit | None = None
-    offload_ratios: tuple[Ratio, Ratio] | None = None
     verdict_if_launched: FitVerdict = "yes"
     launch_problem: str = ""
+
+    @property
+    def whole_uncertainty(self) -> Uncertainty:
+        """The uncertainty of the step time, with other draws as far as they were predicted."""
+        assert self.uncertainty is not None
+        return self.uncertainty.add(self.draw_shifts)
+
+    @property
+    def interval_s(self) -> Range:
+        """The 90 % prediction interval of the step time."""
+        return self.whole_uncertainty.interval.times(self.step_time_s)
 
     @property
     def rescaled_step_time_s(self) -> Seconds | None:
@@ -146,11 +153,9 @@ class PointMetrics:
 
     def scale_times(self, factor: Ratio) -> PointMetrics:
         """Return the metrics with every component of the step `factor` times as long."""
-        low, high = self.interval_s
         return replace(
             self,
             step_time_s=factor * self.step_time_s,
-            interval_s=(factor * low, factor * high),
             samples_per_s=self.samples_per_s / factor,
             tokens_per_s=self.tokens_per_s and self.tokens_per_s / factor,
             mfu=self.mfu / factor,

@@ -33,11 +33,11 @@ from rehearsal.simulator.prediction.workers.step_time_noise import (
 )
 from rehearsal.simulator.primitives.workload import SequenceItem
 from rehearsal.simulator.profiles.profile import Profile
+from rehearsal.simulator.timing.assumed_rates import with_assumed_rate
 from rehearsal.simulator.timing.collective_estimates import count_crossings
 from rehearsal.simulator.timing.connection_and_host_limits import node_bandwidth, peer_bandwidth
 from rehearsal.simulator.timing.effective_link_rates import nic_bandwidth
 from rehearsal.simulator.timing.measured_network_rates import follow_measurements
-from rehearsal.simulator.timing.omni_path import with_assumed_rate
 from rehearsal.simulator.timing.parameter_servers import ParameterServers, build_parameter_servers
 from rehearsal.topologies.hardware import Cluster, Link
 from rehearsal.units import Bytes, BytesPerSecond, Count, Ratio, Seconds

@@ -34,11 +34,6 @@ from rehearsal.simulator.planning.post_training.objectives import sequences_per_
 from rehearsal.simulator.planning.precision.low_precision import peak_flops
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sample_lengths import non_padding_work_fractions
-from rehearsal.simulator.prediction.intervals.published import step_interval, workers_interval
-from rehearsal.simulator.prediction.intervals.step_time_bound import (
-    compute_wire_time,
-    limit_to_wire,
-)
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.results.gpu_types import GpuType, list_gpu_types, sum_busy_times
 from rehearsal.simulator.prediction.results.lazy_fields import (
@@ -131,10 +126,7 @@ def _add_workers_record(step: Prediction, seed: int) -> Prediction:
     getters["memory_device"] = lambda _: step.memory_device
     return LazyPrediction.from_getters(
         {"run": _LazyRecord.from_getters(known, getters)},
-        {
-            **forward_fields(Prediction, lambda: step),
-            "interval_s": lambda result: _bound_step_time(plan, step, result),
-        },
+        forward_fields(Prediction, lambda: step),
     )
 
 
@@ -333,15 +325,6 @@ def _compare_peak_rates(plan: ResolvedPlan, step: Prediction) -> Ratio:
     return rate / mean_peak_flops(plan.source)
 
 
-def _bound_step_time(
-    plan: ResolvedPlan, step: Prediction, result: Prediction
-) -> tuple[Seconds, Seconds]:
-    """Return the interval of a simulation's step time, given the step of one worker."""
-    interval = workers_interval(plan, step.job, lambda: step.breakdown, result.breakdown)
-    step_time = result.step_time_s
-    return limit_to_wire(interval, step_time, compute_wire_time(result)).around(step_time)
-
-
 def _per_core_profile(profile: Profile, device: Device) -> Profile:
     """Return the calibration profile of one CPU core, with its share of memory bandwidth."""
     num_cores = device.num_units
@@ -421,7 +404,6 @@ def _build_prediction(
     )
     relative_speed = step.step_time_s / step_time
     work_per_worker = context.steps_per_batch / context.num_workers * context.sync.support
-    interval = step_interval(plan, step.job, lambda: step.breakdown)
     extra_buffer_bytes = scheme.buffer_bytes + context.error_feedback_bytes
     memory = replace(memory, buffers=memory.buffers + extra_buffer_bytes)
     # A worker's own plan lacks the long links between workers.
@@ -431,7 +413,7 @@ def _build_prediction(
     padded_tokens *= sequences_per_sample(plan.training)
     peak_ratio = _compare_peak_rates(plan, step)
     extra_bytes = memory.total - fullest.memory.total
-    result = replace(
+    return replace(
         step,
         status=judge_status(plan, is_oom=memory.total > device.memory),
         step_time_s=step_time,
@@ -448,12 +430,9 @@ def _build_prediction(
         memory_when=fullest.memory_when,
         breakdown=breakdown,
         gpu_types=_describe_gpu_types(context, record, step_time, extra_bytes),
-        interval_kind=interval.kind,
-        is_interval_measured=interval.is_measured,
         provenance={**step.provenance, "plan_sha256": plan.source.content_hash},
         run=replace(record, messages=message_stats),
     )
-    return replace(result, interval_s=_bound_step_time(plan, step, result))
 
 
 def _sum_host_memory(plan: ResolvedPlan, step: Prediction, outer: HostMemory) -> HostMemory:

@@ -107,8 +107,7 @@ def iter_problems(folder: Path, rates: FittedRates) -> Iterator[BenchmarkProblem
     for index, ring in enumerate(largest):
         constants = _fit_typical_host([other for other in rings if other.machine != ring.machine])
         ratios[index] = ring.efficiency / slot_efficiency(constants, ring.transport, ring.num_gpus)
-    slow_host, fast_host = np.quantile(ratios, (0.05, 0.95))
-    constants = _fit_typical_host(rings) | {"slow_host": slow_host, "fast_host": fast_host}
+    constants = _fit_typical_host(rings)
     sources = "; ".join(sorted({row["source"] for row in rows}, key=str.lower))
     rates.setdefault(PCIE_SECTION_DEVICE, {})[PCIE_SECTION] = {
         "source": f"all PCIe GPUs, from {len({ring.machine for ring in rings})} hosts: {sources}",

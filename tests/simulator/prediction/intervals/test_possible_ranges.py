@@ -5,7 +5,7 @@ from math import inf
 import pytest
 
 from rehearsal import Plan, compare, scale, simulate
-from rehearsal.simulator.prediction.sweeping.ratio_bounds import bound_speedup
+from rehearsal.simulator.prediction.intervals.ratio_bounds import bound_speedup
 
 CLUSTER = {"device": "a100-sxm4-80gb", "nodes": 8, "gpus_per_node": 1, "link": "infiniband-hdr"}
 VGG = Plan(model="vgg16", batch={"global": 256, "micro": 32}, **CLUSTER)

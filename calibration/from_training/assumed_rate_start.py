@@ -1,4 +1,4 @@
-"""Start a fit to runs over Omni-Path from the rate that predictions assume there.
+"""Start a fit to runs over a link with an `nccl_rate` from that rate, as predictions assume it.
 
 The network's parameter is a factor on the line rate, of which NCCL's known rate is a small part. A
 site may have either, so the fit starts from the one that is nearer to its largest run.
@@ -16,20 +16,19 @@ from rehearsal.simulator.prediction.intervals.sensitivity import profile_with_pa
 from rehearsal.simulator.prediction.stored_measurements import MeasuredPlan
 from rehearsal.simulator.profiles.slowdowns import ParameterValues
 from rehearsal.simulator.timing.connection_and_host_limits import node_bandwidth
-from rehearsal.simulator.timing.measured_network_rates import crosses_unmeasured_omni_path
-from rehearsal.simulator.timing.omni_path import NCCL_RATE
+from rehearsal.simulator.timing.measured_network_rates import crosses_assumed_rate
 
 _PARAMETER = "site.network"
 _NUM_ITERATIONS = 4  # a slow link has only a part of the site's losses
 
 
-def with_omni_path_start(
+def with_assumed_rate_start(
     values: ParameterValues, measured_plans: Sequence[MeasuredPlan]
 ) -> ParameterValues:
     """Return the prior values, with NCCL's known rate if the runs across nodes suggest it."""
     spanning = list(filter(spans_nodes, measured_plans))
     if not spanning or not all(
-        crosses_unmeasured_omni_path(measured.plan.cluster) for measured in spanning
+        crosses_assumed_rate(measured.plan.cluster) for measured in spanning
     ):
         return values
     measured = max(spanning, key=lambda measured: measured.plan.cluster.nodes)
@@ -41,8 +40,9 @@ def with_omni_path_start(
 
 
 def _slow_to_known_rate(plan: ResolvedPlan, values: ParameterValues) -> ParameterValues:
+    cluster = plan.built_cluster
     slowed = dict(values)
     for _ in range(_NUM_ITERATIONS):
         profile = profile_with_parameters(plan, slowed, follows_runs=False)
-        slowed[_PARAMETER] *= node_bandwidth(plan.built_cluster, profile) / NCCL_RATE
+        slowed[_PARAMETER] *= node_bandwidth(cluster, profile) / cluster.network.nccl_rate
     return slowed

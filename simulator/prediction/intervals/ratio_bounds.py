@@ -11,7 +11,7 @@ from math import inf
 
 from rehearsal.parsing.toml_section import Section
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.timing.measured_network_rates import crosses_unmeasured_omni_path
+from rehearsal.simulator.timing.measured_network_rates import crosses_assumed_rate
 from rehearsal.topologies import catalogue
 from rehearsal.units import Ratio
 
@@ -86,8 +86,8 @@ def _list_nic_gains(baseline: Plan, plan: Plan) -> list[Ratio]:
     old_link, new_link = catalogue.get_link(old.link), catalogue.get_link(new.link)
     if old_link.kind != new_link.kind:  # another transport has other software
         return [*_UNBOUNDED]
-    if crosses_unmeasured_omni_path(baseline.cluster) != crosses_unmeasured_omni_path(plan.cluster):
-        return [*_UNBOUNDED]  # its line rate says little about what NCCL reaches
+    if crosses_assumed_rate(baseline.cluster) != crosses_assumed_rate(plan.cluster):
+        return [*_UNBOUNDED]  # one line rate says little about what NCCL reaches
     rate_gain = (new.bandwidth or new_link.bandwidth) / (old.bandwidth or old_link.bandwidth)
     count_gain = new.nics_per_node / old.nics_per_node
     latencies = plan.build_cluster().network.latency, baseline.build_cluster().network.latency

@@ -1,0 +1,146 @@
+"""Feed the formula with the runs of a calibrated profile.
+
+A run has met one value of every unknown. What remains uncertain of a prediction is therefore its
+ratio to the nearest run, and whatever the profile does not explain of that run.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import lru_cache
+from math import log, log1p
+
+from rehearsal.simulator.errors import RehearsalError
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.prediction.intervals.calibration_narrowing import (
+    is_job_of,
+    job_distance,
+    list_measurements,
+)
+from rehearsal.simulator.prediction.intervals.formula import Shift, combine, subtract
+from rehearsal.simulator.prediction.intervals.sensitivity import step_time_at
+from rehearsal.simulator.prediction.intervals.shifts import find_step_shifts, shift_to_extremes
+from rehearsal.simulator.prediction.intervals.table import ONE_RANK_COMMAND, Facts, load_table
+from rehearsal.simulator.prediction.outdated_fit import check_fit
+from rehearsal.simulator.prediction.predict import predict
+from rehearsal.simulator.prediction.resolve import resolve_plan
+from rehearsal.simulator.prediction.results.rescaling import compare_with_fit
+from rehearsal.simulator.prediction.stored_measurements import load_stored_measurements
+from rehearsal.simulator.profiles.calibration_record import StoredMeasurement
+from rehearsal.simulator.profiles.profile import StepErrors
+from rehearsal.simulator.profiles.slowdowns import default_parameter_values
+from rehearsal.simulator.timing.cache import IdentityKey
+from rehearsal.simulator.timing.measured_workloads import workload_factors
+from rehearsal.units import Ratio
+
+_MIN_SCENARIO_WEIGHT = 0.01
+
+
+def apply_measurements(shifts: tuple[Shift, ...], plan: ResolvedPlan) -> tuple[Shift, ...]:
+    """Return what a plan's profile leaves of its shifts."""
+    if plan.profile.error:
+        return _scale_to_stated_range(shifts, plan.profile.error)
+    measurement = find_nearest_measurement(plan)
+    if measurement is None:
+        return shifts
+    if not measurement.fault:
+        anchored = subtract(shifts, _find_run_shifts(plan, measurement))
+        # Far from the run, its ratio to the plan is less certain than the plan's own time.
+        shifts = min(anchored, shifts, key=_measure_width)
+    misses = [
+        miss.measured_s / miss.predicted_s for miss in check_fit(plan.cluster, plan.source).misses
+    ]
+    misses.append(compare_with_fit(plan, measurement))
+    facts = Facts(plan.source, {})
+    shifts += shift_to_extremes("unexplained time", facts, misses)
+    # Whatever made a run slow recurs in its own job, so only other jobs depend on the cause.
+    if measurement.fault or not is_job_of(plan, measurement):
+        shifts += shift_to_extremes("cause", facts, _compare_scenarios(plan))
+    return shifts
+
+
+def find_nearest_measurement(plan: ResolvedPlan) -> StoredMeasurement | None:
+    """Return the run of a plan's profile that says most about the plan, if there is any."""
+    if plan.simulates_workers:
+        return None
+
+    def distance(measurement: StoredMeasurement) -> tuple[bool, bool, bool, float, bool]:
+        return (
+            bool(measurement.fault),
+            not is_job_of(plan, measurement),
+            not measurement.is_whole_step,
+            job_distance(plan, measurement),
+            _has_other_nics(plan, measurement),
+        )
+
+    return min(list_measurements(plan), key=distance, default=None)
+
+
+def _has_other_nics(plan: ResolvedPlan, measurement: StoredMeasurement) -> bool:
+    cluster = plan.built_cluster
+    network = measurement.network
+    nics = (cluster.network.name, cluster.nics_per_node)
+    return network is not None and (network.link, network.nics_per_node) != nics
+
+
+def _measure_width(shifts: Sequence[Shift]) -> Ratio:
+    low, high = combine(shifts)
+    return high / low
+
+
+def _scale_to_stated_range(shifts: Sequence[Shift], errors: StepErrors) -> tuple[Shift, ...]:
+    """Scale shifts so that they add up to the `[error]` of a profile."""
+    low, high = combine(shifts)
+    fast_scale = min(log1p(errors.low), 0.0) / log(low)
+    slow_scale = max(log1p(errors.high), 0.0) / log(high)
+    return tuple(
+        shift._replace(fast=fast_scale * shift.ends[0], slow=slow_scale * shift.ends[1])
+        for shift in shifts
+    )
+
+
+def _find_run_shifts(plan: ResolvedPlan, measurement: StoredMeasurement) -> list[Shift]:
+    """Return the shifts of a run, for the unknowns that it can show."""
+    calibration = IdentityKey(plan.profile.calibration)
+    profile = IdentityKey(plan.explicit_profile)
+    names = (plan.cluster.profile, plan.cluster.device)
+    shifts = _predict_run_shifts(calibration, IdentityKey(measurement), profile, names)
+    unknowns = load_table().unknowns
+    if measurement.is_one_rank:
+        return [shift for shift in shifts if unknowns[shift.name].command == ONE_RANK_COMMAND]
+    return [shift for shift in shifts if unknowns[shift.name].command]
+
+
+@lru_cache(maxsize=16)  # all points of a sweep start from a few runs
+def _predict_run_shifts(
+    calibration: IdentityKey,
+    run: IdentityKey,
+    explicit_profile: IdentityKey,
+    names: tuple[str | None, str],
+) -> tuple[Shift, ...]:
+    stored = calibration.value.model_copy(update={"runs": [run.value], "rl_runs": []})
+    overrides = dict(zip(("cluster.profile", "cluster.device"), names, strict=True))
+    try:
+        for loaded in load_stored_measurements(stored, overrides).plans:
+            plan = resolve_plan(loaded.plan.source, explicit_profile.value)
+            return find_step_shifts(predict(plan, engine="analytical"))
+    except RehearsalError:  # the check of the fit reports a stored plan that is no longer valid
+        pass
+    return ()
+
+
+def _compare_scenarios(plan: ResolvedPlan) -> list[Ratio]:
+    """Return the step time in each likely state of the site ÷ the predicted one."""
+    calibration = plan.profile.calibration
+    if calibration is None or plan.source.rollout:
+        return []
+    values = {**default_parameter_values(), **plan.profile.parameters}
+    applied = workload_factors(plan.source, plan.built_model, calibration)
+    cautious = {name: value / applied.get(name, 1.0) for name, value in values.items()}
+    times = []
+    for scenario in calibration.scenarios:
+        if scenario.weight >= _MIN_SCENARIO_WEIGHT:
+            varied = {name: factor * cautious[name] for name, factor in scenario.factors.items()}
+            times.append(step_time_at(plan, cautious | varied))
+    predicted = step_time_at(plan, values) if times else 1.0
+    return [time / predicted for time in times]

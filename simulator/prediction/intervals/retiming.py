@@ -1,0 +1,205 @@
+"""Time the ops of a predicted step again on other hardware, without lowering or routing them.
+
+The step is the longest path through its ops, which is several times faster to find than a
+simulation. Its ratio to the same path on the plan's own hardware then scales the prediction.
+
+Limits: contention for links is assumed to grow in proportion. Of what a relaxed scheme sends
+between its workers, only the total time scales, and generation in RL does not change.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from functools import cached_property
+from itertools import compress
+from math import inf
+from typing import NamedTuple
+
+from rehearsal.simulator.engines.longest_path import compute_longest_path
+from rehearsal.simulator.engines.op_dependencies import get_workload_order
+from rehearsal.simulator.engines.op_graph import build_op_graph
+from rehearsal.simulator.prediction.intervals.variations import Hardware, Variation
+from rehearsal.simulator.prediction.results.data_loading import data_loader_wait
+from rehearsal.simulator.prediction.results.prediction import Prediction, get_resolved_plan
+from rehearsal.simulator.prediction.step.job import Job
+from rehearsal.simulator.prediction.step.step_time import step_time
+from rehearsal.simulator.primitives.workload import KernelSequence
+from rehearsal.simulator.timing.connection_and_host_limits import node_bandwidth
+from rehearsal.simulator.timing.cost_model import CostModel
+from rehearsal.simulator.timing.effective_link_rates import nic_bandwidth
+from rehearsal.simulator.timing.op_timing import OpTiming
+from rehearsal.units import BytesPerSecond, Ratio, Seconds
+
+_Timings = dict[KernelSequence, OpTiming]
+
+
+class _Path(NamedTuple):
+    """A step without any slowdown from overlap, and the time of a rank's own message ops."""
+
+    time: Seconds
+    message_time: Seconds
+
+
+class Retimer:
+    """Finds the step time of a prediction under variations of its hardware."""
+
+    def __init__(self, result: Prediction) -> None:
+        self._result = result
+        self._step = result.known_from
+        self._plan = get_resolved_plan(result)
+        self._hardware = Hardware(self._plan.built_cluster, self._plan.profile)
+
+    def compare(self, vary: Variation) -> Ratio:
+        """Return the step time under a variation ÷ the predicted one."""
+        result = self._result
+        if result.rollout:
+            return self._compare_rl_step(vary)
+        if self._plan.synchronization.spec.has_independent_workers:
+            return self._compare_workers(vary)
+        if self._plan.cluster.read_rate is None:
+            return self._compare_ops(vary)
+        time = self._compare_ops(vary) * (result.step_time_s - result.breakdown.data_loading_s)
+        return (time + data_loader_wait(self._plan, time)) / result.step_time_s
+
+    def _compare_ops(self, vary: Variation) -> Ratio:
+        """Return that ratio for the synchronous step, which may be one worker's or one update."""
+        models: dict[int, CostModel] = {}
+
+        def get_varied(model: CostModel) -> CostModel:
+            if id(model) not in models:
+                models[id(model)] = _vary_cost_model(model, vary)
+            return models[id(model)]
+
+        longer = self._step.longer[0]
+        if _retime(longer, get_varied) == longer.timings:
+            return 1.0
+        base = self._base_path
+        path = self._find_path(lambda job: _retime(job, get_varied))
+        added_time = path.time - base.time
+        # Messages that stay hidden still slow the kernels that they overlap.
+        hidden_time = path.message_time - base.message_time - added_time
+        if hidden_time * (path.message_time - base.message_time) > 0:
+            slowdown = longer.profile.overlap_slowdown
+            added_time += hidden_time * slowdown / (1 + slowdown)
+        return 1 + added_time / base.time
+
+    @cached_property
+    def _base_path(self) -> _Path:
+        return self._find_path(lambda job: job.timings)
+
+    def _find_path(self, get_timings: Callable[[Job], _Timings]) -> _Path:
+        """Return the path of the whole step, from the short steps that it was extrapolated from."""
+        longer_job = self._step.longer[0]
+        longer = _find_longest_path(longer_job, get_timings(longer_job))
+        num_rounds = self._step.num_extra_rounds - 1
+        if num_rounds <= 0:
+            return longer
+        shorter_job = self._step.shorter[0]
+        shorter = _find_longest_path(shorter_job, get_timings(shorter_job))
+        return _Path(
+            longer.time + num_rounds * (longer.time - shorter.time),
+            longer.message_time + num_rounds * (longer.message_time - shorter.message_time),
+        )
+
+    def _compare_workers(self, vary: Variation) -> Ratio:
+        result = self._result
+        record = result.run
+        assert record is not None
+        breakdown = result.breakdown
+        optimizer, copies = self._compare_hosts(vary)
+        if (optimizer, copies) != (1, 1):  # the outer step may offload too
+            added_time = (optimizer - 1) * breakdown.cpu_optimizer_s
+            added_time += (copies - 1) * breakdown.host_copies_s
+            return 1 + added_time / result.step_time_s
+        step_share = record.compute_fraction + record.wait_fraction
+        slowdown = self._compare_links(vary)
+        ratio = step_share * self._compare_ops(vary) + (1 - step_share) * slowdown
+        # An exchange that overlaps the local steps sets the pace once it takes longer than they do.
+        busy_share = sum(stats.alone_s for stats in record.messages) / result.step_time_s
+        return max(ratio, min(busy_share, 1.0) * slowdown) if slowdown > 1 else ratio
+
+    def _compare_rl_step(self, vary: Variation) -> Ratio:
+        record = self._result.rollout
+        assert record is not None
+        step = record.step
+        sync = record.weight_sync
+        optimizer, copies = self._compare_hosts(vary)
+        if (optimizer, copies) == (1, 1):
+            growth = self._compare_ops(vary) - 1
+            added_times = {
+                "logprob": growth * step.times["logprob"],
+                "update": growth * step.times["update"],
+                "weight_sync": (self._compare_links(vary) - 1) * sync.communication_time,
+            }
+        else:  # each phase offloads other tensors
+            waits = record.trainer.host_waits
+            added_times = {
+                "logprob": (copies - 1) * waits.scoring_copies,
+                "update": (copies - 1) * waits.update_copies + (optimizer - 1) * waits.optimizer,
+                "weight_sync": (copies - 1) * sync.offload_time,
+            }
+        factors = {
+            phase: 1 + added_times[phase] / time
+            for phase, time in step.times.items()
+            if time and added_times.get(phase)
+        }
+        return step.scale(factors).step_time / step.step_time
+
+    def _compare_hosts(self, vary: Variation) -> tuple[Ratio, Ratio]:
+        """Return the factors on the times of the CPU optimizer and of copies to the host."""
+        old = self._hardware.profile.components
+        new = vary(self._hardware).profile.components
+        return new.cpu_optimizer / old.cpu_optimizer, new.host_copy / old.host_copy
+
+    def _compare_links(self, vary: Variation) -> Ratio:
+        """Return the factor on the time per byte between any two GPUs of the job."""
+        return self._find_rate(self._hardware) / self._find_rate(vary(self._hardware))
+
+    def _find_rate(self, hardware: Hardware) -> BytesPerSecond:
+        cluster, profile = hardware
+        sites = self._plan.cluster.sites
+        long_rate = self._plan.synchronization.bandwidth or (sites.bandwidth if sites else inf)
+        if cluster.num_nodes == 1:
+            return min(nic_bandwidth(cluster.fabric, profile), long_rate) or inf
+        return min(node_bandwidth(cluster, profile), long_rate)
+
+
+def _vary_cost_model(model: CostModel, vary: Variation) -> CostModel:
+    cluster, profile = vary(Hardware(model.cluster, model.profile))
+    exchange = model.servers
+    if exchange is not None:
+        hardware = vary(Hardware(exchange.servers.cluster, exchange.servers.profile))
+        exchange = replace(exchange, servers=replace(exchange.servers, **hardware._asdict()))
+    return replace(model, cluster=cluster, profile=profile, servers=exchange)
+
+
+def _retime(job: Job, get_varied: Callable[[CostModel], CostModel]) -> _Timings:
+    """Return a job's timings under varied cost models."""
+    timings = {}
+    for sequence, timing in job.timings.items():
+        model = job.cost_models[sequence][0] if job.cost_models else job.cost_model
+        old = model.sequence_timing(sequence)
+        new = get_varied(model).sequence_timing(sequence)
+        timings[sequence] = new if timing is old else _move(timing, old, new)
+    return timings
+
+
+def _move(timing: OpTiming, old: OpTiming, new: OpTiming) -> OpTiming:
+    """Change the timing of routed messages or of unequal GPUs as their closed form has changed."""
+    stretch = timing.comm_time / old.comm_time if old.comm_time else 1.0
+    device_change = new.device_time - old.device_time
+    launch_change = new.end_if_idle - old.end_if_idle - device_change
+    return replace(
+        timing,
+        device_time=timing.device_time + stretch * device_change,
+        end_if_idle=timing.end_if_idle + stretch * device_change + launch_change,
+        host_time=timing.host_time + new.host_time - old.host_time,
+    )
+
+
+def _find_longest_path(job: Job, timings: _Timings) -> _Path:
+    graph = build_op_graph(job.workload, timings)
+    is_message = get_workload_order(job.workload).is_message
+    message_time = sum(compress(graph.device_time, is_message)) / len(graph.ops_by_rank)
+    return _Path(step_time(job, compute_longest_path(graph)), message_time)

@@ -1,0 +1,104 @@
+"""Read the table of unknowns, and select the rows that apply to a plan."""
+
+from __future__ import annotations
+
+import tomllib
+from collections.abc import Mapping, Sequence
+from functools import cache
+from operator import attrgetter
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from rehearsal.units import Ratio
+
+TABLE_FILE = Path(__file__).with_name("unknowns.toml")
+ONE_RANK_COMMAND = "simulate export PLAN --one-rank"
+
+Conditions = Mapping[str, Any]
+"""A value, or a list of allowed values, for each of some facts."""
+
+_NO_CONDITIONS: Conditions = {}
+
+
+class Unknown(NamedTuple):
+    """Something that a plan does not say, and that changes its time.
+
+    A *fact* is a dotted key of the plan, or a name from `facts.py`.
+
+    Fields:
+        varies: What it changes. `shifts.py` lists the choices.
+        fast, slow: The ends of its 90 % range, as factors on the time of what it changes.
+        source: Where those ends come from.
+        measure, command: What to measure to narrow it, and how. Empty if no measurement can.
+        when: The unknown applies if all of these facts hold.
+        unless: It does not apply if any of these holds, such as a stated value.
+        shared_by: Two plans meet the same value of it if they agree in these facts.
+        fitted: The ends that `python -m tools.fitting.unknowns` writes.
+        is_assumed: Whether too few runs are published to check the ends.
+    """
+
+    name: str
+    title: str
+    varies: Sequence[str]
+    fast: float
+    slow: float
+    source: str
+    measure: str = ""
+    command: str = ""
+    when: Conditions = _NO_CONDITIONS
+    unless: Conditions = _NO_CONDITIONS
+    shared_by: Sequence[str] = ()
+    fitted: Sequence[str] = ()
+    is_assumed: bool = False
+
+
+class Table(NamedTuple):
+    """The unknowns by name, and how far a budget lies towards the slow end of an interval."""
+
+    unknowns: Mapping[str, Unknown]
+    budget_share: Ratio
+
+
+class Facts(NamedTuple):
+    """A plan, and the facts about it that are no keys."""
+
+    plan: object
+    derived: Mapping[str, object]
+
+    def get(self, name: str) -> object:
+        """Return a fact; None if the plan has no such thing, as a collective has no model."""
+        if "." not in name:
+            return self.derived.get(name)
+        try:
+            return attrgetter(name)(self.plan)
+        except AttributeError:
+            return None
+
+    def holds(self, name: str, wanted: object) -> bool:
+        """Return whether a fact has a value, or one of a list. True stands for any but none."""
+        value = self.get(name)
+        if isinstance(wanted, bool):
+            return bool(value) == wanted
+        return value in wanted if isinstance(wanted, list) else value == wanted
+
+    def describe_instance(self, unknown: Unknown) -> str:
+        """Return the `instance` of an unknown's shift."""
+        return " ".join(str(self.get(name)) for name in unknown.shared_by)
+
+
+@cache
+def load_table() -> Table:
+    """Load the table of unknowns."""
+    content = tomllib.loads(TABLE_FILE.read_text("utf-8"))
+    unknowns = {name: Unknown(name, **row) for name, row in content["unknowns"].items()}
+    return Table(unknowns, content["budget"]["share"])
+
+
+def select_unknowns(facts: Facts) -> list[Unknown]:
+    """Return the rows that apply to a plan."""
+    return [
+        unknown
+        for unknown in load_table().unknowns.values()
+        if all(facts.holds(*condition) for condition in unknown.when.items())
+        and not any(facts.holds(*condition) for condition in unknown.unless.items())
+    ]

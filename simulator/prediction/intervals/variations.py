@@ -1,0 +1,88 @@
+"""Put a cluster and its profile at one end of an unknown, without changing any op."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import NamedTuple
+
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.specs.expert_shard import estimate_router_imbalance
+from rehearsal.simulator.prediction.intervals.shared_fabric import build_shared_link
+from rehearsal.simulator.prediction.intervals.table import Unknown
+from rehearsal.simulator.profiles.profile import Profile
+from rehearsal.simulator.profiles.step_components import COMPONENT_PARAMETERS
+from rehearsal.simulator.timing.cache import override_profile
+from rehearsal.simulator.timing.effective_link_rates import nic_bandwidth
+from rehearsal.simulator.timing.plan_profile import PROFILE_FIELDS_BY_PARAMETER
+from rehearsal.topologies.hardware import Cluster
+from rehearsal.units import Ratio
+
+
+class Hardware(NamedTuple):
+    """What the times of ops depend on."""
+
+    cluster: Cluster
+    profile: Profile
+
+
+Variation = Callable[[Hardware], Hardware]
+
+
+def build_variation(unknown: Unknown, end: float, plan: ResolvedPlan | None = None) -> Variation:
+    """Return the change that an unknown makes at one end; a collective has no `plan`."""
+
+    def vary(hardware: Hardware) -> Hardware:
+        for target in unknown.varies:
+            hardware = _vary(target, end, hardware, plan)
+        return hardware
+
+    return vary
+
+
+def _vary(target: str, end: float, hardware: Hardware, plan: ResolvedPlan | None) -> Hardware:
+    cluster, profile = hardware
+    if target == "shared fabric":
+        network = build_shared_link(cluster, profile, share=end)
+        return Hardware(replace(cluster, network=network), profile)
+    if target == "router":
+        assert plan is not None
+        return Hardware(cluster, override_profile(profile, expert_load=_compare_loads(plan, end)))
+    return Hardware(cluster, _scale_parameter(target, _to_factor(target, end, hardware), profile))
+
+
+def _to_factor(parameter: str, end: Ratio, hardware: Hardware) -> Ratio:
+    """Return the factor on a parameter at an end, within the line rate of its link."""
+    cluster, profile = hardware
+    if parameter == "site.fabric":
+        return max(end, cluster.fabric.efficiency)
+    if parameter == "site.host_copy":  # copies already have the rate of their link
+        return max(end, 1.0)
+    if parameter != "site.tcp" or not cluster.network.uses_sockets:
+        return end
+    # The end is a factor on the host's time per byte, which matters little on a slow link.
+    host_rate = cluster.network.socket_rate
+    link_rate = nic_bandwidth(cluster.network, profile)
+    rate = min(link_rate, host_rate)
+    if end < 1:
+        return rate / min(link_rate, host_rate / end)
+    return 1 + (end - 1) * rate / host_rate
+
+
+def _scale_parameter(parameter: str, factor: Ratio, profile: Profile) -> Profile:
+    if parameter == "site.network":  # the parameter itself spares slow links
+        return override_profile(profile, rdma_factor=factor * profile.rdma_factor)
+    if parameter in COMPONENT_PARAMETERS:
+        name = parameter.removeprefix("site.")
+        value = factor * getattr(profile.components, name)
+        return override_profile(profile, components=profile.components._replace(**{name: value}))
+    names = PROFILE_FIELDS_BY_PARAMETER[parameter]
+    return override_profile(profile, **{name: factor * getattr(profile, name) for name in names})
+
+
+def _compare_loads(plan: ResolvedPlan, spread_factor: Ratio) -> Ratio:
+    """Return the busiest rank's load with another spread of the experts' loads ÷ the usual one."""
+    model = plan.built_model
+    ep_size = plan.shard_spec.experts.ep_size
+    varied = estimate_router_imbalance(model, ep_size, spread_factor)
+    return varied / estimate_router_imbalance(model, ep_size)
