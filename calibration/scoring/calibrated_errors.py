@@ -9,10 +9,9 @@ import json
 from typing import NamedTuple
 
 from rehearsal.calibration.data_folders import FITS_DIR
-from rehearsal.units import Ratio
 
 CALIBRATED_ERRORS_FILE = FITS_DIR / "after-calibration.json"
-FORMAT_VERSION = 1
+FORMAT_VERSION = 2
 
 
 class CalibratedError(NamedTuple):
@@ -22,7 +21,6 @@ class CalibratedError(NamedTuple):
         before: Uncalibrated, with the run's organisation held out of the fit.
         rescaled: After only multiplying by the calibration runs' mean measured / predicted time.
         error: After calibration.
-        low, high: The calibrated prediction interval, as measured / predicted - 1.
     """
 
     table: str
@@ -32,13 +30,6 @@ class CalibratedError(NamedTuple):
     before: float
     rescaled: float
     error: float
-    low: Ratio
-    high: Ratio
-
-    @property
-    def is_inside(self) -> bool:
-        """Whether the calibrated interval contains the measured time."""
-        return self.low <= 1 / (1 + self.error) - 1 <= self.high
 
 
 def load_calibrated_errors() -> tuple[CalibratedError, ...]:

@@ -10,8 +10,7 @@ test starts from parameters fitted without that table's organisation, calibrates
 three smallest runs, and predicts up to eight of the others. The largest run is never used for
 calibration.
 
-The intervals are those that span the explanations, which a job without a run of its own gets.
-`benchmarks/public_jobs/two_runs.py` scores the intervals of measured jobs.
+`benchmarks/public_jobs/two_runs.py` scores the intervals after calibration.
 """
 
 from __future__ import annotations
@@ -38,10 +37,7 @@ from rehearsal.calibration.scoring.calibrated_errors import (
     FORMAT_VERSION,
     CalibratedError,
 )
-from rehearsal.calibration.scoring.coverage import interval_without_source
 from rehearsal.calibration.scoring.cross_validation_folds import load_held_out_values
-from rehearsal.simulator.prediction.intervals.calibrated_interval import calibrated_bounds
-from rehearsal.simulator.prediction.intervals.published import published
 from rehearsal.simulator.prediction.intervals.sensitivity import (
     profile_with_parameters,
     step_time_at,
@@ -115,12 +111,9 @@ def evaluate_site(runs: Sequence[Observation]) -> Iterator[CalibratedError]:
         }
         profile = profile_with_parameters(plan, values)
         time_after = step_time_with_profile(plan, profile)
-        # The interval must not rest on the run's own source either.
         regime = classify_workload(partition_plan(plan.with_profile(profile)))
-        interval = interval_without_source(published().intervals[regime], run.source)
-        bounds = calibrated_bounds(plan, values, record, (interval.low, interval.high))
         errors = (time / measured - 1 for time in (time_before, scale * time_before, time_after))
-        rounded = (round(value, _DECIMAL_PLACES) for value in (*errors, *bounds))
+        rounded = (round(value, _DECIMAL_PLACES) for value in errors)
         yield CalibratedError(run.table_name, run.source, record.device, regime, *rounded)
 
 
@@ -151,13 +144,8 @@ def format_error_table(rows: Sequence[CalibratedError]) -> str:
         errors = mean_by_organisation(rows, metric)
         cells = (f"{100 * average(errors):.1f} %" for average in (median, fmean))
         lines.append(f"| {name} | {' | '.join(cells)} |")
-    coverage = mean_by_organisation(rows, lambda row: row.is_inside)
-    interval_width = fmean(mean_by_organisation(rows, lambda row: row.high - row.low))
-    summary = (
-        f"The sample has {len(rows)} runs of {len(coverage)} sources. The calibrated 90 %"
-        f" intervals hold {100 * fmean(coverage):.0f} % of them, and are"
-        f" {100 * interval_width:.0f} points wide on average."
-    )
+    num_sources = len({row.source for row in rows})
+    summary = f"The sample has {len(rows)} runs of {num_sources} sources."
     return "\n".join([*lines, "", summary, ""])
 
 

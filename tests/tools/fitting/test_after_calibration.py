@@ -12,11 +12,7 @@ from rehearsal.calibration.scoring.calibrated_errors import load_calibrated_erro
 from rehearsal.calibration.scoring.score import score_files
 from tests.paths import ROOT
 from tools.fitting import after_calibration
-from tools.fitting.after_calibration import (
-    format_error_table,
-    group_by_site,
-    mean_by_organisation,
-)
+from tools.fitting.after_calibration import format_error_table, group_by_site
 
 SCORE_FILE = ROOT / "calibration" / "published" / "flagperf-llama3.toml"
 STORED_ROWS = [row for row in load_calibrated_errors() if row.table == SCORE_FILE.stem]
@@ -27,14 +23,6 @@ def test_recalibrating_a_published_cluster_reproduces_its_stored_step_time_error
     site_runs = group_by_site(read_score_files([SCORE_FILE]))
     errors = [row.error for runs in site_runs for row in after_calibration.evaluate_site(runs)]
     assert errors == pytest.approx([row.error for row in STORED_ROWS], abs=0.02)
-
-
-def test_calibration_beats_rescaling_and_its_intervals_cover_90_percent():
-    run_errors = load_calibrated_errors()
-    calibrated_error = fmean(mean_by_organisation(run_errors, lambda row: abs(row.error)))
-    assert calibrated_error < fmean(mean_by_organisation(run_errors, lambda row: abs(row.rescaled)))
-    # The intervals are sized for unseen tables, whose errors are twice those of these.
-    assert 0.85 <= fmean(mean_by_organisation(run_errors, lambda row: row.is_inside)) <= 0.995
 
 
 def test_calibration_beats_rescaling_in_the_stored_error_table():
