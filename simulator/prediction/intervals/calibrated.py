@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import lru_cache
-from math import log, log1p
+from math import exp, log, log1p
 
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
@@ -18,51 +18,47 @@ from rehearsal.simulator.prediction.intervals.calibration_narrowing import (
     list_measurements,
 )
 from rehearsal.simulator.prediction.intervals.formula import Shift, combine, subtract
+from rehearsal.simulator.prediction.intervals.measured_unknowns import can_show
 from rehearsal.simulator.prediction.intervals.sensitivity import step_time_at
 from rehearsal.simulator.prediction.intervals.shifts import find_step_shifts, shift_to_extremes
-from rehearsal.simulator.prediction.intervals.table import ONE_RANK_COMMAND, Facts, load_table
+from rehearsal.simulator.prediction.intervals.table import Facts, load_table
 from rehearsal.simulator.prediction.outdated_fit import check_fit
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.results.rescaling import compare_with_fit
 from rehearsal.simulator.prediction.stored_measurements import load_stored_measurements
 from rehearsal.simulator.profiles.calibration_record import StoredMeasurement
-from rehearsal.simulator.profiles.profile import StepErrors
 from rehearsal.simulator.profiles.slowdowns import default_parameter_values
 from rehearsal.simulator.timing.cache import IdentityKey
 from rehearsal.simulator.timing.measured_workloads import workload_factors
 from rehearsal.units import Ratio
 
 _MIN_SCENARIO_WEIGHT = 0.01
+_CORRELATION_LENGTH = 16.0
+"""The distance between two jobs, in doublings of a size, at which they share 1/e of an error."""
 
 
 def apply_measurements(shifts: tuple[Shift, ...], plan: ResolvedPlan) -> tuple[Shift, ...]:
     """Return what a plan's profile leaves of its shifts."""
-    if plan.profile.error:
-        return _scale_to_stated_range(shifts, plan.profile.error)
     measurement = find_nearest_measurement(plan)
     if measurement is None:
-        return shifts
+        has_stated_range = plan.profile.error and not plan.source.rollout
+        return _scale_to_stated_range(shifts, plan) if has_stated_range else shifts
     if not measurement.fault:
-        anchored = subtract(shifts, _find_run_shifts(plan, measurement))
-        # Far from the run, its ratio to the plan is less certain than the plan's own time.
-        shifts = min(anchored, shifts, key=_measure_width)
-    misses = [
-        miss.measured_s / miss.predicted_s for miss in check_fit(plan.cluster, plan.source).misses
-    ]
+        shifts = _subtract_run(shifts, plan, measurement)
+    outdated = check_fit(plan.cluster, plan.source).misses
+    misses = [miss.measured_s / miss.predicted_s for miss in outdated]
     misses.append(compare_with_fit(plan, measurement))
     facts = Facts(plan.source, {})
     shifts += shift_to_extremes("unexplained time", facts, misses)
     # Whatever made a run slow recurs in its own job, so only other jobs depend on the cause.
-    if measurement.fault or not is_job_of(plan, measurement):
+    if measurement.fault or not (measurement.is_whole_step and is_job_of(plan, measurement)):
         shifts += shift_to_extremes("cause", facts, _compare_scenarios(plan))
     return shifts
 
 
 def find_nearest_measurement(plan: ResolvedPlan) -> StoredMeasurement | None:
     """Return the run of a plan's profile that says most about the plan, if there is any."""
-    if plan.simulates_workers:
-        return None
 
     def distance(measurement: StoredMeasurement) -> tuple[bool, bool, bool, float, bool]:
         return (
@@ -83,20 +79,51 @@ def _has_other_nics(plan: ResolvedPlan, measurement: StoredMeasurement) -> bool:
     return network is not None and (network.link, network.nics_per_node) != nics
 
 
-def _measure_width(shifts: Sequence[Shift]) -> Ratio:
+def _scale_to_stated_range(shifts: Sequence[Shift], plan: ResolvedPlan) -> tuple[Shift, ...]:
+    """Scale shifts so that they add up to the `[error]` of a plan's profile."""
+    errors = plan.profile.error
+    assert errors is not None
     low, high = combine(shifts)
-    return high / low
-
-
-def _scale_to_stated_range(shifts: Sequence[Shift], errors: StepErrors) -> tuple[Shift, ...]:
-    """Scale shifts so that they add up to the `[error]` of a profile."""
-    low, high = combine(shifts)
+    if 1 in (low, high):  # nothing to scale
+        stated = (1 + errors.low, 1 + errors.high)
+        return shift_to_extremes("unexplained time", Facts(plan.source, {}), stated)
     fast_scale = min(log1p(errors.low), 0.0) / log(low)
     slow_scale = max(log1p(errors.high), 0.0) / log(high)
     return tuple(
         shift._replace(fast=fast_scale * shift.ends[0], slow=slow_scale * shift.ends[1])
         for shift in shifts
     )
+
+
+def _subtract_run(
+    shifts: Sequence[Shift], plan: ResolvedPlan, measurement: StoredMeasurement
+) -> tuple[Shift, ...]:
+    """Return the shifts of a plan's ratio to a run, as far as that run tells anything about it."""
+    run = _find_run_shifts(plan, measurement)
+    weight = _limit_weight(shifts, run)
+    weight *= exp(-job_distance(plan, measurement) / _CORRELATION_LENGTH)
+    weighted = [each._replace(fast=weight * each.fast, slow=weight * each.slow) for each in run]
+    # What nothing can measure is the noise of this run. It cancels only between its own neighbours.
+    unknowns = load_table().unknowns
+    instance = str(measurement.step_time_s)
+    own = [
+        each if unknowns[each.name].command else each._replace(instance=instance) for each in shifts
+    ]
+    return subtract(own, weighted)
+
+
+def _limit_weight(shifts: Sequence[Shift], run: Sequence[Shift]) -> Ratio:
+    """Return the largest share of a run's shifts whose subtraction does not widen a plan's.
+
+    A run that mostly waits for its host says little about a job that does not, for example.
+    """
+    own = _sum_squares(run)
+    twice_shared = own + _sum_squares(shifts) - _sum_squares(subtract(shifts, run))
+    return min(max(twice_shared / own, 0.0), 1.0) if own else 0.0
+
+
+def _sum_squares(shifts: Sequence[Shift]) -> float:
+    return sum(shift.fast**2 + shift.slow**2 for shift in shifts)
 
 
 def _find_run_shifts(plan: ResolvedPlan, measurement: StoredMeasurement) -> list[Shift]:
@@ -106,9 +133,7 @@ def _find_run_shifts(plan: ResolvedPlan, measurement: StoredMeasurement) -> list
     names = (plan.cluster.profile, plan.cluster.device)
     shifts = _predict_run_shifts(calibration, IdentityKey(measurement), profile, names)
     unknowns = load_table().unknowns
-    if measurement.is_one_rank:
-        return [shift for shift in shifts if unknowns[shift.name].command == ONE_RANK_COMMAND]
-    return [shift for shift in shifts if unknowns[shift.name].command]
+    return [shift for shift in shifts if can_show(measurement, unknowns[shift.name])]
 
 
 @lru_cache(maxsize=16)  # all points of a sweep start from a few runs
@@ -132,7 +157,7 @@ def _predict_run_shifts(
 def _compare_scenarios(plan: ResolvedPlan) -> list[Ratio]:
     """Return the step time in each likely state of the site ÷ the predicted one."""
     calibration = plan.profile.calibration
-    if calibration is None or plan.source.rollout:
+    if calibration is None or plan.source.rollout or plan.simulates_workers:
         return []
     values = {**default_parameter_values(), **plan.profile.parameters}
     applied = workload_factors(plan.source, plan.built_model, calibration)

@@ -8,29 +8,41 @@ from rehearsal.simulator.planning.profile_selection import select_profile
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.intervals.calibration_narrowing import get_calibration_record
 from rehearsal.simulator.prediction.intervals.measured_links import find_closest_measurement
-from rehearsal.simulator.prediction.intervals.table import Unknown
+from rehearsal.simulator.prediction.intervals.table import ONE_RANK_COMMAND, Unknown
+from rehearsal.simulator.profiles.calibration_record import StoredMeasurement
 from rehearsal.simulator.profiles.slowdowns import slowdown_parameters
 
 _NETWORK_PARAMETERS = ("site.network", "site.tcp")
 
 
+def can_show(measurement: StoredMeasurement, unknown: Unknown) -> bool:
+    """Return whether a run of this kind can tell the value of an unknown."""
+    if measurement.is_profiled and "site.host" in unknown.varies:  # the profiler slows the host
+        return False
+    if measurement.is_one_rank:  # it sends nothing, and has the host to itself
+        return unknown.command == ONE_RANK_COMMAND
+    return bool(unknown.command)
+
+
 def narrow_unknown(unknown: Unknown, plan: ResolvedPlan) -> Unknown:
     """Return an unknown without the parameters that the profile states, and with its own ends."""
-    parameter = unknown.varies[0]
-    if parameter not in slowdown_parameters():
+    if unknown.varies[0] not in slowdown_parameters():
         return unknown
-    unknown = unknown._replace(
-        varies=[name for name in unknown.varies if not _is_stated(name, plan)]
-    )
+    varies = [name for name in unknown.varies if not _is_stated(name, plan)]
+    unknown = unknown._replace(varies=varies)
+    if not varies:
+        return unknown
     measurement = find_closest_measurement(plan.built_cluster, plan.profile)
-    if measurement and parameter in _NETWORK_PARAMETERS:
+    if measurement and varies[0] in _NETWORK_PARAMETERS:
         fast, slow = measurement.time_range
         return unknown._replace(fast=fast, slow=slow)
     calibration = get_calibration_record(plan.profile, plan.built_cluster.device)
-    if calibration is None or parameter not in calibration.names:
+    if calibration is None or varies[0] not in calibration.names:
+        return unknown
+    if not any(can_show(run, unknown) for run in calibration.runs if not run.fault):
         return unknown
     # The fit's variances are relative to those before it.
-    index = calibration.names.index(parameter)
+    index = calibration.names.index(varies[0])
     share = min(sqrt(calibration.covariance[index][index]), 1.0)
     return unknown._replace(fast=unknown.fast**share, slow=unknown.slow**share)
 
