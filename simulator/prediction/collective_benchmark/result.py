@@ -24,6 +24,7 @@ from rehearsal.simulator.prediction.intervals.draw_range import (
 )
 from rehearsal.simulator.prediction.intervals.facts import describe_links
 from rehearsal.simulator.prediction.intervals.kinds import collective_kind
+from rehearsal.simulator.prediction.intervals.measured_unknowns import narrow_network
 from rehearsal.simulator.prediction.intervals.shared_fabric import shared_fabric_variant
 from rehearsal.simulator.prediction.intervals.shifts import (
     is_neutral,
@@ -92,8 +93,10 @@ class CollectiveResult:
         if not self.time_s:
             return Uncertainty(())
         plan = self.plan
-        facts = Facts(plan, describe_links(plan.cluster, plan.build_cluster(), self.profile))
-        shifts = list_shifts(select_unknowns(facts), facts, self._compare)
+        cluster = plan.build_cluster()
+        facts = Facts(plan, describe_links(plan.cluster, cluster, self.profile))
+        unknowns = (narrow_network(each, cluster, self.profile) for each in select_unknowns(facts))
+        shifts = list_shifts(unknowns, facts, self._compare)
         shifts += shift_to_extremes("draw", facts, predict_collective_draws(self))
         return Uncertainty(shifts, self._compute_wire_time() / self.time_s)
 

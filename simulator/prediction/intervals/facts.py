@@ -113,8 +113,8 @@ def _is_network_measured(cluster: Cluster, profile: Profile) -> bool:
     link = cluster.network
     if link.bus_bandwidth:
         return True
-    if measurement := find_closest_measurement(cluster, profile):
-        return measurement.time_range == (1.0, 1.0)
+    if find_closest_measurement(cluster, profile):  # `narrow_network` says how much it has shown
+        return False
     if link.uses_sockets:
         has_limit = profile.tcp_collective_rate < inf or link.socket_rate == inf
         return has_limit or link.name in profile.links
@@ -124,6 +124,9 @@ def _is_network_measured(cluster: Cluster, profile: Profile) -> bool:
 def has_open_tcp_host(cluster: Cluster, profile: Profile) -> bool:
     """Return whether nodes talk over TCP at the rate of a typical host."""
     if _classify_network(cluster) != "tcp" or _is_network_measured(cluster, profile):
+        return False
+    measurement = find_closest_measurement(cluster, profile)
+    if measurement and measurement.time_range == (1.0, 1.0):
         return False
     calibration = get_calibration_record(profile, cluster.device)
     return profile.tcp_slowdown == 1 and not (calibration and "site.tcp" in calibration.names)

@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
-from math import sqrt
+from math import log2, sqrt
 
 from rehearsal.simulator.planning.profile_selection import select_profile
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.intervals.calibration_narrowing import get_calibration_record
 from rehearsal.simulator.prediction.intervals.measured_links import find_closest_measurement
+from rehearsal.simulator.prediction.intervals.shared_fabric import count_fitted_nodes
 from rehearsal.simulator.prediction.intervals.table import ONE_RANK_COMMAND, Unknown
 from rehearsal.simulator.profiles.calibration_record import StoredMeasurement
+from rehearsal.simulator.profiles.profile import Profile
 from rehearsal.simulator.profiles.slowdowns import slowdown_parameters
+from rehearsal.topologies.hardware import RDMA_KINDS, Cluster
 
 _NETWORK_PARAMETERS = ("site.network", "site.tcp")
+_DOUBLINGS_TO_FORGET = 3.0  # of the measured nodes, after which a rate is as open as before
 
 
 def can_show(measurement: StoredMeasurement, unknown: Unknown) -> bool:
@@ -32,11 +36,10 @@ def narrow_unknown(unknown: Unknown, plan: ResolvedPlan) -> Unknown:
     unknown = unknown._replace(varies=varies)
     if not varies:
         return unknown
-    measurement = find_closest_measurement(plan.built_cluster, plan.profile)
-    if measurement and varies[0] in _NETWORK_PARAMETERS:
-        fast, slow = measurement.time_range
-        return unknown._replace(fast=fast, slow=slow)
-    calibration = get_calibration_record(plan.profile, plan.built_cluster.device)
+    cluster = plan.built_cluster
+    if varies[0] in _NETWORK_PARAMETERS and find_closest_measurement(cluster, plan.profile):
+        return narrow_network(unknown, cluster, plan.profile)
+    calibration = get_calibration_record(plan.profile, cluster.device)
     if calibration is None or varies[0] not in calibration.names:
         return unknown
     if not any(can_show(run, unknown) for run in calibration.runs if not run.fault):
@@ -45,6 +48,20 @@ def narrow_unknown(unknown: Unknown, plan: ResolvedPlan) -> Unknown:
     index = calibration.names.index(varies[0])
     share = min(sqrt(calibration.covariance[index][index]), 1.0)
     return unknown._replace(fast=unknown.fast**share, slow=unknown.slow**share)
+
+
+def narrow_network(unknown: Unknown, cluster: Cluster, profile: Profile) -> Unknown:
+    """Return the rate between nodes with the ends that a measurement leaves; others unchanged."""
+    measurement = find_closest_measurement(cluster, profile)
+    if measurement is None or unknown.varies[0] not in _NETWORK_PARAMETERS:
+        return unknown
+    fast, slow = measurement.time_range
+    if measurement.is_lower_bound:  # it narrows nothing, and the fit may have blamed it for noise
+        return unknown._replace(fast=min(fast, unknown.fast))
+    if cluster.network.kind in RDMA_KINDS:  # TCP is limited by the host, on any number of nodes
+        doublings = log2(cluster.num_nodes / max(count_fitted_nodes(cluster, profile), 1))
+        slow = max(slow, unknown.slow ** min(doublings / _DOUBLINGS_TO_FORGET, 1.0))
+    return unknown._replace(fast=fast, slow=slow)
 
 
 def _is_stated(parameter: str, plan: ResolvedPlan) -> bool:
