@@ -19,6 +19,7 @@ from rehearsal.simulator.output.reporting.guess_notes import guesses_to_json
 from rehearsal.simulator.output.reporting.mixed_gpus import mixed_options_to_json
 from rehearsal.simulator.output.reporting.plan_notes import plan_notes
 from rehearsal.simulator.output.reporting.report import text_report
+from rehearsal.simulator.output.reporting.run_budget import get_run_range
 from rehearsal.simulator.output.reporting.summary import collect_warnings
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_file import list_plan_files, with_absolute_paths
@@ -107,6 +108,16 @@ class Result(LazyFields, Prediction):
         return cost.money if (cost := self.cost) else None
 
     @property
+    def duration_budget_s(self) -> Seconds | None:
+        """The duration that about four runs in five stay under; None without `[run]` [s]."""
+        return run.duration_budget_s if (run := get_run_range(self)) else None
+
+    @property
+    def cost_budget_usd(self) -> float | None:
+        """The cost that about four runs in five stay under; None without `[run]` or a price."""
+        return run.cost_budget_usd if (run := get_run_range(self)) else None
+
+    @property
     def goodput(self) -> Ratio | None:
         """Fraction of the run's duration spent on steps that are kept; None without `[run]`."""
         return cost.goodput if (cost := self.cost) else None
@@ -141,6 +152,8 @@ class Result(LazyFields, Prediction):
         content["interval_kind"] = self.interval_kind
         content["unknowns"] = [effect._asdict() for effect in self.unknowns]
         content["accuracy"] = format_accuracy(self)
+        if run_range := get_run_range(self):
+            content["cost"] |= run_range._asdict()
         if cable := find_step_slow_cable(self):
             content["slow_cable"] = cable._asdict()
         if imbalance := find_imbalance(self):

@@ -23,6 +23,7 @@ from rehearsal.simulator.output.reporting.rollout import (
     format_micro_batches,
     list_layout_lines,
 )
+from rehearsal.simulator.output.reporting.run_budget import describe_budget
 from rehearsal.simulator.output.reporting.summary import (
     collect_warnings,
     format_interval_label,
@@ -95,6 +96,8 @@ def predict_figures(plan: Plan) -> Figures:
     facts = {**_describe_job(result), "price": price}
     if packages := describe_packages(plan):
         facts["needs"] = packages
+    if run_headlines["duration"].value:
+        facts["budget"] = describe_budget(result)
     facts["run length"] += "" if plan.run else " (assumed)"
     components = list_components(result.breakdown)
     breakdown = {COMPONENT_LABELS[name]: time for name, time in components.items()}
@@ -133,6 +136,15 @@ def _describe_estimate(
     return Headline(format_value(value), value, f"{condition}{label}: {low} … {high}")
 
 
+def _describe_total(
+    result: Prediction, value: float, format_value: Callable[[float], str]
+) -> Headline:
+    """Describe the duration or the cost of the run, with its interval and its budget."""
+    headline = _describe_estimate(result, value, format_value)
+    budget = format_value(get_uncertainty(result).budget * value)
+    return headline._replace(detail=f"{headline.detail}; budget: {budget}")
+
+
 def _describe_run(result: Prediction) -> tuple[dict[str, Headline], str]:
     """Describe the duration and cost of the run, and the price that the cost rests on."""
     try:
@@ -146,9 +158,9 @@ def _describe_run(result: Prediction) -> tuple[dict[str, Headline], str]:
     total = Headline("no price", None, "enter one in USD/GPU-hour")
     price = "–"
     if cost.money is not None:
-        total = _describe_estimate(result, cost.money, format_dollars)
+        total = _describe_total(result, cost.money, format_dollars)
         price = f"${cost.price:,.2f} per {device_noun(result.cluster.device)}-hour"
-    duration = _describe_estimate(result, cost.time_s, format_duration)
+    duration = _describe_total(result, cost.time_s, format_duration)
     return {"duration": duration, "cost": total}, price
 
 

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Container
+from dataclasses import replace
 from html import escape
 from pathlib import Path
 from typing import NamedTuple
@@ -22,12 +24,13 @@ from rehearsal.simulator.output.html_page.what_if_sliders import (
     list_slider_variants,
 )
 from rehearsal.simulator.planning.variants import Variant
+from rehearsal.simulator.prediction.intervals.step_uncertainty import get_uncertainty
 from rehearsal.simulator.prediction.proposals import get_baseline, list_fixed_choices
 from rehearsal.simulator.prediction.results.prediction import Prediction, get_resolved_plan
 from rehearsal.simulator.prediction.sweeping.executor import SweepExecutor
 from rehearsal.simulator.prediction.sweeping.methods import extract_metrics
 from rehearsal.simulator.prediction.sweeping.point_evaluation import PointEvaluator, PointRequest
-from rehearsal.simulator.prediction.sweeping.point_ranges import reading_at_once
+from rehearsal.simulator.prediction.sweeping.point_ranges import UNCERTAINTY, reading_at_once
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.simulator.process.progress import Progress
 
@@ -62,8 +65,9 @@ def predict_variants(result: Prediction) -> PlanVariants:
     max_variants = min(max(_MAX_TOTAL_SPANS // num_spans, _MIN_GRID_CELLS), _MAX_GRID_CELLS)
     sliders = choose_sliders(plan, max_variants)
     single_changes = list_single_changes(plan, max_variants)
-    variants = [*single_changes, *list_slider_variants(plan, sliders)]
-    points = _predict_points(result, variants)
+    cells = list_slider_variants(plan, sliders)
+    budgeted = {variant.key for variant in cells} if plan.has_run_budget else set()
+    points = _predict_points(result, [*single_changes, *cells], budgeted)
     has_estimates = any(point.measures and point.measures.is_estimate for point in points)
     return PlanVariants(
         rank_sensitivities(
@@ -74,8 +78,14 @@ def predict_variants(result: Prediction) -> PlanVariants:
     )
 
 
-def _predict_points(result: Prediction, variants: list[Variant]) -> list[SweepPoint]:
-    """Predict the variants as a sweep: in parallel, with a cache, and equal ones only once."""
+def _predict_points(
+    result: Prediction, variants: list[Variant], budgeted: Container[object]
+) -> list[SweepPoint]:
+    """Predict the variants as a sweep: in parallel, with a cache, and equal ones only once.
+
+    Args:
+        budgeted: The keys of the variants whose budget is shown, which needs their uncertainty.
+    """
     plan = result.plan
     unchanged = SweepPoint(
         settings={},
@@ -83,7 +93,7 @@ def _predict_points(result: Prediction, variants: list[Variant]) -> list[SweepPo
         plan=plan,
         status=result.status,
         reason="",
-        measures=extract_metrics(result),
+        measures=replace(extract_metrics(result), uncertainty=get_uncertainty(result)),
     )
     pending = list({variant.key: variant for variant in variants if variant.changes}.values())
     resolved = get_resolved_plan(result)
@@ -95,7 +105,8 @@ def _predict_points(result: Prediction, variants: list[Variant]) -> list[SweepPo
         overrides = variant.overrides(plan)
         if "batch.micro" in overrides:  # stating it would end an automatic ZeRO stage
             overrides |= {k: v for k, v in choices.items() if k not in overrides}
-        requests.append(PointRequest(plan, overrides, overrides, method, None, profile=profile))
+        parts = [UNCERTAINTY] if variant.key in budgeted else []
+        requests.append(PointRequest(plan, overrides, overrides, method, None, (), parts, profile))
     points = {}
     progress = Progress("simulating variants", len(pending))
     with progress, SweepExecutor() as worker_pool, reading_at_once():

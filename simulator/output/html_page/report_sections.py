@@ -43,6 +43,7 @@ from rehearsal.simulator.output.reporting.rollout import (
     iter_rollout_rows,
     list_phase_memory,
 )
+from rehearsal.simulator.output.reporting.run_budget import describe_budget
 from rehearsal.simulator.output.reporting.run_cost_report import format_cost_rows
 from rehearsal.simulator.output.reporting.sites import iter_site_rows
 from rehearsal.simulator.output.reporting.summary import (
@@ -93,12 +94,17 @@ def render_headline(result: Prediction) -> str:
     lead_in = f"One {name_step(result.plan)} takes"
     headline = _spell_out_unit(format_quantity(result.step_time_s, "s"))
     low, high = map(format_seconds, get_uncertainty(result).interval.times(result.step_time_s))
+    budget = ""
     if cost := result.cost:
         lead_in = "The full run takes"
         headline = _spell_out_unit(format_duration(cost.time_s))
         if cost.money is not None:
             headline += f" and {_format_rounded_cost(cost.money)}"
         low, high = map(format_duration, scale_interval(result, cost.time_s))
+        if cost.money:
+            lowest, highest = map(_format_rounded_cost, scale_interval(result, cost.money))
+            high += f", and {lowest} to {highest}"
+        budget = f"A budget of {describe_budget(result)}."
     if result.status == "out_of_memory":
         lead_in = lead_in.replace("takes", "would take, if it fit in memory,")
     elif result.status == "cannot_launch":
@@ -111,6 +117,7 @@ def render_headline(result: Prediction) -> str:
             render_paragraph(lead_in, "what"),
             f'<p class="answer"><strong>{escape(headline)}</strong></p>',
             render_paragraph(f"{interval_label}: {low} to {high}", "between"),
+            render_paragraph(budget, "between"),
             *(render_paragraph(": ".join(row), "between") for row in iter_calibration_rows(result)),
             render_fact_table(_iter_key_metrics(result), "figures"),
             *(render_paragraph(f"Warning: {text}", "warning") for text in collect_warnings(result)),
@@ -200,7 +207,8 @@ def render_run_cost(result: Prediction) -> str:
     if cost is None or run_section is None:
         return ""
     time_row = "time", format_duration(cost.time_s), f"{cost.steps:,} steps"
-    detail_rows = format_cost_rows(cost, run_section, cluster_noun(result.plan.cluster))
+    noun = cluster_noun(result.plan.cluster)
+    detail_rows = format_cost_rows(cost, run_section, get_uncertainty(result), noun)
     return render_section("Full run", render_fact_table([time_row, *detail_rows], "rows"))
 
 

@@ -16,6 +16,7 @@ from rehearsal.simulator.output.html_page.sensitivity import (
     key_label,
 )
 from rehearsal.simulator.output.reporting.labels import cluster_noun, format_verdict
+from rehearsal.simulator.output.reporting.run_budget import format_totals
 from rehearsal.simulator.output.reporting.table_formatting import format_rate
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.text.overrides import format_set_options
@@ -23,6 +24,7 @@ from rehearsal.simulator.planning.variants import Variant
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint, format_settings
 from rehearsal.simulator.prediction.training_run.run_cost import estimate_run_cost
+from rehearsal.simulator.prediction.training_run.run_range import estimate_run_range
 from rehearsal.units import (
     format_dollars,
     format_duration,
@@ -104,7 +106,7 @@ def build_slider_grid(
     """Build the `SliderGrid` from the predictions for `list_slider_variants`, in order."""
     metric_names = ["step time", "throughput", f"peak memory per {cluster_noun(plan.cluster)}"]
     if plan.has_run_budget:
-        metric_names += ["full run", "cost"]
+        metric_names += ["full run", "cost", "budget"]
     return SliderGrid(
         sliders=sliders,
         initial_positions=tuple(
@@ -130,7 +132,7 @@ def _format_remarks(plan: ResolvedPlan, sliders: Sequence[Slider], point: SweepP
 
 
 def _format_variant_metrics(point: SweepPoint, num_metrics: int, remark: str) -> tuple[str, ...]:
-    """Format a plan variant's step time, throughput, memory and cost, then its verdict."""
+    """Format a plan variant's step time, throughput, memory, cost and budget, then its verdict."""
     metrics = point.measures
     plan = point.plan
     if metrics is None or plan is None or point.status == "cannot_launch":
@@ -149,7 +151,9 @@ def _format_variant_metrics(point: SweepPoint, num_metrics: int, remark: str) ->
             # A point's plan has its choices.
             cost = estimate_run_cost(freeze_plan(plan), metrics.step_time_s)
         except Infeasible as error:
-            return (*metric_texts, "–", "–", str(error))
+            return (*metric_texts, "–", "–", "–", str(error))
         money = "unknown" if cost.money is None else about + format_dollars(cost.money)
         metric_texts += [about + format_duration(cost.time_s), money]
+        run = estimate_run_range(metrics.whole_uncertainty, cost.time_s, cost.money)
+        metric_texts.append(about + format_totals(run.duration_budget_s, run.cost_budget_usd))
     return (*metric_texts, remark)

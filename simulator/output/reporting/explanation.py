@@ -22,12 +22,12 @@ from rehearsal.simulator.output.reporting.rollout import format_rollout
 from rehearsal.simulator.output.reporting.run_cost_report import format_run_cost
 from rehearsal.simulator.output.reporting.summary import (
     format_calibration,
-    scale_interval,
 )
 from rehearsal.simulator.output.reporting.table_formatting import format_seconds
 from rehearsal.simulator.output.reporting.text_layout import format_labelled_rows, wrap_line
 from rehearsal.simulator.output.reporting.workers import format_workers
 from rehearsal.simulator.planning.hardware.node_devices import has_equal_steps, has_mixed_devices
+from rehearsal.simulator.prediction.intervals.step_uncertainty import get_uncertainty
 from rehearsal.simulator.prediction.results.prediction import Prediction, list_node_hosts
 from rehearsal.units import format_memory
 
@@ -95,8 +95,8 @@ def _format_cost(result: Prediction) -> str:
     cost = result.cost
     if cost is None or run_section is None:
         return ""
-    interval = scale_interval(result, cost.time_s)
-    return format_run_cost(cost, run_section, interval, cluster_noun(result.plan.cluster))
+    uncertainty = get_uncertainty(result)
+    return format_run_cost(cost, run_section, uncertainty, cluster_noun(result.plan.cluster))
 
 
 def _format_network(result: Prediction) -> str:

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from rehearsal.simulator.output.reporting.labels import pluralize
+from rehearsal.simulator.output.reporting.run_budget import describe_coverage
 from rehearsal.simulator.output.reporting.text_layout import wrap_line
+from rehearsal.simulator.prediction.intervals.uncertainty import Uncertainty
+from rehearsal.simulator.prediction.training_run.run_range import estimate_run_range
 from rehearsal.units import (
-    Seconds,
     format_dollars,
     format_duration,
     format_quantity,
@@ -19,28 +21,32 @@ if TYPE_CHECKING:
     from rehearsal.simulator.prediction.training_run.run_cost import RunCost
 
 
-def format_run_cost(cost: RunCost, run: RunSection, interval: Sequence[Seconds], noun: str) -> str:
-    """Format the duration, cost, energy, carbon and checkpoint interval of a training run.
+def format_run_cost(cost: RunCost, run: RunSection, uncertainty: Uncertainty, noun: str) -> str:
+    """Format the duration, cost, budget, energy, carbon and checkpoint interval of a training run.
 
     Args:
-        interval: Bounds of the duration's prediction interval.
+        uncertainty: That of the step time.
         noun: What to call the devices, such as `GPU`.
     """
+    interval = uncertainty.interval.times(cost.time_s)
     time, low, high = map(format_duration, (cost.time_s, *interval))
     lines = [f"  full run: {pluralize(cost.steps, 'step')} in {time} ({low} … {high})"]
-    for name, value, detail in format_cost_rows(cost, run, noun):
+    for name, value, detail in format_cost_rows(cost, run, uncertainty, noun):
         lines.append(wrap_line(detail, f"    {name:<20}{value:>12}  "))
     return "\n".join(lines)
 
 
-def format_cost_rows(cost: RunCost, run: RunSection, noun: str) -> list[tuple[str, str, str]]:
-    """Return `(name, amount, assumptions)` for cost, energy, carbon, goodput, checkpoints."""
+def format_cost_rows(
+    cost: RunCost, run: RunSection, uncertainty: Uncertainty, noun: str
+) -> list[tuple[str, str, str]]:
+    """Return `(name, amount, assumptions)` for each figure of a run but its duration."""
     money = "unknown" if cost.money is None else format_dollars(cost.money)
     energy = "unknown" if cost.energy_j is None else format_quantity(cost.energy_j, "J")
     carbon = "" if cost.carbon_kg is None else format_quantity(cost.carbon_kg, "kg")
     region = cost.carbon_source.partition(",")[0]
     rows = (
         ("cost", money, describe_price(cost, run, noun)),
+        *_iter_budget_rows(cost, uncertainty),
         ("energy", energy, _describe_power(cost, run, noun)),
         ("carbon", carbon, f"CO2 equivalent, grid of {region}" if run.region else "CO2 equivalent"),
         ("goodput", f"{cost.goodput:.1%}", _describe_failures(cost, run)),
@@ -49,13 +55,26 @@ def format_cost_rows(cost: RunCost, run: RunSection, noun: str) -> list[tuple[st
     return [row for row in rows if row[1]]
 
 
-def describe_price(cost: RunCost, run: RunSection, device_noun: str) -> str:
+def _iter_budget_rows(cost: RunCost, uncertainty: Uncertainty) -> Iterator[tuple[str, str, str]]:
+    run_range = estimate_run_range(uncertainty, cost.time_s, cost.money)
+    duration = format_duration(run_range.duration_budget_s)
+    yield "duration budget", duration, describe_coverage(uncertainty)
+    if cost.money and run_range.cost_budget_usd:
+        low, high = map(format_dollars, uncertainty.interval.times(cost.money))
+        detail = f"{uncertainty.budget - 1:.0%} above the cost, whose interval is {low} … {high}"
+        yield "cost budget", format_dollars(run_range.cost_budget_usd), detail
+
+
+def describe_price(
+    cost: RunCost, run: RunSection, device_noun: str, *, is_brief: bool = False
+) -> str:
     """Describe the hourly prices behind a cost, and where they come from."""
     if cost.price is None:
         return f"no price is known for this {device_noun}: set run.price"
     text = f"${cost.price:.2f} per {device_noun}-hour"
     date = cost.price_source.partition(",")[0]
-    text += f" (on demand, {date}; override with run.price)" if date else ""
+    hint = "" if is_brief else "; override with run.price"
+    text += f" (on demand, {date}{hint})" if date else ""
     if cost.server_price is not None:
         servers = pluralize(cost.servers, "server")
         text += f"; {servers} at ${cost.server_price:.2f} per hour"

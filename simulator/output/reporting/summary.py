@@ -42,6 +42,7 @@ from rehearsal.simulator.output.reporting.objective_notes import (
 )
 from rehearsal.simulator.output.reporting.oom_advice import list_oom_advice, list_remedy_lines
 from rehearsal.simulator.output.reporting.plausibility_warnings import plausibility_warnings
+from rehearsal.simulator.output.reporting.run_budget import describe_budget
 from rehearsal.simulator.output.reporting.run_cost_report import describe_price
 from rehearsal.simulator.output.reporting.sites import iter_site_rows
 from rehearsal.simulator.output.reporting.table_formatting import format_mfu, format_rate
@@ -182,7 +183,7 @@ def _format_host_memory(result: Prediction) -> str:
 
 
 def _iter_run_rows(result: Prediction) -> Iterator[tuple[str, str]]:
-    """Yield the duration and the cost of the whole run, if the plan has a `[run]`."""
+    """Yield the duration, the cost and the budget of the whole run, if the plan has a `[run]`."""
     run_section = result.plan.run
     cost = result.cost
     if cost is None or run_section is None:
@@ -190,8 +191,13 @@ def _iter_run_rows(result: Prediction) -> Iterator[tuple[str, str]]:
     time, low, high = map(format_duration, (cost.time_s, *scale_interval(result, cost.time_s)))
     steps_text = f"{pluralize(cost.steps, 'step')}, goodput {cost.goodput:.1%}"
     yield "full run", f"{time}   ({low} … {high}) for {steps_text}"
-    price = describe_price(cost, run_section, cluster_noun(result.plan.cluster))
-    yield "cost", price if cost.money is None else f"{format_dollars(cost.money)} at {price}"
+    price = describe_price(cost, run_section, cluster_noun(result.plan.cluster), is_brief=True)
+    if cost.money is None:
+        yield "cost", price
+    else:
+        money, low, high = map(format_dollars, (cost.money, *scale_interval(result, cost.money)))
+        yield "cost", f"{money}   ({low} … {high}) at {price}"
+    yield "budget", describe_budget(result)
 
 
 def collect_warnings(result: Prediction) -> list[str]:

@@ -46,6 +46,7 @@ from rehearsal.simulator.prediction.sweeping.points import (
     SweepPoint,
     with_work_split,
 )
+from rehearsal.simulator.prediction.training_run.run_range import estimate_run_range
 from rehearsal.simulator.process.garbage_collection import gc_disabled
 from rehearsal.simulator.process.progress import Progress
 from rehearsal.simulator.profiles.profile import Profile
@@ -178,16 +179,11 @@ def _run_task(task: _Task) -> PointMetrics:
 
 
 def _bound_run(metrics: PointMetrics, run: RunFigures | None) -> RunFigures | None:
-    """Add the duration and cost at the bounds of the step time's interval."""
+    """Add the duration and cost at the bounds of the step time's interval, and their budgets."""
     if run is None or run.duration_s is None:
         return run
-    low, high = (bound / metrics.step_time_s for bound in metrics.interval_s)
-    return run._replace(
-        duration_low_s=low * run.duration_s,
-        duration_high_s=high * run.duration_s,
-        cost_low_usd=run.cost_usd and low * run.cost_usd,
-        cost_high_usd=run.cost_usd and high * run.cost_usd,
-    )
+    run_range = estimate_run_range(metrics.whole_uncertainty, run.duration_s, run.cost_usd)
+    return run._replace(**run_range._asdict())
 
 
 def _read_random_start(metrics: _LazyMetrics) -> Seconds | None:

@@ -18,6 +18,7 @@ from rehearsal.simulator.prediction.intervals.uncertainty import Uncertainty
 from rehearsal.simulator.prediction.results.exchange import Exchange
 from rehearsal.simulator.prediction.results.step_breakdown import Breakdown
 from rehearsal.simulator.prediction.results.worker_balance import Imbalance
+from rehearsal.simulator.prediction.training_run.run_range import ErrorDirection
 from rehearsal.simulator.prediction.verdict import Status, name_status
 from rehearsal.units import Bytes, Flop, FlopPerSecond, Joules, PerSecond, Ratio, Seconds
 
@@ -32,9 +33,9 @@ class RunFigures(NamedTuple):
     Fields:
         duration_s: Expected time, including checkpoints and failures.
         goodput: Fraction of that time that is spent on steps that are kept.
-        duration_low_s, duration_high_s, cost_low_usd, cost_high_usd: The totals at the bounds of
-            the step time's 90 % prediction interval.
         run_note: Why the duration or the cost is missing, or empty.
+        duration_low_s, duration_high_s, duration_budget_s, cost_low_usd, cost_high_usd,
+            cost_budget_usd, error_direction: As in `RunRange`.
     """
 
     duration_s: Seconds | None = None
@@ -46,6 +47,9 @@ class RunFigures(NamedTuple):
     cost_low_usd: float | None = None
     cost_high_usd: float | None = None
     run_note: str = ""
+    duration_budget_s: Seconds | None = None
+    cost_budget_usd: float | None = None
+    error_direction: ErrorDirection | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -235,7 +239,7 @@ def get_chosen_value(point: SweepPoint, key: str) -> Any:
 def get_run(point: SweepPoint) -> RunFigures | None:
     """Return the totals of a point's whole run; None without `[run]` or a prediction.
 
-    Read their bounds from `point.measures.run`, which may predict further steps.
+    Read their bounds and budgets from `point.measures.run`, which may predict further steps.
     """
     if not point.measures:
         return None

@@ -1,0 +1,54 @@
+"""The range of a run's duration and cost, and the figures to budget with."""
+
+from __future__ import annotations
+
+from typing import Literal, NamedTuple
+
+from rehearsal.simulator.prediction.intervals.uncertainty import Uncertainty
+from rehearsal.units import Ratio, Seconds
+
+ErrorDirection = Literal["slower", "faster", "either"]
+
+_MIN_LEAN: Ratio = 1.05  # by which one end of an interval must be further away than the other
+
+
+class RunRange(NamedTuple):
+    """What the uncertainty of the step time means for a whole run. Costs need a price.
+
+    Fields:
+        duration_low_s, duration_high_s, cost_low_usd, cost_high_usd: The totals at the bounds of
+            the step time's 90 % prediction interval.
+        duration_budget_s, cost_budget_usd: The totals that about four runs in five stay under.
+        error_direction: The side of the prediction to which the interval leans.
+    """
+
+    duration_low_s: Seconds
+    duration_high_s: Seconds
+    duration_budget_s: Seconds
+    cost_low_usd: float | None
+    cost_high_usd: float | None
+    cost_budget_usd: float | None
+    error_direction: ErrorDirection
+
+
+def estimate_run_range(uncertainty: Uncertainty, duration: Seconds, cost: float | None) -> RunRange:
+    """Scale the predicted duration and cost of a run as its step time may scale."""
+    low, high = uncertainty.interval
+    budget = uncertainty.budget
+    return RunRange(
+        duration_low_s=low * duration,
+        duration_high_s=high * duration,
+        duration_budget_s=budget * duration,
+        cost_low_usd=cost and low * cost,
+        cost_high_usd=cost and high * cost,
+        cost_budget_usd=cost and budget * cost,
+        error_direction=find_error_direction(uncertainty),
+    )
+
+
+def find_error_direction(uncertainty: Uncertainty) -> ErrorDirection:
+    """Return the side of the prediction to which its interval leans, on a log scale."""
+    low, high = uncertainty.interval
+    if low * high > _MIN_LEAN:
+        return "slower"
+    return "faster" if low * high < 1 / _MIN_LEAN else "either"
