@@ -25,7 +25,6 @@ from rehearsal.simulator.prediction.intervals.table import Facts, load_table
 from rehearsal.simulator.prediction.outdated_fit import check_fit
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.resolve import resolve_plan
-from rehearsal.simulator.prediction.results.rescaling import compare_with_fit
 from rehearsal.simulator.prediction.stored_measurements import load_stored_measurements
 from rehearsal.simulator.profiles.calibration_record import StoredMeasurement
 from rehearsal.simulator.profiles.slowdowns import default_parameter_values
@@ -46,15 +45,26 @@ def apply_measurements(shifts: tuple[Shift, ...], plan: ResolvedPlan) -> tuple[S
         return _scale_to_stated_range(shifts, plan) if has_stated_range else shifts
     if not measurement.fault:
         shifts = _subtract_run(shifts, plan, measurement)
+    return shifts + _shift_to_other_times(plan, measurement)
+
+
+def _shift_to_other_times(plan: ResolvedPlan, measurement: StoredMeasurement) -> tuple[Shift, ...]:
+    """Return the shifts to times that the runs allow, but that the profile does not predict."""
     outdated = check_fit(plan.cluster, plan.source).misses
     misses = [miss.measured_s / miss.predicted_s for miss in outdated]
-    misses.append(compare_with_fit(plan, measurement))
-    facts = Facts(plan.source, {})
-    shifts += shift_to_extremes("unexplained time", facts, misses)
+    is_own_job = measurement.is_whole_step and is_job_of(plan, measurement)
+    if is_own_job or (measurement.is_whole_step and not measurement.fault):
+        time = measurement.step_time_s
+        misses.append(time / (measurement.fitted_time_s or time))
+    causes = []
     # Whatever made a run slow recurs in its own job, so only other jobs depend on the cause.
-    if measurement.fault or not (measurement.is_whole_step and is_job_of(plan, measurement)):
-        shifts += shift_to_extremes("cause", facts, _compare_scenarios(plan))
-    return shifts
+    if not is_own_job:
+        causes = _compare_scenarios(plan)
+    elif measurement.fault:  # a fault that the profile ignores may grow with the job
+        misses += _compare_scenarios(plan)
+    facts = Facts(plan.source, {})
+    unexplained = shift_to_extremes("unexplained time", facts, misses)
+    return unexplained + shift_to_extremes("cause", facts, causes)
 
 
 def find_nearest_measurement(plan: ResolvedPlan) -> StoredMeasurement | None:

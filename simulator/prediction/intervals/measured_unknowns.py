@@ -56,12 +56,14 @@ def narrow_network(unknown: Unknown, cluster: Cluster, profile: Profile) -> Unkn
     if measurement is None or unknown.varies[0] not in _NETWORK_PARAMETERS:
         return unknown
     fast, slow = measurement.time_range
-    if measurement.is_lower_bound:  # it narrows nothing, and the fit may have blamed it for noise
-        return unknown._replace(fast=min(fast, unknown.fast))
-    if cluster.network.kind in RDMA_KINDS:  # TCP is limited by the host, on any number of nodes
+    if measurement.is_lower_bound:  # the network may be any amount faster
+        fast = min(fast, unknown.fast)
+    if cluster.network.kind in RDMA_KINDS:
         doublings = log2(cluster.num_nodes / max(count_fitted_nodes(cluster, profile), 1))
-        slow = max(slow, unknown.slow ** min(doublings / _DOUBLINGS_TO_FORGET, 1.0))
-    return unknown._replace(fast=fast, slow=slow)
+        slow *= unknown.slow ** max(doublings / _DOUBLINGS_TO_FORGET, 0.0)
+    elif measurement.is_lower_bound:  # a fit tries no host as slow as the slowest over TCP
+        slow = unknown.slow
+    return unknown._replace(fast=fast, slow=min(slow, unknown.slow))
 
 
 def _is_stated(parameter: str, plan: ResolvedPlan) -> bool:

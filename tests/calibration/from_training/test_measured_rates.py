@@ -11,8 +11,6 @@ from rehearsal.simulator.output.reporting.calibration_notes import describe_fit_
 from rehearsal.simulator.planning.text.toml_writer import to_toml
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
-from rehearsal.simulator.prediction.intervals.shared_fabric import on_shared_fabric
-from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.sweeping.ratio_range import speedup_range
 from tests.twins.twin import calibrate_twin, generate_twin
 
@@ -278,8 +276,9 @@ def test_run_on_two_nodes_leaves_the_shared_fabric_in_the_range_of_64(tmp_path):
 @pytest.mark.parametrize("measured", [2, 16])
 def test_shared_fabric_stays_until_a_quarter_of_the_nodes_were_measured(tmp_path, measured):
     profile = fit_log(tmp_path, {2**33: 60000}, measured)
-    assert on_shared_fabric(resolve_plan(job(4 * measured, profile))) is None
-    assert on_shared_fabric(resolve_plan(job(4 * measured + 1, profile))) is not None
+    for nodes, is_open in ((4 * measured, False), (4 * measured + 1, True)):
+        names = [unknown.name for unknown in simulate(job(nodes, profile)).unknowns]
+        assert ("shared-fabric" in names) == is_open
 
 
 def test_step_that_waits_for_the_network_is_told_to_measure_two_nodes(named):

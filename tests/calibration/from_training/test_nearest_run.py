@@ -1,11 +1,13 @@
 """The interval of a measured job starts from its nearest run."""
 
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
 
-from rehearsal import Plan, calibrate, scale, simulate
+from rehearsal import Plan, calibrate, scale, search, simulate
 from rehearsal.simulator.prediction import outdated_fit
+from rehearsal.simulator.prediction.intervals.step_uncertainty import get_uncertainty
 from rehearsal.simulator.prediction.stored_measurements import load_stored_measurements
 from rehearsal.simulator.prediction.sweeping.ratio_range import error_range
 from rehearsal.simulator.profiles.profile_file import load_profile
@@ -35,10 +37,20 @@ def plan(tmp_path_factory):
     return with_profile(TWO_NODES, profile)
 
 
+@pytest.fixture(scope="module")
+def expected_plan(tmp_path_factory):
+    """The plan with a profile whose runs took their predicted times."""
+    profile = tmp_path_factory.mktemp("site") / "site.toml"
+    runs = [(each, simulate(each).step_time_s) for each in (ONE_NODE, TWO_NODES)]
+    calibrate(runs, target=ONE_NODE).save(profile)
+    return with_profile(TWO_NODES, profile)
+
+
 @pytest.mark.parametrize(("nodes", "measured"), [(1, 2.6), (2, 5.9)])
 def test_measured_run_has_a_narrow_interval_around_its_time(plan, nodes, measured):
     result = simulate(plan.replace({"nodes": nodes, "global": 16 * nodes}))
     assert result.interval_s == pytest.approx((0.95 * measured, 1.05 * measured), rel=0.01)
+    assert measured < get_uncertainty(result).budget * result.step_time_s < 1.05 * measured
     assert result.interval_kind == "calibrated"
     assert "calibrated on this job" in result.text()
 
@@ -53,12 +65,20 @@ def test_more_nodes_get_the_range_of_the_sweep_in_every_output(plan):
     assert result.to_json()["interval_s"] == pytest.approx(larger.measures.interval_s)
 
 
-def test_another_layout_is_less_certain_than_more_nodes(plan):
-    def width(changes):
-        low, high = simulate(plan.replace(changes)).interval_s
-        return high / low
+def width(plan):
+    low, high = simulate(plan).interval_s
+    return high / low
 
-    assert width({}) < width({"nodes": 4, "global": 64}) < width({"micro": 4})
+
+def test_interval_widens_with_every_doubling_of_the_nodes(plan):
+    sizes = [{"nodes": nodes, "global": 16 * nodes} for nodes in (2, 4, 8, 16, 32)]
+    assert all(a < b for a, b in pairwise(width(plan.replace(size)) for size in sizes))
+    assert all(width(plan.replace(size)) < 1.05 * width(TWO_NODES.replace(size)) for size in sizes)
+
+
+def test_another_layout_is_less_certain_than_more_nodes(plan):
+    more_nodes = plan.replace({"nodes": 4, "global": 64})
+    assert width(plan) < width(more_nodes) < width(plan.replace({"micro": 4}))
 
 
 def test_another_workload_does_not_start_from_the_run(plan):
@@ -66,7 +86,36 @@ def test_another_workload_does_not_start_from_the_run(plan):
     assert "calibrated on other jobs" in text
 
 
-def test_older_profile_also_spans_its_explanations_until_it_is_refitted(tmp_path, monkeypatch):
+def test_search_gives_its_layouts_the_intervals_of_their_reports(plan):
+    for point in search(plan, keep=["zero", "recompute", "tensor", "pipeline"]).points[:2]:
+        assert point.measures.interval_s == pytest.approx(simulate(point.plan).interval_s)
+
+
+def test_ratio_of_two_measured_runs_has_the_noise_of_both(plan):
+    low, high = error_range(*scale(plan, over={"nodes": [1, 2]}, weak=True).points)
+    assert (low, high) == pytest.approx((0.93, 1.07), abs=0.01)
+
+
+@pytest.mark.parametrize(
+    "over",
+    [
+        {"nodes": [1, 8]},
+        {"micro": [2, 4]},
+        {"zero": [3, 2]},
+        {"synchronization.scheme": ["all-reduce", "local-sgd"]},
+    ],
+    ids=lambda over: next(iter(over)),
+)
+def test_calibration_hardly_widens_the_range_of_a_ratio(expected_plan, over):
+    changes = {"zero": 0, "lora_rank": 16} if "synchronization.scheme" in over else {}
+    before, after = (
+        error_range(*scale(each.replace(changes), over=over).points)
+        for each in (TWO_NODES, expected_plan)
+    )
+    assert 1.05 < after.high / after.low < 1.25 * before.high / before.low
+
+
+def test_run_of_an_older_profile_is_held_before_and_after_a_refit(tmp_path, monkeypatch):
     monkeypatch.setattr(outdated_fit, "refit_if_outdated", lambda *_: None)  # it misses its runs
     old = Path(__file__).with_name("site-format-1.toml")
     calibrate(refit=old).save(tmp_path / "site.toml")
@@ -75,5 +124,6 @@ def test_older_profile_also_spans_its_explanations_until_it_is_refitted(tmp_path
         stored = load_profile(str(profile)).calibration
         run = load_stored_measurements(stored, {"cluster.profile": str(profile)}).plans[0]
         low, high = simulate(run.plan.source).interval_s
+        assert low < run.record.step_time_s < high
         widths.append(high / low)
     assert widths[0] > widths[1] == pytest.approx(1.105, rel=0.01)

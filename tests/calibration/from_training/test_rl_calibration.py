@@ -1,9 +1,11 @@
 """`calibrate --from-run` fits each phase of an RL step to verl's timers."""
 
 import tomllib
+from itertools import pairwise
 
 import pytest
 
+from rehearsal import simulate
 from rehearsal.calibration.from_training.entry_point import calibrate
 from rehearsal.calibration.from_training.measurement_reader import read_measurement
 from rehearsal.simulator.errors import PlanError
@@ -147,8 +149,20 @@ def test_a_step_time_moves_all_phases_and_no_ordinary_plan(tmp_path):
     assert after.step_time_s == pytest.approx(1.5 * before.step_time_s, rel=0.01)
     assert "does not show which phase" in calibration.text()
     ordinary = Plan.from_mapping(ORDINARY)
-    calibrated = predict(with_profile(ordinary, tmp_path, calibration.profile))
-    assert calibrated.interval_s == predict(ordinary).interval_s
+    calibrated = simulate(with_profile(ordinary, tmp_path, calibration.profile))
+    assert calibrated.interval_s == simulate(ordinary).interval_s
+
+
+@pytest.mark.parametrize("has_phases", [False, True])
+def test_interval_holds_an_rl_run_and_widens_with_the_distance_from_it(tmp_path, has_phases):
+    time = predict(PLAN).step_time_s
+    measurement = write_predicted_log(tmp_path, PLAN) if has_phases else time
+    plan = with_profile(PLAN, tmp_path, calibrate([(PLAN, measurement)]).profile)
+    longer = plan.replace({"rollout.response_length": 800})
+    larger = longer.replace({"model.name": "qwen2.5-1.5b"})
+    intervals = [simulate(each).interval_s for each in (plan, longer, larger, PLAN)]
+    assert intervals[0] == pytest.approx((0.95 * time, 1.05 * time), rel=0.01)
+    assert all(a < b for a, b in pairwise(high / low for low, high in intervals))
 
 
 def test_a_stored_rl_run_is_fitted_again_after_an_ordinary_one(tmp_path):

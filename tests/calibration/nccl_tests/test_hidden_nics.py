@@ -41,7 +41,7 @@ def all_reduce(nodes, profile=None, link="roce-400", device="h100"):
 
 
 def highest_busbw(result):
-    return result.busbw / (1 + result.interval.low)
+    return result.busbw / result.uncertainty.interval.low
 
 
 @pytest.fixture(scope="module")
@@ -54,7 +54,7 @@ def test_healthy_pair_does_not_become_a_slow_network(healthy):
     assert all_reduce(2, profile).busbw == pytest.approx(430e9, rel=0.01)
     four_nodes = all_reduce(4, profile)
     assert 290e9 < four_nodes.busbw < 370e9
-    assert four_nodes.interval.contains(four_nodes.busbw / 320e9 - 1)
+    assert four_nodes.uncertainty.interval.contains(four_nodes.busbw / 320e9)
     assert "only a lower bound on the NICs" in report
 
 

@@ -73,4 +73,5 @@ def test_plan_overrides_the_profile_and_neither_reaches_a_shared_fabric(profile)
     assert stated.busbw == pytest.approx(200e9, rel=0.05)
     small = predict("all-gather", 2**16, 32, profile, ring_step="40 us")
     assert small.time_s == pytest.approx(255 * 40e-6)
-    assert predict("all-gather", 2**34, 64, profile).interval.shared_fabric == 1
+    uncertainty = predict("all-gather", 2**34, 64, profile).uncertainty
+    assert uncertainty.get_range("shared-fabric") == (1, 1)

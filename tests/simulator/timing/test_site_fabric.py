@@ -6,7 +6,10 @@ from rehearsal import Plan, PlanError, simulate
 from rehearsal.simulator.output.reporting.calibration_notes import describe_fit_caveats
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
-from rehearsal.simulator.prediction.intervals.shared_fabric import on_shared_fabric
+from rehearsal.simulator.prediction.intervals.shared_fabric import (
+    shared_fabric_variant,
+    with_network,
+)
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.step.cost_model_builder import build_cost_model
 from rehearsal.simulator.primitives.workload import Message
@@ -22,6 +25,11 @@ def benchmark(pattern="all-reduce", size="16 GiB", nodes=8, cluster=None, **netw
         "cluster": hardware | (cluster or {}),
     }
     return predict_collective(CollectivePlan.from_mapping(tables))
+
+
+def on_shared_fabric(plan):
+    variant = shared_fabric_variant(plan.cluster, plan.built_cluster, plan.profile)
+    return variant and with_network(plan, variant)
 
 
 def training_plan(nodes=8, network=None, **tables):
@@ -161,12 +169,17 @@ def test_table_survives_saving_and_takes_single_entries(tmp_path):
     assert loaded.content_hash == plan.content_hash
 
 
-def test_interval_of_a_collective_reaches_the_median_of_the_playbook():
+def test_shared_fabric_has_the_median_of_the_playbook_until_a_quarter_is_stated():
     """Its all-reduce of 1 GiB on 64 nodes has a median bus bandwidth of 32.9 GB/s."""
-    tuned, stated = (benchmark(size="1 GiB", nodes=64, **keys) for keys in ({}, STATED))
-    assert tuned.busbw / (1 + tuned.interval.high) == pytest.approx(32.9e9, rel=0.03)
-    assert stated.busbw / (1 + stated.interval.high) == pytest.approx(32.9e9, rel=0.03)
-    assert benchmark(size="1 GiB", nodes=32, **STATED).interval.high < 1  # 8 nodes were measured
+    for keys in ({}, STATED):
+        result = benchmark(size="1 GiB", nodes=64, **keys)
+        plan = result.plan
+        variant = shared_fabric_variant(plan.cluster, plan.build_cluster(), result.profile)
+        shared = predict_collective(plan.replace(variant.changes))
+        assert shared.busbw == pytest.approx(32.9e9, rel=0.03)
+        assert result.uncertainty.get_range("shared-fabric").high > 1
+    stated = benchmark(size="1 GiB", nodes=32, **STATED)  # 8 nodes were measured
+    assert stated.uncertainty.get_range("shared-fabric") == (1, 1)
 
 
 def test_shared_fabric_fills_in_only_what_the_plan_leaves_open():
