@@ -48,7 +48,9 @@ class Uncertainty(NamedTuple):
     @property
     def budget(self) -> Ratio:
         """The factor on the predicted time that about four runs in five stay under."""
-        return find_budget(self.interval, load_table().budget_share)
+        usual = find_budget(self.interval, load_table().budget_share)
+        # A job that was measured to be slower than its prediction may well be so again.
+        return max(usual, self.get_range("unexplained").high)
 
     @property
     def is_measured(self) -> bool:

@@ -30,24 +30,15 @@ def find_unexplained_ratio(plan: ResolvedPlan) -> Ratio | None:
     return find_large_miss(measurement, share) if measurement else None
 
 
-def compare_with_fit(plan: ResolvedPlan, measurement: StoredMeasurement) -> Ratio:
-    """Return a run's measured time ÷ that with the parameters which the profile gives to `plan`."""
-    calibration = plan.profile.calibration
-    assert calibration is not None
-    share = compute_followed_share(plan.source, plan.built_model, calibration)
-    return _compare_with_fit(measurement, share)
-
-
 def find_large_miss(measurement: StoredMeasurement, followed_share: Ratio = 1.0) -> Ratio | None:
     """Return a run's measured ÷ calibrated time; None if they are close, or the cause is known."""
-    ratio = _compare_with_fit(measurement, followed_share)
+    if (
+        measurement.fitted_time_s is None
+        or measurement.is_fault_certain
+        or not measurement.is_whole_step
+    ):
+        return None
+    cautious_time = measurement.cautious_time_s or measurement.fitted_time_s
+    time = cautious_time * (measurement.fitted_time_s / cautious_time) ** followed_share
+    ratio: Ratio = measurement.step_time_s / time
     return ratio if abs(log(ratio)) > log(_LARGE_MISS) else None
-
-
-def _compare_with_fit(measurement: StoredMeasurement, followed_share: Ratio) -> Ratio:
-    fitted_time = measurement.fitted_time_s
-    if fitted_time is None or measurement.is_fault_certain or not measurement.is_whole_step:
-        return 1.0
-    cautious_time = measurement.cautious_time_s or fitted_time
-    time: float = cautious_time * (fitted_time / cautious_time) ** followed_share
-    return measurement.step_time_s / time
