@@ -108,10 +108,8 @@ def test_ratio_of_two_measured_runs_has_the_noise_of_both(plan):
 )
 def test_calibration_hardly_widens_the_range_of_a_ratio(expected_plan, over):
     changes = {"zero": 0, "lora_rank": 16} if "synchronization.scheme" in over else {}
-    before, after = (
-        error_range(*scale(each.replace(changes), over=over).points)
-        for each in (TWO_NODES, expected_plan)
-    )
+    sweeps = (scale(each.replace(changes), over=over) for each in (TWO_NODES, expected_plan))
+    before, after = (error_range(*sweep.points) for sweep in sweeps)
     assert 1.05 < after.high / after.low < 1.25 * before.high / before.low
 
 
