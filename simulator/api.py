@@ -17,6 +17,7 @@ from rehearsal.simulator.output.reporting.accuracy import format_accuracy
 from rehearsal.simulator.output.reporting.dataframes import to_data_frame
 from rehearsal.simulator.output.reporting.guess_notes import guesses_to_json
 from rehearsal.simulator.output.reporting.mixed_gpus import mixed_options_to_json
+from rehearsal.simulator.output.reporting.narrowing_advice import rank_unknowns
 from rehearsal.simulator.output.reporting.plan_notes import plan_notes
 from rehearsal.simulator.output.reporting.report import text_report
 from rehearsal.simulator.output.reporting.run_budget import get_run_range
@@ -85,7 +86,7 @@ class Result(LazyFields, Prediction):
     @property
     def unknowns(self) -> list[UnknownEffect]:
         """What the interval is made of, the largest effect first."""
-        return get_uncertainty(self).rank(self.step_time_s)
+        return [*rank_unknowns(self).effects]
 
     @property
     def interval_kind(self) -> IntervalKind:
@@ -131,7 +132,7 @@ class Result(LazyFields, Prediction):
         """Return the report that `simulate` prints.
 
         Args:
-            explain: add all assumptions, the collectives, and the critical path with its formulas.
+            explain: add all assumptions and unknowns, the collectives, and the critical path.
             sources: add the sources of the hardware and calibration constants.
         """
         sections = format_optional_sections(self, explain=False, sources=sources)
@@ -150,7 +151,7 @@ class Result(LazyFields, Prediction):
         content["interval_s"] = list(self.interval_s)
         content["interval_basis"] = "measured" if self.is_interval_measured else "assumed"
         content["interval_kind"] = self.interval_kind
-        content["unknowns"] = [effect._asdict() for effect in self.unknowns]
+        content |= rank_unknowns(self).to_json()
         content["accuracy"] = format_accuracy(self)
         if run_range := get_run_range(self):
             content["cost"] |= run_range._asdict()

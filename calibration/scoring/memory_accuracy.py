@@ -55,7 +55,7 @@ class MemoryScore:
             ("ran, but called OOM", self.ran_called_oom, self.ran),
             ("ran, but peak predicted above capacity", self.ran_above_capacity, self.ran),
             ("out of memory, but called a safe fit", self.oom_called_safe, self.oom),
-            ("measured peak inside the 90 % interval", self.peaks_inside, self.peaks),
+            ("measured peak inside its likely range", self.peaks_inside, self.peaks),
         )
         table_rows = [
             (name, f"{count} of {total}", f"{count / total:.1%}")
@@ -110,7 +110,7 @@ def peak_ratios(rows: Iterable[RowScore]) -> RatiosBySource:
 
 
 def peak_error_interval(ratio_groups: Iterable[Sequence[Ratio]]) -> tuple[Ratio, Ratio]:
-    """Return the 90 % interval of measured / predicted peaks."""
+    """Return the 5 % and 95 % quantiles of measured / predicted peaks."""
     groups = list(ratio_groups)
     weights = [min(1.0, _MAX_ROWS_PER_SOURCE / len(group)) for group in groups for _ in group]
     low, high = np.quantile(

@@ -71,7 +71,7 @@ class TrainingPrediction:
         memory_allocated_bytes, memory_reserved_bytes: As torch reports them.
         staleness_mean: Mean gradient staleness, in updates.
         fits: Whether the job launches, and its predicted peak is within the device's capacity.
-        verdict: Whether it fits, given the peak's 90 % interval.
+        verdict: Whether it fits, given the peak's likely range.
         interval: The step time's prediction interval, if requested.
         phases: The times of an RL step's phases, by quantity; empty for other steps.
     """

@@ -57,10 +57,10 @@ def predict_plan(  # noqa: PLR0913 - one parameter per option
     from rehearsal.simulator.planning.plan import Plan
 
     if not isinstance(loaded_plan, Plan):
-        if trace or plot or html or explain or sources:
-            problem = "--trace, --plot, --html, --explain and --sources require a training plan"
+        if trace or plot or html or sources:
+            problem = "--trace, --plot, --html and --sources require a training plan"
             raise click.UsageError(problem)
-        _predict_non_training(loaded_plan, plot_network, seed, as_json=as_json)
+        _predict_non_training(loaded_plan, plot_network, seed, as_json=as_json, explain=explain)
         return
     _check_plots(loaded_plan, plot, plot_network)
     from rehearsal.simulator.output.reporting.plan_notes import plan_notes
@@ -128,6 +128,7 @@ def _predict_non_training(
     seed: int,
     *,
     as_json: bool,
+    explain: bool,
 ) -> None:
     """Predict a collective benchmark or a similarity search."""
     from rehearsal.simulator.output.reporting.benchmark_prediction import predict_benchmark
@@ -135,11 +136,12 @@ def _predict_non_training(
 
     if isinstance(plan, CollectivePlan):
         _check_plots(plan, None, plot_network)
-    elif plot_network:
-        raise click.UsageError("--plot-network is not supported for similarity search plans")
+    elif plot_network or explain:
+        option = "--plot-network" if plot_network else "--explain"
+        raise click.UsageError(f"{option} is not supported for similarity search plans")
     result = predict_benchmark(plan, seed)
     print_notes(result.notes)
-    print_report(result, as_json=as_json)
+    print_report(result, as_json=as_json, explain=explain)
     if plot_network:
         with output_file(plot_network) as file:
             result.plot_network(file)

@@ -20,7 +20,10 @@ from rehearsal.units import Bytes, Ratio
 FitVerdict = Literal["yes", "close", "no"]
 
 PEAK_ERROR: tuple[Ratio, Ratio] = (0.91, 1.16)
-"""5 % and 95 % quantiles of measured ÷ predicted peaks."""
+"""5 % and 95 % quantiles of measured ÷ predicted peaks, in the tables that shaped the model.
+
+Other jobs fall outside far more often (`docs/accuracy.md`), so no label states a level.
+"""
 _WEIGHT_OF_ROOM: Ratio = 3.0
 """The relative step time that a share of the capacity is worth, where no candidate is safe.
 
@@ -42,7 +45,7 @@ def utilization_penalty(utilization: Ratio) -> Ratio:
 
 
 def peak_interval(memory: MemoryBreakdown) -> tuple[Bytes, Bytes]:
-    """Return the 90 % prediction interval of the peak GPU memory that a run would measure [B].
+    """Return the likely range of the peak GPU memory that a run would measure [B].
 
     The allocator releases cached blocks before it raises OOM, so a run may need only its tensors,
     CUDA graph pools, CUDA context and libraries.

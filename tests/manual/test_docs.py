@@ -14,7 +14,7 @@ from rehearsal import Plan, catalog, simulate
 from rehearsal.simulator.algorithms.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.cli.commands import cli
 from rehearsal.simulator.memory.oom_risk import PEAK_ERROR
-from rehearsal.simulator.output.reporting.accuracy_figures import BLIND_TESTS, KIND_SCORES
+from rehearsal.simulator.output.reporting.accuracy_figures import BLIND_TESTS
 from rehearsal.simulator.version import VERSION
 from tests.golden.hints import REGENERATE_HINT
 from tests.golden.quoted_output import CODE_BLOCK, is_real_run, run_block, run_examples
@@ -194,20 +194,12 @@ def test_accuracy_page_quotes_the_blind_tests_as_reports_do():
     step_errors = read_table(page, "quantity")["step time"]
     for cell, test in zip(step_errors, BLIND_TESTS, strict=True):
         assert cell.startswith(percent(test.step_error))
-    first, second, third = (percent(test.coverage) for test in BLIND_TESTS)
-    assert f"{first}, {second} and {third} of the runs" in page
 
 
 def test_accuracy_page_describes_the_samples_that_reports_quote():
     page = read_page("accuracy.md")
     for test in BLIND_TESTS:
         assert f"version {test.version} on {test.num_runs} runs in {test.num_tables} tables" in page
-    rows = read_table(page, "kind of job")
-    num_tables, _ = rows.pop("all")
-    assert int(num_tables) == sum(score.num_tables for score in KIND_SCORES.values())
-    assert rows == {
-        score.title: [str(score.num_tables), percent(score.error)] for score in KIND_SCORES.values()
-    }
 
 
 def format_span(cells: list[str]) -> str:
@@ -226,8 +218,6 @@ def test_readme_quotes_the_figures_of_the_accuracy_page():
     assert [error for error, _ in read_table(readme, "question").values()] == [*spans.values()]
     assert f"Where scaling is poor, the error is {poor_scaling}" in readme
     assert f"{sum(test.num_runs for test in BLIND_TESTS)} published runs" in readme
-    coverages = [percent(test.coverage) for test in BLIND_TESTS]
-    assert f"{format_span(coverages)} of the runs" in readme
     errors = read_table(page, "prediction")
     assert f"from {errors['uncalibrated'][0]} to {errors['calibrated'][0]}" in readme
 
@@ -240,11 +230,3 @@ def test_report_page_states_the_usual_interval_of_a_peak():
 def test_changelog_starts_with_the_current_version():
     changelog = (ROOT / "CHANGELOG.md").read_text("utf-8")
     assert re.findall(r"^## ([\d.]+)", changelog, re.MULTILINE)[0] == VERSION.removesuffix(".0")
-
-
-def test_reports_quote_the_documented_score_on_mixed_gpus():
-    section = read_page("accuracy.md").partition("### Mixed GPUs")[2]
-    mean_error = re.search(r"own GPU \| [\d.]+ % \| ([\d.]+) %", section)[1]
-    report = simulate(ROOT / "plans" / "llama2-13b-mixed-gpus.toml").to_json()
-
-    assert f"mixed GPUs, the step time is typically {float(mean_error):.0f}%" in report["accuracy"]

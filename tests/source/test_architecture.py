@@ -352,7 +352,7 @@ FREEZE_PLAN_CALLERS = {
     "simulator.interop.importing.importer",
     "simulator.output.html_page.what_if_sliders",
     "simulator.prediction.assumptions.transport_limits",
-    "simulator.output.reporting.narrowing_advice",
+    "simulator.analyses.point_unknowns",
     "simulator.analyses.search.layout_evaluation",  # no automatic choice changes the kernel
     "calibration.from_training.probe_plans",
     "calibration.backend.validating.dry_run",

@@ -22,11 +22,11 @@ from rehearsal.simulator.analyses.point_columns import (
     list_fit_columns,
     metric_column,
 )
+from rehearsal.simulator.analyses.point_unknowns import ALL_UNKNOWNS, UNKNOWN_COLUMNS
 from rehearsal.simulator.analyses.reported import Reported
 from rehearsal.simulator.output.reporting.calibration_notes import describe_fit_caveats
 from rehearsal.simulator.output.reporting.guess_notes import describe_guesses
 from rehearsal.simulator.output.reporting.kernel_notes import list_kernel_notes
-from rehearsal.simulator.output.reporting.offload_caveats import list_table_host_warnings
 from rehearsal.simulator.output.table import build_row
 from rehearsal.simulator.output.table_report import TableReport
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint, get_run
@@ -58,14 +58,18 @@ class Comparison(ComparisonData, Reported):
     @property
     @override
     def rows(self) -> list[dict[str, Any]]:
-        """One dictionary per differing key, in SI base units."""
+        """One dictionary per differing key, in SI base units.
+
+        `largest_unknown` and `next_step` are those of the second plan.
+        """
+        unknowns = build_row(UNKNOWN_COLUMNS, self._points[1]) if self._points else {}
         rows = []
         for difference in self.differences:
             row = {"keys": ", ".join(difference.values), **difference.contribution.to_json()}
             row |= build_run_row(self, difference)
             if difference.phases:
                 row |= difference.phases._asdict()
-            rows.append(row)
+            rows.append(row | unknowns)
         return rows
 
     @override
@@ -107,7 +111,6 @@ class Comparison(ComparisonData, Reported):
                 *describe_fit_caveats(*plans),
                 *describe_guesses(*plans),
                 *list_kernel_notes(*plans),
-                *list_table_host_warnings(self._points),
             ],
             "totals": [*map(self._build_total_row, self._points)],
         }
@@ -121,6 +124,8 @@ class Comparison(ComparisonData, Reported):
             CROSS_SITE_BYTES,
             *list_fit_columns(self._points),
             *(RUN_COLUMNS if get_run(point) else ()),
+            *UNKNOWN_COLUMNS,
+            ALL_UNKNOWNS,
         ]
         return build_row(columns, point)
 

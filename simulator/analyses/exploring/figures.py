@@ -18,6 +18,7 @@ from rehearsal.simulator.output.reporting.labels import (
     list_components,
     pluralize,
 )
+from rehearsal.simulator.output.reporting.narrowing_advice import rank_unknowns
 from rehearsal.simulator.output.reporting.rollout import (
     format_generator_oom,
     format_micro_batches,
@@ -38,6 +39,7 @@ from rehearsal.simulator.output.reporting.table_formatting import (
     format_rate,
     format_seconds,
 )
+from rehearsal.simulator.output.reporting.unknowns import format_factors, list_next_steps
 from rehearsal.simulator.planning.network.nic_counts import count_node_nics, format_count_range
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.intervals.step_uncertainty import get_uncertainty
@@ -98,6 +100,12 @@ def predict_figures(plan: Plan) -> Figures:
         facts["needs"] = packages
     if run_headlines["duration"].value:
         facts["budget"] = describe_budget(result)
+    ranking = rank_unknowns(result)
+    if ranking.effects:
+        largest = ranking.effects[0]
+        facts["largest unknown"] = f"{largest.title} (time {format_factors(largest, ranking.time)})"
+    if next_steps := list_next_steps(ranking):
+        facts["next step"] = "; ".join(next_steps)
     facts["run length"] += "" if plan.run else " (assumed)"
     components = list_components(result.breakdown)
     breakdown = {COMPONENT_LABELS[name]: time for name, time in components.items()}

@@ -11,6 +11,11 @@ from typing import TYPE_CHECKING, Any
 from typing_extensions import override
 
 from rehearsal.simulator.analyses.named_variants import PLAN_KEY
+from rehearsal.simulator.analyses.point_unknowns import (
+    declare_data_columns,
+    declare_json_column,
+    list_next_step_notes,
+)
 from rehearsal.simulator.analyses.reported import Reported
 from rehearsal.simulator.analyses.scaling.differing_defaults import (
     list_collective_defaults,
@@ -30,11 +35,13 @@ from rehearsal.simulator.analyses.scaling.thresholds.record import (
 )
 from rehearsal.simulator.analyses.table_assumptions import Effect, list_collective_effects
 from rehearsal.simulator.output.reporting.table_formatting import format_seconds
+from rehearsal.simulator.output.reporting.unknowns import Ranking
 from rehearsal.simulator.output.table import Column, build_row
 from rehearsal.simulator.output.table_report import RANGES_INTERRUPTED, TableReport
 from rehearsal.simulator.planning.variants import CLUSTER_SIZE_KEYS
 from rehearsal.simulator.prediction.assumptions.record import Assumption
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
+from rehearsal.simulator.prediction.intervals.uncertainty import UnknownEffect
 from rehearsal.simulator.version import SCHEMA_VERSION
 from rehearsal.units import BytesPerSecond, Seconds, format_quantity
 
@@ -55,6 +62,7 @@ class CollectivePoint:
         reason: Why there is no prediction, or empty.
         algorithm, protocol: Those that ran, joined by ` + ` for several patterns.
         interval_s: 90 % prediction interval of the time.
+        unknowns: What that interval is made of, the largest effect first.
         algbw, busbw: The algorithm and bus bandwidth, as in nccl-tests.
         fastest_time_s: The time with custom algorithms, where NCCL cannot see the links.
     """
@@ -68,6 +76,7 @@ class CollectivePoint:
     protocol: str | None = None
     time_s: Seconds | None = None
     interval_s: tuple[Seconds, Seconds] | None = None
+    unknowns: tuple[UnknownEffect, ...] = ()
     algbw: BytesPerSecond | None = None
     busbw: BytesPerSecond | None = None
     warnings: tuple[str, ...] = ()
@@ -77,6 +86,10 @@ class CollectivePoint:
     def is_feasible(self) -> bool:
         """Whether the collective can run."""
         return self.status == "completed"
+
+
+def _rank(point: CollectivePoint) -> Ranking | None:
+    return None if point.time_s is None else Ranking(point.time_s, point.unknowns)
 
 
 _format_rate = partial(format_quantity, unit="B/s")
@@ -101,6 +114,7 @@ _COLUMNS: tuple[Column[CollectivePoint], ...] = (
     Column(
         "fastest_time_s", "custom", attrgetter("fastest_time_s"), format_seconds, is_optional=True
     ),
+    *declare_data_columns(_rank),
 )
 
 
@@ -199,6 +213,7 @@ class CollectiveScaling(Reported):
         get_times = attrgetter("time_s", "fastest_time_s")
         notes += [*view.describe_failures(), *view.describe_nics()]
         notes += [f"Note: {note}." for note in self.notes if explain or note in warnings]
+        notes += list_next_step_notes(map(_rank, self.points), explain=explain)
         return TableReport(
             title=view.title,
             conclusion=view.conclude(),
@@ -221,7 +236,7 @@ class CollectiveScaling(Reported):
 
     def to_json(self) -> dict[str, Any]:
         """Return the result as JSON-serializable data, in SI base units."""
-        columns = self._list_columns()
+        columns = [*self._list_columns(), declare_json_column(_rank)]
         return {
             "schema_version": SCHEMA_VERSION,
             "title": self.title,

@@ -21,6 +21,7 @@ from rehearsal.simulator.analyses.scaling.sweep import (
 from rehearsal.simulator.analyses.scaling.sweep_axes import Position
 from rehearsal.simulator.analyses.scaling.thresholds.finder import find_thresholds
 from rehearsal.simulator.errors import PlanError, RehearsalError
+from rehearsal.simulator.output.reporting.collective import rank_collective_unknowns
 from rehearsal.simulator.output.reporting.plausibility_warnings import collective_warnings
 from rehearsal.simulator.prediction.assumptions.topology_parameters import (
     describe_topology_defaults,
@@ -109,7 +110,7 @@ def _predict_point(request: _Request) -> CollectivePoint:
     try:
         plan = base_plan.replace(list_point_overrides(base_plan, settings))
         result = predict_collective(plan)
-        interval = result.uncertainty.interval.times(result.time_s)
+        uncertainty = result.uncertainty
     except RehearsalError as error:
         status = "invalid" if isinstance(error, PlanError) else "infeasible"
         return CollectivePoint(
@@ -122,7 +123,8 @@ def _predict_point(request: _Request) -> CollectivePoint:
         algorithm=" + ".join(part.algorithm for part in result.parts),
         protocol=" + ".join(part.protocol for part in result.parts),
         time_s=result.time_s,
-        interval_s=interval,
+        interval_s=uncertainty.interval.times(result.time_s),
+        unknowns=tuple(rank_collective_unknowns(result, uncertainty).effects),
         algbw=result.algbw,
         busbw=result.busbw,
         warnings=tuple(collective_warnings(result)),

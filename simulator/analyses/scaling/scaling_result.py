@@ -22,6 +22,7 @@ from rehearsal.simulator.analyses.point_columns import (
     list_speed_columns,
     list_worker_columns,
 )
+from rehearsal.simulator.analyses.point_unknowns import ALL_UNKNOWNS, UNKNOWN_COLUMNS
 from rehearsal.simulator.analyses.reported import Reported
 from rehearsal.simulator.analyses.scaling.baseline_names import name_baseline
 from rehearsal.simulator.analyses.scaling.differing_defaults import (
@@ -88,7 +89,8 @@ class Scaling(ScalingData, Reported):
     A default that differs between rows and moves a result by over 5 % has a column under its key.
     With `bytes_per_step`, rows also have `inter_node_bytes_per_step`, which is per node. If a few
     workers take most steps or the start decides a time, rows have `fast_workers_step_share`
-    and `random_start_step_time_s`.
+    and `random_start_step_time_s`. Every row names its `largest_unknown`, and the measurement that
+    would narrow its interval as `next_step`.
 
     Fields:
         plan: the base plan.
@@ -160,7 +162,7 @@ class Scaling(ScalingData, Reported):
         columns += [MEMORY, *list_fit_columns(self.points)]
         if has_run:
             columns += RUN_COLUMNS
-        return columns
+        return [*columns, *UNKNOWN_COLUMNS]
 
     def _list_communication_columns(self) -> list[PointColumn]:
         columns = [CROSS_SITE_BYTES]
@@ -213,7 +215,7 @@ class Scaling(ScalingData, Reported):
 
     def to_json(self) -> dict[str, Any]:
         """Return the result as JSON-serializable data, in SI base units."""
-        columns = [*self._list_columns(), BREAKDOWN]
+        columns = [*self._list_columns(), BREAKDOWN, ALL_UNKNOWNS]
         return {
             "schema_version": SCHEMA_VERSION,
             "title": self.title,

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import fields
 from itertools import chain, product
 from math import prod
 from typing import Any
@@ -25,7 +24,6 @@ from rehearsal.simulator.key_aliases import WrittenKey
 from rehearsal.simulator.output.reporting.calibration_notes import describe_fit_caveats
 from rehearsal.simulator.output.reporting.guess_notes import describe_guesses
 from rehearsal.simulator.output.reporting.kernel_notes import list_kernel_notes
-from rehearsal.simulator.output.reporting.offload_caveats import list_table_host_warnings
 from rehearsal.simulator.output.reporting.plan_notes import automatic_default_notes
 from rehearsal.simulator.planning.import_guesses import NICS_KEY, get_written_value
 from rehearsal.simulator.planning.parallelism_kinds import (
@@ -54,7 +52,6 @@ from rehearsal.simulator.planning.variants import (
     select_size_keys,
 )
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
-from rehearsal.simulator.prediction.results.lazy_fields import LazyFields, new_lazy
 from rehearsal.simulator.prediction.results.prediction import Engine
 from rehearsal.simulator.prediction.sweeping.executor import SweepExecutor
 from rehearsal.simulator.prediction.sweeping.methods import PredictionMethod, WithExchange
@@ -166,21 +163,7 @@ def sweep_plan(  # noqa: PLR0913 - the arguments of `scale`
     plans = [point.plan for point in points.values() if point.plan]
     notes += [*automatic_default_notes(*plans), *describe_guesses(*plans)]
     notes += [*describe_fit_caveats(*plans), *list_kernel_notes(*plans)]
-    result = build_result(is_interrupted=is_interrupted)
-    known = {each.name: getattr(result, each.name) for each in fields(result)}
-    del known["notes"]
-    return new_lazy(_LazyScaling, **known, _plain_notes=result.notes)
-
-
-def _list_range_notes(points: Sequence[SweepPoint]) -> list[str]:
-    return list_table_host_warnings(points)
-
-
-class _LazyScaling(LazyFields, Scaling):
-    """A result whose notes on hosts and fabrics wait until read, since they cover all points."""
-
-    __slots__ = ("_plain_notes",)
-    _getters = {"notes": lambda self: (*self._plain_notes, *_list_range_notes(self.points))}  # noqa: RUF012 - a constant
+    return build_result(is_interrupted=is_interrupted)
 
 
 def _has_names(values: Collection[Any]) -> bool:

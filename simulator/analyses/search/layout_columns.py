@@ -23,6 +23,11 @@ from rehearsal.simulator.analyses.point_columns import (
     list_speed_columns,
     metric_column,
 )
+from rehearsal.simulator.analyses.point_unknowns import (
+    ALL_UNKNOWNS,
+    LARGEST_UNKNOWN,
+    UNKNOWN_COLUMNS,
+)
 from rehearsal.simulator.analyses.search.layout_formatting import (
     SITE_AXIS_LABELS,
     format_schedule,
@@ -179,6 +184,7 @@ _DETAIL_COLUMNS: tuple[PointColumn, ...] = (
     RELATIVE_ERROR,
     Column(None, "validated", lambda point: point.plan and not is_unvalidated(point)),
     metric_column(None, "measured rates", attrgetter("has_measured_rates")),
+    LARGEST_UNKNOWN,
 )
 STEP_TIME = metric_column(None, "step", lambda metrics: format_quantity(metrics.step_time_s, "s"))
 PEAK_MEMORY = metric_column(None, "memory", attrgetter("memory_peak_bytes"), format=format_memory)
@@ -260,6 +266,7 @@ def _list_outcome_columns(
         MEMORY,
         *list_fit_columns(rows),
         *(RUN_COLUMNS if plan.has_run_budget else ()),
+        *UNKNOWN_COLUMNS,
     ]
 
 
@@ -296,5 +303,6 @@ def build_json_rows(search: SearchData, points: Sequence[SweepPoint]) -> list[di
         *_list_saver_columns(points),
         *_list_outcome_columns(search.request.plan, points, points),
         BREAKDOWN,
+        ALL_UNKNOWNS,
     ]
     return [build_row(columns, point) for point in points]

@@ -42,12 +42,21 @@ def render_paragraph(text: str, css_class: str = "") -> str:
     return f"<p{class_attribute}>{escape(text)}</p>" if text else ""
 
 
-def render_bar_table(headings: Sequence[str], rows: Iterable[BarRow], css_class: str = "") -> str:
-    """Render a table whose last column is a purely decorative bar."""
+def render_bar_table(
+    headings: Sequence[str], rows: Iterable[BarRow], axis: Ratio | None = None
+) -> str:
+    """Render a table whose last column is a purely decorative bar.
+
+    Args:
+        axis: Where a vertical line crosses all bars, as a fraction of their column.
+    """
     header_cells_html = "".join(f'<th scope="col">{escape(text)}</th>' for text in headings)
     rows_html = "".join(_render_bar_row(row) for row in rows)
     thead_html = f'<thead><tr>{header_cells_html}<td aria-hidden="true"></td></tr></thead>'
-    return f'<table class="bars {css_class}">{thead_html}<tbody>{rows_html}</tbody></table>'
+    attributes = 'class="bars"'
+    if axis is not None:
+        attributes = f'class="bars both-ways" style="--axis:{axis:.2%}"'
+    return f"<table {attributes}>{thead_html}<tbody>{rows_html}</tbody></table>"
 
 
 def _render_bar_row(row: BarRow) -> str:

@@ -130,6 +130,7 @@ def render_page(result: Prediction) -> str:
         report_sections.render_run_cost(result),
         report_sections.render_phases(result),
         report_sections.render_breakdown(result),
+        report_sections.render_unknowns(result),
         report_sections.render_sensitivity(sensitivities, caveat),
         _render_what_if(slider_grid),
         report_sections.render_timeline(result),

@@ -27,6 +27,7 @@ def render_summary(result: Prediction, text: str, notes: Sequence[str], trials: 
         report_sections.render_headline(result).replace("h1>", "b>"),
         render_paragraph(trials.strip()),
         _fold(report_sections.render_assumptions(result)),
+        _fold(report_sections.render_unknowns(result)),
         _fold(report_sections.render_run_cost(result)),
         _fold(report_sections.render_phases(result)),
         _fold(report_sections.render_breakdown(result)),

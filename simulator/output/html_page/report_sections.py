@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from html import escape
+from math import log
 
 from rehearsal.simulator.output.html_page.html_elements import (
     BarRow,
@@ -34,7 +35,7 @@ from rehearsal.simulator.output.reporting.labels import (
 )
 from rehearsal.simulator.output.reporting.mixed_gpus import iter_mixed_rows
 from rehearsal.simulator.output.reporting.narrowing_advice import (
-    suggest_measurement,
+    rank_unknowns,
     suggest_memory_check,
 )
 from rehearsal.simulator.output.reporting.plan_notes import plan_notes
@@ -66,6 +67,7 @@ from rehearsal.simulator.output.reporting.table_formatting import (
     format_seconds,
 )
 from rehearsal.simulator.output.reporting.text_layout import label_lines
+from rehearsal.simulator.output.reporting.unknowns import list_next_steps
 from rehearsal.simulator.output.reporting.update_only import describe_update_only, name_step
 from rehearsal.simulator.output.reporting.vision_notes import describe_vision
 from rehearsal.simulator.planning.hardware.node_devices import has_equal_steps
@@ -80,6 +82,8 @@ from rehearsal.simulator.prediction.results.prediction import (
     get_resolved_plan,
 )
 from rehearsal.units import (
+    Ratio,
+    Seconds,
     format_dollars,
     format_duration,
     format_memory,
@@ -187,8 +191,7 @@ def _iter_context_rows(result: Prediction) -> Iterator[tuple[str, ...]]:
     if guesses := format_other_guesses(result):
         yield "also guessed", guesses
     yield "accuracy", format_accuracy(result)
-    if advice := suggest_measurement(result):
-        yield "next step", advice
+    yield from label_lines("next step", list_next_steps(rank_unknowns(result)))
 
 
 def render_assumptions(result: Prediction) -> str:
@@ -288,6 +291,32 @@ def render_memory(result: Prediction) -> str:
     return render_section(f"Peak memory per {device_name}", render_paragraph(text), table_html)
 
 
+def render_unknowns(result: Prediction) -> str:
+    """Render the unknowns as a tornado chart: a bar from each one's fast end to its slow end."""
+    ranking = rank_unknowns(result)
+    if not (effects := ranking.shown):
+        return ""
+    # On a log scale, half and twice the time are equally far from the prediction.
+    lowest = min(ranking.time, *(effect.fast_s for effect in effects))
+    highest = max(ranking.time, *(effect.slow_s for effect in effects))
+
+    def locate(time: Seconds) -> Ratio:
+        return log(time / lowest) / log(highest / lowest)
+
+    bar_rows = []
+    for effect in effects:
+        cells = format_seconds(effect.fast_s), format_seconds(effect.slow_s)
+        start, end = locate(effect.fast_s), locate(effect.slow_s)
+        bar_rows.append(BarRow(effect.title, cells, start, end))
+    caption = (
+        f"The {name_step(result.plan)} time with one unknown at a time at its ends, on a log scale."
+        f" The line is the prediction, {format_seconds(ranking.time)}."
+    )
+    headings = ["unknown", "fast end", "slow end"]
+    table_html = render_bar_table(headings, bar_rows, axis=locate(ranking.time))
+    return render_section("What the interval is made of", render_paragraph(caption), table_html)
+
+
 def render_sensitivity(sensitivities: Sequence[Sensitivity], caveat: str) -> str:
     """Render a bar chart of the settings that change the training time most."""
     max_log_change = max(
@@ -313,7 +342,7 @@ def render_sensitivity(sensitivities: Sequence[Sensitivity], caveat: str) -> str
         "Change in training time per sample when one setting changes. "
         "Solid bars to the left save time; hollow bars to the right add time."
     )
-    table_html = render_bar_table(["", "time"], bar_rows, "both-ways")
+    table_html = render_bar_table(["", "time"], bar_rows, axis=0.5)
     return render_section(
         "Sensitivity", render_paragraph(f"{caption} {caveat}".strip()), table_html
     )

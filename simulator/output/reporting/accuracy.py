@@ -1,13 +1,12 @@
-"""State the errors that were measured on published jobs like a prediction's."""
+"""State the errors of the blind tests that had jobs like a prediction's."""
 
 from __future__ import annotations
 
 from rehearsal.simulator.output.reporting.accuracy_figures import (
     BLIND_TESTS,
-    KIND_SCORES,
-    MIXED_GPU_SCORE,
-    KindScore,
+    JobKind,
 )
+from rehearsal.simulator.output.reporting.job_kinds import classify_job
 from rehearsal.simulator.prediction.intervals.calibrated import find_nearest_measurement
 from rehearsal.simulator.prediction.intervals.calibration_narrowing import (
     MIN_MEASURED_SHARE,
@@ -17,45 +16,7 @@ from rehearsal.simulator.prediction.intervals.kinds import IntervalKind, classif
 from rehearsal.simulator.prediction.intervals.shared_fabric import (
     count_fitted_nodes,
 )
-from rehearsal.simulator.prediction.intervals.workload_categories import list_workloads
 from rehearsal.simulator.prediction.results.prediction import Prediction, get_resolved_plan
-from rehearsal.units import parse_quantity
-
-_MIN_FAST_RATE = parse_quantity("100 Gbit/s", "B/s")  # of a node's NICs together
-
-
-def list_job_kinds(result: Prediction) -> list[str]:
-    """Return the keys of `KIND_SCORES` that describe a job; none if it is unlike all of them."""
-    plan = result.plan
-    cluster = result.cluster
-    model = result.job.model
-    sync = plan.synchronization
-    objective = plan.training.objective
-    kinds: set[str] = {*list_workloads(result.job)}
-    is_relaxed = sync.spec.has_independent_workers
-    if (
-        cluster.device.is_cpu
-        or ("other-vendor" in kinds and not cluster.device.architecture.startswith(("cdna", "tpu")))
-        or (model.attention == "none" and not model.is_captured)
-        or objective == "distillation"
-        or (not is_relaxed and (plan.simulates_workers or sync.scheme != "all-reduce"))
-    ):
-        return []
-    network = cluster.network
-    node_rate = cluster.network.bandwidth * cluster.nics_per_node
-    is_slow = cluster.num_nodes > 1 and (network.kind == "tcp" or node_rate < _MIN_FAST_RATE)
-    # A single replica exchanges no gradients, and so compresses none.
-    is_compressed = sync.compression and plan.parallelism.num_replicas > 1
-    further = {
-        "fine-tuning": "long-context" in kinds,
-        "pcie": "launch-bound" in kinds,
-        "vision": model.has_images,
-        "rl": objective != "supervised",
-        "slow": is_slow or is_relaxed or is_compressed or plan.cluster.sites,
-    }
-    if scored_kinds := [kind for kind in KIND_SCORES if kind in kinds or further.get(kind)]:
-        return scored_kinds
-    return ["dense"] if _classify(result) in {"dense", "very-large"} else []
 
 
 def format_accuracy(result: Prediction) -> str:
@@ -66,18 +27,28 @@ def format_accuracy(result: Prediction) -> str:
         return f"the interval is the range of errors on the profile's own test runs{models}"
     if _classify(result) == "calibrated":
         return _describe_calibrated_interval(result)
-    score = _select_score(result)
-    if score is None:
-        errors = [test.step_error for test in BLIND_TESTS]
-        return (
-            "this kind of job has no figure of its own; in blind tests of several kinds, the step"
-            f" time was typically {min(errors):.0%} to {max(errors):.0%} off"
-        )
-    basis = "one published benchmark"
-    if score.num_tables > 1:
-        basis = f"median of {score.num_tables} published benchmarks"
-    claim = f"for {score.title}, the step time is typically {score.error:.0%} off"
-    return f"{claim} ({basis}; {score.caveat})"
+    return _quote_blind_tests(*classify_job(result))
+
+
+def _quote_blind_tests(name: str, kind: JobKind) -> str:
+    """Give the errors of the tests that had a kind of job, or else those of all tests."""
+    tests = [test for test in BLIND_TESTS if test.version in kind.versions]
+    errors = sorted({f"{test.step_error:.0%}" for test in tests or BLIND_TESTS})
+    span = errors[0] if len(errors) == 1 else f"{errors[0]} to {errors[-1]}"
+    num_slower = round(4 * sum(test.slower_share for test in BLIND_TESTS) / len(BLIND_TESTS))
+    direction = f"about {num_slower} runs in 4 are slower than predicted"
+    if name == kind.title and not tests:  # one line, since an RL report is the longest
+        others = f"others were {span} off, {num_slower} runs in 4 slower than predicted"
+        return f"no blind test had {name}; {others}"
+    if not tests:
+        evidence = f"no blind test had {kind.title}; other jobs were typically {span} off"
+    elif len(tests) == 1:
+        evidence = f"the one blind test that included {kind.title} was typically {span} off"
+    else:
+        evidence = f"{len(tests)} blind tests that included {kind.title} were typically {span} off"
+    if kind.own_error:
+        evidence += f" ({kind.title}: {kind.own_error:.0%})"
+    return f"{name}: {evidence}; {direction}"
 
 
 def _classify(result: Prediction) -> IntervalKind:
@@ -102,10 +73,3 @@ def _describe_calibrated_interval(result: Prediction) -> str:
             " congestion in the switches"
         )
     return text
-
-
-def _select_score(result: Prediction) -> KindScore | None:
-    """Return the score with the largest error among the job's kinds, if it has any."""
-    if len(result.gpu_types) > 1 and result.plan.synchronization.scheme == "all-reduce":
-        return MIXED_GPU_SCORE
-    return max((KIND_SCORES[kind] for kind in list_job_kinds(result)), default=None)

@@ -37,12 +37,12 @@ class BenchmarkPrediction:
     notes: tuple[str, ...]
     _seed: int
 
-    def text(self) -> str:
-        """Return the report that `simulate` prints."""
+    def text(self, *, explain: bool = False) -> str:
+        """Return the report that `simulate` prints; `explain` adds a collective's unknowns."""
         if isinstance(self.plan, CollectivePlan):
             from rehearsal.simulator.output.reporting.collective import format_collective_report
 
-            return format_collective_report(self.prediction)
+            return format_collective_report(self.prediction, explain=explain)
         from rehearsal.simulator.output.reporting.similarity_search import (
             format_similarity_search_report,
         )
@@ -51,11 +51,14 @@ class BenchmarkPrediction:
 
     def to_json(self) -> dict[str, Any]:
         """Return the result as JSON-serializable data, in SI base units."""
+        from rehearsal.simulator.output.reporting.collective import rank_collective_unknowns
         from rehearsal.simulator.output.reporting.plausibility_warnings import collective_warnings
 
         content = {**self.prediction.to_json(), "notes": [*self.notes]}
         if isinstance(self.plan, CollectivePlan):
             content["notes"] += collective_warnings(self.prediction)
+            ranking = rank_collective_unknowns(self.prediction, self.prediction.uncertainty)
+            content |= ranking.to_json()
             listed = list_link_assumptions(self.plan)
             assumptions = add_collective_effects(self.plan, self.prediction.time_s, listed)
             content["assumptions"] = [*map(asdict, assumptions)]

@@ -78,10 +78,11 @@ def _format_profile_parameters(result: Prediction) -> list[str]:
 
 
 def _format_blind_tests() -> list[str]:
-    """State the size of each blind test, and how many of its runs the intervals held."""
+    """State the size of each blind test, and its errors."""
     return [
         f"blind test of version {test.version}: {test.num_runs} runs in {test.num_tables} published"
-        f" tables, {test.coverage:.0%} inside their 90% interval"
+        f" tables, typically {test.step_error:.0%} off;"
+        f" {test.slower_share:.0%} of the runs were slower than predicted"
         for test in BLIND_TESTS
     ]
 

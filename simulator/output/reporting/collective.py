@@ -6,9 +6,12 @@ from rehearsal.simulator.output.reporting.algorithm_gap import describe_algorith
 from rehearsal.simulator.output.reporting.assumptions import format_alternative
 from rehearsal.simulator.output.reporting.citations import get_profile_origins
 from rehearsal.simulator.output.reporting.labels import format_nodes
+from rehearsal.simulator.output.reporting.narrowing_advice import adapt_to_cluster
 from rehearsal.simulator.output.reporting.network import iter_network_lines
 from rehearsal.simulator.output.reporting.plausibility_warnings import collective_warnings
 from rehearsal.simulator.output.reporting.summary import format_interval_label
+from rehearsal.simulator.output.reporting.text_layout import format_labelled_rows, label_lines
+from rehearsal.simulator.output.reporting.unknowns import Ranking, format_ranking, list_next_steps
 from rehearsal.simulator.planning.network.kept_graph import describe_kept_graph
 from rehearsal.simulator.prediction.assumptions.collectives import add_collective_effects
 from rehearsal.simulator.prediction.assumptions.effects import is_balance_notable, is_large_effect
@@ -23,11 +26,18 @@ from rehearsal.simulator.prediction.collective_benchmark.result import (
     predict_collective_draws,
 )
 from rehearsal.simulator.prediction.intervals.draw_range import describe_draws, label_draws
+from rehearsal.simulator.prediction.intervals.uncertainty import Uncertainty
 from rehearsal.simulator.prediction.results.slow_cable import describe_switching_off
 from rehearsal.units import format_quantity
 
 
-def format_collective_report(result: CollectiveResult) -> str:
+def rank_collective_unknowns(result: CollectiveResult, uncertainty: Uncertainty) -> Ranking:
+    """Return the unknowns of a collective's time, given its `uncertainty`."""
+    effects = uncertainty.rank(result.time_s)
+    return Ranking(result.time_s, adapt_to_cluster(effects, result.plan.build_cluster()))
+
+
+def format_collective_report(result: CollectiveResult, *, explain: bool = False) -> str:
     """Format the time, algorithm bandwidth and bus bandwidth, as nccl-tests does."""
     plan = result.plan
     cluster = plan.build_cluster()
@@ -82,6 +92,11 @@ def format_collective_report(result: CollectiveResult) -> str:
         if is_large_effect(assumption.time_ratio) or is_balance_notable(assumption):
             lines.append(f"  assumed: {assumption.description}")
             lines.append(f"    {format_alternative(None, assumption)}")
+    ranking = rank_collective_unknowns(result, uncertainty)
+    if next_steps := list_next_steps(ranking):
+        lines += ["", format_labelled_rows(label_lines("next step", next_steps))]
+    if explain and ranking.shown:
+        lines += ["", format_ranking(ranking)]
     name, basis = get_profile_origins(result.profile)[0]
     lines += ["", f"  calibration: profile {name}, {basis}"]
     return "\n".join(lines) + "\n"

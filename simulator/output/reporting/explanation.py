@@ -18,6 +18,7 @@ from rehearsal.simulator.output.reporting.labels import (
     list_components,
     pluralize,
 )
+from rehearsal.simulator.output.reporting.narrowing_advice import rank_unknowns
 from rehearsal.simulator.output.reporting.rollout import format_rollout
 from rehearsal.simulator.output.reporting.run_cost_report import format_run_cost
 from rehearsal.simulator.output.reporting.summary import (
@@ -25,6 +26,7 @@ from rehearsal.simulator.output.reporting.summary import (
 )
 from rehearsal.simulator.output.reporting.table_formatting import format_seconds
 from rehearsal.simulator.output.reporting.text_layout import format_labelled_rows, wrap_line
+from rehearsal.simulator.output.reporting.unknowns import format_ranking
 from rehearsal.simulator.output.reporting.workers import format_workers
 from rehearsal.simulator.planning.hardware.node_devices import has_equal_steps, has_mixed_devices
 from rehearsal.simulator.prediction.intervals.step_uncertainty import get_uncertainty
@@ -35,10 +37,11 @@ _NUM_CONTRIBUTIONS = 12
 
 
 def format_explanation(result: Prediction, num_contributions: int | None = None) -> str:
-    """Format all assumptions, the collectives, the critical path and other details."""
+    """Format all assumptions and unknowns, the collectives, the critical path and other details."""
     step = result.rollout.update if result.rollout else result
     sections = [
         format_all_assumptions(result),
+        format_ranking(rank_unknowns(result)),
         format_labelled_rows(_iter_detail_rows(result)),
         format_rollout(result.rollout) if result.rollout else "",
         format_workers(result.run) if result.run and not has_equal_steps(result.plan) else "",

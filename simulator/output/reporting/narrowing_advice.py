@@ -1,22 +1,58 @@
-"""Name the cheapest measurement that would narrow an interval or settle a verdict."""
+"""Name the measurement that would narrow an unknown of a plan, or settle its verdict.
+
+The table of unknowns has each row's usual measurement. Where a plan does not allow that one, or
+its profile already has it, another takes its place.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 from importlib import import_module
+from math import ceil
+from typing import NamedTuple
 
 from rehearsal.simulator.memory.breakdown import LOADING
+from rehearsal.simulator.output.reporting.unknowns import Ranking
+from rehearsal.simulator.planning.hardware.node_devices import has_mixed_devices
+from rehearsal.simulator.planning.network.sites import count_sites
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.prediction.intervals.calibration_narrowing import (
+    MIN_MEASURED_SHARE,
+    is_job_of,
+    list_measurements,
+)
+from rehearsal.simulator.prediction.intervals.measured_links import has_bounded_network
+from rehearsal.simulator.prediction.intervals.shared_fabric import count_fitted_nodes
+from rehearsal.simulator.prediction.intervals.shifts import OTHER_PREDICTIONS
 from rehearsal.simulator.prediction.intervals.step_uncertainty import get_uncertainty
+from rehearsal.simulator.prediction.intervals.table import ONE_RANK_COMMAND, load_table
+from rehearsal.simulator.prediction.intervals.uncertainty import UnknownEffect
 from rehearsal.simulator.prediction.results.prediction import (
     Prediction,
     get_peak_verdict,
     get_resolved_plan,
 )
-from rehearsal.simulator.prediction.sweeping.points import SweepPoint
+from rehearsal.topologies.hardware import Cluster
+from rehearsal.units import Count
 
-ONE_RANK_ADVICE = "measure one rank on one GPU: simulate export PLAN --one-rank"
+ONE_RANK_ADVICE = f"measure one rank on one GPU: {ONE_RANK_COMMAND}"
 _MOCK_ADVICE = "run it in the real library, without a GPU: simulate validate PLAN --library"
+
+# The parts of the table's texts by which its measurements are told apart.
+_FROM_RUN = "simulate calibrate --from-run"
+_LINKS = "simulate calibrate --links"
+_LAUNCHERS = ", under torchrun or srun"
+_QUARTER = "a quarter of the nodes"
+
+_RUN_COMMAND = f"{_FROM_RUN} PLAN TIME"
+
+
+class _Measurement(NamedTuple):
+    measure: str
+    command: str
+
+
+_NOTHING = _Measurement("", "")
 
 
 def suggest_memory_check(result: Prediction) -> str:
@@ -28,17 +64,105 @@ def suggest_memory_check(result: Prediction) -> str:
     return _MOCK_ADVICE if support.is_accepted_by_mock(get_resolved_plan(result)) else ""
 
 
-def list_network_advice(points: Iterable[SweepPoint]) -> list[str]:
-    """Return a table's note on what to measure."""
-    return []
+def rank_unknowns(result: Prediction) -> Ranking:
+    """Return the unknowns of a step, the largest first, with measurements that suit its plan."""
+    effects = get_uncertainty(result).rank(result.step_time_s)
+    return Ranking(result.step_time_s, adapt_to_plan(effects, get_resolved_plan(result)))
 
 
-def suggest_measurement(result: Prediction) -> str:
-    """Return the advice on how to narrow the step time's interval; empty if there is none."""
-    for effect in get_uncertainty(result).rank(result.step_time_s):
-        if effect.command:
-            return f"to narrow the interval, measure {effect.measure}: {effect.command}"
-    return ""
+def adapt_to_plan(effects: Iterable[UnknownEffect], plan: ResolvedPlan) -> list[UnknownEffect]:
+    """Give each unknown a measurement that a training plan allows and still lacks, or none."""
+    adapted = []
+    for effect in effects:
+        measure, command = _select_measurement(effect, plan)
+        adapted.append(effect._replace(measure=measure, command=command))
+    return adapt_to_cluster(adapted, plan.built_cluster)
+
+
+def adapt_to_cluster(effects: Iterable[UnknownEffect], cluster: Cluster) -> list[UnknownEffect]:
+    """Put a cluster's number of nodes and its kind of device into the measurements."""
+    num_nodes = _count_quarter(cluster)
+    quarter = "two nodes" if num_nodes == 2 else f"{num_nodes:,} nodes"
+    adapted = []
+    for effect in effects:
+        measure = effect.measure.replace(_QUARTER, quarter)
+        command = effect.command
+        if cluster.device.is_cpu:
+            command = command.replace(" --device cuda", "")
+        adapted.append(effect._replace(measure=measure, command=command))
+    return adapted
+
+
+def _count_quarter(cluster: Cluster) -> Count:
+    """Return the fewest nodes whose measurement shows the fabric of a whole cluster."""
+    return max(ceil(MIN_MEASURED_SHARE * cluster.num_nodes), 2)
+
+
+def _select_measurement(effect: UnknownEffect, plan: ResolvedPlan) -> _Measurement:
+    usual = _Measurement(effect.measure, effect.command)
+    if usual.command.startswith(_LINKS):
+        return _select_link_measurement(usual, plan)
+    # What a calibration leaves open is narrowed by further runs, even of a measured job.
+    is_left_open = not OTHER_PREDICTIONS.isdisjoint(load_table().unknowns[effect.name].varies)
+    if usual.command.startswith((_FROM_RUN, ONE_RANK_COMMAND)) and not is_left_open:
+        return _select_run(usual, plan)
+    return usual
+
+
+def _select_link_measurement(usual: _Measurement, plan: ResolvedPlan) -> _Measurement:
+    cluster = plan.built_cluster
+    # Calibration takes no run of workers that step at different times.
+    job = "a synchronous job" if plan.simulates_workers else "the job"
+    can_benchmark = cluster.device.is_cuda or cluster.device.is_cpu
+    if not usual.command.endswith(_LAUNCHERS):
+        return usual if can_benchmark else _Measurement(f"{job} on one node", _RUN_COMMAND)
+    num_needed = _count_quarter(cluster) if _QUARTER in usual.measure else 2
+    is_measured = count_fitted_nodes(cluster, plan.profile) >= num_needed
+    if is_measured and not has_bounded_network(plan):
+        return _NOTHING
+    if count_sites(plan.cluster) > 1:
+        return _Measurement(f"{job} on two nodes, one at each site", _RUN_COMMAND)
+    if is_measured:
+        exposing = f"{job} on {usual.measure} with one micro-batch per step"
+        return _Measurement(f"{exposing}, which exposes the network", _RUN_COMMAND)
+    return usual if can_benchmark else _Measurement(f"{job} on {usual.measure}", _RUN_COMMAND)
+
+
+def _select_run(usual: _Measurement, plan: ResolvedPlan) -> _Measurement:
+    is_one_rank = usual.command == ONE_RANK_COMMAND
+    if plan.simulates_workers:
+        return _select_synchronous_run(plan) if is_one_rank else _NOTHING
+    runs = [run for run in list_measurements(plan) if is_job_of(plan, run) and not run.fault]
+    if sizes := [run.sizes.get("gpus", 1) for run in runs if run.is_whole_step]:
+        return _select_larger_run(max(sizes), plan)
+    if is_one_rank and can_measure_one_rank(plan) and not any(run.is_one_rank for run in runs):
+        module = " --module FILE.py:FUNCTION" if plan.built_model.is_captured else ""
+        return usual._replace(command=usual.command + module)
+    if plan.world_size == 1 and runs:
+        return _NOTHING
+    if not is_one_rank:
+        return usual
+    return _Measurement(
+        "the job" if plan.cluster.nodes == 1 else "the job on its fewest nodes", _RUN_COMMAND
+    )
+
+
+def _select_synchronous_run(plan: ResolvedPlan) -> _Measurement:
+    """Return the run that stands in for a job whose workers have no common step time."""
+    if list_measurements(plan):
+        return _NOTHING
+    job = "one GPU type" if has_mixed_devices(plan.cluster) else "a synchronous job"
+    return _Measurement(job, _RUN_COMMAND)
+
+
+def _select_larger_run(num_measured_gpus: float, plan: ResolvedPlan) -> _Measurement:
+    """Return the next size at which to run a job that has been measured."""
+    if num_measured_gpus >= plan.world_size:
+        return _NOTHING
+    num_nodes = _count_quarter(plan.built_cluster)
+    if num_measured_gpus < num_nodes * plan.cluster.gpus_per_node <= plan.world_size:
+        return _Measurement(f"the job on {_QUARTER}", _RUN_COMMAND)
+    return _Measurement("the job at this size", _RUN_COMMAND)
 
 
 def can_measure_one_rank(plan: ResolvedPlan) -> bool:
@@ -51,3 +175,8 @@ def can_measure_one_rank(plan: ResolvedPlan) -> bool:
         and not (plan.simulates_workers or plan.device_step or plan.stage_times)
         and plan.built_cluster.device.is_cuda
     )
+
+
+def list_network_advice(_: object) -> list[str]:
+    """Return a table's note on what to measure."""
+    return []

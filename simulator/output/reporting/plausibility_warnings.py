@@ -19,25 +19,13 @@ from rehearsal.simulator.output.reporting.network_caveats import (
     iter_profile_caveats,
     iter_stated_rate_caveats,
 )
-from rehearsal.simulator.output.reporting.offload_caveats import (
-    list_host_warnings,
-)
 from rehearsal.simulator.planning.model_setup.captured_models import find_ignored_kernel_keys
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.prediction.intervals.table import load_table
 from rehearsal.simulator.prediction.results.prediction import (
     Prediction,
     get_resolved_plan,
     list_device_jobs,
 )
-from rehearsal.simulator.profiles.profile import Profile
-from rehearsal.simulator.timing.connection_and_host_limits import (
-    crosses_unmeasured_pcie,
-    node_bandwidth,
-)
-from rehearsal.simulator.timing.effective_link_rates import nic_bandwidth
-from rehearsal.simulator.timing.nccl.topology import nccl_generation
-from rehearsal.topologies.hardware import Cluster
 from rehearsal.units import Ratio, Seconds, format_quantity, parse_quantity
 
 if TYPE_CHECKING:
@@ -62,7 +50,6 @@ _CAUSES_BY_COMPONENT = {
 }
 
 _MIN_SHARDED_FRACTION = 0.9
-_MIN_PCIE_FRACTION = 0.05  # of the step time, overlapped or not
 
 
 def capture_notes(result: Prediction) -> list[str]:
@@ -131,11 +118,8 @@ def plausibility_warnings(result: Prediction) -> list[str]:
 
         step = result.rollout.update if result.rollout else result
         warnings += filter(None, [format_oversubscription(step)])
-    warnings += [
-        *_pcie_warnings(result),
-        *list_host_warnings(result),
-        *(warning for job in list_device_jobs(result) for warning in calibration_warnings(job)),
-    ]
+    for job in list_device_jobs(result):
+        warnings += calibration_warnings(job)
     return [*warnings, *capture_notes(result)]
 
 
@@ -160,39 +144,6 @@ def _padding_warnings(plan: ResolvedPlan) -> list[str]:
     return [warning]
 
 
-def _pcie_warnings(result: Prediction) -> list[str]:
-    """Ask for an nccl-tests log if a slow PCIe host would noticeably slow the step."""
-    for job in list_device_jobs(result):
-        if not crosses_unmeasured_pcie(job.cluster, job.profile):
-            continue
-        pcie_time = sum(
-            stats.alone_s
-            for stats in result.messages[0]
-            if _depends_on_pcie_host(job.cluster, job.profile, stats.kind.ranks)
-        )
-        if pcie_time > _MIN_PCIE_FRACTION * result.step_time_s:
-            return [_format_pcie_warning()]
-    return []
-
-
-def _depends_on_pcie_host(cluster: Cluster, profile: Profile, num_ranks: int) -> bool:
-    """Return whether NCCL's ranks fit into a node, or a slow host would be slower than its NICs."""
-    if nccl_generation(cluster) is None and cluster.device.peer_to_peer:
-        return False  # the logs cover no such GPU
-    slow_bandwidth = nic_bandwidth(cluster.fabric, profile) / load_table().unknowns["pcie"].slow
-    network_bandwidth = node_bandwidth(cluster, profile)
-    return num_ranks <= cluster.gpus_per_node or slow_bandwidth < network_bandwidth
-
-
-def _format_pcie_warning() -> str:
-    pcie = load_table().unknowns["pcie"]
-    return (
-        f"PCIe hosts reach {1 / pcie.slow:.1f} to {1 / pcie.fast:.1f} times the assumed bandwidth:"
-        " run all_reduce_perf of nccl-tests on yours, and then"
-        " `simulate calibrate --from-nccl-tests LOG`"
-    )
-
-
 def _explain_excess_mfu(result: Prediction) -> str:
     plan = result.job.plan
     for name in ("device_step", "stage_times"):
@@ -206,7 +157,7 @@ def _explain_excess_mfu(result: Prediction) -> str:
 
 
 def collective_warnings(result: CollectiveResult) -> list[str]:
-    """Warn if a benchmarked collective is trivial, implausible, a plain tree or crosses PCIe."""
+    """Warn if a benchmarked collective is trivial, implausible or a plain tree."""
     if result.plan.num_ranks == 1:
         return ["a collective on one rank sends nothing: add devices or nodes"]
     if result.time_s > MAX_PLAUSIBLE_TIME:
@@ -219,7 +170,4 @@ def collective_warnings(result: CollectiveResult) -> list[str]:
     profile = result.profile
     warnings += iter_profile_caveats(cluster, profile)
     warnings += iter_stated_rate_caveats(cluster, profile)
-    is_unmeasured = crosses_unmeasured_pcie(cluster, profile)
-    if is_unmeasured and _depends_on_pcie_host(cluster, profile, result.plan.num_ranks):
-        warnings.append(_format_pcie_warning())
     return warnings

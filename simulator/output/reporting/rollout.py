@@ -81,8 +81,8 @@ def format_memory_phase(record: RolloutRecord) -> str:
     if memory.verdict == "close":
         phase = memory.critical_phase
         low, high = map(format_memory, peak_interval(memory.peaks[phase].breakdown))
-        owner_text = "" if phase == fullest else f" of the {PHASE_LABELS[phase]} phase"
-        text += f" (90% interval{owner_text}: {low} … {high})"
+        owner_text = "" if phase == fullest else f" in the {PHASE_LABELS[phase]} phase"
+        text += f" (likely {low} … {high}{owner_text})"
     if fullest == "generation":
         return f"{text}; the trainer's peak is {format_memory(memory.trainer_peak.breakdown.total)}"
     return f"{text}; the generator's peak is {format_memory(memory.by_phase.generation_bytes)}"

@@ -34,7 +34,7 @@ from rehearsal.simulator.output.reporting.labels import (
 )
 from rehearsal.simulator.output.reporting.mixed_gpus import iter_mixed_rows, list_split_lines
 from rehearsal.simulator.output.reporting.narrowing_advice import (
-    suggest_measurement,
+    rank_unknowns,
     suggest_memory_check,
 )
 from rehearsal.simulator.output.reporting.objective_notes import (
@@ -51,6 +51,7 @@ from rehearsal.simulator.output.reporting.text_layout import (
     label_lines,
     wrap_line,
 )
+from rehearsal.simulator.output.reporting.unknowns import list_next_steps
 from rehearsal.simulator.output.reporting.update_only import describe_update_only, name_step
 from rehearsal.simulator.output.reporting.vision_notes import describe_vision
 from rehearsal.simulator.output.reporting.workers import summarize_workers
@@ -135,7 +136,7 @@ def format_summary(result: Prediction) -> str:
         *iter_mixed_rows(result),
         *label_lines("vision", describe_vision(get_resolved_plan(result).built_model)),
         ("accuracy", format_accuracy(result)),
-        ("next step", suggest_measurement(result)),
+        *label_lines("next step", list_next_steps(rank_unknowns(result))),
     ]
     if _has_unusual_calibration(result):
         rows.append(("calibration", format_calibration(result)))
@@ -376,7 +377,7 @@ def format_memory_fit(result: Prediction) -> str:
         return f"{text}, {rollout_text.format_memory_phase(result.rollout)}"
     if result.fits == "close":
         low, high = map(format_memory, peak_interval(result.memory))
-        text += f" (90% interval: {low} … {high})"
+        text += f" (likely {low} … {high})"
     return text
 
 

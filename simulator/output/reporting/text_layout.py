@@ -12,6 +12,8 @@ _LABEL_WIDTH = 13
 _NO_BREAK_SPACE = "\N{NO-BREAK SPACE}"
 # The spaces in `key = value`, `1 … 2` and `x 2.5`, and the one between a number and its unit.
 _BINDING_SPACE = re.compile(r" (?=[=…])|(?<=[=…]) |(?<= x) (?=\d)|(?<=\d) (?=%|[A-Za-z]{1,3}\b)")
+# A command for a measurement stays on one line, so that it can be copied.
+_COMMAND = re.compile(r"(?<=: )simulate (calibrate|export)( (--[a-z-]+|[A-Z]{3}[\w.:]*|cuda))+")
 
 
 def wrap_line(text: str, prefix: str = "") -> str:
@@ -31,6 +33,7 @@ def wrap_paragraphs(paragraphs: Iterable[str], width: int = REPORT_WIDTH) -> lis
 
 
 def _wrap(text: str, width: int, prefix: str, indent: int) -> list[str]:
+    text = _COMMAND.sub(lambda command: command[0].replace(" ", _NO_BREAK_SPACE), text)
     lines = textwrap.wrap(
         _BINDING_SPACE.sub(_NO_BREAK_SPACE, text),
         width,

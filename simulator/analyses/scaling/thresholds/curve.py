@@ -29,7 +29,7 @@ class Condition(NamedTuple):
 
     Fields:
         margin: Negative where the condition fails, and None where it cannot be judged.
-        bound: Returns the lowest and the highest margin in the 90 % range, if it has one.
+        bound: Returns the lowest and the highest margin in the likely range, if it has one.
         num_predictions: What one margin costs.
     """
 

@@ -29,6 +29,7 @@ class Threshold:
         key: the dotted key.
         value, low, high: the threshold and its 90 % range, in SI base units. An end is None if it
             is beyond the sweep or unknown. The safe end is `high` for a minimum, and else `low`.
+            A threshold of memory has the peak's likely range, which holds less often.
         at: the values of the other swept keys.
         setting: `value` as a plan takes it, such as `"420 Gbit/s"`.
         is_minimum: whether the condition holds above the value, and not below.

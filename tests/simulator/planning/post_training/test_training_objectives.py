@@ -126,7 +126,7 @@ def test_the_report_names_the_objective_and_says_that_its_interval_is_assumed():
     text = unwrap(result.text())
     assert "DPO on pairs" in text
     assert "a frozen copy, 1.30 GiB of weights per GPU" in text
-    assert "for RL and DPO, the step time is typically" in text
+    assert "no blind test had" in text
     assert (result.interval_kind, result.is_interval_measured) == ("post-training", False)
 
 

@@ -1,0 +1,130 @@
+"""The unknowns of a table's rows: their columns, and the note on what to measure."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Any
+
+from rehearsal.simulator.output.reporting.narrowing_advice import adapt_to_plan
+from rehearsal.simulator.output.reporting.unknowns import (
+    Ranking,
+    get_spread,
+    group_by_measurement,
+    select_named,
+)
+from rehearsal.simulator.output.table import Column, Item
+from rehearsal.simulator.prediction.freeze import freeze_plan
+from rehearsal.simulator.prediction.intervals.uncertainty import Uncertainty, UnknownEffect
+from rehearsal.simulator.prediction.sweeping.point_ranges import get_range_source
+from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPoint
+from rehearsal.units import Ratio, Seconds
+
+_MIN_WAITING_SHARE: Ratio = 0.02  # of a step; below it, a row is not worth another prediction
+
+
+def rank_point(point: SweepPoint) -> Ranking | None:
+    """Return the unknowns of a point's step time; None if it has no prediction."""
+    return point.measures and _rank(point, point.measures.whole_uncertainty)
+
+
+def _rank(point: SweepPoint, uncertainty: Uncertainty) -> Ranking:
+    assert point.plan and point.measures  # noqa: PT018 - narrows types
+    source = get_range_source(point)
+    plan = freeze_plan(point.plan, source.profile if source else None)  # it has its choices
+    time = point.measures.step_time_s
+    return Ranking(time, adapt_to_plan(uncertainty.rank(time), plan))
+
+
+def declare_data_columns(rank: Callable[[Item], Ranking | None]) -> list[Column[Item]]:
+    """Declare the name of a row's largest unknown and its next step, as flat data."""
+
+    def get_name(item: Item) -> str | None:
+        ranking = rank(item)
+        return ranking.effects[0].name if ranking and ranking.effects else None
+
+    def get_next_step(item: Item) -> str | None:
+        ranking = rank(item)
+        return ranking.next_step if ranking else None
+
+    return [Column("largest_unknown", None, get_name), Column("next_step", None, get_next_step)]
+
+
+def declare_json_column(rank: Callable[[Item], Ranking | None]) -> Column[Item]:
+    """Declare all unknowns of a row, as nested data."""
+
+    def get_records(item: Item) -> list[dict[str, Any]] | None:
+        ranking = rank(item)
+        return ranking.to_json()["unknowns"] if ranking else None
+
+    return Column("unknowns", None, get_records)
+
+
+def _get_largest_title(point: SweepPoint) -> str | None:
+    effects = point.measures.whole_uncertainty.rank(1.0) if point.measures else []
+    return effects[0].title if effects else None
+
+
+UNKNOWN_COLUMNS = declare_data_columns(rank_point)
+ALL_UNKNOWNS = declare_json_column(rank_point)
+LARGEST_UNKNOWN = Column(None, "largest unknown", _get_largest_title, is_text=True)
+
+
+def list_next_step_notes(rankings: Iterable[Ranking | None], *, explain: bool = False) -> list[str]:
+    """Return a table's note on what to measure for its large unknowns, each at its largest.
+
+    Args:
+        explain: Add the next step of every row.
+    """
+    named: list[tuple[UnknownEffect, Seconds]] = []
+    for ranking in filter(None, rankings):
+        effects = select_named(ranking, has_next=explain)
+        named += [(effect, ranking.time) for effect in effects]
+    largest: dict[str, tuple[UnknownEffect, Seconds]] = {}
+    for effect, time in sorted(named, key=lambda pair: -get_spread(pair[0])):
+        largest.setdefault(effect.name, (effect, time))
+    sentences = [
+        f"For {names}, measure {measure}: {command}."
+        for (measure, command), names in group_by_measurement(largest.values()).items()
+    ]
+    return [" ".join(sentences)] if sentences else []
+
+
+def list_measurement_notes(points: Iterable[SweepPoint], *, explain: bool = False) -> list[str]:
+    """Return the note of `list_next_step_notes` for the points of a table.
+
+    A point's uncertainty may cost a prediction. Without `explain`, it is therefore read only for
+    the points that wait longest for each kind of link and for the host.
+    """
+    predicted = [point for point in points if point.plan and point.measures]
+    # The times of jobs that cannot run matter only if there are no others.
+    predicted = [point for point in predicted if point.is_feasible] or predicted
+    rankings = []
+    for point in predicted if explain else _select_waiting_points(predicted):
+        assert point.measures and point.measures.uncertainty  # noqa: PT018 - narrows types
+        rankings.append(_rank(point, point.measures.uncertainty))  # other draws would cost more
+    return list_next_step_notes(rankings, explain=explain)
+
+
+def _select_waiting_points(points: Iterable[SweepPoint]) -> list[SweepPoint]:
+    longest: dict[object, tuple[Ratio, SweepPoint]] = {}
+    for point in points:
+        assert point.measures is not None
+        waits = {
+            _name_links(point): point.measures.share("exposed_communication_s"),
+            "host": _get_host_share(point.measures),
+        }
+        for cause, share in waits.items():
+            if share > longest.get(cause, (_MIN_WAITING_SHARE,))[0]:
+                longest[cause] = share, point
+    return [*{id(point): point for _, point in longest.values()}.values()]
+
+
+def _get_host_share(metrics: PointMetrics) -> Ratio:
+    return metrics.share("cpu_optimizer_s") + metrics.share("host_copies_s")
+
+
+def _name_links(point: SweepPoint) -> object:
+    """Return what decides which unknowns a point's links have."""
+    assert point.plan is not None
+    cluster = point.plan.build_cluster()
+    return cluster.fabric.kind, cluster.network.kind
