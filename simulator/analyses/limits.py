@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from math import inf
 from typing import NamedTuple
 
 from rehearsal.parsing.toml_section import format_value
+from rehearsal.simulator.analyses.point_columns import format_budget
 from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.planning.hardware.node_devices import count_nodes_by_device
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.prediction.sweeping.point_ranges import DRAWS, with_ranges
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint, get_run
 from rehearsal.simulator.prediction.training_run.price_and_power import (
     list_unpriced_devices,
@@ -27,6 +29,8 @@ from rehearsal.units import (
 
 RUN_METRIC_NAMES = ("days", "money", "energy")
 """The totals of a run, as users name them in objectives and limits."""
+BUDGET_TOTALS = {"days_budget": "days", "cost_budget": "money"}
+"""The limits on a budget, which about four runs in five stay under, and the total of each."""
 SHARE_OF_BEST = "throughput_share"
 """The name under which `throughput=90%` is stored, as a fraction."""
 _USUAL_NAMES = {"money": "cost"}
@@ -49,13 +53,15 @@ class LimitKind(NamedTuple):
 
 LIMIT_KINDS = {
     "days": LimitKind("duration", "s", "30 or '12 h'", "a deadline of {}"),
-    "money": LimitKind("cost", "1", "250000", "a budget of {}"),
-    "energy": LimitKind("energy", "J", "500 MWh", "an energy budget of {}"),
+    "money": LimitKind("cost", "1", "250000", "a cost limit of {}"),
+    "energy": LimitKind("energy", "J", "500 MWh", "an energy limit of {}"),
     "step": LimitKind("step_time", "s", "2 or '500 ms'", "a step time of {}"),
     "throughput": LimitKind(
         "throughput", "1", "1e6 in tokens/s, or 90% of the best", "a throughput of {}"
     ),
     "efficiency": LimitKind("efficiency", "1", "90%, up to 100%", "{} efficiency"),
+    "days_budget": LimitKind("duration_budget", "s", "30 or '12 h'", "a duration budget of {}"),
+    "cost_budget": LimitKind("cost_budget", "1", "250000", "a cost budget of {}"),
     SHARE_OF_BEST: LimitKind("throughput", "1", "90%, up to 100%", "{} of the best throughput"),
 }
 
@@ -68,8 +74,8 @@ def get_run_total(point: SweepPoint, name: str) -> float:
     return {"days": run.duration_s, "money": run.cost_usd, "energy": run.energy_j}[name] or 0.0
 
 
-def describe_run_totals(point: SweepPoint) -> str:
-    """Describe a run's known totals, such as `takes 92.6 d, 278 MWh`."""
+def describe_run_totals(point: SweepPoint, limits: Collection[str] = ()) -> str:
+    """Describe a run's totals, such as `takes 92.6 d, 278 MWh`, and its budget if it is limited."""
     duration, money, energy = (get_run_total(point, name) for name in RUN_METRIC_NAMES)
     if point.measures and not get_run(point):
         step = point.measures.step_time_s
@@ -80,7 +86,18 @@ def describe_run_totals(point: SweepPoint) -> str:
         return "never ends"
     text = f"takes {format_duration(duration)}"
     text += f", {format_dollars(money)}" if money else ""
-    return text + (f", {format_quantity(energy, 'J')}" if energy else "")
+    text += f", {format_quantity(energy, 'J')}" if energy else ""
+    return text + describe_limited_budget(point, limits)
+
+
+def describe_limited_budget(point: SweepPoint, limits: Collection[str]) -> str:
+    """Return a clause with a run's budget; empty unless one of the limits applies to it."""
+    return f"; its budget is {format_budget(point)}" if limits_budget(limits) else ""
+
+
+def limits_budget(limits: Collection[str]) -> bool:
+    """Return whether any of the limits applies to a budget."""
+    return not BUDGET_TOTALS.keys().isdisjoint(limits)
 
 
 def canonical_metric(name: str) -> str:
@@ -88,11 +105,27 @@ def canonical_metric(name: str) -> str:
     return "money" if name == "cost" else name
 
 
-def _measure_excess(point: SweepPoint, name: str, limit: float) -> Ratio:
-    """Return the factor by which a layout misses a limit; at most 1 if it meets it."""
-    if name in RUN_METRIC_NAMES or not (metrics := point.measures):
-        return get_run_total(point, name) / limit
-    return metrics.step_time_s / limit if name == "step" else limit / metrics.throughput
+def get_limited_figure(name: str) -> str:
+    """Return the figure behind a limit or an objective, such as `money` for `cost_budget`."""
+    return BUDGET_TOTALS.get(name, canonical_metric(name))
+
+
+def _measure_excess(point: SweepPoint, name: str, limit: float, ceiling: Ratio = 1.0) -> Ratio:
+    """Return the factor by which a layout misses a limit; at most 1 if it meets it.
+
+    Above `ceiling`, it is only a lower bound, because a budget takes further predictions.
+    """
+    figure = get_limited_figure(name)
+    if figure not in RUN_METRIC_NAMES and (metrics := point.measures):
+        return metrics.step_time_s / limit if name == "step" else limit / metrics.throughput
+    excess = get_run_total(point, figure) / limit
+    if name not in BUDGET_TOTALS or excess > ceiling:
+        return excess
+    # The budget of a winner covers the other draws of a random graph, so those count here too.
+    metrics = with_ranges(point, [DRAWS]).measures
+    if metrics is None or metrics.is_estimate:  # a search simulates an estimate before it can win
+        return excess
+    return excess * metrics.whole_uncertainty.budget
 
 
 def list_exceeded_limits(point: SweepPoint, limits: Mapping[str, float]) -> list[str]:
@@ -109,10 +142,13 @@ def is_within_limits(point: SweepPoint, limits: Mapping[str, float]) -> bool:
 def find_closest_run(points: Sequence[SweepPoint], limits: Mapping[str, float]) -> SweepPoint:
     """Return the layout whose run exceeds the limits by the smallest factor."""
 
-    def max_ratio_to_limit(point: SweepPoint) -> float:
-        return max(_measure_excess(point, name, limit) for name, limit in limits.items())
+    def max_ratio_to_limit(point: SweepPoint, ceiling: Ratio) -> float:
+        return max(_measure_excess(point, name, limit, ceiling) for name, limit in limits.items())
 
-    return min(points, key=max_ratio_to_limit)
+    # Only the layouts whose prediction beats this one's budget need a budget of their own.
+    likely = min(points, key=lambda point: max_ratio_to_limit(point, 0.0))
+    to_beat = max_ratio_to_limit(likely, inf)
+    return min(points, key=lambda point: max_ratio_to_limit(point, to_beat))
 
 
 def parse_limits(
@@ -155,7 +191,7 @@ def _parse_limit(name: str, text: str) -> float:
     unit = LIMIT_KINDS[name].unit
     is_percent = text.endswith("%")
     if unit == "s" and not text[-1:].isalpha():
-        text += " d" if name == "days" else " s"
+        text += " d" if get_limited_figure(name) == "days" else " s"
     value = parse_quantity(text[:-1], unit) / 100 if is_percent else parse_quantity(text, unit)
     if not value or (name in {"efficiency", SHARE_OF_BEST} and value > 1):
         raise ValueError(text)
@@ -178,7 +214,7 @@ def iter_run_issues(plan: ResolvedPlan, names: Sequence[str]) -> Iterator[PlanIs
         problem = "the duration and cost of an RL run depend on its generation"
         yield PlanIssue("rollout", problem, "add [rollout] with the length of the responses")
         return
-    if "money" in names and mean_device_price(plan) is None:
+    if "money" in map(get_limited_figure, names) and mean_device_price(plan) is None:
         problem = f"no price is known for {', '.join(list_unpriced_devices(plan.source))}"
         yield PlanIssue("run.price", problem, "add it or [run.prices], in dollars per GPU-hour")
     if "energy" in names and mean_device_power(plan) is None:

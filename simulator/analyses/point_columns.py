@@ -12,6 +12,7 @@ from typing import Any
 from rehearsal.simulator.analyses.efficiency_baselines import Baselines
 from rehearsal.simulator.output.reporting.key_words import label_value, name_key
 from rehearsal.simulator.output.reporting.labels import RETRY_WARNING
+from rehearsal.simulator.output.reporting.run_budget import describe_coverage, format_totals
 from rehearsal.simulator.output.reporting.table_formatting import (
     format_mfu,
     format_rate,
@@ -28,6 +29,7 @@ from rehearsal.simulator.prediction.sweeping.points import (
 )
 from rehearsal.simulator.prediction.sweeping.ratio_range import RANGE_HEADING
 from rehearsal.units import (
+    Ratio,
     format_dollars,
     format_duration,
     format_memory,
@@ -73,8 +75,17 @@ def _run_column(key: str, heading: str | None = None, **options: Any) -> PointCo
     )
 
 
-def _run_bound_column(key: str) -> PointColumn:
-    return metric_column(key, get=lambda metrics: metrics.run and getattr(metrics.run, key))
+def _run_bound_column(key: str, heading: str | None = None, **options: Any) -> PointColumn:
+    """Declare a column of a point's `RunRange`, which may take a further prediction to read."""
+    return metric_column(
+        key, heading, lambda metrics: metrics.run and getattr(metrics.run, key), **options
+    )
+
+
+def _get_budget_margin(point: SweepPoint) -> Ratio | None:
+    if point.measures is None or DURATION.get(point) is None:
+        return None
+    return point.measures.whole_uncertainty.budget - 1
 
 
 def format_interval(bounds: Iterable[float], format_bound: Callable[[float], str]) -> str:
@@ -185,6 +196,25 @@ DURATION = _run_column(
 COST = _run_column(
     "cost_usd", "cost", format=format_dollars, explain_missing=_if_run_ends("no price")
 )
+DURATION_BUDGET = _run_bound_column(
+    "duration_budget_s",
+    "duration budget",
+    format=format_duration,
+    explain_missing=DURATION.explain_missing,
+)
+COST_BUDGET = _run_bound_column(
+    "cost_budget_usd", "cost budget", format=format_dollars, explain_missing=COST.explain_missing
+)
+BUDGET_MARGIN: PointColumn = Column(
+    None,
+    "budget",
+    _get_budget_margin,
+    "{:+.0%}".format,
+    is_optional=True,
+    role="answer",
+    priority=12,
+)
+"""Both budgets in one narrow column, as what they add to the duration and the cost."""
 GOODPUT = _run_column("goodput", "goodput", format=_format_percent, priority=11)
 DURATION_INTERVAL = metric_column(
     None,
@@ -201,8 +231,11 @@ ENERGY = _run_column(
 RUN_COLUMNS = (
     DURATION,
     *map(_run_bound_column, ("duration_low_s", "duration_high_s")),
+    DURATION_BUDGET,
     COST,
     *map(_run_bound_column, ("cost_low_usd", "cost_high_usd")),
+    COST_BUDGET,
+    _run_bound_column("error_direction"),
     GOODPUT,
     ENERGY,
     _run_column("run_note"),
@@ -302,6 +335,28 @@ def format_run_notes(points: Iterable[SweepPoint]) -> list[str]:
     """Return one sentence for each reason why a duration or cost is missing."""
     notes = dict.fromkeys(run.run_note for run in map(get_run, points) if run and run.run_note)
     return [f"{note[0].upper()}{note[1:]}." for note in notes]
+
+
+def format_budget(point: SweepPoint) -> str:
+    """Format the duration and cost to budget with; empty unless the point has a run that ends."""
+    duration = DURATION_BUDGET.get(point)
+    return format_totals(duration, COST_BUDGET.get(point)) if duration else ""
+
+
+def describe_row_budget(point: SweepPoint, lead_in: str, *, is_stated: bool = False) -> str:
+    """Give a row's budget and its meaning; empty if it has none.
+
+    Args:
+        lead_in: The words that name the row, such as `For row 1`.
+        is_stated: Whether the report already has the figures, so that only the meaning is news.
+    """
+    if not (point.measures and (totals := format_budget(point))):
+        return ""
+    margin = BUDGET_MARGIN.format_cell(point)
+    coverage = describe_coverage(point.measures.whole_uncertainty)
+    if is_stated:
+        return f"A budget {coverage}."
+    return f"{lead_in}, a budget of {totals} ({margin}) {coverage}."
 
 
 def list_setting_columns(settings: Sequence[Mapping[str, Any]]) -> list[Column[Mapping[str, Any]]]:

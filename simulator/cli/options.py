@@ -159,5 +159,6 @@ within_option = click.option(
     callback=_parse_within,
     help="A limit, such as days=30, cost=250000, energy='500 MWh', step='2 s', throughput=1e6,"
     " throughput=90% of the best or, for scale, efficiency=90%."
+    " days_budget and cost_budget limit the figures that about four runs in five stay under."
     " The conclusion says where it is met.",
 )

@@ -23,6 +23,8 @@ from rehearsal.simulator.analyses.order_confidence import (
 )
 from rehearsal.simulator.analyses.point_columns import (
     RESCALED_STEP,
+    describe_row_budget,
+    format_budget,
     format_run_notes,
     list_retry_warnings,
 )
@@ -43,6 +45,7 @@ from rehearsal.simulator.output.reporting.labels import (
     pluralize,
 )
 from rehearsal.simulator.output.reporting.offload_caveats import list_host_notes
+from rehearsal.simulator.output.reporting.run_budget import format_totals
 from rehearsal.simulator.output.reporting.table_formatting import format_seconds
 from rehearsal.simulator.output.reporting.text_layout import REPORT_WIDTH
 from rehearsal.simulator.output.reporting.update_only import list_update_notes
@@ -250,11 +253,7 @@ def _conclude(comparison: ComparisonData, points: Sequence[SweepPoint]) -> list[
             f"{format_uncertainty(low, high)}{_describe_order(*points)}."
         )
     if comparison.costs:
-        old, new = (
-            format_duration(cost.time_s)
-            + (f" and {format_dollars(cost.money)}" if cost.money else "")
-            for cost in comparison.costs
-        )
+        old, new = (format_totals(cost.time_s, cost.money) for cost in comparison.costs)
         return [step, f"The run goes from {old} to {new}."] if old != new else [step]
     if before == after or len(differences) == 1:
         return [step]
@@ -293,10 +292,19 @@ def _list_notes(comparison: ComparisonData, points: Sequence[SweepPoint]) -> lis
     notes += [describe_coin_toss(point, plans) for point in points]
     if (winner := find_winning_scheme(comparison)) and (warning := format_step_warning(winner)):
         notes.append(warning)
+    if comparison.costs:
+        notes += _describe_budgets(*points)
     return [
         *notes,
         *format_run_notes(points),
     ]
+
+
+def _describe_budgets(before: SweepPoint, after: SweepPoint) -> list[str]:
+    note = describe_row_budget(after, "After the change")
+    if (old := format_budget(before)) != format_budget(after):
+        note += f" Before it, the budget is {old}."
+    return [note]
 
 
 def _list_details(comparison: ComparisonData, points: Sequence[SweepPoint]) -> list[str]:

@@ -8,7 +8,7 @@ from functools import partial
 from typing import Any, TypedDict, Unpack, overload
 
 from rehearsal.simulator.analyses.learn_command import PlanOrigin
-from rehearsal.simulator.analyses.limits import RUN_METRIC_NAMES, parse_limits
+from rehearsal.simulator.analyses.limits import RUN_METRIC_NAMES, get_limited_figure, parse_limits
 from rehearsal.simulator.analyses.named_variants import (
     Variants,
     add_variants,
@@ -111,11 +111,12 @@ def scale(  # noqa: PLR0913 - public API
         engine, overrides: as for `simulate`.
         within: limits, such as `{"days": 30}` or `{"efficiency": "90%"}`; also `cost`, `energy`,
             `step` and `throughput`, which may be a share of each curve's best, such as `"90%"`.
+            `days_budget` and `cost_budget` limit what about four runs in five stay under.
             The result's `thresholds` say where they are met.
         show: the quantity in the table and the plot: `step_time`, `throughput`, `speedup`,
             `efficiency`, `mfu`, `communication`, `traffic`, `staleness`, `memory`, `goodput`,
-            `duration`, `cost` or `energy`; for collectives, `time`, `algbw` or `busbw`. Default:
-            one that the swept keys change.
+            `duration`, `duration_budget`, `cost`, `cost_budget` or `energy`; for collectives,
+            `time`, `algbw` or `busbw`. Default: one that the swept keys change.
         weak: keep the batch size per GPU constant (weak scaling).
         energy: also show the energy of each run in the report; `rows` always has it.
         on: `dask://host:port` or `ray://host:port` to distribute the sweep. Default:
@@ -171,7 +172,7 @@ def scale(  # noqa: PLR0913 - public API
 
 def _read_limits(within: Mapping[str, float | str], *, has_run: bool) -> dict[str, float]:
     limits, issues = parse_limits(within)
-    if not has_run and not limits.keys().isdisjoint(RUN_METRIC_NAMES):
+    if not has_run and any(get_limited_figure(name) in RUN_METRIC_NAMES for name in limits):
         issues.append(PlanIssue("within", "needs the length of the run", "set run.tokens"))
     if issues:
         raise PlanError(issues, "the request")

@@ -21,6 +21,7 @@ from rehearsal.units import Ratio
 
 TIE_TOLERANCE: Ratio = 0.01
 RUN_QUANTITIES = ("goodput", "duration", "cost", "energy")
+BUDGET_QUANTITIES = ("duration_budget", "cost_budget")
 SPEEDS = ("step time", "throughput", "duration", "speedup", "efficiency")
 """The names of the quantities that say how a job scales."""
 _MIN_GAIN = log(1.05)
@@ -115,6 +116,15 @@ def list_quantities(
         "cost": Quantity(
             "cost", columns.COST, get_interval=columns.get_cost_interval, is_total=True
         ),
+        "duration_budget": Quantity(
+            "duration budget", columns.DURATION_BUDGET, get_interval=columns.DURATION_INTERVAL.get
+        ),
+        "cost_budget": Quantity(
+            "cost budget",
+            columns.COST_BUDGET,
+            get_interval=columns.get_cost_interval,
+            is_total=True,
+        ),
         "energy": Quantity("energy", columns.ENERGY, is_total=True),
     }
 
@@ -123,7 +133,7 @@ def check_quantity(show: str | None, allowed: Iterable[str], *, has_run: bool = 
     """Raise `PlanError` unless `show` is unset or names a quantity that the sweep will have."""
     if show is not None and show not in allowed:
         issue = PlanIssue("show", f"unknown quantity {show!r}", f"allowed: {', '.join(allowed)}")
-    elif show in RUN_QUANTITIES and not has_run:
+    elif show in (*RUN_QUANTITIES, *BUDGET_QUANTITIES) and not has_run:
         issue = PlanIssue("show", f"{show} needs the length of the run", "set run.tokens")
     else:
         return

@@ -109,10 +109,13 @@ _CHOICE_HEADINGS = {
 _RUN_COLUMNS = [
     columns.DURATION,
     columns.DURATION_INTERVAL,
+    columns.DURATION_BUDGET,
     columns.COST,
+    columns.COST_BUDGET,
     columns.ENERGY,
     columns.GOODPUT,
 ]
+_BUDGET_COLUMNS = (columns.DURATION_BUDGET, columns.COST_BUDGET)
 _STEP_INTERVAL = columns.metric_column(
     None,
     f"step's {columns.INTERVAL_HEADING}",
@@ -182,9 +185,8 @@ def build_scaling_report(
     view = build_view(scalings, has_energy=has_energy)
     if explain:
         complete_ranges([*view.grid.points.values()])
-    elif view.grid.size_axis and (len(view.grid.axes) == 1 or view.quantity.name == "efficiency"):
-        parts = [UNCERTAINTY, DRAWS]  # of the efficiency
-        complete_ranges([*view.grid.points.values()], parts)
+    elif _shows_all_ranges(view):
+        complete_ranges([*view.grid.points.values()], [UNCERTAINTY, DRAWS])
     figures = _list_columns(scalings, view, has_energy=has_energy, explain=explain)
     has_rows = explain or len(view.grid.axes) < 2
     defaults = list_sweep_defaults(scalings, _CHOICE_HEADINGS if has_rows else ())
@@ -220,6 +222,15 @@ def build_scaling_report(
     )
 
 
+def _shows_all_ranges(view: SweepView) -> bool:
+    """Return whether the table has the range of each efficiency, or each point's budget."""
+    grid = view.grid
+    if len(grid.axes) == 1:
+        return bool(grid.size_axis) or any(map(get_run, grid.points.values()))
+    is_efficiency = bool(grid.size_axis) and view.quantity.name == "efficiency"
+    return is_efficiency or view.quantity.column in _BUDGET_COLUMNS
+
+
 def list_sweep_effects(scalings: Sequence[ScalingData]) -> list[Effect]:
     """Return the effects of the assumptions of sweeps that have finished."""
     if any(scaling.is_interrupted for scaling in scalings):
@@ -232,7 +243,7 @@ def build_bare_report(scalings: Sequence[ScalingData]) -> TableReport:
     view = build_view(scalings)
     view = view._replace(quantity=view.quantity._replace(get_interval=lambda _: None))
     figures = _list_columns(scalings, view, has_energy=scalings[0].shows_energy, explain=False)
-    ranges = {RANGE_HEADING, columns.RELATIVE_ERROR.heading}
+    ranges = {RANGE_HEADING, columns.RELATIVE_ERROR.heading, columns.BUDGET_MARGIN.heading}
     table = view.build_table([c for c in figures if c.heading not in ranges], (), explain=False)
     return TableReport(title=view.title, conclusion=[RANGES_INTERRUPTED], table=table)
 
@@ -268,6 +279,12 @@ def _list_columns(
     if has_run:
         names += [name for name in RUN_QUANTITIES if has_energy or name != "energy"]
     figures += [replace(quantities[name].column, role="figure", is_optional=True) for name in names]
+    # The table adds the column of a budget that is the answer.
+    if has_run and view.quantity.column not in _BUDGET_COLUMNS:
+        index = [figure.heading for figure in figures].index("cost") + 1
+        figures.insert(index, columns.BUDGET_MARGIN)
+    limited = (limit.quantity.column for limit in view.limits)
+    figures += [column for column in limited if column in _BUDGET_COLUMNS]
     if has_sizes:
         index = [figure.heading for figure in figures].index("efficiency") + 1
         figures.insert(index, _declare_range(quantities["efficiency"]))
@@ -317,6 +334,7 @@ def _iter_legends(view: SweepView, headings: Container[str], *, has_rows: bool) 
         if name == "efficiency" and not has_rows:
             note += f" In parentheses is its {RANGE_HEADING}."
         yield note
+    yield from _iter_budget_note(view, has_rows=has_rows)
     if KNEE_HEADING in headings:
         is_size = view.grid.size_axis is view.grid.numeric_axis
         gain = MIN_SPEEDUP_PER_DOUBLING if is_size else MIN_NETWORK_GAIN
@@ -324,6 +342,20 @@ def _iter_legends(view: SweepView, headings: Container[str], *, has_rows: bool) 
     yield from list_update_notes(*(p.plan for p in view.grid.points.values() if p.plan))
     if "custom" in headings:
         yield "The column `custom` has the step time with algorithms written with send/recv."
+
+
+def _iter_budget_note(view: SweepView, *, has_rows: bool) -> Iterator[str]:
+    """Yield the budget of the best point, if the table has durations or costs."""
+    totals = (columns.DURATION, columns.COST, *_BUDGET_COLUMNS)
+    if not (has_rows or view.quantity.column in totals):
+        return
+    best = find_best(view.grid, view.quantity.for_ranking(view.grid.points.values()))
+    if best is None:
+        return
+    lead_in = f"With {view.grid.describe(best) or 'this plan'}"
+    is_stated = view.quantity.column in _BUDGET_COLUMNS
+    if note := columns.describe_row_budget(view.grid.points[best], lead_in, is_stated=is_stated):
+        yield note
 
 
 def _iter_notes(

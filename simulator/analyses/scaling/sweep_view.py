@@ -149,7 +149,8 @@ class SweepView(NamedTuple):
         figures = ["time"]
         if self.quantity.name == "peak memory":
             figures.append("peak")
-        if "cost" in {self.quantity.name, *(limit.quantity.name for limit in self.limits)}:
+        names = {self.quantity.name, *(limit.quantity.name for limit in self.limits)}
+        if names & {"cost", "cost budget"}:
             figures.append("cost")
         return [*notes, *describe_effects(effects, figures, self._name_row, explain=explain), *gaps]
 

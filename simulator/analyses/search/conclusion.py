@@ -2,17 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from math import inf
 from typing import Any, NamedTuple
 
 from rehearsal.parsing.name_matching import join_names
+from rehearsal.simulator.analyses.limits import (
+    describe_limited_budget,
+    get_limited_figure,
+)
 from rehearsal.simulator.analyses.order_confidence import is_probably_faster
 from rehearsal.simulator.analyses.point_columns import (
+    BUDGET_MARGIN,
     COST,
+    COST_BUDGET,
     DEVICES,
     DURATION,
+    DURATION_BUDGET,
     ENERGY,
     RESCALED_STEP,
     SAMPLES_PER_S,
@@ -43,6 +50,7 @@ WRITE_HINT = "`--write best.toml` saves the winner with all its settings."
 
 _MAX_NAMED_KEYS = 3
 _MEMORY_PRIORITY = 40  # above that of every setting
+_BUDGET_COLUMNS = {"days_budget": DURATION_BUDGET, "cost_budget": COST_BUDGET}
 
 
 class Goal(NamedTuple):
@@ -78,25 +86,34 @@ def select_goal(request: SearchRequest, points: Sequence[SweepPoint] = ()) -> Go
 
 
 def list_figure_columns(
-    goal: Goal, points: Sequence[SweepPoint], limits: Container[str], *, has_energy: bool
+    goal: Goal,
+    points: Sequence[SweepPoint],
+    limits: Collection[str],
+    *,
+    has_energy: bool,
+    has_budgets: bool,
 ) -> list[PointColumn]:
     """Return the figures of a search's table, which stay even if they are constant."""
     totals = []
     if any(map(get_run, points)):
         totals += [DURATION, COST]
+        if has_budgets:
+            limited = [column for name, column in _BUDGET_COLUMNS.items() if name in limits]
+            totals += limited or [BUDGET_MARGIN]
         if has_energy:
             totals.append(ENERGY)
     if "throughput" in limits:
         totals.append(TOKENS_PER_S if any(map(TOKENS_PER_S.get, points)) else SAMPLES_PER_S)
     columns = dict.fromkeys([STEP_TIME, RESCALED_STEP, PEAK_MEMORY, *totals, goal.column])
-    # The memory is the last column to go if long labels would otherwise split the table.
-    return [
-        replace(column, role="answer", priority=_MEMORY_PRIORITY if column is PEAK_MEMORY else None)
-        for column in columns
-    ]
+    # The memory is the last column to go if long labels would otherwise split the table. The
+    # margin may go early, since a note has the winner's.
+    priorities = {PEAK_MEMORY: _MEMORY_PRIORITY, BUDGET_MARGIN: BUDGET_MARGIN.priority}
+    return [replace(column, role="answer", priority=priorities.get(column)) for column in columns]
 
 
-def describe_winner(name: str, point: SweepPoint, goal: Goal, scope: str) -> str:
+def describe_winner(
+    name: str, point: SweepPoint, goal: Goal, scope: str, limits: Collection[str]
+) -> str:
     """Give the figures of the best row, one of them with its interval.
 
     Args:
@@ -120,7 +137,7 @@ def describe_winner(name: str, point: SweepPoint, goal: Goal, scope: str) -> str
             text = figure.column.format_cell(point) + figure.unit
             figures.append(text + interval if figure is uncertain else text)
     subject = f"The {goal.superlative}{scope} is {name}" if name else f"The best rows{scope} tie"
-    return f"{subject}, at {join_names(figures, 'and')}."
+    return f"{subject}, at {join_names(figures, 'and')}{describe_limited_budget(point, limits)}."
 
 
 def describe_thresholds(curves: Curves | None, *, has_winner: bool) -> str:
@@ -222,4 +239,5 @@ def list_layout_effects(points: Sequence[SweepPoint]) -> list[Effect]:
 
 def list_asked_figures(request: SearchRequest) -> list[str]:
     """Return the figures that a search is about, as `describe_effects` takes them."""
-    return ["time", "cost"] if "money" in {request.objective, *request.limits} else ["time"]
+    figures = map(get_limited_figure, (request.objective, *request.limits))
+    return ["time", "cost"] if "money" in figures else ["time"]

@@ -117,7 +117,8 @@ def search(  # noqa: PLR0913 - public API
         keep: keys that keep the plan's value, such as `zero` or `reduce_each`.
         margin: fraction of GPU memory to leave free. The best layout is never close to OOM,
             whatever the margin.
-        within: limits such as `{"days": 30, "cost": 250000}`; also `energy`, `step` and
+        within: limits such as `{"days": 30, "cost": 250000}`; also `days_budget` and
+            `cost_budget`, which limit what about four runs in five stay under, `energy`, `step` and
             `throughput`, which may be a share of the fastest row's, such as `"90%"`. The node
             counts that just meet them compete too, if necessary with a global batch size within
             10 % of the plan's.

@@ -11,12 +11,13 @@ from typing import Any
 
 from rehearsal.parsing.name_matching import join_names
 from rehearsal.simulator.analyses.learn_command import format_step_warning
-from rehearsal.simulator.analyses.limits import is_within_limits
+from rehearsal.simulator.analyses.limits import is_within_limits, limits_budget
 from rehearsal.simulator.analyses.named_variants import expand_variant
 from rehearsal.simulator.analyses.order_confidence import describe_coin_toss, describe_tcp_lead
 from rehearsal.simulator.analyses.point_columns import (
     STANDARD_ERROR,
     PointColumn,
+    describe_row_budget,
     format_run_notes,
     list_setting_columns,
     list_worker_columns,
@@ -146,7 +147,7 @@ def build_hardware_report(
 
 def build_bare_hardware_report(search: HardwareSearchData) -> TableReport:
     """Return the table of a search without anything that needs a further prediction."""
-    table = _build_table(search, has_energy=False, explain=False, has_defaults=False)
+    table = _build_table(search, has_energy=False, explain=False, is_bare=True)
     return TableReport(
         title=format_hardware_title(search), conclusion=[RANGES_INTERRUPTED], table=table
     )
@@ -189,7 +190,7 @@ def _select_goal(search: HardwareSearchData) -> Goal | None:
 
 
 def _build_table(
-    search: HardwareSearchData, *, has_energy: bool, explain: bool, has_defaults: bool = True
+    search: HardwareSearchData, *, has_energy: bool, explain: bool, is_bare: bool = False
 ) -> Table:
     results = list_shown_results(search)
     points = [*map(get_point, results)]
@@ -198,15 +199,18 @@ def _build_table(
     has_energy = has_energy or search.shows_energy or "energy" in search.limits
     labels = Table.build([Column(None, "", str, role="label")], range(1, len(results) + 1))
     labels |= Table.build(list_setting_columns(settings), settings)
-    if has_defaults:
+    if not is_bare:
         labels |= Table.build(_list_network_defaults(search), points)
     labels |= _build_threshold_table(search.curves, settings)
     # A row that only needs an option shows its layout with that option.
     points = [result.remedied or point for result, point in zip(results, points, strict=True)]
     rows = dict(zip(map(id, points), results, strict=True))
-    figures = (
-        list_figure_columns(goal, points, search.limits, has_energy=has_energy) if goal else []
-    )
+    figures = []
+    if goal:
+        has_budgets = not (is_bare or search.is_interrupted)  # they take further predictions
+        figures = list_figure_columns(
+            goal, points, search.limits, has_energy=has_energy, has_budgets=has_budgets
+        )
     verdict = partial(Column, None, is_redundant=all_are(""), role="answer", is_text=True)
     figures.append(verdict("excluded", lambda point: _get_status(rows[id(point)])))
     figures.append(verdict("fits with", lambda point: _abbreviate_remedy(rows[id(point)])))
@@ -286,7 +290,7 @@ def _conclude(search: HardwareSearchData, goal: Goal | None) -> list[str]:
     winner, *others = search.ranked
     name = name_settings({k: v for k, v in winner.settings.items() if _matters(search, k)})
     scope = " within the limits" if search.limits else ""
-    sentence = describe_winner(name, get_point(winner), goal, scope)
+    sentence = describe_winner(name, get_point(winner), goal, scope, search.limits)
     # The best row with another value of a key shows how much that key matters.
     rivals = [
         next((other for other in others if other.settings[key] != value), winner)
@@ -319,7 +323,13 @@ def _list_notes(search: HardwareSearchData, row_notes: Sequence[str]) -> list[st
     caveats = [*list_fit_notes(*plans), *format_kernel_notes(*plans)]
     notes = [*caveats, describe_incomplete(searches)]
     notes += list_host_notes(map(get_point, results))
-    run_notes = format_run_notes(map(get_point, results))
+    run_notes = []
+    if results and not search.is_interrupted:
+        is_stated = limits_budget(search.limits)
+        run_notes.append(
+            describe_row_budget(get_point(results[0]), "For row 1", is_stated=is_stated)
+        )
+    run_notes += format_run_notes(map(get_point, results))
     run_notes += [f"Note: {note}." for note in search.notes if _PRICE_KEY in note]
     if not search.ranked:
         return [*notes, *row_notes, *run_notes]

@@ -31,7 +31,7 @@ class HardwareSearch(HardwareSearchData, Reported):
 
     Fields:
         results: one for each configuration, in the requested order.
-        limits: maximum `days` [s], `money` [$] or `energy` [J] of the training run.
+        limits: those of `within`, in SI base units and dollars; `money` for the cost.
         shows_energy: whether the report has the energy of each run.
         notes: the plan's keys that some swept values unset, such as the price of another GPU.
         refined: the node counts between the swept ones that just meet the limits. They can win,

@@ -11,6 +11,7 @@ from typing import Any
 
 from rehearsal.simulator.analyses.limits import (
     canonical_metric,
+    get_limited_figure,
     list_exceeded_limits,
 )
 from rehearsal.simulator.analyses.named_variants import expand_variant, list_point_overrides
@@ -64,7 +65,7 @@ def search_hardware(
     variants = [*map(partial(_apply_settings, search_input), all_changes, all_options)]
     plans = [variant.plan for variant in variants if isinstance(variant, SearchInput)]
     # If no plan has a price, the layout search raises the error that asks for one.
-    needs_price = "money" in map(canonical_metric, (options.objective, *options.within))
+    needs_price = "money" in map(get_limited_figure, (options.objective, *options.within))
     tolerates_no_price = needs_price and any(
         plan.run and not list_unpriced_devices(plan) for plan in plans
     )
@@ -182,7 +183,7 @@ def _apply_settings(
 def _without_cost(options: SearchOptions) -> SearchOptions:
     """Return the options with an objective and limits that need no price."""
     limits = {
-        name: limit for name, limit in options.within.items() if canonical_metric(name) != "money"
+        name: limit for name, limit in options.within.items() if get_limited_figure(name) != "money"
     }
     objective = "days" if canonical_metric(options.objective) == "money" else options.objective
     return replace(options, objective=objective, within=limits)

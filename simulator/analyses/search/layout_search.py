@@ -289,7 +289,7 @@ def _run_search(
         fastest=_list_fastest(request, state),
         is_interrupted=is_interrupted,
         is_complete=is_complete,
-        nearest=describe_run_totals(closest) if closest else "",
+        nearest=describe_run_totals(closest, request.limits) if closest else "",
         closest=closest,
         fabric=fabric_check,
         restrictions=restrictions,
@@ -425,9 +425,11 @@ def _list_best(request: SearchRequest, state: SearchState) -> list[SweepPoint]:
 
 
 def _list_fastest(request: SearchRequest, state: SearchState) -> tuple[SweepPoint, ...]:
-    """Return the fastest layout on each node count, whether or not it meets the limits."""
+    """Return the fastest layout on each node count: within the limits, if there is one."""
     slowest_first = sorted(_list_best(replace(request, limits={}), state), key=step_time)[::-1]
-    return tuple({point.devices: point for point in slowest_first}.values())
+    # A slower layout can have the lower budget, if its time is more certain.
+    within_limits = _allowed_points(request, slowest_first)
+    return tuple({point.devices: point for point in (*slowest_first, *within_limits)}.values())
 
 
 def _allowed_points(request: SearchRequest, points: Iterable[SweepPoint]) -> list[SweepPoint]:
@@ -441,7 +443,7 @@ def _allowed_points(request: SearchRequest, points: Iterable[SweepPoint]) -> lis
 def _rank_layouts(
     request: SearchRequest, state: SearchState, user_point: SweepPoint
 ) -> tuple[list[SweepPoint], list[SweepPoint], list[SweepPoint]]:
-    """Return the best layouts, faster ones close to OOM, and those over the run's budget."""
+    """Return the best layouts, faster ones close to OOM, and those over the limits."""
     usable = {
         layout: point
         for layout, point in state.points.items()

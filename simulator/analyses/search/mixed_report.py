@@ -7,7 +7,7 @@ from typing import Any
 
 from rehearsal.parsing.name_matching import join_names
 from rehearsal.simulator.analyses.order_confidence import MIN_LEAD
-from rehearsal.simulator.analyses.point_columns import COST
+from rehearsal.simulator.analyses.point_columns import COST, COST_BUDGET
 from rehearsal.simulator.analyses.search.layout_columns import STEP_TIME
 from rehearsal.simulator.analyses.search.layout_formatting import (
     format_parallel_sizes,
@@ -34,7 +34,7 @@ def describe_fastest_type(search: SearchData) -> str:
     assert point.measures and winner.measures  # noqa: PT018 - narrows types
     figures = f"{STEP_TIME.format_cell(point)} per step"
     if COST.get(point) is not None:
-        figures += f" and {COST.format_cell(point)}"
+        figures += f" and {COST.format_cell(point)} (budget: {COST_BUDGET.format_cell(point)})"
     sizes = format_parallel_sizes(Layout.from_point(point))
     gain = winner.measures.throughput / point.measures.throughput
     if gain >= MIN_LEAD:
@@ -79,4 +79,5 @@ def build_fastest_type_json(alone: FastestType) -> dict[str, Any]:
         "set": dict(alone.overrides),
         "step_time_s": metrics.step_time_s if metrics else None,
         "cost_usd": COST.get(alone.point) if alone.point else None,
+        "cost_budget_usd": COST_BUDGET.get(alone.point) if alone.point else None,
     }

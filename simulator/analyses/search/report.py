@@ -5,7 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import partial
 
-from rehearsal.simulator.analyses.point_columns import format_run_notes
+from rehearsal.simulator.analyses.limits import limits_budget
+from rehearsal.simulator.analyses.point_columns import (
+    describe_row_budget,
+    format_run_notes,
+)
 from rehearsal.simulator.analyses.search.conclusion import (
     WRITE_HINT,
     add_order,
@@ -36,7 +40,12 @@ from rehearsal.simulator.analyses.search.mixed_report import (
 )
 from rehearsal.simulator.analyses.search.parallel_layout import NODES_KEY, Layout
 from rehearsal.simulator.analyses.search.restriction_report import describe_gain
-from rehearsal.simulator.analyses.search.search_data import SearchData, get_rank, list_tool_options
+from rehearsal.simulator.analyses.search.search_data import (
+    SearchData,
+    get_rank,
+    get_shown_layout,
+    list_tool_options,
+)
 from rehearsal.simulator.analyses.table_assumptions import (
     Effect,
     describe_effects,
@@ -89,7 +98,7 @@ def build_search_report(
 
 def build_bare_search_report(search: SearchData) -> TableReport:
     """Return the table of a search without anything that needs a further prediction."""
-    table = _build_table(search, has_energy=False, explain=False)
+    table = _build_table(search, has_energy=False, explain=False, has_budgets=False)
     return TableReport(title=format_title(search), conclusion=[RANGES_INTERRUPTED], table=table)
 
 
@@ -98,13 +107,17 @@ def list_search_effects(search: SearchData) -> list[Effect]:
     return [] if search.is_interrupted else list_layout_effects(search.ranked[:1])
 
 
-def _build_table(search: SearchData, *, has_energy: bool, explain: bool) -> Table:
+def _build_table(
+    search: SearchData, *, has_energy: bool, explain: bool, has_budgets: bool = True
+) -> Table:
     points = list_shown_layouts(search, explain=explain)
     request = search.request
     has_energy = has_energy or search.shows_energy or request.has_energy
     labels = Table.build([Column(None, "", partial(label_row, search), role="label")], points)
+    goal = select_goal(request, search.ranked)
+    has_budgets &= not search.is_interrupted  # they take further predictions
     figures = list_figure_columns(
-        select_goal(request, search.ranked), points, request.limits, has_energy=has_energy
+        goal, points, request.limits, has_energy=has_energy, has_budgets=has_budgets
     )
     return build_layout_table(labels, points, figures, explain=explain)
 
@@ -186,7 +199,7 @@ def _conclude(search: SearchData) -> list[str]:
     scope = " that fits safely" if _is_risk_worthwhile(search) else ""
     if request.limits:
         scope += " within the limits"
-    winner = describe_winner(name, search.ranked[0], goal, scope)
+    winner = describe_winner(name, search.ranked[0], goal, scope, request.limits)
     thresholds = describe_thresholds(search.curves, has_winner=True)
     sentences = [thresholds, winner] if thresholds else [winner, own]
     return [*sentences, describe_fastest_type(search)]
@@ -243,6 +256,10 @@ def _list_notes(search: SearchData, points: Sequence[SweepPoint]) -> list[str]:
     close = _label_close_rows(search, points)
     # The conclusion has the order against the user's own layout.
     notes.append(describe_close_rows(close, states_order="yours" not in [*close][1:]))
+    if (shown := get_shown_layout(search)) and not search.is_interrupted:
+        lead_in = "For the winner" if search.ranked else "For the closest"
+        is_stated = limits_budget(search.request.limits)
+        notes.append(describe_row_budget(shown, lead_in, is_stated=is_stated))
     notes += format_run_notes(search.ranked[:1])
     return [*notes, *list_network_advice(search.ranked[:1])]
 

@@ -8,6 +8,7 @@ from math import inf
 from typing import Any, Literal, get_args
 
 from rehearsal.simulator.analyses.limits import (
+    BUDGET_TOTALS,
     RUN_METRIC_NAMES,
     iter_run_issues,
     parse_limits,
@@ -85,7 +86,7 @@ class SearchRequest:
         pinned: Fields of a `Layout` that keep the plan's value.
         kept_savers: Those of `SAVER_KEYS` that keep the plan's value.
         margin: Fraction of GPU memory to leave free.
-        limits: Maximum `days` [s], `money` [$] or `energy` [J] of the training run.
+        limits: By the names of `LIMIT_KINDS`, in SI base units and dollars.
         library: The training library that must support each layout, if any.
         budget: Wall-clock time after which the search stops.
         swept: The fields of `pinned` whose value comes from `over`.
@@ -165,7 +166,9 @@ def make_search_request(
         problem = f"unknown objective '{objective}'; allowed: {', '.join(OBJECTIVES)}"
         issues.append(PlanIssue("objective", problem))
     # A run's duration, cost or energy needs keys of `[run]`, whether it is the goal or a limit.
-    run_metrics = [name for name in RUN_METRIC_NAMES if name in {objective, *limits}]
+    run_metrics = [
+        name for name in (*RUN_METRIC_NAMES, *BUDGET_TOTALS) if name in {objective, *limits}
+    ]
     issues += iter_run_issues(plan, run_metrics)
     if not 0 <= margin < 1:
         problem = f"must be a fraction of GPU memory from 0 to below 1, got {margin:g}"

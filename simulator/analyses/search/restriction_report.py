@@ -7,8 +7,10 @@ from typing import Any
 
 from rehearsal.simulator.analyses.point_columns import (
     COST,
+    COST_BUDGET,
     DEVICES,
     DURATION,
+    DURATION_BUDGET,
     ENERGY,
     metric_column,
 )
@@ -22,7 +24,15 @@ from rehearsal.simulator.planning.libraries.layout_support_check import UNSUPPOR
 from rehearsal.simulator.planning.libraries.plan_defaults import check_library_support
 from rehearsal.simulator.planning.text.overrides import format_set_options
 
-_FIGURES = (DEVICES, metric_column("step_time_s"), DURATION, COST, ENERGY)
+_FIGURES = (
+    DEVICES,
+    metric_column("step_time_s"),
+    DURATION,
+    DURATION_BUDGET,
+    COST,
+    COST_BUDGET,
+    ENERGY,
+)
 
 
 def describe_gain(search: SearchData, restriction: Restriction, goal: Goal) -> str:

@@ -13,7 +13,13 @@ from rehearsal.simulator.analyses.plot_elements import (
     draw_labelled_bars,
     draw_step_bars,
 )
-from rehearsal.simulator.analyses.point_columns import COST, DURATION, PointColumn
+from rehearsal.simulator.analyses.point_columns import (
+    COST,
+    COST_BUDGET,
+    DURATION,
+    DURATION_BUDGET,
+    PointColumn,
+)
 from rehearsal.simulator.analyses.scaling.quantities import list_quantities
 from rehearsal.simulator.analyses.search.layout_columns import PEAK_MEMORY
 from rehearsal.simulator.analyses.search.layout_formatting import name_layout
@@ -31,6 +37,7 @@ from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 
 _LABEL_WIDTH = 44  # characters
 _LINE_HEIGHT = 0.17  # inches
+_BUDGET_ALPHA = 0.3
 _MAX_LIMIT_RATIO = 3  # to the longest bar; a more distant limit would squeeze the bars
 
 
@@ -54,7 +61,7 @@ def draw_curves(curves: Curves | None) -> Figure | None:
     cost = list_quantities([])["cost"]
     if not (curves and any(point.is_feasible for point in points)):
         return None
-    shows_cost = curves.show != "cost" and any(map(cost.get, points))
+    shows_cost = curves.show not in {"cost", "cost_budget"} and any(map(cost.get, points))
     return curves.build_view().draw([cost] if shows_cost else [])
 
 
@@ -83,20 +90,40 @@ def draw_rows(
         add_step_legend(figure, rows, num_columns=4)
     else:
         left, right = figure.subplots(1, 2, sharey=True)
-        for axes, column, name in ((left, DURATION, "days"), (right, COST, "money")):
-            _draw_bars(axes, column, points, LINE_COLOURS[0], run_limits.get(name, inf))
+        panels = (
+            (left, DURATION, DURATION_BUDGET, ("days", "days_budget")),
+            (right, COST, COST_BUDGET, ("money", "cost_budget")),
+        )
+        for axes, column, budget, names in panels:
+            limit = min(run_limits.get(name, inf) for name in names)
+            _draw_totals(axes, column, budget, points, limit)
         left.set_yticks(range(len(labels)), labels)
         left.invert_yaxis()
     return figure
 
 
-def _draw_bars(
-    axes: Axes, column: PointColumn, points: Sequence[SweepPoint], colour: str, limit: float = inf
-) -> None:
-    values = [column.get(point) or 0.0 for point in points]
+def _draw_bars(axes: Axes, column: PointColumn, points: Sequence[SweepPoint], colour: str) -> None:
+    values = [column.get(point) for point in points]
     texts = map(column.format_cell, points)
     draw_labelled_bars(axes, range(len(points)), values, texts, height=0.7, color=colour)
-    if limit < _MAX_LIMIT_RATIO * max(values):
+    axes.margins(x=0.4)
+    axes.set_title(str(column.heading))
+
+
+def _draw_totals(
+    axes: Axes, column: PointColumn, budget: PointColumn, points: Sequence[SweepPoint], limit: float
+) -> None:
+    """Draw a bar for each run's duration or cost, which a pale part extends to its budget."""
+    rows = range(len(points))
+    colour = LINE_COLOURS[0]
+    axes.barh(rows, [column.get(point) or 0.0 for point in points], height=0.7, color=colour)
+    budgets = [budget.get(point) or 0.0 for point in points]
+    texts = [
+        column.format_cell(point) + (f"\nbudget: {budget.format(value)}" if value else "")
+        for point, value in zip(points, budgets, strict=True)
+    ]
+    draw_labelled_bars(axes, rows, budgets, texts, height=0.7, color=colour, alpha=_BUDGET_ALPHA)
+    if limit < _MAX_LIMIT_RATIO * max(budgets):
         axes.axvline(limit, color=ALERT_COLOUR, linestyle="--", linewidth=1)
         axes.set_xticks([limit], [f"limit: {column.format(limit)}"], color=ALERT_COLOUR)
     axes.margins(x=0.4)

@@ -38,6 +38,7 @@ from rehearsal.simulator.prediction.assumptions.record import Assumption
 from rehearsal.simulator.prediction.resolve import automatic_values
 from rehearsal.simulator.prediction.sweeping.point_ranges import complete_ranges
 from rehearsal.simulator.prediction.training_run.run_cost import RunCost, estimate_run_cost
+from rehearsal.simulator.prediction.training_run.run_range import estimate_run_range
 from rehearsal.simulator.version import SCHEMA_VERSION
 
 if TYPE_CHECKING:
@@ -69,7 +70,7 @@ class Search(SearchData, Reported):
             may gain more. It also has the `kernels` that save memory, if they gain over 2 %.
         shows_energy: whether the report has the energy of each run.
         obstacle: if nothing fits, its `cause` and `reason`, and the first `remedy`.
-        fastest: the fastest layout on each node count, whatever the limits.
+        fastest: the fastest layout on each node count: within the limits, if there is one.
         curves: with several node counts, what the plot and the `thresholds` rest on.
         fastest_type: on several GPU types, the fastest `device`, its `num_gpus`, the best `point`
             on these alone, and the `overrides` that give it.
@@ -144,8 +145,10 @@ class Search(SearchData, Reported):
         if change := self.first_change:
             step_time = change.measures.step_time_s if change.measures else None
             first_change = {"set": dict(change.settings), "step_time_s": step_time}
-        best_cost = self.cost
-        cost_entry = {"cost": best_cost.to_json()} if best_cost else {}
+        cost_entry = {}
+        if (cost := self.cost) and (metrics := self.ranked[0].measures):
+            run_range = estimate_run_range(metrics.whole_uncertainty, cost.time_s, cost.money)
+            cost_entry["cost"] = cost.to_json() | run_range._asdict()
         packages = list_kernel_packages(request.plan, request.resolved.built_model)
         alone = self.fastest_type
         mixed_entry = {"fastest_type": build_fastest_type_json(alone)} if alone else {}

@@ -55,7 +55,8 @@ from rehearsal.units import Ratio
 _MAX_BATCH_CHANGE: Ratio = 0.1
 _NARROW_MISS = 0.1  # the log of a figure over its limit
 _QUICK_SEARCH_COST: Ratio = 0.2  # of one that predicts layouts
-_EFFICIENCY_LIMITS = frozenset({"cost", "energy"})  # more nodes do not help to meet them
+# More nodes do not help to meet these limits, which are named as limits and as quantities.
+_EFFICIENCY_LIMITS = frozenset({"cost", "cost_budget", "cost budget", "energy"})
 _INVALID = SweepPoint(settings={}, devices=None, plan=None, status="invalid")
 _OOM = replace(_INVALID, status="out_of_memory")
 

@@ -27,8 +27,10 @@ def find_max_step_time(request: SearchRequest) -> Seconds:
     max_times = [limits.get("step", inf)]
     if "throughput" in limits:
         max_times.append(count_step_tokens(plan) / limits["throughput"])
-    if "days" in limits:
-        max_times.append(limits["days"] / count_run_steps(plan))
+    # No budget is below the prediction, so a limit on it is a deadline too.
+    deadline = min(limits.get("days", inf), limits.get("days_budget", inf))
+    if deadline < inf:
+        max_times.append(deadline / count_run_steps(plan))
     return min(max_times)
 
 

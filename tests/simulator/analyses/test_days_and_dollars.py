@@ -175,7 +175,7 @@ def test_cluster_search_keeps_rows_that_cannot_win():
     assert json.loads(json.dumps(result.to_json()))["rows"][1]["is_best"]
     figure = result.plot()
     legend = " ".join(text.get_text() for text in figure.legends[0].texts)
-    assert re.search("a deadline of .* a budget of ", legend)
+    assert re.search("a deadline of .* a cost limit of ", legend)
     assert find_overlaps(figure) == []
 
 
