@@ -14,9 +14,11 @@ from rehearsal.simulator.profiles.calibration_record import StoredMeasurement
 from rehearsal.simulator.profiles.profile import Profile
 from rehearsal.simulator.profiles.slowdowns import slowdown_parameters
 from rehearsal.topologies.hardware import RDMA_KINDS, Cluster
+from rehearsal.units import Ratio
 
 _NETWORK_PARAMETERS = ("site.network", "site.tcp")
-_DOUBLINGS_TO_FORGET = 3.0  # of the measured nodes, after which a rate is as open as before
+_LOSS_PER_DOUBLING: Ratio = 1.15
+"""The assumed slow end of a network's time per byte on twice the measured nodes."""
 
 
 def can_show(measurement: StoredMeasurement, unknown: Unknown) -> bool:
@@ -60,7 +62,7 @@ def narrow_network(unknown: Unknown, cluster: Cluster, profile: Profile) -> Unkn
         fast = min(fast, unknown.fast)
     if cluster.network.kind in RDMA_KINDS:
         doublings = log2(cluster.num_nodes / max(count_fitted_nodes(cluster, profile), 1))
-        slow *= unknown.slow ** max(doublings / _DOUBLINGS_TO_FORGET, 0.0)
+        slow *= _LOSS_PER_DOUBLING ** max(doublings, 0.0)
     elif measurement.is_lower_bound:  # a fit tries no host as slow as the slowest over TCP
         slow = unknown.slow
     return unknown._replace(fast=fast, slow=min(slow, unknown.slow))
