@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 from rehearsal.simulator.output.reporting.narrowing_advice import adapt_to_plan
@@ -103,6 +103,14 @@ def list_measurement_notes(points: Iterable[SweepPoint], *, explain: bool = Fals
         assert point.measures and point.measures.uncertainty  # noqa: PT018 - narrows types
         rankings.append(_rank(point, point.measures.uncertainty))  # other draws would cost more
     return list_next_step_notes(rankings, explain=explain)
+
+
+def list_ranking_notes(points: Sequence[SweepPoint]) -> list[str]:
+    """Return that note for ranked points: for the first, and for any that waits for the host."""
+    offloading = [
+        point for point in points[1:] if point.measures and _get_host_share(point.measures)
+    ]
+    return list_measurement_notes([*points[:1], *offloading])
 
 
 def _select_waiting_points(points: Iterable[SweepPoint]) -> list[SweepPoint]:

@@ -28,6 +28,7 @@ from rehearsal.simulator.analyses.point_columns import (
     format_run_notes,
     list_retry_warnings,
 )
+from rehearsal.simulator.analyses.point_unknowns import list_measurement_notes
 from rehearsal.simulator.analyses.row_differences import describe_nic_counts
 from rehearsal.simulator.analyses.table_assumptions import describe_effects, list_balance_effects
 from rehearsal.simulator.analyses.worker_caveats import describe_imbalance, describe_start
@@ -44,7 +45,6 @@ from rehearsal.simulator.output.reporting.labels import (
     plan_name,
     pluralize,
 )
-from rehearsal.simulator.output.reporting.offload_caveats import list_host_notes
 from rehearsal.simulator.output.reporting.run_budget import format_totals
 from rehearsal.simulator.output.reporting.table_formatting import format_seconds
 from rehearsal.simulator.output.reporting.text_layout import REPORT_WIDTH
@@ -122,7 +122,10 @@ def build_comparison_report(
         title=format_comparison_title(comparison),
         conclusion=conclusion,
         table=table if explain else table.fit(REPORT_WIDTH),
-        notes=[*filter(None, _list_notes(comparison, points))],
+        notes=[
+            *filter(None, _list_notes(comparison, points)),
+            *list_measurement_notes(points, explain=explain),
+        ],
         assumed=[*balance, *list_guess_notes(comparison.first, comparison.second)],
         details=_list_details(comparison, points) if explain else (),
         commands=[comparison.learn_command] if explain and comparison.learn_command else (),
@@ -271,7 +274,6 @@ def _list_notes(comparison: ComparisonData, points: Sequence[SweepPoint]) -> lis
     notes = list_fit_notes(comparison.first, comparison.second)
     notes += list_update_notes(comparison.first, comparison.second)
     notes += format_kernel_notes(comparison.first, comparison.second)
-    notes += list_host_notes(points)
     for name, point in zip(("Before", "After"), points, strict=False):
         if point.status == "cannot_launch":
             notes.append(f"{name} the change, the job cannot launch: {point.reason}.")

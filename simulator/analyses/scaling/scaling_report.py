@@ -14,6 +14,7 @@ from rehearsal.simulator.analyses.learn_command import format_step_warning
 from rehearsal.simulator.analyses.limits import LIMIT_KINDS
 from rehearsal.simulator.analyses.named_variants import PLAN_KEY, expand_variant
 from rehearsal.simulator.analyses.order_confidence import MIN_LEAD
+from rehearsal.simulator.analyses.point_unknowns import LARGEST_UNKNOWN, list_measurement_notes
 from rehearsal.simulator.analyses.row_differences import describe_plan_differences
 from rehearsal.simulator.analyses.scaling import exchange_columns
 from rehearsal.simulator.analyses.scaling.baseline_names import describe_baselines
@@ -60,8 +61,6 @@ from rehearsal.simulator.output.reporting.guess_notes import list_guess_notes
 from rehearsal.simulator.output.reporting.kernel_notes import format_kernel_notes
 from rehearsal.simulator.output.reporting.key_words import name_hardware
 from rehearsal.simulator.output.reporting.labels import cluster_noun, plan_name
-from rehearsal.simulator.output.reporting.narrowing_advice import list_network_advice
-from rehearsal.simulator.output.reporting.offload_caveats import list_host_notes
 from rehearsal.simulator.output.reporting.oom_advice import format_oom_hint
 from rehearsal.simulator.output.reporting.table_formatting import format_seconds
 from rehearsal.simulator.output.reporting.update_only import list_update_notes
@@ -268,7 +267,15 @@ def _list_columns(
         steps = columns.list_speed_columns(points, build_baselines(scalings))
         steps += [*columns.UTILIZATION_COLUMNS, columns.MEMORY]
         exchange = exchange_columns.DISPLAYED_COLUMNS
-        return [*figures, columns.DP_SIZE, columns.GLOBAL_BATCH, *steps, *totals, *exchange]
+        return [
+            *figures,
+            columns.DP_SIZE,
+            columns.GLOBAL_BATCH,
+            *steps,
+            *totals,
+            *exchange,
+            LARGEST_UNKNOWN,
+        ]
 
     # A sweep over sizes shows throughput and efficiency. At one size, the speedup says as much.
     has_sizes = len({point.devices for point in points} - {None}) > 1
@@ -368,7 +375,6 @@ def _iter_notes(
     if not explain:  # the details have it among the notes of each sweep
         yield from list_fit_notes(*(point.plan for point in points))
         yield from format_kernel_notes(*(point.plan for point in points if point.plan))
-        yield from list_host_notes(points)
     if scalings[-1].is_interrupted:
         yield INTERRUPTED
     oom = [each for each, point in grid.points.items() if point.status == "out_of_memory"]
@@ -408,7 +414,7 @@ def _iter_notes(
     if any(view.quantity.get(point) is None for point in feasible) or len(grid.axes) < 2:
         yield from columns.format_run_notes(feasible)
     yield from _iter_fabric_warning(view)
-    yield from list_network_advice(feasible)
+    yield from list_measurement_notes(points, explain=explain)
 
 
 def _iter_balance_advice(changed_keys: Collection[str], grid: SweepGrid) -> Iterator[str]:

@@ -22,6 +22,7 @@ from rehearsal.simulator.analyses.point_columns import (
     list_setting_columns,
     list_worker_columns,
 )
+from rehearsal.simulator.analyses.point_unknowns import list_ranking_notes
 from rehearsal.simulator.analyses.row_differences import describe_nic_counts
 from rehearsal.simulator.analyses.scaling.differing_defaults import (
     list_kept_columns,
@@ -80,8 +81,6 @@ from rehearsal.simulator.output.reporting.guess_notes import (
 from rehearsal.simulator.output.reporting.kernel_notes import format_kernel_notes
 from rehearsal.simulator.output.reporting.key_words import name_hardware, name_key, name_value
 from rehearsal.simulator.output.reporting.labels import pluralize
-from rehearsal.simulator.output.reporting.narrowing_advice import list_network_advice
-from rehearsal.simulator.output.reporting.offload_caveats import list_host_notes
 from rehearsal.simulator.output.table import Column, Table, all_are, build_row, membership_column
 from rehearsal.simulator.output.table_report import RANGES_INTERRUPTED, TableReport
 from rehearsal.simulator.planning.import_guesses import NICS_KEY
@@ -322,7 +321,6 @@ def _list_notes(search: HardwareSearchData, row_notes: Sequence[str]) -> list[st
     plans = [each.request.plan for each in searches]
     caveats = [*list_fit_notes(*plans), *format_kernel_notes(*plans)]
     notes = [*caveats, describe_incomplete(searches)]
-    notes += list_host_notes(map(get_point, results))
     run_notes = []
     if results and not search.is_interrupted:
         is_stated = limits_budget(search.limits)
@@ -331,6 +329,7 @@ def _list_notes(search: HardwareSearchData, row_notes: Sequence[str]) -> list[st
         )
     run_notes += format_run_notes(map(get_point, results))
     run_notes += [f"Note: {note}." for note in search.notes if _PRICE_KEY in note]
+    run_notes += list_ranking_notes([*map(get_point, results)])
     if not search.ranked:
         return [*notes, *row_notes, *run_notes]
     winner = results[0]
@@ -353,7 +352,6 @@ def _list_notes(search: HardwareSearchData, row_notes: Sequence[str]) -> list[st
     close = [result for result in search.equal if not (is_exact or _is_tie(winner, result))]
     shown = () if coin_toss else (winner, *close)[:NUM_ALTERNATIVES]
     labels = {str(results.index(result) + 1): get_point(result) for result in shown}
-    run_notes += list_network_advice([get_point(winner)])
     # With one key, the conclusion has the order of the first two rows.
     order = describe_close_rows(labels, states_order=len(winner.settings) > 1)
     return [*notes, *row_notes, _describe_kernel_gain(results), risk, order, *run_notes]

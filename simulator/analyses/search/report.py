@@ -10,6 +10,7 @@ from rehearsal.simulator.analyses.point_columns import (
     describe_row_budget,
     format_run_notes,
 )
+from rehearsal.simulator.analyses.point_unknowns import list_ranking_notes
 from rehearsal.simulator.analyses.search.conclusion import (
     WRITE_HINT,
     add_order,
@@ -59,8 +60,6 @@ from rehearsal.simulator.output.reporting.guess_notes import (
 from rehearsal.simulator.output.reporting.kernel_notes import format_kernel_notes
 from rehearsal.simulator.output.reporting.key_words import name_hardware
 from rehearsal.simulator.output.reporting.labels import RETRY_WARNING, plan_name, pluralize
-from rehearsal.simulator.output.reporting.narrowing_advice import list_network_advice
-from rehearsal.simulator.output.reporting.offload_caveats import list_host_notes
 from rehearsal.simulator.output.reporting.update_only import list_update_notes
 from rehearsal.simulator.output.table import Column, Table
 from rehearsal.simulator.output.table_report import RANGES_INTERRUPTED, TableReport
@@ -234,7 +233,6 @@ def _list_notes(search: SearchData, points: Sequence[SweepPoint]) -> list[str]:
     notes = [*list_fit_notes(search.request.plan), describe_incomplete([search])]
     notes += list_update_notes(search.request.plan)
     notes += format_kernel_notes(search.request.plan)
-    notes += list_host_notes(points)
     if search.own.reason and _has_own_layout(search):
         notes.append(f"Your layout cannot run: {search.own.reason.rstrip('.')}.")
     for winner in search.ranked[:1]:
@@ -261,7 +259,7 @@ def _list_notes(search: SearchData, points: Sequence[SweepPoint]) -> list[str]:
         is_stated = limits_budget(search.request.limits)
         notes.append(describe_row_budget(shown, lead_in, is_stated=is_stated))
     notes += format_run_notes(search.ranked[:1])
-    return [*notes, *list_network_advice(search.ranked[:1])]
+    return [*notes, *list_ranking_notes(points)]
 
 
 def _label_close_rows(search: SearchData, points: Sequence[SweepPoint]) -> dict[str, SweepPoint]:

@@ -12,7 +12,7 @@ from math import ceil
 from typing import NamedTuple
 
 from rehearsal.simulator.memory.breakdown import LOADING
-from rehearsal.simulator.output.reporting.unknowns import Ranking
+from rehearsal.simulator.output.reporting.unknowns import Ranking, is_of_hardware
 from rehearsal.simulator.planning.hardware.node_devices import has_mixed_devices
 from rehearsal.simulator.planning.network.sites import count_sites
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
@@ -104,34 +104,42 @@ def _select_measurement(effect: UnknownEffect, plan: ResolvedPlan) -> _Measureme
         return _select_link_measurement(usual, plan)
     # What a calibration leaves open is narrowed by further runs, even of a measured job.
     is_left_open = not OTHER_PREDICTIONS.isdisjoint(load_table().unknowns[effect.name].varies)
-    if usual.command.startswith((_FROM_RUN, ONE_RANK_COMMAND)) and not is_left_open:
+    if is_left_open or not usual.command.startswith((_FROM_RUN, ONE_RANK_COMMAND)):
+        return usual
+    if not plan.simulates_workers:
         return _select_run(usual, plan)
-    return usual
+    # Calibration takes no run of such workers. Another run can show their kernels and hosts.
+    if usual.command == ONE_RANK_COMMAND:
+        return _select_synchronous_run(plan)
+    if is_of_hardware(effect):
+        return usual._replace(measure=usual.measure.replace("the job", "a synchronous job"))
+    return _NOTHING
 
 
 def _select_link_measurement(usual: _Measurement, plan: ResolvedPlan) -> _Measurement:
     cluster = plan.built_cluster
-    # Calibration takes no run of workers that step at different times.
     job = "a synchronous job" if plan.simulates_workers else "the job"
     can_benchmark = cluster.device.is_cuda or cluster.device.is_cpu
     if not usual.command.endswith(_LAUNCHERS):
         return usual if can_benchmark else _Measurement(f"{job} on one node", _RUN_COMMAND)
-    num_needed = _count_quarter(cluster) if _QUARTER in usual.measure else 2
-    is_measured = count_fitted_nodes(cluster, plan.profile) >= num_needed
-    if is_measured and not has_bounded_network(plan):
+    num_measured = count_fitted_nodes(cluster, plan.profile)
+    if has_bounded_network(plan) and _QUARTER not in usual.measure:
+        exposing = f"{job} on two nodes with one micro-batch per step"
+        return _Measurement(f"{exposing}, which exposes the network", _RUN_COMMAND)
+    if num_measured >= _count_quarter(cluster):
         return _NOTHING
     if count_sites(plan.cluster) > 1:
+        if num_measured:
+            return _NOTHING
         return _Measurement(f"{job} on two nodes, one at each site", _RUN_COMMAND)
-    if is_measured:
-        exposing = f"{job} on {usual.measure} with one micro-batch per step"
-        return _Measurement(f"{exposing}, which exposes the network", _RUN_COMMAND)
-    return usual if can_benchmark else _Measurement(f"{job} on {usual.measure}", _RUN_COMMAND)
+    nodes = _QUARTER if num_measured else usual.measure
+    if can_benchmark:
+        return _Measurement(nodes, usual.command)
+    return _Measurement(f"{job} on {nodes}", _RUN_COMMAND)
 
 
 def _select_run(usual: _Measurement, plan: ResolvedPlan) -> _Measurement:
     is_one_rank = usual.command == ONE_RANK_COMMAND
-    if plan.simulates_workers:
-        return _select_synchronous_run(plan) if is_one_rank else _NOTHING
     runs = [run for run in list_measurements(plan) if is_job_of(plan, run) and not run.fault]
     if sizes := [run.sizes.get("gpus", 1) for run in runs if run.is_whole_step]:
         return _select_larger_run(max(sizes), plan)
@@ -175,8 +183,3 @@ def can_measure_one_rank(plan: ResolvedPlan) -> bool:
         and not (plan.simulates_workers or plan.device_step or plan.stage_times)
         and plan.built_cluster.device.is_cuda
     )
-
-
-def list_network_advice(_: object) -> list[str]:
-    """Return a table's note on what to measure."""
-    return []

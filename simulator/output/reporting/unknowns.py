@@ -13,7 +13,7 @@ from rehearsal.units import Ratio, Seconds
 
 # Each is a time at the slow end ÷ that at the fast end.
 _MIN_SHOWN_SPREAD: Ratio = 1.01
-_MIN_MEASURED_SPREAD: Ratio = 1.05  # repeats of a run differ as much
+_MIN_MEASURED_SPREAD: Ratio = 1.1  # repeats of a run differ as much
 _LARGE_HARDWARE_SPREAD: Ratio = 1.25
 _LARGE_SPREAD: Ratio = 3.0  # wider than the usual errors of the model itself
 
@@ -50,11 +50,16 @@ def get_spread(effect: UnknownEffect) -> Ratio:
     return effect.slow_s / effect.fast_s
 
 
+def is_of_hardware(effect: UnknownEffect) -> bool:
+    """Return whether an unknown is of the site's hosts or links, and so the same for any job."""
+    target = load_table().unknowns[effect.name].varies[0]
+    return target.startswith("site.") or target == "shared fabric"
+
+
 def is_large(effect: UnknownEffect) -> bool:
     """Return whether an unknown changes a time so much that every report must give its size."""
-    target = load_table().unknowns[effect.name].varies[0]
-    is_of_hardware = target.startswith("site.") or target == "shared fabric"
-    return get_spread(effect) >= (_LARGE_HARDWARE_SPREAD if is_of_hardware else _LARGE_SPREAD)
+    limit = _LARGE_HARDWARE_SPREAD if is_of_hardware(effect) else _LARGE_SPREAD
+    return get_spread(effect) >= limit
 
 
 def format_measurement(effect: UnknownEffect) -> str:

@@ -1,9 +1,11 @@
 """Offloading to a host that nobody has measured widens intervals, ranges and OOM advice."""
 
+from html import unescape
+
 import pytest
 
 from rehearsal import Plan, calibrate, compare, scale, search, simulate
-from rehearsal.simulator.prediction.intervals.published import published
+from rehearsal.simulator.prediction.intervals.table import load_table
 
 OFFLOADED = Plan.from_mapping(
     {
@@ -25,7 +27,7 @@ ONE_GPU = Plan.from_mapping(
     }
 )
 TWO_NODES = {"nodes": 2, "global": 32}
-WARNING = "the speed of the host is assumed"
+WARNING = f"{load_table().unknowns['offloading'].title} (time x"
 
 
 def has_warning(*texts):
@@ -47,7 +49,9 @@ def fit_profile(folder, plan, time, **options):
 @pytest.fixture
 def typical_host(tmp_path):
     """Return a profile that states the typical host, so that only ranges change."""
-    return write_profile(tmp_path, '[parameters]\n"site.cpu_optimizer" = 1.0')
+    return write_profile(
+        tmp_path, '[parameters]\n"site.cpu_optimizer" = 1.0\n"site.host_copy" = 1.0'
+    )
 
 
 @pytest.mark.parametrize(
@@ -59,20 +63,18 @@ def test_interval_holds_the_steps_that_the_slow_host_is_fitted_to(changes, measu
     assert measured < result.interval_s[1] < 1.5 * measured
 
 
-def test_job_without_offloading_has_the_interval_of_its_kind():
+def test_job_without_offloading_has_no_such_unknown():
     result = simulate(ON_GPU)
-    dense = published().intervals["dense"]
-    assert result.interval_s == pytest.approx(dense.around(result.step_time_s))
+    assert "offloading" not in [effect.name for effect in result.unknowns]
     assert not has_warning(result.text())
 
 
 def test_every_output_of_a_prediction_names_the_assumption():
     result = simulate(OFFLOADED)
-    first_screen = result.text().splitlines()[:12]
+    first_screen = result.text().splitlines()[:20]
     assert has_warning(*first_screen)
-    assert has_warning(*result.notes)
-    assert has_warning(result.to_html())
-    assert "measure the job on one full node" in result.text()
+    assert has_warning(unescape(result.to_html()))
+    assert "measure the job on one full node" in " ".join(result.text().split())
 
 
 @pytest.mark.parametrize(
@@ -111,8 +113,8 @@ def test_every_kind_of_offloading_widens_unless_the_host_is_stated(plan, typical
     assert unknown.step_time_s == pytest.approx(stated.step_time_s)
     assert unknown.interval_s[1] > 1.2 * stated.interval_s[1]
     assert unknown.interval_s[0] <= stated.interval_s[0]
-    assert has_warning(*unknown.notes)
-    assert not has_warning(*stated.notes)
+    assert has_warning(unknown.text())
+    assert not has_warning(stated.text())
     (row,) = scale(plan, {"batch.global": [plan.batch.global_]}).rows
     assert (row["interval_low_s"], row["interval_high_s"]) == pytest.approx(unknown.interval_s)
 
@@ -120,22 +122,21 @@ def test_every_kind_of_offloading_widens_unless_the_host_is_stated(plan, typical
 def test_profile_with_its_own_host_has_no_range(tmp_path):
     host = '[host]\ndevice = "12 GB/s"\nroot = "24 GB/s"\nper_root = 2\nsum = "50 GB/s"'
     result = simulate(OFFLOADED.replace(write_profile(tmp_path, host)))
-    dense = published().intervals["dense"]
-    assert result.interval_s == pytest.approx(dense.around(result.step_time_s))
+    assert "offloading" not in [effect.name for effect in result.unknowns]
 
 
 def test_measured_step_narrows_the_interval_of_another_layout(tmp_path):
     profile = fit_profile(tmp_path, OFFLOADED, 9.6, trust_runs=True)
     result = simulate(OFFLOADED.replace(profile | {"zero": 3}))
     assert result.interval_s[1] < 1.4 * result.step_time_s
-    assert not has_warning(*result.notes)
+    assert not has_warning(result.text())
 
 
 def test_run_with_a_short_cpu_step_measures_only_its_own_job(tmp_path):
     large_batch = OFFLOADED.replace({"global": 512})
-    assert has_warning(*simulate(large_batch).notes)
+    assert "offloading" in [effect.name for effect in simulate(large_batch).unknowns]
     profile = fit_profile(tmp_path, large_batch, simulate(large_batch).step_time_s)
-    assert not has_warning(*simulate(large_batch.replace(profile)).notes)
+    assert not has_warning(simulate(large_batch.replace(profile)).text())
     assert simulate(OFFLOADED.replace(profile)).interval_s[1] > 9.6
 
 
@@ -150,7 +151,7 @@ def test_suspected_run_does_not_count_the_slow_host_twice(tmp_path):
 def test_run_that_hardly_offloads_says_nothing_about_the_host(tmp_path, run, time):
     result = simulate(OFFLOADED.replace(fit_profile(tmp_path, run, time)))
     assert result.interval_s[1] > 9.6
-    assert has_warning(*result.notes)
+    assert has_warning(result.text())
 
 
 def test_range_of_a_ratio_holds_the_measured_cost_of_offloading(typical_host):
@@ -158,7 +159,7 @@ def test_range_of_a_ratio_holds_the_measured_cost_of_offloading(typical_host):
     unknown, stated = (scale(plan, over) for plan in (ON_GPU, ON_GPU.replace(typical_host)))
     assert unknown.rows[1]["speedup_low"] < 2.86 / 13.70 < stated.rows[1]["speedup_low"]
     assert has_warning(unknown.text())
-    assert has_warning(*unknown.to_json()["notes"])
+    assert unknown.rows[1]["largest_unknown"] == "offloading"
     assert not has_warning(stated.text())
 
 

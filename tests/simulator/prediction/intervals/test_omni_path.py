@@ -35,9 +35,9 @@ def test_fsdp_waits_for_the_network_and_the_report_asks_for_a_measurement():
     result = simulate(FSDP)
     assert result.step_time_s == pytest.approx(9.1, rel=0.05)
     assert result.breakdown.exposed_communication_s > result.breakdown.compute_s
-    assert "measure two nodes" in result.text()
+    assert "measure two nodes" in " ".join(result.text().split())
     assert "WARNING" not in result.text()
-    assert "NCCL's known rate on Omni-Path, 5.06 GB/s per node" in result.text()
+    assert "NCCL's known rate on omni-path-100, 5.06 GB/s per node" in result.text()
 
 
 @pytest.mark.parametrize(
@@ -62,7 +62,8 @@ def test_the_step_has_the_known_rate_and_its_interval_reaches_the_line_rate(chan
     (point,) = scale(plan, {"cluster.nodes": [4]}).points
     assert point.measures.interval_s == pytest.approx(result.interval_s)
     # Runs and RL steps estimate the fast end from their exposed communication.
-    assert point.measures.host_ratios[0] == pytest.approx(fast_time / result.step_time_s, rel=0.25)
+    fast_end = point.measures.uncertainty.get_range("omni-path").low
+    assert fast_end == pytest.approx(fast_time / result.step_time_s, rel=0.25)
 
 
 @pytest.mark.parametrize(
@@ -70,7 +71,7 @@ def test_the_step_has_the_known_rate_and_its_interval_reaches_the_line_rate(chan
 )
 def test_no_range_if_the_network_is_measured_or_unused(changes):
     sweep = scale(FSDP.replace(changes), {"batch.micro": [2]})
-    assert sweep.points[0].measures.host_ratios == (1, 1)
+    assert sweep.points[0].measures.uncertainty.get_range("omni-path") == (1, 1)
 
 
 def test_a_stated_rate_replaces_the_known_one():
@@ -121,7 +122,7 @@ def predict_all_reduce(cluster):
 def test_a_collective_takes_the_time_in_the_log():
     prediction = predict_all_reduce(CLUSTER).prediction
     assert prediction.time_s == pytest.approx(1.5312, rel=0.05)
-    assert prediction.interval.around(prediction.time_s)[0] < 0.2
+    assert prediction.uncertainty.interval.times(prediction.time_s).low < 0.2
 
 
 def test_cpus_keep_the_line_rate():
