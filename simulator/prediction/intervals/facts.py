@@ -24,6 +24,7 @@ from rehearsal.simulator.prediction.intervals.workload_categories import (
     is_fine_tuning,
     is_pre_2016,
 )
+from rehearsal.simulator.prediction.results.prediction import Prediction, get_resolved_plan
 from rehearsal.simulator.profiles.kernel_rates.references import with_architecture
 from rehearsal.simulator.profiles.profile import Profile
 from rehearsal.simulator.profiles.profile_file import default_host_fit
@@ -42,14 +43,17 @@ def describe_links(
         "is_node_link_measured": _is_node_link_measured(cluster, profile),
         "network": _classify_network(cluster),
         "is_network_measured": _is_network_measured(cluster, profile),
+        "link": cluster.network.name if cluster.num_nodes > 1 else "",
         "has_nccl_rate": has_assumed_rate(cluster, profile),
         "may_share_fabric": not section.has_graph and may_share_fabric(section, cluster, profile),
         "has_open_hash": has_open_hash(section),
     }
 
 
-def describe_training(plan: ResolvedPlan, job: ScheduledPlan) -> Facts:
-    """Return the facts about a training plan; `job` is one worker's step in a relaxed scheme."""
+def describe_training(result: Prediction) -> Facts:
+    """Return the facts about the plan of a predicted training step."""
+    plan = get_resolved_plan(result)
+    job = result.job  # one worker's step in a relaxed scheme
     source = plan.source
     model = plan.built_model
     devices = [device for device, _ in count_nodes_by_device(plan.cluster)]
@@ -57,6 +61,7 @@ def describe_training(plan: ResolvedPlan, job: ScheduledPlan) -> Facts:
         "trains": True,
         "gpu": sorted({with_architecture(each).architecture or each.name for each in devices}),
         "is_well_known_gpu": all(map(_is_well_known, devices)),
+        "is_cpu": plan.built_cluster.device.is_cpu,
         "is_pre_2016": any(map(is_pre_2016, devices)),
         "has_measured_step": has_measured_compute_time(plan),
         "is_language_model": model.attention != "none" and not model.is_captured,
@@ -71,6 +76,7 @@ def describe_training(plan: ResolvedPlan, job: ScheduledPlan) -> Facts:
         "has_other_scheme": _has_other_scheme(plan),
         "has_runs": bool(list_measurements(plan)),
         "kernels": _describe_kernels(job),
+        "step_time": f"{result.step_time_s:.6g}",
         "layout": _describe_layout(job),
     }
     return Facts(source, describe_links(plan.cluster, plan.built_cluster, plan.profile) | derived)

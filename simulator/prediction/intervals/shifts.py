@@ -3,7 +3,7 @@
 A row of the table `varies` one of these:
 
 * a part of the predicted step: `step`, `compute`, `communication`, or `overhead`, which is all but
-  compute; `size`, the whole step once for each doubling of the nodes; or the `response length`;
+  compute; or the `response length` in RL;
 * parameters of the site, such as `site.network`, the `router` or a `shared fabric`, under which the
   ops are timed again;
 * what other predictions show: a `draw`, or the `unexplained time` of measured runs and its `cause`.
@@ -14,7 +14,7 @@ The ends of a shared fabric and of the last group are shares of the way to the e
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from math import log, log2
+from math import log
 
 from rehearsal.simulator.prediction.intervals.facts import describe_training
 from rehearsal.simulator.prediction.intervals.formula import Shift
@@ -30,11 +30,17 @@ from rehearsal.units import Ratio, Seconds
 OTHER_PREDICTIONS = frozenset({"draw", "unexplained time", "cause"})
 """What the rows vary whose shifts `shift_to_extremes` gives."""
 
+
+def _sum_compute(breakdown: Breakdown) -> Seconds:
+    """Return the time of kernels, and that in which a stage waits for those of another."""
+    return breakdown.compute_s + breakdown.bubble_s
+
+
 _PARTS: dict[str, Callable[[Breakdown], Seconds]] = {
     "step": lambda breakdown: breakdown.total,
-    "compute": lambda breakdown: breakdown.compute_s + breakdown.bubble_s,
+    "compute": _sum_compute,
     "communication": lambda breakdown: breakdown.exposed_communication_s,
-    "overhead": lambda breakdown: breakdown.total - breakdown.compute_s,
+    "overhead": lambda breakdown: breakdown.total - _sum_compute(breakdown),
 }
 
 Comparison = Callable[[Unknown, float], Ratio]
@@ -44,7 +50,7 @@ Comparison = Callable[[Unknown, float], Ratio]
 def find_step_shifts(result: Prediction) -> tuple[Shift, ...]:
     """Return the shifts of a step that need no further prediction."""
     plan = get_resolved_plan(result)
-    facts = describe_training(plan, result.job)
+    facts = describe_training(result)
     unknowns = (narrow_unknown(unknown, plan) for unknown in select_unknowns(facts))
     return list_shifts(unknowns, facts, build_comparison(result))
 
@@ -90,8 +96,6 @@ def build_comparison(result: Prediction) -> Comparison:
             return 1.0
         if target in _PARTS:
             return 1 + (end - 1) * _PARTS[target](result.breakdown) / result.breakdown.total
-        if target == "size":
-            return float(end ** log2(plan.cluster.nodes))
         if target == "response length":
             return _compare_lengths(result.rollout, end) if result.rollout else 1.0
         return retimer.compare(build_variation(unknown, end, plan))

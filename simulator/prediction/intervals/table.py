@@ -17,7 +17,7 @@ ONE_RANK_COMMAND = "simulate export PLAN --one-rank"
 Conditions = Mapping[str, Any]
 """A value, or a list of allowed values, for each of some facts."""
 
-_NO_CONDITIONS: Conditions = {}
+_EMPTY: Mapping[str, Any] = {}
 
 
 class Unknown(NamedTuple):
@@ -33,7 +33,7 @@ class Unknown(NamedTuple):
         when: The unknown applies if all of these facts hold.
         unless: It does not apply if any of these holds, such as a stated value.
         shared_by: Two plans meet the same value of it if they agree in these facts.
-        fitted: The ends that `python -m tools.fitting.unknowns` writes.
+        prior: The start of each end that `python -m tools.fitting.unknowns` fits.
         is_assumed: Whether too few runs are published to check the ends.
     """
 
@@ -45,10 +45,10 @@ class Unknown(NamedTuple):
     source: str
     measure: str = ""
     command: str = ""
-    when: Conditions = _NO_CONDITIONS
-    unless: Conditions = _NO_CONDITIONS
+    when: Conditions = _EMPTY
+    unless: Conditions = _EMPTY
     shared_by: Sequence[str] = ()
-    fitted: Sequence[str] = ()
+    prior: Mapping[str, float] = _EMPTY
     is_assumed: bool = False
 
 
