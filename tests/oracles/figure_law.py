@@ -98,6 +98,12 @@ def iter_effects(plan, assumptions):
         yield Figure(f"{name}: verdict", each.fits, other.fits)
 
 
+def iter_budgets(name, row, result):
+    for key in ("duration_budget_s", "cost_budget_usd"):
+        if row.get(key):
+            yield Figure(f"{name}: {key}", row[key], getattr(result, key))
+
+
 def iter_report_figures(plan):
     """Yield the effects, remedies and other draws of a report; `explore` shows the same."""
     result = simulate(plan)
@@ -131,9 +137,13 @@ def iter_page_figures(plan):
     cells = [cell for cell in grid.cells if "--set" in cell[-1]]
     for cell in cells[:: len(cells) // NUM_SLIDER_CELLS or 1]:
         options = next(part for part in cell[-1].split("; ") if part.startswith("--set"))
-        time = simulate_afresh(plan, shlex.split(options)[1::2]).step_time_s
+        other = simulate_afresh(plan, shlex.split(options)[1::2])
+        is_estimate = cell[0].startswith("about")
         shown = parse_quantity(cell[0].removeprefix("about "), "s")
-        yield Figure(f"slider {options}", shown, time, cell[0].startswith("about"))
+        yield Figure(f"slider {options}", shown, other.step_time_s, is_estimate)
+        if other.cost:
+            budget = parse_quantity(cell[-2].removeprefix("about ").split(" and ")[0], "s")
+            yield Figure(f"slider {options}: budget", budget, other.duration_budget_s, is_estimate)
 
 
 def iter_sweep_figures(plan, over):
@@ -151,6 +161,8 @@ def iter_sweep_figures(plan, over):
         result = simulate_afresh(row_plan, {})
         yield Figure(f"{name}: time", metrics.step_time_s, result.step_time_s)
         yield Figure(f"{name}: peak", metrics.memory_peak_bytes, result.memory_peak_bytes)
+        if metrics.run:
+            yield from iter_budgets(name, metrics.run._asdict(), result)
         job = result.job.plan
         choices = {"ZeRO": job.parallelism.zero, "micro-batch": job.batch.micro}
         choices["recompute"] = job.parallelism.recompute
@@ -176,8 +188,10 @@ def iter_search_figures(plan, keep=()):
             continue
         changes = {key: value for key, value in row["set"].items() if value not in (None, 1)}
         name = re.sub(r"\w+\.", "", f"layout {changes}")
-        time = simulate_afresh(plan, row["set"]).step_time_s
+        result = simulate_afresh(plan, row["set"])
+        time = result.step_time_s
         yield Figure(name, row["step_time_s"], time)
+        yield from iter_budgets(name, row, result)
         if row.get("rank"):
             times.append(time)
     if found.best:

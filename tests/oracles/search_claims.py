@@ -19,8 +19,10 @@ ROUNDING = 0.012  # of the ratio of two cells with three digits
 INTERVAL = r" \(likely range: (.+?) to (.+?)\)"
 WINNER = re.compile(
     r"The (?:(?P<best>[\w -]+?)(?: that fits safely)?(?: within the limits)?"
-    r" is (?P<name>.+)|best rows.*? tie), at (?P<figures>.+)\."
+    r" is (?P<name>.+)|best rows.*? tie), at (?P<figures>[^;]+)"
+    r"(?:; its budget is (?P<budgets>.+))?\."
 )
+BUDGET = re.compile(r"For (?:the winner|row 1), a budget of (?P<totals>.+?) \((?P<margin>\+\d+)%\)")
 RIVAL = re.compile(
     r"With (?P<name>.+), the (?P<goal>[\w ]+) is"
     r" (?:(?P<percent>\d+) % higher|(?P<ratio>[\d.,]+) times as high|about the same)"
@@ -117,6 +119,7 @@ def check_search(text):
         return
     claim, best = WINNER.fullmatch(first), ranked[0]
     _check_figures(claim["figures"], best)
+    _check_budget(claim["budgets"], " ".join(" ".join(report.notes).split()), best)
     if claim["name"]:
         _check_name(claim["name"], best)
         # A search for the shortest run states no step.
@@ -166,6 +169,24 @@ def _check_figures(figures, row):
         cell, unit = re.fullmatch(r"(.+?)(?: (per step|GPUs|\w+s/s(?:/GPU)?))?", figure).groups()
         heading = "step" if unit == "per step" else unit
         assert cell in ([row[heading]] if unit else map(row.get, ("duration", "cost", "energy")))
+
+
+def _check_budget(limited, notes, row):
+    """Check that the winner of a run has a budget, and that it agrees with its row."""
+    if limited:
+        cells = [row[heading] for heading in ("duration budget", "cost budget") if heading in row]
+        assert cells
+        assert {*cells} <= {*limited.split(" and ")}
+    elif "duration" in row:
+        claim = BUDGET.search(notes)
+        assert row.get("budget") in {None, f"{claim['margin']}%"}
+        factor = 1 + int(claim["margin"]) / 100
+        for total, heading in zip(
+            claim["totals"].split(" and "), ("duration", "cost"), strict=False
+        ):
+            expected = factor * read_number(row[heading])
+            cents = 0.01 * factor if heading == "cost" else 0
+            assert isclose(read_number(total), expected, rel_tol=0.005 + ROUNDING, abs_tol=cents)
 
 
 def _check_name(name, row):

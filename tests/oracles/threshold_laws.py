@@ -83,9 +83,10 @@ class Question(NamedTuple):
         if name == "efficiency":
             return result.tokens_per_s / result.plan.world_size / self._find_base_rate(settings)
         names = {"days": "duration_s", "cost": "cost_usd", "energy": "energy_j"}
+        names |= {"days_budget": "duration_budget_s", "cost_budget": "cost_budget_usd"}
         names |= {"step": "step_time_s", "throughput": "tokens_per_s"}
         return getattr(result.cost if name == "energy" else result, names[name]) / (
-            DAY if name == "days" else 1
+            DAY if name.startswith("days") else 1
         )
 
     def _find_base_rate(self, settings):

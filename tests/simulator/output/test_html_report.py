@@ -94,9 +94,10 @@ def test_what_if_sliders_start_at_plan_values_and_cover_all_combinations(page, r
     cell_index = 0
     for slider, size in zip(sliders, sizes, strict=True):
         cell_index = cell_index * size + int(slider["value"])
-    step_time, *_, money, remark = grid["cells"][cell_index]
+    step_time, *_, money, budget, remark = grid["cells"][cell_index]
     assert step_time == format_quantity(result.step_time_s, "s")
     assert money.startswith("$")
+    assert " and $" in budget
     assert remark == ""
 
 

@@ -80,7 +80,7 @@ def test_slider_prices_another_gpu_at_its_own_rate_and_prints_that():
     on_b200 = simulate(plan.replace({"device": "b200", "run.price": None}))
     cells = {cell[-1]: cell for cell in predict_variants(simulate(plan)).grid.cells}
 
-    cost = cells["--set cluster.device=b200-sxm-180gb --set run.price="][-2]
+    cost = cells["--set cluster.device=b200-sxm-180gb --set run.price="][-3]
     assert (cost, on_b200.cost.price) == (format_dollars(on_b200.cost_usd), 5.98)
 
 

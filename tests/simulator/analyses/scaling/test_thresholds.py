@@ -291,7 +291,9 @@ def test_ctrl_c_while_refining_keeps_the_points(monkeypatch):
 def test_threshold_costs_at_most_twelve_predictions(monkeypatch, within):
     calls, predict = [], point_evaluation.predict_metrics
     monkeypatch.setattr(
-        point_evaluation, "predict_metrics", lambda *args: calls.append(1) or predict(*args)
+        point_evaluation,
+        "predict_metrics",
+        lambda *args, **options: calls.append(1) or predict(*args, **options),
     )
     sweep = scale(SMALL, SLOW_RATES, within=within, fresh=True)
     assert len(sweep.thresholds) == 1
