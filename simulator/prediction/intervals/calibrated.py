@@ -6,6 +6,7 @@ ratio to the nearest run, and whatever the profile does not explain of that run.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Sequence
 from functools import lru_cache
 from math import exp, log, log1p
@@ -26,13 +27,13 @@ from rehearsal.simulator.prediction.outdated_fit import check_fit
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.stored_measurements import load_stored_measurements
-from rehearsal.simulator.profiles.calibration_record import StoredMeasurement
+from rehearsal.simulator.profiles.calibration_record import Scenario, StoredMeasurement
 from rehearsal.simulator.profiles.slowdowns import default_parameter_values
 from rehearsal.simulator.timing.cache import IdentityKey
 from rehearsal.simulator.timing.measured_workloads import workload_factors
 from rehearsal.units import Ratio
 
-_MIN_SCENARIO_WEIGHT = 0.01
+_MIN_CAUSE_WEIGHT = 0.05  # a rarer cause may lie beyond the end of a 90 % interval
 _CORRELATION_LENGTH = 16.0
 """The distance between two jobs, in doublings of a size, at which they share 1/e of an error."""
 
@@ -173,9 +174,22 @@ def _compare_scenarios(plan: ResolvedPlan) -> list[Ratio]:
     applied = workload_factors(plan.source, plan.built_model, calibration)
     cautious = {name: value / applied.get(name, 1.0) for name, value in values.items()}
     times = []
-    for scenario in calibration.scenarios:
-        if scenario.weight >= _MIN_SCENARIO_WEIGHT:
-            varied = {name: factor * cautious[name] for name, factor in scenario.factors.items()}
-            times.append(step_time_at(plan, cautious | varied))
+    for factors in _select_likely_factors(calibration.scenarios):
+        varied = {name: factor * cautious[name] for name, factor in factors.items()}
+        times.append(step_time_at(plan, cautious | varied))
     predicted = step_time_at(plan, values) if times else 1.0
     return [time / predicted for time in times]
+
+
+def _select_likely_factors(scenarios: Sequence[Scenario]) -> list[dict[str, float]]:
+    """Return the factors of one scenario for each likely cause, since each costs a prediction."""
+    by_cause = defaultdict(list)
+    for scenario in scenarios:
+        by_cause[scenario.cause, scenario.is_job_fault].append(scenario)
+    selected = []
+    for group in by_cause.values():
+        factors = max(group, key=lambda scenario: scenario.weight).factors
+        weight = sum(scenario.weight for scenario in group)
+        if weight >= _MIN_CAUSE_WEIGHT and factors not in selected:
+            selected.append(factors)
+    return selected
