@@ -110,7 +110,7 @@ class CollectiveResult:
         plan = self.plan
         hardware = Hardware(plan.build_cluster(), self.profile)
         if target != "shared fabric":
-            hardware = build_variation(unknown, end)(hardware)
+            hardware = build_variation(unknown, end).apply(hardware)
         elif variant := shared_fabric_variant(plan.cluster, *hardware, share=end):
             plan = plan.replace(variant.changes)
         return predict_collective(plan, hardware.profile).time_s / self.time_s

@@ -9,9 +9,8 @@ between its workers, only the total time scales, and generation in RL does not c
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from dataclasses import replace
-from functools import cached_property
+from dataclasses import dataclass, field, replace
+from functools import lru_cache
 from itertools import compress
 from math import inf
 from typing import NamedTuple
@@ -23,15 +22,18 @@ from rehearsal.simulator.prediction.intervals.variations import Hardware, Variat
 from rehearsal.simulator.prediction.results.data_loading import data_loader_wait
 from rehearsal.simulator.prediction.results.prediction import Prediction, get_resolved_plan
 from rehearsal.simulator.prediction.step.job import Job
+from rehearsal.simulator.prediction.step.op_timings import estimate_timings
+from rehearsal.simulator.prediction.step.simulated_step import MAX_CACHED_OPS
 from rehearsal.simulator.prediction.step.step_time import step_time
-from rehearsal.simulator.primitives.workload import KernelSequence
+from rehearsal.simulator.primitives.workload import KernelSequence, Workload
+from rehearsal.simulator.timing.cache import IdentityKey
 from rehearsal.simulator.timing.connection_and_host_limits import node_bandwidth
 from rehearsal.simulator.timing.cost_model import CostModel
 from rehearsal.simulator.timing.effective_link_rates import nic_bandwidth
 from rehearsal.simulator.timing.op_timing import OpTiming
 from rehearsal.units import BytesPerSecond, Ratio, Seconds
 
-_Timings = dict[KernelSequence, OpTiming]
+_MIN_EXTRAPOLATED_CHANGE: Ratio = 0.005  # a smaller one of the short step stands for the long one
 
 
 class _Path(NamedTuple):
@@ -39,6 +41,13 @@ class _Path(NamedTuple):
 
     time: Seconds
     message_time: Seconds
+
+    def extrapolate(self, shorter: _Path, num_rounds: int) -> _Path:
+        """Return the path with further rounds, given that with one round less."""
+        return _Path(
+            self.time + num_rounds * (self.time - shorter.time),
+            self.message_time + num_rounds * (self.message_time - shorter.message_time),
+        )
 
 
 class Retimer:
@@ -49,88 +58,70 @@ class Retimer:
         self._step = result.known_from
         self._plan = get_resolved_plan(result)
         self._hardware = Hardware(self._plan.built_cluster, self._plan.profile)
+        self._paths: dict[tuple[int, Variation | None], _Path] = {}
 
-    def compare(self, vary: Variation) -> Ratio:
+    def compare(self, variation: Variation) -> Ratio:
         """Return the step time under a variation ÷ the predicted one."""
         result = self._result
         if result.rollout:
-            return self._compare_rl_step(vary)
+            return self._compare_rl_step(variation)
         if self._plan.synchronization.spec.has_independent_workers:
-            return self._compare_workers(vary)
+            return self._compare_workers(variation)
         if self._plan.cluster.read_rate is None:
-            return self._compare_ops(vary)
-        time = self._compare_ops(vary) * (result.step_time_s - result.breakdown.data_loading_s)
+            return self._compare_ops(variation)
+        time = self._compare_ops(variation) * (result.step_time_s - result.breakdown.data_loading_s)
         return (time + data_loader_wait(self._plan, time)) / result.step_time_s
 
-    def _compare_ops(self, vary: Variation) -> Ratio:
+    def _compare_ops(self, variation: Variation) -> Ratio:
         """Return that ratio for the synchronous step, which may be one worker's or one update."""
-        models: dict[int, CostModel] = {}
-
-        def get_varied(model: CostModel) -> CostModel:
-            if id(model) not in models:
-                models[id(model)] = _vary_cost_model(model, vary)
-            return models[id(model)]
-
-        longer = self._step.longer[0]
-        if _retime(longer, get_varied) == longer.timings:
-            return 1.0
-        base = self._base_path
-        path = self._find_path(lambda job: _retime(job, get_varied))
-        added_time = path.time - base.time
-        # Messages that stay hidden still slow the kernels that they overlap.
-        hidden_time = path.message_time - base.message_time - added_time
-        if hidden_time * (path.message_time - base.message_time) > 0:
-            slowdown = longer.profile.overlap_slowdown
-            added_time += hidden_time * slowdown / (1 + slowdown)
-        return 1 + added_time / base.time
-
-    @cached_property
-    def _base_path(self) -> _Path:
-        return self._find_path(lambda job: job.timings)
-
-    def _find_path(self, get_timings: Callable[[Job], _Timings]) -> _Path:
-        """Return the path of the whole step, from the short steps that it was extrapolated from."""
         longer_job = self._step.longer[0]
-        longer = _find_longest_path(longer_job, get_timings(longer_job))
+        base = self._find_path(longer_job, None)
+        path = self._find_path(longer_job, variation)
+        slowdown = longer_job.profile.overlap_slowdown
+        ratio = _compare_paths(base, path, slowdown)
         num_rounds = self._step.num_extra_rounds - 1
-        if num_rounds <= 0:
-            return longer
+        if num_rounds <= 0 or abs(ratio - 1) < _MIN_EXTRAPOLATED_CHANGE:
+            return ratio
         shorter_job = self._step.shorter[0]
-        shorter = _find_longest_path(shorter_job, get_timings(shorter_job))
-        return _Path(
-            longer.time + num_rounds * (longer.time - shorter.time),
-            longer.message_time + num_rounds * (longer.message_time - shorter.message_time),
-        )
+        base = base.extrapolate(self._find_path(shorter_job, None), num_rounds)
+        path = path.extrapolate(self._find_path(shorter_job, variation), num_rounds)
+        return _compare_paths(base, path, slowdown)
 
-    def _compare_workers(self, vary: Variation) -> Ratio:
+    def _find_path(self, job: Job, variation: Variation | None) -> _Path:
+        key = (id(job), variation)
+        if key not in self._paths:
+            self._paths[key] = _find_path(job, variation)
+        return self._paths[key]
+
+    def _compare_workers(self, variation: Variation) -> Ratio:
         result = self._result
         record = result.run
         assert record is not None
         breakdown = result.breakdown
-        optimizer, copies = self._compare_hosts(vary)
+        optimizer, copies = self._compare_hosts(variation)
         if (optimizer, copies) != (1, 1):  # the outer step may offload too
             added_time = (optimizer - 1) * breakdown.cpu_optimizer_s
             added_time += (copies - 1) * breakdown.host_copies_s
             return 1 + added_time / result.step_time_s
         step_share = record.compute_fraction + record.wait_fraction
-        slowdown = self._compare_links(vary)
-        ratio = step_share * self._compare_ops(vary) + (1 - step_share) * slowdown
+        slowdown = self._compare_links(variation)
+        ratio = step_share * self._compare_ops(variation) + (1 - step_share) * slowdown
         # An exchange that overlaps the local steps sets the pace once it takes longer than they do.
         busy_share = sum(stats.alone_s for stats in record.messages) / result.step_time_s
         return max(ratio, min(busy_share, 1.0) * slowdown) if slowdown > 1 else ratio
 
-    def _compare_rl_step(self, vary: Variation) -> Ratio:
+    def _compare_rl_step(self, variation: Variation) -> Ratio:
         record = self._result.rollout
         assert record is not None
         step = record.step
         sync = record.weight_sync
-        optimizer, copies = self._compare_hosts(vary)
+        optimizer, copies = self._compare_hosts(variation)
         if (optimizer, copies) == (1, 1):
-            growth = self._compare_ops(vary) - 1
+            growth = self._compare_ops(variation) - 1
             added_times = {
                 "logprob": growth * step.times["logprob"],
                 "update": growth * step.times["update"],
-                "weight_sync": (self._compare_links(vary) - 1) * sync.communication_time,
+                "weight_sync": (self._compare_links(variation) - 1) * sync.communication_time,
             }
         else:  # each phase offloads other tensors
             waits = record.trainer.host_waits
@@ -146,15 +137,15 @@ class Retimer:
         }
         return step.scale(factors).step_time / step.step_time
 
-    def _compare_hosts(self, vary: Variation) -> tuple[Ratio, Ratio]:
+    def _compare_hosts(self, variation: Variation) -> tuple[Ratio, Ratio]:
         """Return the factors on the times of the CPU optimizer and of copies to the host."""
         old = self._hardware.profile.components
-        new = vary(self._hardware).profile.components
+        new = variation.apply(self._hardware).profile.components
         return new.cpu_optimizer / old.cpu_optimizer, new.host_copy / old.host_copy
 
-    def _compare_links(self, vary: Variation) -> Ratio:
+    def _compare_links(self, variation: Variation) -> Ratio:
         """Return the factor on the time per byte between any two GPUs of the job."""
-        return self._find_rate(self._hardware) / self._find_rate(vary(self._hardware))
+        return self._find_rate(self._hardware) / self._find_rate(variation.apply(self._hardware))
 
     def _find_rate(self, hardware: Hardware) -> BytesPerSecond:
         cluster, profile = hardware
@@ -165,24 +156,65 @@ class Retimer:
         return min(node_bandwidth(cluster, profile), long_rate)
 
 
-def _vary_cost_model(model: CostModel, vary: Variation) -> CostModel:
-    cluster, profile = vary(Hardware(model.cluster, model.profile))
-    exchange = model.servers
-    if exchange is not None:
-        hardware = vary(Hardware(exchange.servers.cluster, exchange.servers.profile))
-        exchange = replace(exchange, servers=replace(exchange.servers, **hardware._asdict()))
-    return replace(model, cluster=cluster, profile=profile, servers=exchange)
+def _compare_paths(base: _Path, path: _Path, overlap_slowdown: Ratio) -> Ratio:
+    added_time = path.time - base.time
+    added_message_time = path.message_time - base.message_time
+    # Messages that stay hidden still slow the kernels that they overlap.
+    hidden_time = added_message_time - added_time
+    if hidden_time * added_message_time > 0:
+        added_time += hidden_time * overlap_slowdown / (1 + overlap_slowdown)
+    return 1 + added_time / base.time
 
 
-def _retime(job: Job, get_varied: Callable[[CostModel], CostModel]) -> _Timings:
-    """Return a job's timings under varied cost models."""
+@dataclass(frozen=True, slots=True)
+class _JobKey:
+    """What decides the timings of a job on a switch."""
+
+    workload: Workload
+    cost_model: IdentityKey
+    job: Job = field(compare=False)
+
+
+def _find_path(job: Job, variation: Variation | None) -> _Path:
+    key = _JobKey(job.workload, IdentityKey(job.cost_model), job)
+    # The cache would keep a topology graph or a huge workload alive.
+    is_cached = (
+        not (job.routed or job.cost_models) and len(job.workload.op_table.ranks) <= MAX_CACHED_OPS
+    )
+    return (_time_path if is_cached else _time_path.__wrapped__)(key, variation)
+
+
+@lru_cache(maxsize=128)  # plans that differ only in their global batch have the same short steps
+def _time_path(key: _JobKey, variation: Variation | None) -> _Path:
+    job = key.job
+    graph = build_op_graph(job.workload, _retime(job, variation) if variation else job.timings)
+    is_message = get_workload_order(job.workload).is_message
+    message_time = sum(compress(graph.device_time, is_message)) / len(graph.ops_by_rank)
+    return _Path(step_time(job, compute_longest_path(graph)), message_time)
+
+
+def _retime(job: Job, variation: Variation) -> dict[KernelSequence, OpTiming]:
+    """Return a job's timings under a variation."""
+    if not (job.routed or job.cost_models or job.cost_model.servers):
+        return estimate_timings(_vary_cost_model(job.cost_model, variation), job.workload)
+    varied_models: dict[int, CostModel] = {}
     timings = {}
     for sequence, timing in job.timings.items():
         model = job.cost_models[sequence][0] if job.cost_models else job.cost_model
-        old = model.sequence_timing(sequence)
-        new = get_varied(model).sequence_timing(sequence)
-        timings[sequence] = new if timing is old else _move(timing, old, new)
+        if id(model) not in varied_models:
+            varied_models[id(model)] = _vary_cost_model(model, variation)
+        new = varied_models[id(model)].sequence_timing(sequence)
+        timings[sequence] = _move(timing, model.sequence_timing(sequence), new)
     return timings
+
+
+def _vary_cost_model(model: CostModel, variation: Variation) -> CostModel:
+    cluster, profile = variation.apply(Hardware(model.cluster, model.profile))
+    exchange = model.servers
+    if exchange is not None:
+        hardware = variation.apply(Hardware(exchange.servers.cluster, exchange.servers.profile))
+        exchange = replace(exchange, servers=replace(exchange.servers, **hardware._asdict()))
+    return replace(model, cluster=cluster, profile=profile, servers=exchange)
 
 
 def _move(timing: OpTiming, old: OpTiming, new: OpTiming) -> OpTiming:
@@ -196,10 +228,3 @@ def _move(timing: OpTiming, old: OpTiming, new: OpTiming) -> OpTiming:
         end_if_idle=timing.end_if_idle + stretch * device_change + launch_change,
         host_time=timing.host_time + new.host_time - old.host_time,
     )
-
-
-def _find_longest_path(job: Job, timings: _Timings) -> _Path:
-    graph = build_op_graph(job.workload, timings)
-    is_message = get_workload_order(job.workload).is_message
-    message_time = sum(compress(graph.device_time, is_message)) / len(graph.ops_by_rank)
-    return _Path(step_time(job, compute_longest_path(graph)), message_time)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -26,29 +25,35 @@ class Hardware(NamedTuple):
     profile: Profile
 
 
-Variation = Callable[[Hardware], Hardware]
+class Variation(NamedTuple):
+    """A change of some `targets`, as the table names them, by a factor or a share."""
+
+    targets: tuple[str, ...]
+    value: float
+
+    def apply(self, hardware: Hardware) -> Hardware:
+        """Return the changed hardware."""
+        for target in self.targets:
+            hardware = _vary(target, self.value, hardware)
+        return hardware
 
 
 def build_variation(unknown: Unknown, end: float, plan: ResolvedPlan | None = None) -> Variation:
     """Return the change that an unknown makes at one end; a collective has no `plan`."""
-
-    def vary(hardware: Hardware) -> Hardware:
-        for target in unknown.varies:
-            hardware = _vary(target, end, hardware, plan)
-        return hardware
-
-    return vary
+    if plan is not None and "router" in unknown.varies:
+        end = _compare_loads(plan, end)
+    return Variation(tuple(unknown.varies), end)
 
 
-def _vary(target: str, end: float, hardware: Hardware, plan: ResolvedPlan | None) -> Hardware:
+def _vary(target: str, value: float, hardware: Hardware) -> Hardware:
     cluster, profile = hardware
     if target == "shared fabric":
-        network = build_shared_link(cluster, profile, share=end)
+        network = build_shared_link(cluster, profile, share=value)
         return Hardware(replace(cluster, network=network), profile)
     if target == "router":
-        assert plan is not None
-        return Hardware(cluster, override_profile(profile, expert_load=_compare_loads(plan, end)))
-    return Hardware(cluster, _scale_parameter(target, _to_factor(target, end, hardware), profile))
+        return Hardware(cluster, override_profile(profile, expert_load=value))
+    factor = _to_factor(target, value, hardware)
+    return Hardware(cluster, _scale_parameter(target, factor, profile))
 
 
 def _to_factor(parameter: str, end: Ratio, hardware: Hardware) -> Ratio:

@@ -24,7 +24,7 @@ from rehearsal.simulator.timing.node_costs import CostModels
 from rehearsal.simulator.timing.op_timing import OpTiming
 from rehearsal.units import Count, Seconds
 
-_MAX_CACHED_OPS = 5000
+MAX_CACHED_OPS = 5000
 
 
 class SimulatedStep(NamedTuple):
@@ -63,7 +63,7 @@ def run_ops(job: Job, engine: Callable[[OpGraph], OpTimes] = compute_longest_pat
     if engine is compute_longest_path and not cores and _needs_event_loop(job):
         engine = simulate_events  # the same loop, so both engines find one cache entry
     # The cache would keep a topology graph or a huge workload alive.
-    is_large = job.routed is not None or len(job.workload.op_table.ranks) > _MAX_CACHED_OPS
+    is_large = job.routed is not None or len(job.workload.op_table.ranks) > MAX_CACHED_OPS
     graph, times = (_run_graph.__wrapped__ if is_large else _run_graph)(key, engine)
     return SimulatedStep(job, graph, times)
 
