@@ -90,6 +90,7 @@ def test_explore_names_the_largest_unknown_and_the_next_step():
 
 def test_report_gives_the_size_of_every_large_unknown():
     cluster = {"model": "vgg16", "device": "t4", "gpus_per_node": 4, "global": 256}
+    cluster |= {"precision": "fp32"}
     text = flatten(simulate(CNN.replace(TCP | cluster)).text())
     assert f"{get_title('pcie')} (time x" in text
     assert f"{get_title('tcp')} (time x" in text
