@@ -27,28 +27,27 @@ def format_accuracy(result: Prediction) -> str:
         return f"the interval is the range of errors on the profile's own test runs{models}"
     if _classify(result) == "calibrated":
         return _describe_calibrated_interval(result)
-    return _quote_blind_tests(*classify_job(result))
+    text = _quote_blind_tests(*classify_job(result))
+    if result.cost:  # the budget of a whole run states the direction
+        return text
+    slower_share = sum(test.slower_share for test in BLIND_TESTS) / len(BLIND_TESTS)
+    return f"{text}; about {round(4 * slower_share)} runs in 4 are slower than predicted"
 
 
 def _quote_blind_tests(name: str, kind: JobKind) -> str:
     """Give the errors of the tests that had a kind of job, or else those of all tests."""
     tests = [test for test in BLIND_TESTS if test.version in kind.versions]
-    errors = sorted({f"{test.step_error:.0%}" for test in tests or BLIND_TESTS})
-    span = errors[0] if len(errors) == 1 else f"{errors[0]} to {errors[-1]}"
-    num_slower = round(4 * sum(test.slower_share for test in BLIND_TESTS) / len(BLIND_TESTS))
-    direction = f"about {num_slower} runs in 4 are slower than predicted"
-    if name == kind.title and not tests:  # one line, since an RL report is the longest
-        others = f"others were {span} off, {num_slower} runs in 4 slower than predicted"
-        return f"no blind test had {name}; {others}"
+    errors = [test.step_error for test in tests or BLIND_TESTS]
+    span = " to ".join(f"{error:.0%}" for error in sorted({min(errors), max(errors)}))
     if not tests:
         evidence = f"no blind test had {kind.title}; other jobs were typically {span} off"
     elif len(tests) == 1:
-        evidence = f"the one blind test that included {kind.title} was typically {span} off"
+        evidence = f"the one blind test that had {kind.title} was typically {span} off"
     else:
-        evidence = f"{len(tests)} blind tests that included {kind.title} were typically {span} off"
+        evidence = f"{len(tests)} blind tests that had {kind.title} were typically {span} off"
     if kind.own_error:
         evidence += f" ({kind.title}: {kind.own_error:.0%})"
-    return f"{name}: {evidence}; {direction}"
+    return f"{name}: {evidence}"
 
 
 def _classify(result: Prediction) -> IntervalKind:

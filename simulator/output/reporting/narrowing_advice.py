@@ -11,6 +11,7 @@ from importlib import import_module
 from math import ceil
 from typing import NamedTuple
 
+from rehearsal.parsing.toml_files import is_toml_path
 from rehearsal.simulator.memory.breakdown import LOADING
 from rehearsal.simulator.output.reporting.unknowns import Ranking, is_of_hardware
 from rehearsal.simulator.planning.hardware.node_devices import has_mixed_devices
@@ -38,12 +39,10 @@ from rehearsal.units import Count
 ONE_RANK_ADVICE = f"measure one rank on one GPU: {ONE_RANK_COMMAND}"
 _MOCK_ADVICE = "run it in the real library, without a GPU: simulate validate PLAN --library"
 
-# The parts of the table's texts by which its measurements are told apart.
+_MACHINE_COMMAND = "simulate calibrate"
+_LINKS_COMMAND = "simulate calibrate --links"
+_VALIDATE_COMMAND = "simulate validate"
 _FROM_RUN = "simulate calibrate --from-run"
-_LINKS = "simulate calibrate --links"
-_LAUNCHERS = ", under torchrun or srun"
-_QUARTER = "a quarter of the nodes"
-
 _RUN_COMMAND = f"{_FROM_RUN} PLAN TIME"
 
 
@@ -73,19 +72,19 @@ def rank_unknowns(result: Prediction) -> Ranking:
 def adapt_to_plan(effects: Iterable[UnknownEffect], plan: ResolvedPlan) -> list[UnknownEffect]:
     """Give each unknown a measurement that a training plan allows and still lacks, or none."""
     adapted = []
-    for effect in effects:
+    for effect in adapt_to_cluster(effects, plan.built_cluster):
         measure, command = _select_measurement(effect, plan)
         adapted.append(effect._replace(measure=measure, command=command))
-    return adapt_to_cluster(adapted, plan.built_cluster)
+    return adapted
 
 
 def adapt_to_cluster(effects: Iterable[UnknownEffect], cluster: Cluster) -> list[UnknownEffect]:
     """Put a cluster's number of nodes and its kind of device into the measurements."""
-    num_nodes = _count_quarter(cluster)
-    quarter = "two nodes" if num_nodes == 2 else f"{num_nodes:,} nodes"
     adapted = []
     for effect in effects:
-        measure = effect.measure.replace(_QUARTER, quarter)
+        measure = effect.measure
+        if load_table().unknowns[effect.name].nodes == "quarter":
+            measure = _name_quarter(cluster)
         command = effect.command
         if cluster.device.is_cpu:
             command = command.replace(" --device cuda", "")
@@ -98,13 +97,25 @@ def _count_quarter(cluster: Cluster) -> Count:
     return max(ceil(MIN_MEASURED_SHARE * cluster.num_nodes), 2)
 
 
+def _name_quarter(cluster: Cluster) -> str:
+    num_nodes = _count_quarter(cluster)
+    return "two nodes" if num_nodes == 2 else f"{num_nodes:,} nodes"
+
+
 def _select_measurement(effect: UnknownEffect, plan: ResolvedPlan) -> _Measurement:
+    row = load_table().unknowns[effect.name]
     usual = _Measurement(effect.measure, effect.command)
-    if usual.command.startswith(_LINKS):
-        return _select_link_measurement(usual, plan)
+    if usual.command.startswith(_LINKS_COMMAND):
+        return _select_link_measurement(usual, row.nodes, plan)
     # What a calibration leaves open is narrowed by further runs, even of a measured job.
-    is_left_open = not OTHER_PREDICTIONS.isdisjoint(load_table().unknowns[effect.name].varies)
-    if is_left_open or not usual.command.startswith((_FROM_RUN, ONE_RANK_COMMAND)):
+    if not OTHER_PREDICTIONS.isdisjoint(row.varies):
+        return usual
+    if usual.command.startswith(_VALIDATE_COMMAND) and plan.simulates_workers:
+        return _add_module(usual, plan) if _can_run_benchmarks(plan) else _NOTHING
+    is_machine_measured = usual.command == _MACHINE_COMMAND and is_toml_path(plan.cluster.device)
+    if row.nodes == "fewest" or is_machine_measured or usual.command.startswith(_VALIDATE_COMMAND):
+        usual = _get_smallest_run(plan)
+    if not usual.command.startswith((_FROM_RUN, ONE_RANK_COMMAND)):
         return usual
     if not plan.simulates_workers:
         return _select_run(usual, plan)
@@ -116,43 +127,52 @@ def _select_measurement(effect: UnknownEffect, plan: ResolvedPlan) -> _Measureme
     return _NOTHING
 
 
-def _select_link_measurement(usual: _Measurement, plan: ResolvedPlan) -> _Measurement:
+def _can_run_benchmarks(plan: ResolvedPlan) -> bool:
+    device = plan.built_cluster.device
+    return device.is_cuda or device.is_cpu
+
+
+def _add_module(usual: _Measurement, plan: ResolvedPlan) -> _Measurement:
+    """Name the code of a captured model in a command that runs it."""
+    module = " --module FILE.py:FUNCTION" if plan.built_model.is_captured else ""
+    return usual._replace(command=usual.command + module)
+
+
+def _get_smallest_run(plan: ResolvedPlan) -> _Measurement:
+    job = "the job" if plan.cluster.nodes == 1 else "the job on its fewest nodes"
+    return _Measurement(job, _RUN_COMMAND)
+
+
+def _select_link_measurement(usual: _Measurement, nodes: str, plan: ResolvedPlan) -> _Measurement:
+    """Return the measurement of a link; `nodes` is empty for one within a node."""
     cluster = plan.built_cluster
     job = "a synchronous job" if plan.simulates_workers else "the job"
-    can_benchmark = cluster.device.is_cuda or cluster.device.is_cpu
-    if not usual.command.endswith(_LAUNCHERS):
-        return usual if can_benchmark else _Measurement(f"{job} on one node", _RUN_COMMAND)
-    num_measured = count_fitted_nodes(cluster, plan.profile)
-    if has_bounded_network(plan) and _QUARTER not in usual.measure:
+    if nodes == "two" and has_bounded_network(plan):
         exposing = f"{job} on two nodes with one micro-batch per step"
         return _Measurement(f"{exposing}, which exposes the network", _RUN_COMMAND)
+    num_measured = count_fitted_nodes(cluster, plan.profile) if nodes else 0
+    if nodes and count_sites(plan.cluster) > 1:
+        across_sites = _Measurement(f"{job} on two nodes, one at each site", _RUN_COMMAND)
+        return _NOTHING if num_measured else across_sites
     if num_measured >= _count_quarter(cluster):
         return _NOTHING
-    if count_sites(plan.cluster) > 1:
-        if num_measured:
-            return _NOTHING
-        return _Measurement(f"{job} on two nodes, one at each site", _RUN_COMMAND)
-    nodes = _QUARTER if num_measured else usual.measure
-    if can_benchmark:
-        return _Measurement(nodes, usual.command)
-    return _Measurement(f"{job} on {nodes}", _RUN_COMMAND)
+    where = _name_quarter(cluster) if num_measured else usual.measure
+    if _can_run_benchmarks(plan):
+        return _Measurement(where, usual.command)
+    return _Measurement(f"{job} on {where}", _RUN_COMMAND)
 
 
 def _select_run(usual: _Measurement, plan: ResolvedPlan) -> _Measurement:
-    is_one_rank = usual.command == ONE_RANK_COMMAND
     runs = [run for run in list_measurements(plan) if is_job_of(plan, run) and not run.fault]
     if sizes := [run.sizes.get("gpus", 1) for run in runs if run.is_whole_step]:
         return _select_larger_run(max(sizes), plan)
-    if is_one_rank and can_measure_one_rank(plan) and not any(run.is_one_rank for run in runs):
-        module = " --module FILE.py:FUNCTION" if plan.built_model.is_captured else ""
-        return usual._replace(command=usual.command + module)
     if plan.world_size == 1 and runs:
         return _NOTHING
-    if not is_one_rank:
+    if usual.command != ONE_RANK_COMMAND:
         return usual
-    return _Measurement(
-        "the job" if plan.cluster.nodes == 1 else "the job on its fewest nodes", _RUN_COMMAND
-    )
+    if can_measure_one_rank(plan) and not any(run.is_one_rank for run in runs):
+        return _add_module(usual, plan)
+    return _get_smallest_run(plan)
 
 
 def _select_synchronous_run(plan: ResolvedPlan) -> _Measurement:
@@ -169,7 +189,7 @@ def _select_larger_run(num_measured_gpus: float, plan: ResolvedPlan) -> _Measure
         return _NOTHING
     num_nodes = _count_quarter(plan.built_cluster)
     if num_measured_gpus < num_nodes * plan.cluster.gpus_per_node <= plan.world_size:
-        return _Measurement(f"the job on {_QUARTER}", _RUN_COMMAND)
+        return _Measurement(f"the job on {_name_quarter(plan.built_cluster)}", _RUN_COMMAND)
     return _Measurement("the job at this size", _RUN_COMMAND)
 
 

@@ -30,6 +30,8 @@ class Unknown(NamedTuple):
         fast, slow: The ends of its 90 % range, as factors on the time of what it changes.
         source: Where those ends come from.
         measure, command: What to measure to narrow it, and how. Empty if no measurement can.
+        nodes: How many nodes that takes, if it depends on the plan: the `fewest` that the job fits
+            on or, for the network, `two` or a `quarter` of the plan's.
         when: The unknown applies if all of these facts hold.
         unless: It does not apply if any of these holds, such as a stated value.
         shared_by: Two plans meet the same value of it if they agree in these facts.
@@ -45,6 +47,7 @@ class Unknown(NamedTuple):
     source: str
     measure: str = ""
     command: str = ""
+    nodes: str = ""
     when: Conditions = _EMPTY
     unless: Conditions = _EMPTY
     shared_by: Sequence[str] = ()

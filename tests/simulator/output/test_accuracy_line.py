@@ -63,10 +63,10 @@ def test_line_names_the_job_and_quotes_the_tests_that_had_it(changes, name, key)
     assert len(format_labelled_rows([("accuracy", line)]).splitlines()) <= 2
 
 
-def test_line_of_an_objective_without_a_test_says_so():
-    line = format_accuracy(simulate(JOB | {"objective": "dpo"}))
-    assert line.startswith("no blind test had DPO; others were 16% to 31% off")
-    assert line.endswith("slower than predicted")
+def test_report_of_a_whole_run_states_the_direction_once():
+    text = " ".join(simulate(JOB | {"run.steps": 1000}).text().split())
+    assert "blind tests that had such jobs" in text
+    assert text.count("slower than predicted") == 1
 
 
 def test_kinds_refer_to_tests_and_those_without_any_decide_first():

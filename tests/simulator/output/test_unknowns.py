@@ -2,6 +2,7 @@
 
 import re
 from html import escape
+from pathlib import Path
 
 import pytest
 
@@ -19,6 +20,7 @@ JOB = Plan(
     cluster={"device": "h100", "gpus_per_node": 4},
 )
 CNN = Plan(model="resnet50", batch={"global": 64, "micro": 32}, cluster={"device": "h100"})
+CAPTURE = Path(__file__).parents[2] / "oracles" / "captures" / "llama.json"
 PCIE = {"device": "l40s"}
 TCP = {"nodes": 2, "link": "ethernet-25"}
 SITES = {"nodes": 2, "sites.count": 2, "sites.bandwidth": "10 Gbit/s", "sites.latency": "5 ms"}
@@ -124,7 +126,17 @@ def test_job_without_a_one_rank_export_is_told_to_measure_a_run(plan):
 def test_one_gpu_needs_no_further_nodes_and_no_links():
     advice = list_advice(JOB.replace(gpus_per_node=1))
     assert any("--one-rank" in text for text in advice)
-    assert not any("two nodes" in text or "--links" in text for text in advice)
+    assert not any("nodes" in text or "--links" in text for text in advice)
+
+
+def test_scheme_is_calibrated_if_it_is_synchronous_and_else_run_on_the_backend():
+    assert not any("validate" in text for text in list_advice(JOB.replace(compression="top-k")))
+    assert any("validate" in text for text in list_advice(JOB.replace(scheme="local-sgd")))
+
+
+def test_captured_model_needs_its_module():
+    plan = Plan(model={"file": str(CAPTURE)}, batch={"global": 2}, cluster={"device": "h100"})
+    assert any(text.endswith("--one-rank --module FILE.py:FUNCTION") for text in list_advice(plan))
 
 
 def test_sites_need_a_node_at_each():

@@ -224,9 +224,11 @@ def test_plans_and_collectives_cross_too():
 def test_plain_tree_is_not_taken_for_nccls_and_hides_no_other_warning():
     cluster = {"device": "rtx-4090", "gpus_per_node": 4}
     plan = {"collective": {"pattern": "all-reduce", "size": "64 MiB"}, "cluster": cluster}
-    ring, tree = scale(plan, {"algorithm": ["ring", "tree"]}).points
+    sweep = scale(plan, {"algorithm": ["ring", "tree"]})
+    ring, tree = sweep.points
     assert "double-binary-tree" in tree.warnings[0]
-    assert tree.warnings[1:] == ring.warnings != ()
+    assert tree.warnings[1:] == ring.warnings
+    assert "PCIe bandwidth (time x" in " ".join(sweep.text().split())
 
 
 def test_more_than_two_curves_get_a_column():
