@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Sequence
 from functools import lru_cache
-from math import exp, log, log1p
+from math import exp, log, log1p, log2, sqrt
 
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
@@ -34,6 +34,7 @@ from rehearsal.simulator.timing.measured_workloads import workload_factors
 from rehearsal.units import Ratio
 
 _MIN_CAUSE_WEIGHT = 0.05  # a rarer cause may lie beyond the end of a 90 % interval
+_SIZE_FACT = "cluster.num_devices"
 _CORRELATION_LENGTH = 16.0
 """The distance between two jobs, in doublings of a size, at which they share 1/e of an error."""
 
@@ -110,17 +111,27 @@ def _subtract_run(
     shifts: Sequence[Shift], plan: ResolvedPlan, measurement: StoredMeasurement
 ) -> tuple[Shift, ...]:
     """Return the shifts of a plan's ratio to a run, as far as that run tells anything about it."""
+    unknowns = load_table().unknowns
     run = _find_run_shifts(plan, measurement)
     weight = _limit_weight(shifts, run)
     weight *= exp(-job_distance(plan, measurement) / _CORRELATION_LENGTH)
-    weighted = [each._replace(fast=weight * each.fast, slow=weight * each.slow) for each in run]
-    # What nothing can measure is the noise of this run. It cancels only between its own neighbours.
-    unknowns = load_table().unknowns
-    instance = str(measurement.step_time_s)
-    own = [
-        each if unknowns[each.name].command else each._replace(instance=instance) for each in shifts
-    ]
-    return subtract(own, weighted)
+    # An unknown with a value for each size drifts from the run's, as a random walk does.
+    drifting = {shift.name for shift in run if _SIZE_FACT in unknowns[shift.name].shared_by}
+    doublings = abs(log2(plan.world_size / measurement.sizes.get("gpus", plan.world_size)))
+    correlation = exp(-doublings / _CORRELATION_LENGTH)
+    own = []
+    for shift in shifts:
+        if shift.name in drifting:
+            own.append(_scale(shift, sqrt(1 - correlation**2)))
+        elif unknowns[shift.name].command or shift.instance:
+            own.append(shift)
+        else:  # the noise of a run cancels only between plans that start from the same one
+            own.append(shift._replace(instance=str(measurement.step_time_s)))
+    return subtract(own, [_scale(shift, weight) for shift in run if shift.name not in drifting])
+
+
+def _scale(shift: Shift, factor: Ratio) -> Shift:
+    return shift._replace(fast=factor * shift.fast, slow=factor * shift.slow)
 
 
 def _limit_weight(shifts: Sequence[Shift], run: Sequence[Shift]) -> Ratio:

@@ -270,7 +270,7 @@ def test_run_on_two_nodes_leaves_the_shared_fabric_in_the_range_of_64(tmp_path):
     """The run is of the shared fabric, on which 64 nodes are 13.3 times as fast."""
     profile, _ = fit_measurements(tmp_path, (job(2, link="infiniband-ndr").replace(FSDP), 0.917))
     sweep = scale(job(2, profile).replace(FSDP), over={"nodes": [2, 64]}, weak=True)
-    assert 12 < speedup_range(*sweep.points).low < 13.4
+    assert 11 < speedup_range(*sweep.points).low < 13.4
 
 
 @pytest.mark.parametrize("measured", [2, 16])
