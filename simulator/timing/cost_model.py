@@ -217,6 +217,21 @@ class CostModel:
         object.__setattr__(self, "_kernel_cache", kernel_cache)
         object.__setattr__(self, "_group_cache", group_cache)
 
+    def with_links(
+        self, cluster: Cluster, profile: Profile, servers: ServerExchange | None
+    ) -> CostModel:
+        """Return the model on hardware with other links, and keep its kernel times."""
+        model = replace(self, cluster=cluster, profile=profile, servers=servers)
+        object.__setattr__(model, "_kernel_cache", self._kernel_cache)
+        return model
+
+    def with_kernels(self, profile: Profile) -> CostModel:
+        """Return the model with a profile that has the same links, and keep its message times."""
+        model = replace(self, profile=profile)
+        object.__setattr__(model, "_collective_times", self._collective_times)
+        object.__setattr__(model, "_groups", self._groups)
+        return model
+
     def sequence_timing(self, sequence: KernelSequence) -> OpTiming:
         """Return the timing of a kernel sequence on one rank."""
         return self._cached_timing(sequence.items, sequence.phase)

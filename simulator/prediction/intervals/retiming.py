@@ -22,7 +22,7 @@ from rehearsal.simulator.prediction.intervals.variations import Hardware, Variat
 from rehearsal.simulator.prediction.results.data_loading import data_loader_wait
 from rehearsal.simulator.prediction.results.prediction import Prediction, get_resolved_plan
 from rehearsal.simulator.prediction.step.job import Job
-from rehearsal.simulator.prediction.step.op_timings import estimate_timings
+from rehearsal.simulator.prediction.step.op_timings import estimate_timings, share_server_links
 from rehearsal.simulator.prediction.step.simulated_step import MAX_CACHED_OPS
 from rehearsal.simulator.prediction.step.step_time import step_time
 from rehearsal.simulator.primitives.workload import KernelSequence, Workload
@@ -63,6 +63,8 @@ class Retimer:
     def compare(self, variation: Variation) -> Ratio:
         """Return the step time under a variation ÷ the predicted one."""
         result = self._result
+        if variation.apply(self._hardware) == self._hardware:
+            return 1.0
         if result.rollout:
             return self._compare_rl_step(variation)
         if self._plan.synchronization.spec.has_independent_workers:
@@ -75,6 +77,8 @@ class Retimer:
     def _compare_ops(self, variation: Variation) -> Ratio:
         """Return that ratio for the synchronous step, which may be one worker's or one update."""
         longer_job = self._step.longer[0]
+        if longer_job.resolved.world_size == 1 and not variation.changes_kernels:
+            return 1.0
         base = self._find_path(longer_job, None)
         path = self._find_path(longer_job, variation)
         slowdown = longer_job.profile.overlap_slowdown
@@ -195,8 +199,12 @@ def _time_path(key: _JobKey, variation: Variation | None) -> _Path:
 
 def _retime(job: Job, variation: Variation) -> dict[KernelSequence, OpTiming]:
     """Return a job's timings under a variation."""
-    if not (job.routed or job.cost_models or job.cost_model.servers):
-        return estimate_timings(_vary_cost_model(job.cost_model, variation), job.workload)
+    if not (job.routed or job.cost_models):
+        varied = _vary_cost_model(job.cost_model, variation)
+        timings = estimate_timings(varied, job.workload)
+        if varied.servers:
+            return share_server_links(varied.servers, job.workload, None, timings)
+        return timings
     varied_models: dict[int, CostModel] = {}
     timings = {}
     for sequence, timing in job.timings.items():
@@ -210,11 +218,15 @@ def _retime(job: Job, variation: Variation) -> dict[KernelSequence, OpTiming]:
 
 def _vary_cost_model(model: CostModel, variation: Variation) -> CostModel:
     cluster, profile = variation.apply(Hardware(model.cluster, model.profile))
+    if not variation.changes_links:
+        return model.with_kernels(profile)
     exchange = model.servers
     if exchange is not None:
         hardware = variation.apply(Hardware(exchange.servers.cluster, exchange.servers.profile))
         exchange = replace(exchange, servers=replace(exchange.servers, **hardware._asdict()))
-    return replace(model, cluster=cluster, profile=profile, servers=exchange)
+    if variation.changes_kernels:
+        return replace(model, cluster=cluster, profile=profile, servers=exchange)
+    return model.with_links(cluster, profile, exchange)
 
 
 def _move(timing: OpTiming, old: OpTiming, new: OpTiming) -> OpTiming:

@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.specs.expert_shard import estimate_router_imbalance
+from rehearsal.simulator.prediction.intervals.sensitivity import LINK_PARAMETERS
 from rehearsal.simulator.prediction.intervals.shared_fabric import build_shared_link
 from rehearsal.simulator.prediction.intervals.table import Unknown
 from rehearsal.simulator.profiles.profile import Profile
@@ -16,6 +17,8 @@ from rehearsal.simulator.timing.effective_link_rates import nic_bandwidth
 from rehearsal.simulator.timing.plan_profile import PROFILE_FIELDS_BY_PARAMETER
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.units import Ratio
+
+_LINK_TARGETS = frozenset({*LINK_PARAMETERS, "shared fabric"})
 
 
 class Hardware(NamedTuple):
@@ -30,6 +33,16 @@ class Variation(NamedTuple):
 
     targets: tuple[str, ...]
     value: float
+
+    @property
+    def changes_links(self) -> bool:
+        """Whether it changes the times of messages on their links."""
+        return not _LINK_TARGETS.isdisjoint(self.targets)
+
+    @property
+    def changes_kernels(self) -> bool:
+        """Whether it changes anything else."""
+        return not _LINK_TARGETS.issuperset(self.targets)
 
     def apply(self, hardware: Hardware) -> Hardware:
         """Return the changed hardware."""
