@@ -72,7 +72,8 @@ def test_runs_that_hide_the_network_ask_for_one_that_exposes_it(noisy):
     assert probe.cluster.nodes == 2
     assert step_time(probe.replace({"network.bandwidth": "100 Gbit/s"})) > 1.2 * step_time(probe)
     waiting = SIXTEEN_NODES.replace({"micro": 1, "global": 128})
-    assert "one micro-batch per step" in simulate(with_profile(waiting, profile)).text()
+    text = simulate(with_profile(waiting, profile)).text()
+    assert "one micro-batch per step" in " ".join(text.split())
 
 
 def test_sweep_over_a_bounded_network_allows_for_a_slower_one(noisy):

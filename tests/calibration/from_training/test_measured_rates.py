@@ -288,8 +288,11 @@ def test_step_that_waits_for_the_network_is_told_to_measure_two_nodes(named):
         yield scale(plan, over={"nodes": [1, 4]}).text()
         yield scale(plan, over=curve, within={"step": "5 s"}).text()
 
-    assert all("measure two nodes" in text for text in outputs(job(4, link="roce-25")))
-    assert not any("measure two nodes" in text for text in outputs(job(4, named)))
+    def is_told(text):
+        return "measure two nodes" in " ".join(text.split())
+
+    assert all(map(is_told, outputs(job(4, link="roce-25"))))
+    assert not any(map(is_told, outputs(job(4, named))))
 
 
 def test_step_that_waits_within_its_nodes_is_not():

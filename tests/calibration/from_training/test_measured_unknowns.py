@@ -75,8 +75,8 @@ def test_only_a_run_with_experts_shows_the_router(fit):
 
 def test_run_that_waits_for_its_host_narrows_another_layout(fit):
     calibrated = fit((OFFLOADED, SLOW_HOST_STEP), trust_runs=True)
-    result = simulate(calibrated(OFFLOADED.replace({"zero": 3})))
-    assert result.interval_s[1] < 1.4 * result.step_time_s
+    other = OFFLOADED.replace({"zero": 3})
+    assert slow_end("offloading", calibrated(other)) < slow_end("offloading", other) / 10
 
 
 @pytest.mark.parametrize(
