@@ -70,7 +70,7 @@ LARGEST_UNKNOWN = Column(None, "largest unknown", _get_largest_title, is_text=Tr
 
 
 def list_next_step_notes(rankings: Iterable[Ranking | None], *, explain: bool = False) -> list[str]:
-    """Return a table's note on what to measure for its large unknowns, each at its largest.
+    """Return a line for each measurement of a table's large unknowns, each at its largest.
 
     Args:
         explain: Add the next step of every row.
@@ -82,11 +82,10 @@ def list_next_step_notes(rankings: Iterable[Ranking | None], *, explain: bool = 
     largest: dict[str, tuple[UnknownEffect, Seconds]] = {}
     for effect, time in sorted(named, key=lambda pair: -get_spread(pair[0])):
         largest.setdefault(effect.name, (effect, time))
-    sentences = [
+    return [
         f"For {names}, measure {measure}: {command}."
         for (measure, command), names in group_by_measurement(largest.values()).items()
     ]
-    return [" ".join(sentences)] if sentences else []
 
 
 def list_measurement_notes(points: Iterable[SweepPoint], *, explain: bool = False) -> list[str]:

@@ -10,7 +10,7 @@ from rehearsal.simulator.output.reporting.job_kinds import classify_job
 from rehearsal.simulator.prediction.intervals.calibrated import find_nearest_measurement
 from rehearsal.simulator.prediction.intervals.calibration_narrowing import (
     MIN_MEASURED_SHARE,
-    is_job_of,
+    is_run_of,
 )
 from rehearsal.simulator.prediction.intervals.kinds import IntervalKind, classify_prediction
 from rehearsal.simulator.prediction.intervals.shared_fabric import (
@@ -58,7 +58,7 @@ def _describe_calibrated_interval(result: Prediction) -> str:
     """Say whether the profile has measured this job, and why the interval is wide far from it."""
     plan = get_resolved_plan(result)
     measurement = find_nearest_measurement(plan)
-    if not (measurement and is_job_of(plan, measurement)):
+    if not (measurement and is_run_of(plan, measurement)):
         return (
             "calibrated on other jobs, so the interval is narrow only as far as they resemble"
             " this one"

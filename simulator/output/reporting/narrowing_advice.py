@@ -19,7 +19,7 @@ from rehearsal.simulator.planning.network.sites import count_sites
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.intervals.calibration_narrowing import (
     MIN_MEASURED_SHARE,
-    is_job_of,
+    is_run_of,
     list_measurements,
 )
 from rehearsal.simulator.prediction.intervals.measured_links import has_bounded_network
@@ -113,7 +113,8 @@ def _select_measurement(effect: UnknownEffect, plan: ResolvedPlan) -> _Measureme
     if usual.command.startswith(_VALIDATE_COMMAND) and plan.simulates_workers:
         return _add_module(usual, plan) if _can_run_benchmarks(plan) else _NOTHING
     is_machine_measured = usual.command == _MACHINE_COMMAND and is_toml_path(plan.cluster.device)
-    if row.nodes == "fewest" or is_machine_measured or usual.command.startswith(_VALIDATE_COMMAND):
+    lacks_nodes = bool(row.nodes) and plan.cluster.nodes == 1
+    if lacks_nodes or is_machine_measured or usual.command.startswith(_VALIDATE_COMMAND):
         usual = _get_smallest_run(plan)
     if not usual.command.startswith((_FROM_RUN, ONE_RANK_COMMAND)):
         return usual
@@ -148,8 +149,8 @@ def _select_link_measurement(usual: _Measurement, nodes: str, plan: ResolvedPlan
     cluster = plan.built_cluster
     job = "a synchronous job" if plan.simulates_workers else "the job"
     if nodes == "two" and has_bounded_network(plan):
-        exposing = f"{job} on two nodes with one micro-batch per step"
-        return _Measurement(f"{exposing}, which exposes the network", _RUN_COMMAND)
+        exposing = f"one micro-batch per step of {job} on two nodes, which exposes the network"
+        return _Measurement(exposing, _RUN_COMMAND)
     num_measured = count_fitted_nodes(cluster, plan.profile) if nodes else 0
     if nodes and count_sites(plan.cluster) > 1:
         across_sites = _Measurement(f"{job} on two nodes, one at each site", _RUN_COMMAND)
@@ -163,7 +164,7 @@ def _select_link_measurement(usual: _Measurement, nodes: str, plan: ResolvedPlan
 
 
 def _select_run(usual: _Measurement, plan: ResolvedPlan) -> _Measurement:
-    runs = [run for run in list_measurements(plan) if is_job_of(plan, run) and not run.fault]
+    runs = [run for run in list_measurements(plan) if is_run_of(plan, run) and not run.fault]
     if sizes := [run.sizes.get("gpus", 1) for run in runs if run.is_whole_step]:
         return _select_larger_run(max(sizes), plan)
     if plan.world_size == 1 and runs:

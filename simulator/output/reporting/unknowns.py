@@ -15,7 +15,7 @@ from rehearsal.units import Ratio, Seconds
 _MIN_SHOWN_SPREAD: Ratio = 1.01
 _MIN_MEASURED_SPREAD: Ratio = 1.1  # repeats of a run differ as much
 _LARGE_HARDWARE_SPREAD: Ratio = 1.25
-_LARGE_SPREAD: Ratio = 3.0  # wider than the usual errors of the model itself
+_LARGE_SPREAD: Ratio = 4.0  # wider than the usual errors of the model itself
 
 
 class Ranking(NamedTuple):

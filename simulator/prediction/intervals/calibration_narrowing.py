@@ -80,6 +80,13 @@ def is_job_of(plan: ResolvedPlan, measurement: StoredMeasurement) -> bool:
     return job == describe_job(measurement.sizes, measurement.settings)
 
 
+def is_run_of(plan: ResolvedPlan, measurement: StoredMeasurement) -> bool:
+    """Return whether a run is of a plan's job, or of the one-rank export, which has no pipeline."""
+    sizes = job_sizes(plan) | ({"pipeline": 1.0} if measurement.is_one_rank else {})
+    job = describe_job(sizes, job_settings(plan))
+    return job == describe_job(measurement.sizes, measurement.settings)
+
+
 def site_variances(
     sensitivities: Mapping[str, Ratio], calibration: CalibrationRecord
 ) -> dict[str, float]:

@@ -31,7 +31,7 @@ class Unknown(NamedTuple):
         source: Where those ends come from.
         measure, command: What to measure to narrow it, and how. Empty if no measurement can.
         nodes: How many nodes that takes, if it depends on the plan: the `fewest` that the job fits
-            on or, for the network, `two` or a `quarter` of the plan's.
+            on, `two`, or a `quarter` of the plan's.
         when: The unknown applies if all of these facts hold.
         unless: It does not apply if any of these holds, such as a stated value.
         shared_by: Two plans meet the same value of it if they agree in these facts.

@@ -117,8 +117,9 @@ def test_one_rank_run_leaves_communication_to_the_site_layer(folder, calibration
 def test_advice_goes_from_one_gpu_to_two_nodes(folder, calibration):
     calibrated = with_profile(PLAN, folder / "site.toml")
 
-    assert "--one-rank" in simulate(PLAN).text()
-    assert "two nodes" in simulate(calibrated).text()
+    assert "--one-rank" in simulate(PLAN).text(explain=True)
+    assert "--one-rank" not in simulate(calibrated).text(explain=True)
+    assert "two nodes" in simulate(calibrated).text(explain=True)
     assert not calibration.next_run.one_rank_first
 
 

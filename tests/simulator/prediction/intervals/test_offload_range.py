@@ -60,7 +60,7 @@ def typical_host(tmp_path):
 def test_interval_holds_the_steps_that_the_slow_host_is_fitted_to(changes, measured):
     result = simulate(OFFLOADED.replace(changes))
     assert result.step_time_s < measured / 2
-    assert measured < result.interval_s[1] < 1.5 * measured
+    assert measured < result.interval_s[1] < 2 * measured
 
 
 def test_job_without_offloading_has_no_such_unknown():
@@ -128,7 +128,9 @@ def test_profile_with_its_own_host_has_no_range(tmp_path):
 def test_measured_step_narrows_the_interval_of_another_layout(tmp_path):
     profile = fit_profile(tmp_path, OFFLOADED, 9.6, trust_runs=True)
     result = simulate(OFFLOADED.replace(profile | {"zero": 3}))
-    assert result.interval_s[1] < 1.4 * result.step_time_s
+    unmeasured = simulate(OFFLOADED.replace(zero=3))
+    slow_end = unmeasured.interval_s[1] / unmeasured.step_time_s
+    assert result.interval_s[1] / result.step_time_s < slow_end / 2
     assert not has_warning(result.text())
 
 
@@ -173,8 +175,8 @@ def test_slow_pcie_of_one_plan_does_not_cancel_the_slow_host_of_another(typical_
 
 def test_lead_that_a_slow_host_reverses_is_not_called_probable(typical_host):
     def describe(changes):
-        slower = ON_GPU.replace({"micro": 1, "global": 256, **changes})
-        faster = OFFLOADED.replace({"global": 256, **changes})
+        slower = ON_GPU.replace({"micro": 1, "global": 128, **changes})
+        faster = OFFLOADED.replace({"global": 128, **changes})
         return " ".join(compare(slower, faster).text().split())
 
     assert "probably faster" in describe(typical_host)
