@@ -24,7 +24,7 @@ _MIN_WAITING_SHARE: Ratio = 0.02  # of a step; below it, a row is not worth anot
 
 def rank_point(point: SweepPoint) -> Ranking | None:
     """Return the unknowns of a point's step time; None if it has no prediction."""
-    return point.measures and _rank(point, point.measures.whole_uncertainty)
+    return _rank(point, point.measures.whole_uncertainty) if point.measures else None
 
 
 def _rank(point: SweepPoint, uncertainty: Uncertainty) -> Ranking:

@@ -18,7 +18,7 @@ _OBJECTIVES = {"grpo": "RL", "ppo": "RL", "dpo": "DPO", "distillation": "distill
 
 def classify_job(result: Prediction) -> tuple[str, JobKind]:
     """Return a job's name, such as `MoE fine-tuning on AMD GPUs`, and its decisive trait."""
-    workloads = set(list_workloads(result.job))
+    workloads: set[str] = set(list_workloads(result.job))
     model_key, model_name = _classify_model(result.job.model, is_moe="moe" in workloads)
     task_key, task_name = _classify_task(result)
     settings = _list_settings(result, workloads)

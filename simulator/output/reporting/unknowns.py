@@ -109,7 +109,7 @@ def format_ranking(ranking: Ranking) -> str:
     if not ranking.shown:
         return ""
     numbers: dict[str, int] = {}
-    rows = [("unknown", "fast end", "slow end", "time", "measurement")]
+    rows: list[tuple[str, ...]] = [("unknown", "fast end", "slow end", "time", "measurement")]
     for effect in ranking.shown:
         number = "-"
         if measurement := format_measurement(effect):
