@@ -19,7 +19,7 @@ from rehearsal.simulator.prediction.intervals.shared_fabric import (
 from rehearsal.simulator.prediction.results.prediction import Prediction, get_resolved_plan
 
 
-def format_accuracy(result: Prediction) -> str:
+def format_accuracy(result: Prediction, *, has_direction: bool = True) -> str:
     """Say in one sentence how far off this kind of job is, or what a calibration gives."""
     if stated := result.job.profile.error:
         is_measured = result.job.model.family in stated.families
@@ -28,7 +28,7 @@ def format_accuracy(result: Prediction) -> str:
     if _classify(result) == "calibrated":
         return _describe_calibrated_interval(result)
     text = _quote_blind_tests(*classify_job(result))
-    if result.cost:  # the budget of a whole run states the direction
+    if not has_direction:
         return text
     slower_share = sum(test.slower_share for test in BLIND_TESTS) / len(BLIND_TESTS)
     return f"{text}; about {round(4 * slower_share)} runs in 4 are slower than predicted"

@@ -135,7 +135,8 @@ def format_summary(result: Prediction) -> str:
         *label_lines("layout", list_layout_lines(result)),
         *iter_mixed_rows(result),
         *label_lines("vision", describe_vision(get_resolved_plan(result).built_model)),
-        ("accuracy", format_accuracy(result)),
+        # The budget of a whole run has stated the direction.
+        ("accuracy", format_accuracy(result, has_direction=result.cost is None)),
         *label_lines("next step", list_next_steps(rank_unknowns(result))),
     ]
     if _has_unusual_calibration(result):
