@@ -45,7 +45,7 @@ def apply_measurements(shifts: tuple[Shift, ...], plan: ResolvedPlan) -> tuple[S
     if measurement is None:
         has_stated_range = plan.profile.error and not plan.source.rollout
         return _scale_to_stated_range(shifts, plan) if has_stated_range else shifts
-    if not measurement.fault:
+    if not measurement.fault or is_job_of(plan, measurement):
         shifts = _subtract_run(shifts, plan, measurement)
     return shifts + _shift_to_other_times(plan, measurement)
 
@@ -96,9 +96,6 @@ def _scale_to_stated_range(shifts: Sequence[Shift], plan: ResolvedPlan) -> tuple
     errors = plan.profile.error
     assert errors is not None
     low, high = combine(shifts)
-    if 1 in (low, high):  # nothing to scale
-        stated = (1 + errors.low, 1 + errors.high)
-        return shift_to_extremes("unexplained time", Facts(plan.source, {}), stated)
     fast_scale = min(log1p(errors.low), 0.0) / log(low)
     slow_scale = max(log1p(errors.high), 0.0) / log(high)
     return tuple(
@@ -113,6 +110,8 @@ def _subtract_run(
     """Return the shifts of a plan's ratio to a run, as far as that run tells anything about it."""
     unknowns = load_table().unknowns
     run = _find_run_shifts(plan, measurement)
+    if measurement.fault:  # it shows how slow its job can be, but not how fast
+        run = [shift._replace(fast=0.0) for shift in run]
     weight = _limit_weight(shifts, run)
     weight *= exp(-job_distance(plan, measurement) / _CORRELATION_LENGTH)
     # An unknown with a value for each size drifts from the run's, as a random walk does.

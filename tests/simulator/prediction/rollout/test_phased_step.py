@@ -148,7 +148,7 @@ def test_a_step_time_scales_all_phases_alike_even_on_a_slow_network(tmp_path, ra
     assert after.rollout.phases == pytest.approx(
         [ratio * t for t in before.rollout.phases], rel=0.01
     )
-    assert interval_width(after) == pytest.approx(interval_width(before))
+    assert interval_width(after) < 1.2 < interval_width(before)
 
 
 def test_guessed_lengths_widen_the_interval_and_measured_phases_narrow_it(tmp_path):
