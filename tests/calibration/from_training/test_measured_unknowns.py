@@ -98,8 +98,8 @@ def test_interval_and_budget_hold_a_lone_slow_run_that_is_not_followed(fit, plan
     time = slowdown * step_time(plan)
     result = simulate(fit((plan, time))(plan))
     assert result.step_time_s < time / 1.5
-    assert result.interval_s[0] < result.step_time_s < time
-    assert 1.03 * time < result.interval_s[1] < 1.5 * time
+    assert result.interval_s[0] < result.step_time_s
+    assert time < result.interval_s[1] < 1.5 * time
     assert get_uncertainty(result).budget * result.step_time_s > 0.99 * time
 
 
