@@ -76,7 +76,7 @@ def describe_training(result: Prediction) -> Facts:
         "has_other_scheme": _has_other_scheme(plan),
         "has_runs": bool(list_measurements(plan)),
         "kernels": _describe_kernels(job),
-        "step_time": f"{result.step_time_s:.6g}",
+        "step_time": f"{result.step_time_s:.3g}",
         "layout": _describe_layout(job),
     }
     return Facts(source, describe_links(plan.cluster, plan.built_cluster, plan.profile) | derived)

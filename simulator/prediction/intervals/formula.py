@@ -13,7 +13,7 @@ from typing import NamedTuple
 from rehearsal.units import Ratio
 
 SLACK: Ratio = 1.05
-"""No physical bound moves the end of a range closer to the prediction than this factor."""
+"""The factor by which a run may beat a physical bound, since that rests on nominal rates."""
 
 _TAIL: Ratio = 0.05  # the share of runs beyond each end of a range
 
@@ -87,9 +87,9 @@ def clip(ends: Range, lowest: Ratio = 0.0, highest: Ratio = inf) -> Range:
     """
     low, high = ends
     if lowest <= SLACK:
-        low = max(low, min(lowest, 1 / SLACK))
+        low = max(low, min(lowest, 1.0))
     if highest >= 1 / SLACK:
-        high = min(high, max(highest, SLACK))
+        high = min(high, max(highest, 1.0))
     return Range(low, high)
 
 

@@ -11,6 +11,7 @@ from math import inf
 
 from rehearsal.parsing.toml_section import Section
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.intervals.formula import SLACK
 from rehearsal.simulator.timing.measured_network_rates import crosses_assumed_rate
 from rehearsal.topologies import catalogue
 from rehearsal.units import Ratio
@@ -32,6 +33,15 @@ _AVERAGING_KEYS = {
 }
 _PERIOD_KEY = "synchronization.period"
 _UNTIMED_TABLES = {"title", "description", "run", "expect", "imported"}
+
+
+def bound_error(baseline: Plan, plan: Plan, speedup: Ratio) -> tuple[Ratio, Ratio]:
+    """Return the lowest and the highest possible speedup ÷ the predicted `speedup`."""
+    lowest, highest = bound_speedup(baseline, plan)
+    # That a faster link never loses is exact. How much it can gain is not.
+    lowest = min(lowest, speedup / SLACK) if lowest < 1 else lowest
+    highest = max(highest, speedup * SLACK) if highest > 1 else highest
+    return lowest / speedup, highest / speedup
 
 
 def bound_speedup(baseline: Plan, plan: Plan) -> tuple[Ratio, Ratio]:

@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from rehearsal.simulator.prediction.intervals.formula import (
+    SLACK,
     Range,
     Shift,
     clip,
@@ -41,9 +42,15 @@ class Uncertainty(NamedTuple):
     wire_share: Ratio = 0.0
 
     @property
+    def lowest(self) -> Ratio:
+        """The least possible time ÷ the predicted one, which leaves the prediction some room."""
+        is_possible = self.wire_share <= SLACK
+        return min(self.wire_share, 1 / SLACK) if is_possible else 0.0
+
+    @property
     def interval(self) -> Range:
         """The 90 % interval of measured ÷ predicted time."""
-        return clip(combine(self.shifts), lowest=self.wire_share)
+        return clip(combine(self.shifts), lowest=self.lowest)
 
     @property
     def budget(self) -> Ratio:
@@ -65,7 +72,7 @@ class Uncertainty(NamedTuple):
     def get_range(self, name: str) -> Range:
         """Return the times at the ends of one unknown ÷ the predicted one."""
         own = combine(shift for shift in self.shifts if shift.name == name)
-        return clip(own, lowest=self.wire_share)
+        return clip(own, lowest=self.lowest)
 
     def rank(self, time: Seconds) -> list[UnknownEffect]:
         """Return the effect of each unknown on a predicted time, the largest first."""
@@ -75,7 +82,7 @@ class Uncertainty(NamedTuple):
         effects = []
         for name, shifts in shifts_by_name.items():
             row = load_table().unknowns[name]
-            fast, slow = clip(combine(shifts), lowest=self.wire_share).times(time)
+            fast, slow = clip(combine(shifts), lowest=self.lowest).times(time)
             if fast < slow:
                 effects.append(UnknownEffect(name, row.title, fast, slow, row.measure, row.command))
         return sorted(effects, key=lambda effect: effect.fast_s / effect.slow_s)

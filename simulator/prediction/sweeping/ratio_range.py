@@ -7,7 +7,6 @@ about the ratio. Its range comes from the differences between their shifts.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from math import inf
 
 from rehearsal.simulator.prediction.intervals.formula import (
     Range,
@@ -17,7 +16,7 @@ from rehearsal.simulator.prediction.intervals.formula import (
     estimate_chance_above,
     subtract,
 )
-from rehearsal.simulator.prediction.intervals.ratio_bounds import bound_speedup
+from rehearsal.simulator.prediction.intervals.ratio_bounds import bound_error
 from rehearsal.simulator.prediction.intervals.table import load_table
 from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPoint
 from rehearsal.units import Ratio
@@ -49,16 +48,9 @@ def format_uncertainty(low: str, high: str) -> str:
 def error_range(baseline: SweepPoint, point: SweepPoint) -> Range:
     """Return the range of measured ÷ predicted speed of `point` relative to `baseline`."""
     ends = combine(_subtract_points(point, baseline)).invert()
-    return clip(ends, *bound_error(baseline, point))
-
-
-def bound_error(baseline: SweepPoint, point: SweepPoint) -> tuple[Ratio, Ratio]:
-    """Return the lowest and the highest possible speedup ÷ the predicted one."""
     if not (baseline.plan and point.plan):
-        return 0.0, inf
-    lowest, highest = bound_speedup(baseline.plan, point.plan)
-    speedup = _predict_speedup(baseline, point)
-    return lowest / speedup, highest / speedup
+        return ends
+    return clip(ends, *bound_error(baseline.plan, point.plan, _predict_speedup(baseline, point)))
 
 
 def speedup_range(baseline: SweepPoint, point: SweepPoint) -> Range:

@@ -6,7 +6,6 @@ from io import StringIO
 
 import rehearsal
 from tests.paths import ROOT
-from tools.manual.fitted_ranges import format_fitted_ranges
 
 MEASUREMENTS_PAGE = ROOT / "docs" / "measurements.md"
 MAX_UNEXPLAINED_POINTS = 3
@@ -38,14 +37,10 @@ def list_regressions(old_page, new_page):
     ]
 
 
-def format_measurements_page(report):
-    return f"{report.markdown()}\n{format_fitted_ranges()}"
-
-
 def write_measurements_page():
     """Score the published tables, which takes about one CPU minute, and write the page."""
     with redirect_stderr(sys.stderr if sys.stderr.isatty() else StringIO()):  # a line per table
         report = rehearsal.score()
     if report.is_interrupted:
         raise KeyboardInterrupt
-    MEASUREMENTS_PAGE.write_text(format_measurements_page(report), "utf-8")
+    MEASUREMENTS_PAGE.write_text(report.markdown(), "utf-8")

@@ -2,9 +2,8 @@
 
 from rehearsal.calibration.data_folders import PUBLISHED_DIR
 from rehearsal.calibration.score_files.parser import read_score_file
-from tools.fitting.intervals import collect_errors
-from tools.fitting.measured_ratios import find_ratios
 from tools.fitting.observed_step_times import iter_observations
+from tools.fitting.unknowns.runs import list_tables
 
 
 def test_no_constant_interval_or_range_is_fitted_to_runs_on_mixed_gpus():
@@ -12,5 +11,4 @@ def test_no_constant_interval_or_range_is_fitted_to_runs_on_mixed_gpus():
 
     assert len(table.rows) == 8
     assert not list(iter_observations(table))
-    assert not collect_errors([table], {})
-    assert not list(find_ratios(table))
+    assert PUBLISHED_DIR / "sailor-mixed-rtx.toml" not in list_tables()

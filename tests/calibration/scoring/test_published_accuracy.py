@@ -10,7 +10,6 @@ Every test that needs the scores of whole tables belongs here, so that they are 
 
 from collections import defaultdict
 from itertools import permutations
-from math import log1p
 from pathlib import Path
 from statistics import median
 
@@ -25,9 +24,8 @@ from rehearsal.calibration.scoring.memory_accuracy import (
 from rehearsal.calibration.scoring.score import score_files
 from rehearsal.simulator.memory.oom_risk import PEAK_ERROR
 from rehearsal.simulator.prediction.intervals.workload_categories import REGIMES
-from tests.calibration.scoring.measurements_page import MEASUREMENTS_PAGE, format_measurements_page
+from tests.calibration.scoring.measurements_page import MEASUREMENTS_PAGE
 from tests.golden.hints import REGENERATE_HINT
-from tools.fitting.ratio_ranges import load_ratios, score_held_out
 
 # The first test predicts all rows, in about one CPU minute. The timeout is wall time, which can be
 # many times longer on a busy machine.
@@ -112,7 +110,7 @@ def test_every_table_states_what_was_tuned_on_it(report):
 
 def test_measurements_page_is_up_to_date(report):
     stored_lines = MEASUREMENTS_PAGE.read_text("utf-8").splitlines()
-    assert format_measurements_page(report).splitlines() == stored_lines, REGENERATE_HINT
+    assert report.markdown().splitlines() == stored_lines, REGENERATE_HINT
 
 
 @pytest.mark.parametrize("kind", MAPE_LIMITS)
@@ -136,16 +134,9 @@ def test_small_message_median_error_is_within_22_percent(scores):
     assert scores["nccl-tests-small"].errors.median <= 0.22
 
 
-def test_ranges_hold_85_to_95_percent_of_the_series_and_pairs_of_a_held_out_source(scores):
-    # The errors are current; `fitting.ratio_ranges` has stored how the plans differ.
-    ratios = []
-    for ratio in load_ratios():
-        errors = {row.row.id: row.time_error for row in scores[ratio.table].rows}
-        first, second = (errors[row_id] for row_id in ratio.row_ids)
-        is_timed = None not in (first, second)  # some tables are scored by memory or speedups
-        ratios.append(ratio._replace(error=log1p(second) - log1p(first)) if is_timed else ratio)
-    for score in score_held_out(ratios).values():
-        assert 0.85 <= score.inside <= 0.95
+def test_intervals_hold_most_runs_of_each_kind(report):
+    for kind, coverage in report.covered.items():
+        assert coverage.share >= 0.85, kind
 
 
 def test_every_published_measurement_has_a_valid_plan(report):

@@ -17,7 +17,7 @@ from operator import attrgetter
 import numpy as np
 
 from rehearsal.simulator.prediction.intervals.formula import Range, clip
-from rehearsal.simulator.prediction.intervals.ratio_bounds import bound_speedup
+from rehearsal.simulator.prediction.intervals.ratio_bounds import bound_error
 from rehearsal.simulator.prediction.intervals.table import Unknown, load_table
 from rehearsal.topologies.graphs.ragged_arrays import BoolArray, FloatArray
 from tools.fitting.unknowns.pairs import Pair, find_pairs
@@ -57,7 +57,7 @@ class Observations:
         baselines = [*[None] * len(runs), *(pair.first for pair in pairs)]
         self.errors = np.array([run.error for run in self.runs])
         self.errors -= [run.error if run else 0.0 for run in baselines]
-        limits = [clip(Range(0.0, inf), lowest=run.wire_share) for run in runs]
+        limits = [clip(Range(0.0, inf), lowest=run.lowest) for run in runs]
         limits += map(_limit_pair, pairs)
         with np.errstate(divide="ignore"):
             self._lowest, self._highest = np.log(limits).T
@@ -102,8 +102,7 @@ class Observations:
 def _limit_pair(pair: Pair) -> Range:
     """Return the widest range that the physical clip allows a ratio of times."""
     speedup = pair.second.samples_per_s / pair.first.samples_per_s
-    lowest, highest = bound_speedup(pair.first.plan, pair.second.plan)
-    low, high = clip(Range(0.0, inf), lowest / speedup, highest / speedup)
+    low, high = clip(Range(0.0, inf), *bound_error(pair.first.plan, pair.second.plan, speedup))
     return Range(1 / high, 1 / low if low else inf)
 
 

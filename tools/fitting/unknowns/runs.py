@@ -25,6 +25,7 @@ from rehearsal.simulator.prediction.intervals.shifts import (
 )
 from rehearsal.simulator.prediction.intervals.step_time_bound import compute_wire_time
 from rehearsal.simulator.prediction.intervals.table import Unknown, select_unknowns
+from rehearsal.simulator.prediction.intervals.uncertainty import Uncertainty
 from rehearsal.simulator.prediction.intervals.workload_categories import list_workloads
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.resolve import resolve_plan
@@ -76,6 +77,7 @@ class Run(NamedTuple):
     Fields:
         source: Who measured it. All tables of a source are left out together.
         error: The log of measured ÷ predicted time.
+        lowest: The least possible time ÷ the predicted one.
         kinds: The kinds of job that it counts as; `dense` for dense pretraining.
         curves: By the name of each unknown that applies.
     """
@@ -86,7 +88,7 @@ class Run(NamedTuple):
     plan: Plan
     error: float
     samples_per_s: PerSecond
-    wire_share: Ratio
+    lowest: Ratio
     kinds: tuple[str, ...]
     curves: Mapping[str, Curve]
 
@@ -152,7 +154,7 @@ def _predict_run(file: ScoreFile, row: ScoreRow, written: Plan) -> Run:
         plan=plan.source,
         error=_find_error(file, row, result),
         samples_per_s=result.samples_per_s,
-        wire_share=compute_wire_time(result) / result.step_time_s,
+        lowest=Uncertainty((), compute_wire_time(result) / result.step_time_s).lowest,
         kinds=_list_kinds(result),
         curves=curves,
     )

@@ -4,8 +4,7 @@ import pytest
 
 from rehearsal import Plan, scale, simulate
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
-from rehearsal.simulator.prediction.intervals.unmeasured_link_range import NO_RANGE, tcp_time_range
-from rehearsal.simulator.prediction.resolve import resolve_plan
+from rehearsal.simulator.prediction.intervals.step_uncertainty import get_uncertainty
 
 NETWORK = {"link": "ethernet-50", "nics_per_node": 1}
 VGG = Plan.from_mapping(
@@ -36,8 +35,7 @@ def measured_host(tmp_path):
 
 
 def host_range(plan):
-    resolved = resolve_plan(plan)
-    return tcp_time_range(resolved.built_cluster, resolved.profile)
+    return get_uncertainty(simulate(plan)).get_range("tcp")
 
 
 def test_interval_holds_the_step_that_autodist_measured():
@@ -72,7 +70,7 @@ def test_small_collective_depends_on_the_host_less_than_a_large_one():
         )
         for size in ("64 B", "1 GB")
     )
-    small, large = (simulate(plan).prediction.interval.host_range[1] for plan in plans)
+    small, large = (simulate(plan).prediction.uncertainty.get_range("tcp").high for plan in plans)
     assert small < 1.1
     assert large == pytest.approx(8, rel=0.1)
 
@@ -92,7 +90,7 @@ def test_slow_link_hides_the_host():
     ],
 )
 def test_no_range_without_an_unmeasured_tcp_host(changes):
-    assert host_range(GPT.replace(changes)) == NO_RANGE
+    assert host_range(GPT.replace(changes)) == (1, 1)
 
 
 @pytest.mark.parametrize("device", ["l40s", "a100-pcie-80gb", "h100-pcie-80gb"])

@@ -1,7 +1,5 @@
 """Which prediction interval a plan gets, and how the report describes it."""
 
-import json
-
 import pytest
 
 from rehearsal import Plan, simulate
@@ -9,8 +7,7 @@ from rehearsal.simulator.output.reporting.citations import format_sources
 from rehearsal.simulator.output.reporting.report import text_report
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
-from rehearsal.simulator.prediction.intervals.kinds import WORDS
-from rehearsal.simulator.prediction.intervals.published import INTERVALS_FILE, published
+from rehearsal.simulator.prediction.intervals.table import load_table
 from rehearsal.simulator.profiles.profile_file import load_profile, profile_names
 from tests.paths import ROOT
 
@@ -33,33 +30,24 @@ INTERVAL_KIND_CASES = [
     ("unmeasured-device", GPT, {"cluster.device": "v100-sxm2-32gb"}),
     ("unmeasured-device", GPT, MEASURED_TCP),
     ("other-vendor", GPT, {"cluster.device": "mi300x", "cluster.fabric": "xgmi-mi300x"}),
-    ("other-hardware", ALEXNET, {"cluster.device": "a100-sxm4-80gb"}),
+    ("other-model", ALEXNET, {"cluster.device": "a100-sxm4-80gb"}),
     ("early-device", ALEXNET, {"cluster.device": "k80", "cluster.gpus_per_node": 1}),
     ("measured-step", ALEXNET, MEASURED_STEP),
     ("measured-step", ALEXNET, {**MEASURED_STEP, "cluster.nodes": 2}),
-    ("assumed", ALEXNET, {**MEASURED_STEP, "cluster.nodes": 2, "synchronization.scheme": "gossip"}),
+    ("workers", ALEXNET, {**MEASURED_STEP, "cluster.nodes": 2, "synchronization.scheme": "gossip"}),
     ("dense", GPT, {"cluster.network.topology": "star"}),
 ]
 
 
 @pytest.mark.parametrize(("kind", "plan", "changes"), INTERVAL_KIND_CASES)
-def test_prediction_interval_matches_the_stored_errors_for_that_kind_of_job(kind, plan, changes):
+def test_every_kind_of_job_has_an_interval_and_cites_its_unknowns(kind, plan, changes):
     result = simulate(plan.replace(changes), engine="analytical")
     assert result.interval_kind == kind
-    assert result.is_interval_measured == (kind != "assumed")
-    low, high = (bound / result.step_time_s - 1 for bound in result.interval_s)
-    stored = json.loads(INTERVALS_FILE.read_text("utf-8"))["kinds"][kind]
-    widening = 1.0
-    if kind == "measured-step":
-        breakdown = result.breakdown
-        exposed_fraction = breakdown.exposed_communication_s / breakdown.total
-        widening += exposed_fraction / stored["twice_at"]
-        assert exposed_fraction > 0
-    bounds = widening * stored["low"], widening * stored["high"]
-    assert (low, high) == pytest.approx(bounds)
-    assert low < 0 < high
-    description = "few resemble this job" if kind == "assumed" else WORDS[kind]
-    assert description in format_sources(result)
+    low, high = result.interval_s
+    assert low < result.step_time_s < high
+    sources = format_sources(result)
+    for effect in result.unknowns:
+        assert load_table().unknowns[effect.name].source in sources
 
 
 PCIE_JOB = Plan.from_mapping(
@@ -72,8 +60,8 @@ PCIE_JOB = Plan.from_mapping(
 )
 
 
-def relative_bounds(result):
-    return [bound / result.step_time_s - 1 for bound in result.interval_s]
+def list_unknowns(plan):
+    return [effect.name for effect in simulate(plan).unknowns]
 
 
 def test_pcie_interval_holds_the_step_on_a_slow_host(tmp_path):
@@ -87,21 +75,18 @@ def test_pcie_interval_holds_the_step_on_a_slow_host(tmp_path):
     assert 3 * result.step_time_s < slow_time < result.interval_s[1]
 
 
-def test_pcie_interval_is_that_of_its_regime_if_little_is_communicated():
-    stored = published().intervals["pcie"]
-    bounds = relative_bounds(simulate(PCIE_JOB.replace({"batch.global": 16384})))
-    assert bounds == pytest.approx([stored.low, stored.high], abs=0.01)
+def test_pcie_matters_most_unless_little_is_communicated():
+    assert list_unknowns(PCIE_JOB)[0] == "pcie"
+    assert "pcie" not in list_unknowns(PCIE_JOB.replace({"batch.global": 16384}))[:4]
 
 
-def test_pcie_interval_narrows_to_its_regime_once_the_link_is_fitted(tmp_path):
+def test_pcie_is_no_unknown_once_the_link_is_fitted(tmp_path):
     path = tmp_path / "links.toml"
     constants = 'efficiency = "0.9"\nstart = "9 us"\nhop = "2 us"\ntransfer = "9 us"\n'
     path.write_text(
         f'basis = "made up"\nbase = "geforce"\n[links.host-memory]\n{constants}', "utf-8"
     )
-    stored = published().intervals["pcie"]
-    bounds = relative_bounds(simulate(PCIE_JOB.replace({"cluster.profile": str(path)})))
-    assert bounds == pytest.approx([stored.low, stored.high])
+    assert "pcie" not in list_unknowns(PCIE_JOB.replace({"cluster.profile": str(path)}))
 
 
 def test_measured_step_interval_widens_with_exposed_communication():
@@ -115,8 +100,7 @@ def test_measured_step_interval_widens_with_exposed_communication():
         assert 0 < low < result.step_time_s < high
         widths.append((high - low) / result.step_time_s)
     assert widths == sorted(set(widths))
-    stored = published().intervals["measured-step"]
-    assert widths[0] == pytest.approx(stored.high - stored.low)
+    assert widths[0] < 0.1
 
 
 PROFILE_TEMPLATE = """
@@ -135,7 +119,7 @@ high = 0.04
     ("text", "kind"),
     [
         (PROFILE_TEMPLATE.format(base="a100"), "dense"),
-        (PROFILE_TEMPLATE.format(base="a100") + "layers = false", "other-hardware"),
+        (PROFILE_TEMPLATE.format(base="a100") + "layers = false", "other-model"),
         (PROFILE_TEMPLATE.format(base="a100") + ERROR_SECTION, "profile"),
     ],
 )

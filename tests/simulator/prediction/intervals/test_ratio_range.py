@@ -4,7 +4,6 @@ import csv
 import io
 import json
 import re
-from math import exp
 
 import pytest
 
@@ -42,8 +41,7 @@ def test_efficiency_reaches_further_down_than_up_and_may_exceed_linear(scaling):
     for row in rows:
         low, efficiency, high = (row[f"efficiency{end}"] for end in ("_low", "", "_high"))
         assert 0 < low < efficiency
-        assert high == pytest.approx(efficiency**0.5 * exp(0.02), rel=0.005)
-        assert efficiency - low > high - efficiency
+        assert efficiency / low > high / efficiency > 1
         assert row["speedup_low"] == pytest.approx(low * row["devices"] / 8)
         assert row["speedup_high"] == pytest.approx(high * row["devices"] / 8)
 
@@ -53,8 +51,8 @@ def test_a_large_loss_may_be_twice_or_half_as_large():
     row = sweep(FSDP, over, {"cluster.network.link": "roce-10"}, weak=True).rows[-1]
     efficiency = row["efficiency"]
     assert efficiency < 0.3
-    assert row["efficiency_low"] == pytest.approx(efficiency**2)
-    assert row["efficiency_high"] == pytest.approx(efficiency**0.5 * exp(0.02))
+    assert row["efficiency_low"] < efficiency / 2
+    assert row["efficiency_high"] > 1.8 * efficiency
 
 
 def test_table_gives_whole_per_cent_with_the_range(scaling):
@@ -172,7 +170,7 @@ def test_exchanging_two_plans_inverts_their_range(over):
 )
 def test_a_change_that_does_not_matter_has_a_tight_range(over, overrides):
     _, row = sweep(DDP, over, overrides).rows
-    assert 0.98 < row["speedup_low"] <= row["speedup_high"] < 1.02
+    assert 0.95 < row["speedup_low"] <= row["speedup_high"] < 1.05  # as two runs of one plan
 
 
 def test_a_faster_link_is_never_slower_within_its_range():

@@ -14,17 +14,14 @@ from rehearsal.simulator.cli.commands import cli
 from rehearsal.simulator.prediction.sweeping import cache, executor, point_evaluation, point_ranges
 from rehearsal.simulator.prediction.sweeping.point_ranges import (
     DRAWS,
-    FABRIC,
-    HOST,
-    INTERVAL,
     NOISE,
+    UNCERTAINTY,
     reading_at_once,
 )
 
 TABLES = {
     "model": {"name": "gpt2", "layers": 2, "seq_len": 128},
     "batch": {"global": 16, "micro": 2},
-    # PCIe hosts differ, so that the interval takes further steps.
     "cluster": {"gpu": "rtx-4090", "nodes": 2, "gpus_per_node": 2},
     "run": {"tokens": 1e9},
 }
@@ -47,11 +44,10 @@ def work(monkeypatch, tmp_path):
     counts = Counter()
 
     def count(name, function):
-        return lambda *arguments: counts.update([name]) or function(*arguments)
+        return lambda *args, **options: counts.update([name]) or function(*args, **options)
 
     for part, estimate in point_ranges._ESTIMATORS.items():
         monkeypatch.setitem(point_ranges._ESTIMATORS, part, count(part, estimate))
-    monkeypatch.setattr(point_ranges, "_add_replicates", count(NOISE, point_ranges._add_replicates))
     predict = point_evaluation.predict_metrics
     monkeypatch.setattr(point_evaluation, "predict_metrics", count("point", predict))
     return counts
@@ -64,15 +60,12 @@ def run_scale(tmp_path, plan, *options):
     return result.stdout
 
 
-def test_json_after_text_computes_only_what_the_cache_lacks(work, tmp_path):
+def test_json_after_text_computes_nothing(work, tmp_path):
     run_scale(tmp_path, build_plan(), *OVER)
-    assert work["point"] == 4
-    assert work[INTERVAL] <= 1
-    assert work[FABRIC] <= 2
+    assert work == {"point": 4}  # with their uncertainties
     completed = run_scale(tmp_path, build_plan(), *OVER, "--json")
-    assert work == {"point": 4, HOST: 4, INTERVAL: 4, FABRIC: 4}
     assert run_scale(tmp_path, build_plan(), *OVER, "--json") == completed
-    assert work == {"point": 4, HOST: 4, INTERVAL: 4, FABRIC: 4}
+    assert work == {"point": 4}
     assert run_scale(tmp_path, build_plan(), *OVER, "--json", "--fresh") == completed
 
 
@@ -115,7 +108,6 @@ def test_ranges_are_those_of_the_files_at_the_time_of_the_sweep(work, tmp_path, 
     before = work.copy()
     path.write_text("no profile")
     assert all(point.measures.interval_s[1] > point.measures.step_time_s for point in sweep.points)
-    assert all(point.measures.fabric_slowdown >= 1 for point in sweep.points)
     assert work == before
 
 
@@ -131,22 +123,25 @@ def test_efficiency_is_that_of_the_files_at_the_time_of_the_sweep(tmp_path):
 
 
 def test_a_range_of_changed_files_is_not_cached_for_the_old_ones(work, tmp_path):
-    path, content = tmp_path / "profile.toml", PROFILE
-    path.write_text(content)
+    path = tmp_path / "profile.toml"
+    path.write_text(PROFILE)
+    plan = build_plan({"cluster.profile": str(path), "scheme": "local-sgd"})
     with reading_at_once():
-        (point,) = scale(build_plan({"cluster.profile": str(path)}), {"nodes": [2]}).points
-    path.write_text(content.replace("a100", "h100"))
-    assert point.measures.fabric_slowdown
-    path.write_text(content)
-    scale(build_plan({"cluster.profile": str(path)}), {"nodes": [2]})
-    assert (work["point"], work[FABRIC]) == (1, 2)
+        point, *_ = scale(plan, GRID).points
+    path.write_text(PROFILE.replace("a100", "h100"))
+    assert point.measures.standard_error_s is not None
+    path.write_text(PROFILE)
+    with reading_at_once():
+        point, *_ = scale(plan, GRID).points
+    assert point.measures.standard_error_s is not None
+    assert (work["point"], work[NOISE]) == (4, 2)
 
 
 def test_points_that_differ_in_an_ignored_key_share_a_prediction(work):
     sweep = scale(build_plan(), {"scheme": ["all-reduce"], "period": [2, 4, 8]})
     assert [row["synchronization.period"] for row in sweep.rows] == [2, 4, 8]
     # The second is the efficiency's baseline on one node.
-    assert work == {"point": 2, HOST: 2, INTERVAL: 1, FABRIC: 2}
+    assert work == {"point": 2}
 
 
 def test_replicates_and_draws_wait_for_a_table_that_shows_them(work):
@@ -171,28 +166,28 @@ def test_an_interrupted_sweep_runs_no_replicates(work):
 
 def test_a_search_estimates_the_interval_that_it_prints(work):
     search(build_plan(), keep=KEEP).text()
-    assert work[INTERVAL] == 1
+    assert work[UNCERTAINTY] == 1
     num_points, result = work["point"], search(build_plan(), keep=KEEP)
     rows = result.rows
-    assert work[INTERVAL] == len(rows) > 2
+    assert work[UNCERTAINTY] == len(rows) > 2
     assert search(build_plan(), keep=KEEP).rows == rows
-    assert (work["point"], work[INTERVAL]) == (num_points, len(rows))
+    assert (work["point"], work[UNCERTAINTY]) == (num_points, len(rows))
     for row, point in zip(rows, result.points, strict=True):
         assert row["interval_high_s"] == simulate(point.plan).interval_s[1]
 
 
 def test_a_time_budget_covers_the_intervals(work):
     result = search(build_plan(), keep=KEEP, budget=60)
-    before = work[INTERVAL]
+    before = work[UNCERTAINTY]
     assert all(point.measures.interval_s for point in result.ranked)
-    assert work[INTERVAL] <= before + 1  # the user's own layout
+    assert work[UNCERTAINTY] <= before + 1  # the user's own layout
 
 
 def test_a_comparison_estimates_no_interval_of_the_plans_between(work):
     comparison = compare(build_plan(), build_plan({"nodes": 4, "batch.micro": 1}))
     totals = comparison.to_json()["totals"]
     assert totals[0]["interval_s"] == list(simulate(build_plan()).interval_s)
-    assert work[INTERVAL] == 2
+    assert work[UNCERTAINTY] == 2
 
 
 @pytest.mark.parametrize("all_ranges", [False, True])
@@ -204,4 +199,4 @@ def test_workers_estimate_the_same_ranges(work, monkeypatch, all_ranges):
     monkeypatch.setattr(joblib, "cpu_count", lambda: 2)
     with reading_at_once(all_ranges=all_ranges):
         assert scale(build_plan(), GRID, fresh=True).rows == expected
-    assert work[INTERVAL] == 1  # the first task runs in this process
+    assert work["point"] == 1  # the first task runs in this process
