@@ -19,7 +19,8 @@ FSDP = Plan(
 )
 MOE = FSDP.replace({"model.name": "qwen3-30b-a3b", "model.layers": 4, "expert": 16, "zero": 1})
 PIPELINE = FSDP.replace(zero=1, pipeline=4, global_=256, link="roce-25", nics_per_node=1)
-MIXED_GROUPS = [{"device": "a100", "nodes": 1}, {"device": "h100", "nodes": 1}]
+GROUPS = [{"device": "a100", "nodes": 1}, {"device": "h100", "nodes": 1}]
+MIXED = FSDP.replace({"cluster.groups": GROUPS, "link": "roce-25", "nics_per_node": 1})
 
 
 @pytest.mark.parametrize(
@@ -32,7 +33,7 @@ MIXED_GROUPS = [{"device": "a100", "nodes": 1}, {"device": "h100", "nodes": 1}]
         ("tcp", DDP.replace(read_rate=1), 0.02),
         ("network", PIPELINE, 0.1),
         ("network", FSDP.replace(nics_per_node=1, link="roce-100"), 0.1),
-        ("network", FSDP.replace(groups=MIXED_GROUPS, link="roce-25", nics_per_node=1), 0.1),
+        ("network", MIXED, 0.1),
         ("shared-fabric", FSDP.replace(nodes=16, global_=128), 0.1),
         ("pcie", FSDP.replace(device="l40s", nodes=1), 0.1),
         ("launches", DDP.replace(nodes=1, seq_len=64), 0.02),
