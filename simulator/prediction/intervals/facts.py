@@ -77,6 +77,7 @@ def describe_training(result: Prediction) -> Facts:
         "has_runs": bool(list_measurements(plan)),
         "kernels": _describe_kernels(job),
         "step_time": f"{result.step_time_s:.3g}",
+        "links": _describe_rates(plan),
         "layout": _describe_layout(job),
     }
     return Facts(source, describe_links(plan.cluster, plan.built_cluster, plan.profile) | derived)
@@ -160,6 +161,16 @@ def _describe_kernels(job: ScheduledPlan) -> str:
         time += cost_model.items_timing(passes.forward, "forward").compute_time
         time += cost_model.items_timing(passes.backward, "backward").compute_time
     return f"{time / cost_model.time_scale:.5g}"
+
+
+def _describe_rates(plan: ResolvedPlan) -> tuple[object, ...]:
+    """Return the nominal rates and latencies of the links between nodes, sites and workers."""
+    cluster = plan.built_cluster
+    link = cluster.network
+    sites = plan.cluster.sites
+    sync = plan.synchronization
+    long_links = (sites.bandwidth, sites.latency) if sites else (sync.bandwidth, sync.latency)
+    return link.name, link.bandwidth, link.latency, cluster.nics_per_node, *long_links
 
 
 def _describe_layout(job: ScheduledPlan) -> tuple[object, ...]:

@@ -73,6 +73,8 @@ def _classify(changes: set[str], first: Plan, second: Plan) -> PairKind | None:
         others = changes - {"cluster.network", "synchronization.workers"}
         is_same_link = first.cluster.nodes == 1 or "cluster.network" not in changes
         return "numbers of nodes" if others <= CLUSTER_SIZE_KEYS and is_same_link else None
+    if first.cluster.nodes == 1:
+        changes = changes - {"cluster.network"}
     for kind, prefixes in _KEYS_BY_KIND.items():
         if changes and all(key.startswith(prefixes) for key in changes):
             return kind

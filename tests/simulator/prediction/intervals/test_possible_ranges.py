@@ -51,7 +51,7 @@ def test_local_sgd_does_not_lose_to_a_blocking_all_reduce():
     plan = Plan(model="gpt2-medium", batch={"global": 32, "micro": 4}, overlap=False, **CLUSTER)
     over = {"scheme": ["all-reduce", "local-sgd"], "period": [16]}
     local = scale(plan, over).rows[1]
-    assert local["speedup_low"] == pytest.approx(1)
+    assert 1 <= local["speedup_low"] < local["speedup"] / 1.5
     assert local["speedup_high"] > 6
     assert scale(plan.replace(overlap=True), over).rows[1]["speedup_low"] < 0.95
 

@@ -56,7 +56,7 @@ def test_a_new_row_reaches_every_answer(request):
 
 
 def test_every_row_has_a_source_and_asks_only_for_facts_that_exist():
-    plan = PLAN.replace(sites={"count": 2, "bandwidth": "1 Gbit/s"})
+    plan = PLAN.replace(sites={"count": 2, "bandwidth": "1 Gbit/s", "latency": "1 ms"})
     facts = describe_training(simulate(plan))
     for row in table.load_table().unknowns.values():
         assert len(row.source) > 5

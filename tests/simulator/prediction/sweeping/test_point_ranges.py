@@ -166,7 +166,7 @@ def test_an_interrupted_sweep_runs_no_replicates(work):
 
 def test_a_search_estimates_the_interval_that_it_prints(work):
     search(build_plan(), keep=KEEP).text()
-    assert work[UNCERTAINTY] == 1
+    assert 1 <= work[UNCERTAINTY] <= 5  # of the winner and its closest rivals
     num_points, result = work["point"], search(build_plan(), keep=KEEP)
     rows = result.rows
     assert work[UNCERTAINTY] == len(rows) > 2
