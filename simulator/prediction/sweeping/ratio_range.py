@@ -21,7 +21,8 @@ from rehearsal.simulator.prediction.intervals.table import load_table
 from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPoint
 from rehearsal.units import Ratio
 
-RANGE_HEADING = "90 % range"
+RANGE_HEADING = "likely range"
+"""It is meant to hold nine ratios in ten, and holds fewer between networks and between kernels."""
 
 _NOISE = "noise"
 _Z_SCORE = 1.645  # of each end of a 90 % range

@@ -5,6 +5,7 @@ import pytest
 
 from rehearsal import compare, simulate
 from rehearsal.simulator.prediction.intervals.table import load_table
+from rehearsal.simulator.prediction.sweeping.ratio_range import NETWORK_COVERAGE_NOTE
 from tests.paths import ROOT
 from tools.fitting.unknowns.fit import fit_budget_share, fit_ends
 from tools.fitting.unknowns.observations import Observations, get_table_ends
@@ -12,9 +13,11 @@ from tools.fitting.unknowns.pairs import find_pairs
 from tools.fitting.unknowns.runs import TABLES_DIR, list_tables, predict_tables
 from tools.fitting.unknowns.scores import (
     BUDGET,
+    format_orders,
     format_scores,
     leave_out_sources,
     name_ratios,
+    score_orders,
     score_ranges,
 )
 
@@ -64,7 +67,8 @@ def test_table_is_the_fit_and_holds_on_sources_that_are_left_out():
     share = fit_budget_share(observations, weights, ends)
     assert share == pytest.approx(load_table().budget_share, abs=0.011), REFIT_HINT
 
-    scores = score_ranges(observations, leave_out_sources(observations))
+    ranges = leave_out_sources(observations)
+    scores = score_ranges(observations, ranges)
     assert 0.87 <= scores["step times"].inside <= 0.93
     assert scores["step times"].width <= 2.7
     assert scores["… of dense pretraining"].width <= 2.2
@@ -75,5 +79,10 @@ def test_table_is_the_fit_and_holds_on_sources_that_are_left_out():
     assert scores[name_ratios("layouts")].inside >= 0.85
     assert scores[name_ratios("schemes")].inside >= 0.85
     assert 0.75 <= scores[BUDGET].inside <= 0.85
+    orders = score_orders(observations, ranges)
+    assert orders["clear"] >= 0.9
+    assert orders["probable"] >= 0.75 > orders["too close"]
+    assert f"{100 * scores[name_ratios('networks')].inside:.0f} %" in NETWORK_COVERAGE_NOTE
     manual = (ROOT / "docs" / "accuracy.md").read_text("utf-8")
     assert format_scores(scores) in manual, REFIT_HINT
+    assert format_orders(orders) in manual, REFIT_HINT

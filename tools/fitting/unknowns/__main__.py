@@ -19,8 +19,10 @@ from tools.fitting.unknowns.observations import Ends, Observations, get_table_en
 from tools.fitting.unknowns.runs import list_tables, predict_tables
 from tools.fitting.unknowns.scores import (
     apply_table,
+    format_orders,
     format_scores,
     leave_out_sources,
+    score_orders,
     score_ranges,
 )
 
@@ -53,6 +55,7 @@ def _command(files: Sequence[Path], dry_run: bool) -> None:
     else:
         ranges = leave_out_sources(observations)
     click.echo(format_scores(score_ranges(observations, ranges)))
+    click.echo(f"\n{format_orders(score_orders(observations, ranges))}")
     if not (files or dry_run):
         weights = observations.weigh_tables()
         ends = fit_ends(observations, weights)

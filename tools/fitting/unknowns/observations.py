@@ -43,6 +43,7 @@ class Observations:
         runs: The run of each observation, which is the second of a pair.
         groups: `TIMES`, or the kind of a pair.
         errors: The log of measured ÷ predicted time or ratio of times.
+        speedups: The predicted speedup of a pair; 1 for a time.
     """
 
     def __init__(self, runs: Sequence[Run]) -> None:
@@ -57,6 +58,7 @@ class Observations:
         baselines = [*[None] * len(runs), *(pair.first for pair in pairs)]
         self.errors = np.array([run.error for run in self.runs])
         self.errors -= [run.error if run else 0.0 for run in baselines]
+        self.speedups = np.array([1.0] * len(runs) + [pair.speedup for pair in pairs])
         limits = [clip(Range(0.0, inf), lowest=run.lowest) for run in runs]
         limits += map(_limit_pair, pairs)
         with np.errstate(divide="ignore"):
@@ -101,8 +103,7 @@ class Observations:
 
 def _limit_pair(pair: Pair) -> Range:
     """Return the widest range that the physical clip allows a ratio of times."""
-    speedup = pair.second.samples_per_s / pair.first.samples_per_s
-    low, high = clip(Range(0.0, inf), *bound_error(pair.first.plan, pair.second.plan, speedup))
+    low, high = clip(Range(0.0, inf), *bound_error(pair.first.plan, pair.second.plan, pair.speedup))
     return Range(1 / high, 1 / low if low else inf)
 
 

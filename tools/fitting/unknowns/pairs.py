@@ -42,6 +42,11 @@ class Pair(NamedTuple):
     first: Run
     second: Run
 
+    @property
+    def speedup(self) -> float:
+        """The predicted throughput of the second run ÷ that of the first."""
+        return self.second.samples_per_s / self.first.samples_per_s
+
 
 def find_pairs(runs: Sequence[Run]) -> Iterator[Pair]:
     """Yield the pairs of all kinds among the runs of one table."""

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from math import exp
 from typing import NamedTuple, get_args
 
 import numpy as np
 
+from rehearsal.simulator.analyses.order_confidence import PROBABLE
+from rehearsal.simulator.prediction.intervals.formula import Range, estimate_chance_above
 from rehearsal.simulator.process.progress import Progress
 from rehearsal.topologies.graphs.ragged_arrays import BoolArray, FloatArray
 from rehearsal.units import Ratio
@@ -99,6 +102,31 @@ def _score(weights: FloatArray, is_inside: BoolArray, log_widths: FloatArray) ->
     num_tables = round(weights.sum())
     width = np.exp(find_quantile(log_widths, weights, 0.5))
     return Score(num_tables, float(weights @ is_inside) / num_tables, float(width))
+
+
+def score_orders(observations: Observations, ranges: Ranges) -> dict[str, Ratio]:
+    """Return the share of pairs in the predicted order, by what an answer says about their lead."""
+    words = []
+    for speedup, low, high in zip(observations.speedups, ranges.low, ranges.high, strict=True):
+        ends = Range(exp(low), exp(high)).invert()
+        chance = estimate_chance_above(ends, 1 / speedup)
+        is_probable = max(chance, 1 - chance) >= PROBABLE
+        is_open = ends.times(speedup).contains(1.0)
+        words.append(("probable" if is_probable else "too close") if is_open else "clear")
+    leads = np.log(observations.speedups)
+    is_right = (leads - observations.errors) * leads > 0
+    shares = {}
+    for word in ("clear", "probable", "too close"):
+        weights = observations.weigh_tables((np.array(words) == word) & (leads != 0))
+        if weights.any():
+            shares[word] = float(weights @ is_right / weights.sum())
+    return shares
+
+
+def format_orders(shares: Mapping[str, Ratio]) -> str:
+    """Format the result of `score_orders` as a Markdown table."""
+    rows = [f"| {word} | {100 * share:.0f} % |" for word, share in shares.items()]
+    return "\n".join(["| a lead that is | held in |", "| --- | --- |", *rows])
 
 
 def format_scores(scores: Mapping[str, Score]) -> str:

@@ -63,7 +63,7 @@ def test_plot_has_a_panel_per_plan_and_topology_and_a_curve_per_link(study_resul
     titles = [axes.get_title("left") for axes in figure.axes]
     assert titles == ["AlexNet, switch", "AlexNet, star", "GPT 1.3B, switch", "GPT 1.3B, star"]
     legend = [text.get_text() for text in figure.legends[0].texts]
-    assert legend == [*SWEEP["cluster.network.link"], "90 % range"]
+    assert legend == [*SWEEP["cluster.network.link"], "likely range"]
     efficiency = [100 * row["efficiency"] for row in study_result.rows[:8:4]]
     assert list(figure.axes[0].lines[0].get_ydata()) == pytest.approx(efficiency)
     first_bytes = path.read_bytes()
