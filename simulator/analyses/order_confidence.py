@@ -18,8 +18,8 @@ from rehearsal.units import Ratio, Seconds
 
 MIN_LEAD: Ratio = 1.05
 _TRANSPORT_KEYS = frozenset({LINK_KEY, NICS_KEY, TCP_WINDOW_KEY, VARIANT_KEY, PLAN_KEY})
-PROBABLE: Ratio = 0.75
-"""The chance from which a lead is called probable."""
+PROBABLE: Ratio = 0.65
+"""The chance from which a lead is called probable. `docs/accuracy.md` says how often it held."""
 
 
 def is_probably_faster(point: SweepPoint, rival: SweepPoint) -> bool:

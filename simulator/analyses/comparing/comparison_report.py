@@ -57,6 +57,7 @@ from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.simulator.prediction.sweeping.ratio_range import (
     format_ratio,
     format_uncertainty,
+    list_coverage_notes,
     speedup_range,
 )
 from rehearsal.simulator.prediction.training_run.run_cost import RunCost
@@ -125,6 +126,7 @@ def build_comparison_report(
         notes=[
             *filter(None, _list_notes(comparison, points)),
             *list_measurement_notes(points, explain=explain),
+            *list_coverage_notes(points),
         ],
         assumed=[*balance, *list_guess_notes(comparison.first, comparison.second)],
         details=_list_details(comparison, points) if explain else (),

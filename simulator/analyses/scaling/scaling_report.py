@@ -92,7 +92,7 @@ from rehearsal.simulator.prediction.sweeping.points import (
     get_run,
     with_work_split,
 )
-from rehearsal.simulator.prediction.sweeping.ratio_range import RANGE_HEADING
+from rehearsal.simulator.prediction.sweeping.ratio_range import RANGE_HEADING, list_coverage_notes
 from rehearsal.units import Ratio
 
 if TYPE_CHECKING:
@@ -415,6 +415,7 @@ def _iter_notes(
         yield from columns.format_run_notes(feasible)
     yield from _iter_fabric_warning(view)
     yield from list_measurement_notes(points, explain=explain)
+    yield from list_coverage_notes(feasible)
 
 
 def _iter_balance_advice(changed_keys: Collection[str], grid: SweepGrid) -> Iterator[str]:

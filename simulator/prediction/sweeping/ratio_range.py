@@ -24,7 +24,10 @@ from rehearsal.units import Ratio
 RANGE_HEADING = "likely range"
 """It is meant to hold nine ratios in ten, and holds fewer between networks and between kernels."""
 
+NETWORK_COVERAGE_NOTE = "Between networks, likely ranges have held only 75 % of published ratios."
+
 _NOISE = "noise"
+_LINE_RATE = "line-rate"  # the unknown of which each network has its own instance
 _Z_SCORE = 1.645  # of each end of a 90 % range
 _ROUNDING_ERROR: Ratio = 5e-4  # below the precision of the output
 
@@ -86,6 +89,14 @@ def describe_low_end(baseline: SweepPoint, point: SweepPoint) -> list[str]:
     if is_clipped or combine([largest]).high <= others.high:
         return []
     return [f"The low end allows for {load_table().unknowns[largest.name].title}."]
+
+
+def list_coverage_notes(points: Iterable[SweepPoint]) -> list[str]:
+    """Say what the ranges of ratios hold, if the points have several networks."""
+    uncertainties = (point.measures.uncertainty for point in points if point.measures)
+    shifts = (shift for each in uncertainties if each for shift in each.shifts)
+    networks = {shift.instance for shift in shifts if shift.name == _LINE_RATE}
+    return [NETWORK_COVERAGE_NOTE] if len(networks) > 1 else []
 
 
 def _get_metrics(point: SweepPoint) -> PointMetrics:

@@ -8,7 +8,11 @@ import re
 import pytest
 
 from rehearsal import Plan, compare, scale
-from rehearsal.simulator.prediction.sweeping.ratio_range import error_range, is_too_close
+from rehearsal.simulator.prediction.sweeping.ratio_range import (
+    NETWORK_COVERAGE_NOTE,
+    error_range,
+    is_too_close,
+)
 
 ENDS = ("speedup_low", "speedup_high", "efficiency_low", "efficiency_high")
 FSDP = {
@@ -110,7 +114,7 @@ def test_range_reaches_a_shared_fabric_unless_the_plan_states_its_own(scaling):
     unknown = scaling.rows[-1]
     shared = predict_efficiency("16 us", {"64": "33 GB/s"}).rows[-1]
     assert unknown["efficiency_low"] <= shared["efficiency"] < 0.5 * unknown["efficiency"]
-    assert "cluster.network.ring_step" in scaling.notes[-1]
+    assert "For a shared fabric" in scaling.text()
     tuned = predict_efficiency("5 us", {"64": "350 GB/s"})
     assert tuned.rows[-1]["efficiency_low"] > 0.7 * tuned.rows[-1]["efficiency"]
     assert "shared fabric" not in tuned.text(explain=True)
@@ -120,6 +124,13 @@ def test_compare_reaches_the_shared_fabric_as_scale_does(scaling):
     first, last = (scaling.points[index].plan for index in (0, -1))
     data = compare(first, last, "analytical").to_json()
     assert [data[end] for end in ENDS] == pytest.approx([scaling.rows[-1][end] for end in ENDS])
+
+
+def test_ranges_between_networks_say_what_they_hold(scaling):
+    links = sweep(DDP, {"cluster.network.link": ["ethernet-10", "infiniband-ndr"]})
+    assert NETWORK_COVERAGE_NOTE in links.text()
+    assert NETWORK_COVERAGE_NOTE in compare(*(point.plan for point in links.points)).text()
+    assert NETWORK_COVERAGE_NOTE not in scaling.text()
 
 
 def test_every_format_has_the_range(scaling):
