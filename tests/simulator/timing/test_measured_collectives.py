@@ -7,9 +7,9 @@ from rehearsal.simulator.output.reporting.plausibility_warnings import (
     collective_warnings,
     plausibility_warnings,
 )
-from rehearsal.simulator.planning.hardware.pcie_hosts import host_bandwidth_range
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
+from rehearsal.simulator.prediction.intervals.table import load_table
 
 GB = 1e9
 LINKS = ("infiniband-ndr", "roce-400", "efa-400")
@@ -102,8 +102,8 @@ def test_peer_to_peer_is_faster_than_host_memory_and_the_range_holds_measured_ho
     stock = collective(device="rtx-4090").busbw
     assert stock < collective(device="l40s").busbw
     assert collective(device="rtx-4090", peer_to_peer=True).busbw == pytest.approx(20.6 * GB, 0.1)
-    slow_host, fast_host = host_bandwidth_range()
-    assert slow_host * stock < 2.4 * GB < 14.9 * GB < fast_host * stock
+    pcie = load_table().unknowns["pcie"]
+    assert stock / pcie.slow < 2.4 * GB < 14.9 * GB < stock / pcie.fast
 
 
 def test_a_strided_group_spans_the_host_and_an_adjacent_one_does_not():

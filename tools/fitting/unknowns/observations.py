@@ -2,7 +2,7 @@
 
 An observation is the log of measured ÷ predicted time of a run, less that of a baseline if it is a
 ratio. The fit tries thousands of tables, for which the formula itself would be too slow;
-`tests/tools/fitting/test_unknowns.py` holds the two to each other.
+`tests/tools/fitting/test_unknowns_fit.py` holds the two to each other.
 """
 
 from __future__ import annotations
