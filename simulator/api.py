@@ -95,7 +95,7 @@ class Result(LazyFields, Prediction):
 
     @property
     def is_interval_measured(self) -> bool:
-        """Whether published runs have checked the largest of the `unknowns`."""
+        """Whether enough runs of this kind of job are published to check the interval."""
         return get_uncertainty(self).is_measured
 
     @property

@@ -38,7 +38,7 @@ ALLOWED_KEYS = {
         *("cables", "board_size"),
         "kind",
         "sockets",
-        *("plugin_latency", "long_latency", "has_order", "max_nics_per_gpu"),
+        *("plugin_latency", "long_latency", "has_order", "nccl_rate", "max_nics_per_gpu"),
         *("source", "source_of"),
     },
 }

@@ -14,7 +14,7 @@ from rehearsal.units import Seconds, format_dollars, format_duration
 
 _DIRECTIONS = {
     "slower": "most are slower than predicted",
-    "faster": "most are faster than predicted",
+    "faster": "the run may be much faster than predicted",
     "either": "the error may go either way",
 }
 

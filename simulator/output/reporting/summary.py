@@ -465,7 +465,7 @@ def _format_device_calibration(result: Prediction, job: ScheduledPlan) -> str:
     elif job.profile.is_layered:
         return f"{name}; {_describe_rate_sources(job)}"
     else:
-        text = f"{name}, whose basis --sources gives"
+        text = f"{name} (--sources says what it was fitted to)"
     has_links = has_measured_links(result.cluster, job.profile)
     return text if has_links else f"{text}; interconnect not calibrated"
 

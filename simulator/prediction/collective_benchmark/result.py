@@ -97,8 +97,8 @@ class CollectiveResult:
         facts = Facts(plan, describe_links(plan.cluster, cluster, self.profile))
         unknowns = (narrow_network(each, cluster, self.profile) for each in select_unknowns(facts))
         shifts = list_shifts(unknowns, facts, self._compare)
-        shifts += shift_to_extremes("draw", facts, predict_collective_draws(self))
-        return Uncertainty(shifts, self._compute_wire_time() / self.time_s)
+        draws = shift_to_extremes("draw", facts, predict_collective_draws(self))
+        return Uncertainty(shifts, self._compute_wire_time() / self.time_s).with_draws(draws)
 
     def _compare(self, unknown: Unknown, end: float) -> Ratio:
         """Return the time with an unknown at some value ÷ the predicted one."""

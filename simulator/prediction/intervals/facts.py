@@ -20,6 +20,7 @@ from rehearsal.simulator.prediction.intervals.measured_links import find_closest
 from rehearsal.simulator.prediction.intervals.shared_fabric import may_share_fabric
 from rehearsal.simulator.prediction.intervals.table import Facts
 from rehearsal.simulator.prediction.intervals.workload_categories import (
+    has_long_context,
     has_measured_compute_time,
     is_fine_tuning,
     is_pre_2016,
@@ -66,6 +67,7 @@ def describe_training(result: Prediction) -> Facts:
         "has_measured_step": has_measured_compute_time(plan),
         "is_language_model": model.attention != "none" and not model.is_captured,
         "is_fine_tuning": is_fine_tuning(source),
+        "has_long_context": has_long_context(model),
         "has_experts": num_experts(model) > 0,
         "has_open_router": assumes_real_router(source),
         "has_rollout": source.rollout is not None,
@@ -74,6 +76,7 @@ def describe_training(result: Prediction) -> Facts:
         "is_host_measured": plan.profile.host != default_host_fit(),
         "has_several_gpus": plan.cluster.num_devices > 1,
         "has_other_scheme": _has_other_scheme(plan),
+        "has_stated_error": plan.profile.error is not None,
         "has_runs": bool(list_measurements(plan)),
         "kernels": _describe_kernels(job),
         "step_time": f"{result.step_time_s:.3g}",
@@ -90,8 +93,8 @@ def _is_well_known(device: Device) -> bool:
 def _has_other_scheme(plan: ResolvedPlan) -> bool:
     """Return whether replicas exchange anything but a plain all-reduce of their gradients."""
     sync = plan.synchronization
-    is_plain = sync.scheme == "all-reduce" and not sync.compression
-    return not is_plain and plan.world_size > 1
+    is_compressed = bool(sync.compression) and plan.parallelism.num_replicas > 1
+    return is_compressed or (sync.scheme != "all-reduce" and plan.world_size > 1)
 
 
 def _classify_node_link(cluster: Cluster) -> str:

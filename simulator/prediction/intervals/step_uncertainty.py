@@ -38,5 +38,5 @@ def get_uncertainty(result: Prediction) -> Uncertainty:
     """Return the whole uncertainty of a step; the first call computes it."""
     if result not in _uncertainties:
         draws = shift_to_draws(get_resolved_plan(result), predict_draw_ratios(result))
-        _uncertainties[result] = find_uncertainty(result).add(draws)
+        _uncertainties[result] = find_uncertainty(result).with_draws(draws)
     return _uncertainties[result]

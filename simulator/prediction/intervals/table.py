@@ -36,7 +36,7 @@ class Unknown(NamedTuple):
         unless: It does not apply if any of these holds, such as a stated value.
         shared_by: Two plans meet the same value of it if they agree in these facts.
         prior: The start of each end that `python -m tools.fitting.unknowns` fits.
-        is_assumed: Whether too few runs are published to check the ends.
+        is_assumed: Whether too few runs of its kind of job are published to check the interval.
     """
 
     name: str

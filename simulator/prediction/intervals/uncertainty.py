@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from rehearsal.simulator.prediction.intervals.formula import (
@@ -61,13 +61,13 @@ class Uncertainty(NamedTuple):
 
     @property
     def is_measured(self) -> bool:
-        """Whether published runs have checked the ends of the largest unknown."""
+        """Whether published runs have checked the ends for this kind of job."""
         unknowns = load_table().unknowns
-        return not any(unknowns[effect.name].is_assumed for effect in self.rank(1.0)[:1])
+        return not any(unknowns[shift.name].is_assumed for shift in self.shifts)
 
-    def add(self, shifts: Iterable[Shift]) -> Uncertainty:
-        """Return the uncertainty with further shifts."""
-        return self._replace(shifts=(*self.shifts, *shifts))
+    def with_draws(self, draws: Sequence[Shift]) -> Uncertainty:
+        """Add the shifts of other graphs or hashes, which also change the time on the wire."""
+        return Uncertainty((*self.shifts, *draws), self.wire_share * combine(draws).low)
 
     def get_range(self, name: str) -> Range:
         """Return the times at the ends of one unknown ÷ the predicted one."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Literal
 
+from rehearsal.models.model import Model
 from rehearsal.simulator.planning.hardware.pcie_hosts import PCIE_KINDS
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
@@ -63,11 +64,16 @@ def list_workloads(job: ScheduledPlan) -> list[Regime]:
         "unmeasured-device": not has_measured_hardware(job.cluster, job.profile),
         "moe": num_experts(job.model) > 0,
         "launch-bound": _host_to_device_ratio(job) > _LAUNCH_BOUND_RATIO,
-        "long-context": job.model.tokens_per_sample >= _LONG_CONTEXT_TOKENS,
+        "long-context": has_long_context(job.model),
         "fine-tuning": is_fine_tuning(plan),
         "very-large": plan.world_size >= 1024,
     }
     return [category for category, applies in conditions.items() if applies]
+
+
+def has_long_context(model: Model) -> bool:
+    """Return whether a model's samples are so long that attention takes much of its time."""
+    return model.tokens_per_sample >= _LONG_CONTEXT_TOKENS
 
 
 def is_fine_tuning(plan: Plan) -> bool:

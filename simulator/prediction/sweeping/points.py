@@ -117,7 +117,7 @@ class PointMetrics:
     def whole_uncertainty(self) -> Uncertainty:
         """The uncertainty of the step time, with other draws as far as they were predicted."""
         assert self.uncertainty is not None
-        return self.uncertainty.add(self.draw_shifts)
+        return self.uncertainty.with_draws(self.draw_shifts)
 
     @property
     def interval_s(self) -> Range:

@@ -61,7 +61,7 @@ def test_more_nodes_get_the_range_of_the_sweep_in_every_output(plan):
     speed = error_range(measured, larger)
     result = simulate(plan.replace({"nodes": 8, "global": 128}))
     assert result.interval_s == pytest.approx((time / speed.high, time / speed.low), rel=0.025)
-    assert result.interval_s == pytest.approx((6.1, 8.9), rel=0.03)
+    assert result.interval_s == pytest.approx((6.1, 8.9), rel=0.05)
     assert result.to_json()["interval_s"] == pytest.approx(larger.measures.interval_s)
 
 

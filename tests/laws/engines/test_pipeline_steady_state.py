@@ -63,7 +63,8 @@ def test_extrapolated_step_time_equals_the_full_simulation(case):
 @settings(derandomize=True, deadline=None, max_examples=10)
 def test_extrapolated_breakdown_and_memory_equal_the_full_simulation(case):
     long_plan, _ = case
-    extrapolated, full = predict_metrics(freeze_plan(long_plan), "event"), simulate(long_plan)
+    extrapolated = predict_metrics(freeze_plan(long_plan), "event", has_uncertainty=True)
+    full = simulate(long_plan)
     assert extrapolated.memory_peak_bytes == full.memory_peak_bytes
     assert extrapolated.interval_s == pytest.approx(full.interval_s, rel=RTOL)
     expected_breakdown = pytest.approx(astuple(full.breakdown), abs=RTOL * full.step_time_s)

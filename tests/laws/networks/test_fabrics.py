@@ -213,7 +213,7 @@ def test_collective_takes_the_median_hash_and_its_interval_covers_the_others():
     plan = build_collective(**ECMP)
     times = sorted(predict_collective(plan.replace({SEED: seed})).time_s for seed in range(16))
     result = predict_collective(plan)
-    low, high = result.interval.around(result.time_s)
+    low, high = result.uncertainty.interval.times(result.time_s)
     assert low <= times[0] < result.time_s == times[8] < times[-1] <= high
     assert "other hashes: 16 random draws take" in simulate(plan).text()
 

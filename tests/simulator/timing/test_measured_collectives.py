@@ -3,10 +3,6 @@
 import pytest
 
 from rehearsal import Plan, simulate
-from rehearsal.simulator.output.reporting.plausibility_warnings import (
-    collective_warnings,
-    plausibility_warnings,
-)
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
 from rehearsal.simulator.prediction.intervals.table import load_table
@@ -37,8 +33,8 @@ def training(cluster, batch=8, **parallelism):
     return simulate(Plan.from_mapping(sections | {"cluster": cluster, "parallelism": parallelism}))
 
 
-def asks_for_log(warnings):
-    return any("--from-nccl-tests" in warning for warning in warnings)
+def names_pcie(result):
+    return load_table().unknowns["pcie"].title in " ".join(result.text().split())
 
 
 @pytest.mark.parametrize("device", ["h100", "h200", "b200", "gb200-186gb", "mi355x"])
@@ -115,18 +111,18 @@ def test_a_strided_group_spans_the_host_and_an_adjacent_one_does_not():
     assert groups["tensor"] > 1.3 * groups["data"]
 
 
-def test_reports_ask_for_a_log_only_where_unmeasured_pcie_matters(tmp_path):
+def test_reports_name_the_host_only_where_unmeasured_pcie_matters(tmp_path):
     pcie = {"device": "l40s", "gpus_per_node": 8}
-    assert asks_for_log(plausibility_warnings(training(pcie)))
-    assert asks_for_log(collective_warnings(collective(**pcie)))
+    assert names_pcie(training(pcie))
+    assert names_pcie(simulate(collective(**pcie).plan))
     profile = tmp_path / "links.toml"
     profile.write_text(PCIE_LOG_PROFILE)
     slow_network = {"nodes": 2, "network": {"link": "ethernet-1"}}
     for change in ({"profile": str(profile)}, {"device": "h100"}, slow_network):
-        assert not asks_for_log(plausibility_warnings(training(pcie | change, batch=16)))
-        assert not asks_for_log(collective_warnings(collective(**pcie | change)))
-    assert not asks_for_log(plausibility_warnings(training(pcie, batch=8192)))
-    assert not asks_for_log(plausibility_warnings(training(pcie | {"gpus_per_node": 1})))
+        assert not names_pcie(training(pcie | change, batch=16))
+        assert not names_pcie(simulate(collective(**pcie | change).plan))
+    assert not names_pcie(training(pcie, batch=8192))
+    assert not names_pcie(training(pcie | {"gpus_per_node": 1}))
 
 
 def test_a_fitted_pcie_link_replaces_the_typical_host(tmp_path):

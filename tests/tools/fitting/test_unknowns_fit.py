@@ -81,7 +81,7 @@ def test_table_is_the_fit_and_holds_on_sources_that_are_left_out():
     assert 0.75 <= scores[BUDGET].inside <= 0.85
     orders = score_orders(observations, ranges)
     assert orders["clear"] >= 0.9
-    assert orders["probable"] >= 0.75 > orders["too close"]
+    assert orders["probable"] >= 0.8 > orders["too close"]
     assert f"{100 * scores[name_ratios('networks')].inside:.0f} %" in NETWORK_COVERAGE_NOTE
     manual = (ROOT / "docs" / "accuracy.md").read_text("utf-8")
     assert format_scores(scores) in manual, REFIT_HINT

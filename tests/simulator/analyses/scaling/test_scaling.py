@@ -20,6 +20,8 @@ from rehearsal.simulator.analyses.scaling.sweep_axes import build_grid
 from rehearsal.simulator.analyses.scaling.sweep_view import SweepView
 from rehearsal.simulator.cli.sweep_arguments import parse_over_options
 from rehearsal.simulator.errors import MissingOptional, PlanError
+from rehearsal.simulator.prediction.intervals.formula import Shift
+from rehearsal.simulator.prediction.intervals.uncertainty import Uncertainty
 from rehearsal.simulator.prediction.results.step_breakdown import Breakdown
 from rehearsal.simulator.prediction.sweeping import point_evaluation
 from rehearsal.simulator.prediction.sweeping.methods import predict_metrics
@@ -52,7 +54,7 @@ def make_point(devices, samples_per_s, *, status="completed", **seconds_per_samp
     metrics = PointMetrics(
         devices=devices,
         step_time_s=1.0,  # so that fractions equal seconds
-        interval_s=(0.9, 1.1),
+        uncertainty=Uncertainty((Shift("allocation", -0.1, 0.1, str(devices)),)),
         samples_per_s=samples_per_s,
         tokens_per_s=None,
         sample_flop=1.0,
@@ -506,11 +508,11 @@ def test_invalid_over_option_is_rejected(text, message):
 def test_interrupt_keeps_the_finished_points(resnet, monkeypatch):
     calls = []
 
-    def interrupt_third_call(plan, engine):
+    def interrupt_third_call(plan, engine, **options):
         calls.append(plan)
         if len(calls) == 3:
             raise KeyboardInterrupt
-        return predict_metrics(plan, engine)
+        return predict_metrics(plan, engine, **options)
 
     monkeypatch.setattr(point_evaluation, "predict_metrics", interrupt_third_call)
     scaling = scale(resnet, {NODES_KEY: [1, 2, 4, 8]})
@@ -522,7 +524,7 @@ def test_interrupt_keeps_the_finished_points(resnet, monkeypatch):
 
 
 def test_sweep_interrupted_before_its_first_point_gives_an_empty_report(resnet, monkeypatch):
-    def interrupt(plan, engine):
+    def interrupt(plan, engine, **options):
         raise KeyboardInterrupt
 
     monkeypatch.setattr(point_evaluation, "predict_metrics", interrupt)

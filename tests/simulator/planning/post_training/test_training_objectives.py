@@ -127,7 +127,7 @@ def test_the_report_names_the_objective_and_says_that_its_interval_is_assumed():
     assert "DPO on pairs" in text
     assert "a frozen copy, 1.30 GiB of weights per GPU" in text
     assert "no blind test had" in text
-    assert (result.interval_kind, result.is_interval_measured) == ("post-training", False)
+    assert (result.interval_kind, result.is_interval_measured) == ("fine-tuning", False)
 
 
 def test_search_shards_a_teacher_that_does_not_fit_on_one_gpu():

@@ -173,10 +173,10 @@ def test_slow_pcie_of_one_plan_does_not_cancel_the_slow_host_of_another(typical_
     assert find_low_end({}) < 0.5 * find_low_end(typical_host)
 
 
-def test_lead_that_a_slow_host_reverses_is_not_called_probable(typical_host):
+def test_small_lead_that_a_slow_host_reverses_is_not_called_probable(typical_host):
     def describe(changes):
-        slower = ON_GPU.replace({"micro": 1, "global": 128, **changes})
-        faster = OFFLOADED.replace({"global": 128, **changes})
+        slower = ON_GPU.replace({"micro": 1, "global": 64, **changes})
+        faster = OFFLOADED.replace({"global": 64, **changes})
         return " ".join(compare(slower, faster).text().split())
 
     assert "probably faster" in describe(typical_host)

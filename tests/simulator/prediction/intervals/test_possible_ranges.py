@@ -52,8 +52,9 @@ def test_local_sgd_does_not_lose_to_a_blocking_all_reduce():
     over = {"scheme": ["all-reduce", "local-sgd"], "period": [16]}
     local = scale(plan, over).rows[1]
     assert 1 <= local["speedup_low"] < local["speedup"] / 1.5
-    assert local["speedup_high"] > 6
-    assert scale(plan.replace(overlap=True), over).rows[1]["speedup_low"] < 0.95
+    assert local["speedup_high"] > 2 * local["speedup"]
+    overlapped = plan.replace(overlap=True)
+    assert bound_speedup(overlapped, overlapped.replace(LOCAL_SGD, period=16)) == (0, inf)
 
 
 @pytest.mark.parametrize(

@@ -60,7 +60,9 @@ def test_zero_1_has_the_peak_of_following_each_bucket(changes, monkeypatch):
 def test_ranges_of_a_sweep_lower_nothing_again(monkeypatch):
     sweep = scale(SMALL, {"sequence_length": range(32, 672, 32)}, fresh=True)
     monkeypatch.delattr(cache, "lower")
-    assert all(point.measures.fabric_slowdown >= 1 for point in sweep.points)
+    assert all(
+        point.measures.interval_s.high > point.measures.step_time_s for point in sweep.points
+    )
 
 
 def test_only_a_few_large_workloads_stay_cached(monkeypatch):
