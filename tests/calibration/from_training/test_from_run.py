@@ -84,8 +84,10 @@ def test_single_node_run_leaves_the_network_uncalibrated(site_profile: Path) -> 
     assert interval_width(with_profile(ONE_NODE_PLAN, site_profile)) < 0.5 * interval_width(
         ONE_NODE_PLAN
     )
-    width = interval_width(with_profile(large_plan, site_profile))
-    assert width > 0.75 * interval_width(large_plan)
+    for plan in (large_plan, with_profile(large_plan, site_profile)):
+        unknowns = {effect.name for effect in simulate(plan).unknowns}
+        assert unknowns >= {"network", "shared-fabric", "nodes"}
+    assert interval_width(with_profile(large_plan, site_profile)) > 2.5
     accuracy = simulate(with_profile(large_plan, site_profile)).to_json()["accuracy"]
     assert "cannot show congestion in the switches" in accuracy
     # With a stated fabric, the run leaves the interval no wider than it was.

@@ -272,7 +272,7 @@ def test_report_states_phases_staleness_and_accuracy(results):
     for text in (
         "phases of an RL step",
         "staleness mean",
-        "for RL and DPO, the step time",
+        "no blind test had RL",
         "assumed 90% interval",
     ):
         assert text in report
