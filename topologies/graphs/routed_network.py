@@ -21,6 +21,7 @@ from rehearsal.topologies.graphs.route_table import Routes
 from rehearsal.topologies.graphs.routing import (
     PathPolicy,
     bundle_representatives,
+    check_routing,
     compute_routes,
     format_failed_links,
 )
@@ -64,9 +65,8 @@ class RoutedNetwork:
 
     def __post_init__(self) -> None:
         """Validate the routing options and group the links that always carry equal loads."""
-        # Routing no pairs only runs the argument checks.
-        self.routes(())
         cabling = self.cabling or self.network
+        check_routing(cabling, self.paths, self.spread, self.failed)
         representative = bundle_representatives(cabling, self.spread, self.failed)
         object.__setattr__(self, "representative", representative)
 

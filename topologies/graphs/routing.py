@@ -91,7 +91,9 @@ def compute_routes(  # noqa: PLR0913 - two arguments and six options
     """
     endpoints = np.asarray(pairs, np.int64).reshape(-1, 2)
     failed_links = tuple(sorted(set(failed)))
-    _check_routing_arguments(network, endpoints, paths, spread, failed_links)
+    check_routing(network, paths, spread, failed_links)
+    if endpoints.size and not 0 <= endpoints.min() <= endpoints.max() < network.num_hosts:
+        raise GraphError(f"host indices are 0 to {network.num_hosts - 1} in {network.name}")
     if spread == "hashed" and len(endpoints):
         flow_bits = np.atleast_2d(flows).astype(np.int64) << _FLOW_SHIFT
         seeds = flow_bits + seed % (1 << _FLOW_SHIFT)
@@ -504,25 +506,22 @@ def _routes_in_dimension_order(
     return concat_routes([routes, detours]).select(route_index)
 
 
-def _check_routing_arguments(
-    network: Network,
-    endpoints: IntArray,
-    paths: PathPolicy,
-    spread: MultipathPolicy,
-    failed: tuple[int, ...],
+def check_routing(
+    network: Network, paths: PathPolicy, spread: MultipathPolicy, failed: tuple[int, ...]
 ) -> None:
+    """Raise a `GraphError` unless the network supports these options of `compute_routes`."""
     if paths not in get_args(PathPolicy) or spread not in get_args(MultipathPolicy):
         raise GraphError(
             f"unknown routing paths = {paths!r}, spread = {spread!r}; allowed"
             f" paths: {', '.join(get_args(PathPolicy))}; allowed spread:"
             f" {', '.join(get_args(MultipathPolicy))}"
         )
-    if endpoints.size and not 0 <= endpoints.min() <= endpoints.max() < network.num_hosts:
-        raise GraphError(f"host indices are 0 to {network.num_hosts - 1} in {network.name}")
-    if failed and not 0 <= failed[0] <= failed[-1] < network.num_links:
+    if failed and not 0 <= min(failed) <= max(failed) < network.num_links:
         raise GraphError(f"link indices are 0 to {network.num_links - 1} in {network.name}")
     if paths == "up-down" and not network.levels:
         raise GraphError(f"up-down routing requires switch tiers, and {network.name} has none")
+    if paths == "dimension-order" and not network.shape:
+        raise GraphError(f"dimension-order routing requires a torus or mesh, not {network.name}")
 
 
 def _build_partition_error(
@@ -556,13 +555,7 @@ def format_failed_links(failed: Iterable[int]) -> str:
 
 
 def _iter_dimension_order_steps(network: Network, selection: PathSelection) -> Iterator[RouteStep]:
-    """Yield the hops of all routes on a torus, mesh or hypercube.
-
-    Raises:
-        GraphError: The network is not a grid.
-    """
-    if not network.shape:
-        raise GraphError(f"dimension-order routing requires a torus or mesh, not {network.name}")
+    """Yield the hops of all routes on a torus, mesh or hypercube."""
     # A grid has no switches, so its states are its hosts. Neighbours share exactly one cable.
     graph = build_reduced_graph(network, up_down=False, failed=()).graph
     start = selection.sender

@@ -206,8 +206,11 @@ def _retime(job: Job, variation: Variation) -> dict[KernelSequence, OpTiming]:
             return share_server_links(varied.servers, job.workload, None, timings)
         return timings
     varied_models: dict[int, CostModel] = {}
-    timings = {}
+    timings = dict(job.timings)
+    changes_kernels = variation.changes_kernels
     for sequence, timing in job.timings.items():
+        if not (changes_kernels or timing.comm_time or timing.flight_time):
+            continue
         model = job.cost_models[sequence][0] if job.cost_models else job.cost_model
         if id(model) not in varied_models:
             varied_models[id(model)] = _vary_cost_model(model, variation)

@@ -52,6 +52,8 @@ def balance_stages_by_time(plan: ResolvedPlan, cost_model: CostModel) -> tuple[i
         return None
     if plan.work_split and plan.work_split.blocks_per_stage:
         return plan.work_split.blocks_per_stage
+    if parallelism.num_stages == 1:
+        return (model.num_blocks,)
     shard = plan.timing_shard_spec
     time_by_layer = {
         layer: float(cost_model.layer_time(lower_layer(plan, layer, shard)))
