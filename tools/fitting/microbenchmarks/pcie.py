@@ -90,27 +90,31 @@ def _fit_typical_host(rings: Sequence[_Ring]) -> dict[str, float]:
     }
 
 
-def iter_problems(folder: Path, rates: FittedRates) -> Iterator[BenchmarkProblem]:
-    """Fit the typical host into `rates`, and yield each host's largest group for scoring.
+def compare_hosts(rows: Sequence[CsvRow]) -> list[Ratio]:
+    """Return each host's bandwidth in its largest group ÷ that of a fit to all other hosts.
 
-    The spread of hosts and the scores are both relative to a fit without that host.
+    The ends of the unknown `pcie` are the reciprocals of their 5 % and 95 % quantiles.
     """
+    rings = list(_read_rings(rows))
+    ratios = []
+    for host in _group_by_host(rings):
+        ring = max(host, key=lambda ring: ring.num_gpus)
+        constants = _fit_typical_host([other for other in rings if other.machine != ring.machine])
+        ratios.append(ring.efficiency / slot_efficiency(constants, ring.transport, ring.num_gpus))
+    return ratios
+
+
+def iter_problems(folder: Path, rates: FittedRates) -> Iterator[BenchmarkProblem]:
+    """Fit the typical host into `rates`, and yield each host's largest group for scoring."""
     rows = read_csv_rows(folder / "components/collectives-pcie.csv")
     # The shipped rows add the hosts that the folder lacks.
     known_machines = {row["machine"] for row in rows}
     rows += [row for row in read_csv_rows(_SHIPPED_ROWS) if row["machine"] not in known_machines]
     rings = list(_read_rings(rows))
-    largest = [max(host, key=lambda ring: ring.num_gpus) for host in _group_by_host(rings)]
-
-    # Each ratio is a host's measured efficiency over that predicted from all other hosts.
-    ratios = np.empty(len(largest))
-    for index, ring in enumerate(largest):
-        constants = _fit_typical_host([other for other in rings if other.machine != ring.machine])
-        ratios[index] = ring.efficiency / slot_efficiency(constants, ring.transport, ring.num_gpus)
     constants = _fit_typical_host(rings)
     sources = "; ".join(sorted({row["source"] for row in rows}, key=str.lower))
     rates.setdefault(PCIE_SECTION_DEVICE, {})[PCIE_SECTION] = {
         "source": f"all PCIe GPUs, from {len({ring.machine for ring in rings})} hosts: {sources}",
         **{name: float(f"{value:.3g}") for name, value in constants.items()},
     }
-    yield scored_ratios(PCIE_SECTION_DEVICE, "PCIe all-reduce, host left out", ratios.tolist())
+    yield scored_ratios(PCIE_SECTION_DEVICE, "PCIe all-reduce, host left out", compare_hosts(rows))
