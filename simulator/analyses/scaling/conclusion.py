@@ -109,7 +109,7 @@ def conclude(
         if len(grid.axes) == 1 or lead < log(_MAX_START_EFFECT):
             compared.append(position)
     sentences.append(describe_start({grid.describe(each): grid.points[each] for each in compared}))
-    if not limits and not (findings and len(grid.axes) == 1):
+    if not (limits or findings):  # those have their own ranges, and are about other rows
         sentences.append(describe_coin_toss(winner, {name: grid.points[k] for name, k in rivals}))
     return [*filter(None, [describe_imbalance(imbalanced), *sentences])]
 
