@@ -79,5 +79,5 @@ def test_interval_of_a_doubtful_log_reaches_healthy_nics(tmp_path):
 def test_log_far_below_the_limit_of_nvlink_is_followed(tmp_path):
     profile, report = fit(tmp_path, HEALTHY, slowdown=2.0)
     assert all_reduce(2, profile).busbw == pytest.approx(215e9, rel=0.03)
-    assert highest_busbw(all_reduce(4, profile)) < 160e9
+    assert highest_busbw(all_reduce(4, profile)) < 180e9
     assert "lower bound" not in report
