@@ -125,7 +125,7 @@ def test_calibration_on_the_job_narrows_its_budget(tmp_path):
 
 @pytest.mark.parametrize(
     ("fast", "slow", "words"),
-    [(-0.1, 0.3, "most are slower"), (-0.1, 0.1, "either way"), (-0.3, 0.1, "most are faster")],
+    [(-0.1, 0.3, "most are slower"), (-0.1, 0.1, "either way"), (-0.3, 0.1, "may be much faster")],
 )
 def test_direction_is_claimed_only_if_the_interval_leans(fast, slow, words):
     assert words in describe_coverage(Uncertainty((Shift("site", fast, slow),)))
