@@ -33,6 +33,7 @@ from rehearsal.simulator.prediction.intervals.shifts import (
 )
 from rehearsal.simulator.prediction.intervals.step_time_bound import (
     Transfer,
+    time_at_busiest_node,
     time_on_links,
     time_on_switch,
 )
@@ -124,7 +125,8 @@ class CollectiveResult:
                 Transfer(part.pattern, layout, plan.collective.size) for part in self.parts
             ]
             has_sharp = any("in-network" in part.algorithm for part in self.parts)
-            return time_on_switch(transfers, cluster, has_sharp=has_sharp)
+            busiest = (time_at_busiest_node(transfer, cluster) for transfer in transfers)
+            return max(time_on_switch(transfers, cluster, has_sharp=has_sharp), *busiest)
         from rehearsal.simulator.engines.routing.node_bandwidth import get_whole_network  # noqa: PLC0415 - NumPy
 
         network = get_whole_network(self.network.builder.router).network

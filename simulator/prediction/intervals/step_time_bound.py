@@ -70,6 +70,29 @@ def time_on_switch(transfers: Sequence[Transfer], cluster: Cluster, *, has_sharp
     return max(node_time, size / (cluster.num_nodes * total_rate))
 
 
+def time_at_busiest_node(transfer: Transfer, cluster: Cluster) -> Seconds:
+    """Return the least time for the NICs of one node, such as the root's, in a single collective.
+
+    It is zero for the patterns whose bound `time_on_switch` gives.
+    """
+    num_ranks = transfer.layout.ranks
+    num_remote = max(num_ranks - cluster.gpus_per_node, 0)
+    if not num_remote:
+        return 0.0
+    num_nodes = _count_units(transfer.layout, cluster.gpus_per_node)
+    copies = {
+        "broadcast": 1,
+        "reduce": 1,
+        "gather": num_remote / num_ranks,
+        "scatter": num_remote / num_ranks,
+        "push": num_remote / num_nodes,
+        "pull": num_remote / num_nodes,
+        "neighbour-exchange": 2,
+    }
+    node_rate = cluster.nics_per_node * cluster.network.bandwidth
+    return copies.get(transfer.pattern, 0) * transfer.size / node_rate
+
+
 def time_on_links(
     network: Network, link_bytes: FloatArray, cluster: Cluster, profile: Profile
 ) -> Seconds:

@@ -31,10 +31,21 @@ def test_interval_begins_at_the_time_on_the_wire(changes, copies):
     assert scale(plan, {"nodes": [8]}).rows[0]["interval_low_s"] == pytest.approx(low)
 
 
-def test_interval_of_a_collective_begins_at_the_time_on_the_wire():
-    collective = {"pattern": "all-reduce", "size": "1 GB"}
-    result = simulate({"collective": collective, **CLUSTER, "link": "roce-10"})
-    assert result.to_json()["interval_s"][0] == pytest.approx(2 * 7 / 8 / 1.25)
+@pytest.mark.parametrize(
+    ("patterns", "copies"),
+    [
+        (["all-reduce"], 2 * 7 / 8),
+        (["all-gather", "reduce-scatter", "all-to-all"], 7 / 8),
+        (["gather", "scatter", "push", "pull"], 7 / 8),
+        (["broadcast", "reduce"], 1),
+        (["neighbour-exchange"], 2),
+    ],
+)
+def test_interval_of_a_collective_begins_at_the_time_on_the_wire(patterns, copies):
+    for pattern in patterns:
+        collective = {"pattern": pattern, "size": "1 GB"}
+        result = simulate({"collective": collective, **CLUSTER, "link": "roce-10"})
+        assert result.to_json()["interval_s"][0] == pytest.approx(copies / 1.25), pattern
 
 
 @pytest.mark.parametrize("key", ["network.bandwidth", "sites.bandwidth"])
