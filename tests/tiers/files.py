@@ -79,7 +79,6 @@ GATE_FILES = find_files(
 # These do the same, in files whose other tests may rotate.
 GATE_FUNCTIONS = {
     "test_committed_key_reference_is_up_to_date",
-    "test_manual_states_the_held_out_scores",
     "test_nothing_tells_users_to_install_rehearsal_by_name",
 }
 

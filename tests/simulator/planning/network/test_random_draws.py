@@ -48,7 +48,7 @@ def test_a_collective_is_near_the_median_draw_and_its_range_covers_all(network):
         [predict_collective(d).time_s for d in list_draws(plan)],
     )
     assert result.time_s == pytest.approx(median_high(times), rel=0.15)
-    low, high = result.interval.around(result.time_s)
+    low, high = result.uncertainty.interval.times(result.time_s)
     assert low < min(times) < max(times) < high
 
 
