@@ -3,32 +3,30 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from math import inf
 from pathlib import Path
 from typing import Any
 
 import tomlkit
 
-from rehearsal.parsing.text_files import decode_text, read_bytes
 from rehearsal.parsing.toml_files import is_toml_path
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.profile_selection import select_profile
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.text.toml_writer import TomlMatrix, to_toml
+from rehearsal.simulator.planning.text.toml_writer import to_toml
 from rehearsal.simulator.prediction.outdated_fit import get_release
 from rehearsal.simulator.profiles.calibration_record import CalibrationRecord
+from rehearsal.simulator.profiles.older_formats import upgrade_profile
+from rehearsal.simulator.profiles.profile_digest import compute_digest, read_profile_text
 from rehearsal.simulator.profiles.profile_file import MAX_FILE_SIZE, find_unknown_profile_keys
-from rehearsal.simulator.profiles.profile_schema import (
-    PROFILE_FORMAT_VERSION,
-)
-from rehearsal.simulator.profiles.slowdowns import ParameterValues, slowdown_parameters
-from rehearsal.units import Ratio, format_quantity, parse_quantity
+from rehearsal.simulator.profiles.profile_schema import PROFILE_FORMAT_VERSION
+from rehearsal.units import Ratio, parse_quantity
 
 _BASIS_NOTE = "parameters fitted to measured runs"
 _HEADER_LINES = (
     "Written by `simulate calibrate --from-run`.",
     "Set cluster.profile to this file to use it.",
 )
+_FIT_NOTE = "The fit is derived from the runs. Your own values belong in [parameters]."
 
 
 def get_profile_name(plan: ResolvedPlan) -> str:
@@ -37,46 +35,46 @@ def get_profile_name(plan: ResolvedPlan) -> str:
 
 
 def format_calibrated_profile(
-    plan: ResolvedPlan,
-    values: ParameterValues,
-    calibration: CalibrationRecord,
-    constants: Mapping[str, Ratio],
+    plan: ResolvedPlan, calibration: CalibrationRecord | None, constants: Mapping[str, Ratio]
 ) -> str:
-    """Format the plan's profile with fitted parameters, constants and the runs behind them.
+    """Format the plan's profile with what the user stated, and with runs and their fit.
+
+    The text counts as fitted by this release, even if `calibration` has no fit.
 
     Raises:
         PlanError: The profile would be too large to load.
     """
-    profile = select_profile(plan.source, plan.built_cluster.device)
     document = _open_profile(plan)
+    tables = document.unwrap()
+    stated = upgrade_profile(tables).get("parameters", {})
     # A file without a version may have unknown keys, which a version would turn into errors.
     if "format" in document or not find_unknown_profile_keys(get_profile_name(plan)):
         document["format"] = PROFILE_FORMAT_VERSION
-    for section in ("parameters", "calibration"):
-        document.pop(section, None)
-    if profile.tcp_collective_rate < inf:  # an older format may only have implied it
-        rate = format_quantity(profile.tcp_collective_rate, "B/s", 4)
-        document.setdefault("constants", {})["tcp_collective_rate"] = rate
+    document.pop("calibration", None)
+    if stated != tables.get("parameters", {}):  # otherwise the user's comments stay
+        document.pop("parameters", None)
+        document.update({"parameters": stated} if stated else {})
     if constants:
         document.setdefault("constants", {}).update(constants)
-    record = calibration.model_dump(exclude_defaults=True, exclude={"files"}) | {
-        "release": get_release()
-    }
-    record["covariance"] = TomlMatrix(calibration.covariance, ".4f")
-    parameters = {
-        name: value if slowdown_parameters()[name].unit == "1" else format_quantity(value, "s", 4)
-        for name, value in {**calibration.start, **values}.items()
-    }
-    if calibration.files:  # last, as nobody reads them
-        record["files"] = calibration.files
-    new_sections = to_toml({"parameters": parameters, "calibration": record})
-    text = f"{tomlkit.dumps(document).rstrip()}\n\n{new_sections}"
+    text = f"{tomlkit.dumps(document).rstrip()}\n"
+    if calibration:
+        text = _append_calibration(text, calibration)
     # The result may overwrite the profile that it extends, so it must remain loadable.
     if len(text.encode()) > parse_quantity(MAX_FILE_SIZE, "B"):
         problem = f"the files of the runs make the profile larger than {MAX_FILE_SIZE}"
         hint = "calibrate on fewer captured models, or start a new profile"
         raise PlanError([PlanIssue("calibration.files", problem, hint)], "the profile")
     return text
+
+
+def _append_calibration(text: str, calibration: CalibrationRecord) -> str:
+    """Add the `[calibration]` section, with this release and the digest of the result."""
+    values = calibration.model_dump(exclude_defaults=True, exclude={"release", "digest"})
+    record = {"device": calibration.device, "release": get_release(), "digest": ""} | values
+    section = to_toml({"calibration": record})
+    start = f"{text}\n# {_FIT_NOTE}\n"
+    digest = compute_digest(start + section)
+    return start + section.replace('\ndigest = ""', f'\ndigest = "{digest}"', 1)
 
 
 def format_profile_with_constants(plan: ResolvedPlan, constants: Mapping[str, Ratio]) -> str:
@@ -106,10 +104,12 @@ def _open_profile(plan: ResolvedPlan) -> Any:
 
 def make_base_absolute(text: str, plan: ResolvedPlan) -> str:
     """Return a profile derived from the plan's, such that it finds its base from any folder."""
+    if not is_toml_path(get_profile_name(plan)):
+        return text
     document: Any = tomlkit.parse(text)
     if not is_toml_path(document.get("base", "")):
         return text
-    document["base"] = str(Path(get_profile_name(plan)).absolute().parent / document["base"])
+    document["base"] = str(Path(document["base"]).absolute())
     return tomlkit.dumps(document)
 
 
@@ -122,8 +122,6 @@ def merge_links(profile: Path, links: Path) -> str:
         earlier = document.unwrap().get("networks", [])
         kept = [network for network in earlier if network["link"] not in links_document["links"]]
         document["networks"] = [*links_document["networks"].unwrap(), *kept]
-        if "format" in document:  # a measured network replaces the limit that old formats imply
-            document["format"] = PROFILE_FORMAT_VERSION
     document["fit"] = links_document["fit"].unwrap()
     document["basis"] = f"{links_document['basis']}, and {document['basis']}"
     return tomlkit.dumps(document)
@@ -131,4 +129,4 @@ def merge_links(profile: Path, links: Path) -> str:
 
 def _read_document(path: Path) -> Any:
     """Parse a profile file, preserving its comments."""
-    return tomlkit.parse(decode_text(read_bytes(path, MAX_FILE_SIZE)))
+    return tomlkit.parse(read_profile_text(str(path)))

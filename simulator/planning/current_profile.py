@@ -9,7 +9,7 @@ from rehearsal.simulator.profiles.profile_file import load_profile
 
 
 def load_current_profile(name: str) -> Profile:
-    """Load a profile, and refit it in memory if its fit no longer predicts its runs.
+    """Load a profile, and refit it in memory if another release fitted it or it was edited.
 
     Raises:
         UnknownProfileError: The profile does not exist or is invalid.
@@ -17,7 +17,7 @@ def load_current_profile(name: str) -> Profile:
     profile = load_profile(name)
     if profile.calibration is None:
         return profile
-    # The check predicts the runs. That is a higher layer, so it is loaded by name.
+    # A fit predicts the runs. That is a higher layer, so it is loaded by name.
     outdated_fit = import_module("rehearsal.simulator.prediction.outdated_fit")
-    refitted: Profile | None = outdated_fit.refit_if_outdated(name, profile.calibration.release)
+    refitted: Profile | None = outdated_fit.refit_if_outdated(name, profile.calibration)
     return refitted or profile

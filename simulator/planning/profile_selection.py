@@ -23,8 +23,8 @@ from rehearsal.topologies.hardware import Device
 
 _NON_KERNEL_FIELDS = ("name", "basis", "bases", "links", "networks", "stated")
 _CALIBRATED_FIELDS = (
-    *("parameters", "calibration", "allocator_share", "transient_scale"),
-    "tcp_collective_rate",
+    *("parameters", "stated_parameters", "calibration"),
+    *("allocator_share", "transient_scale", "tcp_collective_rate"),
 )
 
 

@@ -1,4 +1,4 @@
-"""The network on which a profile's links or runs were measured, since profile format 8.
+"""The network on which a profile's links or runs were measured.
 
 Fitted constants are shares of a line rate. With the network that they were fitted on, they are an
 absolute rate, which `timing/measured_network_rates.py` carries over to the network of any other
@@ -28,22 +28,21 @@ class MeasuredNetwork(Section):
     """The `[cluster]` of a measurement between nodes.
 
     Fields:
-        link: Empty if an older format left it to the device's default.
-        device, gpus_per_node, nics_per_node: None if an older format did not store them.
+        link: Empty for the device's default.
+        device, gpus_per_node, nics_per_node: None if they are unknown.
         nodes: The most nodes that took part.
         bandwidth, latency: What the user stated of the link, if anything.
         is_link_stated, is_nic_count_stated: False for a value that was only assumed.
-        is_absolute: False in older formats, and for a run that hardly depends on the network. Such
+        is_absolute: False if the line rate is unknown, or a run hardly depends on the network. Such
             a fit is a share of any line rate.
         rate: About what each node sent, from which a plan's default number of NICs follows.
         pattern, size: The collective among all GPUs that took most of the time, if its time may
             mean another rate on other NICs. Their latency differs, and NCCL may choose a tree.
         nic_rate: The rate that a benchmark's efficiencies are shares of: the line rate of a NIC,
             or that of the device's PCIe slots.
-        slowdown: A run's factor on the site's time per byte, if no one value fits all runs.
         shortest_time: That of a benchmark's fastest collective, which includes the link's latency.
-        time_range: The factors on the fitted time per byte that the measurement cannot rule out,
-            since format 9. They are far from 1 if it hardly depends on the network.
+        time_range: The factors on the fitted time per byte that the measurement cannot rule out.
+            They are far from 1 if it hardly depends on the network.
     """
 
     link: str
@@ -60,7 +59,6 @@ class MeasuredNetwork(Section):
     pattern: Literal["all-reduce", "all-gather"] = "all-reduce"
     size: Annotated[float | None, Quantity("B")] = None
     nic_rate: Annotated[float | None, Quantity("B/s")] = None
-    slowdown: Annotated[float, Field(ge=1e-5, le=1e5)] = 1.0
     shortest_time: Annotated[float | None, Quantity("s")] = None
     time_range: _TimeRange = (1.0, 1.0)
 

@@ -224,6 +224,7 @@ class Profile:
         components: Factors on the time of each component of a step, from `parameters`.
         software: Software version, if the profile names one.
         parameters: Values that the profile sets for the software and site layers.
+        stated_parameters: Those of them that the user stated. The others are fitted.
         calibration: The user's runs that the parameters were fitted to, if any.
         networks: The networks on which the user measured `links`.
         followed_rates: What the measurements mean for a plan's network; not stored.
@@ -337,6 +338,7 @@ class Profile:
     components: ComponentSlowdowns = field(default_factory=ComponentSlowdowns)
     software: SoftwareVersion = field(default_factory=SoftwareVersion)
     parameters: ParameterValues = field(default_factory=dict)
+    stated_parameters: ParameterValues = field(default_factory=dict)
     calibration: CalibrationRecord | None = None
     networks: tuple[MeasuredNetwork, ...] = ()
     followed_rates: tuple[FollowedRate, ...] = ()

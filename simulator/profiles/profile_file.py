@@ -11,7 +11,6 @@ measured kernel times and the device they were measured on.
 
 from __future__ import annotations
 
-import re
 import tomllib
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
@@ -32,6 +31,7 @@ from rehearsal.parsing.validation_errors import (
     validate_section,
 )
 from rehearsal.simulator.profiles.measured_networks import MeasuredNetwork
+from rehearsal.simulator.profiles.older_formats import upgrade_profile
 from rehearsal.simulator.profiles.profile import (
     HostFit,
     LinkFit,
@@ -43,19 +43,12 @@ from rehearsal.simulator.profiles.profile_schema import (
     CONSTANT_UNITS,
     OPTIONAL_CONSTANT_UNITS,
     PROFILE_FORMAT_VERSION,
-    RUNS_PROFILE_FORMAT_VERSION,
-    TCP_PROFILE_FORMAT_VERSION,
     ProfileKeys,
 )
 from rehearsal.simulator.profiles.slowdowns import SoftwareVersion
 
 PROFILES_DIR = Path(__file__).parent / "built_in"
 _PROFILE_NAMES = tuple(sorted(path.stem for path in PROFILES_DIR.glob("*.toml")))
-_EARLIER_HOST_MODEL = {"software.library_host": 0.0, "software.zero_3_hooks": 3.75}
-"""What fits to runs assumed before format 5. Their parameters absorbed the wrappers' host time."""
-_EARLIER_TCP_PROFILE = "bytedance-v100"
-_EARLIER_TCP_LINKS = re.compile(r'"(ethernet-(1|10|25|40|50)|(1|10|25|40|50)gbe)"', re.IGNORECASE)
-"""The links that had that profile's limit before format 6. Fits of `site.tcp` are factors on it."""
 _GENERIC_PROFILE = "generic"  # for devices without a profile of their own
 _MAX_NICS_PER_HOST = 8
 _GEMM_RATE_KEYS = ("matrix_efficiency", "sustained_efficiency")
@@ -82,10 +75,7 @@ def load_profile(name: str) -> Profile:
     text = ""
     try:
         text = decode_text(read_bytes(path, MAX_FILE_SIZE))
-        # Bypass the cache if the base is a file: it may change while this text does not.
-        has_base_file = is_toml_path(str(parse_toml_cached(text).get("base")))
-        parse = _parse_user_profile.__wrapped__ if has_base_file else _parse_user_profile
-        return parse(path.stem, text)
+        return parse_user_profile(path.stem, text)
     except OSError as error:
         problem = f"cannot be read: {error.strerror}"
     except InvalidKeysError as error:
@@ -95,6 +85,18 @@ def load_profile(name: str) -> Profile:
     except ValueError as error:
         problem = f"is not a calibration profile: {error}"
     raise UnknownProfileError(f"{path.name} {problem}")
+
+
+def parse_user_profile(stem: str, text: str) -> Profile:
+    """Parse the text of a user's profile.
+
+    Raises:
+        ValueError: It is invalid.
+    """
+    # Bypass the cache if the base is a file: it may change while this text does not.
+    has_base_file = is_toml_path(str(parse_toml_cached(text).get("base")))
+    parse = _parse_user_profile.__wrapped__ if has_base_file else _parse_user_profile
+    return parse(stem, text)
 
 
 @lru_cache(maxsize=8)
@@ -115,7 +117,7 @@ def _parse_user_profile(stem: str, text: str) -> Profile:
 
 
 def _iter_unrecorded_links(keys: ProfileKeys) -> Iterator[MeasuredNetwork]:
-    """Yield the fitted links without a record: those within a node, and all before format 8."""
+    """Yield the fitted links without a record in `networks`, such as those within a node."""
     if not (keys.fit or keys.exchanges):  # its links were written by hand
         return
     recorded = {network.link for network in keys.networks}
@@ -142,8 +144,7 @@ def parse_profile_keys(text: str) -> ProfileKeys:
         readable = f"versions 1 to {PROFILE_FORMAT_VERSION}"
         problem = f"it has format version {version}; this release reads {readable}"
         raise InvalidKeysError([KeyIssue(("format",), problem)])
-    # Files without a version predate the strict schema.
-    return validate_section(ProfileKeys, toml_data, ignore_unknown=version is None)
+    return validate_section(ProfileKeys, upgrade_profile(toml_data), ignore_unknown=version is None)
 
 
 def find_unknown_profile_keys(name: str) -> list[str]:
@@ -151,7 +152,7 @@ def find_unknown_profile_keys(name: str) -> list[str]:
     if not is_toml_path(name):
         return []
     toml_data = parse_toml_cached(decode_text(read_bytes(Path(name), MAX_FILE_SIZE)))
-    return list(iter_unknown_keys(ProfileKeys, toml_data))
+    return list(iter_unknown_keys(ProfileKeys, upgrade_profile(toml_data)))
 
 
 @cache
@@ -199,7 +200,10 @@ def _derive_profile(name: str, keys: ProfileKeys, parent: Profile) -> Profile:
     """Return the `parent` calibration profile, overridden by the values set in `keys`."""
     values = _explicit_profile_fields(keys)
     values["links"] = {**parent.links, **values["links"]}
-    values["parameters"] = {**parent.parameters, **values["parameters"]}
+    values["stated_parameters"] = {**parent.stated_parameters, **keys.parameters}
+    # A file's own runs include those of its base, so its fit replaces the base's.
+    inherited_values = parent.stated_parameters if keys.calibration else parent.parameters
+    values["parameters"] = {**inherited_values, **values["parameters"]}
     inherited = (network for network in parent.networks if network.link not in keys.links)
     values["networks"] = (*keys.networks, *inherited)
     values["kernels"] = {**parent.kernels, **values["kernels"]}
@@ -225,28 +229,12 @@ def _explicit_profile_fields(keys: ProfileKeys) -> dict[str, Any]:
         "is_blocking": keys.blocking,
         "takes_layers": keys.layers,
         "software": keys.software and SoftwareVersion(**_explicit_values(keys.software)),
-        "parameters": keys.parameters,
+        "parameters": keys.parameters | (keys.calibration.parameters if keys.calibration else {}),
+        "stated_parameters": keys.parameters,
         "calibration": keys.calibration,
         "networks": tuple(keys.networks),
     }
-    if keys.calibration and keys.format < RUNS_PROFILE_FORMAT_VERSION:
-        values["parameters"] = {**_EARLIER_HOST_MODEL, **keys.parameters}
-        if wake_time := keys.parameters.get("software.generator_wake"):  # it was not per byte
-            values["parameters"] |= {
-                "software.generator_wake": 0.0,
-                "software.fixed_wake": wake_time,
-            }
-    if _was_fitted_with_tcp_limit(keys):
-        limit = load_builtin_profile(_EARLIER_TCP_PROFILE).tcp_collective_rate
-        values.setdefault("tcp_collective_rate", limit)
     return {name: value for name, value in values.items() if value is not None}
-
-
-def _was_fitted_with_tcp_limit(keys: ProfileKeys) -> bool:
-    if not keys.calibration or keys.format >= TCP_PROFILE_FORMAT_VERSION:
-        return False
-    plans = (measurement.plan for measurement in keys.calibration.runs)
-    return "site.tcp" in keys.parameters and any(map(_EARLIER_TCP_LINKS.search, plans))
 
 
 def _explicit_values(section: Section | None) -> dict[str, Any]:

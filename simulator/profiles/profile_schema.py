@@ -1,7 +1,7 @@
 """The pydantic schema of a profile file, derived from the fields of `Profile`.
 
-A file with a `format` may have no other keys. Older files have no `format`. Their unknown keys
-are ignored and listed in reports.
+A file with a `format` may have no other keys. In a file without one, unknown keys are ignored
+and listed in reports.
 """
 
 from __future__ import annotations
@@ -30,21 +30,8 @@ from rehearsal.simulator.profiles.slowdowns import AttentionKernel, slowdown_par
 from rehearsal.topologies.bus_bandwidths import BusBandwidths, BusBandwidthsParser
 from rehearsal.topologies.device_schema import DeviceTable
 
-PROFILE_FORMAT_VERSION = 9
-"""The version that is written."""
-
-# What each version added:
-# 2: the components, scenarios and files of `[calibration]`
-# 3: calibration.rl_runs
-# 4: ring_step, bus_bandwidth, site.wan and site.wan_latency
-# 5: calibration.settings and the details of runs
-# 6: tcp_collective_rate, which fits of site.tcp implied before
-# 7: calibration.release
-# 8: networks, each run's network, is_job_fault, tree_nodes, fabric_rate and fabric_hop
-# 9: possibly_stated, doubtful_keys, unfitted_time_s, size_factors, time_range and fabric_limit;
-#    each run's defaults are stored apart from its plan
-RUNS_PROFILE_FORMAT_VERSION = 5
-TCP_PROFILE_FORMAT_VERSION = 6
+PROFILE_FORMAT_VERSION = 10
+"""The version that is written. `older_formats.py` converts the others."""
 
 
 def _field_units(dataclass_type: type, *, required: bool) -> dict[str, str]:
@@ -190,7 +177,7 @@ class KernelsTable(Section):
         return KernelTable(self.start, self.rate, self.bandwidth, points, slowdowns)
 
 
-def _parse_parameter(name: str, value: Any) -> float:
+def parse_parameter(name: str, value: Any) -> float:
     """Parse a value of `[parameters]` into SI units."""
     known_parameters = slowdown_parameters()
     if name not in known_parameters:
@@ -210,7 +197,7 @@ def _parse_parameter(name: str, value: Any) -> float:
 class ProfileKeys(Section):
     """A whole profile file. Keys of type `Any` only record its provenance."""
 
-    format: int = 1  # files without a version are older still
+    format: int | None = None
     title: Any = ""
     basis: str = Field(examples=['"how the constants were obtained"'])
     base: ProfileName = ""
@@ -239,7 +226,7 @@ class ProfileKeys(Section):
     @field_validator("parameters")
     @classmethod
     def _parse_parameters(cls, values: dict[str, Any]) -> dict[str, float]:
-        return {name: _parse_parameter(name, value) for name, value in values.items()}
+        return {name: parse_parameter(name, value) for name, value in values.items()}
 
     @field_validator("links", mode="before")
     @classmethod

@@ -53,7 +53,7 @@ from rehearsal.simulator.timing.connection_and_host_limits import node_bandwidth
 from rehearsal.simulator.timing.effective_link_rates import weigh_site_losses
 from rehearsal.simulator.timing.group_placement import build_axis_group
 from rehearsal.topologies import catalogue
-from rehearsal.topologies.bus_bandwidths import TREE_GAIN, interpolate_bus_bandwidth
+from rehearsal.topologies.bus_bandwidths import TREE_GAIN
 from rehearsal.topologies.hardware import Cluster, Link
 from rehearsal.units import BytesPerSecond, Ratio, Seconds
 
@@ -155,25 +155,11 @@ def _follow_measurements(profile: Profile, cluster: ClusterSection, nics: _Nics)
     def at_rate(nics: _Nics, rate: BytesPerSecond) -> Profile:
         return _solve_slowdown(usual(nics), measurement.build(nics), rate)
 
-    fitted = partial(_follow_benchmarks, _with_own_slowdown(profile, cluster, measurement), cluster)
-    source = _Source(fitted, usual, at_rate)
+    source = _Source(partial(_follow_benchmarks, profile, cluster), usual, at_rate)
     moved, followed = measurement.carry(source, nics)
     if followed.outcome != "unused" and measurement.network.is_absolute:
         moved = replace(moved, measured_line_rate=build_cluster(cluster).network.bandwidth)
     return replace(moved, followed_rates=(*moved.followed_rates, followed))
-
-
-def _with_own_slowdown(
-    profile: Profile, cluster: ClusterSection, measurement: _Measurement
-) -> Profile:
-    """Apply the factor of the runs on some NICs, interpolated for the cluster's nodes."""
-    networks = list_measured_networks(profile)
-    same_nics = (each for each in networks if _Measurement(each, cluster).nics == measurement.nics)
-    by_nodes = {network.nodes: network.slowdown for network in same_nics}
-    factor = interpolate_bus_bandwidth(tuple(sorted(by_nodes.items())), cluster.nodes)
-    if catalogue.get_link(measurement.nics.link).uses_sockets:
-        return replace(profile, tcp_slowdown=factor * profile.tcp_slowdown)
-    return replace(profile, network_slowdown=factor * profile.network_slowdown)
 
 
 class _Measurement:
@@ -381,8 +367,7 @@ def _get_fits(profile: Profile, link: Link) -> dict[str, LinkFit]:
 
 def _without_fitted_slowdowns(profile: Profile) -> Profile:
     """Return the profile with the factors on the network that it had before its runs."""
-    assert profile.calibration is not None
-    usual = {**default_parameter_values(), **profile.calibration.start}
+    usual = {**default_parameter_values(), **profile.stated_parameters}
     fitted = {**usual, **profile.parameters}
     return replace(
         profile,

@@ -71,7 +71,6 @@ from rehearsal.simulator.prediction.intervals.sensitivity import link_parameters
 from rehearsal.simulator.prediction.intervals.step_uncertainty import get_uncertainty
 from rehearsal.simulator.prediction.intervals.workload_categories import has_measured_compute_time
 from rehearsal.simulator.prediction.launch_failures import list_launch_failures
-from rehearsal.simulator.prediction.outdated_fit import check_fit
 from rehearsal.simulator.prediction.proposals import (
     get_draws,
     predict_draw_ratios,
@@ -455,8 +454,6 @@ def format_calibration(result: Prediction) -> str:
 def _format_device_calibration(result: Prediction, job: ScheduledPlan) -> str:
     name = f"profile {job.profile.name}"
     if calibration_record := get_calibration_record(job.profile, job.cluster.device):
-        if check_fit(result.plan.cluster, result.plan).misses:
-            name += " (out of date)"
         return f"{name}, {_describe_calibration_runs(calibration_record, job.cluster)}"
     if has_measured_compute_time(get_resolved_plan(result)):
         text = f"compute times from the plan, the rest from {name}"

@@ -33,15 +33,10 @@ def list_benchmarked_networks(profile: Profile) -> list[MeasuredNetwork]:
 
 
 def list_measured_networks(profile: Profile) -> list[MeasuredNetwork]:
-    """Return the networks of the runs that a profile follows."""
+    """Return the networks of the runs of a profile."""
     if profile.calibration is None:
         return []
-    measurements = (
-        measurement for measurement in profile.calibration.runs if not measurement.fault
-    )
-    return _select_nics(
-        [measurement.network for measurement in measurements if measurement.network]
-    )
+    return _select_nics([run.network for run in profile.calibration.runs if run.network])
 
 
 def _select_nics(networks: Sequence[MeasuredNetwork]) -> list[MeasuredNetwork]:
@@ -51,7 +46,7 @@ def _select_nics(networks: Sequence[MeasuredNetwork]) -> list[MeasuredNetwork]:
         try:
             name = network.link or load_device(network.device or "").network
             link = catalogue.get_link(name)
-        except UnknownHardwareError:  # such as host memory, in an older profile
+        except UnknownHardwareError:  # such as host memory
             continue
         if link.is_nic:
             selected.append(network.with_derived(link=link.name))
@@ -81,7 +76,7 @@ def has_measured_peer_access(profile_name: str | None, device: Device) -> bool:
         return False
     if any(each.device == device.name and each.nodes == 1 for each in profile.networks):
         return True
-    # Older profiles record no link within a node.
+    # A fitted link within a node need not have a record.
     return device.name == _DEVICE_WITH_OPTIONAL_PEERS and f"links.{device.fabric}" in profile.stated
 
 
@@ -107,7 +102,7 @@ def count_measured_nics(network: MeasuredNetwork, device: Device, gpus_per_node:
     default = count_default_nics(device, gpus_per_node, link, network.bandwidth)
     if network.nics_per_node is None:
         return default
-    if network.gpus_per_node is None:  # an older fit counts only the NICs that carried traffic
+    if network.gpus_per_node is None:  # such a record counts only the NICs that carried traffic
         return max(default, network.nics_per_node)
     # A run on some of a node's GPUs does not show the NICs of the others.
     assumed = count_default_nics(device, network.gpus_per_node, link, network.bandwidth)
