@@ -23,9 +23,12 @@ from rehearsal.simulator.api import simulate
 from rehearsal.simulator.interop.logs.step_records import LoggedSetting
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.resolve import resolve_plan
-from rehearsal.simulator.prediction.results.phased_step import PHASE_PARAMETERS
 from rehearsal.simulator.prediction.rollout.generators import get_rollout
-from rehearsal.simulator.profiles.step_components import KernelClass, TimedComponent
+from rehearsal.simulator.profiles.step_components import (
+    PHASE_PARAMETERS,
+    KernelClass,
+    TimedComponent,
+)
 from rehearsal.units import Seconds
 
 _NUMBER_KEYS = ("step_time_s", "samples_per_s", "world_size", "memory_reserved_bytes")

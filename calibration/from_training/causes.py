@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from rehearsal.simulator.prediction.results.phased_step import PHASE_PARAMETERS
+from rehearsal.simulator.profiles.step_components import PHASE_PARAMETERS
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from rehearsal.units import Ratio
 

@@ -64,7 +64,6 @@ from rehearsal.simulator.prediction.intervals.sensitivity import (
     compute_sensitivities,
     link_parameters,
 )
-from rehearsal.simulator.prediction.results.phased_step import PHASE_PARAMETERS
 from rehearsal.simulator.prediction.results.rescaling import find_large_miss
 from rehearsal.simulator.prediction.stored_measurements import (
     LoadedMeasurements,
@@ -82,6 +81,7 @@ from rehearsal.simulator.profiles.calibration_record import (
 from rehearsal.simulator.profiles.measured_networks import MeasuredNetwork
 from rehearsal.simulator.profiles.profile_file import UnknownProfileError, load_profile
 from rehearsal.simulator.profiles.slowdowns import ParameterValues, default_parameter_values
+from rehearsal.simulator.profiles.step_components import PHASE_PARAMETERS
 from rehearsal.simulator.timing.plan_profile import is_grace_hopper, takes_gh200_fit
 from rehearsal.units import Ratio, format_memory
 

@@ -21,10 +21,10 @@ from rehearsal.simulator.prediction.intervals.sensitivity import (
     profile_with_parameters,
 )
 from rehearsal.simulator.prediction.predict import predict
-from rehearsal.simulator.prediction.results.phased_step import PHASE_PARAMETERS, PhasedStep
+from rehearsal.simulator.prediction.results.phased_step import PhasedStep
 from rehearsal.simulator.profiles.calibration_record import StoredMeasurement
 from rehearsal.simulator.profiles.slowdowns import ParameterValues
-from rehearsal.simulator.profiles.step_components import WAN_PARAMETERS, RlPhase
+from rehearsal.simulator.profiles.step_components import PHASE_PARAMETERS, WAN_PARAMETERS, RlPhase
 from rehearsal.simulator.timing.generation import get_parameter
 from rehearsal.units import Ratio, Seconds
 

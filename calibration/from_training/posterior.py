@@ -43,7 +43,8 @@ from rehearsal.calibration.from_training.responses import (
     stack_slopes,
 )
 from rehearsal.simulator.planning.network.sites import count_sites
-from rehearsal.simulator.prediction.results.phased_step import PHASE_LABELS, PHASE_PARAMETERS
+from rehearsal.simulator.prediction.results.phased_step import PHASE_LABELS
+from rehearsal.simulator.profiles.step_components import PHASE_PARAMETERS
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from rehearsal.units import Ratio
 

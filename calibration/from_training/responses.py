@@ -29,7 +29,7 @@ from rehearsal.simulator.prediction.intervals.sensitivity import (
 )
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.results.component_times import predict_component_times
-from rehearsal.simulator.prediction.results.phased_step import PHASE_LABELS, PHASE_PARAMETERS
+from rehearsal.simulator.prediction.results.phased_step import PHASE_LABELS
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.simulator.prediction.step.free_communication import (
     predict_isolated_kernels,
@@ -37,7 +37,11 @@ from rehearsal.simulator.prediction.step.free_communication import (
 )
 from rehearsal.simulator.profiles.calibration_record import StoredMeasurement
 from rehearsal.simulator.profiles.slowdowns import ParameterValues, slowdown_parameters
-from rehearsal.simulator.profiles.step_components import KernelClass, TimedComponent
+from rehearsal.simulator.profiles.step_components import (
+    PHASE_PARAMETERS,
+    KernelClass,
+    TimedComponent,
+)
 from rehearsal.simulator.timing.connection_and_host_limits import node_bandwidth
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray

@@ -25,11 +25,10 @@ from rehearsal.simulator.planning.network.sites import count_sites
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.variants import Variant
 from rehearsal.simulator.prediction.resolve import resolve_plan
-from rehearsal.simulator.prediction.results.phased_step import PHASE_PARAMETERS
 from rehearsal.simulator.prediction.stored_measurements import MeasuredPlan
 from rehearsal.simulator.profiles.calibration_record import StoredMeasurement
 from rehearsal.simulator.profiles.slowdowns import ParameterValues
-from rehearsal.simulator.profiles.step_components import WAN_PARAMETERS
+from rehearsal.simulator.profiles.step_components import PHASE_PARAMETERS, WAN_PARAMETERS
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from rehearsal.units import Ratio, Seconds
 

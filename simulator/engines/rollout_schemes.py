@@ -17,9 +17,9 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Generator as Coroutine
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from math import inf
-from typing import Any, Literal, NamedTuple, Protocol
+from typing import Any, Literal, NamedTuple, Protocol, TypeVar
 
 import simpy
 
@@ -87,6 +87,9 @@ class GeneratorSpan(NamedTuple):
     end: Seconds
 
 
+_Span = TypeVar("_Span", TrainerSpan, GeneratorSpan)
+
+
 @dataclass(frozen=True, slots=True)
 class SchemeOutcome:
     """The events of a simulation of RL. Its statistics exclude the warm-up steps.
@@ -139,12 +142,25 @@ class SchemeOutcome:
         total = sum(end - start for start, end in self._iter_busy_intervals())
         return total / (self.num_steps * self.num_generators)
 
+    def stretch(self, factor: float) -> SchemeOutcome:
+        """Return the same events with all times multiplied by `factor`."""
+        return replace(
+            self,
+            step_ends=tuple(factor * end for end in self.step_ends),
+            trainer_spans=tuple(_stretch_span(span, factor) for span in self.trainer_spans),
+            generator_spans=tuple(_stretch_span(span, factor) for span in self.generator_spans),
+        )
+
     def _iter_busy_intervals(self) -> Iterator[tuple[Seconds, Seconds]]:
         """Yield the generators' busy intervals, clipped to the steps after the warm-up."""
         start, end = self.start, self.step_ends[-1]
         for span in self.generator_spans:
             if span.end > start and span.start < end:
                 yield max(span.start, start), min(span.end, end)
+
+
+def _stretch_span(span: _Span, factor: float) -> _Span:
+    return span._replace(start=factor * span.start, end=factor * span.end)
 
 
 def simulate_scheme(  # noqa: PLR0913 - generators, trainer, scheme and the length of the simulation

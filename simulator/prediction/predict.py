@@ -7,6 +7,7 @@ from functools import partial
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.resolve import resolve_plan
+from rehearsal.simulator.prediction.results.measured_job import with_job_factor
 from rehearsal.simulator.prediction.results.prediction import ENGINES, Engine, Prediction
 from rehearsal.simulator.prediction.results.step_prediction import predict_step
 from rehearsal.simulator.prediction.simulation_cost import check_simulation_cost
@@ -32,17 +33,20 @@ def predict(  # noqa: PLR0913 - a plan and five options
     resolved = resolve_plan(plan, profile)
     if resolved.source is not plan:
         check_simulation_cost(resolved.source)  # an automatic ZeRO-3 costs more to simulate
-    if resolved.simulates_workers:
+    simulate = partial(
+        _simulate, engine=engine, seed=seed, is_folded=is_folded, is_expanded=is_expanded
+    )
+    return with_job_factor(simulate(resolved), simulate)
+
+
+def _simulate(plan: ResolvedPlan, *, engine: Engine, seed: int, **options: bool) -> Prediction:
+    if plan.simulates_workers:
         from rehearsal.simulator.prediction.workers.workers_prediction import simulate_workers  # noqa: PLC0415 - NumPy
 
-        return simulate_workers(
-            resolved, engine=engine, seed=seed, is_folded=is_folded, is_expanded=is_expanded
-        )
-    predict_one_step = partial(
-        predict_step, engine=engine, seed=seed, is_folded=is_folded, is_expanded=is_expanded
-    )
-    if resolved.source.rollout is None:
-        return predict_one_step(resolved)
+        return simulate_workers(plan, engine=engine, seed=seed, **options)
+    predict_one_step = partial(predict_step, engine=engine, seed=seed, **options)
+    if plan.source.rollout is None:
+        return predict_one_step(plan)
     from rehearsal.simulator.prediction.rollout.rollout_prediction import predict_rollout  # noqa: PLC0415 - only RL needs it
 
-    return predict_rollout(resolved, predict_one_step, seed)
+    return predict_rollout(plan, predict_one_step, seed)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Literal, NamedTuple
 
 from rehearsal.simulator.profiles.slowdowns import ParameterValues
@@ -17,6 +18,14 @@ RlPhase = Literal[
     "generation", "logprob", "update", "weight_sync", "sync_and_generation", "generation_wait"
 ]
 """The parts of an RL step that a log can time. The last is the trainer's wait for samples."""
+
+PHASE_PARAMETERS: Mapping[RlPhase, tuple[str, ...]] = {
+    "generation": ("software.rl_generation", "software.decode_host", "software.sequence_host"),
+    "logprob": ("software.rl_scoring",),
+    "update": ("software.rl_update", "software.rl_update_overhead"),
+    "weight_sync": ("software.rl_weight_sync",),
+}
+"""The phases in their order, each with the parameters that together scale its time."""
 
 
 class ComponentSlowdowns(NamedTuple):
@@ -44,3 +53,11 @@ WAN_PARAMETERS = ("site.wan", "site.wan_latency")
 def component_slowdowns(values: ParameterValues) -> ComponentSlowdowns:
     """Return the slowdowns that parameter values state; 1 for those that they omit."""
     return ComponentSlowdowns(*(values.get(name, 1.0) for name in COMPONENT_PARAMETERS))
+
+
+def list_scaled_parameters(component: str) -> tuple[str, ...]:
+    """Return the parameters behind a key of `[cluster.slowdowns]`."""
+    for phase, names in PHASE_PARAMETERS.items():
+        if phase == component:
+            return names
+    return (f"site.{component}",)

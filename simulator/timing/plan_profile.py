@@ -16,6 +16,7 @@ from rehearsal.models.transformer_layers.transformer_shape import HF_KERNELS
 from rehearsal.simulator.planning.model_setup.moe_implementation import resolve_moe_software
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.profile_selection import select_profile
+from rehearsal.simulator.profiles.calibration_record import CalibrationRecord
 from rehearsal.simulator.profiles.kernel_rates.attention import fallback_fields
 from rehearsal.simulator.profiles.kernel_rates.elementwise import memory_pass_rates
 from rehearsal.simulator.profiles.kernel_rates.gemm import (
@@ -47,10 +48,11 @@ from rehearsal.simulator.timing.attention_choice import (
 from rehearsal.simulator.timing.cache import IdentityKey
 from rehearsal.simulator.timing.library_host import select_call_costs
 from rehearsal.simulator.timing.machine_measurements import select_machine_measurements
-from rehearsal.simulator.timing.measured_workloads import workload_factors
 from rehearsal.topologies.hardware import Device
 
 _EAGER_KERNELS = frozenset({"eager", *HF_KERNELS})
+_EAGER_PARAMETERS = ("site.elementwise", "site.optimizer", "site.host")
+"""What a run of the backend shows only of eager PyTorch, since a library has its own code."""
 _GRACE_HOST_LINK = "nvlink-c2c"
 _FITTED_GH200_NODE_SIZE = 4
 
@@ -91,7 +93,7 @@ def build_layered_profile(
     layers. A fixed profile ignores it: `scale_profile` changes such a one. The result is cached.
     """
     profile = select_profile(plan, device)
-    own_values = _workload_values(plan, model, profile)
+    own_values = _get_own_values(plan, profile)
     if not uses_profile_layers(plan, model, device, profile):
         # A fixed profile has no software stack, but FSDP's calls still take host time.
         has_calls = _predicts_gpu_kernels(plan, device, profile) and plan.parallelism.zero > 1
@@ -127,12 +129,24 @@ def build_layered_profile(
     )
 
 
-def _workload_values(plan: Plan, model: Model, profile: Profile) -> dict[str, float]:
-    """Return the parameters that a calibrated profile changes for a measured workload."""
-    return {
-        name: factor * profile.parameters.get(name, slowdown_parameters()[name].value)
-        for name, factor in workload_factors(plan, model, profile.calibration).items()
-    }
+def _get_own_values(plan: Plan, profile: Profile) -> dict[str, float]:
+    """Return the parameters in which a plan differs from its profile."""
+    values = {}
+    calibration = profile.calibration
+    if calibration and _has_only_other_backend_runs(calibration, plan):
+        fitted = calibration.parameters.keys() & _EAGER_PARAMETERS
+        values = {name: slowdown_parameters()[name].value for name in sorted(fitted)}
+    if slowdowns := plan.cluster.slowdowns:
+        usual = {**default_parameter_values(), **profile.parameters, **values}
+        for name, factor in slowdowns.to_parameter_factors().items():
+            values[name] = factor * usual[name]
+    return values
+
+
+def _has_only_other_backend_runs(calibration: CalibrationRecord, plan: Plan) -> bool:
+    """Return whether only the backend has run, and with other kernels than a plan's."""
+    kernels = str(plan.model.kernels)
+    return all(run.is_backend and run.settings["kernels"] != kernels for run in calibration.runs)
 
 
 def scale_profile(profile: Profile, values: ParameterValues) -> Profile:

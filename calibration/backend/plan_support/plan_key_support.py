@@ -39,6 +39,7 @@ from rehearsal.simulator.planning.post_training.objectives import (
 )
 from rehearsal.simulator.planning.sections.cluster import NetworkSection
 from rehearsal.simulator.planning.sections.short_keys import WINDOW_KEY
+from rehearsal.simulator.planning.sections.slowdowns import SlowdownsSection
 from rehearsal.simulator.planning.sections.value_types import (
     CAST_COMPRESSIONS,
     PER_OP_RECOMPUTE_MODES,
@@ -283,6 +284,7 @@ KEY_HANDLING: Mapping[str, KeyHandling] = {
         for name in NetworkSection.model_fields
         if (key := f"cluster.network.{name}") not in _NCCL_KEYS
     },
+    **{f"cluster.slowdowns.{name}": HardwareKey() for name in SlowdownsSection.model_fields},
     "cluster.backend": OverriddenKey(None, NO_MPI),
     "cluster.read_rate": OverriddenKey(None, "batches are loaded before a step is timed"),
     "stage_times": RejectedKey("a plan with fixed stage times"),

@@ -51,7 +51,7 @@ from rehearsal.simulator.output.reporting.text_layout import REPORT_WIDTH
 from rehearsal.simulator.output.reporting.update_only import list_update_notes
 from rehearsal.simulator.output.table import Column, Item, Table, build_row
 from rehearsal.simulator.output.table_report import TableReport
-from rehearsal.simulator.prediction.results.phased_step import PHASE_LABELS, PHASE_PARAMETERS
+from rehearsal.simulator.prediction.results.phased_step import PHASE_LABELS
 from rehearsal.simulator.prediction.rollout.record import Phases
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.simulator.prediction.sweeping.ratio_range import (
@@ -61,6 +61,7 @@ from rehearsal.simulator.prediction.sweeping.ratio_range import (
     speedup_range,
 )
 from rehearsal.simulator.prediction.training_run.run_cost import RunCost
+from rehearsal.simulator.profiles.step_components import PHASE_PARAMETERS
 from rehearsal.units import (
     format_dollars,
     format_duration,

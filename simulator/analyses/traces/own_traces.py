@@ -17,12 +17,12 @@ from rehearsal.simulator.analyses.traces.traced_step import (
     classify_collective,
     event_interval,
 )
-from rehearsal.simulator.prediction.results.phased_step import PHASE_PARAMETERS
 from rehearsal.simulator.prediction.results.step_summary import (
     PHASED_SUMMARY_FORMAT,
     SUMMARY_FORMAT,
     SUMMARY_KEY,
 )
+from rehearsal.simulator.profiles.step_components import PHASE_PARAMETERS
 
 _Event = Mapping[str, Any]
 _SIMULATED_SOURCE = "simulated timeline"

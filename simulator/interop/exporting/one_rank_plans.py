@@ -50,7 +50,7 @@ _PIPELINE_KEYS = (
 )
 _NETWORK_KEYS = (
     *("network", "node", "topology_file", "nvlink_domain", "background", "stragglers"),
-    *("jitter", "pauses", "read_rate", "shared_cores", "sites", "groups"),
+    *("jitter", "pauses", "read_rate", "shared_cores", "sites", "groups", "slowdowns"),
 )
 _RESET_KEYS = (
     *("run", "expect", "imported", "device_step", "stage_times", "batch.balance"),

@@ -152,7 +152,7 @@ def compute_contributions(result: Prediction) -> list[Contribution]:
 def _add_waits(result: Prediction, path_times: _Times) -> _Times:
     """Complete the times of one step's ops with the waits that lie outside its timeline."""
     local_time = result.step_time_s
-    times = dict(path_times)
+    times = {part: result.job_factor * time for part, time in path_times.items()}
     if record := result.run:
         # The path is the median worker's, and stands for the time in which all take local steps.
         local_time = record.compute_fraction * result.step_time_s

@@ -45,6 +45,7 @@ from rehearsal.simulator.planning.sections.section import (
     SizedSection,
     remove_schema_default,
 )
+from rehearsal.simulator.planning.sections.slowdowns import SlowdownsSection
 from rehearsal.simulator.planning.sections.value_types import MAX_AMOUNT, MAX_DEVICES
 from rehearsal.simulator.profiles.device_file import load_device
 from rehearsal.simulator.profiles.profile_aliases import ProfileName, resolve_profile_alias
@@ -598,6 +599,11 @@ class ClusterSection(SizedSection):
     )
     pauses: PauseSection | None = Field(
         default=None, description="Random stalls of each node. Default: none."
+    )
+    slowdowns: SlowdownsSection | None = Field(
+        default=None,
+        description="Components that take longer than the profile says, or less long. Default:"
+        " none.",
     )
     read_rate: Annotated[float, Field(gt=0, allow_inf_nan=False)] | None = Field(
         default=None,

@@ -36,6 +36,7 @@ from rehearsal.simulator.planning.sections.rollout import RolloutSection
 from rehearsal.simulator.planning.sections.run import RunSection
 from rehearsal.simulator.planning.sections.section import PositiveCount
 from rehearsal.simulator.planning.sections.similarity_search import SimilaritySearchSection
+from rehearsal.simulator.planning.sections.slowdowns import SlowdownsSection
 from rehearsal.simulator.planning.sections.synchronization import SynchronizationSection
 from rehearsal.simulator.planning.sections.training import TrainingSection
 from rehearsal.simulator.planning.sections.value_types import MAX_LAYERS, Threshold, ThresholdParser
@@ -123,6 +124,7 @@ SECTIONS: dict[str, type[Section]] = {
     "cluster.groups": GroupSection,
     "cluster.stragglers": StragglerSection,
     "cluster.pauses": PauseSection,
+    "cluster.slowdowns": SlowdownsSection,
     "run": RunSection,
     "expect": ExpectSection,
     "imported": ImportedSection,

@@ -29,7 +29,7 @@ def validate_collective_plan(
 ) -> list[PlanIssue]:
     """Return all issues in the sections of a collective plan."""
     issues = check_sections({"cluster": cluster})
-    for name in ("stragglers", "jitter", "pauses"):
+    for name in ("stragglers", "jitter", "pauses", "slowdowns"):
         if getattr(cluster, name):
             problem = "applies only to training steps, not to a single collective"
             issues.append(PlanIssue(f"cluster.{name}", problem, "remove it"))

@@ -7,9 +7,9 @@ from math import log2
 from operator import mul
 
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.prediction.job_factors import describe_job, job_settings, job_sizes
 from rehearsal.simulator.profiles.calibration_record import CalibrationRecord, StoredMeasurement
 from rehearsal.simulator.profiles.profile import Profile
-from rehearsal.simulator.timing.measured_workloads import workload_settings, workload_sizes
 from rehearsal.topologies.hardware import Device
 from rehearsal.units import Ratio
 
@@ -35,49 +35,6 @@ def list_measurements(plan: ResolvedPlan) -> list[StoredMeasurement]:
     if calibration is None or calibration.device != plan.built_cluster.device.name:
         return []
     return calibration.rl_runs if plan.source.rollout else calibration.runs
-
-
-def job_sizes(plan: ResolvedPlan) -> dict[str, float]:
-    """Return a job's sizes, such as GPU and parameter counts, for measuring job similarity."""
-    parallelism = plan.parallelism
-    sizes = {
-        "gpus": plan.world_size,
-        **workload_sizes(plan.built_model),
-        "micro_batch": plan.batch.micro,
-        "micro_batches": plan.num_microbatches,
-        "tensor": parallelism.tensor,
-        "pipeline": parallelism.pipeline,
-        "context": parallelism.context,
-        "expert": parallelism.expert,
-    }
-    if rollout := plan.source.rollout:
-        sizes |= {"responses": rollout.num_samples, "generator_gpus": rollout.gpus}
-        sizes["response_length"] = rollout.response_length or rollout.max_response_length
-    return {name: float(max(size, 1)) for name, size in sizes.items()}
-
-
-def job_settings(plan: ResolvedPlan) -> dict[str, str]:
-    """Return a job's settings, such as ZeRO stage and precision, for measuring similarity."""
-    settings = {
-        "zero": plan.parallelism.zero,
-        "recompute": plan.parallelism.recompute,
-        **workload_settings(plan.source),
-    }
-    return {name: str(value) for name, value in settings.items()}
-
-
-def describe_job(
-    sizes: Mapping[str, float], settings: Mapping[str, str]
-) -> frozenset[tuple[str, object]]:
-    """Return the sizes and settings that stay the same if a job runs on another number of GPUs."""
-    kept = {name: size for name, size in sizes.items() if name not in {"gpus", "micro_batches"}}
-    return frozenset([*kept.items(), *settings.items()])
-
-
-def is_job_of(plan: ResolvedPlan, measurement: StoredMeasurement) -> bool:
-    """Return whether a plan is the job of a calibration run, on any number of GPUs."""
-    job = describe_job(job_sizes(plan), job_settings(plan))
-    return job == describe_job(measurement.sizes, measurement.settings)
 
 
 def is_run_of(plan: ResolvedPlan, measurement: StoredMeasurement) -> bool:

@@ -14,6 +14,7 @@ from dataclasses import replace
 from rehearsal.simulator.planning.network.typical_random_graph import has_open_hash
 from rehearsal.simulator.planning.post_training.objectives import is_reinforcement_learning
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.prediction.results.measured_job import with_job_factor
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.simulator.prediction.results.step_breakdown import overlap_durations
 from rehearsal.simulator.prediction.results.step_prediction import build_prediction
@@ -39,6 +40,11 @@ def estimate_step(plan: ResolvedPlan, seed: int | None = None) -> Prediction | N
     Returns:
         None if the topology carries traffic other than the plan's collectives.
     """
+    estimate = _estimate(plan, seed)
+    return estimate and with_job_factor(estimate, lambda other: _estimate(other, seed))
+
+
+def _estimate(plan: ResolvedPlan, seed: int | None) -> Prediction | None:
     if not _has_only_collectives(plan):
         return None
     from rehearsal.simulator.engines.routing.sampled_cost_model import build_sampled_cost_model

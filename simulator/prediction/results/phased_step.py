@@ -22,14 +22,6 @@ PHASE_LABELS: Mapping[str, str] = {
 }
 """What reports call each `RlPhase`."""
 
-PHASE_PARAMETERS: Mapping[RlPhase, tuple[str, ...]] = {
-    "generation": ("software.rl_generation", "software.decode_host", "software.sequence_host"),
-    "logprob": ("software.rl_scoring",),
-    "update": ("software.rl_update", "software.rl_update_overhead", "software.rl_update_host"),
-    "weight_sync": ("software.rl_weight_sync",),
-}
-"""The phases in their order, each with the parameters that together scale its time."""
-
 _MIN_WAIT_SHARE: Ratio = 0.005  # of the step
 
 

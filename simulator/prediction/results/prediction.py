@@ -28,6 +28,7 @@ from rehearsal.simulator.prediction.peak_memory import find_worst_device
 from rehearsal.simulator.prediction.results.extrapolation import StepExtrapolation
 from rehearsal.simulator.prediction.results.flops_utilization import causal_flop_fraction
 from rehearsal.simulator.prediction.results.gpu_types import GpuType
+from rehearsal.simulator.prediction.results.lazy_fields import LazyFields
 from rehearsal.simulator.prediction.results.message_stats import (
     MessageStats,
     extrapolate_message_stats,
@@ -108,6 +109,8 @@ class Prediction:
             `memory` the fullest phase.
         gpu_types: for each GPU type of a mixed cluster, its `name`, `nodes`, `gpus`,
             `memory_peak_bytes` and `idle_s` per step; empty for a uniform cluster.
+        job_factor: the factor that a profile's runs have measured for this job alone. The step
+            time, the breakdown and the phases include it, but `job` and `timeline` do not.
     """
 
     status: Status
@@ -132,6 +135,7 @@ class Prediction:
     is_expanded: bool = False
     rollout: RolloutPrediction | None = None
     gpu_types: tuple[GpuType, ...] = ()
+    job_factor: Ratio = 1.0
 
     @property
     def plan(self) -> Plan:
@@ -252,6 +256,7 @@ class Prediction:
             "loading_oom_bytes": find_loading_oom(get_memory_plan(self)),
             "engine": self.engine,
             "step_time_s": self.step_time_s,
+            "job_factor": self.job_factor,
             "rescaled_step_time_s": self.rescaled_step_time_s,
             "samples_per_s": self.samples_per_s,
             "tokens_per_s": self.tokens_per_s,
@@ -332,6 +337,12 @@ class Prediction:
         """Return a one-line summary, without the timeline."""
         time = format_quantity(self.step_time_s, "s")
         return f"<Result {self.status}: {time} per step, engine {self.engine}>"
+
+
+class LazyPrediction(LazyFields, Prediction):
+    """A prediction whose fields are computed on first access."""
+
+    __slots__ = ("_getters",)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)

@@ -31,11 +31,11 @@ from rehearsal.simulator.prediction.results.gpu_types import (
     sum_node_times,
 )
 from rehearsal.simulator.prediction.results.lazy_fields import (
-    LazyFields,
     compute_once,
     forward_fields,
 )
-from rehearsal.simulator.prediction.results.prediction import Engine, Prediction
+from rehearsal.simulator.prediction.results.measured_job import with_job_factor
+from rehearsal.simulator.prediction.results.prediction import Engine, LazyPrediction, Prediction
 from rehearsal.simulator.prediction.results.step_breakdown import (
     Breakdown,
     CommTableRow,
@@ -91,8 +91,10 @@ def recall_step(plan: ResolvedPlan, step_time: Seconds, engine: Engine) -> Predi
 
     The step is simulated again only if more than its time and its memory are read.
     """
+    predict = partial(predict_step, engine=engine, seed=0)
+    simulate_again = compute_once(lambda: with_job_factor(predict(plan), predict))
     if plan.has_unequal_replicas:  # its memory is that of several classes of replicas
-        return predict_step(plan, engine=engine, seed=0)
+        return simulate_again()
     job = build_lazy_job(partition_plan(plan), seed=0)
     memory = find_step_peak(job).breakdown
     known = {
@@ -106,8 +108,6 @@ def recall_step(plan: ResolvedPlan, step_time: Seconds, engine: Engine) -> Predi
         "rollout": None,
         "gpu_types": (),
     }
-    simulate_again = compute_once(partial(predict_step, plan, engine=engine, seed=0))
-
     getters = forward_fields(Prediction, simulate_again)
     return LazyPrediction.from_getters(known, {**getters, "status": _judge_status})
 
@@ -170,12 +170,6 @@ def build_prediction(
             "provenance": lambda _: get_provenance(),
         },
     )
-
-
-class LazyPrediction(LazyFields, Prediction):
-    """A prediction whose fields are computed on first access."""
-
-    __slots__ = ("_getters",)
 
 
 def _find_peaks(timed_step: TimedStep) -> dict[str, DevicePeak]:

@@ -5,8 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from rehearsal.simulator.prediction.results.phased_step import PHASE_PARAMETERS, PhasedStep
+from rehearsal.simulator.prediction.results.phased_step import PhasedStep
 from rehearsal.simulator.prediction.results.staleness import Staleness
+from rehearsal.simulator.profiles.step_components import PHASE_PARAMETERS
 from rehearsal.units import Flop, Ratio, Seconds
 
 if TYPE_CHECKING:

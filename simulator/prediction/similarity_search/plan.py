@@ -81,7 +81,7 @@ def find_search_issues(sections: Mapping[str, Section | str]) -> list[PlanIssue]
 
 
 def _iter_cluster_issues(cluster: ClusterSection) -> Iterator[PlanIssue]:
-    for name in ("stragglers", "jitter", "pauses", "background"):
+    for name in ("stragglers", "jitter", "pauses", "background", "slowdowns"):
         if getattr(cluster, name):
             problem = "has no effect on a similarity search"
             yield PlanIssue(f"cluster.{name}", problem, "remove it")

@@ -224,6 +224,15 @@ class WorkerRates(NamedTuple):
     sent_bytes_per_s: BytesPerSecond
     received_bytes_per_s: BytesPerSecond
 
+    def stretch(self, factor: Ratio) -> WorkerRates:
+        """Return the rates if everything takes `factor` times as long."""
+        return self._replace(
+            steps_per_s=self.steps_per_s / factor,
+            lost_steps_per_s=self.lost_steps_per_s / factor,
+            sent_bytes_per_s=self.sent_bytes_per_s / factor,
+            received_bytes_per_s=self.received_bytes_per_s / factor,
+        )
+
 
 def combine_phases(first: WorkerRates, second: WorkerRates, fraction: Ratio) -> WorkerRates:
     """Return a worker's mean rates if `fraction` of its steps run at the rates `first`."""

@@ -41,9 +41,14 @@ from rehearsal.simulator.prediction.results.lazy_fields import (
     compute_once,
     forward_fields,
 )
-from rehearsal.simulator.prediction.results.prediction import Engine, Prediction, is_out_of_memory
+from rehearsal.simulator.prediction.results.prediction import (
+    Engine,
+    LazyPrediction,
+    Prediction,
+    is_out_of_memory,
+)
 from rehearsal.simulator.prediction.results.step_breakdown import Breakdown
-from rehearsal.simulator.prediction.results.step_prediction import LazyPrediction, predict_step
+from rehearsal.simulator.prediction.results.step_prediction import predict_step
 from rehearsal.simulator.prediction.verdict import judge_status
 from rehearsal.simulator.prediction.work_balance import balances_stages
 from rehearsal.simulator.prediction.workers.context import SimulationContext, slice_worker_nodes

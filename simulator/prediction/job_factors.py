@@ -1,0 +1,160 @@
+"""Recognize the job of a calibration run, and find the factor that only this job gets.
+
+A fit changes the site's parameters only as far as the runs show them. What remains of a run, such
+as a stalled data loader, recurs in its own job. A *job* is a workload with its layout and scheme,
+on any number of GPUs, with any batch and any links.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from math import exp, log, log2
+from statistics import fmean
+from typing import Any
+
+from rehearsal.simulator.planning.hardware.node_devices import count_nodes_by_device
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.variants import COUNT_KEYS
+from rehearsal.simulator.prediction.stored_plans import (
+    JobValues,
+    describe_measured_plan,
+    describe_plan,
+)
+from rehearsal.simulator.profiles.calibration_record import StoredMeasurement
+from rehearsal.units import Ratio
+
+_SCALES = ("gpus", "micro_batch", "micro_batches", "responses", "generator_gpus", "response_length")
+"""The sizes in which the runs of one job may differ."""
+
+_SCALE_KEYS = frozenset({*COUNT_KEYS, "batch.global", "parallelism.data", "parallelism.shard"})
+_CHOSEN_KEYS = {"zero": "parallelism.zero", "recompute": "parallelism.recompute"}
+"""The settings that a plan may leave to be chosen, so that they can change with its size."""
+
+
+def job_sizes(plan: ResolvedPlan) -> dict[str, float]:
+    """Return a job's sizes, such as its numbers of GPUs and of parameters."""
+    parallelism = plan.parallelism
+    sizes = {
+        "gpus": plan.world_size,
+        "parameters": plan.built_model.parameters,
+        "sequence_length": plan.built_model.tokens_per_sample,
+        "micro_batch": plan.batch.micro,
+        "micro_batches": plan.num_microbatches,
+        "tensor": parallelism.tensor,
+        "pipeline": parallelism.pipeline,
+        "context": parallelism.context,
+        "expert": parallelism.expert,
+    }
+    if rollout := plan.source.rollout:
+        sizes |= {"responses": rollout.num_samples, "generator_gpus": rollout.gpus}
+        sizes["response_length"] = rollout.response_length or rollout.max_response_length
+    return {name: float(max(size, 1)) for name, size in sizes.items()}
+
+
+def job_settings(plan: ResolvedPlan) -> dict[str, str]:
+    """Return a job's settings, such as its ZeRO stage and its precision."""
+    model = plan.source.model
+    devices = sorted(device.name for device, _ in count_nodes_by_device(plan.cluster))
+    settings = {
+        "zero": plan.parallelism.zero,
+        "recompute": plan.parallelism.recompute,
+        "precision": plan.training.precision,
+        "library": plan.training.library,
+        "kernels": model.kernels,
+        "attention": model.attention,
+        "offload": plan.training.offload,
+        "lora": bool(model.lora_rank),
+        "scheme": plan.synchronization.scheme,
+        "compression": plan.synchronization.compression,
+        "devices": " ".join(devices),
+    }
+    return {name: str(value) for name, value in settings.items()}
+
+
+def describe_job(
+    sizes: Mapping[str, float], settings: Mapping[str, str]
+) -> frozenset[tuple[str, object]]:
+    """Return the sizes and settings that all runs of a job have in common."""
+    kept = {name: size for name, size in sizes.items() if name not in _SCALES}
+    return frozenset([*kept.items(), *settings.items()])
+
+
+def is_job_of(plan: ResolvedPlan, measurement: StoredMeasurement) -> bool:
+    """Return whether a plan is the job of a calibration run."""
+    own = describe_job(job_sizes(plan), job_settings(plan))
+    differences = own ^ describe_job(measurement.sizes, measurement.settings)
+    return all(
+        name in _CHOSEN_KEYS and not plan.source.is_written(_CHOSEN_KEYS[name])
+        for name, _ in differences
+    )
+
+
+def weigh_own_runs(plan: ResolvedPlan) -> list[tuple[StoredMeasurement, float]]:
+    """Return the runs of a plan's job that time its whole step, the nearest first, with weights.
+
+    A run of this very plan has all the weight. A size beyond those of the runs counts as the
+    nearest of them, since what is left of the largest run mostly recurs on more nodes.
+    """
+    calibration = plan.profile.calibration
+    if calibration is None:
+        return []
+    runs = calibration.rl_runs if plan.source.rollout else calibration.runs
+    runs = [run for run in runs if run.is_whole_step and is_job_of(plan, run)]
+    if len(runs) < 2:
+        return [(run, 1.0) for run in runs]
+    values = describe_plan(plan.source)
+    counts = [_count_other_values(values, describe_measured_plan(run)) for run in runs]
+    sizes = _clip_to_runs(job_sizes(plan), runs)
+    squares = []
+    for run, count in zip(runs, counts, strict=True):
+        doublings = (log2(size / run.sizes[name]) for name, size in sizes.items())
+        squares.append(sum(each**2 for each in doublings) + count - min(counts))
+    if min(squares) == 0:
+        return [(run, 1.0) for run, square in zip(runs, squares, strict=True) if square == 0]
+    weighted = [(run, 1 / square) for run, square in zip(runs, squares, strict=True)]
+    return sorted(weighted, key=lambda pair: -pair[1])
+
+
+def find_job_factor(plan: ResolvedPlan) -> Ratio:
+    """Return the measured ÷ fitted step time of a plan's job; 1 if no run has measured it."""
+    weighted = weigh_own_runs(plan)
+    if not weighted:
+        return 1.0
+    logs = [log(run.factor) for run, _ in weighted]
+    return exp(fmean(logs, [weight for _, weight in weighted]))
+
+
+def list_measured_hardware(plan: ResolvedPlan) -> dict[str, Any]:
+    """Return the overrides that give a measured job the `[cluster]` of its nearest run.
+
+    Its size stays.
+    """
+    run, _ = weigh_own_runs(plan)[0]
+    own = describe_plan(plan.source)
+    measured = describe_measured_plan(run)
+    return {
+        key: measured.stated.get(key)
+        for key in sorted(_list_other_keys(own, measured))
+        if key.startswith("cluster.") and (key in own.stated or key in measured.stated)
+    }
+
+
+def _clip_to_runs(
+    sizes: Mapping[str, float], runs: Sequence[StoredMeasurement]
+) -> dict[str, float]:
+    clipped = {}
+    for name in sizes.keys() & _SCALES:
+        measured = [run.sizes[name] for run in runs]
+        clipped[name] = min(max(sizes[name], min(measured)), max(measured))
+    return clipped
+
+
+def _count_other_values(first: JobValues, second: JobValues) -> int:
+    """Return in how many values two plans differ, if both have them or either states them."""
+    shared = first.used.keys() & second.used.keys()
+    return len(_list_other_keys(first, second) & {*shared, *first.stated, *second.stated})
+
+
+def _list_other_keys(first: JobValues, second: JobValues) -> set[str]:
+    keys = {*first.used, *second.used} - _SCALE_KEYS
+    return {key for key in keys if first.used.get(key) != second.used.get(key)}
