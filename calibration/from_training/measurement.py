@@ -16,7 +16,7 @@ from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.interop.logs.step_records import LoggedSetting
 from rehearsal.simulator.planning.import_guesses import LINK_KEY, NICS_KEY
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.prediction.job_factors import job_settings, job_sizes
+from rehearsal.simulator.prediction.job_identity import job_settings, job_sizes
 from rehearsal.simulator.prediction.stored_measurements import MeasuredPlan
 from rehearsal.simulator.prediction.stored_plans import pack_plan
 from rehearsal.simulator.profiles.calibration_record import StoredMeasurement

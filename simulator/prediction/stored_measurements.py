@@ -23,7 +23,7 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.profile_selection import without_profile
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.text.file_references import map_paths
-from rehearsal.simulator.prediction.intervals.calibration_narrowing import job_settings, job_sizes
+from rehearsal.simulator.prediction.job_identity import job_settings, job_sizes
 from rehearsal.simulator.prediction.plans_before_format_9 import infer_stated_plan
 from rehearsal.simulator.prediction.resolve import AUTOMATIC_KEYS, automatic_values, resolve_plan
 from rehearsal.simulator.prediction.simulation_cost import check_simulation_cost

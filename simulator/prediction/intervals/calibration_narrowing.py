@@ -7,7 +7,12 @@ from math import log2
 from operator import mul
 
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.prediction.job_factors import describe_job, job_settings, job_sizes
+from rehearsal.simulator.prediction.job_identity import (  # noqa: F401
+    describe_job,
+    is_job_of,
+    job_settings,
+    job_sizes,
+)
 from rehearsal.simulator.profiles.calibration_record import CalibrationRecord, StoredMeasurement
 from rehearsal.simulator.profiles.profile import Profile
 from rehearsal.topologies.hardware import Device
