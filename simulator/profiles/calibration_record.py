@@ -99,8 +99,9 @@ class CalibrationRecord(Section):
     """The user's runs, and the fit that is derived from them.
 
     Fields:
-        release: The version and code hash that made the fit; empty if there is no fit.
-        digest: The hash of the profile's values at that time, which shows later edits.
+        release: The version and code hash that made the fit.
+        digest: The hash of the profile's values at that time, which shows later edits. It is
+            empty if there is no fit.
         parameters: The fitted values in SI units, by parameter name.
         spreads: The standard deviation of each after the fit, over that before it.
         settings: The settings that explained the runs.

@@ -36,9 +36,9 @@ from rehearsal.units import parse_quantity
 
 _Table = Mapping[str, Any]
 
+# `release` stays, since it tells which defaults the plans of the runs had.
 _FIT_KEYS = (
-    *("release", "misfit", "names", "covariance", "workload_factors", "size_factors"),
-    *("start", "scenarios"),
+    *("misfit", "names", "covariance", "workload_factors", "size_factors", "start", "scenarios"),
 )
 _FIT_KEYS_OF_RUN = ("fault", "is_fault_certain", "cautious_time_s", "fitted_time_s", "fitted_bytes")
 

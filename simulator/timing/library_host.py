@@ -37,8 +37,6 @@ def select_call_costs(profile: Profile, values: ParameterValues) -> CallCosts:
         prefixes += ("dtensor_",)
     if "host_sharded" in measured or profile.host_sharded > 0:
         prefixes += ("fsdp1_", "fsdp2_")
-    if values["software.zero_3_hooks"] != 1:
-        prefixes += ("zero3_",)
     return {
         (phase, name): values["software.library_host"] * cost
         for (phase, name), cost in load_call_costs().items()

@@ -3,7 +3,7 @@
 A fit already includes some latency, and a plan adds only the rest:
 
 * A built-in fit includes the data sheet's latency. So does a fit to runs or to large messages,
-  which cannot tell latency from bandwidth, and a profile from before format 8.
+  which cannot tell latency from bandwidth, and a fit without a record of its network.
 * A benchmark of small messages includes any latency up to its shortest time.
 * If the user stated the benchmark's latency, the fit was made on top of that value. It is then the
   default of every plan.

@@ -12,7 +12,6 @@ from functools import lru_cache
 from typing import Any, NamedTuple
 
 from rehearsal.models.model import Model
-from rehearsal.models.transformer_layers.transformer_shape import HF_KERNELS
 from rehearsal.simulator.planning.model_setup.moe_implementation import resolve_moe_software
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.profile_selection import select_profile
@@ -50,7 +49,6 @@ from rehearsal.simulator.timing.library_host import select_call_costs
 from rehearsal.simulator.timing.machine_measurements import select_machine_measurements
 from rehearsal.topologies.hardware import Device
 
-_EAGER_KERNELS = frozenset({"eager", *HF_KERNELS})
 _EAGER_PARAMETERS = ("site.elementwise", "site.optimizer", "site.host")
 """What a run of the backend shows only of eager PyTorch, since a library has its own code."""
 _GRACE_HOST_LINK = "nvlink-c2c"
@@ -74,9 +72,7 @@ class _SoftwareStack(NamedTuple):
     precision: str
     attention_kernel: str
     fallback_kernels: FallbackKernels
-    is_eager: bool
     is_plain_pytorch: bool
-    has_zero_3_hooks: bool
     has_engine_modules: bool
     has_engine_loss: bool
     has_deepep: bool
@@ -104,15 +100,11 @@ def build_layered_profile(
             *own_values.items(),
             has_library_calls=has_calls,
         )
-    parallelism = plan.parallelism
-    training = plan.training
     software_stack = _SoftwareStack(
-        precision=training.precision,
+        precision=plan.training.precision,
         attention_kernel=resolve_attention_kernel(plan, model, device, profile),
         fallback_kernels=find_fallback_kernels(plan, model, device, profile),
-        is_eager=plan.model.kernels in _EAGER_KERNELS,
         is_plain_pytorch=plan.model.kernels == "eager",
-        has_zero_3_hooks=training.traits.has_zero_3_hooks and parallelism.zero == 3,
         has_engine_modules=plan.model.kernels == "engine",
         has_engine_loss=plan.model.kernels == "engine" and plan.model.fused_loss is not False,
         has_deepep=plan.moe_dispatcher in DEEPEP_DISPATCHERS,
@@ -257,8 +249,6 @@ def _compose_profile(
     site_constants["sustained_efficiency"] = profile.sustained_efficiency / clock_slowdown
     software_constants["attention_slowdown"] = clock_slowdown
     # An efficiency that the user states is final, so no layer may slow it down.
-    if "memory_efficiency" in profile.stated:
-        del software_constants["elementwise_slowdown"]
     if "attention_efficiency" in profile.stated:
         del software_constants["attention_slowdown"]
     layer_fields: dict[str, Any] = {
@@ -296,9 +286,6 @@ def _software_fields(
     profile: Profile, software_stack: _SoftwareStack, parameter_values: ParameterValues
 ) -> dict[str, float]:
     """Return the factors on kernel and link times that the software stack determines."""
-    # The measured rates of access patterns already explain the default values of these two.
-    kernels = "software.eager_kernels" if software_stack.is_eager else "software.fused_kernels"
-    elementwise_slowdown = parameter_values[kernels] / default_parameter_values()[kernels]
     gemm_slowdown = loss_slowdown = all_to_all_slowdown = 1.0
     if profile.software.is_older:
         gemm_slowdown = parameter_values["software.older_gemm"]
@@ -310,7 +297,6 @@ def _software_fields(
         "gemm_slowdown": gemm_slowdown,
         "grouped_slowdown": parameter_values["software.grouped_gemm"],
         "expert_time": parameter_values["software.expert_gemm"],
-        "elementwise_slowdown": elementwise_slowdown,
         "loss_efficiency": profile.loss_efficiency / loss_slowdown,
         "all_to_all_slowdown": all_to_all_slowdown,
     }
@@ -329,8 +315,6 @@ def _host_fields(
     launch_slowdown = cpu_slowdown * parameter_values["software.host_launch"]
     # A factor of 0 removes a host time that this software stack does not have.
     module_slowdown = launch_slowdown if software_stack.has_engine_modules else 0.0
-    if software_stack.has_zero_3_hooks:
-        launch_slowdown *= parameter_values["software.zero_3_hooks"]
     python_slowdown = 0.0 if software_stack.is_xla_compiled else cpu_slowdown
     return {
         "host_forward": launch_slowdown * profile.host_forward,

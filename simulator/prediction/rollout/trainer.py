@@ -148,11 +148,8 @@ def time_trainer_phases(
 
 def _time_update_overhead(update: Prediction) -> Seconds:
     """Return what each update takes beyond its modelled work."""
-    profile = update.job.profile
-    if fixed_time := get_parameter(profile, "software.rl_update_host"):
-        return fixed_time
     size = update.memory.states / _OVERHEAD_STATE_BYTES
-    return size * get_parameter(profile, "software.rl_update_overhead")
+    return size * get_parameter(update.job.profile, "software.rl_update_overhead")
 
 
 def _count_copies(plan: ResolvedPlan, role: Role) -> int:

@@ -129,7 +129,6 @@ def estimate_weight_sync(
     if not get_rollout(plan).gpus:
         handover_time = get_parameter(profile, "software.weight_handover")
         host_time += handover_time * convert_to_unit(total_bytes, "GB")
-        host_time += get_parameter(profile, "software.fixed_wake")
         if get_rollout(plan).sleep:
             wake_time = get_parameter(profile, "software.generator_wake")
             host_time += wake_time * memory.generators.weight_bytes / _WAKE_BYTES

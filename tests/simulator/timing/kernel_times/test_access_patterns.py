@@ -8,7 +8,6 @@ from rehearsal.models.catalogue import create_model
 from rehearsal.models.elementwise.memory_passes import MemoryPass
 from rehearsal.models.kernel_work import ShardSpec, memory_kernel
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.prediction.freeze import build_plan_profile
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.results.kernel_classes import kernel_class_times
 from rehearsal.simulator.prediction.step.cost_model_builder import build_cost_model
@@ -53,17 +52,6 @@ def test_the_optimizer_is_no_slower_in_an_eager_model():
     eager, fused = (class_times(model__kernels=kernels) for kernels in ("huggingface", "engine"))
     assert eager["optimizer"] == pytest.approx(fused["optimizer"])
     assert eager["elementwise"] > 1.5 * fused["elementwise"]
-
-
-@pytest.mark.parametrize(
-    ("kernels", "name", "released_default"),
-    [("eager", "software.eager_kernels", 1.464), ("engine", "software.fused_kernels", 1.197)],
-)
-def test_stored_kernel_parameters_keep_their_effect(kernels, name, released_default):
-    plan = make_plan(model__kernels=kernels)
-    scaled = plan.with_profile(build_plan_profile(plan, {name: 2 * released_default}))
-    times = [build_cost_model(variant).kernel_time(STRIDED) for variant in (plan, scaled)]
-    assert times[1] == pytest.approx(2 * times[0])
 
 
 def test_a_compiled_model_compiles_its_loss_unless_told_otherwise():
