@@ -75,7 +75,7 @@ from rehearsal.simulator.cli.options import (
     "--refit",
     type=click.Path(path_type=Path),
     metavar="PROFILE",
-    help="Fit a profile again to the runs that it holds, if a report says that it is out of date.",
+    help="Fit a profile again to the runs that it holds, and store that fit.",
 )
 @click.option(
     "--from-nccl-tests",

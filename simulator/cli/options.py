@@ -125,8 +125,22 @@ on_option = click.option(
     metavar="ADDRESS",
     help="Distribute the work over a Dask or Ray cluster: dask://host:port or ray://host:port.",
 )
+
+
+def _ignore_cache(context: click.Context, _: click.Parameter, is_fresh: bool) -> bool:
+    if is_fresh:
+        from rehearsal.simulator.prediction.sweeping.cache import is_ignored  # noqa: PLC0415
+
+        token = is_ignored.set(True)
+        context.call_on_close(lambda: is_ignored.reset(token))
+    return is_fresh
+
+
 fresh_option = click.option(
-    "--fresh", is_flag=True, help="Ignore cached predictions from earlier invocations."
+    "--fresh",
+    is_flag=True,
+    callback=_ignore_cache,
+    help="Ignore cached predictions from earlier invocations.",
 )
 
 

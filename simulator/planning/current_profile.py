@@ -19,5 +19,5 @@ def load_current_profile(name: str) -> Profile:
         return profile
     # A fit predicts the runs. That is a higher layer, so it is loaded by name.
     outdated_fit = import_module("rehearsal.simulator.prediction.outdated_fit")
-    refitted: Profile | None = outdated_fit.refit_if_outdated(name, profile.calibration)
+    refitted: Profile | None = outdated_fit.refit_if_outdated(name, profile.calibration).profile
     return refitted or profile

@@ -25,8 +25,17 @@ _FIRST_RELEASES = {"training.expandable_segments": "0.6", "batch.attends_across_
 _LORA_KEYS = ("model.adapter_precision", "training.parameter_precision")
 
 
-def infer_stated_plan(measurement: StoredMeasurement, release: str) -> StoredMeasurement:
-    """Return a run of a profile of `release` whose plan lacks the defaults of that time."""
+def list_stated_plans(measurement: StoredMeasurement, release: str) -> list[StoredMeasurement]:
+    """Return a run of a profile of `release` with what its user stated. The first valid one holds.
+
+    If a plan is invalid without an old default, the user has stated that.
+    """
+    if measurement.defaults:
+        return [measurement]
+    return [_without_defaults(measurement, release), measurement]
+
+
+def _without_defaults(measurement: StoredMeasurement, release: str) -> StoredMeasurement:
     values = describe_measured_plan(measurement).stated
     # A plan does not name the library that its tool selects.
     names = [measurement.settings.get("library"), values.get("training.tool")]

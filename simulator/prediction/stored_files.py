@@ -23,7 +23,7 @@ class DamagedFileError(PlanError):
 
 
 def is_file_key(name: str) -> bool:
-    """Return whether a stored plan names a packed file, and not a path as in format 1."""
+    """Return whether a stored plan names a packed file, and not a path."""
     return _FILE_KEY.fullmatch(name) is not None
 
 

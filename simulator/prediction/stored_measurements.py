@@ -15,7 +15,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, NamedTuple
 
-from rehearsal.simulator.errors import PlanError, PlanIssue
+from rehearsal.simulator.errors import PlanError, PlanIssue, RehearsalError
 from rehearsal.simulator.key_aliases import resolve_aliases
 from rehearsal.simulator.planning.calibrated_settings import get_calibrated_settings
 from rehearsal.simulator.planning.import_guesses import LINK_KEY, NICS_KEY, get_written_value
@@ -24,7 +24,7 @@ from rehearsal.simulator.planning.profile_selection import without_profile
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.text.file_references import map_paths
 from rehearsal.simulator.prediction.job_identity import job_settings, job_sizes
-from rehearsal.simulator.prediction.plans_before_format_9 import infer_stated_plan
+from rehearsal.simulator.prediction.plans_before_format_9 import list_stated_plans
 from rehearsal.simulator.prediction.resolve import AUTOMATIC_KEYS, automatic_values, resolve_plan
 from rehearsal.simulator.prediction.simulation_cost import check_simulation_cost
 from rehearsal.simulator.prediction.stored_files import DamagedFileError, is_file_key, unpack_file
@@ -45,6 +45,13 @@ from rehearsal.units import Bytes, Ratio, format_exact_quantity
 
 TIME_TOLERANCE: Ratio = 0.05
 """How far a step time may be from that of a run, and still count as that run's."""
+
+_WITHOUT_FIT: Mapping[str, Any] = {
+    "factor": 1.0,
+    "fitted_time_s": None,
+    "fitted_bytes": None,
+    "other_readings": [],
+}
 
 
 class MeasuredPeak(NamedTuple):
@@ -102,10 +109,10 @@ def check_and_resolve(plan: Plan) -> ResolvedPlan:
 def load_stored_measurements(
     stored: CalibrationRecord | None, overrides: Mapping[str, Any]
 ) -> LoadedMeasurements:
-    """Load the runs of a profile, with `overrides` applied to their plans.
+    """Load the runs of a profile without their fit, with `overrides` applied to their plans.
 
     Raises:
-        PlanError: A stored plan or file is damaged.
+        PlanError: A stored plan is not TOML, or a stored file is damaged.
     """
     loaded = LoadedMeasurements([], [])
     if not stored:
@@ -116,23 +123,24 @@ def load_stored_measurements(
         for name, measurements in tables.items()
         for i, measured in enumerate(measurements)
     }
-    for key, record in records.items():
-        # A plan may refer to files that the profile does not hold. If those have changed, the run
-        # is skipped. Any other invalid plan means that the profile is damaged.
+    for key, fitted in records.items():
+        record = fitted.model_copy(update=_WITHOUT_FIT)
         outside_paths: list[str] = []
         try:
             measured = _load_measurement(record, stored, overrides, outside_paths)
         except DamagedFileError:
             raise
-        except (tomllib.TOMLDecodeError, PlanError) as error:
-            if outside_paths:
-                reason = f"its plan needs {outside_paths[0]}, which is missing or has changed"
-                loaded.skipped.append((record, reason))
-                continue
-            problem = "is not a valid plan: " + str(error).partition("\n")[0]
+        except tomllib.TOMLDecodeError as error:
+            problem = f"is not a valid plan: {error}"
             hint = "restore the file, or delete that run from it"
             issue = PlanIssue(f"calibration.{key}.plan", problem, hint)
             raise PlanError([issue], "the profile") from None
+        except RehearsalError as error:
+            reason = "it is not a valid plan: " + str(error).partition("\n")[0]
+            if outside_paths:
+                reason = f"its plan needs {outside_paths[0]}, which is missing or has changed"
+            loaded.skipped.append((record, reason))
+            continue
         num_parameters = job_sizes(measured.plan)["parameters"]
         if outside_paths and record.sizes.get("parameters", num_parameters) != num_parameters:
             loaded.skipped.append((record, f"{outside_paths[0]} now describes another model"))
@@ -170,8 +178,8 @@ def find_replaced_measurements(
     rivals = [measured for measured in measured_plans if get_kind(measured) == get_kind(new)]
     replaced = []
     for measured in find_measurements_of_plan(new.plan.source, rivals):
-        # An older format does not tell whether the user chose its micro-batch size. If so, it is
-        # another job, which is not worth losing unless its time is the same.
+        # A run may leave open whether the user chose its micro-batch size. If so, it is another
+        # job, which is not worth losing unless its time is the same.
         is_other_job = not _has_choices(new.plan, describe_measured_plan(measured.record).stated)
         times = (measured.record.step_time_s, new.record.step_time_s)
         if not is_other_job or isclose(*times, rel_tol=TIME_TOLERANCE):
@@ -185,15 +193,16 @@ def _load_measurement(
     overrides: Mapping[str, Any],
     outside_paths: list[str],
 ) -> MeasuredPlan:
-    """Load a run of any format, and describe its job again in its record."""
+    """Load a run, and describe its job again in its record."""
     fitted = describe_measured_plan(record).used
     parse_values(record.possibly_stated)  # so that damage is reported here
+    *likelier, record = list_stated_plans(record, stored.release)
     plan = None
-    if not record.defaults:
-        inferred = infer_stated_plan(record, stored.release)
-        with suppress(PlanError):  # if it needs an old default, the user has stated that
-            plan = _unpack_plan(inferred.plan, stored, overrides, outside_paths)
-            record = inferred
+    for candidate in likelier:
+        with suppress(PlanError):
+            plan = _unpack_plan(candidate.plan, stored, overrides, outside_paths)
+            record = candidate
+            break
     plan = plan or _unpack_plan(record.plan, stored, overrides, outside_paths)
     resolved = _resolve_as_fitted(_with_named_link(plan, record.network), fitted)
     texts, files = pack_plan(resolved.source)
@@ -216,7 +225,7 @@ def _load_measurement(
 def _unpack_plan(
     text: str, stored: CalibrationRecord, overrides: Mapping[str, Any], outside_paths: list[str]
 ) -> Plan:
-    """Load a stored plan. Format 1 stored paths; they are appended to `outside_paths`."""
+    """Load a stored plan. The files that the profile lacks are appended to `outside_paths`."""
     # A plan keeps the content of its files, so it outlives the folder.
     with TemporaryDirectory() as folder:
 

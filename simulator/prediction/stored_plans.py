@@ -16,7 +16,7 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.text.dotted_values import iter_dotted_values, without_keys
 from rehearsal.simulator.planning.text.file_references import map_paths, referenced_files
 from rehearsal.simulator.planning.text.toml_writer import to_toml
-from rehearsal.simulator.planning.variants import COUNT_KEYS, GPUS_KEY
+from rehearsal.simulator.planning.variants import GPUS_KEY
 from rehearsal.simulator.prediction.resolve import AUTOMATIC_KEYS
 from rehearsal.simulator.prediction.stored_files import compute_file_key, pack_file
 from rehearsal.simulator.profiles.calibration_record import StoredMeasurement
@@ -25,7 +25,6 @@ PlanValues = Mapping[str, Any]
 
 # No step time depends on these, or they are not the run's own.
 _UNSTORED_KEYS = ("title", "description", "expect", "run", "imported.dropped", "cluster.profile")
-_SIZE_KEYS = frozenset({*COUNT_KEYS, "batch.global", "parallelism.data", "rollout.prompts"})
 
 
 class JobValues(NamedTuple):
@@ -61,7 +60,7 @@ def describe_plan(plan: Plan) -> JobValues:
 
 
 def describe_measured_plan(measurement: StoredMeasurement) -> JobValues:
-    """Return the values of a stored run's plan. Before format 9, all count as stated."""
+    """Return the values of a stored run's plan."""
     stated = parse_values(measurement.plan)
     return JobValues(stated, {**stated, **parse_values(measurement.defaults)})
 
@@ -87,26 +86,33 @@ def is_same_job(first: JobValues, second: JobValues) -> bool:
     return {**first.used, GPUS_KEY: None} == {**second.used, GPUS_KEY: None}
 
 
-def may_be_plan_of(
-    plan: JobValues, measurement: StoredMeasurement, *, at_any_size: bool = False
-) -> bool:
+def select_reading(plan: Plan, measurement: StoredMeasurement) -> StoredMeasurement:
+    """Return a run in the reading that states the same of its open values as a plan does."""
+    if not measurement.other_readings:
+        return measurement
+    stated = describe_plan(plan).stated
+    likeliest = parse_values(measurement.plan)
+    for reading in reversed(measurement.other_readings):  # later ones differ in more keys
+        values = parse_values(reading.plan)
+        if all(stated.get(key) == values.get(key) for key in values.keys() ^ likeliest.keys()):
+            return measurement.model_copy(update=dict(reading))
+    return measurement
+
+
+def may_be_plan_of(plan: JobValues, measurement: StoredMeasurement) -> bool:
     """Return whether a plan may be the one that a run was measured with, whatever its defaults.
 
     It states nothing that the run's plan cannot have stated, and has each value that it did state.
-
-    Args:
-        at_any_size: Whether it may have another number of GPUs and another global batch size.
     """
-    ignored = _SIZE_KEYS if at_any_size else frozenset()
     stated = describe_measured_plan(measurement).stated
     possible = parse_values(measurement.possibly_stated)
     allowed = {**possible, **stated}
-    if any(allowed.get(key) != plan.stated[key] for key in plan.stated.keys() - ignored):
+    if any(allowed.get(key) != value for key, value in plan.stated.items()):
         return False
     if "batch.micro" in plan.stated:  # such a plan leaves no ZeRO stage to be chosen
         possible = {key: value for key, value in possible.items() if key not in AUTOMATIC_KEYS}
     values = {**plan.used, **plan.stated}
-    return all(values.get(key) == stated[key] for key in stated.keys() - possible.keys() - ignored)
+    return all(values.get(key) == stated[key] for key in stated.keys() - possible.keys())
 
 
 def _dump_tables(plan: Plan, *, is_stated_only: bool) -> dict[str, Any]:

@@ -29,6 +29,16 @@ def _select_known_parameters(values: dict[str, float]) -> dict[str, float]:
 _ByParameter = Annotated[dict[str, _NonNegative], AfterValidator(_select_known_parameters)]
 
 
+class OtherReading(Section):
+    """Another plan that a run may have had, with the fields of `StoredMeasurement` that differ."""
+
+    factor: _Positive
+    sizes: dict[str, _Positive]
+    settings: dict[str, str]
+    plan: str
+    defaults: str
+
+
 class StoredMeasurement(Section):
     """One measured training run, stored so that a later calibration can refit it.
 
@@ -54,6 +64,7 @@ class StoredMeasurement(Section):
             `CalibrationRecord.files`.
         defaults: The other values that the fit used, as TOML text by dotted key.
         possibly_stated: The values that may have been stated or defaults, in the same form.
+        other_readings: The other jobs that those values allow.
     """
 
     origin: str
@@ -80,6 +91,7 @@ class StoredMeasurement(Section):
     plan: str
     defaults: str = ""
     possibly_stated: str = ""
+    other_readings: list[OtherReading] = Field(default_factory=list)
 
     @property
     def is_whole_step(self) -> bool:

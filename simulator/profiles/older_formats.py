@@ -17,6 +17,7 @@ What each version added:
 9. `doubtful_keys`, `unfitted_time_s`, `time_range` and `fabric_limit`; a run's defaults are stored
    apart from its plan
 10. `[parameters]` has only stated values, and `[calibration]` the fitted ones; a run's `factor`
+    and `other_readings`; `calibration.digest`
 """
 
 from __future__ import annotations

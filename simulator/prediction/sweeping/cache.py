@@ -1,5 +1,7 @@
 """An on-disk cache of sweep results, so that an interrupted sweep can resume.
 
+It also keeps the fits that `outdated_fit.py` makes in memory.
+
 There is one file per plan and code version. Each result is appended as one JSON line, and truncated
 lines are skipped. Files from other code versions are deleted.
 """
@@ -13,6 +15,7 @@ import os
 import sys
 import time
 from collections.abc import Iterator
+from contextvars import ContextVar
 from functools import cache
 from importlib import import_module
 from pathlib import Path
@@ -26,6 +29,9 @@ UNSAVED_PREFIX = "unsaved "
 """Starts the key of a plan or result with a function, whose imports can change unseen."""
 _MIN_SWEEP_TIME: Seconds = 1.0  # faster sweeps write no file
 _HASHED_PACKAGES = ("parsing", "models", "topologies", "simulator")
+
+is_ignored = ContextVar("is_ignored", default=False)
+"""Whether a command has `--fresh`, for what is cached while its plan is still being loaded."""
 
 SharedResults = dict[str, dict[str, Any]]
 """The contents of several caches by plan, which a worker process can return."""
