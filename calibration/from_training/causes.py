@@ -1,105 +1,328 @@
-"""The causes that can make a user's cluster (a *site*) differ from a prediction, and their priors.
+"""The table of what can make a run slower or faster than predicted.
 
-The priors are assumed, not fitted. `tests/twins/` scores them on simulated sites, and
-`docs/accuracy.md` reports the errors on published runs.
+A cause is a change of the plan with one *size*, which `cause_sizes.py` solves for. Sizes are
+slowdowns, so that 1 is about healthy and times are piecewise linear in them. A new cause is a row
+of `CAUSES`. The limits of the sizes are assumed: they only rule out the absurd.
 """
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from collections.abc import Callable, Iterator, Mapping
+from math import exp, log
+from typing import Any, NamedTuple
 
-import numpy as np
+from rehearsal.calibration.from_training.measured_times import MeasuredTimes
 
-from rehearsal.simulator.profiles.step_components import PHASE_PARAMETERS
-from rehearsal.topologies.graphs.ragged_arrays import FloatArray
-from rehearsal.units import Ratio
+from rehearsal.simulator.errors import RehearsalError
+from rehearsal.simulator.planning.hardware.nvlink_domains import nodes_per_domain
+from rehearsal.simulator.planning.import_guesses import LINK_KEY, NICS_KEY
+from rehearsal.simulator.planning.network.sites import count_sites
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.sections.short_keys import BUS_BANDWIDTH_KEY
+from rehearsal.simulator.planning.variants import Variant
+from rehearsal.simulator.prediction.assumptions.candidates import Candidate, iter_candidates
+from rehearsal.simulator.prediction.predict import predict
+from rehearsal.simulator.timing.connection_and_host_limits import node_bandwidth
+from rehearsal.units import Ratio, format_quantity, parse_quantity
 
-NO_CAUSE = "none"
-NO_CAUSE_PRIOR = 0.45
+PlanChanges = dict[str, Any]
+
 NETWORK = "network"
-MAX_PLAUSIBLE_RATIO: Ratio = 1.5
-"""A run is far from its prediction beyond this factor, in either direction."""
-
-
-class SiteCause(NamedTuple):
-    """An anomalous component: one that is much slower or faster at one site than at others.
-
-    Fields:
-        subject: Its plural name, as the subject of a report's sentence.
-        parameters: The parameters that it scales, all by the same factor.
-        median_slowdown: The median factor if the component is slower.
-        prior: Its probability.
-    """
-
-    subject: str
-    parameters: tuple[str, ...]
-    median_slowdown: Ratio
-    prior: float = 0.05
-
-
-SITE_CAUSES = {
-    "gemm": SiteCause("GEMMs", ("site.gemm",), 1.4),
-    "attention": SiteCause("attention kernels", ("site.attention",), 1.7),
-    "convolution": SiteCause("convolutions", ("site.convolution",), 1.5),
-    "elementwise": SiteCause("memory-bound kernels", ("site.elementwise", "site.optimizer"), 1.7),
-    "optimizer": SiteCause("optimizer kernels", ("site.optimizer",), 2.0),
-    "compute": SiteCause("all kernels", ("site.compute",), 1.4),
-    "host": SiteCause("launches on the host", ("site.host",), 2.0),
-    "cpu_optimizer": SiteCause("CPU optimizer steps", ("site.cpu_optimizer",), 2.0),
-    "pcie": SiteCause("transfers over PCIe", ("site.host_copy", "site.fabric"), 2.0),
-    "nvlink": SiteCause("transfers over NVLink", ("site.nvlink",), 2.0),
-    # At Alibaba, congestion slowed 40 % of multi-node jobs, and a GPU or CPU under 2 % of jobs
-    # (Wu et al., "Greyhound", ATC 2025). A still slower network is a fault (`faults.py`).
-    NETWORK: SiteCause("transfers between nodes", ("site.network", "site.tcp"), 3.0, prior=0.1),
-    # A plan's figures for a wide-area link are rarely measured, and other traffic shares the link.
-    "wan": SiteCause("transfers over the link between sites", ("site.wan",), 1.6, prior=0.3),
-    "wan_latency": SiteCause("round trips between sites", ("site.wan_latency",), 1.6, prior=0.15),
-    "generation": SiteCause("the generators", PHASE_PARAMETERS["generation"], 1.7, prior=0.1),
-    "logprob": SiteCause("log-probabilities", PHASE_PARAMETERS["logprob"], 1.7, prior=0.1),
-    "update": SiteCause("updates", PHASE_PARAMETERS["update"], 1.7, prior=0.1),
-    "weight_sync": SiteCause("weight syncs", PHASE_PARAMETERS["weight_sync"], 2.5, prior=0.1),
-}
+INPUT_STALLS = "input_stalls"
+SLOW_NODE = "slow_node"
 WAN_CAUSES = frozenset({"wan", "wan_latency"})
-"""The causes that are considered only if a run spans several data centres."""
 
-_FASTER_SHARE = 0.15  # of anomalous components; the others are slower
-_TYPICAL_SPEEDUP: Ratio = 1.35
-_SIZE_SPREAD = 0.6  # standard deviation of log(log(factor))
+MAX_PLAUSIBLE_RATIO: Ratio = 1.5
+"""Beyond this factor from its prediction, a run may be another job than its plan."""
+
+MIN_EFFECT: Ratio = 0.05
+"""The smallest change of a log time that needs a cause. Repeated runs differ by a few percent."""
+
+_GBIT_PER_S = parse_quantity("1 Gbit/s", "B/s")
+_NO_NVLINK = Candidate(
+    "no_nvlink", "mistake", Variant({"cluster.fabric": "pcie-4-x16"}, "uses PCIe, not NVLink")
+)
+_SETTING_CHECKS = {"no_nvlink": "check NCCL_P2P_DISABLE and nvidia-smi topo -m"}
+# A setting has no size, but no site is exact, and the cost of a slow path is known only roughly.
+_SITE_ERROR: Ratio = 0.06  # in log time
+_EFFECT_ERROR: Ratio = 0.25  # of the setting's log slowdown
 
 
-class Background(NamedTuple):
-    """The small deviations of all parameters, and the model error that remains with them.
+class SizedCause(NamedTuple):
+    """A cause at one size: its words, and the plan keys that express it."""
+
+    description: str
+    changes: PlanChanges
+
+
+class Cause(NamedTuple):
+    """One reason why runs may differ from their predictions.
 
     Fields:
-        scale: Standard deviation of each parameter, relative to its `between`.
-        noise: Standard deviation of log(measured / predicted) at the site's true parameters.
-        prior: Its probability if no component is anomalous.
-        prior_with_cause: Its probability otherwise.
+        at_size: Returns the cause at a size, which is relative to the plan of a run.
+        sizes: The smallest and the largest size that are not absurd.
+        can_affect: Whether a run can have it.
+        check: How to confirm it, or to rule it out.
+        may_skip_runs: Whether one run can have it and another not.
+        setting: The setting that it stands for. Its size is then the site's error beside that.
     """
 
-    scale: Ratio
-    noise: Ratio
-    prior: float
-    prior_with_cause: float
+    name: str
+    at_size: Callable[[MeasuredTimes, Ratio], SizedCause]
+    sizes: tuple[Ratio, Ratio]
+    can_affect: Callable[[MeasuredTimes], bool] = lambda _: True
+    check: str = ""
+    may_skip_runs: bool = False
+    setting: Candidate | None = None
 
 
-BACKGROUNDS = (
-    Background(0.1, 0.015, 0.2, 0.5),
-    Background(0.5, 0.03, 0.3, 0.25),
-    Background(1.0, 0.06, 0.35, 0.2),
-    Background(2.5, 0.12, 0.15, 0.05),
-)
+def round_size(value: float) -> float:
+    """Return a value with the digits that a report prints."""
+    return float(f"{value:.3g}")
 
 
-def factor_prior(log_factors: FloatArray, median_slowdown: Ratio) -> FloatArray:
-    """Return the prior of an anomalous component's log factor, on an even grid without zero."""
-    slower = slowdown_prior(log_factors.clip(min=0), median_slowdown)
-    faster = slowdown_prior((-log_factors).clip(min=0), _TYPICAL_SPEEDUP)
-    return (1 - _FASTER_SHARE) * slower + _FASTER_SHARE * faster
+def describe_factor(factor: Ratio) -> str:
+    """Return a factor on a time in words.
+
+    >>> describe_factor(1.72), describe_factor(0.8), describe_factor(1.04), describe_factor(120)
+    ('1.7x slower', '1.2x faster', '4% slower', '120x slower')
+    """
+    direction = "slower" if factor >= 1 else "faster"
+    size = max(factor, 1 / factor)
+    if size < 1.15:
+        return f"{size - 1:.0%} {direction}"
+    return f"{size:.{0 if size >= 10 else 1}f}x {direction}"
 
 
-def slowdown_prior(log_factors: FloatArray, median_slowdown: Ratio) -> FloatArray:
-    """Return a log-normal prior of the log of a slowdown, on an even grid."""
-    sizes = log_factors.clip(min=1e-9)
-    density = np.exp(-0.5 * (np.log(sizes / np.log(median_slowdown)) / _SIZE_SPREAD) ** 2) / sizes
-    return np.asarray(density / density.sum())
+def slowdown_of(subject: str, *names: str) -> Callable[[MeasuredTimes, Ratio], SizedCause]:
+    """Return `Cause.at_size` for a factor on some keys of `cluster.slowdowns`."""
+
+    def at_size(run: MeasuredTimes, size: Ratio) -> SizedCause:
+        stated = run.plan.cluster.slowdowns
+        changes = {
+            f"cluster.slowdowns.{name}": round_size(size * (getattr(stated, name, None) or 1))
+            for name in names
+        }
+        return SizedCause(f"{subject} {describe_factor(size)}", changes)
+
+    return at_size
+
+
+def slow_network(run: MeasuredTimes, size: Ratio) -> SizedCause:
+    """Return a bus bandwidth that is `size` times below that of the run's nodes."""
+    plan = run.plan
+    rate = round_size(node_bandwidth(plan.built_cluster, plan.profile) / size)
+    text = format_quantity(rate, "B/s")
+    # A value without a node count is of two nodes, and so would be within one NVLink domain.
+    is_rack = nodes_per_domain(plan.cluster) > 1
+    changes = {BUS_BANDWIDTH_KEY: {str(plan.cluster.nodes): text} if is_rack else text}
+    return SizedCause(f"network at {float(f'{rate / _GBIT_PER_S:.2g}'):,g} Gbit/s", changes)
+
+
+def slow_loader(run: MeasuredTimes, size: Ratio) -> SizedCause:
+    """Return a data loader that needs `size` times the run's predicted step for a batch."""
+    samples_per_node = run.plan.batch.global_ / run.plan.cluster.nodes
+    rate = round_size(samples_per_node / (size * run.predict()[0]))
+    return SizedCause(f"loader at {rate:,g} samples/s", {"cluster.read_rate": rate})
+
+
+def slow_node(run: MeasuredTimes, size: Ratio) -> SizedCause:
+    """Return a first node that is `size` times slower, beside the plan's own stragglers."""
+    stated = [
+        each.model_dump(mode="json", exclude_unset=True) for each in run.plan.cluster.stragglers
+    ]
+    stragglers = [*stated, {"nodes": [0], "slowdown": round_size(size)}]
+    subject = "one node" if run.plan.cluster.nodes > 1 else "the node"
+    return SizedCause(f"{subject} {describe_factor(size)}", {"cluster.stragglers": stragglers})
+
+
+def _is_rl(run: MeasuredTimes) -> bool:
+    return run.plan.source.rollout is not None
+
+
+def _is_ordinary(run: MeasuredTimes) -> bool:
+    return not _is_rl(run)
+
+
+def _is_whole_job(run: MeasuredTimes) -> bool:
+    return _is_ordinary(run) and not run.record.is_one_rank
+
+
+def _is_users_launch(run: MeasuredTimes) -> bool:
+    """Return whether the user launched a job. Ours have their plans' settings, and no loader."""
+    return not (run.record.is_one_rank or run.record.is_backend)
+
+
+def _has_loader(run: MeasuredTimes) -> bool:
+    return _is_ordinary(run) and _is_users_launch(run)
+
+
+def _has_sites(run: MeasuredTimes) -> bool:
+    return count_sites(run.plan.cluster) > 1
+
+
+def _has_network(run: MeasuredTimes) -> bool:
+    is_spanning = run.plan.built_cluster.num_nodes > count_sites(run.plan.cluster)
+    return is_spanning and not run.record.is_one_rank
+
+
+def _has_nvlink(run: MeasuredTimes) -> bool:
+    cluster = run.plan.built_cluster
+    return cluster.gpus_per_node > 1 and cluster.fabric.kind == "nvlink"
+
+
+_KERNEL_CHECK = "a profiler trace shows the time of each kernel class"
+_PHASE_CHECK = "verl's log shows the time of each phase"
+
+# Among causes that fit equally well, the report keeps this order, with the commonest first. At
+# Alibaba, congestion slowed 40 % of multi-node jobs, and a GPU or CPU under 2 % of jobs (Wu et al.,
+# "Greyhound", ATC 2025).
+CAUSES = [
+    Cause(
+        "wan",
+        slowdown_of("link between sites", "wan"),
+        (0.3, 100),
+        _has_sites,
+        "measure the link with iperf3",
+    ),
+    Cause(
+        NETWORK,
+        slow_network,
+        (0.3, 5000),
+        _has_network,
+        "a slower link, fewer NICs or TCP; NCCL_DEBUG=INFO shows which",
+    ),
+    Cause(
+        "wan_latency",
+        slowdown_of("round trips", "wan_latency"),
+        (0.3, 30),
+        _has_sites,
+        "ping the other site",
+    ),
+    Cause(
+        INPUT_STALLS,
+        slow_loader,
+        (0.1, 20),
+        _has_loader,
+        "the rate is per node; try synthetic data",
+    ),
+    Cause(
+        SLOW_NODE,
+        slow_node,
+        (1, 6),
+        _is_whole_job,
+        "a throttled GPU or a busy host; try other nodes",
+        may_skip_runs=True,
+    ),
+    Cause("generation", slowdown_of("generation", "generation"), (0.2, 10), _is_rl, _PHASE_CHECK),
+    Cause("update", slowdown_of("updates", "update"), (0.2, 10), _is_rl, _PHASE_CHECK),
+    Cause("logprob", slowdown_of("log-probabilities", "logprob"), (0.2, 10), _is_rl, _PHASE_CHECK),
+    Cause(
+        "weight_sync", slowdown_of("weight sync", "weight_sync"), (0.1, 30), _is_rl, _PHASE_CHECK
+    ),
+    Cause(
+        "compute",
+        slowdown_of("all kernels", "compute"),
+        (0.3, 4),
+        check="nvidia-smi -q shows clocks and power limits",
+    ),
+    Cause("gemm", slowdown_of("GEMMs", "gemm"), (0.5, 4), _is_ordinary, _KERNEL_CHECK),
+    Cause(
+        "host",
+        slowdown_of("kernel launches", "host"),
+        (0.2, 10),
+        check="look for busy or too few CPU cores",
+    ),
+    Cause(
+        "cpu_optimizer",
+        slowdown_of("CPU optimizer", "cpu_optimizer"),
+        (0.2, 8),
+        _is_ordinary,
+        "check OMP_NUM_THREADS and the cores of each rank",
+    ),
+    Cause(
+        "attention", slowdown_of("attention", "attention"), (0.4, 5), _is_ordinary, _KERNEL_CHECK
+    ),
+    Cause(
+        "convolution",
+        slowdown_of("convolutions", "convolution"),
+        (0.4, 5),
+        _is_ordinary,
+        _KERNEL_CHECK,
+    ),
+    Cause(
+        "elementwise",
+        slowdown_of("element-wise ops", "elementwise"),
+        (0.4, 5),
+        _is_ordinary,
+        _KERNEL_CHECK,
+    ),
+    Cause(
+        "optimizer", slowdown_of("optimizer", "optimizer"), (0.3, 6), _is_ordinary, _KERNEL_CHECK
+    ),
+    Cause(
+        "pcie",
+        slowdown_of("PCIe", "host_copy", "fabric"),
+        (0.3, 8),
+        check="nvidia-smi -q shows the generation and width of each GPU's link",
+    ),
+    Cause(
+        "nvlink",
+        slowdown_of("NVLink", "nvlink"),
+        (0.5, 6),
+        _has_nvlink,
+        "run all_reduce_perf on one node",
+    ),
+]
+
+
+def iter_settings(run: MeasuredTimes) -> Iterator[Cause]:
+    """Yield the common mistakes of a launch, and the alternatives to a plan's assumptions."""
+    if not _is_users_launch(run):
+        return
+    candidates = list(iter_candidates(predict(run.plan, engine="analytical")))
+    if _has_nvlink(run):
+        candidates.append(_NO_NVLINK)
+    healthy_time = run.predict()[0]
+    is_slow = run.measured[0] > healthy_time
+    for candidate in candidates:
+        # The rate of a slower network is solved for, but a guessed one may also be too slow.
+        if is_slow and candidate.cause in {LINK_KEY, NICS_KEY}:
+            continue
+        try:
+            times = run.predict(candidate.variant.changes)
+        except RehearsalError:
+            continue
+        effect = abs(log(times[0] / healthy_time))
+        if effect >= MIN_EFFECT:
+            yield _make_setting(candidate, exp(_SITE_ERROR + _EFFECT_ERROR * effect))
+
+
+def _make_setting(candidate: Candidate, max_error: Ratio) -> Cause:
+    changes = dict(candidate.variant.changes)
+    description = f"the job {candidate.variant.label}"
+    site_error = slowdown_of("kernels and launches are", "compute", "host")
+
+    def at_size(run: MeasuredTimes, size: Ratio) -> SizedCause:
+        if size == 1:
+            return SizedCause(description, changes)
+        error = site_error(run, size)
+        return SizedCause(f"{description}; {error.description}", changes | error.changes)
+
+    check = _SETTING_CHECKS.get(candidate.cause, "compare the launch script with the plan")
+    sizes = (1 / max_error, max_error)
+    return Cause(candidate.cause, at_size, sizes, _is_users_launch, check, setting=candidate)
+
+
+def select_changes(cause: Cause, changes: Mapping[str, Any], plan: ResolvedPlan) -> PlanChanges:
+    """Return the changes of a cause in one plan. A plan that states a key does not assume it."""
+    setting = cause.setting
+    if setting is None or setting.kind == "mistake":
+        return dict(changes)
+    stated = {key for key in setting.variant.changes if _is_stated(plan, key)}
+    return {key: value for key, value in changes.items() if key not in stated}
+
+
+def _is_stated(plan: ResolvedPlan, key: str) -> bool:
+    guesses = plan.source.imported.guesses if plan.source.imported else ()
+    return plan.source.is_written(key) and all(guess.key != key for guess in guesses)

@@ -1,65 +1,158 @@
-"""Explain why one measured run differs from its prediction, without writing a profile."""
+"""Explain why measured runs differ from their predictions, and suggest the run to make next."""
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
-from rehearsal.calibration.from_training.explanations import Explanation
+from rehearsal.calibration.from_training.measured_times import MeasuredTimes
+
+from rehearsal.calibration.from_training.causes import SLOW_NODE
+from rehearsal.calibration.from_training.explanations import Explanation, explain_runs
 from rehearsal.calibration.from_training.measurement import TrainingMeasurement, make_measured_plan
 from rehearsal.calibration.from_training.next_run import NextRun, suggest_next_run
-from rehearsal.calibration.from_training.probe_plans import scale_up_plan
-from rehearsal.calibration.from_training.responses import Response
-from rehearsal.calibration.from_training.result import (
-    diagnosis_json,
-    format_explanations,
-    format_next_run,
-    join_sections,
-)
-from rehearsal.calibration.from_training.setting_inference import infer_settings
+from rehearsal.simulator.output.reporting.table_formatting import align_columns, format_seconds
+from rehearsal.simulator.output.reporting.text_layout import REPORT_WIDTH, wrap_line
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.text.overrides import format_set_options
+from rehearsal.simulator.prediction.intervals.table import ONE_RANK_COMMAND
 from rehearsal.simulator.prediction.simulation_cost import check_simulation_cost
-from rehearsal.simulator.profiles.slowdowns import default_parameter_values
+from rehearsal.simulator.profiles.measured_networks import MeasuredNetwork
+
+_MAX_CAUSE_WIDTH = 30  # columns; a longer description gets its own line
+_MAX_CHECKED_CAUSES = 2  # from so few, the screen says how to confirm each
 
 
 class Diagnosis(NamedTuple):
-    """The explanations of one run, and the run that tells them apart, as in `Calibration`.
-
-    Fields:
-        target_gpus: None for RL, for which no next run is suggested.
-    """
+    """The explanations of some runs, and the run that tells them apart, as in `Calibration`."""
 
     explanations: tuple[Explanation, ...]
     next_run: NextRun | None
-    target_gpus: int | None
 
     def text(self) -> str:
-        """Return the part of the report of `simulate compare` that names causes."""
-        return join_sections(
-            format_explanations(self.explanations),
-            format_next_run(self.next_run, self.target_gpus) if self.target_gpus else (),
-        )
+        """Return the part of the report of `simulate compare --explain` that names causes."""
+        return join_sections(self.format_causes(explain=True), self.format_next_run())
 
     def to_json(self) -> dict[str, Any]:
         """Return the entries that `simulate compare --json` shares with `calibrate --json`."""
-        return diagnosis_json(self.explanations, self.next_run)
+        explanations = [
+            each._asdict() | {"runs": list(each.runs), "step_times_s": list(each.step_times_s)}
+            for each in self.explanations
+        ]
+        next_run = None
+        if self.next_run:
+            next_run = self.next_run._asdict()
+            next_run["leading_causes"] = list(self.next_run.leading_causes)
+            del next_run["plan"]
+        return {"explanations": explanations, "next_run": next_run}
+
+    def summarize(self) -> str:
+        """Return one sentence on the first explanation. There must be one."""
+        first, *others = self.explanations
+        if first.is_observed:
+            return f"The trace shows a cause: {first.description}."
+        if not first.fits:
+            return f"No single cause gives that. The nearest: {first.description}."
+        if not others:
+            return f"One cause gives that: {first.description}."
+        return f"{len(self.explanations)} causes could give that, such as: {first.description}."
+
+    def format_causes(self, *, explain: bool) -> Iterator[str]:
+        """Yield the table of the causes, with their plan keys and their times in the next run."""
+        observed = [each for each in self.explanations if each.is_observed]
+        solved = [each for each in self.explanations if not each.is_observed]
+        has_checks = explain or len(self.explanations) <= _MAX_CHECKED_CAUSES
+        if observed:
+            yield "The trace shows:"
+            yield from _format_table(observed, {}, has_checks=has_checks)
+        if not solved:
+            return
+        if not solved[0].fits:
+            yield "No single cause gives all measured times. The nearest are:"
+            columns = {
+                f"run {index + 1}": [each.step_times_s[index] for each in solved]
+                for index in range(len(solved[0].step_times_s))
+            }
+            yield from _format_table(solved, columns, has_checks=explain)
+            return
+        what = "the rest" if observed else "the measured times"
+        yield f"{'Each of these causes' if solved[1:] else 'One cause'} would give {what}:"
+        expected = self.next_run.expected_s if self.next_run else {}
+        columns = {}
+        if self.next_run and expected and solved[1:]:
+            usual = self.next_run.predicted_s
+            columns["next run"] = [expected.get(each.cause, usual) for each in solved]
+        yield from _format_table(solved, columns, has_checks=has_checks)
+
+    def format_next_run(self) -> Iterator[str]:
+        """Yield the lines that suggest a run."""
+        next_run = self.next_run
+        if next_run is None:
+            return
+        if next_run.is_one_rank:
+            yield f"Next run ({next_run.purpose}): one rank of the target on one GPU"
+            yield f"  {ONE_RANK_COMMAND}"
+            return
+        yield f"Next run ({next_run.purpose}): {next_run.base} with"
+        yield from _wrap_options(next_run.changes)
+        usual = format_seconds(next_run.predicted_s)
+        if SLOW_NODE in next_run.expected_s and len(next_run.expected_s) > 1:
+            yield f"Run it on the same nodes: if it avoids a slow one, it takes {usual}."
 
 
-def diagnose(plan: ResolvedPlan, measurement: TrainingMeasurement) -> Diagnosis | None:
-    """Return what explains a measurement, relative to the plan's own profile.
+def diagnose_runs(
+    runs: Sequence[MeasuredTimes], target: ResolvedPlan | None, networks: Sequence[MeasuredNetwork]
+) -> Diagnosis:
+    """Return the causes that could give all measured times, and the run to make next.
 
-    Return None for asynchronous workers, which calibration does not accept.
+    Args:
+        runs: Their plans have the profile to which the causes are relative.
+        target: The job that the user wants to predict, if they named one.
+        networks: Those of the runs between nodes, as they were fitted.
     """
+    explanations, solutions = explain_runs(runs)
+    return Diagnosis(tuple(explanations), suggest_next_run(runs, solutions, target, networks))
+
+
+def diagnose(plan: ResolvedPlan, measurement: TrainingMeasurement) -> Diagnosis:
+    """Return what explains one measurement, relative to the plan's own profile."""
     check_simulation_cost(plan.source)
-    if plan.simulates_workers:
-        return None
     measured = make_measured_plan(plan, measurement)
-    values = {**default_parameter_values(), **plan.profile.parameters}
-    inference = infer_settings([measured], values)
-    if plan.source.rollout:
-        return Diagnosis(inference.explanations, None, None)
-    target = scale_up_plan(measured.plan)
     networks = [measured.record.network] if measured.record.network else []
-    next_run = suggest_next_run(
-        inference, measured.plan, "run 1", Response(target, values), networks
-    )
-    return Diagnosis(inference.explanations, next_run, target.world_size)
+    return diagnose_runs([MeasuredTimes(measured)], None, networks)
+
+
+def join_sections(*sections: Iterator[str] | Sequence[str]) -> str:
+    """Join groups of lines, with an empty line between those that have any."""
+    return "\n\n".join(text for section in sections if (text := "\n".join(section)))
+
+
+def _format_table(
+    explanations: Sequence[Explanation], times: dict[str, list[float]], *, has_checks: bool
+) -> Iterator[str]:
+    """Yield one row per cause, with a column for each entry of `times`."""
+    rows = [["cause", *times]]
+    for index, each in enumerate(explanations):
+        label = each.description if len(each.description) <= _MAX_CAUSE_WIDTH else ""
+        rows.append([label, *(format_seconds(column[index]) for column in times.values())])
+    heading, *lines = align_columns(rows, num_left=1)
+    width = max(map(len, [heading, *lines]))
+    yield f"{heading:{width}}  as a plan"
+    for each, line in zip(explanations, lines, strict=True):
+        if len(each.description) > _MAX_CAUSE_WIDTH:
+            yield wrap_line(f"{each.description}:")
+        yield f"{line:{width}}  {format_set_options(each.plan_changes)}".rstrip()
+        if has_checks and each.check:
+            yield f"  ({each.check})"
+
+
+def _wrap_options(changes: dict[str, Any]) -> Iterator[str]:
+    """Yield `--set` options as the continued lines of a shell command."""
+    line = " "
+    for key, value in changes.items():
+        option = format_set_options({key: value})
+        if line.strip() and len(f"{line} {option} \\") > REPORT_WIDTH:
+            yield f"{line} \\"
+            line = " "
+        line += f" {option}"
+    yield line

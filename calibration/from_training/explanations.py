@@ -1,278 +1,217 @@
-"""Group the posterior's hypotheses into the few explanations that a report shows."""
+"""List the causes that could give all measured times, the best fit first."""
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
-from functools import cache
-from math import exp, log
+from contextlib import suppress
+from copy import copy
+from math import inf, log
+from operator import attrgetter
 from typing import Any, NamedTuple
 
 import numpy as np
+from rehearsal.calibration.from_training.measured_times import NOISE, MeasuredTimes
 
+from rehearsal.calibration.from_training.cause_sizes import (
+    Evidence,
+    Solution,
+    is_within_noise,
+    solve_cause,
+    weigh_run,
+)
 from rehearsal.calibration.from_training.causes import (
-    MAX_PLAUSIBLE_RATIO,
-    NETWORK,
-    NO_CAUSE,
-    SITE_CAUSES,
-)
-from rehearsal.calibration.from_training.faults import (
-    CATCH_ALL_FAULTS,
-    FAULT_DESCRIPTIONS,
+    CAUSES,
+    INPUT_STALLS,
     MIN_EFFECT,
+    NETWORK,
+    SLOW_NODE,
+    WAN_CAUSES,
+    Cause,
     PlanChanges,
-    find_network_measurement,
-    stall_changes,
-    straggler_changes,
+    iter_settings,
 )
-from rehearsal.calibration.from_training.posterior import Draw, Posterior, cause_direction
-from rehearsal.calibration.from_training.probe_plans import vary_plan
-from rehearsal.calibration.from_training.responses import (
-    Response,
-    parameter_values_at,
-    stack_log_ratios,
-)
-from rehearsal.simulator.primitives.threshold_solver import find_threshold
-from rehearsal.topologies.graphs.ragged_arrays import FloatArray
-from rehearsal.units import BytesPerSecond, Ratio, parse_quantity
+from rehearsal.simulator.errors import RehearsalError
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.variants import Variant
+from rehearsal.simulator.prediction.resolve import automatic_values, resolve_plan
+from rehearsal.units import Ratio, Seconds
 
-_MIN_VISIBLE_EFFECT: Ratio = 0.025  # in log time; from it, an anomalous component is reported
-_GBIT_PER_S = parse_quantity("1 Gbit/s", "B/s")
-_ALLOWED_EXCESS: Ratio = 1.01  # of a run's time, so that rates 2 % apart miss it by 1 % at most
-_MIN_WEIGHT = 0.01
-_MIN_NETWORK_SHARE: Ratio = 2 / 3  # of a log slowdown
-_CERTAIN_WEIGHT = 0.9
-_MIN_SHARE_OF_FAULT = 0.25  # of a fault's weight, to list it with an anomaly as a separate entry
+PROFILER = "profiler"
+
+_FAR_RATIO: Ratio = 1.15
+_NUM_NEAREST = 3
+_SETTING_BONUS = 0.5  # the misfit of a time that is 2 % off
+_MIN_PROFILER_EFFECT: Ratio = 0.1  # in log time
+_OBSERVED_WAITS = {INPUT_STALLS: attrgetter("input_wait_s"), SLOW_NODE: attrgetter("rank_wait_s")}
 
 
 class Explanation(NamedTuple):
     """One reason why the measured runs may differ from their predictions.
 
     Fields:
-        cause: An anomalous component, such as `gemm` or `network`; a fault of a run, such as
-            `slow_node`; the dotted key of a wrong assumption; or `none` for a site that differs
-            a little in everything.
-        weight: Its probability, given the runs.
-        description: The explanation in words.
-        parameters: The values of an anomalous component's parameters, or else of all that differ.
-        runs: The numbers of the runs that had the fault, from 1. A setting of the software is none.
-        plan_changes: The plan keys that express a slow network, or the fault in its first run.
+        cause: A component, such as `gemm` or `network`; a fault, such as `slow_node`; or the dotted
+            key of a wrong assumption.
+        description: The cause and its size in words.
+        plan_changes: The plan keys with which the plans of `runs` predict their measured times.
+        runs: The numbers of the runs that it changes, from 1.
+        step_times_s: The step time of every run with this cause alone [s].
+        fits: Whether it gives all measured times within noise. If no cause does, the nearest are
+            listed.
+        is_observed: Whether a trace shows it directly. It then adds to the other causes.
+        check: How to confirm it, or to rule it out.
     """
 
     cause: str
-    weight: float
     description: str
-    parameters: Mapping[str, float]
-    runs: tuple[int, ...]
     plan_changes: Mapping[str, Any]
-
-
-class MeasurementFault(NamedTuple):
-    """A fault, the indices of the runs that had it, and its plan keys in the first."""
-
-    cause: str
     runs: tuple[int, ...]
-    changes: PlanChanges
-    description: str = ""
-    is_software: bool = False
+    step_times_s: tuple[Seconds, ...]
+    fits: bool = True
+    is_observed: bool = False
+    check: str = ""
 
 
-def list_explanations(posterior: Posterior) -> tuple[Explanation, ...]:
-    """Return the explanations that are not negligible, the most probable first."""
-    faults = _find_faults(posterior)
-    site_causes = visible_site_causes(posterior, posterior.responses)
-    fault_weights: dict[str, float] = defaultdict(float)
-    groups: dict[tuple[str, str], list[int]] = defaultdict(list)
-    for index, (draw, fault) in enumerate(zip(posterior.draws, faults, strict=True)):
-        name = (fault.description or fault.cause) if fault else ""  # a key has several values
-        groups[name, site_causes[index]].append(index)
-        fault_weights[name] += draw.weight
-    weights = posterior.weights
-    for fault_cause, site_cause in list(groups):
-        share = weights[groups[fault_cause, site_cause]].sum() / fault_weights[fault_cause]
-        if fault_cause and site_cause != NO_CAUSE and share < _MIN_SHARE_OF_FAULT:
-            groups[fault_cause, NO_CAUSE] += groups.pop((fault_cause, site_cause))
-    for site_cause in (NO_CAUSE, NETWORK):  # one explanation, be it of the site or of some runs
-        groups["", NETWORK] += groups.pop((NETWORK, site_cause), [])
-    explanations = (
-        _explain(posterior, site_cause, indices, faults)
-        for (_, site_cause), indices in groups.items()
-        if weights[indices].sum() > _MIN_WEIGHT
-    )
-    return tuple(sorted(explanations, key=lambda explanation: -explanation.weight))
+def is_far_off(measured: Seconds, predicted: Seconds) -> bool:
+    """Return whether a time differs so much from its prediction that a report lists causes."""
+    return abs(log(measured / predicted)) > log(_FAR_RATIO)
 
 
-def find_certain_fault(explanations: Sequence[Explanation]) -> Explanation | None:
-    """Return the leading explanation if it is a fault of known size, and has no likely rival."""
-    first = explanations[0]
-    weight = sum(each.weight for each in explanations if each.cause == first.cause)
-    is_simulated = first.runs and first.plan_changes and first.cause not in CATCH_ALL_FAULTS
-    return first if is_simulated and weight >= _CERTAIN_WEIGHT else None
+def explain_runs(runs: Sequence[MeasuredTimes]) -> tuple[list[Explanation], list[Solution]]:
+    """Return the explanations, and the solutions of those that a further run can strike out."""
+    explanations = list(_iter_observed_waits(runs))
+    solutions = _solve_causes([weigh_run(run, run.noise) for run in runs])
+    if not solutions and (profiled := _find_slow_traces(runs)):
+        # Only the idle time of the traces is left, for which the profiler is one cause.
+        explanations.append(_explain_by_profiler(runs, profiled))
+        evidence = [weigh_run(run, np.r_[NOISE, run.noise[1:]]) for run in runs]
+        solutions = [each for each in _solve_causes(evidence) if each.fits]
+    observed = {each.cause for each in explanations}
+    solutions = [each for each in solutions if each.cause.name not in observed]
+    explanations += [_explain(each, runs) for each in solutions]
+    return explanations, [each for each in solutions if each.fits]
 
 
-def visible_site_causes(posterior: Posterior, responses: Sequence[Response]) -> list[str]:
-    """Return each draw's anomalous component, or `NO_CAUSE` if it affects none of `responses`."""
-    directions = {cause: cause_direction(cause) for cause in (NO_CAUSE, *SITE_CAUSES)}
-    positions = np.array(
-        [draw.log_factor * directions[draw.site_cause] for draw in posterior.draws]
-    )
-    effects = np.abs(stack_log_ratios(responses, positions)).max(axis=1)
-    # A background that slows a run mostly through the network is a slow network too.
-    total = stack_log_ratios(posterior.responses, posterior.positions)
-    network = stack_log_ratios(posterior.responses, posterior.positions * directions[NETWORK])
-    is_network = network > np.maximum(_MIN_NETWORK_SHARE * total, MIN_EFFECT)
-    is_network &= np.outer(
-        [not draw.placement.fault for draw in posterior.draws], posterior.observations.is_step
-    )
-    causes = []
-    for draw, effect, network_flags in zip(posterior.draws, effects, is_network, strict=True):
-        if effect > _MIN_VISIBLE_EFFECT:
-            causes.append(draw.site_cause)
-        elif any(network_flags):
-            causes.append(NETWORK)
-        else:
-            causes.append(NO_CAUSE)
-    return causes
+def _solve_causes(evidence: Sequence[Evidence]) -> list[Solution]:
+    """Return the causes that fit, or else the nearest; none if the runs are as predicted."""
+    misfit = float(sum(each.misfit(each.run.predict()) for each in evidence))
+    is_step_off = any(abs(each.errors[0]) >= MIN_EFFECT for each in evidence)
+    if not is_step_off and is_within_noise(misfit, evidence):
+        return []
+    # Sizes are relative to the first run that is far off, which is the job that the user asks of.
+    by_relevance = sorted(evidence, key=lambda each: np.abs(each.errors).max() < log(_FAR_RATIO))
+    runs = [each.run for each in by_relevance]
+    solutions = []
+    for cause in (*CAUSES, *iter_settings(runs[0])):
+        reference = next(filter(cause.can_affect, runs), None)
+        if reference and (solution := solve_cause(cause, reference, evidence)):
+            solutions.append(solution)
+    best_by_name: dict[str, Solution] = {}
+    for solution in sorted(solutions, key=_rank):
+        best_by_name.setdefault(solution.cause.name, solution)
+    ranked = list(best_by_name.values())
+    return [each for each in ranked if each.fits] or ranked[:_NUM_NEAREST]
 
 
-def iter_observed_faults(responses: Sequence[Response]) -> Iterator[tuple[Ratio, MeasurementFault]]:
-    """Yield the faults that measurements show directly, each with its share of the step."""
-    for index, response in enumerate(responses):
-        measurement = response.measurement
-        assert measurement is not None
-        slowdown = measurement.step_time_s / response.measured[0]
-        for cause, wait, changes in (
-            ("input_stalls", measurement.input_wait_s, stall_changes(response)),
-            ("slow_node", measurement.rank_wait_s, straggler_changes(slowdown)),
-        ):
-            if wait > MIN_EFFECT * measurement.step_time_s:
-                yield wait / measurement.step_time_s, MeasurementFault(cause, (index,), changes)
+def _rank(solution: Solution) -> tuple[bool, float, int]:
+    """Return a sort key. Every cause with a size gives one time exactly, so ties are common."""
+    cause = solution.cause
+    # A setting that needs no size to fit is no coincidence, unless the network fits too.
+    is_exact_setting = cause.setting is not None and solution.size == 1
+    misfit = max(solution.misfit - _SETTING_BONUS, 0.0) if is_exact_setting else solution.misfit
+    if cause.name in {NETWORK, *WAN_CAUSES}:
+        precedence = 0
+    else:
+        precedence = 1 if is_exact_setting else 2
+    return not solution.fits, round(misfit, 1), precedence
 
 
-def describe_fault(fault: MeasurementFault) -> str:
-    """Return a sentence that names a fault and its runs, without a full stop."""
-    first, *others = (str(index + 1) for index in fault.runs)
-    sentence = f"run {first} {fault.description or FAULT_DESCRIPTIONS[fault.cause]}"
-    if not others:
-        return sentence
-    return f"{sentence}, as {'do runs' if others[1:] else 'does run'} {', '.join(others)}"
-
-
-def _find_faults(posterior: Posterior) -> list[MeasurementFault | None]:
-    """Return each draw's fault: the one that it assumes, else the largest that a trace shows."""
-    responses = posterior.responses
-    observations = posterior.observations
-    observed = list(iter_observed_faults(responses))
-    is_step = observations.is_step
-    is_wall_time = np.concatenate([response.is_wall_time for response in responses])
-    unexplained = observations.errors - stack_log_ratios(responses, posterior.positions)
-    is_profiled = observations.is_upper_bound[is_step]
-    faults: list[MeasurementFault | None] = []
-    for draw, residuals in zip(posterior.draws, unexplained[:, is_step], strict=True):
-        fault = draw.placement.fault
-        # An assumed fault counts only for the runs in whose step or phase times it shows.
-        runs = tuple(dict.fromkeys(observations.runs[draw.is_faulty & is_wall_time].tolist()))
-        if fault and runs:
-            changes = fault.changes(responses[runs[0]], draw.size_index)
-            faults.append(
-                MeasurementFault(fault.cause, runs, changes, fault.description, bool(fault.setting))
-            )
-            continue
-
-        # Otherwise, the observed faults and the profiler's overhead compete by share of the step.
-        candidates = list(observed)
-        runs = tuple(np.flatnonzero(is_profiled & (residuals > MIN_EFFECT)).tolist())
-        if draw.has_profiler_overhead and runs:
-            share = 1 - exp(-residuals[list(runs)].max())
-            candidates.append((share, MeasurementFault("profiler", runs, {})))
-        faults.append(max(candidates, key=lambda pair: pair[0])[1] if candidates else None)
-    return faults
-
-
-def _explain(
-    posterior: Posterior,
-    site_cause: str,
-    indices: list[int],
-    faults: Sequence[MeasurementFault | None],
-) -> Explanation:
-    """Summarize the draws at `indices` as one explanation, with their median sizes."""
-    draws = [posterior.draws[index] for index in indices]
-    weight = round(float(sum(draw.weight for draw in draws)), 3)
-    sentences = []
-    parameters = {}
-    fault = _typical_fault(draws, [faults[index] for index in indices])
-    cause, changes = (fault.cause, fault.changes) if fault else (site_cause, {})
-    position = np.array([_weighted_median(draws, x) for x in posterior.positions[indices].T])
-    prior_values = posterior.responses[0].prior_values
-
-    # A slow network is stated as the bus bandwidth that reproduces a run, in place of a factor.
-    response = find_network_measurement(posterior.responses) if cause == NETWORK else None
-    if response and (rate := _solve_bus_bandwidth(response, position)):
-        gbits = rate / _GBIT_PER_S
-        changes = response.bus_bandwidth_changes(rate)
-        sentences.append(f"the network between nodes has a bus bandwidth of only {gbits:g} Gbit/s")
-        site_cause = NO_CAUSE if site_cause == NETWORK else site_cause
-    if fault:
-        sentences.append(describe_fault(fault))
-    if site_cause != NO_CAUSE:
-        factor = exp(_weighted_median(draws, [draw.log_factor for draw in draws]))
-        subject, names, *_ = SITE_CAUSES[site_cause]
-        sentences.append(f"{subject} take {factor:.2g} times their usual time")
-        parameters = {name: float(f"{factor * prior_values[name]:.3g}") for name in names}
-    elif not fault:
-        # Without a fault or an anomalous component, only the small background changes remain.
-        values = parameter_values_at(position, prior_values)
-        parameters = {name: x for name, x in values.items() if x != prior_values[name]}
+def _explain(solution: Solution, runs: Sequence[MeasuredTimes]) -> Explanation:
+    description, changes = solution.at_size()
+    numbers = [
+        number
+        for number, (run, times) in enumerate(zip(runs, solution.times, strict=True), start=1)
+        if not np.allclose(times, run.predict(), rtol=0.01)
+    ]
     return Explanation(
-        cause=cause,
-        weight=weight,
-        description="; ".join(sentences) or _describe_background(posterior),
-        parameters=parameters,
-        runs=tuple(index + 1 for index in fault.runs) if fault and not fault.is_software else (),
-        plan_changes=changes,
+        cause=solution.cause.name,
+        description=description,
+        plan_changes=_complete_changes(solution.reference.plan, changes),
+        runs=tuple(numbers),
+        step_times_s=tuple(float(times[0]) for times in solution.times),
+        fits=solution.fits,
+        check=solution.cause.check,
     )
 
 
-def _describe_background(posterior: Posterior) -> str:
-    """Describe a difference that no single component or fault explains."""
-    observations = posterior.observations
-    errors = observations.errors[observations.is_step & ~observations.is_upper_bound]
-    if np.abs(errors).max(initial=0.0) > log(MAX_PLAUSIBLE_RATIO):
-        return "the site differs in many components, or the plan is not the job that ran"
-    return "the site differs a little in everything"
+def _complete_changes(plan: ResolvedPlan, changes: PlanChanges) -> PlanChanges:
+    """Add what `--set` needs to keep the job, such as a micro-batch size that it would change."""
+    overrides = Variant(changes, is_correction=True).overrides(plan.source)
+    if plan.source.rollout:
+        return overrides
+    chosen = automatic_values(plan)
+    with suppress(RehearsalError):
+        if automatic_values(resolve_plan(plan.source.replace(overrides))) == chosen:
+            return overrides
+    kept = {key: value for key, value in chosen.items() if not plan.source.is_written(key)}
+    return overrides | {key: value for key, value in kept.items() if key not in overrides}
 
 
-def _solve_bus_bandwidth(response: Response, position: FloatArray) -> BytesPerSecond | None:
-    """Return the rate that explains what the other parameters leave of a run's delay, if any."""
-    others = position * (1 - cause_direction(NETWORK))
-    delay = response.measured[0] / response.times[0] - exp(
-        response.log_ratios(others[None])[0, 0]
-    )  # in steps
-    if delay < _MIN_VISIBLE_EFFECT or (curve := response.network_curve) is None:
-        return None
-    values = parameter_values_at(others, response.prior_values)
-
-    @cache
-    def margin(gbits: float) -> float:
-        plan = vary_plan(response.plan, response.bus_bandwidth_changes(gbits * _GBIT_PER_S))
-        return log(_ALLOWED_EXCESS * response.measured[0] / response.simulate(values, plan)[0])
-
-    return _GBIT_PER_S * find_threshold(margin, *(1 / _GBIT_PER_S / curve.factors[[0, -1]]))
+def _iter_observed_waits(runs: Sequence[MeasuredTimes]) -> Iterator[Explanation]:
+    """Yield the waits that traces show directly, which `MeasuredTimes` leaves out of a step."""
+    for cause in CAUSES:
+        if get_wait := _OBSERVED_WAITS.get(cause.name):
+            numbers = [
+                number
+                for number, run in enumerate(runs, start=1)
+                if get_wait(run.record) > MIN_EFFECT * run.record.step_time_s
+            ]
+            if numbers:
+                yield _explain_wait(cause, runs, numbers)
 
 
-def _typical_fault(
-    draws: Sequence[Draw], faults: Sequence[MeasurementFault | None]
-) -> MeasurementFault | None:
-    """Return the fault of median size, for the set of runs that most probably had it."""
-    by_runs: dict[tuple[int, ...], list[int]] = defaultdict(list)
-    for index, fault in enumerate(faults):
-        by_runs[fault.runs if fault else ()].append(index)
-    indices = max(by_runs.values(), key=lambda group: sum(draws[k].weight for k in group))
-    indices.sort(key=lambda k: draws[k].size_index)
-    return faults[indices[int(_weighted_median([draws[k] for k in indices], range(len(indices))))]]
+def _explain_wait(
+    cause: Cause, runs: Sequence[MeasuredTimes], numbers: Sequence[int]
+) -> Explanation:
+    """Return a cause at the size that gives the first run which waits its whole step time."""
+    run = copy(runs[numbers[0] - 1])
+    run.measured = np.r_[run.record.step_time_s, run.measured[1:]]
+    noise = np.r_[NOISE, np.full(len(run.names) - 1, inf)]
+    solution = solve_cause(cause, run, [weigh_run(run, noise)])
+    description, changes = solution.at_size() if solution else (cause.name.replace("_", " "), {})
+    return Explanation(
+        cause=cause.name,
+        description=description,
+        plan_changes=_complete_changes(run.plan, changes),
+        runs=tuple(numbers),
+        step_times_s=_list_step_times(runs, numbers),
+        is_observed=True,
+        check=cause.check,
+    )
 
 
-def _weighted_median(draws: Sequence[Draw], values: Sequence[float]) -> float:
-    order = np.argsort(values)
-    cumulative = np.cumsum([draws[k].weight for k in order])
-    return float(values[order[np.searchsorted(cumulative, cumulative[-1] / 2)]])
+def _list_step_times(runs: Sequence[MeasuredTimes], numbers: Sequence[int]) -> tuple[Seconds, ...]:
+    """Return the measured step times of some runs, and the predicted ones of the others."""
+    return tuple(
+        run.record.step_time_s if number in numbers else float(run.predict()[0])
+        for number, run in enumerate(runs, start=1)
+    )
+
+
+def _find_slow_traces(runs: Sequence[MeasuredTimes]) -> list[int]:
+    """Return the numbers of the profiled runs whose steps are longer than predicted."""
+    return [
+        number
+        for number, run in enumerate(runs, start=1)
+        if run.record.is_profiled and log(run.measured[0] / run.predict()[0]) > _MIN_PROFILER_EFFECT
+    ]
+
+
+def _explain_by_profiler(runs: Sequence[MeasuredTimes], numbers: Sequence[int]) -> Explanation:
+    return Explanation(
+        cause=PROFILER,
+        description="the profiler's overhead",
+        plan_changes={},
+        runs=tuple(numbers),
+        step_times_s=_list_step_times(runs, numbers),
+        check="a log of an unprofiled run would settle it",
+    )

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from contextlib import suppress
 from operator import attrgetter
 from typing import Any, NamedTuple
 
@@ -23,8 +22,6 @@ from rehearsal.simulator.prediction.step.partitioning import partition_plan
 
 SAME_JOB = "the same job at another size"
 
-_DEFAULT_SCALE_UP = 32  # default target's nodes over the largest run's
-_MAX_TARGET_NODES = 512
 _MAX_NODE_DOUBLINGS = 6  # in search of a size that fits in memory
 _SHORT_SEQUENCE: int = 128
 _MEDIUM_SEQUENCE: int = 1024
@@ -54,17 +51,6 @@ def vary_plan(plan: ResolvedPlan, overrides: Mapping[str, Any]) -> ResolvedPlan:
         return resolve_plan(variant.apply(plan.source))
     # Not resolved again: new choices would make it another job than the measured one.
     return freeze_plan(plan.source.replace(automatic_values(plan) | variant.overrides(plan.source)))
-
-
-def scale_up_plan(plan: ResolvedPlan) -> ResolvedPlan:
-    """Return the same job on many more nodes, with the same batch per GPU."""
-    nodes = plan.cluster.nodes
-    factor = max(min(_DEFAULT_SCALE_UP, _MAX_TARGET_NODES // nodes), 1)
-    changes = list_fixed_sizes(plan.source)
-    changes |= {"cluster.nodes": factor * nodes, "batch.global": factor * plan.batch.global_}
-    with suppress(RehearsalError):
-        return vary_plan(plan, changes)
-    return plan
 
 
 def iter_probes(plan: ResolvedPlan, max_nodes: int) -> Iterator[Probe]:

@@ -67,7 +67,6 @@ from rehearsal.simulator.cli.options import (
 @click.option(
     "--target",
     metavar="PLAN",
-    show_default="the largest run on 32 times the nodes",
     help="With --from-run: the job that you want to predict, for which the most useful"
     " next run is suggested.",
 )
@@ -128,6 +127,12 @@ from rehearsal.simulator.cli.options import (
     help="Time limit of the benchmarks. Message sizes and repeats are fitted to it, and no"
     " kernel starts after it.",
 )
+@click.option(
+    "--explain",
+    is_flag=True,
+    help="With --from-run or --refit: add the components of each run, the fitted parameters, and"
+    " how to check each cause.",
+)
 @debug_option
 @json_option
 def calibrate(  # noqa: PLR0913, PLR0917 - one parameter per option
@@ -139,6 +144,7 @@ def calibrate(  # noqa: PLR0913, PLR0917 - one parameter per option
     changes: Sequence[str],
     trust_runs: bool,
     steps: int | None,
+    explain: bool,
     as_json: bool,
     **options: Any,
 ) -> None:
@@ -155,13 +161,14 @@ def calibrate(  # noqa: PLR0913, PLR0917 - one parameter per option
     if options["links"] and (runs or logs or refit):
         raise click.UsageError("--links excludes --from-run, --from-nccl-tests and --refit")
     if refit and (runs or logs or changes):
-        raise click.UsageError("--refit takes only --out and --json")
+        raise click.UsageError("--refit takes only --out, --explain and --json")
     if not runs:
         for flag, value in (("--target", target), ("--trust-runs", trust_runs), ("--steps", steps)):
             if value:
                 raise click.UsageError(f"{flag} requires --from-run")
-        if as_json and not refit:
-            raise click.UsageError("--json requires --from-run")
+        for flag, value in (("--json", as_json), ("--explain", explain)):
+            if value and not refit:
+                raise click.UsageError(f"{flag} requires --from-run")
 
     # Imported by name, because `calibration` is a layer above `simulator`.
     commands = import_module("rehearsal.calibration.profile_commands")
@@ -190,7 +197,7 @@ def calibrate(  # noqa: PLR0913, PLR0917 - one parameter per option
                 num_steps=steps,
                 refit=refit,
             )
-        print_report(calibration, as_json=as_json)
+        print_report(calibration, as_json=as_json, explain=explain)
         with report_write(out):
             commands.save_with_backup(calibration, out)
     elif logs:

@@ -111,7 +111,8 @@ class TraceComparison(Reported):
         `explain` adds overlapped communication, all causes that fit, and the most useful next run.
         """
         text = self._build_report(explain=explain).text()
-        return f"{text}\n\n{self._diagnosis.text()}" if explain and self._diagnosis else text
+        causes = self._diagnosis.text() if explain and self._diagnosis else ""
+        return f"{text}\n\n{causes}" if causes else text
 
     def to_json(self) -> dict[str, Any]:
         """Return the result as JSON-serializable data, in SI base units."""
@@ -169,7 +170,7 @@ class TraceComparison(Reported):
         notes = [f"{note[0].upper()}{note[1:]}." for note in self.notes if note not in guesses]
         if self._diagnosis and self._diagnosis.explanations:
             cause = self._diagnosis.explanations[0]
-            conclusion.append(f"The likeliest cause ({cause.weight:.0%}): {cause.description}.")
+            conclusion.append(self._diagnosis.summarize())
             if cause.plan_changes:
                 notes.append(f"That cause as a plan: {format_set_options(cause.plan_changes)}")
         return TableReport(
