@@ -8,9 +8,9 @@ from math import exp, inf, log, sqrt
 from typing import NamedTuple
 
 import numpy as np
-from rehearsal.calibration.from_training.measured_times import NOISE, MeasuredTimes
 
 from rehearsal.calibration.from_training.causes import Cause, SizedCause, select_changes
+from rehearsal.calibration.from_training.measured_times import NOISE, MeasuredTimes
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from rehearsal.units import Ratio
@@ -91,7 +91,9 @@ class Solution(NamedTuple):
 class _Response:
     """The quantities of all runs as a function of a cause's size, from a few predicted sizes."""
 
-    def __init__(self, cause: Cause, reference: MeasuredTimes, evidence: Sequence[Evidence]):
+    def __init__(
+        self, cause: Cause, reference: MeasuredTimes, evidence: Sequence[Evidence]
+    ) -> None:
         self._cause = cause
         self._reference = reference
         self._evidence = evidence

@@ -10,7 +10,6 @@ from operator import attrgetter
 from typing import Any, NamedTuple
 
 import numpy as np
-from rehearsal.calibration.from_training.measured_times import NOISE, MeasuredTimes
 
 from rehearsal.calibration.from_training.cause_sizes import (
     Evidence,
@@ -30,6 +29,7 @@ from rehearsal.calibration.from_training.causes import (
     PlanChanges,
     iter_settings,
 )
+from rehearsal.calibration.from_training.measured_times import NOISE, MeasuredTimes
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.variants import Variant
@@ -112,17 +112,14 @@ def _solve_causes(evidence: Sequence[Evidence]) -> list[Solution]:
     return [each for each in ranked if each.fits] or ranked[:_NUM_NEAREST]
 
 
-def _rank(solution: Solution) -> tuple[bool, float, int]:
+def _rank(solution: Solution) -> tuple[bool, float, bool, bool]:
     """Return a sort key. Every cause with a size gives one time exactly, so ties are common."""
     cause = solution.cause
     # A setting that needs no size to fit is no coincidence, unless the network fits too.
     is_exact_setting = cause.setting is not None and solution.size == 1
     misfit = max(solution.misfit - _SETTING_BONUS, 0.0) if is_exact_setting else solution.misfit
-    if cause.name in {NETWORK, *WAN_CAUSES}:
-        precedence = 0
-    else:
-        precedence = 1 if is_exact_setting else 2
-    return not solution.fits, round(misfit, 1), precedence
+    is_network = cause.name in {NETWORK, *WAN_CAUSES}
+    return not solution.fits, round(misfit, 1), not is_network, not is_exact_setting
 
 
 def _explain(solution: Solution, runs: Sequence[MeasuredTimes]) -> Explanation:

@@ -243,8 +243,8 @@ class Calibration:
             ratio = step.measured_s / step.before_s
             if abs(log(ratio)) > log(MAX_PLAUSIBLE_RATIO) and not (step.is_backend or is_explained):
                 yield (
-                    f"Run {number} takes {ratio:.2g} times its predicted time, so also check that it"
-                    " is the plan's job."
+                    f"Run {number} takes {ratio:.2g} times its predicted time, so also check that"
+                    " it is the plan's job."
                 )
 
     def _format_parameters(self) -> list[str]:
