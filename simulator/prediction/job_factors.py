@@ -36,7 +36,7 @@ def weigh_own_runs(plan: ResolvedPlan) -> list[tuple[StoredMeasurement, float]]:
     if calibration is None:
         return []
     runs = calibration.rl_runs if plan.source.rollout else calibration.runs
-    runs = [select_reading(plan.source, run) for run in runs]
+    runs = [select_reading(plan.source, run) for run in runs if not run.skip_reason]
     runs = [run for run in runs if run.is_whole_step and is_job_of(plan, run)]
     if len(runs) < 2:
         return [(run, 1.0) for run in runs]

@@ -50,6 +50,7 @@ _WITHOUT_FIT: Mapping[str, Any] = {
     "factor": 1.0,
     "fitted_time_s": None,
     "fitted_bytes": None,
+    "skip_reason": "",
     "other_readings": [],
 }
 
@@ -123,6 +124,10 @@ def load_stored_measurements(
         for name, measurements in tables.items()
         for i, measured in enumerate(measurements)
     }
+
+    def skip(record: StoredMeasurement, reason: str) -> None:
+        loaded.skipped.append((record.model_copy(update={"skip_reason": reason}), reason))
+
     for key, fitted in records.items():
         record = fitted.model_copy(update=_WITHOUT_FIT)
         outside_paths: list[str] = []
@@ -139,11 +144,11 @@ def load_stored_measurements(
             reason = "it is not a valid plan: " + str(error).partition("\n")[0]
             if outside_paths:
                 reason = f"its plan needs {outside_paths[0]}, which is missing or has changed"
-            loaded.skipped.append((record, reason))
+            skip(record, reason)
             continue
         num_parameters = job_sizes(measured.plan)["parameters"]
         if outside_paths and record.sizes.get("parameters", num_parameters) != num_parameters:
-            loaded.skipped.append((record, f"{outside_paths[0]} now describes another model"))
+            skip(record, f"{outside_paths[0]} now describes another model")
             continue
         loaded.plans.append(measured)
     return loaded

@@ -57,7 +57,7 @@ class StoredMeasurement(Section):
             the run may not be the plan's job.
         factor: What the fitted parameters leave of the step time. It applies to this job alone.
         fitted_time_s, fitted_bytes: What the profile predicts for the step time and the peak.
-            The time is None for a run that is kept, but could not be predicted.
+        skip_reason: Why the run cannot be predicted, so that it is kept but not fitted.
         sizes, settings: Job properties used to measure similarity to other jobs.
         network: The network of a run on several nodes.
         plan: What the user stated, as TOML text. It names files by their key in
@@ -85,6 +85,7 @@ class StoredMeasurement(Section):
     factor: _Positive = 1.0
     fitted_time_s: _Positive | None = None
     fitted_bytes: _Positive | None = None
+    skip_reason: str = ""
     sizes: dict[str, _Positive]
     settings: dict[str, str]
     network: MeasuredNetwork | None = None

@@ -1,25 +1,25 @@
-"""After a default has changed, a measured plan gets its time or a warning, and can be refitted."""
+"""After a default has changed, a measured plan still gets its time from the same profile."""
 
 import json
 import tomllib
 from contextlib import suppress
 from dataclasses import replace
+from itertools import count
 
 import pytest
 
 import rehearsal as rh
-from rehearsal.calibration.from_training import entry_point
 from rehearsal.simulator.errors import RehearsalError
-from rehearsal.simulator.output.reporting.calibration_notes import describe_fit_caveats
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES, TOOLS
 from rehearsal.simulator.planning.sections import network_defaults_from_profile
 from rehearsal.simulator.planning.sections.section_registry import SECTIONS
 from rehearsal.simulator.prediction import outdated_fit, resolve
 from rehearsal.simulator.prediction.stored_measurements import load_stored_measurements
+from rehearsal.simulator.prediction.sweeping import cache
 from rehearsal.simulator.profiles.profile_file import load_profile
 from rehearsal.topologies import catalogue
 from tests.calibration.from_training.calibration_helpers import predict, step_time, with_profile
-from tests.calibration.from_training.test_outdated_fit import edit, load_fit
+from tests.calibration.from_training.test_outdated_fit import load_fit
 from tests.calibration.from_training.test_rl_calibration import PLAN as RL_PLAN
 from tests.calibration.from_training.test_stored_runs import CONFIG
 
@@ -35,24 +35,18 @@ KEYS = {
     "gpus_per_node": 2,
 }
 NUMBERS = (0, 1, 2, 3)
+RELEASES = count()
 
 
 @pytest.fixture(autouse=True)
-def _isolate(monkeypatch):
-    """Skip the slow suggestion of a next run, and keep patched defaults from other tests."""
-    monkeypatch.setattr(entry_point, "suggest_next_run", lambda *_: None)
-    yield
-    forget_checks()
+def _isolate(monkeypatch, tmp_path):
+    """Keep fits under patched defaults from other tests."""
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
 
 
 @pytest.fixture
 def path(tmp_path):
     return tmp_path / "site.toml"
-
-
-def forget_checks():
-    outdated_fit._check_file.cache_clear()
-    outdated_fit._resolve.cache_clear()
 
 
 def make_plan(**changes):
@@ -67,21 +61,16 @@ def fit(plan, path, factor=1.1):
     return measured
 
 
-def check(plan, path, measured):
-    """Return whether a plan is over 5 % off a run under a profile, and its warning if any."""
-    forget_checks()
-    result = predict(with_profile(plan, path))
-    warnings = [text for text in describe_fit_caveats(result.plan) if "out of date" in text]
-    return abs(result.step_time_s / measured - 1) > 0.05, "".join(warnings)
-
-
-def assert_refit_repairs(plan, path, measured):
-    is_off, warning = check(plan, path, measured)
-    assert is_off
-    assert "--refit" in warning
-    assert outdated_fit.check_fit(with_profile(plan, path).cluster).misses  # for any other plan
-    rh.calibrate(refit=path).save(path)
-    assert check(plan, path, measured) == (False, "")
+def returns(plan, path, measured):
+    """Return whether a plan gets a run's time from a profile, if this is a new release."""
+    with pytest.MonkeyPatch.context() as patch:
+        release = str(next(RELEASES))
+        for module in (outdated_fit, cache):
+            patch.setattr(module, "code_version", lambda: release)
+        outdated_fit._load_refit.cache_clear()
+        time = predict(with_profile(plan, path)).step_time_s
+    outdated_fit._load_refit.cache_clear()
+    return abs(time / measured - 1) < 0.03
 
 
 def set_default(patch, name, key, value):
@@ -105,10 +94,10 @@ def list_other_values(plan, key):
 
 
 def change_each_default(name, keys, path, **layout):
-    """Give a library another default for each key in turn, and return `check` by key."""
+    """Give a library another default for each key in turn, and return `returns` by key."""
     plan = make_plan(library=name, **layout)
     measured = fit(plan, path)
-    assert check(plan, path, measured) == (False, "")
+    assert returns(plan, path, measured)
     outcomes = {}
     for key in keys:
         for value in list_other_values(plan, key):
@@ -116,7 +105,7 @@ def change_each_default(name, keys, path, **layout):
                 if not isinstance(value, float):  # a plan would need its unit
                     plan.replace({key: value})  # raises if the value has no effect on this plan
                 set_default(patch, name, key, value)
-                outcomes[key] = check(make_plan(library=name, **layout), path, measured)
+                outcomes[key] = returns(make_plan(library=name, **layout), path, measured)
                 break
     return outcomes
 
@@ -134,18 +123,18 @@ def change_own_defaults(name, path):
 
 
 @pytest.mark.parametrize("name", LIBRARIES)
-def test_no_changed_default_of_a_library_leaves_a_fit_silently_wrong(name, path):
+def test_no_changed_default_of_a_library_loses_a_run(name, path):
     outcomes = change_own_defaults(name, path)
     assert outcomes.keys() == {*list_default_keys(name)}
-    assert [key for key, (is_off, warning) in outcomes.items() if is_off != bool(warning)] == []
+    assert [key for key, is_returned in outcomes.items() if not is_returned] == []
 
 
 @pytest.mark.parametrize("name", ["ddp", "megatron-lm", "torchtitan"])
-def test_no_new_default_of_a_library_leaves_a_fit_silently_wrong(name, path):
+def test_no_new_default_of_a_library_loses_a_run(name, path):
     keys = {key for other in LIBRARIES for key in list_default_keys(other)}
     outcomes = change_each_default(name, sorted(keys - {*list_default_keys(name)}), path)
-    assert any(is_off for is_off, _ in outcomes.values())
-    assert [key for key, (is_off, warning) in outcomes.items() if is_off != bool(warning)] == []
+    assert outcomes
+    assert [key for key, is_returned in outcomes.items() if not is_returned] == []
 
 
 @pytest.mark.parametrize(
@@ -155,8 +144,7 @@ def test_a_refit_follows_a_library(key, value, path, monkeypatch):
     keys = {"library": "fsdp", "link": "roce-100" if "reshard" in key else None}
     measured = fit(make_plan(**keys), path)
     set_default(monkeypatch, "fsdp", key, value)
-    assert key in check(make_plan(**keys), path, measured)[1]
-    assert_refit_repairs(make_plan(**keys), path, measured)
+    assert returns(make_plan(**keys), path, measured)
 
 
 def test_a_stated_value_outlasts_the_default_that_it_repeated(path, monkeypatch):
@@ -164,8 +152,8 @@ def test_a_stated_value_outlasts_the_default_that_it_repeated(path, monkeypatch)
     measured = fit(make_plan(**keys, reshard=True), path)
     set_default(monkeypatch, "fsdp", "parallelism.reshard", False)
     rh.calibrate(refit=path).save(path)
-    assert check(make_plan(**keys, reshard=True), path, measured) == (False, "")
-    assert check(make_plan(**keys), path, measured) == (True, "")  # which is another job
+    assert returns(make_plan(**keys, reshard=True), path, measured)
+    assert not returns(make_plan(**keys), path, measured)  # which is another job
 
 
 def test_a_refit_follows_a_tool(path, monkeypatch):
@@ -174,7 +162,7 @@ def test_a_refit_follows_a_tool(path, monkeypatch):
     tool = TOOLS["trl"]
     options = replace(tool.finetuning, has_checkpointing=not tool.finetuning.has_checkpointing)
     monkeypatch.setitem(TOOLS, "trl", replace(tool, finetuning=options))
-    assert_refit_repairs(make_plan(**keys), path, measured)
+    assert returns(make_plan(**keys), path, measured)
 
 
 def test_a_refit_follows_the_schema(path, monkeypatch):
@@ -185,7 +173,7 @@ def test_a_refit_follows_the_schema(path, monkeypatch):
         with monkeypatch.context() as patch:
             patch.setattr(field, "default_factory", lambda: table)
             rh.Plan.model_rebuild(force=True)
-            assert_refit_repairs(make_plan(nodes=1), path, measured)
+            assert returns(make_plan(nodes=1), path, measured)
     finally:
         rh.Plan.model_rebuild(force=True)
 
@@ -206,7 +194,7 @@ def test_a_refit_follows_an_automatic_choice(change_rule, path, monkeypatch):
     plan = make_plan(micro=None, sequence_length=256, link="roce-100", **{"global": 32})
     measured = fit(plan, path)
     change_rule(monkeypatch)
-    assert_refit_repairs(plan, path, measured)
+    assert returns(plan, path, measured)
 
 
 def test_a_run_keeps_the_choices_that_only_its_own_fit_would_change(path):
@@ -223,7 +211,7 @@ def test_a_run_keeps_its_number_of_nics(path, monkeypatch):
     measured = fit(make_plan(link="roce-100"), path)
     monkeypatch.setattr(network_defaults_from_profile, "count_common_nics", lambda *_: 1)
     assert make_plan(link="roce-100").cluster.network.nics_per_node == 1
-    assert check(make_plan(link="roce-100"), path, measured) == (False, "")
+    assert returns(make_plan(link="roce-100"), path, measured)
 
 
 def test_a_refit_follows_the_usual_link_of_a_device(path, monkeypatch):
@@ -233,7 +221,7 @@ def test_a_refit_follows_the_usual_link_of_a_device(path, monkeypatch):
         lambda name: replace(catalogue.get_builtin_device(name), network="roce-100"),
     )
     rh.calibrate(refit=path).save(path)
-    assert check(make_plan(), path, measured) == (False, "")
+    assert returns(make_plan(), path, measured)
     assert load_profile(str(path)).calibration.runs[0].network.link == "roce-100"
 
 
@@ -248,7 +236,7 @@ def test_a_run_keeps_the_link_that_it_took_from_its_profile(path):
 def test_a_refit_follows_a_default_of_an_rl_run(path, monkeypatch):
     measured = fit(RL_PLAN.replace(library="fsdp"), path)
     set_default(monkeypatch, "fsdp", "rollout.cuda_graph", False)
-    assert_refit_repairs(RL_PLAN.replace(library="fsdp"), path, measured)
+    assert returns(RL_PLAN.replace(library="fsdp"), path, measured)
 
 
 def test_a_refit_follows_a_default_of_a_run_with_a_file(path, monkeypatch):
@@ -258,16 +246,7 @@ def test_a_refit_follows_a_default_of_a_run_with_a_file(path, monkeypatch):
     plan = plan.replace(model={"file": str(config), "sequence_length": 2048})
     measured = fit(plan, path)
     set_default(monkeypatch, "fsdp", "parallelism.recompute", "full")
-    assert_refit_repairs(plan.replace(), path, measured)
-
-
-def test_a_one_rank_run_is_checked_after_a_default_has_changed(path, monkeypatch):
-    plan = make_plan(library="fsdp", nodes=1, gpus_per_node=1)
-    fit(plan, path)
-    edit(path, "origin = ", "is_one_rank = true\norigin = ")
-    assert not check(plan, path, 1.0)[1]
-    set_default(monkeypatch, "fsdp", "model.attention", "materialized")
-    assert "--refit" in check(make_plan(library="fsdp"), path, 1.0)[1]
+    assert returns(plan.replace(), path, measured)
 
 
 def load_runs(path):
@@ -313,46 +292,48 @@ def test_a_new_run_replaces_that_of_its_plan_or_job(reshard, num_runs, path, mon
     assert len(load_runs(path)) == num_runs
 
 
-@pytest.mark.parametrize("nodes", [4, 8])
-def test_an_old_default_that_the_plan_states_is_no_alarm_until_a_refit_drops_it(nodes, tmp_path):
-    plan, path, measured = load_fit("pipeline-0.7", tmp_path)
-    plan = plan.replace(nodes=nodes)
-    assert "--refit" in check(plan, path, measured)[1]
-    assert not check(plan.replace(reshard=True), path, measured)[1]
-    calibration = rh.calibrate(refit=path)
-    calibration.save(path)
-    assert "no longer defaults to parallelism.reshard = true" in " ".join(calibration.notes)
-    assert not check(plan, path, measured)[1]
-    assert "--from-run" in check(plan.replace(reshard=True), path, measured)[1]
+@pytest.mark.parametrize("name", ["pipeline-0.7", "pipeline-0.7-refitted-by-0.8"])
+@pytest.mark.parametrize("is_stored", [False, True], ids=["in memory", "after a refit"])
+def test_a_run_under_an_old_default_is_returned_whether_or_not_it_was_stated(
+    name, is_stored, tmp_path
+):
+    plan, path, measured = load_fit(name, tmp_path)
+    stated = plan.replace(reshard=True)
+    assert step_time(stated.replace(profile=None)) > 1.2 * step_time(plan.replace(profile=None))
+    if is_stored:
+        rh.calibrate(refit=path).save(path)
+    assert [step_time(plan), step_time(stated)] == pytest.approx([measured] * 2, rel=0.03)
+    assert "--refit" not in predict(plan).text() + predict(stated).text()
+    assert not predict(plan).notes
+    assert "parallelism.reshard" in " ".join(predict(stated).notes)
 
 
 def test_a_plan_that_states_an_old_default_replaces_its_run(tmp_path):
     plan, path, measured = load_fit("pipeline-0.7", tmp_path)
     rh.calibrate([(plan.replace(reshard=True), measured)]).save(path)
     assert len(load_runs(path)) == 1
-    assert check(plan.replace(reshard=True), path, measured) == (False, "")
-    assert check(plan, path, measured) == (True, "")
+    assert returns(plan.replace(reshard=True), path, measured)
+    assert not returns(plan, path, measured)
 
 
 def test_an_old_profile_keeps_what_it_shows_to_be_stated(tmp_path):
     plan, path, measured = load_fit("resharding-0.8", tmp_path)
     assert load_runs(path)[0].plan.source.is_written("parallelism.reshard")
-    assert check(plan.replace(reshard=None), path, measured) == (True, "")
+    assert not returns(plan.replace(reshard=None), path, measured)
 
 
 def test_an_old_profile_follows_a_later_default(tmp_path, monkeypatch):
     plan, path, measured = load_fit("resharding-0.8", tmp_path)
     set_default(monkeypatch, "torchtitan", "training.offload", True)
-    assert_refit_repairs(plan.replace(), path, measured)
+    assert returns(plan.replace(), path, measured)
 
 
-def test_a_choice_in_an_old_profile_needs_the_plan_to_be_repaired(tmp_path, monkeypatch):
+def test_a_choice_in_an_old_profile_may_have_been_stated_or_not(tmp_path, monkeypatch):
     plan, path, measured = load_fit("automatic-0.8", tmp_path)
+    micro = load_runs(path)[0].plan.batch.micro
     choose_smallest_micro_batch(monkeypatch)
-    assert check(plan.replace(micro=1), path, measured) == (True, "")
-    _, warning = check(plan, path, measured)
-    assert "batch.micro" in warning
-    assert "--from-run" in warning
+    assert returns(plan, path, measured)
+    assert returns(plan.replace(micro=micro), path, measured)
+    assert not returns(plan.replace(micro=1), path, measured)  # which the run cannot have stated
     assert len(rh.calibrate([(plan, 1.2 * measured)]).runs) == 2  # which may be another job
-    rh.calibrate([(plan, measured)]).save(path)
-    assert check(plan, path, measured) == (False, "")
+    assert len(rh.calibrate([(plan, measured)]).runs) == 1

@@ -1,4 +1,4 @@
-"""A fit of another release predicts its runs, after a refit in memory if need be, or else warns.
+"""A profile returns its runs, whichever release fitted it, and is left alone on disk.
 
 `earlier_fits/NAME-RELEASE.toml` is what that release fitted to one run of `NAME.toml`.
 """
@@ -14,11 +14,12 @@ from pathlib import Path
 import pytest
 
 import rehearsal as rh
-from rehearsal.calibration.from_training import entry_point
+from rehearsal.calibration.from_training import profile_fit
 from rehearsal.simulator.planning.current_profile import load_current_profile
 from rehearsal.simulator.prediction import outdated_fit
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.step.free_communication import predict_isolated_step
+from rehearsal.simulator.prediction.sweeping.cache import user_cache_dir
 from rehearsal.simulator.profiles.profile_file import load_profile
 from tests.calibration.from_training.calibration_helpers import (
     ONE_NODE_PLAN,
@@ -29,13 +30,21 @@ from tests.calibration.from_training.test_rl_calibration import PLAN as RL_PLAN
 from tests.calibration.from_training.test_stored_runs import CONFIG, PLAN_TEXT
 
 FITS = Path(__file__).with_name("earlier_fits")
-NOTICE = "out of date: it now gives"
+NOTICE = "cannot be predicted"
 KEEP = ["tp", "pp", "cp", "zero", "recompute"]
 
 
-@pytest.fixture(autouse=True)
-def _no_next_run(monkeypatch):
-    monkeypatch.setattr(entry_point, "suggest_next_run", lambda *_: None)
+@pytest.fixture
+def refits(tmp_path_factory, monkeypatch):
+    """The refits in memory that a test makes, starting with empty caches."""
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path_factory.mktemp("cache")))
+    outdated_fit._load_refit.cache_clear()
+    paths = []
+    refit = profile_fit.refit_profile
+    monkeypatch.setattr(
+        profile_fit, "refit_profile", lambda path: paths.append(path) or refit(path)
+    )
+    return paths
 
 
 def load_fit(name, folder):
@@ -48,14 +57,8 @@ def load_fit(name, folder):
 
 
 @pytest.fixture
-def outdated(tmp_path):
-    """A fit under an earlier default, in a format that does not say if the plan stated it."""
-    return load_fit("pipeline-0.7", tmp_path)
-
-
-@pytest.fixture
 def cables(tmp_path):
-    """A fit on a ring of four nodes, which still predicts its run."""
+    """A fit on a ring of four nodes."""
     return load_fit("cables-0.5", tmp_path)
 
 
@@ -65,139 +68,190 @@ def edit(path, pattern, replacement):
     path.write_text(text)
 
 
-def list_warnings(plan):
-    return [note for note in rh.simulate(plan).notes if "out of date" in note]
-
-
-def is_refitted(path):
-    return load_current_profile(str(path)).calibration != load_profile(str(path)).calibration
-
-
 def count_notices(text):
     return " ".join(text.split()).count(NOTICE)
 
 
+def assert_returns(plan, measured):
+    assert rh.simulate(plan).step_time_s == pytest.approx(measured, rel=0.03)
+
+
 @pytest.mark.parametrize("name", sorted(path.stem for path in FITS.glob("*-*.toml")))
-def test_an_earlier_fit_matches_or_warns_and_matches_after_a_refit(name, tmp_path):
+def test_an_earlier_fit_returns_its_run_and_is_left_alone(name, tmp_path):
     plan, path, measured = load_fit(name, tmp_path)
-    result = rh.simulate(plan)
-    assert len(list_warnings(plan)) == (abs(result.step_time_s / measured - 1) > 0.05)
-    assert result.interval_s[0] < measured < result.interval_s[1]
-    rh.calibrate(refit=path).save(path)
-    assert rh.simulate(plan).step_time_s == pytest.approx(measured, rel=0.02)
-    assert not list_warnings(plan)
-
-
-def test_a_fit_that_misses_its_run_is_refitted_in_memory(tmp_path):
-    """It was fitted on a ring when the default all-reduce sent both ways, unlike NCCL's."""
-    plan, path, measured = load_fit("two_way_ring-0.9", tmp_path)
     before = path.read_bytes()
-    (point,) = rh.scale(plan, {"nodes": [8]}).points
-    times = [rh.simulate(plan).step_time_s, point.measures.step_time_s]
-    assert times == pytest.approx([measured] * 2, rel=0.02)
-    assert is_refitted(path)
-    assert not list_warnings(plan)
+    result = rh.simulate(plan)
+    assert result.step_time_s == pytest.approx(measured, rel=0.03)
+    assert result.interval_s[0] < measured < result.interval_s[1]
+    assert "--refit" not in result.text()
     assert (path.read_bytes(), [*tmp_path.iterdir()]) == (before, [path])
 
 
-def test_the_report_gives_the_miss_and_the_command(outdated, monkeypatch):
-    plan, path, measured = outdated
-    monkeypatch.chdir(path.parent)
-    result = rh.simulate(plan)
-    (warning,) = list_warnings(plan)
-    assert f"({result.step_time_s / measured - 1:+.0%})" in warning
-    assert warning.endswith("`simulate calibrate --refit site.toml`")
-    assert count_notices(result.text()) == 1
-    assert "profile site (out of date), fitted to 1 measured run" in result.text()
+@pytest.mark.parametrize("name", ["pipeline-0.7", "verl-0.5", "servers-0.3"])
+def test_a_stored_refit_is_the_one_in_memory(name, tmp_path, refits):
+    plan, path, _ = load_fit(name, tmp_path)
+    in_memory = load_current_profile(str(path))
+    time = rh.simulate(plan).step_time_s
+    rh.calibrate(refit=path).save(path)
+    refits.clear()
+    assert rh.simulate(plan).step_time_s == pytest.approx(time, rel=1e-3)
+    assert load_current_profile(str(path)).parameters == pytest.approx(in_memory.parameters)
+    assert not refits
 
 
-@pytest.mark.parametrize(
-    "ask",
-    [
-        lambda plan: rh.scale(plan, {"micro": [1, 2]}),
-        lambda plan: rh.search(plan, keep=KEEP),
-        lambda plan: rh.search(plan, keep=KEEP, over={"gpus_per_node": [1, 2]}),
-        lambda plan: rh.compare(plan, overrides={"micro": 1}),
-    ],
-    ids=["scale", "search", "hardware search", "compare"],
-)
-def test_every_answer_warns_once_after_one_check(outdated, ask):
-    outdated_fit._check_file.cache_clear()
-    result = ask(outdated[0])
+QUESTIONS = {
+    "scale": lambda plan: rh.scale(plan, {"micro": [1, 2]}),
+    "search": lambda plan: rh.search(plan, keep=KEEP),
+    "hardware search": lambda plan: rh.search(plan, keep=KEEP, over={"gpus_per_node": [1, 2]}),
+    "compare": lambda plan: rh.compare(plan, overrides={"micro": 1}),
+}
+
+
+@pytest.mark.parametrize("question", QUESTIONS)
+def test_every_answer_refits_once_and_names_a_lost_run_once(question, tmp_path, refits):
+    path = Path(shutil.copy(FITS / "pipeline-0.7.toml", tmp_path / "site.toml"))
+    text = path.read_text()
+    lost_run = text[text.index("[[calibration.runs]]") :].replace("[batch]", "[batches]")
+    path.write_text(f"{text}\n{lost_run}")
+    result = QUESTIONS[question](with_profile(rh.Plan.load(FITS / "pipeline.toml"), path))
     content = result.to_json() | {"machines": None}  # each is a whole search with its own answer
     texts = result.text(), result.text(explain=True), result._repr_html_()
     assert [*map(count_notices, (*texts, json.dumps(content)))] == [1] * 4
-    assert outdated_fit._check_file.cache_info().misses == 1
+    assert len(refits) == 1
 
 
-def test_the_intervals_of_a_sweep_cover_the_miss(outdated):
-    plan, _, measured = outdated
-    (point,) = rh.scale(plan, {"micro": [1]}).points
-    assert point.measures.interval_s == pytest.approx(rh.simulate(plan).interval_s, rel=0.01)
-    assert point.measures.interval_s[1] > measured
+def test_a_sweep_returns_the_run(tmp_path):
+    """It was fitted on a ring when the default all-reduce sent both ways, unlike NCCL's."""
+    plan, _, measured = load_fit("two_way_ring-0.9", tmp_path)
+    (point,) = rh.scale(plan, {"nodes": [8]}).points
+    assert point.measures.step_time_s == pytest.approx(measured, rel=0.03)
 
 
-def test_a_fit_of_this_release_is_checked_only_for_the_plan_of_its_run(tmp_path):
-    path = tmp_path / "site.toml"
-    rh.calibrate([(ONE_NODE_PLAN, rh.simulate(ONE_NODE_PLAN).step_time_s)]).save(path)
-    edit(path, "(step|fitted)_time_s = .*", r"\1_time_s = 1000.0")
-    plan = with_profile(ONE_NODE_PLAN, path)
-    assert list_warnings(plan)
-    assert not list_warnings(plan.replace(sequence_length=1024))
+def test_a_collective_refits_at_most_once(refits, cables):
+    cluster = {"device": "a100", "nodes": 2, "profile": str(cables[1])}
+    plan = {"collective": {"pattern": "all-reduce", "size": "1 GiB"}, "cluster": cluster}
+    rh.scale(plan, {"nodes": [2, 4, 8]})
+    assert len(refits) == 1
 
 
-@pytest.mark.parametrize(
-    ("fitted", "measured", "is_off"), [(1, 2, 0), (1.1, 2, 1), (1.04, 1.08, 1)]
-)
-def test_a_run_that_was_not_followed_may_keep_its_fitted_time(cables, fitted, measured, is_off):
+def test_a_later_process_takes_the_refit_from_the_cache(refits, cables):
     plan, path, _ = cables
-    time = rh.simulate(plan).step_time_s
-    edit(path, "fitted_time_s = .*", f"fitted_time_s = {fitted * time}")
-    edit(path, "step_time_s = .*", f"step_time_s = {measured * time}")
-    assert is_refitted(path) == is_off
+    program = (
+        "import sys, rehearsal; plan, profile = sys.argv[1:];"
+        "print(rehearsal.simulate(plan, overrides={'profile': profile}).step_time_s);"
+        "assert 'rehearsal.calibration' not in sys.modules"
+    )
+    command = [sys.executable, "-c", program, FITS / "cables.toml", path]
+    output = subprocess.run(command, capture_output=True, text=True, check=True).stdout
+    assert float(output) == rh.simulate(plan).step_time_s
+    assert len(refits) == 1
+
+
+@pytest.mark.parametrize(("options", "num_refits"), [([], 1), (["--fresh"], 2)])
+def test_fresh_ignores_a_cached_refit(refits, cables, options, num_refits):
+    outdated_fit._load_refit.cache_clear()
+    arguments = [FITS / "cables.toml", "--set", f"profile={cables[1]}", "--over", "nodes=4"]
+    assert exit_code(["scale", *arguments, *options]) == 0
+    assert len(refits) == num_refits
+
+
+@pytest.mark.parametrize("entry", ["7", '["[[", ""]', '["basis = 1", ""]'])
+def test_a_damaged_cache_is_replaced(refits, cables, entry):
+    plan, _, measured = cables
+    (file,) = user_cache_dir().glob("*/*.jsonl")
+    file.write_text(f'["refitted profile", {entry}]')
+    outdated_fit._load_refit.cache_clear()
+    assert_returns(plan, measured)
+    assert len(refits) == 2
+
+
+@pytest.fixture
+def current(tmp_path):
+    """A profile of this release with one run of `ONE_NODE_PLAN`, and the time of that run."""
+    path = tmp_path / "site.toml"
+    measured = 1.1 * rh.simulate(ONE_NODE_PLAN).step_time_s
+    rh.calibrate([(ONE_NODE_PLAN, measured)]).save(path)
+    return path, measured
+
+
+def test_a_current_fit_stays_if_only_words_and_memory_change(current, refits):
+    path, measured = current
+    edit(path, "basis = .*", 'basis = "ours"  # a comment\nconstants.allocator_share = 0.2')
+    assert_returns(with_profile(ONE_NODE_PLAN, path), measured)
+    assert not refits
+
+
+def test_an_edited_run_is_returned(current):
+    path, measured = current
+    edit(path, "step_time_s = .*", f"step_time_s = {2 * measured}")
+    assert_returns(with_profile(ONE_NODE_PLAN, path), 2 * measured)
+
+
+@pytest.mark.parametrize("place", ["the same file", "a file that extends it"])
+def test_a_value_that_is_stated_after_the_fit_is_held_and_the_run_returned(current, place):
+    path, measured = current
+    stated = '[parameters]\n"site.gemm" = 1.3\n'
+    if place == "the same file":
+        path.write_text(path.read_text() + stated)
+    else:
+        base, path = path, path.with_name("ours.toml")
+        path.write_text(f'format = 10\nbasis = "ours"\nbase = {json.dumps(str(base))}\n{stated}')
+    assert load_current_profile(str(path)).parameters["site.gemm"] == 1.3
+    assert_returns(with_profile(ONE_NODE_PLAN, path), measured)
+
+
+def test_an_edited_base_is_noticed(tmp_path):
+    base, path = tmp_path / "base.toml", tmp_path / "site.toml"
+    base.write_text('format = 10\nbasis = "ours"\nbase = "h100"\n[parameters]\n"site.gemm" = 1.1\n')
+    path.write_text(f'format = 10\nbasis = "ours"\nbase = {json.dumps(str(base))}\n')
+    plan = with_profile(ONE_NODE_PLAN, path)
+    measured = rh.simulate(plan).step_time_s
+    rh.calibrate([(plan, measured)]).save(path)
+    edit(base, r"1\.1", "1.6")
+    assert_returns(plan, measured)
 
 
 @pytest.mark.parametrize("kind", ["model file", "rl", "rl with a setting", "one rank"])
-def test_each_kind_of_run_is_predicted_as_it_was_fitted(kind, tmp_path):
+def test_each_kind_of_run_is_refitted(kind, tmp_path):
     path, plan = tmp_path / "site.toml", RL_PLAN if kind.startswith("rl") else ONE_NODE_PLAN
     if kind == "model file":
         (tmp_path / "config.json").write_text(json.dumps(CONFIG))
         (tmp_path / "plan.toml").write_text(PLAN_TEXT)
         plan = rh.Plan.load(tmp_path / "plan.toml")
-    rh.calibrate([(plan, 1.1 * rh.simulate(plan).step_time_s)]).save(path)
+    measured = 1.1 * rh.simulate(plan).step_time_s
+    rh.calibrate([(plan, measured)]).save(path)
     (tmp_path / "config.json").unlink(missing_ok=True)
-    assert tomllib.loads(path.read_text())["calibration"]["release"] == outdated_fit.get_release()
-    if kind == "one rank":
-        resolved = resolve_plan(with_profile(plan, path))
-        time = predict_isolated_step(resolved, resolved.profile)
-        edit(path, "(step|fitted)_time_s = .*", rf"\1_time_s = {time}")
-        edit(path, "origin = ", "is_one_rank = true\norigin = ")
+    assert load_profile(str(path)).calibration.release == outdated_fit.get_release()
+    edit(path, "release = .*", 'release = "0.1"')
     if kind == "rl with a setting":
         setting = '[[calibration.settings]]\nkey = "rollout.cuda_graph"\nvalue = false\n'
         path.write_text(path.read_text() + setting)
-        time = rh.simulate(with_profile(plan, path)).step_time_s
-        edit(path, "(step|fitted)_time_s = .*", rf"\1_time_s = {time}")
-    other_plan = with_profile(ONE_NODE_PLAN, path)
-    edit(path, "release = .*", 'release = "0.1"')
-    assert not list_warnings(other_plan)
-    assert not is_refitted(path)
-    time = 1.2 * float(re.search("step_time_s = (.*)", path.read_text())[1])
-    edit(path, "(step|fitted)_time_s = .*", rf"\1_time_s = {time}")
-    assert not list_warnings(rh.Plan.load(FITS / "cables.toml", {"profile": str(path)}))
-    assert is_refitted(path)
+        assert not with_profile(plan, path).rollout.cuda_graph
+    if kind == "one rank":
+        edit(path, "origin = ", "is_one_rank = true\norigin = ")
+        resolved = resolve_plan(with_profile(plan, path))
+        assert predict_isolated_step(resolved, resolved.profile) == pytest.approx(
+            measured, rel=0.05
+        )
+    else:
+        assert_returns(with_profile(plan, path), measured)
+    assert load_current_profile(str(path)).calibration.release == outdated_fit.get_release()
 
 
 @pytest.mark.parametrize(
     ("replacement", "reason"),
     [
         (r'name = \\"gone\\"', "is not a valid plan"),
+        (r"[[", "is not a valid plan"),
         (r'file = \\"/gone/config.json\\"', "which is missing or has changed"),
     ],
 )
-def test_a_run_that_cannot_be_predicted_is_named_and_kept(cables, capsys, replacement, reason):
+def test_an_only_run_that_cannot_be_predicted_is_named_and_kept(
+    cables, capsys, replacement, reason
+):
     plan, path, _ = cables
     edit(path, r'name = \\"gpt2\\"', replacement)
-    (warning,) = list_warnings(plan)
+    (warning,) = (note for note in rh.simulate(plan).notes if NOTICE in note)
     assert reason in warning
     before = path.read_bytes()
     assert (exit_code(["calibrate", "--refit", path]), path.read_bytes()) == (2, before)
@@ -229,13 +283,3 @@ def test_the_command_refits_in_place_and_keeps_the_rest(tmp_path, capsys):
 def test_a_refit_of_something_else_is_refused(capsys, arguments, message):
     assert exit_code(["calibrate", "--refit", *arguments.split()]) == 2
     assert message in capsys.readouterr().err
-
-
-def test_a_fit_that_still_matches_does_not_import_the_calibration():
-    program = (
-        "import sys, rehearsal; plan, profile = sys.argv[1:];"
-        "print(rehearsal.simulate(plan, overrides={'profile': profile}).notes);"
-        "assert 'rehearsal.calibration' not in sys.modules"
-    )
-    command = [sys.executable, "-c", program, FITS / "cables.toml", FITS / "cables-0.5.toml"]
-    assert subprocess.run(command, capture_output=True, text=True, check=True).stdout == "[]\n"

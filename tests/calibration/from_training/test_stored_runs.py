@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from rehearsal import Plan, PlanError, calibrate
-from rehearsal.calibration.from_training import entry_point, profile_writer
+from rehearsal.calibration.from_training import profile_writer
 from rehearsal.simulator.output.reporting.report import text_report
 from rehearsal.units import parse_quantity
 from tests.calibration.from_training.calibration_helpers import (
@@ -33,12 +33,6 @@ PLAN_TEXT = (
     '[model]\nfile = "config.json"\nsequence_length = 2048\n[batch]\nglobal = 16\nmicro = 2\n'
     '[cluster]\ndevice = "h100"\ngpus_per_node = 8\n'
 )
-
-
-@pytest.fixture(autouse=True)
-def _no_next_run(monkeypatch):
-    """Skip the suggestion of a next run, which takes most of the time and is tested elsewhere."""
-    monkeypatch.setattr(entry_point, "suggest_next_run", lambda *_: None)
 
 
 @pytest.fixture
@@ -66,7 +60,7 @@ def rewrite_as_format_1(folder):
 
 def test_a_profile_keeps_its_runs_when_its_folder_moves(project):
     text = (project / "site.toml").read_text()
-    assert tomllib.loads(text)["format"] == 9
+    assert tomllib.loads(text)["format"] == 10
     assert str(project) not in text
     assert len(add_run(project.rename(project.with_name("second"))).runs) == 2
 
@@ -102,21 +96,19 @@ def test_a_run_of_format_1_without_its_model_is_kept_but_not_fitted(project, cha
 def test_a_profile_of_format_1_predicts_and_is_fitted_again():
     result = predict(with_profile(MEGATRON_PLAN, FORMAT_1_PROFILE))
     assert result.interval_kind == "calibrated"
-    assert result.step_time_s > 1.1 * step_time(MEGATRON_PLAN)
+    assert result.step_time_s == pytest.approx(2.2, rel=0.03)
     assert result.interval_s[0] < 2.2 < result.interval_s[1]
     # The second stored run is of this plan, so the new one replaces it.
     calibration = calibrate([(with_profile(MEGATRON_PLAN, FORMAT_1_PROFILE), 2.1)])
     assert [run.measured_s for run in calibration.runs] == [1.2, 2.1]
-    assert tomllib.loads(calibration.profile)["format"] == 9
+    assert tomllib.loads(calibration.profile)["format"] == 10
 
 
 @pytest.mark.parametrize(
     ("pattern", "replacement", "message"),
     [
-        (r"covariance = \[\n.*\n", "covariance = [\n", r"calibration\.covariance: needs \d+ rows"),
-        (r"covariance = \[\n +\[", "covariance = [\n  [-", "negative variance"),
-        (r"weight = .*", "weight = 7", r"scenarios\[0\]\.weight: must be at most 1"),
-        (r"(scenarios.factors\]\n)", r'\1"site.gem" = 2.0\n', "did you mean 'site.gemm'"),
+        (r"(calibration.parameters\]\n)", r'\1"site.tcp" = 0.0\n', "'site.tcp' must be above 0"),
+        (r"origin = ", "factr = 2.0\norigin = ", "did you mean 'factor'"),
         (r"step_time_s = .*", "", r"runs\[0\]\.step_time_s: is missing"),
         (r'(config.json" = ").', r"\1A", r"calibration\.files: \w+/config\.json is damaged"),
         (r"\[calibration.files\]\n.*", "", r"calibration\.files: \w+/config\.json is missing"),
@@ -130,12 +122,14 @@ def test_a_damaged_profile_names_the_key(project, pattern, replacement, message)
         add_run(project)
 
 
-def test_a_lost_row_of_the_covariance_exits_with_code_2(tmp_path, capsys):
+def test_a_damaged_run_of_format_1_exits_with_code_2(tmp_path, capsys):
     plan, profile = tmp_path / "plan.toml", tmp_path / "site.toml"
     plan.write_text(MEGATRON_PLAN.dump())
-    profile.write_text(re.sub(r"  \[0\.9331.*\n", "", FORMAT_1_PROFILE.read_text()))
+    profile.write_text(FORMAT_1_PROFILE.read_text().replace("time_s = 1.2", "time_s = -1.2"))
     assert exit_code([plan, "--set", f"cluster.profile={profile}"]) == 2
-    assert re.search(r"site.toml:\d+:\d+: calibration.covariance", capsys.readouterr().err)
+    assert re.search(
+        r"site.toml:\d+:\d+: calibration.runs\[0\].step_time_s", capsys.readouterr().err
+    )
 
 
 def test_a_peak_far_above_the_prediction_is_kept_and_reported(tmp_path):
@@ -183,10 +177,8 @@ def test_a_step_time_in_the_wrong_unit_gives_a_warning_and_a_valid_profile(tmp_p
     assert 0 < low < high
 
 
-def test_rl_profile_of_format_3_still_predicts_its_run_and_its_weight_sync():
-    # Its wake time is a constant, which later formats scale with the size of the weights.
+def test_rl_profile_of_format_3_returns_its_run():
     path = Path(__file__).with_name("rl-format-3.toml")
     (run,) = tomllib.loads(path.read_text("utf-8"))["calibration"]["rl_runs"]
     result = predict(with_profile(Plan.from_mapping(tomllib.loads(run["plan"])), path))
-    assert result.step_time_s == pytest.approx(run["step_time_s"], rel=0.05)
-    assert result.rollout.phases.weight_sync_s == pytest.approx(10.4, rel=0.1)  # as when written
+    assert result.step_time_s == pytest.approx(run["step_time_s"], rel=0.03)
