@@ -63,6 +63,11 @@ class Observation(NamedTuple):
 
 def iter_observations(file: ScoreFile) -> Iterator[Observation]:
     """Yield a score file's valid, timed training runs whose profile has fitted parameters."""
+    return (run for run in iter_timed_runs(file) if run.plan.profile.is_layered)
+
+
+def iter_timed_runs(file: ScoreFile) -> Iterator[Observation]:
+    """Yield a score file's valid, timed runs of synchronous training."""
     if file.composed:
         return
     for row in file.rows:
@@ -74,9 +79,7 @@ def iter_observations(file: ScoreFile) -> Iterator[Observation]:
             continue
         if not isinstance(plan, Plan) or plan.simulates_workers:
             continue
-        resolved = resolve_plan(plan)
-        if resolved.profile.is_layered:
-            yield Observation(Path(file.path).stem, get_source(file), file, row, resolved)
+        yield Observation(Path(file.path).stem, get_source(file), file, row, resolve_plan(plan))
 
 
 def sample_observations(files: Iterable[ScoreFile]) -> Iterator[Observation]:
