@@ -381,6 +381,5 @@ def test_lowering_cost_model_and_engine_modules_do_not_import_the_unresolved_pla
     assert {name for name in importers if name.startswith(prefixes)} == {
         "simulator.timing.plan_profile",
         "simulator.timing.attention_choice",
-        "simulator.timing.measured_workloads",
         "simulator.timing.scheduled_plan",  # only returns it, as the public `Result.job.plan`
     }

@@ -63,8 +63,6 @@ def _describe_calibrated_interval(result: Prediction) -> str:
             "calibrated on other jobs, so the interval is narrow only as far as they resemble"
             " this one"
         )
-    if measurement.fault:
-        return "the profile suspects a fault in its run of this job, so the interval stays wide"
     if measurement.is_one_rank and plan.world_size > 1:
         return "calibrated on one rank of this job, which shows nothing of its communication"
     text = "calibrated on this job, so the interval is narrow near the measured runs"

@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import os
-import shlex
 from collections import defaultdict
 from collections.abc import Iterator
 from math import log
-from pathlib import Path
 from typing import NamedTuple
 
 from rehearsal.simulator.output.reporting.network_caveats import (
@@ -19,8 +16,9 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.assumptions.record import format_settings
 from rehearsal.simulator.prediction.freeze import build_user_profile
 from rehearsal.simulator.prediction.intervals.calibration_narrowing import get_calibration_record
-from rehearsal.simulator.prediction.outdated_fit import Miss, check_fit
-from rehearsal.simulator.prediction.results.prediction import Prediction
+from rehearsal.simulator.prediction.job_factors import weigh_own_runs
+from rehearsal.simulator.prediction.results.prediction import Prediction, get_resolved_plan
+from rehearsal.simulator.prediction.results.rescaling import is_large_factor
 from rehearsal.simulator.profiles.calibration_record import CalibrationRecord, StoredMeasurement
 from rehearsal.simulator.timing.scheduled_plan import ScheduledPlan
 from rehearsal.units import Ratio, format_memory, format_quantity
@@ -59,7 +57,11 @@ def describe_peak(measurement: StoredMeasurement, allocator_share: Ratio) -> Pea
 
 
 def iter_calibration_rows(result: Prediction) -> Iterator[tuple[str, str]]:
-    """Yield labelled lines on the rescaled step time, and on the settings from the profile."""
+    """Yield labelled lines on what the profile's runs leave unexplained, and on its settings."""
+    if is_large_factor(result.job_factor):
+        yield "unexplained", _describe_job_factor(result.job_factor)
+    if text := _describe_disagreement(result):
+        yield "measured", text
     if time := result.rescaled_step_time_s:
         miss = f"a measured run's unexplained factor of {time / result.step_time_s:.3g}"
         yield "rescaled", f"{format_quantity(time, 's')} per step, if {miss} recurs"
@@ -68,9 +70,30 @@ def iter_calibration_rows(result: Prediction) -> Iterator[tuple[str, str]]:
         yield "carried over", f"{format_settings(settings)}, {reason}"
 
 
+def _describe_job_factor(factor: Ratio) -> str:
+    if factor > 1:
+        return f"{1 - 1 / factor:.0%} of the step is measured, but has no known cause; only this job gets it"
+    return (
+        f"this job is measured to take {1 - factor:.0%} less time than the profile gives other jobs"
+    )
+
+
+def _describe_disagreement(result: Prediction) -> str:
+    """Say that the profile has the middle of this job's runs, if it cannot return each of them."""
+    times = [
+        run.step_time_s
+        for run, _ in weigh_own_runs(get_resolved_plan(result))
+        if run.fitted_time_s and abs(run.fitted_time_s / run.step_time_s - 1) > _TOLERANCE
+    ]
+    if not times:
+        return ""
+    listed = " and ".join(format_quantity(time, "s") for time in sorted({min(times), max(times)}))
+    return f"runs of this job disagree ({listed}), so the profile has their middle"
+
+
 def describe_fit_caveats(*plans: Plan | None) -> list[str]:
     """Return a warning for each way in which the plans depart from what the user measured."""
-    warnings = _describe_outdated_fits(*plans)
+    warnings: list[str] = []
     line_rates = defaultdict(set)
     # One plan stands for each cluster.
     for plan in {plan.cluster: plan for plan in plans if plan}.values():
@@ -84,22 +107,6 @@ def describe_fit_caveats(*plans: Plan | None) -> list[str]:
     if any(len(rates) > 1 for rates in line_rates.values()):
         warnings.append("the stated bus_bandwidth is kept on faster NICs")
     return list(dict.fromkeys(warnings))
-
-
-def _describe_outdated_fits(*plans: Plan | None) -> list[str]:
-    """Return one warning for each profile of the plans that no longer predicts its runs."""
-    checks_by_path = defaultdict(list)
-    for check in (check_fit(plan.cluster, plan) for plan in plans if plan):
-        checks_by_path[check.path].append(check)
-    warnings = []
-    for path, checks in checks_by_path.items():
-        name = path.removeprefix(f"{Path.cwd()}{os.sep}")
-        if misses := [miss for check in checks for miss in check.misses]:
-            largest = max(misses, key=lambda miss: abs(log(miss.measured_s / miss.predicted_s)))
-            warnings.append(_describe_miss(largest, name))
-        if problem := checks[0].problem:
-            warnings.append(f"{name} may be out of date: a run cannot be predicted: {problem}")
-    return warnings
 
 
 def _describe_doubts(calibration: CalibrationRecord | None) -> list[str]:
@@ -120,22 +127,6 @@ def _describe_doubts(calibration: CalibrationRecord | None) -> list[str]:
     return [f"{finding}, so it may not be its plan's job; {remedy}, and calibrate a new profile"]
 
 
-def _describe_miss(miss: Miss, profile_name: str) -> str:
-    error = miss.predicted_s / miss.measured_s - 1
-    text = (
-        f"the fit is out of date: it now gives {format_quantity(miss.predicted_s, 's')} for its run"
-        f" of {format_quantity(miss.measured_s, 's')} ({error:+.0%})"
-    )
-    if miss.fitted_values:
-        text += f", which was fitted with {format_settings(dict(miss.fitted_values))}"
-    if miss.can_refit:
-        return f"{text}; run `simulate calibrate --refit {shlex.quote(profile_name)}`"
-    return (
-        f"{text}; if that run was of this plan, state the values that it had, or calibrate again"
-        " with `--from-run` and this plan"
-    )
-
-
 def list_fit_notes(*plans: Plan | None) -> list[str]:
     """Return the caveats as one note of a table, which never drops its first note."""
     warnings = describe_fit_caveats(*plans)
@@ -143,31 +134,15 @@ def list_fit_notes(*plans: Plan | None) -> list[str]:
 
 
 def calibration_warnings(job: ScheduledPlan) -> list[str]:
-    """Return a warning for each measured step time or peak that the profile does not keep."""
+    """Return a warning for each measured peak that the profile does not keep."""
     calibration = job.profile.calibration
     if calibration is None or calibration.device != job.cluster.device.name:
         return []
     warnings = [
-        f"run {number} of profile {job.profile.name}: {text}"
-        for number, measurement in enumerate([*calibration.runs, *calibration.rl_runs], start=1)
-        for text in _iter_measurement_warnings(measurement, job.profile.allocator_share)
+        f"run {number} of profile {job.profile.name}: peak memory {peak.text}"
+        for number, measurement in enumerate(calibration.runs, start=1)
+        if (peak := describe_peak(measurement, job.profile.allocator_share)) and peak.is_unusual
     ]
     if (num_omitted := len(warnings) - _MAX_WARNINGS) > 1:
         return [*warnings[:_MAX_WARNINGS], f"{num_omitted} more such warnings on its runs"]
     return warnings
-
-
-def _iter_measurement_warnings(
-    measurement: StoredMeasurement, allocator_share: Ratio
-) -> Iterator[str]:
-    if (peak := describe_peak(measurement, allocator_share)) and peak.is_unusual:
-        yield f"peak memory {peak.text}"
-    fitted_time = measurement.fitted_time_s or measurement.step_time_s
-    if abs(fitted_time / measurement.step_time_s - 1) > _TOLERANCE and measurement.fault:
-        measured = format_quantity(measurement.step_time_s, "s")
-        fitted = format_quantity(fitted_time, "s")
-        yield (
-            f"{measured} measured, {fitted} after calibration, as predictions exclude the run's"
-            f" suspected fault ({measurement.fault.replace('_', ' ')});"
-            " a second run would settle it"
-        )

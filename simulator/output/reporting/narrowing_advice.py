@@ -13,8 +13,7 @@ from typing import NamedTuple
 
 from rehearsal.parsing.toml_files import is_toml_path
 from rehearsal.simulator.memory.breakdown import LOADING
-from rehearsal.simulator.output.reporting.unknowns import Ranking, is_of_hardware
-from rehearsal.simulator.planning.hardware.node_devices import has_mixed_devices
+from rehearsal.simulator.output.reporting.unknowns import Ranking
 from rehearsal.simulator.planning.network.sites import count_sites
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.intervals.calibration_narrowing import (
@@ -41,7 +40,6 @@ _MOCK_ADVICE = "run it in the real library, without a GPU: simulate validate PLA
 
 _MACHINE_COMMAND = "simulate calibrate"
 _LINKS_COMMAND = "simulate calibrate --links"
-_VALIDATE_COMMAND = "simulate validate"
 _FROM_RUN = "simulate calibrate --from-run"
 _RUN_COMMAND = f"{_FROM_RUN} PLAN TIME"
 
@@ -110,22 +108,13 @@ def _select_measurement(effect: UnknownEffect, plan: ResolvedPlan) -> _Measureme
     # What a calibration leaves open is narrowed by further runs, even of a measured job.
     if not OTHER_PREDICTIONS.isdisjoint(row.varies):
         return usual
-    if usual.command.startswith(_VALIDATE_COMMAND) and plan.simulates_workers:
-        return _add_module(usual, plan) if _can_run_benchmarks(plan) else _NOTHING
     is_machine_measured = usual.command == _MACHINE_COMMAND and is_toml_path(plan.cluster.device)
     lacks_nodes = bool(row.nodes) and plan.cluster.nodes == 1
-    if lacks_nodes or is_machine_measured or usual.command.startswith(_VALIDATE_COMMAND):
+    if lacks_nodes or is_machine_measured:
         usual = _get_smallest_run(plan)
     if not usual.command.startswith((_FROM_RUN, ONE_RANK_COMMAND)):
         return usual
-    if not plan.simulates_workers:
-        return _select_run(usual, plan)
-    # Calibration takes no run of such workers. Another run can show their kernels and hosts.
-    if usual.command == ONE_RANK_COMMAND:
-        return _select_synchronous_run(plan)
-    if is_of_hardware(effect):
-        return usual._replace(measure=usual.measure.replace("the job", "a synchronous job"))
-    return _NOTHING
+    return _select_run(usual, plan)
 
 
 def _can_run_benchmarks(plan: ResolvedPlan) -> bool:
@@ -147,24 +136,23 @@ def _get_smallest_run(plan: ResolvedPlan) -> _Measurement:
 def _select_link_measurement(usual: _Measurement, nodes: str, plan: ResolvedPlan) -> _Measurement:
     """Return the measurement of a link; `nodes` is empty for one within a node."""
     cluster = plan.built_cluster
-    job = "a synchronous job" if plan.simulates_workers else "the job"
     if nodes == "two" and has_bounded_network(plan):
-        exposing = f"one micro-batch per step of {job} on two nodes, which exposes the network"
+        exposing = "one micro-batch per step of the job on two nodes, which exposes the network"
         return _Measurement(exposing, _RUN_COMMAND)
     num_measured = count_fitted_nodes(cluster, plan.profile) if nodes else 0
     if nodes and count_sites(plan.cluster) > 1:
-        across_sites = _Measurement(f"{job} on two nodes, one at each site", _RUN_COMMAND)
+        across_sites = _Measurement("the job on two nodes, one at each site", _RUN_COMMAND)
         return _NOTHING if num_measured else across_sites
     if num_measured >= _count_quarter(cluster):
         return _NOTHING
     where = _name_quarter(cluster) if num_measured else usual.measure
     if _can_run_benchmarks(plan):
         return _Measurement(where, usual.command)
-    return _Measurement(f"{job} on {where}", _RUN_COMMAND)
+    return _Measurement(f"the job on {where}", _RUN_COMMAND)
 
 
 def _select_run(usual: _Measurement, plan: ResolvedPlan) -> _Measurement:
-    runs = [run for run in list_measurements(plan) if is_run_of(plan, run) and not run.fault]
+    runs = [run for run in list_measurements(plan) if is_run_of(plan, run)]
     if sizes := [run.sizes.get("gpus", 1) for run in runs if run.is_whole_step]:
         return _select_larger_run(max(sizes), plan)
     if plan.world_size == 1 and runs:
@@ -174,14 +162,6 @@ def _select_run(usual: _Measurement, plan: ResolvedPlan) -> _Measurement:
     if can_measure_one_rank(plan) and not any(run.is_one_rank for run in runs):
         return _add_module(usual, plan)
     return _get_smallest_run(plan)
-
-
-def _select_synchronous_run(plan: ResolvedPlan) -> _Measurement:
-    """Return the run that stands in for a job whose workers have no common step time."""
-    if list_measurements(plan):
-        return _NOTHING
-    job = "one GPU type" if has_mixed_devices(plan.cluster) else "a synchronous job"
-    return _Measurement(job, _RUN_COMMAND)
 
 
 def _select_larger_run(num_measured_gpus: float, plan: ResolvedPlan) -> _Measurement:

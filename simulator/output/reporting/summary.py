@@ -477,7 +477,7 @@ def _describe_calibration_runs(calibration: CalibrationRecord, cluster: Cluster)
     text = f"fitted to {pluralize(num_runs, 'measured run')}"
     up_to = "up to " if num_runs > 1 else ""
     text += f" on {up_to}{pluralize(round(max_gpus), 'GPU')}"
-    uncalibrated = sorted(link_parameters(cluster) - set(calibration.names))
+    uncalibrated = sorted(link_parameters(cluster) - set(calibration.spreads))
     return f"{text}; no run shows {' or '.join(uncalibrated)}" if uncalibrated else text
 
 

@@ -6,7 +6,6 @@ ratio to the nearest run, and whatever the profile does not explain of that run.
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Sequence
 from functools import lru_cache
 from math import exp, log, log1p, log2, sqrt
@@ -14,74 +13,84 @@ from math import exp, log, log1p, log2, sqrt
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.intervals.calibration_narrowing import (
-    is_job_of,
     job_distance,
     list_measurements,
 )
 from rehearsal.simulator.prediction.intervals.formula import Shift, combine, subtract
 from rehearsal.simulator.prediction.intervals.measured_unknowns import can_show
-from rehearsal.simulator.prediction.intervals.sensitivity import step_time_at
 from rehearsal.simulator.prediction.intervals.shifts import find_step_shifts, shift_to_extremes
 from rehearsal.simulator.prediction.intervals.table import Facts, load_table
-from rehearsal.simulator.prediction.outdated_fit import check_fit
+from rehearsal.simulator.prediction.job_factors import (
+    find_job_factor,
+    list_measured_hardware,
+    weigh_own_runs,
+)
+from rehearsal.simulator.prediction.job_identity import is_job_of
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.resolve import resolve_plan
+from rehearsal.simulator.prediction.results.prediction import Prediction, get_resolved_plan
+from rehearsal.simulator.prediction.results.rescaling import list_nearest_runs
 from rehearsal.simulator.prediction.stored_measurements import load_stored_measurements
-from rehearsal.simulator.profiles.calibration_record import Scenario, StoredMeasurement
-from rehearsal.simulator.profiles.slowdowns import default_parameter_values
+from rehearsal.simulator.profiles.calibration_record import StoredMeasurement
 from rehearsal.simulator.timing.cache import IdentityKey
-from rehearsal.simulator.timing.measured_workloads import workload_factors
 from rehearsal.units import Ratio
 
-_MIN_CAUSE_WEIGHT = 0.05  # a rarer cause may lie beyond the end of a 90 % interval
 _SIZE_FACT = "cluster.num_devices"
 _CORRELATION_LENGTH = 16.0
 """The distance between two jobs, in doublings of a size, at which they share 1/e of an error."""
 
 
-def apply_measurements(shifts: tuple[Shift, ...], plan: ResolvedPlan) -> tuple[Shift, ...]:
-    """Return what a plan's profile leaves of its shifts."""
+def apply_measurements(shifts: tuple[Shift, ...], result: Prediction) -> tuple[Shift, ...]:
+    """Return what the profile of a prediction leaves of its shifts."""
+    plan = get_resolved_plan(result)
     measurement = find_nearest_measurement(plan)
     if measurement is None:
         has_stated_range = plan.profile.error and not plan.source.rollout
         return _scale_to_stated_range(shifts, plan) if has_stated_range else shifts
-    if not measurement.fault or is_job_of(plan, measurement):
-        shifts = _subtract_run(shifts, plan, measurement)
-    return shifts + _shift_to_other_times(plan, measurement)
+    ratios = (factor / result.job_factor for factor in _list_possible_factors(result))
+    unexplained = shift_to_extremes("unexplained time", Facts(plan.source, {}), ratios)
+    return _subtract_run(shifts, plan, measurement) + unexplained
 
 
-def _shift_to_other_times(plan: ResolvedPlan, measurement: StoredMeasurement) -> tuple[Shift, ...]:
-    """Return the shifts to times that the runs allow, but that the profile does not predict."""
-    outdated = check_fit(plan.cluster, plan.source).misses
-    misses = [miss.measured_s / miss.predicted_s for miss in outdated]
-    is_own_job = measurement.is_whole_step and is_job_of(plan, measurement)
-    if is_own_job or (measurement.is_whole_step and not measurement.fault):
-        time = measurement.step_time_s
-        misses.append(time / (measurement.fitted_time_s or time))
-    causes = []
-    # Whatever made a run slow recurs in its own job, so only other jobs depend on the cause.
-    if not is_own_job:
-        causes = _compare_scenarios(plan)
-    elif measurement.fault:  # a fault that the profile ignores may grow with the job
-        misses += _compare_scenarios(plan)
-    facts = Facts(plan.source, {})
-    unexplained = shift_to_extremes("unexplained time", facts, misses)
-    return unexplained + shift_to_extremes("cause", facts, causes)
+def _list_possible_factors(result: Prediction) -> list[Ratio]:
+    """Return the factors that a step may take beyond what the profile's parameters give."""
+    plan = get_resolved_plan(result)
+    own_runs = [run for run, _ in weigh_own_runs(plan)]
+    if not own_runs:
+        return [run.factor for run in list_nearest_runs(plan)]
+    factors = [run.factor for run in own_runs]
+    nearest = own_runs[0]
+    # The cause is open, so it may weigh more or less at another size.
+    drift = _find_drift(job_distance(plan, nearest))
+    factors += [nearest.factor ** (1 - drift), nearest.factor ** (1 + drift)]
+    # It may also be a link or a node that this plan does without.
+    is_smaller = plan.world_size < min(run.sizes["gpus"] for run in own_runs)
+    is_covered = result.job_factor < find_job_factor(plan)  # by a change to slower hardware
+    if is_smaller or (list_measured_hardware(plan) and not is_covered):
+        factors.append(1.0)
+    return factors
+
+
+def _find_drift(distance: float) -> Ratio:
+    """Return the share of an error that is new at some distance, as in a random walk."""
+    return sqrt(1 - exp(-distance / _CORRELATION_LENGTH) ** 2)
 
 
 def find_nearest_measurement(plan: ResolvedPlan) -> StoredMeasurement | None:
     """Return the run of a plan's profile that says most about the plan, if there is any."""
 
-    def distance(measurement: StoredMeasurement) -> tuple[bool, bool, bool, float, bool]:
+    def distance(measurement: StoredMeasurement) -> tuple[bool, bool, float, bool]:
         return (
-            bool(measurement.fault),
             not is_job_of(plan, measurement),
             not measurement.is_whole_step,
             job_distance(plan, measurement),
             _has_other_nics(plan, measurement),
         )
 
-    return min(list_measurements(plan), key=distance, default=None)
+    measurements = list_measurements(plan)
+    if measurements and (own_runs := weigh_own_runs(plan)):
+        return own_runs[0][0]
+    return min(measurements, key=distance, default=None)
 
 
 def _has_other_nics(plan: ResolvedPlan, measurement: StoredMeasurement) -> bool:
@@ -110,18 +119,15 @@ def _subtract_run(
     """Return the shifts of a plan's ratio to a run, as far as that run tells anything about it."""
     unknowns = load_table().unknowns
     run = _find_run_shifts(plan, measurement)
-    if measurement.fault:  # it shows how slow its job can be, but not how fast
-        run = [shift._replace(fast=0.0) for shift in run]
     weight = _limit_weight(shifts, run)
     weight *= exp(-job_distance(plan, measurement) / _CORRELATION_LENGTH)
-    # An unknown with a value for each size drifts from the run's, as a random walk does.
+    # An unknown with a value for each size drifts from the run's.
     drifting = {shift.name for shift in run if _SIZE_FACT in unknowns[shift.name].shared_by}
     doublings = abs(log2(plan.world_size / measurement.sizes.get("gpus", plan.world_size)))
-    correlation = exp(-doublings / _CORRELATION_LENGTH)
     own = []
     for shift in shifts:
         if shift.name in drifting:
-            own.append(_scale(shift, sqrt(1 - correlation**2)))
+            own.append(_scale(shift, _find_drift(doublings)))
         elif unknowns[shift.name].command or shift.instance:
             own.append(shift)
         else:  # the noise of a run cancels only between plans that start from the same one
@@ -170,36 +176,6 @@ def _predict_run_shifts(
         for loaded in load_stored_measurements(stored, overrides).plans:
             plan = resolve_plan(loaded.plan.source, explicit_profile.value)
             return find_step_shifts(predict(plan, engine="analytical"))
-    except RehearsalError:  # the check of the fit reports a stored plan that is no longer valid
+    except RehearsalError:  # the report names a stored plan that is no longer valid
         pass
     return ()
-
-
-def _compare_scenarios(plan: ResolvedPlan) -> list[Ratio]:
-    """Return the step time in each likely state of the site ÷ the predicted one."""
-    calibration = plan.profile.calibration
-    if calibration is None or plan.source.rollout or plan.simulates_workers:
-        return []
-    values = {**default_parameter_values(), **plan.profile.parameters}
-    applied = workload_factors(plan.source, plan.built_model, calibration)
-    cautious = {name: value / applied.get(name, 1.0) for name, value in values.items()}
-    times = []
-    for factors in _select_likely_factors(calibration.scenarios):
-        varied = {name: factor * cautious[name] for name, factor in factors.items()}
-        times.append(step_time_at(plan, cautious | varied))
-    predicted = step_time_at(plan, values) if times else 1.0
-    return [time / predicted for time in times]
-
-
-def _select_likely_factors(scenarios: Sequence[Scenario]) -> list[dict[str, float]]:
-    """Return the factors of one scenario for each likely cause, since each costs a prediction."""
-    by_cause = defaultdict(list)
-    for scenario in scenarios:
-        by_cause[scenario.cause, scenario.is_job_fault].append(scenario)
-    selected = []
-    for group in by_cause.values():
-        factors = max(group, key=lambda scenario: scenario.weight).factors
-        weight = sum(scenario.weight for scenario in group)
-        if weight >= _MIN_CAUSE_WEIGHT and factors not in selected:
-            selected.append(factors)
-    return selected

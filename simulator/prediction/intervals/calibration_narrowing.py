@@ -1,13 +1,11 @@
-"""The runs of a calibrated profile: how much each resembles a job, and what they leave open."""
+"""The runs of a calibrated profile, and how much each resembles a job."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from math import log2
-from operator import mul
 
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.prediction.job_identity import (  # noqa: F401
+from rehearsal.simulator.prediction.job_identity import (
     describe_job,
     is_job_of,
     job_settings,
@@ -39,32 +37,16 @@ def list_measurements(plan: ResolvedPlan) -> list[StoredMeasurement]:
     calibration = plan.profile.calibration
     if calibration is None or calibration.device != plan.built_cluster.device.name:
         return []
-    return calibration.rl_runs if plan.source.rollout else calibration.runs
+    runs = calibration.rl_runs if plan.source.rollout else calibration.runs
+    return [run for run in runs if run.fitted_time_s]  # the others could not be predicted
 
 
 def is_run_of(plan: ResolvedPlan, measurement: StoredMeasurement) -> bool:
     """Return whether a run is of a plan's job, or of the one-rank export, which has no pipeline."""
-    sizes = job_sizes(plan) | ({"pipeline": 1.0} if measurement.is_one_rank else {})
-    job = describe_job(sizes, job_settings(plan))
+    if not measurement.is_one_rank:
+        return is_job_of(plan, measurement)
+    job = describe_job(job_sizes(plan) | {"pipeline": 1.0}, job_settings(plan))
     return job == describe_job(measurement.sizes, measurement.settings)
-
-
-def site_variances(
-    sensitivities: Mapping[str, Ratio], calibration: CalibrationRecord
-) -> dict[str, float]:
-    """Return each site parameter's share of the posterior variance of log step time."""
-    fitted_sensitivities = [sensitivities.get(name, 0.0) for name in calibration.names]
-    fitted_parameters = zip(
-        calibration.names, fitted_sensitivities, calibration.covariance, strict=True
-    )
-    fitted_variances = {
-        name: sensitivity * sum(map(mul, covariance_row, fitted_sensitivities))
-        for name, sensitivity, covariance_row in fitted_parameters
-    }
-    return {
-        name: fitted_variances.get(name, sensitivity**2)
-        for name, sensitivity in sensitivities.items()
-    }
 
 
 def job_distance(plan: ResolvedPlan, measurement: StoredMeasurement) -> float:

@@ -139,7 +139,7 @@ def has_open_tcp_host(cluster: Cluster, profile: Profile) -> bool:
     if measurement and measurement.time_range == (1.0, 1.0):
         return False
     calibration = get_calibration_record(profile, cluster.device)
-    return profile.tcp_slowdown == 1 and not (calibration and "site.tcp" in calibration.names)
+    return profile.tcp_slowdown == 1 and not (calibration and "site.tcp" in calibration.spreads)
 
 
 def _has_guessed_lengths(plan: ResolvedPlan) -> bool:

@@ -2,6 +2,9 @@
 
 The interval of a time combines the shifts of its plan. The range of a ratio combines the
 differences between the shifts of two plans, so that what they share cancels.
+
+Only the time that a measured run leaves unexplained is added in full. Its size is known, and if it
+recurs, all other unknowns still apply.
 """
 
 from __future__ import annotations
@@ -14,6 +17,9 @@ from rehearsal.units import Ratio
 
 SLACK: Ratio = 1.05
 """The factor by which a run may beat a physical bound, since that rests on nominal rates."""
+
+UNEXPLAINED = "unexplained"
+"""The name of the unknown that is added in full."""
 
 _TAIL: Ratio = 0.05  # the share of runs beyond each end of a range
 
@@ -63,10 +69,15 @@ def combine(shifts: Iterable[Shift]) -> Range:
     >>> low, high = combine([Shift("a", -0.1, 0.3), Shift("b", 0.0, 0.4)])
     >>> round(log(low), 3), round(log(high), 3)
     (-0.1, 0.5)
+    >>> round(log(combine([Shift("a", 0.0, 0.3), Shift(UNEXPLAINED, 0.0, 0.4)]).high), 3)
+    0.7
     """
-    ends = [shift.ends for shift in shifts]
-    down = hypot(*(low for low, _ in ends))
-    up = hypot(*(high for _, high in ends))
+    ends: list[tuple[float, float]] = []
+    offsets: list[tuple[float, float]] = []
+    for shift in shifts:
+        (offsets if shift.name == UNEXPLAINED else ends).append(shift.ends)
+    down = hypot(*(low for low, _ in ends)) - sum(low for low, _ in offsets)
+    up = hypot(*(high for _, high in ends)) + sum(high for _, high in offsets)
     return Range(exp(-down), exp(up))
 
 

@@ -6,7 +6,11 @@ from collections.abc import Mapping
 from typing import Literal
 
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.prediction.intervals.calibration_narrowing import get_calibration_record
+from rehearsal.simulator.prediction.intervals.calibration_narrowing import (
+    get_calibration_record,
+    is_run_of,
+    list_measurements,
+)
 from rehearsal.simulator.prediction.intervals.workload_categories import (
     REGIMES,
     Regime,
@@ -48,9 +52,12 @@ WORDS: Mapping[IntervalKind, str] = {
 def classify_prediction(plan: ResolvedPlan, job: ScheduledPlan) -> IntervalKind:
     """Return the kind of a step; `job` is one worker's in an asynchronous run."""
     device = job.cluster.device
+    is_calibrated = get_calibration_record(job.profile, device) is not None
+    if plan.simulates_workers:  # a synchronous run says little about them
+        is_calibrated = any(is_run_of(plan, run) for run in list_measurements(plan))
     conditions: Mapping[IntervalKind, object] = {
         "rollout": plan.source.rollout,
-        "calibrated": get_calibration_record(job.profile, device) and not plan.simulates_workers,
+        "calibrated": is_calibrated,
         "profile": job.profile.error,
         "workers": plan.simulates_workers,
         "measured-step": has_measured_compute_time(plan),

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from math import log2, sqrt
+from math import log2
 
-from rehearsal.simulator.planning.profile_selection import select_profile
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.intervals.calibration_narrowing import get_calibration_record
 from rehearsal.simulator.prediction.intervals.measured_links import find_closest_measurement
@@ -34,7 +33,7 @@ def narrow_unknown(unknown: Unknown, plan: ResolvedPlan) -> Unknown:
     """Return an unknown without the parameters that the profile states, and with its own ends."""
     if unknown.varies[0] not in slowdown_parameters():
         return unknown
-    varies = [name for name in unknown.varies if not _is_stated(name, plan)]
+    varies = [name for name in unknown.varies if name not in plan.profile.stated_parameters]
     unknown = unknown._replace(varies=varies)
     if not varies:
         return unknown
@@ -42,13 +41,11 @@ def narrow_unknown(unknown: Unknown, plan: ResolvedPlan) -> Unknown:
     if varies[0] in _NETWORK_PARAMETERS and find_closest_measurement(cluster, plan.profile):
         return narrow_network(unknown, cluster, plan.profile)
     calibration = get_calibration_record(plan.profile, cluster.device)
-    if calibration is None or varies[0] not in calibration.names:
+    if calibration is None or varies[0] not in calibration.spreads:
         return unknown
-    if not any(can_show(run, unknown) for run in calibration.runs if not run.fault):
+    if not any(can_show(run, unknown) for run in calibration.runs):
         return unknown
-    # The fit's variances are relative to those before it.
-    index = calibration.names.index(varies[0])
-    share = min(sqrt(calibration.covariance[index][index]), 1.0)
+    share = min(calibration.spreads[varies[0]], 1.0)
     return unknown._replace(fast=unknown.fast**share, slow=unknown.slow**share)
 
 
@@ -66,12 +63,3 @@ def narrow_network(unknown: Unknown, cluster: Cluster, profile: Profile) -> Unkn
     elif measurement.is_lower_bound:  # a fit tries no host as slow as the slowest over TCP
         slow = unknown.slow
     return unknown._replace(fast=fast, slow=min(slow, unknown.slow))
-
-
-def _is_stated(parameter: str, plan: ResolvedPlan) -> bool:
-    profile = plan.profile
-    # A fit also moves parameters that no run depends on, so only their first value was stated.
-    if profile.calibration is not None:
-        return parameter in profile.calibration.start
-    # The layers give every parameter a value, so only the file tells a stated one from a default.
-    return parameter in select_profile(plan.source, plan.built_cluster.device).parameters

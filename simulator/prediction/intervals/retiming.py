@@ -71,8 +71,9 @@ class Retimer:
             return self._compare_workers(variation)
         if self._plan.cluster.read_rate is None:
             return self._compare_ops(variation)
-        time = self._compare_ops(variation) * (result.step_time_s - result.breakdown.data_loading_s)
-        return (time + data_loader_wait(self._plan, time)) / result.step_time_s
+        busy_time = (result.step_time_s - result.breakdown.data_loading_s) / result.job_factor
+        time = self._compare_ops(variation) * busy_time
+        return result.job_factor * (time + data_loader_wait(self._plan, time)) / result.step_time_s
 
     def _compare_ops(self, variation: Variation) -> Ratio:
         """Return that ratio for the synchronous step, which may be one worker's or one update."""

@@ -24,7 +24,7 @@ _uncertainties: WeakKeyDictionary[Prediction, Uncertainty] = WeakKeyDictionary()
 @gc_disabled()
 def find_uncertainty(result: Prediction) -> Uncertainty:
     """Return the uncertainty of a step on the one draw of its graph or hash that was predicted."""
-    shifts = apply_measurements(find_step_shifts(result), get_resolved_plan(result))
+    shifts = apply_measurements(find_step_shifts(result), result)
     return Uncertainty(shifts, compute_wire_time(result) / result.step_time_s)
 
 

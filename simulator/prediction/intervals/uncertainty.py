@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from rehearsal.simulator.prediction.intervals.formula import (
     SLACK,
+    UNEXPLAINED,
     Range,
     Shift,
     clip,
@@ -56,8 +57,8 @@ class Uncertainty(NamedTuple):
     def budget(self) -> Ratio:
         """The factor on the predicted time that about four runs in five stay under."""
         usual = find_budget(self.interval, load_table().budget_share)
-        # A job that was measured to be slower than its prediction may well be so again.
-        return max(usual, self.get_range("unexplained").high)
+        # What made a measured run slow may well recur.
+        return max(usual, self.get_range(UNEXPLAINED).high)
 
     @property
     def is_measured(self) -> bool:

@@ -1,44 +1,38 @@
-"""The part of a measured run's time that its calibrated profile neither explains nor follows."""
+"""The factor that a profile has measured for another job, and that may recur in this one."""
 
 from __future__ import annotations
 
 from math import log
+from statistics import geometric_mean
 
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.prediction.intervals.calibration_narrowing import job_distance
+from rehearsal.simulator.prediction.intervals.calibration_narrowing import (
+    job_distance,
+    list_measurements,
+)
+from rehearsal.simulator.prediction.job_identity import is_job_of
 from rehearsal.simulator.profiles.calibration_record import StoredMeasurement
-from rehearsal.simulator.timing.measured_workloads import compute_followed_share
 from rehearsal.units import Ratio
 
-_LARGE_MISS: Ratio = 1.15  # in either direction
+_LARGE_FACTOR: Ratio = 1.15  # in either direction
 
 
 def find_unexplained_ratio(plan: ResolvedPlan) -> Ratio | None:
-    """Return measured ÷ predicted time of the most similar run, if that is a large, open miss.
-
-    The predicted time is that with the parameters which the profile gives to `plan`.
-    """
-    calibration = plan.profile.calibration
-    if calibration is None or calibration.device != plan.built_cluster.device.name:
+    """Return the factor of the most similar runs, if it is large and they are of another job."""
+    if any(run.is_whole_step and is_job_of(plan, run) for run in list_measurements(plan)):
         return None
-    measurements = (plan.source.rollout and calibration.rl_runs) or calibration.runs
-    whole_steps = (measurement for measurement in measurements if measurement.is_whole_step)
-    measurement = min(
-        whole_steps, key=lambda measurement: job_distance(plan, measurement), default=None
-    )
-    share = compute_followed_share(plan.source, plan.built_model, calibration)
-    return find_large_miss(measurement, share) if measurement else None
+    factor = geometric_mean([run.factor for run in list_nearest_runs(plan)] or [1.0])
+    return factor if is_large_factor(factor) else None
 
 
-def find_large_miss(measurement: StoredMeasurement, followed_share: Ratio = 1.0) -> Ratio | None:
-    """Return a run's measured ÷ calibrated time; None if they are close, or the cause is known."""
-    if (
-        measurement.fitted_time_s is None
-        or measurement.is_fault_certain
-        or not measurement.is_whole_step
-    ):
-        return None
-    cautious_time = measurement.cautious_time_s or measurement.fitted_time_s
-    time = cautious_time * (measurement.fitted_time_s / cautious_time) ** followed_share
-    ratio: Ratio = measurement.step_time_s / time
-    return ratio if abs(log(ratio)) > log(_LARGE_MISS) else None
+def list_nearest_runs(plan: ResolvedPlan) -> list[StoredMeasurement]:
+    """Return the runs with a whole step's time that resemble a plan most; several if they tie."""
+    runs = [run for run in list_measurements(plan) if run.is_whole_step]
+    distances = [job_distance(plan, run) for run in runs]
+    least = min(distances, default=0.0)
+    return [run for run, distance in zip(runs, distances, strict=True) if distance == least]
+
+
+def is_large_factor(factor: Ratio) -> bool:
+    """Return whether a factor on a step time is so far from 1 that reports must state it."""
+    return abs(log(factor)) > log(_LARGE_FACTOR)

@@ -108,7 +108,7 @@ def test_next_step_skips_what_cannot_be_measured_and_what_hardly_matters():
 
 
 def test_command_is_not_broken_over_lines():
-    command = "simulate calibrate --from-run PLAN TIME --trust-runs"
+    command = "simulate calibrate --from-run PLAN TIME"
     assert command in wrap_line(f"{'measure ' * 9}it: {command}")
 
 
@@ -129,9 +129,21 @@ def test_one_gpu_needs_no_further_nodes_and_no_links():
     assert not any("nodes" in text or "--links" in text for text in advice)
 
 
-def test_scheme_is_calibrated_if_it_is_synchronous_and_else_run_on_the_backend():
-    assert not any("validate" in text for text in list_advice(JOB.replace(compression="top-k")))
-    assert any("validate" in text for text in list_advice(JOB.replace(scheme="local-sgd")))
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"compression": "top-k"},
+        {"scheme": "local-sgd"},
+        {"cluster.stragglers": [{"nodes": [1], "device": "a100"}]},
+    ],
+    ids=["compression", "relaxed", "mixed GPUs"],
+)
+def test_any_scheme_and_mixed_gpus_are_calibrated_from_their_own_run(tmp_path, changes):
+    plan = JOB.replace(TCP | {"nodes": 2} | changes)
+    runs = [text for text in list_advice(plan) if "--from-run" in text]
+    assert runs
+    assert all(text.startswith("the job") for text in runs)
+    assert not simulate(plan.replace(calibrate_on(tmp_path, plan))).to_json()["next_step"]
 
 
 def test_captured_model_needs_its_module():
