@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Sequence
 from itertools import compress, pairwise
 from statistics import median, mode
@@ -11,7 +12,7 @@ from rehearsal.calibration.from_training.measurement import (
     TrainingMeasurement,
     UnusableMeasurementError,
 )
-from rehearsal.simulator.interop.logs import llama_factory
+from rehearsal.simulator.interop.logs import llama_factory, nemo
 from rehearsal.simulator.interop.logs.bar_lines import BarUpdate
 from rehearsal.simulator.interop.logs.progress_bars import ProgressBar
 from rehearsal.simulator.interop.logs.step_records import ClockReading
@@ -74,6 +75,25 @@ def measure_bar(bar: ProgressBar, plan: ResolvedPlan) -> TrainingMeasurement:
         step_time=counts_per_step * min(max(displayed_time, shortest), longest),
         origin=f"{kind}, {steady.num_steps} of {bar.latest.step} {unit}",
         notes=tuple(notes),
+    )
+
+
+def measure_timed_bar(bar: ProgressBar, plan: ResolvedPlan) -> TrainingMeasurement:
+    """Add up NeMo's timer over the micro-batches of a step, in a bar that counts micro-batches.
+
+    The last one includes the optimizer. If the log lacks any place in a step, the clock is used.
+    """
+    count = plan.num_microbatches
+    times_by_place = defaultdict(list)
+    for number, time in sorted(bar.timers.items())[count:]:  # the first step is the warm-up
+        times_by_place[number % count].append(time)
+    if len(times_by_place) < count:
+        return measure_bar(bar, plan)
+    num_timed = sum(map(len, times_by_place.values()))
+    return TrainingMeasurement(
+        step_time=sum(map(median, times_by_place.values())),
+        origin=f"{nemo.NAME} log, {num_timed} of {bar.latest.step} micro-batches",
+        notes=tuple(_list_bar_notes(bar, plan)),
     )
 
 

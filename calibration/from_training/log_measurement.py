@@ -13,6 +13,7 @@ from rehearsal.calibration.from_training.clock_measurement import (
     MORE_STEPS_HINT,
     measure_bar,
     measure_clock,
+    measure_timed_bar,
 )
 from rehearsal.calibration.from_training.measurement import (
     TrainingMeasurement,
@@ -135,9 +136,17 @@ def _list_candidates(job: TimedJob, plan: ResolvedPlan) -> list[_Candidate]:
     def from_intervals(library: str) -> list[_Candidate]:
         return [_Candidate(job.line_number, partial(_measure_from_intervals, job, library, plan))]
 
-    for library in (megatron.NAME, torchtitan.NAME, nemo.NAME):
+    for library in (megatron.NAME, torchtitan.NAME):
         if library in job.intervals:
             return from_intervals(library)
+    if nemo.NAME in job.intervals:
+        # The timer runs for each batch of Lightning's loop, and the bar counts the same batches.
+        bars = [bar for bar in job.bars.find_training_bars([], []) if bar.timers]
+        if not any(bar.counts_microbatches for bar in bars):
+            return from_intervals(nemo.NAME)
+        return [
+            _Candidate(bar.line_number, partial(_measure_nemo_bar, bar, job, plan)) for bar in bars
+        ]
     history = [entry for _, entry in job.runtimes]
     train_runtimes = [entry["train_runtime"] for entry in history if "train_runtime" in entry]
     eval_runtimes = [entry["eval_runtime"] for entry in history if "eval_runtime" in entry]
@@ -164,6 +173,12 @@ def _list_candidates(job: TimedJob, plan: ResolvedPlan) -> list[_Candidate]:
 def _from_bar(bar: ProgressBar, job: TimedJob, plan: ResolvedPlan) -> _Candidate:
     is_training = bar.is_training or job.has_started
     return _Candidate(bar.line_number, partial(measure_bar, bar, plan), is_training)
+
+
+def _measure_nemo_bar(bar: ProgressBar, job: TimedJob, plan: ResolvedPlan) -> TrainingMeasurement:
+    *_, last = job.intervals[nemo.NAME].values()
+    settings = {"batch.global": last.global_batch} if last.global_batch else {}
+    return replace(measure_timed_bar(bar, plan), settings=settings)
 
 
 def _add_job_details(

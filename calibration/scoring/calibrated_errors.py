@@ -18,7 +18,7 @@ class CalibratedError(NamedTuple):
     """The step-time errors (predicted / measured - 1) of a run before and after calibration.
 
     Fields:
-        before: Uncalibrated, with the run's organisation held out of the fit.
+        before: With the built-in constants, which the calibration starts from.
         rescaled: After only multiplying by the calibration runs' mean measured / predicted time.
         error: After calibration.
     """

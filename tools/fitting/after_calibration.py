@@ -2,13 +2,13 @@
 
     python -m tools.fitting.after_calibration
 
-writes `calibration/fits/after-calibration.json` in about 20 CPU minutes, and prints
+writes `calibration/fits/after-calibration.json` in about 10 CPU minutes, and prints
 a table of its errors. `fitting.joint` runs it too.
 
 A site is the runs of one published table on one GPU type; it stands in for a user's cluster. The
-test starts from parameters fitted without that table's organisation, calibrates them on the site's
-three smallest runs, and predicts up to eight of the others. The largest run is never used for
-calibration.
+test calibrates on the site's three smallest runs, and predicts up to eight of the others. The
+largest run is never used for calibration. The built-in constants that it starts from were fitted to
+some of these runs, so this is no blind test.
 
 `benchmarks/public_jobs/two_runs.py` scores the intervals after calibration.
 """
@@ -21,15 +21,13 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from statistics import fmean, geometric_mean, median
+from tempfile import TemporaryDirectory
 
 import click
 
+from rehearsal import calibrate, simulate
 from rehearsal.calibration.command_runner import run_program
 from rehearsal.calibration.data_folders import PUBLISHED_DIR
-from rehearsal.calibration.from_training.followed_measurements import fit_measurements
-from rehearsal.calibration.from_training.measurement import TrainingMeasurement, make_measured_plan
-from rehearsal.calibration.from_training.parameter_fit import record_fit
-from rehearsal.calibration.from_training.setting_inference import apply_settings, infer_settings
 from rehearsal.calibration.score_files.parser import read_score_files
 from rehearsal.calibration.score_files.records import ScoreFile
 from rehearsal.calibration.scoring.calibrated_errors import (
@@ -37,19 +35,10 @@ from rehearsal.calibration.scoring.calibrated_errors import (
     FORMAT_VERSION,
     CalibratedError,
 )
-from rehearsal.calibration.scoring.cross_validation_folds import load_held_out_values
-from rehearsal.simulator.prediction.intervals.sensitivity import (
-    profile_with_parameters,
-    step_time_at,
-    step_time_with_profile,
-)
 from rehearsal.simulator.prediction.intervals.workload_categories import classify_workload
-from rehearsal.simulator.prediction.step.partitioning import partition_plan
 from rehearsal.simulator.process.atomic_write import write_text
 from rehearsal.simulator.process.garbage_collection import gc_disabled
 from rehearsal.simulator.process.progress import Progress
-from rehearsal.simulator.profiles.slowdowns import default_parameter_values
-from rehearsal.simulator.timing.measured_workloads import workload_factors
 from tools.fitting.observed_step_times import (
     Observation,
     is_fast_to_simulate,
@@ -81,40 +70,21 @@ def _run_size(run: Observation) -> tuple[int, float]:
 
 def evaluate_site(runs: Sequence[Observation]) -> Iterator[CalibratedError]:
     """Calibrate on a cluster's smallest runs and yield step-time errors on larger ones."""
-    calibration_record = runs[: min(_NUM_CALIBRATION_RUNS, len(runs) - 1)]
-    test_runs = runs[len(calibration_record) :]
-
-    # Calibrate as a user would, from parameters that have never seen this organisation's runs.
-    initial_values = load_held_out_values().get(runs[0].file.organisation, {})
-    measurements = [
-        make_measured_plan(run.plan, TrainingMeasurement(step_time=run.measured_time()))
-        for run in calibration_record
-    ]
-    prior_values = {**default_parameter_values(), **initial_values}
-    inference = infer_settings(measurements, prior_values)
-    responses = inference.given.responses
-    followed_runs, fit = fit_measurements(inference)
-    record = record_fit(followed_runs, fit, initial_values)
-
+    num_measured = min(_NUM_CALIBRATION_RUNS, len(runs) - 1)
+    measured = [(run.plan.source, run.measured_time()) for run in runs[:num_measured]]
     # The baseline only multiplies every prediction by one common factor.
-    measured_times = [run.record.step_time_s for run in measurements]
-    scale = geometric_mean(measured_times) / geometric_mean(run.times[0] for run in responses)
-    for run in pick_evenly(test_runs, _MAX_TEST_RUNS):
-        plan = apply_settings(run.plan, inference.settings)
-        measured = run.measured_time()
-        time_before = step_time_at(run.plan, initial_values)
-        # The workload factors apply as far as the plan resembles the calibration runs.
-        factors = workload_factors(plan.source, plan.built_model, record)
-        values = {
-            name: value * factors.get(name, 1.0)
-            for name, value in (prior_values | fit.values).items()
-        }
-        profile = profile_with_parameters(plan, values)
-        time_after = step_time_with_profile(plan, profile)
-        regime = classify_workload(partition_plan(plan.with_profile(profile)))
-        errors = (time / measured - 1 for time in (time_before, scale * time_before, time_after))
-        rounded = (round(value, _DECIMAL_PLACES) for value in errors)
-        yield CalibratedError(run.table_name, run.source, record.device, regime, *rounded)
+    scale = geometric_mean(time / simulate(plan).step_time_s for plan, time in measured)
+    with TemporaryDirectory() as folder:
+        profile = Path(folder, "site.toml")
+        calibrate(measured, target=measured[0][0]).save(profile)
+        for run in pick_evenly(runs[num_measured:], _MAX_TEST_RUNS):
+            before = simulate(run.plan.source).step_time_s
+            after = simulate(run.plan.source, overrides={"cluster.profile": str(profile)})
+            times = (before, scale * before, after.step_time_s)
+            errors = (round(time / run.measured_time() - 1, _DECIMAL_PLACES) for time in times)
+            device = run.plan.built_cluster.device.name
+            regime = classify_workload(after.job)
+            yield CalibratedError(run.table_name, run.source, device, regime, *errors)
 
 
 def mean_by_organisation(
@@ -167,7 +137,7 @@ def evaluate_files(paths: Sequence[Path]) -> list[CalibratedError]:
 def _command(files: Sequence[Path], dry_run: bool) -> None:
     """Calibrate on each published table's smallest runs, and print the errors on its others.
 
-    The errors are written to calibration/fits/after-calibration.json, which takes about 20 CPU
+    The errors are written to calibration/fits/after-calibration.json, which takes about 10 CPU
     minutes. With score FILES, only those are evaluated and nothing is written.
     """
     rows = evaluate_files(files or [PUBLISHED_DIR])

@@ -10,7 +10,7 @@ import re
 
 from rehearsal.simulator.interop.logs.lines import NUMBER, LogLine
 from rehearsal.simulator.interop.logs.step_records import LoggedSetting, LogInterval
-from rehearsal.units import parse_quantity
+from rehearsal.units import Seconds, parse_quantity
 
 NAME = "NeMo"
 
@@ -35,9 +35,15 @@ def parse_global_step(text: str) -> int | None:
     return int(float(match[1])) if match else None
 
 
+def parse_timer(text: str) -> Seconds | None:
+    """Return the time of one of Lightning's batches, which may be a step or a micro-batch."""
+    match = _STEP_TIME.search(text)
+    return parse_quantity(f"{match[1]} s", "s") if match else None
+
+
 def parse_interval(line: LogLine) -> LogInterval | None:
     """Return the step whose time a line reports, if it does."""
-    if not (step_time := _STEP_TIME.search(line.text)):
+    if (step_time := parse_timer(line.text)) is None:
         return None
     step = parse_global_step(line.text)
     if step is None:
@@ -45,7 +51,7 @@ def parse_interval(line: LogLine) -> LogInterval | None:
     batch = _GLOBAL_BATCH.search(line.text)
     return LogInterval(
         step=step,
-        step_time=parse_quantity(f"{step_time[1]} s", "s"),
+        step_time=step_time,
         global_batch=LoggedSetting(int(batch[1]), line.number) if batch else None,
     )
 

@@ -9,6 +9,8 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from itertools import pairwise
+from statistics import median
 
 from rehearsal.simulator.interop.logs import nemo, trainer
 from rehearsal.simulator.interop.logs.bar_lines import BarLine, BarUpdate, parse_bar_line
@@ -54,6 +56,7 @@ class ProgressBar:
         epoch: Its number, if the bar runs over one epoch as Lightning's does.
         is_of_megatron: Whether it is of one of NeMo's Megatron models.
         global_steps: The optimizer steps that its metrics show, by its own count.
+        timers: The times that NeMo's timer shows, by the same count.
     """
 
     total: int
@@ -64,6 +67,7 @@ class ProgressBar:
     epoch: int | None = None
     is_of_megatron: bool = False
     global_steps: dict[int, int] = field(default_factory=dict)
+    timers: dict[int, Seconds] = field(default_factory=dict)
     updates: dict[int, BarUpdate] = field(default_factory=dict)
     latest: BarUpdate = BarUpdate(0, 0.0, 0.0)  # noqa: RUF009 - immutable
 
@@ -79,10 +83,13 @@ class ProgressBar:
         if self.epoch is None:
             return False
         if self.global_steps:
-            first, last = min(self.global_steps), max(self.global_steps)
-            num_steps = self.global_steps[last] - self.global_steps[first]
-            if num_steps >= _MIN_COUNTED_STEPS:
-                return round((last - first) / num_steps) > 1
+            # An evaluation may advance the count too, but only between a few steps.
+            counts = {
+                step: count for count, step in sorted(self.global_steps.items(), reverse=True)
+            }
+            if max(counts) - min(counts) >= _MIN_COUNTED_STEPS:
+                pairs = pairwise(sorted(counts))
+                return round(median((counts[b] - counts[a]) / (b - a) for a, b in pairs)) > 1
         return not self.is_of_megatron
 
     @property
@@ -131,6 +138,8 @@ class ProgressBars:
             bar.is_of_megatron |= nemo.is_megatron_bar(line)
             if (global_step := nemo.parse_global_step(line)) is not None:
                 bar.global_steps[bar_line.update.step] = global_step
+            if time := nemo.parse_timer(line):
+                bar.timers[bar_line.update.step] = time
         elif (unstarted := _UNSTARTED_BAR.match(line)) and not self._is_evaluation_next:
             self._unstarted_totals.add(int(unstarted[1]))
 

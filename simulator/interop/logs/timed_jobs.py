@@ -104,6 +104,7 @@ class _JobParser:
             self._add_interval(megatron.NAME, interval, line)
         elif interval := nemo.parse_interval(line):  # it may log a `tps` too, like torchtitan
             self._add_interval(nemo.NAME, interval, line)
+            self.jobs[-1].bars.parse_line(line.text, line.number)  # it shows what the timer counts
         elif reading := llama_factory.parse_reading(line.text):
             self._add_reading(reading, line.number)
         elif step := torchtitan.parse_step(line.text, self.size.tokens_per_gpu):

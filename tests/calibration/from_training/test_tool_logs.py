@@ -61,6 +61,13 @@ def lightning_bar(times, name="Epoch 0", postfix="v_num=3", style=LIGHTNING_FORM
     )
 
 
+def timed_bar(times):
+    """Return Lightning's bar with NeMo's timer of each iteration."""
+    updates = lightning_bar(times, postfix="train_step_timing in s=@").split("\r")[1:]
+    pairs = zip(updates, times, strict=True)
+    return "".join("\r" + update.replace("@", str(time)) for update, time in pairs)
+
+
 def rich_line(name, count, seconds, total="400"):
     clock = timedelta(seconds=int(count * seconds))
     return f"{name:10} ━━━━╸━━━ {count}/{total} {clock} • 0:00:00 {1 / seconds:.2f}it/s v_num: 0\n"
@@ -130,7 +137,28 @@ LOGS = {
         postfix="global_step={count}.000, train_step_timing in s=0.520",
         style=NEMO_FORMAT,
     ),
-    "NeMo 1, earlier": lightning_bar([0.9] * 9, postfix="train_step_timing=0.520"),
+    "NeMo 1, earlier": lightning_bar(
+        [0.9] * 9, postfix="reduced_train_loss=2.4, train_step_timing=0.520"
+    ),
+    "NeMo without Megatron": lightning_bar([0.4] * 9, postfix="train_step_timing in s=0.260"),
+    "NeMo's timer of micro-batches": lightning_bar(
+        MICRO_BATCHES,
+        postfix="reduced_train_loss=2.4, global_step={half}.0, train_step_timing in s=0.260",
+    ),
+    "NeMo's timer in Rich": "".join(
+        rich_line("Epoch 0/9", k, 0.3).replace("v_num", "train_step_timing in s: 0.260 v_num")
+        for k in range(1, 20)
+    ),
+    "NeMo's timer with the optimizer": timed_bar([9.0, 2.0, *[0.12, 0.4] * 20]),
+    "NeMo's timer, every 20th": "\n".join(timed_bar([0.12, 0.4] * 200).split("\r")[20::20]),
+    "NeMo's bar that counts evaluation": "".join(
+        lightning_bar(
+            [0.9],
+            postfix=f"reduced_train_loss=2.4, global_step={step}.0, train_step_timing=0.520",
+            first=step + 50 * (step // 10),
+        )
+        for step in range(30)
+    ),
     "DeepSpeed": deepspeed_lines(),
     "DeepSpeed without micro-steps": deepspeed_lines("global_step={step}"),
     "DeepSpeed 0.7": deepspeed_lines(
