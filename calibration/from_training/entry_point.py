@@ -6,36 +6,29 @@ import os
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
+from statistics import median
 from tempfile import TemporaryDirectory
-from typing import NamedTuple
 
-from rehearsal.calibration.from_training.assumed_rate_start import with_assumed_rate_start
-from rehearsal.calibration.from_training.doubtful_measurements import iter_marked_measurements
-from rehearsal.calibration.from_training.followed_measurements import fit_measurements
+from rehearsal.calibration.from_training.diagnosis import Diagnosis, diagnose_runs
+from rehearsal.calibration.from_training.measured_times import NOISE, STEP, MeasuredTimes
 from rehearsal.calibration.from_training.measurement import TrainingMeasurement, make_measured_plan
 from rehearsal.calibration.from_training.measurement_reader import (
     MeasurementSource,
     read_measurement,
 )
-from rehearsal.calibration.from_training.memory_fit import fit_memory
 from rehearsal.calibration.from_training.mock_memory import calibrate_memory, read_mock_peak
-from rehearsal.calibration.from_training.next_run import suggest_next_run
-from rehearsal.calibration.from_training.parameter_fit import record_fit
-from rehearsal.calibration.from_training.probe_plans import scale_up_plan
+from rehearsal.calibration.from_training.profile_fit import (
+    ProfileFit,
+    find_base_plan,
+    fit_profile,
+    list_repeats,
+    load_measurements,
+)
 from rehearsal.calibration.from_training.profile_writer import (
-    format_calibrated_profile,
     get_profile_name,
-    make_base_absolute,
     merge_links,
 )
-from rehearsal.calibration.from_training.responses import Response
-from rehearsal.calibration.from_training.result import Calibration, describe_steps
-from rehearsal.calibration.from_training.rl_phase_fit import fit_rl_phases
-from rehearsal.calibration.from_training.setting_inference import (
-    apply_settings,
-    infer_settings,
-    merge_settings,
-)
+from rehearsal.calibration.from_training.result import CalibratedStep, Calibration, ComponentTimes
 from rehearsal.calibration.from_training.validation_reader import (
     ValidatedPlan,
     read_validated_plans,
@@ -46,7 +39,10 @@ from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.output.reporting.calibration_notes import describe_peak
 from rehearsal.simulator.output.reporting.guess_notes import describe_guesses
 from rehearsal.simulator.output.reporting.labels import pluralize
-from rehearsal.simulator.planning.hardware.node_devices import has_mixed_devices
+from rehearsal.simulator.planning.hardware.node_devices import (
+    count_nodes_by_device,
+    has_mixed_devices,
+)
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_file import list_plan_files
 from rehearsal.simulator.planning.plan_source import PlanSource, to_plan
@@ -58,13 +54,10 @@ from rehearsal.simulator.planning.text.overwrite_protection import (
     list_measurement_files,
 )
 from rehearsal.simulator.prediction.assumptions.record import format_settings
-from rehearsal.simulator.prediction.intervals.calibration_narrowing import site_variances
 from rehearsal.simulator.prediction.intervals.measured_links import has_unmeasured_network
 from rehearsal.simulator.prediction.intervals.sensitivity import (
-    compute_sensitivities,
     link_parameters,
 )
-from rehearsal.simulator.prediction.results.rescaling import find_large_miss
 from rehearsal.simulator.prediction.stored_measurements import (
     LoadedMeasurements,
     MeasuredPlan,
@@ -74,18 +67,14 @@ from rehearsal.simulator.prediction.stored_measurements import (
 )
 from rehearsal.simulator.process.progress import show_elapsed_time
 from rehearsal.simulator.profiles.calibration_record import (
-    CalibratedSetting,
-    CalibrationRecord,
     StoredMeasurement,
 )
 from rehearsal.simulator.profiles.measured_networks import MeasuredNetwork
-from rehearsal.simulator.profiles.profile_file import UnknownProfileError, load_profile
-from rehearsal.simulator.profiles.slowdowns import ParameterValues, default_parameter_values
-from rehearsal.simulator.profiles.step_components import PHASE_PARAMETERS
-from rehearsal.simulator.timing.plan_profile import is_grace_hopper, takes_gh200_fit
-from rehearsal.units import Ratio, format_memory
+from rehearsal.simulator.profiles.profile_file import load_profile
+from rehearsal.simulator.profiles.slowdowns import default_parameter_values
+from rehearsal.units import Ratio, format_memory, format_quantity
 
-_MIN_RELEVANT_STD: Ratio = 0.025  # relative, in the target's step time
+_MAX_SHOWN_SPREAD: Ratio = 0.8  # of a parameter's spread between sites
 _MAX_PEAK_EXCESS: Ratio = 1.01  # over a GPU's capacity, as tools round
 _ERROR_SOURCE = "the request"
 
@@ -113,9 +102,9 @@ def calibrate(  # noqa: PLR0913 - public API
             calibrates only memory.
         overrides: as for `simulate`; they apply to every measured plan.
         target: the job to predict later, for which a next run is suggested. Default:
-            the plan of a one-rank job, or else the largest run on 32 times the nodes.
-        trust_runs: rule out faults of these runs, such as a stalled data loader,
-            and apply them to every workload even if their cause is open.
+            the plan of a one-rank job, or else the measured job.
+        trust_runs: rule out faults of these runs, such as a stalled data loader, so that
+            other jobs get all that they show.
         num_steps: the number of steps in each trace, if it has no step marks.
         refit: in place of `runs`, a profile to fit again to the runs that it holds.
 
@@ -157,12 +146,13 @@ def calibrate(  # noqa: PLR0913 - public API
             resolved_target = resolved_target or plan
     if not new_plans:
         return replace(calibrate_memory(mock_peaks), _inputs=inputs)
-    first_plan = plans_and_sources[0][0]
+    first_plan = find_base_plan([plan for plan, _ in plans_and_sources])
     profile_name = get_profile_name(first_plan)
     earlier = load_profile(profile_name).calibration
+    devices = {device.name for device, _ in count_nodes_by_device(first_plan.cluster)}
     stored = load_stored_measurements(
-        earlier if earlier and earlier.device == first_plan.built_cluster.device.name else None,
-        {"cluster.profile": profile_name, "cluster.device": first_plan.cluster.device},
+        earlier if earlier and earlier.device in devices else None,
+        {"cluster.profile": profile_name},
     )
     replaced = [old for each in new_plans for old in find_replaced_measurements(each, stored.plans)]
     retained_plans = [each for each in stored.plans if each not in replaced]
@@ -223,38 +213,13 @@ def refit_with_links(profile: Path, logs: Sequence[Path], changes: Sequence[str]
         merged_path = Path(folder, "merged.toml")
         links.fit_log(logs, links_path, changes)
         merged_path.write_text(merge_links(profile, links_path), encoding="utf-8")
-        return _fit_measurements(_load_measurements(merged_path), None, [])
-
-
-def _load_measurements(profile: Path) -> LoadedMeasurements:
-    try:
-        stored = load_profile(str(profile)).calibration
-    except UnknownProfileError as error:
-        raise PlanError([PlanIssue("profile", str(error))], _ERROR_SOURCE) from None
-    loaded = load_stored_measurements(stored, {"cluster.profile": str(profile)})
-    if not loaded.plans:
-        reason = loaded.skipped[0][1] if loaded.skipped else "the profile holds no runs"
-        issue = PlanIssue("calibration.runs", f"cannot be fitted again: {reason}")
-        raise PlanError([issue], "the profile")
-    return loaded
+        return _fit_measurements(load_measurements(merged_path), None, [])
 
 
 def _refit(profile: Path) -> Calibration:
-    loaded = _load_measurements(profile)
+    loaded = load_measurements(profile)
     notes = _number_notes([_describe_changed_defaults(measured) for measured in loaded.plans])
-    result = _fit_measurements(loaded, None, notes)
-    # A run that had no fault has none now. It is the model that has changed.
-    measured_plans = [
-        measured._replace(record=measured.record.model_copy(update={"is_trusted": True}))
-        if step.fault and not measured.record.fault
-        else measured
-        for measured, step in zip(loaded.plans, result.runs, strict=True)
-    ]
-    return (
-        result
-        if measured_plans == loaded.plans
-        else _fit_measurements(loaded._replace(plans=measured_plans), None, notes)
-    )
+    return _fit_measurements(loaded, None, notes)
 
 
 def _describe_changed_defaults(measured: MeasuredPlan) -> list[str]:
@@ -282,181 +247,109 @@ def _number_notes(notes_by_run: Sequence[Sequence[str]], start: int = 1) -> list
     ]
 
 
-class _SiteFit(NamedTuple):
-    """A calibration, with the parts of its profile that are not in its fields."""
-
-    calibration: Calibration
-    stored: CalibrationRecord
-    constants: Mapping[str, Ratio]
-
-
 def _fit_measurements(
     loaded: LoadedMeasurements, target: ResolvedPlan | None, notes: list[str]
 ) -> Calibration:
-    """Fit the site to the ordinary runs, and then the phases of RL to the others."""
-    profile = load_profile(get_profile_name(loaded.plans[0].plan))
-    # Start from the original priors; earlier posteriors would count the stored runs twice.
-    prior_means = profile.calibration.start if profile.calibration else profile.parameters
-    prior_means = _with_one_gh200_speed(prior_means, [measured.plan for measured in loaded.plans])
-    non_rl = loaded._replace(plans=[measured for measured in loaded.plans if not _is_rl(measured)])
-    site = None
-    if non_rl.plans:
-        # A next run is suggested for ordinary training only.
-        site_target = None if target and target.source.rollout else target
-        site = _fit_site(non_rl, site_target, prior_means)
-    result = (
-        site.calibration
-        if site and len(non_rl.plans) == len(loaded.plans)
-        else _fit_rl(loaded, site, prior_means)
-    )
-    skipped = (f"a stored run is kept but not fitted: {why}" for _, why in loaded.skipped)
-    return replace(result, notes=(*notes, *result.notes, *skipped))
-
-
-def _with_one_gh200_speed(prior: ParameterValues, plans: Sequence[ResolvedPlan]) -> ParameterValues:
-    """Return priors under which a site's GH200 have one speed, also in a part of a node."""
-    device = plans[0].built_cluster.device
-    layered = [plan for plan in plans if plan.profile.is_layered]
-    if not (layered and is_grace_hopper(device)):
-        return prior
-    values = {**default_parameter_values(), **prior}
-    takes_fit = any(takes_gh200_fit(plan.source, device, plan.profile) for plan in layered)
-    factor = values["site.gh200"] if takes_fit else 1.0
-    return {**prior, "site.gh200": 1.0, "site.compute": factor * values["site.compute"]}
-
-
-def _fit_rl(
-    loaded: LoadedMeasurements, site: _SiteFit | None, prior_means: ParameterValues
-) -> Calibration:
-    """Fit the phases of the RL runs, on top of the site's fit to the other runs if there is one."""
-    measured_plans = list(filter(_is_rl, loaded.plans))
-    plan = loaded.plans[0].plan
-    base, stored, constants = site or _unchanged_site_fit(loaded, prior_means)
-
-    # The phase parameters start from their usual values, even if the profile has fitted ones.
-    usual = {**default_parameter_values(), **prior_means}
-    usual_phases = {name: usual[name] for names in PHASE_PARAMETERS.values() for name in names}
-    inference = infer_settings(measured_plans, {**usual, **plan.profile.parameters, **usual_phases})
-    settings = merge_settings(stored.settings, inference.settings)
-    files = stored.files | {
-        key: packed for measured in measured_plans for key, packed in measured.files.items()
-    }
-
-    def format_profile(values: ParameterValues, **entries: object) -> str:
-        all_values = {**base.cautious_parameters, **values}
-        record = stored.model_copy(update=entries)
-        return format_calibrated_profile(plan, all_values, record, constants)
-
-    fit = fit_rl_phases(
-        inference,
-        usual,
-        lambda values: make_base_absolute(format_profile(values), plan),
-        known=base.cautious_parameters,
-    )
-    return replace(
-        base,
-        runs=(*base.runs, *fit.steps),
-        explanations=base.explanations or inference.explanations,
-        settings=tuple(settings),
-        parameters={**base.parameters, **fit.values},
-        cautious_parameters={**base.cautious_parameters, **fit.values},
-        usual={**base.usual, **{name: usual[name] for name in fit.values}},
-        notes=(*base.notes, *_number_notes(fit.notes, start=len(base.runs) + 1)),
-        profile=format_profile(fit.values, rl_runs=fit.records, settings=settings, files=files),
-    )
-
-
-def _get_stored_settings(plan: ResolvedPlan) -> list[CalibratedSetting]:
-    return plan.profile.calibration.settings if plan.profile.calibration else []
-
-
-def _unchanged_site_fit(loaded: LoadedMeasurements, prior_means: ParameterValues) -> _SiteFit:
-    """Return a fit that leaves the site parameters unchanged, for when all runs are RL."""
-    stored = CalibrationRecord(
-        device=loaded.plans[0].plan.built_cluster.device.name,
-        misfit=0.0,
-        names=[],
-        covariance=[],
-        start=dict(prior_means),
-        settings=_get_stored_settings(loaded.plans[0].plan),
-        runs=[each for each, _ in loaded.skipped],
-        rl_runs=[each.record for each in loaded.plans],
-    )
-    memory = fit_memory(loaded.mock_peaks)
-    calibration = Calibration(
-        runs=(),
-        parameters={},
-        usual={},
-        unknown=(),
-        target_gpus=max(each.plan.cluster.num_devices for each in loaded.plans),
-        next_run=None,
-        memory=memory.lines,
-        notes=(),
-        profile="",
-    )
-    return _SiteFit(calibration, stored, memory.constants)
-
-
-def _fit_site(
-    loaded: LoadedMeasurements, target: ResolvedPlan | None, prior_means: ParameterValues
-) -> _SiteFit:
-    first_plan = loaded.plans[0].plan
-    prior_values = with_assumed_rate_start(
-        {**default_parameter_values(), **prior_means}, loaded.plans
-    )
-    inference = infer_settings(loaded.plans, prior_values)
-    settings = merge_settings(_get_stored_settings(first_plan), inference.settings)
-    measured_plans, fit = fit_measurements(inference)
-    memory = fit_memory([*(each.peak for each in measured_plans), *loaded.mock_peaks])
-    record = record_fit(measured_plans, fit, prior_means)
-    records = [
-        each.model_copy(update={"fitted_bytes": peak and float(round(peak))})
-        for each, peak in zip(
-            iter_marked_measurements(record.runs, inference), memory.peaks, strict=False
-        )
-    ]
-    all_records = records + [each for each, _ in loaded.skipped]
-    stored = record.model_copy(update={"runs": all_records, "settings": settings})
-    # Largest by GPU time, so that a suggested probe run is not mistaken for the user's job.
-    gpu_times = [each.plan.world_size * each.record.step_time_s for each in measured_plans]
-    largest = gpu_times.index(max(gpu_times))
-    base = (target, "the target") if target else (loaded.plans[largest].plan, f"run {largest + 1}")
-    target = target or scale_up_plan(base[0])
-    adapted_target = apply_settings(target, inference.settings)
-    peaks = (describe_peak(each, memory.constants.get("allocator_share", 0.0)) for each in records)
+    """Fit a profile to some runs, and find what could have caused their times."""
+    with fit_profile(loaded) as fit:
+        records = fit.records
+        networks = [record.network for record in records if record.network]
+        diagnosis = _diagnose(fit, loaded, target, networks)
+        steps = tuple(map(_describe_step, records, fit.before, fit.after))
+    share = fit.memory.constants.get("allocator_share", 0.0)
+    peaks = (describe_peak(record, share) for record in records)
     peak_lines = _number_notes([[peak.text] if peak else [] for peak in peaks])
-    networks = [each.network for each in records if each.network]
-    calibration = Calibration(
-        runs=describe_steps(inference, fit),
-        explanations=inference.explanations,
-        settings=tuple(settings),
-        parameters={
-            name: value * fit.workload_factors.get(name, 1.0) for name, value in fit.values.items()
-        },
-        cautious_parameters=fit.values,
-        usual={name: prior_values[name] for name in fit.values},
-        unknown=_uncertain_parameters(adapted_target, {**prior_values, **fit.values}, record),
-        target_gpus=target.world_size,
-        next_run=suggest_next_run(inference, *base, Response(target, prior_values), networks),
-        memory=(*peak_lines, *memory.lines),
+    target = target or max((each.plan for each in loaded.plans), key=lambda plan: plan.world_size)
+    parameters = fit.calibration.parameters
+    spreads = fit.calibration.spreads
+    return Calibration(
+        runs=steps,
+        explanations=diagnosis.explanations,
+        settings=tuple(fit.calibration.settings),
+        parameters=parameters,
+        usual={name: default_parameter_values()[name] for name in parameters},
+        unknown=_list_open_parameters(target, spreads),
+        target_gpus=target.cluster.num_devices,
+        next_run=diagnosis.next_run,
+        memory=(*peak_lines, *fit.memory.lines),
         notes=(
-            *fit.notes,
+            *notes,
+            *_number_notes([_describe_repeats(record, records) for record in records]),
             *_describe_lower_bound(networks, target),
             *dict.fromkeys(_iter_network_notes(loaded.plans, records)),
-            *_number_notes([_describe_miss(each) for each in records]),
-            *_number_notes([_describe_doubt(each) for each in records]),
+            *_number_notes([_describe_doubt(record) for record in records]),
+            *(f"a stored run is kept but not fitted: {why}" for _, why in loaded.skipped),
         ),
-        profile=format_calibrated_profile(first_plan, fit.values, stored, memory.constants),
+        profile=fit.text,
     )
-    return _SiteFit(calibration, stored, memory.constants)
+
+
+def _diagnose(
+    fit: ProfileFit,
+    loaded: LoadedMeasurements,
+    target: ResolvedPlan | None,
+    networks: Sequence[MeasuredNetwork],
+) -> Diagnosis:
+    """Diagnose the runs without any fit, but suggest the next one with the user's own profile."""
+    diagnosis = diagnose_runs(fit.before, target, networks)
+    next_run = diagnosis.next_run
+    profile = (target or loaded.plans[0].plan).cluster.profile
+    if next_run is None or next_run.plan.cluster.profile == profile:
+        return diagnosis
+    plan = next_run.plan.replace({"cluster.profile": profile})
+    return diagnosis._replace(next_run=next_run._replace(plan=plan))
+
+
+def _describe_step(
+    record: StoredMeasurement, before: MeasuredTimes, after: MeasuredTimes
+) -> CalibratedStep:
+    """Return a run's times without the offsets of the fit."""
+    measured = dict(zip(after.names, (after.measured - after.offsets).tolist(), strict=True))
+    first = dict(zip(before.names, (before.predict() - before.offsets).tolist(), strict=True))
+    last = dict(zip(after.names, (after.predict() - after.offsets).tolist(), strict=True))
+    is_rl = after.plan.source.rollout is not None
+    scale = record.factor if is_rl else 1.0  # a factor stretches the phases, but no kernel
+    return CalibratedStep(
+        gpus=1 if record.is_one_rank else after.plan.cluster.num_devices,
+        origin=record.origin,
+        measured_s=record.step_time_s,
+        before_s=first[STEP],
+        after_s=record.factor * last[STEP],
+        factor=record.factor,
+        components={
+            name: ComponentTimes(measured[name], first.get(name, 0.0), scale * last[name])
+            for name in after.names[1:]
+        },
+        is_rl=is_rl,
+        is_backend=record.is_backend,
+    )
+
+
+def _list_open_parameters(target: ResolvedPlan, spreads: Mapping[str, Ratio]) -> tuple[str, ...]:
+    """Return the target's links that no run has crossed, and what the runs hardly narrow."""
+    links = link_parameters(target.built_cluster) - target.profile.stated_parameters.keys()
+    hardly_shown = (name for name, spread in spreads.items() if spread > _MAX_SHOWN_SPREAD)
+    return (*sorted(links - spreads.keys()), *hardly_shown)
+
+
+def _describe_repeats(record: StoredMeasurement, records: Sequence[StoredMeasurement]) -> list[str]:
+    repeats = list_repeats(record, records)
+    times = [each.step_time_s for each in repeats]
+    if record not in repeats or max(times) < (1 + NOISE) * min(times):
+        return []
+    ends = " to ".join(format_quantity(time, "s") for time in (min(times), max(times)))
+    middle = format_quantity(median(times), "s")
+    return [
+        f"these runs of one job disagree ({ends}), so the profile returns their middle, {middle}"
+    ]
 
 
 def _iter_network_notes(
     given: Sequence[MeasuredPlan], fitted: Sequence[StoredMeasurement]
 ) -> Iterator[str]:
-    """Yield where the followed runs contradict the network that their plans assumed."""
+    """Yield where the runs contradict the network that their plans assumed."""
     for measured, record in zip(given, fitted, strict=True):
-        if record.fault or not (record.network and measured.record.network):
+        if not (record.network and measured.record.network):
             continue
         if (num_nics := record.network.nics_per_node) != measured.record.network.nics_per_node:
             yield f"the runs need {num_nics} NICs per node, which is now the default of this link"
@@ -476,23 +369,6 @@ def _describe_doubt(measurement: StoredMeasurement) -> list[str]:
         return []
     keys = " and ".join(measurement.doubtful_keys)
     return [f"it is far from its prediction; state the guessed {keys}, and calibrate again"]
-
-
-def _describe_miss(measurement: StoredMeasurement) -> list[str]:
-    if ratio := find_large_miss(measurement):
-        return [f"a factor of {ratio:.3g} stays open, so predictions also show a rescaled time"]
-    return []
-
-
-def _uncertain_parameters(
-    target: ResolvedPlan, values: ParameterValues, calibration: CalibrationRecord
-) -> tuple[str, ...]:
-    """Return the parameters that the runs leave uncertain for the target plan, links first."""
-    unobserved_links = link_parameters(target.built_cluster) - set(calibration.names)
-    variances = site_variances(compute_sensitivities(target, values)[1], calibration)
-    by_variance = sorted(variances, key=variances.__getitem__, reverse=True)
-    relevant = (name for name in by_variance if variances[name] > _MIN_RELEVANT_STD**2)
-    return tuple(dict.fromkeys([*sorted(unobserved_links), *relevant]))
 
 
 def _check_peak(plan: ResolvedPlan, measurement: TrainingMeasurement, source: str) -> None:
@@ -518,21 +394,22 @@ def _check_rl_measurement(
         raise PlanError([PlanIssue("measurement", problem, hint)], source)
 
 
+def _get_named_profile(plan: ResolvedPlan, plans: Sequence[ResolvedPlan]) -> str:
+    """Return a plan's profile. A mixed cluster that names none takes that of the others."""
+    if has_mixed_devices(plan.cluster) and not plan.cluster.profile:
+        plan = find_base_plan(plans)
+    return get_profile_name(plan)
+
+
 def _check_plans(plans: Sequence[ResolvedPlan], target: ResolvedPlan | None) -> None:
     if not plans:
         raise PlanError([PlanIssue("runs", "is empty", "give at least one run")], _ERROR_SOURCE)
     all_plans = [*plans, target] if target else plans
-    if any(has_mixed_devices(plan.cluster) for plan in all_plans):
-        message = "a profile describes one GPU type, but the plan has several"
-        hint = "calibrate on a run that uses only the nodes of one type"
-        raise PlanError([PlanIssue("cluster", message, hint)], _ERROR_SOURCE)
-    if any(plan.simulates_workers for plan in all_plans):
-        message = "asynchronous or heterogeneous workers have no common step time"
-        hint = "calibrate on a synchronous run on equal nodes, and use its profile"
-        raise PlanError([PlanIssue("synchronization.scheme", message, hint)], _ERROR_SOURCE)
+    # A profile serves all GPU types of a mixed cluster.
+    uniform = [plan for plan in all_plans if not has_mixed_devices(plan.cluster)]
     names_by_key = {
-        "device": {plan.built_cluster.device.name for plan in all_plans},
-        "profile": {os.path.normpath(get_profile_name(plan)) for plan in plans},
+        "device": {plan.built_cluster.device.name for plan in uniform},
+        "profile": {os.path.normpath(_get_named_profile(plan, plans)) for plan in plans},
     }
     for key, names in names_by_key.items():
         if len(names) > 1:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import cached_property
 from math import inf
 from typing import Any
 
@@ -64,6 +65,11 @@ class MeasuredTimes:
         self.measured = self._to_vector(times)
         self.noise = np.array([self._get_noise(name) for name in self.names])
 
+    @cached_property
+    def prediction(self) -> Prediction:
+        """The prediction of the run's plan."""
+        return _predict_run(self.plan)
+
     def predict(self, changes: Mapping[str, Any] | None = None) -> FloatArray:
         """Return the predicted times with some dotted keys changed, and with `offsets` [s].
 
@@ -104,7 +110,9 @@ class MeasuredTimes:
         return measured
 
     def _get_noise(self, name: str) -> Ratio:
-        if self.record.is_profiled and name in {STEP, "host"}:  # the profiler slows the host
+        record = self.record
+        is_slowed = name == "host" or (name == STEP and not record.is_whole_step)
+        if record.is_profiled and is_slowed:  # the profiler slows the host
             return inf
         if name == STEP and {"generation", "sync_and_generation"} & {*self.names}:
             return inf  # it is the sum of the phases
@@ -131,7 +139,7 @@ class MeasuredTimes:
         if self.record.is_one_rank:
             kernels = predict_isolated_kernels(plan, plan.profile) if has_components else {}
             return {STEP: predict_isolated_step(plan, plan.profile), **kernels}
-        result = _predict_run(plan)
+        result = self.prediction if plan is self.plan else _predict_run(plan)
         parts: _Times = {}
         if result.rollout:
             parts = result.rollout.step.timers

@@ -41,7 +41,7 @@ def weigh_own_runs(plan: ResolvedPlan) -> list[tuple[StoredMeasurement, float]]:
     if len(runs) < 2:
         return [(run, 1.0) for run in runs]
     values = describe_plan(plan.source)
-    counts = [_count_other_values(values, describe_measured_plan(run)) for run in runs]
+    counts = [len(_list_other_keys(values, describe_measured_plan(run))) for run in runs]
     sizes = _clip_to_runs(job_sizes(plan), runs)
     squares = []
     for run, count in zip(runs, counts, strict=True):
@@ -72,8 +72,8 @@ def list_measured_hardware(plan: ResolvedPlan) -> dict[str, Any]:
     measured = describe_measured_plan(run)
     return {
         key: measured.stated.get(key)
-        for key in sorted(_list_other_keys(own, measured))
-        if key.startswith("cluster.") and (key in own.stated or key in measured.stated)
+        for key in _list_other_keys(own, measured)
+        if key.startswith("cluster.")
     }
 
 
@@ -87,12 +87,7 @@ def _clip_to_runs(
     return clipped
 
 
-def _count_other_values(first: JobValues, second: JobValues) -> int:
-    """Return in how many values two plans differ, if both have them or either states them."""
-    shared = first.used.keys() & second.used.keys()
-    return len(_list_other_keys(first, second) & {*shared, *first.stated, *second.stated})
-
-
-def _list_other_keys(first: JobValues, second: JobValues) -> set[str]:
-    keys = {*first.used, *second.used} - _SCALE_KEYS
-    return {key for key in keys if first.used.get(key) != second.used.get(key)}
+def _list_other_keys(first: JobValues, second: JobValues) -> list[str]:
+    """Return the keys that either plan states, and in which they differ apart from their size."""
+    keys = {*first.stated, *second.stated} - _SCALE_KEYS
+    return sorted(key for key in keys if first.used.get(key) != second.used.get(key))

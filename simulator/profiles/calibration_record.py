@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from math import inf
 from typing import Annotated, Self
 
 from pydantic import AfterValidator, Field, field_validator, model_validator
@@ -18,6 +19,7 @@ _NonNegative = Annotated[float, Field(ge=0)]
 # A stored key may have a name that is now an alias.
 _PlanKey = Annotated[str, AfterValidator(canonical_key)]
 _MAX_SETTINGS = 64  # each costs a plan one more validation
+_MAX_HOST_SHARE = 0.05
 _REPAIR_HINT = "restore the file, or calibrate again"
 
 
@@ -97,7 +99,9 @@ class StoredMeasurement(Section):
     @property
     def is_whole_step(self) -> bool:
         """Whether the step time is that of the whole job, without a profiler's overhead."""
-        return not (self.is_profiled or self.is_one_rank)
+        if self.is_profiled:  # it slows only the host, for which the GPU may hardly wait
+            return self.components_s.get("host", inf) < _MAX_HOST_SHARE * self.step_time_s
+        return not self.is_one_rank
 
 
 class CalibratedSetting(Section):

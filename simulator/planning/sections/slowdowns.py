@@ -10,7 +10,9 @@ from rehearsal.parsing.toml_section import Section
 from rehearsal.simulator.profiles.step_components import list_scaled_parameters
 from rehearsal.units import Ratio
 
-_Factor = Annotated[float, Field(ge=1e-3, le=1e6)]
+MIN_SLOWDOWN: Ratio = 1e-3
+MAX_SLOWDOWN: Ratio = 1e6
+_Factor = Annotated[float, Field(ge=MIN_SLOWDOWN, le=MAX_SLOWDOWN)]
 
 
 def _factor_on(subject: str) -> Any:

@@ -58,7 +58,10 @@ def _list_possible_factors(result: Prediction) -> list[Ratio]:
     own_runs = [run for run, _ in weigh_own_runs(plan)]
     if not own_runs:
         return [run.factor for run in list_nearest_runs(plan)]
-    factors = [run.factor for run in own_runs]
+    # Runs that disagree have the factor of their middle.
+    factors = [
+        run.factor * run.step_time_s / (run.fitted_time_s or run.step_time_s) for run in own_runs
+    ]
     nearest = own_runs[0]
     # The cause is open, so it may weigh more or less at another size.
     drift = _find_drift(job_distance(plan, nearest))

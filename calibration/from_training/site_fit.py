@@ -1,0 +1,275 @@
+"""Fit the speed of a site's components to measured times, by least squares.
+
+The log error of each time is the sum of the components' effects, an offset of its job, an offset
+of its run, and noise. Each of these *variables* is usually within its prior, but one may be far
+off, such as a network on the wrong interface or a job with a stalled data loader. The fit tries
+each alone, and averages them by how well they explain the runs. Unlike the best of them, that mean
+moves smoothly from "noise" to "a slow network". The offsets are not stored: they keep the
+components from learning what only one job has shown.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from math import exp, expm1, sqrt, tau
+from typing import NamedTuple
+
+import numpy as np
+from scipy.optimize import least_squares
+
+from rehearsal.calibration.from_training.components import NETWORKS, Component
+from rehearsal.calibration.from_training.measured_times import STEP, MeasuredTimes
+from rehearsal.calibration.from_training.response_curves import ResponseCurves
+from rehearsal.simulator.prediction.job_identity import describe_job
+from rehearsal.simulator.profiles.calibration_record import CalibratedSetting
+from rehearsal.topologies.graphs.ragged_arrays import FloatArray
+from rehearsal.units import Ratio
+
+
+class _Tail(NamedTuple):
+    """The odds of a variable far from its prior: `rate` · exp(-change / `length`) per unit."""
+
+    rate: float
+    length: float
+
+    def compute_density(self, change: float) -> float:
+        """Return the odds per unit of change."""
+        share = 1.0 if change > 0 else _FASTER_SHARE
+        return share * self.rate * exp(-abs(change) / self.length)
+
+
+# The odds are assumed. At Alibaba, congestion slowed 40 % of multi-node jobs, and a GPU or CPU
+# under 2 % of jobs (Wu et al., "Greyhound", ATC 2025).
+_JOB_TAIL = _Tail(1.0, 0.6)
+_RUN_TAIL = _Tail(0.01, 0.6)
+_NETWORK_TAIL = _Tail(0.1, 2.0)
+_COMPONENT_TAIL = _Tail(0.03, 2.0)
+_SETTING_ODDS = 0.02
+_FASTER_SHARE = 0.3
+_JOB_DEVIATION = 0.05
+_RUN_DEVIATION = 0.005  # the noise of each time is its usual offset
+_FREE_DEVIATION = 30.0
+_MAX_OFFSET = 12.0
+_MAX_WIDTH = 1.0
+_FAR_START = 3.0  # from here, a search also finds a network that overlap hides at first
+_GOOD_COST = 3.0  # half a sum of squares; above it, a further variable is far off
+_MAX_FAR_VARIABLES = 3
+_MAX_REFINEMENTS = 4
+_TOLERANCE = 0.003
+_SLOPE_STEP = 0.02
+_MAX_LOG_ODDS = 600.0  # a larger exponent would overflow
+
+SettingEffects = Mapping[CalibratedSetting, FloatArray]
+"""The log factor that each setting has on every time."""
+
+
+class SiteFit(NamedTuple):
+    """What runs show of their site.
+
+    Fields:
+        slowdowns: The keys of `[cluster.slowdowns]` that describe it.
+        components: Those that any run depends on.
+        deviations: The standard deviation of each one's change after the fit, by name.
+        slopes: For each run, how its log step time moves with each change.
+        offsets: The log factor that each run has of its own and of its job.
+    """
+
+    slowdowns: dict[str, Ratio]
+    components: Sequence[Component]
+    deviations: dict[str, float]
+    slopes: list[dict[str, float]]
+    offsets: list[float]
+
+
+class _Prior(NamedTuple):
+    """The most probable value of each variable, and its standard deviation on each side."""
+
+    centers: FloatArray
+    fast: FloatArray
+    slow: FloatArray
+
+    def free(self, index: int) -> _Prior:
+        """Return the prior with any value allowed for one variable."""
+        is_free = np.arange(len(self.centers)) == index
+        fast = np.where(is_free, _FREE_DEVIATION, self.fast)
+        return _Prior(self.centers, fast, np.where(is_free, _FREE_DEVIATION, self.slow))
+
+
+class _Solution(NamedTuple):
+    """The best values of all variables, half their sum of squares, and their deviations."""
+
+    values: FloatArray
+    cost: float
+    deviations: FloatArray
+
+
+class _Alternative(NamedTuple):
+    """A solution with one variable far off, and its odds against that without any."""
+
+    variable: int
+    solution: _Solution
+    odds: float
+
+
+class SiteProblem:
+    """The measured times of some runs, and the variables that can explain them."""
+
+    def __init__(self, runs: Sequence[MeasuredTimes], components: Sequence[Component]) -> None:
+        """Predict how the times respond to each component."""
+        self._noise = np.concatenate([run.noise for run in runs])
+        self._is_step = np.array([name == STEP for run in runs for name in run.names])
+        # One step time cannot tell a slow network or slow kernels from a fault of its job.
+        num_times = len({(run.record.plan, name) for run in runs for name in run.names})
+        reaches_far = num_times > 1 or any(run.record.is_trusted for run in runs)
+        self._curves = ResponseCurves(runs, components, reaches_far=reaches_far)
+        measured = np.concatenate([run.measured for run in runs])
+        self._errors = np.log(measured / self._curves.times)
+
+        self._tails: list[_Tail | None] = []
+        deviations = []
+        bounds = []
+        for component in self._curves.components:
+            tail = _NETWORK_TAIL if component.name in {*NETWORKS, "wan"} else _COMPONENT_TAIL
+            self._tails.append(tail if reaches_far else None)
+            deviations.append((component.fast, component.slow))
+            bounds.append(component.bounds)
+        columns = []
+        owners = np.array([index for index, run in enumerate(runs) for _ in run.names])
+        for indices, deviation, tail in _iter_offsets(runs):
+            columns.append(self._is_step & np.isin(owners, indices))
+            self._tails.append(tail)
+            deviations.append((deviation, deviation))
+            bounds.append((-_MAX_OFFSET, _MAX_OFFSET))
+        self._offset_matrix = np.array(columns, dtype=float).reshape(-1, len(owners)).T
+        self._bounds = np.array(bounds).reshape(-1, 2).T
+        self._prior = _Prior(np.zeros(len(bounds)), *np.array(deviations).reshape(-1, 2).T)
+
+    def is_explained(self) -> bool:
+        """Return whether the runs need no variable far from its prior."""
+        return self._solve(self._prior, self._errors).cost < _GOOD_COST / 2
+
+    def choose_setting(self, effects: SettingEffects) -> CalibratedSetting | None:
+        """Return the best setting, if its key is more probable than all other explanations."""
+        usual = self._solve(self._prior, self._errors)
+        odds = {
+            setting: _SETTING_ODDS
+            * _compare(usual, self._solve(self._prior, self._errors - effect))
+            for setting, effect in effects.items()
+        }
+        if not odds:
+            return None
+        best = max(odds, key=odds.__getitem__)
+        own = sum(value for setting, value in odds.items() if setting.key == best.key)
+        others = sum(each.odds for each in self._iter_alternatives(self._prior, usual))
+        return best if own > 1 + others + sum(odds.values()) - own else None
+
+    def fit(self) -> SiteFit:
+        """Return the mean over all explanations."""
+        prior = self._move_prior()
+        components = self._curves.components
+        count = len(components)
+        solution = self._solve(prior, self._errors)
+        bias = np.zeros(len(self._errors))
+        for _ in range(_MAX_REFINEMENTS):
+            changes = solution.values[:count]
+            last_bias = bias
+            bias = self._curves.simulate(changes) - self._curves.approximate(changes)
+            if np.abs(bias - last_bias).max() < _TOLERANCE:
+                break
+            solution = self._solve(prior, self._errors - bias, solution.values)
+
+        # What is far off is uncertain by as much, so a job with a large offset shows little.
+        fast, slow = (np.hypot(side, prior.centers) for side in (prior.fast, prior.slow))
+        wide = self._solve(_Prior(solution.values, fast, slow), self._predict(solution.values))
+        names = [component.name for component in components]
+        changes = np.where(np.abs(solution.values) < _TOLERANCE, 0.0, solution.values)[:count]
+        offsets = self._offset_matrix @ solution.values[count:]
+        return SiteFit(
+            slowdowns=self._curves.to_slowdowns(dict(zip(names, changes.tolist(), strict=True))),
+            components=components,
+            deviations=dict(zip(names, wide.deviations.tolist(), strict=False)),
+            slopes=[dict(zip(names, row, strict=True)) for row in self._find_slopes(changes)],
+            offsets=offsets[self._is_step].tolist(),
+        )
+
+    def _move_prior(self) -> _Prior:
+        """Return the prior with each variable as far off as it is on average."""
+        prior = self._prior
+        for _ in range(_MAX_FAR_VARIABLES):
+            usual = self._solve(prior, self._errors)
+            alternatives = list(self._iter_alternatives(prior, usual))
+            total = 1 + sum(each.odds for each in alternatives)
+            centers = prior.centers.copy()
+            remaining_cost = usual.cost / total
+            for index, solution, odds in alternatives:
+                centers[index] += odds / total * (solution.values[index] - centers[index])
+                remaining_cost += odds / total * solution.cost
+            prior = prior._replace(centers=centers)
+            if remaining_cost < _GOOD_COST:
+                break
+        return prior
+
+    def _iter_alternatives(self, prior: _Prior, usual: _Solution) -> Iterator[_Alternative]:
+        for index, tail in enumerate(self._tails):
+            if tail is None:
+                continue
+            free = prior.free(index)
+            solution = self._solve(free, self._errors, usual.values)
+            if index < len(self._curves.components):
+                start = usual.values.copy()
+                start[index] = _FAR_START
+                solution = min(solution, self._solve(free, self._errors, start), key=_get_cost)
+            width = sqrt(tau) * min(solution.deviations[index], _MAX_WIDTH)
+            density = tail.compute_density(solution.values[index])
+            yield _Alternative(index, solution, density * width * _compare(usual, solution))
+
+    def _predict(self, values: FloatArray) -> FloatArray:
+        count = len(self._curves.components)
+        return self._curves.approximate(values[:count]) + self._offset_matrix @ values[count:]
+
+    def _solve(
+        self, prior: _Prior, errors: FloatArray, start: FloatArray | None = None
+    ) -> _Solution:
+        def compute_residuals(values: FloatArray) -> FloatArray:
+            moves = values - prior.centers
+            deviations = np.where(moves < 0, prior.fast, prior.slow)
+            misses = (self._predict(values) - errors) / self._noise
+            return np.concatenate([misses, moves / deviations])
+
+        first = (prior.centers if start is None else start).clip(*self._bounds)
+        if not len(first):
+            return _Solution(first, float(np.sum(compute_residuals(first) ** 2)) / 2, first)
+        result = least_squares(
+            compute_residuals, first, bounds=self._bounds, method="dogbox", ftol=1e-4, xtol=1e-4
+        )
+        covariance = np.linalg.inv(result.jac.T @ result.jac)
+        return _Solution(result.x, result.cost, np.sqrt(np.diag(covariance)))
+
+    def _find_slopes(self, changes: FloatArray) -> list[list[float]]:
+        """Return the slope of each run's log step time in each change."""
+        base = self._curves.approximate(changes)
+        steps = _SLOPE_STEP * np.eye(len(changes))
+        rises = [self._curves.approximate(changes + step) - base for step in steps]
+        slopes = np.array(rises).reshape(-1, len(base)).T / _SLOPE_STEP
+        return list(slopes[self._is_step].tolist())
+
+
+def _iter_offsets(runs: Sequence[MeasuredTimes]) -> Iterator[tuple[list[int], float, _Tail]]:
+    """Yield the runs of each offset, its deviation and its tail. A trusted run has none."""
+    jobs: dict[object, list[int]] = {}
+    for index, run in enumerate(runs):
+        if not run.record.is_trusted:
+            jobs.setdefault(describe_job(run.record.sizes, run.record.settings), []).append(index)
+    for indices in jobs.values():
+        yield indices, _JOB_DEVIATION, _JOB_TAIL
+        if indices[1:]:
+            yield from (([index], _RUN_DEVIATION, _RUN_TAIL) for index in indices)
+
+
+def _compare(usual: _Solution, other: _Solution) -> float:
+    """Return how much more likely a solution is. A run at its predicted time then moves nothing."""
+    return expm1(min(max(usual.cost - other.cost, 0.0), _MAX_LOG_ODDS))
+
+
+def _get_cost(solution: _Solution) -> float:
+    return solution.cost
