@@ -11,7 +11,7 @@ import pytest
 
 from rehearsal import Plan, PlanError, simulate
 from rehearsal.simulator.planning.text.toml_writer import to_toml
-from rehearsal.simulator.profiles.profile_schema import ProfileKeys
+from rehearsal.simulator.profiles.profile_schema import PROFILE_FORMAT_VERSION, ProfileKeys
 from rehearsal.simulator.profiles.slowdowns import slowdown_parameters
 from rehearsal.topologies.device_schema import DataSheet
 from tests.calibration.from_training.calibration_helpers import exit_code
@@ -42,13 +42,9 @@ TABLES = {
     },
     "calibration": {
         "device": "h100-sxm5-80gb",
-        "misfit": 0.0,
         "runs": [RUN],
-        "names": ["site.host"],
-        "covariance": [[1.0]],
-        "start": {"site.host": 1.0},
-        "workload_factors": {"site.host": 1.1},
-        "scenarios": [{"cause": "none", "weight": 1.0, "factors": {"site.host": 1.1}}],
+        "parameters": {"site.host": 1.1},
+        "spreads": {"site.host": 0.5},
     },
 }
 PLAN = {
@@ -107,10 +103,19 @@ def find_problems(folder, key, document, paths):
 @pytest.mark.parametrize("table", TABLES)
 def test_every_key_of_a_profiles_tables_is_usable_or_refused(tmp_path, table):
     sample = {} if table == "parameters" else TABLES[table]
-    document = {"format": 5, "basis": "b", "base": "h100", table: sample}
+    document = {"format": PROFILE_FORMAT_VERSION, "basis": "b", "base": "h100", table: sample}
     paths = iter_paths(ProfileKeys.model_fields[table].annotation, TABLES[table], (table,))
     key = "device" if table == "device" else "profile"
     assert find_problems(tmp_path, key, document, paths) == []
+
+
+def test_every_key_of_an_earlier_fit_is_usable_or_refused(tmp_path):
+    run = RUN | {"fault": "", "network": {"link": "roce-25", "nodes": 2, "slowdown": 2.0}}
+    fit = {"device": "h100-sxm5-80gb", "names": ["site.host"], "start": {}, "runs": [run]}
+    document = {"format": 5, "basis": "b", "base": "h100", "calibration": fit}
+    paths = [("calibration", key) for key in (*fit, "rl_runs")]
+    paths += [("calibration", "runs", 0), *(("calibration", "runs", 0, key) for key in run)]
+    assert find_problems(tmp_path, "profile", document, paths) == []
 
 
 def test_every_top_level_key_of_a_profile_is_usable_or_refused(tmp_path):
