@@ -225,10 +225,7 @@ def _refit(profile: Path) -> Calibration:
 def _describe_changed_defaults(measured: MeasuredPlan) -> list[str]:
     if not measured.earlier_defaults:
         return []
-    note = f"its plan no longer defaults to {format_settings(measured.earlier_defaults)}"
-    if measured.record.possibly_stated:
-        note += "; if your plan states that, keep the old profile or calibrate from the plan again"
-    return [note]
+    return [f"its plan no longer defaults to {format_settings(measured.earlier_defaults)}"]
 
 
 def _is_rl(measured: MeasuredPlan) -> bool:

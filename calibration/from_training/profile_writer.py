@@ -8,7 +8,7 @@ from typing import Any
 
 import tomlkit
 
-from rehearsal.parsing.toml_files import is_toml_path
+from rehearsal.parsing.toml_files import is_toml_path, parse_toml_cached
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.profile_selection import select_profile
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
@@ -17,7 +17,11 @@ from rehearsal.simulator.prediction.outdated_fit import get_release
 from rehearsal.simulator.profiles.calibration_record import CalibrationRecord
 from rehearsal.simulator.profiles.older_formats import upgrade_profile
 from rehearsal.simulator.profiles.profile_digest import compute_digest, read_profile_text
-from rehearsal.simulator.profiles.profile_file import MAX_FILE_SIZE, find_unknown_profile_keys
+from rehearsal.simulator.profiles.profile_file import (
+    MAX_FILE_SIZE,
+    find_unknown_profile_keys,
+    load_profile,
+)
 from rehearsal.simulator.profiles.profile_schema import PROFILE_FORMAT_VERSION
 from rehearsal.units import Ratio, parse_quantity
 
@@ -26,6 +30,7 @@ _HEADER_LINES = (
     "Written by `simulate calibrate --from-run`.",
     "Set cluster.profile to this file to use it.",
 )
+_INHERITED_TABLES = ("constants", "parameters", "links", "kernels")  # entry by entry
 _FIT_NOTE = "The fit is derived from the runs. Your own values belong in [parameters]."
 
 
@@ -59,6 +64,8 @@ def format_calibrated_profile(
     text = f"{tomlkit.dumps(document).rstrip()}\n"
     if calibration:
         text = _append_calibration(text, calibration)
+    elif _inherits_runs(tables):
+        text = to_toml(_merge_bases_with_runs(document.unwrap()))
     # The result may overwrite the profile that it extends, so it must remain loadable.
     if len(text.encode()) > parse_quantity(MAX_FILE_SIZE, "B"):
         problem = f"the files of the runs make the profile larger than {MAX_FILE_SIZE}"
@@ -75,6 +82,25 @@ def _append_calibration(text: str, calibration: CalibrationRecord) -> str:
     start = f"{text}\n# {_FIT_NOTE}\n"
     digest = compute_digest(start + section)
     return start + section.replace('\ndigest = ""', f'\ndigest = "{digest}"', 1)
+
+
+def _inherits_runs(tables: Mapping[str, Any]) -> bool:
+    base = tables.get("base", "")
+    return is_toml_path(base) and load_profile(base).calibration is not None
+
+
+def _merge_bases_with_runs(tables: dict[str, Any]) -> dict[str, Any]:
+    """Return a profile that has the stated values of its bases itself, and none of their runs."""
+    while _inherits_runs(tables):
+        base = dict(upgrade_profile(parse_toml_cached(read_profile_text(tables.pop("base")))))
+        base.pop("calibration", None)
+        links = tables.get("links", {})
+        networks = [each for each in base.pop("networks", ()) if each["link"] not in links]
+        merged = {name: base.get(name, {}) | tables.get(name, {}) for name in _INHERITED_TABLES}
+        tables = base | tables | merged | {"networks": tables.get("networks", []) + networks}
+        if "format" not in base:  # it may have unknown keys
+            tables.pop("format", None)
+    return tables
 
 
 def format_profile_with_constants(plan: ResolvedPlan, constants: Mapping[str, Ratio]) -> str:

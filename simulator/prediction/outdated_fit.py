@@ -93,12 +93,3 @@ def _refit(file_name: str, text: str) -> tuple[str, str]:
             return "", str(error).partition("\n")[0].removeprefix("the profile: ")
         finally:
             _copies_in_refit.discard(str(copy))
-
-
-Miss = None  # TODO: delete both with their last importers
-
-
-def check_fit(*_):  # noqa
-    from types import SimpleNamespace  # noqa
-
-    return SimpleNamespace(path="", misses=(), problem="")

@@ -151,6 +151,3 @@ class CalibrationRecord(Section):
             if value == 0 and slowdown_parameters()[name].off > 0:
                 raise InvalidValueError(f"'{name}' must be above 0", _REPAIR_HINT)
         return values
-
-
-Scenario = None  # TODO: delete with its last importer

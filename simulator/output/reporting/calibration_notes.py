@@ -11,6 +11,7 @@ from rehearsal.simulator.output.reporting.network_caveats import (
     iter_profile_caveats,
     iter_stated_rate_caveats,
 )
+from rehearsal.simulator.output.reporting.stored_run_notes import iter_stored_run_warnings
 from rehearsal.simulator.planning.calibrated_settings import get_calibrated_settings
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.assumptions.record import format_settings
@@ -92,7 +93,7 @@ def _describe_disagreement(result: Prediction) -> str:
 
 def describe_fit_caveats(*plans: Plan | None) -> list[str]:
     """Return a warning for each way in which the plans depart from what the user measured."""
-    warnings: list[str] = []
+    warnings = list(iter_stored_run_warnings([plan for plan in plans if plan]))
     line_rates = defaultdict(set)
     # One plan stands for each cluster.
     for plan in {plan.cluster: plan for plan in plans if plan}.values():
