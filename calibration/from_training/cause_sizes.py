@@ -20,7 +20,12 @@ from rehearsal.units import Ratio
 _STEP_ERROR: Ratio = 0.01
 _COMPONENT_ERROR: Ratio = 0.06
 _SLOWDOWN_ERROR: Ratio = 0.04  # of the log slowdown
-_SKIP_MISFIT = 1.0  # of a run that lacks the cause, so that a cause of all runs ranks before it
+# The misfits of a run that avoids a cause. A cause of all runs ranks before it. A run on as many
+# GPUs is taken to be on the same ones, unless nothing else fits.
+_SMALLER_SKIP_MISFIT = 1.0
+_SKIP_MISFIT = 10.0
+_MIN_GAIN = 1.0  # in misfit, for a cause to explain anything
+_MAX_MISFIT_AT_LIMIT = 2.0  # beyond it, a cause would need a size beyond its limits
 _MAX_PREDICTIONS = 12
 _TOLERANCE: Ratio = 0.003  # in log time; printed sizes have three digits
 _MAX_SETTING_MISS: Ratio = 0.02  # in log time, up to which a setting is shown without a site error
@@ -126,10 +131,16 @@ class _Response:
         for each, with_cause in zip(self._evidence, times, strict=True):
             healthy = each.run.predict()
             misfit = each.misfit(with_cause)
-            skipped = each.misfit(healthy) + _SKIP_MISFIT if self._cause.may_skip_runs else inf
+            skipped = each.misfit(healthy) + self._get_skip_misfit(each.run)
             misfits.append(np.minimum(misfit, skipped))
             chosen.append(np.where(np.expand_dims(skipped < misfit, -1), healthy, with_cause))
         return np.asarray(np.sum(misfits, axis=0)), chosen
+
+    def _get_skip_misfit(self, run: MeasuredTimes) -> float:
+        if not self._cause.may_skip_runs:
+            return inf
+        is_smaller = run.plan.world_size < self._reference.plan.world_size
+        return _SMALLER_SKIP_MISFIT if is_smaller else _SKIP_MISFIT
 
     def find_best_size(self) -> Ratio:
         """Return the size with the least misfit, by interpolation."""
@@ -158,9 +169,9 @@ def solve_cause(
             response.predict(smallest)
         size = _refine_size(response)
     misfit, times = response.choose_runs(response.knots[size])
-    if misfit >= sum(each.misfit(each.run.predict()) for each in evidence) - _SKIP_MISFIT:
+    if misfit >= sum(each.misfit(each.run.predict()) for each in evidence) - _MIN_GAIN:
         return None
-    is_absurd = bool(np.isclose(size, cause.sizes).any())
+    is_absurd = misfit > _MAX_MISFIT_AT_LIMIT and np.isclose(size, cause.sizes).any()
     fits = not is_absurd and is_within_noise(float(misfit), evidence)
     size_error = _estimate_size_error(response, size, evidence) if fits else 0.0
     return Solution(cause, reference, size, size_error, float(misfit), times, fits)

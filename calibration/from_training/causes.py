@@ -63,7 +63,7 @@ class Cause(NamedTuple):
         sizes: The smallest and the largest size that are not absurd.
         can_affect: Whether a run can have it.
         check: How to confirm it, or to rule it out.
-        may_skip_runs: Whether one run can have it and another not.
+        may_skip_runs: Whether a run on fewer GPUs can avoid it.
         setting: The setting that it stands for. Its size is then the site's error beside that.
     """
 
@@ -252,7 +252,7 @@ CAUSES = [
     ),
     Cause(
         "elementwise",
-        slowdown_of("element-wise ops", "elementwise"),
+        slowdown_of("element-wise ops", "elementwise", "optimizer"),
         (0.4, 5),
         _is_ordinary,
         _KERNEL_CHECK,
@@ -269,7 +269,7 @@ CAUSES = [
     Cause(
         "nvlink",
         slowdown_of("NVLink", "nvlink"),
-        (0.5, 6),
+        (0.5, 10),
         _has_nvlink,
         "run all_reduce_perf on one node",
     ),

@@ -190,7 +190,7 @@ def _forecast(probe: Probe, solutions: Sequence[Solution]) -> _Forecast:
         # A probe that depends more on a cause than the runs do magnifies the error of its size.
         std = hypot(compute_step_std(time / predicted), log(larger_time / time))
         outcomes.append(_Outcome(cause.name, time, std))
-        if cause.may_skip_runs:
+        if cause.may_skip_runs and probe.plan.world_size < solution.reference.plan.world_size:
             skips.append(_Outcome(cause.name, predicted, compute_step_std(1.0)))
     return _Forecast(probe, predicted, outcomes, skips)
 

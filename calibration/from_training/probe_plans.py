@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from itertools import product
 from operator import attrgetter
 from typing import Any, NamedTuple
 
@@ -27,6 +28,12 @@ _SHORT_SEQUENCE: int = 128
 _MEDIUM_SEQUENCE: int = 1024
 _LONG_SEQUENCE: int = 32768
 _LARGE_MICRO_BATCH = 16
+_FEW_MICRO_BATCHES = "few micro-batches expose communication"
+_LENGTHS = (
+    (_SHORT_SEQUENCE, "tiny kernels expose the host"),
+    (_LONG_SEQUENCE // 4, "long sequences expose attention"),
+    (_LONG_SEQUENCE, "long sequences expose attention"),
+)
 _UNSHARDED_KEYS = (
     *("tensor", "context", "expert", "sequence", "async_tensor", "shard"),
     *("pipeline", "virtual_stages", "schedule"),
@@ -55,8 +62,21 @@ def vary_plan(plan: ResolvedPlan, overrides: Mapping[str, Any]) -> ResolvedPlan:
 
 def iter_probes(plan: ResolvedPlan, max_nodes: int) -> Iterator[Probe]:
     """Yield variants of a job on at most `max_nodes` nodes that may fit in memory."""
-    probes = [*_iter_smaller_jobs(plan, max_nodes), *_iter_stress_tests(plan, max_nodes)]
+    if plan.cluster.has_unequal_nodes:
+        probes = list(_iter_jobs_on_same_nodes(plan))
+    else:
+        probes = [*_iter_smaller_jobs(plan, max_nodes), *_iter_stress_tests(plan, max_nodes)]
     yield from {probe.variant.key: probe for probe in reversed(probes)}.values()
+
+
+def _iter_jobs_on_same_nodes(plan: ResolvedPlan) -> Iterator[Probe]:
+    """Yield short variants of a job whose nodes differ, so that none of them can be left out."""
+    tests: list[tuple[_Changes, str]] = [({}, _FEW_MICRO_BATCHES)]
+    if plan.built_model.attention != "none":
+        tests += [({"model.sequence_length": length}, why) for length, why in _LENGTHS]
+    for changes, purpose in tests:
+        if probe := _make_probe(plan, changes, purpose):
+            yield probe
 
 
 def _iter_smaller_jobs(plan: ResolvedPlan, max_nodes: int) -> Iterator[Probe]:
@@ -72,7 +92,7 @@ def _iter_smaller_jobs(plan: ResolvedPlan, max_nodes: int) -> Iterator[Probe]:
             "cluster.gpus_per_node": plan.cluster.gpus_per_node,
         }
         whole = _make_probe(plan, changes, SAME_JOB, plan.num_microbatches)
-        short = _make_probe(plan, changes, "few micro-batches expose communication")
+        short = _make_probe(plan, changes, _FEW_MICRO_BATCHES)
         yield from filter(None, (whole, short))
         nodes = 2 * nodes
         if whole or short:
@@ -97,15 +117,19 @@ def _iter_stress_tests(plan: ResolvedPlan, max_nodes: int) -> Iterator[Probe]:
     # A test consists of its changes to the plan, its purpose and its number of micro-batches.
     tests = [
         (one_gpu | large, "large kernels and no communication", 4),
-        (one_gpu | sized(_SHORT_SEQUENCE), "tiny kernels expose the host", 8),
         (one_node | sized(_MEDIUM_SEQUENCE), "little work exposes the links within a node", 1),
     ]
+    clusters = [one_gpu, one_node]
     if max_nodes > 1:
         two_nodes = one_node | {"cluster.nodes": 2}
+        clusters.append(two_nodes)
         tests.append((two_nodes | sized(_MEDIUM_SEQUENCE), "little work exposes the network", 1))
+    # On more GPUs, the links add a time of their own to that of the stressed kernels.
+    lengths = _LENGTHS if has_tokens else _LENGTHS[:1]
+    for cluster, (length, purpose) in product(clusters, lengths):
+        tests += [(cluster | sized(length), purpose, count) for count in (1, 8)]
     if has_tokens:
         unfused = large | {"model.attention": "materialized", "batch.micro": 4}
-        tests.append((one_gpu | sized(_LONG_SEQUENCE), "long sequences expose attention", 1))
         tests.append((one_gpu | unfused, "unfused attention exposes memory-bound kernels", 4))
         if plan.cluster.gpus_per_node > 1:
             tensor = {"parallelism.tensor": plan.cluster.gpus_per_node, "batch.micro": 8}
@@ -147,7 +171,8 @@ def _make_probe(
             for name in ("tensor", "context", "pipeline")
         }
         replica_size = degrees["tensor"] * degrees["context"] * degrees["pipeline"]
-        num_replicas = max(changes["cluster.nodes"] * num_gpus // replica_size, 1)
+        num_nodes = changes.get("cluster.nodes", plan.cluster.nodes)
+        num_replicas = max(num_nodes * num_gpus // replica_size, 1)
         batch = changes.get("batch.micro", plan.batch.micro) * num_replicas
         changes["batch.global"] = batch * (num_microbatches or degrees["pipeline"])
         variant = Variant(Variant(changes).overrides(plan.source), purpose)
