@@ -15,6 +15,9 @@ from rehearsal.simulator.errors import RehearsalError
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from rehearsal.units import Ratio
 
+STRIKING_GAP = 2.4
+"""The standard deviations between a cause's time and a further run's that strike the cause out."""
+
 # The simulator's own error, as standard deviations of a log time. It is larger for a component than
 # for a step, and grows with the slowdown, which exposes other bottlenecks.
 _STEP_ERROR: Ratio = 0.01
@@ -64,9 +67,10 @@ def compute_step_std(slowdown: Ratio) -> Ratio:
 
 
 def is_within_noise(misfit: float, evidence: Sequence[Evidence]) -> bool:
-    """Return whether a right explanation with one size leaves this misfit 1 time in 100 or more."""
+    """Return whether a right explanation with one size leaves this misfit 1 time in 60 or more."""
     num_free = max(sum(int((each.stds < inf).sum()) for each in evidence) - 1, 1)
-    return misfit <= num_free + 2.5 * sqrt(2 * num_free) + 2  # the quantile of chi-squared
+    # The quantile of chi-squared, to within 10 %.
+    return misfit <= (STRIKING_GAP - 1 + sqrt(num_free)) ** 2 + (num_free - 1) / 10
 
 
 class Solution(NamedTuple):

@@ -12,7 +12,6 @@ from math import exp, log
 from typing import Any, NamedTuple
 
 from rehearsal.calibration.from_training.measured_times import MeasuredTimes
-
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.planning.hardware.nvlink_domains import nodes_per_domain
 from rehearsal.simulator.planning.import_guesses import LINK_KEY, NICS_KEY
@@ -44,8 +43,8 @@ _NO_NVLINK = Candidate(
 )
 _SETTING_CHECKS = {"no_nvlink": "check NCCL_P2P_DISABLE and nvidia-smi topo -m"}
 # A setting has no size, but no site is exact, and the cost of a slow path is known only roughly.
-_SITE_ERROR: Ratio = 0.06  # in log time
-_EFFECT_ERROR: Ratio = 0.25  # of the setting's log slowdown
+_SITE_ERROR: Ratio = 0.02  # in log time
+_EFFECT_ERROR: Ratio = 0.2  # of the setting's log slowdown
 
 
 class SizedCause(NamedTuple):
@@ -269,7 +268,7 @@ CAUSES = [
     Cause(
         "nvlink",
         slowdown_of("NVLink", "nvlink"),
-        (0.5, 10),
+        (0.5, 7),
         _has_nvlink,
         "run all_reduce_perf on one node",
     ),

@@ -5,10 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
-from rehearsal.calibration.from_training.measured_times import MeasuredTimes
-
 from rehearsal.calibration.from_training.causes import SLOW_NODE
 from rehearsal.calibration.from_training.explanations import Explanation, explain_runs
+from rehearsal.calibration.from_training.measured_times import MeasuredTimes
 from rehearsal.calibration.from_training.measurement import TrainingMeasurement, make_measured_plan
 from rehearsal.calibration.from_training.next_run import NextRun, suggest_next_run
 from rehearsal.simulator.output.reporting.table_formatting import align_columns, format_seconds
@@ -90,10 +89,10 @@ class Diagnosis(NamedTuple):
         if next_run is None:
             return
         if next_run.is_one_rank:
-            yield f"Next run ({next_run.purpose}): one rank of the target on one GPU"
+            yield f"Next, to {next_run.purpose}: one rank of the target on one GPU"
             yield f"  {ONE_RANK_COMMAND}"
             return
-        yield f"Next run ({next_run.purpose}): {next_run.base} with"
+        yield f"Next, to {next_run.purpose}: {next_run.base} with"
         yield from _wrap_options(next_run.changes)
         usual = format_seconds(next_run.predicted_s)
         if SLOW_NODE in next_run.expected_s and len(next_run.expected_s) > 1:

@@ -2,17 +2,29 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
+from functools import cached_property
+from itertools import chain
 from math import erfc, hypot, log, log2, sqrt
+from statistics import fmean
 from typing import Any, NamedTuple
 
-from rehearsal.calibration.from_training.measured_times import MeasuredTimes, predict_step_time
-
-from rehearsal.calibration.from_training.cause_sizes import Solution, compute_step_std
+from rehearsal.calibration.from_training.cause_sizes import STRIKING_GAP, Solution, compute_step_std
 from rehearsal.calibration.from_training.causes import select_changes
 from rehearsal.calibration.from_training.explanations import is_far_off
-from rehearsal.calibration.from_training.probe_plans import SAME_JOB, Probe, iter_probes, vary_plan
+from rehearsal.calibration.from_training.measured_times import MeasuredTimes, predict_step_time
+from rehearsal.calibration.from_training.probe_plans import (
+    Probe,
+    ProbeDesign,
+    iter_first_designs,
+    iter_lighter_designs,
+    iter_neighbours,
+    list_layouts,
+    make_probe,
+    vary_plan,
+)
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.output.reporting.narrowing_advice import can_measure_one_rank
 from rehearsal.simulator.planning.plan import Plan
@@ -22,10 +34,13 @@ from rehearsal.simulator.profiles.measured_networks import MeasuredNetwork
 from rehearsal.units import Ratio, Seconds
 
 _MAX_PROBE_NODES = 16
-_STRIKING_GAP = 2.5  # standard deviations from a cause's time, beyond which a run strikes it out
-_LEADING_GAP = 1.5  # the same, beyond which the cause ranks behind one whose time it is
-_COST_PER_DOUBLING = 0.03  # the causes that a run on twice the GPUs must strike out in addition
-_MIN_STRUCK_OUT = 0.3  # causes, on average, for a run to be worth making
+_LEADING_GAP = 1.5  # standard deviations, beyond which a cause ranks behind one whose time it is
+_PAIR_SCORE = 0.9
+_COST_PER_DOUBLING = 0.004  # the score that a run on twice the GPUs must add
+_GOOD_SCORE = 0.92  # it ends the search
+_MAX_FORECASTS = 56
+_MAX_USEFUL_CHANCE = 0.5  # that a cause remains
+_RANK_OFFSET = 8
 _MIN_NETWORK_SHARE: Ratio = 0.25  # of a step, for a run to show the network despite its noise
 _SLOWER_NETWORK = {"cluster.slowdowns.network": 2.0, "cluster.slowdowns.tcp": 2.0}
 
@@ -37,7 +52,7 @@ class NextRun(NamedTuple):
         changes: The plan keys to set on `base`. None resets a key.
         base: Names the plan to change: a run, or the target.
         plan: The plan with these changes.
-        purpose: What sets the run apart, in words.
+        purpose: What it is for, as the words that follow "to".
         expected_s: Its step time under each cause that fits the runs [s].
         leading_causes: The causes whose time differs from that of every other cause.
         predicted_s: Its step time without any of them, such as on other nodes than a slow one [s].
@@ -66,7 +81,8 @@ class _Outcome(NamedTuple):
         return abs(log(time / self.time)) / self.std
 
 
-class _Forecast(NamedTuple):
+@dataclass(frozen=True)
+class _Forecast:
     """What a probe would take.
 
     Fields:
@@ -88,25 +104,45 @@ class _Forecast(NamedTuple):
                 gaps[other.cause] = min(gap, gaps.get(other.cause, gap))
         return list(gaps.values())
 
-    def count_struck_out(self) -> float:
-        """Return how many causes the probe strikes out, on average over the true one."""
-        gaps = [gap for truth in self.outcomes for gap in self.list_gaps(truth)]
-        chances = (erfc((_STRIKING_GAP - gap) / sqrt(2)) / 2 for gap in gaps)
-        return sum(chances) / len(self.outcomes)
+    def list_chances(self, truth: _Outcome) -> list[float]:
+        """Return the chance that each other cause remains, given the noise of the probe."""
+        return [erfc((gap - STRIKING_GAP) / sqrt(2)) / 2 for gap in self.list_gaps(truth)]
 
-    def suggest(self, base_name: str) -> NextRun:
+    @property
+    def is_useful(self) -> bool:
+        """Whether the probe can be expected to strike out a cause."""
+        return any(min(self.list_chances(truth)) < _MAX_USEFUL_CHANCE for truth in self.outcomes)
+
+    @cached_property
+    def score(self) -> float:
+        """1 if one cause remains, a little less if two do, and little if more; on average."""
+        scores = []
+        for truth in self.outcomes:
+            chances = self.list_chances(truth)
+            no_other = 1.0
+            one_other = 0.0
+            for chance in chances:
+                one_other = one_other * (1 - chance) + no_other * chance
+                no_other *= 1 - chance
+            more = 1 - no_other - one_other
+            scores.append(no_other + _PAIR_SCORE * one_other + more / (2 + sum(chances)))
+        # The causes are ranked, and the user wants to hear of the first ones most.
+        weights = [1 / (rank + _RANK_OFFSET) for rank in range(len(scores))]
+        return fmean(scores, weights) - _COST_PER_DOUBLING * log2(self.probe.plan.world_size)
+
+    def suggest(self, base_name: str, purpose: str) -> NextRun:
         """Return the probe as the next run."""
-        variant, plan = self.probe
+        _, changes, plan = self.probe
         leading = [
             truth.cause
             for truth in self.outcomes
             if all(gap > _LEADING_GAP for gap in self.list_gaps(truth))
         ]
         return NextRun(
-            changes=dict(variant.changes),
+            changes=changes,
             base=base_name,
             plan=plan.source,
-            purpose=variant.label,
+            purpose=purpose,
             expected_s={each.cause: each.time for each in self.outcomes},
             leading_causes=tuple(leading),
             predicted_s=self.predicted_s,
@@ -142,16 +178,15 @@ def suggest_next_run(
         # The run can measure the network of the user's target as well.
         must_span = bool(target and is_network_open and has_unmeasured_network(target))
         forecast = _find_separating_probe(job.plan, solutions, must_span=must_span)
-        return forecast and forecast.suggest(job_name)
+        return forecast and forecast.suggest(job_name, "tell the causes apart")
 
     def measure() -> NextRun | None:
-        probe = None
-        if is_network_open and (target is None or has_unmeasured_network(target)):
-            probe = _find_network_probe(base)
-        if probe is None and not any(run.record.is_whole_step for run in ordinary):
-            probe = _find_smallest_job(base)
-        if probe:
-            return _forecast(probe, solutions).suggest(base_name)
+        needs_network = is_network_open and (target is None or has_unmeasured_network(target))
+        if needs_network and (probe := _find_network_probe(base)):
+            return _forecast(probe, solutions).suggest(base_name, "measure the network")
+        has_whole_step = any(run.record.is_whole_step for run in ordinary)
+        if not has_whole_step and (probe := _find_smallest_job(base)):
+            return _forecast(probe, solutions).suggest(base_name, "time a whole, unprofiled step")
         return _suggest_one_rank(target, ordinary) if target else None
 
     return (separate() or measure()) if far_off else (measure() or separate())
@@ -160,33 +195,49 @@ def suggest_next_run(
 def _find_separating_probe(
     job: ResolvedPlan, solutions: Sequence[Solution], *, must_span: bool
 ) -> _Forecast | None:
-    """Return the probe that strikes out the most causes, if it strikes out any."""
+    """Return the probe that leaves the fewest causes, by local search; None if it leaves all."""
     if len(solutions) < 2:
         return None
-    max_nodes = min(max(job.cluster.nodes, 2 if must_span else 1), _MAX_PROBE_NODES)
-    probes = list(_iter_runnable_probes(job, max_nodes))
+    layouts = list_layouts(job, min(max(job.cluster.nodes, 1 + must_span), _MAX_PROBE_NODES))
     if must_span:
-        probes = [probe for probe in probes if probe.plan.cluster.nodes > 1] or probes
-    forecasts = [_forecast(probe, solutions) for probe in probes]
-    useful = [each for each in forecasts if each.count_struck_out() >= _MIN_STRUCK_OUT]
+        layouts = [layout for layout in layouts if layout.nodes != 1] or layouts
+    tried: set[ProbeDesign] = set()
+    forecasts: dict[str, _Forecast] = {}  # by changes, which two designs can share
 
-    def score(forecast: _Forecast) -> float:
-        cost = _COST_PER_DOUBLING * log2(forecast.probe.plan.world_size)
-        return forecast.count_struck_out() - cost
+    def try_design(design: ProbeDesign) -> None:
+        tried.add(design)
+        probe = _make_runnable_probe(job, design)
+        if probe and (key := repr(sorted(probe.changes.items()))) not in forecasts:
+            forecasts[key] = _forecast(probe, solutions)
 
-    return max(useful, key=score, default=None)
+    first_designs = list(iter_first_designs(job, layouts))
+    ranked: list[_Forecast] = []
+    while len(forecasts) < _MAX_FORECASTS and not (ranked and ranked[0].score >= _GOOD_SCORE):
+        neighbours = (each for best in ranked for each in iter_neighbours(best.probe, layouts))
+        design = next(
+            (each for each in chain(first_designs, neighbours) if each not in tried), None
+        )
+        if design is None:
+            break
+        try_design(design)
+        ranked = sorted(forecasts.values(), key=lambda forecast: -forecast.score)
+    return ranked[0] if ranked and ranked[0].is_useful else None
 
 
 def _forecast(probe: Probe, solutions: Sequence[Solution]) -> _Forecast:
     predicted = predict_step_time(probe.plan)
+
+    def predict(solution: Solution, deviations: float) -> Seconds:
+        changes = select_changes(solution.cause, solution.at_size(deviations).changes, probe.plan)
+        return _predict_with(probe.plan, changes) or predicted
+
     outcomes = []
     skips = []
     for solution in solutions:
         cause = solution.cause
-        time, larger_time = (
-            _predict_with(probe.plan, select_changes(cause, sized.changes, probe.plan)) or predicted
-            for sized in (solution.at_size(), solution.at_size(deviations=1))
-        )
+        time = larger_time = predict(solution, 0)
+        if time != predicted:
+            larger_time = predict(solution, 1)
         # A probe that depends more on a cause than the runs do magnifies the error of its size.
         std = hypot(compute_step_std(time / predicted), log(larger_time / time))
         outcomes.append(_Outcome(cause.name, time, std))
@@ -202,39 +253,42 @@ def _predict_with(plan: ResolvedPlan, changes: Mapping[str, Any]) -> Seconds | N
     return None
 
 
-def _iter_runnable_probes(job: ResolvedPlan, max_nodes: int) -> Iterator[Probe]:
-    """Leave out probes such as those on a topology that does not connect so few nodes."""
-    return (probe for probe in iter_probes(job, max_nodes) if _predict_with(probe.plan, {}))
+def _make_runnable_probe(job: ResolvedPlan, design: ProbeDesign) -> Probe | None:
+    """Return None also for a probe on a topology that does not connect so few nodes."""
+    probe = make_probe(job, design)
+    return probe if probe and _predict_with(probe.plan, {}) else None
 
 
 def _find_network_probe(job: ResolvedPlan) -> Probe | None:
     """Return the smallest probe that waits for a network which nothing has measured."""
-    ranked = []
-    max_nodes = min(max(job.cluster.nodes, 2), _MAX_PROBE_NODES)
-    for probe in _iter_runnable_probes(job, max_nodes):
-        if not has_unmeasured_network(probe.plan):
+    layouts = list_layouts(job, min(max(job.cluster.nodes, 2), _MAX_PROBE_NODES))
+    spanning = [layout for layout in layouts if layout.nodes != 1 and layout.tensor in {None, 1}]
+    # Next to a run on one node, the same job shows the network and nothing else, so it is first.
+    designs = [
+        design
+        for layout in sorted(spanning, key=lambda layout: layout.nodes or 0)
+        for design in iter_lighter_designs(job, layout)
+    ]
+    best = None
+    best_share = _MIN_NETWORK_SHARE / 2  # a run that hides the network would add nothing
+    for design in designs:
+        probe = _make_runnable_probe(job, design)
+        if probe is None or not has_unmeasured_network(probe.plan):
             continue
         time = predict_step_time(probe.plan)
         share = (_predict_with(probe.plan, _SLOWER_NETWORK) or time) / time - 1
-        if share >= _MIN_NETWORK_SHARE / 2:  # a run that hides the network would add nothing
-            hidden = max(_MIN_NETWORK_SHARE - share, 0.0)
-            # Next to a run on one node, the same job shows the network and nothing else.
-            rank = hidden, probe.plan.cluster.nodes, len(probe.variant.changes), -time
-            ranked.append((rank, probe))
-    if not ranked:
-        return None
-    _, (variant, plan) = min(ranked, key=lambda pair: pair[0])
-    return Probe(variant._replace(label="it waits for the network"), plan)
+        if share >= _MIN_NETWORK_SHARE:
+            return probe
+        if share > best_share:
+            best = probe
+            best_share = share
+    return best
 
 
 def _find_smallest_job(job: ResolvedPlan) -> Probe | None:
     """Return the job itself on its fewest nodes, which neither a trace nor one rank replaces."""
-    probes = _iter_runnable_probes(job, min(job.cluster.nodes, _MAX_PROBE_NODES))
-    whole = [probe for probe in probes if probe.variant.label == SAME_JOB]
-    if not whole:
-        return None
-    variant, plan = min(whole, key=lambda probe: probe.plan.cluster.nodes)
-    return Probe(variant._replace(label="the whole job, without a profiler"), plan)
+    layout, *_ = list_layouts(job, min(job.cluster.nodes, _MAX_PROBE_NODES))
+    return None if layout.tensor else _make_runnable_probe(job, ProbeDesign(layout, None))
 
 
 def _suggest_one_rank(target: ResolvedPlan, runs: Sequence[MeasuredTimes]) -> NextRun | None:
@@ -243,6 +297,6 @@ def _suggest_one_rank(target: ResolvedPlan, runs: Sequence[MeasuredTimes]) -> Ne
         return None
     if any(run.plan.source.model == target.source.model for run in runs):
         return None
-    purpose = "no run has the target's kernels"
+    purpose = "measure the target's kernels"
     time = predict_step_time(target)
     return NextRun({}, "the target", target.source, purpose, {}, (), time, is_one_rank=True)

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from itertools import product
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import islice, product
 from operator import attrgetter
 from typing import Any, NamedTuple
 
@@ -21,19 +21,12 @@ from rehearsal.simulator.prediction.peak_memory import find_step_peak
 from rehearsal.simulator.prediction.resolve import automatic_values, resolve_plan
 from rehearsal.simulator.prediction.step.partitioning import partition_plan
 
-SAME_JOB = "the same job at another size"
-
 _MAX_NODE_DOUBLINGS = 6  # in search of a size that fits in memory
-_SHORT_SEQUENCE: int = 128
-_MEDIUM_SEQUENCE: int = 1024
-_LONG_SEQUENCE: int = 32768
-_LARGE_MICRO_BATCH = 16
-_FEW_MICRO_BATCHES = "few micro-batches expose communication"
-_LENGTHS = (
-    (_SHORT_SEQUENCE, "tiny kernels expose the host"),
-    (_LONG_SEQUENCE // 4, "long sequences expose attention"),
-    (_LONG_SEQUENCE, "long sequences expose attention"),
-)
+_LENGTHS = (256, 1024, 2048, 4096, 8192, 16384, 32768)
+_MEDIUM_LENGTH = 4096
+_BATCH_FACTOR = 4  # between the batches of neighbouring probes
+_MAX_MICRO_BATCH = 256
+_MAX_ACCUMULATION = 16
 _UNSHARDED_KEYS = (
     *("tensor", "context", "expert", "sequence", "async_tensor", "shard"),
     *("pipeline", "virtual_stages", "schedule"),
@@ -44,10 +37,40 @@ _Changes = dict[str, Any]
 _DEPTHS: tuple[_Changes, ...] = ({}, {"model.layers": 4}, {"model.layers": 2})  # until one fits
 
 
-class Probe(NamedTuple):
-    """A variant of a job, whose label says what it exposes, and the changed plan."""
+class Layout(NamedTuple):
+    """The GPUs of a probe, and how it uses them.
 
-    variant: Variant
+    Fields:
+        nodes: None keeps the job's nodes.
+        tensor: The TP size of a probe that is otherwise data-parallel. None keeps the job's layout.
+    """
+
+    nodes: int | None
+    gpus_per_node: int
+    tensor: int | None = None
+
+
+class ProbeDesign(NamedTuple):
+    """The settings that shift a probe's time between kernel classes, the host and the links.
+
+    Fields:
+        accumulation: The micro-batches per pipeline stage. None keeps the job's batch per GPU.
+        length, micro: None keeps the job's sequence length or micro-batch size.
+        is_unfused: Whether attention is materialized, which stresses memory-bound kernels.
+    """
+
+    layout: Layout
+    accumulation: int | None = 1
+    length: int | None = None
+    micro: int | None = None
+    is_unfused: bool = False
+
+
+class Probe(NamedTuple):
+    """A design, its changes of a job's plan, and the changed plan."""
+
+    design: ProbeDesign
+    changes: _Changes
     plan: ResolvedPlan
 
 
@@ -60,104 +83,95 @@ def vary_plan(plan: ResolvedPlan, overrides: Mapping[str, Any]) -> ResolvedPlan:
     return freeze_plan(plan.source.replace(automatic_values(plan) | variant.overrides(plan.source)))
 
 
-def iter_probes(plan: ResolvedPlan, max_nodes: int) -> Iterator[Probe]:
-    """Yield variants of a job on at most `max_nodes` nodes that may fit in memory."""
-    if plan.cluster.has_unequal_nodes:
-        probes = list(_iter_jobs_on_same_nodes(plan))
-    else:
-        probes = [*_iter_smaller_jobs(plan, max_nodes), *_iter_stress_tests(plan, max_nodes)]
-    yield from {probe.variant.key: probe for probe in reversed(probes)}.values()
-
-
-def _iter_jobs_on_same_nodes(plan: ResolvedPlan) -> Iterator[Probe]:
-    """Yield short variants of a job whose nodes differ, so that none of them can be left out."""
-    tests: list[tuple[_Changes, str]] = [({}, _FEW_MICRO_BATCHES)]
-    if plan.built_model.attention != "none":
-        tests += [({"model.sequence_length": length}, why) for length, why in _LENGTHS]
-    for changes, purpose in tests:
-        if probe := _make_probe(plan, changes, purpose):
-            yield probe
-
-
-def _iter_smaller_jobs(plan: ResolvedPlan, max_nodes: int) -> Iterator[Probe]:
-    """Yield the job at the two smallest sizes that fit, also with few micro-batches."""
+def list_layouts(plan: ResolvedPlan, max_nodes: int) -> list[Layout]:
+    """Return the job's own layout at its two smallest sizes, and then plainer ones."""
+    gpus_per_node = plan.cluster.gpus_per_node
+    if plan.cluster.has_unequal_nodes:  # no node can stand for another
+        return [Layout(None, gpus_per_node)]
     gpus_per_replica = plan.world_size // plan.parallelism.data
-    nodes = -(-gpus_per_replica // plan.cluster.gpus_per_node)
-    num_sizes = 0
-    for _ in range(_MAX_NODE_DOUBLINGS):
-        if nodes > max_nodes or num_sizes == 2:
-            return
-        changes = {
-            "cluster.nodes": nodes,
-            "cluster.gpus_per_node": plan.cluster.gpus_per_node,
-        }
-        whole = _make_probe(plan, changes, SAME_JOB, plan.num_microbatches)
-        short = _make_probe(plan, changes, _FEW_MICRO_BATCHES)
-        yield from filter(None, (whole, short))
-        nodes = 2 * nodes
-        if whole or short:
-            num_sizes += 1
+    fewest = -(-gpus_per_replica // gpus_per_node)
+    sizes = [fewest * 2**doublings for doublings in range(_MAX_NODE_DOUBLINGS)]
+    own = (Layout(nodes, gpus_per_node) for nodes in sizes if nodes <= max_nodes)
+    layouts = list(islice((each for each in own if make_probe(plan, ProbeDesign(each))), 2))
+    tensor_sizes = (1, gpus_per_node) if _has_tokens(plan) else (1,)
+    for tensor, nodes in product(tensor_sizes, (2, 1)):
+        if nodes <= max_nodes:
+            layouts.append(Layout(nodes, gpus_per_node, tensor))
+    return list(dict.fromkeys([*layouts, Layout(1, 1, 1)]))
 
 
-def _iter_stress_tests(plan: ResolvedPlan, max_nodes: int) -> Iterator[Probe]:
-    """Yield plain data-parallel variants in which one component takes most of the time."""
-    one_node: _Changes = {"cluster.nodes": 1}
-    one_node |= {f"parallelism.{key}": None for key in _UNSHARDED_KEYS}
-    if plan.training.offload:
-        one_node["training.offload"] = False
-    one_gpu = one_node | {"cluster.gpus_per_node": 1}
-    has_tokens = plan.built_model.attention != "none"
-
-    def sized(length: int, micro: int = 1) -> _Changes:
-        if has_tokens:
-            return {"batch.micro": micro, "model.sequence_length": length}
-        return {"batch.micro": micro}
-
-    large = sized(_MEDIUM_SEQUENCE, _LARGE_MICRO_BATCH)
-    # A test consists of its changes to the plan, its purpose and its number of micro-batches.
-    tests = [
-        (one_gpu | large, "large kernels and no communication", 4),
-        (one_node | sized(_MEDIUM_SEQUENCE), "little work exposes the links within a node", 1),
-    ]
-    clusters = [one_gpu, one_node]
-    if max_nodes > 1:
-        two_nodes = one_node | {"cluster.nodes": 2}
-        clusters.append(two_nodes)
-        tests.append((two_nodes | sized(_MEDIUM_SEQUENCE), "little work exposes the network", 1))
-    # On more GPUs, the links add a time of their own to that of the stressed kernels.
-    lengths = _LENGTHS if has_tokens else _LENGTHS[:1]
-    for cluster, (length, purpose) in product(clusters, lengths):
-        tests += [(cluster | sized(length), purpose, count) for count in (1, 8)]
-    if has_tokens:
-        unfused = large | {"model.attention": "materialized", "batch.micro": 4}
-        tests.append((one_gpu | unfused, "unfused attention exposes memory-bound kernels", 4))
-        if plan.cluster.gpus_per_node > 1:
-            tensor = {"parallelism.tensor": plan.cluster.gpus_per_node, "batch.micro": 8}
-            tests.append((one_node | large | tensor, "TP exposes the links within a node", 2))
-    if plan.training.offloads:
-        offloaded = one_node | {"training.offload": plan.training.offload}
-        copies = one_gpu | large | {"training.offload_activations": True}
-        tests.append((offloaded | sized(_SHORT_SEQUENCE), "little work exposes offloading", 1))
-        tests.append((copies, "offloaded activations expose PCIe", 2))
-
-    # Each test runs at the greatest depth that fits in memory.
-    for changes, purpose, num_microbatches in tests:
-        probes = (
-            _make_probe(plan, changes | depth, purpose, num_microbatches) for depth in _DEPTHS
-        )
-        if probe := next(filter(None, probes), None):
-            yield probe
+def iter_first_designs(plan: ResolvedPlan, layouts: Sequence[Layout]) -> Iterator[ProbeDesign]:
+    """Yield designs that differ widely, first those that change the job least."""
+    if not _has_tokens(plan):
+        yield from map(ProbeDesign, layouts)
+        return
+    yield from (ProbeDesign(layout) for layout in layouts if layout.tensor is None)
+    for layout in layouts:
+        yield ProbeDesign(layout, length=_MEDIUM_LENGTH, micro=1)
+        yield ProbeDesign(layout, _BATCH_FACTOR, _MEDIUM_LENGTH, micro=1, is_unfused=True)
+        yield ProbeDesign(layout, _BATCH_FACTOR, _LENGTHS[-1], micro=1)
 
 
-def _make_probe(
-    plan: ResolvedPlan, changes: _Changes, purpose: str, num_microbatches: int | None = None
-) -> Probe | None:
-    """Return a variant, by default with one micro-batch per stage; None if it cannot run."""
+def iter_lighter_designs(plan: ResolvedPlan, layout: Layout) -> Iterator[ProbeDesign]:
+    """Yield the job's own batch per GPU, and then ever less work to hide communication behind."""
+    yield ProbeDesign(layout, accumulation=None)
+    yield ProbeDesign(layout)
+    yield ProbeDesign(layout, micro=1)
+    if _has_tokens(plan):
+        yield ProbeDesign(layout, length=_LENGTHS[1], micro=1)
+
+
+def iter_neighbours(probe: Probe, layouts: Sequence[Layout]) -> Iterator[ProbeDesign]:
+    """Yield the designs that differ from a probe's in one setting."""
+    design, _, plan = probe
+    for accumulation in _list_steps(design.accumulation or 1, _MAX_ACCUMULATION):
+        yield design._replace(accumulation=accumulation)
+    for micro in _list_steps(plan.batch.micro, _MAX_MICRO_BATCH):
+        yield design._replace(micro=micro)
+    if _has_tokens(plan):
+        length = plan.built_model.tokens_per_sample
+        shorter = [each for each in _LENGTHS if each < length]
+        longer = [each for each in _LENGTHS if each > length]
+        yield from (design._replace(length=each) for each in (*shorter[-2:], *longer[:2]))
+        yield design._replace(is_unfused=not design.is_unfused)
+    yield from (design._replace(layout=layout) for layout in layouts)
+
+
+def _list_steps(value: int, limit: int) -> list[int]:
+    return [max(value // _BATCH_FACTOR, 1), min(value * _BATCH_FACTOR, limit)]
+
+
+def _has_tokens(plan: ResolvedPlan) -> bool:
+    return plan.built_model.attention != "none"
+
+
+def make_probe(plan: ResolvedPlan, design: ProbeDesign) -> Probe | None:
+    """Return a variant of a job at the greatest depth that fits; None if it cannot run."""
+    nodes, gpus_per_node, tensor = design.layout
+    settings = {
+        "cluster.nodes": nodes,
+        "cluster.gpus_per_node": None if gpus_per_node == plan.cluster.node_size else gpus_per_node,
+        "batch.micro": design.micro,
+        "model.sequence_length": design.length,
+        "model.attention": "materialized" if design.is_unfused else None,
+    }
+    changes: _Changes = {key: value for key, value in settings.items() if value is not None}
+    if tensor is None:  # a pipeline needs its layers
+        return _build_probe(plan, design, changes)
+    changes |= {f"parallelism.{key}": None for key in _UNSHARDED_KEYS}
+    if tensor > 1:
+        changes["parallelism.tensor"] = tensor
+    probes = (_build_probe(plan, design, changes | depth) for depth in _DEPTHS)
+    return next(filter(None, probes), None)
+
+
+def _build_probe(plan: ResolvedPlan, design: ProbeDesign, changes: _Changes) -> Probe | None:
     # Only keys that differ are listed, so that the user has few to type.
     changes = (
         automatic_values(plan) | _get_written_choices(plan) | changes | {"parallelism.data": None}
     )
-    changes |= {"cluster.sites": None, "parallelism.site_axis": None}  # a probe runs at one site
+    if design.layout.nodes:  # a smaller probe runs at one site
+        changes |= {"cluster.sites": None, "parallelism.site_axis": None}
     changes = {key: value for key, value in changes.items() if _differs(plan, key, value)}
     changes = list_fixed_sizes(plan.source) | changes
     for key in list_written_defaults(plan.source.replace()):  # a stored run states them all
@@ -174,14 +188,17 @@ def _make_probe(
         num_nodes = changes.get("cluster.nodes", plan.cluster.nodes)
         num_replicas = max(num_nodes * num_gpus // replica_size, 1)
         batch = changes.get("batch.micro", plan.batch.micro) * num_replicas
-        changes["batch.global"] = batch * (num_microbatches or degrees["pipeline"])
-        variant = Variant(Variant(changes).overrides(plan.source), purpose)
-        changed_plan = resolve_plan(variant.apply(plan.source))  # as the user's command will
+        num_microbatches = plan.num_microbatches
+        if design.accumulation:
+            num_microbatches = design.accumulation * degrees["pipeline"]
+        changes["batch.global"] = batch * num_microbatches
+        changes = Variant(changes).overrides(plan.source)
+        changed_plan = resolve_plan(plan.source.replace(changes))  # as the user's command will
         job = partition_plan(changed_plan)
     except RehearsalError:
         return None
     fits = fit_verdict(find_step_peak(job).breakdown, job.cluster.device.memory) != "no"
-    return Probe(variant, changed_plan) if fits else None
+    return Probe(design, changes, changed_plan) if fits else None
 
 
 def _get_written_choices(plan: ResolvedPlan) -> _Changes:
