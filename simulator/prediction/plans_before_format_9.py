@@ -46,6 +46,9 @@ def _without_defaults(measurement: StoredMeasurement, release: str) -> StoredMea
         if values.get(key) == value and not _has_any(earlier["set_by"].get(key, ()), names)
     }
     uncertain = set(_iter_chosen_keys(values, has_library=names[0] not in {None, "None"}))
+    if not release:
+        first_values = earlier["first_values"]
+        uncertain |= {key for key, value in first_values.items() if values.get(key) == value}
     for addition in earlier["additions"]:
         keys = set(addition["keys"])
         if not _has_any(addition["names"], names):

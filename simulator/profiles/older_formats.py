@@ -26,14 +26,16 @@ import tomllib
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from statistics import geometric_mean
-from typing import Any
+from typing import Annotated, Any
 
+from pydantic import TypeAdapter
+
+from rehearsal.parsing.toml_section import Quantity
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.key_aliases import resolve_aliases
 from rehearsal.simulator.profiles.measured_networks import MeasuredNetwork
 from rehearsal.simulator.profiles.profile_schema import PROFILE_FORMAT_VERSION, parse_parameter
-from rehearsal.simulator.profiles.slowdowns import default_parameter_values
-from rehearsal.units import parse_quantity
+from rehearsal.simulator.profiles.slowdowns import slowdown_parameters
 
 _Table = Mapping[str, Any]
 
@@ -54,6 +56,7 @@ _RL_FIT_BEFORE_FORMAT_5 = (*_RL_FIT, "weight_sync_host", "generator_wake", "weig
 _GH200_STARTS = ({"site.gh200": 1.0, "site.compute": 1.0}, {"site.gh200": 1.0, "site.compute": 1.2})
 
 _NEUTRAL_KERNEL_FACTORS = {"software.fused_kernels": 1.197, "software.eager_kernels": 1.464}
+_RETIRED_TIMES = ("software.fixed_wake", "software.rl_update_host")
 _MEASURED_ZERO_3_HOOKS = 3.75  # the value that the hooks in `library_calls.toml` replaced
 
 
@@ -81,11 +84,20 @@ def _select_stated_parameters(parameters: _Table, calibration: _Table, version: 
         rl_names = _RL_FIT if version >= 5 else _RL_FIT_BEFORE_FORMAT_5
         fitted += [f"software.{name}" for name in rl_names]
     start = calibration.get("start")
-    stated = {**(start if isinstance(start, dict) else {}), **_without(parameters, fitted)}
+    start = start if isinstance(start, dict) else {}
+    stated = {name: _with_unit(name, value) for name, value in start.items()}
+    stated |= _without(parameters, fitted)
     for values in _GH200_STARTS:
         if all(stated.get(name) == value for name, value in values.items()):
             return _without(stated, values)
     return stated
+
+
+def _with_unit(name: str, value: Any) -> Any:
+    """Return a value in SI units as `[parameters]` has it."""
+    parameter = slowdown_parameters().get(name)
+    is_time = parameter.unit == "s" if parameter else name in _RETIRED_TIMES
+    return f"{value} s" if is_time else value
 
 
 def _without_fit(calibration: _Table) -> _Table:
@@ -133,20 +145,26 @@ def _replace_retired_parameters(stated: _Table) -> _Table:
     """Move each value of a parameter that is gone to the one that is nearest in its effect."""
     values = dict(stated)
 
-    def take(name: str, unit: str = "1") -> float | None:
-        value = values.get(name)
-        with suppress(ValueError, TypeError):
-            is_text = isinstance(value, str) and unit != "1"
-            number = parse_quantity(value, unit) if is_text else float(value)  # type: ignore[arg-type]
-            if number > 0 or (number == 0 and unit != "1"):
-                del values[name]
-                return number
+    def take(name: str) -> float | None:
+        """Remove a value and return it. An invalid one stays."""
+        if name not in values:
+            return None
+        is_time = name in _RETIRED_TIMES
+        quantity = Quantity(
+            "s" if is_time else "1", is_positive=not is_time, accepts_bare_numbers=True
+        )
+        with suppress(ValueError):
+            number: float = TypeAdapter(Annotated[float, quantity]).validate_python(values[name])
+            del values[name]
+            return number
         return None
 
     def change(name: str, factor: float = 1.0, addend: float = 0.0) -> None:
+        value = slowdown_parameters()[name].value
         with suppress(ValueError):
-            value = parse_parameter(name, values.get(name, default_parameter_values()[name]))
-            values[name] = factor * value + addend
+            if name in values:
+                value = parse_parameter(name, values[name])
+            values[name] = _with_unit(name, float(f"{factor * value + addend:.4g}"))
 
     # These scaled the kernels of either fused or eager plans. One factor stands for both.
     ratios = [
@@ -159,10 +177,10 @@ def _replace_retired_parameters(stated: _Table) -> _Table:
     if (hooks := take("software.zero_3_hooks")) and hooks != 1:
         change("software.library_host", factor=max(hooks - 1, 0) / (_MEASURED_ZERO_3_HOOKS - 1))
     # These two times held for any model. Their successors have them at 16 GB per GPU.
-    if wake_time := take("software.fixed_wake", "s"):
+    if wake_time := take("software.fixed_wake"):
         change("software.generator_wake", addend=wake_time)
-    if update_time := take("software.rl_update_host", "s"):
-        values["software.rl_update_overhead"] = update_time
+    if update_time := take("software.rl_update_host"):
+        change("software.rl_update_overhead", factor=0.0, addend=update_time)
     return values
 
 

@@ -5,6 +5,7 @@ import tomllib
 from contextlib import suppress
 from dataclasses import replace
 from itertools import count
+from pathlib import Path
 
 import pytest
 
@@ -306,6 +307,14 @@ def test_a_run_under_an_old_default_is_returned_whether_or_not_it_was_stated(
     assert "--refit" not in predict(plan).text() + predict(stated).text()
     assert not predict(plan).notes
     assert "parallelism.reshard" in " ".join(predict(stated).notes)
+
+
+@pytest.mark.parametrize("length_spread", [None, 0.6])
+def test_a_default_of_only_the_first_releases_may_have_been_stated_or_not(length_spread):
+    path = Path(__file__).with_name("rl-format-3.toml")
+    (run,) = load_runs(path)
+    plan = run.plan.source.replace(length_spread=length_spread)
+    assert step_time(plan) == pytest.approx(run.record.step_time_s, rel=1e-3)
 
 
 def test_a_plan_that_states_an_old_default_replaces_its_run(tmp_path):

@@ -230,9 +230,9 @@ def test_each_kind_of_run_is_refitted(kind, tmp_path):
     if kind == "one rank":
         edit(path, "origin = ", "is_one_rank = true\norigin = ")
         resolved = resolve_plan(with_profile(plan, path))
-        assert predict_isolated_step(resolved, resolved.profile) == pytest.approx(
-            measured, rel=0.05
-        )
+        (run,) = resolved.profile.calibration.runs
+        time = predict_isolated_step(resolved, resolved.profile)
+        assert time == pytest.approx(run.fitted_time_s, rel=1e-3)
     else:
         assert_returns(with_profile(plan, path), measured)
     assert load_current_profile(str(path)).calibration.release == outdated_fit.get_release()

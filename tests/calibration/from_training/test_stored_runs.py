@@ -172,7 +172,7 @@ def test_a_profile_that_would_not_open_again_is_not_written(monkeypatch):
 def test_a_step_time_in_the_wrong_unit_gives_a_warning_and_a_valid_profile(tmp_path, time):
     calibration = calibrate([(ONE_NODE_PLAN, time)], trust_runs=True)
     calibration.save(tmp_path / "site.toml")
-    assert "Warning: run 1 takes" in calibration.text()
+    assert "Run 1 takes" in calibration.text()
     low, high = predict(with_profile(ONE_NODE_PLAN, tmp_path / "site.toml")).interval_s
     assert 0 < low < high
 

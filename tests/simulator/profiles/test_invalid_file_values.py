@@ -111,7 +111,7 @@ def test_every_key_of_a_profiles_tables_is_usable_or_refused(tmp_path, table):
 
 def test_every_key_of_an_earlier_fit_is_usable_or_refused(tmp_path):
     run = RUN | {"fault": "", "network": {"link": "roce-25", "nodes": 2, "slowdown": 2.0}}
-    fit = {"device": "h100-sxm5-80gb", "names": ["site.host"], "start": {}, "runs": [run]}
+    fit = {"device": "h100-sxm5-80gb", "names": ["site.host"], "runs": [run]}
     document = {"format": 5, "basis": "b", "base": "h100", "calibration": fit}
     paths = [("calibration", key) for key in (*fit, "rl_runs")]
     paths += [("calibration", "runs", 0), *(("calibration", "runs", 0, key) for key in run)]

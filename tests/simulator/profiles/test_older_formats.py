@@ -34,6 +34,15 @@ def test_values_from_before_and_after_the_fit_stay_and_the_fit_goes(write):
     assert [run.step_time_s for run in profile.calibration.runs] == [2.0]
 
 
+def test_a_time_from_before_the_fit_stays(write):
+    start = '"software.host_collective" = 2e-05\n"software.rl_update_host" = 0.25'
+    path = write(
+        '"software.host_collective" = "9 us"', format_fit(["software.host_collective"], start)
+    )
+    expected = {"software.host_collective": 2e-5, "software.rl_update_overhead": 0.25}
+    assert load_profile(path).parameters == pytest.approx(expected)
+
+
 @pytest.mark.parametrize(("version", "stated"), [(3, {}), (5, {"software.generator_wake": 2.0})])
 def test_a_fit_to_rl_goes_although_it_lists_no_names(write, version, stated):
     parameters = '"software.rl_update" = 2.0\n"software.generator_wake" = "2 s"'
