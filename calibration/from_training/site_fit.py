@@ -46,8 +46,9 @@ _NETWORK_TAIL = _Tail(0.1, 2.0)
 _COMPONENT_TAIL = _Tail(0.03, 2.0)
 _SETTING_ODDS = 0.02
 _FASTER_SHARE = 0.3
+_HEALTHY_SHARE = 0.5  # of the deviation of networks in the table, which includes their tail
 _JOB_DEVIATION = 0.05
-_RUN_DEVIATION = 0.005  # the noise of each time is its usual offset
+_RUN_DEVIATION = 0.02  # beside the noise, since each run gets other nodes
 _FREE_DEVIATION = 30.0
 _MAX_OFFSET = 12.0
 _MAX_WIDTH = 1.0
@@ -131,7 +132,8 @@ class SiteProblem:
         for component in self._curves.components:
             tail = _NETWORK_TAIL if component.name in {*NETWORKS, "wan"} else _COMPONENT_TAIL
             self._tails.append(tail if reaches_far else None)
-            deviations.append((component.fast, component.slow))
+            share = _HEALTHY_SHARE if component.name in NETWORKS else 1.0
+            deviations.append((share * component.fast, share * component.slow))
             bounds.append(component.bounds)
         columns = []
         owners = np.array([index for index, run in enumerate(runs) for _ in run.names])
@@ -179,8 +181,10 @@ class SiteProblem:
             solution = self._solve(prior, self._errors - bias, solution.values)
 
         # What is far off is uncertain by as much, so a job with a large offset shows little.
-        fast, slow = (np.hypot(side, prior.centers) for side in (prior.fast, prior.slow))
-        wide = self._solve(_Prior(solution.values, fast, slow), self._predict(solution.values))
+        widest = [max(component.fast, component.slow) for component in components]
+        deviations = np.hypot([*widest, *prior.slow[count:]], prior.centers)
+        around = _Prior(solution.values, deviations, deviations)
+        wide = self._solve(around, self._predict(solution.values))
         names = [component.name for component in components]
         changes = np.where(np.abs(solution.values) < _TOLERANCE, 0.0, solution.values)[:count]
         offsets = self._offset_matrix @ solution.values[count:]

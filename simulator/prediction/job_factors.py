@@ -23,7 +23,7 @@ from rehearsal.simulator.prediction.stored_plans import (
 from rehearsal.simulator.profiles.calibration_record import StoredMeasurement
 from rehearsal.units import Ratio
 
-_SCALE_KEYS = frozenset({*COUNT_KEYS, "batch.global", "parallelism.data", "parallelism.shard"})
+_SCALE_KEYS = frozenset({*COUNT_KEYS, "batch.global", "parallelism.data"})
 
 
 def weigh_own_runs(plan: ResolvedPlan) -> list[tuple[StoredMeasurement, float]]:

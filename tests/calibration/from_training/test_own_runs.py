@@ -2,7 +2,7 @@
 
 from math import exp, log
 from random import Random
-from statistics import geometric_mean
+from statistics import median
 
 import pytest
 
@@ -140,7 +140,7 @@ def test_runs_of_one_plan_that_disagree_give_their_middle(factors, tmp_path):
     runs = measure([plan] * len(factors), factors)
     times = [time for _, time in runs]
     result = simulate(plan, overrides=fit(runs, tmp_path))
-    assert result.step_time_s == pytest.approx(geometric_mean(times), rel=TOLERANCE)
+    assert result.step_time_s == pytest.approx(median(times), rel=TOLERANCE)
     low, high = result.interval_s
     assert low <= min(times)
     assert max(times) <= high
