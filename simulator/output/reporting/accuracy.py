@@ -12,11 +12,14 @@ from rehearsal.simulator.prediction.intervals.calibration_narrowing import (
     MIN_MEASURED_SHARE,
     is_run_of,
 )
+from rehearsal.simulator.prediction.intervals.formula import UNEXPLAINED
 from rehearsal.simulator.prediction.intervals.kinds import IntervalKind, classify_prediction
 from rehearsal.simulator.prediction.intervals.shared_fabric import (
     count_fitted_nodes,
 )
+from rehearsal.simulator.prediction.intervals.step_uncertainty import get_uncertainty
 from rehearsal.simulator.prediction.results.prediction import Prediction, get_resolved_plan
+from rehearsal.simulator.prediction.results.rescaling import is_large_factor
 
 
 def format_accuracy(result: Prediction, *, has_direction: bool = True) -> str:
@@ -65,10 +68,12 @@ def _describe_calibrated_interval(result: Prediction) -> str:
         )
     if measurement.is_one_rank and plan.world_size > 1:
         return "calibrated on one rank of this job, which shows nothing of its communication"
+    if any(map(is_large_factor, get_uncertainty(result).get_range(UNEXPLAINED))):
+        return "calibrated on this job, but its unexplained time widens the interval"
     text = "calibrated on this job, so the interval is narrow near the measured runs"
     num_measured = count_fitted_nodes(plan.built_cluster, plan.profile)
     is_far = num_measured < MIN_MEASURED_SHARE * plan.cluster.nodes
-    if is_far and not plan.cluster.has_graph:
+    if is_far and plan.cluster.nodes > 1 and not plan.cluster.has_graph:
         text += (
             "; here it is wide, because runs on under a quarter of the nodes cannot show"
             " congestion in the switches"

@@ -16,7 +16,10 @@ from rehearsal.simulator.planning.calibrated_settings import get_calibrated_sett
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.assumptions.record import format_settings
 from rehearsal.simulator.prediction.freeze import build_user_profile
-from rehearsal.simulator.prediction.intervals.calibration_narrowing import get_calibration_record
+from rehearsal.simulator.prediction.intervals.calibration_narrowing import (
+    find_deviation,
+    get_calibration_record,
+)
 from rehearsal.simulator.prediction.job_factors import weigh_own_runs
 from rehearsal.simulator.prediction.results.prediction import Prediction, get_resolved_plan
 from rehearsal.simulator.prediction.results.rescaling import is_large_factor
@@ -83,7 +86,7 @@ def _describe_disagreement(result: Prediction) -> str:
     times = [
         run.step_time_s
         for run, _ in weigh_own_runs(get_resolved_plan(result))
-        if run.fitted_time_s and abs(run.fitted_time_s / run.step_time_s - 1) > _TOLERANCE
+        if abs(find_deviation(run) - 1) > _TOLERANCE
     ]
     if not times:
         return ""

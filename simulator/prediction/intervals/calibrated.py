@@ -13,6 +13,7 @@ from math import exp, log, log1p, log2, sqrt
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.intervals.calibration_narrowing import (
+    find_deviation,
     job_distance,
     list_measurements,
 )
@@ -57,11 +58,8 @@ def _list_possible_factors(result: Prediction) -> list[Ratio]:
     plan = get_resolved_plan(result)
     own_runs = [run for run, _ in weigh_own_runs(plan)]
     if not own_runs:
-        return [run.factor for run in list_nearest_runs(plan)]
-    # Runs that disagree have the factor of their middle.
-    factors = [
-        run.factor * run.step_time_s / (run.fitted_time_s or run.step_time_s) for run in own_runs
-    ]
+        return [run.factor * find_deviation(run) for run in list_nearest_runs(plan)]
+    factors = [run.factor * find_deviation(run) for run in own_runs]
     nearest = own_runs[0]
     # The cause is open, so it may weigh more or less at another size.
     drift = _find_drift(job_distance(plan, nearest))

@@ -41,6 +41,13 @@ def list_measurements(plan: ResolvedPlan) -> list[StoredMeasurement]:
     return [run for run in runs if run.fitted_time_s]  # the others could not be predicted
 
 
+def find_deviation(measurement: StoredMeasurement) -> Ratio:
+    """Return a run's time ÷ the middle of its repeats, which is what the profile predicts."""
+    if measurement.is_profiled or not measurement.fitted_time_s:
+        return 1.0
+    return measurement.step_time_s / measurement.fitted_time_s
+
+
 def is_run_of(plan: ResolvedPlan, measurement: StoredMeasurement) -> bool:
     """Return whether a run is of a plan's job, or of the one-rank export, which has no pipeline."""
     if not measurement.is_one_rank:

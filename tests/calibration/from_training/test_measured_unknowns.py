@@ -94,13 +94,11 @@ def test_run_that_hardly_offloads_leaves_the_host_open(fit, changes):
 @pytest.mark.parametrize(
     ("plan", "slowdown"), [(OFFLOADED, 3.0), (plan_on_nodes(2), 8.0)], ids=["host", "network"]
 )
-def test_interval_and_budget_hold_a_lone_slow_run_that_is_not_followed(fit, plan, slowdown):
+def test_lone_slow_run_has_only_the_noise_of_a_repeat(fit, plan, slowdown):
     time = slowdown * step_time(plan)
     result = simulate(fit((plan, time))(plan))
-    assert result.step_time_s < time / 1.5
-    assert result.interval_s[0] < result.step_time_s
-    assert time < result.interval_s[1] < 1.5 * time
-    assert get_uncertainty(result).budget * result.step_time_s > 0.99 * time
+    assert result.interval_s == pytest.approx((0.95 * time, 1.05 * time), rel=0.01)
+    assert 1 < get_uncertainty(result).budget < 1.05
 
 
 def test_stated_parameter_has_no_unknown(tmp_path):

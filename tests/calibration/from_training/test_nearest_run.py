@@ -6,7 +6,6 @@ from pathlib import Path
 import pytest
 
 from rehearsal import Plan, calibrate, scale, search, simulate
-from rehearsal.simulator.prediction import outdated_fit
 from rehearsal.simulator.prediction.intervals.step_uncertainty import get_uncertainty
 from rehearsal.simulator.prediction.stored_measurements import load_stored_measurements
 from rehearsal.simulator.prediction.sweeping.ratio_range import error_range
@@ -113,15 +112,10 @@ def test_calibration_hardly_widens_the_range_of_a_ratio(expected_plan, over):
     assert 1.05 < after.high / after.low < 1.25 * before.high / before.low
 
 
-def test_run_of_an_older_profile_is_held_before_and_after_a_refit(tmp_path, monkeypatch):
-    monkeypatch.setattr(outdated_fit, "refit_if_outdated", lambda *_: None)  # it misses its runs
-    old = Path(__file__).with_name("site-format-1.toml")
-    calibrate(refit=old).save(tmp_path / "site.toml")
-    widths = []
-    for profile in (old, tmp_path / "site.toml"):
-        stored = load_profile(str(profile)).calibration
-        run = load_stored_measurements(stored, {"cluster.profile": str(profile)}).plans[0]
-        low, high = simulate(run.plan.source).interval_s
-        assert low < run.record.step_time_s < high
-        widths.append(high / low)
-    assert widths[0] > widths[1] == pytest.approx(1.105, rel=0.01)
+def test_run_of_an_older_profile_has_only_the_noise_of_a_repeat():
+    old = str(Path(__file__).with_name("site-format-1.toml"))
+    stored = load_profile(old).calibration
+    run = load_stored_measurements(stored, {"cluster.profile": old}).plans[0]
+    time = run.record.step_time_s
+    interval = simulate(run.plan.source).interval_s
+    assert interval == pytest.approx((0.95 * time, 1.05 * time), rel=0.01)

@@ -134,7 +134,7 @@ def test_runs_are_returned_when_they_are_added_one_by_one(tmp_path):
         assert_returns(runs[:count], profile)
 
 
-@pytest.mark.parametrize("factors", [(1.0, 1.2), (1.1, 2.2), (1.5, 2.0, 2.0**2 / 1.5)])
+@pytest.mark.parametrize("factors", [(1.0, 1.2), (1.1, 2.2), (1.5, 2.0, 4.0)])
 def test_runs_of_one_plan_that_disagree_give_their_middle(factors, tmp_path):
     plan = build_plan("dense")
     runs = measure([plan] * len(factors), factors)
@@ -144,3 +144,4 @@ def test_runs_of_one_plan_that_disagree_give_their_middle(factors, tmp_path):
     low, high = result.interval_s
     assert low <= min(times)
     assert max(times) <= high
+    assert "runs of this job disagree" in result.text()
