@@ -70,6 +70,10 @@ after the first score; their files give the reasons.""",
 }
 """The title and remark of each section, by the value of `seen` or by "composed"."""
 
+_CALIBRATION_REMARK = (
+    "The errors after calibration are no blind test: they start from the built-in constants, which"
+    " were fitted to some of these runs."
+)
 _ERROR_COLUMNS = ("rows", "median", "mean", "p90", "worst", "bias")
 
 
@@ -79,7 +83,10 @@ def format_markdown_report(files: Sequence[FileScore], engine: Engine) -> str:
     if len(files) > 1:
         title = "Transformers by regime, cross-validated"
         sections += _format_section(
-            title, "", ACCURACY_TABLE_HEADER, format_accuracy_rows(accuracy_by_regime(files))
+            title,
+            _CALIBRATION_REMARK,
+            ACCURACY_TABLE_HEADER,
+            format_accuracy_rows(accuracy_by_regime(files)),
         )
     for seen, (title, remark) in _SECTIONS.items():
         table_rows = [

@@ -216,7 +216,13 @@ def _describe_own_layout(search: SearchData) -> str:
     if get_rank(search, own):
         values = _rate(search, search.ranked[0]), _rate(search, own)
         sentence = describe_rival("your layout", select_goal(request), *values)
-        return add_order(sentence, search.ranked[0], own)
+        winner = search.ranked[0]
+        assert winner.measures and own.measures  # noqa: PT018 - narrows types
+        factor = (winner.measures.unexplained_ratio or 1) / (own.measures.unexplained_ratio or 1)
+        if sentence and factor > 1:
+            caveat = f"but its unexplained factor of {factor:.3g} may recur in the winner"
+            return f"{sentence.removesuffix('.')}, {caveat}."
+        return add_order(sentence, winner, own)
     if own.measures is None or own.status == "cannot_launch":
         return "Your layout cannot run."
     if not fits_with_error_margin(own, request):

@@ -68,7 +68,9 @@ def test_search_gives_the_rescaled_time_of_an_unmeasured_winner(slow):
     result = search(slow, keep=["micro"])
     winner = result.rows[0]
     assert winner["rescaled_step_time_s"] > 2 * winner["step_time_s"]
-    assert "rescaled" in result.text()
+    text = " ".join(result.text().split())
+    assert "rescaled" in text
+    assert "may recur in the winner" in text
 
 
 @pytest.mark.parametrize(

@@ -108,7 +108,7 @@ def test_next_step_skips_what_cannot_be_measured_and_what_hardly_matters():
 
 
 def test_command_is_not_broken_over_lines():
-    command = "simulate calibrate --from-run PLAN TIME"
+    command = "simulate calibrate --from-run PLAN TIME --trust-runs"
     assert command in wrap_line(f"{'measure ' * 9}it: {command}")
 
 
