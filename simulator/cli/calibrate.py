@@ -57,7 +57,7 @@ from rehearsal.simulator.cli.options import (
     "--trust-runs",
     is_flag=True,
     help="With --from-run: rule out faults of these runs, such as a stalled data loader,"
-    " and apply them to every workload even if their cause is open.",
+    " so that other jobs get all that they show.",
 )
 @click.option(
     "--steps",
