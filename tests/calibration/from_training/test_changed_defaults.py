@@ -1,6 +1,7 @@
 """After a default has changed, a measured plan still gets its time from the same profile."""
 
 import json
+import shutil
 import tomllib
 from contextlib import suppress
 from dataclasses import replace
@@ -20,9 +21,12 @@ from rehearsal.simulator.prediction.sweeping import cache
 from rehearsal.simulator.profiles.profile_file import load_profile
 from rehearsal.topologies import catalogue
 from tests.calibration.from_training.calibration_helpers import predict, step_time, with_profile
-from tests.calibration.from_training.test_outdated_fit import load_fit
+from tests.calibration.from_training.test_outdated_fit import edit, load_fit
 from tests.calibration.from_training.test_rl_calibration import PLAN as RL_PLAN
-from tests.calibration.from_training.test_stored_runs import CONFIG
+from tests.calibration.from_training.test_stored_runs import (
+    CONFIG,
+    skip_diagnosis,  # noqa: F401 - a fixture
+)
 
 KEYS = {
     "name": "llama3-8b",
@@ -310,8 +314,9 @@ def test_a_run_under_an_old_default_is_returned_whether_or_not_it_was_stated(
 
 
 @pytest.mark.parametrize("length_spread", [None, 0.6])
-def test_a_default_of_only_the_first_releases_may_have_been_stated_or_not(length_spread):
-    path = Path(__file__).with_name("rl-format-3.toml")
+def test_a_default_of_only_the_first_releases_may_have_been_stated_or_not(length_spread, path):
+    shutil.copy(Path(__file__).with_name("rl-format-3.toml"), path)
+    edit(path, r"\[rollout\]", r"[rollout]\\nlength_spread = 0.6")
     (run,) = load_runs(path)
     plan = run.plan.source.replace(length_spread=length_spread)
     assert step_time(plan) == pytest.approx(run.record.step_time_s, rel=1e-3)

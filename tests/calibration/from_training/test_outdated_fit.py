@@ -27,7 +27,11 @@ from tests.calibration.from_training.calibration_helpers import (
     with_profile,
 )
 from tests.calibration.from_training.test_rl_calibration import PLAN as RL_PLAN
-from tests.calibration.from_training.test_stored_runs import CONFIG, PLAN_TEXT
+from tests.calibration.from_training.test_stored_runs import (
+    CONFIG,
+    PLAN_TEXT,
+    skip_diagnosis,  # noqa: F401 - a fixture
+)
 
 FITS = Path(__file__).with_name("earlier_fits")
 NOTICE = "cannot be predicted"

@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 
 from rehearsal import Plan, PlanError, calibrate
-from rehearsal.calibration.from_training import profile_writer
+from rehearsal.calibration.from_training import entry_point, profile_writer
+from rehearsal.calibration.from_training.diagnosis import Diagnosis
 from rehearsal.simulator.output.reporting.report import text_report
 from rehearsal.units import parse_quantity
 from tests.calibration.from_training.calibration_helpers import (
@@ -33,6 +34,12 @@ PLAN_TEXT = (
     '[model]\nfile = "config.json"\nsequence_length = 2048\n[batch]\nglobal = 16\nmicro = 2\n'
     '[cluster]\ndevice = "h100"\ngpus_per_node = 8\n'
 )
+
+
+@pytest.fixture(autouse=True)
+def skip_diagnosis(monkeypatch):
+    """The diagnosis takes most of a calibration's time, and is tested elsewhere."""
+    monkeypatch.setattr(entry_point, "diagnose_runs", lambda *_: Diagnosis((), None))
 
 
 @pytest.fixture
