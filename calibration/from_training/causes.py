@@ -20,7 +20,6 @@ from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sections.short_keys import BUS_BANDWIDTH_KEY
 from rehearsal.simulator.planning.variants import Variant
 from rehearsal.simulator.prediction.assumptions.candidates import Candidate, iter_candidates
-from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.timing.connection_and_host_limits import node_bandwidth
 from rehearsal.units import Ratio, format_quantity, parse_quantity
 
@@ -279,7 +278,7 @@ def iter_settings(run: MeasuredTimes) -> Iterator[Cause]:
     """Yield the common mistakes of a launch, and the alternatives to a plan's assumptions."""
     if not _is_users_launch(run):
         return
-    candidates = list(iter_candidates(predict(run.plan, engine="analytical")))
+    candidates = list(iter_candidates(run.prediction))
     if _has_nvlink(run):
         candidates.append(_NO_NVLINK)
     healthy_time = run.predict()[0]
@@ -300,7 +299,7 @@ def iter_settings(run: MeasuredTimes) -> Iterator[Cause]:
 def _make_setting(candidate: Candidate, max_error: Ratio) -> Cause:
     changes = dict(candidate.variant.changes)
     description = f"the job {candidate.variant.label}"
-    site_error = slowdown_of("kernels and launches are", "compute", "host")
+    site_error = slowdown_of("its kernels and launches are", "compute", "host")
 
     def at_size(run: MeasuredTimes, size: Ratio) -> SizedCause:
         if size == 1:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from rehearsal.calibration.from_training.causes import SLOW_NODE
@@ -18,7 +18,7 @@ from rehearsal.simulator.prediction.intervals.table import ONE_RANK_COMMAND
 from rehearsal.simulator.prediction.simulation_cost import check_simulation_cost
 from rehearsal.simulator.profiles.measured_networks import MeasuredNetwork
 
-_MAX_CAUSE_WIDTH = 30  # columns; a longer description gets its own line
+_MAX_CAUSE_WIDTH = 28  # columns
 _MAX_CHECKED_CAUSES = 2  # from so few, the screen says how to confirm each
 
 
@@ -96,7 +96,7 @@ class Diagnosis(NamedTuple):
         yield from _wrap_options(next_run.changes)
         usual = format_seconds(next_run.predicted_s)
         if SLOW_NODE in next_run.expected_s and len(next_run.expected_s) > 1:
-            yield f"Run it on the same nodes: if it avoids a slow one, it takes {usual}."
+            yield f"A slow node shows only if this run includes it. Without it, the run takes {usual}."
 
 
 def diagnose_runs(
@@ -130,28 +130,31 @@ def _format_table(
     explanations: Sequence[Explanation], times: dict[str, list[float]], *, has_checks: bool
 ) -> Iterator[str]:
     """Yield one row per cause, with a column for each entry of `times`."""
-    rows = [["cause", *times]]
-    for index, each in enumerate(explanations):
-        label = each.description if len(each.description) <= _MAX_CAUSE_WIDTH else ""
-        rows.append([label, *(format_seconds(column[index]) for column in times.values())])
+    # The label of a setting is a sentence, which goes below the row.
+    labels = [
+        each.description if len(each.description) <= _MAX_CAUSE_WIDTH else each.cause
+        for each in explanations
+    ]
+    columns = [[*map(format_seconds, column)] for column in times.values()]
+    rows = [("cause", *times), *zip(labels, *columns, strict=True)]
     heading, *lines = align_columns(rows, num_left=1)
     width = max(map(len, [heading, *lines]))
     yield f"{heading:{width}}  as a plan"
-    for each, line in zip(explanations, lines, strict=True):
-        if len(each.description) > _MAX_CAUSE_WIDTH:
-            yield wrap_line(f"{each.description}:")
-        yield f"{line:{width}}  {format_set_options(each.plan_changes)}".rstrip()
+    for each, label, line in zip(explanations, labels, lines, strict=True):
+        yield from _wrap_options(each.plan_changes, f"{line:{width}} ")
+        if label != each.description:
+            yield wrap_line(f"  ({each.description})")
         if has_checks and each.check:
             yield f"  ({each.check})"
 
 
-def _wrap_options(changes: dict[str, Any]) -> Iterator[str]:
-    """Yield `--set` options as the continued lines of a shell command."""
-    line = " "
+def _wrap_options(changes: Mapping[str, Any], prefix: str = " ") -> Iterator[str]:
+    """Yield `--set` options after a prefix, as the continued lines of a shell command."""
+    line = prefix
     for key, value in changes.items():
         option = format_set_options({key: value})
-        if line.strip() and len(f"{line} {option} \\") > REPORT_WIDTH:
+        if len(line) > len(prefix) and len(f"{line} {option} \\") > REPORT_WIDTH:
             yield f"{line} \\"
-            line = " "
+            line = " " * len(prefix)
         line += f" {option}"
-    yield line
+    yield line.rstrip()

@@ -7,12 +7,12 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import chain
-from math import erfc, hypot, log, log2, sqrt
+from math import erfc, hypot, inf, log, log2, sqrt
 from statistics import fmean
 from typing import Any, NamedTuple
 
 from rehearsal.calibration.from_training.cause_sizes import STRIKING_GAP, Solution, compute_step_std
-from rehearsal.calibration.from_training.causes import select_changes
+from rehearsal.calibration.from_training.causes import NETWORK, select_changes
 from rehearsal.calibration.from_training.explanations import is_far_off
 from rehearsal.calibration.from_training.measured_times import MeasuredTimes, predict_step_time
 from rehearsal.calibration.from_training.probe_plans import (
@@ -37,7 +37,9 @@ _MAX_PROBE_NODES = 16
 _LEADING_GAP = 1.5  # standard deviations, beyond which a cause ranks behind one whose time it is
 _PAIR_SCORE = 0.9
 _COST_PER_DOUBLING = 0.004  # the score that a run on twice the GPUs must add
-_GOOD_SCORE = 0.92  # it ends the search
+_COST_PER_KEY = 0.003
+_HIDDEN_NETWORK_COST = 0.12
+_GOOD_SCORE = 0.9  # it ends the search
 _MAX_FORECASTS = 56
 _MAX_USEFUL_CHANCE = 0.5  # that a cause remains
 _RANK_OFFSET = 8
@@ -128,7 +130,18 @@ class _Forecast:
             scores.append(no_other + _PAIR_SCORE * one_other + more / (2 + sum(chances)))
         # The causes are ranked, and the user wants to hear of the first ones most.
         weights = [1 / (rank + _RANK_OFFSET) for rank in range(len(scores))]
-        return fmean(scores, weights) - _COST_PER_DOUBLING * log2(self.probe.plan.world_size)
+        return fmean(scores, weights) - self._cost
+
+    @property
+    def _cost(self) -> float:
+        _, changes, plan = self.probe
+        # Other jobs get a slow network only if a run shows it, and not if it is merely left over.
+        hides_network = any(
+            each.cause == NETWORK and each.time < (1 + _MIN_NETWORK_SHARE) * self.predicted_s
+            for each in self.outcomes
+        )
+        cost = _COST_PER_DOUBLING * log2(plan.world_size) + _COST_PER_KEY * len(changes)
+        return cost + (_HIDDEN_NETWORK_COST if hides_network else 0.0)
 
     def suggest(self, base_name: str, purpose: str) -> NextRun:
         """Return the probe as the next run."""
@@ -266,7 +279,7 @@ def _find_network_probe(job: ResolvedPlan) -> Probe | None:
     # Next to a run on one node, the same job shows the network and nothing else, so it is first.
     designs = [
         design
-        for layout in sorted(spanning, key=lambda layout: layout.nodes or 0)
+        for layout in sorted(spanning, key=lambda layout: layout.nodes or inf)
         for design in iter_lighter_designs(job, layout)
     ]
     best = None

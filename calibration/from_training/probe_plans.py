@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.memory.oom_risk import fit_verdict
+from rehearsal.simulator.planning.network.sites import count_sites
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.variants import (
     CLUSTER_SIZE_KEYS,
@@ -84,7 +85,7 @@ def vary_plan(plan: ResolvedPlan, overrides: Mapping[str, Any]) -> ResolvedPlan:
 
 
 def list_layouts(plan: ResolvedPlan, max_nodes: int) -> list[Layout]:
-    """Return the job's own layout at its two smallest sizes, and then plainer ones."""
+    """Return the job's own layout at its two smallest sizes and at its own, then plainer ones."""
     gpus_per_node = plan.cluster.gpus_per_node
     if plan.cluster.has_unequal_nodes:  # no node can stand for another
         return [Layout(None, gpus_per_node)]
@@ -93,6 +94,9 @@ def list_layouts(plan: ResolvedPlan, max_nodes: int) -> list[Layout]:
     sizes = [fewest * 2**doublings for doublings in range(_MAX_NODE_DOUBLINGS)]
     own = (Layout(nodes, gpus_per_node) for nodes in sizes if nodes <= max_nodes)
     layouts = list(islice((each for each in own if make_probe(plan, ProbeDesign(each))), 2))
+    is_listed = any(each.nodes == plan.cluster.nodes for each in layouts)
+    if plan.cluster.nodes <= max_nodes and (count_sites(plan.cluster) > 1 or not is_listed):
+        layouts.append(Layout(None, gpus_per_node))
     tensor_sizes = (1, gpus_per_node) if _has_tokens(plan) else (1,)
     for tensor, nodes in product(tensor_sizes, (2, 1)):
         if nodes <= max_nodes:

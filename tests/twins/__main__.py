@@ -8,7 +8,8 @@ second run skips the seeds that it holds. The exit code is 1 if a target is miss
 With `--slow-networks`, every site has a network that slows its step 1.5 to 5 times, and the summary
 counts the diagnoses that name it with its rate. With `--large-jobs`, it counts the sites whose step
 on 64 nodes follows from a log, or from two runs, on at most two nodes. `--noisy-sites` does the
-same for runs with noise, in weak and in strong scaling.
+same for runs with noise, in weak and in strong scaling. `--planted-causes` counts the sites whose
+cause is shown, and those on which the suggested run leaves at most one other.
 """
 
 import argparse
@@ -23,9 +24,17 @@ from tests.oracles.__main__ import load_finished
 from tests.oracles.simulator_access import to_toml
 from tests.twins.measured_sites import score_large_job, summarize_large_jobs
 from tests.twins.noisy_sites import score_noisy_site, summarize_noisy_sites
+from tests.twins.planted_causes import diagnose_planted_site, summarize_planted_sites
 from tests.twins.slow_networks import diagnose_slow_network, summarize_slow_networks
 from tests.twins.summary import check_targets, format_summary
 from tests.twins.twin import MODES, calibrate_twin, generate_twin, run_twin
+
+EXPERIMENTS = {
+    "--slow-networks": (diagnose_slow_network, summarize_slow_networks),
+    "--large-jobs": (score_large_job, summarize_large_jobs),
+    "--noisy-sites": (score_noisy_site, summarize_noisy_sites),
+    "--planted-causes": (diagnose_planted_site, summarize_planted_sites),
+}
 
 
 def describe_twin(seed, modes):
@@ -49,22 +58,17 @@ def main(arguments=None):
     parser.add_argument("--modes", nargs="+", choices=MODES, default=list(MODES))
     parser.add_argument("--log", type=Path, help="JSON Lines file to append to")
     parser.add_argument("--show", action="store_true", help="print plans and reports instead")
-    parser.add_argument("--slow-networks", action="store_true", help="diagnose these instead")
-    parser.add_argument("--large-jobs", action="store_true", help="predict these instead")
-    parser.add_argument("--noisy-sites", action="store_true", help="the same from noisy runs")
+    for flag in EXPERIMENTS:
+        parser.add_argument(flag, dest="experiment", action="store_const", const=flag)
     options = parser.parse_args(arguments)
     gc.set_threshold(200_000, 50, 50)  # as in the CLI
     seeds = range(options.first, options.stop or options.first + 1, options.step)
     if options.show:
         sys.stdout.writelines(describe_twin(seed, options.modes) for seed in seeds)
         return 0
-    if options.slow_networks or options.large_jobs or options.noisy_sites:
-        if options.noisy_sites:
-            text, is_met = summarize_noisy_sites([*map(score_noisy_site, seeds)])
-        elif options.large_jobs:
-            text, is_met = summarize_large_jobs([*map(score_large_job, seeds)])
-        else:
-            text, is_met = summarize_slow_networks([*map(diagnose_slow_network, seeds)])
+    if options.experiment:
+        score, summarize = EXPERIMENTS[options.experiment]
+        text, is_met = summarize([*map(score, seeds)])
         sys.stdout.write(f"{text}\n")
         return int(not is_met)
     finished, records, is_interrupted = load_finished(options.log), [], False

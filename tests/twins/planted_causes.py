@@ -103,7 +103,7 @@ def diagnose_planted_site(seed):
     return {
         "seed": seed,
         "cause": REPORTED_AS.get(site.cause, site.cause),
-        "slowdown": round(runs[0].measured[0] / runs[0].predict()[0], 2),
+        "slowdown": round(float(runs[0].measured[0] / runs[0].predict()[0]), 2),
         "first": [each.cause for each in first.explanations],
         "run": first.next_run and first.next_run.changes,
         "second": [each.cause for each in second.explanations if each.fits],

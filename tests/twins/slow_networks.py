@@ -83,7 +83,6 @@ def diagnose_slow_network(seed):
         "network": network,
         "slowdown": round(step_time / simulate(plan).step_time_s, 2),
         "first_cause": first.cause,
-        "weight": first.weight,
         "rate_error": rate and round(parse_quantity(rate, "B/s") / true_rate - 1, 3),
         "cpu_s": round(time.process_time() - start_time, 2),
     }

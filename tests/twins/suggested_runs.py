@@ -3,30 +3,26 @@
 import shlex
 from typing import NamedTuple
 
-from rehearsal import calibrate
-from rehearsal.calibration.from_training.result import format_explanations
+from rehearsal import calibrate, simulate
+from rehearsal.calibration.from_training.diagnosis import Diagnosis
 from rehearsal.simulator.planning.plan_source import to_plan
-from rehearsal.simulator.prediction.intervals.sensitivity import profile_with_parameters
-from rehearsal.simulator.prediction.predict import predict
-from rehearsal.simulator.prediction.resolve import resolve_plan
+from rehearsal.simulator.planning.text.overrides import format_set_options
 
 
 class Promise(NamedTuple):
     """The step time of a suggested run under one explanation.
 
     Fields:
-        overrides: The printed `KEY=VALUE` arguments of the run, and then of the explanation.
-        parameters: The explanation's site parameters.
+        overrides: The printed `KEY=VALUE` arguments of the explanation, and then of the run.
     """
 
     cause: str
     overrides: list[str]
-    parameters: dict[str, float]
     step_time_s: float
 
 
 def iter_promises(plan, measurement):
-    """Calibrate on one run, and yield a promise per leading cause, the most probable first."""
+    """Calibrate on one run, and yield a promise per cause, the best fit first."""
     yield from read_promises(calibrate([(plan, measurement)]))
 
 
@@ -34,22 +30,18 @@ def read_promises(calibration):
     """Yield the promises of a calibration; none if it suggests no run."""
     if (next_run := calibration.next_run) is None:
         return
-    lines = calibration.text().splitlines()
-    run_overrides = _read_flags(line for line in lines if f"  {next_run.base} with --set" in line)
-    for cause, step_time in next_run.expected_s.items():
-        explanation = next(each for each in calibration.explanations if each.cause == cause)
-        printed = format_explanations([explanation]) if cause != "slow_node" else ()
-        overrides = run_overrides + _read_flags(line for line in printed if "as a plan:" in line)
-        yield Promise(cause, overrides, dict(explanation.parameters), step_time)
+    text = calibration.text(explain=True)
+    lines = [line for line in Diagnosis((), next_run).format_next_run() if "--set" in line]
+    assert "\n".join(lines) in text
+    run_overrides = shlex.split("\n".join(lines).replace("\\\n", ""))[1::2]
+    for explanation in calibration.explanations:
+        if (step_time := next_run.expected_s.get(explanation.cause)) is None:
+            continue
+        options = format_set_options(explanation.plan_changes)
+        assert options in " ".join(text.replace("\\\n", "").split())
+        yield Promise(explanation.cause, shlex.split(options)[1::2] + run_overrides, step_time)
 
 
 def predict_as_printed(plan, promise):
-    """Return the step time of the user's plan with a promise's overrides and parameters."""
-    changed = resolve_plan(to_plan(plan, promise.overrides))
-    parameters = {**changed.profile.parameters, **promise.parameters}
-    profile = profile_with_parameters(changed, parameters) if promise.parameters else None
-    return predict(changed, profile=profile).step_time_s
-
-
-def _read_flags(lines):
-    return [flag for line in lines for flag in shlex.split(line[line.index("--set") :])[1::2]]
+    """Return the step time of the user's plan with a promise's overrides."""
+    return simulate(to_plan(plan, promise.overrides)).step_time_s

@@ -137,7 +137,7 @@ def calibrate_twin(twin, mode, folder):
             add_run(load(job))
     calibration = calibrate(runs, target=target)
     for _ in range(_NUM_SUGGESTED if mode == "suggested" else 0):
-        if calibration.next_run is None:
+        if calibration.next_run is None or calibration.next_run.is_one_rank:
             break
         add_run(calibration.next_run.plan)
         calibration = calibrate(runs, target=target)
@@ -172,7 +172,7 @@ def _run_mode(twin, mode, folder):
     has_fault = twin.is_fault_lasting and num_runs > 1 and is_hidden
     return {
         "runs": num_runs,
-        "first_cause": calibration and calibration.explanations[0].cause,
+        "first_cause": calibration and next((e.cause for e in calibration.explanations), "none"),
         "jobs": {name: _predict_job(site, job, keys, has_fault) for name, job in jobs.items()},
     }
 

@@ -1,4 +1,4 @@
-"""Calibration keeps several explanations, and learns no fault of a run."""
+"""The causes that could give the measured times, the run that tells them apart, and the screen."""
 
 import json
 import re
@@ -7,12 +7,14 @@ from dataclasses import replace
 
 import pytest
 
-from rehearsal import Plan, calibrate
-from rehearsal.calibration.from_training import entry_point
+from rehearsal import Plan, calibrate, load_example, simulate
+from rehearsal.calibration.from_training import entry_point, explanations
+from rehearsal.calibration.from_training.causes import CAUSES, Cause, SizedCause
 from rehearsal.calibration.from_training.diagnosis import diagnose
-from rehearsal.calibration.from_training.measurement import TrainingMeasurement
+from rehearsal.calibration.from_training.explanations import explain_runs
+from rehearsal.calibration.from_training.measured_times import MeasuredTimes
+from rehearsal.calibration.from_training.measurement import TrainingMeasurement, make_measured_plan
 from rehearsal.calibration.from_training.measurement_reader import read_measurement
-from rehearsal.simulator.output.reporting.report import text_report
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.results.component_times import predict_component_times
 from tests.calibration.from_training.calibration_helpers import (
@@ -80,95 +82,162 @@ def causes(calibration):
     return [explanation.cause for explanation in calibration.explanations]
 
 
-def test_tcp_fallback_is_named_with_its_plan_keys_and_not_learnt(site):
+def to_run(plan, seconds):
+    measurement = TrainingMeasurement(step_time=seconds)
+    return MeasuredTimes(make_measured_plan(resolve_plan(plan), measurement))
+
+
+def diagnose_time(plan, seconds):
+    return diagnose(resolve_plan(plan), TrainingMeasurement(step_time=seconds))
+
+
+JOBS = {
+    "fsdp": plan_on_nodes(2, 4),
+    "offload": OFFLOAD_PLAN.replace({"model.layers": 4}),
+    "resnet": RESNET_PLAN,
+    "automatic": plan_on_nodes(2, 4).replace({"batch.micro": None}),
+    "local-sgd": plan_on_nodes(2, 4).replace(
+        {"parallelism.zero": None, "scheme": "local-sgd", "synchronization.period": 4}
+    ),
+    "mixed": plan_on_nodes(2, 4).replace(
+        {"cluster.stragglers": [{"nodes": [1], "device": "a100"}]}
+    ),
+}
+
+
+@pytest.mark.parametrize("name", JOBS)
+@pytest.mark.parametrize("ratio", [0.75, 1.6])
+def test_every_cause_reproduces_the_measured_time_as_a_plan(name, ratio):
+    plan = JOBS[name]
+    measured = ratio * simulate(plan).step_time_s
+    found = diagnose_time(plan, measured).explanations
+    assert found
+    for each in filter(lambda each: each.fits, found):
+        time = simulate(plan.replace(each.plan_changes)).step_time_s
+        assert time == pytest.approx(measured, rel=0.05), each.cause
+        assert time == pytest.approx(each.step_times_s[0], rel=0.01), each.cause
+
+
+@pytest.mark.parametrize("name", ["tutorial", "fsdp", "offload", "resnet"])
+def test_a_run_that_takes_a_promised_time_ranks_its_cause_first(name):
+    plan = JOBS.get(name) or load_example("llama3-70b-64gpu")
+    first = plan, 1.7 * step_time(plan)
+    suggested = calibrate([first]).to_json()["next_run"]
+    assert len(suggested["leading_causes"]) >= 2
+    runs = [to_run(*first)]
+    for cause, time in suggested["expected_s"].items():
+        found, _ = explain_runs([*runs, to_run(plan.replace(suggested["changes"]), time)])
+        remaining = [each.cause for each in found if each.fits]
+        assert cause in remaining
+        assert remaining[0] == cause or cause not in suggested["leading_causes"]
+
+
+def test_a_new_cause_is_one_row(monkeypatch):
+    def at_size(_run, size):
+        return SizedCause("late packets", {"cluster.network.latency": f"{5 * size:.3g} us"})
+
+    monkeypatch.setattr(explanations, "CAUSES", [*CAUSES, Cause("latency", at_size, (1, 1000))])
+    plan = JOBS["fsdp"]
+    measured = step_time(plan.replace({"cluster.network.latency": "2 ms"}))
+    diagnosis = diagnose_time(plan, measured)
+    (found,) = (each for each in diagnosis.explanations if each.cause == "latency")
+    assert step_time(plan.replace(found.plan_changes)) == pytest.approx(measured, rel=0.01)
+    assert "latency" in diagnosis.next_run.expected_s
+    assert "late packets" in diagnosis.text()
+
+
+def test_the_screen_of_a_slow_run_is_short_and_plain():
+    plan = JOBS["fsdp"]
+    calibration = calibrate([(plan, 1.7 * step_time(plan))])
+    text = calibration.text()
+    assert len(text.splitlines()) <= 30
+    assert max(map(len, text.splitlines())) <= 100
+    assert not re.search(r"site\.|software\.|\d% +\w+ at|\d+ GPUs", text)
+    assert "this job" in text
+    for each in calibration.explanations:
+        assert each.description in " ".join(text.split())
+        assert each.check not in text
+        assert each.check in calibration.text(explain=True)
+    assert "Each of these causes" in calibration._repr_html_()
+
+
+def test_a_run_as_predicted_has_no_cause_and_is_followed_by_one_that_shows_the_network():
+    plan = plan_on_nodes(1, 16)
+    calibration = calibrate([(plan, 1.02 * step_time(plan))])
+    assert calibration.explanations == ()
+    assert "as a plan" not in calibration.text()
+    probe = calibration.next_run.plan
+    assert probe.cluster.nodes == 2
+    assert step_time(probe.replace({"cluster.slowdowns.network": 2})) > 1.1 * step_time(probe)
+    assert calibrate([(plan, step_time(plan))], target=plan).next_run is None
+
+
+def test_one_rank_is_suggested_for_a_target_with_other_kernels():
+    plan = plan_on_nodes(1, 4)
+    calibration = calibrate([(plan, step_time(plan))], target=MEGATRON_PLAN)
+    assert calibration.next_run.is_one_rank
+    assert "--one-rank" in calibration.text()
+
+
+def test_the_nearest_causes_are_shown_if_none_gives_all_times():
+    slow, fast = plan_on_nodes(1, 4), plan_on_nodes(1, 8)
+    calibration = calibrate([(slow, 2 * step_time(slow)), (fast, 0.6 * step_time(fast))])
+    assert calibration.explanations
+    assert not any(each.fits for each in calibration.explanations)
+    assert "No single cause gives all measured times" in calibration.text()
+
+
+def test_a_slow_node_is_kept_if_a_smaller_run_avoids_it():
+    large, small = plan_on_nodes(2, 4), plan_on_nodes(1, 4)
+    measured = step_time(large.replace({"cluster.stragglers": [{"nodes": [1], "slowdown": 1.7}]}))
+    found, _ = explain_runs([to_run(large, measured), to_run(small, step_time(small))])
+    assert [(each.cause, each.runs) for each in found] == [
+        ("network", (1,)),
+        ("slow_node", (1,)),
+    ]
+
+
+def test_tcp_fallback_is_named_with_its_plan_keys():
     plan = MEGATRON_PLAN.replace(
         {"cluster.nodes": 8, "batch.global": 256, "model.sequence_length": 8192}
         | {"parallelism.overlap_gather": True, "parallelism.sequence": True}
         | {"synchronization.overlap": True}
     )
     calibration = calibrate([(plan, "18 s")])
-    calibration.save(site)
     first = calibration.explanations[0]
     assert (first.cause, first.runs) == ("network", (1,))
     assert step_time(plan.replace(first.plan_changes)) == pytest.approx(18, rel=0.03)
-    assert "fewer NICs or TCP" in calibration.runs[0].causes[0]
-    one_node = plan.replace({"cluster.nodes": 1})
-    result = predict(with_profile(one_node, site))
-    assert result.step_time_s == pytest.approx(step_time(one_node), rel=0.01)
-    assert result.interval_s[1] > 1.15 * result.step_time_s
-    assert "suspected fault (network)" in text_report(result)
+    assert "fewer NICs or TCP" in first.check
 
 
 def test_a_slow_run_with_offloading_does_not_condemn_the_gpu(site):
     calibration = calibrate([(OFFLOAD_PLAN, 1.35 * step_time(OFFLOAD_PLAN))])
     calibration.save(site)
-    assert {"none", "cpu_optimizer", "host", "input_stalls"} <= set(causes(calibration))
-    weights = [explanation.weight for explanation in calibration.explanations]
-    assert weights == sorted(weights, reverse=True)
-    assert sum(weights) == pytest.approx(1, abs=0.05)
+    assert {"cpu_optimizer", "host", "input_stalls"} <= set(causes(calibration))
     on_gpu = OFFLOAD_PLAN.replace({"training.offload": False})
     low, high = predict(with_profile(on_gpu, site)).interval_s
     assert low < step_time(on_gpu) < 1.3 * step_time(on_gpu) < high
 
 
-def test_one_slow_run_is_followed_in_full_only_for_its_own_workload(site):
-    plan = plan_on_nodes(1, 4)
-    calibration = calibrate([(plan, 1.25 * step_time(plan))])
-    calibration.save(site)
-
-    def slowdown(changes):
-        variant = plan.replace(changes)
-        return step_time(with_profile(variant, site)) / step_time(variant)
-
-    assert slowdown({}) == pytest.approx(1.25, rel=0.01)
-    assert slowdown({"cluster.nodes": 2, "batch.global": 128}) > 1.12  # no run shows the network
-    assert slowdown({"batch.micro": 2}) > 1.2
-    assert 1.12 < slowdown({"model.sequence_length": 8192}) < 1.22
-    assert "other workloads" in calibration.text()
-    assert calibration.runs[0].after_s == pytest.approx(1.25 * step_time(plan), rel=0.01)
-
-
-@pytest.mark.parametrize(
-    ("plan", "cause"), [(ONE_NODE_PLAN, "gemm"), (OFFLOAD_PLAN, "cpu_optimizer")]
-)
-def test_suggested_runs_find_the_slow_component(slowed, plan, cause):
-    plans = [plan.replace({"model.layers": 4})]
-    for _ in range(3):
-        calibration = calibrate([(p, step_time(slowed(p, f"site.{cause}", 1.6))) for p in plans])
+@pytest.mark.parametrize(("name", "cause"), [("fsdp", "gemm"), ("offload", "cpu_optimizer")])
+def test_suggested_runs_find_the_slow_component(slowed, name, cause):
+    plans = [JOBS[name]]
+    while len(plans) <= 3:
+        calibration = calibrate([(p, step_time(slowed(p, f"site.{cause}", 2.0))) for p in plans])
+        if len(calibration.explanations) == 1 or calibration.next_run is None:
+            break
         plans.append(calibration.next_run.plan)
     first = calibration.explanations[0]
-    assert first.cause == cause
-    assert first.parameters[f"site.{cause}"] == pytest.approx(1.6, rel=0.1)
-
-
-@pytest.mark.parametrize(
-    ("cause", "fault"),
-    [
-        ("input_stalls", {"cluster.read_rate": 40.0}),
-        ("slow_node", {"cluster.stragglers": [{"nodes": [1], "slowdown": 1.7}]}),
-    ],
-)
-def test_the_fault_of_one_run_among_healthy_ones_is_not_learnt(site, cause, fault):
-    faulty, healthy = plan_on_nodes(2, 4), [plan_on_nodes(2, 2), plan_on_nodes(1, 4)]
-    if cause == "input_stalls":
-        faulty = plan_on_nodes(1, 2)
-    measured = step_time(faulty.replace(fault))
-    calibration = calibrate([(faulty, measured), *((plan, step_time(plan)) for plan in healthy)])
-    calibration.save(site)
-    explanation = next(e for e in calibration.explanations[:2] if e.cause == cause)
-    assert explanation.runs == (1,)
-    assert step_time(faulty.replace(explanation.plan_changes)) == pytest.approx(measured, rel=0.06)
-    assert step_time(with_profile(faulty, site)) == pytest.approx(step_time(faulty), rel=0.01)
+    assert first.plan_changes == {f"cluster.slowdowns.{cause}": pytest.approx(2.0, rel=0.02)}
 
 
 @pytest.mark.parametrize("ratio", [0.5, 4.0])
-def test_a_run_that_is_trusted_is_followed_however_far_off(site, ratio):
+def test_a_run_that_is_far_off_is_followed_and_doubted(site, ratio):
     plan = plan_on_nodes(1, 4)
-    calibration = calibrate([(plan, ratio * step_time(plan))], trust_runs=True)
+    calibration = calibrate([(plan, ratio * step_time(plan))])
     calibration.save(site)
     assert step_time(with_profile(plan, site)) == pytest.approx(ratio * step_time(plan), rel=0.02)
-    assert "Warning: run 1" in calibration.text()
-    assert not any(explanation.runs for explanation in calibration.explanations)
+    assert "check that it is the plan's job" in calibration.text()
 
 
 @pytest.mark.usefixtures("as_traces")
@@ -181,7 +250,9 @@ def test_a_trace_moves_only_its_slow_component(slowed, plan, cause):
     assert causes(calibration)[0] == cause
     for name, times in calibration.runs[0].components.items():
         assert times.after_s == pytest.approx(times.measured_s, rel=0.03, abs=1e-4), name
-    assert calibration.parameters[f"site.{cause}"] == pytest.approx(1.8, rel=0.05)
+    assert calibration.explanations[0].plan_changes == {
+        f"cluster.slowdowns.{cause}": pytest.approx(1.8, rel=0.02)
+    }
 
 
 @pytest.mark.usefixtures("as_traces")
@@ -210,7 +281,8 @@ def test_a_wait_for_the_loader_that_a_trace_shows_is_certain():
     assert set(causes(calibration)) == {"input_stalls"}
     changes = calibration.explanations[0].plan_changes
     assert step_time(RESNET_PLAN.replace(changes)) == pytest.approx(stalled.step_time, rel=0.01)
-    assert calibration.runs[0].after_s == pytest.approx(trace.step_time, rel=0.01)
+    assert calibration.parameters == pytest.approx(calibration.usual, rel=0.01)
+    assert "The trace shows" in calibration.text()
 
 
 def test_report_json_and_diagnosis_agree_and_their_flags_work(tmp_path, site, capsys):
@@ -222,12 +294,13 @@ def test_report_json_and_diagnosis_agree_and_their_flags_work(tmp_path, site, ca
     document, resolved = json.loads(capsys.readouterr().out), resolve_plan(Plan.load(path))
     diagnosis = diagnose(resolved, read_measurement(measured, resolved))
     assert diagnosis.to_json() == {key: document[key] for key in ("explanations", "next_run")}
-    flags = re.findall(r"--set .*", diagnosis.text())
+    flags = re.findall(r"--set .*", diagnosis.text().replace("\\\n", ""))
     assert len(flags) >= 3  # a stalled loader, a slow node and the next run
     for line in flags:
         assert exit_code([path, *shlex.split(line), "--engine", "analytical"]) == 0
 
 
-def test_options_of_measured_runs_need_one(capsys):
-    assert exit_code(["calibrate", "--trust-runs"]) == 2
-    assert "--trust-runs requires --from-run" in capsys.readouterr().err
+@pytest.mark.parametrize("option", ["--trust-runs", "--explain"])
+def test_options_of_measured_runs_need_one(option, capsys):
+    assert exit_code(["calibrate", option]) == 2
+    assert f"{option} requires --from-run" in capsys.readouterr().err

@@ -5,10 +5,12 @@ import pytest
 from rehearsal import Plan, calibrate
 from rehearsal.calibration.from_training.diagnosis import diagnose
 from rehearsal.calibration.from_training.measurement import TrainingMeasurement
-from rehearsal.calibration.from_training.probe_plans import iter_probes
-from rehearsal.calibration.from_training.responses import Response
+from rehearsal.calibration.from_training.probe_plans import (
+    iter_first_designs,
+    list_layouts,
+    make_probe,
+)
 from rehearsal.simulator.prediction.resolve import automatic_values, resolve_plan
-from rehearsal.simulator.profiles.slowdowns import default_parameter_values
 from rehearsal.units import parse_quantity
 from tests.calibration.from_training.calibration_helpers import (
     plan_on_nodes,
@@ -53,6 +55,11 @@ VGG_ON_TCP = Plan.from_mapping(
 def named_rate(explanation):
     assert explanation.cause == "network"
     return parse_quantity(explanation.plan_changes[RATE_KEY], "B/s")
+
+
+def list_probes(plan):
+    designs = iter_first_designs(plan, list_layouts(plan, max_nodes=2))
+    return [probe for design in designs if (probe := make_probe(plan, design))]
 
 
 def explain(plan, seconds):
@@ -103,14 +110,19 @@ def test_the_printed_rate_reproduces_the_run_on_other_clusters(cluster, truth):
     first = calibration.explanations[0]
     assert first.cause == "network"
     assert step_time(plan.replace(first.plan_changes)) == pytest.approx(measured, rel=0.02)
-    promise = next(read_promises(calibration))
-    assert predict_as_printed(plan, promise) == pytest.approx(promise.step_time_s)
+    promise = next(read_promises(calibration), None)
+    if promise:
+        assert predict_as_printed(plan, promise) == pytest.approx(promise.step_time_s)
+    else:  # no other cause is left to strike out
+        assert calibration.explanations == (first,)
 
 
 def test_no_rate_is_named_if_every_node_is_a_site():
     sites = {"count": 2, "bandwidth": "100 Gbit/s", "latency": "1 ms"}
     plan = plan_on_nodes(2).replace({"cluster.sites": sites})
-    assert Response(resolve_plan(plan), default_parameter_values()).network_curve is None
+    causes = [each.cause for each in explain(plan, 2 * step_time(plan))]
+    assert causes[0] == "wan"
+    assert "network" not in causes
 
 
 def test_runs_suggested_for_a_stored_run_state_the_choices_that_its_file_leaves_open():
@@ -120,18 +132,18 @@ def test_runs_suggested_for_a_stored_run_state_the_choices_that_its_file_leaves_
     resolved = resolve_plan(plan)
     assert resolved.parallelism.zero == 3
     stored = resolve_plan(plan.replace(automatic_values(resolved)))
-    probes = list(iter_probes(stored, max_nodes=2))
+    probes = list_probes(stored)
     assert probes
-    for variant, probe in probes:
-        assert resolve_plan(plan.replace(variant.changes)).source == probe.source
+    for _, changes, probe in probes:
+        assert resolve_plan(plan.replace(changes)).source == probe.source
 
 
 def test_runs_suggested_for_a_stored_run_reset_no_default():
     defaults = {"tensor": 1, "pipeline": 1, "expert": 1, "async_tensor": False, "schedule": "1f1b"}
     written = {f"parallelism.{key}": value for key, value in defaults.items()}
     stored = resolve_plan(plan_on_nodes(1, 4).replace(written))
-    probes = list(iter_probes(stored, max_nodes=2))
+    probes = list_probes(stored)
     assert probes
-    for variant, _ in probes:
-        reset_keys = {key for key, value in variant.changes.items() if value is None}
+    for _, changes, _ in probes:
+        reset_keys = {key for key, value in changes.items() if value is None}
         assert reset_keys.isdisjoint(written)
