@@ -38,7 +38,7 @@ MIN_EFFECT: Ratio = 0.05
 
 _GBIT_PER_S = parse_quantity("1 Gbit/s", "B/s")
 _NO_NVLINK = Candidate(
-    "no_nvlink", "mistake", Variant({"cluster.fabric": "pcie-4-x16"}, "uses PCIe, not NVLink")
+    "no_nvlink", "mistake", Variant({"cluster.fabric": "pcie-4-x16"}, "PCIe instead of NVLink")
 )
 _SETTING_CHECKS = {"no_nvlink": "check NCCL_P2P_DISABLE and nvidia-smi topo -m"}
 # A setting has no size, but no site is exact, and the cost of a slow path is known only roughly.
@@ -178,7 +178,7 @@ _PHASE_CHECK = "verl's log shows the time of each phase"
 CAUSES = [
     Cause(
         "wan",
-        slowdown_of("link between sites", "wan"),
+        slowdown_of("WAN link", "wan"),
         (0.3, 100),
         _has_sites,
         "measure the link with iperf3",
@@ -192,7 +192,7 @@ CAUSES = [
     ),
     Cause(
         "wan_latency",
-        slowdown_of("round trips", "wan_latency"),
+        slowdown_of("WAN round trips", "wan_latency"),
         (0.3, 30),
         _has_sites,
         "ping the other site",
@@ -298,14 +298,13 @@ def iter_settings(run: MeasuredTimes) -> Iterator[Cause]:
 
 def _make_setting(candidate: Candidate, max_error: Ratio) -> Cause:
     changes = dict(candidate.variant.changes)
-    description = f"the job {candidate.variant.label}"
-    site_error = slowdown_of("its kernels and launches are", "compute", "host")
+    description = candidate.variant.label
+    site_error = slowdown_of("", "compute", "host")
 
     def at_size(run: MeasuredTimes, size: Ratio) -> SizedCause:
-        if size == 1:
+        if round_size(size) == 1:
             return SizedCause(description, changes)
-        error = site_error(run, size)
-        return SizedCause(f"{description}; {error.description}", changes | error.changes)
+        return SizedCause(description, changes | site_error(run, size).changes)
 
     check = _SETTING_CHECKS.get(candidate.cause, "compare the launch script with the plan")
     sizes = (1 / max_error, max_error)

@@ -18,7 +18,7 @@ from rehearsal.simulator.prediction.intervals.table import ONE_RANK_COMMAND
 from rehearsal.simulator.prediction.simulation_cost import check_simulation_cost
 from rehearsal.simulator.profiles.measured_networks import MeasuredNetwork
 
-_MAX_CAUSE_WIDTH = 28  # columns
+_MAX_CAUSE_WIDTH = 28  # columns; a longer description gets its own line
 _MAX_CHECKED_CAUSES = 2  # from so few, the screen says how to confirm each
 
 
@@ -76,12 +76,15 @@ class Diagnosis(NamedTuple):
             return
         what = "the rest" if observed else "the measured times"
         yield f"{'Each of these causes' if solved[1:] else 'One cause'} would give {what}:"
-        expected = self.next_run.expected_s if self.next_run else {}
-        columns = {}
-        if self.next_run and expected and solved[1:]:
-            usual = self.next_run.predicted_s
-            columns["next run"] = [expected.get(each.cause, usual) for each in solved]
-        yield from _format_table(solved, columns, has_checks=has_checks)
+        if not (self.next_run and self.next_run.expected_s and solved[1:]):
+            yield from _format_table(solved, {}, has_checks=has_checks)
+            return
+        expected = self.next_run.expected_s
+        usual = self.next_run.predicted_s
+        times = [expected.get(each.cause, usual) for each in solved]
+        yield from _format_table(solved, {"next run": times}, has_checks=has_checks)
+        if SLOW_NODE in expected:
+            yield f"If the next run avoids a slow node, it takes {format_seconds(usual)}."
 
     def format_next_run(self) -> Iterator[str]:
         """Yield the lines that suggest a run."""
@@ -94,9 +97,6 @@ class Diagnosis(NamedTuple):
             return
         yield f"Next, to {next_run.purpose}: {next_run.base} with"
         yield from _wrap_options(next_run.changes)
-        usual = format_seconds(next_run.predicted_s)
-        if SLOW_NODE in next_run.expected_s and len(next_run.expected_s) > 1:
-            yield f"A slow node shows only if this run includes it. Without it, the run takes {usual}."
 
 
 def diagnose_runs(
@@ -130,9 +130,8 @@ def _format_table(
     explanations: Sequence[Explanation], times: dict[str, list[float]], *, has_checks: bool
 ) -> Iterator[str]:
     """Yield one row per cause, with a column for each entry of `times`."""
-    # The label of a setting is a sentence, which goes below the row.
     labels = [
-        each.description if len(each.description) <= _MAX_CAUSE_WIDTH else each.cause
+        each.description if len(each.description) <= _MAX_CAUSE_WIDTH else ""
         for each in explanations
     ]
     columns = [[*map(format_seconds, column)] for column in times.values()]
@@ -141,9 +140,9 @@ def _format_table(
     width = max(map(len, [heading, *lines]))
     yield f"{heading:{width}}  as a plan"
     for each, label, line in zip(explanations, labels, lines, strict=True):
+        if not label:
+            yield wrap_line(f"{each.description}:")
         yield from _wrap_options(each.plan_changes, f"{line:{width}} ")
-        if label != each.description:
-            yield wrap_line(f"  ({each.description})")
         if has_checks and each.check:
             yield f"  ({each.check})"
 

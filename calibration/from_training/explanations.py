@@ -40,6 +40,7 @@ PROFILER = "profiler"
 
 _FAR_RATIO: Ratio = 1.15
 _NUM_NEAREST = 3
+_NEAR_MISFIT: Ratio = 3.0  # over that of the nearest cause
 _SETTING_BONUS = 0.5  # the misfit of a time that is 2 % off
 _MIN_PROFILER_EFFECT: Ratio = 0.1  # in log time
 _OBSERVED_WAITS = {INPUT_STALLS: attrgetter("input_wait_s"), SLOW_NODE: attrgetter("rank_wait_s")}
@@ -109,7 +110,11 @@ def _solve_causes(evidence: Sequence[Evidence]) -> list[Solution]:
     for solution in sorted(solutions, key=_rank):
         best_by_name.setdefault(solution.cause.name, solution)
     ranked = list(best_by_name.values())
-    return [each for each in ranked if each.fits] or ranked[:_NUM_NEAREST]
+    if fitting := [each for each in ranked if each.fits]:
+        return fitting
+    return [
+        each for each in ranked[:_NUM_NEAREST] if each.misfit <= _NEAR_MISFIT * ranked[0].misfit
+    ]
 
 
 def _rank(solution: Solution) -> tuple[bool, float, bool, bool]:

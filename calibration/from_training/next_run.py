@@ -35,11 +35,11 @@ from rehearsal.units import Ratio, Seconds
 
 _MAX_PROBE_NODES = 16
 _LEADING_GAP = 1.5  # standard deviations, beyond which a cause ranks behind one whose time it is
-_PAIR_SCORE = 0.9
+_PAIR_SCORE = 0.82
 _COST_PER_DOUBLING = 0.004  # the score that a run on twice the GPUs must add
 _COST_PER_KEY = 0.003
 _HIDDEN_NETWORK_COST = 0.12
-_GOOD_SCORE = 0.9  # it ends the search
+_GOOD_SCORE = 0.88  # it ends the search
 _MAX_FORECASTS = 56
 _MAX_USEFUL_CHANCE = 0.5  # that a cause remains
 _RANK_OFFSET = 8
@@ -185,7 +185,8 @@ def suggest_next_run(
     job = max(far_off or ordinary, key=lambda run: run.plan.world_size * run.record.step_time_s)
     job_name = f"run {runs.index(job) + 1}"
     base, base_name = (target, "the target") if target else (job.plan, job_name)
-    is_network_open = all(network.is_lower_bound for network in networks)
+    is_network_blamed = [each.cause.name for each in solutions] == [NETWORK]
+    is_network_open = all(each.is_lower_bound for each in networks) and not is_network_blamed
 
     def separate() -> NextRun | None:
         # The run can measure the network of the user's target as well.

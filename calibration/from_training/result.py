@@ -238,14 +238,14 @@ class Calibration:
         return ", ".join(changes) or "no change"
 
     def _format_doubt(self) -> Iterator[str]:
-        is_explained = any(each.is_observed for each in self.explanations)
-        for number, step in enumerate(self.runs, start=1):
-            ratio = step.measured_s / step.before_s
-            if abs(log(ratio)) > log(MAX_PLAUSIBLE_RATIO) and not (step.is_backend or is_explained):
-                yield (
-                    f"Run {number} takes {ratio:.2g} times its predicted time, so also check that"
-                    " it is the plan's job."
-                )
+        """Yield the one cause that has no size, unless a trace or a second run confirms another."""
+        if any(each.is_observed or (each.fits and self.runs[1:]) for each in self.explanations):
+            return
+        errors = [
+            abs(log(run.measured_s / run.before_s)) for run in self.runs if not run.is_backend
+        ]
+        if max(errors, default=0.0) > log(MAX_PLAUSIBLE_RATIO):
+            yield "Also check that the plan describes the job that ran."
 
     def _format_parameters(self) -> list[str]:
         rows = []

@@ -20,14 +20,14 @@ CandidateKind = Literal["software", "job", "mistake"]
 _MAX_VARIANTS = 2  # of one assumption
 
 _MISTAKES = {
-    "recompute": ("parallelism.recompute", "full", "has full activation recomputation"),
+    "recompute": ("parallelism.recompute", "full", "full recomputation"),
     "unfused_attention": (
         "model.attention",
         "materialized",
-        "does not use a fused attention kernel",
+        "unfused attention",
     ),
-    "fp32": ("training.precision", "fp32", "is in FP32, not mixed precision"),
-    "launch_blocking": ("training.launch_blocking", True, "has CUDA_LAUNCH_BLOCKING=1 set"),
+    "fp32": ("training.precision", "fp32", "FP32, not mixed precision"),
+    "launch_blocking": ("training.launch_blocking", True, "CUDA_LAUNCH_BLOCKING=1"),
 }
 """What a launch gets wrong unnoticed, even if its plan states the key."""
 
@@ -46,7 +46,7 @@ class Candidate(NamedTuple):
         cause: The dotted key, or the name of a common mistake.
         kind: The alternative to an assumption about the user's `software`, which other jobs share
             and a profile can store, or about this `job`; or a `mistake` in one launch.
-        variant: Its label follows "run N" in a sentence.
+        variant: Its label names it in a table of causes.
     """
 
     cause: str
@@ -69,7 +69,7 @@ def iter_candidates(result: Prediction) -> Iterator[Candidate]:
             continue
         for variant, _ in islice(iter_variants(result, assumption), _MAX_VARIANTS):
             kind = _classify(assumption, variant)
-            label = f"has {format_settings(dict(variant.changes))}, not the assumed value"
+            label = format_settings(dict(variant.changes))
             candidate = Candidate(assumption.key, kind, variant._replace(label=label))
             yield mistakes.get(variant.key, candidate)._replace(kind=kind)
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from rehearsal import Plan, calibrate, load_example, simulate
+from rehearsal import Plan, calibrate, load_example
 from rehearsal.calibration.from_training import entry_point, explanations
 from rehearsal.calibration.from_training.causes import CAUSES, Cause, SizedCause
 from rehearsal.calibration.from_training.diagnosis import diagnose
@@ -109,11 +109,11 @@ JOBS = {
 @pytest.mark.parametrize("ratio", [0.75, 1.6])
 def test_every_cause_reproduces_the_measured_time_as_a_plan(name, ratio):
     plan = JOBS[name]
-    measured = ratio * simulate(plan).step_time_s
+    measured = ratio * step_time(plan)
     found = diagnose_time(plan, measured).explanations
     assert found
     for each in filter(lambda each: each.fits, found):
-        time = simulate(plan.replace(each.plan_changes)).step_time_s
+        time = step_time(plan.replace(each.plan_changes))
         assert time == pytest.approx(measured, rel=0.05), each.cause
         assert time == pytest.approx(each.step_times_s[0], rel=0.01), each.cause
 
@@ -237,7 +237,7 @@ def test_a_run_that_is_far_off_is_followed_and_doubted(site, ratio):
     calibration = calibrate([(plan, ratio * step_time(plan))])
     calibration.save(site)
     assert step_time(with_profile(plan, site)) == pytest.approx(ratio * step_time(plan), rel=0.02)
-    assert "check that it is the plan's job" in calibration.text()
+    assert "check that the plan describes the job" in calibration.text()
 
 
 @pytest.mark.usefixtures("as_traces")
