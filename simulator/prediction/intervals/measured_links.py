@@ -27,7 +27,7 @@ def find_closest_measurement(cluster: Cluster, profile: Profile) -> MeasuredNetw
         return None
     networks = []
     for network, _, outcome in profile.followed_rates:
-        # Earlier formats do not say how much a run depended on the network.
+        # A record with neither does not say how much its time depended on the network.
         is_known = network.is_absolute or network.time_range != (1.0, 1.0)
         if is_known and network.link == cluster.network.name and outcome != "capped":
             networks.append(network)

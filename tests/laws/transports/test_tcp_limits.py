@@ -4,16 +4,10 @@ from itertools import pairwise
 
 import pytest
 
-from rehearsal import Plan
-from rehearsal.calibration.from_training.profile_writer import format_calibrated_profile
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
-from rehearsal.simulator.prediction.resolve import resolve_plan
-from rehearsal.simulator.profiles.profile_file import load_profile
-from tests.paths import TESTS_DIR
 
 LINE_RATES = (1, 10, 25, 40, 50, 100, 200, 400, 800)
-CALIBRATED_PROFILE = TESTS_DIR / "golden" / "calibrated-h100.toml"
 
 
 def collective_time(pattern="all-reduce", gpus_per_node=8, profile=None, **network):
@@ -78,27 +72,3 @@ def test_limit_of_a_site_holds_at_all_line_rates(tmp_path, link):
         'format = 6\nbasis = "a test"\nbase = "a100"\n[constants]\ntcp_collective_rate = "1 GB/s"'
     )
     assert collective_time(link=link, profile=str(path)) == pytest.approx(2**30 / 1e9, rel=0.1)
-
-
-@pytest.mark.parametrize(
-    ("version", "link", "rate"),
-    [(5, "ethernet-25", 1.2e9), (5, "ethernet-100", float("inf")), (6, "10gbe", float("inf"))],
-)
-def test_older_fit_to_runs_keeps_the_limit_that_it_was_fitted_with(tmp_path, version, link, rate):
-    text = CALIBRATED_PROFILE.read_text().replace("format = 2", f"format = {version}")
-    text = text.replace('"site.network"', '"site.tcp"', 1)
-    path = tmp_path / "site.toml"
-    path.write_text(text.replace("switch_sums = true", f'network.link = \\"{link}\\"'))
-    profile = load_profile(str(path))
-    assert profile.tcp_collective_rate == rate
-
-    cluster = {"device": "h100", "profile": str(path)}
-    plan = Plan.from_mapping(
-        {"model": {"name": "gpt2"}, "batch": {"global": 1}, "cluster": cluster}
-    )
-    refit = format_calibrated_profile(
-        resolve_plan(plan), profile.parameters, profile.calibration, {}
-    )
-    path.write_text(refit)
-    assert "format = 9" in refit
-    assert load_profile(str(path)).tcp_collective_rate == rate

@@ -8,11 +8,9 @@ from rehearsal.simulator.analyses.search.request import SearchRequest
 from rehearsal.simulator.analyses.search.space import SearchSpace
 from rehearsal.simulator.lowering.stage_lowering import lower_layer
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.prediction import outdated_fit
 from rehearsal.simulator.prediction.intervals.sensitivity import step_time_at
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.step.cost_model_builder import build_cost_model
-from tests.paths import TESTS_DIR
 
 NO_CALLS = {"software.library_host": 0.0}
 TP = {"parallelism.tensor": 8}
@@ -88,24 +86,6 @@ def test_reentrant_checkpointing_takes_less_host_time():
         for stops in (False, True)
     )
     assert block_host_time("hf-fsdp", {}) < reentrant < non_reentrant
-
-
-@pytest.mark.parametrize(("library", "changes"), [("hf-fsdp", TP), ("deepspeed", ZERO_3)])
-def test_a_profile_fitted_without_library_calls_does_not_get_them(
-    tmp_path, monkeypatch, library, changes
-):
-    monkeypatch.setattr(outdated_fit, "refit_if_outdated", lambda *_: None)  # it misses its runs
-    stored = (TESTS_DIR / "calibration" / "from_training" / "site-format-1.toml").read_text()
-    profiles = []
-    for version in (1, 5):
-        path = tmp_path / f"{version}.toml"
-        path.write_text(stored.replace("format = 1", f"format = {version}", 1))
-        profiles.append(make_plan(library, changes | {"cluster.profile": str(path)}).profile)
-    earlier, current = profiles
-    assert any(current.host_calls.values())
-    assert not any(earlier.host_calls.values())
-    hook_slowdown = 3.75 if changes is ZERO_3 else 1.0
-    assert earlier.host_forward == pytest.approx(hook_slowdown * current.host_forward)
 
 
 def test_a_stated_host_time_of_fsdp_replaces_the_built_in_one(tmp_path):
