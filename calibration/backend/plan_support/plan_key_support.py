@@ -39,7 +39,6 @@ from rehearsal.simulator.planning.post_training.objectives import (
 )
 from rehearsal.simulator.planning.sections.cluster import NetworkSection
 from rehearsal.simulator.planning.sections.short_keys import WINDOW_KEY
-from rehearsal.simulator.planning.sections.slowdowns import SlowdownsSection
 from rehearsal.simulator.planning.sections.value_types import (
     CAST_COMPRESSIONS,
     PER_OP_RECOMPUTE_MODES,
@@ -276,7 +275,7 @@ KEY_HANDLING: Mapping[str, KeyHandling] = {
     **_assign_handling(
         "cluster",
         """device groups stragglers jitter pauses cores shared_cores profile fabric nvlink_domain
-        topology_file node sites background""",
+        topology_file node sites background slowdowns""",
         HardwareKey(),
     ),
     **{
@@ -284,7 +283,6 @@ KEY_HANDLING: Mapping[str, KeyHandling] = {
         for name in NetworkSection.model_fields
         if (key := f"cluster.network.{name}") not in _NCCL_KEYS
     },
-    **{f"cluster.slowdowns.{name}": HardwareKey() for name in SlowdownsSection.model_fields},
     "cluster.backend": OverriddenKey(None, NO_MPI),
     "cluster.read_rate": OverriddenKey(None, "batches are loaded before a step is timed"),
     "stage_times": RejectedKey("a plan with fixed stage times"),
