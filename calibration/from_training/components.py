@@ -112,6 +112,8 @@ def _iter_shown(run: MeasuredTimes) -> Iterator[str]:
         yield from ("wan", "wan_latency")
     if plan.source.rollout:
         yield from PHASE_PARAMETERS if record.phases_s else [_ALL_PHASES]
+        if record.phases_s and record.network:
+            yield get_link_parameter(plan.built_cluster.network).removeprefix("site.")
         return
     yield "compute"
     yield from (name for name in get_args(KernelClass) if name in run.names)

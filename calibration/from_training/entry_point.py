@@ -9,6 +9,7 @@ from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
 
+from rehearsal.calibration.from_training.causes import NETWORK
 from rehearsal.calibration.from_training.diagnosis import Diagnosis, diagnose_runs
 from rehearsal.calibration.from_training.measured_times import NOISE, STEP, MeasuredTimes
 from rehearsal.calibration.from_training.measurement import TrainingMeasurement, make_measured_plan
@@ -29,6 +30,7 @@ from rehearsal.calibration.from_training.profile_writer import (
     merge_links,
 )
 from rehearsal.calibration.from_training.result import CalibratedStep, Calibration, ComponentTimes
+from rehearsal.calibration.from_training.site_fit import SiteFit
 from rehearsal.calibration.from_training.validation_reader import (
     ValidatedPlan,
     read_validated_plans,
@@ -56,6 +58,7 @@ from rehearsal.simulator.planning.text.overwrite_protection import (
 from rehearsal.simulator.prediction.assumptions.record import format_settings
 from rehearsal.simulator.prediction.intervals.measured_links import has_unmeasured_network
 from rehearsal.simulator.prediction.intervals.sensitivity import (
+    get_link_parameter,
     link_parameters,
 )
 from rehearsal.simulator.prediction.stored_measurements import (
@@ -272,7 +275,8 @@ def _fit_measurements(
         notes=(
             *notes,
             *_number_notes([_describe_repeats(record, records) for record in records]),
-            *_describe_lower_bound(networks, target),
+            *_describe_bounds(fit.site),
+            *_describe_lower_bound(networks, target, diagnosis),
             *dict.fromkeys(_iter_network_notes(loaded.plans, records)),
             *_number_notes([_describe_doubt(record) for record in records]),
             *(f"a stored run is kept but not fitted: {why}" for _, why in loaded.skipped),
@@ -324,7 +328,9 @@ def _describe_step(
 
 def _list_open_parameters(target: ResolvedPlan, spreads: Mapping[str, Ratio]) -> tuple[str, ...]:
     """Return the target's links that no run has crossed, and what the runs hardly narrow."""
-    links = link_parameters(target.built_cluster) - target.profile.stated_parameters.keys()
+    cluster = target.built_cluster
+    links = link_parameters(cluster) | {get_link_parameter(cluster.network)}
+    links -= target.profile.stated_parameters.keys()
     hardly_shown = (name for name, spread in spreads.items() if spread > _MAX_SHOWN_SPREAD)
     return (*sorted(links - spreads.keys()), *hardly_shown)
 
@@ -336,9 +342,7 @@ def _describe_repeats(record: StoredMeasurement, records: Sequence[StoredMeasure
         return []
     ends = " to ".join(format_quantity(time, "s") for time in (min(times), max(times)))
     middle = format_quantity(median(times), "s")
-    return [
-        f"these runs of one job disagree ({ends}), so the profile returns their middle, {middle}"
-    ]
+    return [f"they disagree ({ends}), so the profile returns their middle, {middle}"]
 
 
 def _iter_network_notes(
@@ -354,9 +358,19 @@ def _iter_network_notes(
             yield request
 
 
-def _describe_lower_bound(networks: Sequence[MeasuredNetwork], target: ResolvedPlan) -> list[str]:
+def _describe_bounds(site: SiteFit) -> list[str]:
+    if not site.bounded:
+        return []
+    outcome = "where the fit stops" if site.slowdowns else "so no factor on times is stored"
+    return [f"the runs are slower than any plausible {' and '.join(site.bounded)}, {outcome}"]
+
+
+def _describe_lower_bound(
+    networks: Sequence[MeasuredNetwork], target: ResolvedPlan, diagnosis: Diagnosis
+) -> list[str]:
+    is_suspected = any(each.cause == NETWORK for each in diagnosis.explanations[:1])
     is_bounded = bool(networks) and all(network.is_lower_bound for network in networks)
-    if not (is_bounded and has_unmeasured_network(target)):
+    if not (is_bounded and has_unmeasured_network(target)) or is_suspected:
         return []
     return ["the runs hardly depend on the network, so they give only a lower bound on its rate"]
 

@@ -33,12 +33,12 @@ from rehearsal.calibration.from_training.measured_times import NOISE, MeasuredTi
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.variants import Variant
+from rehearsal.simulator.prediction.job_factors import LARGE_FACTOR
 from rehearsal.simulator.prediction.resolve import automatic_values, resolve_plan
 from rehearsal.units import Ratio, Seconds
 
 PROFILER = "profiler"
 
-_FAR_RATIO: Ratio = 1.15
 _NUM_NEAREST = 3
 _NEAR_MISFIT: Ratio = 3.0  # over that of the nearest cause
 _SETTING_BONUS = 0.5  # the misfit of a time that is 2 % off
@@ -74,7 +74,7 @@ class Explanation(NamedTuple):
 
 def is_far_off(measured: Seconds, predicted: Seconds) -> bool:
     """Return whether a time differs so much from its prediction that a report lists causes."""
-    return abs(log(measured / predicted)) > log(_FAR_RATIO)
+    return abs(log(measured / predicted)) > log(LARGE_FACTOR)
 
 
 def explain_runs(runs: Sequence[MeasuredTimes]) -> tuple[list[Explanation], list[Solution]]:
@@ -99,7 +99,7 @@ def _solve_causes(evidence: Sequence[Evidence]) -> list[Solution]:
     if not is_step_off and is_within_noise(misfit, evidence):
         return []
     # Sizes are relative to the first run that is far off, which is the job that the user asks of.
-    by_relevance = sorted(evidence, key=lambda each: np.abs(each.errors).max() < log(_FAR_RATIO))
+    by_relevance = sorted(evidence, key=lambda each: np.abs(each.errors).max() < log(LARGE_FACTOR))
     runs = [each.run for each in by_relevance]
     solutions = []
     for cause in (*CAUSES, *iter_settings(runs[0])):

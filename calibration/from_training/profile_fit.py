@@ -15,7 +15,7 @@ from statistics import median
 from tempfile import TemporaryDirectory
 from typing import Any, NamedTuple
 
-from rehearsal.calibration.from_training.components import list_components
+from rehearsal.calibration.from_training.components import NETWORKS, list_components
 from rehearsal.calibration.from_training.doubtful_measurements import mark_doubt
 from rehearsal.calibration.from_training.measured_networks import (
     add_needed_nics,
@@ -227,7 +227,25 @@ def _fit_site(
         drafts.settings = merge_settings(drafts.settings, [setting])
         runs = drafts.predict_as_run(drafts.build_record())
         problem = SiteProblem(runs, list_components(runs, before))
-    return runs, problem.fit()
+    site = problem.fit()
+    # A link or a CPU can be any amount slower than usual. A lone GPU cannot.
+    is_lone_gpu = all(record.is_one_rank for record in drafts.records)
+    if site.bounded and is_lone_gpu and not drafts.plan.built_cluster.device.is_cpu:
+        site = site._replace(slowdowns={}, components=())
+    return runs, _without_rl_networks(site, runs)
+
+
+def _without_rl_networks(site: SiteFit, runs: Sequence[MeasuredTimes]) -> SiteFit:
+    """Drop a network that only RL has shown. It protects the phases, but has no measured rate."""
+    names = {
+        component.name
+        for component in site.components
+        if component.name in NETWORKS and all(runs[k].plan.source.rollout for k in component.runs)
+    }
+    return site._replace(
+        slowdowns={key: value for key, value in site.slowdowns.items() if key not in names},
+        components=[component for component in site.components if component.name not in names],
+    )
 
 
 def _to_parameters(site: SiteFit) -> dict[str, dict[str, float]]:

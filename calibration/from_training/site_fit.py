@@ -1,23 +1,24 @@
 """Fit the speed of a site's components to measured times, by least squares.
 
 The log error of each time is the sum of the components' effects, an offset of its job, an offset
-of its run, and noise. Each of these *variables* is usually within its prior, but one may be far
-off, such as a network on the wrong interface or a job with a stalled data loader. The fit tries
-each alone, and averages them by how well they explain the runs. Unlike the best of them, that mean
-moves smoothly from "noise" to "a slow network". The offsets are not stored: they keep the
-components from learning what only one job has shown.
+of its run, and noise. Either all these *variables* are within their priors, or one is far off and
+the others are nearly as predicted, as with a network on the wrong interface or a stalled data
+loader. The fit solves each such *hypothesis*, and averages them by how well they explain the runs.
+Unlike the best of them, that mean moves smoothly from "noise" to "a slow network". The offsets are
+not stored: they keep the components from learning what only one job has shown.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from itertools import compress
 from math import exp, expm1, sqrt, tau
 from typing import NamedTuple
 
 import numpy as np
 from scipy.optimize import least_squares
 
-from rehearsal.calibration.from_training.components import NETWORKS, Component
+from rehearsal.calibration.from_training.components import LINKS, NETWORKS, Component
 from rehearsal.calibration.from_training.measured_times import STEP, MeasuredTimes
 from rehearsal.calibration.from_training.response_curves import ResponseCurves
 from rehearsal.simulator.prediction.job_identity import describe_job
@@ -40,13 +41,17 @@ class _Tail(NamedTuple):
 
 # The odds are assumed. At Alibaba, congestion slowed 40 % of multi-node jobs, and a GPU or CPU
 # under 2 % of jobs (Wu et al., "Greyhound", ATC 2025).
-_JOB_TAIL = _Tail(1.0, 0.6)
+_JOB_TAIL = _Tail(1.5, 0.6)
 _RUN_TAIL = _Tail(0.01, 0.6)
-_NETWORK_TAIL = _Tail(0.1, 2.0)
+_NETWORK_TAIL = _Tail(0.1, 4.0)
 _COMPONENT_TAIL = _Tail(0.03, 2.0)
 _SETTING_ODDS = 0.02
-_FASTER_SHARE = 0.3
+_FASTER_SHARE = 0.1
 _HEALTHY_SHARE = 0.5  # of the deviation of networks in the table, which includes their tail
+_BACKGROUND_SHARE = 0.5  # of each deviation, beside a variable that is far off
+_SHARPNESS = 2  # the exponent of the odds, since the middle of two hypotheses fits neither
+_MIN_WEIGHT = 0.01
+_MIN_LOCAL_SHARE = 0.05
 _JOB_DEVIATION = 0.05
 _RUN_DEVIATION = 0.02  # beside the noise, since each run gets other nodes
 _FREE_DEVIATION = 30.0
@@ -58,7 +63,7 @@ _MAX_FAR_VARIABLES = 3
 _MAX_REFINEMENTS = 4
 _TOLERANCE = 0.003
 _SLOPE_STEP = 0.02
-_MAX_LOG_ODDS = 600.0  # a larger exponent would overflow
+_MAX_LOG_ODDS = 300.0  # a larger exponent would overflow
 
 SettingEffects = Mapping[CalibratedSetting, FloatArray]
 """The log factor that each setting has on every time."""
@@ -72,6 +77,7 @@ class SiteFit(NamedTuple):
         components: Those that any run depends on.
         deviations: The standard deviation of each one's change after the fit, by name.
         slopes: For each run, how its log step time moves with each change.
+        bounded: The names of the components that would have to change more than they can.
         offsets: The log factor that each run has of its own and of its job.
     """
 
@@ -79,6 +85,7 @@ class SiteFit(NamedTuple):
     components: Sequence[Component]
     deviations: dict[str, float]
     slopes: list[dict[str, float]]
+    bounded: list[str]
     offsets: list[float]
 
 
@@ -90,10 +97,11 @@ class _Prior(NamedTuple):
     slow: FloatArray
 
     def free(self, index: int) -> _Prior:
-        """Return the prior with any value allowed for one variable."""
+        """Return the prior with any value of one variable, and the others near their centers."""
         is_free = np.arange(len(self.centers)) == index
-        fast = np.where(is_free, _FREE_DEVIATION, self.fast)
-        return _Prior(self.centers, fast, np.where(is_free, _FREE_DEVIATION, self.slow))
+        fast = np.where(is_free, _FREE_DEVIATION, _BACKGROUND_SHARE * self.fast)
+        slow = np.where(is_free, _FREE_DEVIATION, _BACKGROUND_SHARE * self.slow)
+        return _Prior(self.centers, fast, slow)
 
 
 class _Solution(NamedTuple):
@@ -104,12 +112,18 @@ class _Solution(NamedTuple):
     deviations: FloatArray
 
 
-class _Alternative(NamedTuple):
-    """A solution with one variable far off, and its odds against that without any."""
+class _Hypothesis(NamedTuple):
+    """The solution under a prior, and its odds against that with no variable far off."""
 
-    variable: int
+    prior: _Prior
     solution: _Solution
-    odds: float
+    odds: float = 1.0
+
+    @property
+    def far_values(self) -> FloatArray:
+        """The centers of the prior, with the value of the variable that is far off."""
+        is_free = self.prior.slow == _FREE_DEVIATION
+        return np.where(is_free, self.solution.values, self.prior.centers)
 
 
 class SiteProblem:
@@ -137,9 +151,12 @@ class SiteProblem:
             bounds.append(component.bounds)
         columns = []
         owners = np.array([index for index, run in enumerate(runs) for _ in run.names])
+        local_shares = self._find_local_shares()
         for indices, deviation, tail in _iter_offsets(runs):
             columns.append(self._is_step & np.isin(owners, indices))
-            self._tails.append(tail)
+            # A step that mostly waits for a link hardly notices a fault of its nodes.
+            share = max(local_shares[index] for index in indices)
+            self._tails.append(tail._replace(rate=share * tail.rate))
             deviations.append((deviation, deviation))
             bounds.append((-_MAX_OFFSET, _MAX_OFFSET))
         self._offset_matrix = np.array(columns, dtype=float).reshape(-1, len(owners)).T
@@ -167,53 +184,58 @@ class SiteProblem:
 
     def fit(self) -> SiteFit:
         """Return the mean over all explanations."""
-        prior = self._move_prior()
-        components = self._curves.components
-        count = len(components)
-        solution = self._solve(prior, self._errors)
-        bias = np.zeros(len(self._errors))
-        for _ in range(_MAX_REFINEMENTS):
-            changes = solution.values[:count]
-            last_bias = bias
-            bias = self._curves.simulate(changes) - self._curves.approximate(changes)
-            if np.abs(bias - last_bias).max() < _TOLERANCE:
-                break
-            solution = self._solve(prior, self._errors - bias, solution.values)
+        hypotheses = self._list_hypotheses()
+        weights = _weigh(hypotheses)
+        likely = weights > _MIN_WEIGHT
+        refined = [self._refine(each) for each in compress(hypotheses, likely)]
+        values = np.average(refined, axis=0, weights=weights[likely])
 
         # What is far off is uncertain by as much, so a job with a large offset shows little.
+        components = self._curves.components
+        count = len(components)
         widest = [max(component.fast, component.slow) for component in components]
-        deviations = np.hypot([*widest, *prior.slow[count:]], prior.centers)
-        around = _Prior(solution.values, deviations, deviations)
-        wide = self._solve(around, self._predict(solution.values))
+        far_values = weights @ np.array([each.far_values for each in hypotheses])
+        deviations = np.hypot([*widest, *self._prior.slow[count:]], far_values)
+        wide = self._solve(_Prior(values, deviations, deviations), self._predict(values))
         names = [component.name for component in components]
-        changes = np.where(np.abs(solution.values) < _TOLERANCE, 0.0, solution.values)[:count]
-        offsets = self._offset_matrix @ solution.values[count:]
+        changes = np.where(np.abs(values) < _TOLERANCE, 0.0, values)[:count]
+        offsets = self._offset_matrix @ values[count:]
         return SiteFit(
             slowdowns=self._curves.to_slowdowns(dict(zip(names, changes.tolist(), strict=True))),
             components=components,
             deviations=dict(zip(names, wide.deviations.tolist(), strict=False)),
             slopes=[dict(zip(names, row, strict=True)) for row in self._find_slopes(changes)],
+            bounded=list(compress(names, changes > self._bounds[1, :count] - _TOLERANCE)),
             offsets=offsets[self._is_step].tolist(),
         )
 
-    def _move_prior(self) -> _Prior:
-        """Return the prior with each variable as far off as it is on average."""
+    def _list_hypotheses(self) -> list[_Hypothesis]:
+        """Return the hypotheses. If none suffices, they start from the best of an earlier round."""
         prior = self._prior
         for _ in range(_MAX_FAR_VARIABLES):
             usual = self._solve(prior, self._errors)
-            alternatives = list(self._iter_alternatives(prior, usual))
-            total = 1 + sum(each.odds for each in alternatives)
-            centers = prior.centers.copy()
-            remaining_cost = usual.cost / total
-            for index, solution, odds in alternatives:
-                centers[index] += odds / total * (solution.values[index] - centers[index])
-                remaining_cost += odds / total * solution.cost
-            prior = prior._replace(centers=centers)
-            if remaining_cost < _GOOD_COST:
+            hypotheses = [_Hypothesis(prior, usual), *self._iter_alternatives(prior, usual)]
+            weights = _weigh(hypotheses)
+            if weights @ [each.solution.cost for each in hypotheses] < _GOOD_COST:
                 break
-        return prior
+            centers = weights @ np.array([each.far_values for each in hypotheses])
+            prior = prior._replace(centers=centers)
+        return hypotheses
 
-    def _iter_alternatives(self, prior: _Prior, usual: _Solution) -> Iterator[_Alternative]:
+    def _refine(self, hypothesis: _Hypothesis) -> FloatArray:
+        """Return a hypothesis's values, corrected for the error of the curves."""
+        values = hypothesis.solution.values
+        bias = np.zeros(len(self._errors))
+        for _ in range(_MAX_REFINEMENTS):
+            changes = values[: len(self._curves.components)]
+            last_bias = bias
+            bias = self._curves.simulate(changes) - self._curves.approximate(changes)
+            if np.abs(bias - last_bias).max() < _TOLERANCE:
+                break
+            values = self._solve(hypothesis.prior, self._errors - bias, values).values
+        return values
+
+    def _iter_alternatives(self, prior: _Prior, usual: _Solution) -> Iterator[_Hypothesis]:
         for index, tail in enumerate(self._tails):
             if tail is None:
                 continue
@@ -225,7 +247,7 @@ class SiteProblem:
                 solution = min(solution, self._solve(free, self._errors, start), key=_get_cost)
             width = sqrt(tau) * min(solution.deviations[index], _MAX_WIDTH)
             density = tail.compute_density(solution.values[index])
-            yield _Alternative(index, solution, density * width * _compare(usual, solution))
+            yield _Hypothesis(free, solution, density * width * _compare(usual, solution))
 
     def _predict(self, values: FloatArray) -> FloatArray:
         count = len(self._curves.components)
@@ -248,6 +270,12 @@ class SiteProblem:
         )
         covariance = np.linalg.inv(result.jac.T @ result.jac)
         return _Solution(result.x, result.cost, np.sqrt(np.diag(covariance)))
+
+    def _find_local_shares(self) -> list[Ratio]:
+        """Return the share of each run's step that does not wait for a link."""
+        is_link = [component.name in LINKS for component in self._curves.components]
+        slopes = self._find_slopes(np.zeros(len(is_link)))
+        return [max(1 - sum(compress(row, is_link)), _MIN_LOCAL_SHARE) for row in slopes]
 
     def _find_slopes(self, changes: FloatArray) -> list[list[float]]:
         """Return the slope of each run's log step time in each change."""
@@ -273,6 +301,11 @@ def _iter_offsets(runs: Sequence[MeasuredTimes]) -> Iterator[tuple[list[int], fl
 def _compare(usual: _Solution, other: _Solution) -> float:
     """Return how much more likely a solution is. A run at its predicted time then moves nothing."""
     return expm1(min(max(usual.cost - other.cost, 0.0), _MAX_LOG_ODDS))
+
+
+def _weigh(hypotheses: Sequence[_Hypothesis]) -> FloatArray:
+    weights = np.array([each.odds for each in hypotheses]) ** _SHARPNESS
+    return np.asarray(weights / weights.sum())
 
 
 def _get_cost(solution: _Solution) -> float:

@@ -23,6 +23,9 @@ from rehearsal.simulator.prediction.stored_plans import (
 from rehearsal.simulator.profiles.calibration_record import StoredMeasurement
 from rehearsal.units import Ratio
 
+LARGE_FACTOR: Ratio = 1.15
+"""A larger factor has a cause of its own, and is not just noise and the model's error."""
+
 _SCALE_KEYS = frozenset({*COUNT_KEYS, "batch.global", "parallelism.data"})
 
 

@@ -601,6 +601,8 @@ def list_hardware_values(plan: Plan) -> dict[str, Any]:
     """Return the value of each `HardwareKey` in the tables that a plan has."""
     network = plan.cluster.network
     keys = [key for key, handling in KEY_HANDLING.items() if isinstance(handling, HardwareKey)]
+    if plan.cluster.slowdowns is None:
+        keys = [key for key in keys if not key.startswith("cluster.slowdowns.")]
     if network is None or plan.cluster.nodes == 1:
         keys = [key for key in keys if not key.startswith("cluster.network.")]
     elif not get_link(network.link).uses_sockets:

@@ -9,7 +9,11 @@ from typing import TYPE_CHECKING
 
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.prediction.job_factors import find_job_factor, list_measured_hardware
+from rehearsal.simulator.prediction.job_factors import (
+    LARGE_FACTOR,
+    find_job_factor,
+    list_measured_hardware,
+)
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.results.lazy_fields import forward_fields
 from rehearsal.simulator.prediction.results.prediction import (
@@ -31,7 +35,7 @@ def with_job_factor(
 ) -> Prediction:
     """Return a prediction with its job's factor.
 
-    The cause of a slow run may be the very link, straggler or data loader that a what-if makes
+    The cause of a very slow run may be the very link, straggler or data loader that a what-if makes
     slower. Such a change therefore adds only the time that the factor does not already cover.
 
     Args:
@@ -39,7 +43,7 @@ def with_job_factor(
     """
     plan = get_resolved_plan(result)
     factor = find_job_factor(plan)
-    if factor > 1 and (hardware := list_measured_hardware(plan)):
+    if factor > LARGE_FACTOR and (hardware := list_measured_hardware(plan)):
         with suppress(RehearsalError):  # such as a graph that has too few hosts for this size
             as_measured = predict(
                 resolve_plan(plan.source.replace(hardware), plan.explicit_profile)

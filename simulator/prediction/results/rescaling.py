@@ -10,11 +10,10 @@ from rehearsal.simulator.prediction.intervals.calibration_narrowing import (
     job_distance,
     list_measurements,
 )
+from rehearsal.simulator.prediction.job_factors import LARGE_FACTOR
 from rehearsal.simulator.prediction.job_identity import is_job_of
 from rehearsal.simulator.profiles.calibration_record import StoredMeasurement
 from rehearsal.units import Ratio
-
-_LARGE_FACTOR: Ratio = 1.15  # in either direction
 
 
 def find_unexplained_ratio(plan: ResolvedPlan) -> Ratio | None:
@@ -35,4 +34,4 @@ def list_nearest_runs(plan: ResolvedPlan) -> list[StoredMeasurement]:
 
 def is_large_factor(factor: Ratio) -> bool:
     """Return whether a factor on a step time is so far from 1 that reports must state it."""
-    return abs(log(factor)) > log(_LARGE_FACTOR)
+    return abs(log(factor)) > log(LARGE_FACTOR)

@@ -58,7 +58,7 @@ def test_a_posted_run_is_explained_by_its_loop_over_experts(tmp_path, capsys, pi
     assert result.step_time_s == pytest.approx(166, rel=0.02)
     assert calibration.explanations[0].cause not in {"pcie", "no_nvlink"}
     if not pin:
-        assert calibration.explanations[0].plan_changes == {"training.stacked_experts": False}
+        assert calibration.explanations[0].plan_changes["training.stacked_experts"] is False
         assert 'other jobs with library = "deepspeed"' in calibration.text()
         assert with_profile(MOE_PLAN, site).training.stacked_experts is False
 
@@ -121,18 +121,20 @@ def test_a_damaged_setting_is_an_error(tmp_path, key, value):
         with_setting(MOE_PLAN, tmp_path, key, value)
 
 
-def test_a_large_unexplained_miss_is_shown_beside_the_prediction(tmp_path):
+def test_a_large_unexplained_miss_is_shown_beside_the_prediction_of_another_job(tmp_path):
     plan = ONE_NODE_PLAN.replace({"cluster.gpus_per_node": 1, "parallelism.zero": None})
     measured, site = 4 * step_time(plan), tmp_path / "site.toml"
     calibration = calibrate([(plan, measured)])
     calibration.save(site)
-    calibrated = with_profile(plan, site)
+    assert step_time(with_profile(plan, site)) == pytest.approx(measured, rel=0.01)
+    other = plan.replace({"model.layers": 2})
+    calibrated = with_profile(other, site)
     result, sweep = predict(calibrated), scale(calibrated, {"batch.global": [8, 16]})
-    assert result.step_time_s < measured / 2
+    assert result.step_time_s == pytest.approx(step_time(other), rel=0.01)
     for row in (result.to_json(), sweep.rows[0]):
-        assert row["rescaled_step_time_s"] == pytest.approx(measured, rel=0.01)
+        assert row["rescaled_step_time_s"] == pytest.approx(4 * step_time(other), rel=0.01)
     comparison = compare(calibrated, overrides={"batch.global": 16})
-    for report in (calibration, result, sweep, search(calibrated)):
+    for report in (result, sweep, search(calibrated)):
         assert "rescaled" in report.text()
         assert "rescaled" in report._repr_html_()
     assert "if the measured miss recurs" in comparison.text()

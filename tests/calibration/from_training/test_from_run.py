@@ -62,11 +62,8 @@ def test_calibrating_on_small_runs_predicts_a_32_node_step_time_within_5_percent
         'basis = "b"\nbase = "h100"\n[parameters]\n"site.compute" = 1.15\n"site.network" = 2.4\n'
     )
     plans, large_plan = [plan_on_nodes(1, 8), plan_on_nodes(4), plan_on_nodes(1)], plan_on_nodes(32)
-    # One run on several nodes cannot tell a slow network from a slow node; the suggested one can.
-    for _ in range(2):
-        runs = [(plan, step_time(with_profile(plan, true_profile))) for plan in plans]
-        calibration = calibrate(runs, target=large_plan)
-        plans.append(calibration.next_run.plan)
+    runs = [(plan, step_time(with_profile(plan, true_profile))) for plan in plans]
+    calibration = calibrate(runs, target=large_plan)
     calibration.save(site_profile)
     true_time = step_time(with_profile(large_plan, true_profile))
     assert step_time(large_plan) < 0.8 * true_time

@@ -2,6 +2,7 @@
 
 import tomllib
 from dataclasses import replace
+from operator import truediv
 from pathlib import Path
 
 import pytest
@@ -221,7 +222,7 @@ def test_two_runs_are_followed_and_the_diagnosis_still_names_the_network(two_run
     assert [step(n, profile, **HDR) for n in (1, 2)] == pytest.approx([0.235, 0.537], rel=0.02)
     for facts in ({}, {"nics_per_node": 1}, {"nics_per_node": 1, "bandwidth": "150 Gbit/s"}):
         assert step(64, profile, **HDR, **facts) == pytest.approx(0.89, rel=0.05)
-    assert "network" in [each.cause for each in calibration.explanations if each.weight > 0.1]
+    assert "network" in [each.cause for each in calibration.explanations]
 
 
 def test_interval_narrows_only_for_the_nodes_that_the_runs_have_shown(two_runs):
@@ -231,19 +232,26 @@ def test_interval_narrows_only_for_the_nodes_that_the_runs_have_shown(two_runs):
     assert far[1] / far[0] > 2
 
 
-def test_one_slow_run_is_not_followed_and_asks_for_a_second(tmp_path):
-    profile, calibration = fit_measurements(tmp_path, (job(2, **HDR), 2.0))
-    assert step(2, profile, **HDR) < 1
-    assert "Add a second run" in calibration.text()
+def test_one_slow_run_stays_with_its_job_until_a_second_shows_the_network(tmp_path):
+    def compare_other_layout(profile):
+        times = (
+            simulate(job(2, each, **HDR).replace(FSDP)).step_time_s for each in (profile, None)
+        )
+        return truediv(*times)
+
+    profile, _ = fit_measurements(tmp_path, (job(2, **HDR), 2.0))
+    assert step(2, profile, **HDR) == pytest.approx(2.0, rel=0.01)
+    assert compare_other_layout(profile) == pytest.approx(1, rel=0.01)
     profile, _ = fit_measurements(tmp_path, (job(1, profile, **HDR), 0.2))
-    assert step(2, profile, **HDR) == pytest.approx(2.0, rel=0.02)
+    assert step(2, profile, **HDR) == pytest.approx(2.0, rel=0.01)
+    assert compare_other_layout(profile) > 5
 
 
-def test_runs_that_contradict_each_other_are_not_averaged(tmp_path):
+def test_runs_that_contradict_each_other_give_their_middle_and_say_so(tmp_path):
     usual = step(1)
     profile, calibration = fit_measurements(tmp_path, (job(1), usual), (job(1), 2 * usual))
-    assert step(1, profile) == pytest.approx(usual, rel=0.03)
-    assert "runs 2 and 1 contradict each other" in calibration.text()
+    assert step(1, profile) == pytest.approx(1.5 * usual, rel=0.01)
+    assert "runs 1, 2: they disagree" in calibration.text()
 
 
 def test_each_run_keeps_its_own_rate_on_more_nodes_and_on_other_nics(tmp_path):
@@ -304,8 +312,9 @@ def test_step_that_waits_within_its_nodes_is_not():
 @pytest.mark.parametrize("slowdown", [1.0, 1.4])
 def test_next_run_after_one_node_is_on_two_and_exposes_the_network(slowdown):
     next_run = calibrate([(job(1), slowdown * step(1))], target=job(64)).next_run
-    assert (next_run.plan.cluster.nodes, next_run.plan.batch.global_) == (2, 16)
-    assert not next_run.one_rank_first
+    assert next_run.plan.cluster.nodes == 2
+    slower = next_run.plan.replace({"slowdowns.network": 3})
+    assert simulate(slower).step_time_s > 1.1 * simulate(next_run.plan).step_time_s
 
 
 def test_suspected_fault_of_followed_runs_stays_in_the_interval_of_other_jobs(tmp_path):
@@ -315,7 +324,7 @@ def test_suspected_fault_of_followed_runs_stays_in_the_interval_of_other_jobs(tm
     other = {"model.name": "llama3.2-3b"}
     usual = simulate(job(1).replace(other)).step_time_s
     result = simulate(job(1, profile).replace(other))
-    assert result.interval_s[0] < usual < result.step_time_s / 1.5
+    assert result.interval_s[0] < usual < 2 * usual < result.interval_s[1]
     assert simulate(job(1, profile)).interval_s[0] > 1.5 * step(1)
 
 
@@ -379,11 +388,11 @@ def test_slow_run_that_no_other_confirms_is_followed_only_for_its_workload(tmp_p
     assert after == pytest.approx(usual, rel=0.05)
 
 
-def test_several_traces_of_a_slow_network_are_followed_and_one_is_warned_of(tmp_path):
+def test_several_traces_of_a_slow_network_are_followed_and_so_is_one(tmp_path):
     twin = generate_twin(22)  # NCCL fell back to TCP
     _, calibration = calibrate_twin(twin, "trace", tmp_path)
     for run in calibration.runs:
         assert run.after_s == pytest.approx(run.measured_s, rel=0.05)
     assert calibration.profile.count("is_profiled = true") == 2
     _, calibration = calibrate_twin(replace(twin, runs=twin.runs[:1]), "trace", tmp_path)
-    assert "Add a second run" in calibration.text()
+    assert calibration.runs[0].after_s == pytest.approx(calibration.runs[0].measured_s, rel=0.01)

@@ -120,7 +120,7 @@ def test_advice_goes_from_one_gpu_to_two_nodes(folder, calibration):
     assert "--one-rank" in simulate(PLAN).text(explain=True)
     assert "--one-rank" not in simulate(calibrated).text(explain=True)
     assert "two nodes" in simulate(calibrated).text(explain=True)
-    assert not calibration.next_run.one_rank_first
+    assert not calibration.next_run.is_one_rank
 
 
 @pytest.mark.usefixtures("calibration")

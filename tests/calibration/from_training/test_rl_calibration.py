@@ -135,7 +135,7 @@ def test_each_phase_moves_its_own_parameters_and_predicts_another_layout(tmp_pat
         predict(with_profile(other, tmp_path, text)).rollout.phases
         for text in (calibration.profile, truth)
     )
-    assert actual == pytest.approx(expected, rel=0.03)
+    assert tuple(actual) == pytest.approx(tuple(expected), rel=0.03)
 
 
 def test_a_step_time_moves_all_phases_and_no_ordinary_plan(tmp_path):
@@ -147,7 +147,7 @@ def test_a_step_time_moves_all_phases_and_no_ordinary_plan(tmp_path):
         [1.5 * t for t in before.rollout.phases[:3]], rel=0.1
     )
     assert after.step_time_s == pytest.approx(1.5 * before.step_time_s, rel=0.01)
-    assert "does not show which phase" in calibration.text()
+    assert len(calibration.explanations) > 1  # it does not show which phase is slow
     ordinary = Plan.from_mapping(ORDINARY)
     calibrated = simulate(with_profile(ordinary, tmp_path, calibration.profile))
     assert calibrated.interval_s == simulate(ordinary).interval_s
@@ -171,7 +171,7 @@ def test_a_stored_rl_run_is_fitted_again_after_an_ordinary_one(tmp_path):
     ordinary = with_profile(Plan.from_mapping(ORDINARY), tmp_path, first.profile)
     second = calibrate([(ordinary, 1.05 * predict(ordinary).step_time_s)])
     document = tomllib.loads(second.profile)
-    assert document["format"] == 9
+    assert document["format"] == 10
     assert [len(document["calibration"][name]) for name in ("runs", "rl_runs")] == [1, 1]
     after = predict(with_profile(piped, tmp_path, second.profile))
     assert after.step_time_s == pytest.approx(second.runs[1].after_s, rel=1e-3)
