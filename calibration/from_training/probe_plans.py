@@ -26,8 +26,8 @@ _MAX_NODE_DOUBLINGS = 6  # in search of a size that fits in memory
 _LENGTHS = (256, 1024, 2048, 4096, 8192, 16384, 32768)
 _MEDIUM_LENGTH = 4096
 _BATCH_FACTOR = 4  # between the batches of neighbouring probes
-_MAX_MICRO_BATCH = 256
-_MAX_ACCUMULATION = 16
+_MAX_MICRO_BATCH_SIZE = 256
+_MAX_MICRO_BATCHES = 16  # per step; more make the search slow
 _UNSHARDED_KEYS = (
     *("tensor", "context", "expert", "sequence", "async_tensor", "shard"),
     *("pipeline", "virtual_stages", "schedule"),
@@ -128,9 +128,10 @@ def iter_lighter_designs(plan: ResolvedPlan, layout: Layout) -> Iterator[ProbeDe
 def iter_neighbours(probe: Probe, layouts: Sequence[Layout]) -> Iterator[ProbeDesign]:
     """Yield the designs that differ from a probe's in one setting."""
     design, _, plan = probe
-    for accumulation in _list_steps(design.accumulation or 1, _MAX_ACCUMULATION):
+    max_accumulation = max(_MAX_MICRO_BATCHES // plan.parallelism.pipeline, 1)
+    for accumulation in _list_steps(design.accumulation or 1, max_accumulation):
         yield design._replace(accumulation=accumulation)
-    for micro in _list_steps(plan.batch.micro, _MAX_MICRO_BATCH):
+    for micro in _list_steps(plan.batch.micro, _MAX_MICRO_BATCH_SIZE):
         yield design._replace(micro=micro)
     if _has_tokens(plan):
         length = plan.built_model.tokens_per_sample
