@@ -35,14 +35,14 @@ from rehearsal.units import Ratio, Seconds
 
 _MAX_PROBE_NODES = 16
 _LEADING_GAP = 1.5  # standard deviations, beyond which a cause ranks behind one whose time it is
-_PAIR_SCORE = 0.82
+_PAIR_SCORE = 0.9  # of two remaining causes, where one scores 1
 _COST_PER_DOUBLING = 0.004  # the score that a run on twice the GPUs must add
 _COST_PER_KEY = 0.003
-_HIDDEN_NETWORK_COST = 0.12
-_GOOD_SCORE = 0.88  # it ends the search
-_MAX_FORECASTS = 56
+_HIDDEN_NETWORK_COST = 0.1
+_GOOD_SCORE = 0.9  # it ends the search
+_MAX_FORECASTS = 64
 _MAX_USEFUL_CHANCE = 0.5  # that a cause remains
-_RANK_OFFSET = 8
+_RANK_OFFSET = 12  # the thirteenth cause counts half as much as the first
 _MIN_NETWORK_SHARE: Ratio = 0.25  # of a step, for a run to show the network despite its noise
 _SLOWER_NETWORK = {"cluster.slowdowns.network": 2.0, "cluster.slowdowns.tcp": 2.0}
 

@@ -47,8 +47,7 @@ def check_agreement(plan, path):
     assert {"step", "update"} < {row["part"] for row in report["parts"]}
     for row in report["parts"] + report["kernel_classes"]:
         assert row["predicted_s"] == pytest.approx(row["trace_s"], rel=1e-3, abs=1e-6), row
-    assert report["explanations"][0]["cause"] == "none"
-    assert not any(each["runs"] or each["plan_changes"] for each in report["explanations"])
+    assert report["explanations"] == []
 
 
 def check_own_trace_and_log(plan, folder):
