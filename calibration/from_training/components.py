@@ -15,6 +15,7 @@ from rehearsal.simulator.prediction.intervals.sensitivity import get_link_parame
 from rehearsal.simulator.prediction.intervals.table import Unknown, select_unknowns
 from rehearsal.simulator.profiles.slowdowns import default_parameter_values, slowdown_parameters
 from rehearsal.simulator.profiles.step_components import (
+    EAGER_PARAMETERS,
     PHASE_PARAMETERS,
     KernelClass,
     list_scaled_parameters,
@@ -30,7 +31,7 @@ LINKS = (*NETWORKS, "wan", "wan_latency", "nvlink", "fabric")
 _ALL_PHASES = "rl"  # a step time cannot tell the phases apart; this is also its row of the table
 _END_DEVIATIONS = 1.645  # of a 90 % range
 _MIN_DEVIATION = 0.1
-_PHASE_DEVIATION = 0.35  # assumed
+_SOFTWARE_DEVIATION = 0.4  # assumed, for the phases of RL and the backend's eager code
 _MIN_PARAMETER = 0.5
 _MAX_CHANGE = 3.0  # in log time, like the next
 _MAX_LINK_CHANGE = 8.0
@@ -129,8 +130,9 @@ def _iter_shown(run: MeasuredTimes) -> Iterator[str]:
 
 def _find_prior(name: str, run: MeasuredTimes) -> tuple[float, float]:
     """Add up the rows that vary a component. Without one, take its spread between sites."""
-    if name in PHASE_PARAMETERS:
-        return _PHASE_DEVIATION, _PHASE_DEVIATION
+    is_eager_code = run.record.is_backend and f"site.{name}" in EAGER_PARAMETERS
+    if name in PHASE_PARAMETERS or is_eager_code:
+        return _SOFTWARE_DEVIATION, _SOFTWARE_DEVIATION
     targets = {name, f"site.{name}"}
     rows = [
         narrow_unknown(row, run.plan)

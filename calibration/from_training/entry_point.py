@@ -58,7 +58,6 @@ from rehearsal.simulator.planning.text.overwrite_protection import (
 from rehearsal.simulator.prediction.assumptions.record import format_settings
 from rehearsal.simulator.prediction.intervals.measured_links import has_unmeasured_network
 from rehearsal.simulator.prediction.intervals.sensitivity import (
-    get_link_parameter,
     link_parameters,
 )
 from rehearsal.simulator.prediction.stored_measurements import (
@@ -328,8 +327,9 @@ def _describe_step(
 
 def _list_open_parameters(target: ResolvedPlan, spreads: Mapping[str, Ratio]) -> tuple[str, ...]:
     """Return the target's links that no run has crossed, and what the runs hardly narrow."""
-    cluster = target.built_cluster
-    links = link_parameters(cluster) | {get_link_parameter(cluster.network)}
+    links = link_parameters(target.built_cluster)
+    if target.built_cluster.num_nodes == 1 and "site.tcp" not in spreads:
+        links.add("site.network")  # for the same job on more nodes
     links -= target.profile.stated_parameters.keys()
     hardly_shown = (name for name, spread in spreads.items() if spread > _MAX_SHOWN_SPREAD)
     return (*sorted(links - spreads.keys()), *hardly_shown)

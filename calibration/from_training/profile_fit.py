@@ -129,10 +129,10 @@ class _Drafts:
         self.earlier = load_profile(get_profile_name(self.plan)).calibration
         self.settings: list[CalibratedSetting] = self.earlier.settings if self.earlier else []
 
-    def build_record(self, **fit: Mapping[str, float]) -> CalibrationRecord:
-        """Return the `[calibration]` section, with the fields of a `fit`."""
-        runs = []
-        rl_runs = []
+    def build_record(self, site: SiteFit | None = None) -> CalibrationRecord:
+        """Return the `[calibration]` section, with the parameters of a site if one is fitted."""
+        runs: list[StoredMeasurement] = []
+        rl_runs: list[StoredMeasurement] = []
         for measured, record in zip(self.loaded.plans, self.records, strict=True):
             (rl_runs if measured.plan.source.rollout else runs).append(record)
         for record, _ in self.loaded.skipped:
@@ -146,7 +146,8 @@ class _Drafts:
             runs=runs,
             rl_runs=rl_runs,
             files=files,
-            **fit,
+            parameters=_list_parameters(site) if site else {},
+            spreads=_list_spreads(site) if site else {},
         )
 
     def predict_as_run(self, calibration: CalibrationRecord | None) -> list[MeasuredTimes]:
@@ -194,8 +195,7 @@ def _fit(drafts: _Drafts) -> ProfileFit:
     fitted_peaks = [peak and float(round(peak)) for peak in memory.peaks[: len(runs)]]
     drafts.update("fitted_bytes", fitted_peaks)
 
-    fit = _to_parameters(site)
-    after = drafts.predict_as_written(drafts.build_record(**fit), memory.constants)
+    after = drafts.predict_as_written(drafts.build_record(site), memory.constants)
     drafts.update("settings", [job_settings(run.plan) for run in runs])
     records = []
     for record, run, fitted, offset in zip(drafts.records, runs, after, site.offsets, strict=True):
@@ -203,7 +203,7 @@ def _fit(drafts: _Drafts) -> ProfileFit:
         timed = _with_factor(marked, fitted, drafts.records)
         records.append(with_other_readings(timed, fitted.plan))
     drafts.records = records
-    calibration = drafts.build_record(**fit)
+    calibration = drafts.build_record(site)
     text = format_calibrated_profile(drafts.plan, calibration, memory.constants)
     return ProfileFit(text, calibration, site, memory, before, after, drafts.records)
 
@@ -248,19 +248,23 @@ def _without_rl_networks(site: SiteFit, runs: Sequence[MeasuredTimes]) -> SiteFi
     )
 
 
-def _to_parameters(site: SiteFit) -> dict[str, dict[str, float]]:
-    """Return the `parameters` and `spreads` of a profile."""
+def _list_parameters(site: SiteFit) -> dict[str, float]:
+    """Return the value of each parameter that a run depends on, or that the fit has moved."""
     usual = default_parameter_values()
-    spreads = {}
+    parameters = {name: usual[name] for name in _list_spreads(site)}
+    for key, slowdown in site.slowdowns.items():
+        for name in list_scaled_parameters(key):
+            parameters[name] = _round(slowdown * usual[name])
+    return parameters
+
+
+def _list_spreads(site: SiteFit) -> dict[str, Ratio]:
+    spreads: dict[str, Ratio] = {}
     for component in site.components:
         spread = site.deviations[component.name] / max(component.fast, component.slow)
         for key in component.keys:
             spreads |= dict.fromkeys(list_scaled_parameters(key), round(min(spread, 1.0), 3))
-    parameters = {name: usual[name] for name in spreads}
-    for key, slowdown in site.slowdowns.items():
-        for name in list_scaled_parameters(key):
-            parameters[name] = float(f"{slowdown * usual[name]:.4g}")
-    return {"parameters": parameters, "spreads": spreads}
+    return spreads
 
 
 def _with_factor(
@@ -291,7 +295,12 @@ def list_repeats(
 
 def _without_fit(record: StoredMeasurement) -> StoredMeasurement:
     network = record.network and without_rate(record.network)
-    fields = {"factor": 1.0, "fitted_time_s": None, "other_readings": [], "network": network}
+    fields: dict[str, Any] = {
+        "factor": 1.0,
+        "fitted_time_s": None,
+        "other_readings": [],
+        "network": network,
+    }
     return record.model_copy(update=fields)
 
 

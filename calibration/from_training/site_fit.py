@@ -212,6 +212,7 @@ class SiteProblem:
     def _list_hypotheses(self) -> list[_Hypothesis]:
         """Return the hypotheses. If none suffices, they start from the best of an earlier round."""
         prior = self._prior
+        hypotheses: list[_Hypothesis] = []
         for _ in range(_MAX_FAR_VARIABLES):
             usual = self._solve(prior, self._errors)
             hypotheses = [_Hypothesis(prior, usual), *self._iter_alternatives(prior, usual)]

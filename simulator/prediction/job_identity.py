@@ -22,7 +22,7 @@ _CHOSEN_KEYS = {"zero": "parallelism.zero", "recompute": "parallelism.recompute"
 def job_sizes(plan: ResolvedPlan) -> dict[str, float]:
     """Return a job's sizes, such as its numbers of GPUs and of parameters."""
     parallelism = plan.parallelism
-    sizes = {
+    sizes: dict[str, float] = {
         "gpus": plan.world_size,
         "parameters": plan.built_model.parameters,
         "sequence_length": plan.built_model.tokens_per_sample,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
+from typing import Any
 
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
@@ -39,14 +40,14 @@ def predict(  # noqa: PLR0913 - a plan and five options
     return with_job_factor(simulate(resolved), simulate)
 
 
-def _simulate(plan: ResolvedPlan, *, engine: Engine, seed: int, **options: bool) -> Prediction:
+def _simulate(plan: ResolvedPlan, **options: Any) -> Prediction:
     if plan.simulates_workers:
         from rehearsal.simulator.prediction.workers.workers_prediction import simulate_workers  # noqa: PLC0415 - NumPy
 
-        return simulate_workers(plan, engine=engine, seed=seed, **options)
-    predict_one_step = partial(predict_step, engine=engine, seed=seed, **options)
+        return simulate_workers(plan, **options)
+    predict_one_step = partial(predict_step, **options)
     if plan.source.rollout is None:
         return predict_one_step(plan)
     from rehearsal.simulator.prediction.rollout.rollout_prediction import predict_rollout  # noqa: PLC0415 - only RL needs it
 
-    return predict_rollout(plan, predict_one_step, seed)
+    return predict_rollout(plan, predict_one_step, options["seed"])

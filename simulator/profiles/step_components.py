@@ -46,6 +46,9 @@ class ComponentSlowdowns(NamedTuple):
 COMPONENT_PARAMETERS = tuple(f"site.{name}" for name in ComponentSlowdowns._fields)
 """The parameters behind `ComponentSlowdowns`. They apply to every profile, layered or not."""
 
+EAGER_PARAMETERS = ("site.elementwise", "site.optimizer", "site.host")
+"""What a run of the backend shows only of eager PyTorch, since a library has its own code."""
+
 WAN_PARAMETERS = ("site.wan", "site.wan_latency")
 """Those of the link between sites."""
 

@@ -38,7 +38,11 @@ from rehearsal.simulator.profiles.slowdowns import (
     default_parameter_values,
     slowdown_parameters,
 )
-from rehearsal.simulator.profiles.step_components import COMPONENT_PARAMETERS, component_slowdowns
+from rehearsal.simulator.profiles.step_components import (
+    COMPONENT_PARAMETERS,
+    EAGER_PARAMETERS,
+    component_slowdowns,
+)
 from rehearsal.simulator.timing.attention_choice import (
     FallbackKernels,
     find_fallback_kernels,
@@ -49,8 +53,6 @@ from rehearsal.simulator.timing.library_host import select_call_costs
 from rehearsal.simulator.timing.machine_measurements import select_machine_measurements
 from rehearsal.topologies.hardware import Device
 
-_EAGER_PARAMETERS = ("site.elementwise", "site.optimizer", "site.host")
-"""What a run of the backend shows only of eager PyTorch, since a library has its own code."""
 _GRACE_HOST_LINK = "nvlink-c2c"
 _FITTED_GH200_NODE_SIZE = 4
 
@@ -126,7 +128,7 @@ def _get_own_values(plan: Plan, profile: Profile) -> dict[str, float]:
     values = {}
     calibration = profile.calibration
     if calibration and _has_only_other_backend_runs(calibration, plan):
-        fitted = calibration.parameters.keys() & _EAGER_PARAMETERS
+        fitted = calibration.parameters.keys() & EAGER_PARAMETERS
         values = {name: slowdown_parameters()[name].value for name in sorted(fitted)}
     if slowdowns := plan.cluster.slowdowns:
         usual = {**default_parameter_values(), **profile.parameters, **values}

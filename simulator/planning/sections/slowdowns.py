@@ -10,8 +10,8 @@ from rehearsal.parsing.toml_section import Section
 from rehearsal.simulator.profiles.step_components import list_scaled_parameters
 from rehearsal.units import Ratio
 
-MIN_SLOWDOWN: Ratio = 1e-3
-MAX_SLOWDOWN: Ratio = 1e6
+MIN_SLOWDOWN: Ratio = 0.002
+MAX_SLOWDOWN: Ratio = 500_000.0
 _Factor = Annotated[float, Field(ge=MIN_SLOWDOWN, le=MAX_SLOWDOWN)]
 
 

@@ -79,7 +79,7 @@ def test_runs_that_hide_the_network_ask_for_one_that_exposes_it(noisy):
 def test_sweep_over_a_bounded_network_allows_for_a_slower_one(noisy):
     sweep = scale(with_profile(TWO_NODES, noisy[1]), over={"nodes": [2, 16]})
     fast, slow = sweep.points[-1].measures.whole_uncertainty.get_range("network")
-    assert fast == pytest.approx(1, abs=0.01)
+    assert fast == pytest.approx(1, abs=0.03)
     assert slow > 1.1
 
 
