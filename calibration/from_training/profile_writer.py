@@ -31,7 +31,7 @@ _HEADER_LINES = (
     "Set cluster.profile to this file to use it.",
 )
 _INHERITED_TABLES = ("constants", "parameters", "links", "kernels")  # entry by entry
-_FIT_NOTE = "The fit is derived from the runs. Your own values belong in [parameters]."
+_FIT_NOTE = "# The fit is derived from the runs. Your own values belong in [parameters]."
 
 
 def get_profile_name(plan: ResolvedPlan) -> str:
@@ -61,7 +61,7 @@ def format_calibrated_profile(
         document.update({"parameters": stated} if stated else {})
     if constants:
         document.setdefault("constants", {}).update(constants)
-    text = f"{tomlkit.dumps(document).rstrip()}\n"
+    text = tomlkit.dumps(document).replace(_FIT_NOTE, "").rstrip() + "\n"
     if calibration:
         text = _append_calibration(text, calibration)
     elif _inherits_runs(tables):
@@ -79,7 +79,7 @@ def _append_calibration(text: str, calibration: CalibrationRecord) -> str:
     values = calibration.model_dump(exclude_defaults=True, exclude={"release", "digest"})
     record = {"device": calibration.device, "release": get_release(), "digest": ""} | values
     section = to_toml({"calibration": record})
-    start = f"{text}\n# {_FIT_NOTE}\n"
+    start = f"{text}\n{_FIT_NOTE}\n"
     digest = compute_digest(start + section)
     return start + section.replace('\ndigest = ""', f'\ndigest = "{digest}"', 1)
 

@@ -77,7 +77,7 @@ def iter_calibration_rows(result: Prediction) -> Iterator[tuple[str, str]]:
 def _describe_job_factor(factor: Ratio) -> str:
     if factor > 1:
         share = 1 - 1 / factor
-        return f"{share:.0%} of the step is measured, but has no known cause; other jobs lack it"
+        return f"{share:.0%} of the measured step has no known cause; only this job gets it"
     return f"this job was measured {1 - factor:.0%} shorter than the fit gives, for no known cause"
 
 
