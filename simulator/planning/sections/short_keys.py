@@ -96,7 +96,9 @@ def _index_keys_by_ending() -> dict[str, list[str]]:
     for key in dict.fromkeys([*plan_keys(), *SECTIONS]):
         for spelling in key_and_aliases(key):
             parts = spelling.split(".")
-            for start in range(1, len(parts)):
+            # `host=2` or `nvlink=1` would not read as a factor on a time.
+            num_needed = 2 if key.startswith("cluster.slowdowns.") else 1
+            for start in range(1, len(parts) - num_needed + 1):
                 keys_by_ending.setdefault(".".join(parts[start:]), []).append(key)
     return keys_by_ending
 

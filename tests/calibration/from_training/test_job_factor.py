@@ -2,7 +2,7 @@
 
 import pytest
 
-from rehearsal import Plan, calibrate, scale, simulate
+from rehearsal import Plan, PlanError, calibrate, scale, simulate
 from tests.calibration.from_training.calibration_helpers import step_time, with_profile
 
 PLAN = Plan.from_mapping(
@@ -101,3 +101,9 @@ def test_a_fit_keeps_what_the_profile_states(tmp_path):
     calibrate(refit=path).save(path)
     assert step_time(other) == pytest.approx(before, rel=0.02)
     assert path.read_text().count("The fit is derived") == 1
+
+
+def test_a_slowdown_needs_the_name_of_its_table():
+    assert PLAN.replace({"slowdowns.host": 2}).cluster.slowdowns.host == 2
+    with pytest.raises(PlanError, match="unknown key"):
+        PLAN.replace({"host": 2})

@@ -223,7 +223,8 @@ def test_key_synonyms_are_unique_and_refer_to_existing_keys():
     synonym_names = [name for names in synonyms.KEY_SYNONYMS.values() for name in names]
     assert len(set(synonym_names)) == len(synonym_names)
     assert not set(synonym_names) & set(synonyms.ADVICE_BY_OPTION)
-    assert {key.rpartition(".")[2] for key in known_keys} & set(synonym_names) == {"network"}
+    names = {key.rpartition(".")[2] for key in known_keys if ".slowdowns." not in key}
+    assert names & set(synonym_names) == {"network"}
 
 
 def test_value_synonyms_refer_to_existing_values():
