@@ -25,8 +25,9 @@ from time import process_time
 from typing import NamedTuple, TypeVar
 
 from benchmarks import build_parser
-from rehearsal import calibrate, simulate
+from rehearsal import simulate
 from rehearsal.calibration.score_files.parser import read_score_files
+from tools.fitting.after_calibration import fit_runs
 from tools.fitting.observed_step_times import (
     Observation,
     is_fast_to_simulate,
@@ -107,24 +108,22 @@ def iter_lone_runs(runs: Iterable[Observation]) -> Iterator[Case]:
 
 def score_case(case: Case) -> Iterator[Outcome]:
     """Calibrate on a case's measured runs, and yield the outcome of each other run."""
-    measured = [(run.plan.source, run.measured_time()) for run in case.measured]
-    nearest_plan, nearest_time = measured[-1]
-    factor = nearest_time / simulate(nearest_plan).step_time_s
+    nearest = case.measured[-1]
+    factor = nearest.measured_time() / simulate(nearest.plan.source).step_time_s
     table = case.measured[0].table_name
     name = f"{table}: {', '.join(run.row.id for run in case.measured)}"
     with TemporaryDirectory() as folder:
-        profile = Path(folder, "site.toml")
-        calibrate(measured, target=nearest_plan).save(profile)
+        profile = fit_runs(case.measured, folder)
         for run in case.others:
             time = run.measured_time()
             before = simulate(run.plan.source).step_time_s
-            after = simulate(run.plan.source, overrides={"cluster.profile": str(profile)})
+            after = simulate(run.plan.source, overrides=profile)
             low, high = after.interval_s
             yield Outcome(
                 table=table,
                 case=name,
                 row=run.row.id,
-                growth=run.plan.cluster.nodes / nearest_plan.cluster.nodes,
+                growth=run.plan.cluster.nodes / nearest.plan.cluster.nodes,
                 uncalibrated=before / time - 1,
                 rescaled=factor * before / time - 1,
                 calibrated=after.step_time_s / time - 1,

@@ -25,9 +25,11 @@ from tempfile import TemporaryDirectory
 
 import click
 
-from rehearsal import calibrate, simulate
+from rehearsal import simulate
 from rehearsal.calibration.command_runner import run_program
 from rehearsal.calibration.data_folders import PUBLISHED_DIR
+from rehearsal.calibration.from_training.measurement import TrainingMeasurement, make_measured_plan
+from rehearsal.calibration.from_training.profile_fit import fit_profile
 from rehearsal.calibration.score_files.parser import read_score_files
 from rehearsal.calibration.score_files.records import ScoreFile
 from rehearsal.calibration.scoring.calibrated_errors import (
@@ -36,6 +38,7 @@ from rehearsal.calibration.scoring.calibrated_errors import (
     CalibratedError,
 )
 from rehearsal.simulator.prediction.intervals.workload_categories import classify_workload
+from rehearsal.simulator.prediction.stored_measurements import LoadedMeasurements
 from rehearsal.simulator.process.atomic_write import write_text
 from rehearsal.simulator.process.garbage_collection import gc_disabled
 from rehearsal.simulator.process.progress import Progress
@@ -68,6 +71,18 @@ def _run_size(run: Observation) -> tuple[int, float]:
     return plan.world_size, model.parameters * tokens_per_step
 
 
+def fit_runs(runs: Iterable[Observation], folder: str) -> dict[str, str]:
+    """Write the profile of `calibrate`, without its diagnosis, and return the override for it."""
+    plans = [
+        make_measured_plan(run.plan, TrainingMeasurement(step_time=run.measured_time()))
+        for run in runs
+    ]
+    path = Path(folder, "site.toml")
+    with fit_profile(LoadedMeasurements(plans, [])) as fit:
+        write_text(path, fit.text)
+    return {"cluster.profile": str(path)}
+
+
 def evaluate_site(runs: Sequence[Observation]) -> Iterator[CalibratedError]:
     """Calibrate on a cluster's smallest runs and yield step-time errors on larger ones."""
     num_measured = min(_NUM_CALIBRATION_RUNS, len(runs) - 1)
@@ -75,11 +90,10 @@ def evaluate_site(runs: Sequence[Observation]) -> Iterator[CalibratedError]:
     # The baseline only multiplies every prediction by one common factor.
     scale = geometric_mean(time / simulate(plan).step_time_s for plan, time in measured)
     with TemporaryDirectory() as folder:
-        profile = Path(folder, "site.toml")
-        calibrate(measured, target=measured[0][0]).save(profile)
+        profile = fit_runs(runs[:num_measured], folder)
         for run in pick_evenly(runs[num_measured:], _MAX_TEST_RUNS):
             before = simulate(run.plan.source).step_time_s
-            after = simulate(run.plan.source, overrides={"cluster.profile": str(profile)})
+            after = simulate(run.plan.source, overrides=profile)
             times = (before, scale * before, after.step_time_s)
             errors = (round(time / run.measured_time() - 1, _DECIMAL_PLACES) for time in times)
             device = run.plan.built_cluster.device.name
