@@ -15,7 +15,7 @@ from rehearsal.simulator.errors import RehearsalError
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from rehearsal.units import Ratio
 
-STRIKING_GAP = 2.4
+STRIKING_GAP = 2.2
 """The standard deviations between a cause's time and a further run's that strike the cause out."""
 
 # The simulator's own error, as standard deviations of a log time. It is larger for a component than
@@ -67,7 +67,7 @@ def compute_step_std(slowdown: Ratio) -> Ratio:
 
 
 def is_within_noise(misfit: float, evidence: Sequence[Evidence]) -> bool:
-    """Return whether a right explanation with one size leaves this misfit 1 time in 60 or more."""
+    """Return whether a right explanation with one size leaves this misfit 1 time in 35 or more."""
     num_free = max(sum(int((each.stds < inf).sum()) for each in evidence) - 1, 1)
     # The quantile of chi-squared, to within 10 %.
     return misfit <= (STRIKING_GAP - 1 + sqrt(num_free)) ** 2 + (num_free - 1) / 10
@@ -81,6 +81,7 @@ class Solution(NamedTuple):
         size_error: The standard deviation of the log size.
         times: The quantities of each run with the cause.
         fits: Whether they are the measured ones within noise, at a size that is not absurd.
+        site_error: The small difference of the whole site beside which it was solved, if any.
     """
 
     cause: Cause
@@ -90,11 +91,16 @@ class Solution(NamedTuple):
     misfit: float
     times: Sequence[FloatArray]
     fits: bool
+    site_error: SizedCause | None = None
 
     def at_size(self, deviations: float = 0.0) -> SizedCause:
         """Return the cause at its size, or at some standard deviations from it."""
         size = self.size * exp(deviations * self.size_error)
-        return self.cause.at_size(self.reference, max(size, self.cause.sizes[0]))
+        sized = self.cause.at_size(self.reference, max(size, self.cause.sizes[0]))
+        if self.site_error is None:
+            return sized
+        others = {k: v for k, v in self.site_error.changes.items() if k not in sized.changes}
+        return sized._replace(changes=sized.changes | others)
 
 
 class _Response:
@@ -117,6 +123,10 @@ class _Response:
             if self._cause.can_affect(run):
                 with suppress(RehearsalError):  # a plan that refuses the keys cannot have the cause
                     times[-1] = run.predict(select_changes(self._cause, changes, run.plan))
+            if self._cause.may_skip_runs and run.record.is_profiled and run.plan.world_size > 1:
+                # The traced rank is probably not the slow one, and only waits for it.
+                of_other_rank = np.r_[times[-1][0], run.predict()[1:]]
+                times[-1] = of_other_rank
         self.knots[size] = times
         return times
 

@@ -106,6 +106,10 @@ def slowdown_of(subject: str, *names: str) -> Callable[[MeasuredTimes, Ratio], S
     return at_size
 
 
+slow_site = slowdown_of("kernels and launches", "compute", "host")
+"""The small difference that every real site has beside a cause."""
+
+
 def slow_network(run: MeasuredTimes, size: Ratio) -> SizedCause:
     """Return a bus bandwidth that is `size` times below that of the run's nodes."""
     plan = run.plan
@@ -152,7 +156,11 @@ def _is_users_launch(run: MeasuredTimes) -> bool:
 
 
 def _has_loader(run: MeasuredTimes) -> bool:
-    return _is_ordinary(run) and _is_users_launch(run)
+    record = run.record
+    # A GPU that a trace shows to be busy all the time does not wait for data.
+    is_busy = record.is_profiled and record.is_whole_step
+    is_busy &= record.input_wait_s <= MIN_EFFECT * record.step_time_s
+    return _is_ordinary(run) and _is_users_launch(run) and not is_busy
 
 
 def _has_sites(run: MeasuredTimes) -> bool:
@@ -299,12 +307,11 @@ def iter_settings(run: MeasuredTimes) -> Iterator[Cause]:
 def _make_setting(candidate: Candidate, max_error: Ratio) -> Cause:
     changes = dict(candidate.variant.changes)
     description = candidate.variant.label
-    site_error = slowdown_of("", "compute", "host")
 
     def at_size(run: MeasuredTimes, size: Ratio) -> SizedCause:
         if round_size(size) == 1:
             return SizedCause(description, changes)
-        return SizedCause(description, changes | site_error(run, size).changes)
+        return SizedCause(description, changes | slow_site(run, size).changes)
 
     check = _SETTING_CHECKS.get(candidate.cause, "compare the launch script with the plan")
     sizes = (1 / max_error, max_error)

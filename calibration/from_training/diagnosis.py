@@ -75,6 +75,8 @@ class Diagnosis(NamedTuple):
             yield from _format_table(solved, columns, has_checks=explain)
             return
         what = "the rest" if observed else "the measured times"
+        if solved[0].beside:
+            what += f", with {solved[0].beside} too"
         yield f"{'Each of these causes' if solved[1:] else 'One cause'} would give {what}:"
         if not (self.next_run and self.next_run.expected_s and solved[1:]):
             yield from _format_table(solved, {}, has_checks=has_checks)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from copy import copy
-from math import inf, log
+from math import exp, inf, log
 from operator import attrgetter
 from typing import Any, NamedTuple
 
@@ -28,17 +28,21 @@ from rehearsal.calibration.from_training.causes import (
     Cause,
     PlanChanges,
     iter_settings,
+    slow_site,
 )
 from rehearsal.calibration.from_training.measured_times import NOISE, MeasuredTimes
+from rehearsal.calibration.from_training.probe_plans import vary_plan
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.variants import Variant
 from rehearsal.simulator.prediction.job_factors import LARGE_FACTOR
 from rehearsal.simulator.prediction.resolve import automatic_values, resolve_plan
+from rehearsal.simulator.prediction.stored_measurements import MeasuredPlan
 from rehearsal.units import Ratio, Seconds
 
 PROFILER = "profiler"
 
+_MAX_SITE_ERROR: Ratio = 1.3  # blind tests were typically 16 to 25 % off
 _NUM_NEAREST = 3
 _NEAR_MISFIT: Ratio = 3.0  # over that of the nearest cause
 _SETTING_BONUS = 0.5  # the misfit of a time that is 2 % off
@@ -60,6 +64,8 @@ class Explanation(NamedTuple):
             listed.
         is_observed: Whether a trace shows it directly. It then adds to the other causes.
         check: How to confirm it, or to rule it out.
+        beside: In words, the small difference of the whole site that `plan_changes` include,
+            if no cause fits alone.
     """
 
     cause: str
@@ -70,6 +76,7 @@ class Explanation(NamedTuple):
     fits: bool = True
     is_observed: bool = False
     check: str = ""
+    beside: str = ""
 
 
 def is_far_off(measured: Seconds, predicted: Seconds) -> bool:
@@ -98,6 +105,29 @@ def _solve_causes(evidence: Sequence[Evidence]) -> list[Solution]:
     is_step_off = any(abs(each.errors[0]) >= MIN_EFFECT for each in evidence)
     if not is_step_off and is_within_noise(misfit, evidence):
         return []
+    ranked = _solve_each_cause(evidence)
+    fitting = [each for each in ranked if each.fits] or _solve_beside_site_error(evidence)
+    nearest = ranked[:_NUM_NEAREST]
+    return fitting or [each for each in nearest if each.misfit <= _NEAR_MISFIT * ranked[0].misfit]
+
+
+def _solve_beside_site_error(evidence: Sequence[Evidence]) -> list[Solution]:
+    """Return the causes that fit if the whole site is as far off as its nearer measured times."""
+    errors = sorted((x for each in evidence for x in each.errors[each.stds < inf]), key=abs)
+    error = errors[(len(errors) - 1) // 2]
+    if len(errors) == 1 or not MIN_EFFECT / 2 < abs(error) < log(_MAX_SITE_ERROR):
+        return []
+    site_error = slow_site(evidence[0].run, exp(error))
+    shifted = []
+    for run, stds in evidence:
+        measured = MeasuredPlan(vary_plan(run.plan, site_error.changes), run.record)
+        shifted.append(Evidence(MeasuredTimes(measured), stds))
+    fitting = [each for each in _solve_each_cause(shifted) if each.fits]
+    return [each._replace(site_error=site_error) for each in fitting]
+
+
+def _solve_each_cause(evidence: Sequence[Evidence]) -> list[Solution]:
+    """Return the best solution of each cause that helps at all, the best fit first."""
     # Sizes are relative to the first run that is far off, which is the job that the user asks of.
     by_relevance = sorted(evidence, key=lambda each: np.abs(each.errors).max() < log(LARGE_FACTOR))
     runs = [each.run for each in by_relevance]
@@ -109,12 +139,7 @@ def _solve_causes(evidence: Sequence[Evidence]) -> list[Solution]:
     best_by_name: dict[str, Solution] = {}
     for solution in sorted(solutions, key=_rank):
         best_by_name.setdefault(solution.cause.name, solution)
-    ranked = list(best_by_name.values())
-    if fitting := [each for each in ranked if each.fits]:
-        return fitting
-    return [
-        each for each in ranked[:_NUM_NEAREST] if each.misfit <= _NEAR_MISFIT * ranked[0].misfit
-    ]
+    return list(best_by_name.values())
 
 
 def _rank(solution: Solution) -> tuple[bool, float, bool, bool]:
@@ -142,6 +167,7 @@ def _explain(solution: Solution, runs: Sequence[MeasuredTimes]) -> Explanation:
         step_times_s=tuple(float(times[0]) for times in solution.times),
         fits=solution.fits,
         check=solution.cause.check,
+        beside=solution.site_error.description if solution.site_error else "",
     )
 
 

@@ -36,9 +36,9 @@ from rehearsal.units import Ratio, Seconds
 _MAX_PROBE_NODES = 16
 _LEADING_GAP = 1.5  # standard deviations, beyond which a cause ranks behind one whose time it is
 _PAIR_SCORE = 0.9  # of two remaining causes, where one scores 1
-_COST_PER_DOUBLING = 0.004  # the score that a run on twice the GPUs must add
-_COST_PER_KEY = 0.003
-_HIDDEN_NETWORK_COST = 0.1
+_COST_PER_DOUBLING = 0.003  # the score that a run on twice the GPUs must add
+_COST_PER_KEY = 0.002
+_HIDDEN_NETWORK_SCORE = 0.9  # a factor
 _GOOD_SCORE = 0.9  # it ends the search
 _MAX_FORECASTS = 64
 _MAX_USEFUL_CHANCE = 0.5  # that a cause remains
@@ -130,18 +130,17 @@ class _Forecast:
             scores.append(no_other + _PAIR_SCORE * one_other + more / (2 + sum(chances)))
         # The causes are ranked, and the user wants to hear of the first ones most.
         weights = [1 / (rank + _RANK_OFFSET) for rank in range(len(scores))]
-        return fmean(scores, weights) - self._cost
+        score = fmean(scores, weights) * (_HIDDEN_NETWORK_SCORE if self._hides_network else 1.0)
+        _, changes, plan = self.probe
+        return score - _COST_PER_DOUBLING * log2(plan.world_size) - _COST_PER_KEY * len(changes)
 
     @property
-    def _cost(self) -> float:
-        _, changes, plan = self.probe
+    def _hides_network(self) -> bool:
         # Other jobs get a slow network only if a run shows it, and not if it is merely left over.
-        hides_network = any(
+        return any(
             each.cause == NETWORK and each.time < (1 + _MIN_NETWORK_SHARE) * self.predicted_s
             for each in self.outcomes
         )
-        cost = _COST_PER_DOUBLING * log2(plan.world_size) + _COST_PER_KEY * len(changes)
-        return cost + (_HIDDEN_NETWORK_COST if hides_network else 0.0)
 
     def suggest(self, base_name: str, purpose: str) -> NextRun:
         """Return the probe as the next run."""
@@ -192,7 +191,7 @@ def suggest_next_run(
         # The run can measure the network of the user's target as well.
         must_span = bool(target and is_network_open and has_unmeasured_network(target))
         forecast = _find_separating_probe(job.plan, solutions, must_span=must_span)
-        return forecast and forecast.suggest(job_name, "tell the causes apart")
+        return forecast.suggest(job_name, "tell the causes apart") if forecast else None
 
     def measure() -> NextRun | None:
         needs_network = is_network_open and (target is None or has_unmeasured_network(target))

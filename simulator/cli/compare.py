@@ -66,7 +66,7 @@ def compare(  # noqa: PLR0913, PLR0917 - one parameter per option
     differs. With one plan, --set defines the second; with two, --set applies to both.
 
     For a PyTorch profiler trace, a trace of --trace, a Horovod Timeline or a training
-    log, measured and predicted times are shown side by side, with the likeliest cause
+    log, measured and predicted times are shown side by side, with a possible cause
     of a difference. A profiler trace gives the time per kernel class, and a directory
     with one trace per rank also separates waiting from transfer.
     """

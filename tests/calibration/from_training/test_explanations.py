@@ -187,6 +187,29 @@ def test_the_nearest_causes_are_shown_if_none_gives_all_times():
     assert "No single cause gives all measured times" in calibration.text()
 
 
+def test_a_cause_is_found_beside_a_site_that_is_a_little_slow():
+    site = {"cluster.slowdowns.compute": 1.2}
+    plans = [plan_on_nodes(1, 4), plan_on_nodes(2, 4)]
+    times = [step_time(plans[0].replace(site))]
+    times.append(step_time(plans[1].replace(site | {"bus_bandwidth": "30 GB/s"})))
+    found, _ = explain_runs([*map(to_run, plans, times)])
+    network = next(each for each in found if each.cause == "network")
+    assert network.fits
+    assert "slower" in network.beside
+    for plan, time in zip(plans, times, strict=True):
+        assert step_time(plan.replace(network.plan_changes)) == pytest.approx(time, rel=0.04)
+
+
+def test_a_trace_of_a_rank_that_waits_in_its_collectives_keeps_a_slow_node():
+    plan = JOBS["fsdp"]
+    trace = trace_of(plan)
+    kernels = {name: time for name, time in trace.components.items() if name != "collectives"}
+    waiting = replace(trace, step_time=1.8 * trace.step_time, components=kernels)
+    found = {each.cause for each in diagnose(resolve_plan(plan), waiting).explanations}
+    assert {"network", "slow_node"} <= found
+    assert found.isdisjoint({"input_stalls", "compute", "gemm"})
+
+
 def test_a_slow_node_is_kept_if_a_smaller_run_avoids_it():
     large, small = plan_on_nodes(2, 4), plan_on_nodes(1, 4)
     measured = step_time(large.replace({"cluster.stragglers": [{"nodes": [1], "slowdown": 1.7}]}))

@@ -431,7 +431,7 @@ def test_compare_reads_every_log_that_calibration_reads(tmp_path, simulate, line
     log.write_text("".join(map(line.format, range(1, 9))))
     content = json.loads(simulate("compare", str(plan_file), str(log), "--json")[1])
     assert content["parts"][0]["trace_s"] == approx(0.1)
-    assert {"explanations", "next_run"} <= content.keys()
+    assert content["explanations"] == []  # the step is as predicted
 
 
 def test_calibration_fits_each_class_and_ignores_idle_time(tmp_path):
