@@ -1,8 +1,8 @@
-"""Decide how much a measurement shows of the network, for logs of nccl-tests and runs alike.
+"""Decide how much a measurement shows of the network, for logs of nccl-tests.
 
 A measurement that hardly depends on the network is only a lower bound on its rate. NVLink limits an
-all-reduce on two nodes, and compute limits a step with many micro-batches. Only a far slower
-network could then explain a few per cent of extra time, which noise explains just as well.
+all-reduce on two nodes, for example. Only a far slower network could then explain a few per cent of
+extra time, which noise explains just as well.
 
 So the network changes as much as networks usually differ, unless the time that is blamed on it is
 too large for noise. A *change* is the log of a factor on the network's time per byte, and its

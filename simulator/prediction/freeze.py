@@ -59,27 +59,21 @@ def build_plan_profile(
     overrides: ParameterValues,
     *,
     scales_fixed: bool = False,
-    follows_runs: bool = True,
 ) -> Profile:
     """Return a plan's calibration profile with some software or site parameters overridden.
 
     Args:
         scales_fixed: Whether they also scale a profile without layers.
-        follows_runs: As for `follow_measurements`.
     """
     cluster = plan.built_cluster
     profile = build_layered_profile(plan.source, plan.built_model, cluster.device, overrides)
     if scales_fixed and not profile.is_layered:
         profile = scale_profile(profile, overrides)
-    return _adapt_to_cluster(profile, plan.source, cluster, follows_runs=follows_runs)
+    return _adapt_to_cluster(profile, plan.source, cluster)
 
 
-def _adapt_to_cluster(
-    profile: Profile, plan: Plan, cluster: Cluster, *, follows_runs: bool = True
-) -> Profile:
-    profile = follow_measurements(profile, plan.cluster, follows_runs=follows_runs)
-    if follows_runs:  # runs that are being fitted measure the rate
-        profile = with_assumed_rate(profile, plan.cluster)
+def _adapt_to_cluster(profile: Profile, plan: Plan, cluster: Cluster) -> Profile:
+    profile = with_assumed_rate(follow_measurements(profile, plan.cluster), plan.cluster)
     # Collectives that run on the host use no SMs, so they do not slow kernels.
     if cluster.reduces_on_host:
         return replace(profile, overlap_slowdown=0.0)

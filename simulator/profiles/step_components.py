@@ -49,9 +49,6 @@ COMPONENT_PARAMETERS = tuple(f"site.{name}" for name in ComponentSlowdowns._fiel
 EAGER_PARAMETERS = ("site.elementwise", "site.optimizer", "site.host")
 """What a run of the backend shows only of eager PyTorch, since a library has its own code."""
 
-WAN_PARAMETERS = ("site.wan", "site.wan_latency")
-"""Those of the link between sites."""
-
 
 def component_slowdowns(values: ParameterValues) -> ComponentSlowdowns:
     """Return the slowdowns that parameter values state; 1 for those that they omit."""

@@ -103,7 +103,7 @@ def follow_measurements(
     """Return the profile whose constants give a cluster the rates that were measured.
 
     Args:
-        follows_runs: False if the site's parameters are not applied, or are being fitted.
+        follows_runs: False if the site's parameters are not applied, as to a collective.
     """
     network = cluster.network
     if network is None or not (profile.networks or profile.calibration):

@@ -1,14 +1,13 @@
 """The step time as a function of the fitted software and cluster slowdowns.
 
-Intervals, the joint fit and calibration all vary parameters through this module. Each summarizes
-the result in its own way: by one sensitivity, by tangents, or by a curve per parameter.
+The joint fit varies parameters through this module. Intervals and calibration ask it which parameter
+a link has.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import replace
-from math import exp, log
 
 from rehearsal.simulator.planning.network.sites import count_sites
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
@@ -23,7 +22,6 @@ from rehearsal.simulator.profiles.slowdowns import (
     default_parameter_values,
     slowdown_parameters,
 )
-from rehearsal.simulator.timing.plan_profile import PROFILE_FIELDS_BY_PARAMETER
 from rehearsal.topologies.hardware import RDMA_KINDS, Cluster, Link
 from rehearsal.units import Ratio, Seconds
 
@@ -31,21 +29,13 @@ _PARAMETER_BY_LINK_KIND = {"nvlink": "site.nvlink", "tcp": "site.tcp"} | dict.fr
     RDMA_KINDS, "site.network"
 )
 _DEFAULT_LINK_PARAMETER = "site.fabric"
-_OFFLOAD_PARAMETERS = frozenset({"site.cpu_optimizer", "site.host_copy"})
 LINK_PARAMETERS = frozenset({*_PARAMETER_BY_LINK_KIND.values(), _DEFAULT_LINK_PARAMETER})
 """Parameters that scale the time per byte of one kind of link."""
 
 
-def profile_with_parameters(
-    plan: ResolvedPlan, values: ParameterValues, *, follows_runs: bool = True
-) -> Profile:
-    """Return a plan's calibration profile with the given software and site parameters.
-
-    Args:
-        follows_runs: Whether the network's parameters are of the NICs of the profile's runs, and
-            not of the plan's own.
-    """
-    return build_plan_profile(plan, values, scales_fixed=True, follows_runs=follows_runs)
+def profile_with_parameters(plan: ResolvedPlan, values: ParameterValues) -> Profile:
+    """Return a plan's calibration profile with the given software and site parameters."""
+    return build_plan_profile(plan, values, scales_fixed=True)
 
 
 def step_time_with_profile(plan: ResolvedPlan, profile: Profile) -> Seconds:
@@ -81,22 +71,6 @@ def vary_parameters(
     return step_time, {name: ratio for name, ratio in ratios.items() if ratio != 1}
 
 
-def compute_sensitivities(
-    plan: ResolvedPlan, values: ParameterValues
-) -> tuple[Seconds, dict[str, Ratio]]:
-    """Return the step time, and how much its log changes per std. dev. of each parameter.
-
-    The parameters are the software and cluster slowdowns. Raising each by a full standard
-    deviation, unlike a derivative, also exposes host or network time that overlap barely hides at
-    `values`.
-    """
-    profile = profile_with_parameters(plan, values)
-    names = relevant_parameters(plan, profile)
-    factors = {name: exp(slowdown_parameters()[name].between) for name in names}
-    step_time, ratios = vary_parameters(plan, profile, factors)
-    return step_time, {name: log(ratio) for name, ratio in ratios.items()}
-
-
 def link_parameters(cluster: Cluster) -> set[str]:
     """Return the names of the site slowdown parameters for the links that a cluster uses."""
     names = set()
@@ -123,16 +97,3 @@ def applicable_parameters(plan: ResolvedPlan) -> list[str]:
         "rollout": plan.source.rollout is not None,
     }
     return [name for name, entry in slowdown_parameters().items() if is_applicable[entry.needs]]
-
-
-def relevant_parameters(plan: ResolvedPlan, profile: Profile) -> list[str]:
-    """Return the parameters that vary between sites and may affect a plan."""
-    unused = LINK_PARAMETERS - link_parameters(plan.built_cluster)
-    if not plan.training.offloads:
-        unused |= _OFFLOAD_PARAMETERS
-    return [
-        name
-        for name in applicable_parameters(plan)
-        if slowdown_parameters()[name].between and name not in unused
-        if profile.is_layered or name in PROFILE_FIELDS_BY_PARAMETER
-    ]
