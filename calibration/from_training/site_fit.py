@@ -43,16 +43,17 @@ class _Tail(NamedTuple):
 # under 2 % of jobs (Wu et al., "Greyhound", ATC 2025).
 _JOB_TAIL = _Tail(1.5, 0.6)
 _RUN_TAIL = _Tail(0.01, 0.6)
-_NETWORK_TAIL = _Tail(0.1, 4.0)
+_LINK_TAIL = _Tail(0.1, 4.0)
 _COMPONENT_TAIL = _Tail(0.03, 2.0)
 _SETTING_ODDS = 0.02
 _FASTER_SHARE = 0.1
-_HEALTHY_SHARE = 0.5  # of the deviation of networks in the table, which includes their tail
+_OPEN_LINKS = (*NETWORKS, "fabric")
+_HEALTHY_SHARE = 0.5  # of the deviation of those links in the table, which includes their tail
 _BACKGROUND_SHARE = 0.5  # of each deviation, beside a variable that is far off
 _SHARPNESS = 2  # the exponent of the odds, since the middle of two hypotheses fits neither
 _MIN_WEIGHT = 0.01
 _MIN_LOCAL_SHARE = 0.05
-_JOB_DEVIATION = 0.05
+_JOB_DEVIATION = 0.07
 _RUN_DEVIATION = 0.02  # beside the noise, since each run gets other nodes
 _FREE_DEVIATION = 30.0
 _MAX_OFFSET = 12.0
@@ -144,9 +145,10 @@ class SiteProblem:
         deviations = []
         bounds = []
         for component in self._curves.components:
-            tail = _NETWORK_TAIL if component.name in {*NETWORKS, "wan"} else _COMPONENT_TAIL
+            is_open_link = component.name in _OPEN_LINKS
+            tail = _LINK_TAIL if is_open_link or component.name == "wan" else _COMPONENT_TAIL
             self._tails.append(tail if reaches_far else None)
-            share = _HEALTHY_SHARE if component.name in NETWORKS else 1.0
+            share = _HEALTHY_SHARE if is_open_link else 1.0
             deviations.append((share * component.fast, share * component.slow))
             bounds.append(component.bounds)
         columns = []

@@ -1,7 +1,7 @@
 """The step time as a function of the fitted software and cluster slowdowns.
 
-The joint fit varies parameters through this module. Intervals and calibration ask it which parameter
-a link has.
+The joint fit varies parameters through this module. Intervals and calibration ask it which
+parameter a link has.
 """
 
 from __future__ import annotations
