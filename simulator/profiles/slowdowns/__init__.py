@@ -36,8 +36,8 @@ class SlowdownParameter:
         prior: Median of the log-normal prior.
         spread: Log standard deviation of the prior. 0 if the parameter is not fitted.
         bounds: The range that measurements of the component allow. The fit stays within it.
-        between: Log standard deviation between sites. Calibration takes it as the prior where no row
-            of the table of unknowns applies.
+        between: Log standard deviation between sites. Calibration takes it as the prior where no
+            row of the table of unknowns applies.
         off: The value that disables the effect.
         needs: Whether it matters only with several `gpus`, `nodes` or `sites`, MoE `experts`, or
             a `rollout`.
