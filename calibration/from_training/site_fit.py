@@ -12,11 +12,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import compress
-from math import exp, expm1, sqrt, tau
+from math import exp, expm1, inf, log, sqrt, tau
 from typing import NamedTuple
 
 import numpy as np
 from scipy.optimize import least_squares
+from scipy.special import softmax
 
 from rehearsal.calibration.from_training.components import LINKS, NETWORKS, Component
 from rehearsal.calibration.from_training.measured_times import STEP, MeasuredTimes
@@ -64,7 +65,6 @@ _MAX_FAR_VARIABLES = 3
 _MAX_REFINEMENTS = 4
 _TOLERANCE = 0.003
 _SLOPE_STEP = 0.02
-_MAX_LOG_ODDS = 300.0  # a larger exponent would overflow
 
 SettingEffects = Mapping[CalibratedSetting, FloatArray]
 """The log factor that each setting has on every time."""
@@ -114,11 +114,11 @@ class _Solution(NamedTuple):
 
 
 class _Hypothesis(NamedTuple):
-    """The solution under a prior, and its odds against that with no variable far off."""
+    """The solution under a prior, and its log odds against that with no variable far off."""
 
     prior: _Prior
     solution: _Solution
-    odds: float = 1.0
+    log_odds: float = 0.0
 
     @property
     def far_values(self) -> FloatArray:
@@ -172,17 +172,17 @@ class SiteProblem:
     def choose_setting(self, effects: SettingEffects) -> CalibratedSetting | None:
         """Return the best setting, if its key is more probable than all other explanations."""
         usual = self._solve(self._prior, self._errors)
-        odds = {
-            setting: _SETTING_ODDS
-            * _compare(usual, self._solve(self._prior, self._errors - effect))
-            for setting, effect in effects.items()
-        }
-        if not odds:
+        log_odds = []
+        for effect in effects.values():
+            solution = self._solve(self._prior, self._errors - effect)
+            log_odds.append(_compare(usual, solution, _SETTING_ODDS))
+        log_odds += [0.0, *(each.log_odds for each in self._iter_alternatives(self._prior, usual))]
+        shares = dict(zip(effects, softmax(log_odds), strict=False))
+        if not shares:
             return None
-        best = max(odds, key=odds.__getitem__)
-        own = sum(value for setting, value in odds.items() if setting.key == best.key)
-        others = sum(each.odds for each in self._iter_alternatives(self._prior, usual))
-        return best if own > 1 + others + sum(odds.values()) - own else None
+        best = max(shares, key=shares.__getitem__)
+        key_share = sum(share for setting, share in shares.items() if setting.key == best.key)
+        return best if key_share > 1 / 2 else None
 
     def fit(self) -> SiteFit:
         """Return the mean over all explanations."""
@@ -250,7 +250,7 @@ class SiteProblem:
                 solution = min(solution, self._solve(free, self._errors, start), key=_get_cost)
             width = sqrt(tau) * min(solution.deviations[index], _MAX_WIDTH)
             density = tail.compute_density(solution.values[index])
-            yield _Hypothesis(free, solution, density * width * _compare(usual, solution))
+            yield _Hypothesis(free, solution, _compare(usual, solution, density * width))
 
     def _predict(self, values: FloatArray) -> FloatArray:
         count = len(self._curves.components)
@@ -301,14 +301,19 @@ def _iter_offsets(runs: Sequence[MeasuredTimes]) -> Iterator[tuple[list[int], fl
             yield from (([index], _RUN_DEVIATION, _RUN_TAIL) for index in indices)
 
 
-def _compare(usual: _Solution, other: _Solution) -> float:
-    """Return how much more likely a solution is. A run at its predicted time then moves nothing."""
-    return expm1(min(max(usual.cost - other.cost, 0.0), _MAX_LOG_ODDS))
+def _compare(usual: _Solution, other: _Solution, prior_odds: float) -> float:
+    """Return the log odds of a solution.
+
+    Only what it gains counts, so that a run at its predicted time moves nothing.
+    """
+    gain = usual.cost - other.cost
+    if gain <= 0:
+        return -inf
+    return log(prior_odds) + gain + log(-expm1(-gain))
 
 
 def _weigh(hypotheses: Sequence[_Hypothesis]) -> FloatArray:
-    weights = np.array([each.odds for each in hypotheses]) ** _SHARPNESS
-    return np.asarray(weights / weights.sum())
+    return np.asarray(softmax([_SHARPNESS * each.log_odds for each in hypotheses]))
 
 
 def _get_cost(solution: _Solution) -> float:
