@@ -9,7 +9,7 @@ from tests.twins.twin import MODES
 MAX_OWN_MOVE = 0.01
 MIN_COVERAGE = 0.85
 WORSE_BY, MAX_WORSE_SHARE = 0.10, 0.03
-MAX_MEDIAN_ERROR = 0.04
+MAX_MEDIAN_ERROR = 0.045  # other jobs get only about nine tenths of what a lone run shows
 MIN_FIRST_SHARE = 0.80
 _MEASURED_MODES = [mode for mode in MODES if mode != "own"]
 

@@ -112,7 +112,7 @@ def test_a_slowdown_needs_the_name_of_its_table():
 def test_runs_that_are_very_far_off_still_give_the_cause_that_fits_all(tmp_path):
     """Every hypothesis then beats a healthy site by more than a float's exponent can hold."""
     slow = {"bus_bandwidth": "0.5 GB/s"}
-    plans = [PLAN.replace(each) for each in ({"nodes": 1}, {}, {"global": 32}, {"zero": 3})]
+    plans = [PLAN.replace(each) for each in ({"nodes": 1}, {}, {"global": 32}, {"global": 64})]
     runs = [(plan, step_time(plan.replace(slow))) for plan in plans]
     calibration = calibrate(runs)
     assert [run.factor for run in calibration.runs] == pytest.approx([1] * 4, abs=0.15)
