@@ -110,7 +110,7 @@ class _Forecast:
         """Return the chance that each other cause remains, given the noise of the probe."""
         return [erfc((gap - STRIKING_GAP) / sqrt(2)) / 2 for gap in self.list_gaps(truth)]
 
-    @property
+    @cached_property
     def is_useful(self) -> bool:
         """Whether the probe can be expected to strike out a cause."""
         return any(min(self.list_chances(truth)) < _MAX_USEFUL_CHANCE for truth in self.outcomes)
@@ -233,7 +233,7 @@ def _find_separating_probe(
         if design is None:
             break
         try_design(design)
-        ranked = sorted(forecasts.values(), key=lambda forecast: -forecast.score)
+        ranked = sorted(forecasts.values(), key=lambda each: (not each.is_useful, -each.score))
     return ranked[0] if ranked and ranked[0].is_useful else None
 
 
