@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
-from math import exp, inf, log, sqrt
+from math import exp, inf, sqrt
 from typing import NamedTuple
 
 import numpy as np
@@ -22,7 +22,8 @@ STRIKING_GAP = 2.2
 # for a step, and grows with the slowdown, which exposes other bottlenecks.
 _STEP_ERROR: Ratio = 0.01
 _COMPONENT_ERROR: Ratio = 0.06
-_SLOWDOWN_ERROR: Ratio = 0.04  # of the log slowdown
+_SLOWDOWN_ERROR: Ratio = 0.09  # of the square of the log slowdown
+_MAX_SLOWDOWN_ERROR: Ratio = 0.12
 # The misfits of a run that avoids a cause. A cause of all runs ranks before it. A run on as many
 # GPUs is taken to be on the same ones, unless nothing else fits.
 _SMALLER_SKIP_MISFIT = 1.0
@@ -58,12 +59,16 @@ def weigh_run(run: MeasuredTimes, noise: FloatArray) -> Evidence:
     errors = np.full(len(noise), _COMPONENT_ERROR)
     errors[0] = _STEP_ERROR
     slowdowns = np.log(run.measured / run.predict())
-    return Evidence(run, np.sqrt(noise**2 + errors**2 + (_SLOWDOWN_ERROR * slowdowns) ** 2))
+    return Evidence(run, np.sqrt(noise**2 + errors**2 + _compute_slowdown_error(slowdowns) ** 2))
 
 
 def compute_step_std(slowdown: Ratio) -> Ratio:
     """Return what `weigh_run` will give a step that takes `slowdown` times its prediction."""
-    return sqrt(NOISE**2 + _STEP_ERROR**2 + (_SLOWDOWN_ERROR * log(slowdown)) ** 2)
+    return sqrt(NOISE**2 + _STEP_ERROR**2 + _compute_slowdown_error(np.log(slowdown)) ** 2)
+
+
+def _compute_slowdown_error(log_slowdowns: FloatArray) -> FloatArray:
+    return np.minimum(_SLOWDOWN_ERROR * log_slowdowns**2, _MAX_SLOWDOWN_ERROR)
 
 
 def is_within_noise(misfit: float, evidence: Sequence[Evidence]) -> bool:
@@ -185,7 +190,11 @@ def solve_cause(
     misfit, times = response.choose_runs(response.knots[size])
     if misfit >= sum(each.misfit(each.run.predict()) for each in evidence) - _MIN_GAIN:
         return None
-    is_absurd = misfit > _MAX_MISFIT_AT_LIMIT and np.isclose(size, cause.sizes).any()
+    # At a limit, only noise excuses a miss, so that the printed size gives the measured time.
+    misses = (
+        Evidence(run, run.noise).misfit(row) for (run, _), row in zip(evidence, times, strict=True)
+    )
+    is_absurd = sum(misses) > _MAX_MISFIT_AT_LIMIT and np.isclose(size, cause.sizes).any()
     fits = not is_absurd and is_within_noise(float(misfit), evidence)
     size_error = _estimate_size_error(response, size, evidence) if fits else 0.0
     return Solution(cause, reference, size, size_error, float(misfit), times, fits)
