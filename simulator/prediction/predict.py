@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -45,7 +46,7 @@ def _simulate(plan: ResolvedPlan, **options: Any) -> Prediction:
         from rehearsal.simulator.prediction.workers.workers_prediction import simulate_workers  # noqa: PLC0415 - NumPy
 
         return simulate_workers(plan, **options)
-    predict_one_step = partial(predict_step, **options)
+    predict_one_step: Callable[[ResolvedPlan], Prediction] = partial(predict_step, **options)
     if plan.source.rollout is None:
         return predict_one_step(plan)
     from rehearsal.simulator.prediction.rollout.rollout_prediction import predict_rollout  # noqa: PLC0415 - only RL needs it
