@@ -386,7 +386,7 @@ def test_slow_run_that_no_other_confirms_is_followed_only_for_its_workload(tmp_p
     )
     assert step(1, profile) == pytest.approx(1.6 * step(1), rel=0.1)
     usual, after = (simulate(job(1, each).replace(FSDP)).step_time_s for each in (None, profile))
-    assert after == pytest.approx(usual, rel=0.05)
+    assert after == pytest.approx(usual, rel=0.06)  # a tenth of what the slow run lost
 
 
 def test_several_traces_of_a_slow_network_are_followed_and_so_is_one(tmp_path):

@@ -79,7 +79,7 @@ def test_interval_widens_with_every_doubling_of_the_nodes(plan):
 
 def test_another_layout_is_less_certain_than_more_nodes(plan):
     more_nodes = plan.replace({"nodes": 4, "global": 64})
-    assert width(plan) < width(more_nodes) < width(plan.replace({"micro": 4}))
+    assert width(plan) < width(more_nodes) < width(plan.replace({"tensor": 2}))
 
 
 def test_another_workload_does_not_start_from_the_run(plan):

@@ -179,9 +179,17 @@ def test_a_profile_that_would_not_open_again_is_not_written(monkeypatch):
 def test_a_step_time_in_the_wrong_unit_gives_a_warning_and_a_valid_profile(tmp_path, time):
     calibration = calibrate([(ONE_NODE_PLAN, time)], trust_runs=True)
     calibration.save(tmp_path / "site.toml")
-    assert "Run 1 takes" in calibration.text()
+    assert "check that the plan describes the job that ran" in calibration.text()
     low, high = predict(with_profile(ONE_NODE_PLAN, tmp_path / "site.toml")).interval_s
     assert 0 < low < high
+
+
+@pytest.mark.parametrize("time", ["1 us", "1 d"])
+def test_a_step_time_in_the_wrong_unit_does_not_change_other_jobs(tmp_path, time):
+    calibrate([(ONE_NODE_PLAN, time)]).save(tmp_path / "site.toml")
+    other = ONE_NODE_PLAN.replace({"model.layers": 2})
+    calibrated = with_profile(other, tmp_path / "site.toml")
+    assert step_time(calibrated) == pytest.approx(step_time(other), rel=0.01)
 
 
 def test_rl_profile_of_format_3_returns_its_run():

@@ -28,7 +28,7 @@ def test_report_of_the_job_says_how_much_is_unexplained(slow):
     assert result.job_factor > 2
     assert result.rescaled_step_time_s is None
     for report in (result.text(), result._repr_html_()):
-        assert f"{1 - 1 / result.job_factor:.0%} of the step is measured" in report
+        assert f"{1 - 1 / result.job_factor:.0%} of the measured step has no known cause" in report
 
 
 def test_report_of_a_job_as_fast_as_predicted_has_no_such_line(tmp_path):
