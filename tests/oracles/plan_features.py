@@ -157,4 +157,5 @@ FEATURES = [
     Feature(layout.naive_schedule, 0.1),
     Feature(model.frozen_precision, 0.15),
     Feature(model.language_model_alone, 0.5),
+    Feature(hardware.slow_components, 0.04),
 ]

@@ -99,10 +99,15 @@ def _max_hops(plan):
     return max(plan["cluster.nodes"] - 1, 1) if is_direct else 1
 
 
+def _max_slowdown(plan, *components):
+    return max(plan.get(f"cluster.slowdowns.{name}", 1) for name in components)
+
+
 def transfer_seconds(plan, transfer):
     """Return an upper bound on the time of a transfer."""
     gpus_per_node, nodes = plan["cluster.gpus_per_node"], plan["cluster.nodes"]
     size, num_steps = _bytes_per_rank(transfer), 2 * transfer.ranks
+    size *= _max_slowdown(plan, "nvlink", "fabric", "network", "tcp", "wan")
     devices = [each.get("device") for each in plan.get("cluster.stragglers", ())]
     has_pcie = "pcie" in map(NODE_LINKS.get, (plan["cluster.device"], *devices))
     has_pcie |= "cluster.node.topology" in plan
@@ -134,7 +139,7 @@ def transfer_seconds(plan, transfer):
         sharing *= plan["cluster.network.spines"]
     time += size * num_senders(gpus_per_node) * sharing / rate
     if plan.get("cluster.sites.count", 1) > 1:
-        latency += to_seconds(plan["cluster.sites.latency"])
+        latency += to_seconds(plan["cluster.sites.latency"]) * _max_slowdown(plan, "wan_latency")
         rate = MIN_LINE_RATE_FRACTION * to_rate(plan["cluster.sites.bandwidth"])
         gpus_per_site = max(bounds.nodes_by_site(plan)) * gpus_per_node
         time += size * num_senders(gpus_per_site) / min(rate, _tcp_rate(plan, latency))
@@ -241,4 +246,5 @@ def weight_sync_seconds(plan, settings):
     if plan.get("rollout.gpus"):
         num_gpus = plan["cluster.nodes"] * plan["cluster.gpus_per_node"]
         transfers.append(Transfer("broadcast", "chain", num_gpus, size))
-    return sum(transfer_seconds(plan, transfer) for transfer in transfers)
+    time = sum(transfer_seconds(plan, transfer) for transfer in transfers)
+    return time * _max_slowdown(plan, "weight_sync")

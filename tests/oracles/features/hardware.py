@@ -4,6 +4,12 @@ from tests.oracles import bounds
 from tests.oracles.base_plans import count_devices, draw_keys, list_divisors
 from tests.oracles.data_sheets import DEVICE_FILE, FILES, NODE_LINKS, PEAK_TFLOPS
 
+COMPONENTS = [
+    *("compute", "gemm", "attention", "convolution", "elementwise", "optimizer", "host"),
+    *("cpu_optimizer", "host_copy", "nvlink", "fabric", "network", "tcp", "wan", "wan_latency"),
+    *("generation", "logprob", "update", "weight_sync"),
+]
+
 
 def topology(rng, plan):
     nodes = plan["cluster.nodes"]
@@ -218,6 +224,12 @@ def straggler_share(rng, plan):
 
 def data_loader(rng, _plan):
     return {"cluster.read_rate": rng.choice([20, 100_000])}
+
+
+def slow_components(rng, _plan):
+    # No factor is below 1, since a faster component could beat the bounds of the data sheets.
+    names = rng.sample(COMPONENTS, 6)
+    return {f"cluster.slowdowns.{name}": rng.choice([1.2, 3.0]) for name in names}
 
 
 def shared_cores(rng, plan):
