@@ -396,8 +396,10 @@ def _build_achieved_topology(
     _, group_size, num_nodes, crosses_nodes, *_ = placement
     fabric = cluster.fabric
     slowdown = site_slowdown(cluster.fabric, profile)
-    if crosses_nodes and fabric.kind in PCIE_KINDS:
-        efficiency = profile.links.get(fabric.name, fabric).efficiency / slowdown
+    if crosses_nodes:
+        is_pcie = fabric.kind in PCIE_KINDS
+        efficiency = profile.links.get(fabric.name, fabric).efficiency if is_pcie else 1.0
+        efficiency /= slowdown
         cluster = replace(cluster, fabric=replace(fabric, bandwidth=efficiency * fabric.bandwidth))
     topology = build_nccl_topology(cluster, profile, group_size, num_nodes, num_nics, nic_bandwidth)
     if topology is None or crosses_nodes:

@@ -198,6 +198,10 @@ def _nvls_channels(topology: NcclTopology, network_bw: BytesPerSecond) -> NcclCh
     domain = NVL72_DOMAIN if is_rack else board_domain
     num_channels = domain.num_nvls_channels
     inter_node_bw = domain.nvls_inter_bw
+    intra_node_bw = domain.nvls_intra_bw
     if topology.num_nodes > 1:
         inter_node_bw = min(inter_node_bw, network_bw / num_channels)
-    return NcclChannels(num_channels, min(domain.nvls_intra_bw, inter_node_bw), inter_node_bw)
+        # All channels share a GPU's NVLink port, which may be slower than its generation's.
+        fabric_bw = _FABRIC_EFFICIENCY * topology.fabric_bandwidth
+        intra_node_bw = min(intra_node_bw, fabric_bw / num_channels)
+    return NcclChannels(num_channels, min(intra_node_bw, inter_node_bw), inter_node_bw)

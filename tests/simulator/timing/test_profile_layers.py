@@ -12,6 +12,7 @@ from rehearsal.simulator.profiles.device_file import load_device
 from rehearsal.simulator.profiles.kernel_rates.elementwise import memory_pass_rates
 from rehearsal.simulator.profiles.kernel_rates.references import load_kernel_rates
 from rehearsal.simulator.profiles.slowdowns import default_parameter_values, slowdown_parameters
+from rehearsal.topologies.catalogue import get_link
 from tests.simulator.reports import explained_report
 
 DENSE = {
@@ -171,6 +172,26 @@ def test_no_nccl_protocol_escapes_a_slow_intra_node_link(device, nodes, paramete
         predict(changes).breakdown.exposed_communication_s for changes in (job, job | slow_site)
     )
     assert slow == pytest.approx(6 * typical, rel=0.1)
+
+
+@pytest.mark.parametrize(
+    ("device", "link", "slowdown"),
+    [
+        ("a100", "nvlink", 20),
+        ("h100", "nvlink", 20),
+        ("h800", "nvlink", 1),
+        ("mi300x", "fabric", 20),
+    ],
+)
+def test_a_slow_intra_node_link_limits_collectives_across_nodes(device, link, slowdown):
+    job = {"cluster.device": device, "cluster.nodes": 2, "training.library": "ddp"}
+    job |= {"synchronization.overlap": False, "synchronization.bucket": "1 GB"}
+    job |= {"cluster.network.link": "infiniband-ndr", "cluster.network.nics_per_node": 8}
+    result = predict(job | {f"cluster.slowdowns.{link}": slowdown})
+    # Each GPU sends all its gradients through that link at least once, in two bytes or more.
+    num_bytes = result.memory.gradients / 2
+    port_rate = get_link(load_device(device).fabric).bandwidth / slowdown
+    assert result.breakdown.exposed_communication_s > num_bytes / port_rate
 
 
 def test_xla_step_time_with_eight_experts_stays_flat_from_8_to_256_devices():
