@@ -202,7 +202,8 @@ def suggest_next_run(
             return _forecast(probe, solutions).suggest(base_name, "time a whole, unprofiled step")
         return _suggest_one_rank(target, ordinary) if target else None
 
-    return (separate() or measure()) if far_off else (measure() or separate())
+    # The causes of a small miss are not on the screen, and not worth a run.
+    return (separate() or measure()) if far_off else measure()
 
 
 def _find_separating_probe(
