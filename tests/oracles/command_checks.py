@@ -100,19 +100,14 @@ def _check_commands(runner, plan, rng):
 
 
 def _check_calibration(runner, name, path, step_time, *options):
-    """Check that the profile predicts the measured step, unless it blames a fault of the run.
-
-    No parameter moves the times that `[stage_times]` states, so such a run stays unexplained.
-    """
+    """Check that the profile predicts the measured step."""
     profile = runner.folder / f"{name}.toml"
     arguments = ["--from-run", path, f"{step_time} s", "--out", profile, "--json", *options]
     if output := runner.run(name, "calibrate", *arguments):
         (run,) = json.loads(output)["runs"]
         predicted = simulate(path, overrides={"cluster.profile": str(profile)}).step_time_s
-        is_explained = not run["fault"] and "[stage_times]" not in path.read_text("utf-8")
-        expected = step_time if is_explained else run["after_s"]
-        if not isclose(predicted, expected, rel_tol=STEP_TOLERANCE):
-            problem = f"the profile predicts {predicted:.4g} s, not {expected:.4g} s: {run}"
+        if not isclose(predicted, step_time, rel_tol=STEP_TOLERANCE):
+            problem = f"the profile predicts {predicted:.4g} s, not {step_time:.4g} s: {run}"
             runner.failures.append((name, problem))
 
 

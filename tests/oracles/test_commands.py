@@ -27,7 +27,7 @@ def test_generated_plan_passes_every_command(seed):
 
 
 def test_planted_internal_error_is_reported_with_its_command(monkeypatch):
-    monkeypatch.setattr(entry_point, "infer_settings", lambda *_: 1 / 0)
+    monkeypatch.setattr(entry_point, "fit_profile", lambda *_: 1 / 0)
     failures, outcomes = find_command_failures(SMALL_PLAN, seed=0)
     assert "internal error: ZeroDivisionError" in dict(failures)["calibrate"]
     assert (outcomes["calibrate failed"], outcomes["report ran"]) == (1, 1)

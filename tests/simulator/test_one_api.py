@@ -13,6 +13,7 @@ import pytest
 import rehearsal as rh
 from rehearsal import Plan, PlanError
 from rehearsal.calibration.backend.entry_points import EmulatedExecution
+from rehearsal.calibration.from_training.result import Calibration
 from rehearsal.simulator.analyses.learning import Learning
 from rehearsal.simulator.cli.commands import cli
 from rehearsal.simulator.key_aliases import ALIASES
@@ -47,7 +48,7 @@ FUNCTIONS = {
     "score": [rh.score],
     "run": [rh.run],
     "validate": [rh.validate],
-    "calibrate": [rh.calibrate, rh.calibrate_machine, rh.calibrate_links],
+    "calibrate": [rh.calibrate, rh.calibrate_machine, rh.calibrate_links, Calibration.text],
     "list": [rh.catalog],
     "init": [],
     "schema": [],

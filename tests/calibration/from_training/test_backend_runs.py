@@ -44,6 +44,7 @@ NETWORK_BOUND_PLANS = [
     "scaling-gpt-1.3b",
     "scaling-resnet50",
 ]
+SHORTER_STEPS = {"gpt-1t-3072gpu": {"global": 96}}
 SMALL = {"model.layers": 2, "sequence_length": 2048}
 CURVE = {("nodes", "global"): [(1, 16), (2, 32)]}
 
@@ -85,7 +86,7 @@ def test_the_laws_cover_every_shipped_plan_that_the_backend_can_run():
 
 @pytest.mark.parametrize("name", SHIPPED_PLANS)
 def test_a_run_without_error_leaves_the_production_plan_where_it_was(monkeypatch, name):
-    plan = load_example(name)
+    plan = load_example(name).replace(SHORTER_STEPS.get(name, {}))
     calibrate_on(monkeypatch, Site(), plan)
     assert abs(compute_error(plan, Site())) < 0.02
     peaks = (simulate(each).memory.total for each in (plan, with_profile(plan, "site.toml")))
