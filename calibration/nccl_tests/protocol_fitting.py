@@ -25,7 +25,7 @@ from rehearsal.calibration.nccl_tests.collective_sample import CollectiveSample
 from rehearsal.simulator.algorithms.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
-from rehearsal.simulator.profiles.profile import LinkFit, Profile
+from rehearsal.simulator.profiles.profile import LinkFit, Profile, split_fit_name
 from rehearsal.simulator.timing.effective_link_rates import get_link_fit, get_protocol_fits
 from rehearsal.topologies.bus_bandwidths import MIN_WIRE_RATE_NODES, BusBandwidths
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
@@ -134,8 +134,9 @@ def _predict_tiny_message(sample: CollectiveSample) -> CollectiveSample:
 
 
 def with_links(profile: Profile, links: Mapping[str, LinkFit]) -> Profile:
-    """Return the profile with these link fits added or replaced."""
-    return replace(profile, links={**profile.links, **links})
+    """Return the profile with these link fits added or replaced, as a user's file would."""
+    stated = profile.stated | {f"links.{split_fit_name(name)[0]}" for name in links}
+    return replace(profile, links={**profile.links, **links}, stated=stated)
 
 
 def base_profile_name(plan: CollectivePlan) -> str:

@@ -46,7 +46,7 @@ from rehearsal.simulator.timing.effective_link_rates import (
     usable_link_fraction,
 )
 from rehearsal.simulator.timing.link_latency import LinkLatency, resolve_latency
-from rehearsal.simulator.timing.nccl.channel_search import NcclTopology
+from rehearsal.simulator.timing.nccl.channel_search import FABRIC_EFFICIENCY, NcclTopology
 from rehearsal.simulator.timing.nccl.topology import (
     build_nccl_topology,
     net_overhead_time,
@@ -397,14 +397,21 @@ def _build_achieved_topology(
     fabric = cluster.fabric
     slowdown = site_slowdown(cluster.fabric, profile)
     if crosses_nodes:
-        is_pcie = fabric.kind in PCIE_KINDS
-        efficiency = profile.links.get(fabric.name, fabric).efficiency if is_pcie else 1.0
-        efficiency /= slowdown
-        cluster = replace(cluster, fabric=replace(fabric, bandwidth=efficiency * fabric.bandwidth))
+        share = _get_tuner_share(fabric, profile) / slowdown
+        cluster = replace(cluster, fabric=replace(fabric, bandwidth=share * fabric.bandwidth))
     topology = build_nccl_topology(cluster, profile, group_size, num_nodes, num_nics, nic_bandwidth)
     if topology is None or crosses_nodes:
         return topology
     return topology._replace(fabric_slowdown=slowdown)
+
+
+def _get_tuner_share(fabric: Link, profile: Profile) -> Ratio:
+    """Return the share of an intra-node link's line rate from which the tuner should start."""
+    efficiency = profile.links.get(fabric.name, fabric).efficiency
+    if fabric.kind in PCIE_KINDS:
+        return efficiency
+    is_benchmarked = f"links.{fabric.name}" in profile.stated
+    return min(efficiency / FABRIC_EFFICIENCY, 1.0) if is_benchmarked else 1.0
 
 
 def _nics_per_adjacent_sender(cluster: Cluster, num_adjacent_senders: Count) -> Count:

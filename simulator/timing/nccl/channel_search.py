@@ -32,7 +32,7 @@ from rehearsal.simulator.timing.nccl.tuning_constants import (
 )
 from rehearsal.units import Bytes, BytesPerSecond, Count, Ratio, Seconds, parse_quantity
 
-_FABRIC_EFFICIENCY: Ratio = 0.8  # fraction of the data-sheet rate that NCCL assumes
+FABRIC_EFFICIENCY: Ratio = 0.8  # fraction of the data-sheet rate that NCCL assumes
 _PCIE_TREE_EFFICIENCY: Ratio = 0.37  # a tree's upward and downward traffic share PCIe slots
 NETWORK_EFFICIENCY: Ratio = 0.96
 _MAX_CHANNELS: Count = 32
@@ -137,7 +137,7 @@ def build_communicator(topology: NcclTopology) -> Communicator:
     nvlink_domain = NVLINK_DOMAINS[topology.generation]
     ranks_per_node = topology.num_ranks / topology.num_nodes
     is_multi_node = topology.num_nodes > 1
-    fabric_bw = _FABRIC_EFFICIENCY * topology.fabric_bandwidth
+    fabric_bw = FABRIC_EFFICIENCY * topology.fabric_bandwidth
     network_bw = NETWORK_EFFICIENCY * topology.network_bandwidth
     # On boards with NVLS, each GPU has a NIC on its own PCIe switch. A ring leaves a node through
     # another GPU than it entered, one hop before it would close.
@@ -202,6 +202,6 @@ def _nvls_channels(topology: NcclTopology, network_bw: BytesPerSecond) -> NcclCh
     if topology.num_nodes > 1:
         inter_node_bw = min(inter_node_bw, network_bw / num_channels)
         # All channels share a GPU's NVLink port, which may be slower than its generation's.
-        fabric_bw = _FABRIC_EFFICIENCY * topology.fabric_bandwidth
+        fabric_bw = FABRIC_EFFICIENCY * topology.fabric_bandwidth
         intra_node_bw = min(intra_node_bw, fabric_bw / num_channels)
     return NcclChannels(num_channels, min(intra_node_bw, inter_node_bw), inter_node_bw)
