@@ -37,7 +37,7 @@ from rehearsal.calibration.backend.emulated_network.namespace_config import (
     find_longest_routes,
     node_address,
 )
-from rehearsal.calibration.backend.emulated_network.setns import NamespacePaths
+from rehearsal.calibration.backend.emulated_network.setns import NamespacePaths, open_own_pidfd
 from rehearsal.calibration.backend.emulated_network.traffic_shaping import TrafficShaping
 from rehearsal.topologies.graphs.ragged_arrays import IntArray
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork
@@ -212,7 +212,7 @@ class EmulatedNetwork:
     def _start(self) -> None:
         """Start the supervisor process and have it create the namespaces."""
         # The supervisor watches this pidfd, so it exits even if this process is killed.
-        parent_pidfd = os.pidfd_open(os.getpid())
+        parent_pidfd = open_own_pidfd()
         try:
             self._supervisor = subprocess.Popen(  # noqa: S603 - fixed arguments
                 [*_supervisor_argv(), str(parent_pidfd)],

@@ -12,11 +12,12 @@ import signal
 from pathlib import Path
 from typing import NamedTuple
 
-# From linux/sched.h and linux/prctl.h.
+# From linux/sched.h, linux/prctl.h and asm-generic/unistd.h.
 _CLONE_NEWUSER = 0x10000000
 _CLONE_NEWPID = 2 * _CLONE_NEWUSER
 CLONE_NEWNET = 2 * _CLONE_NEWPID
 _PR_SET_PDEATHSIG = 1
+_SYS_PIDFD_OPEN = 434
 
 
 class NamespacePaths(NamedTuple):
@@ -49,6 +50,17 @@ def enter_namespaces(namespace_paths: NamespacePaths) -> None:
     libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
     if not Path(f"/proc/{parent_pid}").exists():
         os._exit(1)
+
+
+def open_own_pidfd() -> int:
+    """Return a file descriptor that becomes readable when this process exits.
+
+    Conda builds Python against old kernel headers, and so without `os.pidfd_open`.
+    """
+    fd: int = ctypes.CDLL(None, use_errno=True).syscall(_SYS_PIDFD_OPEN, os.getpid(), 0)
+    if fd < 0:
+        raise OSError(ctypes.get_errno(), "pidfd_open")
+    return fd
 
 
 def die_with_parent(parent_pid: int) -> None:
