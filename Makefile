@@ -1,10 +1,14 @@
 # `make demo` predicts a plan. `make test` is the everyday suite. Run `make gate` before each commit,
 # and `make test-all` before a release. `make check` is what CI runs; CONTRIBUTING.md has its tiers.
 IS_RECENT := import sys; sys.exit(sys.version_info < (3, 11))
+# `.python-version` is the newest Python for which Ray, which the tests need, has a build.
 ifndef PYTHON
-PYTHON := $(shell for name in python3.11 python3 python3.12 python3.13 python3.14 python3.15; do \
+PYTHON := $(shell for name in python$$(cat .python-version) python3 python3.15 python3.13 \
+  python3.12 python3.11; do \
   $$name -c '$(IS_RECENT)' 2>/dev/null && echo $$name && exit; done; echo python3)
 endif
+# The oldest releases of the dependencies have no builds for later versions.
+OLDEST_PYTHON ?= python3.11
 VENV := .venv
 BIN := $(VENV)/bin
 PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt $(PIP_ARGS)
@@ -21,14 +25,6 @@ LIBRARY_TESTS := tests/simulator/interop/exporting/against_libraries.py \
   tests/simulator/interop/exporting/one_rank_against_libraries.py tests/calibration/backend/library_validation/test_library_validation.py \
   tests/calibration/one_rank/test_one_rank_job.py tests/simulator/interop/exporting/against_verl.py \
   tests/simulator/memory/against_torch/test_finetuning_memory.py tests/simulator/interop/exporting/one_rank_on_cpu.py
-
-# On Linux, PyPI's torch brings CUDA, several GB. The CPU build is another version,
-# taken from the indexes that pip is set up for or else from PyTorch's own.
-# `make test TORCH=` leaves the choice to pip.
-ifeq ($(shell uname -s),Linux)
-TORCH := torch==$(shell sed -n 's/^torch==//p' constraints.txt)+cpu
-TORCH_INDEX ?= https://download.pytorch.org/whl/cpu
-endif
 
 # `demo` and `test` need few packages. All goals of one call share the largest install,
 # so that `make -j` never runs two pips in one environment.
@@ -94,7 +90,7 @@ test-cuda: $(VENV)/newest.stamp
 	  $(NEWEST_PYTEST) -m mock_gpu $(TIER) $(PYTEST_ARGS) || status=1; \
 	exit $$status
 
-# The oldest release of each dependency that pyproject.toml allows. These call deprecated
+# The oldest Python and release of each dependency that pyproject.toml allows. These call deprecated
 # functions of their own dependencies, and PEFT warns about that transformers.
 test-oldest: $(VENV)/oldest.stamp browser
 	$(VENV)/oldest/bin/pytest -n 2 $(BY_FILE) --releases oldest -W ignore::DeprecationWarning \
@@ -102,7 +98,7 @@ test-oldest: $(VENV)/oldest.stamp browser
 
 # Every case of every test. On Linux, also the other releases.
 test-all: test-pinned
-ifdef TORCH_INDEX
+ifeq ($(shell uname -s),Linux)
 test-all: test-cuda test-oldest
 endif
 
@@ -117,7 +113,7 @@ browser: $(VENV)/dev.stamp
 	fi
 
 # Exports against the libraries' own validators. These need 2 GB, so CI leaves this out.
-# torchtitan 0.4 needs torch 2.15 or later, so its tests use the packages of `test-cuda`.
+# The tests of torchtitan 0.4 use the packages of `test-cuda`.
 # MEGATRON_LM=DIRECTORY tests a Megatron-LM checkout instead of the wheel.
 # The paths are absolute, because exported jobs run in other folders.
 NEWEST_PACKAGES = $$($(VENV)/newest/bin/python -c 'import site; print(site.getsitepackages()[0])')
@@ -183,7 +179,7 @@ endif
 BASE_PYTHON = $(shell $(PYTHON) -c '$(IS_RECENT)' 2>/dev/null && \
   $(PYTHON) -c 'import sys; print(sys._base_executable)')
 TOO_OLD = Rehearsal needs Python 3.11 or later, which $(PYTHON) is not: name one, as in \
-  `make $(or $(MAKECMDGOALS),demo) PYTHON=python3.13`
+  `make $(or $(MAKECMDGOALS),demo) PYTHON=python3.14`
 
 # The pip that comes with Python 3.11 takes twice as long to resolve the test tools.
 $(BIN)/python:
@@ -204,20 +200,17 @@ $(VENV)/quick.stamp: $(BIN)/python pyproject.toml constraints.txt
 	touch $@ $(VENV)/core.stamp
 
 $(VENV)/dev.stamp: $(BIN)/python pyproject.toml constraints.txt
-	@echo "installing Rehearsal, its test tools and $(or $(TORCH),torch) into $(VENV)"
-ifdef TORCH
-	$(PIP) --no-deps '$(TORCH)' 2>/dev/null || $(PIP) --no-deps --index-url $(TORCH_INDEX) '$(TORCH)'
-endif
+	@echo "installing Rehearsal, its test tools and torch into $(VENV); on Linux, about 7 GB"
 	$(PIP) -e '.[dev]'
 	$(COMPILE)
 	touch $@ $(VENV)/quick.stamp $(VENV)/core.stamp
 
-# Each other release of torch gets an environment of its own, about 6 GB. The arguments are its
-# folder, a command that prints its constraints, and what to install. The import compiles torch
-# once, instead of in every worker.
+# Each other set of releases gets an environment of its own, about 6 GB. The arguments are its
+# folder, a command that prints its constraints, what to install, and its Python. The import
+# compiles torch once, instead of in every worker.
 define install_release
 	@echo "installing Rehearsal and other releases into $(1)"
-	$(BIN)/python -m venv --clear --without-pip $(1)
+	$(or $(4),$(BIN)/python) -m venv --clear --without-pip $(1)
 	$(2) >$(1)/constraints.txt
 	$(BIN)/python -m pip --python $(1) install --quiet --disable-pip-version-check --no-compile \
 	  -c $(1)/constraints.txt -r tests/installation/requirements.txt $(3)
@@ -232,7 +225,8 @@ $(VENV)/newest.stamp: tests/installation/requirements-newest.txt $(BIN)/python p
 
 ALL_EXTRAS := cluster,diffusers,faiss,mock-gpu,notebook,quick-test
 $(VENV)/oldest.stamp: tests/installation/minimums.py $(BIN)/python pyproject.toml
-	$(call install_release,$(VENV)/oldest,$(BIN)/python $<,peft playwright -e '.[$(ALL_EXTRAS)]')
+	$(call install_release,$(VENV)/oldest,$(BIN)/python $<,peft playwright \
+	  -e '.[$(ALL_EXTRAS)]',$(OLDEST_PYTHON))
 	touch $@
 
 $(VENV)/libraries.stamp: $(VENV)/dev.stamp tests/simulator/interop/exporting/libraries.txt

@@ -28,11 +28,13 @@ jobs:
           fetch-depth: 0 # the history selects the shard and the touched tests
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version: | # the last is the default; the first runs `make test-oldest`
+            3.11
+            3.14
       # Ubuntu forbids them by default, and the tests of emulated networks would skip.
       - name: Allow user namespaces
         run: sudo sysctl -w kernel.apparmor_restrict_unprivileged_userns=0
-      # A runner guarantees 14 GB, and each further release of torch takes 6 GB.
+      # A runner guarantees 14 GB, and each environment with torch takes 6 GB.
       - name: Delete unused SDKs
         run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet /usr/local/.ghcup /opt/ghc
       - if: github.event_name != 'schedule'
@@ -49,5 +51,5 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.14"
-      - run: make demo test PYTHON=python3.14
+          python-version: "3.15"
+      - run: make demo test PYTHON=python3.15

@@ -37,7 +37,7 @@ esac
 
 @pytest.fixture(autouse=True)
 def _checkout(tmp_path, monkeypatch):
-    for name in ("Makefile", "pyproject.toml", "constraints.txt"):
+    for name in ("Makefile", "pyproject.toml", "constraints.txt", ".python-version"):
         shutil.copyfile(ROOT / name, tmp_path / name)
     monkeypatch.chdir(tmp_path)
 
@@ -78,13 +78,20 @@ def test_the_users_own_environment_is_replaced_only_if_it_is_too_old(minor, expe
 
 
 def test_a_finished_install_is_not_repeated():
-    write_python(11)
+    write_python(14)
     assert "installing" in make("demo").stdout
     assert "installing" not in make("demo").stdout
 
 
 def test_a_recent_python_is_found_behind_an_old_default():
-    for name in ("python3", "python3.11"):
+    for name in ("python3", "python3.13", "python3.14", "python3.15"):
         write_python(9, name=name)
     write_python(12)
     assert "predicted on 12" in make("demo").stdout
+
+
+def test_the_python_of_the_version_file_is_preferred():
+    Path(".python-version").write_text("3.13\n")
+    write_python(15, name="python3")
+    write_python(13)
+    assert "predicted on 13" in make("demo").stdout

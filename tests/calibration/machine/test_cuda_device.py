@@ -37,8 +37,9 @@ def test_tf32_applies_to_gemms_and_convolutions_and_is_restored(enabled):
     assert tf32_flags() == before
 
 
-@pytest.mark.skipif(torch.version.cuda is not None, reason="needs a CPU build of torch")
-def test_mock_gpu_asks_for_a_cuda_build_of_torch(capsys):
+def test_mock_gpu_asks_for_a_cuda_build_of_torch(capsys, monkeypatch, tmp_path):
+    # A CPU build brings no packages of NVIDIA's.
+    monkeypatch.setattr("rehearsal.calibration.mock_gpu.build._locate_packages", lambda: tmp_path)
     assert run_on_mock(["true"]) == 2
     assert "needs torch for CUDA 13 on Linux: pip install" in capsys.readouterr().err
 

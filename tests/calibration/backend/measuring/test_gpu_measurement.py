@@ -196,7 +196,9 @@ FULL = "Command Buffer Full"
 )
 def test_records_of_the_profilers_overhead_repeat_no_kernel(others):
     host = [*others, ("aten::mm", 2, 50, 7), ("aten::mm", 56, 58, 8)]
-    records = [KinetoRecord(*fields, correlation_id=number) for *fields, number in host]
+    records = [
+        KinetoRecord(*fields, correlation_id=number, external_id=number) for *fields, number in host
+    ]
     for start, number in [(60, 7), (160, 8)]:  # equal kernels, which both count
         ids = {"correlation_id": 900 + number, "linked_correlation_id": number}
         records.append(KinetoRecord("kernel", start, start + 100, DeviceType.CUDA, **ids))

@@ -63,8 +63,8 @@ def test_parameter_server_process_counts_towards_the_required_host_memory(monkey
         runner.run(server_plan)
 
 
-@pytest.mark.skipif(torch.version.cuda is not None, reason="torch has CUDA")
-def test_cpu_only_torch_build_rejects_device_cuda(capsys, plan_file):  # noqa: F811
+def test_cpu_only_torch_build_rejects_device_cuda(capsys, plan_file, monkeypatch):  # noqa: F811
+    monkeypatch.setattr(gpus, "run_path", lambda _: {"cuda": None, "hip": None})
     code, _, err = run_cli(capsys, "run", plan_file, "--device", "cuda")
     assert code == 2
     assert "the installed torch is a CPU-only build" in err
