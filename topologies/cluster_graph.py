@@ -179,7 +179,8 @@ def _number_ports(nic_fractions: FloatArray) -> IntArray:
     """Give consecutive numbers to the devices' first NICs, and return that of each device."""
     if not nic_fractions.size:
         return np.zeros(len(nic_fractions), np.int64)
-    return np.unique(nic_fractions.argmax(1), return_inverse=True)[1]
+    _, numbers = np.unique(nic_fractions.argmax(1), return_inverse=True)
+    return np.asarray(numbers)
 
 
 def _routes_via_nics(

@@ -60,7 +60,8 @@ class DeviceTable(Section):
         """Build the `Device`, with `profile` as its calibration profile."""
         metadata_keys = {"title", "aliases", "source_of"}
         values = {key: value for key, value in self if key not in metadata_keys}
-        device = Device(**values | {"source": format_citations(vars(self)), "profile": profile})
+        values.update(source=format_citations(vars(self)), profile=profile)
+        device = Device(**values)
         is_stated = "shares_host_memory" in self.model_fields_set
         return device if is_stated else replace(device, shares_host_memory=device.is_cpu)
 

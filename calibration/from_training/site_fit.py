@@ -254,7 +254,8 @@ class SiteProblem:
 
     def _predict(self, values: FloatArray) -> FloatArray:
         count = len(self._curves.components)
-        return self._curves.approximate(values[:count]) + self._offset_matrix @ values[count:]
+        offsets: FloatArray = self._offset_matrix @ values[count:]
+        return self._curves.approximate(values[:count]) + offsets
 
     def _solve(
         self, prior: _Prior, errors: FloatArray, start: FloatArray | None = None

@@ -413,7 +413,8 @@ class _ProtocolFitter(NamedTuple):
             is_done = has_stalled or worst_error < _TOLERATED_ERROR
             if is_done and num_protocols > _NUM_NCCL_PROTOCOLS:
                 break
-            index_ranges = np.array_split(np.arange(len(samples)), num_protocols)
+            parts = np.array_split(np.arange(len(samples)), num_protocols)
+            index_ranges = [part.tolist() for part in parts]
             initial = [
                 self._initial_protocol(samples[indices[0]], samples[indices[-1]], start_from)
                 for indices in index_ranges

@@ -96,7 +96,7 @@ def _run_steps(job: OneRankJob, environment: Mapping[str, str]) -> MemoryCheck:
         program = Path(folder, name)
         log = Path(folder, "output.log")
         program.write_text(text, encoding="utf-8")
-        variables = {**environment, **description["environment"], **_OFFLINE}
+        variables = {**environment, **job.description["environment"], **_OFFLINE}
         with start_program(program, description, log, (), variables) as (connection, process):
             for step in (1, 2, 3):
                 try:

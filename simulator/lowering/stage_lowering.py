@@ -216,7 +216,8 @@ def _add_reference(
         prologue = (*lowered.forward_prologue, *prologue, *layers)
         forward = lowered.sequences["F"]
         items = (*prologue, *forward.items[len(lowered.forward_prologue) :])
-        sequences = lowered.sequences | {"F": replace(forward, items=items)}
+        sequences = lowered.sequences.copy()
+        sequences["F"] = replace(forward, items=items)
         result.append(replace(lowered, sequences=sequences, forward_prologue=prologue))
     return tuple(result)
 

@@ -281,7 +281,7 @@ def fit_steps(
     names = list(config["constants"])
 
     def residuals(log_values: FloatArray) -> FloatArray:
-        trial_values = dict(zip(names, map(float, np.exp(log_values)), strict=True))
+        trial_values: dict[str, Any] = dict(zip(names, np.exp(log_values).tolist(), strict=True))
         times = rows.step_times(replace(profile, **trial_values), selected)
         return np.asarray(np.log(times / rows.measured_times[selected]))
 

@@ -117,7 +117,7 @@ class ProcessGroups:
                     # The simulator counts the reduction between stage copies as pipeline traffic.
                     if axis != "self":
                         name = "pipeline" if axis in {"copies", "edges", "ring-edges"} else axis
-                        self.axis_by_group_name[group.group_name] = cast("Axis", name)
+                        self.axis_by_group_name[group.group_name] = name
 
     def create_subgroups(self, axis: Axis, num_subgroups: int) -> dist.ProcessGroup:
         """Split the `axis` group into subgroups of consecutive ranks; return this rank's."""

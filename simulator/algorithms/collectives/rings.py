@@ -82,7 +82,7 @@ def _list_rings(num_ranks: int, num_rings: int, orders: RingOrders) -> IntArray:
         return np.array(orders, np.int64)
     strides = [k for k in range(1, num_ranks + 1) if gcd(k, num_ranks) == 1]
     ring_strides = [strides[ring % len(strides)] for ring in range(num_rings)]
-    return np.outer(ring_strides, np.arange(num_ranks)) % num_ranks
+    return np.asarray(np.outer(ring_strides, np.arange(num_ranks)) % num_ranks)
 
 
 def _concurrent_all_reduce(rings: IntArray, size: float) -> list[CollectiveStep]:

@@ -125,7 +125,7 @@ def _two_loop_recursion(
     for (param_diff, grad_diff), alpha in zip(curvature_pairs, reversed(alphas), strict=True):
         beta = (grad_diff @ direction) / (param_diff @ grad_diff)
         direction = direction + (alpha - beta) * param_diff
-    return direction
+    return np.asarray(direction)
 
 
 OPTIMIZERS: Mapping[str, Callable[[float], Optimizer]] = {

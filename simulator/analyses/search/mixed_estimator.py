@@ -313,10 +313,11 @@ class MixedEstimator(LayoutEstimator):
 
         rank_speeds = np.sum([each.size / each.model_times for each in classes], axis=0)
         rank_times = (np.max(rank_speeds) / rank_speeds).round(_SPEED_DIGITS)
-        kind_speeds = sum(
+        class_speeds = [
             np.bincount(replicas.kinds, replicas.size / replicas.model_times, len(kinds))
             for replicas in classes
-        )
+        ]
+        kind_speeds = np.sum(class_speeds, axis=0)
         capacity_ratios = np.max([replicas.capacity_ratios for replicas in classes], axis=0)
         mirrored_speeds = np.minimum(rank_speeds, rank_speeds[::-1])
         mirrored_factors = np.ones(len(CostColumn))

@@ -158,7 +158,7 @@ class _LinkState:
             return cls(spare_bandwidth, num_unsettled, num_unsettled, is_exact=True)
         demand = _total_demand(blocks, len(num_unsettled))
         is_integral = not any((block.demand % 1.0).any() for block in blocks)
-        is_exact = is_integral and demand.max() < _MAX_EXACT_INTEGER
+        is_exact = is_integral and bool(demand.max() < _MAX_EXACT_INTEGER)
         return cls(spare_bandwidth, num_unsettled, demand, is_exact)
 
     def levels(self, blocks: list[_FlowBlock]) -> FloatArray:

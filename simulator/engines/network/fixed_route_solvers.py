@@ -148,7 +148,7 @@ class FairRateTable:
         max_load = np.zeros(num_routes)
         np.maximum.at(max_load, route, load_per_rate)
         with np.errstate(divide="ignore"):
-            max_rate: FloatArray = np.minimum(1 / max_load, limit)
+            max_rate: FloatArray = np.minimum(1 / max_load, np.asarray(limit, np.float64))
         load = segment_sum(routes.link, load_per_rate * max_rate[route], len(bandwidth))
         can_saturate = load > 1 + _TOLERANCE
         load_matrix = _build_load_table(route, routes.link, load_per_rate, can_saturate, num_routes)

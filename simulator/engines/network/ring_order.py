@@ -226,8 +226,9 @@ def rotate_to_zero(order: IntArray) -> IntArray:
 
 def _two_opt_moves(order: IntArray) -> IntArray:
     """Return all ring orders with one stretch of hosts reversed; the first host stays."""
-    reversal_start, reversal_end = np.triu_indices(len(order) - 1, 1)
-    reversal_start, reversal_end = reversal_start[:, None] + 1, reversal_end[:, None] + 1
+    starts, ends = np.triu_indices(len(order) - 1, 1)
+    reversal_start = starts[:, None] + 1
+    reversal_end = ends[:, None] + 1
     position = np.arange(len(order))
     is_reversed = (position >= reversal_start) & (position <= reversal_end)
     neighbours: IntArray = order[

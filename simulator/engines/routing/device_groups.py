@@ -82,6 +82,9 @@ def _device_groups(
     stage_ranks = stage_ranks[is_sender[stage_ranks].any(axis=1)]
 
     # A group across stages has those ranks in each of them, and each copy of the mesh adds rows.
-    devices = [mesh.first_device + mesh.dims.device_index(stage, stage_ranks) for stage in stages]
+    devices = [
+        mesh.first_device + mesh.dims.device_index(stage, stage_ranks)  # type: ignore[arg-type]  # its formula broadcasts
+        for stage in stages
+    ]
     groups = np.concatenate([offset + np.hstack(devices) for offset in mesh.copies or [0]])
     return tuple(map(tuple, groups.tolist()))

@@ -55,4 +55,5 @@ class PrintedJob:
             item.name: getattr(self, item.name) or getattr(other, item.name)
             for item in fields(self)
         }
-        return PrintedJob(**values | {"settings": {**other.settings, **self.settings}})
+        values["settings"] = {**other.settings, **self.settings}
+        return PrintedJob(**values)

@@ -245,7 +245,7 @@ def _label_nodes(figure: Figure, axes: Axes, network: Network, coordinates: Floa
     tiers = np.array(_get_node_tiers(network) or np.arange(network.num_nodes) >= network.num_hosts)
     placed_boxes: list[Bbox] = []
     for tier in np.unique(tiers):
-        nodes = np.flatnonzero(tiers == tier)
+        nodes = np.flatnonzero(tiers == tier).tolist()
         stride = ceil(len(nodes) / _MAX_SMALL_NODES)
         while True:
             texts = [_annotate_node(axes, network, coordinates, node) for node in nodes[::stride]]

@@ -46,4 +46,5 @@ def _isolate(plan: ResolvedPlan, profile: Profile) -> ScheduledPlan:
     arguments = {
         spec.name: getattr(job.cost_model, spec.name) for spec in fields(CostModel) if spec.init
     }
-    return replace(job, cost_model=_FreeCommunication(**arguments | {"straggler_factor": 1.0}))
+    arguments["straggler_factor"] = 1.0
+    return replace(job, cost_model=_FreeCommunication(**arguments))

@@ -133,4 +133,4 @@ def _interpolate(unknown: Unknown, ends: Sequence[float]) -> FloatArray:
 def _square_ends(shifts: FloatArray) -> FloatArray:
     down = np.minimum(shifts.min(axis=0), 0.0)
     up = np.maximum(shifts.max(axis=0), 0.0)
-    return np.square([down, up])
+    return np.asarray(np.square([down, up]))

@@ -20,6 +20,8 @@ from __future__ import annotations
 from collections import deque
 from typing import ClassVar
 
+import numpy as np
+
 from rehearsal.simulator.analyses.learning.gradient_prefetch import LocalSteps
 from rehearsal.simulator.analyses.learning.training_task import TrainingTask
 from rehearsal.simulator.prediction.workers.parameter_history import (
@@ -139,10 +141,9 @@ class ParameterServerSGD:
             self._received_pushes.append((gradient, weight))
             if len(self._received_pushes) < self._pushes_per_update:
                 return
-            gradient, weight = (
-                sum(values) / self._pushes_per_update
-                for values in zip(*self._received_pushes, strict=True)
-            )
+            gradients, weights = zip(*self._received_pushes, strict=True)
+            gradient = np.sum(gradients, axis=0) / self._pushes_per_update
+            weight = sum(weights) / self._pushes_per_update
             self._received_pushes = []
         update = self._optimizer(gradient)
         if weight != 1:
