@@ -15,7 +15,7 @@ from rehearsal.simulator.errors import RehearsalError
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from rehearsal.units import Ratio
 
-STRIKING_GAP = 2.2
+STRIKING_GAP = 2.0
 """The standard deviations between a cause's time and a further run's that strike the cause out."""
 
 # The simulator's own error, as standard deviations of a log time. It is larger for a component than
@@ -64,7 +64,8 @@ def weigh_run(run: MeasuredTimes, noise: FloatArray) -> Evidence:
 
 def compute_step_std(slowdown: Ratio) -> Ratio:
     """Return what `weigh_run` will give a step that takes `slowdown` times its prediction."""
-    return sqrt(NOISE**2 + _STEP_ERROR**2 + _compute_slowdown_error(np.log(slowdown)) ** 2)
+    (error,) = _compute_slowdown_error(np.log([slowdown]))
+    return sqrt(NOISE**2 + _STEP_ERROR**2 + error**2)
 
 
 def _compute_slowdown_error(log_slowdowns: FloatArray) -> FloatArray:
@@ -72,7 +73,7 @@ def _compute_slowdown_error(log_slowdowns: FloatArray) -> FloatArray:
 
 
 def is_within_noise(misfit: float, evidence: Sequence[Evidence]) -> bool:
-    """Return whether a right explanation with one size leaves this misfit 1 time in 35 or more."""
+    """Return whether a right explanation with one size leaves this misfit 1 time in 22 or more."""
     num_free = max(sum(int((each.stds < inf).sum()) for each in evidence) - 1, 1)
     # The quantile of chi-squared, to within 10 %.
     return misfit <= (STRIKING_GAP - 1 + sqrt(num_free)) ** 2 + (num_free - 1) / 10
