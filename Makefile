@@ -217,10 +217,12 @@ define install_release
 	$(1)/bin/python -c 'import rehearsal.calibration.backend.training.trainer'
 endef
 
+# A comma in the call itself would end its argument.
+NEWEST_EXTRAS := capture,mock-gpu
 OTHER_PINS := grep -vE '^(torch|transformers|huggingface-hub)==' constraints.txt
 $(VENV)/newest.stamp: tests/installation/requirements-newest.txt $(BIN)/python pyproject.toml \
   constraints.txt
-	$(call install_release,$(VENV)/newest,$(OTHER_PINS),-r $< -e '.[capture,mock-gpu]')
+	$(call install_release,$(VENV)/newest,$(OTHER_PINS),-r $< -e '.[$(NEWEST_EXTRAS)]')
 	touch $@
 
 ALL_EXTRAS := cluster,diffusers,faiss,mock-gpu,notebook,quick-test

@@ -95,3 +95,11 @@ def test_the_python_of_the_version_file_is_preferred():
     write_python(15, name="python3")
     write_python(13)
     assert "predicted on 13" in make("demo").stdout
+
+
+@pytest.mark.parametrize("releases", ["newest", "oldest"])
+def test_the_install_of_other_releases_is_valid_shell(releases):
+    Path("tests").symlink_to(ROOT / "tests")
+    recipe = make("--dry-run", f".venv/{releases}.stamp", f"PYTHON={write_python(14)}").stdout
+    assert "mock-gpu" in recipe
+    subprocess.run([shutil.which("sh"), "-n"], input=recipe, text=True, check=True)
