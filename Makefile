@@ -234,7 +234,9 @@ $(VENV)/oldest.stamp: tests/installation/minimums.py $(BIN)/python pyproject.tom
 $(VENV)/libraries.stamp: $(VENV)/dev.stamp tests/simulator/interop/exporting/libraries.txt
 	rm -rf $(VENV)/libraries $(VENV)/torchtitan-0.4
 	$(PIP) --no-deps --target $(VENV)/torchtitan-0.4 torchtitan==0.4.0
-	DS_BUILD_OPS=0 $(PIP) --no-deps --target $(VENV)/libraries -r tests/simulator/interop/exporting/libraries.txt
+# verl does not declare Python 3.14, but its configuration and its validator run there.
+	DS_BUILD_OPS=0 $(PIP) --no-deps --ignore-requires-python --target $(VENV)/libraries \
+	  -r tests/simulator/interop/exporting/libraries.txt
 # Of Python 3.12 it needs only `typing.override`, which the tests supply. Under 3.11, pip compiles it.
 	$(PIP) --no-deps --ignore-requires-python --target $(VENV)/libraries megatron-core==0.21.0
 # verl installs a `tests` package, which would hide ours.

@@ -71,6 +71,7 @@ def _replace_cuda():
     for name, result in results.items():
         setattr(torch.cuda, name, lambda *_, result=result, **__: result)
     torch.cuda.Stream = torch.cuda.Event = _Stream
+    torch.accelerator.is_available = lambda: False  # or a data loader would pin its memory
     torch.autograd.has_torch_function = lambda _: False  # so that the mode covers backward
     torch.random.fork_rng = lambda *_, **__: nullcontext()
     torch.cuda.nvtx = torch.accelerator.memory.empty_host_cache = MagicMock()
