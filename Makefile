@@ -1,7 +1,6 @@
 # `make demo` predicts a plan. `make test` is the everyday suite. Run `make gate` before each commit,
 # and `make test-all` before a release. `make check` is what CI runs; CONTRIBUTING.md has its tiers.
 IS_RECENT := import sys; sys.exit(sys.version_info < (3, 11))
-# `.python-version` is the newest Python for which Ray, which the tests need, has a build.
 ifndef PYTHON
 PYTHON := $(shell for name in python$$(cat .python-version) python3 python3.15 python3.13 \
   python3.12 python3.11; do \
@@ -113,11 +112,9 @@ browser: $(VENV)/dev.stamp
 	fi
 
 # Exports against the libraries' own validators. These need 2 GB, so CI leaves this out.
-# The tests of torchtitan 0.4 use the packages of `test-cuda`.
 # MEGATRON_LM=DIRECTORY tests a Megatron-LM checkout instead of the wheel.
 # The paths are absolute, because exported jobs run in other folders.
-NEWEST_PACKAGES = $$($(VENV)/newest/bin/python -c 'import site; print(site.getsitepackages()[0])')
-test-export: $(VENV)/libraries.stamp $(VENV)/newest.stamp
+test-export: $(VENV)/libraries.stamp
 ifdef MEGATRON_LM
 # The checkout's `tests` package would hide ours, so only `megatron` goes on the path.
 	mkdir -p $(VENV)/checkout
@@ -125,7 +122,7 @@ ifdef MEGATRON_LM
 endif
 	PYTHONPATH="$(if $(MEGATRON_LM),$(CURDIR)/$(VENV)/checkout:)$(CURDIR)/$(VENV)/libraries" \
 	  $(BIN)/pytest $(LIBRARY_TESTS) -k 'not 0.4' $(PYTEST_ARGS)
-	PYTHONPATH="$(CURDIR)/$(VENV)/torchtitan-0.4:$(NEWEST_PACKAGES):$(CURDIR)/$(VENV)/libraries" \
+	PYTHONPATH="$(CURDIR)/$(VENV)/torchtitan-0.4:$(CURDIR)/$(VENV)/libraries" \
 	  $(BIN)/pytest $(LIBRARY_TESTS) -k '0.4' $(PYTEST_ARGS)
 
 # Everything that a small edit is likely to break. The parts run side by side and all finish, and
@@ -234,11 +231,9 @@ $(VENV)/oldest.stamp: tests/installation/minimums.py $(BIN)/python pyproject.tom
 $(VENV)/libraries.stamp: $(VENV)/dev.stamp tests/simulator/interop/exporting/libraries.txt
 	rm -rf $(VENV)/libraries $(VENV)/torchtitan-0.4
 	$(PIP) --no-deps --target $(VENV)/torchtitan-0.4 torchtitan==0.4.0
-# verl does not declare Python 3.14, but its configuration and its validator run there.
+# verl does not declare Python 3.14, nor Megatron-Core 3.11, but the tested parts run on both.
 	DS_BUILD_OPS=0 $(PIP) --no-deps --ignore-requires-python --target $(VENV)/libraries \
 	  -r tests/simulator/interop/exporting/libraries.txt
-# Of Python 3.12 it needs only `typing.override`, which the tests supply. Under 3.11, pip compiles it.
-	$(PIP) --no-deps --ignore-requires-python --target $(VENV)/libraries megatron-core==0.21.0
 # verl installs a `tests` package, which would hide ours.
 	rm -rf $(VENV)/libraries/tests
 	touch $@
