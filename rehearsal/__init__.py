@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from rehearsal.simulator.analyses.search import Search, search
     from rehearsal.simulator.api import Result, simulate
     from rehearsal.simulator.errors import PlanError, RehearsalError
+    from rehearsal.simulator.findings import Finding
     from rehearsal.simulator.interop.exporting import export_plan
     from rehearsal.simulator.interop.exporting.one_rank import export_one_rank
     from rehearsal.simulator.interop.importing.importer import import_plan
@@ -47,6 +48,7 @@ else:
         "Capture": "rehearsal.calibration.capture.capturing",
         "Comparison": "rehearsal.simulator.analyses.comparing",
         "Explorer": "rehearsal.simulator.analyses.exploring",
+        "Finding": "rehearsal.simulator.findings",
         "Plan": "rehearsal.simulator.planning.plan",
         "PlanError": "rehearsal.simulator.errors",
         "RehearsalError": "rehearsal.simulator.errors",
@@ -96,6 +98,7 @@ __all__ = [
     "Capture",
     "Comparison",
     "Explorer",
+    "Finding",
     "Plan",
     "PlanError",
     "RehearsalError",

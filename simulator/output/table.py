@@ -6,8 +6,8 @@ the formatted cells of the same columns, for text and HTML.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterable, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
 from html import escape
 from itertools import zip_longest
 from typing import Any, Generic, Literal, NamedTuple, TypeVar
@@ -33,8 +33,8 @@ class Column(Generic[Item]):
         is_redundant: Whether a report omits it without a word, given the set of its cells.
         priority: A table that is too wide keeps the highest priorities. None always has room.
         role: What a report does with it. A `figure` that is the same in every row is left out, and
-            stated in `Table.notes`. A `label` names its row, and stays like an `answer` even if it
-            is constant.
+            stated in `Table.constants`. A `label` names its row, and stays like an `answer` even if
+            it is constant.
         is_text: Whether its cells are left-aligned.
     """
 
@@ -93,11 +93,17 @@ class Table:
     """The displayed columns of a result, with a cell of one or more lines for each item.
 
     Fields:
-        notes: Sentences that state the constant columns, for the details of a report.
+        constants: The cell of each column that was left out because all rows have it, by heading.
     """
 
     columns: Sequence[_FormattedColumn]
-    notes: Sequence[str] = ()
+    constants: Mapping[str, str] = field(default_factory=dict)
+
+    @property
+    def notes(self) -> list[str]:
+        """The constant columns as a sentence, for a `TableReport`."""
+        pairs = ", ".join(f"{name} = {cell}" for name, cell in self.constants.items())
+        return [f"In every row: {pairs}."] if pairs else []
 
     @classmethod
     def build(cls, columns: Iterable[Column[Item]], items: Sequence[Item]) -> Table:
@@ -112,7 +118,7 @@ class Table:
 
     def __or__(self, other: Table) -> Table:
         """Join two tables of the same rows side by side."""
-        return Table([*self.columns, *other.columns], [*self.notes, *other.notes])
+        return Table([*self.columns, *other.columns], {**self.constants, **other.constants})
 
     @property
     def num_rows(self) -> int:
@@ -131,7 +137,7 @@ class Table:
         return [tuple(column.heading for column in self.columns), *rows] if rows else []
 
     def hide_constants(self, failed_rows: Container[int] = ()) -> Table:
-        """Omit redundant columns, and turn constant ones into a note.
+        """Omit redundant columns, and move constant ones into `constants`.
 
         Args:
             failed_rows: The indices of rows without a prediction, whose dashes do not count.
@@ -151,11 +157,8 @@ class Table:
                 constants[column.heading] = cells[0]
             else:
                 columns.append(column)
-        pairs = [f"{name} = {cell}" for name, cell in constants.items() if cell not in {"", DASH}]
-        notes = list(self.notes)
-        if pairs:
-            notes.append(f"In every row: {', '.join(pairs)}.")
-        return Table(columns, notes)
+        stated = {name: cell for name, cell in constants.items() if cell not in {"", DASH}}
+        return Table(columns, {**self.constants, **stated})
 
     def fit(self, width: int) -> Table:
         """Keep the most important columns that fit."""
@@ -167,7 +170,7 @@ class Table:
                 room -= column.width + len(_GAP)
             else:
                 columns.remove(column)
-        return Table(columns, self.notes)
+        return Table(columns, self.constants)
 
     def split(self, width: int) -> list[Table]:
         """Return the table or, if it is too wide, blocks of its columns that repeat the labels."""

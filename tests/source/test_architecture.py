@@ -21,9 +21,9 @@ ALLOWED_IMPORTS = {
 PROJECT_PACKAGES = set(ALLOWED_IMPORTS)
 # The parts of simulator/, lowest first, as in docs/architecture.md.
 LAYERS = [
-    *("version", "errors", "key_aliases", "process", "primitives", "formulas", "algorithms"),
-    *("profiles", "planning", "lowering", "timing", "engines", "memory", "prediction", "output"),
-    *("api", "analyses", "interop", "cli"),
+    *("version", "errors", "findings", "key_aliases", "process", "primitives", "formulas"),
+    *("algorithms", "profiles", "planning", "lowering", "timing", "engines", "memory"),
+    *("prediction", "output", "api", "analyses", "interop", "cli"),
 ]
 FUNCTION_NODES = (ast.FunctionDef, ast.AsyncFunctionDef)
 

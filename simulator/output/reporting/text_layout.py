@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 from itertools import zip_longest
 
 REPORT_WIDTH = 100  # columns
-_LABEL_WIDTH = 13
+LABEL_WIDTH = 15  # with its indent
 _NO_BREAK_SPACE = "\N{NO-BREAK SPACE}"
 # The spaces in `key = value`, `1 … 2` and `x 2.5`, and the one between a number and its unit.
 _BINDING_SPACE = re.compile(r" (?=[=…])|(?<=[=…]) |(?<= x) (?=\d)|(?<=\d) (?=%|[A-Za-z]{1,3}\b)")
@@ -50,9 +50,14 @@ def label_lines(label: str, lines: Iterable[str]) -> list[tuple[str, str]]:
     return [("" if index else label, line) for index, line in enumerate(lines)]
 
 
+def format_label(label: str) -> str:
+    """Return the start of a labelled line, after which its text follows."""
+    return f"  {label} ".ljust(LABEL_WIDTH)
+
+
 def format_labelled_rows(rows: Iterable[tuple[str, str]]) -> str:
     """Format `(label, text)` rows as two columns, without the rows that have no text."""
-    return "\n".join(wrap_line(text, f"  {label:<{_LABEL_WIDTH}}") for label, text in rows if text)
+    return "\n".join(wrap_line(text, format_label(label)) for label, text in rows if text)
 
 
 def join_side_by_side(left: Sequence[str], right: Sequence[str]) -> str:
