@@ -29,7 +29,7 @@ from rehearsal.simulator.analyses.scaling.sweep_view import (
     number_duplicates,
 )
 from rehearsal.simulator.analyses.scaling.thresholds.record import (
-    Finding,
+    CurveScan,
     Threshold,
     list_thresholds,
 )
@@ -142,12 +142,12 @@ class CollectiveScaling(Reported):
     is_interrupted: bool
     key_groups: tuple[tuple[str, ...], ...] = ()
     quantity: str | None = None
-    _findings: tuple[Finding, ...] = ()
+    _scans: tuple[CurveScan, ...] = ()
 
     @property
     def thresholds(self) -> tuple[Threshold, ...]:
         """Where another curve becomes the best, such as a ring beyond some message size."""
-        return list_thresholds(self._findings)
+        return list_thresholds(self._scans)
 
     @property
     def title(self) -> str:
@@ -200,7 +200,7 @@ class CollectiveScaling(Reported):
         # Times of different jobs do not compare; their bus bandwidths do.
         name = self.quantity or ("busbw" if len(jobs) > 1 else "time")
         return SweepView(
-            ", ".join(self._names), grid, COLLECTIVE_QUANTITIES[name], findings=self._findings
+            ", ".join(self._names), grid, COLLECTIVE_QUANTITIES[name], scans=self._scans
         )
 
     @override

@@ -101,7 +101,7 @@ def _with_thresholds(result: CollectiveScaling) -> CollectiveScaling:
         plan = result.plans[point.plan_number - 1]
         return _predict_point(_Request(plan, point.plan_number, {**point.settings, **changes}))
 
-    return replace(result, _findings=find_thresholds(view.grid, view.quantity, (), predict))
+    return replace(result, _scans=find_thresholds(view.grid, view.quantity, (), predict))
 
 
 def _predict_point(request: _Request) -> CollectivePoint:

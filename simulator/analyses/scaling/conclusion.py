@@ -46,8 +46,8 @@ from rehearsal.simulator.analyses.scaling.thresholds.conditions import (
     Limit,
     measure_lead,
 )
-from rehearsal.simulator.analyses.scaling.thresholds.record import MAX_NAMED_CURVES, Finding
-from rehearsal.simulator.analyses.scaling.thresholds.wording import describe_findings, format_range
+from rehearsal.simulator.analyses.scaling.thresholds.record import MAX_NAMED_CURVES, CurveScan
+from rehearsal.simulator.analyses.scaling.thresholds.wording import describe_scans, format_range
 from rehearsal.simulator.analyses.worker_caveats import (
     describe_imbalance,
     describe_start,
@@ -82,10 +82,10 @@ def conclude(
     quantity: Quantity,
     best: Position,
     limits: Sequence[Limit],
-    findings: Sequence[Finding],
+    scans: Sequence[CurveScan],
 ) -> list[str]:
     """Answer the sweep's question, and say where a scheme's lead may mislead."""
-    sentences = answer_question(grid, quantity, best, limits, findings)
+    sentences = answer_question(grid, quantity, best, limits, scans)
     rows = ((grid.settings[position], point) for position, point in grid.points.items())
     if quantity.name not in _AMOUNTS and (caveat := describe_tcp_lead(rows)):
         sentences.append(caveat)
@@ -109,7 +109,7 @@ def conclude(
         if len(grid.axes) == 1 or lead < log(_MAX_START_EFFECT):
             compared.append(position)
     sentences.append(describe_start({grid.describe(each): grid.points[each] for each in compared}))
-    if not (limits or findings):  # those have their own ranges, and are about other rows
+    if not (limits or scans):  # those have their own ranges, and are about other rows
         sentences.append(describe_coin_toss(winner, {name: grid.points[k] for name, k in rivals}))
     return [*filter(None, [describe_imbalance(imbalanced), *sentences])]
 
@@ -119,23 +119,23 @@ def answer_question(
     quantity: Quantity,
     best: Position,
     limits: Sequence[Limit],
-    findings: Sequence[Finding],
+    scans: Sequence[CurveScan],
 ) -> list[str]:
     """State the thresholds, or else how the curves compare or which point is best."""
     axis = grid.numeric_axis
-    kinds = {finding.kind for finding in findings}
+    kinds = {scan.kind for scan in scans}
     if axis and not limits and kinds <= {"knee"}:
         if comparison := compare_curves(grid, axis, quantity):
             return comparison
-        if findings[1:] and not axis.is_size and _do_curves_tie(grid, axis, quantity):
+        if scans[1:] and not axis.is_size and _do_curves_tie(grid, axis, quantity):
             tie = f"The curves are within {100 * (MIN_LEAD - 1):.0f} % of each other."
-            return [tie, *describe_findings(grid, quantity, limits, findings[:1])]
-        if axis.is_size or findings[1:]:  # a knee is for one curve; sizes have their own sentence
-            scaling = _describe_scaling(grid, findings) if quantity.name in SPEEDS else []
+            return [tie, *describe_scans(grid, quantity, limits, scans[:1])]
+        if axis.is_size or scans[1:]:  # a knee is for one curve; sizes have their own sentence
+            scaling = _describe_scaling(grid, scans) if quantity.name in SPEEDS else []
             return scaling or _describe_best(grid, quantity, best)
-    found = describe_findings(grid, quantity, limits, findings)
-    if axis and findings and len(found) == 1:
-        found += describe_open_threshold(grid, axis, quantity, findings[0])
+    found = describe_scans(grid, quantity, limits, scans)
+    if axis and scans and len(found) == 1:
+        found += describe_open_threshold(grid, axis, quantity, scans[0])
     if axis and any(limit.is_share for limit in limits):
         # Shares of each curve's own best do not say which curve is better.
         return [*compare_curves(grid, axis, quantity)[:1], *found]
@@ -146,7 +146,7 @@ def answer_question(
     is_news &= quantity.name != "peak memory"
     if limits or len(found) > 1 or (found and not is_news):
         return found
-    scaling = _describe_scaling(grid, findings) if quantity.name in SPEEDS else []
+    scaling = _describe_scaling(grid, scans) if quantity.name in SPEEDS else []
     sentences = scaling or _describe_best(grid, quantity, best)
     return [*found, sentences[0]] if found else sentences
 
@@ -208,7 +208,7 @@ def _cover_ties(
     return low, high
 
 
-def _describe_scaling(grid: SweepGrid, findings: Sequence[Finding]) -> list[str]:
+def _describe_scaling(grid: SweepGrid, scans: Sequence[CurveScan]) -> list[str]:
     """Say how far a job scales and what it loses; empty unless only its size is swept."""
     if not (size := grid.size_axis) or len(grid.axes) > 1:
         return []
@@ -226,7 +226,7 @@ def _describe_scaling(grid: SweepGrid, findings: Sequence[Finding]) -> list[str]
     ends = format_uncertainty(*map(format_ratio, shown.gain_range))
     dips = [step for step in size_increases(line.values()) if not step.is_efficient]
     if limit:
-        knees = [each for each in findings if each.kind == "knee"]
+        knees = [each for each in scans if each.kind == "knee"]
         if knee_range := "".join(format_range(size, knee, knee.thresholds[0]) for knee in knees):
             before += knee_range
             ends = ""

@@ -11,7 +11,7 @@ from rehearsal.simulator.analyses.scaling.grid_table import list_rows
 from rehearsal.simulator.analyses.scaling.quantities import TIE_TOLERANCE, Quantity
 from rehearsal.simulator.analyses.scaling.sweep_axes import SweepAxis, SweepGrid
 from rehearsal.simulator.analyses.scaling.thresholds.conditions import RANGED_RATIOS, measure_lead
-from rehearsal.simulator.analyses.scaling.thresholds.record import Finding
+from rehearsal.simulator.analyses.scaling.thresholds.record import CurveScan
 from rehearsal.simulator.prediction.sweeping.ratio_range import (
     error_range,
     format_ratio,
@@ -111,16 +111,16 @@ def _format_range(quantity: Quantity, point: Any, baseline: Any, ratio: float) -
 
 
 def describe_open_threshold(
-    grid: SweepGrid, axis: SweepAxis, quantity: Quantity, finding: Finding
+    grid: SweepGrid, axis: SweepAxis, quantity: Quantity, scan: CurveScan
 ) -> list[str]:
     """Say what is still known of a crossing or knee whose range has no safe end."""
-    if finding.kind not in {"crossing", "knee"} or quantity.name not in _SPEEDS & RANGED_RATIOS:
+    if scan.kind not in {"crossing", "knee"} or quantity.name not in _SPEEDS & RANGED_RATIOS:
         return []
-    if not finding.thresholds or finding.thresholds[0].high is not None:
+    if not scan.thresholds or scan.thresholds[0].high is not None:
         return []
-    line = {k: p for k, p in grid.get_line(axis, finding.position).items() if quantity.get(p)}
-    if finding.kind == "crossing":
-        return [f"That point is uncertain: {_describe_leaders(grid, axis, quantity, finding)}."]
+    line = {k: p for k, p in grid.get_line(axis, scan.position).items() if quantity.get(p)}
+    if scan.kind == "crossing":
+        return [f"That point is uncertain: {_describe_leaders(grid, axis, quantity, scan)}."]
     if len(line) < 2:
         return []
     first, *_, last = line
@@ -131,7 +131,7 @@ def describe_open_threshold(
 
 
 def _describe_leaders(
-    grid: SweepGrid, axis: SweepAxis, quantity: Quantity, crossing: Finding
+    grid: SweepGrid, axis: SweepAxis, quantity: Quantity, crossing: CurveScan
 ) -> str:
     """Say which of two curves that cross leads at each end of the sweep, and by how much."""
     curve_axis = [other for other in grid.axes if other is not axis][-1]

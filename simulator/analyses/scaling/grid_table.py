@@ -10,7 +10,7 @@ from typing import Any
 from rehearsal.simulator.analyses.point_columns import MEMORY, format_label
 from rehearsal.simulator.analyses.scaling.quantities import Quantity
 from rehearsal.simulator.analyses.scaling.sweep_axes import Position, SweepAxis, SweepGrid
-from rehearsal.simulator.analyses.scaling.thresholds.record import Finding
+from rehearsal.simulator.analyses.scaling.thresholds.record import CurveScan
 from rehearsal.simulator.analyses.scaling.thresholds.wording import list_threshold_columns
 from rehearsal.simulator.output.reporting.text_layout import REPORT_WIDTH
 from rehearsal.simulator.output.table import DASH, Column, Table
@@ -49,7 +49,7 @@ def build_grid_table(
     grid: SweepGrid,
     quantity: Quantity,
     reasons: Sequence[Column[Any]] = (),
-    findings: Sequence[Finding] = (),
+    scans: Sequence[CurveScan] = (),
 ) -> tuple[Table, list[SweepAxis]]:
     """Return the table and its axes, of which the last runs across.
 
@@ -57,12 +57,12 @@ def build_grid_table(
 
     Args:
         reasons: Figures that stand beside the rows if they differ only from row to row.
-        findings: Thresholds, which stand beside the rows if the numeric axis runs across.
+        scans: Thresholds, which stand beside the rows if the numeric axis runs across.
     """
     candidates = []
     for across in (grid.numeric_axis or grid.axes[0], *grid.axes[::-1]):
         down = [axis for axis in grid.axes if axis is not across]
-        shown = findings if across is grid.numeric_axis else ()
+        shown = scans if across is grid.numeric_axis else ()
         table = _build_table(grid, quantity, down, across, reasons)
         table |= Table.build(list_threshold_columns(grid, shown), [*list_rows(grid, down).values()])
         candidates.append((table.fit(REPORT_WIDTH), [*down, across]))

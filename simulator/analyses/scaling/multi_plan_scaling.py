@@ -10,7 +10,7 @@ from typing_extensions import override
 
 from rehearsal.simulator.analyses.reported import Reported
 from rehearsal.simulator.analyses.row_differences import list_differing_keys
-from rehearsal.simulator.analyses.scaling.scaling_data import get_findings
+from rehearsal.simulator.analyses.scaling.scaling_data import get_scans
 from rehearsal.simulator.analyses.scaling.scaling_report import (
     build_bare_report,
     build_scaling_report,
@@ -52,7 +52,7 @@ class ScalingStudy(Reported):
     @property
     def thresholds(self) -> tuple[Threshold, ...]:
         """As for `Scaling`; `at` also names the `plan`."""
-        return list_thresholds(get_findings(self.scalings))
+        return list_thresholds(get_scans(self.scalings))
 
     @property
     def is_interrupted(self) -> bool:

@@ -10,7 +10,7 @@ from rehearsal.simulator.analyses.efficiency_baselines import Baselines, FindBas
 from rehearsal.simulator.analyses.learn_command import UNSAVED, PlanOrigin, build_learn_command
 from rehearsal.simulator.analyses.named_variants import expand_variant
 from rehearsal.simulator.analyses.one_node_baseline import predict_on_one_node
-from rehearsal.simulator.analyses.scaling.thresholds.record import Finding
+from rehearsal.simulator.analyses.scaling.thresholds.record import CurveScan
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.results.prediction import Engine
 from rehearsal.simulator.prediction.sweeping.methods import PredictionMethod
@@ -37,7 +37,7 @@ class ScalingData:
     # In a study, the points of all plans that are layouts of this job, if there are others.
     _peers: tuple[SweepPoint, ...] = ()
     # By the number of plans in the table, since the first plan of a study also holds the study's.
-    _findings: dict[int, tuple[Finding, ...]] = field(default_factory=dict)
+    _scans: dict[int, tuple[CurveScan, ...]] = field(default_factory=dict)
 
     @property
     def changed_keys(self) -> set[str]:
@@ -65,6 +65,6 @@ def build_baselines(
     return Baselines(*(scaling.points for scaling in scalings), peers=peers, one_node=one_node)
 
 
-def get_findings(scalings: Sequence[ScalingData]) -> tuple[Finding, ...]:
+def get_scans(scalings: Sequence[ScalingData]) -> tuple[CurveScan, ...]:
     """Return the thresholds of each curve of one sweep, or of the same sweep of several plans."""
-    return scalings[0]._findings.get(len(scalings), ())  # noqa: SLF001 - hidden from users
+    return scalings[0]._scans.get(len(scalings), ())  # noqa: SLF001 - hidden from users

@@ -30,7 +30,7 @@ from rehearsal.simulator.analyses.scaling.quantities import (
 from rehearsal.simulator.analyses.scaling.scaling_data import (
     ScalingData,
     build_baselines,
-    get_findings,
+    get_scans,
 )
 from rehearsal.simulator.analyses.scaling.scaling_limit import MIN_SPEEDUP_PER_DOUBLING
 from rehearsal.simulator.analyses.scaling.sweep_axes import (
@@ -166,13 +166,13 @@ def build_view(
         if each.plan.title or "model.name" not in each.keys
     )
     limits = list_limits(first.limits, quantities)
-    findings = get_findings(scalings)
+    scans = get_scans(scalings)
     subject = ", ".join(names)
     if subject and not (first.plan.title or scalings[1:]):
         subject += name_hardware(first.plan.cluster, first.changed_keys)
-    view = SweepView(subject, grid, quantities[name], remarks, limits, findings, baselines)
+    view = SweepView(subject, grid, quantities[name], remarks, limits, scans, baselines)
     if view.asks_how_layouts_scale():  # its conclusion names every change of the fastest kind
-        return view._replace(findings=[each for each in findings if each.kind != "crossing"])
+        return view._replace(scans=[each for each in scans if each.kind != "crossing"])
     return view
 
 
@@ -193,7 +193,7 @@ def build_scaling_report(
     if has_rows:
         figures += _list_algorithm_columns(view)
     table = view.build_table(figures, [exchange_columns.BYTES_SENT], explain=explain)
-    caveats = describe_hidden_columns(view.grid, view.findings, [c.heading for c in table.columns])
+    caveats = describe_hidden_columns(view.grid, view.scans, [c.heading for c in table.columns])
     headings = {column.heading for column in table.columns}
     notes = [*_iter_legends(view, headings, has_rows=has_rows)]
     notes += _iter_notes(scalings, view, caveats, explain=explain)
@@ -401,7 +401,7 @@ def _iter_notes(
         names = "; ".join(map(grid.describe, close)) or "this plan"
         line = f"{CLOSE_MARK} Close to OOM." if is_marked else f"Close to OOM: {names}."
         yield " ".join([line, *columns.list_retry_warnings(grid.points[each] for each in close)])
-    yield from describe_skipped(grid, view.findings)
+    yield from describe_skipped(grid, view.scans)
     # A relaxed scheme also wins if its rivals are OOM or invalid.
     sections = {point.plan.synchronization for point in points if point.plan}
     if len(sections) > 1 or "synchronization.scheme" in scalings[0].changed_keys:

@@ -40,7 +40,7 @@ from rehearsal.simulator.analyses.scaling.quantities import TIE_TOLERANCE, list_
 from rehearsal.simulator.analyses.scaling.scaling_data import (
     ScalingData,
     build_baselines,
-    get_findings,
+    get_scans,
 )
 from rehearsal.simulator.analyses.scaling.scaling_limit import SizeIncrease, find_scaling_limit
 from rehearsal.simulator.analyses.scaling.scaling_report import (
@@ -119,7 +119,7 @@ class Scaling(ScalingData, Reported):
     @property
     def thresholds(self) -> tuple[Threshold, ...]:
         """Where each curve meets the limits, stops fitting, becomes the best or stops paying."""
-        return list_thresholds(get_findings([self]))
+        return list_thresholds(get_scans([self]))
 
     @property
     def reference(self) -> PointMetrics | None:

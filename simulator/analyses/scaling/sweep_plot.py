@@ -37,7 +37,7 @@ from rehearsal.simulator.analyses.scaling.sweep_axes import Position, SweepAxis,
 from rehearsal.simulator.analyses.scaling.thresholds.conditions import Limit, bind_limits
 from rehearsal.simulator.analyses.scaling.thresholds.record import (
     MAX_NAMED_CURVES,
-    Finding,
+    CurveScan,
     list_thresholds,
 )
 from rehearsal.simulator.analyses.scaling.thresholds.wording import label_threshold
@@ -76,7 +76,7 @@ def draw_sweep(
     grid: SweepGrid,
     quantities: Sequence[Quantity],
     limits: Sequence[Limit],
-    findings: Sequence[Finding],
+    scans: Sequence[CurveScan],
 ) -> Figure:
     """Plot the first quantity of a sweep, and mark its limits and thresholds on curves.
 
@@ -88,8 +88,8 @@ def draw_sweep(
     if all(quantity.column.get(point) is None for point in grid.points.values()):
         figure.set_layout_engine("none")
         figure.text(0.012, 0.2, f"No point has a known {quantity.name}.", color=ALERT_COLOUR)
-    elif axis and (findings or any(_has_curve(grid, axis, k, quantity) for k in grid.points)):
-        _draw_curves(figure, grid, quantities, limits, findings)
+    elif axis and (scans or any(_has_curve(grid, axis, k, quantity) for k in grid.points)):
+        _draw_curves(figure, grid, quantities, limits, scans)
     elif len(grid.axes) > 1:
         _draw_heatmap(figure, grid, quantity)
     else:
@@ -109,7 +109,7 @@ def _draw_curves(
     grid: SweepGrid,
     quantities: Sequence[Quantity],
     limits: Sequence[Limit],
-    findings: Sequence[Finding],
+    scans: Sequence[CurveScan],
 ) -> None:
     """Draw a curve for each value of the last other key, in a panel for each of the rest."""
     x_axis = grid.numeric_axis
@@ -155,7 +155,7 @@ def _draw_curves(
             if any(quantity.column.get(point) is not None for point in points.values()):
                 legend[label] = Line2D([], [], **style)
             legend |= _draw_curve(axes, points, quantity, style, len(labels) <= _MAX_BANDS)
-            legend |= _mark_thresholds(axes, x_axis, findings, position, style | {"label": label})
+            legend |= _mark_thresholds(axes, x_axis, scans, position, style | {"label": label})
             if kinds:
                 legend |= mark_curve_end(axes, x_axis, line, quantity, style["color"])
         legend |= _draw_references(axes, grid, positions, quantity, limits)
@@ -267,17 +267,17 @@ def _draw_curve(
 def _mark_thresholds(
     axes: Axes,
     axis: SweepAxis,
-    findings: Sequence[Finding],
+    scans: Sequence[CurveScan],
     position: Position,
     curve: dict[str, Any],
 ) -> dict[str, Any]:
     """Draw a vertical line at each threshold of one curve; the legend names them if few."""
     legend = {}
-    own = (each for each in findings if axis.move(each.position, "") == axis.move(position, ""))
+    own = (each for each in scans if axis.move(each.position, "") == axis.move(position, ""))
     for index, threshold in enumerate(list_thresholds(own)):
         style: dict[str, Any] = {"linestyle": "-." if index else ":", "linewidth": 1.5}
         line = axes.axvline(threshold.value, color=curve["color"], **style)
-        if len(list_thresholds(findings)) > MAX_NAMED_CURVES:
+        if len(list_thresholds(scans)) > MAX_NAMED_CURVES:
             legend["threshold"] = Line2D([], [], color=MUTED_COLOUR, **style)
         else:
             legend[label_threshold(axis, threshold, curve["label"])] = line

@@ -17,7 +17,7 @@ from rehearsal.simulator.analyses.scaling.layout_curves import compare_layout_cu
 from rehearsal.simulator.analyses.scaling.quantities import SPEEDS, Quantity
 from rehearsal.simulator.analyses.scaling.sweep_axes import Position, SweepGrid
 from rehearsal.simulator.analyses.scaling.thresholds.conditions import Limit
-from rehearsal.simulator.analyses.scaling.thresholds.record import Finding
+from rehearsal.simulator.analyses.scaling.thresholds.record import CurveScan
 from rehearsal.simulator.analyses.table_assumptions import Effect, describe_effects
 from rehearsal.simulator.key_aliases import canonical_key, shortest_name
 from rehearsal.simulator.output.reporting.algorithm_gap import describe_algorithm_gap
@@ -52,7 +52,7 @@ class SweepView(NamedTuple):
     quantity: Quantity
     remarks: Sequence[str] = ()
     limits: Sequence[Limit] = ()
-    findings: Sequence[Finding] = ()
+    scans: Sequence[CurveScan] = ()
     baselines: Baselines | None = None
 
     @property
@@ -60,7 +60,7 @@ class SweepView(NamedTuple):
         """The heading, whose last key runs across a table of several keys."""
         axes = self.grid.axes
         if len(axes) > 1:
-            axes = build_grid_table(self.grid, self.quantity, findings=self.findings)[1]
+            axes = build_grid_table(self.grid, self.quantity, scans=self.scans)[1]
         keys = f" by {join_names([axis.name for axis in axes], 'and')}" if axes else ""
         remarks = ", ".join([*self.remarks, *self.grid.constants])
         title = f"{self.quantity.label}{keys}"
@@ -74,7 +74,7 @@ class SweepView(NamedTuple):
         if (best := find_best(self.grid, ranking)) is not None:
             if self.baselines and self.asks_how_layouts_scale():
                 return [compare_layout_curves(self.grid, self.quantity, self.baselines)]
-            return conclude(self.grid, ranking, best, self.limits, self.findings)
+            return conclude(self.grid, ranking, best, self.limits, self.scans)
         if any(point.is_feasible for point in self.grid.points.values()):
             return [f"No point has a known {self.quantity.name}."]
         is_oom = {point.status for point in self.grid.points.values()} == {"out_of_memory"}
@@ -98,7 +98,7 @@ class SweepView(NamedTuple):
         """
         grid = self.grid
         if len(grid.axes) > 1 and not explain:
-            return build_grid_table(grid, self.quantity, reasons, self.findings)[0]
+            return build_grid_table(grid, self.quantity, reasons, self.scans)[0]
 
         positions = [*grid.group(grid.axes)]
         points = [grid.points[position] for position in positions]
@@ -229,10 +229,10 @@ class SweepView(NamedTuple):
                 p.measures.memory_capacity_bytes for p in self.grid.points.values() if p.measures
             }
             limits += [Limit(self.quantity, size, "GPU memory") for size in sizes]
-        findings = self.findings
+        scans = self.scans
         if self.asks_how_layouts_scale():  # a line at each curve's knee would hide the curves
-            findings = ()
-        return draw_sweep(self.title, self.grid, [self.quantity, *beside], limits, findings)
+            scans = ()
+        return draw_sweep(self.title, self.grid, [self.quantity, *beside], limits, scans)
 
 
 def describe_problems(grid: SweepGrid, problems: Mapping[Position, Iterable[str]]) -> list[str]:

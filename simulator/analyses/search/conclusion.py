@@ -145,7 +145,7 @@ def describe_thresholds(curves: Curves | None, *, has_winner: bool) -> str:
     if not (curves and any(point.is_feasible for point in curves.grid.points.values())):
         return ""
     # A sweep's conclusion names the knee of one curve only.
-    kinds = {each.kind for each in list_thresholds(curves.findings)}
+    kinds = {each.kind for each in list_thresholds(curves.scans)}
     is_news = kinds - ({"knee"} if curves.grid.axes[1:] else set()) or (
         curves.limits and not has_winner
     )
@@ -155,7 +155,7 @@ def describe_thresholds(curves: Curves | None, *, has_winner: bool) -> str:
     best = find_best(view.grid, view.quantity)
     if best is None:
         return view.conclude()[0]
-    return answer_question(view.grid, view.quantity, best, view.limits, view.findings)[0]
+    return answer_question(view.grid, view.quantity, best, view.limits, view.scans)[0]
 
 
 def compare_best_layouts(curves: Curves | None) -> list[str]:

@@ -63,7 +63,7 @@ class HardwareSearchData:
     @property
     def thresholds(self) -> tuple[Threshold, ...]:
         """Where each curve meets the limits, stops fitting, becomes the best or stops paying."""
-        return list_thresholds(self.curves.findings if self.curves else ())
+        return list_thresholds(self.curves.scans if self.curves else ())
 
     @property
     def is_interrupted(self) -> bool:

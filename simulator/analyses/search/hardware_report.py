@@ -247,7 +247,7 @@ def _build_threshold_table(curves: Curves | None, settings: Sequence[Mapping[str
         next(k for k in known if {**row, key: known[k][key]}.items() <= known[k].items())
         for row in settings
     ]
-    return Table.build(list_threshold_columns(curves.grid, curves.findings), positions)
+    return Table.build(list_threshold_columns(curves.grid, curves.scans), positions)
 
 
 def _list_searches(search: HardwareSearchData) -> list[Search]:
@@ -277,7 +277,7 @@ def _conclude(search: HardwareSearchData, goal: Goal | None) -> list[str]:
         return ["No row has a layout as it is."]
     if found and (curves := search.curves):
         is_corner = len(curves.grid.axes) == 1 and not curves.grid.size_axis
-        is_fewest = goal.name == "GPU count" and all(each.thresholds for each in curves.findings)
+        is_fewest = goal.name == "GPU count" and all(each.thresholds for each in curves.scans)
         if is_corner or (is_fewest and search.limits):
             return [found]  # the winner is an end of the range, or a threshold itself
     if (

@@ -13,7 +13,7 @@ from rehearsal.simulator.analyses.scaling.sweep_axes import SweepGrid
 from rehearsal.simulator.analyses.scaling.sweep_view import SweepView
 from rehearsal.simulator.analyses.scaling.thresholds.conditions import bind_limits, list_limits
 from rehearsal.simulator.analyses.scaling.thresholds.record import (
-    Finding,
+    CurveScan,
     Threshold,
     list_thresholds,
 )
@@ -52,7 +52,7 @@ class Curves(NamedTuple):
     has_tokens: bool
     remarks: Sequence[str]
     limits: Mapping[str, float]
-    findings: Sequence[Finding] = ()
+    scans: Sequence[CurveScan] = ()
     fastest: SweepPoint | None = None
 
     def build_view(self) -> SweepView:
@@ -63,7 +63,7 @@ class Curves(NamedTuple):
             values[SHARE_OF_BEST] = values.pop("throughput") / self.fastest.measures.throughput
         limits = bind_limits(list_limits(values, quantities), [self.fastest])
         quantity = quantities[self.show]
-        return SweepView(self.subject, self.grid, quantity, self.remarks, limits, self.findings)
+        return SweepView(self.subject, self.grid, quantity, self.remarks, limits, self.scans)
 
 
 class Obstacle(NamedTuple):
@@ -136,7 +136,7 @@ class SearchData:
     @property
     def thresholds(self) -> tuple[Threshold, ...]:
         """The node counts at which it meets the limits, starts to fit or stops scaling."""
-        return list_thresholds(self.curves.findings if self.curves else ())
+        return list_thresholds(self.curves.scans if self.curves else ())
 
     @property
     def to_try(self) -> tuple[SweepPoint, ...]:

@@ -27,7 +27,7 @@ from rehearsal.simulator.analyses.scaling.sweep_axes import (
 )
 from rehearsal.simulator.analyses.scaling.thresholds.conditions import Limit, measure_slack
 from rehearsal.simulator.analyses.scaling.thresholds.finder import find_thresholds
-from rehearsal.simulator.analyses.scaling.thresholds.record import Finding, Threshold
+from rehearsal.simulator.analyses.scaling.thresholds.record import CurveScan, Threshold
 from rehearsal.simulator.analyses.search.conclusion import select_goal
 from rehearsal.simulator.analyses.search.hardware_data import cluster_sort_key
 from rehearsal.simulator.analyses.search.hardware_result import HardwareSearch
@@ -139,17 +139,17 @@ class _Refiner:
         )
         view = curves.build_view()
         self._limits = limits = view.limits
-        findings = find_thresholds(grid, view.quantity, limits, self._predict, self._advise)
+        scans = find_thresholds(grid, view.quantity, limits, self._predict, self._advise)
         # The fewest nodes that a job fits on may lie between the given counts too.
-        is_sizing = request.objective == "devices" and all(f.kind == "memory" for f in findings)
+        is_sizing = request.objective == "devices" and all(f.kind == "memory" for f in scans)
         if self._counts_nodes and (limits or is_sizing):
-            with Progress("layouts at the thresholds", len(findings)) as progress:
+            with Progress("layouts at the thresholds", len(scans)) as progress:
                 adopted = []
-                for num_done, finding in enumerate(findings):
-                    counts = (pluralize(each.setting, "node") for each in finding.thresholds)
+                for num_done, scan in enumerate(scans):
+                    counts = (pluralize(each.setting, "node") for each in scan.thresholds)
                     progress.update(num_done, " to ".join(counts))
-                    adopted.append(self._adopt(finding))
-            findings = tuple(adopted)
+                    adopted.append(self._adopt(scan))
+            scans = tuple(adopted)
         # As in the table, a row that only needs an option has the figures with that option.
         remedied = {
             k: replace(r.remedied, status="out_of_memory")
@@ -157,7 +157,7 @@ class _Refiner:
             if r.remedied and not grid.points[k].measures
         }
         grid = replace(grid, points={**grid.points, **remedied})
-        return replace(self._clusters, curves=curves._replace(grid=grid, findings=findings))
+        return replace(self._clusters, curves=curves._replace(grid=grid, scans=scans))
 
     def add_probed(self) -> HardwareSearch:
         """Return the search with each unfinished curve's latest node count within the limits."""
@@ -328,12 +328,12 @@ class _Refiner:
         )
         return {BATCH_KEY: size} if size != batch and not is_swept else {}
 
-    def _adopt(self, finding: Finding) -> Finding:
+    def _adopt(self, scan: CurveScan) -> CurveScan:
         """Search in full at a curve's thresholds, and add those layouts to the results."""
         thresholds = {}
-        for found in finding.thresholds:
+        for found in scan.thresholds:
             threshold = found
-            settings = {**self._grid.settings[finding.position], NODES_KEY: threshold.value}
+            settings = {**self._grid.settings[scan.position], NODES_KEY: threshold.value}
             batch = self._batches.get((*settings.values(),), {})
             if batch and self._find_within_limits(settings):
                 batch = {}  # the user's batch size changes only if it has to
@@ -346,8 +346,8 @@ class _Refiner:
             thresholds[threshold.is_minimum] = (
                 replace(threshold, changes={**threshold.changes, **batch}) if batch else threshold
             )
-        self._probed.pop(finding.position, None)
-        return finding._replace(thresholds=(*thresholds.values(),))
+        self._probed.pop(scan.position, None)
+        return scan._replace(thresholds=(*thresholds.values(),))
 
     def _lower_threshold(self, threshold: Threshold, settings: Mapping[str, Any]) -> Threshold:
         """Lower the fewest nodes while the other batch size that they need meets the limits."""

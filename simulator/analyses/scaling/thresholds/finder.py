@@ -21,7 +21,7 @@ from rehearsal.simulator.analyses.scaling.sweep_axes import SweepGrid
 from rehearsal.simulator.analyses.scaling.thresholds import conditions
 from rehearsal.simulator.analyses.scaling.thresholds.conditions import Limit
 from rehearsal.simulator.analyses.scaling.thresholds.curve import Condition, Curve, Predict
-from rehearsal.simulator.analyses.scaling.thresholds.record import MIN_NETWORK_GAIN, Finding
+from rehearsal.simulator.analyses.scaling.thresholds.record import MIN_NETWORK_GAIN, CurveScan
 from rehearsal.simulator.prediction.sweeping.points import are_comparable
 from rehearsal.simulator.process.progress import Progress
 
@@ -46,7 +46,7 @@ def find_thresholds(
     limits: Sequence[Limit],
     predict: Predict,
     advise: Advise | None = None,
-) -> tuple[Finding, ...]:
+) -> tuple[CurveScan, ...]:
     """Return what each curve along the numeric axis answers; nothing if the sweep asks nothing."""
     if not (axis := grid.numeric_axis) or len(axis.keys) > 1:
         return ()
@@ -54,37 +54,37 @@ def find_thresholds(
     build_curve = partial(Curve, grid, axis, predict=predict)
     curves = [*map(build_curve, list_rows(grid, others).values())]
 
-    def on_each(find: Callable[[Curve], Finding | None]) -> list[Finding]:
-        findings = []
+    def on_each(find: Callable[[Curve], CurveScan | None]) -> list[CurveScan]:
+        scans = []
         with Progress("thresholds", len(curves)) as progress:
             for num_done, curve in enumerate(curves):
                 progress.update(num_done)
-                findings.append(find(curve))
-        return [finding for finding in findings if finding]
+                scans.append(find(curve))
+        return [scan for scan in scans if scan]
 
     if limits:
         return (*on_each(partial(_find_limits, limits=limits)),)
 
     advise = advise if len(curves) == 1 else None  # a sentence has room for one remedy
-    findings = []
+    scans = []
     # A size that is only close to OOM has a note, and leaves the question of scaling as it is.
     if not axis.is_size or any(point.status == "out_of_memory" for point in grid.points.values()):
-        findings = on_each(partial(_find_memory_limit, advise=advise, build=build_curve))
-    if not any(finding.thresholds for finding in findings):
-        findings = []
+        scans = on_each(partial(_find_memory_limit, advise=advise, build=build_curve))
+    if not any(scan.thresholds for scan in scans):
+        scans = []
     if quantity.name != "peak memory":  # automatic micro-batch sizes make peaks cross by chance
         for positions in grid.group(others[:-1]).values():
             panel = [curve for curve in curves if curve.position in positions]
-            findings += _find_crossing(panel, quantity.for_ranking(grid.points.values()))
+            scans += _find_crossing(panel, quantity.for_ranking(grid.points.values()))
     is_resource = axis.is_size or axis.keys[0].endswith(_NETWORK_RESOURCES)
     if axis.is_group_size:  # twice the nodes of one group are not twice the job
         is_resource = False
-    if is_resource and quantity.name in SPEEDS and not findings:
-        findings = on_each(partial(_find_knee, is_size=axis.is_size))
-    return tuple(findings)
+    if is_resource and quantity.name in SPEEDS and not scans:
+        scans = on_each(partial(_find_knee, is_size=axis.is_size))
+    return tuple(scans)
 
 
-def _find_limits(curve: Curve, limits: Sequence[Limit]) -> Finding | None:
+def _find_limits(curve: Curve, limits: Sequence[Limit]) -> CurveScan | None:
     """Find where all limits are met. A deadline and a budget may leave only a narrow span."""
     limits = conditions.bind_limits(limits, map(curve.get, curve.swept))
     condition = conditions.meets_limits(curve, limits)
@@ -95,7 +95,7 @@ def _find_limits(curve: Curve, limits: Sequence[Limit]) -> Finding | None:
     return _find_edges(curve, condition)
 
 
-def _find_edges(curve: Curve, condition: Condition, spent: int = 0) -> Finding | None:
+def _find_edges(curve: Curve, condition: Condition, spent: int = 0) -> CurveScan | None:
     """Find both ends of the first span in which a condition holds, if they are within the sweep."""
     margins = [margin for margin in map(condition.margin, curve.swept) if margin is not None]
     if not margins:
@@ -110,13 +110,13 @@ def _find_edges(curve: Curve, condition: Condition, spent: int = 0) -> Finding |
         for good, bad in first
     )
     has_range = condition.kind == "limit" or all(curve.get(bad).measures for _, bad in first)
-    found = Finding(condition.kind, curve.position, holds, thresholds, has_range, edges == first)
+    found = CurveScan(condition.kind, curve.position, holds, thresholds, has_range, edges == first)
     return found._replace(skipped=curve.find_skipped(thresholds[0])) if thresholds else found
 
 
 def _find_memory_limit(
     curve: Curve, advise: Advise | None, build: Callable[..., Curve]
-) -> Finding | None:
+) -> CurveScan | None:
     """Find the values that fit, and how far the remedy for the first OOM would extend them."""
     oom = next((x for x in curve.swept if curve.get(x).status == "out_of_memory"), None)
     pinned, spent = _pin_checkpointing(curve, build) if oom else (curve, 0)
@@ -167,7 +167,7 @@ def _pin_checkpointing(curve: Curve, build: Callable[..., Curve]) -> tuple[Curve
     return pinned, len(pinned.swept) - len(fitting)
 
 
-def _find_crossing(curves: Sequence[Curve], quantity: Quantity) -> list[Finding]:
+def _find_crossing(curves: Sequence[Curve], quantity: Quantity) -> list[CurveScan]:
     """Find where the best of some curves changes; a lead within a tie does not count."""
     if len(curves) < 2:
         return []
@@ -198,11 +198,13 @@ def _find_crossing(curves: Sequence[Curve], quantity: Quantity) -> list[Finding]
     has_range = quantity.name in conditions.RANGED_RATIOS
     is_only = len(overtaken) == 1
     return [
-        Finding("crossing", curve.position, False, (threshold,), has_range, is_only, rival.position)
+        CurveScan(
+            "crossing", curve.position, False, (threshold,), has_range, is_only, rival.position
+        )
     ]
 
 
-def _find_knee(curve: Curve, *, is_size: bool) -> Finding | None:
+def _find_knee(curve: Curve, *, is_size: bool) -> CurveScan | None:
     """Find the value beyond which no doubling pays."""
     points = [*map(curve.get, curve.swept)]
     min_gain = MIN_SPEEDUP_PER_DOUBLING if is_size else MIN_NETWORK_GAIN
@@ -221,7 +223,7 @@ def _find_knee(curve: Curve, *, is_size: bool) -> Finding | None:
         limit = find_final_limit(points)
         value = next((x for x in margins if limit and curve.get(x) is limit.before), None)
     if value is None or not (curve.is_count or paying):
-        return Finding("knee", curve.position, holds=value is not None)
+        return CurveScan("knee", curve.position, holds=value is not None)
     if not curve.is_count:
         # With diminishing returns, these two enclose the knee whatever the spacing of the sweep.
         following = min((x for x in curve.swept if x > value), default=value)
@@ -233,4 +235,4 @@ def _find_knee(curve: Curve, *, is_size: bool) -> Finding | None:
         rough = exact._replace(margin=lambda x: ends[x] if x in ends else exact.margin(x))
         value = curve.solve(rough, good, bad, spent=len(curve.points) - len(points))
     threshold = curve.build_threshold(condition, value, is_minimum=True)
-    return Finding("knee", curve.position, not paying, (threshold,))
+    return CurveScan("knee", curve.position, not paying, (threshold,))

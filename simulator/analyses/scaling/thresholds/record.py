@@ -59,7 +59,7 @@ class LazyThreshold(LazyFields, Threshold):
     __slots__ = ("_getters",)
 
 
-class Finding(NamedTuple):
+class CurveScan(NamedTuple):
     """Where one curve of a sweep meets a condition.
 
     Fields:
@@ -82,6 +82,6 @@ class Finding(NamedTuple):
     skipped: Any = None
 
 
-def list_thresholds(findings: Iterable[Finding]) -> tuple[Threshold, ...]:
+def list_thresholds(scans: Iterable[CurveScan]) -> tuple[Threshold, ...]:
     """Return the thresholds of all curves."""
-    return tuple(threshold for finding in findings for threshold in finding.thresholds)
+    return tuple(threshold for scan in scans for threshold in scan.thresholds)

@@ -11,7 +11,7 @@ from rehearsal.simulator.analyses.scaling.scaling_report import build_view
 from rehearsal.simulator.analyses.scaling.sweep import build_request
 from rehearsal.simulator.analyses.scaling.sweep_axes import Position
 from rehearsal.simulator.analyses.scaling.thresholds.finder import find_thresholds
-from rehearsal.simulator.analyses.scaling.thresholds.record import Finding
+from rehearsal.simulator.analyses.scaling.thresholds.record import CurveScan
 from rehearsal.simulator.planning.variants import select_size_keys
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.oom_remedies import find_remedies
@@ -27,11 +27,11 @@ _MAX_FREE_SLOWDOWN: Ratio = 1.1
 def add_thresholds(scalings: Sequence[ScalingData], *, fresh: bool) -> None:
     """Store the thresholds of new sweeps: those of all together, then those of each."""
     for index, group in enumerate(dict.fromkeys([(*scalings,), *zip(scalings)])):
-        findings = _find_thresholds(group, fresh=fresh and not index)
-        group[0]._findings[len(group)] = findings  # noqa: SLF001 - hidden from users
+        scans = _find_thresholds(group, fresh=fresh and not index)
+        group[0]._scans[len(group)] = scans  # noqa: SLF001 - hidden from users
 
 
-def _find_thresholds(scalings: Sequence[ScalingData], *, fresh: bool) -> tuple[Finding, ...]:
+def _find_thresholds(scalings: Sequence[ScalingData], *, fresh: bool) -> tuple[CurveScan, ...]:
     baselines = build_baselines(scalings)
     view = build_view(scalings, baselines=baselines)
     executor = SweepExecutor(None)

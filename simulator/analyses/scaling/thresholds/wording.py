@@ -19,7 +19,7 @@ from rehearsal.simulator.analyses.scaling.thresholds.conditions import (
 from rehearsal.simulator.analyses.scaling.thresholds.record import (
     MAX_NAMED_CURVES,
     MIN_NETWORK_GAIN,
-    Finding,
+    CurveScan,
     Threshold,
 )
 from rehearsal.simulator.output.reporting.key_words import name_value
@@ -62,21 +62,21 @@ _WORDS = {
 }
 
 
-def describe_findings(
-    grid: SweepGrid, quantity: Quantity, limits: Sequence[Limit], findings: Sequence[Finding]
+def describe_scans(
+    grid: SweepGrid, quantity: Quantity, limits: Sequence[Limit], scans: Sequence[CurveScan]
 ) -> list[str]:
     """State the thresholds; of many curves, those with the least and the most room."""
-    if not (axis := grid.numeric_axis) or not findings:
+    if not (axis := grid.numeric_axis) or not scans:
         return _describe_rows(grid, limits) if limits else []
-    crossings = [finding for finding in findings if finding.kind == "crossing"]
-    per_curve = [finding for finding in findings if finding.kind != "crossing"]
+    crossings = [scan for scan in scans if scan.kind == "crossing"]
+    per_curve = [scan for scan in scans if scan.kind != "crossing"]
     sentences = []
     if crossings:
         sentences.append(_describe_crossing(grid, axis, quantity, crossings[0]))
     if per_curve:
         ranked = sorted(per_curve, key=_measure_room, reverse=True)
         sentences.append(_describe_extreme_curves(grid, axis, limits, ranked))
-    if not all(finding.is_only for finding in findings):
+    if not all(scan.is_only for scan in scans):
         sentences.append("That changes again further on.")
     return [_capitalize(sentence.strip()) for sentence in sentences]
 
@@ -89,29 +89,29 @@ def _name_limits(limits: Sequence[Limit]) -> str:
     return " with ".join(limit.phrase for limit in limits)
 
 
-def _measure_room(finding: Finding) -> float:
+def _measure_room(scan: CurveScan) -> float:
     """Return a sort key that is higher if a condition holds for more values."""
-    if not finding.thresholds:
-        return inf if finding.holds else -inf
-    first = finding.thresholds[0]
+    if not scan.thresholds:
+        return inf if scan.holds else -inf
+    first = scan.thresholds[0]
     return -first.value if first.is_minimum else first.value
 
 
 def _describe_extreme_curves(
-    grid: SweepGrid, axis: SweepAxis, limits: Sequence[Limit], ranked: Sequence[Finding]
+    grid: SweepGrid, axis: SweepAxis, limits: Sequence[Limit], ranked: Sequence[CurveScan]
 ) -> str:
-    """Return one sentence on the first and the last of some findings of the same kind."""
+    """Return one sentence on the first and the last of some scans of the same kind."""
     others = [other for other in grid.axes if other is not axis]
     kind = ranked[0].kind
     # The second curve is the last one that has a threshold, if any has.
-    with_value = [finding for finding in ranked[1:] if finding.thresholds]
+    with_value = [scan for scan in ranked[1:] if scan.thresholds]
     named = [ranked[0], *(with_value or ranked[1:])[-1:]]
-    clauses = [_describe_curve(grid, axis, finding, limits) for finding in named]
+    clauses = [_describe_curve(grid, axis, scan, limits) for scan in named]
 
     # The clauses name their curves unless all say the same, and do not repeat a shared verb.
-    is_alike = len({*clauses}) == len({bool(finding.thresholds) for finding in ranked}) == 1
+    is_alike = len({*clauses}) == len({bool(scan.thresholds) for scan in ranked}) == 1
     if others and not (is_alike and ranked[1:]):
-        names = (grid.describe(finding.position, others) for finding in named)
+        names = (grid.describe(scan.position, others) for scan in named)
         clauses = [f"{clause} with {name}" for clause, name in zip(clauses, names, strict=True)]
         for verb in filter(clauses[0].startswith, (_WORDS[kind].minimum, _WORDS[kind].maximum)):
             clauses[1:] = [clause.removeprefix(verb).lstrip() for clause in clauses[1:]]
@@ -123,10 +123,10 @@ def _describe_extreme_curves(
 
     # The ending says what a knee means, how close a miss is, or which value is safe.
     if kind == "knee":
-        if any(finding.thresholds for finding in named):
+        if any(scan.thresholds for scan in named):
             percentage = 100 * (MIN_NETWORK_GAIN - 1)
             return f"{statement}: it then adds under {percentage:.0f} % of throughput."
-    elif not any(finding.holds or finding.thresholds for finding in ranked):
+    elif not any(scan.holds or scan.thresholds for scan in ranked):
         return f"{statement}. {_describe_closest(grid, bind_limits(limits, grid.points.values()))}"
     elif kind == "limit" and not others:
         return statement + _describe_margin(grid, axis, limits, named[0])
@@ -134,60 +134,60 @@ def _describe_extreme_curves(
 
 
 def _describe_curve(
-    grid: SweepGrid, axis: SweepAxis, finding: Finding, limits: Sequence[Limit] = ()
+    grid: SweepGrid, axis: SweepAxis, scan: CurveScan, limits: Sequence[Limit] = ()
 ) -> str:
     """Return a predicate such as `needs at least 10 nodes (16 is safe)`."""
-    line = grid.get_line(axis, finding.position)
-    words = _WORDS[finding.kind]
+    line = grid.get_line(axis, scan.position)
+    words = _WORDS[scan.kind]
     valid = [key for key, point in line.items() if point.status in {"completed", "out_of_memory"}]
     first, last = valid[0], valid[-1]
-    if not finding.thresholds:
+    if not scan.thresholds:
         names = {"first": axis.phrases[first], "last": axis.phrases[last]}
         span = axis.name_value(f"{first} to {last}") if valid[1:] else names["first"]
-        text = words.always if finding.holds else words.never
+        text = words.always if scan.holds else words.never
         return text.format(span=span, **names)
     text = ""
-    for each in finding.thresholds:
+    for each in scan.thresholds:
         value = axis.name_value(each.setting)
-        if text and not each.is_minimum and finding.holds:  # the same end, with a remedy
-            text += f", or {value} with {_format_remedy(each.changes, finding)}"
+        if text and not each.is_minimum and scan.holds:  # the same end, with a remedy
+            text += f", or {value} with {_format_remedy(each.changes, scan)}"
         else:
             if text:
                 text += " and "
             text += words.minimum if each.is_minimum else words.maximum
             text += f" {value}"
-            if finding.kind != "limit":
-                text += format_range(axis, finding, each)
-            elif grid.axes[1:] or finding.thresholds[1:]:
+            if scan.kind != "limit":
+                text += format_range(axis, scan, each)
+            elif grid.axes[1:] or scan.thresholds[1:]:
                 text += f" ({_describe_safety(axis, line, limits, each)})"
-            text += _describe_changes(grid, finding, each)
-    if finding.remedy:
-        text += f", or at least {axis.phrases[last]} with {_format_remedy(finding.remedy, finding)}"
+            text += _describe_changes(grid, scan, each)
+    if scan.remedy:
+        text += f", or at least {axis.phrases[last]} with {_format_remedy(scan.remedy, scan)}"
     return text
 
 
-def _describe_changes(grid: SweepGrid, finding: Finding, threshold: Threshold) -> str:
+def _describe_changes(grid: SweepGrid, scan: CurveScan, threshold: Threshold) -> str:
     """Return what follows a threshold that needs further settings; empty if it needs none."""
     phrases = []
     for key, setting in threshold.changes.items():
         if key in SAVER_KEYS:  # as in OOM advice, so that it can be typed
             phrases.append(format_settings({key: setting}))
-        elif not (grid.axes[1:] and key in grid.kept.get(finding.position, ())):
+        elif not (grid.axes[1:] and key in grid.kept.get(scan.position, ())):
             phrases.append(name_value(key, setting))
     if not phrases:
         return ""
-    word = "with" if finding.kind == "memory" else "at"
+    word = "with" if scan.kind == "memory" else "at"
     return f" {word} {join_names(phrases, 'and')}"
 
 
 def _describe_margin(
-    grid: SweepGrid, axis: SweepAxis, limits: Sequence[Limit], finding: Finding
+    grid: SweepGrid, axis: SweepAxis, limits: Sequence[Limit], scan: CurveScan
 ) -> str:
     """End the sentence on a single curve with its safe value, or else with what is still known."""
-    if len(finding.thresholds) != 1:
+    if len(scan.thresholds) != 1:
         return "."
-    (threshold,) = finding.thresholds
-    line = {k: p for k, p in grid.get_line(axis, finding.position).items() if p.is_feasible}
+    (threshold,) = scan.thresholds
+    line = {k: p for k, p in grid.get_line(axis, scan.position).items() if p.is_feasible}
     text = f"; {_describe_safety(axis, line, limits, threshold)}"
     safe, hopeless = _label_ends(axis, threshold)
     if hopeless and not safe:
@@ -239,9 +239,9 @@ def _name_hopeless(threshold: Threshold, end: str) -> str:
     return f"under {end} is too little" if threshold.is_minimum else f"over {end} is too much"
 
 
-def _format_remedy(changes: Mapping[str, Any], finding: Finding) -> str:
+def _format_remedy(changes: Mapping[str, Any], scan: CurveScan) -> str:
     """Give the keys that a remedy sets in addition to those of the first threshold."""
-    known = finding.thresholds[0].changes.items()
+    known = scan.thresholds[0].changes.items()
     return format_settings(dict(change for change in changes.items() if change not in known))
 
 
@@ -256,10 +256,10 @@ def label_threshold(axis: SweepAxis, threshold: Threshold, curve: str) -> str:
     return ", ".join([text, *(name_value(*change) for change in changes)])
 
 
-def describe_skipped(grid: SweepGrid, findings: Sequence[Finding]) -> list[str]:
+def describe_skipped(grid: SweepGrid, scans: Sequence[CurveScan]) -> list[str]:
     """Say why the value just beyond a threshold was not tried, if that leaves a large gap."""
     axis = grid.numeric_axis
-    point = next((each.skipped for each in findings if each.skipped), None)
+    point = next((each.skipped for each in scans if each.skipped), None)
     if not (axis and point):
         return []
     value = axis.name_value(point.settings[axis.keys[0]])
@@ -267,9 +267,9 @@ def describe_skipped(grid: SweepGrid, findings: Sequence[Finding]) -> list[str]:
     return [f"Only valid values were tried. With {value}: {reason}."]
 
 
-def format_range(axis: SweepAxis, finding: Finding, threshold: Threshold) -> str:
+def format_range(axis: SweepAxis, scan: CurveScan, threshold: Threshold) -> str:
     """Return what follows a threshold in a sentence: the ends of its range that are known."""
-    if not finding.has_range or finding.kind == "memory":  # the verdict has its own margin
+    if not scan.has_range or scan.kind == "memory":  # the verdict has its own margin
         return ""
     safe, hopeless = _label_ends(axis, threshold)
     if safe and hopeless:
@@ -288,16 +288,16 @@ def _to_setting(threshold: Threshold, value: float) -> Any:
 
 
 def _describe_crossing(
-    grid: SweepGrid, axis: SweepAxis, quantity: Quantity, finding: Finding
+    grid: SweepGrid, axis: SweepAxis, quantity: Quantity, scan: CurveScan
 ) -> str:
     *panels, curves = (other for other in grid.axes if other is not axis)
-    winner = grid.describe(finding.position, [curves])
-    rival = grid.describe(finding.rival, [curves])
-    place = f"With {grid.describe(finding.position, panels)}, " if panels else ""
+    winner = grid.describe(scan.position, [curves])
+    rival = grid.describe(scan.rival, [curves])
+    place = f"With {grid.describe(scan.position, panels)}, " if panels else ""
     better = "lower" if quantity.best == "lowest" else "higher"
     return (
         f"{place}the {quantity.name} is {better} with {winner} than with {rival}"
-        f" {_describe_curve(grid, axis, finding)}."
+        f" {_describe_curve(grid, axis, scan)}."
     )
 
 
@@ -331,15 +331,15 @@ def _describe_closest(grid: SweepGrid, limits: Sequence[Limit]) -> str:
     )
 
 
-def list_threshold_columns(grid: SweepGrid, findings: Sequence[Finding]) -> list[Column[Position]]:
+def list_threshold_columns(grid: SweepGrid, scans: Sequence[CurveScan]) -> list[Column[Position]]:
     """Return a column of each curve's thresholds, if there are too many for a sentence."""
     if not (axis := grid.numeric_axis):
         return []
     columns: list[Column[Position]] = []
     for kind, words in _WORDS.items():
-        found = [finding for finding in findings if finding.kind == kind]
+        found = [scan for scan in scans if scan.kind == kind]
         max_named = 1 if kind == "crossing" else MAX_NAMED_CURVES
-        if len(found) > max_named and any(finding.thresholds for finding in found):
+        if len(found) > max_named and any(scan.thresholds for scan in found):
             cells = {axis.move(f.position, ""): _format_cell(axis, f) for f in found}
 
             def get(position: Position, cells: dict[Position, str] = cells) -> str | None:
@@ -350,12 +350,12 @@ def list_threshold_columns(grid: SweepGrid, findings: Sequence[Finding]) -> list
 
 
 def describe_hidden_columns(
-    grid: SweepGrid, findings: Sequence[Finding], headings: Container[str]
+    grid: SweepGrid, scans: Sequence[CurveScan], headings: Container[str]
 ) -> list[str]:
     """List the thresholds of a column that a table lacks, because its rows are no curves."""
     others = [axis for axis in grid.axes if axis is not grid.numeric_axis]
     lines = []
-    for column in list_threshold_columns(grid, findings):
+    for column in list_threshold_columns(grid, scans):
         cells = {grid.describe(each, others): column.get(each) for each in grid.points}
         parts = (f"{cell} with {name}" for name, cell in cells.items() if cell not in {None, DASH})
         if column.heading not in headings:
@@ -363,10 +363,10 @@ def describe_hidden_columns(
     return lines
 
 
-def _format_cell(axis: SweepAxis, finding: Finding) -> str:
-    values = [(each.is_minimum, axis.label_value(each.setting)) for each in finding.thresholds]
-    if finding.kind == "knee":
-        first = next(iter(axis.phrases)) if finding.holds else None
+def _format_cell(axis: SweepAxis, scan: CurveScan) -> str:
+    values = [(each.is_minimum, axis.label_value(each.setting)) for each in scan.thresholds]
+    if scan.kind == "knee":
+        first = next(iter(axis.phrases)) if scan.holds else None
         return f"at {values[0][1] if values else first}" if values or first else DASH
     parts = (f"{'from' if is_minimum else 'up to'} {value}" for is_minimum, value in values)
-    return " ".join(parts) or ("always" if finding.holds else "never")
+    return " ".join(parts) or ("always" if scan.holds else "never")
