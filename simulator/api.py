@@ -12,16 +12,17 @@ from typing import TYPE_CHECKING, Any, overload
 from typing_extensions import override
 
 from rehearsal.simulator.errors import PlanError, PlanIssue
+from rehearsal.simulator.output.findings.as_text import describe_finding
+from rehearsal.simulator.output.findings.collection import Findings
 from rehearsal.simulator.output.notebook import notebook_html
 from rehearsal.simulator.output.reporting.accuracy import format_accuracy
 from rehearsal.simulator.output.reporting.dataframes import to_data_frame
 from rehearsal.simulator.output.reporting.guess_notes import guesses_to_json
 from rehearsal.simulator.output.reporting.mixed_gpus import mixed_options_to_json
 from rehearsal.simulator.output.reporting.narrowing_advice import rank_unknowns
-from rehearsal.simulator.output.reporting.plan_notes import plan_notes
 from rehearsal.simulator.output.reporting.report import text_report
+from rehearsal.simulator.output.reporting.report_findings import list_caveats, list_findings
 from rehearsal.simulator.output.reporting.run_budget import get_run_range
-from rehearsal.simulator.output.reporting.summary import collect_warnings
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_file import list_plan_files, with_absolute_paths
 from rehearsal.simulator.planning.plan_source import PlanSource
@@ -66,11 +67,14 @@ class Result(LazyFields, Prediction):
     __slots__ = ("_getters", "_trials")  # `LazyFields` requires the second
 
     @property
+    def findings(self) -> Findings:
+        """Every warning, assumption, remedy and next step as a record; predicted when read."""
+        return Findings(list_findings(self))
+
+    @property
     def notes(self) -> list[str]:
-        """Notes and warnings, such as keys that have no effect."""
-        seed = int(self.provenance["seed"])
-        notes = plan_notes(get_resolved_plan(self), self.engine, seed)
-        return [*notes, *collect_warnings(self)]
+        """Notes and warnings, such as keys that have no effect; `findings` has their records."""
+        return [*map(describe_finding, list_caveats(self))]
 
     @property
     def assumptions(self) -> list[Assumption]:
@@ -144,8 +148,9 @@ class Result(LazyFields, Prediction):
         """Return the object that `--json` prints, in SI base units, without `notes`.
 
         Args:
-            assumptions: add `assumptions` and any `random_start_step_time_s`, `balanced` and
-                `fastest_type_alone`, as `--json` does. It takes several more predictions.
+            assumptions: add `findings`, `assumptions` and any `random_start_step_time_s`,
+                `balanced` and `fastest_type_alone`, as `--json` does. It takes several more
+                predictions.
         """
         content = super().to_json() | remedies_to_json(self) | guesses_to_json(self)
         content["interval_s"] = list(self.interval_s)
@@ -164,6 +169,7 @@ class Result(LazyFields, Prediction):
         if assumptions:
             content["assumptions"] = [asdict(assumption) for assumption in self.assumptions]
             content |= mixed_options_to_json(self)
+            content["findings"] = self.findings.to_json()
         return content | ({"replicas": self.trials} if self.trials else {})
 
     def plot(self, path: str | PathLike[str] | None = None) -> Figure:
@@ -226,8 +232,7 @@ class Result(LazyFields, Prediction):
         """Render the summary of the HTML report in a notebook."""
         from rehearsal.simulator.output.html_page.notebook_summary import render_summary
 
-        notes = plan_notes(get_resolved_plan(self), self.engine, int(self.provenance["seed"]))
-        return render_summary(self, text_report(self, explain=True), notes, _format_trials(self))
+        return render_summary(self, text_report(self, explain=True), _format_trials(self))
 
 
 @overload

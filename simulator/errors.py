@@ -52,6 +52,7 @@ class PlanIssue:
         related_keys: If `key` is unset, the error is located at the first of these keys that is set
             on the command line or in the file.
         shown_key: The spelling of `key` in the message, if the user wrote an alias.
+        feature: What a training library lacks, if that is the problem.
     """
 
     key: str
@@ -62,6 +63,7 @@ class PlanIssue:
     override: str = ""
     related_keys: tuple[str, ...] = ()
     shown_key: str = field(default="", compare=False)
+    feature: str = ""
 
     def format(self, source: str = "") -> str:
         """Format the error as `source:line:column: key: problem; hint`."""

@@ -14,7 +14,7 @@ from rehearsal.simulator.output.reporting.table_formatting import align_columns,
 from rehearsal.simulator.output.reporting.text_layout import REPORT_WIDTH, wrap_line
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.text.overrides import format_set_options
-from rehearsal.simulator.prediction.intervals.table import ONE_RANK_COMMAND
+from rehearsal.simulator.prediction.intervals.table import COMMANDS
 from rehearsal.simulator.prediction.simulation_cost import check_simulation_cost
 from rehearsal.simulator.profiles.measured_networks import MeasuredNetwork
 
@@ -95,7 +95,7 @@ class Diagnosis(NamedTuple):
             return
         if next_run.is_one_rank:
             yield f"Next, to {next_run.purpose}: one rank of the target on one GPU"
-            yield f"  {ONE_RANK_COMMAND}"
+            yield f"  {COMMANDS['one-rank']}"
             return
         yield f"Next, to {next_run.purpose}: {next_run.base} with"
         yield from _wrap_options(next_run.changes)

@@ -7,7 +7,7 @@ from __future__ import annotations
 import os
 import re
 import sys
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -89,14 +89,6 @@ def print_stderr(text: str) -> None:
     """Print a diagnostic message to stderr."""
     if sys.stderr is not None:  # a shell may have closed it
         sys.stderr.write(_to_terminal_line(text))
-
-
-def print_notes(notes: Iterable[str]) -> None:
-    """Print each note to stderr."""
-    from rehearsal.simulator.output.reporting.text_layout import wrap_line
-
-    for note in notes:
-        print_stderr(wrap_line(note, "note: "))
 
 
 def print_result(text: str) -> None:

@@ -15,7 +15,6 @@ from rehearsal.simulator.cli.command_io import (
     load_plan,
     output_file,
     print_json,
-    print_notes,
     print_report,
     print_result,
 )
@@ -63,7 +62,6 @@ def predict_plan(  # noqa: PLR0913 - one parameter per option
         _predict_non_training(loaded_plan, plot_network, seed, as_json=as_json, explain=explain)
         return
     _check_plots(loaded_plan, plot, plot_network)
-    from rehearsal.simulator.output.reporting.plan_notes import plan_notes
     from rehearsal.simulator.prediction.resolve import resolve_plan
     from rehearsal.simulator.prediction.simulation_cost import check_simulation_cost
 
@@ -73,9 +71,7 @@ def predict_plan(  # noqa: PLR0913 - one parameter per option
 
         check_num_trials(loaded_plan, trials, "--trials")
     resolved = resolve_plan(loaded_plan)
-    notes = plan_notes(resolved, engine, seed)
     from rehearsal.simulator.api import format_optional_sections, wrap_prediction
-    from rehearsal.simulator.output.reporting.summary import collect_warnings
     from rehearsal.simulator.prediction.predict import predict as predict_resolved
 
     options: dict[str, Any] = {"engine": engine, "is_folded": not unfolded, "is_expanded": expand}
@@ -84,10 +80,9 @@ def predict_plan(  # noqa: PLR0913 - one parameter per option
     result_json = result.to_json(assumptions=as_json) if needs_json else {"status": result.status}
     if as_json:
         texts = format_optional_sections(result, explain=explain, sources=sources)
-        print_json({**result_json, "notes": [*notes, *collect_warnings(result)], **texts})
+        print_json({**result_json, "notes": result.notes, **texts})
     else:
         print_result(result.text(explain=explain, sources=sources))
-    print_notes(notes)
     for path, write in (
         (trace, result.save_trace),
         (plot, result.plot),
@@ -140,7 +135,6 @@ def _predict_non_training(
         option = "--plot-network" if plot_network else "--explain"
         raise click.UsageError(f"{option} is not supported for similarity search plans")
     result = predict_benchmark(plan, seed)
-    print_notes(result.notes)
     print_report(result, as_json=as_json, explain=explain)
     if plot_network:
         with output_file(plot_network) as file:

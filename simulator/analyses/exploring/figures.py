@@ -7,9 +7,10 @@ from typing import NamedTuple
 
 from rehearsal.simulator.analyses.exploring.controls import find_run_length
 from rehearsal.simulator.errors import Infeasible
+from rehearsal.simulator.findings import Finding, merge_findings
+from rehearsal.simulator.output.findings.answer import select_findings
+from rehearsal.simulator.output.findings.as_text import describe_finding
 from rehearsal.simulator.output.reporting.calibration_notes import iter_calibration_rows
-from rehearsal.simulator.output.reporting.guess_notes import describe_guesses
-from rehearsal.simulator.output.reporting.kernel_notes import describe_packages
 from rehearsal.simulator.output.reporting.labels import (
     COMPONENT_LABELS,
     TIME_CONDITIONS,
@@ -19,6 +20,8 @@ from rehearsal.simulator.output.reporting.labels import (
     pluralize,
 )
 from rehearsal.simulator.output.reporting.narrowing_advice import rank_unknowns
+from rehearsal.simulator.output.reporting.oom_advice import list_verdict_findings
+from rehearsal.simulator.output.reporting.report_findings import list_caveats
 from rehearsal.simulator.output.reporting.rollout import (
     format_generator_oom,
     format_micro_batches,
@@ -26,11 +29,9 @@ from rehearsal.simulator.output.reporting.rollout import (
 )
 from rehearsal.simulator.output.reporting.run_budget import describe_budget
 from rehearsal.simulator.output.reporting.summary import (
-    collect_warnings,
     format_interval_label,
     format_layout,
     get_throughput,
-    list_memory_advice,
     memory_verdict,
     scale_interval,
 )
@@ -82,7 +83,7 @@ class Figures(NamedTuple):
     headlines: Mapping[str, Headline]
     facts: Mapping[str, str]
     breakdown: Mapping[str, Seconds]
-    warnings: tuple[str, ...]
+    warnings: tuple[Finding, ...]
 
 
 def predict_figures(plan: Plan) -> Figures:
@@ -96,8 +97,6 @@ def predict_figures(plan: Plan) -> Figures:
         **run_headlines,
     }
     facts = {**_describe_job(result), "price": price}
-    if packages := describe_packages(plan):
-        facts["needs"] = packages
     if run_headlines["duration"].value:
         facts["budget"] = describe_budget(result)
     ranking = rank_unknowns(result)
@@ -105,26 +104,21 @@ def predict_figures(plan: Plan) -> Figures:
         largest = ranking.effects[0]
         facts["largest unknown"] = f"{largest.title} (time {format_factors(largest, ranking.time)})"
     if next_steps := list_next_steps(ranking):
-        facts["next step"] = "; ".join(next_steps)
+        facts["next step"] = "; ".join(map(describe_finding, next_steps))
     facts["run length"] += "" if plan.run else " (assumed)"
     components = list_components(result.breakdown)
     breakdown = {COMPONENT_LABELS[name]: time for name, time in components.items()}
-    # The indented lines of the advice are a library's flags, which no control takes.
-    advice = [line for line in list_memory_advice(result) if not line.startswith(" ")]
-    warnings = [
-        *result.launch_problems,
-        *advice,
-        *collect_warnings(result),
-        *describe_guesses(plan),
-    ]
-    warnings += map(": ".join, iter_calibration_rows(result))
+    facts |= iter_calibration_rows(result)
+    findings = [Finding("invalid", problem) for problem in result.launch_problems]
+    findings += [*list_verdict_findings(result), *list_caveats(result)]
     if record := result.rollout:
         facts["batch"] = f"{plan.batch.global_:,} ({format_micro_batches(record)})"
         facts["rollout"], facts["generation"] = list_layout_lines(record)
         breakdown = {PHASE_LABELS[name]: time for name, time in record.step.times.items()}
         if not record.generators.fits:
-            warnings.insert(0, format_generator_oom(record))
-    return Figures(plan, headlines, facts, breakdown, tuple(warnings))
+            findings.append(Finding("memory", format_generator_oom(record)))
+    shown = select_findings(merge_findings(findings), "warning")
+    return Figures(plan, headlines, facts, breakdown, tuple(shown))
 
 
 def _describe_memory(result: Prediction) -> Headline:

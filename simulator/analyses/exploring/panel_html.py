@@ -7,6 +7,7 @@ from html import escape
 from importlib.resources import files
 
 from rehearsal.simulator.analyses.exploring.figures import Figures, Headline
+from rehearsal.simulator.output.findings.as_html import render_findings
 from rehearsal.simulator.output.html_page.html_elements import render_paragraph
 from rehearsal.simulator.output.reporting.labels import MIN_VISIBLE_FRACTION
 from rehearsal.units import Seconds, format_quantity
@@ -21,9 +22,12 @@ def render_style() -> str:
 
 def render_messages(lines: Iterable[str], css_class: str) -> str:
     """Render lines of plain text as a notice, or nothing if there are none."""
-    paragraphs = "".join(map(render_paragraph, lines))
+    return _render_notice("".join(map(render_paragraph, lines)), css_class)
+
+
+def _render_notice(content: str, css_class: str) -> str:
     role = "alert" if css_class == "error" else "status"
-    return paragraphs and f'<div class="notice {css_class}" role="{role}">{paragraphs}</div>'
+    return content and f'<div class="notice {css_class}" role="{role}">{content}</div>'
 
 
 def render_comparison(current: Figures, baseline: Figures) -> str:
@@ -32,8 +36,9 @@ def render_comparison(current: Figures, baseline: Figures) -> str:
         _render_headline(label, headline, baseline.headlines[label])
         for label, headline in current.headlines.items()
     )
+    warnings = _render_notice(render_findings(current.warnings), "warning")
     return (
-        f'<dl class="headlines">{headlines}</dl>{render_messages(current.warnings, "warning")}'
+        f'<dl class="headlines">{headlines}</dl>{warnings}'
         f'<div class="tables">{_render_facts(current, baseline)}'
         f"{_render_breakdown(current, baseline)}</div>"
     )

@@ -6,6 +6,7 @@ from collections.abc import Hashable, Mapping
 from dataclasses import dataclass
 from typing import ClassVar
 
+from rehearsal.simulator.findings import Finding
 from rehearsal.simulator.lowering.data_parallel.bucketed_passes import BucketedPassEmitter
 from rehearsal.simulator.lowering.data_parallel.gradient_buckets import (
     GradBucket,
@@ -54,7 +55,7 @@ class ReplicatedScheme:
         """Return how many parameters the GPU's optimizer updates: all that the GPU holds."""
         return sum(counts.num_params for counts in params_by_zero_stage.values())
 
-    def notes(self) -> list[str]:
+    def list_findings(self) -> list[Finding]:
         """Return the scheme's warnings for the report; by default there are none."""
         return []
 

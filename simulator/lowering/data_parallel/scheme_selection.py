@@ -15,6 +15,7 @@ from __future__ import annotations
 from collections.abc import Hashable, Mapping
 from typing import Protocol
 
+from rehearsal.simulator.findings import Finding
 from rehearsal.simulator.lowering.data_parallel.all_reduce import AllReduceScheme
 from rehearsal.simulator.lowering.data_parallel.compressed_all_reduce import CompressedScheme
 from rehearsal.simulator.lowering.data_parallel.parameter_servers import ParameterServerScheme
@@ -73,7 +74,7 @@ class DataParallelScheme(Protocol):
     def num_updated_params(self, params_by_zero_stage: Mapping[int, ParamCounts]) -> Count:
         """Return the number of parameters that one GPU's optimizer updates."""
 
-    def notes(self) -> list[str]:
+    def list_findings(self) -> list[Finding]:
         """Return caveats to print with the prediction."""
 
 

@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import ClassVar
 
+from rehearsal.simulator.findings import Finding
 from rehearsal.simulator.lowering.data_parallel.sharding.sharded_passes import (
     ShardedPassEmitter,
     emit_param_all_gather,
@@ -79,14 +80,15 @@ class ZeroScheme:
         """Return the number of parameters in one GPU's optimizer shard."""
         return count_optimizer_shard_params(self.sharding, params_by_zero_stage)
 
-    def notes(self) -> list[str]:
+    def list_findings(self) -> list[Finding]:
         """Return a note if ZeRO-2 holds unsharded gradients during the step."""
         if self.sharding.zero_stage != 2 or self.sharding.reduces_every_microbatch:
             return []
-        prefix = "zero = 2 keeps unsharded gradients"
+        end = "the last micro-batch (reduce_each = false)"
         if self.sharding.reduces_after_each_run:
-            return [f"{prefix} until a stage's last consecutive backward pass"]
-        return [f"{prefix} until the last micro-batch (reduce_each = false)"]
+            end = "a stage's last consecutive backward pass"
+        text = f"zero = 2 keeps unsharded gradients until {end}"
+        return [Finding("note", text, key="parallelism.zero", is_relevant=False)]
 
 
 def count_optimizer_shard_params(

@@ -8,6 +8,7 @@ from math import isfinite
 from typing import Any
 
 from rehearsal.simulator.findings import Finding
+from rehearsal.simulator.output.findings.as_text import describe_finding
 
 
 def findings_to_json(findings: Iterable[Finding]) -> list[dict[str, Any]]:
@@ -16,6 +17,7 @@ def findings_to_json(findings: Iterable[Finding]) -> list[dict[str, Any]]:
         {
             "kind": finding.kind,
             "severity": finding.severity,
+            "message": describe_finding(finding),
             "text": finding.text,
             "key": finding.key,
             "rows": list(finding.rows),

@@ -21,6 +21,8 @@ from rehearsal.units import Ratio, format_dollars, format_memory, format_quantit
 
 _MIN_CHANGE: Ratio = 0.005  # smaller changes round to 0 %
 _MIN_COST_GAP: Ratio = 0.05
+# Without their labels, these kinds would read as facts.
+_LEAD_INS = {"guessed": "guessed ", "dropped": "not in the plan: "}
 _DETAIL_INDENT = " " * (LABEL_WIDTH + 2)
 
 
@@ -54,7 +56,7 @@ def _list_lines(finding: Finding, label: str) -> list[str]:
 def describe_finding(finding: Finding) -> str:
     """Return a finding as one line without its label, as lists such as `notes` have it."""
     parts = ("; ".join(list_statements(finding)), finding.command)
-    return ": ".join(filter(None, parts))
+    return _LEAD_INS.get(finding.kind, "") + ": ".join(filter(None, parts))
 
 
 def list_statements(finding: Finding) -> list[str]:
@@ -102,9 +104,10 @@ def format_effect(effect: Effect) -> str:
         phrases.append(f"cost {about}{format_dollars(effect.cost_usd)}")
     if effect.memory_peak_bytes and _is_change(effect.memory_ratio or 1):
         phrases.append(f"peak {format_memory(effect.memory_peak_bytes)}")
-    if effect.status == "cannot_launch" and effect.changes_verdict:
+    # A failure is named even if the plan has it too, so that no change passes for a remedy.
+    if effect.status == "cannot_launch":
         phrases.append(CANNOT_LAUNCH)
-    elif effect.changes_verdict:
+    elif effect.changes_verdict or effect.fits == "no":
         phrases.append(format_verdict(effect.fits, is_oom=effect.status != "completed"))
     return ", ".join(phrases) or f"{about}no effect"
 

@@ -72,20 +72,11 @@ def _render_bar_row(row: BarRow) -> str:
 
 
 def render_fact_table(rows: Iterable[tuple[str, ...]], css_class: str) -> str:
-    """Render `(name, value)` or `(name, value, detail)` rows as a table without headings.
-
-    An indented value without a name, such as a library's flags, is a detail of the row before it.
-    """
-    entries: list[list[str]] = []
-    for name, text, *details in rows:
-        if entries and not name and text.startswith(" "):
-            entries[-1] += [text.lstrip(), *details]
-        else:
-            entries.append([name, text, *details])
+    """Render `(name, value)` or `(name, value, detail)` rows as a table without headings."""
     rows_html = (
         f'<tr><th scope="row" {_LEFT}>{escape(name)}</th>'
         f"<td {_LEFT}>{escape(text)}{_render_small(*detail)}</td></tr>"
-        for name, text, *detail in entries
+        for name, text, *detail in rows
     )
     return f'<table class="{css_class}"><tbody>{"".join(rows_html)}</tbody></table>'
 

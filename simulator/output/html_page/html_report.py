@@ -23,6 +23,7 @@ from rehearsal.simulator.output.html_page.what_if_sliders import (
     choose_sliders,
     list_slider_variants,
 )
+from rehearsal.simulator.output.reporting.report_findings import list_findings
 from rehearsal.simulator.planning.variants import Variant
 from rehearsal.simulator.prediction.intervals.step_uncertainty import get_uncertainty
 from rehearsal.simulator.prediction.proposals import get_baseline, list_fixed_choices
@@ -125,8 +126,9 @@ def render_page(result: Prediction) -> str:
     title = escape(result.plan.title or result.job.model.name)
     style = (_ASSETS_DIR / "page.css").read_text("utf-8")
     script = (_ASSETS_DIR / "page.js").read_text("utf-8")
+    findings = list_findings(result)
     body = (
-        report_sections.render_headline(result),
+        report_sections.render_headline(result, findings),
         report_sections.render_run_cost(result),
         report_sections.render_phases(result),
         report_sections.render_breakdown(result),
@@ -135,7 +137,7 @@ def render_page(result: Prediction) -> str:
         _render_what_if(slider_grid),
         report_sections.render_timeline(result),
         report_sections.render_memory(result),
-        report_sections.render_assumptions(result),
+        report_sections.render_further_findings(findings),
         report_sections.render_provenance(result),
     )
     return (

@@ -6,6 +6,9 @@ from collections.abc import Iterator, Sequence
 from html import escape
 from math import log
 
+from rehearsal.simulator.findings import Finding
+from rehearsal.simulator.output.findings.answer import select_findings
+from rehearsal.simulator.output.findings.as_html import render_findings
 from rehearsal.simulator.output.html_page.html_elements import (
     BarRow,
     render_bar_table,
@@ -16,15 +19,9 @@ from rehearsal.simulator.output.html_page.html_elements import (
 )
 from rehearsal.simulator.output.html_page.sensitivity import Sensitivity
 from rehearsal.simulator.output.reporting.accuracy import format_accuracy
-from rehearsal.simulator.output.reporting.assumptions import (
-    format_alternative,
-    format_other_guesses,
-    list_leading_lines,
-)
 from rehearsal.simulator.output.reporting.bottleneck import format_bottleneck
 from rehearsal.simulator.output.reporting.calibration_notes import iter_calibration_rows
 from rehearsal.simulator.output.reporting.citations import format_sources
-from rehearsal.simulator.output.reporting.kernel_notes import describe_packages
 from rehearsal.simulator.output.reporting.labels import (
     COMPONENT_LABELS,
     MEMORY_LABELS,
@@ -33,12 +30,10 @@ from rehearsal.simulator.output.reporting.labels import (
     device_noun,
     list_components,
 )
-from rehearsal.simulator.output.reporting.mixed_gpus import iter_mixed_rows
+from rehearsal.simulator.output.reporting.mixed_gpus import list_type_rows
 from rehearsal.simulator.output.reporting.narrowing_advice import (
     rank_unknowns,
-    suggest_memory_check,
 )
-from rehearsal.simulator.output.reporting.plan_notes import plan_notes
 from rehearsal.simulator.output.reporting.report import text_report
 from rehearsal.simulator.output.reporting.rollout import (
     iter_rollout_rows,
@@ -48,7 +43,6 @@ from rehearsal.simulator.output.reporting.run_budget import describe_budget
 from rehearsal.simulator.output.reporting.run_cost_report import format_cost_rows
 from rehearsal.simulator.output.reporting.sites import iter_site_rows
 from rehearsal.simulator.output.reporting.summary import (
-    collect_warnings,
     describe_random_start,
     format_calibration,
     format_causal_mfu,
@@ -57,7 +51,6 @@ from rehearsal.simulator.output.reporting.summary import (
     format_memory_fit,
     get_throughput,
     list_layout_lines,
-    list_memory_advice,
     memory_verdict,
     scale_interval,
 )
@@ -66,15 +59,9 @@ from rehearsal.simulator.output.reporting.table_formatting import (
     format_rate,
     format_seconds,
 )
-from rehearsal.simulator.output.reporting.text_layout import label_lines
-from rehearsal.simulator.output.reporting.unknowns import list_next_steps
-from rehearsal.simulator.output.reporting.update_only import describe_update_only, name_step
+from rehearsal.simulator.output.reporting.update_only import name_step
 from rehearsal.simulator.output.reporting.vision_notes import describe_vision
 from rehearsal.simulator.planning.hardware.node_devices import has_equal_steps
-from rehearsal.simulator.prediction.assumptions.effects import rank_assumptions
-from rehearsal.simulator.prediction.assumptions.topology_parameters import (
-    describe_topology_defaults,
-)
 from rehearsal.simulator.prediction.intervals.step_uncertainty import get_uncertainty
 from rehearsal.simulator.prediction.results.phased_step import PHASE_LABELS
 from rehearsal.simulator.prediction.results.prediction import (
@@ -91,8 +78,8 @@ from rehearsal.units import (
 )
 
 
-def render_headline(result: Prediction) -> str:
-    """Render the title, the predicted step or training time, and its prediction interval."""
+def render_headline(result: Prediction, findings: Sequence[Finding]) -> str:
+    """Render the title, the predicted time with its interval, and the findings of the screen."""
     title = result.plan.title or result.job.model.name
     hardware_line = format_hardware(result)
     lead_in = f"One {name_step(result.plan)} takes"
@@ -124,8 +111,8 @@ def render_headline(result: Prediction) -> str:
             render_paragraph(budget, "between"),
             *(render_paragraph(": ".join(row), "between") for row in iter_calibration_rows(result)),
             render_fact_table(_iter_key_metrics(result), "figures"),
-            *(render_paragraph(f"Warning: {text}", "warning") for text in collect_warnings(result)),
             render_fact_table(_iter_context_rows(result), "rows"),
+            render_findings(select_findings(findings, "warning", "notice"), is_notebook=False),
         ]
     )
 
@@ -171,36 +158,22 @@ def _iter_key_metrics(result: Prediction) -> Iterator[tuple[str, ...]]:
 
 
 def _iter_context_rows(result: Prediction) -> Iterator[tuple[str, ...]]:
-    if packages := describe_packages(result.plan):
-        yield "needs", packages
-    yield from label_lines("advice", list_memory_advice(result))
-    if advice := suggest_memory_check(result):
-        yield "check it", advice
     if start := describe_random_start(result):
         yield "other starts", start
-    yield from label_lines("scope", describe_update_only(result.plan))
     yield "bottleneck", format_bottleneck(result)
     if site_rows := list(iter_site_rows(result)):
         yield "sites", "; ".join(text for _, text in site_rows)
     yield "layout", "; ".join(list_layout_lines(result))
-    yield from iter_mixed_rows(result)
+    yield from list_type_rows(result)
     if lines := describe_vision(get_resolved_plan(result).built_model):
         yield "vision", "; ".join(lines)
-    yield from label_lines("assumed", list_leading_lines(result))
-    yield from label_lines("also assumed", describe_topology_defaults(result.plan.cluster))
-    if guesses := format_other_guesses(result):
-        yield "also guessed", guesses
     yield "accuracy", format_accuracy(result)
-    yield from label_lines("next step", list_next_steps(rank_unknowns(result)))
 
 
-def render_assumptions(result: Prediction) -> str:
-    """Render all assumptions with their alternatives, the largest effect first."""
-    rows = [
-        (assumption.origin, assumption.description, format_alternative(result, assumption))
-        for assumption in rank_assumptions(result)
-    ]
-    return render_section("Assumptions", render_fact_table(rows, "rows") if rows else "")
+def render_further_findings(findings: Sequence[Finding]) -> str:
+    """Render the findings that do not change the decision, such as most assumptions."""
+    details = render_findings(select_findings(findings, "detail"), is_notebook=False)
+    return render_section("Further findings", details)
 
 
 def render_run_cost(result: Prediction) -> str:
@@ -357,12 +330,9 @@ def render_provenance(result: Prediction) -> str:
         ("versions", versions, f"{result.engine} engine, seed {provenance['seed']}"),
         ("plan hash", str(provenance["plan_sha256"])[:12]),
     ]
-    note_texts = plan_notes(get_resolved_plan(result), result.engine, int(provenance["seed"]))
-    notes_html = "".join(render_paragraph(f"Note: {note}.") for note in note_texts)
     return render_section(
         "Provenance",
         render_fact_table(provenance_rows, "rows"),
-        notes_html,
         render_collapsible("Sources", format_sources(result)),
         render_collapsible("Text report", text_report(result, explain=True)),
         render_collapsible("Plan file", str(result.plan)),

@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from math import log
 from typing import NamedTuple
 
+from rehearsal.simulator.findings import Finding, merge_findings
+from rehearsal.simulator.output.findings.as_text import describe_finding
 from rehearsal.simulator.output.reporting.network_caveats import (
-    iter_profile_caveats,
-    iter_stated_rate_caveats,
+    list_network_caveats,
 )
 from rehearsal.simulator.output.reporting.stored_run_notes import iter_stored_run_warnings
-from rehearsal.simulator.planning.calibrated_settings import get_calibrated_settings
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.prediction.assumptions.record import format_settings
+from rehearsal.simulator.planning.sections.short_keys import BUS_BANDWIDTH_KEY
 from rehearsal.simulator.prediction.freeze import build_user_profile
 from rehearsal.simulator.prediction.intervals.calibration_narrowing import (
     find_deviation,
@@ -61,17 +62,12 @@ def describe_peak(measurement: StoredMeasurement, allocator_share: Ratio) -> Pea
 
 
 def iter_calibration_rows(result: Prediction) -> Iterator[tuple[str, str]]:
-    """Yield labelled lines on what the profile's runs leave unexplained, and on its settings."""
+    """Yield labelled lines on what the profile's runs leave unexplained."""
     if is_large_factor(result.job_factor):
         yield "unexplained", _describe_job_factor(result.job_factor)
-    if text := _describe_disagreement(result):
-        yield "measured", text
     if time := result.rescaled_step_time_s:
         miss = f"a measured run's unexplained factor of {time / result.step_time_s:.3g}"
         yield "rescaled", f"{format_quantity(time, 's')} per step, if {miss} recurs"
-    if settings := get_calibrated_settings(dict(result.plan)):
-        reason = "which explained the profile's runs; the plan's own keys override it"
-        yield "carried over", f"{format_settings(settings)}, {reason}"
 
 
 def _describe_job_factor(factor: Ratio) -> str:
@@ -81,7 +77,7 @@ def _describe_job_factor(factor: Ratio) -> str:
     return f"this job was measured {1 - factor:.0%} shorter than the fit gives, for no known cause"
 
 
-def _describe_disagreement(result: Prediction) -> str:
+def list_disagreement_findings(result: Prediction) -> list[Finding]:
     """Say that the profile has the middle of this job's runs, if it cannot return each of them."""
     times = [
         run.step_time_s
@@ -89,30 +85,41 @@ def _describe_disagreement(result: Prediction) -> str:
         if abs(find_deviation(run) - 1) > _TOLERANCE
     ]
     if not times:
-        return ""
+        return []
     listed = " and ".join(format_quantity(time, "s") for time in sorted({min(times), max(times)}))
-    return f"runs of this job disagree ({listed}), so the profile has their middle"
+    text = f"runs of this job disagree ({listed}), so the profile has their middle"
+    return [_warn_about_profile(text)]
 
 
-def describe_fit_caveats(*plans: Plan | None) -> list[str]:
+def _warn_about_profile(text: str) -> Finding:
+    return Finding("warning", text, key="cluster.profile")
+
+
+def list_fit_findings(plans: Sequence[Plan]) -> list[Finding]:
     """Return a warning for each way in which the plans depart from what the user measured."""
-    warnings = list(iter_stored_run_warnings([plan for plan in plans if plan]))
+    findings = [*map(_warn_about_profile, iter_stored_run_warnings(plans))]
     line_rates = defaultdict(set)
     # One plan stands for each cluster.
-    for plan in {plan.cluster: plan for plan in plans if plan}.values():
+    for plan in {plan.cluster: plan for plan in plans}.values():
         cluster = plan.build_cluster()
-        if profile := build_user_profile(plan):
-            warnings += iter_profile_caveats(cluster, profile)
-            warnings += _describe_doubts(get_calibration_record(profile, cluster.device))
-        warnings += iter_stated_rate_caveats(cluster, profile)
+        profile = build_user_profile(plan)
+        findings += list_network_caveats(cluster, profile)
+        if profile:
+            findings += _list_doubts(get_calibration_record(profile, cluster.device))
         if table := cluster.network.bus_bandwidth:
             line_rates[table].add(cluster.nics_per_node * cluster.network.bandwidth)
     if any(len(rates) > 1 for rates in line_rates.values()):
-        warnings.append("the stated bus_bandwidth is kept on faster NICs")
-    return list(dict.fromkeys(warnings))
+        text = "the stated bus_bandwidth is kept on faster NICs"
+        findings.append(Finding("warning", text, key=BUS_BANDWIDTH_KEY))
+    return merge_findings(findings)
 
 
-def _describe_doubts(calibration: CalibrationRecord | None) -> list[str]:
+def describe_fit_caveats(*plans: Plan | None) -> list[str]:
+    """OLD."""
+    return [*map(describe_finding, list_fit_findings([*filter(None, plans)]))]
+
+
+def _list_doubts(calibration: CalibrationRecord | None) -> list[Finding]:
     """Return a warning on the run that most probably was another job than its plan's."""
     measurements = calibration.runs if calibration else []
     doubtful = [
@@ -126,8 +133,11 @@ def _describe_doubts(calibration: CalibrationRecord | None) -> list[str]:
     remedy = "check its plan's sequence length and batch size"
     if measurement.doubtful_keys:
         remedy = f"state its guessed {' and '.join(measurement.doubtful_keys)}"
-    finding = f"a run of the profile took {ratio:.2g} times its predicted time"
-    return [f"{finding}, so it may not be its plan's job; {remedy}, and calibrate a new profile"]
+    text = (
+        f"a run of the profile took {ratio:.2g} times its predicted time, so it may not be its"
+        f" plan's job; {remedy}, and calibrate a new profile"
+    )
+    return [_warn_about_profile(text)]
 
 
 def list_fit_notes(*plans: Plan | None) -> list[str]:
@@ -136,16 +146,16 @@ def list_fit_notes(*plans: Plan | None) -> list[str]:
     return [f"Warning: {'; '.join(warnings)}."] if warnings else []
 
 
-def calibration_warnings(job: ScheduledPlan) -> list[str]:
+def list_peak_findings(job: ScheduledPlan) -> list[Finding]:
     """Return a warning for each measured peak that the profile does not keep."""
     calibration = job.profile.calibration
     if calibration is None or calibration.device != job.cluster.device.name:
         return []
-    warnings = [
-        f"run {number} of profile {job.profile.name}: peak memory {peak.text}"
+    findings = [
+        _warn_about_profile(f"run {number} of profile {job.profile.name}: peak memory {peak.text}")
         for number, measurement in enumerate(calibration.runs, start=1)
         if (peak := describe_peak(measurement, job.profile.allocator_share)) and peak.is_unusual
     ]
-    if (num_omitted := len(warnings) - _MAX_WARNINGS) > 1:
-        return [*warnings[:_MAX_WARNINGS], f"{num_omitted} more such warnings on its runs"]
-    return warnings
+    # Further runs make the same point.
+    repeats = (replace(finding, is_relevant=False) for finding in findings[_MAX_WARNINGS:])
+    return [*findings[:_MAX_WARNINGS], *repeats]

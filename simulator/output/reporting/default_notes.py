@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from rehearsal.simulator.findings import Finding
+from rehearsal.simulator.output.findings.as_text import describe_finding
 from rehearsal.simulator.output.reporting.labels import cluster_noun
 from rehearsal.simulator.planning.hardware.domain_plan import merge_domains
 from rehearsal.simulator.planning.hardware.nvlink_domains import (
     host_level_key,
     requested_nodes_per_domain,
 )
-from rehearsal.simulator.planning.libraries.layout_support_check import UNSUPPORTED
 from rehearsal.simulator.planning.libraries.plan_defaults import (
     check_library_support,
 )
@@ -25,6 +26,8 @@ from rehearsal.simulator.prediction.assumptions.topology_parameters import (
     describe_topology_defaults,
 )
 
+_DOMAIN_KEY = "cluster.nvlink_domain"
+
 
 def describe_automatic_defaults(*plans: Plan) -> list[str]:
     """Describe the automatic choices and default hardware of plans, without duplicates."""
@@ -39,28 +42,33 @@ def describe_automatic_defaults(*plans: Plan) -> list[str]:
     return [*size_range, *others, *describe_topology_defaults(*(plan.cluster for plan in plans))]
 
 
-def launch_warnings(plan: Plan) -> list[str]:
+def list_launch_findings(plan: Plan) -> list[Finding]:
     """Remark on the settings that `training.library` runs only slowly, or with the user's code."""
     issues = check_library_support(plan)
     if not (issues and plan.training.library):
         return []
     failures = check_library_support(plan, is_extended=True)
-    conflicts = resolve_library(plan.training.library, plan.training.tool).support.conflicts
-    slowdowns = {conflict.name: conflict.slowdown for conflict in conflicts}
-    warnings = []
+    library = resolve_library(plan.training.library, plan.training.tool)
+    slowdowns = {conflict.name: conflict.slowdown for conflict in library.support.conflicts}
+    findings = []
     for issue in (issue for issue in issues if issue not in failures):
-        library, _, feature = issue.problem.partition(UNSUPPORTED)
-        if slowdown := slowdowns.get(feature):
-            warnings.append(f"under {feature}, {slowdown}, as predicted here; {issue.hint}")
+        if slowdown := slowdowns.get(issue.feature):
+            text = f"under {issue.feature}, {slowdown}, as predicted here; {issue.hint}"
         else:
-            warnings.append(
-                f"{library} has no option for {feature}, so the prediction assumes that your"
-                " training code provides it"
+            text = (
+                f"{library.name} has no option for {issue.feature}, so the prediction assumes that"
+                " your training code provides it"
             )
-    return warnings
+        findings.append(Finding("warning", text, key=issue.key))
+    return findings
 
 
-def _domain_warnings(plan: Plan) -> list[str]:
+def launch_warnings(plan: Plan) -> list[str]:
+    """OLD."""
+    return [*map(describe_finding, list_launch_findings(plan))]
+
+
+def list_domain_findings(plan: Plan) -> list[Finding]:
     """Warn about NVLink domains that are ignored or that parallel groups straddle."""
     cluster = plan.cluster
     parallelism = plan.parallelism
@@ -70,7 +78,8 @@ def _domain_warnings(plan: Plan) -> list[str]:
         return []
     if (key := plan.host_level_key) and not _uses_all_its_nvlink(plan, domain_size):
         hint = f"write each domain as one node (gpus_per_node = {domain_size})"
-        return [f"NVLink between nodes is not modelled with {key}; to include it, {hint}"]
+        text = f"NVLink between nodes is not modelled with {key}; to include it, {hint}"
+        return [Finding("warning", text, key=key)]
     # The size of each group, and the number of consecutive ranks that it spans.
     group_spans = {
         "TP": (parallelism.tensor, parallelism.tensor),
@@ -78,9 +87,13 @@ def _domain_warnings(plan: Plan) -> list[str]:
         "EP": (parallelism.expert, parallelism.tensor * parallelism.ep_replicas),
     }
     return [
-        (
+        Finding(
+            "warning",
             f"some {name} groups straddle two NVLink domains of {domain_size} GPUs and use the"
-            f" network; cluster.nvlink_domain = {domain_size // span * span} avoids that"
+            " network",
+            key=_DOMAIN_KEY,
+            overrides={_DOMAIN_KEY: domain_size // span * span},
+            plan=plan,
         )
         for name, (group_size, span) in group_spans.items()
         if group_size > 1 and span < domain_size < cluster.num_devices and domain_size % span
@@ -100,17 +113,18 @@ def _uses_all_its_nvlink(plan: Plan, domain_size: int) -> bool:
     return sync.uses_servers or fills_domains or merge_domains(plan) is not None
 
 
-def hardware_default_warnings(plan: Plan) -> list[str]:
-    """Return warnings where the default hardware may differ from the user's."""
-    return [*node_size_warnings(plan), *_domain_warnings(plan)]
-
-
-def node_size_warnings(plan: Plan) -> list[str]:
+def list_node_size_findings(plan: Plan) -> list[Finding]:
     """Warn if nodes default to a single accelerator, since the job then has the wrong size."""
     cluster = plan.cluster
     noun = cluster_noun(plan.cluster)
     is_stated = cluster.topology_file is not None or plan.is_written("cluster.gpus_per_node")
     if cluster.nodes == 1 or is_stated or noun == "CPU":
         return []
-    consequence = f"each of the {cluster.nodes:,} nodes has only 1 {noun}"
-    return [f"cluster.gpus_per_node is not set, so {consequence}"]
+    key = "cluster.gpus_per_node"
+    text = f"{key} is not set, so each of the {cluster.nodes:,} nodes has only 1 {noun}"
+    return [Finding("warning", text, key=key)]
+
+
+def node_size_warnings(plan: Plan) -> list[str]:
+    """OLD."""
+    return [*map(describe_finding, list_node_size_findings(plan))]

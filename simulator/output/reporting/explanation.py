@@ -7,7 +7,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import asdict
 
-from rehearsal.simulator.output.reporting.assumptions import format_all_assumptions
+from rehearsal.simulator.output.findings.answer import format_details, select_findings
 from rehearsal.simulator.output.reporting.communication_table import format_communication_table
 from rehearsal.simulator.output.reporting.critical_path import format_critical_path
 from rehearsal.simulator.output.reporting.labels import (
@@ -19,6 +19,7 @@ from rehearsal.simulator.output.reporting.labels import (
     pluralize,
 )
 from rehearsal.simulator.output.reporting.narrowing_advice import rank_unknowns
+from rehearsal.simulator.output.reporting.report_findings import list_findings
 from rehearsal.simulator.output.reporting.rollout import format_rollout
 from rehearsal.simulator.output.reporting.run_cost_report import format_run_cost
 from rehearsal.simulator.output.reporting.summary import (
@@ -37,10 +38,10 @@ _NUM_CONTRIBUTIONS = 12
 
 
 def format_explanation(result: Prediction, num_contributions: int | None = None) -> str:
-    """Format all assumptions and unknowns, the collectives, the critical path and other details."""
+    """Format the further findings, the unknowns, the collectives and the critical path."""
     step = result.rollout.update if result.rollout else result
     sections = [
-        format_all_assumptions(result),
+        format_details(select_findings(list_findings(result), "detail")),
         format_ranking(rank_unknowns(result)),
         format_labelled_rows(_iter_detail_rows(result)),
         format_rollout(result.rollout) if result.rollout else "",

@@ -6,6 +6,8 @@ from contextlib import suppress
 from typing import Any
 
 from rehearsal.simulator.errors import RehearsalError
+from rehearsal.simulator.findings import Finding
+from rehearsal.simulator.output.findings.as_text import describe_finding
 from rehearsal.simulator.planning.calibrated_settings import get_calibrated_settings
 from rehearsal.simulator.planning.import_guesses import (
     FAST_ETHERNET,
@@ -14,9 +16,9 @@ from rehearsal.simulator.planning.import_guesses import (
     SLOW_ETHERNET,
 )
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.sections.imported import DroppedSetting
 from rehearsal.simulator.planning.text.toml_writer import toml_comment
 from rehearsal.simulator.planning.variants import Variant
-from rehearsal.simulator.prediction.assumptions.effects import iter_variants
 from rehearsal.simulator.prediction.assumptions.plan_defaults import iter_guesses
 from rehearsal.simulator.prediction.proposals import predict_proposal, resolve_proposal
 from rehearsal.simulator.prediction.results.prediction import Prediction
@@ -25,11 +27,20 @@ from rehearsal.units import Seconds
 _MAX_SETTING_LENGTH = 200  # characters; the plan has the whole text
 
 
+def list_import_findings(plan: Plan) -> list[Finding]:
+    """Return each guess of an imported plan, and each setting of its job that it lacks."""
+    guesses = [*iter_guesses(plan)]
+    findings = [Finding("guessed", guess.description, key=guess.key) for guess in guesses]
+    known_keys = {guess.key for guess in guesses} | get_calibrated_settings(dict(plan)).keys()
+    if plan.imported:
+        dropped = (entry for entry in plan.imported.dropped if entry.key not in known_keys)
+        findings += map(build_dropped_finding, dropped)
+    return findings
+
+
 def describe_guesses(*plans: Plan) -> list[str]:
-    """Return a line for each guess of imported plans and each omission, without duplicates."""
-    lines = [guess.description for plan in plans for guess in iter_guesses(plan)]
-    lines += [line for plan in plans for line in _describe_omissions(plan)]
-    return list(dict.fromkeys(lines))
+    """OLD."""
+    return [*dict.fromkeys(describe_finding(f) for p in plans for f in list_import_findings(p))]
 
 
 def list_guess_notes(*plans: Plan) -> list[str]:
@@ -39,32 +50,15 @@ def list_guess_notes(*plans: Plan) -> list[str]:
     return ["Some settings are guessed or not modelled; `--explain` lists them."]
 
 
-def _describe_omissions(plan: Plan) -> list[str]:
-    """Return a line for each dropped setting."""
-    guessed_keys = {guess.key for guess in iter_guesses(plan)}
-    guessed_keys |= get_calibrated_settings(dict(plan)).keys()
-    lines = []
-    if plan.imported:
-        for entry in plan.imported.dropped:
-            if entry.key not in guessed_keys:
-                line = f"not in the plan: {_shorten(entry.setting)}: {entry.reason}"
-                # Comments have no control characters, which a terminal would interpret.
-                lines.append(toml_comment(line)[2:])
-    return lines
+def build_dropped_finding(entry: DroppedSetting) -> Finding:
+    """Return the finding of a job's setting that its plan does not model."""
+    # Comments have no control characters, which a terminal would interpret.
+    text = toml_comment(f"{_shorten(entry.setting)}: {entry.reason}")[2:]
+    return Finding("dropped", text, key=entry.key)
 
 
 def _shorten(text: str) -> str:
     return text if len(text) <= _MAX_SETTING_LENGTH else f"{text[:_MAX_SETTING_LENGTH]}…"
-
-
-def guess_warnings(result: Prediction) -> list[str]:
-    """Warn that an imported job may be misread, by dropped settings or guesses of unknown size."""
-    guesses = [
-        guess.description
-        for guess in iter_guesses(result.plan)
-        if not any(iter_variants(result, guess))
-    ]
-    return [*guesses, *_describe_omissions(result.plan)]
 
 
 def guesses_to_json(result: Prediction) -> dict[str, Any]:

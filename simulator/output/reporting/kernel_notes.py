@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
+from rehearsal.simulator.findings import Finding
 from rehearsal.simulator.planning.model_setup.kernel_packages import list_kernel_packages
 from rehearsal.simulator.planning.model_setup.model_builder import build_model
 from rehearsal.simulator.planning.model_setup.model_customization import runs_transformers
@@ -17,6 +20,14 @@ def describe_packages(plan: Plan) -> str:
     if not runs_transformers(plan.model, plan.training):
         return f"{text}, whose kernels this prediction assumes"
     return f"{text}; otherwise Transformers runs slower PyTorch code, which may be OOM"
+
+
+def list_package_findings(plans: Iterable[Plan]) -> list[Finding]:
+    """Return the packages that some plans need."""
+    # These parts of a plan decide, and few tables vary them.
+    distinct = {(plan.model, plan.training, plan.cluster.device): plan for plan in plans}
+    packages = filter(None, map(describe_packages, distinct.values()))
+    return [Finding("needs", names) for names in dict.fromkeys(packages)]
 
 
 def list_kernel_notes(*plans: Plan) -> list[str]:

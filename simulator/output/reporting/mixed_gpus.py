@@ -4,20 +4,20 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
+from dataclasses import replace
 from typing import Any
 
 from rehearsal.simulator.errors import PlanError
+from rehearsal.simulator.findings import Effect, Finding
 from rehearsal.simulator.output.reporting.labels import (
-    CANNOT_LAUNCH,
     cluster_noun,
     format_stage_sizes,
-    format_verdict,
     pluralize,
 )
 from rehearsal.simulator.output.reporting.text_layout import label_lines
 from rehearsal.simulator.planning.libraries.launchable_splits import list_launchable_balances
 from rehearsal.simulator.planning.rules.batch_balance import BATCH_BALANCE_KEY
-from rehearsal.simulator.planning.text.overrides import format_set_options
+from rehearsal.simulator.planning.variants import GROUPS_KEY
 from rehearsal.simulator.prediction.mixed_options import (
     MixedOption,
     find_fastest_device,
@@ -31,19 +31,23 @@ from rehearsal.simulator.prediction.results.prediction import (
     get_resolved_plan,
     list_gpu_type_costs,
 )
-from rehearsal.units import format_dollars, format_memory, format_quantity
+from rehearsal.units import format_dollars, format_memory
 
 _MIN_CHANGE = 0.005  # of a time; less is shown as none
 
 
-def iter_mixed_rows(result: Prediction) -> Iterator[tuple[str, str]]:
-    """Yield the labelled rows on each GPU type and on the choices; none if the work is even."""
+def list_type_rows(result: Prediction) -> list[tuple[str, str]]:
+    """Return a labelled row for each GPU type; none if there is only one."""
+    return label_lines(f"{cluster_noun(result.plan.cluster)} types", _list_type_lines(result))
+
+
+def list_mixed_findings(result: Prediction) -> list[Finding]:
+    """Return the options to balance the work and to use the fastest GPUs; none if it is even."""
     if not _has_choices(result):
-        return
-    yield from label_lines(f"{cluster_noun(result.plan.cluster)} types", _list_type_lines(result))
+        return []
     balanced = predict_balanced(result)
-    yield from label_lines("balanced", _list_balanced_lines(result, balanced))
-    yield from label_lines("fastest only", _list_alone_lines(result, balanced))
+    findings = [_build_balanced(result, balanced)] if balanced else []
+    return [*findings, *_list_alone(result, balanced), *_iter_obstacles(result)]
 
 
 def _has_choices(result: Prediction) -> bool:
@@ -66,21 +70,17 @@ def _list_type_lines(result: Prediction) -> list[str]:
     return lines
 
 
-def _list_balanced_lines(result: Prediction, balanced: MixedOption | None) -> list[str]:
-    if balanced is None:
-        return list(_iter_obstacles(result))
+def _build_balanced(result: Prediction, balanced: MixedOption) -> Finding:
     ratio = balanced.outcome.step_time_s / result.step_time_s
     fits_better = result.status != "completed" and balanced.outcome.prediction.fits != "no"
     if ratio > 1 - _MIN_CHANGE and not fits_better:
-        return [
-            f"no faster with {format_set_options(balanced.overrides)}",
-            *_iter_obstacles(result),
-        ]
-    split = list_split_lines(balanced.outcome.prediction)
-    return [_format_option(result, balanced), *split, *_iter_obstacles(result)]
+        finding = _build_option(result, "balancing the work is no faster", balanced)
+        return replace(finding, is_relevant=False)
+    finding = _build_option(result, "balance the work by speed", balanced)
+    return replace(finding, details=tuple(list_split_lines(balanced.outcome.prediction)))
 
 
-def _iter_obstacles(result: Prediction) -> Iterator[str]:
+def _iter_obstacles(result: Prediction) -> Iterator[Finding]:
     """Yield why a balance that could help is not offered."""
     plan = result.plan
     launchable = list_launchable_balances(plan)
@@ -88,43 +88,55 @@ def _iter_obstacles(result: Prediction) -> Iterator[str]:
         if key not in launchable:
             work = "micro-batch counts" if key == BATCH_BALANCE_KEY else "stages"
             software = plan.training.tool or plan.training.library
-            yield f"{software} cannot launch the unequal {work} that would balance the work"
+            text = f"{software} cannot launch the unequal {work} that would balance the work"
+            yield Finding("note", text, key=key)
     if plan.batch.balance == "even" and has_unequal_lockstep(result):
         try:
             plan.replace({BATCH_BALANCE_KEY: "time"})
         except PlanError as error:
-            yield from (f"{issue.key}: {issue.problem}" for issue in error.faults[:1])
+            issue = error.faults[0]
+            yield Finding("note", f"{issue.key}: {issue.problem}", key=issue.key)
 
 
-def _list_alone_lines(result: Prediction, balanced: MixedOption | None) -> list[str]:
+def _list_alone(result: Prediction, balanced: MixedOption | None) -> list[Finding]:
     if (device_name := find_fastest_device(get_resolved_plan(result))) is None:
         return []
     (fastest,) = (gpus for gpus in result.gpu_types if gpus.name == device_name)
     gpus_text = f"{fastest.gpus:,} x {fastest.device.name}"
     if (alone := predict_alone(result, device_name)) is None:
-        return [f"{gpus_text} cannot run this layout; `simulate search` finds one for them"]
-    lines = [f"{gpus_text}: {_format_option(result, alone)}"]
+        text = f"the {gpus_text} alone cannot run this layout; search for one that they can"
+        return [Finding("option", text, key=GROUPS_KEY, command="simulate search PLAN")]
+    finding = _build_option(result, f"use only the {gpus_text}", alone)
     if "no" in {result.fits, alone.outcome.prediction.fits}:
-        return lines
+        return [finding]
     alone_time = alone.outcome.step_time_s
     others = pluralize(result.world_size - fastest.gpus, cluster_noun(result.plan.cluster))
-    line = f"throughput with the other {others}: {alone_time / result.step_time_s - 1:+.0%}"
+    figures = {"speedup": alone_time / result.step_time_s}
+    line = f"throughput with the other {others}: {figures['speedup'] - 1:+.0%}"
     if balanced and balanced.outcome.prediction.fits != "no":
         time = balanced.outcome.step_time_s
         if time < (1 - _MIN_CHANGE) * result.step_time_s:
+            figures["balanced_speedup"] = alone_time / time
             line += f", or {alone_time / time - 1:+.0%} if balanced"
-    return [*lines, line]
+    return [replace(finding, figures=figures, details=(line,))]
 
 
-def _format_option(result: Prediction, option: MixedOption) -> str:
-    prediction, time, _ = option.outcome
-    details = [f"time {time / result.step_time_s - 1:+.0%}"]
-    if prediction.launch_problems:
-        details.append(CANNOT_LAUNCH)
-    elif prediction.fits != "yes" or result.fits != "yes":
-        details.append(format_verdict(prediction.fits, is_oom=prediction.status != "completed"))
-    options = format_set_options(option.overrides)
-    return f"{format_quantity(time, 's')} ({', '.join(details)}) with {options}"
+def _build_option(result: Prediction, text: str, option: MixedOption) -> Finding:
+    prediction, time, is_estimate = option.outcome
+    effect = Effect(
+        step_time_s=time,
+        time_ratio=time / result.step_time_s,
+        memory_peak_bytes=prediction.memory_peak_bytes,
+        memory_ratio=prediction.memory_peak_bytes / result.memory_peak_bytes,
+        status=prediction.status,
+        fits=prediction.fits,
+        changes_verdict=(prediction.status, prediction.fits) != (result.status, result.fits),
+        changes_winner=time < (1 - _MIN_CHANGE) * result.step_time_s,
+        is_estimate=is_estimate,
+    )
+    overrides = option.overrides
+    key = next(iter(overrides))
+    return Finding("option", text, key=key, overrides=overrides, effect=effect, plan=result.plan)
 
 
 def list_split_lines(result: Prediction) -> list[str]:

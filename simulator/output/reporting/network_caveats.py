@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from rehearsal.simulator.findings import Finding
 from rehearsal.simulator.planning.sections.network_defaults_from_profile import (
     list_benchmarked_networks,
 )
@@ -34,7 +35,16 @@ _OUTCOMES: dict[RateOutcome, str] = {
 }
 
 
-def iter_profile_caveats(cluster: Cluster, profile: Profile) -> Iterator[str]:
+def list_network_caveats(cluster: Cluster, profile: Profile | None) -> list[Finding]:
+    """Return a warning for each measured or stated rate that a cluster's links do not keep."""
+    caveats = []
+    if profile:
+        caveats += (("cluster.profile", text) for text in _iter_profile_caveats(cluster, profile))
+    caveats += ((BUS_BANDWIDTH_KEY, text) for text in _iter_stated_rate_caveats(cluster, profile))
+    return [Finding("warning", text, key=key) for key, text in caveats]
+
+
+def _iter_profile_caveats(cluster: Cluster, profile: Profile) -> Iterator[str]:
     """Yield what a cluster's links have made of the rates of its profile."""
     fabrics = {network.link for network in profile.networks}
     fabrics -= {network.link for network in list_benchmarked_networks(profile)}
@@ -85,7 +95,7 @@ def _iter_rate_caveats(cluster: Cluster, rates: tuple[FollowedRate, ...]) -> Ite
         )
 
 
-def iter_stated_rate_caveats(cluster: Cluster, profile: Profile | None) -> Iterator[str]:
+def _iter_stated_rate_caveats(cluster: Cluster, profile: Profile | None) -> Iterator[str]:
     """Yield a warning if a stated bus bandwidth may not be the rate of a cluster's wires."""
     link = cluster.network
     if cluster.num_nodes == 1 or not link.bus_bandwidth:

@@ -1,64 +1,104 @@
-"""Describe the changes that would avoid an OOM."""
+"""The changes with which a job would launch, or avoid an OOM."""
 
 from __future__ import annotations
 
+from rehearsal.simulator.findings import Effect, Finding
 from rehearsal.simulator.memory.quantized_loading import (
     HOST_LOADING_KEY,
     find_loading_oom,
     spell_host_loading,
 )
+from rehearsal.simulator.output.findings.as_text import describe_finding
 from rehearsal.simulator.output.reporting.labels import cluster_noun
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.prediction.assumptions.record import format_settings
+from rehearsal.simulator.prediction.launch_failures import list_launch_failures
 from rehearsal.simulator.prediction.oom_remedies import MIN_NOTED_SLOWDOWN, Remedy, find_remedies
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.resolve import fits_in_memory
-from rehearsal.simulator.prediction.results.prediction import Prediction, get_memory_plan
+from rehearsal.simulator.prediction.results.prediction import (
+    Prediction,
+    get_memory_plan,
+    get_peak_verdict,
+    get_resolved_plan,
+)
 from rehearsal.units import format_memory
+
+_FUSED_LOSS_KEY = "model.fused_loss"
 
 
 def format_oom_hint(plan: ResolvedPlan) -> str:
-    """Describe the first change that avoids OOM."""
-    return next(iter(list_oom_advice(predict(plan), limit=1)), "")
+    """OLD."""
+    return next(map(describe_finding, list_oom_findings(predict(plan), limit=1)), "")
 
 
-def list_oom_advice(result: Prediction, limit: int | None = None) -> list[str]:
-    """Return the lines of `list_remedy_lines`, and what else could avoid an OOM."""
+def list_verdict_findings(result: Prediction) -> list[Finding]:
+    """Return how to launch a job or avoid its OOM; nothing if it fits safely."""
+    if failures := list_launch_failures(get_resolved_plan(result)):
+        hints = [Finding("remedy", f"{each.key}: {each.hint}", key=each.key) for each in failures]
+        return [*hints, *_list_remedies(result)]
+    if result.fits == "yes":
+        return []
+    if get_peak_verdict(result) == "yes":
+        text = "it fits only with a fused loss, which the plan should state if the job has one"
+        overrides = {_FUSED_LOSS_KEY: True}
+        return [Finding("remedy", text, key=_FUSED_LOSS_KEY, overrides=overrides, plan=result.plan)]
+    return list_oom_findings(result)
+
+
+def list_oom_findings(result: Prediction, limit: int | None = None) -> list[Finding]:
+    """Return the first `limit` remedies of an OOM, and what else could avoid it."""
     plan = get_memory_plan(result)
-    lines = list_remedy_lines(result, limit)
-    if not lines and not fits_in_memory(plan):
+    findings = _list_remedies(result, limit)
+    if not findings and not fits_in_memory(plan):
         noun = cluster_noun(plan.cluster)
         larger = f"larger {noun}s" if find_loading_oom(plan) else f"more {noun}s"
-        lines.append(f"no setting tried avoids OOM: use {larger} or a smaller model")
+        text = f"no setting tried avoids OOM: use {larger} or a smaller model"
+        findings.append(Finding("remedy", text))
     has_own_host_memory = not plan.built_cluster.device.shares_host_memory
     if find_loading_oom(plan) and has_own_host_memory and not spell_host_loading(plan):
-        lines.append(f"with transformers 4, which loads on the host, set {HOST_LOADING_KEY} = true")
-    return lines
+        text = "transformers 4 loads the model on the host instead"
+        overrides = {HOST_LOADING_KEY: True}
+        findings.append(
+            Finding("remedy", text, key=HOST_LOADING_KEY, overrides=overrides, plan=result.plan)
+        )
+    return findings
 
 
-def list_remedy_lines(result: Prediction, limit: int | None = None) -> list[str]:
-    """Return a line for each remedy, followed by an indented one with the library's options."""
-    first_words = "it would be safe" if fits_in_memory(get_memory_plan(result)) else "it would fit"
-    lines: list[str] = []
-    for remedy in find_remedies(result)[:limit]:
-        lines.append(f"{'or' if lines else first_words} with {_format_remedy(remedy, result)}")
-        if remedy.options:
-            lines.append(f"  {'; '.join(remedy.options)}")
-    return lines
+def _list_remedies(result: Prediction, limit: int | None = None) -> list[Finding]:
+    return [_build_finding(remedy, result) for remedy in find_remedies(result)[:limit]]
 
 
-def _format_remedy(remedy: Remedy, result: Prediction) -> str:
-    details = [f"peak {format_memory(remedy.memory_peak_bytes)}"]
-    if remedy.fits != "yes":
-        details.append("OOM risk")
+def _build_finding(remedy: Remedy, result: Prediction) -> Finding:
+    effect = Effect(
+        step_time_s=remedy.step_time_ratio * result.step_time_s,
+        time_ratio=remedy.step_time_ratio,
+        memory_peak_bytes=remedy.memory_peak_bytes,
+        memory_ratio=remedy.memory_peak_bytes / result.memory_peak_bytes,
+        status="completed",
+        fits=remedy.fits,
+        changes_verdict=True,
+        is_estimate=remedy.is_estimate,
+    )
+    figures = {}
+    caveats = []
     if remedy.host_memory_bytes and not result.memory_device.shares_host_memory:
-        details.append(f"{format_memory(remedy.host_memory_bytes)} of host RAM per node")
-    about = "about " if remedy.is_estimate else ""
-    details.append(f"step time {about}x {remedy.step_time_ratio:.2f}")
+        figures["host_memory_bytes"] = remedy.host_memory_bytes
+        caveats.append(f"{format_memory(remedy.host_memory_bytes)} of host RAM per node")
     if remedy.slow_host_ratio > MIN_NOTED_SLOWDOWN * remedy.step_time_ratio:
-        details.append(f"or x {remedy.slow_host_ratio:.1f} on a slow host")
+        figures["slow_host_ratio"] = remedy.slow_host_ratio
+        caveats.append(f"time x {remedy.slow_host_ratio:.1f} on a slow host")
     if remedy.changes_training:
-        details.append("changes the training")
+        caveats.append("changes the training")
     if remedy.other_library:
-        details.append("needs another library")
-    return f"{format_settings(remedy.change)} ({', '.join(details)})"
+        caveats.append("needs another library")
+    details = filter(None, [", ".join(caveats), "; ".join(remedy.options)])
+    return Finding(
+        "remedy",
+        "",
+        key=next(iter(remedy.change)),
+        figures=figures,
+        overrides=remedy.change,
+        effect=effect,
+        details=tuple(details),
+        plan=result.plan,
+    )

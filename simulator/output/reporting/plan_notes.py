@@ -11,10 +11,11 @@ from rehearsal.simulator.algorithms.collectives.algorithm_choice import (
     FASTEST_ALGORITHM,
     UNNAMED_ALGORITHMS,
 )
+from rehearsal.simulator.findings import Finding
 from rehearsal.simulator.lowering.data_parallel.scheme_selection import select_scheme
+from rehearsal.simulator.output.findings.as_text import describe_finding
 from rehearsal.simulator.output.reporting.default_notes import (
     describe_automatic_defaults,
-    launch_warnings,
 )
 from rehearsal.simulator.output.reporting.labels import cluster_noun, pluralize
 from rehearsal.simulator.planning.network.auto_algorithm import resolve_algorithm
@@ -34,69 +35,81 @@ from rehearsal.simulator.timing.effective_link_rates import get_bus_bandwidths
 from rehearsal.topologies import catalogue
 from rehearsal.units import format_quantity
 
+_TOPOLOGY_KEY = "cluster.network.topology"
 _MAX_NODES = 4096  # routing more nodes just for a note would be too slow
 _MAX_LISTED_KEYS = 8
 _KEYS_UNUSED_ON_SWITCH = ("hop_latency", "routing", "multipath", "placement", "spare_hosts")
 
 
-def plan_notes(plan: ResolvedPlan, engine: str, seed: int = 0) -> list[str]:
-    """Return the notes on unused keys and unmodelled features of a plan."""
-    notes = [
+def list_plan_findings(plan: ResolvedPlan, engine: str, seed: int = 0) -> list[Finding]:
+    """Return the findings on unused keys and unmodelled features of a plan."""
+    findings = [
         *model_notes(plan),
         *node_file_notes(plan.cluster),
         *profile_notes(plan),
         *link_notes(plan),
         *algorithm_notes(plan),
         *topology_notes(plan),
-        *filter(None, [describe_kept_graph(plan.cluster)]),
+        *list_kept_graph_findings(plan.cluster),
         *model_state_notes(plan),
         *engine_notes(plan.source, engine),
     ]
-    # A note that starts with a key already explains it; do not report the key as unused too.
-    explained_keys = {note.partition(" ")[0] for note in (*notes, *launch_warnings(plan.source))}
-    if any(note.startswith("the topology") for note in notes):
-        explained_keys.add("cluster.network.topology")
-    unused_key_reasons = find_unused_keys(
-        plan, "analytical" if engine == "analytical" else "event", seed
-    )
-    return notes + unused_key_notes(
-        {key: unused_key_reasons[key] for key in unused_key_reasons if key not in explained_keys}
-    )
+    # These findings have a more exact reason than the general check of unused keys.
+    explained_keys = {finding.key for finding in findings if finding.kind == "unused"}
+    reasons = find_unused_keys(plan, "analytical" if engine == "analytical" else "event", seed)
+    unexplained = {key: reason for key, reason in reasons.items() if key not in explained_keys}
+    return findings + list_unused_key_findings(unexplained)
 
 
-def unused_key_notes(reasons: Mapping[str, str]) -> list[str]:
-    """Return a note for each explicit key that does not affect the prediction."""
-    return [f"{key} has no effect: {reason}" for key, reason in reasons.items()]
+def plan_notes(plan: ResolvedPlan, engine: str, seed: int = 0) -> list[str]:
+    """OLD."""
+    return [*map(describe_finding, list_plan_findings(plan, engine, seed))]
 
 
-def engine_notes(plan: Plan, engine: str) -> list[str]:
-    """Return a note for each feature of the plan that the analytical engine ignores."""
+def list_unused_key_findings(reasons: Mapping[str, str]) -> list[Finding]:
+    """Return a finding for each explicit key that does not affect the prediction."""
+    return [
+        Finding("unused", f"{key} has no effect: {reason}", key=key)
+        for key, reason in reasons.items()
+    ]
+
+
+def list_kept_graph_findings(cluster: ClusterSection) -> list[Finding]:
+    """Return a finding if a plan's named cables give it another graph."""
+    text = describe_kept_graph(cluster)
+    return [Finding("note", text, key=_TOPOLOGY_KEY)] if text else []
+
+
+def engine_notes(plan: Plan, engine: str) -> list[Finding]:
+    """Return a finding for each feature of the plan that the analytical engine ignores."""
     if engine != "analytical":
         return []
-    features = {
-        "background traffic": plan.cluster.background,
-        "cluster.shared_cores": plan.cluster.shared_cores,
-    }
+    features = (
+        ("cluster.background", "background traffic", plan.cluster.background),
+        ("cluster.shared_cores", "cluster.shared_cores", plan.cluster.shared_cores),
+    )
     return [
-        f"the analytical engine ignores {name}; the event engine models it"
-        for name, value in features.items()
+        Finding(
+            "warning", f"the analytical engine ignores {name}; the event engine models it", key=key
+        )
+        for key, name, value in features
         if value
     ]
 
 
-def model_state_notes(plan: ResolvedPlan) -> list[str]:
-    """Return notes on the model states that each data-parallel rank holds."""
-    return select_scheme(plan).notes()
+def model_state_notes(plan: ResolvedPlan) -> list[Finding]:
+    """Return findings on the model states that each data-parallel rank holds."""
+    return select_scheme(plan).list_findings()
 
 
-def model_notes(plan: ResolvedPlan) -> list[str]:
+def model_notes(plan: ResolvedPlan) -> list[Finding]:
     """Return notes on features of the model file that are not modelled."""
     model = plan.built_model
     model_name = Path(plan.model.file).name if plan.model.file else model.name
-    return [f"{model_name}: {note}" for note in model.notes]
+    return [Finding("note", f"{model_name}: {note}", key="model") for note in model.notes]
 
 
-def node_file_notes(cluster: ClusterSection) -> list[str]:
+def node_file_notes(cluster: ClusterSection) -> list[Finding]:
     """Summarize what was read from the node topology file."""
     topology_file = cluster.read_topology_file()
     network = cluster.network
@@ -110,16 +123,24 @@ def node_file_notes(cluster: ClusterSection) -> list[str]:
         num_used = network.nics_per_node
         num_listed = topology_file.node_topology.num_nics
         phrases.append(f"{num_used} of {num_listed} NICs used between nodes")
-    return [f"{Path(cluster.topology_file or '').name}: {', '.join(phrases)}"]
+    text = f"{Path(cluster.topology_file or '').name}: {', '.join(phrases)}"
+    return [Finding("note", text, key="cluster.topology_file")]
+
+
+def list_default_findings(*plans: Plan) -> list[Finding]:
+    """Return the automatic choices and default hardware of the plans of a sweep, as one detail."""
+    descriptions = describe_automatic_defaults(*plans)
+    if not descriptions:
+        return []
+    return [Finding("assumed", f"defaults used: {'; '.join(descriptions)}", is_relevant=False)]
 
 
 def automatic_default_notes(*plans: Plan) -> list[str]:
-    """Return one note on the automatic choices and default hardware of the plans of a sweep."""
-    descriptions = describe_automatic_defaults(*plans)
-    return [f"defaults used: {'; '.join(descriptions)}"] if descriptions else []
+    """OLD."""
+    return [*map(describe_finding, list_default_findings(*plans))]
 
 
-def profile_notes(plan: ResolvedPlan) -> list[str]:
+def profile_notes(plan: ResolvedPlan) -> list[Finding]:
     """Return notes on unknown keys in calibration profile files."""
     notes = []
     profile_names = (plan.cluster.profile, *(each.profile for each in plan.cluster.list_devices()))
@@ -127,11 +148,12 @@ def profile_notes(plan: ResolvedPlan) -> list[str]:
         if unknown_keys := find_unknown_profile_keys(name):
             ellipsis = ", ..." if len(unknown_keys) > _MAX_LISTED_KEYS else ""
             key_list = ", ".join(unknown_keys[:_MAX_LISTED_KEYS])
-            notes.append(f"{Path(name).name} has unknown keys, ignored: {key_list}{ellipsis}")
+            text = f"{Path(name).name} has unknown keys, ignored: {key_list}{ellipsis}"
+            notes.append(Finding("warning", text, key="cluster.profile"))
     return notes
 
 
-def link_notes(plan: ResolvedPlan) -> list[str]:
+def link_notes(plan: ResolvedPlan) -> list[Finding]:
     """Warn if TCP keeps a node below the plan's bandwidth, or if that sums cables."""
     cluster = plan.cluster
     network = plan.cluster.network
@@ -144,7 +166,11 @@ def link_notes(plan: ResolvedPlan) -> list[str]:
     if plan.synchronization.whole_variables and not (
         plan.training.library or plan.traits.uses_torch_servers
     ):
-        notes.append('the servers do not use gRPC; for TensorFlow\'s, set library = "tensorflow"')
+        text = "the servers do not use gRPC, as TensorFlow's do"
+        overrides = {"training.library": "tensorflow"}
+        notes.append(
+            Finding("assumed", text, key="training.library", overrides=overrides, plan=plan.source)
+        )
 
     # Over sockets, the host's CPUs may limit a node before its NICs do. A bus bandwidth that is
     # stated for the link replaces that estimate, and so needs no warning.
@@ -158,10 +184,11 @@ def link_notes(plan: ResolvedPlan) -> list[str]:
     if link_spec.uses_sockets and link_spec.efficiency * node_bandwidth > max_rate and not stated:
         limit_text = format_quantity(max_rate, "B/s")
         bandwidth_text = format_quantity(node_bandwidth, "B/s")
-        notes.append(
+        text = (
             f"{network.link} uses TCP: CPU copies limit a node to {limit_text}, although "
             f"its NICs carry {bandwidth_text}; RoCE links (roce-*) avoid the copies"
         )
+        notes.append(Finding("note", text, key="cluster.network.link"))
 
     # A catalogue link may be the sum of several cables, whereas a graph's edge is often one cable.
     is_bandwidth_unambiguous = (
@@ -169,25 +196,29 @@ def link_notes(plan: ResolvedPlan) -> list[str]:
     )
     if link_spec.num_cables > 1 and not is_bandwidth_unambiguous:
         cable_bandwidth = format_quantity(link_bandwidth / link_spec.num_cables, "B/s")
-        notes.append(
+        text = (
             f'each link of the topology "{network.topology}" gets the full '
             f"{format_quantity(link_bandwidth, 'B/s')} of {network.link}, the sum of its "
-            f"{link_spec.num_cables} cables; for one cable per link, set "
-            f'cluster.network.bandwidth = "{cable_bandwidth}"'
+            f"{link_spec.num_cables} cables, and not that of one cable"
+        )
+        key = "cluster.network.bandwidth"
+        notes.append(
+            Finding("assumed", text, key=key, overrides={key: cable_bandwidth}, plan=plan.source)
         )
     return notes
 
 
-def algorithm_notes(plan: ResolvedPlan) -> list[str]:
+def algorithm_notes(plan: ResolvedPlan) -> list[Finding]:
     """Return a note if the plan sets an all-reduce algorithm but has no all-reduce."""
     sync_config = plan.synchronization
     replacement = select_scheme(plan).reduction_note
     if sync_config.algorithm in {"ring", *UNNAMED_ALGORITHMS} or not replacement:
         return []
-    return [f"synchronization.algorithm applies only to all-reduce: {replacement}"]
+    key = "synchronization.algorithm"
+    return [Finding("unused", f"{key} applies only to all-reduce: {replacement}", key=key)]
 
 
-def topology_notes(plan: ResolvedPlan) -> list[str]:
+def topology_notes(plan: ResolvedPlan) -> list[Finding]:
     """Return notes if the network topology or its settings do not affect the prediction."""
     network = plan.cluster.network
     if network is None:
@@ -203,10 +234,11 @@ def topology_notes(plan: ResolvedPlan) -> list[str]:
     if sync_config.spec.has_independent_workers and workers.nodes_per_worker > 1:
         return []  # there is a ring in each worker, and several between them
     reason = _topology_irrelevance_reason(plan, network)
-    return [f'the topology "{network.topology}" has no effect: {reason}'] if reason else []
+    text = f'the topology "{network.topology}" has no effect: {reason}'
+    return [Finding("unused", text, key=_TOPOLOGY_KEY)] if reason else []
 
 
-def _non_blocking_network_notes(plan: ResolvedPlan, network: NetworkSection) -> list[str]:
+def _non_blocking_network_notes(plan: ResolvedPlan, network: NetworkSection) -> list[Finding]:
     explicit_keys = network.model_fields_set
     unused_keys = [
         f"cluster.network.{name}" for name in _KEYS_UNUSED_ON_SWITCH if name in explicit_keys
@@ -214,7 +246,7 @@ def _non_blocking_network_notes(plan: ResolvedPlan, network: NetworkSection) -> 
     if not isinstance(plan.synchronization.ring_order, str):
         unused_keys.append("synchronization.ring_order")
     reason = 'topology = "switch" is non-blocking and has no routes to choose'
-    return [f"{key} has no effect: {reason}" for key in unused_keys]
+    return list_unused_key_findings(dict.fromkeys(unused_keys, reason))
 
 
 def _topology_irrelevance_reason(plan: ResolvedPlan, network: NetworkSection) -> str:

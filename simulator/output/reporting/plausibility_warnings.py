@@ -9,15 +9,17 @@ from rehearsal.models.captured.unmodelled_kernels import find_unmodelled_kernels
 from rehearsal.models.operators import Split
 from rehearsal.models.transformer_layers.transformer_shape import UNFUSED_BACKENDS
 from rehearsal.parsing.toml_files import is_toml_path
+from rehearsal.simulator.findings import Finding
 from rehearsal.simulator.lowering.data_parallel.sharding.fsdp_units import (
     count_stored_padding,
     describe_release_padding,
 )
-from rehearsal.simulator.output.reporting.calibration_notes import calibration_warnings
-from rehearsal.simulator.output.reporting.guess_notes import guess_warnings
+from rehearsal.simulator.output.findings.as_text import describe_finding
+from rehearsal.simulator.output.reporting.calibration_notes import (
+    list_peak_findings,
+)
 from rehearsal.simulator.output.reporting.network_caveats import (
-    iter_profile_caveats,
-    iter_stated_rate_caveats,
+    list_network_caveats,
 )
 from rehearsal.simulator.planning.model_setup.captured_models import find_ignored_kernel_keys
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
@@ -52,8 +54,8 @@ _CAUSES_BY_COMPONENT = {
 _MIN_SHARDED_FRACTION = 0.9
 
 
-def capture_notes(result: Prediction) -> list[str]:
-    """Return notes on what is approximated for a model captured from PyTorch code."""
+def _list_capture_findings(result: Prediction) -> list[Finding]:
+    """Return what is approximated for a model captured from PyTorch code."""
     if not result.job.model.is_captured:
         return []
     return [
@@ -63,7 +65,7 @@ def capture_notes(result: Prediction) -> list[str]:
     ]
 
 
-def _unmodelled_op_notes(result: Prediction) -> list[str]:
+def _unmodelled_op_notes(result: Prediction) -> list[Finding]:
     """List operators without a cost model, with their fraction of the step time."""
     job = result.job
     passes_per_rank = job.plan.num_microbatches / job.plan.parallelism.pipeline
@@ -77,19 +79,20 @@ def _unmodelled_op_notes(result: Prediction) -> list[str]:
         for name in sorted(times, key=times.__getitem__, reverse=True)
     )
     note = f"operators without a cost model are priced by their bytes: {op_list}"
-    return [note] if times else []
+    return [Finding("warning", note, key="model")] if times else []
 
 
-def _ignored_kernel_notes(result: Prediction) -> list[str]:
+def _ignored_kernel_notes(result: Prediction) -> list[Finding]:
     model_section = result.job.plan.model
     ignored_keys = find_ignored_kernel_keys(model_section)
     if not ignored_keys and model_section.kernels in {None, "compiled", *UNFUSED_BACKENDS}:
         return []
     ignored_text = ", ".join(ignored_keys) or f'the library\'s kernels = "{model_section.kernels}"'
-    return [f"a capture is priced with the kernels that it recorded, not with {ignored_text}"]
+    text = f"a capture is priced with the kernels that it recorded, not with {ignored_text}"
+    return [Finding("warning", text, key="model.kernels")]
 
 
-def _replicated_layer_notes(result: Prediction) -> list[str]:
+def _replicated_layer_notes(result: Prediction) -> list[Finding]:
     layers = result.job.model.layers
     operators = [op for layer in layers for op in (*layer.operators, *layer.frozen_operators)]
     num_sharded_params = sum(op.parameters for op in operators if op.split is not Split.NONE)
@@ -100,33 +103,38 @@ def _replicated_layer_notes(result: Prediction) -> list[str]:
         f"tensor parallelism shards {sharded_fraction:.0%} of the parameters; the other layers"
         " match no attention, MLP or expert pattern, and are replicated"
     )
-    return [note]
+    return [Finding("warning", note, key="parallelism.tensor")]
 
 
-def plausibility_warnings(result: Prediction) -> list[str]:
+def list_plausibility_findings(result: Prediction) -> list[Finding]:
     """Return warnings about an implausible or approximate prediction, with causes."""
-    warnings = [*guess_warnings(result), *_padding_warnings(get_resolved_plan(result))]
+    findings = []
+    if padding := _describe_padding(get_resolved_plan(result)):
+        findings.append(Finding("warning", padding, key="parallelism.shard"))
     if result.mfu > 1:
-        warnings.append(f"an MFU of {result.mfu:.0%} is impossible: {_explain_excess_mfu(result)}")
+        text = f"an MFU of {result.mfu:.0%} is impossible: {_explain_excess_mfu(result)}"
+        findings.append(Finding("warning", text, figures={"mfu": result.mfu}))
     if result.step_time_s > MAX_PLAUSIBLE_TIME:
         components = asdict(result.breakdown)
         causes = _CAUSES_BY_COMPONENT[max(components, key=components.__getitem__)]
         time = format_quantity(result.step_time_s, "s")
-        warnings.append(f"a step time of {time} is implausible: check {causes}")
+        text = f"a step time of {time} is implausible: check {causes}"
+        findings.append(Finding("warning", text, figures={"step_time_s": result.step_time_s}))
     if result.engine == "analytical" and result.routed:
         from rehearsal.simulator.output.reporting.network import format_oversubscription  # noqa: PLC0415 - NumPy
 
         step = result.rollout.update if result.rollout else result
-        warnings += filter(None, [format_oversubscription(step)])
+        if text := format_oversubscription(step):
+            findings.append(Finding("warning", text))
     for job in list_device_jobs(result):
-        warnings += calibration_warnings(job)
-    return [*warnings, *capture_notes(result)]
+        findings += list_peak_findings(job)
+    return [*findings, *_list_capture_findings(result)]
 
 
-def _padding_warnings(plan: ResolvedPlan) -> list[str]:
-    """Warn if FSDP2's padding noticeably enlarges the all-gathers."""
+def _describe_padding(plan: ResolvedPlan) -> str:
+    """Warn if FSDP2's padding noticeably enlarges the all-gathers; empty if it does not."""
     if warning := describe_release_padding(plan):
-        return [warning]
+        return warning
     tp_size = plan.parallelism.tensor
     padding = 0.0
     num_params = 0.0
@@ -135,13 +143,12 @@ def _padding_warnings(plan: ResolvedPlan) -> list[str]:
         padding += count * count_stored_padding(plan, unfrozen)
         num_params += count * unfrozen.parameters / tp_size
     if padding <= MAX_UNREPORTED_PADDING * num_params:
-        return []
-    warning = (
+        return ""
+    return (
         f"padding adds {padding / num_params:.0%} to the sharded parameters and their all-gathers:"
         f" FSDP2 splits dimension 0, such as that of stacked experts, into {plan.parallelism.shard}"
         " equal shards; a smaller parallelism.shard needs less"
     )
-    return [warning]
 
 
 def _explain_excess_mfu(result: Prediction) -> str:
@@ -156,18 +163,23 @@ def _explain_excess_mfu(result: Prediction) -> str:
     return "MFU counts convolutions as GEMMs, but Winograd and FFT need fewer FLOPs"
 
 
-def collective_warnings(result: CollectiveResult) -> list[str]:
+def list_collective_findings(result: CollectiveResult) -> list[Finding]:
     """Warn if a benchmarked collective is trivial, implausible or a plain tree."""
     if result.plan.num_ranks == 1:
-        return ["a collective on one rank sends nothing: add devices or nodes"]
+        text = "a collective on one rank sends nothing: add devices or nodes"
+        return [Finding("warning", text, key="cluster.nodes")]
     if result.time_s > MAX_PLAUSIBLE_TIME:
         time = format_quantity(result.time_s, "s")
-        return [f"a collective of {time} is implausible: check {_NETWORK_CAUSES}"]
-    warnings = []
+        return [
+            Finding("warning", f"a collective of {time} is implausible: check {_NETWORK_CAUSES}")
+        ]
+    findings = list_network_caveats(result.plan.build_cluster(), result.profile)
     if result.plan.collective.algorithm == "tree":
-        warnings.append("`tree` is a plain binomial tree; NCCL's Tree is `double-binary-tree`")
-    cluster = result.plan.build_cluster()
-    profile = result.profile
-    warnings += iter_profile_caveats(cluster, profile)
-    warnings += iter_stated_rate_caveats(cluster, profile)
-    return warnings
+        text = "`tree` is a plain binomial tree; NCCL's Tree is `double-binary-tree`"
+        findings.insert(0, Finding("warning", text, key="collective.algorithm"))
+    return findings
+
+
+def collective_warnings(result: CollectiveResult) -> list[str]:
+    """OLD."""
+    return [*map(describe_finding, list_collective_findings(result))]

@@ -1,11 +1,9 @@
-"""The text report of a training step: the answer, its assumptions and the two breakdowns."""
+"""The text report of a training step: labelled figures, the two breakdowns and the findings."""
 
 from __future__ import annotations
 
-from rehearsal.simulator.output.reporting.assumptions import (
-    format_other_guesses,
-    list_leading_lines,
-)
+from rehearsal.simulator.output.findings.answer import select_findings
+from rehearsal.simulator.output.findings.as_text import format_findings
 from rehearsal.simulator.output.reporting.labels import (
     COMPONENT_LABELS,
     MEMORY_LABELS,
@@ -14,20 +12,15 @@ from rehearsal.simulator.output.reporting.labels import (
     device_noun,
     list_components,
 )
+from rehearsal.simulator.output.reporting.report_findings import list_findings
 from rehearsal.simulator.output.reporting.summary import (
     format_heading,
     format_summary,
-    list_memory_advice,
 )
 from rehearsal.simulator.output.reporting.text_layout import (
-    format_labelled_rows,
     join_side_by_side,
-    label_lines,
 )
 from rehearsal.simulator.output.reporting.update_only import name_step
-from rehearsal.simulator.prediction.assumptions.topology_parameters import (
-    describe_topology_defaults,
-)
 from rehearsal.simulator.prediction.results.phased_step import PHASE_LABELS
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.units import Ratio, format_memory, format_quantity
@@ -46,24 +39,21 @@ def text_report(
         explain: Add the sections of `--explain`.
         num_contributions: Add them too, with this many parts of the critical path.
     """
-    assumption_rows = [
-        *label_lines("assumed", list_leading_lines(result)),
-        *label_lines("also assumed", describe_topology_defaults(result.plan.cluster)),
-        ("also guessed", format_other_guesses(result)),
-    ]
+    explain = explain or num_contributions is not None
+    findings = list_findings(result, is_complete=explain)
     sections = [
         format_heading(result),
         format_summary(result),
-        format_labelled_rows(label_lines("advice", list_memory_advice(result))),
-        format_labelled_rows(assumption_rows),
         join_side_by_side(_list_time_lines(result), _list_memory_lines(result)),
+        format_findings(select_findings(findings, "warning", "notice")),
     ]
-    report = "\n\n".join(filter(None, sections))
-    if not explain and num_contributions is None:
-        return f"{report}\n{_EXPLAIN_HINT}"
-    from rehearsal.simulator.output.reporting.explanation import format_explanation  # noqa: PLC0415 - most reports do without it
+    if explain:
+        from rehearsal.simulator.output.reporting.explanation import format_explanation  # noqa: PLC0415 - most reports do without it
 
-    return f"{report}\n\n{format_explanation(result, num_contributions)}"
+        sections.append(format_explanation(result, num_contributions))
+    else:
+        sections.append(_EXPLAIN_HINT)
+    return "\n\n".join(filter(None, sections))
 
 
 def _format_row(label: str, amount: str, fraction: Ratio) -> str:

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
+from rehearsal.simulator.findings import Finding
+from rehearsal.simulator.output.findings.as_text import format_findings
 from rehearsal.simulator.output.reporting.labels import (
     cluster_noun,
     device_noun,
@@ -16,7 +20,9 @@ from rehearsal.simulator.prediction.similarity_search.search_prediction import (
 from rehearsal.units import format_memory, format_quantity
 
 
-def format_similarity_search_report(result: SimilaritySearchResult) -> str:
+def format_similarity_search_report(
+    result: SimilaritySearchResult, findings: Sequence[Finding]
+) -> str:
     """Format a Faiss-style vector search's query time, throughput, breakdown and memory."""
     plan = result.plan
     search_section = result.plan.similarity_search
@@ -41,9 +47,6 @@ def format_similarity_search_report(result: SimilaritySearchResult) -> str:
         f"  throughput      {format_rate(result.queries_per_s)} queries/s",
         "",
     ]
-    if result.batch_time_s > MAX_PLAUSIBLE_TIME:
-        warning = f"{batch_time_text} per batch is implausible: check probes and scan_rate"
-        lines += [f"  WARNING: {warning}", ""]
 
     lines.append(
         f"  time breakdown of a batch of {search_section.batch:,} queries ({batch_time_text})"
@@ -61,7 +64,17 @@ def format_similarity_search_report(result: SimilaritySearchResult) -> str:
         _format_scan_rate(result),
         _format_memory(result),
     ]
+    if findings:
+        lines += ["", format_findings(findings)]
     return "\n".join(lines) + "\n"
+
+
+def list_similarity_search_findings(result: SimilaritySearchResult) -> list[Finding]:
+    """Warn if a search is implausibly slow."""
+    if result.batch_time_s <= MAX_PLAUSIBLE_TIME:
+        return []
+    time = format_quantity(result.batch_time_s, "s")
+    return [Finding("warning", f"{time} per batch is implausible: check probes and scan_rate")]
 
 
 def _format_scan_rate(result: SimilaritySearchResult) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from rehearsal.simulator.findings import Finding
 from rehearsal.simulator.output.reporting.labels import GROUP_LABELS
 from rehearsal.simulator.planning.network.sites import (
     count_replicas_per_site,
@@ -38,9 +39,6 @@ def iter_site_rows(result: Prediction) -> Iterator[tuple[str, str]]:
     total = format_quantity(traffic.total_bytes, "B")
     names = ", ".join(_name_crossing_messages(traffic)) or "between workers"
     yield "", f"{total} cross per step ({names}); busiest link {traffic.utilization:.0%} utilized"
-    update = result.rollout.update if result.rollout else result
-    if advice := _suggest_reduction_within_sites(update, traffic):
-        yield "", advice
 
 
 def crosses_sites(result: Prediction, stats: MessageStats) -> bool:
@@ -62,22 +60,31 @@ def _name_crossing_messages(traffic: SiteTraffic) -> Iterator[str]:
             yield f"{GROUP_LABELS.get(axis, axis)} {pattern}"
 
 
-def _suggest_reduction_within_sites(result: Prediction, traffic: SiteTraffic) -> str:
-    """Name the setting that keeps flat data-parallel collectives within a site, if they cost."""
-    plan = result.plan
+def list_site_findings(result: Prediction) -> list[Finding]:
+    """Return the setting that keeps flat data-parallel collectives within a site, if they cost."""
+    traffic = get_site_traffic(result)
+    if traffic is None:
+        return []
+    step = result.rollout.update if result.rollout else result
+    plan = step.plan
     replicas = count_replicas_per_site(plan)
     exposed_time = sum(
         stats.exposed_s
-        for stats in result.messages[0]
+        for stats in step.messages[0]
         if stats.kind.axis in {"data", "shard"}
         and stats.kind.op not in SERVER_PATTERNS
         and (stats.kind.op, stats.kind.axis) in traffic.bytes_by_kind
     )
-    if not replicas or replicas == 1 or exposed_time < _MIN_EXPOSED_FRACTION * result.step_time_s:
-        return ""
+    if not replicas or replicas == 1 or exposed_time < _MIN_EXPOSED_FRACTION * step.step_time_s:
+        return []
     if plan.parallelism.zero and plan.parallelism.shard > replicas:
-        return f"to shard within each site, set parallelism.shard = {replicas}"
+        return [_propose(result, "shard within each site", "parallelism.shard", replicas)]
     is_decided = plan.synchronization.algorithm in {"auto", "fastest", "hierarchical"}
     if not (plan.parallelism.zero or is_decided):
-        return 'to reduce within each site first, set synchronization.algorithm = "hierarchical"'
-    return ""
+        text = "reduce within each site first"
+        return [_propose(result, text, "synchronization.algorithm", "hierarchical")]
+    return []
+
+
+def _propose(result: Prediction, text: str, key: str, value: object) -> Finding:
+    return Finding("option", text, key=key, overrides={key: value}, plan=result.plan)

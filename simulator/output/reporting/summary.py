@@ -6,25 +6,16 @@ from collections.abc import Iterator
 
 from rehearsal.models.model import Model
 from rehearsal.simulator.memory.breakdown import EVALUATION_PASS, LOADING
-from rehearsal.simulator.memory.oom_risk import peak_interval, risks_allocator_retries
+from rehearsal.simulator.memory.oom_risk import peak_interval
 from rehearsal.simulator.output.reporting import rollout as rollout_text
 from rehearsal.simulator.output.reporting.accuracy import format_accuracy
 from rehearsal.simulator.output.reporting.assumptions import format_fit_limits
 from rehearsal.simulator.output.reporting.bottleneck import format_bottleneck
 from rehearsal.simulator.output.reporting.calibration_notes import (
-    describe_fit_caveats,
     iter_calibration_rows,
-)
-from rehearsal.simulator.output.reporting.default_notes import (
-    hardware_default_warnings,
-    launch_warnings,
-)
-from rehearsal.simulator.output.reporting.kernel_notes import (
-    describe_packages,
 )
 from rehearsal.simulator.output.reporting.labels import (
     CANNOT_LAUNCH,
-    RETRY_WARNING,
     TIME_CONDITIONS,
     cluster_noun,
     device_noun,
@@ -32,16 +23,10 @@ from rehearsal.simulator.output.reporting.labels import (
     format_verdict,
     pluralize,
 )
-from rehearsal.simulator.output.reporting.mixed_gpus import iter_mixed_rows, list_split_lines
-from rehearsal.simulator.output.reporting.narrowing_advice import (
-    rank_unknowns,
-    suggest_memory_check,
-)
+from rehearsal.simulator.output.reporting.mixed_gpus import list_split_lines, list_type_rows
 from rehearsal.simulator.output.reporting.objective_notes import (
     describe_objective,
 )
-from rehearsal.simulator.output.reporting.oom_advice import list_oom_advice, list_remedy_lines
-from rehearsal.simulator.output.reporting.plausibility_warnings import plausibility_warnings
 from rehearsal.simulator.output.reporting.run_budget import describe_budget
 from rehearsal.simulator.output.reporting.run_cost_report import describe_price
 from rehearsal.simulator.output.reporting.sites import iter_site_rows
@@ -51,8 +36,7 @@ from rehearsal.simulator.output.reporting.text_layout import (
     label_lines,
     wrap_line,
 )
-from rehearsal.simulator.output.reporting.unknowns import list_next_steps
-from rehearsal.simulator.output.reporting.update_only import describe_update_only, name_step
+from rehearsal.simulator.output.reporting.update_only import name_step
 from rehearsal.simulator.output.reporting.vision_notes import describe_vision
 from rehearsal.simulator.output.reporting.workers import summarize_workers
 from rehearsal.simulator.planning.hardware.node_devices import (
@@ -70,27 +54,18 @@ from rehearsal.simulator.prediction.intervals.measured_links import has_measured
 from rehearsal.simulator.prediction.intervals.sensitivity import link_parameters
 from rehearsal.simulator.prediction.intervals.step_uncertainty import get_uncertainty
 from rehearsal.simulator.prediction.intervals.workload_categories import has_measured_compute_time
-from rehearsal.simulator.prediction.launch_failures import list_launch_failures
 from rehearsal.simulator.prediction.proposals import (
     get_draws,
     predict_draw_ratios,
-    predict_proposal,
     predict_random_start,
-    resolve_proposal,
 )
 from rehearsal.simulator.prediction.results.prediction import (
     Prediction,
-    get_memory_plan,
     get_peak_verdict,
     get_resolved_plan,
     is_out_of_memory,
     list_device_jobs,
 )
-from rehearsal.simulator.prediction.results.slow_cable import (
-    describe_switching_off,
-    find_step_slow_cable,
-)
-from rehearsal.simulator.prediction.results.worker_balance import find_imbalance
 from rehearsal.simulator.profiles.calibration_record import CalibrationRecord
 from rehearsal.simulator.profiles.slowdowns import default_parameter_values
 from rehearsal.simulator.timing.attention_choice import resolve_attention_kernel
@@ -113,30 +88,24 @@ _MIN_CAUSAL_MFU_GAP: Ratio = 0.05  # relative; smaller gaps are not shown
 
 
 def format_summary(result: Prediction) -> str:
-    """Format the verdict, time and cost, then any warnings, the layout and the accuracy."""
+    """Format the verdict, time and cost, then the layout and the accuracy."""
     rows = [
         ("verdict" if result.launch_problems else "memory", format_memory_fit(result)),
-        ("needs", describe_packages(result.plan)),
-        ("check it", suggest_memory_check(result)),
         ("host RAM", _format_host_memory(result)),
         (f"{name_step(result.plan)} time", format_step_time_interval(result)),
-        *label_lines("", describe_update_only(result.plan)),
         ("other starts", describe_random_start(result)),
         (label_draws(result.plan.cluster), _describe_other_draws(result)),
         *iter_calibration_rows(result),
         *_iter_run_rows(result),
-        *(("WARNING", text) for text in collect_warnings(result)),
         ("throughput", _format_throughput(result)),
         ("MFU", _describe_mfu(result)),
         ("bottleneck", format_bottleneck(result)),
-        *label_lines("slow cable", _list_slow_cable_lines(result)),
         *iter_site_rows(result),
         *label_lines("layout", list_layout_lines(result)),
-        *iter_mixed_rows(result),
+        *list_type_rows(result),
         *label_lines("vision", describe_vision(get_resolved_plan(result).built_model)),
         # The budget of a whole run has stated the direction.
         ("accuracy", format_accuracy(result, has_direction=result.cost is None)),
-        *label_lines("next step", list_next_steps(rank_unknowns(result))),
     ]
     if _has_unusual_calibration(result):
         rows.append(("calibration", format_calibration(result)))
@@ -146,17 +115,6 @@ def format_summary(result: Prediction) -> str:
 def _describe_other_draws(result: Prediction) -> str:
     ratios = predict_draw_ratios(result)
     return describe_draws(result.step_time_s, ratios, get_draws(result).num_ranked)
-
-
-def _list_slow_cable_lines(result: Prediction) -> list[str]:
-    if (cable := find_step_slow_cable(result)) is None:
-        return []
-    remedy = describe_switching_off(
-        result.plan.cluster,
-        result.step_time_s,
-        lambda overrides: predict_proposal(result, resolve_proposal(result, overrides)).step_time_s,
-    )
-    return [cable.describe(), *remedy]
 
 
 def describe_random_start(result: Prediction) -> str:
@@ -201,33 +159,6 @@ def _iter_run_rows(result: Prediction) -> Iterator[tuple[str, str]]:
     yield "budget", describe_budget(result)
 
 
-def collect_warnings(result: Prediction) -> list[str]:
-    """Return warnings on layouts that need own code, unlikely defaults and odd results."""
-    plan = result.plan
-    warnings = [
-        *describe_fit_caveats(plan),
-        *launch_warnings(plan),
-        *hardware_default_warnings(plan),
-    ]
-    if risks_allocator_retries(get_memory_plan(result), get_peak_verdict(result)):
-        warnings.append(f"{RETRY_WARNING}; check num_alloc_retries")
-    if imbalance := find_imbalance(result):
-        warnings.append(f"{imbalance.describe()}, so this throughput is no win")
-    return [*warnings, *plausibility_warnings(result)]
-
-
-def list_memory_advice(result: Prediction) -> list[str]:
-    """Return the lines on how to launch the job or avoid an OOM; none if it fits safely."""
-    if failures := list_launch_failures(get_resolved_plan(result)):
-        hints = (f"{issue.key}: {issue.hint}" for issue in failures)
-        return [*dict.fromkeys(hints), *list_remedy_lines(result)]
-    if result.fits == "yes":
-        return []
-    if get_peak_verdict(result) == "yes":
-        return ["it fits only with a fused loss: set model.fused_loss = true if the job has one"]
-    return list_oom_advice(result)
-
-
 def format_heading(result: Prediction) -> str:
     """Format the title with the parameter count, and a line on the hardware."""
     model = result.job.model
@@ -258,9 +189,10 @@ def list_layout_lines(result: Prediction) -> list[str]:
     microbatches_text = pluralize(plan.num_microbatches, "micro-batch", "micro-batches")
     if len(counts := set(get_resolved_plan(result).microbatches_per_replica)) > 1:
         microbatches_text = f"{min(counts)} to {max(counts)} micro-batches"
-    microbatches_text += f" of size {plan.batch.micro}"
     if (length := result.job.model.tokens_per_sample) > 1:
-        microbatches_text = microbatches_text.replace("size ", "") + f" x {length:,} tokens"
+        microbatches_text += f" of {plan.batch.micro} x {length:,} tokens"
+    else:
+        microbatches_text += f" of size {plan.batch.micro}"
     if result.rollout:
         microbatches_text = rollout_text.format_micro_batches(result.rollout)
 

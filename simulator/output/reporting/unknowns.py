@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
+from rehearsal.simulator.findings import Finding
 from rehearsal.simulator.output.reporting.table_formatting import align_columns, format_seconds
 from rehearsal.simulator.output.reporting.text_layout import wrap_line
 from rehearsal.simulator.prediction.intervals.table import load_table
@@ -95,13 +96,18 @@ def select_named(ranking: Ranking, *, has_next: bool) -> list[UnknownEffect]:
     return [each for each in ranking.effects if each is first or (each.command and is_large(each))]
 
 
-def list_next_steps(ranking: Ranking) -> list[str]:
+def list_next_step_findings(unknowns: Iterable[tuple[UnknownEffect, Seconds]]) -> list[Finding]:
+    """Return a next step for each measurement that narrows some unknowns of predicted times."""
+    return [
+        Finding("next step", f"for {names}, measure {measure}", command=command)
+        for (measure, command), names in group_by_measurement(unknowns).items()
+    ]
+
+
+def list_next_steps(ranking: Ranking) -> list[Finding]:
     """Return the advice for the first unknown that can be measured, and for all large ones."""
     named = select_named(ranking, has_next=True)
-    groups = group_by_measurement((effect, ranking.time) for effect in named)
-    return [
-        f"for {names}, measure {measure}: {command}" for (measure, command), names in groups.items()
-    ]
+    return list_next_step_findings((effect, ranking.time) for effect in named)
 
 
 def format_ranking(ranking: Ranking) -> str:

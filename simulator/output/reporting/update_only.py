@@ -2,9 +2,15 @@
 
 from __future__ import annotations
 
+from rehearsal.simulator.findings import Finding
 from rehearsal.simulator.planning.plan import Plan
 
 _ROLLOUT_HINT = "add [rollout] for the whole RL step, and for the duration and cost of a run"
+UPDATE_ONLY = Finding(
+    "warning",
+    f"the time is that of one policy update, without generation; {_ROLLOUT_HINT}",
+    key="rollout",
+)
 
 
 def name_step(plan: Plan) -> str:

@@ -236,8 +236,7 @@ class LibrarySupport:
     def check(self, plan: PlanSections, library: str) -> Iterator[PlanIssue]:
         """Yield an issue for each setting of `plan` that `library` cannot launch."""
         for key, name, hint in self._iter_unsupported(plan, lambda _: True):
-            problem = f"{library}{UNSUPPORTED}{name}"
-            yield PlanIssue(qualify_key(key), problem, hint, related_keys=("training.library",))
+            yield build_support_issue(qualify_key(key), library, name, hint)
 
     def allows(self, plan: PlanSections, keys: Collection[str]) -> bool:
         """Return whether `check` finds no issue with these keys of `[parallelism]`."""
@@ -288,3 +287,9 @@ class LibrarySupport:
 def _format_choices(values: tuple[object, ...]) -> str:
     *leading, last = map(toml_value, values)
     return f"use {', '.join(leading)} or {last}" if leading else f"use {last}"
+
+
+def build_support_issue(key: str, library: str, feature: str, hint: str) -> PlanIssue:
+    """Return the issue of a key whose value needs a feature that a library lacks."""
+    problem = f"{library}{UNSUPPORTED}{feature}"
+    return PlanIssue(key, problem, hint, related_keys=("training.library",), feature=feature)

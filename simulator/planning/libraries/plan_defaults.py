@@ -15,7 +15,10 @@ from rehearsal.simulator.planning.libraries.computed_defaults import (
     device_fuses_kernels,
     is_transformer,
 )
-from rehearsal.simulator.planning.libraries.layout_support_check import UNSUPPORTED, PlanSections
+from rehearsal.simulator.planning.libraries.layout_support_check import (
+    PlanSections,
+    build_support_issue,
+)
 from rehearsal.simulator.planning.libraries.registry import TOOLS, find_backend, resolve_library
 from rehearsal.simulator.planning.libraries.unset_option_defaults import (
     list_job_defaults,
@@ -226,9 +229,9 @@ def check_library_support(plan: PlanSections, *, is_extended: bool = False) -> l
     support = library.support.extend(plan.parallelism) if is_extended else library.support
     issues = list(support.check(plan, library.name))
     if _may_split_batch_unevenly(plan) and not library.allows_uneven_batches:
-        problem = f"{library.name}{UNSUPPORTED}unequal numbers of micro-batches across replicas"
+        feature = "unequal numbers of micro-batches across replicas"
         hint = 'use "even", or your own training loop with library = "ddp"'
-        issues.append(PlanIssue("batch.balance", problem, hint, related_keys=("training.library",)))
+        issues.append(build_support_issue("batch.balance", library.name, feature, hint))
     return issues
 
 

@@ -26,6 +26,7 @@ from rehearsal.simulator.planning.libraries.registry import LIBRARIES, USUAL_LIB
 from rehearsal.simulator.planning.model_setup.model_builder import list_attention_calls
 from rehearsal.simulator.planning.model_setup.moe_implementation import list_other_dispatchers
 from rehearsal.simulator.planning.network.auto_algorithm import ALGORITHM_KEY
+from rehearsal.simulator.planning.network.unseen_links import has_long_links
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sections.cluster import ClusterSection
 from rehearsal.simulator.planning.sections.short_keys import (
@@ -41,7 +42,6 @@ from rehearsal.simulator.prediction.assumptions.record import Assumption
 from rehearsal.simulator.prediction.assumptions.transport_limits import (
     BUCKET_KEY,
     LARGE_BUCKET,
-    ON_LONG_LINK,
     TCP_LIMIT_KEY,
     TCP_WINDOW_KEY,
 )
@@ -131,7 +131,7 @@ def iter_alternatives(
         yield {key: FASTEST_ALGORITHM}
     elif key == "training.grouped_gemm" and value != "loop" and plan.traits.stacks_experts:
         yield from ({key: "loop"}, {"training.stacked_experts": False})  # transformers 5 and 4
-    elif assumption.description.endswith(describe_unknown_nodes(plan.world_size)):
+    elif assumption.origin == "guess" and _knows_only_gpu_count(plan, key):
         sizes = (size for size in (*_CHOICES[key], *_SMALL_NODE_SIZES) if size != value)
         for size in sizes:
             if plan.world_size % size == 0:
@@ -169,7 +169,7 @@ def iter_link_alternatives(
     elif key in _LINK_CHOICES:
         if key != MULTIPATH_KEY or has_switch_tiers(cluster):
             yield {key: _LINK_CHOICES[key]}
-    elif key == BUCKET_KEY and assumption.description.endswith(ON_LONG_LINK):
+    elif key == BUCKET_KEY and has_long_links(cluster):
         yield {key: LARGE_BUCKET}
     elif key == NICS_KEY:
         yield from ({key: count} for count in (1, cluster.gpus_per_node) if count != value)
@@ -325,3 +325,11 @@ def _list_attention_kernels(plan: ResolvedPlan) -> list[str]:
         needs_efficient = any(call.has_mask or not call.fits_sdpa_flash for call in calls)
         likely = ["cudnn", "efficient" if needs_efficient else "flash-2"]
     return list(dict.fromkeys(each for each in (*likely, *available) if each in available))
+
+
+def _knows_only_gpu_count(plan: ResolvedPlan, key: str) -> bool:
+    """Return whether an import guessed a key to split a known number of GPUs into nodes."""
+    guesses = plan.source.imported.guesses if plan.source.imported else ()
+    # The format of `[imported]` records this only as the reason of the guess.
+    reason = describe_unknown_nodes(plan.world_size)
+    return any((guess.key, guess.reason) == (key, reason) for guess in guesses)

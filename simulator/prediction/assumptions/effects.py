@@ -1,15 +1,11 @@
-"""Predict the alternative of each assumption, and rank the assumptions by their effect.
-
-An assumption decides the result if its alternative changes the verdict, or moves the time or the
-cost by a quarter. A quarter more memory counts too, and a quarter less if the job may not fit.
-"""
+"""Predict the alternative of each assumption, and rank the assumptions by their effect."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import replace
-from itertools import chain, filterfalse
+from itertools import chain
 from math import log
 from operator import attrgetter
 from typing import Any
@@ -17,15 +13,11 @@ from weakref import WeakKeyDictionary
 
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.planning.libraries.plan_defaults import check_library_support
-from rehearsal.simulator.planning.network.auto_algorithm import ALGORITHM_KEY
-from rehearsal.simulator.planning.network.unseen_links import is_large_gap
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.sections.short_keys import MULTIPATH_KEY
 from rehearsal.simulator.planning.variants import Variant
 from rehearsal.simulator.prediction.assumptions.alternatives import iter_alternatives
 from rehearsal.simulator.prediction.assumptions.listing import (
-    COMPRESSION_KEY,
     list_assumptions,
 )
 from rehearsal.simulator.prediction.assumptions.ranges import (
@@ -50,10 +42,7 @@ from rehearsal.simulator.process.garbage_collection import gc_disabled
 from rehearsal.simulator.process.progress import show_elapsed_time
 from rehearsal.units import Ratio
 
-NUM_LEADING = 3
-_MIN_LEADING_EFFECT: Ratio = 0.02
 _LARGE_EFFECT: Ratio = 1.25
-_UNKNOWN_ORIGINS = frozenset({"guess", "hardware", "calibration"})
 _MEMORY_WEIGHT: Ratio = 0.25  # memory matters less than time, as long as the verdict stays
 
 _PREDICTED_BY_RESULT: WeakKeyDictionary[Prediction, dict[str, Assumption]] = WeakKeyDictionary()
@@ -84,54 +73,9 @@ def is_large_effect(ratio: Ratio | None) -> bool:
     return ratio is not None and max(ratio, 1 / ratio) >= _LARGE_EFFECT
 
 
-def is_balance_notable(assumption: Assumption) -> bool:
-    """Return whether an assumption is that of perfect load balancing, and plain ECMP is slower."""
-    ratio = assumption.time_ratio or 1.0
-    return assumption.key == MULTIPATH_KEY and ratio > 1 + _MIN_LEADING_EFFECT
-
-
 def changes_verdict(result: Prediction, assumption: Assumption) -> bool:
     """Return whether the memory verdict is another with an assumption's alternative."""
     return assumption.reverses_verdict or assumption.fits not in {None, result.fits}
-
-
-def select_leading(result: Prediction) -> list[Assumption]:
-    """Return the assumptions of a report's first screen, the largest effect first.
-
-    These are all that decide the result. Facts that the user may not know, such as the hardware,
-    fill the list up to three even if their effect is small.
-    """
-    ranked = rank_assumptions(result, filterfalse(_is_in_layout, list_assumptions(result)))
-    leading = [each for each in ranked if _is_decisive(result, each)]
-    for each in ranked:
-        is_notable = _measure_effect(result, each) >= _MIN_LEADING_EFFECT
-        has_room = len(leading) < NUM_LEADING and each not in leading
-        if has_room and is_notable and each.origin in _UNKNOWN_ORIGINS:
-            leading.append(each)
-    return [each for each in ranked if each in leading]
-
-
-def _is_in_layout(assumption: Assumption) -> bool:
-    """Return whether the report's lines on the layout already say all about an assumption."""
-    if assumption.key == "parallelism.recompute" and assumption.origin in {"library", "default"}:
-        return bool(assumption.value == "none")
-    return assumption.origin == "automatic"
-
-
-def _is_decisive(result: Prediction, assumption: Assumption) -> bool:
-    if assumption.key == COMPRESSION_KEY:  # no key selects another implementation to compare with
-        return True
-    if is_balance_notable(assumption):
-        return True
-    if assumption.key == ALGORITHM_KEY:
-        return is_large_gap(assumption.time_ratio)
-    ratios = [assumption.time_ratio, find_cost_ratio(result, assumption)]
-    peak = assumption.memory_peak_bytes
-    if peak and (
-        result.fits != "yes" or peak > result.memory_peak_bytes
-    ):  # else it decides nothing
-        ratios.append(peak / result.memory_peak_bytes)
-    return changes_verdict(result, assumption) or any(map(is_large_effect, ratios))
 
 
 def list_fit_limits(result: Prediction) -> dict[str, dict[str, Any]]:

@@ -37,7 +37,7 @@ def iter_guesses(plan: Plan) -> Iterator[Assumption]:
         )
     for key, value, reason in guesses:
         # Comments have no control characters, which a terminal would interpret.
-        description = toml_comment(f"guessed {format_settings({key: value})}: {reason}")[2:]
+        description = toml_comment(f"{format_settings({key: value})}: {reason}")[2:]
         yield Assumption(key, value, "guess", description)
 
 

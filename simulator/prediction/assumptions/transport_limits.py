@@ -37,7 +37,6 @@ from rehearsal.units import (
 
 BUCKET_KEY = "synchronization.bucket"
 LARGE_BUCKET = "1 GB"
-ON_LONG_LINK = "on a long link"
 TCP_WINDOW_KEY = "cluster.network.sockets"
 TCP_LIMIT_KEY = BUS_BANDWIDTH_KEY
 """A measured bus bandwidth replaces the assumed limit of the host."""
@@ -75,7 +74,7 @@ def iter_bucket_size(plan: Plan | CollectivePlan) -> Iterator[Assumption]:
     if not (has_buckets and sync.overlap) or plan.parallelism.num_replicas == 1:
         return
     if sync.bucket < parse_quantity(LARGE_BUCKET, "B") and has_long_links(plan.cluster):
-        description = f"gradient buckets of {format_quantity(sync.bucket, 'B')} {ON_LONG_LINK}"
+        description = f"gradient buckets of {format_quantity(sync.bucket, 'B')} on a long link"
         origin: Origin = "library" if plan.training.library else "default"
         yield Assumption(BUCKET_KEY, sync.bucket, origin, description)
 

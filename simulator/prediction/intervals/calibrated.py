@@ -129,7 +129,7 @@ def _subtract_run(
     for shift in shifts:
         if shift.name in drifting:
             own.append(_scale(shift, _find_drift(doublings)))
-        elif unknowns[shift.name].command or shift.instance:
+        elif unknowns[shift.name].method or shift.instance:
             own.append(shift)
         else:  # the noise of a run cancels only between plans that start from the same one
             own.append(shift._replace(instance=str(measurement.step_time_s)))

@@ -8,7 +8,7 @@ from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.intervals.calibration_narrowing import get_calibration_record
 from rehearsal.simulator.prediction.intervals.measured_links import find_closest_measurement
 from rehearsal.simulator.prediction.intervals.shared_fabric import count_fitted_nodes
-from rehearsal.simulator.prediction.intervals.table import ONE_RANK_COMMAND, Unknown
+from rehearsal.simulator.prediction.intervals.table import Unknown
 from rehearsal.simulator.profiles.calibration_record import StoredMeasurement
 from rehearsal.simulator.profiles.profile import Profile
 from rehearsal.simulator.profiles.slowdowns import slowdown_parameters
@@ -25,8 +25,8 @@ def can_show(measurement: StoredMeasurement, unknown: Unknown) -> bool:
     if measurement.is_profiled and "site.host" in unknown.varies:  # the profiler slows the host
         return False
     if measurement.is_one_rank:  # it sends nothing, and has the host to itself
-        return unknown.command == ONE_RANK_COMMAND
-    return bool(unknown.command)
+        return unknown.method == "one-rank"
+    return bool(unknown.method)
 
 
 def narrow_unknown(unknown: Unknown, plan: ResolvedPlan) -> Unknown:

@@ -12,7 +12,19 @@ from typing import Any, NamedTuple
 from rehearsal.units import Ratio
 
 TABLE_FILE = Path(__file__).with_name("unknowns.toml")
-ONE_RANK_COMMAND = "simulate export PLAN --one-rank"
+COMMANDS = {
+    "one-rank": "simulate export PLAN --one-rank",
+    "run": "simulate calibrate --from-run PLAN TIME",
+    "trusted-run": "simulate calibrate --from-run PLAN TIME --trust-runs",
+    "log": "simulate calibrate --from-run PLAN LOG",
+    "machine": "simulate calibrate",
+    "links": "simulate calibrate --links",
+    "nccl-tests": "simulate calibrate --from-nccl-tests LOG",
+    "expert-load": "simulate PLAN --set expert_imbalance=X",
+    "response-length": "simulate PLAN --set rollout.response_length=N",
+    "": "",
+}
+"""The command of each method by which an unknown is measured."""
 
 Conditions = Mapping[str, Any]
 """A value, or a list of allowed values, for each of some facts."""
@@ -29,7 +41,8 @@ class Unknown(NamedTuple):
         varies: What it changes. `shifts.py` lists the choices.
         fast, slow: The ends of its 90 % range, as factors on the time of what it changes.
         source: Where those ends come from.
-        measure, command: What to measure to narrow it, and how. Empty if no measurement can.
+        measure, method: What to measure to narrow it, and by which of `COMMANDS`. Empty if no
+            measurement can.
         nodes: How many nodes that takes, if it depends on the plan: the `fewest` that the job fits
             on, `two`, or a `quarter` of the plan's.
         when: The unknown applies if all of these facts hold.
@@ -46,7 +59,7 @@ class Unknown(NamedTuple):
     slow: float
     source: str
     measure: str = ""
-    command: str = ""
+    method: str = ""
     nodes: str = ""
     when: Conditions = _EMPTY
     unless: Conditions = _EMPTY

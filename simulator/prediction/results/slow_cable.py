@@ -8,6 +8,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from rehearsal.simulator.errors import RehearsalError
+from rehearsal.simulator.findings import Effect, Finding
 from rehearsal.simulator.planning.sections.cluster import ClusterSection
 from rehearsal.simulator.prediction.results.prediction import Prediction, get_link_load
 from rehearsal.units import BytesPerSecond, Ratio, Seconds, format_quantity
@@ -19,6 +20,7 @@ if TYPE_CHECKING:
 _MIN_SHARE: Ratio = 0.1  # of the time, both for the cable to be busy and for GPUs to wait
 _TIE_TOLERANCE: Ratio = 1 - 1e-9
 _MIN_GAIN: Ratio = 0.02
+_DEGRADED_KEY = "cluster.network.degraded"
 
 
 class SlowCable(NamedTuple):
@@ -28,10 +30,18 @@ class SlowCable(NamedTuple):
     bandwidth_bytes_per_s: BytesPerSecond
     utilization: Ratio
 
-    def describe(self) -> str:
-        """Return a line for a report."""
+    def to_finding(self) -> Finding:
+        """Return the warning of a report."""
         rate = format_quantity(self.bandwidth_bytes_per_s, "B/s")
-        return f"{self.name} carries only {rate}, and is busy {self.utilization:.0%} of the time"
+        text = (
+            f"the slow cable {self.name} carries only {rate}, and is busy {self.utilization:.0%}"
+            " of the time"
+        )
+        figures = {
+            "bandwidth_bytes_per_s": self.bandwidth_bytes_per_s,
+            "utilization": self.utilization,
+        }
+        return Finding("warning", text, key="cluster.network", figures=figures)
 
 
 def find_slow_cable(
@@ -63,28 +73,32 @@ def find_slow_cable(
     return None
 
 
-def describe_switching_off(
-    cluster: ClusterSection, time: Seconds, predict_time: Callable[[dict[str, Any]], Seconds]
-) -> list[str]:
-    """Return a line with the time without the degraded cables, if that is shorter than `time`.
+def propose_switching_off(
+    plan: Any, time: Seconds, predict_time: Callable[[dict[str, Any]], Seconds]
+) -> list[Finding]:
+    """Return the option to switch off a plan's degraded cables, if that beats `time`.
 
     That happens under ECMP, and where only a longer path leads around a slow cable.
 
     Args:
         predict_time: Returns the time of the plan with some overrides.
     """
-    network = cluster.network
+    network = plan.cluster.network
     if network is None or not network.degraded:
         return []
-    failed = [*network.failed, *(cable.link for cable in network.degraded)]
+    failed = [list(link) for link in (*network.failed, *(each.link for each in network.degraded))]
+    overrides = {_DEGRADED_KEY: None, "cluster.network.failed": failed}
     try:
-        other = predict_time({"cluster.network.degraded": None, "cluster.network.failed": failed})
+        other = predict_time(overrides)
     except RehearsalError:  # they are the only way to some node
         return []
     if other > (1 - _MIN_GAIN) * time:
         return []
-    time_text = format_quantity(other, "s")
-    return [f"the routes do not avoid it; switching off the degraded cables gives {time_text}"]
+    text = "the routes do not avoid the degraded cables, so switch them off"
+    effect = Effect(step_time_s=other, time_ratio=other / time, changes_winner=True)
+    return [
+        Finding("option", text, key=_DEGRADED_KEY, overrides=overrides, effect=effect, plan=plan)
+    ]
 
 
 def find_step_slow_cable(result: Prediction) -> SlowCable | None:
