@@ -9,7 +9,10 @@ from typing import Any, Protocol
 from rehearsal.calibration.backend.collective_benchmark.runner import run_collective
 from rehearsal.calibration.backend.errors import UnrunnableError
 from rehearsal.calibration.backend.execution_options import ExecutionOptions
-from rehearsal.calibration.backend.validating.hardware_match import format_other_hardware
+from rehearsal.calibration.backend.measuring.execution_report import frame_report
+from rehearsal.calibration.backend.validating.hardware_match import (
+    list_hardware_findings,
+)
 from rehearsal.calibration.backend.validating.validation import (
     ExecutionComparison,
     combine_loss_verdicts,
@@ -18,6 +21,7 @@ from rehearsal.calibration.backend.validating.validation import (
 )
 from rehearsal.calibration.similarity_search.faiss_runner import MeasuredSearch, run_search
 from rehearsal.calibration.similarity_search.report import format_search_report
+from rehearsal.simulator.findings import Finding
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_file import PlanFile
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
@@ -62,8 +66,8 @@ class _SimilaritySearchBenchmark:
         return self.measured.to_json()
 
     def text(self) -> str:
-        notice = format_other_hardware("the plan", self.other_hardware)
-        return "\n".join([*notice, self.format_comparison()])
+        findings = list_hardware_findings("the plan", self.other_hardware)
+        return frame_report(self.format_comparison(), findings)
 
     def format_comparison(self) -> str:
         return format_search_report(self.measured)
@@ -110,18 +114,29 @@ class BenchmarkValidation:
             "plans": plans,
         }
 
+    def list_findings(self) -> list[Finding]:
+        """Return the findings of each plan's run."""
+        findings = []
+        for name, result in self.results:
+            findings += list_result_findings(name, result)
+        return findings
+
     def text(self) -> str:
         """Format one report per plan."""
-        notices = []
-        for name, result in self.results:
-            notices += format_other_hardware(name, result.other_hardware)
         reports = "\n\n".join(
             format_comparison_table(result)
             if isinstance(result, ExecutionComparison)
             else f"{name}\n\n{result.format_comparison()}"
             for name, result in self.results
         )
-        return "\n".join([*notices, reports])
+        return frame_report(reports, self.list_findings())
+
+
+def list_result_findings(name: str, result: BenchmarkResult | ExecutionComparison) -> list[Finding]:
+    """Return the findings of a run of any kind of plan."""
+    if isinstance(result, ExecutionComparison):
+        return result.list_findings()
+    return list_hardware_findings(name, result.other_hardware)
 
 
 def validate_plan(

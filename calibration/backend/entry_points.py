@@ -27,7 +27,9 @@ from rehearsal.calibration.backend.training.training_task import DeviceName
 from rehearsal.calibration.backend.validating.validation_file import Origin, ValidationFile
 from rehearsal.simulator.analyses.reported import Reported
 from rehearsal.simulator.errors import PlanError, PlanIssue
-from rehearsal.simulator.output.table_report import TableReport
+from rehearsal.simulator.findings import Finding, merge_findings
+from rehearsal.simulator.output.findings.answer import Answer
+from rehearsal.simulator.output.findings.collection import Findings
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_file import PlanFile, list_plan_files
 from rehearsal.simulator.planning.plan_source import PlanSource, list_sources
@@ -56,6 +58,12 @@ class Execution:
 
     details: Any
     _text: str
+    _findings: Sequence[Finding] = ()
+
+    @property
+    def findings(self) -> Findings:
+        """The verdicts, warnings and next step of the report, as records."""
+        return Findings(merge_findings(self._findings))
 
     def text(self) -> str:
         """Return the report that the command prints."""
@@ -63,7 +71,7 @@ class Execution:
 
     def to_json(self) -> dict[str, Any]:
         """Return the result as JSON-serializable data, in SI base units."""
-        return dict(self.details.to_json())
+        return {**self.details.to_json(), "findings": self.findings.to_json()}
 
     @override
     def __repr__(self) -> str:
@@ -91,8 +99,8 @@ class SweepExecution(Execution, Reported):
         return draw_sweep(self.details)
 
     @override
-    def _build_report(self) -> TableReport:
-        return cast(TableReport, self.details.build_report())
+    def _build_report(self) -> Answer:
+        return cast(Answer, self.details.build_report())
 
 
 class EmulatedExecution(SweepExecution):
@@ -151,14 +159,19 @@ def run(  # noqa: PLR0913 - public API
     )  # fmt: skip
     _check_outputs([loaded_plan], options, checkpoint)
     if isinstance(loaded_plan, Plan):
-        from rehearsal.calibration.backend.measuring.execution_report import format_execution_report
+        from rehearsal.calibration.backend.measuring.execution_report import (
+            format_execution_report,
+            list_run_findings,
+        )
 
         measurement = runner.run(loaded_plan, options)
-        return Execution(measurement, format_execution_report(measurement))
-    from rehearsal.calibration.backend.benchmarks import run_benchmark
+        return Execution(
+            measurement, format_execution_report(measurement), list_run_findings(measurement)
+        )
+    from rehearsal.calibration.backend.benchmarks import list_result_findings, run_benchmark
 
     benchmark = run_benchmark(loaded_plan, options)
-    return Execution(benchmark, benchmark.text())
+    return Execution(benchmark, benchmark.text(), list_result_findings("the plan", benchmark))
 
 
 @name_untested_releases("torch")
@@ -266,7 +279,9 @@ def validate(  # noqa: PLR0913 - public API
         report = validate_benchmarks(named_plans, options)
     if trace:
         save_overlay(report, Path(trace))
-    return (Execution if over is None else SweepExecution)(report, report.text())
+    return (Execution if over is None else SweepExecution)(
+        report, report.text(), report.list_findings()
+    )
 
 
 def _check_outputs(
@@ -312,7 +327,7 @@ def _run_plans(
         if file is not None and result.comparisons:
             file.save(result.to_json())
         if keep is not None and over is not None:
-            keep(SweepExecution(result, result.text()))
+            keep(SweepExecution(result, result.text(), result.list_findings()))
         return result
 
     if over is None:
@@ -364,7 +379,7 @@ def _run_emulated(
     from rehearsal.calibration.backend.shrinking.emulated_comparison import compare_emulated
 
     def wrap(comparison: Any) -> EmulatedExecution:
-        return EmulatedExecution(comparison, comparison.text())
+        return EmulatedExecution(comparison, comparison.text(), comparison.list_findings())
 
     return wrap(
         compare_emulated(named_plans, over, options, keep and (lambda part: keep(wrap(part))))

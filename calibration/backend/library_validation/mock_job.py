@@ -12,6 +12,7 @@ from rehearsal.calibration.backend.validating.dry_run import shorten_step
 from rehearsal.calibration.backend.validating.memory_comparison import MemoryComparison
 from rehearsal.calibration.mock_gpu.environment import can_mock
 from rehearsal.calibration.one_rank.memory_check import MemoryCheck, TensorGroup
+from rehearsal.simulator.findings import Finding
 from rehearsal.simulator.interop.exporting.one_rank_plans import build_stage_plan, describe_job
 from rehearsal.simulator.memory.breakdown import MemoryBreakdown
 from rehearsal.simulator.output.reporting.labels import format_verdict
@@ -127,16 +128,21 @@ def count_measured_calls(plan: ResolvedPlan, check: MemoryCheck) -> CallCounts:
     return calls
 
 
-def iter_notes(plan: ResolvedPlan, mock: MockMemory, check: MemoryCheck) -> Iterator[str]:
+def iter_mock_findings(
+    plan: ResolvedPlan, mock: MockMemory, check: MemoryCheck
+) -> Iterator[Finding]:
     """Yield the reasons why this run may differ from one on the plan's GPUs."""
     if mock.oom_step:
-        yield "the peaks are from a second run, on a GPU without a memory limit."
+        yield Finding("note", "the peaks are from a second run, on a GPU without a memory limit")
     elif mock.num_retries or check.findings.allocated_bytes > _NEARLY_FULL * mock.capacity:
-        yield (
-            f"the mock sets aside {format_memory(mock.context)} for the CUDA context and NCCL. If"
-            " they need more, this job may not fit."
+        text = (
+            "this job may not fit if the CUDA context and NCCL need more than the"
+            f" {format_memory(mock.context)} that the mock sets aside"
         )
+        yield Finding("memory", text, figures={"context_bytes": mock.context})
     if (earlier := check.findings.earlier_bytes) > _NOTABLE_EXCESS * check.findings.allocated_bytes:
-        yield f"start-up or the first step allocated more: {format_memory(earlier)}."
+        text = f"start-up or the first step allocated more: {format_memory(earlier)}"
+        yield Finding("memory", text, figures={"earlier_bytes": earlier})
     if not can_mock(plan.built_cluster.device):
-        yield "the mock has this GPU's memory, but torch selected the kernels of an H100."
+        text = "the mock has this GPU's memory, but torch selected the kernels of an H100"
+        yield Finding("note", text, key="cluster.device")

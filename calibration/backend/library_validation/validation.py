@@ -23,9 +23,10 @@ from rehearsal.calibration.backend.library_validation.mock_job import (
     build_mock_plan,
     compare_memory,
     count_measured_calls,
-    iter_notes,
+    iter_mock_findings,
 )
 from rehearsal.calibration.backend.library_validation.support import find_versions, select_runner
+from rehearsal.calibration.backend.measuring.execution_report import frame_report
 from rehearsal.calibration.backend.plan_support.plan_key_support import (
     KeyChange,
     format_key_changes,
@@ -37,11 +38,12 @@ from rehearsal.calibration.mock_gpu.build import find_missing_prerequisite
 from rehearsal.calibration.one_rank.memory_check import check_memory
 from rehearsal.calibration.one_rank.requirements import check_requirements
 from rehearsal.simulator.errors import PlanError, RehearsalError
+from rehearsal.simulator.findings import Finding
 from rehearsal.simulator.interop.exporting.export_job import get_plan_value
 from rehearsal.simulator.interop.exporting.exporter import build_file
 from rehearsal.simulator.interop.exporting.mock_support import can_check_on_mock, match_script
 from rehearsal.simulator.interop.exporting.one_rank import OneRankJob, build_full_depth_job
-from rehearsal.simulator.output.reporting.text_layout import wrap_line
+from rehearsal.simulator.output.findings.as_text import describe_finding
 from rehearsal.simulator.planning.hardware.node_devices import (
     has_mixed_devices,
     with_uniform_device,
@@ -60,8 +62,8 @@ from rehearsal.units import Bytes, format_memory, format_quantity
 _PEAK_TOLERANCE = 0.05
 _NO_ALLOCATOR_NOTE = "fake tensors have no allocator and cannot be OOM"
 _FALLBACK_NOTE = (
-    "the peaks are not comparable. The prediction assumes the GPU kernels of {packages}. Without"
-    " them, as here, Transformers runs a fallback that saves far more."
+    "the peaks are not comparable: the prediction assumes the GPU kernels of {packages}, and here"
+    " Transformers runs a fallback that saves far more"
 )
 
 
@@ -74,7 +76,7 @@ class LibraryValidation:
         predicted, measured: The rank's calls by pattern, axis and size.
         small_limit: Collectives up to this size are counted but not compared [B].
         changes: Plan keys overridden in both the run and the prediction.
-        notes: Known reasons why this run differs from one on GPUs.
+        caveats: Known reasons why this run differs from one on GPUs.
         mock: The allocator's results on the mock GPU; None on fake tensors.
     """
 
@@ -85,7 +87,7 @@ class LibraryValidation:
     small_limit: Bytes
     peak_memory: MemoryComparison
     changes: tuple[KeyChange, ...]
-    notes: tuple[str, ...] = ()
+    caveats: tuple[Finding, ...] = ()
     mock: MockMemory | None = None
 
     @property
@@ -123,23 +125,29 @@ class LibraryValidation:
             "small_limit_bytes": self.small_limit,
             "peak": self.peak_memory.to_json(),
             "changed_keys": [change._asdict() for change in self.changes],
-            "notes": list(self.notes),
+            "notes": [*map(describe_finding, self.caveats)],
             "mock": self.mock and self.mock.to_json(),
         }
+
+    def list_findings(self) -> list[Finding]:
+        """Return the verdicts on the memory and the collectives, and the caveats."""
+        tolerance = "in bytes, within 2 %" if self.mock else "in bytes and call counts"
+        outcome = "equal to" if self.is_comm_as_predicted else "UNEQUAL to"
+        verdicts = [self.mock.format_verdict()] if self.mock else []
+        verdicts.append(f"large collectives: {outcome} the prediction {tolerance}")
+        return [*(Finding("verdict", verdict) for verdict in verdicts), *self.caveats]
 
     def text(self) -> str:
         """Format the report: peak memory, and each collective as predicted and as issued."""
         versions = ", ".join(f"{package} {version}" for package, version in self.versions.items())
-        heading = [f"{self.name}: one step of rank 0 on fake tensors, in {versions}"]
+        place = "on fake tensors"
         peaks = {"peak tensor memory": self.peak_memory}
         tensors = []
-        tolerance = "in bytes and call counts"
         # A run on the mock GPU also has the allocator's reserved memory and its largest tensors.
         if mock := self.mock:
-            heading = [f"{self.name}: {mock.format_verdict()}", f"rank 0 in {versions}"]
+            place = "on the mock GPU"
             peaks = {"peak allocated": self.peak_memory, "peak reserved": mock.reserved}
             tensors = [*mock.format_tensors(), ""]
-            tolerance = "in bytes, within 2 %"
 
         # The table lists the peaks, each large collective, and one count of all small ones.
         rows: list[tuple[str, ...]] = [("", "predicted", "measured", "")]
@@ -152,18 +160,14 @@ class LibraryValidation:
         small_counts = [str(self._count_small(calls)) for calls in (self.predicted, self.measured)]
         rows.append((small_label, *small_counts, "not compared"))
 
-        verdict = "equal to" if self.is_comm_as_predicted else "UNEQUAL to"
         lines = [
-            *heading,
-            "",
             *("{:<30}{:>20}{:>20}  {}".format(*row).rstrip() for row in rows),
             "",
             *tensors,
             *format_key_changes(self.changes),
-            *(wrap_line(note, "note: ") for note in self.notes),
-            f"large collectives: {verdict} the prediction {tolerance}",
         ]
-        return "\n".join(lines)
+        report = frame_report("\n".join(lines).rstrip(), self.list_findings())
+        return f"{self.name}: rank 0 {place}, in {versions}\n\n{report}"
 
     def __str__(self) -> str:
         """Return the report."""
@@ -192,7 +196,7 @@ class _ExportedJob(NamedTuple):
     plan: ResolvedPlan
     changes: tuple[KeyChange, ...]
     job: OneRankJob | _FakeTensorJob
-    notes: tuple[str, ...] = ()
+    caveats: tuple[Finding, ...] = ()
 
 
 def validate_in_library(plan: PlanSource) -> LibraryValidation:
@@ -254,14 +258,16 @@ def _select_job(plan: Plan, resolved: ResolvedPlan) -> _ExportedJob:
     if missing := find_missing_prerequisite():
         remedy = f"the mock GPU needs {missing}"
         job = _export_for_fake_tensors(plan, resolved, hint=remedy)
-        return job._replace(notes=(f"{_NO_ALLOCATOR_NOTE}; {remedy}",))
+        return job._replace(caveats=(Finding("warning", f"{_NO_ALLOCATOR_NOTE}; {remedy}"),))
     try:
         return _export_for_mock(resolved)
     except (PlanError, UnrunnableError) as error:
         # Fake tensors need fewer packages, and run models that torchtitan has no flavor of.
         with suppress(RehearsalError):
             note = f"{_NO_ALLOCATOR_NOTE}; for the mock GPU, {' '.join(str(error).split())}"
-            return _export_for_fake_tensors(plan, resolved)._replace(notes=(note,))
+            return _export_for_fake_tensors(plan, resolved)._replace(
+                caveats=(Finding("warning", note),)
+            )
         raise
 
 
@@ -274,8 +280,9 @@ def _export_for_mock(resolved: ResolvedPlan) -> _ExportedJob:
         changes.append(KeyChange("batch.global", *sizes, reason))
     mock_job = build_full_depth_job(short_plan)
     check_requirements(mock_job.description["requirements"])
-    notes = ("all samples have the full length.",) if resolved.batch.mean_length else ()
-    return _ExportedJob(short_plan, tuple(changes), mock_job, notes)
+    full_length = Finding("note", "all samples have the full length", key="batch.mean_length")
+    caveats = (full_length,) if resolved.batch.mean_length else ()
+    return _ExportedJob(short_plan, tuple(changes), mock_job, caveats)
 
 
 def _export_for_fake_tensors(plan: Plan, resolved: ResolvedPlan, hint: str = "") -> _ExportedJob:
@@ -293,7 +300,7 @@ def _export_for_fake_tensors(plan: Plan, resolved: ResolvedPlan, hint: str = "")
 
 def _run(name: str, exported: _ExportedJob) -> LibraryValidation:
     plan = exported.plan
-    notes = exported.notes
+    caveats = list(exported.caveats)
     mock = None
     prediction = predict(plan, engine="analytical")
     memory = prediction.memory
@@ -316,13 +323,14 @@ def _run(name: str, exported: _ExportedJob) -> LibraryValidation:
         calls = count_measured_calls(plan, check)
         peak = MemoryComparison(memory.allocated, check.findings.allocated_bytes)
         mock = compare_memory(plan, memory, prediction.fits, check)
-        notes += tuple(iter_notes(plan, mock, check))
+        caveats += iter_mock_findings(plan, mock, check)
     if _has_scan(plan):
         packages_text = " and ".join(prediction.required_packages) or "Mamba and linear attention"
-        notes += (_FALLBACK_NOTE.format(packages=packages_text),)
+        caveats.append(Finding("warning", _FALLBACK_NOTE.format(packages=packages_text)))
     elif abs(peak.error) > _PEAK_TOLERANCE:
         size = f"{100 * abs(peak.error):.1f} % too {'high' if peak.error > 0 else 'low'}"
-        notes += (f"the predicted peak is {size} for these releases; rely on the measured one.",)
+        text = f"the predicted peak is {size} for these releases; rely on the measured one"
+        caveats.append(Finding("memory", text, figures={"error": peak.error}))
     return LibraryValidation(
         name=name,
         versions=versions,
@@ -331,7 +339,7 @@ def _run(name: str, exported: _ExportedJob) -> LibraryValidation:
         small_limit=small_message_limit(plan),
         peak_memory=peak,
         changes=exported.changes,
-        notes=notes,
+        caveats=tuple(caveats),
         mock=mock,
     )
 

@@ -3,29 +3,56 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Iterable
 
 from rehearsal.calibration.backend.measuring.measurement import ExecutionMeasurement
 from rehearsal.calibration.backend.plan_support.plan_key_support import format_key_changes
 from rehearsal.calibration.backend.plan_support.uneven_split import format_microbatches
 from rehearsal.calibration.mock_gpu import MOCK_NOTE
+from rehearsal.simulator.findings import Finding, merge_findings
+from rehearsal.simulator.output.findings.answer import select_findings
+from rehearsal.simulator.output.findings.as_text import format_findings
 from rehearsal.simulator.planning.work_split import WorkSplit
 from rehearsal.simulator.prediction.results.step_breakdown import CommTableRow
 from rehearsal.units import format_memory, format_quantity
 
 
-def format_environment(measured: ExecutionMeasurement) -> list[str]:
-    """Format the run's device, backend and versions, and what it could not measure."""
+def describe_environment(measured: ExecutionMeasurement) -> str:
+    """Name the run's device, backend and versions."""
     environment = dict(measured.environment)
     if measured.rank_devices:
         counts = Counter(filter(None, measured.rank_devices))
         environment["device"] = " + ".join(f"{count} × {name}" for name, count in counts.items())
-    description = ", ".join(
+    return ", ".join(
         value if key == "device" else f"{key} {value}" for key, value in environment.items()
     )
-    lines = [f"{'measured on':<24}{description}"] if description else []
+
+
+def format_environment(measured: ExecutionMeasurement) -> list[str]:
+    """Format that as a line of a report; empty if nothing is known."""
+    description = describe_environment(measured)
+    return [f"{'measured on':<24}{description}"] if description else []
+
+
+def list_run_findings(measured: ExecutionMeasurement) -> list[Finding]:
+    """Return what a run could not measure, and how it differed from its plan."""
+    warnings = [f"no breakdown, as {why}" for why in measured.failures.values()]
     if measured.is_mock:  # which never has kernels to profile
-        return [*lines, MOCK_NOTE]
-    return [*lines, *(f"warning: no breakdown, as {why}" for why in measured.failures.values())]
+        warnings = [MOCK_NOTE]
+    warnings += [
+        f"rank {worker.rank} {worker.how}; the other ranks continued"
+        for worker in measured.failed_workers
+    ]
+    gap_findings = measured.gap.list_findings() if measured.gap else []
+    return [*(Finding("warning", warning) for warning in warnings), *gap_findings]
+
+
+def frame_report(body: str, findings: Iterable[Finding]) -> str:
+    """Put the verdicts above the figures of a run, and all other findings below them."""
+    merged = merge_findings(findings)
+    above = format_findings(select_findings(merged, "answer"))
+    below = format_findings(select_findings(merged, "warning", "notice", "detail"))
+    return "\n\n".join(filter(None, [above, body, below]))
 
 
 def format_changes(
@@ -90,10 +117,6 @@ def format_execution_report(measured: ExecutionMeasurement) -> str:
         *format_environment(measured),
         *format_rollout(measured),
     ]
-    lines += [
-        f"  rank {worker.rank} {worker.how}; the other ranks continued"
-        for worker in measured.failed_workers
-    ]
     if measured.breakdown:
         for name, value in measured.breakdown._asdict().items():
             activity_name = name.removesuffix("_s").replace("_", " ")
@@ -112,4 +135,4 @@ def format_execution_report(measured: ExecutionMeasurement) -> str:
     interval = f"{period} steps" if period > 1 else "step"
     lines.append(f"communication per {interval}")
     lines += map(format_comm_row, measured.comm_table)
-    return "\n".join(lines)
+    return frame_report("\n".join(lines), list_run_findings(measured))

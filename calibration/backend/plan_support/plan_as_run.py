@@ -30,6 +30,7 @@ from rehearsal.simulator.algorithms.collectives.algorithm_choice import (
 )
 from rehearsal.simulator.api import Result, simulate
 from rehearsal.simulator.errors import RehearsalError
+from rehearsal.simulator.findings import Finding
 from rehearsal.simulator.interop.nccl_variables import build_nccl_variables
 from rehearsal.simulator.memory.nccl_buffers import build_buffer_variables, find_nccl_window
 from rehearsal.simulator.planning.network.auto_algorithm import ALGORITHM_KEY
@@ -248,13 +249,15 @@ class JobGap(NamedTuple):
 
     def format_lines(self) -> list[str]:
         """Format the figures of both jobs for a report."""
-        lines = [
+        return [
             f"{'predicted as written':<24}{self.as_written}",
             f"{'predicted as run':<24}{self.as_run}",
         ]
-        if self.is_large:
-            lines.append(f"The backend runs another job; {EXPORT_ADVICE}.")
-        return lines
+
+    def list_findings(self) -> list[Finding]:
+        """Return a warning if the gap is large."""
+        warning = Finding("warning", f"the backend runs another job; {EXPORT_ADVICE}")
+        return [warning] if self.is_large else []
 
     def to_json(self) -> dict[str, Any]:
         """Return the figures as JSON-serializable data."""

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
-from itertools import compress
 from math import isnan, nan
 from operator import attrgetter
 from textwrap import shorten
@@ -29,10 +28,12 @@ from rehearsal.calibration.backend.validating.ratio_verdicts import (
 )
 from rehearsal.simulator.algorithms.collectives.algorithm_choice import UNNAMED_ALGORITHMS
 from rehearsal.simulator.analyses.point_columns import list_setting_columns
+from rehearsal.simulator.analyses.row_numbers import name_numbered_rows
+from rehearsal.simulator.findings import Finding
 from rehearsal.simulator.interop.importing.tracked_settings import flatten_config
 from rehearsal.simulator.key_aliases import display_key
+from rehearsal.simulator.output.findings.answer import Answer
 from rehearsal.simulator.output.table import Column, Table, build_row
-from rehearsal.simulator.output.table_report import TableReport
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.text.toml_writer import toml_value
 from rehearsal.simulator.prediction.resolve import resolve_plan
@@ -47,6 +48,9 @@ _NODE_KEYS = ("cluster.groups", "cluster.stragglers")
 _REPORT_TABLES = {"title", "description", "run", "expect", "imported"}
 _SIZE_KEYS = {"nodes", "workers", "tensor", "context", "pipeline", "expert", "zero", "shard"}
 _MINOR_KEYS = ("recompute", "data", "order", "site_axis", "bucket", "bandwidth")
+_NEXT_STEP = Finding(
+    "next step", "for times on your own nodes, validate there without `--shrink --network emulated`"
+)
 
 
 @dataclass(frozen=True)
@@ -258,11 +262,15 @@ class EmulatedComparison(RatioVerdicts):
             ],
         }
 
-    def text(self) -> str:
-        """Return the report that the command prints."""
-        return self.build_report().text()
+    def list_findings(self) -> list[Finding]:
+        """Return everything that the report says besides its table."""
+        return list(self.build_report().findings)
 
-    def build_report(self) -> TableReport:
+    def text(self) -> str:
+        """Return the report that the command prints, which has no `--explain`."""
+        return self.build_report().text(explain=True)
+
+    def build_report(self) -> Answer:
         """Return the verdict, one row per point, and what the reduction changed."""
         points = self.points
         settings = [point.settings for point in self.points]
@@ -271,47 +279,40 @@ class EmulatedComparison(RatioVerdicts):
         table |= Table.build(list_setting_columns(settings), settings) | Table.build(
             _COLUMNS, points
         )
-        table = table.hide_constants()
-        rows_by_problem: dict[str, list[str]] = {}
-        for label, point in zip(labels, points, strict=True):
-            scale = (point.predicted_s or nan) / (self.factors.time * point.full_size_s or nan)
-            problems = {
-                "The reduction changed the step by over 2 times": max(scale, 1 / scale) > 2,
-                f"Not run: {point.reason}": point.reason,
-                "Communication UNEQUAL to the prediction": point.is_ledger_equal is False,
-            }
-            for problem in compress(problems, problems.values()):
-                rows_by_problem.setdefault(problem, []).append(label)
-        return TableReport(
-            title=f"{self.title}: step time at full size, and reduced to an emulated network",
-            conclusion=[self._describe_verdict(), *self._describe_runs()],
-            table=table,
-            notes=[
-                f"{text}: {'rows' if rows[1:] else 'row'} {', '.join(rows)}."
-                for text, rows in rows_by_problem.items()
-            ],
-            details=[*table.notes, *self._describe_reduction()],
-        )
+        findings = [*self._iter_run_findings(), *self._iter_reduction_findings(), _NEXT_STEP]
+        for row, point in enumerate(points):
+            findings += [replace(problem, rows=(row,)) for problem in self._iter_problems(point)]
+        title = f"{self.title}: step time at full size, and reduced to an emulated network"
+        return Answer(title, [table.hide_constants()], findings, name_numbered_rows)
 
-    def _describe_reduction(self) -> Iterator[str]:
+    def _iter_problems(self, point: EmulatedPoint) -> Iterator[Finding]:
+        scale = (point.predicted_s or nan) / (self.factors.time * point.full_size_s or nan)
+        if max(scale, 1 / scale) > 2:
+            yield Finding("warning", "the reduction changed the step by over 2 times")
+        if point.reason:
+            yield Finding("invalid", f"not run: {point.reason}")
+        if point.is_ledger_equal is False:
+            yield Finding("warning", "communication UNEQUAL to the prediction")
+
+    def _iter_reduction_findings(self) -> Iterator[Finding]:
         """List each change that matters once, with the values that its key has at any point."""
         changes: dict[str, dict[str, list[KeyChange]]] = {}
         for change in (each for point in self.points for each in point.changes if each.reason):
             changes.setdefault(change.reason, {}).setdefault(change.key, []).append(change)
         transfers = sorted(point.factors.transfer for point in self.points if point.reduced)
         fitted = " to ".join(dict.fromkeys(f"{transfers[n]:.2g}" for n in (0, -1)))
-        summary = (
-            f"Reduced: times × {self.factors.time:g}, with a small model, slow links and timed"
-            " compute."
-        )
+        factor = self.factors.time
+        text = f"reduced: times × {factor:g}, with a small model, slow links and timed compute"
+        yield Finding("note", text, figures={"time_factor": factor})
         if fitted != "1":
-            summary += f" Bytes × {fitted}, fitted for fewer hosts."
-        yield summary
+            yield Finding("note", f"bytes × {fitted}, fitted for fewer hosts")
         if any(point.stretch > 1 for point in self.points):
-            yield "Short steps ran `stretch` times slower, and their times are divided by it."
+            text = "short steps ran `stretch` times slower, and their times are divided by it"
+            yield Finding("legend", text)
         for reason, changes_by_key in changes.items():
             texts = (_format_changes(*item) for item in changes_by_key.items())
-            yield f"Changed {'; '.join(texts)}: {reason}."
+            text = f"changed {'; '.join(texts)}: {reason}"
+            yield Finding("note", text, is_relevant=reason == _NOT_EMULATED)
 
 
 def _format_changes(key: str, changes: Sequence[KeyChange]) -> str:

@@ -8,12 +8,18 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from rehearsal.calibration.backend.benchmarks import BenchmarkResult, validate_plan
+from rehearsal.calibration.backend.benchmarks import (
+    BenchmarkResult,
+    list_result_findings,
+    validate_plan,
+)
 from rehearsal.calibration.backend.errors import UnrunnableError, require_torch
 from rehearsal.calibration.backend.execution_options import ExecutionOptions
 from rehearsal.calibration.backend.measuring.execution_report import (
     format_changes,
     format_environment,
+    frame_report,
+    list_run_findings,
 )
 from rehearsal.calibration.backend.plan_support.plan_key_support import KeyChange
 from rehearsal.calibration.backend.processes.cpu_load import check_cpu_load
@@ -27,7 +33,6 @@ from rehearsal.calibration.backend.shrinking.local_hardware import (
 )
 from rehearsal.calibration.backend.shrinking.shrink_plan import ShrunkPlan, shrink_plan
 from rehearsal.calibration.backend.training.training_task import DeviceName
-from rehearsal.calibration.backend.validating.hardware_match import format_other_hardware
 from rehearsal.calibration.backend.validating.validation import (
     ExecutionComparison,
     combine_loss_verdicts,
@@ -35,6 +40,7 @@ from rehearsal.calibration.backend.validating.validation import (
     format_comparison_table,
 )
 from rehearsal.simulator.errors import PlanError
+from rehearsal.simulator.findings import Finding
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_file import PlanFile
 from rehearsal.simulator.prediction.resolve import resolve_plan
@@ -70,14 +76,23 @@ class ShrunkExecution:
             "reduced_keys": [change._asdict() for change in self.shrunk.changes],
         }
 
+    def list_findings(self) -> list[Finding]:
+        """Return the findings of the run; without a profile, how to get one."""
+        result = self.result
+        if self.shrunk.profile:
+            return list_result_findings(self.name, result)
+        findings = _list_calibration_findings(self.shrunk)
+        if isinstance(result, ExecutionComparison):
+            findings += list_run_findings(result.measured)
+        return findings
+
     def text(self) -> str:
         """Format the reduced plan keys, followed by the prediction and the measurement."""
         shrunk = self.shrunk
         result = self.result
         verb = "reduced to" if shrunk.changes else "unreduced on"
         header = f"{self.name}, {verb} {shrunk.hardware}:"
-        lines = format_other_hardware(self.name, result.other_hardware) if shrunk.profile else []
-        lines += [header, *(f"  {change}" for change in shrunk.changes), ""]
+        lines = [header, *(f"  {change}" for change in shrunk.changes), ""]
         if shrunk.profile is None:
             lines += _format_without_prediction(result)
         elif isinstance(result, ExecutionComparison):
@@ -87,9 +102,7 @@ class ShrunkExecution:
             lines += [f"predicted with {shrunk.profile}", "", result.format_comparison()]
         if isinstance(result, ExecutionComparison) and (losses := result.measured.losses):
             lines.append(f"{'loss of the timed run':<24}{losses[0]:.4g} → {losses[-1]:.4g}")
-        if shrunk.profile is None:
-            lines += ["", _format_calibration_hint(shrunk)]
-        return "\n".join(lines)
+        return frame_report("\n".join(lines), self.list_findings())
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,6 +143,10 @@ class ShrunkValidation:
             "losses_equal": self.are_losses_equal,
             "plans": plans,
         }
+
+    def list_findings(self) -> list[Finding]:
+        """Return the findings of each plan's run."""
+        return [finding for execution in self.runs for finding in execution.list_findings()]
 
     def text(self) -> str:
         """Format one report per plan."""
@@ -234,10 +251,11 @@ def _format_without_prediction(result: ExecutionComparison | BenchmarkResult) ->
     ]
 
 
-def _format_calibration_hint(shrunk: ShrunkPlan) -> str:
+def _list_calibration_findings(shrunk: ShrunkPlan) -> list[Finding]:
     plan = shrunk.plan
     if isinstance(plan, SimilaritySearchPlan):
-        return "To predict this machine, set similarity_search.scan_rate as measured."
+        key = "similarity_search.scan_rate"
+        return [Finding("next step", f"to predict this machine, set {key} as measured", key=key)]
     precision = plan.training.precision if isinstance(plan, Plan) else "fp32"
     if shrunk.hardware.device == "cuda":
         flags = " --device cuda"
@@ -245,7 +263,8 @@ def _format_calibration_hint(shrunk: ShrunkPlan) -> str:
         flags = " --format fp32"
     else:
         flags = f" --format fp32 --format {precision}"
-    return (
-        f"Times are not compared: there is no {precision} profile of this machine. Run"
-        f" `simulate calibrate{flags}`, which writes {DEFAULT_PROFILE}."
-    )
+    verdict = f"times are not compared: there is no {precision} profile of this machine"
+    return [
+        Finding("verdict", verdict),
+        Finding("next step", f"write {DEFAULT_PROFILE}", command=f"simulate calibrate{flags}"),
+    ]

@@ -17,7 +17,7 @@ from importlib import import_module
 from typing import Any, Generic, Literal, Protocol, TypeVar
 
 from rehearsal.calibration.backend.errors import require_torch
-from rehearsal.calibration.backend.measuring.execution_report import format_work_split
+from rehearsal.calibration.backend.measuring.execution_report import format_work_split, frame_report
 from rehearsal.calibration.backend.measuring.measurement import work_split_to_json
 from rehearsal.calibration.backend.plan_support.plan_as_run import (
     JobGap,
@@ -46,6 +46,7 @@ from rehearsal.calibration.backend.validating.validation import (
 )
 from rehearsal.simulator.api import wrap_prediction
 from rehearsal.simulator.errors import PlanError, PlanIssue, TooExpensive
+from rehearsal.simulator.findings import Finding
 from rehearsal.simulator.memory.peak import find_peak
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
@@ -103,6 +104,10 @@ class DryRun:
             **work_split_to_json(self.work_split),
         }
 
+    def list_findings(self) -> list[Finding]:
+        """Return a warning if the backend's job is far from the plan."""
+        return self.gap.list_findings() if self.gap else []
+
     def text(self) -> str:
         """Format the report: memory per pipeline rank, overridden plan keys and collectives."""
         column_headers = f"{'predicted':>12}{'measured':>12}{'error':>10}"
@@ -121,7 +126,7 @@ class DryRun:
             *(self.gap.format_lines() if self.gap else ()),
             *format_comm_table(self.measured, mismatches),
         ]
-        return "\n".join(lines)
+        return frame_report("\n".join(lines), self.list_findings())
 
 
 class FakeTensorExecution(Protocol):
@@ -133,6 +138,9 @@ class FakeTensorExecution(Protocol):
 
     def to_json(self) -> dict[str, Any]:
         """Return the comparison as JSON-serializable data."""
+
+    def list_findings(self) -> list[Finding]:
+        """Return what the report says besides its figures."""
 
     def text(self) -> str:
         """Format the report."""
@@ -160,6 +168,10 @@ class DryRunValidation(Generic[ExecutionT]):
             self.mode: True,
             "plans": [execution.to_json() for execution in self.runs],
         }
+
+    def list_findings(self) -> list[Finding]:
+        """Return the findings of each plan's step."""
+        return [finding for execution in self.runs for finding in execution.list_findings()]
 
     def text(self) -> str:
         """Format one report per plan."""

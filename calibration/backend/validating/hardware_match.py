@@ -16,6 +16,7 @@ from rehearsal.calibration.backend.plan_support.plan_key_support import list_har
 from rehearsal.calibration.host_resources import CPU_THREAD_PREFIX
 from rehearsal.simulator.analyses.traces.device_match import describe_other_device
 from rehearsal.simulator.analyses.traces.traced_step import TracedDevice
+from rehearsal.simulator.findings import Finding
 from rehearsal.simulator.output.reporting.labels import pluralize
 from rehearsal.simulator.planning.hardware.node_devices import build_device, node_device_names
 from rehearsal.simulator.planning.plan import Plan
@@ -115,9 +116,7 @@ def _name_nodes(nodes: Sequence[int]) -> str:
     return f"node {named}" if len(nodes) == 1 else f"nodes {named}"
 
 
-def format_other_hardware(name: str, differences: Sequence[str]) -> list[str]:
-    """Format the lines with which a report begins; none if the hardware was the plan's."""
-    if not differences:
-        return []
-    heading = f"Times are not compared, because {name} did not run on its own hardware:"
-    return [heading, *(f"  {difference}" for difference in differences), ""]
+def list_hardware_findings(name: str, differences: Sequence[str]) -> list[Finding]:
+    """Return the verdict with which a report begins; nothing if the hardware was the plan's."""
+    text = f"times are not compared, because {name} did not run on its own hardware"
+    return [Finding("verdict", text, details=tuple(differences))] if differences else []

@@ -11,6 +11,8 @@ from operator import truediv
 from statistics import median
 from typing import Any, ClassVar, Literal, NamedTuple
 
+from rehearsal.simulator.findings import KINDS, Finding
+from rehearsal.simulator.output.findings.as_text import describe_finding
 from rehearsal.units import Ratio, Seconds
 
 NOT_RUN = "a run did not finish"
@@ -128,7 +130,7 @@ class RatioVerdicts(ABC):
         """Return the verdicts as JSON-serializable data; pairs are indices of points."""
         return {
             "verdict": self.verdict,
-            "conclusion": self._describe_verdict(),
+            "conclusion": "; ".join(map(describe_finding, self._list_verdict_findings())),
             "ledger_equal": self.is_comm_as_predicted,
             "is_interrupted": self.is_interrupted,
             "median_error": self.median_error,
@@ -137,47 +139,70 @@ class RatioVerdicts(ABC):
             "unchecked_pairs": [*map(list, self.unchecked_pairs)],
         }
 
-    def _describe_verdict(self) -> str:
+    def _list_verdict_findings(self) -> list[Finding]:
+        """Return the verdict, and the pairs that it rests on."""
         pairs = self._pairs
         unchecked = self.unchecked_pairs
-        text = f"The {self.subject} was {self.verdict}"
+        text = f"the {self.subject} was {self.verdict}"
         if not pairs:
-            return f"{text}, because a single point has none."
-        if self.verdict == "not checked":
-            if len(unchecked) < len(pairs):
-                text += f" for {len(unchecked)} of {len(pairs)} pairs, and confirmed for the others"
-            return f"{text}: {self._describe_unchecked()}."
-        # The pair that is furthest apart stands for the others.
-        pair = max(self.contradicted_pairs or pairs, key=lambda pair: self._ratios[pair].expected)
+            return [Finding("verdict", text), Finding("reason", "a single point has none")]
+        if self.verdict != "not checked":
+            return [Finding("verdict", text), self._build_widest_pair_finding()]
+        if len(unchecked) < len(pairs):
+            text += f" for {len(unchecked)} of {len(pairs)} pairs, and confirmed for the others"
+        figures = {"num_unchecked_pairs": len(unchecked), "num_pairs": len(pairs)}
+        return [Finding("verdict", text, figures=figures), *self._iter_unchecked("reason")]
+
+    def _build_widest_pair_finding(self) -> Finding:
+        """Give the ratios of the pair that is furthest apart, which stands for the others."""
+        pairs = self.contradicted_pairs or self._pairs
+        pair = max(pairs, key=lambda pair: self._ratios[pair].expected)
         expected, _, measured = self._ratios[pair]
         tie_note = ", a tie" if expected < TIE_RATIO else ""
-        return (
-            f"{text}: row {pair[1] + 1} takes {expected:.2f} times as long as row {pair[0] + 1}"
-            f" {self.expectation}{tie_note}, and took {measured:.2f} times in the runs."
+        text = (
+            f"row {pair[1] + 1} takes {expected:.2f} times as long as row {pair[0] + 1}"
+            f" {self.expectation}{tie_note}, and took {measured:.2f} times in the runs"
         )
+        figures = {"ratio": expected, "measured_ratio": measured}
+        return Finding("reason", text, rows=pair, figures=figures)
 
-    def _describe_unchecked(self) -> str:
+    def _iter_unchecked(self, kind: str, lead_in: str = "") -> Iterator[Finding]:
         pairs_by_reason: dict[str, list[Pair]] = {}
         for pair, reason in self.unchecked_pairs.items():
             pairs_by_reason.setdefault(reason, []).append(pair)
-        return "; ".join(f"{why} ({_format_pairs(each)})" for why, each in pairs_by_reason.items())
+        for why, pairs in pairs_by_reason.items():
+            yield _build_pair_finding(kind, lead_in + why, pairs)
 
-    def _describe_runs(self) -> Iterator[str]:
+    def _iter_run_findings(self) -> Iterator[Finding]:
+        """Yield the verdict with its reasons, and what the runs show apart from it."""
+        yield from self._list_verdict_findings()
         times = self._list_times()
-        num_done = sum(point.measured is not None for point in times)
-        if self.verdict == "contradicted" and self.unchecked_pairs:
-            yield f"Not checked: {self._describe_unchecked()}."
+        if self.verdict == "contradicted":
+            yield from self._iter_unchecked("incomplete", "not checked, as ")
         if pairs := self.reversed_pairs:
-            yield f"Predicted 20 % apart or more, but REVERSED: {_format_pairs(pairs)}."
+            yield _build_pair_finding(
+                "verdict", "predicted 20 % apart or more, but REVERSED", pairs
+            )
         if self.is_interrupted:
-            yield f"Interrupted after {self._count_finished()} of {len(times)} points."
-        if self.median_error is not None:
-            subject = f"Median error of {num_done} runs" if num_done > 1 else "Error of the run"
+            text = f"interrupted after {self._count_finished()} of {len(times)} points"
+            yield Finding("incomplete", text)
+        if (error := self.median_error) is not None:
+            num_done = sum(point.measured is not None for point in times)
+            subject = f"median error of {num_done} runs" if num_done > 1 else "error of the run"
             ledgers = "; ledgers equal" if self.is_comm_as_predicted else ""
-            yield f"{subject}: {100 * self.median_error:.1f} %{ledgers}."
+            text = f"{subject}: {100 * error:.1f} %{ledgers}"
+            yield Finding("verdict", text, figures={"median_error": error})
 
     def _count_finished(self) -> int:
         return sum(point.measured is not None for point in self._list_times())
+
+
+def _build_pair_finding(kind: str, statement: str, pairs: Sequence[Pair]) -> Finding:
+    rows = tuple(sorted({row for pair in pairs for row in pair}))
+    names = _format_pairs(pairs)
+    if KINDS[kind] == "answer":  # its `where` is not shown
+        statement += f" ({names})"
+    return Finding(kind, statement, rows=rows, where=names)
 
 
 def _format_pairs(pairs: Sequence[Pair]) -> str:

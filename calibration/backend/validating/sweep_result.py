@@ -11,8 +11,11 @@ from typing import Any
 
 from typing_extensions import override
 
-from rehearsal.calibration.backend.measuring.execution_report import format_environment
-from rehearsal.calibration.backend.plan_support.plan_as_run import EXPORT_ADVICE, JobGap
+from rehearsal.calibration.backend.measuring.execution_report import (
+    describe_environment,
+    list_run_findings,
+)
+from rehearsal.calibration.backend.plan_support.plan_as_run import JobGap
 from rehearsal.calibration.backend.validating.hardware_match import find_described_difference
 from rehearsal.calibration.backend.validating.ratio_verdicts import (
     NOT_RUN,
@@ -26,9 +29,11 @@ from rehearsal.calibration.backend.validating.validation import (
 )
 from rehearsal.calibration.backend.validating.validation_file import Origin
 from rehearsal.simulator.analyses.point_columns import list_setting_columns
+from rehearsal.simulator.analyses.row_numbers import name_numbered_rows
 from rehearsal.simulator.api import Result
+from rehearsal.simulator.findings import Finding
+from rehearsal.simulator.output.findings.answer import Answer
 from rehearsal.simulator.output.table import Column, Table, build_row
-from rehearsal.simulator.output.table_report import TableReport
 from rehearsal.simulator.planning.variants import GPUS_KEY
 from rehearsal.simulator.prediction.results.prediction import get_resolved_plan
 from rehearsal.simulator.prediction.sweeping.points import format_settings
@@ -320,11 +325,15 @@ class SweepValidation(RatioVerdicts):
             "plans": list(executions.values()),
         }
 
-    def text(self) -> str:
-        """Return the report that the command prints."""
-        return self.build_report().text()
+    def list_findings(self) -> list[Finding]:
+        """Return everything that the report says besides its table."""
+        return list(self.build_report().findings)
 
-    def build_report(self) -> TableReport:
+    def text(self) -> str:
+        """Return the report that the command prints, which has no `--explain`."""
+        return self.build_report().text(explain=True)
+
+    def build_report(self) -> Answer:
         """Return the verdict, one row per point, and the command that calibrates from them."""
         points = self.points
         settings = [point.settings for point in points]
@@ -333,72 +342,63 @@ class SweepValidation(RatioVerdicts):
         table |= Table.build(list_setting_columns(settings), settings)
         table |= Table.build(self._list_columns(), points)
         table = table.hide_constants([n for n, point in enumerate(points) if not point.predicted])
-        rows_by_problem: dict[str, list[str]] = {}
-        for label, point in zip(labels, points, strict=True):
-            for problem in _iter_problems(point):
-                rows_by_problem.setdefault(problem, []).append(label)
-        advice, commands = self.origin.advise(self.comparisons)
-        return TableReport(
-            title=f"{self.title}: predicted and measured step time",
-            conclusion=[self._describe_verdict(), *self._describe_runs(), *self._describe_checks()],
-            table=table,
-            notes=[
-                f"{'Rows' if rows[1:] else 'Row'} {', '.join(rows)}: {text}."
-                for text, rows in rows_by_problem.items()
-            ],
-            details=[*table.notes, *self._describe_jobs(), *advice],
-            commands=commands,
-        )
+        findings = [
+            *self._iter_run_findings(),
+            *self._iter_check_findings(),
+            *self._iter_job_findings(),
+            *self.origin.advise(self.comparisons),
+        ]
+        for row, point in enumerate(points):
+            findings += [replace(problem, rows=(row,)) for problem in _iter_problems(point)]
+        title = f"{self.title}: predicted and measured step time"
+        return Answer(title, [table], findings, name_numbered_rows)
 
-    def _describe_checks(self) -> Iterator[str]:
+    def _iter_check_findings(self) -> Iterator[Finding]:
         """Yield what the runs show apart from their times."""
         comparisons = self.comparisons
         if comparisons and self.median_error is None and self.is_comm_as_predicted:
-            yield "All ledgers are equal to their predictions."
+            yield Finding("verdict", "all ledgers are equal to their predictions")
         errors = [
             comparison.memory["reserved"].error
             for comparison in comparisons
             if "reserved" in comparison.memory
         ]
         if errors:
-            yield f"The largest error of the reserved peak is {100 * max(errors, key=abs):+.1f} %."
+            error = max(errors, key=abs)
+            text = f"the largest error of the reserved peak is {100 * error:+.1f} %"
+            yield Finding("verdict", text, figures={"reserved_error": error})
 
-    def _describe_jobs(self) -> Iterator[str]:
+    def _iter_job_findings(self) -> Iterator[Finding]:
         if self.baseline:
             number = next(n for n, point in enumerate(self.points, 1) if point is self.baseline)
-            yield f"Speedups are throughputs relative to row {number}."
+            yield Finding("legend", f"speedups are throughputs relative to row {number}")
         measurements = [comparison.measured for comparison in self.comparisons]
         if keys := dict.fromkeys(
             each.key for measurement in measurements for each in measurement.changes
         ):
-            yield f"Changed in both the runs and their predictions: {', '.join(keys)}."
-        if any(measurement.gap and measurement.gap.is_large for measurement in measurements):
-            yield f"The backend runs other jobs than the plan describes; {EXPORT_ADVICE}."
-        lines = (
-            line
-            for measurement in measurements
-            for line in format_environment(replace(measurement, failures={}))
-        )
-        for line in dict.fromkeys(lines):
-            text = " ".join(line.split())
-            yield f"{text[0].upper()}{text[1:].rstrip('.')}."
+            text = f"changed in both the runs and their predictions: {', '.join(keys)}"
+            yield Finding("note", text)
+        for environment in filter(None, map(describe_environment, measurements)):
+            yield Finding("note", f"measured on {environment}")
 
 
 def _get_predicted_rate(point: ValidatedPoint) -> float:
     return point.predicted.samples_per_s if point.predicted else 0.0
 
 
-def _iter_problems(point: ValidatedPoint) -> Iterator[str]:
+def _iter_problems(point: ValidatedPoint) -> Iterator[Finding]:
     if point.reason:
-        yield f"{'skipped' if point.is_skipped else 'FAILED'} ({point.reason.rstrip('.')})"
+        yield Finding("invalid", f"{'skipped' if point.is_skipped else 'FAILED'}: {point.reason}")
     if (comparison := point.comparison) is None:
         return
-    yield from comparison.other_hardware
+    warnings = list(comparison.other_hardware)
     if point.is_launch_bound and point.error is not None:
-        yield "launch-bound, so its time depends on the host's speed; use a larger micro-batch"
+        warnings.append(
+            "launch-bound, so its time depends on the host's speed; use a larger micro-batch"
+        )
     if not comparison.is_comm_as_predicted:
-        yield "communication UNEQUAL to the prediction"
+        warnings.append("communication UNEQUAL to the prediction")
     if comparison.losses.is_equal is False:
-        yield "losses UNEQUAL to a single process's"
-    if not comparison.measured.is_mock:
-        yield from (f"no breakdown, as {why}" for why in comparison.measured.failures.values())
+        warnings.append("losses UNEQUAL to a single process's")
+    yield from (Finding("warning", warning) for warning in warnings)
+    yield from list_run_findings(comparison.measured)

@@ -13,6 +13,8 @@ from rehearsal.calibration.backend.measuring.execution_report import (
     format_comm_row,
     format_environment,
     format_rollout,
+    frame_report,
+    list_run_findings,
 )
 from rehearsal.calibration.backend.measuring.measurement import ExecutionMeasurement
 from rehearsal.calibration.backend.rl.task import iter_predicted_rows
@@ -23,7 +25,7 @@ from rehearsal.calibration.backend.runner import (
 )
 from rehearsal.calibration.backend.validating.hardware_match import (
     compare_hardware,
-    format_other_hardware,
+    list_hardware_findings,
 )
 from rehearsal.calibration.backend.validating.loss_check import (
     KnownLosses,
@@ -37,6 +39,7 @@ from rehearsal.calibration.backend.validating.memory_comparison import (
 )
 from rehearsal.calibration.backend.validating.validation_file import Origin, list_stated_keys
 from rehearsal.simulator.api import Result
+from rehearsal.simulator.findings import Finding
 from rehearsal.simulator.output.reporting.labels import pluralize
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.intervals.step_uncertainty import get_uncertainty
@@ -44,6 +47,11 @@ from rehearsal.simulator.prediction.results.prediction import get_resolved_plan
 from rehearsal.simulator.prediction.results.step_breakdown import CommTableRow
 from rehearsal.units import Bytes, Ratio, Seconds, format_memory, format_quantity
 
+_PART_NAMES = {
+    "compute_s": "compute",
+    "exposed_communication_s": "exposed communication",
+    "other_s": "other time",
+}
 _RELATIVE_TOLERANCE = 1e-13  # floating-point error from the order of summation
 # Each device of a worker compresses its own shard, which can add a scale or a value and its index.
 _SHARD_ROUNDING_BYTES = 8
@@ -220,6 +228,28 @@ class ExecutionComparison:
             predicted, measured.memory_allocated_bytes, measured.memory_reserved_bytes
         )
 
+    def list_findings(self) -> list[Finding]:
+        """Return the verdict on the step time with its reason, and the warnings of the run."""
+        return [
+            *list_hardware_findings(self.name, self.other_hardware),
+            *self._iter_time_findings(),
+            *list_run_findings(self.measured),
+        ]
+
+    def _iter_time_findings(self) -> Iterator[Finding]:
+        step, *parts, _ = self.metrics
+        if step.error is None:
+            return
+        size = f"{100 * abs(step.error):.1f} % too {'long' if step.error > 0 else 'short'}"
+        text = f"the predicted step of {self.name} is {size}"
+        yield Finding("verdict", text, figures={"error": step.error})
+        gaps = {p.name: p.predicted - p.measured for p in parts if p.measured is not None}
+        if gaps:
+            name = max(gaps, key=lambda name: gaps[name] * step.error)
+            time = format_quantity(abs(gaps[name]), "s")
+            text = f"{_PART_NAMES[name]} accounts for {time} of that"
+            yield Finding("reason", text, figures={name: gaps[name]})
+
     def format_rollout(self) -> list[str]:
         """Format an RL run's phases and staleness, with the predicted mean; else nothing."""
         record = self.predicted.rollout
@@ -347,6 +377,17 @@ def combine_loss_verdicts(comparisons: Iterable[object]) -> bool | None:
     return all(verdicts - {None}) if verdicts - {None} else None
 
 
+def list_findings_of_runs(comparisons: Sequence[ExecutionComparison]) -> list[Finding]:
+    """Return the findings of one run. Of several, a table has the errors of their times."""
+    if len(comparisons) == 1:
+        return comparisons[0].list_findings()
+    findings = []
+    for each in comparisons:
+        findings += list_hardware_findings(each.name, each.other_hardware)
+        findings += [replace(found, where=each.name) for found in list_run_findings(each.measured)]
+    return findings
+
+
 @dataclass(frozen=True, slots=True)
 class Validation:
     """The `simulate validate` results: each training plan's prediction and real run."""
@@ -373,26 +414,25 @@ class Validation:
             "plans": [comparison.to_json() for comparison in self.comparisons],
         }
 
+    def list_findings(self) -> list[Finding]:
+        """Return the findings of each run, and the command that calibrates from them."""
+        return [*list_findings_of_runs(self.comparisons), *self.origin.advise(self.comparisons)]
+
     def text(self) -> str:
-        """Format the comparisons, and the command that calibrates from them."""
-        advice, commands = self.origin.advise(self.comparisons)
-        ending = "\n".join([*advice, *commands])
-        return "\n\n".join(filter(None, [self._format_comparisons(), ending]))
+        """Format the comparisons and their findings."""
+        return frame_report(self._format_comparisons(), self.list_findings())
 
     def _format_comparisons(self) -> str:
         """Format a detailed table for a single plan, or one line per plan."""
-        lines = []
-        for comparison in self.comparisons:
-            lines += format_other_hardware(comparison.name, comparison.other_hardware)
         if len(self.comparisons) == 1:
-            return "\n".join([*lines, format_comparison_table(self.comparisons[0])])
+            return format_comparison_table(self.comparisons[0])
 
         # Several plans get one row each, with a column for each kind of memory that any has.
         width = max(len(comparison.name) for comparison in self.comparisons)
         header = f"{'plan':<{width}}  {'predicted':>11}  {'measured':>11}  {'error':>8}"
         memory_names = dict.fromkeys(name for each in self.comparisons for name in each.memory)
         header += "".join(f"  {name:>9}" for name in memory_names)
-        lines.append(f"{header}  communication  losses")
+        lines = [f"{header}  communication  losses"]
         lines += [_format_summary_line(each, width, memory_names) for each in self.comparisons]
 
         # Details follow the table: unequal losses, changed keys, and each environment line once.
@@ -460,10 +500,6 @@ def format_comparison_table(comparison: ExecutionComparison) -> str:
         *format_changes(comparison.measured),
         *comparison.losses.format_lines(),
         *_format_comm_comparison(comparison),
-    ]
-    lines += [
-        f"rank {worker.rank} {worker.how}; the other ranks continued"
-        for worker in comparison.measured.failed_workers
     ]
     return "\n".join(lines)
 

@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
+from rehearsal.simulator.findings import Finding
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.stored_plans import describe_plan
 from rehearsal.simulator.process.atomic_write import back_up, write_text
@@ -44,17 +45,18 @@ class Origin(NamedTuple):
         """Return the entries of a validation's JSON that `calibrate` needs."""
         return {"schema_version": SCHEMA_VERSION, "overrides": list(self.overrides)}
 
-    def advise(self, executions: Iterable[_Execution]) -> tuple[list[str], list[str]]:
-        """Return the sentence and the command that end a report; none if no run can calibrate."""
+    def advise(self, executions: Iterable[_Execution]) -> list[Finding]:
+        """Return the next step, which is to calibrate; nothing if no run can."""
         names = dict.fromkeys(execution.name for execution in executions if execution.can_calibrate)
         if not names:
-            return [], []
+            return []
         words = ["simulate", "calibrate"]
         for name in names:
             plan = name if Path(name).is_file() else "PLAN.toml"
             words += ["--from-run", plan, str(self.path or DEFAULT_FILE)]
-        condition = "" if self.path else f" validate with --out {DEFAULT_FILE}, and"
-        return [f"To calibrate from these times,{condition} run:"], [f"  {shlex.join(words)}"]
+        condition = "" if self.path else f", after validating with --out {DEFAULT_FILE}"
+        text = f"calibrate from these times{condition}"
+        return [Finding("next step", text, command=shlex.join(words))]
 
 
 def list_stated_keys(plan: Plan) -> dict[str, Any]:
