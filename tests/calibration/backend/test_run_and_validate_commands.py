@@ -113,8 +113,8 @@ def test_validate_prints_one_line_per_plan(capsys, tmp_path):
     local_sgd_path.write_text(make_plan(MLP, **overrides).dump())
     code, out, _ = run_cli(capsys, "validate", str(path), str(local_sgd_path), "--steps", "1")
     assert code == 0
-    *notices, table = out.split("\n\n")
-    assert ["ran on CPUs" in notice for notice in notices] == [True, True]
+    notices, table = out.split("\n\n")
+    assert notices.count("ran on CPUs") == 2
     verdicts = [line.split()[-2:] for line in table.splitlines()[1:3]]
     assert verdicts == [["equal", "equal"], ["equal", "-"]]
     assert "local-sgd is a relaxed scheme" in out

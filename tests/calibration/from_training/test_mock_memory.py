@@ -43,7 +43,10 @@ def test_oom_of_a_job_that_fits_leads_the_report(validate):
     run = validate(8, oom_step=2)
 
     assert run.mock.is_unexpected_oom
-    assert run.text().startswith("plan: OOM in step 2 on h100, 79.6 GiB; predicted: fits\n")
+    assert (
+        run.text().splitlines()[2]
+        == "  verdict      OOM in step 2 on h100, 79.6 GiB; predicted: fits"
+    )
     assert "step (adam.py:1)" in run.text()
     assert [change.used for change in run.changes] == [32]
 
@@ -81,7 +84,7 @@ def test_peak_that_is_over_5_percent_off_gets_a_remark(validate, factor, remark)
 
     notes = [note for note in run.to_json()["notes"] if "predicted peak" in note]
     assert [remark in note for note in notes] == [True] * bool(remark)
-    assert ("note: the predicted peak is" in run.text()) == bool(remark)
+    assert ("the predicted peak is" in run.text()) == bool(remark)
 
 
 def test_result_of_another_job_or_a_damaged_one_is_refused(validate):

@@ -211,6 +211,6 @@ def test_fake_tensors_say_why_they_stand_in_for_an_installed_mock_gpu(plan_path,
     monkeypatch.setattr(validation, "find_versions", lambda *_: {})
     plan = Plan.load(plan_path).replace({"training.library": "torchtitan", "model.kv_heads": 4})
 
-    (note,) = validation._export(plan).notes
+    (caveat,) = validation._export(plan).caveats
 
-    assert "for the mock GPU, training.library: torchtitan 0.2.2 has no built-in" in note
+    assert "for the mock GPU, training.library: torchtitan 0.2.2 has no built-in" in caveat.text

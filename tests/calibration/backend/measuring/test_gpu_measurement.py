@@ -120,7 +120,7 @@ def test_gpu_profile_without_a_kernel_is_a_failed_observation():
     assert measured.to_json()["failures"] == {"kernels": NO_GPU_KERNELS}
     assert comparison.to_json()["error"]["compute_s"] is None
     for text in (format_execution_report(measured), Validation([comparison]).text()):
-        assert f"warning: no breakdown, as {NO_GPU_KERNELS}" in text
+        assert f"warning no breakdown, as {NO_GPU_KERNELS}" in " ".join(text.split())
     assert "compute" not in format_execution_report(measured)
 
 

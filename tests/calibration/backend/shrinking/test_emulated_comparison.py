@@ -270,7 +270,7 @@ def test_points_keep_their_ratios_and_changes_are_listed_once():
     for point in result.points:
         assert point.predicted_s == pytest.approx(result.factors.time * point.full_size_s, rel=0.1)
     text = " ".join(result.text().split())
-    assert text.count("period 16 → 4: in proportion to") == text.count("Changed") == 1
+    assert text.count("period 16 → 4: in proportion to") == text.count("changed ") == 1
 
 
 def test_point_that_is_far_faster_than_the_slowest_is_stretched():
@@ -281,7 +281,10 @@ def test_point_that_is_far_faster_than_the_slowest_is_stretched():
     assert fast.predicted_s == pytest.approx(result.factors.time * fast.full_size_s, rel=0.15)
     assert "changed the step" not in result.text()
     distorted = replace(fast, predicted_s=3 * fast.predicted_s)
-    assert "by over 2 times: row 2" in replace(result, points=(slow, distorted)).text()
+    assert (
+        "row 2: the reduction changed the step by over 2 times"
+        in replace(result, points=(slow, distorted)).text()
+    )
 
 
 @pytest.fixture(scope="module")
@@ -292,11 +295,18 @@ def two_links():
 @pytest.mark.parametrize(
     ("factors", "verdict"), [((1.3, 1.2), "confirmed"), ((1, 1.3), "contradicted")]
 )
-def test_first_sentence_compares_the_measured_ratio(two_links, factors, verdict):
+def test_verdict_compares_the_measured_ratio(two_links, factors, verdict):
     result = with_runs(two_links, *factors)
-    sentence = result.build_report().conclusion[0]
-    assert sentence.startswith(f"The full-size comparison was {verdict}: row 2 takes")
-    assert (result.to_json()["verdict"], result.to_json()["conclusion"]) == (verdict, sentence)
+    first, *_, reason = (each for each in result.list_findings() if each.severity == "answer")
+    fast, slow = result.points
+    assert (first.kind, first.text) == ("verdict", f"the full-size comparison was {verdict}")
+    assert (reason.kind, reason.rows) == ("reason", (0, 1))
+    assert reason.figures == {
+        "ratio": slow.full_size_s / fast.full_size_s,
+        "measured_ratio": slow.measured_s / fast.measured_s,
+    }
+    assert result.to_json()["verdict"] == verdict
+    assert result.to_json()["conclusion"] == f"{first.text}; {reason.text}"
 
 
 @pytest.mark.parametrize(
@@ -309,21 +319,24 @@ def test_first_sentence_compares_the_measured_ratio(two_links, factors, verdict)
         ("measured_s", 0, "a run did not finish"),
     ],
 )
-def test_first_sentence_says_why_a_pair_was_not_checked(two_links, name, share, reason):
+def test_verdict_says_why_a_pair_was_not_checked(two_links, name, share, reason):
     fast, slow = with_runs(two_links).points
     result = replace(two_links, points=(replace(fast, **{name: share * getattr(slow, name)}), slow))
-    assert f"comparison was not checked: {reason} (rows 1 < 2)." in flatten(result)
+    assert result.verdict == "not checked"
+    assert f"reason {reason} (rows 1 < 2)" in flatten(result)
     assert result.reordered_pairs == [(0, 1)] * (name == "predicted_s" and share > 0.5)
 
 
 def test_tie_is_a_comparison_and_a_single_point_is_none():
     result = reduce({"nodes": 2, "batch.global": 4}, {"network.latency": ["5 us", "6 us"]})
-    assert "confirmed: row 2 takes 1.00 times as long as row 1 at full size, a tie" in flatten(
-        with_runs(result)
-    )
+    tie = with_runs(result)
+    assert tie.verdict == "confirmed"
+    assert "row 2 takes 1.00 times as long as row 1 at full size, a tie" in flatten(tie)
     assert with_runs(result, 1, 1.3).verdict == "contradicted"
     single = with_runs(replace(result, points=result.points[:1]), 1.25)
-    assert "a single point has none. Error of the run: 20.0 %; ledgers equal." in flatten(single)
+    assert "error of the run: 20.0 %; ledgers equal reason a single point has none" in flatten(
+        single
+    )
 
 
 def test_plans_are_named_by_their_titles():

@@ -31,7 +31,7 @@ def test_pairs_with_a_launch_bound_point_are_not_checked(monkeypatch, host_slowd
     assert abs(result.points[2].error) > 0.2
     assert result.verdict == "not checked"
     assert result.unchecked_pairs == dict.fromkeys([(0, 2), (1, 2)], "a point is launch-bound")
-    assert "Row 3: launch-bound" in result.text()
+    assert "row 3: launch-bound" in result.text()
 
 
 def test_the_order_of_a_launch_bound_pair_is_no_failure(monkeypatch):

@@ -3,6 +3,7 @@
 import csv
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -88,7 +89,8 @@ def test_one_torchrun_job_validates_sizes_and_schemes_and_calibrates(tmp_path, c
     assert "measured" in (tmp_path / "curve.svg").read_text()
 
     monkeypatch.chdir(tmp_path)
-    code, out, _ = run_cli(capsys, *out.splitlines()[-1].split()[1:], "--json")
+    arguments = re.search("simulate (calibrate .+)", out)[1].split()
+    code, out, _ = run_cli(capsys, *arguments, "--json")
     assert code == 0
     assert [run["gpus"] for run in json.loads(out)["runs"]] == [1, 1, 2, 2]
 

@@ -39,9 +39,10 @@ def validation():
 
 
 def assert_is_not_scored(result):
-    heading, *differences = result.text().splitlines()[:3]
-    assert heading.startswith("Times are not compared")
-    assert [line.strip() for line in differences] == DIFFERENCES
+    verdict = result.findings[0]
+    assert (verdict.kind, list(verdict.details)) == ("verdict", DIFFERENCES)
+    assert "times are not compared" in result.text().splitlines()[0]
+    assert result.to_json()["findings"][0]["details"] == DIFFERENCES
     assert "error" not in result.text()
     (plan,) = result.to_json()["plans"]
     assert plan["other_hardware"] == DIFFERENCES
