@@ -24,11 +24,13 @@ KINDS: dict[str, Severity] = {
     "scaling": "answer",  # what more GPUs give
     "change": "answer",  # a figure before and after
     "reason": "answer",  # the figure of the prediction that explains the lines above
+    "profile": "answer",  # what a calibration changes
     # What may make that answer wrong, or not the best.
     "incomplete": "warning",  # work that was interrupted, or hit a limit
     "invalid": "warning",  # a plan that cannot run
     "memory": "warning",  # a plan that is OOM, or close to it
     "warning": "warning",
+    "cause": "warning",  # what could explain a measured time
     "remedy": "warning",  # a change with which a plan runs or fits
     "option": "warning",  # a change that is faster or cheaper
     "needs": "warning",  # software or settings without which the figures do not hold
@@ -104,7 +106,7 @@ class Finding:
         overrides: a change of the plan, as for `Plan.replace`; None unsets a key.
         effect: what the plan would predict with the overrides.
         details: further lines, such as the same change in the options of a library.
-        command: a command or an option that acts on it.
+        command: a command or an option that acts on it. Without an effect, it has the overrides.
         is_relevant: whether it belongs on the screen. If not, `--explain` shows it.
         plan: the plan to which the overrides apply.
     """

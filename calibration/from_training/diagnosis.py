@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from textwrap import fill
 from typing import Any, NamedTuple
 
 from rehearsal.calibration.from_training.causes import SLOW_NODE
@@ -10,27 +13,37 @@ from rehearsal.calibration.from_training.explanations import Explanation, explai
 from rehearsal.calibration.from_training.measured_times import MeasuredTimes
 from rehearsal.calibration.from_training.measurement import TrainingMeasurement, make_measured_plan
 from rehearsal.calibration.from_training.next_run import NextRun, suggest_next_run
-from rehearsal.simulator.output.reporting.table_formatting import align_columns, format_seconds
-from rehearsal.simulator.output.reporting.text_layout import REPORT_WIDTH, wrap_line
+from rehearsal.simulator.findings import Finding
+from rehearsal.simulator.output.reporting.table_formatting import format_seconds
+from rehearsal.simulator.output.table import Column, Table
+from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.text.overrides import format_set_options
 from rehearsal.simulator.prediction.intervals.table import COMMANDS
 from rehearsal.simulator.prediction.simulation_cost import check_simulation_cost
 from rehearsal.simulator.profiles.measured_networks import MeasuredNetwork
+from rehearsal.units import Seconds
 
-_MAX_CAUSE_WIDTH = 28  # columns; a longer description gets its own line
+_MAX_CAUSE_WIDTH = 28  # columns; a longer description is wrapped
 _MAX_CHECKED_CAUSES = 2  # from so few, the screen says how to confirm each
 
 
 class Diagnosis(NamedTuple):
-    """The explanations of some runs, and the run that tells them apart, as in `Calibration`."""
+    """The explanations of some runs, and the run that tells them apart, as in `Calibration`.
+
+    Fields:
+        plans: The plan of each run, to which the `plan_changes` of an explanation apply.
+    """
 
     explanations: tuple[Explanation, ...]
     next_run: NextRun | None
+    plans: tuple[Plan, ...]
 
     def text(self) -> str:
-        """Return the part of the report of `simulate compare --explain` that names causes."""
-        return join_sections(self.format_causes(explain=True), self.format_next_run())
+        """OLD."""
+        from rehearsal.simulator.output.findings.answer import Answer  # noqa: PLC0415
+
+        return Answer("", [self.build_table()], self.list_findings()).text(explain=True)
 
     def to_json(self) -> dict[str, Any]:
         """Return the entries that `simulate compare --json` shares with `calibrate --json`."""
@@ -46,59 +59,127 @@ class Diagnosis(NamedTuple):
         return {"explanations": explanations, "next_run": next_run}
 
     def summarize(self) -> str:
-        """Return one sentence on the first explanation. There must be one."""
-        first, *others = self.explanations
-        if first.is_observed:
-            return f"The trace shows a cause: {first.description}."
+        """OLD."""
+        return self._build_reason().text
+
+    def list_findings(self, *, shows_causes: bool = True) -> list[Finding]:
+        """Return the likeliest reason, each cause with how to check it, and the run to make next.
+
+        Args:
+            shows_causes: Whether the runs are so far off that their causes belong on the screen.
+        """
+        findings = []
+        if self.explanations:
+            findings += [self._build_reason(), *self._list_legends(), *self._list_causes()]
+        if not shows_causes:
+            findings = [replace(finding, is_relevant=False) for finding in findings]
+        return [*findings, *self._list_next_runs()]
+
+    def build_table(self) -> Table:
+        """Return a row per cause, with its times and the plan keys that express it."""
+        columns: list[Column[Explanation]] = [
+            Column(None, "cause", _label_cause, role="label", is_text=True),
+            *self._list_time_columns(),
+            Column(None, "as a plan", _format_changes, is_text=True),
+        ]
+        return Table.build(columns, self.explanations)
+
+    @property
+    def _solved(self) -> list[Explanation]:
+        """The causes that were sized to the measured times, and not seen in a trace."""
+        return [each for each in self.explanations if not each.is_observed]
+
+    @property
+    def _expected_times(self) -> Mapping[str, Seconds]:
+        """The time of the next run under each cause, if that tells several causes apart."""
+        if not (self.next_run and self._solved[1:] and self._solved[0].fits):
+            return {}
+        return self.next_run.expected_s
+
+    def _list_time_columns(self) -> list[Column[Explanation]]:
+        if self._solved and not self._solved[0].fits:
+            indices = range(len(self._solved[0].step_times_s))
+            return [
+                Column(None, f"run {index + 1}", partial(_get_run_time, index), format_seconds)
+                for index in indices
+            ]
+        if not self._expected_times:
+            return []
+        return [Column(None, "next run", self._get_next_time, format_seconds)]
+
+    def _get_next_time(self, cause: Explanation) -> Seconds | None:
+        assert self.next_run
+        if cause.is_observed:
+            return None
+        return self._expected_times.get(cause.cause, self.next_run.predicted_s)
+
+    def _build_reason(self) -> Finding:
+        observed = [each.description for each in self.explanations if each.is_observed]
+        lines = [f"the trace shows: {description}" for description in observed]
+        if self._solved:
+            lines.append(self._describe_solved("the rest" if observed else "the measured times"))
+        return Finding("reason", lines[0], details=tuple(lines[1:]))
+
+    def _describe_solved(self, subject: str) -> str:
+        first, *others = self._solved
         if not first.fits:
-            return f"No single cause gives that. The nearest: {first.description}."
+            return f"no single cause gives all measured times; the nearest: {first.description}"
+        if first.beside:
+            subject += f", with {first.beside} too"
         if not others:
-            return f"One cause gives that: {first.description}."
-        return f"{len(self.explanations)} causes could give that, such as: {first.description}."
+            return f"one cause would give {subject}: {first.description}"
+        count = len(self._solved)
+        return f"each of {count} causes would give {subject}, such as: {first.description}"
 
-    def format_causes(self, *, explain: bool) -> Iterator[str]:
-        """Yield the table of the causes, with their plan keys and their times in the next run."""
-        observed = [each for each in self.explanations if each.is_observed]
-        solved = [each for each in self.explanations if not each.is_observed]
-        has_checks = explain or len(self.explanations) <= _MAX_CHECKED_CAUSES
-        if observed:
-            yield "The trace shows:"
-            yield from _format_table(observed, {}, has_checks=has_checks)
-        if not solved:
-            return
-        if not solved[0].fits:
-            yield "No single cause gives all measured times. The nearest are:"
-            columns = {
-                f"run {index + 1}": [each.step_times_s[index] for each in solved]
-                for index in range(len(solved[0].step_times_s))
-            }
-            yield from _format_table(solved, columns, has_checks=explain)
-            return
-        what = "the rest" if observed else "the measured times"
-        if solved[0].beside:
-            what += f", with {solved[0].beside} too"
-        yield f"{'Each of these causes' if solved[1:] else 'One cause'} would give {what}:"
-        if not (self.next_run and self.next_run.expected_s and solved[1:]):
-            yield from _format_table(solved, {}, has_checks=has_checks)
-            return
-        expected = self.next_run.expected_s
-        usual = self.next_run.predicted_s
-        times = [expected.get(each.cause, usual) for each in solved]
-        yield from _format_table(solved, {"next run": times}, has_checks=has_checks)
-        if SLOW_NODE in expected:
-            yield f"If the next run avoids a slow node, it takes {format_seconds(usual)}."
+    def _list_legends(self) -> list[Finding]:
+        if not (self.next_run and self._expected_times):
+            return []
+        findings = [Finding("legend", "`next run` is the time of the run below under each cause")]
+        if SLOW_NODE in self._expected_times:
+            time = self.next_run.predicted_s
+            text = f"if the next run avoids a slow node, it takes {format_seconds(time)}"
+            findings.append(Finding("legend", text, figures={"step_time_s": time}))
+        return findings
 
-    def format_next_run(self) -> Iterator[str]:
-        """Yield the lines that suggest a run."""
+    def _list_causes(self) -> list[Finding]:
+        """Return each cause as a change of the first run that it affects, and how to check it."""
+        findings = []
+        is_few = len(self.explanations) <= _MAX_CHECKED_CAUSES
+        for each in self.explanations:
+            rows = tuple(number - 1 for number in each.runs)
+            plan = self.plans[rows[0] if rows else 0]
+            # The table has it on the screen.
+            findings.append(
+                Finding(
+                    "cause",
+                    each.description,
+                    rows=rows,
+                    overrides=each.plan_changes,
+                    is_relevant=False,
+                    plan=plan,
+                )
+            )
+            if each.check:
+                text = f"check for {each.description}: {each.check}"
+                findings.append(Finding("next step", text, is_relevant=is_few and each.fits))
+        return findings
+
+    def _list_next_runs(self) -> list[Finding]:
         next_run = self.next_run
         if next_run is None:
-            return
+            return []
         if next_run.is_one_rank:
-            yield f"Next, to {next_run.purpose}: one rank of the target on one GPU"
-            yield f"  {COMMANDS['one-rank']}"
-            return
-        yield f"Next, to {next_run.purpose}: {next_run.base} with"
-        yield from _wrap_options(next_run.changes)
+            text = f"to {next_run.purpose}, run one rank of the target on one GPU"
+            return [Finding("next step", text, command=COMMANDS["one-rank"])]
+        text = f"to {next_run.purpose}, time this variant of {next_run.base}, and add it"
+        options = format_set_options({**next_run.changes, "cluster.profile": "PROFILE"})
+        command = f"{COMMANDS['run']} {options}"
+        # The plan already has the changes, so applying them again leaves it as it is.
+        return [
+            Finding(
+                "next step", text, overrides=next_run.changes, command=command, plan=next_run.plan
+            )
+        ]
 
 
 def diagnose_runs(
@@ -112,7 +193,8 @@ def diagnose_runs(
         networks: Those of the runs between nodes, as they were fitted.
     """
     explanations, solutions = explain_runs(runs)
-    return Diagnosis(tuple(explanations), suggest_next_run(runs, solutions, target, networks))
+    next_run = suggest_next_run(runs, solutions, target, networks)
+    return Diagnosis(tuple(explanations), next_run, tuple(run.plan.source for run in runs))
 
 
 def diagnose(plan: ResolvedPlan, measurement: TrainingMeasurement) -> Diagnosis:
@@ -123,39 +205,13 @@ def diagnose(plan: ResolvedPlan, measurement: TrainingMeasurement) -> Diagnosis:
     return diagnose_runs([MeasuredTimes(measured)], None, networks)
 
 
-def join_sections(*sections: Iterator[str] | Sequence[str]) -> str:
-    """Join groups of lines, with an empty line between those that have any."""
-    return "\n\n".join(text for section in sections if (text := "\n".join(section)))
+def _label_cause(cause: Explanation) -> str:
+    return fill(cause.description, _MAX_CAUSE_WIDTH, subsequent_indent="  ")
 
 
-def _format_table(
-    explanations: Sequence[Explanation], times: dict[str, list[float]], *, has_checks: bool
-) -> Iterator[str]:
-    """Yield one row per cause, with a column for each entry of `times`."""
-    labels = [
-        each.description if len(each.description) <= _MAX_CAUSE_WIDTH else ""
-        for each in explanations
-    ]
-    columns = [[*map(format_seconds, column)] for column in times.values()]
-    rows = [("cause", *times), *zip(labels, *columns, strict=True)]
-    heading, *lines = align_columns(rows, num_left=1)
-    width = max(map(len, [heading, *lines]))
-    yield f"{heading:{width}}  as a plan"
-    for each, label, line in zip(explanations, labels, lines, strict=True):
-        if not label:
-            yield wrap_line(f"{each.description}:")
-        yield from _wrap_options(each.plan_changes, f"{line:{width}} ")
-        if has_checks and each.check:
-            yield f"  ({each.check})"
+def _get_run_time(index: int, cause: Explanation) -> Seconds | None:
+    return None if cause.is_observed else cause.step_times_s[index]
 
 
-def _wrap_options(changes: Mapping[str, Any], prefix: str = " ") -> Iterator[str]:
-    """Yield `--set` options after a prefix, as the continued lines of a shell command."""
-    line = prefix
-    for key, value in changes.items():
-        option = format_set_options({key: value})
-        if len(line) > len(prefix) and len(f"{line} {option} \\") > REPORT_WIDTH:
-            yield f"{line} \\"
-            line = " " * len(prefix)
-        line += f" {option}"
-    yield line.rstrip()
+def _format_changes(cause: Explanation) -> str:
+    return "\n".join(format_set_options({key: value}) for key, value in cause.plan_changes.items())

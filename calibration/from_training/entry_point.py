@@ -29,7 +29,12 @@ from rehearsal.calibration.from_training.profile_writer import (
     get_profile_name,
     merge_links,
 )
-from rehearsal.calibration.from_training.result import CalibratedStep, Calibration, ComponentTimes
+from rehearsal.calibration.from_training.result import (
+    CalibratedStep,
+    Calibration,
+    ComponentTimes,
+    name_runs,
+)
 from rehearsal.calibration.from_training.site_fit import SiteFit
 from rehearsal.calibration.from_training.validation_reader import (
     ValidatedPlan,
@@ -38,8 +43,10 @@ from rehearsal.calibration.from_training.validation_reader import (
 from rehearsal.calibration.nccl_tests import links
 from rehearsal.calibration.network_record import ask_for_network
 from rehearsal.simulator.errors import PlanError, PlanIssue
+from rehearsal.simulator.findings import Finding, merge_findings
+from rehearsal.simulator.output.findings.as_text import describe_finding
 from rehearsal.simulator.output.reporting.calibration_notes import describe_peak
-from rehearsal.simulator.output.reporting.guess_notes import describe_guesses
+from rehearsal.simulator.output.reporting.guess_notes import list_import_findings
 from rehearsal.simulator.output.reporting.labels import pluralize
 from rehearsal.simulator.planning.hardware.node_devices import (
     count_nodes_by_device,
@@ -163,7 +170,7 @@ def calibrate(  # noqa: PLR0913 - public API
     plans_and_notes.sort(key=lambda pair: _is_rl(pair[0]))  # the order of the fits and the report
     numbered_notes = _number_notes([run_notes for _, run_notes in plans_and_notes])
     all_plans = stored._replace(plans=[each for each, _ in plans_and_notes], mock_peaks=mock_peaks)
-    guesses = describe_guesses(*(plan.source for plan, _ in plans_and_sources))
+    guesses = [each for plan, _ in plans_and_sources for each in list_import_findings(plan.source)]
     with show_elapsed_time("calibrating"):
         calibration = _fit_measurements(
             all_plans, resolved_target, [*numbered_notes, *skipped, *guesses]
@@ -185,7 +192,7 @@ def _list_inputs(
 
 def _expand_measurements(
     plans_and_sources: Iterable[tuple[Plan, MeasurementSource]], overrides: Overrides | None
-) -> tuple[list[tuple[ResolvedPlan, MeasurementSource | ValidatedPlan]], list[str]]:
+) -> tuple[list[tuple[ResolvedPlan, MeasurementSource | ValidatedPlan]], list[Finding]]:
     """Return every run with its plan, and notes on the points of validations that have no use."""
     expanded: list[tuple[ResolvedPlan, MeasurementSource | ValidatedPlan]] = []
     notes = []
@@ -200,7 +207,8 @@ def _expand_measurements(
         ]
         if validated.num_ignored:
             count = pluralize(validated.num_ignored, "run")
-            notes.append(f"{source}: ignored {count} without a common step time of all workers")
+            text = f"{source}: ignored {count} without a common step time of all workers"
+            notes.append(Finding("warning", text))
     return expanded, notes
 
 
@@ -234,20 +242,17 @@ def _is_rl(measured: MeasuredPlan) -> bool:
     return measured.plan.source.rollout is not None
 
 
-def _number_notes(notes_by_run: Sequence[Sequence[str]], start: int = 1) -> list[str]:
-    numbered = enumerate(notes_by_run, start=start)
-    numbers_by_note: dict[str, list[str]] = {}
-    for number, notes in numbered:
-        for note in notes:
-            numbers_by_note.setdefault(note, []).append(str(number))
+def _number_notes(notes_by_run: Sequence[Sequence[str]]) -> list[Finding]:
+    """Return the caveats of each run as findings on its row."""
     return [
-        f"{'runs' if numbers[1:] else 'run'} {', '.join(numbers)}: {note}"
-        for note, numbers in numbers_by_note.items()
+        Finding("note", note, rows=(row,))
+        for row, notes in enumerate(notes_by_run)
+        for note in notes
     ]
 
 
 def _fit_measurements(
-    loaded: LoadedMeasurements, target: ResolvedPlan | None, notes: list[str]
+    loaded: LoadedMeasurements, target: ResolvedPlan | None, notes: list[Finding]
 ) -> Calibration:
     """Fit a profile to some runs, and find what could have caused their times."""
     with fit_profile(loaded) as fit:
@@ -257,10 +262,25 @@ def _fit_measurements(
         steps = tuple(map(_describe_step, records, fit.before, fit.after))
     share = fit.memory.constants.get("allocator_share", 0.0)
     peaks = (describe_peak(record, share) for record in records)
-    peak_lines = _number_notes([[peak.text] if peak else [] for peak in peaks])
+    peak_notes = _number_notes([[peak.text] if peak else [] for peak in peaks])
+    peak_lines = map(describe_finding, merge_findings(peak_notes, name_runs))
     target = target or max((each.plan for each in loaded.plans), key=lambda plan: plan.world_size)
     parameters = fit.calibration.parameters
     spreads = fit.calibration.spreads
+    skipped = (f"a stored run is kept but not fitted: {why}" for _, why in loaded.skipped)
+    caveats = [
+        *notes,
+        *_number_notes([_describe_repeats(record, records) for record in records]),
+        *_number_notes([_describe_doubt(record) for record in records]),
+        *(Finding("warning", text) for text in (*_describe_bounds(fit.site), *skipped)),
+        *(
+            Finding("note", text, key="cluster.network")
+            for text in (
+                *_describe_lower_bound(networks, target, diagnosis),
+                *_iter_network_notes(loaded.plans, records),
+            )
+        ),
+    ]
     return Calibration(
         runs=steps,
         explanations=diagnosis.explanations,
@@ -271,17 +291,18 @@ def _fit_measurements(
         target_gpus=target.cluster.num_devices,
         next_run=diagnosis.next_run,
         memory=(*peak_lines, *fit.memory.lines),
-        notes=(
-            *notes,
-            *_number_notes([_describe_repeats(record, records) for record in records]),
-            *_describe_bounds(fit.site),
-            *_describe_lower_bound(networks, target, diagnosis),
-            *dict.fromkeys(_iter_network_notes(loaded.plans, records)),
-            *_number_notes([_describe_doubt(record) for record in records]),
-            *(f"a stored run is kept but not fitted: {why}" for _, why in loaded.skipped),
-        ),
+        _caveats=tuple(caveats),
+        _plans=tuple(_without_fit(each.plan.source) for each in loaded.plans),
         profile=fit.text,
     )
+
+
+def _without_fit(plan: Plan) -> Plan:
+    """Return a run's plan without a profile that already has the causes of its time."""
+    name = plan.cluster.profile
+    if name and load_profile(name).calibration:
+        return plan.replace({"cluster.profile": None})
+    return plan
 
 
 def _diagnose(

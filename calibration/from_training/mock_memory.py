@@ -23,6 +23,7 @@ from rehearsal.parsing.text_files import decode_text
 from rehearsal.parsing.toml_section import Section
 from rehearsal.parsing.validation_errors import InvalidKeysError, validate_section
 from rehearsal.simulator.errors import PlanError, PlanIssue
+from rehearsal.simulator.findings import Finding
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.stored_measurements import MeasuredPeak
 from rehearsal.units import parse_quantity
@@ -97,6 +98,6 @@ def calibrate_memory(peaks: Sequence[MeasuredPeak]) -> Calibration:
         target_gpus=peaks[0].plan.world_size,
         next_run=None,
         memory=fit.lines,
-        notes=("the mock GPU calibrates memory, and no time",),
+        _caveats=(Finding("note", "the mock GPU calibrates memory, and no time"),),
         profile=format_profile_with_constants(peaks[0].plan, fit.constants),
     )

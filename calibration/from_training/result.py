@@ -3,20 +3,26 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from html import escape
 from math import log
+from operator import itemgetter
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from rehearsal.calibration.from_training.causes import MAX_PLAUSIBLE_RATIO, describe_factor
-from rehearsal.calibration.from_training.diagnosis import Diagnosis, join_sections
+from rehearsal.calibration.from_training.diagnosis import Diagnosis
 from rehearsal.calibration.from_training.explanations import Explanation, is_far_off
 from rehearsal.calibration.from_training.next_run import NextRun
+from rehearsal.simulator.findings import Finding, merge_findings
+from rehearsal.simulator.output.findings.answer import Answer
+from rehearsal.simulator.output.findings.as_text import describe_finding
+from rehearsal.simulator.output.findings.collection import Findings
 from rehearsal.simulator.output.notebook import notebook_html
-from rehearsal.simulator.output.reporting.table_formatting import align_columns
-from rehearsal.simulator.output.reporting.text_layout import format_labelled_rows, wrap_line
+from rehearsal.simulator.output.reporting.labels import pluralize
+from rehearsal.simulator.output.table import Column, Table
+from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.text.overwrite_protection import check_output_paths
 from rehearsal.simulator.prediction.assumptions.record import format_settings
 from rehearsal.simulator.prediction.results.phased_step import PHASE_LABELS
@@ -29,7 +35,11 @@ JSON_VERSION = 2
 
 _MIN_LISTED_CHANGE: Ratio = 0.005
 _MIN_SHOWN_CHANGE: Ratio = 0.02
-_EXPLAIN_HINT = "--explain adds the components, the parameters and how to check each cause"
+_TIME_HEADINGS = ("measured", "predicted", "calibrated")
+_TEXT_HEADINGS = frozenset({"run", "source", "component", "parameter"})
+_USE_PROFILE = Finding(
+    "next step", "predict with the profile", command="simulate PLAN --set cluster.profile=PROFILE"
+)
 _COMPONENT_LABELS = {
     "gemm": "GEMM",
     "elementwise": "element-wise",
@@ -109,7 +119,6 @@ class Calibration:
         next_run: the small run that best tells the explanations apart, with its `changes` and its
             `expected_s` by cause, or that measures what is still open. None if no run would.
         memory: measured and fitted peak memory, as lines of text.
-        notes: caveats about the measurements.
         profile: the profile as TOML text.
     """
 
@@ -122,8 +131,9 @@ class Calibration:
     target_gpus: int
     next_run: NextRun | None
     memory: tuple[str, ...]
-    notes: tuple[str, ...]
     profile: str
+    _caveats: tuple[Finding, ...] = field(default=(), repr=False)
+    _plans: tuple[Plan, ...] = field(default=(), compare=False, repr=False)
     _inputs: tuple[Path, ...] = field(default=(), compare=False, repr=False)
 
     def save(self, path: str | os.PathLike[str]) -> None:
@@ -131,26 +141,25 @@ class Calibration:
         check_output_paths(self._inputs, path)
         write_text(Path(path), self.profile)
 
+    @property
+    def findings(self) -> Findings:
+        """The verdict, what the profile changes, the causes, the caveats and the next run.
+
+        Their `rows` are indices of `runs`.
+        """
+        return self._build_answer(explain=False).findings
+
+    @property
+    def notes(self) -> tuple[str, ...]:
+        """Caveats about the measurements, in words."""
+        return tuple(map(describe_finding, merge_findings(self._caveats, name_runs)))
+
     def text(self, *, explain: bool = False) -> str:
         """Return the report that `simulate calibrate` prints for measured runs.
 
         `explain` adds the components of the runs, the parameters, and the causes of small misses.
         """
-        diagnosis = self._diagnosis
-        shows_causes = explain or self._is_far_off
-        return join_sections(
-            self._format_runs() if self.runs else (),
-            self._format_components() if explain else (),
-            [format_labelled_rows(self._iter_changes())],
-            self._format_parameters() if explain else (),
-            self._format_unknown() if explain else (),
-            [*diagnosis.format_causes(explain=explain), *self._format_doubt()]
-            if shows_causes
-            else (),
-            diagnosis.format_next_run(),
-            [wrap_line(note, "Note: ") for note in self.notes],
-            () if explain or not self.runs else [_EXPLAIN_HINT],
-        )
+        return self._build_answer(explain=explain).text(explain=explain)
 
     def to_json(self) -> dict[str, Any]:
         """Return what `simulate calibrate --json` prints: everything but the profile."""
@@ -170,59 +179,86 @@ class Calibration:
             "target_gpus": self.target_gpus,
             "memory": list(self.memory),
             "notes": list(self.notes),
+            "findings": self.findings.to_json(),
         }
 
     @notebook_html
     def _repr_html_(self) -> str:
         details = f"<summary>Details</summary><pre>{escape(self.text(explain=True))}</pre>"
-        screen = self.text().removesuffix(_EXPLAIN_HINT).rstrip()
-        return f"<pre>{escape(screen)}</pre><details>{details}</details>"
+        return f"{self._build_answer(explain=False).to_html()}<details>{details}</details>"
+
+    def _build_answer(self, *, explain: bool) -> Answer:
+        diagnosis = self._diagnosis
+        tables = [self._build_run_table()]
+        if explain:
+            tables += [self._build_component_table(), self._build_parameter_table()]
+        if explain or self._is_far_off:
+            tables.append(diagnosis.build_table())
+        findings = [
+            *self._list_verdicts(),
+            *self._iter_changes(),
+            *diagnosis.list_findings(shows_causes=self._is_far_off),
+            *self._list_doubts(),
+            *self._caveats,
+            *map(_build_unknown_finding, self.unknown),
+            _USE_PROFILE,
+        ]
+        title = f"Calibration on {pluralize(len(self.runs), 'run')}" if self.runs else "Calibration"
+        return Answer(title, tables, findings, name_runs)
 
     @property
     def _diagnosis(self) -> Diagnosis:
-        return Diagnosis(self.explanations, self.next_run)
+        return Diagnosis(self.explanations, self.next_run, self._plans)
 
     @property
     def _is_far_off(self) -> bool:
         is_observed = any(each.is_observed for each in self.explanations)
         return is_observed or any(is_far_off(step.measured_s, step.before_s) for step in self.runs)
 
-    def _format_runs(self) -> list[str]:
-        table_rows: list[tuple[str, ...]] = [("run", "GPUs", "measured", "predicted", "calibrated")]
-        for run_number, step in enumerate(self.runs, start=1):
-            times = _format_times(step.measured_s, step.before_s, step.after_s)
-            table_rows.append((str(run_number), str(step.gpus), *times))
-        origins = ("source", *(step.origin for step in self.runs))
-        lines = zip(align_columns(table_rows, num_left=1), origins, strict=True)
-        return [f"{line}  {origin}" for line, origin in lines]
+    def _list_verdicts(self) -> list[Finding]:
+        """Return how far the run that missed most was from its prediction."""
+        if not self.runs:
+            return []
+        ratios = [step.measured_s / step.before_s for step in self.runs]
+        row = max(range(len(ratios)), key=lambda index: abs(log(ratios[index])))
+        subject = f"run {row + 1}, the furthest off," if self.runs[1:] else "the run"
+        text = f"{subject} took {ratios[row]:.3g} times its predicted time"
+        return [Finding("verdict", text, rows=(row,), figures={"ratio": ratios[row]})]
 
-    def _format_components(self) -> list[str]:
-        table_rows = [
-            (str(run_number), _COMPONENT_LABELS.get(name, name), *_format_times(*times))
-            for run_number, step in enumerate(self.runs, start=1)
+    def _build_run_table(self) -> Table:
+        rows = [
+            (
+                number,
+                step.gpus,
+                *_format_times(step.measured_s, step.before_s, step.after_s),
+                step.origin,
+            )
+            for number, step in enumerate(self.runs, start=1)
+        ]
+        return _build_table(("run", "GPUs", *_TIME_HEADINGS, "source"), rows)
+
+    def _build_component_table(self) -> Table:
+        rows = [
+            (number, _COMPONENT_LABELS.get(name, name), *_format_times(*times))
+            for number, step in enumerate(self.runs, start=1)
             for name, times in step.components.items()
         ]
-        heading = ("run", "component", "measured", "predicted", "calibrated")
-        return align_columns([heading, *table_rows], num_left=2) if table_rows else []
+        return _build_table(("run", "component", *_TIME_HEADINGS), rows)
 
-    def _iter_changes(self) -> Iterator[tuple[str, str]]:
+    def _iter_changes(self) -> Iterator[Finding]:
         """Yield what the profile changes, by the jobs that get it."""
         if self.runs:
-            yield "every job", self._describe_parameters()
+            yield Finding("profile", f"for every job: {self._describe_parameters()}")
         for setting in self.settings:
-            yield "setting", _describe_setting(setting)
-        factors = [
-            f"run {number} {describe_factor(step.factor)}"
-            for number, step in enumerate(self.runs, start=1)
-            if abs(log(step.factor)) >= _MIN_SHOWN_CHANGE
-        ]
-        if factors and len(self.runs) == 1:
-            text = f"{describe_factor(self.runs[0].factor)}, at every size"
-            yield "this job", text
-        elif factors:
-            yield "its own job", ", ".join(factors)
+            yield Finding("profile", _describe_setting(setting), key=setting.key)
+        for row, step in enumerate(self.runs):
+            if abs(log(step.factor)) < _MIN_SHOWN_CHANGE:
+                continue
+            job = f"the job of run {row + 1}" if self.runs[1:] else "this job, at every size"
+            text = f"for {job}: {describe_factor(step.factor)}"
+            yield Finding("profile", text, rows=(row,), figures={"factor": step.factor})
         for line in self.memory:
-            yield "peak memory", line
+            yield Finding("profile", f"peak memory: {line}")
 
     def _describe_parameters(self) -> str:
         factors = {
@@ -237,30 +273,44 @@ class Calibration:
         ]
         return ", ".join(changes) or "no change"
 
-    def _format_doubt(self) -> Iterator[str]:
-        """Yield the one cause that has no size, unless a trace or a second run confirms another."""
+    def _list_doubts(self) -> list[Finding]:
+        """Return the one cause without a size, unless a trace or a second run confirms another."""
         if any(each.is_observed or (each.fits and self.runs[1:]) for each in self.explanations):
-            return
+            return []
         errors = [
             abs(log(run.measured_s / run.before_s)) for run in self.runs if not run.is_backend
         ]
-        if max(errors, default=0.0) > log(MAX_PLAUSIBLE_RATIO):
-            yield "Also check that the plan describes the job that ran."
+        if max(errors, default=0.0) <= log(MAX_PLAUSIBLE_RATIO):
+            return []
+        return [Finding("warning", "also check that the plan describes the job that ran")]
 
-    def _format_parameters(self) -> list[str]:
+    def _build_parameter_table(self) -> Table:
         rows = []
         for name, usual in self.usual.items():
             value = self.parameters.get(name, usual)
             if abs(value - usual) > _MIN_LISTED_CHANGE * usual:
                 unit = slowdown_parameters()[name].unit
                 rows.append((name, format_quantity(usual, unit), format_quantity(value, unit)))
-        return align_columns([("parameter", "before", "after"), *rows], num_left=1) if rows else []
+        return _build_table(("parameter", "before", "after"), rows)
 
-    def _format_unknown(self) -> Iterator[str]:
-        if self.unknown:
-            yield "Still unknown:"
-        for name in self.unknown:
-            yield wrap_line(f"{name} ({slowdown_parameters()[name].meaning})", "  - ")
+
+def name_runs(rows: Sequence[int]) -> str:
+    """Name some runs by their indices, such as `runs 1, 3`."""
+    numbers = ", ".join(str(row + 1) for row in rows)
+    return f"{'runs' if rows[1:] else 'run'} {numbers}"
+
+
+def _build_table(headings: Sequence[str], rows: Sequence[Sequence[object]]) -> Table:
+    columns: list[Column[Sequence[object]]] = [
+        Column(None, heading, itemgetter(index), is_text=heading in _TEXT_HEADINGS)
+        for index, heading in enumerate(headings)
+    ]
+    return Table.build(columns, rows)
+
+
+def _build_unknown_finding(name: str) -> Finding:
+    text = f"still unknown: {name} ({slowdown_parameters()[name].meaning})"
+    return Finding("note", text, is_relevant=False)
 
 
 def _describe_setting(setting: CalibratedSetting) -> str:

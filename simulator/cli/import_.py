@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 import click
 
-from rehearsal.simulator.cli.command_io import print_result
+from rehearsal.simulator.cli.command_io import print_result, print_stderr
 from rehearsal.simulator.cli.options import debug_option
 from rehearsal.simulator.errors import PlanError
 
@@ -41,13 +41,15 @@ def import_(
     accelerate, Axolotl, LLaMA-Factory, torchtune, TRL, verl or NeMo-RL. It is parsed,
     never executed. ARGUMENTS are the script's positional arguments, or more configs of
     the same job. The plan is printed to stdout. Guesses and ignored settings that may
-    change the job are warnings on stderr, and stay in the plan.
+    change the job are listed on stderr, and stay in the plan.
     """
     from rehearsal.simulator.interop.importing.importer import import_plan
+    from rehearsal.simulator.output.findings.answer import Answer
 
     imported = import_plan(file, changes, arguments, others=others)
     print_result(imported.text.removesuffix("\n"))
-    for warning in imported.warnings:
-        click.echo(f"warning: {warning}", err=True)
+    # The error below has the faults.
+    if findings := [each for each in imported.findings if each.kind != "invalid"]:
+        print_stderr(Answer(f"The plan from {file}", [], findings).text())
     if imported.faults:
         raise PlanError(imported.faults, f"the plan from {file}")

@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 
 from rehearsal.simulator.interop.importing.plan_builder import (
+    REASON_MISSING_CONFIG,
     REASON_UNKNOWN_PROGRAM,
     REASON_UNRECOGNIZED,
     PlanBuilder,
@@ -81,8 +82,8 @@ def guess_doubtful_keys(builder: PlanBuilder) -> None:
             and not _NOT_TRAINING.search(name)
         ]
         if settings:
-            _mark_as_guess(key, f"see the warning about {' and '.join(settings[:2])}", builder)
-    if any(entry.reason.startswith("this config was not found") for entry in builder.dropped):
+            _mark_as_guess(key, f"it may depend on {' and '.join(settings[:2])}", builder)
+    if any(entry.reason == REASON_MISSING_CONFIG for entry in builder.dropped):
         for key, defaults in _DEFAULTS_OF_MISSING_CONFIG.items():
             if builder.values.get(key, defaults[0]) in defaults:
                 _mark_as_guess(key, "a config that was not found may change it", builder)

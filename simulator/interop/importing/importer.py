@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 import os
-import tomllib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from copy import deepcopy
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
-
-from typing_extensions import override
 
 from rehearsal.simulator.errors import PlanError, PlanIssue, RehearsalError
 from rehearsal.simulator.interop.importing.cluster_inference import (
@@ -33,6 +30,7 @@ from rehearsal.simulator.interop.importing.finetuning.importer import read_finet
 from rehearsal.simulator.interop.importing.finetuning.rlhf_libraries import find_rlhf_tool
 from rehearsal.simulator.interop.importing.finetuning.spellings import looks_like_training
 from rehearsal.simulator.interop.importing.guess_revision import revise_invalid_guesses
+from rehearsal.simulator.interop.importing.imported_plan import Imported
 from rehearsal.simulator.interop.importing.impossible_counts import check_counts
 from rehearsal.simulator.interop.importing.job_files import (
     CONFIG_SUFFIXES,
@@ -63,7 +61,11 @@ from rehearsal.simulator.interop.importing.open_questions import (
     leave_unanswered,
     list_open_questions,
 )
-from rehearsal.simulator.interop.importing.plan_builder import REASON_UNKNOWN_PROGRAM, PlanBuilder
+from rehearsal.simulator.interop.importing.plan_builder import (
+    REASON_MISSING_CONFIG,
+    REASON_UNKNOWN_PROGRAM,
+    PlanBuilder,
+)
 from rehearsal.simulator.interop.importing.questions import Question
 from rehearsal.simulator.interop.importing.rl.importer import read_rl_tool, refuse_unread_rl
 from rehearsal.simulator.interop.importing.shell.expansion import abbreviate
@@ -145,8 +147,7 @@ def _iter_lower_memory_variants(builder: PlanBuilder) -> Iterator[PlanBuilder]:
             remark = "doubled until the job fits in memory"
             more_nodes_builder.guess("cluster.nodes", num_nodes * 2**power, remark)
             if builder.is_batch_local:
-                note = builder.notes.get("batch.global", "")
-                more_nodes_builder.set("batch.global", global_batch_size * 2**power, note)
+                more_nodes_builder.update("batch.global", global_batch_size * 2**power)
             add_default_network(more_nodes_builder)
             yield more_nodes_builder
     if builder.is_guess("model.name"):
@@ -194,7 +195,7 @@ def _read_job(files: JobFiles, arguments: Sequence[str], builder: PlanBuilder) -
     select_library_release(files, launch, builder)
     if not files.printed.has_configuration:
         for name in missing_configs:
-            builder.warn(abbreviate(name), f"this config was not found; {_PASS_FILE_HINT}")
+            builder.warn(abbreviate(name), REASON_MISSING_CONFIG)
     for input_file in files:
         if input_file.kind not in {*used_kinds, "script", "log", "wandb"}:
             builder.warn(input_file.path.name, "this file is not used with the others")
@@ -353,39 +354,6 @@ def _add_referenced_configs(launch: LaunchCommand, files: JobFiles) -> list[str]
     return [] if len(unreferenced_files) >= len(missing_configs) else missing_configs
 
 
-@dataclass(frozen=True, slots=True)
-class Imported:
-    """The result of `import_plan`: the plan's TOML text, its errors and its warnings.
-
-    Fields:
-        text: the plan as TOML, with comments on assumptions and ignored settings.
-        faults: validation errors that remain, and the keys that you must state because
-            the plan lacks a setting that can change the memory verdict; empty if it is valid.
-        warnings: guesses and ignored settings that may make the plan differ from the
-            job in its model, batch, layout or precision.
-    """
-
-    text: str
-    faults: tuple[PlanIssue, ...] = ()
-    warnings: tuple[str, ...] = ()
-
-    @override
-    def __repr__(self) -> str:
-        """Return the plan's text, which is what a notebook shows."""
-        return self.text
-
-    @property
-    def plan(self) -> Plan:
-        """The imported plan.
-
-        Raises:
-            PlanError: the plan is invalid; see `faults`.
-        """
-        if self.faults:
-            raise PlanError(self.faults)
-        return Plan.from_mapping(tomllib.loads(self.text))
-
-
 def import_plan(
     path: str | os.PathLike[str],
     overrides: Overrides = (),
@@ -422,7 +390,7 @@ def import_plan(
         builder = _resize_to_fit(replace(builder, revisions={}))
     leave_unanswered(builder)
     faults = (*builder.issues, *builder.open_questions)
-    return Imported(builder.to_text(), faults, builder.warnings())
+    return Imported(builder.to_text(), faults, tuple(builder.list_findings()))
 
 
 def _read_plan(

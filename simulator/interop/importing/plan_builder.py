@@ -6,12 +6,17 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from fnmatch import fnmatchcase
 from math import prod
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from rehearsal.models.transformer_layers.transformer_shape import TransformerShape
 from rehearsal.simulator.errors import PlanIssue, RehearsalError
+from rehearsal.simulator.findings import Finding
 from rehearsal.simulator.interop.importing.questions import Question
 from rehearsal.simulator.interop.importing.value_parsing import parse_int
+from rehearsal.simulator.output.reporting.guess_notes import (
+    build_dropped_finding,
+    build_guess_finding,
+)
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES
 from rehearsal.simulator.planning.libraries.traits import Traits
 from rehearsal.simulator.planning.model_setup.model_builder import FINETUNING_KEYS, build_model
@@ -39,7 +44,6 @@ _SECTION_ORDER = (
     "run",
 )
 GROUPS_KEY = "cluster.groups"
-_GUESS_PREFIX = "assumed"
 _MEMORY_KEY_PREFIXES = (
     *("training.offload", "training.optimizer", "parallelism.zero"),
     *("parallelism.shard", "parallelism.recompute", "parallelism.layers", "parallelism.stages"),
@@ -60,6 +64,7 @@ REASON_NEGLIGIBLE = "negligible effect on step time"
 REASON_DENSE_LAYERS_FIRST = "the dense layers are modelled before the MoE layers, not between"
 REASON_UNRECOGNIZED = "not recognized; may change the model, batch, layout or precision"
 REASON_UNKNOWN_PROGRAM = "options of this program are not known"
+REASON_MISSING_CONFIG = "this config was not found; pass it with --with FILE"
 REASON_UNKNOWN_VALUE = "the value is only known when the script runs, so it is ignored"
 
 
@@ -76,6 +81,25 @@ def find_reason(
             if fnmatchcase(f"{name}={value}" if "=" in pattern else name, pattern):
                 return reason
     return None
+
+
+class KeyNote(NamedTuple):
+    """How a key got its value.
+
+    Fields:
+        remark: Why it was guessed, or else what it was derived from.
+        setting: The job's own setting that it stands for, if that has another name.
+    """
+
+    remark: str
+    is_guess: bool = False
+    setting: str = ""
+
+    def to_comment(self, key: str) -> str:
+        """Return the comment on the key's line of the plan."""
+        if self.is_guess:
+            return f"assumed: {self.remark}; change with --set {key}=…"
+        return self.remark
 
 
 @dataclass
@@ -104,7 +128,7 @@ class PlanBuilder:
 
     source: str
     values: dict[str, Any] = field(default_factory=dict)
-    notes: dict[str, str] = field(default_factory=dict)
+    notes: dict[str, KeyNote] = field(default_factory=dict)
     user_keys: frozenset[str] = frozenset()
     ignored: list[tuple[str, str]] = field(default_factory=list)
     dropped: list[DroppedSetting] = field(default_factory=list)
@@ -123,6 +147,17 @@ class PlanBuilder:
 
     def set(self, key: str, value: Any, note: str = "") -> None:
         """Set a plan key and its comment, unless the user set the key or `value` is None."""
+        self._set(key, value, KeyNote(note) if note else None)
+
+    def set_from(self, key: str, value: Any, setting: str) -> None:
+        """Set a plan key that a setting of the job implies."""
+        self._set(key, value, KeyNote(f"from {setting}", setting=setting))
+
+    def update(self, key: str, value: Any) -> None:
+        """Give a key another value, which remains a guess if it was one."""
+        self._set(key, value, self.notes.get(key))
+
+    def _set(self, key: str, value: Any, note: KeyNote | None) -> None:
         if value is None or key in self.user_keys:
             return
         self.values[key] = value
@@ -149,7 +184,7 @@ class PlanBuilder:
         if self.revisions.get(key) is not None:
             remark += f", but {toml_value(value)} would make the plan invalid"
             value = self.revisions[key]
-        self.set(key, value, f"{_GUESS_PREFIX}: {remark}; change with --set {key}=…")
+        self._set(key, value, KeyNote(remark, is_guess=True))
 
     def replace_with_guess(self, key: str, value: Any, remark: str) -> None:
         """Set a plan key to a guess in place of its current value."""
@@ -163,7 +198,7 @@ class PlanBuilder:
 
     def is_guess(self, key: str) -> bool:
         """Return whether the value of a key was guessed."""
-        return self.notes.get(key, "").startswith(_GUESS_PREFIX)
+        return key in self.notes and self.notes[key].is_guess
 
     def copy_without(self, *keys: str) -> PlanBuilder:
         """Return a copy without some keys. It shares the lists of ignored settings and issues."""
@@ -195,10 +230,10 @@ class PlanBuilder:
         """Remove a key from the imported plan, with `reason` as a warning or as a question."""
         is_decisive = key.startswith(_MEMORY_KEY_PREFIXES) and not self.is_guess(key)
         line = f"{key.partition('.')[2]} = {toml_value(self.values.pop(key))}"
-        note = self.notes.pop(key, "")
+        note = self.notes.pop(key, KeyNote(""))
         if is_decisive:
             question = Question(key, reason, "with a valid value, or empty to do without")
-            self.ask(note.removeprefix("from ") if note.startswith("from ") else line, question)
+            self.ask(note.setting or line, question)
         else:
             self.warn(line, reason, key)
 
@@ -245,21 +280,15 @@ class PlanBuilder:
             )
             self.issues.append(PlanIssue("model", problem, hint))
 
-    def warnings(self) -> tuple[str, ...]:
-        """Return one warning line per guessed value and per reason for ignoring settings."""
-        guesses = (
-            f"{key} = {toml_value(value)} is {self.notes[key]}"
-            for key, value in self.values.items()
-            if self.is_guess(key)
-        )
-        ignored_lines = (f"{entry.setting}: {entry.reason}" for entry in self._group_dropped())
-        # Comments have no control characters, which a terminal would interpret.
-        return tuple(toml_comment(line)[2:] for line in (*guesses, *ignored_lines))
+    def list_findings(self) -> list[Finding]:
+        """Return a finding per guessed value, and per reason for dropping settings."""
+        guesses = map(build_guess_finding, self._list_guesses())
+        return [*guesses, *map(build_dropped_finding, self._group_dropped())]
 
     def _list_guesses(self) -> list[Guess]:
-        """Return the guessed values, each with the remark that `guess` put into its note."""
+        """Return the guessed values, each with its reason."""
         return [
-            Guess(key, value, self.notes[key].partition(": ")[2].partition("; change with")[0])
+            Guess(key, value, self.notes[key].remark)
             for key, value in self.values.items()
             if self.is_guess(key)
         ]
@@ -353,7 +382,8 @@ class PlanBuilder:
         ordered_sections = {
             name: sections[name] for name in _SECTION_ORDER if name in sections
         } | sections
-        plan_text = to_toml(ordered_sections, header, self.notes)
+        comments = {key: note.to_comment(key) for key, note in self.notes.items()}
+        plan_text = to_toml(ordered_sections, header, comments)
         footer = "".join(f"{line}\n" for line in _ignored_comments(self.ignored, self.source))
         return f"{plan_text}\n{self._format_imported_table()}{footer}"
 

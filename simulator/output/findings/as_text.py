@@ -14,6 +14,7 @@ from rehearsal.simulator.output.reporting.text_layout import (
     LABEL_WIDTH,
     REPORT_WIDTH,
     format_label,
+    wrap_command,
     wrap_line,
 )
 from rehearsal.simulator.prediction.assumptions.record import format_settings
@@ -43,13 +44,13 @@ def _list_lines(finding: Finding, label: str) -> list[str]:
         return lines
     if not first:
         return [format_label(label) + finding.command]
-    # A command stays on one line, so that it can be copied.
+    # A command is not wrapped as words are, so that it can be copied.
     last_line = lines[-1].rpartition("\n")[2]
     if len(f"{last_line}: {finding.command}") <= REPORT_WIDTH:
         lines[-1] += f": {finding.command}"
     else:
         lines[-1] += ":"
-        lines.append(_DETAIL_INDENT + finding.command)
+        lines += wrap_command(finding.command, _DETAIL_INDENT)
     return lines
 
 
@@ -71,7 +72,8 @@ def list_statements(finding: Finding) -> list[str]:
 
 
 def _format_proposal(finding: Finding) -> str:
-    if not finding.overrides:
+    is_in_command = finding.command and finding.effect is None
+    if not finding.overrides or is_in_command:
         return ""
     settings = _format_overrides(finding.overrides)
     if finding.effect is None:

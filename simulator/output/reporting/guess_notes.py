@@ -16,10 +16,10 @@ from rehearsal.simulator.planning.import_guesses import (
     SLOW_ETHERNET,
 )
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.sections.imported import DroppedSetting
+from rehearsal.simulator.planning.sections.imported import DroppedSetting, Guess
 from rehearsal.simulator.planning.text.toml_writer import toml_comment
 from rehearsal.simulator.planning.variants import Variant
-from rehearsal.simulator.prediction.assumptions.plan_defaults import iter_guesses
+from rehearsal.simulator.prediction.assumptions.plan_defaults import describe_guess, iter_guesses
 from rehearsal.simulator.prediction.proposals import predict_proposal, resolve_proposal
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.units import Seconds
@@ -48,6 +48,11 @@ def list_guess_notes(*plans: Plan) -> list[str]:
     if not describe_guesses(*plans):
         return []
     return ["Some settings are guessed or not modelled; `--explain` lists them."]
+
+
+def build_guess_finding(guess: Guess) -> Finding:
+    """Return the finding of a value that an import guessed."""
+    return Finding("guessed", describe_guess(guess), key=guess.key)
 
 
 def build_dropped_finding(entry: DroppedSetting) -> Finding:

@@ -37,7 +37,7 @@ _OUTCOMES: dict[RateOutcome, str] = {
 
 def list_network_caveats(cluster: Cluster, profile: Profile | None) -> list[Finding]:
     """Return a warning for each measured or stated rate that a cluster's links do not keep."""
-    caveats = []
+    caveats: list[tuple[str, str]] = []
     if profile:
         caveats += (("cluster.profile", text) for text in _iter_profile_caveats(cluster, profile))
     caveats += ((BUS_BANDWIDTH_KEY, text) for text in _iter_stated_rate_caveats(cluster, profile))

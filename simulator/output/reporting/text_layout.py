@@ -10,10 +10,13 @@ from itertools import zip_longest
 REPORT_WIDTH = 100  # columns
 LABEL_WIDTH = 15  # with its indent
 _NO_BREAK_SPACE = "\N{NO-BREAK SPACE}"
-# The spaces in `key = value`, `1 … 2` and `x 2.5`, and the one between a number and its unit.
-_BINDING_SPACE = re.compile(r" (?=[=…])|(?<=[=…]) |(?<= x) (?=\d)|(?<=\d) (?=%|[A-Za-z]{1,3}\b)")
+# The spaces in `key = value`, `1 … 2`, `x 2.5` and `--set key`, and that before a number's unit.
+_BINDING_SPACE = re.compile(
+    r" (?=[=…])|(?<=[=…]) |(?<= x) (?=\d)|(?<=--set) |(?<=\d) (?=%|[A-Za-z]{1,3}\b)"
+)
 # A command for a measurement stays on one line, so that it can be copied.
 _COMMAND = re.compile(r"(?<=: )simulate (calibrate|export)( (--[a-z-]+|[A-Z]{3}[\w.:]*|cuda))+")
+_OPTION_START = re.compile(r" (?=--)(?=(?:[^']*'[^']*')*[^']*$)")  # outside quotes
 
 
 def wrap_line(text: str, prefix: str = "") -> str:
@@ -64,3 +67,16 @@ def join_side_by_side(left: Sequence[str], right: Sequence[str]) -> str:
     """Place two blocks of lines next to each other, each in half of the width."""
     pairs = zip_longest(left, right, fillvalue="")
     return "\n".join(f"{first:<{REPORT_WIDTH // 2}}{second}".rstrip() for first, second in pairs)
+
+
+def wrap_command(command: str, indent: str) -> list[str]:
+    """Return a shell command as lines, continued with a backslash before an option."""
+    first, *options = _OPTION_START.split(command)
+    lines = [indent + first]
+    for option in options:
+        if len(f"{lines[-1]} {option} \\") > REPORT_WIDTH:
+            lines[-1] += " \\"
+            lines.append(f"{indent}  {option}")
+        else:
+            lines[-1] += f" {option}"
+    return lines

@@ -35,10 +35,14 @@ def iter_guesses(plan: Plan) -> Iterator[Assumption]:
         guesses.append(
             Guess(_MEAN_LENGTH_KEY, length, "samples are not packed, and may be shorter")
         )
-    for key, value, reason in guesses:
-        # Comments have no control characters, which a terminal would interpret.
-        description = toml_comment(f"{format_settings({key: value})}: {reason}")[2:]
-        yield Assumption(key, value, "guess", description)
+    for guess in guesses:
+        yield Assumption(guess.key, guess.value, "guess", describe_guess(guess))
+
+
+def describe_guess(guess: Guess) -> str:
+    """Return a guessed value with its reason."""
+    # Comments have no control characters, which a terminal would interpret.
+    return toml_comment(f"{format_settings({guess.key: guess.value})}: {guess.reason}")[2:]
 
 
 def iter_calibrated_settings(plan: Plan) -> Iterator[Assumption]:

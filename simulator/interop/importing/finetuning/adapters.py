@@ -191,7 +191,7 @@ def _add_expert_targets(settings: TrackedSettings, builder: PlanBuilder) -> None
     if names and all("experts." in name for name in names):
         targets = builder.values[key]
         targets = targets if isinstance(targets, list) else [targets]
-        builder.set(key, [*targets, "experts"], builder.notes.get(key, ""))
+        builder.update(key, [*targets, "experts"])
     elif names:
         builder.warn(settings.describe(*options), "only the experts' parameters can be targets")
 

@@ -55,7 +55,7 @@ def read_optimizer(settings: TrackedSettings, builder: PlanBuilder) -> None:
     if method := re.search("galore|apollo", str(optimizer)):
         _read_projection(method[0], settings, builder)
     if re.search("layerwise|lomo", name) and optimizer == find_optimizer(name):
-        builder.set("training.optimizer_in_backward", True, f"from {setting}")
+        builder.set_from("training.optimizer_in_backward", True, setting)
     if name.startswith("torch.optim.adam") and not settings.get_bool("optimizer.fused"):
         builder.set("training.foreach", True)
     if "cpuoffload" in name:
@@ -84,8 +84,8 @@ def _read_projection(method: str, settings: TrackedSettings, builder: PlanBuilde
     rank = settings.get_int(f"{method}_rank") or (in_arguments and parse_int(in_arguments[1]))
     builder.set("training.projection_rank", rank or None)
     if settings.get_bool(f"{method}_layerwise"):
-        note = f"from {settings.describe(f'{method}_layerwise')}"
-        builder.set("training.optimizer_in_backward", True, note)
+        setting = settings.describe(f"{method}_layerwise")
+        builder.set_from("training.optimizer_in_backward", True, setting)
     options = (f"{method}_target", f"{method}_target_modules", "optim_target_modules")
     targets = settings.get_text(*options).replace("-", "_")
     is_whole = any(re.search(pattern, targets) for pattern in _WHOLE_LAYERS)

@@ -250,7 +250,7 @@ def note_spellings(renamed: Mapping[str, str], builder: PlanBuilder) -> None:
         if key not in builder.values or key in builder.user_keys or builder.is_guess(key):
             continue
         value = builder.values[key]
-        note = builder.notes.get(key)
+        note = builder.notes[key].remark if key in builder.notes else ""
         if _AMBIGUOUS_BATCH.fullmatch(name):
             meaning = "per GPU" if key == "batch.micro" else "over all GPUs"
             remark = f"the program's {name} is read as the batch size {meaning}"

@@ -66,4 +66,4 @@ def read_checkpoint_model(
     stated = builder.values.get(key)
     targets = stated if isinstance(stated, list) else [stated]
     if _EXPERT_TARGETS.intersection(targets) and builder.has_experts():
-        builder.set(key, [*targets, "experts"], builder.notes.get(key, ""))
+        builder.update(key, [*targets, "experts"])

@@ -247,7 +247,9 @@ def _add_server_gpus(launch: LaunchCommand | None, builder: PlanBuilder) -> int:
     server_size = ClusterSize.from_gpu_count(num_gpus)
     total_size = generators.add_generator_gpus(size, server_size, launch, builder)
     for key, count in zip(_SIZE_KEYS, total_size, strict=True):
-        note = builder.notes[key] if builder.is_guess(key) else "with the server's GPUs"
-        builder.set(key, count, note)
+        if builder.is_guess(key):
+            builder.update(key, count)
+        else:
+            builder.set(key, count, "with the server's GPUs")
     add_default_network(builder)
     return prod(size)
