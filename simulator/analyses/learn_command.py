@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 
 from rehearsal.simulator.analyses.dotted_keys import get_by_dotted_key
 from rehearsal.simulator.errors import PlanError
+from rehearsal.simulator.findings import Finding
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_source import PlanSource
 from rehearsal.simulator.planning.sections.own_graphs import OwnGraph
@@ -20,6 +21,7 @@ from rehearsal.simulator.planning.text.overrides import (
     to_overrides,
 )
 
+SCHEME_KEY = "synchronization.scheme"
 _TABLE = "synchronization"
 
 
@@ -47,6 +49,26 @@ def format_step_warning(plan: Plan) -> str:
     if _find_unsupported_setting(plan):
         return f"{warning} than a synchronous one."
     return f"{warning}; `simulate learn` compares the time to a loss."
+
+
+def list_step_warnings(plan: Plan, command: str | None = None) -> list[Finding]:
+    """Warn that a relaxed scheme's step time overstates its progress, and say how to test that.
+
+    Args:
+        command: The result of `build_learn_command`, if it is known.
+    """
+    if not plan.synchronization.spec.has_independent_workers:
+        return []
+    scheme = plan.synchronization.scheme
+    text = f"a step of {scheme} may teach the model less than a synchronous one"
+    warning = Finding("warning", text, key=SCHEME_KEY)
+    if _find_unsupported_setting(plan):
+        return [warning]
+    advice = "compare the time to a loss"
+    return [
+        warning,
+        Finding("next step", advice, key=SCHEME_KEY, command=command or "simulate learn"),
+    ]
 
 
 def build_learn_command(

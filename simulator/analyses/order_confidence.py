@@ -6,6 +6,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from rehearsal.simulator.analyses.named_variants import PLAN_KEY, VARIANT_KEY
+from rehearsal.simulator.findings import Finding
 from rehearsal.simulator.output.reporting.network_caveats import MIN_TCP_LEAD, TCP_LEAD
 from rehearsal.simulator.planning.import_guesses import LINK_KEY, NICS_KEY
 from rehearsal.simulator.planning.network.unseen_links import has_long_links
@@ -37,11 +38,30 @@ def describe_coin_toss(point: SweepPoint, rivals: Mapping[str, SweepPoint]) -> s
     return ""
 
 
+def advise_on_coin_toss(winner: int, rows: Mapping[int, SweepPoint]) -> Finding | None:
+    """Advise to time the winner and the first rival whose other scheme may well be faster.
+
+    Args:
+        rows: The winner and its rivals, by their index in the result's rows.
+    """
+    point = rows[winner]
+    for row, rival in rows.items():
+        is_open = _has_other_scheme(point, rival) and _has_open_lead(point, rival)
+        if is_open and estimate_chance_of_lead(point, rival) < PROBABLE:
+            text = "their order is a coin toss, so time both on your nodes"
+            return Finding("next step", text, rows=(winner, row), command="simulate validate")
+    return None
+
+
 def _has_other_scheme(*points: SweepPoint) -> bool:
     return len({point.plan.synchronization.scheme for point in points if point.plan}) > 1
 
 
 def describe_tcp_lead(rows: Iterable[tuple[Mapping[str, Any], Any]]) -> str:
+    return f"{TCP_LEAD}." if warn_of_tcp_lead(rows) else ""
+
+
+def warn_of_tcp_lead(rows: Iterable[tuple[Mapping[str, Any], Any]]) -> Finding | None:
     """Say that it is unchecked if TCP beats RDMA on a long link, in rows that are otherwise alike.
 
     Args:
@@ -53,7 +73,7 @@ def describe_tcp_lead(rows: Iterable[tuple[Mapping[str, Any], Any]]) -> str:
         if not (point.is_feasible and point.plan and (network := point.plan.cluster.network)):
             continue
         others = repr([item for item in settings.items() if item[0] not in _TRANSPORT_KEYS])
-        time = _get_time_per_work(point)
+        time = get_time_per_work(point)
         link = catalogue.get_link(network.link)
         if link.uses_sockets:
             over_tcp.append((others, time, point.plan.cluster))
@@ -61,11 +81,11 @@ def describe_tcp_lead(rows: Iterable[tuple[Mapping[str, Any], Any]]) -> str:
             slowest_over_rdma[others] = max(time, slowest_over_rdma.get(others, 0.0))
     for others, time, cluster in over_tcp:
         if MIN_TCP_LEAD * time < slowest_over_rdma.get(others, 0.0) and has_long_links(cluster):
-            return f"{TCP_LEAD}."
-    return ""
+            return Finding("warning", TCP_LEAD, key=LINK_KEY)
+    return None
 
 
-def _get_time_per_work(point: Any) -> Seconds:
+def get_time_per_work(point: Any) -> Seconds:
     """Return the time per token or sample of a training plan, or the time of a collective."""
     if isinstance(point, SweepPoint):
         assert point.measures

@@ -10,6 +10,7 @@ from textwrap import fill
 from typing import Any
 
 from rehearsal.simulator.analyses.efficiency_baselines import Baselines
+from rehearsal.simulator.findings import Finding
 from rehearsal.simulator.output.reporting.key_words import label_value, name_key
 from rehearsal.simulator.output.reporting.labels import RETRY_WARNING
 from rehearsal.simulator.output.reporting.run_budget import describe_coverage, format_totals
@@ -18,7 +19,7 @@ from rehearsal.simulator.output.reporting.table_formatting import (
     format_rate,
     format_seconds,
 )
-from rehearsal.simulator.output.table import Column, all_are, is_constant
+from rehearsal.simulator.output.table import Column, all_are, build_row, is_constant
 from rehearsal.simulator.prediction.intervals.formula import Range
 from rehearsal.simulator.prediction.results.step_breakdown import components_to_json
 from rehearsal.simulator.prediction.sweeping.points import (
@@ -357,6 +358,36 @@ def describe_row_budget(point: SweepPoint, lead_in: str, *, is_stated: bool = Fa
     if is_stated:
         return f"A budget {coverage}."
     return f"{lead_in}, a budget of {totals} ({margin}) {coverage}."
+
+
+def warn_of_retries(rows: Mapping[int, SweepPoint]) -> Finding | None:
+    """Warn of the rows, given by their index, that may be slower for lack of memory."""
+    at_risk = tuple(k for k, p in rows.items() if p.measures and p.measures.allocator_retry_risk)
+    text = f"{RETRY_WARNING}, which is not in these times"
+    return Finding("memory", text, rows=at_risk) if at_risk else None
+
+
+def list_run_findings(points: Iterable[SweepPoint]) -> list[Finding]:
+    """Return one finding for each reason why a duration or cost is missing."""
+    notes = dict.fromkeys(run.run_note for run in map(get_run, points) if run and run.run_note)
+    return [Finding("note", note, key="run") for note in notes]
+
+
+def build_budget_finding(point: SweepPoint, row: int, *, is_stated: bool = False) -> Finding | None:
+    """Give a row's budget and its meaning, if it has one.
+
+    Args:
+        is_stated: Whether the report already has the figures, so that only the meaning is news.
+    """
+    if not (point.measures and (totals := format_budget(point))):
+        return None
+    coverage = describe_coverage(point.measures.whole_uncertainty)
+    if is_stated:
+        return Finding("budget", f"a budget {coverage}")
+    budgets = build_row([DURATION_BUDGET, COST_BUDGET], point)
+    figures = {name: value for name, value in budgets.items() if value is not None}
+    text = f"{totals} ({BUDGET_MARGIN.format_cell(point)}) {coverage}"
+    return Finding("budget", text, rows=(row,), figures=figures)
 
 
 def list_setting_columns(settings: Sequence[Mapping[str, Any]]) -> list[Column[Mapping[str, Any]]]:

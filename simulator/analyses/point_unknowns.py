@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
 from typing import Any
 
+from rehearsal.simulator.findings import Finding
 from rehearsal.simulator.output.reporting.narrowing_advice import adapt_to_plan
 from rehearsal.simulator.output.reporting.unknowns import (
     Ranking,
     get_spread,
     group_by_measurement,
+    list_next_step_findings,
     select_named,
 )
 from rehearsal.simulator.output.table import Column, Item
@@ -110,6 +113,62 @@ def list_ranking_notes(points: Sequence[SweepPoint]) -> list[str]:
         point for point in points[1:] if point.measures and _get_host_share(point.measures)
     ]
     return list_measurement_notes([*points[:1], *offloading])
+
+
+def list_ranking_findings(rankings: Iterable[Ranking | None]) -> list[Finding]:
+    """Return a next step for each measurement of some rows' unknowns, each at its largest.
+
+    The large unknowns are relevant. So is the largest of the others, if no unknown is large.
+    """
+    ranked = [*filter(None, rankings)]
+    large = _keep_largest(ranked, has_next=False)
+    named = _keep_largest(ranked, has_next=True)
+    shown = large or named[:1]
+    shown_names = {effect.name for effect, _ in shown}
+    others = [(effect, time) for effect, time in named if effect.name not in shown_names]
+    details = (replace(each, is_relevant=False) for each in list_next_step_findings(others))
+    return [*list_next_step_findings(shown), *details]
+
+
+def _keep_largest(
+    rankings: Iterable[Ranking], *, has_next: bool
+) -> list[tuple[UnknownEffect, Seconds]]:
+    named: list[tuple[UnknownEffect, Seconds]] = []
+    for ranking in rankings:
+        named += [(effect, ranking.time) for effect in select_named(ranking, has_next=has_next)]
+    largest: dict[str, tuple[UnknownEffect, Seconds]] = {}
+    for effect, time in sorted(named, key=lambda pair: -get_spread(pair[0])):
+        largest.setdefault(effect.name, (effect, time))
+    return [*largest.values()]
+
+
+def list_measurement_findings(
+    points: Iterable[SweepPoint], *, best: SweepPoint | None = None, explain: bool = False
+) -> list[Finding]:
+    """Return the result of `list_ranking_findings` for the points of a table.
+
+    A point's uncertainty may cost a prediction. Without `explain`, it is therefore read only for
+    the `best` point, and for those that wait longest for each kind of link and for the host.
+    """
+    predicted = [point for point in points if point.plan and point.measures]
+    # The times of jobs that cannot run matter only if there are no others.
+    predicted = [point for point in predicted if point.is_feasible] or predicted
+    if not explain:
+        predicted = [*filter(None, [best]), *_select_waiting_points(predicted)]
+    rankings = []
+    for point in {id(point): point for point in predicted}.values():
+        assert point.measures and point.measures.uncertainty  # noqa: PT018 - narrows types
+        rankings.append(_rank(point, point.measures.uncertainty))  # other draws would cost more
+    return list_ranking_findings(rankings)
+
+
+def list_winner_measurements(points: Sequence[SweepPoint]) -> list[Finding]:
+    """Return those findings for ranked points: the first, and any that waits for the host."""
+    offloading = [
+        point for point in points[1:] if point.measures and _get_host_share(point.measures)
+    ]
+    best = next((point for point in points[:1] if point.plan and point.measures), None)
+    return list_measurement_findings([*points[:1], *offloading], best=best)
 
 
 def _select_waiting_points(points: Iterable[SweepPoint]) -> list[SweepPoint]:

@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from rehearsal.parsing.name_matching import join_names
+from rehearsal.simulator.findings import Finding
 from rehearsal.simulator.output.reporting.key_words import name_key
+from rehearsal.simulator.planning.import_guesses import NICS_KEY
 from rehearsal.simulator.planning.network.nic_counts import (
     NicCount,
     count_node_nics,
@@ -24,6 +26,11 @@ _MODEL_KEYS = frozenset({"model.name", "model.family", "model.file"})
 
 
 def describe_nic_counts(rows: Iterable[tuple[str, ClusterSection]]) -> str:
+    finding = compare_nic_counts(rows)
+    return f"{finding.text}." if finding else ""
+
+
+def compare_nic_counts(rows: Iterable[tuple[str, ClusterSection]]) -> Finding | None:
     """Give the NICs of a node in each named cluster, if their nodes differ in their cables.
 
     Several clusters may have one name, such as all sizes of a topology.
@@ -37,17 +44,16 @@ def describe_nic_counts(rows: Iterable[tuple[str, ClusterSection]]) -> str:
         for counts in by_name.values()
     }
     if len(cables) < 2:
-        return ""
+        return None
     phrases = []
     for name, counts in by_name.items():
         fewest = min(nics.fewest for nics in counts)
         most = max(nics.most for nics in counts)
         noun = " NIC" if most == 1 else " NICs"
         phrases.append(f"{format_count_range(fewest, most)}{noun} with {name}")
-    return (
-        f"Each cable has its own NICs, so a node has {join_names(phrases, 'and')}. A switch gets"
-        " as many if `nics_per_node` says so."
-    )
+    text = f"each cable has its own NICs, so a node has {join_names(phrases, 'and')}"
+    remedy = "a switch gets as many if `nics_per_node` says so"
+    return Finding("assumed", text, key=NICS_KEY, details=(remedy,))
 
 
 def list_differing_keys(plans: Sequence[PlanFile]) -> list[str]:

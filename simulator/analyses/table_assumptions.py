@@ -7,14 +7,24 @@ the most. A table that compares RoCE with InfiniBand always says that it assumes
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
+from dataclasses import replace
 from math import log
+from operator import attrgetter
 from typing import Any, NamedTuple
 
 from rehearsal.parsing.name_matching import join_names
+from rehearsal.simulator.analyses.order_confidence import MIN_LEAD, get_time_per_work
 from rehearsal.simulator.errors import RehearsalError
+from rehearsal.simulator.findings import Finding, changes_decision
 from rehearsal.simulator.key_aliases import shortest_name
-from rehearsal.simulator.output.reporting.assumptions import format_time_ratio, shows_tcp_lead
+from rehearsal.simulator.memory.oom_risk import PEAK_ERROR
+from rehearsal.simulator.output.reporting.assumptions import (
+    build_assumption_finding,
+    format_time_ratio,
+    is_decisive,
+    shows_tcp_lead,
+)
 from rehearsal.simulator.output.reporting.labels import format_verdict
 from rehearsal.simulator.planning.sections.short_keys import MULTIPATH_KEY, WINDOW_KEY
 from rehearsal.simulator.planning.text.toml_writer import toml_value
@@ -47,7 +57,12 @@ from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.simulator.prediction.results.step_prediction import recall_step
 from rehearsal.simulator.prediction.sweeping.point_ranges import get_range_source
-from rehearsal.simulator.prediction.sweeping.points import SweepPoint, with_work_split
+from rehearsal.simulator.prediction.sweeping.points import (
+    SweepPoint,
+    is_comparable,
+    with_work_split,
+)
+from rehearsal.simulator.prediction.sweeping.ratio_range import error_range
 from rehearsal.topologies import catalogue
 from rehearsal.units import Ratio, format_quantity
 
@@ -56,7 +71,7 @@ _WEIGHED_KEYS = frozenset({TCP_WINDOW_KEY, WINDOW_KEY, BUCKET_KEY, MULTIPATH_KEY
 _FIGURE_NAMES = {"time": "time", "cost": "cost", "peak": "peak memory"}
 
 
-class Effect(NamedTuple):
+class RowEffect(NamedTuple):
     """What the alternative to an assumption does to one row.
 
     Fields:
@@ -71,11 +86,15 @@ class Effect(NamedTuple):
     ratios: dict[str, Ratio]
     verdict: str = ""
     separates_links: bool = False
+    finding: Any = None
+
+
+Effect = RowEffect
 
 
 def list_step_effects(
     points: Sequence[SweepPoint], skipped_keys: Container[str] = ()
-) -> list[Effect]:
+) -> list[RowEffect]:
     """Return the effects of the assumptions of a table of training plans."""
     rows = [point for point in points if point.measures]
     if not rows:
@@ -94,14 +113,14 @@ def list_step_effects(
     return sorted(effects.values(), key=_measure, reverse=True)
 
 
-def list_balance_effects(points: Sequence[SweepPoint]) -> list[Effect]:
+def list_balance_effects(points: Sequence[SweepPoint]) -> list[RowEffect]:
     """Return the effect of plain ECMP on one row, if the points compare RoCE with InfiniBand."""
     rows = _list_roce_rows(points, lambda point: (point.is_feasible, _get_exposed_share(point)))
     effects = [effect for row in rows for effect in _predict_effects(row, [PERFECT_BALANCE])]
     return _select_balance_effect(effects)
 
 
-def _select_balance_effect(effects: Sequence[Effect]) -> list[Effect]:
+def _select_balance_effect(effects: Sequence[RowEffect]) -> list[RowEffect]:
     """Return the largest effect of plain ECMP, if there is any, for a note on the links."""
     if not effects:
         return []
@@ -133,7 +152,7 @@ def _list_roce_rows(rows: Sequence[Any], weigh: Callable[[Any], Any]) -> list[An
     return [*by_topology.values()]
 
 
-def list_collective_effects(points: Sequence[Any]) -> list[Effect]:
+def list_collective_effects(points: Sequence[Any]) -> list[RowEffect]:
     """Return the effects of the assumptions of a table of collectives."""
     rows = [point for point in points if point.time_s]
     # Links matter least for small messages, with which most sweeps start.
@@ -148,9 +167,17 @@ def list_collective_effects(points: Sequence[Any]) -> list[Effect]:
     return sorted(by_key.values(), key=_measure, reverse=True)
 
 
-def _predict_collective_effects(row: Any, assumptions: Sequence[Assumption]) -> list[Effect]:
+def _predict_collective_effects(row: Any, assumptions: Sequence[Assumption]) -> list[RowEffect]:
     predicted = add_collective_effects(row.plan, row.time_s, assumptions)
-    return [Effect(each, row, {"time": each.time_ratio or 1.0}) for each in predicted]
+    return [
+        RowEffect(
+            each,
+            row,
+            {"time": each.time_ratio or 1.0},
+            finding=build_assumption_finding(each, row.plan),
+        )
+        for each in predicted
+    ]
 
 
 def _choose_rows(
@@ -167,10 +194,7 @@ def _choose_rows(
     # balancing instead go to the row where they weigh most.
     chosen: dict[str, tuple[float, Any, Assumption]] = {}
     for row in (*rows[:1], *distinct.values()):
-        assumptions = list_link_assumptions(row.plan)
-        if isinstance(row, SweepPoint) and row.plan:
-            assumptions += [a for a in iter_automatic_choices(row.plan) if a.origin == "default"]
-        for assumption in assumptions:
+        for assumption in _list_row_assumptions(row):
             key = assumption.key
             weight = weigh(row)
             if key == TCP_LIMIT_KEY:
@@ -189,7 +213,7 @@ def _choose_rows(
 
 def _predict_effects(
     point: SweepPoint, assumptions: Sequence[Assumption], skipped_keys: Container[str] = ()
-) -> list[Effect]:
+) -> list[RowEffect]:
     """Predict the effects of some assumptions of a row, or else of all; the row keeps them."""
     source = get_range_source(point)
     known = source.effects if source else {}
@@ -208,12 +232,17 @@ def _predict_effects(
         except RehearsalError:  # a cached row may exceed this process's limits
             return []
         listed = [each for each in assumptions if each.key not in skipped_keys]
-        known[keys] = [_to_effect(result, each) for each in rank_assumptions(result, listed)]
+        known[keys] = [
+            _to_effect(result, each)._replace(
+                finding=build_assumption_finding(each, result.plan, result)
+            )
+            for each in rank_assumptions(result, listed)
+        ]
     # The cache does not hold the row, which would then refer to itself.
     return [effect._replace(row=point) for effect in known[keys]]
 
 
-def _to_effect(result: Prediction, assumption: Assumption) -> Effect:
+def _to_effect(result: Prediction, assumption: Assumption) -> RowEffect:
     ratios = {"time": assumption.time_ratio or 1.0}
     if cost_ratio := find_cost_ratio(result, assumption):
         ratios["cost"] = cost_ratio
@@ -221,19 +250,126 @@ def _to_effect(result: Prediction, assumption: Assumption) -> Effect:
         ratios["peak"] = assumption.memory_peak_bytes / result.memory_peak_bytes
     # The automatic size is chosen to fit, so the memory of a larger one is no news.
     if (assumption.key, assumption.origin) == ("batch.micro", "automatic"):
-        return Effect(assumption, None, {"time": ratios["time"]})
+        return RowEffect(assumption, None, {"time": ratios["time"]})
     if not changes_verdict(result, assumption):
-        return Effect(assumption, None, ratios)
+        return RowEffect(assumption, None, ratios)
     is_oom = (result.status != "completed") != assumption.reverses_verdict
-    return Effect(assumption, None, ratios, format_verdict(assumption.fits, is_oom=is_oom))
+    return RowEffect(assumption, None, ratios, format_verdict(assumption.fits, is_oom=is_oom))
 
 
-def _measure(effect: Effect) -> float:
+def _measure(effect: RowEffect) -> float:
     return abs(log(effect.ratios["time"]))
 
 
+def list_effect_findings(
+    effects: Sequence[RowEffect], figures: Sequence[str], rows: Mapping[int, Any]
+) -> list[Finding]:
+    """Return a finding for each effect, which is relevant if it could change the decision.
+
+    Args:
+        figures: Those of `time`, `cost` and `memory` that the table is about.
+        rows: The points that compete, by their index in the result's rows.
+    """
+    indices = {id(point): index for index, point in rows.items()}
+    findings = []
+    for effect in effects:
+        finding = (
+            _judge_balance(effect) if effect.separates_links else _judge(effect, figures, rows)
+        )
+        row = indices.get(id(effect.row))
+        has_row = row is not None and finding.effect is not None and len(rows) > 1
+        findings.append(replace(finding, rows=(row,)) if has_row else finding)
+    # An OOM comes first.
+    return sorted(findings, key=lambda each: not (each.effect and each.effect.changes_verdict))
+
+
+def _judge_balance(effect: RowEffect) -> Finding:
+    """Say that RoCE is taken to balance its load, and what plain ECMP would cost."""
+    text = "RoCE balances its load perfectly, as InfiniBand does"
+    if effect.finding.effect:
+        return replace(effect.finding, text=text)
+    advice = (
+        "across spine switches, plain ECMP can be much slower; to predict it, set"
+        " topology=leaf-spine or rail-optimized, and multipath=hashed"
+    )
+    return replace(effect.finding, text=text, details=(advice,))
+
+
+def _judge(effect: RowEffect, figures: Sequence[str], rows: Mapping[int, Any]) -> Finding:
+    finding: Finding = effect.finding
+    assumption = effect.assumption
+    if (change := finding.effect) is None:
+        return replace(finding, is_relevant=is_decisive(assumption, finding, {}))
+    is_about_speed = "time" in figures or "cost" in figures
+    if is_about_speed and _may_change_winner(effect, [*rows.values()]):
+        change = replace(change, changes_winner=True)
+    ranges = {name: _find_range(effect.row, name) for name in figures}
+    judged = change
+    # The automatic size is chosen to fit, and few jobs fit on half the memory, so neither is news.
+    is_automatic = (assumption.key, assumption.origin) == ("batch.micro", "automatic")
+    is_variant = (assumption.key, assumption.origin) == ("cluster.device", "hardware")
+    if is_automatic or (is_variant and "memory" not in figures):
+        judged = replace(change, changes_verdict=False, memory_ratio=None)
+    return replace(finding, effect=change, is_relevant=changes_decision(judged, ranges))
+
+
+def _find_range(point: Any, figure: str) -> tuple[Ratio, Ratio]:
+    """Return the ends of a row's time, cost or memory, as factors on it."""
+    if figure == "memory":
+        return PEAK_ERROR
+    if isinstance(point, SweepPoint):
+        assert point.measures and point.measures.uncertainty  # noqa: PT018 - narrows types
+        return point.measures.uncertainty.interval  # other draws would cost predictions
+    low, high = point.interval_s
+    return low / point.time_s, high / point.time_s
+
+
+def _may_change_winner(effect: RowEffect, points: Sequence[Any]) -> bool:
+    """Return whether an alternative moves its row past the best other, beyond their ratio's range.
+
+    An assumption that the other row shares would move both, and so does not count.
+    """
+    row = effect.row
+    rivals = [p for p in points if p is not row and p.is_feasible and _do_compete(row, p)]
+    if not (rivals and row.is_feasible):
+        return False
+    rival = min(rivals, key=get_time_per_work)
+    before = get_time_per_work(rival) / get_time_per_work(row)
+    after = before / (effect.assumption.time_ratio or 1.0)
+    if (before > 1) == (after > 1) or max(after, 1 / after) < MIN_LEAD:
+        return False
+    if not _is_own(effect.assumption, row, rival):
+        return False
+    if not isinstance(row, SweepPoint):
+        return True
+    low, high = error_range(rival, row).times(before)
+    return not low <= after <= high
+
+
+def _do_compete(point: Any, other: Any) -> bool:
+    """Return whether two rows do the same job on equally many GPUs."""
+    if isinstance(point, SweepPoint):
+        return point.devices == other.devices and is_comparable(point, other)
+    get_job = attrgetter("collective.pattern", "collective.size", "num_ranks")
+    return bool(get_job(point.plan) == get_job(other.plan))
+
+
+def _is_own(assumption: Assumption, row: Any, rival: Any) -> bool:
+    """Return whether an assumption is about a row's links or scheme, and a rival lacks it."""
+    own, others = ({each.key for each in _list_row_assumptions(p)} for p in (row, rival))
+    return assumption.key in own - others
+
+
+def _list_row_assumptions(row: Any) -> list[Assumption]:
+    """Return the assumptions that follow from a row's cluster and scheme."""
+    assumptions = list_link_assumptions(row.plan)
+    if isinstance(row, SweepPoint) and row.plan:
+        assumptions += [a for a in iter_automatic_choices(row.plan) if a.origin == "default"]
+    return assumptions
+
+
 def describe_effects(
-    effects: Sequence[Effect],
+    effects: Sequence[RowEffect],
     figures: Sequence[str],
     name_row: Callable[[Any], str],
     *,
@@ -266,7 +402,7 @@ def describe_effects(
     return notes
 
 
-def _describe_balance(effect: Effect, name_row: Callable[[Any], str]) -> str:
+def _describe_balance(effect: RowEffect, name_row: Callable[[Any], str]) -> str:
     """Say that RoCE is taken to balance its load, and what plain ECMP would cost."""
     claim = "RoCE is assumed to balance its load perfectly, as InfiniBand does."
     if (time := effect.assumption.step_time_s) is None:
@@ -281,7 +417,7 @@ def _describe_balance(effect: Effect, name_row: Callable[[Any], str]) -> str:
     )
 
 
-def _get_verdict(effect: Effect, figures: Sequence[str]) -> str:
+def _get_verdict(effect: RowEffect, figures: Sequence[str]) -> str:
     assumption = effect.assumption
     is_variant = assumption.key == "cluster.device" and assumption.origin == "hardware"
     if is_variant and "peak" not in figures:  # few jobs fit on half the memory, which is no news
@@ -289,7 +425,7 @@ def _get_verdict(effect: Effect, figures: Sequence[str]) -> str:
     return effect.verdict
 
 
-def _describe_change(effect: Effect, figures: Sequence[str]) -> str:
+def _describe_change(effect: RowEffect, figures: Sequence[str]) -> str:
     """Say what an alternative does to its row; empty if that is too little to matter."""
     if verdict := _get_verdict(effect, figures):
         return f'its memory verdict would be "{verdict}"'

@@ -34,6 +34,7 @@ from rehearsal.simulator.analyses.scaling.thresholds.record import (
     list_thresholds,
 )
 from rehearsal.simulator.analyses.table_assumptions import Effect, list_collective_effects
+from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.output.reporting.table_formatting import format_seconds
 from rehearsal.simulator.output.reporting.unknowns import Ranking
 from rehearsal.simulator.output.table import Column, build_row
@@ -42,6 +43,7 @@ from rehearsal.simulator.planning.variants import CLUSTER_SIZE_KEYS
 from rehearsal.simulator.prediction.assumptions.record import Assumption
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.intervals.uncertainty import UnknownEffect
+from rehearsal.simulator.prediction.sweeping.points import describe_issues
 from rehearsal.simulator.version import SCHEMA_VERSION
 from rehearsal.units import BytesPerSecond, Seconds, format_quantity
 
@@ -59,7 +61,7 @@ class CollectivePoint:
         settings: The value of each swept key.
         plan_number: The position of its base plan in the sweep, from 1.
         status: `completed`, `invalid` or `infeasible`.
-        reason: Why there is no prediction, or empty.
+        issues: Why there is no prediction.
         algorithm, protocol: Those that ran, joined by ` + ` for several patterns.
         interval_s: 90 % prediction interval of the time.
         unknowns: What that interval is made of, the largest effect first.
@@ -70,7 +72,7 @@ class CollectivePoint:
     settings: Mapping[str, Any]
     plan_number: int
     status: str = "completed"
-    reason: str = ""
+    issues: tuple[PlanIssue, ...] = ()
     plan: CollectivePlan | None = None
     algorithm: str | None = None
     protocol: str | None = None
@@ -81,6 +83,11 @@ class CollectivePoint:
     busbw: BytesPerSecond | None = None
     warnings: tuple[str, ...] = ()
     fastest_time_s: Seconds | None = None
+
+    @property
+    def reason(self) -> str:
+        """Why there is no prediction in one line, or empty."""
+        return describe_issues(self.issues)
 
     @property
     def is_feasible(self) -> bool:

@@ -29,8 +29,7 @@ from rehearsal.simulator.prediction.assumptions.topology_parameters import (
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
 from rehearsal.simulator.prediction.sweeping.executor import SweepExecutor
-from rehearsal.simulator.prediction.sweeping.point_evaluation import describe_error
-from rehearsal.simulator.prediction.sweeping.points import format_settings
+from rehearsal.simulator.prediction.sweeping.points import format_settings, list_issues
 from rehearsal.simulator.process.progress import Progress
 
 
@@ -114,7 +113,7 @@ def _predict_point(request: _Request) -> CollectivePoint:
     except RehearsalError as error:
         status = "invalid" if isinstance(error, PlanError) else "infeasible"
         return CollectivePoint(
-            settings=settings, plan_number=number, status=status, reason=describe_error(error)
+            settings=settings, plan_number=number, status=status, issues=list_issues(error)
         )
     return CollectivePoint(
         settings=settings,

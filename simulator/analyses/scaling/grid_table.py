@@ -10,8 +10,8 @@ from typing import Any
 from rehearsal.simulator.analyses.point_columns import MEMORY, format_label
 from rehearsal.simulator.analyses.scaling.quantities import Quantity
 from rehearsal.simulator.analyses.scaling.sweep_axes import Position, SweepAxis, SweepGrid
+from rehearsal.simulator.analyses.scaling.thresholds.labels import list_threshold_columns
 from rehearsal.simulator.analyses.scaling.thresholds.record import CurveScan
-from rehearsal.simulator.analyses.scaling.thresholds.wording import list_threshold_columns
 from rehearsal.simulator.output.reporting.text_layout import REPORT_WIDTH
 from rehearsal.simulator.output.table import DASH, Column, Table
 

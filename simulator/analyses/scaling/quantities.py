@@ -24,6 +24,8 @@ RUN_QUANTITIES = ("goodput", "duration", "cost", "energy")
 BUDGET_QUANTITIES = ("duration_budget", "cost_budget")
 SPEEDS = ("step time", "throughput", "duration", "speedup", "efficiency")
 """The names of the quantities that say how a job scales."""
+AMOUNTS = frozenset({"peak memory", "mean staleness", "network traffic per node and step"})
+"""The names of the quantities that are no measure of speed."""
 _MIN_GAIN = log(1.05)
 _MIN_SHARE_OF_SPREAD: Ratio = 0.8
 
@@ -51,6 +53,16 @@ class Quantity(NamedTuple):
         """The name for a title or an axis. The cells of a throughput need its unit there."""
         return str(self.column.heading) if self.name == "throughput" else self.name
 
+    @property
+    def key(self) -> str:
+        """Its name in a result's rows."""
+        return self.column.key or self.name
+
+    def name_amount(self, value: float | None) -> str:
+        """Format a value with what it measures, such as `step time 2.50 s` or `900 tokens/s`."""
+        figure = self.name_figure(value)
+        return f"{self.name} {figure}" if self.label == self.name else figure
+
     def name_figure(self, value: float | None) -> str:
         """Format a value for a sentence, with the unit that a cell leaves to its heading."""
         text = self.column.format(value)
@@ -76,6 +88,10 @@ class Quantity(NamedTuple):
         """Return the log of the ratio of the highest to the lowest positive value."""
         values = [value for value in map(self.get, points) if value]
         return log(max(values) / min(values)) if values else 0.0
+
+
+THROUGHPUT = Quantity("throughput", columns.metric_column("throughput"), "highest")
+"""Tokens or else samples per second, for ranking rows whatever the table shows."""
 
 
 def list_quantities(
@@ -166,7 +182,7 @@ def choose_quantity(
             return "staleness"
     size_axes = [grid.size_axis] if grid.size_axis and scalings[0].is_weak else []
     groups = ([grid.points[each] for each in group] for group in grid.group(size_axes).values())
-    has_equal_work = all(map(_do_equal_work, groups))
+    has_equal_work = all(map(do_equal_work, groups))
     # A curve that runs out of memory asks how much fits, unless it makes the same work faster.
     is_oom = any(point.status == "out_of_memory" for point in grid.points.values())
     gain = quantities["throughput"].measure_spread(points)
@@ -187,7 +203,7 @@ def _share_a_baseline(grid: SweepGrid) -> bool:
     return bool(smallest) and all(grid.points[position].is_feasible for position in smallest)
 
 
-def _do_equal_work(points: Iterable[SweepPoint]) -> bool:
+def do_equal_work(points: Iterable[SweepPoint]) -> bool:
     """Return whether the steps of all points train on equally many tokens or samples."""
     work = [p.measures.throughput * p.measures.step_time_s for p in points if p.measures]
     return not work or isclose(min(work), max(work), rel_tol=TIE_TOLERANCE / 10)

@@ -352,13 +352,13 @@ def build_request(
         for key, per_device in list_weak_scaling_rates(plan, expand_variant(settings)).items():
             if (per_device * num_devices).denominator != 1:
                 amount = f"{per_device} samples" if key == BATCH_KEY else per_device
-                reason = f"{key}: {amount} per GPU x {num_devices} GPUs is not an integer"
+                problem = f"{amount} per GPU x {num_devices} GPUs is not an integer"
                 return SweepPoint(
                     settings=settings,
                     devices=num_devices,
                     plan=None,
                     status="invalid",
-                    reason=reason,
+                    issues=(PlanIssue(key, problem),),
                 )
             changes[key] = int(per_device * num_devices)
     return PointRequest(plan, settings, changes, method, num_devices, ALL_PARTS, eager_parts)

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from rehearsal.simulator.analyses.named_variants import VARIANT_KEY, expand_variant
+from rehearsal.simulator.analyses.named_variants import PLAN_KEY, VARIANT_KEY, expand_variant
 from rehearsal.simulator.output.reporting.key_words import label_value, name_key, name_value
 from rehearsal.simulator.planning.parallelism_kinds import KIND_KEY, is_layout_key
 from rehearsal.simulator.planning.plan_file import PlanFile
@@ -26,6 +26,8 @@ _DEVICE = ("cluster.device",)
 
 Position = tuple[str, ...]
 """A point's label on each axis."""
+Derive = Callable[[Position, Mapping[str, Any]], tuple[PlanFile, Mapping[str, Any]]]
+"""Returns the base plan of a position, and all its overrides for some swept values."""
 
 
 class SweepAxis(NamedTuple):
@@ -85,6 +87,8 @@ class SweepGrid:
         ignored: The index of each axis whose key does not apply, with the point's position.
         constants: How a sentence names the swept values that are the same at every point.
         kept: The overrides that keep a default from jumping, for the positions that have any.
+        rows: The index of each position in the rows of the result.
+        derive: None if findings shall have no overrides.
     """
 
     axes: Sequence[SweepAxis]
@@ -93,6 +97,8 @@ class SweepGrid:
     ignored: Collection[tuple[int, Position]]
     constants: Sequence[str]
     kept: Mapping[Position, Mapping[str, Any]]
+    rows: Mapping[Position, int] = field(default_factory=dict)
+    derive: Derive | None = None
 
     @property
     def size_axis(self) -> SweepAxis | None:
@@ -141,6 +147,42 @@ class SweepGrid:
         if axes is None:
             axes = (axis for axis in self.axes if (axis.index, position) not in self.ignored)
         return ", ".join(merge_phrases((a.keys, a.phrases[position[a.index]]) for a in axes))
+
+    def name_on(self, position: Position, axes: Iterable[SweepAxis]) -> str:
+        """Name a point by its values on those of some axes that apply to it."""
+        return self.describe(position, [a for a in axes if (a.index, position) not in self.ignored])
+
+    def locate(self, point: Any) -> Position:
+        """Return the position of a point of the grid."""
+        return next(position for position, other in self.points.items() if other is point)
+
+    def find_rows(self, positions: Iterable[Position]) -> tuple[int, ...]:
+        """Return the indices of those of some positions that the result has rows for."""
+        return tuple(self.rows[position] for position in positions if position in self.rows)
+
+    def select_rows(self, positions: Iterable[Position]) -> dict[int, Any]:
+        """Return the points at some positions, by the index of their row."""
+        return {self.rows[position]: self.points[position] for position in positions}
+
+    def propose(
+        self,
+        position: Position,
+        changes: Mapping[str, Any] | None = None,
+        *,
+        without: SweepAxis | None = None,
+    ) -> dict[str, Any]:
+        """Return the `plan` and the `overrides` of a finding that proposes a point.
+
+        Args:
+            changes: Values that replace or join those of the point.
+            without: An axis whose keys stay as the plan has them.
+        """
+        if self.derive is None:
+            return {}
+        dropped = {PLAN_KEY, *(without.keys if without else ())}
+        settings = {k: v for k, v in self.settings[position].items() if k not in dropped}
+        plan, overrides = self.derive(position, {**settings, **(changes or {})})
+        return {"plan": plan, "overrides": overrides}
 
 
 def merge_phrases(phrases: Iterable[tuple[Sequence[str], str]]) -> list[str]:
@@ -204,6 +246,7 @@ def build_grid(
         {(index, positions[row]) for index, row in ignored},
         [name_value(key, each[key]) for each in settings[:1] for key in constants],
         kept,
+        {position: row for row, position in enumerate(positions)},
     )
 
 

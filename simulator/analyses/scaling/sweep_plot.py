@@ -35,12 +35,12 @@ from rehearsal.simulator.analyses.scaling.size_marks import (
 )
 from rehearsal.simulator.analyses.scaling.sweep_axes import Position, SweepAxis, SweepGrid
 from rehearsal.simulator.analyses.scaling.thresholds.conditions import Limit, bind_limits
+from rehearsal.simulator.analyses.scaling.thresholds.labels import label_threshold
 from rehearsal.simulator.analyses.scaling.thresholds.record import (
     MAX_NAMED_CURVES,
     CurveScan,
     list_thresholds,
 )
-from rehearsal.simulator.analyses.scaling.thresholds.wording import label_threshold
 from rehearsal.simulator.output.plot.style import (
     ALERT_COLOUR,
     LINE_COLOURS,

@@ -11,6 +11,11 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from rehearsal.parsing.name_matching import join_names
 from rehearsal.simulator.analyses.efficiency_baselines import Baselines
 from rehearsal.simulator.analyses.row_differences import describe_nic_counts
+from rehearsal.simulator.analyses.scaling.answers.layouts import compare_layouts
+from rehearsal.simulator.analyses.scaling.answers.question import (
+    answer_question,
+    explain_failure,
+)
 from rehearsal.simulator.analyses.scaling.conclusion import conclude, find_best
 from rehearsal.simulator.analyses.scaling.grid_table import build_grid_table, build_label_table
 from rehearsal.simulator.analyses.scaling.layout_curves import compare_layout_curves
@@ -19,6 +24,7 @@ from rehearsal.simulator.analyses.scaling.sweep_axes import Position, SweepGrid
 from rehearsal.simulator.analyses.scaling.thresholds.conditions import Limit
 from rehearsal.simulator.analyses.scaling.thresholds.record import CurveScan
 from rehearsal.simulator.analyses.table_assumptions import Effect, describe_effects
+from rehearsal.simulator.findings import Finding
 from rehearsal.simulator.key_aliases import canonical_key, shortest_name
 from rehearsal.simulator.output.reporting.algorithm_gap import describe_algorithm_gap
 from rehearsal.simulator.output.reporting.key_words import name_value
@@ -79,6 +85,24 @@ class SweepView(NamedTuple):
             return [f"No point has a known {self.quantity.name}."]
         is_oom = {point.status for point in self.grid.points.values()} == {"out_of_memory"}
         return ["No point fits in memory." if is_oom else "No point can run."]
+
+    @property
+    def ranking(self) -> Quantity:
+        """The quantity in which points compete."""
+        return self.quantity.for_ranking(self.grid.points.values())
+
+    def list_answers(self, *, explain: bool = False) -> list[Finding]:
+        """State the thresholds or the best point with a reason, or say why there is none.
+
+        Args:
+            explain: Add the comparisons whose ranges may cost further predictions.
+        """
+        grid = self.grid
+        if (best := find_best(grid, self.ranking)) is None:
+            return explain_failure(grid, self.quantity)
+        if self.baselines and self.asks_how_layouts_scale():
+            return compare_layouts(grid, self.quantity, self.baselines)
+        return answer_question(grid, self.ranking, best, self.limits, self.scans, explain=explain)
 
     def asks_how_layouts_scale(self) -> bool:
         """Return whether the conclusion compares the curves of several kinds of parallelism."""

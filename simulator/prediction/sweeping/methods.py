@@ -11,6 +11,7 @@ from rehearsal.simulator.memory.quantized_loading import find_loading_oom
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.intervals.step_uncertainty import find_uncertainty
 from rehearsal.simulator.prediction.intervals.workload_categories import has_measured_hardware
+from rehearsal.simulator.prediction.launch_failures import list_launch_failures
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.proposals import Baseline
 from rehearsal.simulator.prediction.results.fast_step_estimate import estimate_step
@@ -120,7 +121,7 @@ def extract_metrics(result: Prediction) -> PointMetrics:
         is_estimate=result.job.cost_model.is_sampled,
         memory_verdict=result.fits,
         verdict_if_launched=get_memory_verdict(result),
-        launch_problem=" | ".join(result.launch_problems),
+        launch_issues=tuple(list_launch_failures(plan)),
         allocator_retry_risk=risks_allocator_retries(
             get_memory_plan(result), get_peak_verdict(result)
         ),

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import fields, replace
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import asdict, fields, replace
 from itertools import starmap
 from typing import Any, NamedTuple
 
@@ -42,6 +42,8 @@ from rehearsal.simulator.prediction.sweeping.points import (
     PointStatus,
     RunFigures,
     SweepPoint,
+    describe_issues,
+    list_issues,
 )
 from rehearsal.simulator.primitives.scheme_functions.function import SchemeFunction
 from rehearsal.simulator.process.garbage_collection import gc_disabled
@@ -226,9 +228,10 @@ def _to_cache_entry(point: SweepPoint, known: PointMetrics | None) -> dict[str, 
     metrics = None
     if known:
         metrics = _shallow_dict(known) | {"breakdown": _shallow_dict(known.breakdown)}
+        metrics["launch_issues"] = [*map(asdict, known.launch_issues)]
     return {
         "status": point.status,
-        "reason": point.reason,
+        "issues": [*map(asdict, point.issues)],
         "measures": metrics,
         "micro": plan and plan.batch.micro,
         "zero": plan and plan.parallelism.zero,
@@ -265,6 +268,7 @@ def _from_cache_entry(request: PointRequest, cache_entry: Mapping[str, Any]) -> 
         exchange = stored_metrics["exchange"] and Exchange(*stored_metrics["exchange"])
         restored = {
             "breakdown": breakdown,
+            "launch_issues": _load_issues(stored_metrics["launch_issues"]),
             "run": run,
             "exchange": exchange,
             "imbalance": stored_metrics["imbalance"] and Imbalance(*stored_metrics["imbalance"]),
@@ -283,8 +287,14 @@ def _from_cache_entry(request: PointRequest, cache_entry: Mapping[str, Any]) -> 
         devices=request.devices,
         plan=plan,
         status=cache_entry["status"],
-        reason=cache_entry["reason"],
+        issues=_load_issues(cache_entry["issues"]),
         measures=metrics,
+    )
+
+
+def _load_issues(entries: Iterable[dict[str, Any]]) -> tuple[PlanIssue, ...]:
+    return tuple(
+        PlanIssue(**entry | {"related_keys": tuple(entry["related_keys"])}) for entry in entries
     )
 
 
@@ -293,7 +303,6 @@ def predict_point(request: PointRequest) -> SweepPoint:
     """Predict the sweep point that a request describes."""
     point_plan = None
     metrics = None
-    reason = ""
     try:
         point_plan = request.plan.replace(request.changes) if request.changes else request.plan
         check_simulation_cost(point_plan)  # choosing defaults is slow on such a plan, too
@@ -304,37 +313,29 @@ def predict_point(request: PointRequest) -> SweepPoint:
         if not metrics.is_estimate:  # nobody reads the ranges of an estimate
             metrics = add_ranges(metrics, resolved, request.eager_parts, request.engine)
         status: PointStatus = metrics.status
-        reason = metrics.launch_problem
+        issues = metrics.launch_issues
     except PlanError as error:
         status = "invalid"
-        reason = describe_error(error)
+        issues = error.faults
     except MemoryError:
         status = "invalid"
-        reason = "its simulation needs more RAM than is available"
+        issues = (PlanIssue("", "its simulation needs more RAM than is available"),)
     except DeadlockError as error:
         status = "deadlock"
-        reason = str(error)
+        issues = list_issues(error)
     except RehearsalError as error:
         status = "infeasible"
-        reason = describe_error(error)
+        issues = list_issues(error)
     return SweepPoint(
         settings=request.settings,
         devices=request.devices,
         plan=point_plan,
         status=status,
-        reason=reason,
+        issues=issues,
         measures=metrics,
     )
 
 
 def describe_error(error: RehearsalError) -> str:
     """Return in one line why a sweep point has no prediction."""
-    if isinstance(error, PlanError):
-        return " | ".join(map(_format_issue, error.faults))
-    return " ".join(str(error).split())
-
-
-def _format_issue(issue: PlanIssue) -> str:
-    """Format a plan error as `key: problem; hint`, without its file location."""
-    hint = f"; {issue.hint}" if issue.hint else ""
-    return f"{issue.shown_key or issue.key}: {issue.problem}{hint}"
+    return describe_issues(list_issues(error))

@@ -8,6 +8,7 @@ from math import isclose
 from operator import attrgetter
 from typing import Any, Literal, NamedTuple
 
+from rehearsal.simulator.errors import PlanError, PlanIssue, RehearsalError
 from rehearsal.simulator.key_aliases import display_key, shortest_name
 from rehearsal.simulator.memory.oom_risk import FitVerdict
 from rehearsal.simulator.planning.plan import Plan
@@ -63,7 +64,7 @@ class PointMetrics:
         is_estimate: Whether contention between collectives on a graph was ignored.
         memory_verdict: Whether the job launches and fits, allowing for the prediction error.
         verdict_if_launched: The same for its memory alone.
-        launch_problem: Why the job cannot launch, or empty.
+        launch_issues: Why the job cannot launch; mostly empty.
         allocator_retry_risk: Whether allocator retries near capacity may slow the step.
         has_measured_rates: Whether the rates of the GPU and its links come from measurements.
         standard_error_s: Noise of a simulated run's step time. None unless it was estimated.
@@ -111,7 +112,11 @@ class PointMetrics:
     worker_choices: tuple[tuple[str, Any], ...] = ()
     work_split: WorkSplit | None = None
     verdict_if_launched: FitVerdict = "yes"
-    launch_problem: str = ""
+    launch_issues: tuple[PlanIssue, ...] = ()
+
+    @property
+    def launch_problem(self) -> str:
+        return " | ".join(issue.problem for issue in self.launch_issues)
 
     @property
     def whole_uncertainty(self) -> Uncertainty:
@@ -143,7 +148,7 @@ class PointMetrics:
     @property
     def status(self) -> Status:
         """The status of the prediction that these metrics come from."""
-        return name_status(can_launch=not self.launch_problem, is_oom=not self.fits_if_launched)
+        return name_status(can_launch=not self.launch_issues, is_oom=not self.fits_if_launched)
 
     @property
     def throughput(self) -> PerSecond:
@@ -186,7 +191,8 @@ class SweepPoint:
         plan: None if the settings give no valid plan.
         status: A prediction's status, `invalid` for an invalid plan, or `infeasible` for one that
             cannot run.
-        reason: Why there is no prediction or the job cannot launch, or empty.
+        issues: Why there is no prediction or the job cannot launch. One that concerns no key of
+            the plan has an empty key.
         measures: The predicted metrics. They assume that the job runs, whatever the status.
     """
 
@@ -194,13 +200,38 @@ class SweepPoint:
     devices: int | None
     plan: Plan | None
     status: PointStatus
+    issues: tuple[PlanIssue, ...] = ()
     reason: str = ""
     measures: PointMetrics | None = None
+
+    def __post_init__(self) -> None:
+        """Derive the reason."""
+        if self.issues and self.status == "cannot_launch":
+            object.__setattr__(self, "reason", " | ".join(each.problem for each in self.issues))
+        elif self.issues:
+            object.__setattr__(self, "reason", describe_issues(self.issues))
 
     @property
     def is_feasible(self) -> bool:
         """Whether the point is valid, launches and fits in memory."""
         return self.status == "completed"
+
+
+def list_issues(error: RehearsalError) -> tuple[PlanIssue, ...]:
+    """Return why a point has no prediction, given the error that its plan raised."""
+    if isinstance(error, PlanError):
+        return error.faults
+    return (PlanIssue("", " ".join(str(error).split())),)
+
+
+def describe_issues(issues: Iterable[PlanIssue]) -> str:
+    """Return some issues in one line, each as `key: problem; hint` without its file location."""
+    return " | ".join(map(_format_issue, issues))
+
+
+def _format_issue(issue: PlanIssue) -> str:
+    message = "; ".join(filter(None, [issue.problem, issue.hint]))
+    return ": ".join(filter(None, [issue.shown_key or issue.key, message]))
 
 
 def with_work_split(plan: ResolvedPlan, metrics: PointMetrics | None) -> ResolvedPlan:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from rehearsal.simulator.findings import Finding
 from rehearsal.simulator.prediction.intervals.formula import (
     Range,
     Shift,
@@ -25,6 +26,9 @@ RANGE_HEADING = "likely range"
 """It is meant to hold nine ratios in ten, and holds fewer between networks and between kernels."""
 
 NETWORK_COVERAGE_NOTE = "Between networks, likely ranges have held only 75 % of published ratios."
+NETWORK_COVERAGE = Finding(
+    "note", "between networks, likely ranges have held only 75 % of published ratios"
+)
 
 _NOISE = "noise"
 _LINE_RATE = "line-rate"  # the unknown of which each network has its own instance
@@ -79,24 +83,34 @@ def is_too_close(best: SweepPoint, other: SweepPoint, lowest: float, value: floa
 
 
 def describe_low_end(baseline: SweepPoint, point: SweepPoint) -> list[str]:
+    finding = explain_low_end(baseline, point)
+    return [f"T{finding.text[1:]}."] if finding else []
+
+
+def explain_low_end(baseline: SweepPoint, point: SweepPoint) -> Finding | None:
     """Name the unknown that makes up at least half of the low end of a speedup's range."""
     shifts = _subtract_points(point, baseline)
     largest = max(shifts, key=lambda shift: shift.ends[1], default=None)
     if largest is None or largest.name == _NOISE:
-        return []
+        return None
     others = combine(shift for shift in shifts if shift is not largest)
     is_clipped = error_range(baseline, point).low > 1 / combine(shifts).high
     if is_clipped or combine([largest]).high <= others.high:
-        return []
-    return [f"The low end allows for {load_table().unknowns[largest.name].title}."]
+        return None
+    unknown = load_table().unknowns[largest.name].title
+    return Finding("note", f"the low end of the range allows for {unknown}", is_relevant=False)
 
 
 def list_coverage_notes(points: Iterable[SweepPoint]) -> list[str]:
+    return [NETWORK_COVERAGE_NOTE] if warn_of_coverage(points) else []
+
+
+def warn_of_coverage(points: Iterable[SweepPoint]) -> Finding | None:
     """Say what the ranges of ratios hold, if the points have several networks."""
     uncertainties = (point.measures.uncertainty for point in points if point.measures)
     shifts = (shift for each in uncertainties if each for shift in each.shifts)
     networks = {shift.instance for shift in shifts if shift.name == _LINE_RATE}
-    return [NETWORK_COVERAGE_NOTE] if len(networks) > 1 else []
+    return NETWORK_COVERAGE if len(networks) > 1 else None
 
 
 def _get_metrics(point: SweepPoint) -> PointMetrics:

@@ -159,9 +159,9 @@ class Curve:
         value = threshold.value
         beyond = [x for x in self.points if x != value and (x < value) == threshold.is_minimum]
         if self.key == GPUS_KEY:  # nobody expects a count that fills no whole nodes
-            beyond = [x for x in beyond if not self.points[x].reason.startswith(GPUS_KEY)]
+            beyond = [x for x in beyond if not _is_invalid_count(self.points[x])]
         near = sorted(beyond, key=lambda x: abs(x - value))
-        valid = next((x for x in near if not self.points[x].reason), None)
+        valid = next((x for x in near if not self.points[x].issues), None)
         is_far = self.is_count and valid and abs(valid - value) > _MAX_UNNOTED_GAP * value
         return self.points[near[0]] if is_far and valid != near[0] else None
 
@@ -202,7 +202,7 @@ class Curve:
         is_cautious = is_above == is_minimum  # the lowest margin moves it to where it holds
         beyond = [x for x in self.swept if x != value and (x > value) == is_above]
         # A count that is called safe must be valid, which only a swept one is known to be.
-        has_gaps = self.is_count and any(point.reason for point in self.points.values())
+        has_gaps = self.is_count and any(point.issues for point in self.points.values())
         needs_swept = has_gaps and is_cautious and condition.kind == "limit"
         if not is_above:
             beyond.reverse()
@@ -228,3 +228,7 @@ class Curve:
                     end = float(f"{end:.2g}")
             return max(end, value) if is_above else min(end, value)
         return None
+
+
+def _is_invalid_count(point: Any) -> bool:
+    return bool(point.issues) and point.issues[0].key == GPUS_KEY
