@@ -16,8 +16,9 @@ from rehearsal.simulator.analyses.search.mixed_report import (
 from rehearsal.simulator.analyses.search.parallel_layout import get_layout
 from rehearsal.simulator.analyses.search.request import SearchRequest
 from rehearsal.simulator.analyses.search.space import SearchSpace
-from rehearsal.simulator.output.reporting.mixed_gpus import iter_mixed_rows
+from rehearsal.simulator.output.reporting.mixed_gpus import list_mixed_findings, list_type_rows
 from rehearsal.simulator.prediction.resolve import resolve_plan
+from tests.findings import describe
 from tests.golden.small_plans import format_report, parse_reports
 from tests.samples.mixed_plans import (
     A100,
@@ -177,7 +178,8 @@ SEARCHED = {
 def report_prediction(plan):
     result = simulate(plan)
     report = {key: value for key, value in result.to_json().items() if key in PINNED_KEYS}
-    return [*format_report(report), *(f"row: {text}" for _, text in iter_mixed_rows(result))]
+    rows = [*(text for _, text in list_type_rows(result)), *describe(list_mixed_findings(result))]
+    return [*format_report(report), *(f"row: {text}" for text in rows)]
 
 
 def report_estimate(plan):

@@ -21,14 +21,12 @@ from typing import NamedTuple
 from rehearsal import scale, search, simulate
 from rehearsal.simulator.analyses.scaling.scaling_report import (
     build_scaling_report,
-    list_sweep_effects,
 )
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.output.html_page.html_report import predict_variants
 from rehearsal.simulator.output.html_page.sensitivity import list_single_changes
 from rehearsal.simulator.planning.libraries.plan_defaults import check_library_support
 from rehearsal.simulator.planning.variants import Variant
-from rehearsal.simulator.prediction.assumptions.effects import select_leading
 from rehearsal.simulator.prediction.memory_savers import KERNEL_KEYS
 from rehearsal.simulator.prediction.oom_remedies import find_remedies
 from rehearsal.simulator.prediction.proposals import get_draws, predict_draw_ratios
@@ -78,24 +76,31 @@ def simulate_afresh(plan, overrides):
     return simulate(plan.replace(overrides))
 
 
-def iter_effects(plan, assumptions):
-    references = {}
-    base = simulate_afresh(plan, {})
-    for each in assumptions:
-        if each.alternative is None:
+def iter_effects(findings):
+    """Yield each figure that a finding promises for its overrides."""
+    for finding in findings:
+        if not (finding.overrides and (effect := finding.effect)):
             continue
-        name = f"effect of {each.alternative}"
-        if name not in references:
-            references[name] = simulate_afresh(plan, each.alternative)
-        other = references[name]
-        ratio = other.step_time_s / base.step_time_s
-        if base.cost:
-            ratio *= other.cost.steps / base.cost.steps
-        yield Figure(f"{name}: time", each.step_time_s, other.step_time_s, each.is_estimate)
-        yield Figure(f"{name}: ratio", each.time_ratio, ratio, each.is_estimate)
-        yield Figure(f"{name}: cost", each.cost_usd, other.cost_usd, each.is_estimate)
-        yield Figure(f"{name}: peak", each.memory_peak_bytes, other.memory_peak_bytes)
-        yield Figure(f"{name}: verdict", each.fits, other.fits)
+        name = f"{finding.kind} {finding.overrides}"
+        base = simulate_afresh(finding.plan, {})
+        other = simulate_afresh(finding.apply(), {})
+        actual = {
+            "step_time_s": other.step_time_s,
+            "time_ratio": other.step_time_s / base.step_time_s,
+            "cost_usd": other.cost_usd,
+            "memory_peak_bytes": other.memory_peak_bytes,
+            "memory_ratio": other.memory_peak_bytes / base.memory_peak_bytes,
+            "fits": other.fits,
+            "status": other.status,
+        }
+        if base.cost and other.cost:
+            actual["time_ratio"] *= other.cost.steps / base.cost.steps
+        if base.cost_usd and other.cost_usd:
+            actual["cost_ratio"] = other.cost_usd / base.cost_usd
+        for field, value in actual.items():
+            if (shown := getattr(effect, field)) is not None:
+                is_estimate = effect.is_estimate and not field.startswith("memory")
+                yield Figure(f"{name}: {field}", shown, value, is_estimate)
 
 
 def iter_budgets(name, row, result):
@@ -107,16 +112,9 @@ def iter_budgets(name, row, result):
 def iter_report_figures(plan):
     """Yield the effects, remedies and other draws of a report; `explore` shows the same."""
     result = simulate(plan)
-    assumptions = [*select_leading(result), *result.assumptions]
-    remedies = find_remedies(result)
+    findings = result.findings
     draws = zip(get_draws(result).extremes, predict_draw_ratios(result), strict=True)
-    yield from iter_effects(plan, assumptions)
-    for remedy in remedies:
-        name = f"remedy {remedy.change}"
-        other = simulate_afresh(plan, remedy.change)
-        ratio = other.step_time_s / result.step_time_s
-        yield Figure(f"{name}: time", remedy.step_time_ratio, ratio, remedy.is_estimate)
-        yield Figure(f"{name}: peak", remedy.memory_peak_bytes, other.memory_peak_bytes)
+    yield from iter_effects(findings)
     for seed, ratio in draws:
         time = simulate_afresh(plan, {"cluster.network.seed": seed}).step_time_s
         yield Figure(f"draw {seed}", ratio * result.step_time_s, time, is_estimate=True)
@@ -150,9 +148,9 @@ def iter_sweep_figures(plan, over):
     """Yield the columns of a sweep, and the effects below its table."""
     sweep = scale(plan, over)
     sweep.text()
-    table = build_scaling_report([sweep], explain=True).table
+    (table,) = build_scaling_report([sweep], explain=True).tables
     cells = {column.heading: column.cells for column in table.columns}
-    effects = list_sweep_effects([sweep])
+    yield from iter_effects(sweep.findings)
     for row, point in enumerate(sweep.points):
         if (metrics := point.measures) is None:
             continue
@@ -172,15 +170,15 @@ def iter_sweep_figures(plan, over):
             other = simulate_afresh(row_plan, {"algorithm": "fastest"})
             ratio = other.step_time_s / result.step_time_s
             yield Figure(f"{name}: other algorithms", metrics.algorithm_ratio, ratio)
-        yield from iter_effects(row_plan, [e.assumption for e in effects if e.row is point])
 
 
 def iter_search_figures(plan, keep=()):
     """Yield every layout that a search proposes, the winner's effects, and the OOM advice."""
     found = search(plan, keep=keep)
     found.text()
+    yield from iter_effects(found.findings)
     data = found.to_json()
-    proposals = [*data["plans"], *data["risky"], data["first_change"]]
+    proposals = [*data["plans"], *data["risky"]]
     proposals += [item["better"] for item in data["restrictions"]]
     times = []
     for row in proposals:
@@ -195,7 +193,6 @@ def iter_search_figures(plan, keep=()):
         if row.get("rank"):
             times.append(time)
     if found.best:
-        yield from iter_effects(found.best, found.assumptions)
         yield Figure("winner among the rows", times[0], min(times))
     elif found.obstacle and found.obstacle.flags:  # the report names what would make a layout fit
         times.append(found.obstacle.point.measures.step_time_s)

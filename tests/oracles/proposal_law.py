@@ -2,8 +2,8 @@
 
     python -m tests.oracles.proposal_law FIRST STOP
 
-The overrides are read from the text that users see, and are applied with `--set`'s syntax to a plan
-that is loaded anew. `search_laws` does the same for the layouts that a search proposes.
+The promises are the effects of the findings. Their overrides are applied both as records and as
+printed, with `--set`'s syntax. `search_laws` does the same for the layouts that a search proposes.
 """
 
 import re
@@ -17,18 +17,16 @@ import pytest
 from rehearsal import PlanError, simulate
 from rehearsal.simulator.analyses.exploring.plan_edits import apply_edits
 from rehearsal.simulator.errors import RehearsalError
+from rehearsal.simulator.output.findings.as_text import format_overrides
 from rehearsal.simulator.output.html_page.html_report import predict_variants
-from rehearsal.simulator.output.reporting.assumptions import format_alternative
-from rehearsal.simulator.output.reporting.oom_advice import list_oom_advice
 from rehearsal.simulator.planning.variants import Variant
-from rehearsal.simulator.prediction.oom_remedies import find_remedies
 from rehearsal.units import format_dollars, format_memory, format_quantity
 from tests.oracles.arguments import parse_seeds
 from tests.oracles.plan_generator import generate_plan
 from tests.oracles.simulator_access import is_benchmark, load
 from tests.twins.suggested_runs import iter_promises, predict_as_printed
 
-_SETTING = re.compile(r"([a-z_.0-9]+) (?:unset|= (\[.*?\](?!\])|\"[^\"]*\"|[^,]+))(?:, |$)")
+_SETTING = re.compile(r"([a-z_.0-9\[\]]+) (?:unset|= (\[.*?\](?!\])|\"[^\"]*\"|[^,]+))(?:, |$)")
 _DIAGNOSIS_PERIOD = 5  # in seeds
 _NUM_CELLS = 4  # of the sliders' grid
 _EDITS = ({"cluster.device": "h200"}, {"parallelism.zero": 1}, {"parallelism.tensor": 2})
@@ -43,32 +41,33 @@ def _approx(value, is_estimate):
     return value and pytest.approx(value, rel=0.05 if is_estimate else 1e-6)
 
 
-def iter_assumptions(plan, result):
+def iter_limits(plan, result):
     for each in result.assumptions:
         if each.fits_up_to:
             yield "limit", each.fits_up_to, simulate(plan.replace(each.fits_up_to)).fits, "yes"
-        if line := format_alternative(result, each):
-            other = simulate(plan.replace(parse_settings(line[5:].rpartition(": ")[0])))
-            time, peak = _approx(each.step_time_s, each.is_estimate), each.memory_peak_bytes
-            promised = (
-                time,
-                _approx(peak, False),
-                each.fits,
-                _approx(each.cost_usd, each.is_estimate),
-            )
-            actual = (other.step_time_s, other.memory_peak_bytes, other.fits, other.cost_usd)
-            yield "assumption", line, actual, promised
 
 
-def iter_remedies(plan, result):
-    lines = [line for line in list_oom_advice(result) if " (peak " in line]
-    for line, remedy in zip(lines, find_remedies(result), strict=True):
-        other = simulate(
-            plan.replace(parse_settings(line.partition(" with ")[2].split(" (peak")[0]))
-        )
-        ratio = _approx(remedy.step_time_ratio, remedy.is_estimate)
-        actual = (other.step_time_s / result.step_time_s, other.memory_peak_bytes, other.fits)
-        yield "remedy", line, actual, (ratio, _approx(remedy.memory_peak_bytes, False), remedy.fits)
+def iter_findings(plan, result):
+    """Check that a finding's printed overrides are its own, and that they give its effect."""
+    for finding in result.findings:
+        if not finding.overrides:
+            continue
+        line = format_overrides(finding.overrides)
+        changed = plan.replace(parse_settings(line))
+        yield "printed overrides", line, changed, finding.apply()
+        if (effect := finding.effect) is None:
+            continue
+        other = simulate(changed)
+        promised = {
+            "step_time_s": _approx(effect.step_time_s, effect.is_estimate),
+            "memory_peak_bytes": _approx(effect.memory_peak_bytes, False),
+            "cost_usd": _approx(effect.cost_usd, effect.is_estimate),
+            "fits": effect.fits,
+            "status": effect.status,
+        }
+        promised = {name: value for name, value in promised.items() if value is not None}
+        actual = {name: getattr(other, name) for name in promised}
+        yield finding.kind, line, actual, promised
 
 
 def iter_sliders(plan, result):
@@ -113,7 +112,7 @@ def check_proposals(seed):
     plan = load(tables)
     result = simulate(plan)
     costly_sources = [iter_suggested_runs] if seed % _DIAGNOSIS_PERIOD == 3 else []
-    for source in (iter_assumptions, iter_remedies, iter_sliders, iter_edits, *costly_sources):
+    for source in (iter_limits, iter_findings, iter_sliders, iter_edits, *costly_sources):
         yield from source(plan, result)
     # Most generated plans fit, so the batch grows until there are remedies to check.
     for factor in (16, 256, 4096) if result.fits == "yes" else ():
@@ -126,7 +125,7 @@ def check_proposals(seed):
         except RehearsalError:
             return
         if larger.fits != "yes":
-            yield from iter_remedies(plan.replace(sizes), larger)
+            yield from iter_findings(plan.replace(sizes), larger)
             return
 
 

@@ -75,13 +75,13 @@ def _format_proposal(finding: Finding) -> str:
     is_in_command = finding.command and finding.effect is None
     if not finding.overrides or is_in_command:
         return ""
-    settings = _format_overrides(finding.overrides)
+    settings = format_overrides(finding.overrides)
     if finding.effect is None:
         return f"set {settings}"
     return f"with {settings}: {format_effect(finding.effect)}"
 
 
-def _format_overrides(overrides: Mapping[str, Any]) -> str:
+def format_overrides(overrides: Mapping[str, Any]) -> str:
     """Format overrides as a plan states them. Keys in the first one's table have short names."""
     first, *others = overrides
     table = first.partition(".")[0]

@@ -8,11 +8,12 @@ from pathlib import Path
 import pytest
 
 from rehearsal import Plan, PlanError, calibrate, calibrate_links, scale, simulate
-from rehearsal.simulator.output.reporting.calibration_notes import describe_fit_caveats
+from rehearsal.simulator.output.reporting.calibration_notes import list_fit_findings
 from rehearsal.simulator.planning.text.toml_writer import to_toml
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
 from rehearsal.simulator.prediction.sweeping.ratio_range import speedup_range
+from tests.findings import describe
 from tests.twins.twin import calibrate_twin, generate_twin
 
 # Microseconds by size. The model's own, for one roce-25 NIC that reaches 15 Gbit/s.
@@ -55,7 +56,7 @@ def all_reduce(profile=None, size="1 GiB", device="h100", **network):
 
 
 def caveats(*plans):
-    return " ".join(describe_fit_caveats(*plans))
+    return " ".join(describe(list_fit_findings(plans)))
 
 
 def fit_log(folder, times, nodes=2, **overrides):

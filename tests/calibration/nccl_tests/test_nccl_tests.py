@@ -14,6 +14,7 @@ from rehearsal.simulator.output.reporting.plan_notes import link_notes
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
 from rehearsal.simulator.prediction.freeze import freeze_plan
+from tests.findings import describe
 
 # 8 A100 over NVSwitch: `a100-1x8-nvlink` of calibration/published/nccl-tests.csv.
 MEASURED_TIMES_US = {
@@ -172,8 +173,8 @@ def test_fitting_an_ethernet_log_removes_the_reports_note_about_tcp_bandwidth(tm
     plan = Plan.from_mapping(
         {"model": {"name": "gpt2"}, "batch": {"global": 16}, "cluster": cluster}
     )
-    assert "uses TCP" in link_notes(freeze_plan(plan))[0]
-    assert link_notes(freeze_plan(plan.replace({"cluster.profile": profile_path}))) == []
+    assert "uses TCP" in describe(link_notes(freeze_plan(plan)))[0]
+    assert describe(link_notes(freeze_plan(plan.replace({"cluster.profile": profile_path})))) == []
 
 
 @pytest.mark.parametrize("seed", range(4))

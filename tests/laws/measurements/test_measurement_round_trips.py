@@ -8,9 +8,10 @@ from itertools import pairwise
 
 import pytest
 
-from rehearsal.simulator.output.reporting.calibration_notes import describe_fit_caveats
+from rehearsal.simulator.output.reporting.calibration_notes import list_fit_findings
 from rehearsal.simulator.planning.sections.default_nics import is_gpu_fabric
 from rehearsal.topologies import catalogue
+from tests.findings import describe
 from tests.twins.measured_sites import (
     LARGE_JOB,
     LINKS,
@@ -34,7 +35,7 @@ def list_true_statements(site, profile):
     if "bandwidth" in site.network:
         plan = site.plan(2, statements[-1], profile)
         if plan.cluster.network.nics_per_node < site.network["nics_per_node"]:
-            is_warned = "check link and nics_per_node" in str(describe_fit_caveats(plan))
+            is_warned = "check link and nics_per_node" in str(describe(list_fit_findings([plan])))
             statements = statements[:-1] if is_warned else statements
     return [*statements, site.network]
 

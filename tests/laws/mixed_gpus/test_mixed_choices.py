@@ -4,7 +4,11 @@ import pytest
 
 from rehearsal import search, simulate
 from rehearsal.simulator.analyses.search.mixed_report import describe_work_split
-from rehearsal.simulator.output.reporting.mixed_gpus import iter_mixed_rows, mixed_options_to_json
+from rehearsal.simulator.output.reporting.mixed_gpus import (
+    list_mixed_findings,
+    list_type_rows,
+    mixed_options_to_json,
+)
 from rehearsal.simulator.prediction.mixed_options import (
     find_fastest_device,
     has_unequal_lockstep,
@@ -13,6 +17,7 @@ from rehearsal.simulator.prediction.mixed_options import (
     predict_balanced,
 )
 from rehearsal.simulator.prediction.resolve import resolve_plan
+from tests.findings import describe
 from tests.samples.mixed_plans import (
     A100,
     BATCH_BY_TIME,
@@ -31,7 +36,8 @@ LOCAL_SGD = {"scheme": "local-sgd", "period": 4}
 
 
 def format_rows(plan):
-    return [text for _, text in iter_mixed_rows(simulate(plan))]
+    result = simulate(plan)
+    return [*(text for _, text in list_type_rows(result)), *describe(list_mixed_findings(result))]
 
 
 @pytest.mark.parametrize(

@@ -6,11 +6,13 @@ from rehearsal import Plan, PlanError, search, simulate
 from rehearsal.simulator.interop.exporting import export_plan
 from rehearsal.simulator.output.reporting.default_notes import (
     describe_automatic_defaults,
-    hardware_default_warnings,
+    list_domain_findings,
+    list_node_size_findings,
 )
-from rehearsal.simulator.output.reporting.plan_notes import plan_notes
+from rehearsal.simulator.output.reporting.plan_notes import list_plan_findings
 from rehearsal.simulator.planning.libraries.plan_defaults import check_library_support
 from rehearsal.simulator.prediction.freeze import freeze_plan
+from tests.findings import describe
 
 DENSE_PLAN = {
     "model": {"name": "llama3-8b", "layers": 8, "sequence_length": 8192},
@@ -26,6 +28,10 @@ MOE_PLAN = {
 }
 
 
+def hardware_default_warnings(plan):
+    return describe([*list_node_size_findings(plan), *list_domain_findings(plan)])
+
+
 def make_plan(base, **changes):
     dotted_changes = {key.replace("__", "."): changes.pop(key) for key in [*changes] if "__" in key}
     return Plan.from_mapping(base).replace(dotted_changes, **changes)
@@ -38,7 +44,7 @@ def predict_step_time(base, **changes):
 def notes_text(base, **changes):
     plan = make_plan(base, **changes)
     defaults = [*describe_automatic_defaults(plan), *hardware_default_warnings(plan)]
-    return " ".join([*defaults, *plan_notes(freeze_plan(plan), "event")])
+    return " ".join([*defaults, *describe(list_plan_findings(freeze_plan(plan), "event"))])
 
 
 @pytest.mark.parametrize(("device", "gain"), [("gb200", 1.5), ("gb300-nvl72", 1.3)])  # faster NICs

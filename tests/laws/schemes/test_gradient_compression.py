@@ -7,11 +7,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from rehearsal import Plan, simulate
-from rehearsal.simulator.prediction.assumptions.effects import select_leading
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.results.step_breakdown import build_comm_table
 from rehearsal.simulator.prediction.results.step_prediction import simulate_timeline
 from rehearsal.simulator.prediction.step.job import build_job
+from tests.findings import select
 from tests.samples.small_plans import make_small_plan, profile_with_slowdown, random_plans
 
 NUM_BIASES = 48 + 32  # of an MLP 64, 48, 32
@@ -467,6 +467,6 @@ def test_compression_of_all_gradients_at_once_needs_more_temporaries_than_by_buc
 
 @pytest.mark.parametrize("compression", COMPRESSION_METHODS)
 def test_report_shows_compression_without_a_pytorch_hook_as_an_assumption(compression):
-    leading = select_leading(simulate(make_dp_plan(4, compression)))
-    is_guess = any("PyTorch has no hook" in each.description for each in leading)
+    assumed = select(simulate(make_dp_plan(4, compression)), "assumed")
+    is_guess = any("PyTorch has no hook" in each.text for each in assumed if each.is_relevant)
     assert is_guess == (compression not in {"fp16", "power-sgd"})

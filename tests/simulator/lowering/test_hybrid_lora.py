@@ -3,8 +3,9 @@
 import pytest
 
 from rehearsal import simulate
-from rehearsal.simulator.output.reporting.summary import list_memory_advice
+from rehearsal.simulator.output.reporting.oom_advice import list_verdict_findings
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES
+from tests.findings import describe
 
 
 def predict(library, **model):
@@ -23,7 +24,7 @@ def predict(library, **model):
 def test_model_that_does_not_fit_gets_advice():
     result = predict("hf-ddp-5", name="qwen3-next-80b-a3b")
     assert result.status == "out_of_memory"
-    advice = " ".join(list_memory_advice(result))
+    advice = " ".join(describe(list_verdict_findings(result)))
     assert "parallelism.zero = 3" in advice
     assert "quantization" not in advice  # it would leave the experts in 16 bits
 

@@ -7,6 +7,7 @@ from rehearsal.simulator.memory.peak import peak_breakdown_and_rank
 from rehearsal.simulator.output.reporting.plan_notes import model_state_notes
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import build_job
+from tests.findings import describe
 from tests.samples.small_plans import make_small_plan
 
 SEQ_LEN, HIDDEN, VOCAB, LAYERS = 32, 64, 128, 4
@@ -120,9 +121,9 @@ def test_zero_2_with_no_sync_is_as_fast_as_zero_1():
         for zero, overrides in ((2, no_sync), (1, {}))
     )
     assert zero_2.step_time_s == zero_1.step_time_s
-    (note,) = model_state_notes(zero_2.job.resolved)
+    (note,) = describe(model_state_notes(zero_2.job.resolved))
     assert note.startswith("zero = 2 keeps unsharded gradients")
-    assert model_state_notes(zero_1.job.resolved) == []
+    assert describe(model_state_notes(zero_1.job.resolved)) == []
 
 
 @pytest.mark.parametrize("microbatches", [1, 4])

@@ -5,7 +5,8 @@ import json
 import pytest
 
 from rehearsal import Plan, simulate
-from rehearsal.simulator.output.reporting.plausibility_warnings import plausibility_warnings
+from rehearsal.simulator.output.reporting.plausibility_warnings import list_plausibility_findings
+from tests.findings import describe
 from tests.paths import ROOT
 from tests.simulator.planning.plan_fuzzer import check_mutated_plan
 from tests.simulator.reports import explained_report
@@ -33,7 +34,7 @@ def test_mutated_plans_give_a_plausible_result_or_a_warning(first_seed):
 def test_implausible_result_warns_with_its_cause(name, change, cause):
     plan = Plan.load(PLANS / f"{name}.toml").replace(change)
     result = simulate(plan, engine="analytical")
-    (note,) = plausibility_warnings(result)
+    (note,) = describe(list_plausibility_findings(result))
     assert cause in note
     assert note in explained_report(result)
 

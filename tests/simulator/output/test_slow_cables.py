@@ -5,8 +5,8 @@ import json
 import pytest
 
 from rehearsal import simulate
-from rehearsal.simulator.output.reporting.collective import format_collective_report
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
+from tests.findings import format_collective
 from tests.simulator.small_graph_jobs import collective_plan, training_plan
 
 DEGRADED = {"topology": "star", "degraded": [{"link": ["host 2", "switch 0"], "factor": 0.1}]}
@@ -51,5 +51,5 @@ def test_a_collective_names_an_edge_that_is_slower_than_the_rest(tmp_path, rate,
     path = tmp_path / "ring.json"
     path.write_text(json.dumps({"nodes": [{"id": name} for name in "abcd"], "edges": edges}))
     result = predict_collective(collective_plan(nodes=4, topology="file", file=str(path)))
-    assert ("slow cable: b → c" in format_collective_report(result)) == is_slow
+    assert ("slow cable: b → c" in format_collective(result)) == is_slow
     assert ("slow_cable" in result.to_json()) == is_slow

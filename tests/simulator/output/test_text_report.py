@@ -9,6 +9,7 @@ from rehearsal.simulator.memory.breakdown import MemoryBreakdown
 from rehearsal.simulator.output.reporting.plan_notes import engine_notes
 from rehearsal.simulator.output.reporting.report import text_report
 from rehearsal.simulator.planning.plan import Plan
+from tests.findings import describe
 from tests.paths import ROOT
 from tests.samples.small_plans import make_small_plan
 from tests.simulator.reports import explained_report
@@ -103,6 +104,6 @@ def test_report_names_the_engine_and_calibration_profile(engine):
 def test_analytical_engine_notes_that_it_ignores_background_traffic():
     file = ROOT / "plans" / "gpt-1.3b-leaf-spine.toml"
     contended_plan = Plan.load(file)
-    assert engine_notes(contended_plan, "event") == []
-    (note,) = engine_notes(contended_plan, "analytical")
+    assert describe(engine_notes(contended_plan, "event")) == []
+    (note,) = describe(engine_notes(contended_plan, "analytical"))
     assert "ignores background traffic" in note

@@ -13,6 +13,7 @@ from rehearsal.simulator.output.reporting.text_layout import wrap_line
 from rehearsal.simulator.output.reporting.unknowns import Ranking, list_next_steps
 from rehearsal.simulator.prediction.intervals.table import load_table
 from rehearsal.simulator.prediction.intervals.uncertainty import UnknownEffect
+from tests.findings import describe
 
 JOB = Plan(
     model={"name": "llama3-8b", "layers": 2, "sequence_length": 2048},
@@ -101,10 +102,12 @@ def test_report_gives_the_size_of_every_large_unknown():
 def test_next_step_skips_what_cannot_be_measured_and_what_hardly_matters():
     unmeasurable = UnknownEffect("repeat", "repeats", 0.5, 2.0, "", "")
     measurable = UnknownEffect("site", "the site", 0.9, 1.3, "a rank", "simulate export")
-    assert list_next_steps(Ranking(1.0, [unmeasurable, measurable])) == [
+    assert describe(list_next_steps(Ranking(1.0, [unmeasurable, measurable]))) == [
         "for the site, measure a rank: simulate export"
     ]
-    assert not list_next_steps(Ranking(1.0, [measurable._replace(fast_s=1.0, slow_s=1.01)]))
+    assert not describe(
+        list_next_steps(Ranking(1.0, [measurable._replace(fast_s=1.0, slow_s=1.01)]))
+    )
 
 
 def test_command_is_not_broken_over_lines():

@@ -17,10 +17,9 @@ from rehearsal.simulator.api import simulate
 from rehearsal.simulator.cli.plan_json_schema import json_schema
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.key_aliases import resolve_aliases
-from rehearsal.simulator.output.reporting.collective import format_collective_report
-from rehearsal.simulator.output.reporting.plan_notes import plan_notes
+from rehearsal.simulator.output.reporting.plan_notes import list_plan_findings
 from rehearsal.simulator.output.reporting.report import text_report
-from rehearsal.simulator.output.reporting.similarity_search import format_similarity_search_report
+from rehearsal.simulator.output.reporting.similarity_search import list_similarity_search_findings
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
@@ -28,6 +27,7 @@ from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.similarity_search.plan import SimilaritySearchPlan
 from rehearsal.simulator.prediction.similarity_search.search_prediction import predict_search
+from tests.findings import format_collective
 from tests.paths import ROOT
 from tests.programs.command_line import build_parser
 
@@ -129,18 +129,16 @@ def check_mutated_plan(seed):
     try:
         if "collective" in plan_sections:
             result = predict_collective(CollectivePlan.from_mapping(plan_sections))
-            text = format_collective_report(result)
+            text = format_collective(result)
             is_absurd = not 0 < result.time_s < 3e8
             has_warning = "sends nothing" in text or "is implausible" in text
             return "absurd" * (is_absurd and not has_warning)
         if "similarity_search" in plan_sections:
             search_result = predict_search(SimilaritySearchPlan.from_mapping(plan_sections))
             is_absurd = not 0 < search_result.batch_time_s < 3e8
-            return "absurd" * (
-                is_absurd and "is implausible" not in format_similarity_search_report(search_result)
-            )
+            return "absurd" * (is_absurd and not list_similarity_search_findings(search_result))
         plan = resolve_plan(Plan.from_mapping(plan_sections)).source
-        plan_notes(freeze_plan(plan), "analytical")
+        list_plan_findings(freeze_plan(plan), "analytical")
         result = simulate(plan, engine="analytical")
         result.to_json()
         text = " ".join(text_report(result, explain=True).split())

@@ -7,11 +7,11 @@ from math import log
 import pytest
 
 from rehearsal import Plan, import_plan, scale, simulate
-from rehearsal.simulator.output.reporting.assumptions import format_alternative
+from rehearsal.simulator.output.findings.as_text import format_effect
 from rehearsal.simulator.prediction import proposals
-from rehearsal.simulator.prediction.assumptions.effects import select_leading
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.units import format_dollars
+from tests.findings import list_shown_assumptions, select
 from tests.simulator.reports import find_assumption, unwrap
 
 GIB = 2**30
@@ -53,7 +53,7 @@ def test_job_that_is_oom_only_with_an_unfused_loss_says_so():
 
     assert result.fits == "no"
     assert find_assumption(result, "model.fused_loss").reverses_verdict
-    assert find_assumption(result, "model.fused_loss") in select_leading(result)
+    assert "model.fused_loss" in list_shown_assumptions(result)
 
 
 def test_short_name_of_a_gpu_assumes_its_memory():
@@ -62,7 +62,7 @@ def test_short_name_of_a_gpu_assumes_its_memory():
 
     assert assumption.alternative == {"cluster.device": "a100-sxm4-40gb"}
     assert (result.fits, assumption.fits) == ("yes", "close")
-    assert assumption in select_leading(result)
+    assert assumption.key in list_shown_assumptions(result)
 
 
 def test_stated_key_is_no_assumption():
@@ -82,8 +82,8 @@ def test_reversed_verdict_is_shown_even_if_three_effects_are_larger():
     smaller_gpu = find_assumption(result, "cluster.device")
 
     assert not any(each.reverses_verdict for each in result.assumptions[:3])
-    assert select_leading(result)[:2] == result.assumptions[:2]
-    assert smaller_gpu in select_leading(result)
+    assert list_shown_assumptions(result)[:2] == [each.key for each in result.assumptions[:2]]
+    assert smaller_gpu.key in list_shown_assumptions(result)
 
 
 def test_every_assumption_is_in_the_json_and_in_the_explanation(compiled):
@@ -119,13 +119,15 @@ def test_imported_job_gives_its_verdict_first_and_its_guesses_by_effect(tmp_path
     guesses = [each for each in result.assumptions if each.origin == "guess" and each.alternative]
     sizes = [abs(log(guess.time_ratio)) for guess in guesses]
 
-    assert text.index("fits:") < text.index("assumed")
+    assert text.index("fits:") < text.index("guessed")
     assert len(guesses) == 10
     assert sizes == sorted(sizes, reverse=True)
-    assert find_assumption(result, "rollout.response_length") in select_leading(result)
-    assert "max_sequences (no effect)" in text
+    assert "rollout.response_length" in list_shown_assumptions(result)
+    (max_sequences,) = select(result, "guessed", "rollout.max_sequences")
+    assert (format_effect(max_sequences.effect), max_sequences.severity) == ("no effect", "detail")
     # No alternative can say what another model would change.
-    assert text.count("WARNING") == text.count("WARNING guessed model.name") == 1
+    (unweighed,) = (each for each in select(result, "guessed") if each.effect is None)
+    assert (unweighed.key, unweighed.severity) == ("model.name", "warning")
 
 
 @pytest.mark.parametrize("topology", ["leaf-spine", "ring"])
@@ -141,7 +143,8 @@ def test_estimated_effects_on_a_large_graph_are_marked_and_within_5_percent(topo
         tolerance = 0.05 if each.is_estimate else 1e-6
         assert each.step_time_s == pytest.approx(simulated.step_time_s, rel=tolerance)
         assert each.memory_peak_bytes == simulated.memory_peak_bytes
-        if "time" in (line := format_alternative(result, each)):
+        (finding,) = select(result, "assumed", each.key)
+        if "time" in (line := format_effect(finding.effect)):
             assert ("time about" in line) == each.is_estimate
 
 
@@ -158,10 +161,11 @@ def test_alternative_without_checkpointing_also_loses_the_offloading_that_needs_
         cluster={"device": "rtx-5090"},
     )
     result, changed = simulate(plan), simulate(plan.replace(recompute="none"))
-    first = select_leading(result)[0]
+    first = select(result, "assumed")[0]
 
-    assert first.alternative == {"parallelism.recompute": "none"}
-    assert (first.memory_peak_bytes, first.fits) == (changed.memory_peak_bytes, "no")
+    assert first.is_relevant
+    assert first.overrides == {"parallelism.recompute": "none"}
+    assert (first.effect.memory_peak_bytes, first.effect.fits) == (changed.memory_peak_bytes, "no")
     assert "peak 38.7 GiB, OOM" in result.text()
 
 
@@ -182,7 +186,7 @@ def test_first_screen_has_the_unknowns_and_the_layout_has_the_choices():
     )
     result = simulate(plan.replace({"model.layers": 4, "expert": 16, "run.steps": 1000}))
     text, price = unwrap(result.text()), find_assumption(result, "run.price")
-    keys = {each.key for each in select_leading(result)}
+    keys = set(list_shown_assumptions(result))
 
     assert keys == {
         "run.price",

@@ -5,7 +5,8 @@ import tomllib
 import pytest
 
 from rehearsal import Plan, scale, simulate
-from rehearsal.simulator.output.reporting.plan_notes import automatic_default_notes
+from rehearsal.simulator.output.reporting.plan_notes import list_default_findings
+from tests.findings import describe
 
 BASE_PLAN_SECTIONS = {
     "model": {"name": "llama3-8b"},
@@ -83,15 +84,17 @@ def test_diloco_workers_get_a_micro_batch_that_fits():
 
 
 def test_notes_list_the_automatic_defaults():
-    (note,) = automatic_default_notes(make_plan())
+    (note,) = describe(list_default_findings(make_plan()))
 
     assert "nvlink-4" in note
     assert "8 infiniband-ndr NICs" in note
     assert (
-        automatic_default_notes(
-            make_plan(
-                batch={"global": 128, "micro": 1},
-                cluster={"device": "h100", "nodes": 128, "network": {"link": "roce-400"}},
+        describe(
+            list_default_findings(
+                make_plan(
+                    batch={"global": 128, "micro": 1},
+                    cluster={"device": "h100", "nodes": 128, "network": {"link": "roce-400"}},
+                )
             )
         )
         == []
@@ -120,7 +123,7 @@ def test_default_zero_stage_shards_states_that_do_not_fit(parallelism, stage):
     resolved = result.job.plan
     assert resolved.parallelism.zero == stage
     assert (result.status == "completed") == (stage > 0)
-    assert ("parallelism.zero" in automatic_default_notes(resolved)[0]) == (stage > 0)
+    assert ("parallelism.zero" in describe(list_default_findings(resolved))[0]) == (stage > 0)
     assert Plan.from_mapping(tomllib.loads(resolved.dump())) == plan
 
 

@@ -5,12 +5,13 @@ import json
 import pytest
 
 from rehearsal import Plan, export_plan, simulate
-from rehearsal.simulator.output.reporting.oom_advice import list_oom_advice
+from rehearsal.simulator.output.reporting.oom_advice import list_oom_findings
 from rehearsal.simulator.planning.libraries.plan_defaults import check_library_support
 from rehearsal.simulator.prediction import oom_remedies
 from rehearsal.simulator.prediction.oom_remedies import find_remedies
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.proposals import predict_proposal
+from tests.findings import describe
 from tests.samples.small_plans import small_plan_sections
 
 GIB = 2**30
@@ -73,7 +74,7 @@ def test_no_remedy_if_the_model_cannot_fit():
     plan = large_plan(layers=512, hidden=16384, data=1)
 
     assert simulate(plan).to_json()["remedy"] is None
-    assert list_oom_advice(predict(plan)) == [
+    assert describe(list_oom_findings(predict(plan))) == [
         "no setting tried avoids OOM: use more GPUs or a smaller model"
     ]
 
@@ -106,7 +107,7 @@ def test_every_remedy_fits_can_be_launched_and_is_sorted_by_step_time(library):
 def test_ddp_is_told_that_sharding_needs_another_library():
     plan = job("hf-ddp-5", "qwen3-8b", micro=2, batch__global=64)
 
-    first_line, options, *_ = list_oom_advice(predict(plan))
+    first_line, options, *_ = describe(list_oom_findings(predict(plan)))
 
     assert first_line.startswith('it would fit with training.library = "hf-fsdp"')
     assert "needs another library" in first_line
@@ -190,11 +191,11 @@ def test_a_plan_that_only_risks_an_oom_gets_safe_remedies():
 
     assert (simulate(plan).status, simulate(plan).fits) == ("completed", "close")
     assert {remedy.fits for remedy in remedies} == {"yes"}
-    assert list_oom_advice(predict(plan))[0].startswith("it would be safe with")
+    assert describe(list_oom_findings(predict(plan)))[0].startswith("it would be safe with")
 
 
 def test_a_plan_that_fits_safely_gets_no_advice():
-    assert list_oom_advice(predict(job("hf-fsdp"))) == []
+    assert describe(list_oom_findings(predict(job("hf-fsdp")))) == []
 
 
 def test_a_deeper_pipeline_gets_uneven_stages_if_the_layers_do_not_divide():

@@ -10,7 +10,10 @@ import pytest
 
 from rehearsal.simulator.cli import main
 from rehearsal.simulator.errors import PlanError
-from rehearsal.simulator.output.reporting.similarity_search import format_similarity_search_report
+from rehearsal.simulator.output.reporting.similarity_search import (
+    format_similarity_search_report,
+    list_similarity_search_findings,
+)
 from rehearsal.simulator.prediction.similarity_search.plan import SimilaritySearchPlan
 from rehearsal.simulator.prediction.similarity_search.search_prediction import (
     SCAN_EFFICIENCY,
@@ -209,10 +212,11 @@ def test_oom_gives_json_and_exit_code_3(capsys):
 
 def test_implausible_time_gets_a_warning(deep1b):
     slow = predict_search(with_changes(deep1b, {"scan_rate": "1 B/s"}))
-    assert "is implausible" in format_similarity_search_report(slow)
+    (warning,) = list_similarity_search_findings(slow)
+    assert "is implausible" in format_similarity_search_report(slow, [warning])
 
 
 def test_documented_report_matches_the_example_plan(deep1b):
     page = (PLAN_PATH.parents[1] / "docs" / "similarity-search.md").read_text("utf-8")
     excerpt = page.split("```text\n")[1].partition("```")[0]
-    assert excerpt in format_similarity_search_report(predict_search(deep1b)), REGENERATE_HINT
+    assert excerpt in format_similarity_search_report(predict_search(deep1b), []), REGENERATE_HINT

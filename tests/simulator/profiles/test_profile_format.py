@@ -15,6 +15,7 @@ from rehearsal.simulator.profiles.profile_file import (
     find_unknown_profile_keys,
     load_profile,
 )
+from tests.findings import describe
 from tests.paths import ROOT
 
 MEASURED_PROFILE = ROOT / "benchmarks" / "results" / "cpu-profile-2026-11-21.toml"
@@ -43,7 +44,7 @@ def test_unknown_key_is_ignored_in_unversioned_profile_but_error_in_versioned(
     unversioned, versioned = tmp_path / "old.toml", tmp_path / "later.toml"
     unversioned.write_text(profile_text.replace(*UNKNOWN_KEY_EDITS[key]))
     versioned.write_text(f"format = 1\n{unversioned.read_text()}")
-    assert profile_notes(freeze_plan(load_plan_with_device(unversioned))) == [
+    assert describe(profile_notes(freeze_plan(load_plan_with_device(unversioned)))) == [
         f"old.toml has unknown keys, ignored: {key}"
     ]
     with pytest.raises(PlanError, match=rf"later.toml:\d+:1: {key}: unknown key"):

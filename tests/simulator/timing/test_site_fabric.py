@@ -3,7 +3,7 @@
 import pytest
 
 from rehearsal import Plan, PlanError, simulate
-from rehearsal.simulator.output.reporting.calibration_notes import describe_fit_caveats
+from rehearsal.simulator.output.reporting.calibration_notes import list_fit_findings
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
 from rehearsal.simulator.prediction.intervals.shared_fabric import (
@@ -13,6 +13,7 @@ from rehearsal.simulator.prediction.intervals.shared_fabric import (
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.step.cost_model_builder import build_cost_model
 from rehearsal.simulator.primitives.workload import Message
+from tests.findings import describe
 
 BY_NODES = {"2": "362 GB/s", "8": "100 GB/s"}
 STATED = {"ring_step": "16 us", "bus_bandwidth": BY_NODES}
@@ -95,9 +96,9 @@ def test_stated_bus_bandwidth_lifts_assumed_limits_up_to_the_line_rate():
 def test_table_of_faster_nics_is_capped_and_reported():
     network = {"link": "ethernet-100", "nics_per_node": 4}
     assert benchmark(bus_bandwidth=BY_NODES, **network).busbw == pytest.approx(50e9, rel=0.02)
-    (warning,) = describe_fit_caveats(training_plan(network=network | STATED))
+    (warning,) = describe(list_fit_findings([training_plan(network=network | STATED)]))
     assert "more than a node's NICs carry" in warning
-    assert not describe_fit_caveats(training_plan(network=STATED))
+    assert not describe(list_fit_findings([training_plan(network=STATED)]))
 
 
 def test_more_nics_help_until_they_reach_the_stated_bandwidth():

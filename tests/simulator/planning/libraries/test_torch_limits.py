@@ -8,7 +8,7 @@ import pytest
 
 from rehearsal import Plan, PlanError, export_plan, search, simulate
 from rehearsal.calibration.backend.plan_support import plan_checks
-from rehearsal.simulator.output.reporting.default_notes import launch_warnings
+from rehearsal.simulator.output.reporting.default_notes import list_launch_findings
 from rehearsal.simulator.planning.libraries.plan_defaults import check_library_support
 from rehearsal.simulator.planning.libraries.pytorch_pipeline_limits import (
     BACKEND_LIMITS,
@@ -18,6 +18,7 @@ from rehearsal.simulator.planning.libraries.pytorch_pipeline_limits import (
 )
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES, TOOLS, resolve_library
 from rehearsal.simulator.prediction.freeze import freeze_plan
+from tests.findings import describe
 
 SLOW_NETWORK = Plan.from_mapping(
     {
@@ -133,7 +134,7 @@ def test_full_checkpointing_launches_at_its_true_cost():
 
     assert result.status == "completed"
     assert 2.3 < result.step_time_s / unsplit.step_time_s < 13 / 4  # the ratio of GEMM passes
-    assert "once more for each of its weights" in launch_warnings(plan)[0]
+    assert "once more for each of its weights" in describe(list_launch_findings(plan))[0]
 
 
 def test_plan_without_a_library_recomputes_once():

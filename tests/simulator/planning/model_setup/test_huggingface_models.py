@@ -12,6 +12,7 @@ from rehearsal.models.built_in.hf_model_ids import catalogue_name, guess_catalog
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.output.reporting.plan_notes import model_notes
 from rehearsal.simulator.prediction.freeze import freeze_plan
+from tests.findings import describe
 
 LLAMA_8B = {
     "model_type": "llama",
@@ -231,7 +232,7 @@ def test_qlora_fits_an_8b_model_on_a_t4_but_is_slower_than_lora(tmp_path):
 )
 def test_quantization_config_always_produces_a_note(tmp_path, config, keys, note):
     folder = write_checkpoint_config(tmp_path, quantization_config=config)
-    (actual_note,) = model_notes(freeze_plan(make_plan(file=folder, **keys)))
+    (actual_note,) = describe(model_notes(freeze_plan(make_plan(file=folder, **keys))))
     assert note in actual_note
 
 

@@ -11,6 +11,7 @@ from rehearsal.models.built_in.open_weight_models import build_config
 from rehearsal.models.built_in.stored_formats import DATA_FILE, find_stored_format
 from rehearsal.simulator.output.reporting.plan_notes import model_notes
 from rehearsal.simulator.prediction.freeze import freeze_plan
+from tests.findings import describe
 from tests.simulator.interop.importing.helpers import has_warning, import_files
 
 MINIMAX = "MiniMaxAI/MiniMax-M2"
@@ -50,7 +51,7 @@ def write_config(folder, repository, keys):
 
 def list_notes(plan):
     """Return the notes on the model without its name, which is a file's or the catalogue's."""
-    return [note.partition(": ")[2] for note in model_notes(freeze_plan(plan))]
+    return [note.partition(": ")[2] for note in describe(model_notes(freeze_plan(plan)))]
 
 
 def find_assumption(result):

@@ -7,9 +7,9 @@ import pytest
 
 from rehearsal import Plan, simulate
 from rehearsal.simulator.errors import PlanError
-from rehearsal.simulator.output.reporting.collective import format_collective_report
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
+from tests.findings import format_collective
 
 
 def write_ring(path, graph_type=nx.Graph, *, both_ways=False, **attributes):
@@ -69,7 +69,7 @@ def test_a_report_says_if_it_reads_arrows_as_duplex_cables(
     result = all_reduce(**write_ring(tmp_path / name, graph_type, both_ways=both_ways))
     assert result.time_s == pytest.approx(all_reduce(topology="ring").time_s)
     note = "each directed edge of ring.graphml is a duplex cable"
-    assert (note in format_collective_report(result)) == is_noted
+    assert (note in format_collective(result)) == is_noted
 
 
 @pytest.mark.parametrize(("link", "rate"), [("roce-400", "10 Gbit/s"), ("efa-100", "25 Gbit/s")])

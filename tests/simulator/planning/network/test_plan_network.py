@@ -46,6 +46,7 @@ from rehearsal.topologies.graphs.topology_registry import (
     get_network_parameters,
     get_node_parameters,
 )
+from tests.findings import describe
 
 SINGLE_NODE_NOTE = "there is only one node"
 BANDWIDTHS = LinkBandwidths(network=4.0, fabric=16.0)
@@ -221,7 +222,7 @@ def test_single_node_plan_ignores_its_network_topology_and_notes_it(family):
     plan = make_plan(1, topology=family)
     assert not plan.cluster.has_graph
     assert build_cluster_graph(plan.cluster) is None
-    assert topology_notes(freeze_plan(plan)) == [
+    assert describe(topology_notes(freeze_plan(plan))) == [
         f'the topology "{family}" has no effect: {SINGLE_NODE_NOTE}'
     ]
 
@@ -421,36 +422,38 @@ def test_ring_order_is_valid_only_if_it_is_a_permutation(order, nodes):
     ],
 )  # fmt: skip
 def test_note_explains_why_a_topology_has_no_effect(plan_factory, expected_note):
-    notes = topology_notes(freeze_plan(plan_factory()))
+    notes = describe(topology_notes(freeze_plan(plan_factory())))
     assert len(notes) == bool(expected_note)
     assert expected_note in "".join(notes)
 
 
 def test_report_notes_that_cpu_copy_rate_limits_tcp_bandwidth():
     """400 Gbit/s is 50 GB/s, but the CPUs copy only 3.2 GB/s for a NIC; RoCE needs no copy."""
-    (note,) = link_notes(freeze_plan(make_plan(link="ethernet-400")))
+    (note,) = describe(link_notes(freeze_plan(make_plan(link="ethernet-400"))))
     assert "3.20 GB/s" in note
     assert "50.0 GB/s" in note
-    assert link_notes(freeze_plan(make_plan(link="roce-400"))) == []
-    assert link_notes(freeze_plan(make_plan(link="ethernet-10"))) == []
+    assert describe(link_notes(freeze_plan(make_plan(link="roce-400")))) == []
+    assert describe(link_notes(freeze_plan(make_plan(link="ethernet-10")))) == []
 
 
 def test_report_suggests_per_cable_bandwidth_for_a_tpu_link_on_a_torus():
     """The link's 280 GB/s is the sum of 4 cables of 70 GB/s, which matters only on a torus."""
     torus = {"topology": "torus", "shape": [4, 4], "link": "ici-v3"}
-    (note,) = link_notes(freeze_plan(make_plan(**torus)))
+    (note,) = describe(link_notes(freeze_plan(make_plan(**torus))))
     assert 'cluster.network.bandwidth = "70.0 GB/s"' in note
-    assert link_notes(freeze_plan(make_plan(**torus, bandwidth="70 GB/s"))) == []
-    assert link_notes(freeze_plan(make_plan(link="ici-v3"))) == []
+    assert describe(link_notes(freeze_plan(make_plan(**torus, bandwidth="70 GB/s")))) == []
+    assert describe(link_notes(freeze_plan(make_plan(link="ici-v3")))) == []
 
 
 def test_report_notes_that_zero_1_ignores_the_all_reduce_algorithm():
     overrides = {"synchronization.algorithm": "tree", "parallelism.zero": 1}
-    (note,) = algorithm_notes(freeze_plan(make_plan(overrides=overrides)))
+    (note,) = describe(algorithm_notes(freeze_plan(make_plan(overrides=overrides))))
     assert "zero = 1 reduces gradients with a ring reduce-scatter" in note
     assert (
-        algorithm_notes(freeze_plan(make_plan(overrides={**overrides, "parallelism.zero": 0})))
+        describe(
+            algorithm_notes(freeze_plan(make_plan(overrides={**overrides, "parallelism.zero": 0})))
+        )
         == []
     )
     torch_overrides = {**overrides, "training.framework": "torch"}  # all-reduce, then broadcasts
-    assert algorithm_notes(freeze_plan(make_plan(overrides=torch_overrides))) == []
+    assert describe(algorithm_notes(freeze_plan(make_plan(overrides=torch_overrides)))) == []

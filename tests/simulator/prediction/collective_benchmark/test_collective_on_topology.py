@@ -12,10 +12,10 @@ from rehearsal.simulator.cli import main
 from rehearsal.simulator.engines.network import traffic
 from rehearsal.simulator.errors import Infeasible, PlanError
 from rehearsal.simulator.output.plot import plot_network
-from rehearsal.simulator.output.reporting.collective import format_collective_report
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
 from tests.conftest import disable_nccl_model
+from tests.findings import format_collective
 
 RTOL = 1e-9
 SERVER_PATTERNS = {"push", "pull"}
@@ -116,7 +116,7 @@ def test_bad_ring_order_nearly_doubles_the_time():
     best = predict("ring", **ring)
     worse = predict("ring", **ring, ring_order=[0, 2, 4, 6, 1, 3, 5, 7])
     assert worse.time_s > 1.9 * best.time_s
-    assert "ring order of nodes: 0-2-4-6-1-3-5-7" in format_collective_report(worse)
+    assert "ring order of nodes: 0-2-4-6-1-3-5-7" in format_collective(worse)
 
 
 def test_background_traffic_slows_the_collective():
@@ -162,7 +162,7 @@ def test_single_node_collective_reports_and_plots_intra_node_link_utilization():
 def test_one_rank_sends_nothing():
     result = predict("ring", ranks=1)
     assert (result.time_s, result.algbw, result.network.link_bytes.sum()) == (0, 0, 0)
-    assert format_collective_report(result)
+    assert format_collective(result)
     tree_result = predict("ring", ranks=1, algorithm="double-binary-tree")
     assert tree_result.parts[0].time_s == 0
 
@@ -185,7 +185,7 @@ def test_report_marks_a_collective_above_the_message_limit_as_approximate(monkey
     result = predict("ring", nodes=6, algorithm="tree")
     (part,) = result.parts
     assert (part.form, part.is_exact) == ("rounds", False)
-    assert "approximate: tree all-reduce: 10 messages" in format_collective_report(result)
+    assert "approximate: tree all-reduce: 10 messages" in format_collective(result)
     assert len(result.to_json()["network"]["approximate"]) == 1
 
 

@@ -8,13 +8,13 @@ import pytest
 from rehearsal.simulator.algorithms.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.cli import main
 from rehearsal.simulator.errors import PlanError
-from rehearsal.simulator.output.reporting.collective import format_collective_report
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.result import (
     bus_factor,
     predict_collective,
 )
+from tests.findings import format_collective
 from tests.paths import ROOT
 
 PATH = ROOT / "plans" / "all-reduce-8-a100.toml"
@@ -90,7 +90,7 @@ def test_collective_plan_is_unchanged_by_dumping_and_reloading(plan):
 
 
 def test_report_names_the_algorithm_and_protocol(plan):
-    text = format_collective_report(predict_collective(plan))
+    text = format_collective(predict_collective(plan))
     assert "all-reduce, algorithm ring, protocol simple" in text
     assert "8 ranks on 1 node x 8 a100-sxm4-80gb" in text
 

@@ -12,6 +12,7 @@ from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.workers.node_links import NodeLinks
 from rehearsal.simulator.prediction.workers.standard_error import run_replicates
 from rehearsal.simulator.timing.effective_link_rates import nic_bandwidth
+from tests.findings import describe
 
 SYNC, NETWORK = "synchronization__", "cluster__network__"
 SLOW_NETWORK = {NETWORK + "bandwidth": "10 Gbit/s"}
@@ -181,4 +182,4 @@ def test_table_based_and_per_flow_bandwidth_sharing_give_same_step_time(
 
 def test_asynchronous_plan_does_not_warn_that_its_topology_is_unused(simulate_scheme):
     plan = simulate_scheme("asynchronous", **{NETWORK + "topology": "torus"}).plan
-    assert topology_notes(freeze_plan(plan)) == []
+    assert describe(topology_notes(freeze_plan(plan))) == []
