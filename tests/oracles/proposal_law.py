@@ -19,6 +19,7 @@ from rehearsal.simulator.analyses.exploring.plan_edits import apply_edits
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.output.findings.as_text import format_overrides
 from rehearsal.simulator.output.html_page.html_report import predict_variants
+from rehearsal.simulator.planning.text.overrides import format_set_options
 from rehearsal.simulator.planning.variants import Variant
 from rehearsal.units import format_dollars, format_memory, format_quantity
 from tests.oracles.arguments import parse_seeds
@@ -52,8 +53,12 @@ def iter_findings(plan, result):
     for finding in result.findings:
         if not finding.overrides:
             continue
-        line = format_overrides(finding.overrides)
-        changed = plan.replace(parse_settings(line))
+        if finding.kind == "option":
+            line = format_set_options(finding.overrides)
+            changed = plan.replace(shlex.split(line)[1::2])
+        else:
+            line = format_overrides(finding.overrides)
+            changed = plan.replace(parse_settings(line))
         yield "printed overrides", line, changed, finding.apply()
         if (effect := finding.effect) is None:
             continue

@@ -17,6 +17,7 @@ from rehearsal.simulator.output.reporting.text_layout import (
     wrap_command,
     wrap_line,
 )
+from rehearsal.simulator.planning.text.overrides import format_set_options
 from rehearsal.simulator.prediction.assumptions.record import format_settings
 from rehearsal.units import Ratio, format_dollars, format_memory, format_quantity
 
@@ -75,9 +76,12 @@ def _format_proposal(finding: Finding) -> str:
     is_in_command = finding.command and finding.effect is None
     if not finding.overrides or is_in_command:
         return ""
-    settings = format_overrides(finding.overrides)
+    if finding.kind == "option":  # users try these at once, so they can be pasted
+        settings = format_set_options(finding.overrides)
+    else:
+        settings = format_overrides(finding.overrides)
     if finding.effect is None:
-        return f"set {settings}"
+        return f"with {settings}"
     return f"with {settings}: {format_effect(finding.effect)}"
 
 

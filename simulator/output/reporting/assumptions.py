@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
 from math import inf
 from typing import Any
 
 from rehearsal.simulator.findings import Effect, Finding, changes_decision
+from rehearsal.simulator.key_aliases import shortest_name
 from rehearsal.simulator.memory.oom_risk import peak_interval
 from rehearsal.simulator.output.findings.as_text import (
     format_time_ratio as format_time_ratio,  # noqa: PLC0414 - OLD
 )
 from rehearsal.simulator.output.reporting.key_words import name_value
 from rehearsal.simulator.output.reporting.network_caveats import MIN_TCP_LEAD, TCP_LEAD
+from rehearsal.simulator.planning.import_guesses import LINK_KEY
 from rehearsal.simulator.planning.network.auto_algorithm import ALGORITHM_KEY
 from rehearsal.simulator.planning.network.unseen_links import has_long_links, is_large_gap
 from rehearsal.simulator.planning.sections.cluster import ClusterSection
@@ -52,7 +55,14 @@ def list_assumption_findings(result: Prediction, *, is_complete: bool) -> list[F
         finding = build_assumption_finding(assumption, result.plan, result)
         is_relevant = is_decisive(assumption, finding, ranges) and not _is_in_layout(assumption)
         findings.append(replace(finding, is_relevant=is_relevant))
-    return [*findings, *list_topology_findings(cluster)]
+    return [*findings, *_name_minor_guesses(findings), *list_topology_findings(cluster)]
+
+
+def _name_minor_guesses(findings: Sequence[Finding]) -> list[Finding]:
+    """Name the guesses that are not on the screen, so that none passes for a value of the job."""
+    minor = (each for each in findings if each.kind == "guessed" and not each.is_relevant)
+    names = ", ".join(shortest_name(each.key) for each in minor)
+    return [Finding("guessed", f"with less effect: {names}")] if names else []
 
 
 def list_topology_findings(*clusters: ClusterSection) -> list[Finding]:
@@ -80,6 +90,8 @@ def is_decisive(
     assumption: Assumption, finding: Finding, ranges: dict[str, tuple[Ratio, Ratio]]
 ) -> bool:
     """Return whether an assumption could change the decision, given its finding."""
+    if (assumption.key, assumption.origin) == (LINK_KEY, "guess"):
+        return True  # a job's own network may be far slower than any that its GPU is rented with
     if finding.effect:
         return changes_decision(finding.effect, ranges)
     # No alternative bounds what these could change.

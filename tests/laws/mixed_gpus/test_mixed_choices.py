@@ -135,40 +135,42 @@ def test_the_lines_have_the_figures_of_the_three_predictions():
     balanced, alone = (simulate(plan.replace(c)).step_time_s for c in (BATCH_BY_TIME, WITHOUT_SLOW))
     fast, slow = (f"idle {gpus.idle_s / even:.0%}" for gpus in result.gpu_types)
     peak = f"peak {result.memory_peak_bytes / 2**30:.1f} GiB"
-    *types, choice, split, fastest, gain = format_rows(plan)
+    *types, choice, fastest = format_rows(plan)
 
     assert types == [
         f"2 x {H100}: {peak} of 79.6 GiB, {fast}, $10.00 per hour",
         f"6 x {A100}: {peak} of 79.2 GiB, {slow}, $9.00 per hour",
     ]
-    assert choice.endswith(f"(time {balanced / even - 1:+.0%}) with --set batch.balance=time")
-    assert split.startswith("micro-batches: 2")
-    assert fastest.startswith(f"2 x {H100}: {1000 * alone:.0f} ms (time {alone / even - 1:+.0%})")
+    assert f"with --set batch.balance=time: time {balanced / even - 1:+.0%}" in choice
+    assert "; micro-batches: 2" in choice
+    assert fastest.startswith(f"use only the 2 x {H100};")
+    assert f"time {alone / even - 1:+.0%} ({1000 * alone:.0f} ms)" in fastest
     gains = f"{alone / even - 1:+.0%}, or {alone / balanced - 1:+.0%} if balanced"
-    assert gain == f"throughput with the other 6 GPUs: {gains}"
+    assert fastest.endswith(f"throughput with the other 6 GPUs: {gains}")
 
 
 def test_the_lines_say_that_a_balance_gains_nothing_on_a_slow_network():
     changes = {"pipeline": 2, "link": "ethernet-1", "sequence_length": 512}
-    rows = format_rows(make_mixed(changes, ((H100, 2), (A100, 2))))
+    balanced, alone = list_mixed_findings(simulate(make_mixed(changes, ((H100, 2), (A100, 2)))))
 
-    assert "no faster with --set parallelism.balance=time" in rows
-    assert "if balanced" not in rows[-1]
+    assert (balanced.overrides, balanced.severity) == (STAGES_BY_TIME, "detail")
+    assert list(alone.figures) == ["speedup"]
 
 
 def test_the_lines_say_that_the_fastest_type_cannot_run_the_layout():
     rows = format_rows(make_mixed({"tensor": 4}))
 
-    assert rows[-1].startswith(f"1 x {H100} cannot run this layout")
+    assert rows[-1].startswith(f"the 1 x {H100} alone cannot run this layout")
 
 
 def test_the_lines_compare_no_throughput_with_a_job_that_is_oom():
     changes = {"pipeline": 2, "model.layers": 24}
-    *_, balanced, split, alone = format_rows(make_mixed(changes, (("rtx-4080", 1), ("a40", 1))))
+    result = simulate(make_mixed(changes, (("rtx-4080", 1), ("a40", 1))))
+    balanced, alone = list_mixed_findings(result)
 
-    assert ", fits)" in balanced
-    assert split.startswith("layers per stage")
-    assert alone.startswith("1 x a40: ")
+    assert (balanced.effect.fits, balanced.effect.changes_verdict) == ("yes", True)
+    assert balanced.details[0].startswith("layers per stage")
+    assert (alone.text, alone.figures) == ("use only the 1 x a40", {})
 
 
 def test_one_stage_of_one_replica_on_two_types_is_an_unequal_lockstep():
@@ -181,10 +183,10 @@ def test_one_stage_of_one_replica_on_two_types_is_an_unequal_lockstep():
 
 
 def test_slow_nodes_of_one_type_get_a_balance_but_no_lines_on_types():
-    choice, split = format_rows(make_slowed([1, 3]))
+    (choice,) = format_rows(make_slowed([1, 3]))
 
-    assert choice.endswith("with --set batch.balance=time")
-    assert split == "micro-batches: 18 on 1 replica, 6 on 1 replica"
+    assert "with --set batch.balance=time" in choice
+    assert choice.endswith("micro-batches: 18 on 1 replica, 6 on 1 replica")
 
 
 def test_the_json_has_both_choices():

@@ -321,7 +321,7 @@ def test_only_groups_without_a_price_have_an_assumed_one():
 def test_the_report_names_the_balance_and_what_the_old_gpus_add():
     report = " ".join(simulate(make_boxes()).text().split())
 
-    assert "balanced 9.62 s (time -27%) with --set batch.balance=time" in report
+    assert "with --set batch.balance=time: time -27% (9.62 s)" in report
     assert "micro-batches: 82 on 2 replicas, 46 on 2 replicas" in report
     assert "throughput with the other 2 GPUs: +9%, or +49% if balanced" in report
     assert "workers" not in report
@@ -343,7 +343,7 @@ def test_each_choice_takes_what_its_overrides_give(uneven_stages, name, spelling
 
 def test_the_printed_options_can_be_pasted_into_a_shell():
     report = " ".join(simulate(make_boxes()).text().split())
-    options = report.partition("fastest only")[2].partition(" with ")[2].partition(" throughput")[0]
+    options = report.partition("use only the")[2].partition(" with ")[2].partition(": time")[0]
     alone = simulate(make_boxes(), overrides=shlex.split(options)[1::2])
 
     assert alone.step_time_s == pytest.approx(14.4, rel=0.02)
@@ -356,7 +356,7 @@ def test_the_printed_options_can_be_pasted_into_a_shell():
 def test_the_report_says_why_it_offers_no_balance(changes, reason):
     result = simulate(make_boxes(changes))
 
-    assert reason in " ".join(result.text().partition("balanced")[2].split())
+    assert reason in " ".join(result.text().partition("  note  ")[2].split())
     assert result.to_json(assumptions=True)["balanced"] is None
 
 

@@ -28,14 +28,16 @@ def test_list_topologies_reports_diameter_bisection_and_oversubscription(simulat
     assert "shape = [4, 4]" in simulate("list", "topologies")[1]
 
 
-def test_ineffective_topology_is_noted_on_stderr_and_in_json(simulate):
+def test_ineffective_topology_is_noted_in_the_report_and_in_json(simulate):
     overrides = ("--set", f"{TOPOLOGY_KEY}=ring", "--set", "cluster.nodes=1")
     code, out, err = simulate(RESNET_PLAN, "--json", *overrides)
     assert code == 0
     topology_note, link_note = json.loads(out)["notes"]
     assert "there is only one node" in topology_note
     assert link_note == "cluster.network.link has no effect: there is one node"
-    assert err == f"note: {topology_note}\nnote: {link_note}\n"
+    unused = [each["key"] for each in json.loads(out)["findings"] if each["kind"] == "unused"]
+    assert (unused, err) == ([TOPOLOGY_KEY, "cluster.network.link"], "")
+    assert f"  unused       {topology_note}\n" in simulate(RESNET_PLAN, *overrides)[1]
 
 
 def test_default_non_blocking_network_prints_no_notes(simulate):

@@ -5,6 +5,7 @@ import pytest
 from rehearsal import Plan, simulate
 from rehearsal.simulator.output.reporting import summary
 from rehearsal.simulator.output.reporting.citations import format_sources
+from tests.findings import select
 
 NODE = {"device": "h100", "gpus_per_node": 8}
 
@@ -75,12 +76,14 @@ def test_a_slow_network_is_named_as_the_bottleneck():
 )
 def test_defaulting_to_one_gpu_per_node_gets_a_warning(cluster, warning):
     result = predict({**cluster, "nodes": 8})
-    reported = summary_by_label(result).get("WARNING")
+    reported = select(result, "warning")
     if warning is None:
-        assert reported is None
+        assert not reported
     else:
-        assert warning in reported
-        assert reported in result.notes
+        (finding,) = reported
+        assert (finding.key, finding.severity) == ("cluster.gpus_per_node", "warning")
+        assert warning in finding.text
+        assert finding.text in result.notes
 
 
 def test_default_of_one_nic_for_eight_gpus_is_a_leading_assumption():

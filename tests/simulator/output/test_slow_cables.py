@@ -29,7 +29,7 @@ def test_a_step_names_its_degraded_cable(changes):
     cable = result.to_json()["slow_cable"]
     assert "switch 0" in cable["name"]
     assert cable["bandwidth_bytes_per_s"] == pytest.approx(0.125e9, rel=0.15)
-    assert f"slow cable   {cable['name']} carries only" in result.text()
+    assert f"the slow cable {cable['name']} carries only" in result.text()
 
 
 @pytest.mark.parametrize(
@@ -51,5 +51,5 @@ def test_a_collective_names_an_edge_that_is_slower_than_the_rest(tmp_path, rate,
     path = tmp_path / "ring.json"
     path.write_text(json.dumps({"nodes": [{"id": name} for name in "abcd"], "edges": edges}))
     result = predict_collective(collective_plan(nodes=4, topology="file", file=str(path)))
-    assert ("slow cable: b → c" in format_collective(result)) == is_slow
+    assert ("the slow cable b → c" in format_collective(result)) == is_slow
     assert ("slow_cable" in result.to_json()) == is_slow

@@ -1,6 +1,7 @@
 """A report gives its answer first, and then the assumptions on which it depends."""
 
 import json
+import re
 from html import unescape
 from math import log
 
@@ -45,7 +46,7 @@ def test_job_that_fits_only_with_a_compiled_loss_says_so(compiled):
     assert first.memory_peak_bytes == pytest.approx(104 * GIB, rel=0.01)
     for text in (compiled.text(), unescape(compiled._repr_html_())):
         assert "a compiled loss" in text
-        assert "with model.fused_loss = false: time +1%, peak 103 GiB, OOM" in text
+        assert re.search(r"with model.fused_loss = false: time \+1% .*, peak 103 GiB, OOM", text)
 
 
 def test_job_that_is_oom_only_with_an_unfused_loss_says_so():

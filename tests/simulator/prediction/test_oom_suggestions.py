@@ -107,10 +107,11 @@ def test_every_remedy_fits_can_be_launched_and_is_sorted_by_step_time(library):
 def test_ddp_is_told_that_sharding_needs_another_library():
     plan = job("hf-ddp-5", "qwen3-8b", micro=2, batch__global=64)
 
-    first_line, options, *_ = describe(list_oom_findings(predict(plan)))
+    first, *_ = list_oom_findings(predict(plan))
+    caveats, options = first.details
 
-    assert first_line.startswith('it would fit with training.library = "hf-fsdp"')
-    assert "needs another library" in first_line
+    assert first.overrides["training.library"] == "hf-fsdp"
+    assert caveats == "needs another library"
     assert "distributed_type: FSDP" in options
 
 
@@ -191,7 +192,7 @@ def test_a_plan_that_only_risks_an_oom_gets_safe_remedies():
 
     assert (simulate(plan).status, simulate(plan).fits) == ("completed", "close")
     assert {remedy.fits for remedy in remedies} == {"yes"}
-    assert describe(list_oom_findings(predict(plan)))[0].startswith("it would be safe with")
+    assert {each.effect.fits for each in list_oom_findings(predict(plan))} == {"yes"}
 
 
 def test_a_plan_that_fits_safely_gets_no_advice():

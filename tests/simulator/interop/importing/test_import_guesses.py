@@ -89,11 +89,13 @@ def test_every_report_of_the_saved_plan_shows_guesses_and_dropped_settings(tmp_p
         "notebook": result._repr_html_(),
         "sweep": scale(plan, {"cluster.nodes": [2, 4]}).text(explain=True),
     }
-    assert "guessed or not modelled" in " ".join(scale(plan, {"cluster.nodes": [2]}).text().split())
+    assert "odd_option" in scale(plan, {"cluster.nodes": [2]}).text()
     for name, report in reports.items():
-        assert "guessed cluster.device" in report, name
-        assert "not in the plan: odd_option = 3" in report, name
-    assert "<h2>Assumptions</h2>" in reports["page"]
+        assert "the job names no single GPU" in report, name
+        assert "odd_option = 3: not recognized" in report, name
+    assert "<h2>Further findings</h2>" in reports["page"]
+    for key in ("device", "link", "nics_per_node"):
+        assert key in result.text().partition("guessed")[2]
     content = result.to_json()["imported"]
     assert {guess["key"] for guess in content["guesses"]} == {"cluster.device", LINK, NICS}
     assert [entry["setting"] for entry in content["dropped"]] == ["odd_option = 3"]

@@ -28,7 +28,7 @@ def test_quantization_is_inferred_from_the_checkpoint_name(tmp_path, suffix, met
     config = LLAMA_FACTORY_TEMPLATE.format(f"/models/Qwen1.5-0.5B-Chat-{suffix}", method)
     result = import_files(tmp_path, {"job.yaml": config})
     assert result.plan.model.quantization == quantization
-    assert has_warning(result, 'model.name = "qwen1.5-0.5b" is assumed')
+    assert has_warning(result, 'guessed model.name = "qwen1.5-0.5b"')
     assert has_warning(result, "model.quantization")
 
 
@@ -36,7 +36,7 @@ def test_multimodal_checkpoint_imports_with_its_encoder(tmp_path):
     config = LLAMA_FACTORY_TEMPLATE.format("/models/Qwen3-VL-4B-Instruct", "lora")
     result = import_files(tmp_path, {"job.yaml": config})
     assert result.plan.model.name == "qwen3-vl-4b"
-    assert has_warning(result, "model.images_per_sample = 1 is assumed")
+    assert has_warning(result, "guessed model.images_per_sample = 1")
 
 
 @pytest.mark.parametrize(
@@ -71,13 +71,13 @@ def test_ms_swift_deepspeed_presets_set_zero_stage_and_offload(
 def test_torchtitan_fork_import_guesses_model_and_counts_accumulation_in_global_batch(tmp_path):
     result = import_files(tmp_path, {"job.toml": TORCHTITAN_CONFIG})
     assert (result.plan.batch.micro, result.plan.batch.global_) == (3, 3 * 4 * 8)
-    assert has_warning(result, 'model.name = "qwen2.5-1.5b" is assumed')
+    assert has_warning(result, 'guessed model.name = "qwen2.5-1.5b"')
 
 
 def test_vocab_size_is_guessed_from_the_script_name(tmp_path):
     script = MEGATRON_COMMAND.replace("--vocab-size 50304", "--tokenizer-model ours/tokens")
     result = import_files(tmp_path, {"train-llama3.sh": script})
-    assert has_warning(result, "model.vocabulary = 128256 is assumed")
+    assert has_warning(result, "guessed model.vocabulary = 128256")
 
 
 def test_deprecated_moe_layer_recompute_flag_selects_the_moe_module(tmp_path):

@@ -71,9 +71,8 @@ def test_sbatch_header_sets_nodes_and_gpus_per_node(
     result = import_files(tmp_path, {"job.sh": newline.join(lines)})
     assert_plan_values(result, {"cluster.nodes": num_nodes, "cluster.gpus_per_node": gpus_per_node})
     # Only the GPU type and the network are guessed.
-    assert all(
-        warning.startswith(("cluster.device ", "cluster.net")) for warning in result.warnings
-    )
+    doubts = [each for each in result.findings if each.severity == "warning"]
+    assert all(each.key.startswith(("cluster.device", "cluster.net")) for each in doubts)
 
 
 @pytest.mark.parametrize(
@@ -171,10 +170,10 @@ def test_megatron_import_ties_embeddings_unless_the_untie_flag_is_set(tmp_path):
         (f"source sizes.sh\n{MEGATRON_COMMAND}", "sizes.sh: this sourced file was not found"),
         (f"{MEGATRON_COMMAND} --tensor-model-parallel-size 16", "the job says 1"),
         (f"{MEGATRON_COMMAND} --deepspeed --deepspeed_config ds.json", "was not found"),
-        (MEGATRON_COMMAND.replace(" --bf16", ""), 'precision = "fp32" is assumed'),
+        (MEGATRON_COMMAND.replace(" --bf16", ""), 'guessed training.precision = "fp32"'),
         (
             MEGATRON_COMMAND.replace("--vocab-size 50304", "--tokenizer-type Llama2Tokenizer"),
-            "model.vocabulary = 32000 is assumed",
+            "guessed model.vocabulary = 32000",
         ),
     ],
 )
@@ -205,7 +204,7 @@ def test_import_of_unknown_architecture_fails_unless_model_name_is_set(tmp_path,
     with_model = CliRunner().invoke(cli, [*command, "--set", "model.name=qwen3-0.6b"])
     assert with_model.exit_code == 0
     assert 'name = "qwen3-0.6b"' in with_model.stdout
-    assert "warning: cluster.device" in with_model.stderr
+    assert "cluster.device = " in with_model.stderr.partition("guessed")[2]
 
 
 def test_megatron_log_arguments_import_as_the_expected_plan_values(tmp_path):
@@ -316,7 +315,7 @@ def test_deepspeed_settings_import_as_the_expected_plan_values(tmp_path, content
 def test_deepspeed_auto_precision_is_reported_as_a_guess(tmp_path):
     content = {"bf16": {"enabled": "auto"}, "fp16": {"enabled": "auto"}}
     result = import_files(tmp_path, {"a.json": json.dumps(content)})
-    assert has_warning(result, 'training.precision = "bf16" is assumed')
+    assert has_warning(result, 'guessed training.precision = "bf16"')
     assert has_warning(result, "model.name")
 
 

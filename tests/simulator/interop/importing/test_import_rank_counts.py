@@ -38,7 +38,7 @@ JOBS = {
 def test_one_node_is_a_guess(tmp_path, name, text, num_gpus):
     imported = import_files(tmp_path, {name: text})
     assert (imported.plan.cluster.nodes, imported.plan.world_size) == (1, num_gpus)
-    assert has_warning(imported, f"{GUESS} = {num_gpus} is assumed")
+    assert has_warning(imported, f"guessed {GUESS} = {num_gpus}")
 
 
 @pytest.mark.parametrize("setting", [f"{GUESS}=4", "cluster.nodes=2"])

@@ -249,7 +249,7 @@ def test_an_import_states_where_its_job_departs_from_the_tool(tmp_path, name, op
 @pytest.mark.parametrize(("release", "recompute"), [("0.18", "none"), ("1.20", "full")])
 def test_trls_checkpointing_is_guessed_from_its_release(tmp_path, release, recompute):
     imported = import_files(tmp_path, {"job.sh": f"pip install trl=={release}\n{TRL}"})
-    assert has_warning(imported, f'parallelism.recompute = "{recompute}" is assumed')
+    assert has_warning(imported, f'guessed parallelism.recompute = "{recompute}"')
 
 
 def test_an_import_of_format_1_keeps_its_meaning():
