@@ -72,10 +72,10 @@ def list_differing_keys(plans: Sequence[PlanFile]) -> list[str]:
     return keys
 
 
-def describe_plan_differences(plans: Sequence[PlanFile], swept_keys: Iterable[str]) -> str:
+def compare_plans(plans: Sequence[PlanFile], swept_keys: Iterable[str]) -> Finding | None:
     """Name the keys in which the plans of one table differ, unless the sweep sets them."""
     if len(plans) < 2:
-        return ""
+        return None
     replaced = {*swept_keys}
     if not replaced.isdisjoint(COUNT_KEYS):
         replaced.update(COUNT_KEYS)
@@ -85,4 +85,4 @@ def describe_plan_differences(plans: Sequence[PlanFile], swept_keys: Iterable[st
     if not _MODEL_KEYS.isdisjoint(keys):  # the dimensions of other models are no news
         keys = ["model.name", *(key for key in keys if not key.startswith("model."))]
     names = dict.fromkeys(map(name_key, keys))
-    return f"The plans differ in {join_names(names, 'and')}." if names else ""
+    return Finding("note", f"the plans differ in {join_names(names, 'and')}") if names else None

@@ -131,8 +131,7 @@ def scale(  # noqa: PLR0913, PLR0917 - one parameter per option
             fresh=fresh,
             keep=autosave if csv else None,
         )
-    if not isinstance(scaling, CollectiveScaling):
-        set_origins(scaling, plans, changes)
+    set_origins(scaling, plans, changes)
     parts = scaling.scalings if isinstance(scaling, ScalingStudy) else (scaling,)
     points = [point for part in parts for point in part.points]
     has_ranges = print_table(scaling, as_json=as_json, explain=explain)

@@ -9,22 +9,20 @@ from typing import TYPE_CHECKING, Any
 
 from typing_extensions import override
 
-from rehearsal.parsing.name_matching import join_names
+from rehearsal.simulator.analyses.learning.learning_findings import Run, list_learning_findings
 from rehearsal.simulator.analyses.learning.loss_curve import LossCurve
 from rehearsal.simulator.analyses.point_columns import format_label
 from rehearsal.simulator.analyses.reported import Reported
+from rehearsal.simulator.output.findings.answer import Answer
 from rehearsal.simulator.output.reporting.table_formatting import format_rate, format_seconds
 from rehearsal.simulator.output.reporting.text_layout import REPORT_WIDTH
 from rehearsal.simulator.output.table import Column, Table, is_constant
-from rehearsal.simulator.output.table_report import TableReport
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.version import SCHEMA_VERSION
 from rehearsal.units import Ratio
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
-
-_MAX_NAMED_PLANS = 3
 
 
 def _format_loss(row: Mapping[str, Any]) -> str:
@@ -151,41 +149,29 @@ class Learning(Reported):
         ]
 
     def text(self) -> str:
-        """Return the table that `simulate learn` prints."""
+        """Return the report that `simulate learn` prints."""
         return self._build_report().text()
 
     @override
-    def _build_report(self) -> TableReport:
-        labels = [(values, name) for values, panel in self.panels.items() for name in panel]
-        results = [result for panel in self.panels.values() for result in panel.values()]
-        table = Table.build(_LABEL_COLUMNS, labels)
-        table |= Table.build(_COLUMNS, [result.to_json(self.target) for result in results])
-        title = f"{self.problem}: loss against simulated time, target {self.target:g}"
-        return TableReport(
-            title=title,
-            conclusion=(),
-            table=table.hide_constants().fit(REPORT_WIDTH),
-            notes=self._list_rate_notes(),
-        )
-
-    def _list_rate_notes(self) -> list[str]:
-        """Return the note on plans that a larger learning rate might improve, if there are any."""
+    def _build_report(self) -> Answer:
         panels = self.panels
-        names = [
-            f"{name} at {values}" if len(panels) > 1 else name
+        rows = {id(result): row for row, result in enumerate(self.plans)}
+        runs = [
+            Run(
+                rows[id(result)],
+                values if len(panels) > 1 else "",
+                name,
+                result.to_json(self.target),
+            )
             for values, panel in panels.items()
             for name, result in panel.items()
-            if result.is_largest_rate
         ]
-        if not names:
-            return []
-        if len(names) == len(self.plans) > 1:
-            names = ["all plans"]
-        elif len(names) > _MAX_NAMED_PLANS:
-            num_named = _MAX_NAMED_PLANS - 1
-            names = [*names[:num_named], f"{len(names) - num_named} more"]
-        finding = f"The largest learning rate tried was the best for {join_names(names, 'and')}"
-        return [f"{finding}; use `--rate` or `rates=` for larger ones."]
+        table = Table.build(_LABEL_COLUMNS, [(run.panel, run.name) for run in runs])
+        table |= Table.build(_COLUMNS, [run.figures for run in runs])
+        title = f"{self.problem}: loss against simulated time, target {self.target:g}"
+        return Answer(
+            title, [table.hide_constants().fit(REPORT_WIDTH)], list_learning_findings(runs)
+        )
 
     def to_json(self) -> dict[str, Any]:
         """Return the result as JSON-serializable data, in SI base units."""
@@ -194,6 +180,7 @@ class Learning(Reported):
             "problem": self.problem,
             "target": self.target,
             "plans": [result.to_json(self.target) for result in self.plans],
+            "findings": self.findings.to_json(),
         }
 
     @override

@@ -23,7 +23,7 @@ def name_baseline(baselines: Baselines, point: SweepPoint) -> str | None:
 
 
 def describe_baselines(grid: SweepGrid, baselines: Baselines, ratio: str) -> str:
-    """Say to what a table's `efficiency` or `speedup` is relative; empty if no row has one."""
+    """Name that to which a table's `efficiency` or `speedup` is relative; empty without any."""
     per_gpu = ratio == "efficiency"
     find = baselines.find_leader if per_gpu else baselines.find_baseline
     points = [point for point in grid.points.values() if point.is_feasible]
@@ -51,7 +51,7 @@ def describe_baselines(grid: SweepGrid, baselines: Baselines, ratio: str) -> str
         baseline = f"each curve's own point on {sizes.pop()}"
     if per_gpu and _weighs_gpu_types(baselines, points):
         baseline += ", and counts each GPU by the speed of its type"
-    return f"The {ratio} is relative to {baseline}."
+    return baseline
 
 
 def _weighs_gpu_types(baselines: Baselines, points: Sequence[SweepPoint]) -> bool:

@@ -3,28 +3,31 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from functools import partial
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any
 
 from typing_extensions import override
 
-from rehearsal.simulator.analyses.named_variants import PLAN_KEY
+from rehearsal.simulator.analyses.learn_command import UNSAVED, PlanOrigin
+from rehearsal.simulator.analyses.named_variants import PLAN_KEY, list_point_overrides
 from rehearsal.simulator.analyses.point_unknowns import (
     declare_data_columns,
     declare_json_column,
-    list_next_step_notes,
+    list_ranking_findings,
 )
 from rehearsal.simulator.analyses.reported import Reported
 from rehearsal.simulator.analyses.scaling.differing_defaults import (
     list_collective_defaults,
     list_kept_columns,
 )
+from rehearsal.simulator.analyses.scaling.next_steps import choose_next_steps
 from rehearsal.simulator.analyses.scaling.quantities import Quantity
-from rehearsal.simulator.analyses.scaling.sweep_axes import build_grid
+from rehearsal.simulator.analyses.scaling.row_names import name_rows
+from rehearsal.simulator.analyses.scaling.sweep_axes import Position, build_grid
+from rehearsal.simulator.analyses.scaling.sweep_findings import iter_assumed, iter_grid_findings
 from rehearsal.simulator.analyses.scaling.sweep_view import (
-    INTERRUPTED,
     SweepView,
     number_duplicates,
 )
@@ -33,12 +36,15 @@ from rehearsal.simulator.analyses.scaling.thresholds.record import (
     Threshold,
     list_thresholds,
 )
-from rehearsal.simulator.analyses.table_assumptions import Effect, list_collective_effects
+from rehearsal.simulator.analyses.table_assumptions import RowEffect, list_collective_effects
 from rehearsal.simulator.errors import PlanIssue
+from rehearsal.simulator.findings import Finding
+from rehearsal.simulator.output.findings.answer import RANGES_INTERRUPTED, Answer
+from rehearsal.simulator.output.findings.as_text import describe_finding
+from rehearsal.simulator.output.findings.collection import Findings
 from rehearsal.simulator.output.reporting.table_formatting import format_seconds
 from rehearsal.simulator.output.reporting.unknowns import Ranking
 from rehearsal.simulator.output.table import Column, build_row
-from rehearsal.simulator.output.table_report import RANGES_INTERRUPTED, TableReport
 from rehearsal.simulator.planning.variants import CLUSTER_SIZE_KEYS
 from rehearsal.simulator.prediction.assumptions.record import Assumption
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
@@ -66,6 +72,7 @@ class CollectivePoint:
         interval_s: 90 % prediction interval of the time.
         unknowns: What that interval is made of, the largest effect first.
         algbw, busbw: The algorithm and bus bandwidth, as in nccl-tests.
+        findings: Warnings about this point.
         fastest_time_s: The time with custom algorithms, where NCCL cannot see the links.
     """
 
@@ -81,13 +88,18 @@ class CollectivePoint:
     unknowns: tuple[UnknownEffect, ...] = ()
     algbw: BytesPerSecond | None = None
     busbw: BytesPerSecond | None = None
-    warnings: tuple[str, ...] = ()
+    findings: tuple[Finding, ...] = ()
     fastest_time_s: Seconds | None = None
 
     @property
     def reason(self) -> str:
         """Why there is no prediction in one line, or empty."""
         return describe_issues(self.issues)
+
+    @property
+    def warnings(self) -> tuple[str, ...]:
+        """The `findings`, one line each."""
+        return tuple(map(describe_finding, self.findings))
 
     @property
     def is_feasible(self) -> bool:
@@ -136,7 +148,6 @@ class CollectiveScaling(Reported):
         plans: the base plans.
         keys: the swept keys; the last one varies fastest.
         points: the predictions, in sweep order.
-        notes: the keys that the sweep ignored or derived, and warnings.
         is_interrupted: whether Ctrl-C ended the sweep early.
         key_groups: the swept keys, with those that vary together in one tuple.
         quantity: what the table and the plot show. None if the sweep chooses.
@@ -145,11 +156,17 @@ class CollectiveScaling(Reported):
     plans: tuple[CollectivePlan, ...]
     keys: tuple[str, ...]
     points: tuple[CollectivePoint, ...]
-    notes: tuple[str, ...]
     is_interrupted: bool
     key_groups: tuple[tuple[str, ...], ...] = ()
     quantity: str | None = None
     _scans: tuple[CurveScan, ...] = ()
+    _notes: tuple[Finding, ...] = ()
+    _origins: tuple[PlanOrigin, ...] = ()
+
+    @property
+    def notes(self) -> tuple[str, ...]:
+        """The keys that the sweep ignored or derived, and warnings."""
+        return tuple(map(describe_finding, self._notes))
 
     @property
     def thresholds(self) -> tuple[Threshold, ...]:
@@ -182,7 +199,7 @@ class CollectiveScaling(Reported):
         kept = list_kept_columns(self._build_view().grid.kept_by_point)
         return [*self._list_defaults(), *kept, *_COLUMNS]
 
-    def _list_effects(self) -> list[Effect]:
+    def _list_effects(self) -> list[RowEffect]:
         return [] if self.is_interrupted else list_collective_effects(self.points)
 
     def _list_defaults(self) -> list[Column[CollectivePoint]]:
@@ -191,8 +208,8 @@ class CollectiveScaling(Reported):
 
     @property
     def answer(self) -> str:
-        """The conclusion: which point is best at the largest size, and by how much."""
-        return " ".join(self._build_view().conclude())
+        """The lines above the table: which point is best at the largest size, and why."""
+        return Answer("", [], self._build_view().list_answers()).conclusion
 
     def _build_view(self) -> SweepView:
         groups = list(self.key_groups or zip(self.keys))
@@ -202,44 +219,55 @@ class CollectiveScaling(Reported):
         grid = build_grid(
             [(self._label(p), p) for p in self.points], groups, _SIZE_KEYS, base_plans
         )
+
+        def derive(position: Position, settings: Mapping[str, Any]) -> tuple[Any, dict[str, Any]]:
+            plan = base_plans[grid.rows[position]]
+            return plan, list_point_overrides(plan, settings)
+
         plans = [point.plan for point in self.points if point.plan]
         jobs = {(plan.collective.pattern, plan.collective.size, plan.num_ranks) for plan in plans}
         # Times of different jobs do not compare; their bus bandwidths do.
         name = self.quantity or ("busbw" if len(jobs) > 1 else "time")
         return SweepView(
-            ", ".join(self._names), grid, COLLECTIVE_QUANTITIES[name], scans=self._scans
+            ", ".join(self._names),
+            replace(grid, derive=derive),
+            COLLECTIVE_QUANTITIES[name],
+            scans=self._scans,
         )
 
     @override
-    def _build_report(self, *, explain: bool = False) -> TableReport:
+    def _build_report(self, *, explain: bool = False, is_complete: bool = False) -> Answer:
         view = self._build_view()
         defaults = self._list_defaults()
         table = view.build_table([*_COLUMNS, *defaults], (), explain=explain)
-        warnings = dict.fromkeys(warning for point in self.points for warning in point.warnings)
-        notes = [INTERRUPTED] if self.is_interrupted else []
+        headings = {column.heading for column in table.columns}
         get_times = attrgetter("time_s", "fastest_time_s")
-        notes += [*view.describe_failures(), *view.describe_nics()]
-        notes += [f"Note: {note}." for note in self.notes if explain or note in warnings]
-        notes += list_next_step_notes(map(_rank, self.points), explain=explain)
-        return TableReport(
-            title=view.title,
-            conclusion=view.conclude(),
-            table=table,
-            notes=() if explain else notes,
-            assumed=view.describe_assumptions(
-                self._list_effects(), defaults, table, get_times, explain=explain
-            ),
-            details=[*notes, *table.notes] if explain else (),
-        )
+        measurements = list_ranking_findings(map(_rank, self.points))
+        plan_origins = self._origins or [UNSAVED] * len(self.plans)
+        origins = [plan_origins[point.plan_number - 1] for point in self.points]
+        findings = [
+            *view.list_answers(explain=is_complete),
+            *iter_grid_findings(view, headings),
+            *iter_assumed(view, self._list_effects(), defaults, headings, get_times),
+            *self._notes,
+            *choose_next_steps(view, measurements, origins, is_interrupted=self.is_interrupted),
+        ]
+        return Answer(view.title, [table], findings, partial(name_rows, view.grid))
 
     @property
     def assumptions(self) -> list[Assumption]:
         """What the plan leaves unstated, each with its effect on one row; predicted when read."""
         return [effect.assumption for effect in self._list_effects()]
 
+    @property
+    @override
+    def findings(self) -> Findings:
+        """Everything that the report says besides its table, with `explain`, as records."""
+        return self._build_report(is_complete=True).findings
+
     def text(self, *, explain: bool = False) -> str:
         """Return the report that `simulate scale` prints; `explain` gives each point a row."""
-        return self._build_report(explain=explain).text()
+        return self._build_report(explain=explain, is_complete=explain).text(explain=explain)
 
     def to_json(self) -> dict[str, Any]:
         """Return the result as JSON-serializable data, in SI base units."""
@@ -253,6 +281,7 @@ class CollectiveScaling(Reported):
             "points": [{"set": self._label(p), **build_row(columns, p)} for p in self.points],
             "answer": self.answer,
             "thresholds": [threshold.to_json() for threshold in self.thresholds],
+            "findings": self.findings.to_json(),
             "assumptions": [*map(asdict, self.assumptions)],
         }
 
@@ -267,7 +296,7 @@ class CollectiveScaling(Reported):
         return f"<CollectiveScaling: {self.title}, {len(self.points)} points>"
 
     @override
-    def _build_bare_report(self) -> TableReport:
+    def _build_bare_report(self) -> Answer:
         view = self._build_view()
         table = view.build_table(_COLUMNS, (), explain=False)
-        return TableReport(title=view.title, conclusion=[RANGES_INTERRUPTED], table=table)
+        return Answer(view.title, [table], [RANGES_INTERRUPTED])

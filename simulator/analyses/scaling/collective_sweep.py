@@ -14,18 +14,18 @@ from rehearsal.simulator.analyses.scaling.collective_result import (
 )
 from rehearsal.simulator.analyses.scaling.sweep import (
     SweepValues,
-    dropped_option_notes,
     expand_sweep,
+    list_dropped_findings,
     list_key_groups,
 )
 from rehearsal.simulator.analyses.scaling.sweep_axes import Position
+from rehearsal.simulator.analyses.scaling.sweep_findings import note_interruption
 from rehearsal.simulator.analyses.scaling.thresholds.finder import find_thresholds
 from rehearsal.simulator.errors import PlanError, RehearsalError
+from rehearsal.simulator.findings import merge_findings
+from rehearsal.simulator.output.reporting.assumptions import list_topology_findings
 from rehearsal.simulator.output.reporting.collective import rank_collective_unknowns
-from rehearsal.simulator.output.reporting.plausibility_warnings import collective_warnings
-from rehearsal.simulator.prediction.assumptions.topology_parameters import (
-    describe_topology_defaults,
-)
+from rehearsal.simulator.output.reporting.plausibility_warnings import list_collective_findings
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
 from rehearsal.simulator.prediction.sweeping.executor import SweepExecutor
@@ -56,22 +56,22 @@ def sweep_collectives(
         for point_settings in settings
     ]
     changes = [*map(expand_variant, settings)]
-    option_notes = [note for plan in plans for note in dropped_option_notes(plan, changes)]
+    option_notes = [note for plan in plans for note in list_dropped_findings(plan, changes)]
     points: dict[int, CollectivePoint] = {}
 
     def build_result() -> CollectiveScaling:
         # Points arrive in completion order, and their indices restore the sweep order.
         done = tuple(points[index] for index in sorted(points))
-        notes = [*option_notes, *(warning for point in done for warning in point.warnings)]
-        if defaults := describe_topology_defaults(*(p.plan.cluster for p in done if p.plan)):
-            notes.append(f"defaults used: {'; '.join(defaults)}")
+        notes = [*option_notes, *(warning for point in done for warning in point.findings)]
+        defaults = list_topology_findings(*(p.plan.cluster for p in done if p.plan))
+        notes += [replace(default, is_relevant=False) for default in defaults]
         if is_interrupted := len(done) < len(requests):
-            notes.append(f"interrupted after {len(done)} of {len(requests)} points")
+            notes.append(note_interruption(len(done), len(requests)))
         return CollectiveScaling(
             plans=tuple(plans),
             keys=tuple(settings[0]),
             points=done,
-            notes=tuple(dict.fromkeys(notes)),
+            _notes=tuple(merge_findings(notes)),
             is_interrupted=is_interrupted,
             key_groups=list_key_groups(over, tables),
             quantity=show,
@@ -126,6 +126,6 @@ def _predict_point(request: _Request) -> CollectivePoint:
         unknowns=tuple(rank_collective_unknowns(result, uncertainty).effects),
         algbw=result.algbw,
         busbw=result.busbw,
-        warnings=tuple(collective_warnings(result)),
+        findings=tuple(list_collective_findings(result)),
         fastest_time_s=result.fastest_time_s,
     )

@@ -139,7 +139,9 @@ def scale(  # noqa: PLR0913 - public API
         )
         check_quantity(show, COLLECTIVE_QUANTITIES)
         over = add_variants(over, variants, CollectivePlan.kind.required_tables)
-        return sweep_collectives(collectives, over, show=show, on=on, keep=keep)
+        benchmarks = sweep_collectives(collectives, over, show=show, on=on, keep=keep)
+        set_origins(benchmarks, sources, overrides)
+        return benchmarks
     # `to_plan` has the message for a similarity search.
     plans = [
         each if isinstance(each, Plan) else to_plan(source)
@@ -194,10 +196,15 @@ def _check_collective_request(num_other_plans: int, **options: bool) -> None:
 
 
 def set_origins(
-    result: Scaling | ScalingStudy, sources: Sequence[PlanSource], overrides: Overrides | None
+    result: Scaling | ScalingStudy | CollectiveScaling,
+    sources: Sequence[PlanSource],
+    overrides: Overrides | None,
 ) -> None:
-    """Tell a new result where its plans came from, for `learn_command`."""
+    """Tell a new result where its plans came from, for the commands in its findings."""
+    origins = tuple(PlanOrigin.of(source, overrides) for source in sources)
+    if isinstance(result, CollectiveScaling):
+        object.__setattr__(result, "_origins", origins)
+        return
     scalings = [result] if isinstance(result, Scaling) else result.scalings
-    for scaling, source in zip(scalings, sources, strict=False):
-        # `replace` would read the lazy notes.
-        object.__setattr__(scaling, "_origin", PlanOrigin.of(source, overrides))
+    for scaling, origin in zip(scalings, origins, strict=False):
+        object.__setattr__(scaling, "_origin", origin)

@@ -50,6 +50,7 @@ def build_grid_table(
     quantity: Quantity,
     reasons: Sequence[Column[Any]] = (),
     scans: Sequence[CurveScan] = (),
+    ends: Sequence[Column[Position]] = (),
 ) -> tuple[Table, list[SweepAxis]]:
     """Return the table and its axes, of which the last runs across.
 
@@ -58,13 +59,18 @@ def build_grid_table(
     Args:
         reasons: Figures that stand beside the rows if they differ only from row to row.
         scans: Thresholds, which stand beside the rows if the numeric axis runs across.
+        ends: Columns about each curve over the size, which then runs across however wide it is.
     """
+    choices = [grid.numeric_axis or grid.axes[0], *grid.axes[::-1]]
+    if ends and grid.size_axis:
+        choices = [grid.size_axis]
     candidates = []
-    for across in (grid.numeric_axis or grid.axes[0], *grid.axes[::-1]):
+    for across in choices:
         down = [axis for axis in grid.axes if axis is not across]
         shown = scans if across is grid.numeric_axis else ()
         table = _build_table(grid, quantity, down, across, reasons)
-        table |= Table.build(list_threshold_columns(grid, shown), [*list_rows(grid, down).values()])
+        beside = [*ends, *list_threshold_columns(grid, shown)]
+        table |= Table.build(beside, [*list_rows(grid, down).values()])
         candidates.append((table.fit(REPORT_WIDTH), [*down, across]))
         if candidates[-1][0].width <= REPORT_WIDTH:
             break

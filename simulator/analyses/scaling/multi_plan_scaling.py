@@ -23,8 +23,9 @@ from rehearsal.simulator.analyses.scaling.thresholds.record import (
     Threshold,
     list_thresholds,
 )
+from rehearsal.simulator.output.findings.answer import Answer
+from rehearsal.simulator.output.findings.collection import Findings
 from rehearsal.simulator.output.reporting.labels import plan_name
-from rehearsal.simulator.output.table_report import TableReport
 from rehearsal.simulator.planning.parallelism_kinds import is_layout_key
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.variants import COUNT_KEYS
@@ -77,9 +78,17 @@ class ScalingStudy(Reported):
         """What the plan leaves unstated, each with its effect on one row; predicted when read."""
         return [effect.assumption for effect in list_sweep_effects(self.scalings)]
 
+    @property
+    @override
+    def findings(self) -> Findings:
+        """Everything that the report says besides its table, with `explain`, as records."""
+        return build_scaling_report(self.scalings, is_complete=True).findings
+
     def text(self, *, energy: bool = False, explain: bool = False) -> str:
         """Return one report of all plans, as `Scaling.text` does for one."""
-        return build_scaling_report(self.scalings, has_energy=energy, explain=explain).text()
+        return build_scaling_report(self.scalings, has_energy=energy, explain=explain).text(
+            explain=explain
+        )
 
     def to_json(self) -> dict[str, Any]:
         """Return the result as JSON-serializable data, in SI base units."""
@@ -88,6 +97,7 @@ class ScalingStudy(Reported):
             "is_interrupted": self.is_interrupted,
             "scalings": [scaling.to_json() for scaling in self.scalings],
             "thresholds": [threshold.to_json() for threshold in self.thresholds],
+            "findings": self.findings.to_json(),
         }
 
     @override
@@ -100,11 +110,11 @@ class ScalingStudy(Reported):
         return f"<ScalingStudy: {names}, {sum(len(s.points) for s in self.scalings)} points>"
 
     @override
-    def _build_report(self) -> TableReport:
+    def _build_report(self) -> Answer:
         return build_scaling_report(self.scalings)
 
     @override
-    def _build_bare_report(self) -> TableReport:
+    def _build_bare_report(self) -> Answer:
         return build_bare_report(self.scalings)
 
 

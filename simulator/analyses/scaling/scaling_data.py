@@ -11,6 +11,8 @@ from rehearsal.simulator.analyses.learn_command import UNSAVED, PlanOrigin, buil
 from rehearsal.simulator.analyses.named_variants import expand_variant
 from rehearsal.simulator.analyses.one_node_baseline import predict_on_one_node
 from rehearsal.simulator.analyses.scaling.thresholds.record import CurveScan
+from rehearsal.simulator.findings import Finding
+from rehearsal.simulator.output.findings.as_text import describe_finding
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.results.prediction import Engine
 from rehearsal.simulator.prediction.sweeping.methods import PredictionMethod
@@ -25,19 +27,24 @@ class ScalingData:
     keys: tuple[str, ...]
     engine: Engine
     is_weak: bool
-    notes: tuple[str, ...]
     points: tuple[SweepPoint, ...]
     is_interrupted: bool = False
     key_groups: tuple[tuple[str, ...], ...] = ()
     shows_energy: bool = False
     quantity: str | None = None
     limits: Mapping[str, float] = field(default_factory=dict)
+    _notes: tuple[Finding, ...] = ()
     _origin: PlanOrigin = UNSAVED
     _method: PredictionMethod = "event"
     # In a study, the points of all plans that are layouts of this job, if there are others.
     _peers: tuple[SweepPoint, ...] = ()
     # By the number of plans in the table, since the first plan of a study also holds the study's.
     _scans: dict[int, tuple[CurveScan, ...]] = field(default_factory=dict)
+
+    @property
+    def notes(self) -> tuple[str, ...]:
+        """Descriptions of other keys that the sweep adjusted, and of what its plans assume."""
+        return tuple(map(describe_finding, self._notes))
 
     @property
     def changed_keys(self) -> set[str]:

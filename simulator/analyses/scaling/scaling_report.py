@@ -2,84 +2,59 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Container, Iterator, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from operator import attrgetter
-from typing import TYPE_CHECKING
+from functools import partial
+from typing import TYPE_CHECKING, Any
 
-from rehearsal.parsing.name_matching import join_names
 from rehearsal.simulator.analyses import point_columns as columns
 from rehearsal.simulator.analyses.efficiency_baselines import Baselines
-from rehearsal.simulator.analyses.learn_command import format_step_warning
 from rehearsal.simulator.analyses.limits import LIMIT_KINDS
-from rehearsal.simulator.analyses.named_variants import PLAN_KEY, expand_variant
-from rehearsal.simulator.analyses.order_confidence import MIN_LEAD
-from rehearsal.simulator.analyses.point_unknowns import LARGEST_UNKNOWN, list_measurement_notes
-from rehearsal.simulator.analyses.row_differences import describe_plan_differences
+from rehearsal.simulator.analyses.named_variants import PLAN_KEY
+from rehearsal.simulator.analyses.point_unknowns import LARGEST_UNKNOWN
 from rehearsal.simulator.analyses.scaling import exchange_columns
-from rehearsal.simulator.analyses.scaling.baseline_names import describe_baselines
-from rehearsal.simulator.analyses.scaling.conclusion import find_best
 from rehearsal.simulator.analyses.scaling.differing_defaults import list_sweep_defaults
-from rehearsal.simulator.analyses.scaling.grid_table import CLOSE_MARK, is_close_to_oom
+from rehearsal.simulator.analyses.scaling.point_requests import list_overrides
 from rehearsal.simulator.analyses.scaling.quantities import (
     RUN_QUANTITIES,
     Quantity,
     choose_quantity,
     list_quantities,
 )
+from rehearsal.simulator.analyses.scaling.row_names import name_rows
 from rehearsal.simulator.analyses.scaling.scaling_data import (
     ScalingData,
     build_baselines,
     get_scans,
 )
-from rehearsal.simulator.analyses.scaling.scaling_limit import MIN_SPEEDUP_PER_DOUBLING
+from rehearsal.simulator.analyses.scaling.scaling_findings import (
+    BUDGET_COLUMNS,
+    iter_caveats,
+    iter_legends,
+    iter_memory_findings,
+    list_scaling_steps,
+)
 from rehearsal.simulator.analyses.scaling.sweep_axes import (
     Position,
     SweepGrid,
     build_grid,
 )
+from rehearsal.simulator.analyses.scaling.sweep_findings import iter_assumed, iter_grid_findings
 from rehearsal.simulator.analyses.scaling.sweep_view import (
-    INTERRUPTED,
     SweepView,
-    describe_problems,
     number_duplicates,
 )
 from rehearsal.simulator.analyses.scaling.thresholds.conditions import list_limits
-from rehearsal.simulator.analyses.scaling.thresholds.record import MIN_NETWORK_GAIN
-from rehearsal.simulator.analyses.scaling.thresholds.wording import (
-    KNEE_HEADING,
-    describe_hidden_columns,
-    describe_skipped,
-)
-from rehearsal.simulator.analyses.table_assumptions import Effect, list_step_effects
-from rehearsal.simulator.errors import RehearsalError
-from rehearsal.simulator.key_aliases import shortest_name
-from rehearsal.simulator.memory.quantized_loading import HOST_LOADING_KEY
-from rehearsal.simulator.output.reporting.calibration_notes import list_fit_notes
-from rehearsal.simulator.output.reporting.default_notes import launch_warnings, node_size_warnings
-from rehearsal.simulator.output.reporting.guess_notes import list_guess_notes
-from rehearsal.simulator.output.reporting.kernel_notes import format_kernel_notes
+from rehearsal.simulator.analyses.table_assumptions import RowEffect, list_step_effects
+from rehearsal.simulator.output.findings.answer import RANGES_INTERRUPTED, Answer
 from rehearsal.simulator.output.reporting.key_words import name_hardware
 from rehearsal.simulator.output.reporting.labels import cluster_noun, plan_name
-from rehearsal.simulator.output.reporting.oom_advice import format_oom_hint
 from rehearsal.simulator.output.reporting.table_formatting import format_seconds
-from rehearsal.simulator.output.reporting.update_only import list_update_notes
 from rehearsal.simulator.output.table import Column, is_constant
-from rehearsal.simulator.output.table_report import RANGES_INTERRUPTED, TableReport
-from rehearsal.simulator.planning.hardware.node_devices import has_mixed_devices
-from rehearsal.simulator.planning.network.typical_random_graph import has_open_hash
 from rehearsal.simulator.planning.network.unseen_links import is_large_gap
-from rehearsal.simulator.planning.parallelism_kinds import KIND_KEY, find_kind, list_dropped_options
-from rehearsal.simulator.planning.text.overrides import format_set_options
-from rehearsal.simulator.planning.variants import CLUSTER_SIZE_KEYS, GPUS_KEY
-from rehearsal.simulator.prediction.freeze import freeze_plan
-from rehearsal.simulator.prediction.intervals.draw_range import (
-    choose_cluster_draws,
-    describe_draws,
-)
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.variants import CLUSTER_SIZE_KEYS
 from rehearsal.simulator.prediction.intervals.formula import Range
-from rehearsal.simulator.prediction.mixed_options import predict_balanced
-from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.sweeping.point_ranges import (
     ALGORITHM,
     DRAWS,
@@ -87,18 +62,14 @@ from rehearsal.simulator.prediction.sweeping.point_ranges import (
     complete_ranges,
 )
 from rehearsal.simulator.prediction.sweeping.points import (
-    SweepPoint,
     get_chosen_value,
     get_run,
-    with_work_split,
 )
-from rehearsal.simulator.prediction.sweeping.ratio_range import RANGE_HEADING, list_coverage_notes
-from rehearsal.units import Ratio
+from rehearsal.simulator.prediction.sweeping.ratio_range import RANGE_HEADING
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
-_MIN_NOTED_GAIN: Ratio = 1.1
 # What a plan may leave open, and a sweep then chooses at each point.
 _CHOICE_HEADINGS = {
     "batch.micro": "micro-batch",
@@ -114,13 +85,11 @@ _RUN_COLUMNS = [
     columns.ENERGY,
     columns.GOODPUT,
 ]
-_BUDGET_COLUMNS = (columns.DURATION_BUDGET, columns.COST_BUDGET)
 _STEP_INTERVAL = columns.metric_column(
     None,
     f"step's {columns.INTERVAL_HEADING}",
     lambda metrics: columns.format_interval(metrics.interval_s, format_seconds),
 )
-_LOADING_PROBLEM = f"loading the quantized model is OOM; see {HOST_LOADING_KEY}"
 
 
 def arrange_points(scalings: Sequence[ScalingData]) -> SweepGrid:
@@ -136,7 +105,13 @@ def arrange_points(scalings: Sequence[ScalingData]) -> SweepGrid:
     if len(names) > 1:
         groups.insert(0, (PLAN_KEY,))
     base_plans = [scaling.plan for scaling in scalings for _ in scaling.points]
-    return build_grid(entries, groups, CLUSTER_SIZE_KEYS, base_plans)
+    grid = build_grid(entries, groups, CLUSTER_SIZE_KEYS, base_plans)
+
+    def derive(position: Position, settings: Mapping[str, Any]) -> tuple[Plan, Mapping[str, Any]]:
+        plan = base_plans[grid.rows[position]]
+        return plan, list_overrides(plan, settings, weak=first.is_weak)
+
+    return replace(grid, derive=derive)
 
 
 def build_view(
@@ -177,12 +152,22 @@ def build_view(
 
 
 def build_scaling_report(
-    scalings: Sequence[ScalingData], *, has_energy: bool = False, explain: bool = False
-) -> TableReport:
-    """Return the conclusion of some sweeps, and one table of all their points."""
+    scalings: Sequence[ScalingData],
+    *,
+    has_energy: bool = False,
+    explain: bool = False,
+    is_complete: bool = False,
+) -> Answer:
+    """Return the answer of some sweeps, with one table of all their points.
+
+    Args:
+        explain: Give each point a row with all its figures. It implies `is_complete`.
+        is_complete: Also find the details that cost further predictions.
+    """
     has_energy = has_energy or scalings[0].shows_energy
+    is_complete = is_complete or explain
     view = build_view(scalings, has_energy=has_energy)
-    if explain:
+    if is_complete:
         complete_ranges([*view.grid.points.values()])
     elif _shows_all_ranges(view):
         complete_ranges([*view.grid.points.values()], [UNCERTAINTY, DRAWS])
@@ -193,32 +178,22 @@ def build_scaling_report(
     if has_rows:
         figures += _list_algorithm_columns(view)
     table = view.build_table(figures, [exchange_columns.BYTES_SENT], explain=explain)
-    caveats = describe_hidden_columns(view.grid, view.scans, [c.heading for c in table.columns])
     headings = {column.heading for column in table.columns}
-    notes = [*_iter_legends(view, headings, has_rows=has_rows)]
-    notes += _iter_notes(scalings, view, caveats, explain=explain)
     shown_keys = [key for key, heading in _CHOICE_HEADINGS.items() if heading in headings]
     effects = [
         each for each in list_sweep_effects(scalings) if each.assumption.key not in shown_keys
     ]
-    get_times = exchange_columns.get_algorithm_times
-    assumed = view.describe_assumptions(effects, defaults, table, get_times, explain=explain)
-    feasible = [point for point in view.grid.points.values() if point.is_feasible]
-    assumed += _describe_draws(feasible)
-    if any(point.plan and has_open_hash(point.plan.cluster) for point in feasible):
-        assumed.append("Each row with ECMP is one draw of its hash; network.seed selects another.")
-    if not explain:
-        assumed += list_guess_notes(*(scaling.plan for scaling in scalings))
-    adjustments = (f"Note: {note}." for each in scalings for note in each.notes)  # lazy
-    return TableReport(
-        title=view.title,
-        conclusion=view.conclude(),
-        table=table,
-        notes=() if explain else notes,
-        assumed=assumed,
-        details=[*notes, *table.notes, *dict.fromkeys(adjustments)] if explain else (),
-        commands=[each.learn_command for each in scalings if explain and each.learn_command],
-    )
+    findings = [
+        *view.list_answers(explain=is_complete),
+        *iter_grid_findings(view, headings),
+        *iter_memory_findings(view.grid, has_rows=has_rows),
+        *iter_assumed(view, effects, defaults, headings, exchange_columns.get_algorithm_times),
+        *iter_caveats(scalings, view),
+        *(note for each in scalings for note in each._notes),  # noqa: SLF001 - hidden from users
+        *iter_legends(view, headings, has_rows=has_rows),
+        *list_scaling_steps(scalings, view, is_complete=is_complete),
+    ]
+    return Answer(view.title, [table], findings, partial(name_rows, view.grid))
 
 
 def _shows_all_ranges(view: SweepView) -> bool:
@@ -227,24 +202,24 @@ def _shows_all_ranges(view: SweepView) -> bool:
     if len(grid.axes) == 1:
         return bool(grid.size_axis) or any(map(get_run, grid.points.values()))
     is_efficiency = bool(grid.size_axis) and view.quantity.name == "efficiency"
-    return is_efficiency or view.quantity.column in _BUDGET_COLUMNS
+    return is_efficiency or view.quantity.column in BUDGET_COLUMNS
 
 
-def list_sweep_effects(scalings: Sequence[ScalingData]) -> list[Effect]:
+def list_sweep_effects(scalings: Sequence[ScalingData]) -> list[RowEffect]:
     """Return the effects of the assumptions of sweeps that have finished."""
     if any(scaling.is_interrupted for scaling in scalings):
         return []
     return list_step_effects([point for scaling in scalings for point in scaling.points])
 
 
-def build_bare_report(scalings: Sequence[ScalingData]) -> TableReport:
+def build_bare_report(scalings: Sequence[ScalingData]) -> Answer:
     """Return the table of some sweeps without anything that needs a further prediction."""
     view = build_view(scalings)
     view = view._replace(quantity=view.quantity._replace(get_interval=lambda _: None))
     figures = _list_columns(scalings, view, has_energy=scalings[0].shows_energy, explain=False)
     ranges = {RANGE_HEADING, columns.RELATIVE_ERROR.heading, columns.BUDGET_MARGIN.heading}
     table = view.build_table([c for c in figures if c.heading not in ranges], (), explain=False)
-    return TableReport(title=view.title, conclusion=[RANGES_INTERRUPTED], table=table)
+    return Answer(view.title, [table], [RANGES_INTERRUPTED])
 
 
 def _list_columns(
@@ -287,11 +262,11 @@ def _list_columns(
         names += [name for name in RUN_QUANTITIES if has_energy or name != "energy"]
     figures += [replace(quantities[name].column, role="figure", is_optional=True) for name in names]
     # The table adds the column of a budget that is the answer.
-    if has_run and view.quantity.column not in _BUDGET_COLUMNS:
+    if has_run and view.quantity.column not in BUDGET_COLUMNS:
         index = [figure.heading for figure in figures].index("cost") + 1
         figures.insert(index, columns.BUDGET_MARGIN)
     limited = (limit.quantity.column for limit in view.limits)
-    figures += [column for column in limited if column in _BUDGET_COLUMNS]
+    figures += [column for column in limited if column in BUDGET_COLUMNS]
     if has_sizes:
         index = [figure.heading for figure in figures].index("efficiency") + 1
         figures.insert(index, _declare_range(quantities["efficiency"]))
@@ -328,185 +303,6 @@ def _declare_choice(key: str) -> columns.PointColumn:
         is_redundant=is_constant,
         priority=14,
     )
-
-
-def _iter_legends(view: SweepView, headings: Container[str], *, has_rows: bool) -> Iterator[str]:
-    """Yield what a reader needs to understand the figures of a table."""
-    name = view.quantity.name
-    ratio = name if name in {"efficiency", "speedup"} else ""
-    is_in_conclusion = view.asks_how_layouts_scale() and name != "peak memory"
-    if not ratio and ("efficiency" in headings or is_in_conclusion):
-        ratio = "efficiency"
-    if ratio and view.baselines and (note := describe_baselines(view.grid, view.baselines, ratio)):
-        if name == "efficiency" and not has_rows:
-            note += f" In parentheses is its {RANGE_HEADING}."
-        yield note
-    yield from _iter_budget_note(view, has_rows=has_rows)
-    if KNEE_HEADING in headings:
-        is_size = view.grid.size_axis is view.grid.numeric_axis
-        gain = MIN_SPEEDUP_PER_DOUBLING if is_size else MIN_NETWORK_GAIN
-        yield f"A curve {KNEE_HEADING} where doubling gives under {gain} times the throughput."
-    yield from list_update_notes(*(p.plan for p in view.grid.points.values() if p.plan))
-    if "custom" in headings:
-        yield "The column `custom` has the step time with algorithms written with send/recv."
-
-
-def _iter_budget_note(view: SweepView, *, has_rows: bool) -> Iterator[str]:
-    """Yield the budget of the best point, if the table has durations or costs."""
-    totals = (columns.DURATION, columns.COST, *_BUDGET_COLUMNS)
-    if not (has_rows or view.quantity.column in totals):
-        return
-    best = find_best(view.grid, view.quantity.for_ranking(view.grid.points.values()))
-    if best is None:
-        return
-    lead_in = f"With {view.grid.describe(best) or 'this plan'}"
-    is_stated = view.quantity.column in _BUDGET_COLUMNS
-    if note := columns.describe_row_budget(view.grid.points[best], lead_in, is_stated=is_stated):
-        yield note
-
-
-def _iter_notes(
-    scalings: Sequence[ScalingData], view: SweepView, caveats: Sequence[str], *, explain: bool
-) -> Iterator[str]:
-    """Yield what could change the decision, the most important first."""
-    grid = view.grid
-    points = [*view.grid.points.values()]
-    feasible = [point for point in points if point.is_feasible]
-    if not explain:  # the details have it among the notes of each sweep
-        yield from list_fit_notes(*(point.plan for point in points))
-        yield from format_kernel_notes(*(point.plan for point in points if point.plan))
-    if scalings[-1].is_interrupted:
-        yield INTERRUPTED
-    oom = [each for each, point in grid.points.items() if point.status == "out_of_memory"]
-    if oom and not feasible:
-        metrics = {position: grid.points[position].measures for position in oom}
-        nearest = min(oom, key=lambda k: (-metrics[k].devices, metrics[k].memory_peak_bytes))
-        if hint := format_oom_hint(freeze_plan(grid.points[nearest].plan)):  # it has its choices
-            yield f"With {grid.describe(nearest) or 'this plan'}, {hint}."
-    unsupported = {
-        position: launch_warnings(point.plan)[:1]
-        for position, point in grid.points.items()
-        if point.measures
-    }
-    yield from describe_problems(grid, unsupported)
-    loading = {
-        position: [_LOADING_PROBLEM]
-        for position in oom
-        if grid.points[position].measures.loading_oom_bytes
-    }
-    yield from describe_problems(grid, loading)
-    yield from caveats
-    if close := [each for each, point in grid.points.items() if is_close_to_oom(point)]:
-        is_marked = len(grid.axes) > 1 and not explain
-        names = "; ".join(map(grid.describe, close)) or "this plan"
-        line = f"{CLOSE_MARK} Close to OOM." if is_marked else f"Close to OOM: {names}."
-        yield " ".join([line, *columns.list_retry_warnings(grid.points[each] for each in close)])
-    yield from describe_skipped(grid, view.scans)
-    # A relaxed scheme also wins if its rivals are OOM or invalid.
-    sections = {point.plan.synchronization for point in points if point.plan}
-    if len(sections) > 1 or "synchronization.scheme" in scalings[0].changed_keys:
-        fastest_first = sorted(feasible, key=view.quantity.rank)
-        yield from [*filter(None, (format_step_warning(p.plan) for p in fastest_first))][:1]
-    yield from view.describe_failures()
-    if not scalings[-1].is_interrupted:
-        yield from _iter_balance_advice(scalings[0].changed_keys, grid)
-    yield from _iter_other_differences(scalings, view)
-    if any(view.quantity.get(point) is None for point in feasible) or len(grid.axes) < 2:
-        yield from columns.format_run_notes(feasible)
-    yield from _iter_fabric_warning(view)
-    yield from list_measurement_notes(points, explain=explain)
-    yield from list_coverage_notes(feasible)
-
-
-def _iter_balance_advice(changed_keys: Collection[str], grid: SweepGrid) -> Iterator[str]:
-    """Say what a split by speed would gain in the least efficient row with several GPU types."""
-    mixed = {
-        position: point.measures.mfu
-        for position, point in grid.points.items()
-        if point.is_feasible and has_mixed_devices(point.plan.cluster)
-    }
-    if not mixed:
-        return
-    position = min(mixed, key=mixed.__getitem__)
-    point = grid.points[position]
-    try:
-        option = predict_balanced(predict(with_work_split(freeze_plan(point.plan), point.measures)))
-    except RehearsalError:  # a cached row may exceed this process's limits
-        return
-    if option is None or not option.overrides.keys().isdisjoint(changed_keys):
-        return
-    before = point.measures.step_time_s
-    after = option.outcome.step_time_s
-    if option.outcome.prediction.fits != "no" and before > MIN_LEAD * after:
-        row = f"the row with {grid.describe(position)}" if grid.axes else "the plan"
-        yield (
-            f"`{format_set_options(option.overrides)}` splits the work by speed: {row} then takes"
-            f" {format_seconds(after)} per step instead of {format_seconds(before)}."
-        )
-
-
-def _iter_other_differences(scalings: Sequence[ScalingData], view: SweepView) -> Iterator[str]:
-    """Yield what differs between the rows, or between them and the plan, besides their labels."""
-    yield from view.describe_nics()
-    changed_keys = scalings[0].changed_keys
-    if note := describe_plan_differences([each.plan for each in scalings], changed_keys):
-        yield note
-    if "cluster.device" in changed_keys and any(each.plan.cluster.groups for each in scalings):
-        yield "Each GPU replaces all of the plan's groups; `groups[0].device` sweeps only one."
-    if GPUS_KEY in changed_keys:
-        plans = [point.plan for point in view.grid.points.values() if point.plan]
-        if largest := max(plans, key=attrgetter("cluster.nodes"), default=None):
-            yield from (f"Note: {warning}." for warning in node_size_warnings(largest))
-    values = (expand_variant(point.settings).get(KIND_KEY) for point in scalings[0].points)
-    if kinds := {*filter(None, map(find_kind, values))}:
-        dropped = (list_dropped_options(each.plan.parallelism, kinds) for each in scalings)
-        keys = dict.fromkeys(f"{KIND_KEY}.{name}" for names in dropped for name in names)
-        if names := [shortest_name(key) for key in keys if key not in changed_keys]:
-            options = join_names(("per-layer rules" if n == "layers" else n for n in names), "and")
-            yield (
-                f"Each kind replaces the plan's layout, including its {options}. To keep such a"
-                " key, sweep it too."
-            )
-
-
-def _describe_draws(points: Sequence[SweepPoint]) -> list[str]:
-    """Say that random graphs are typical draws, and give the spread if there is only one."""
-    drawn = [
-        point
-        for point in points
-        if point.plan and choose_cluster_draws(point.plan.cluster).extremes
-    ]
-    if len(drawn) > 1:
-        return ["Each random graph is a typical draw."]
-    if drawn and (plan := drawn[0].plan) and (metrics := drawn[0].measures):
-        seed = choose_cluster_draws(plan.cluster).typical
-        spread = describe_draws(metrics.step_time_s, metrics.draw_ratios)
-        return [f"The random graph is a typical draw, seed {seed} ({spread})."]
-    return []
-
-
-def _iter_fabric_warning(view: SweepView) -> Iterator[str]:
-    """Warn if another point is clearly faster than the best one on a shared fabric."""
-    grid = view.grid
-    best = find_best(view.grid, view.quantity)
-    if best is None or view.quantity.name not in {"step time", "duration", "throughput"}:
-        return
-    exponent = 1 if view.quantity.best == "lowest" else -1
-    tuned = {
-        position: value**exponent
-        for position, point in grid.points.items()
-        if (value := view.quantity.get(point)) and point.devices == grid.points[best].devices
-    }
-
-    def on_shared_fabric(position: Position) -> float:
-        uncertainty = grid.points[position].measures.uncertainty
-        slowdown: float = uncertainty.get_range("shared-fabric").high
-        return tuned[position] * slowdown
-
-    to_beat = on_shared_fabric(best) / _MIN_NOTED_GAIN
-    robust = min((p for p in tuned if tuned[p] < to_beat), key=on_shared_fabric, default=best)
-    if on_shared_fabric(robust) < to_beat:
-        yield f"The winner needs a tuned fabric; on a shared one, prefer {grid.describe(robust)}."
 
 
 def draw_scalings(scalings: Sequence[ScalingData]) -> Figure:

@@ -55,8 +55,9 @@ from rehearsal.simulator.analyses.scaling.thresholds.record import (
     Threshold,
     list_thresholds,
 )
+from rehearsal.simulator.output.findings.answer import Answer
+from rehearsal.simulator.output.findings.collection import Findings
 from rehearsal.simulator.output.table import Column, build_row
-from rehearsal.simulator.output.table_report import TableReport
 from rehearsal.simulator.planning.network.unseen_links import may_gain_from_custom_algorithm
 from rehearsal.simulator.prediction.assumptions.record import Assumption
 from rehearsal.simulator.prediction.sweeping.point_ranges import complete_ranges
@@ -97,7 +98,6 @@ class Scaling(ScalingData, Reported):
         keys: the swept keys; the last one varies fastest.
         engine: the prediction engine that was used.
         is_weak: whether the global batch size grew with the GPU count.
-        notes: descriptions of other keys that the sweep adjusted.
         points: the predictions, in sweep order.
         is_interrupted: whether Ctrl-C ended the sweep early.
         key_groups: the swept keys, with those that vary together in one tuple.
@@ -113,8 +113,8 @@ class Scaling(ScalingData, Reported):
 
     @property
     def answer(self) -> str:
-        """The conclusion: a threshold, or which point is best and by how much."""
-        return " ".join(build_view([self]).conclude()).replace("\n", " ")
+        """The lines above the table: a threshold, or which point is best, and why."""
+        return Answer("", [], build_view([self]).list_answers()).conclusion
 
     @property
     def thresholds(self) -> tuple[Threshold, ...]:
@@ -204,14 +204,22 @@ class Scaling(ScalingData, Reported):
         """What the plan leaves unstated, each with its effect on one row; predicted when read."""
         return [effect.assumption for effect in list_sweep_effects([self])]
 
+    @property
+    @override
+    def findings(self) -> Findings:
+        """Everything that the report says besides its table, with `explain`, as records."""
+        return build_scaling_report([self], is_complete=True).findings
+
     def text(self, *, energy: bool = False, explain: bool = False) -> str:
-        """Return the report that `simulate scale` prints: the conclusion, then one table.
+        """Return the report that `simulate scale` prints: the answer, a table, and findings.
 
         Args:
             energy: with `[run]`, show the energy of each run.
-            explain: give each point a row with all its figures, and add the `notes`.
+            explain: give each point a row with all its figures, and add all `findings`.
         """
-        return build_scaling_report([self], has_energy=energy, explain=explain).text()
+        return build_scaling_report([self], has_energy=energy, explain=explain).text(
+            explain=explain
+        )
 
     def to_json(self) -> dict[str, Any]:
         """Return the result as JSON-serializable data, in SI base units."""
@@ -231,6 +239,7 @@ class Scaling(ScalingData, Reported):
             "answer": self.answer,
             "learn_command": self.learn_command,
             "thresholds": [threshold.to_json() for threshold in self.thresholds],
+            "findings": self.findings.to_json(),
             "assumptions": [*map(asdict, self.assumptions)],
         }
 
@@ -261,9 +270,9 @@ class Scaling(ScalingData, Reported):
         return f"<Scaling: {self.title}, {len(self.points)} points>"
 
     @override
-    def _build_report(self) -> TableReport:
+    def _build_report(self) -> Answer:
         return build_scaling_report([self])
 
     @override
-    def _build_bare_report(self) -> TableReport:
+    def _build_bare_report(self) -> Answer:
         return build_bare_report([self])

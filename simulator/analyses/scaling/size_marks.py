@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -68,15 +67,11 @@ def find_curve_end(line: Mapping[str, Any]) -> tuple[str, str] | None:
     The label is empty if the curve has no prediction at all. None if it reaches the last size.
     """
     labels = [*line]
-    predicted = [label for label in labels if not line[label].reason]
+    predicted = [label for label in labels if not line[label].issues]
     following = labels[labels.index(predicted[-1]) + 1 :] if predicted else labels
     if not following:
         return None
-    # A reason is `key: problem (details); hint`, and several are joined by bars.
-    problem = line[following[0]].reason.split(" | ")[0].partition("; ")[0]
-    problem = re.sub(r" \([^()]*\)$", "", problem)
-    key, _, text = problem.partition(": ")
-    return predicted[-1] if predicted else "", problem if " " in key else text
+    return predicted[-1] if predicted else "", line[following[0]].issues[0].problem
 
 
 def mark_curve_end(
@@ -93,7 +88,7 @@ def mark_curve_end(
 def describe_curve_ends(grid: SweepGrid, size: SweepAxis, curves: SweepAxis) -> list[str]:
     """Say why each curve that stops before the largest size does so."""
     others = [axis for axis in grid.axes if axis is not size and axis is not curves]
-    sentences = []
+    lines = []
     for positions in grid.group([curves]).values():
         ends = {
             grid.describe(each, others): find_curve_end(grid.get_line(size, each))
@@ -106,5 +101,5 @@ def describe_curve_ends(grid: SweepGrid, size: SweepAxis, curves: SweepAxis) -> 
             label, reason = end
             name = kind if len({*ends.values()}) == 1 else f"{kind} with {panel}"
             verb = f"ends at {size.phrases[label]}" if label else "cannot run"
-            sentences.append(f"{name[:1].upper()}{name[1:]} {verb}: {reason}.")
-    return [*dict.fromkeys(sentences)]
+            lines.append(f"{name} {verb}: {reason}")
+    return [*dict.fromkeys(lines)]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
 from itertools import chain, product
 from math import prod
 from typing import Any
@@ -12,19 +11,21 @@ from rehearsal.simulator.analyses.named_variants import (
     VARIANT_KEY,
     VariantName,
     expand_variant,
-    list_point_overrides,
 )
 from rehearsal.simulator.analyses.one_node_baseline import (
-    list_weak_scaling_rates,
     predict_on_one_node,
 )
+from rehearsal.simulator.analyses.scaling.point_requests import build_request
 from rehearsal.simulator.analyses.scaling.scaling_result import Scaling
+from rehearsal.simulator.analyses.scaling.sweep_findings import note_interruption
 from rehearsal.simulator.errors import PlanError, PlanIssue
+from rehearsal.simulator.findings import Finding
 from rehearsal.simulator.key_aliases import WrittenKey
-from rehearsal.simulator.output.reporting.calibration_notes import describe_fit_caveats
-from rehearsal.simulator.output.reporting.guess_notes import describe_guesses
-from rehearsal.simulator.output.reporting.kernel_notes import list_kernel_notes
-from rehearsal.simulator.output.reporting.plan_notes import automatic_default_notes
+from rehearsal.simulator.output.findings.as_text import describe_finding
+from rehearsal.simulator.output.reporting.plan_notes import (
+    list_default_findings,
+)
+from rehearsal.simulator.output.reporting.shared_findings import list_shared_findings
 from rehearsal.simulator.planning.import_guesses import NICS_KEY, get_written_value
 from rehearsal.simulator.planning.parallelism_kinds import (
     KIND_KEY,
@@ -37,14 +38,11 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.sections.scheme_function_keys import bind_functions
 from rehearsal.simulator.planning.sections.short_keys import expand_value_key, is_plan_key
 from rehearsal.simulator.planning.text.builtin_types import to_builtin_types
-from rehearsal.simulator.planning.text.overrides import apply_overrides, overrides_from_mapping
-from rehearsal.simulator.planning.text.size_overrides import count_nodes
 from rehearsal.simulator.planning.text.unknown_keys import unknown_dotted_key_issue
 from rehearsal.simulator.planning.variants import (
     BATCH_KEY,
     CLUSTER_SIZE_KEYS,
     DP_SIZE_KEY,
-    GPUS_KEY,
     GROUPS_KEY,
     decides_dp_size,
     derives_dp_size,
@@ -54,7 +52,7 @@ from rehearsal.simulator.planning.variants import (
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.results.prediction import Engine
 from rehearsal.simulator.prediction.sweeping.executor import SweepExecutor
-from rehearsal.simulator.prediction.sweeping.methods import PredictionMethod, WithExchange
+from rehearsal.simulator.prediction.sweeping.methods import WithExchange
 from rehearsal.simulator.prediction.sweeping.point_evaluation import PointEvaluator, PointRequest
 from rehearsal.simulator.prediction.sweeping.point_ranges import (
     ALL_PARTS,
@@ -96,7 +94,7 @@ def sweep_plan(  # noqa: PLR0913 - the arguments of `scale`
     swept_keys = tuple(settings[0])
     changes = [*map(expand_variant, settings)]
     changed_keys = tuple(dict.fromkeys(chain(*changes)))
-    notes = _list_size_notes(plan, changes, weak=weak) + dropped_option_notes(plan, changes)
+    notes = _list_size_notes(plan, changes, weak=weak) + list_dropped_findings(plan, changes)
     compares_exchanges = (
         plan.simulates_workers
         or show in {"traffic", "staleness"}
@@ -133,7 +131,7 @@ def sweep_plan(  # noqa: PLR0913 - the arguments of `scale`
             quantity=show,
             limits=limits or {},
             _method=method,
-            notes=tuple(notes),
+            _notes=tuple(notes),
             points=tuple(points[index] for index in sorted(points)),
             is_interrupted=is_interrupted,
         )
@@ -158,11 +156,10 @@ def sweep_plan(  # noqa: PLR0913 - the arguments of `scale`
                         keep(build_result(is_interrupted=True))
         except KeyboardInterrupt:
             is_interrupted = True
-            notes.append(f"interrupted after {len(points)} of {len(settings)} points")
+            notes.append(note_interruption(len(points), len(settings)))
             points.update({i: without_missing_ranges(point) for i, point in points.items()})
     plans = [point.plan for point in points.values() if point.plan]
-    notes += [*automatic_default_notes(*plans), *describe_guesses(*plans)]
-    notes += [*describe_fit_caveats(*plans), *list_kernel_notes(*plans)]
+    notes += [*list_default_findings(*plans), *list_shared_findings(*plans)]
     return build_result(is_interrupted=is_interrupted)
 
 
@@ -294,36 +291,46 @@ def _iter_sweep_issues(
         yield PlanIssue(BATCH_KEY, problem, hint)
 
 
-def _list_size_notes(plan: Plan, changes: Sequence[Mapping[str, Any]], *, weak: bool) -> list[str]:
+def _list_size_notes(
+    plan: Plan, changes: Sequence[Mapping[str, Any]], *, weak: bool
+) -> list[Finding]:
     """Return notes on sizes that follow the swept keys in a way that may surprise."""
-    notes = []
+    notes: list[tuple[str, str]] = []
     keys = {*chain(*changes)}
     varies_world_size = bool(select_size_keys(keys)) or GROUPS_KEY in keys
     is_derived = DP_SIZE_KEY not in keys and any(map(decides_dp_size, keys))
     is_derived &= any(derives_dp_size(plan, each) for each in changes)
     if is_derived and type(get_written_value(dict(plan), DP_SIZE_KEY)) is int:
-        notes.append(
-            f"the plan's {DP_SIZE_KEY} = {plan.parallelism.data} is ignored: it is"
-            " derived from the GPU count"
-        )
+        stated = f"the plan's {DP_SIZE_KEY} = {plan.parallelism.data}"
+        notes.append((DP_SIZE_KEY, f"{stated} is ignored: it is derived from the GPU count"))
     if DP_SIZE_KEY in keys and not varies_world_size and derives_dp_size(plan, changes[0]):
-        notes.append(
+        text = (
             f"the cluster stays at {plan.world_size} GPUs, which {DP_SIZE_KEY} must match;"
             " sweep cluster.nodes to vary the GPU count"
         )
+        notes.append((DP_SIZE_KEY, text))
     if weak and not varies_world_size:
-        notes.append("no swept key changes the GPU count, so the batch size is constant")
+        text = "no swept key changes the GPU count, so the batch size is constant"
+        notes.append((BATCH_KEY, text))
     has_fixed_generators = plan.rollout and plan.rollout.gpus and "rollout.gpus" not in keys
     if has_fixed_generators and varies_world_size and not weak:
-        notes.append("rollout.gpus is the same at every point: only the trainer grows")
-    return notes
+        text = "rollout.gpus is the same at every point: only the trainer grows"
+        notes.append(("rollout.gpus", text))
+    return [Finding("note", text, key=key, is_relevant=False) for key, text in notes]
 
 
 def dropped_option_notes(
     plan: Plan | CollectivePlan, settings: Iterable[Mapping[str, Any]]
 ) -> list[str]:
-    """Return one note for each key that is ignored at some values of a swept key."""
-    values_by_note: dict[str, dict[str, None]] = {}
+    """OLD."""
+    return [*map(describe_finding, list_dropped_findings(plan, settings))]
+
+
+def list_dropped_findings(
+    plan: Plan | CollectivePlan, settings: Iterable[Mapping[str, Any]]
+) -> list[Finding]:
+    """Return one detail for each key that is ignored at some values of a swept key."""
+    values_by_note: dict[tuple[str, str], dict[str, None]] = {}
     for setting in settings:
         for cause, dependents in find_dependent_overrides(plan, setting).items():
             for key in (
@@ -333,54 +340,8 @@ def dropped_option_notes(
                     continue
                 subject = key if key in setting else f"the plan's {key}"
                 note = f"{subject} is ignored where it does not apply, at {cause.split('.')[-1]}"
-                values_by_note.setdefault(note, {})[str(setting[cause])] = None
-    return [f"{note} = {', '.join(values)}" for note, values in values_by_note.items()]
-
-
-def build_request(
-    plan: Plan,
-    settings: Mapping[str, Any],
-    method: PredictionMethod,
-    eager_parts: Sequence[str],
-    *,
-    weak: bool,
-) -> PointRequest | SweepPoint:
-    """Return the prediction request for a sweep point, or the point itself if it is invalid."""
-    changes = list_point_overrides(plan, settings)
-    num_devices = _num_devices(plan, changes)
-    if weak and num_devices is not None:
-        for key, per_device in list_weak_scaling_rates(plan, expand_variant(settings)).items():
-            if (per_device * num_devices).denominator != 1:
-                amount = f"{per_device} samples" if key == BATCH_KEY else per_device
-                problem = f"{amount} per GPU x {num_devices} GPUs is not an integer"
-                return SweepPoint(
-                    settings=settings,
-                    devices=num_devices,
-                    plan=None,
-                    status="invalid",
-                    issues=(PlanIssue(key, problem),),
-                )
-            changes[key] = int(per_device * num_devices)
-    return PointRequest(plan, settings, changes, method, num_devices, ALL_PARTS, eager_parts)
-
-
-def _num_devices(plan: Plan, settings: Mapping[str, Any]) -> int | None:
-    """Return the device count of a point, or None if its settings are invalid."""
-    has_new_nodes = any(settings.get(key) for key in ("cluster.nodes", "cluster.sites.nodes"))
-    group_changes = {key: settings[key] for key in settings if key.startswith(GROUPS_KEY)}
-    is_resized = has_new_nodes or any(value is not None for value in group_changes.values())
-    num_gpus = settings.get(GPUS_KEY, None if is_resized else plan.cluster.gpus)
-    if num_gpus is not None:
-        return num_gpus if isinstance(num_gpus, int) and num_gpus > 0 else None
-    num_nodes = plan.cluster.nodes
-    if group_changes:
-        tables = {"cluster": plan.cluster.model_dump(include={"groups"})}
-        tables, issues = apply_overrides(tables, overrides_from_mapping(group_changes))
-        num_nodes = 0 if issues else count_nodes(tables["cluster"])
-    with suppress(KeyError, TypeError):
-        num_nodes = sum(settings["cluster.sites.nodes"])
-    num_nodes = settings.get("cluster.nodes", num_nodes)
-    gpus_per_node = settings.get("cluster.gpus_per_node", plan.cluster.node_size)
-    if not (isinstance(num_nodes, int) and isinstance(gpus_per_node, int)):
-        return None
-    return num_nodes * gpus_per_node if min(num_nodes, gpus_per_node) > 0 else None
+                values_by_note.setdefault((key, note), {})[str(setting[cause])] = None
+    return [
+        Finding("unused", f"{note} = {', '.join(values)}", key=key, is_relevant=False)
+        for (key, note), values in values_by_note.items()
+    ]

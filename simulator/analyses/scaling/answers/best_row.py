@@ -12,7 +12,11 @@ from statistics import fmean
 from rehearsal.parsing.name_matching import join_names
 from rehearsal.simulator.analyses.order_confidence import MIN_LEAD
 from rehearsal.simulator.analyses.scaling.answers.pairs import MAX_TIE, compare_rows
-from rehearsal.simulator.analyses.scaling.answers.reasons import explain_lead, explain_row
+from rehearsal.simulator.analyses.scaling.answers.reasons import (
+    explain_lead,
+    explain_loss,
+    explain_row,
+)
 from rehearsal.simulator.analyses.scaling.answers.sizes import state_scaling_limit
 from rehearsal.simulator.analyses.scaling.quantities import (
     RUN_QUANTITIES,
@@ -64,7 +68,7 @@ def judge_best(grid: SweepGrid, quantity: Quantity, best: Position) -> list[Find
     if axis := _find_widest_axis(grid, quantity, best):
         rival = _find_runner_up(grid, quantity, best, axis)
         comparison = compare_rows(grid, quantity, (best, rival), [axis])
-        findings += [comparison, explain_lead(grid, quantity, best, rival)]
+        findings += [comparison, _explain_best(grid, quantity, best, rival)]
         findings += _name_main_axis(grid, quantity, axis)
         has_range = "ratio_low" in comparison.figures
     else:
@@ -73,6 +77,16 @@ def judge_best(grid: SweepGrid, quantity: Quantity, best: Position) -> list[Find
     has_interval = not has_range or quantity.name in RUN_QUANTITIES
     findings.append(state_best(grid, quantity, best, has_interval=has_interval))
     return [*findings, *judge_best_curve(grid, quantity, best)]
+
+
+def _explain_best(grid: SweepGrid, quantity: Quantity, best: Position, rival: Position) -> Finding:
+    """Say why the rival loses. An efficiency is relative to its own curve, and so is its reason."""
+    size = _get_fixed_axis(grid, quantity)
+    if size and quantity.name in {"speedup", "efficiency"}:
+        smallest = fastest_per_size(grid.get_line(size, rival).values())[0][0]
+        if smallest is not grid.points[rival]:
+            return explain_loss(grid, grid.locate(smallest), rival)
+    return explain_lead(grid, quantity, best, rival)
 
 
 def state_best(

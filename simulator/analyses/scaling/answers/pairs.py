@@ -39,6 +39,7 @@ def compare_rows(  # noqa: PLR0913 - two of them only adjust the words
     Args:
         axes: Those by which the two are named.
         place: What they share, such as `on 64 GPUs`.
+        has_range: False for a speed whose range is not worth its predictions.
     """
     name, rival_name = (grid.name_on(position, axes) for position in pair)
     point, rival = (grid.points[position] for position in pair)
@@ -47,14 +48,17 @@ def compare_rows(  # noqa: PLR0913 - two of them only adjust the words
     lead = measure_lead(quantity, value, rival_value)
     figures: Mapping[str, float]
     if quantity.name in _SHARES | AMOUNTS or not min(value, rival_value):
-        text = f"{rival_name}: {quantity.name_figure(rival_value)}"
+        text = f"{rival_name}: {quantity.name_amount(rival_value)}"
         figures = {quantity.key: rival_value}
     elif abs(lead) <= MAX_TIE:
         text = f"{name} ties with {rival_name}: {format_ratio(exp(lead))} times"
         figures = {"ratio": exp(lead)}
+    elif not has_range:  # it then claims no order
+        text = f"{name} is {format_ratio(exp(lead))} times as fast as {rival_name}"
+        figures = {"ratio": exp(lead)}
     else:
         ratio = exp(lead)
-        errors = error_range(rival, point) if has_range and quantity.name in RANGED_RATIOS else None
+        errors = error_range(rival, point) if quantity.name in RANGED_RATIOS else None
         ends, figures = state_ratio(ratio, errors and errors.times(ratio))
         claim = f"{_choose_verb(ratio, errors)} {_COMPARATIVES.get(quantity.name, 'faster')}"
         text = f"{name} {claim} than {rival_name}: {format_ratio(ratio)} times{ends}"

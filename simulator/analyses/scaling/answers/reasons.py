@@ -49,7 +49,7 @@ def explain_row(grid: SweepGrid, quantity: Quantity, position: Position) -> Find
     else:
         clause, figures = _explain_step(point)
     name = grid.describe(position)
-    text = f"with {name}, {clause}" if name else clause
+    text = f"{clause} (at {name})" if name else clause
     return Finding("reason", text, rows=grid.find_rows([position]), figures=figures)
 
 
@@ -71,7 +71,7 @@ def _explain_peak(point: Any) -> tuple[str, dict[str, float]]:
     peak = point.measures.memory_peak_bytes
     capacity = point.measures.memory_capacity_bytes
     noun = cluster_noun(point.plan.cluster)
-    clause = f"the peak is {format_memory(peak)}, and a {noun} has {format_memory(capacity)}"
+    clause = f"the peak is {format_memory(peak)} of a {noun}'s {format_memory(capacity)}"
     return clause, {"memory_peak_bytes": peak, "memory_capacity_bytes": capacity}
 
 

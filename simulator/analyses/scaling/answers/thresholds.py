@@ -407,4 +407,5 @@ def explain_skipped(grid: SweepGrid, scans: Sequence[CurveScan]) -> Finding | No
     issues = point.issues[:1]  # one is enough to rule it out
     text = f"only valid values were tried, and {value} is not"
     details = (describe_issues(issues),) if issues else ()
-    return Finding("note", text, key=axis.keys[0], details=details, is_relevant=False)
+    is_swept = point.settings in [each.settings for each in grid.points.values()]  # it has a line
+    return Finding("note", text, key=axis.keys[0], details=details, is_relevant=not is_swept)

@@ -6,9 +6,9 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from rehearsal.simulator.analyses.efficiency_baselines import find_reference, select_job_settings
+from rehearsal.simulator.analyses.scaling.point_requests import build_request
 from rehearsal.simulator.analyses.scaling.scaling_data import ScalingData, build_baselines
 from rehearsal.simulator.analyses.scaling.scaling_report import build_view
-from rehearsal.simulator.analyses.scaling.sweep import build_request
 from rehearsal.simulator.analyses.scaling.sweep_axes import Position
 from rehearsal.simulator.analyses.scaling.thresholds.finder import find_thresholds
 from rehearsal.simulator.analyses.scaling.thresholds.record import CurveScan
