@@ -303,7 +303,7 @@ class _SubsetEvaluator:
             devices=metrics.devices,
             plan=plan.source,
             status=metrics.status,
-            reason=metrics.launch_problem,
+            issues=metrics.launch_issues,
         )
         source = RangeSource(plan.source, with_run_figures(metrics, plan), self._engine)
         return with_ranges(point, RANGE_PARTS, source)

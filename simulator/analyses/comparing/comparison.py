@@ -24,11 +24,10 @@ from rehearsal.simulator.analyses.point_columns import (
 )
 from rehearsal.simulator.analyses.point_unknowns import ALL_UNKNOWNS, UNKNOWN_COLUMNS
 from rehearsal.simulator.analyses.reported import Reported
-from rehearsal.simulator.output.reporting.calibration_notes import describe_fit_caveats
-from rehearsal.simulator.output.reporting.guess_notes import describe_guesses
-from rehearsal.simulator.output.reporting.kernel_notes import list_kernel_notes
+from rehearsal.simulator.output.findings.answer import Answer
+from rehearsal.simulator.output.findings.as_text import describe_finding
+from rehearsal.simulator.output.reporting.shared_findings import list_shared_findings
 from rehearsal.simulator.output.table import build_row
-from rehearsal.simulator.output.table_report import TableReport
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint, get_run
 from rehearsal.simulator.version import SCHEMA_VERSION
 
@@ -52,8 +51,8 @@ class Comparison(ComparisonData, Reported):
     _points: tuple[SweepPoint, ...] = ()  # the complete predictions of both plans
 
     def text(self, *, explain: bool = False) -> str:
-        """Return what `simulate compare` prints; `explain` adds all columns and the caveats."""
-        return build_comparison_report(self, self._points, explain=explain).text()
+        """Return what `simulate compare` prints; `explain` adds all columns and findings."""
+        return build_comparison_report(self, self._points, explain=explain).text(explain=explain)
 
     @property
     @override
@@ -107,11 +106,8 @@ class Comparison(ComparisonData, Reported):
             content["costs"] = [cost.to_json() for cost in costs]
         return content | {
             "learn_command": self.learn_command,
-            "notes": [
-                *describe_fit_caveats(*plans),
-                *describe_guesses(*plans),
-                *list_kernel_notes(*plans),
-            ],
+            "notes": [*map(describe_finding, list_shared_findings(*plans))],
+            "findings": self.findings.to_json(),
             "totals": [*map(self._build_total_row, self._points)],
         }
 
@@ -134,5 +130,5 @@ class Comparison(ComparisonData, Reported):
         return f"<Comparison: {len(self.differences)} differences>"
 
     @override
-    def _build_report(self) -> TableReport:
+    def _build_report(self) -> Answer:
         return build_comparison_report(self, self._points)

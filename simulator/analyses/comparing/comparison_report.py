@@ -1,8 +1,10 @@
-"""The report of a comparison of two plans."""
+"""The answer of a comparison of two plans."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+import shlex
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from operator import attrgetter
 from typing import Any
@@ -15,50 +17,54 @@ from rehearsal.simulator.analyses.comparing.comparison_data import (
     StepMetrics,
     find_winning_scheme,
 )
-from rehearsal.simulator.analyses.learn_command import format_step_warning
+from rehearsal.simulator.analyses.learn_command import list_step_warnings
 from rehearsal.simulator.analyses.order_confidence import (
-    describe_coin_toss,
-    describe_tcp_lead,
+    advise_on_coin_toss,
     is_probably_faster,
+    warn_of_tcp_lead,
 )
 from rehearsal.simulator.analyses.point_columns import (
     RESCALED_STEP,
-    describe_row_budget,
-    format_budget,
-    format_run_notes,
-    list_retry_warnings,
+    build_budget_finding,
+    list_run_findings,
+    warn_of_retries,
 )
-from rehearsal.simulator.analyses.point_unknowns import list_measurement_notes
-from rehearsal.simulator.analyses.row_differences import describe_nic_counts
-from rehearsal.simulator.analyses.table_assumptions import describe_effects, list_balance_effects
-from rehearsal.simulator.analyses.worker_caveats import describe_imbalance, describe_start
+from rehearsal.simulator.analyses.point_unknowns import (
+    list_measurement_findings,
+)
+from rehearsal.simulator.analyses.row_differences import compare_nic_counts
+from rehearsal.simulator.analyses.table_assumptions import (
+    list_balance_effects,
+    list_effect_findings,
+)
+from rehearsal.simulator.analyses.worker_caveats import (
+    warn_of_imbalance,
+    warn_of_start,
+)
+from rehearsal.simulator.findings import Finding, merge_findings
 from rehearsal.simulator.key_aliases import shortest_name
-from rehearsal.simulator.output.reporting.calibration_notes import list_fit_notes
-from rehearsal.simulator.output.reporting.guess_notes import (
-    describe_guesses,
-    list_guess_notes,
-)
-from rehearsal.simulator.output.reporting.kernel_notes import format_kernel_notes
+from rehearsal.simulator.output.findings.answer import Answer
 from rehearsal.simulator.output.reporting.labels import (
     COMPONENT_LABELS,
+    MEMORY_LABELS,
     format_change,
     plan_name,
     pluralize,
 )
 from rehearsal.simulator.output.reporting.run_budget import format_totals
+from rehearsal.simulator.output.reporting.shared_findings import list_shared_findings
 from rehearsal.simulator.output.reporting.table_formatting import format_seconds
 from rehearsal.simulator.output.reporting.text_layout import REPORT_WIDTH
-from rehearsal.simulator.output.reporting.update_only import list_update_notes
 from rehearsal.simulator.output.table import Column, Item, Table, build_row
-from rehearsal.simulator.output.table_report import TableReport
+from rehearsal.simulator.planning.text.overrides import format_set_options
 from rehearsal.simulator.prediction.results.phased_step import PHASE_LABELS
 from rehearsal.simulator.prediction.rollout.record import Phases
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.simulator.prediction.sweeping.ratio_range import (
     format_ratio,
     format_uncertainty,
-    list_coverage_notes,
     speedup_range,
+    warn_of_coverage,
 )
 from rehearsal.simulator.prediction.training_run.run_cost import RunCost
 from rehearsal.simulator.profiles.step_components import PHASE_PARAMETERS
@@ -70,6 +76,7 @@ from rehearsal.units import (
 )
 
 _format_energy = partial(format_quantity, unit="J")
+_SIDES = ("before", "after")
 
 
 def _name_largest_component(metrics: StepMetrics) -> str:
@@ -89,10 +96,14 @@ _PHASE_COLUMNS: list[Column[Phases]] = [
 ]
 
 
+def _has_prices(comparison: ComparisonData) -> bool:
+    return all(cost.money is not None for cost in comparison.costs or ())
+
+
 def _list_run_columns(
     comparison: ComparisonData, *, explain: bool = False
 ) -> list[Column[RunCost | RunTotals]]:
-    has_prices = all(cost.money is not None for cost in comparison.costs or ())
+    has_prices = _has_prices(comparison)
 
     def get_cost(run: RunCost | RunTotals) -> float | None:
         # A change in cost is known only if both runs have a price.
@@ -113,26 +124,23 @@ def build_run_row(comparison: ComparisonData, difference: Difference) -> dict[st
 
 def build_comparison_report(
     comparison: ComparisonData, points: Sequence[SweepPoint], *, explain: bool = False
-) -> TableReport:
-    """Return the conclusion and each key's effect; `points` are the two plans' predictions."""
+) -> Answer:
+    """Return the change and each key's effect; `points` are the two plans' predictions."""
     table = _build_table(comparison, explain=explain)
-    balance = describe_effects(list_balance_effects(points), (), lambda _: "The plan with RoCE")
-    conclusion = _conclude(comparison, points)
-    if caveat := describe_tcp_lead(({}, point) for point in points):
-        conclusion.append(caveat)
-    return TableReport(
-        title=format_comparison_title(comparison),
-        conclusion=conclusion,
-        table=table if explain else table.fit(REPORT_WIDTH),
-        notes=[
-            *filter(None, _list_notes(comparison, points)),
-            *list_measurement_notes(points, explain=explain),
-            *list_coverage_notes(points),
-        ],
-        assumed=[*balance, *list_guess_notes(comparison.first, comparison.second)],
-        details=_list_details(comparison, points) if explain else (),
-        commands=[comparison.learn_command] if explain and comparison.learn_command else (),
-    )
+    # These findings concern the two plans, whereas the result's rows are the keys.
+    of_plans = merge_findings(filter(None, _iter_plan_findings(comparison, points)), _name_sides)
+    findings = [
+        *_iter_conclusion(comparison, points),
+        *(replace(finding, rows=()) for finding in of_plans),
+    ]
+    if not any(finding.kind == "next step" and finding.is_relevant for finding in findings):
+        findings.append(Finding("next step", "time both plans", command="simulate validate"))
+    tables = [table if explain else table.fit(REPORT_WIDTH)]
+    return Answer(format_comparison_title(comparison), tables, findings)
+
+
+def _name_sides(sides: Sequence[int]) -> str:
+    return f"{' and '.join(_SIDES[side] for side in sorted(sides))} the change"
 
 
 def format_comparison_title(comparison: ComparisonData) -> str:
@@ -242,29 +250,100 @@ def build_ratio_row(points: Sequence[SweepPoint]) -> dict[str, Any]:
     }
 
 
-def _conclude(comparison: ComparisonData, points: Sequence[SweepPoint]) -> list[str]:
+def _iter_conclusion(comparison: ComparisonData, points: Sequence[SweepPoint]) -> Iterator[Finding]:
+    """Yield what changes, and why."""
     differences = rank_differences(comparison)
     if not differences:
-        return ["The plans do not differ in any key that affects the prediction."]
-    before = format_seconds(comparison.before.step_time_s)
-    after = format_seconds(comparison.after.step_time_s)
-    step = f"The step stays at {before}."
-    if before != after or comparison.first.batch.global_ != comparison.second.batch.global_:
-        ratio = build_ratio_row(points)
-        speedup = format_ratio(ratio["speedup"])
-        low = format_ratio(ratio["speedup_low"])
-        high = format_ratio(ratio["speedup_high"])
-        step = (
-            f"The step goes from {before} to {after}, which gives {speedup} times the samples/s"
-            f"{format_uncertainty(low, high)}{_describe_order(*points)}."
-        )
+        yield Finding("verdict", "the plans do not differ in any key that affects the prediction")
+        yield Finding("next step", "change a key", command="--set KEY=VALUE")
+        return
+    yield _build_step_finding(comparison, points)
     if comparison.costs:
         old, new = (format_totals(cost.time_s, cost.money) for cost in comparison.costs)
-        return [step, f"The run goes from {old} to {new}."] if old != new else [step]
-    if before == after or len(differences) == 1:
-        return [step]
-    keys = join_names(map(shortest_name, differences[0].values), "and")
-    return [step, f"The change of {keys} has the largest effect."]
+        if old != new:
+            yield Finding(
+                "change",
+                f"the run goes from {old} to {new}",
+                figures=_list_totals(comparison.costs),
+            )
+    if reason := _find_reason(comparison):
+        yield reason
+    if differences[1:] or reason is None:
+        yield _name_largest_effect(comparison, differences[0])
+    text = f"each effect is a mean over {pluralize(comparison.num_orders, 'order')} of changes"
+    yield Finding("legend", text, is_relevant=False)
+
+
+def _build_step_finding(comparison: ComparisonData, points: Sequence[SweepPoint]) -> Finding:
+    times = comparison.before.step_time_s, comparison.after.step_time_s
+    figures = _name_pair("step_time_s", *times)
+    before, after = map(format_seconds, times)
+    if before == after and comparison.first.batch.global_ == comparison.second.batch.global_:
+        return Finding("change", f"the step stays at {before}", figures=figures)
+    ratios = build_ratio_row(points)
+    speedups = {name: ratios[name] for name in ("speedup", "speedup_low", "speedup_high")}
+    speedup, low, high = map(format_ratio, speedups.values())
+    text = (
+        f"the step goes from {before} to {after}, which gives {speedup} times the samples/s"
+        f"{format_uncertainty(low, high)}{_describe_order(*points)}"
+    )
+    return Finding("change", text, figures=figures | speedups)
+
+
+def _name_pair(name: str, before: float, after: float) -> dict[str, float]:
+    return {f"before_{name}": before, f"after_{name}": after}
+
+
+def _list_totals(costs: tuple[RunCost, RunCost]) -> dict[str, float]:
+    figures = {}
+    for side, cost in zip(_SIDES, costs, strict=True):
+        figures[f"{side}_duration_s"] = cost.time_s
+        if cost.money is not None:
+            figures[f"{side}_cost_usd"] = cost.money
+    return figures
+
+
+def _find_reason(comparison: ComparisonData) -> Finding | None:
+    """Name the component of the step, or else of the memory, that changes most; if any does."""
+    before = comparison.before
+    after = comparison.after
+    sign = after.step_time_s - before.step_time_s
+    labels = COMPONENT_LABELS
+    format_value = format_seconds
+    if format_seconds(before.step_time_s) == format_seconds(after.step_time_s):
+        sign = after.memory_peak_bytes - before.memory_peak_bytes
+        labels = {k: f"the memory for {v}" for k, v in MEMORY_LABELS.items() if hasattr(before, k)}
+        format_value = format_memory
+    name = max(labels, key=lambda name: sign * (getattr(after, name) - getattr(before, name)))
+    values = getattr(before, name), getattr(after, name)
+    old, new = map(format_value, values)
+    if old == new:
+        return None
+    text = f"{labels[name]} goes from {old} to {new}"
+    return Finding("reason", text, figures=_name_pair(name, *values))
+
+
+def _name_largest_effect(comparison: ComparisonData, difference: Difference) -> Finding:
+    keys = join_names(map(shortest_name, difference.values), "and")
+    run = difference.run
+    if run and run.money and _has_prices(comparison):
+        figures = {"cost_usd": run.money}
+        size = format_signed(run.money, format_dollars)
+    elif time := difference.contribution.step_time_s:
+        figures = {"step_time_s": time}
+        size = f"{format_signed(time, format_seconds)} per step"
+    elif run and run.time_s:
+        figures = {"duration_s": run.time_s}
+        size = format_signed(run.time_s, format_duration)
+    else:
+        return Finding("reason", "no key changes the time")
+    return Finding(
+        "reason",
+        f"the change of {keys} has the largest effect: {size}",
+        key=next(iter(difference.values)),
+        rows=(comparison.differences.index(difference),),
+        figures=figures,
+    )
 
 
 def _describe_order(before: SweepPoint, after: SweepPoint) -> str:
@@ -273,46 +352,52 @@ def _describe_order(before: SweepPoint, after: SweepPoint) -> str:
     return ", so it is probably slower" if is_probably_faster(before, after) else ""
 
 
-def _list_notes(comparison: ComparisonData, points: Sequence[SweepPoint]) -> list[str]:
-    notes = list_fit_notes(comparison.first, comparison.second)
-    notes += list_update_notes(comparison.first, comparison.second)
-    notes += format_kernel_notes(comparison.first, comparison.second)
-    for name, point in zip(("Before", "After"), points, strict=False):
-        if point.status == "cannot_launch":
-            notes.append(f"{name} the change, the job cannot launch: {point.reason}.")
-        elif (metrics := point.measures) and metrics.memory_verdict != "yes":
-            verdict = "close to OOM" if metrics.fits else "out of memory"
-            peak = metrics.memory_peak_bytes
-            capacity = metrics.memory_capacity_bytes
-            usage = f"{format_memory(peak)} of {format_memory(capacity)}"
-            if metrics.loading_oom_bytes:
-                verdict += " while it loads"
-            notes.append(f"{name} the change, the job is {verdict}, with {usage}.")
-        if time := RESCALED_STEP.format_cell(point, dash=""):
-            notes.append(f"{name} the change, a step takes {time} if the measured miss recurs.")
-    plans = dict(zip(("the first plan", "the second plan"), points, strict=True))
-    notes += [describe_imbalance(plans), describe_start(plans)]
+def _iter_plan_findings(
+    comparison: ComparisonData, points: Sequence[SweepPoint]
+) -> Iterator[Finding | None]:
+    """Yield the verdicts, caveats and next steps of the two plans; their rows are 0 and 1."""
+    sides = dict(enumerate(points))
+    yield from list_shared_findings(comparison.first, comparison.second)
+    for side, point in sides.items():
+        yield _judge_plan(side, point)
+        if time := RESCALED_STEP.get(point):
+            text = f"a step takes {RESCALED_STEP.format_cell(point)} if the measured miss recurs"
+            yield Finding("warning", text, rows=(side,), figures={"rescaled_step_time_s": time})
+        yield advise_on_coin_toss(side, sides)
+    if not points[1].is_feasible:
+        origin = comparison._origins[1]  # noqa: SLF001 - hidden from users
+        words = ["simulate search", shlex.quote(origin.path), format_set_options(origin.overrides)]
+        yield Finding("next step", "find a layout that runs", command=" ".join(filter(None, words)))
+    yield warn_of_tcp_lead(({}, point) for point in points)
+    yield warn_of_imbalance(sides)
+    yield warn_of_start(sides)
+    if retries := warn_of_retries(sides):
+        yield replace(retries, is_relevant=False)  # a verdict on the memory is on the screen
     clusters = (comparison.first.cluster, comparison.second.cluster)
-    notes.append(describe_nic_counts(zip(plans, clusters, strict=True)))
-    notes += [describe_coin_toss(point, plans) for point in points]
-    if (winner := find_winning_scheme(comparison)) and (warning := format_step_warning(winner)):
-        notes.append(warning)
+    yield compare_nic_counts(zip(("the first plan", "the second plan"), clusters, strict=True))
+    yield from list_effect_findings(list_balance_effects(points), (), sides)
+    if winner := find_winning_scheme(comparison):
+        yield from list_step_warnings(winner, comparison.learn_command)
     if comparison.costs:
-        notes += _describe_budgets(*points)
-    return [
-        *notes,
-        *format_run_notes(points),
-    ]
+        yield from (build_budget_finding(point, side) for side, point in sides.items())
+    yield from list_run_findings(points)
+    yield warn_of_coverage(points)
+    yield from list_measurement_findings(points, explain=True)
 
 
-def _describe_budgets(before: SweepPoint, after: SweepPoint) -> list[str]:
-    note = describe_row_budget(after, "After the change")
-    if (old := format_budget(before)) != format_budget(after):
-        note += f" Before it, the budget is {old}."
-    return [note]
-
-
-def _list_details(comparison: ComparisonData, points: Sequence[SweepPoint]) -> list[str]:
-    lines = [f"Each effect is a mean over {pluralize(comparison.num_orders, 'order')} of changes."]
-    notes = [*describe_guesses(comparison.first, comparison.second)]
-    return [*lines, *list_retry_warnings(points), *(f"Note: {note}." for note in notes)]
+def _judge_plan(side: int, point: SweepPoint) -> Finding | None:
+    """Return the verdict on a plan, unless it fits safely."""
+    subject = f"{_name_sides([side])}, the job"
+    if point.status == "cannot_launch":
+        return Finding("verdict", f"{subject} cannot launch: {point.reason}")
+    metrics = point.measures
+    if metrics is None or metrics.memory_verdict == "yes":
+        return None
+    verdict = "close to OOM" if metrics.fits else "out of memory"
+    if metrics.loading_oom_bytes:
+        verdict += " while it loads"
+    peak = metrics.memory_peak_bytes
+    capacity = metrics.memory_capacity_bytes
+    text = f"{subject} is {verdict}, with {format_memory(peak)} of {format_memory(capacity)}"
+    figures = {f"{_SIDES[side]}_memory_peak_bytes": peak, "memory_capacity_bytes": capacity}
+    return Finding("verdict", text, figures=figures)

@@ -9,7 +9,7 @@ on the fastest GPUs alone.
 
 `hardware_search.py` repeats the search for several clusters, and `split_search.py` divides the GPUs
 of an RL job. `obstacles.py` explains a search that finds nothing. `search_result.py` is the result,
-and `report.py` its text.
+and `report.py` its answer, with the findings of `conclusion.py`.
 """
 
 from rehearsal.simulator.analyses.search.entry_point import search

@@ -21,6 +21,7 @@ from typing import Any
 from rehearsal.simulator.analyses.search.layout_estimator import LayoutEstimate, LayoutEstimator
 from rehearsal.simulator.analyses.search.mixed_estimator import build_estimator
 from rehearsal.simulator.analyses.search.parallel_layout import Layout
+from rehearsal.simulator.analyses.search.prune_reasons import OUT_OF_MEMORY
 from rehearsal.simulator.analyses.search.request import SearchRequest
 from rehearsal.simulator.analyses.search.space import LayerLayout, SearchSpace
 from rehearsal.units import Bytes, Ratio, Seconds
@@ -42,7 +43,7 @@ class CandidateQueue:
 
     Args:
         memory_limit: Bytes per GPU.
-        pruned: Its "out of memory" entry counts the layouts above the limit.
+        pruned: Its entry `OUT_OF_MEMORY` counts the layouts above the limit.
     """
 
     def __init__(
@@ -137,7 +138,7 @@ class CandidateQueue:
         memories = [estimator.peak_memory(sharded, ideal_pipeline) for sharded in shardings]
         min_memory = min(memories, default=inf)
         if min_memory > self._memory_limit:
-            self._pruned["out of memory"] += len(shardings)
+            self._pruned[OUT_OF_MEMORY] += len(shardings)
             self._queue_oom_neighbours(ideal_pipeline.time, min_memory, layout)
             return
         interleaved = self._space.with_max_interleaving(layout)
@@ -207,7 +208,7 @@ class CandidateQueue:
             memory = self.estimator.peak_memory(sharded, pipeline)
             min_memory = min(min_memory, memory)
             if memory > self._memory_limit:
-                self._pruned["out of memory"] += 1
+                self._pruned[OUT_OF_MEMORY] += 1
                 continue
             time = self.estimator.step_time(sharded, pipeline)
             self._push(time, None, (sharded, LayoutEstimate(time, memory, pipeline.time)))

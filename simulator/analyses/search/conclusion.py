@@ -1,187 +1,234 @@
-"""The sentences and figures that the reports of layout searches and hardware searches share."""
+"""The findings that the answers of layout searches and hardware searches share."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from math import inf
 from typing import Any, NamedTuple
 
 from rehearsal.parsing.name_matching import join_names
-from rehearsal.simulator.analyses.limits import (
-    describe_limited_budget,
-    get_limited_figure,
-)
+from rehearsal.simulator.analyses.limits import describe_run_totals, limits_budget
 from rehearsal.simulator.analyses.order_confidence import is_probably_faster
 from rehearsal.simulator.analyses.point_columns import (
-    BUDGET_MARGIN,
     COST,
     COST_BUDGET,
-    DEVICES,
     DURATION,
     DURATION_BUDGET,
     ENERGY,
-    RESCALED_STEP,
     SAMPLES_PER_S,
     TOKENS_PER_S,
-    PointColumn,
-    metric_column,
+    format_budget,
 )
-from rehearsal.simulator.analyses.scaling.conclusion import answer_question, find_best
-from rehearsal.simulator.analyses.scaling.curve_comparison import compare_curves
+from rehearsal.simulator.analyses.point_unknowns import list_winner_measurements, rank_point
 from rehearsal.simulator.analyses.scaling.sweep_axes import merge_phrases
-from rehearsal.simulator.analyses.scaling.thresholds.record import list_thresholds
-from rehearsal.simulator.analyses.search.layout_columns import PEAK_MEMORY, STEP_TIME
+from rehearsal.simulator.analyses.search.goals import GOALS, Goal
+from rehearsal.simulator.analyses.search.layout_evaluation import step_time
 from rehearsal.simulator.analyses.search.layout_formatting import format_savers
 from rehearsal.simulator.analyses.search.parallel_layout import LAYOUT_KEYS, Layout
-from rehearsal.simulator.analyses.search.request import SearchRequest
-from rehearsal.simulator.analyses.search.search_data import Curves, SearchData
-from rehearsal.simulator.analyses.table_assumptions import (
-    Effect,
-    list_step_effects,
-)
+from rehearsal.simulator.analyses.search.proposed_layouts import list_changes, measure_effect
+from rehearsal.simulator.analyses.search.search_data import SearchData
+from rehearsal.simulator.analyses.table_assumptions import RowEffect, list_step_effects
+from rehearsal.simulator.findings import Finding
 from rehearsal.simulator.key_aliases import shortest_name
+from rehearsal.simulator.output.findings.as_text import describe_finding
 from rehearsal.simulator.output.reporting.key_words import name_value
-from rehearsal.simulator.output.reporting.table_formatting import format_rate, format_seconds
-from rehearsal.simulator.prediction.sweeping.points import SweepPoint, get_run
+from rehearsal.simulator.output.reporting.table_formatting import format_seconds
+from rehearsal.simulator.output.reporting.unknowns import select_named
+from rehearsal.simulator.output.table import build_row
+from rehearsal.simulator.planning.variants import without_library
+from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.simulator.prediction.sweeping.ratio_range import format_uncertainty
+from rehearsal.units import Ratio
 
-WRITE_HINT = "`--write best.toml` saves the winner with all its settings."
+SAVE_WINNER = Finding(
+    "next step", "save the winner with all its settings", command="--write best.toml"
+)
+CLOSE_RATIO: Ratio = 1.1
+"""It is within the range of the ratio of any two layouts; see `ratio_range`."""
 
 _MAX_NAMED_KEYS = 3
-_MEMORY_PRIORITY = 40  # above that of every setting
-_BUDGET_COLUMNS = {"days_budget": DURATION_BUDGET, "cost_budget": COST_BUDGET}
 
 
-class Goal(NamedTuple):
-    """What a search minimizes: its name, the word for the winner, and the column that shows it."""
+class Row(NamedTuple):
+    """A row of a search's table, as its findings refer to it.
 
+    Fields:
+        position: Its index among all rows that findings may concern.
+        name: Such as `row 2` or `your layout`.
+        value: The amount that the search minimizes.
+    """
+
+    position: int
     name: str
-    superlative: str
-    column: PointColumn
-    unit: str = ""
+    point: SweepPoint
+    value: float
 
 
-_GOALS = {
-    "time": Goal("step time", "fastest", STEP_TIME, " per step"),
-    "devices": Goal("GPU count", "smallest", replace(DEVICES, heading="GPUs"), " GPUs"),
-    "days": Goal("duration", "fastest", DURATION),
-    "money": Goal("cost", "cheapest", COST),
-    "energy": Goal("energy", "most energy-efficient", ENERGY),
-}
-
-
-def select_goal(request: SearchRequest, points: Sequence[SweepPoint] = ()) -> Goal:
-    """Return the goal of a search. If the steps of `points` differ in work, speed is per token."""
-    rows = [point.measures for point in points if point.measures]
-    item = "token" if request.resolved.built_model.shape else "sample"
-    if request.objective == "throughput":
-        unit = f"{item}s/s/GPU"
-        rate = metric_column(None, unit, lambda row: format_rate(row.throughput / row.devices))
-        return Goal(f"GPU time per {item}", "most efficient", rate, f" {unit}")
-    if request.objective == "time" and len({round(r.throughput * r.step_time_s) for r in rows}) > 1:
-        rate = TOKENS_PER_S if item == "token" else SAMPLES_PER_S
-        return Goal(f"time per {item}", "fastest", rate, f" {item}s/s")
-    return _GOALS[request.objective]
-
-
-def list_figure_columns(
-    goal: Goal,
-    points: Sequence[SweepPoint],
-    limits: Collection[str],
-    *,
-    has_energy: bool,
-    has_budgets: bool,
-) -> list[PointColumn]:
-    """Return the figures of a search's table, which stay even if they are constant."""
-    totals = []
-    if any(map(get_run, points)):
-        totals += [DURATION, COST]
-        if has_budgets:
-            limited = [column for name, column in _BUDGET_COLUMNS.items() if name in limits]
-            totals += limited or [BUDGET_MARGIN]
-        if has_energy:
-            totals.append(ENERGY)
-    if "throughput" in limits:
-        totals.append(TOKENS_PER_S if any(map(TOKENS_PER_S.get, points)) else SAMPLES_PER_S)
-    columns = dict.fromkeys([STEP_TIME, RESCALED_STEP, PEAK_MEMORY, *totals, goal.column])
-    # The memory is the last column to go if long labels would otherwise split the table. The
-    # margin may go early, since a note has the winner's.
-    priorities = {PEAK_MEMORY: _MEMORY_PRIORITY, BUDGET_MARGIN: BUDGET_MARGIN.priority}
-    return [replace(column, role="answer", priority=priorities.get(column)) for column in columns]
-
-
-def describe_winner(
-    name: str, point: SweepPoint, goal: Goal, scope: str, limits: Collection[str]
-) -> str:
-    """Give the figures of the best row, one of them with its interval.
+def build_best_finding(
+    search: SearchData, winner: Row, name: str, goal: Goal, scope: str
+) -> Finding:
+    """Give the figures of the best row, one of them with its interval, and its overrides.
 
     Args:
+        search: The search that found it.
         name: Empty if several rows tie.
         scope: What qualifies the claim, such as ` within the limits`.
     """
+    point = winner.point
+    assert point.plan
+    uncertain, bounds = _select_interval(point, goal)
+    format_bound = format_seconds if uncertain is GOALS["time"] else uncertain.column.format
+    interval = format_uncertainty(*map(format_bound, bounds.values()))
+    phrases = []
+    for figure in dict.fromkeys([goal, uncertain, GOALS["days"], GOALS["money"]]):
+        if figure.column.get(point) is not None:
+            phrase = figure.column.format_cell(point) + figure.unit
+            phrases.append(phrase + interval if figure is uncertain else phrase)
+    subject = f"the {goal.superlative}{scope} is {name}" if name else f"the best rows{scope} tie"
+    limits = search.request.limits
+    overrides = search.list_overrides(point)
+    effect = measure_effect(point, search.own)
+    if point.status == "cannot_launch":  # it won under `any_library`
+        overrides |= list_changes(point.plan, without_library(point.plan))
+        effect = replace(effect, status="completed", fits="yes", changes_verdict=False)
+    return Finding(
+        "best",
+        f"{subject}, at {join_names(phrases, 'and')}",
+        rows=(winner.position,),
+        figures=list_figures(point, limits) | bounds,
+        overrides=overrides,
+        plan=search.request.plan,
+        effect=effect,
+        details=(f"its budget is {format_budget(point)}",) if limits_budget(limits) else (),
+    )
+
+
+def _select_interval(point: SweepPoint, goal: Goal) -> tuple[Goal, dict[str, float]]:
+    """Return the figure whose interval the answer gives, and its ends by their keys."""
     assert point.measures
     run = point.measures.run
-    uncertain = _GOALS["time"]
-    bounds = [*map(format_seconds, point.measures.interval_s)]
-    if run and run.cost_high_usd and goal.column is COST:
-        uncertain = goal
-        bounds = [*map(COST.format, (run.cost_low_usd, run.cost_high_usd))]
-    elif run and run.duration_high_s:
-        uncertain = _GOALS["days"]
-        bounds = [*map(DURATION.format, (run.duration_low_s, run.duration_high_s))]
-    interval = format_uncertainty(*bounds)
-    figures = []
-    for figure in dict.fromkeys([goal, uncertain, _GOALS["days"], _GOALS["money"]]):
-        if figure.column.get(point) is not None:
-            text = figure.column.format_cell(point) + figure.unit
-            figures.append(text + interval if figure is uncertain else text)
-    subject = f"The {goal.superlative}{scope} is {name}" if name else f"The best rows{scope} tie"
-    return f"{subject}, at {join_names(figures, 'and')}{describe_limited_budget(point, limits)}."
+    if run and run.cost_low_usd and run.cost_high_usd and goal.column is COST:
+        return goal, {"cost_low_usd": run.cost_low_usd, "cost_high_usd": run.cost_high_usd}
+    if run and run.duration_low_s and run.duration_high_s:
+        ends = {"duration_low_s": run.duration_low_s, "duration_high_s": run.duration_high_s}
+        return GOALS["days"], ends
+    low, high = point.measures.interval_s
+    return GOALS["time"], {"interval_low_s": low, "interval_high_s": high}
 
 
-def describe_thresholds(curves: Curves | None, *, has_winner: bool) -> str:
-    """State the first thresholds of a search, or that nothing meets its limits; else nothing."""
-    if not (curves and any(point.is_feasible for point in curves.grid.points.values())):
-        return ""
-    # A sweep's conclusion names the knee of one curve only.
-    kinds = {each.kind for each in list_thresholds(curves.scans)}
-    is_news = kinds - ({"knee"} if curves.grid.axes[1:] else set()) or (
-        curves.limits and not has_winner
+def list_figures(point: SweepPoint, limits: Collection[str] = ()) -> dict[str, float]:
+    """Return the known figures of a layout by their keys; its budgets only if they are limited."""
+    assert point.measures
+    columns = [TOKENS_PER_S, SAMPLES_PER_S, DURATION, COST, ENERGY]
+    if limits_budget(limits):
+        columns += [DURATION_BUDGET, COST_BUDGET]
+    totals = {key: value for key, value in build_row(columns, point).items() if value is not None}
+    return {"devices": point.measures.devices, "step_time_s": step_time(point), **totals}
+
+
+def build_rival_finding(
+    kind: str, winner: Row, rival: Row, goal: Goal, *, has_order: bool
+) -> Finding | None:
+    """Compare another row's value of the goal with the winner's, if their ratio is finite.
+
+    Args:
+        has_order: Whether to say how sure their order is, which may take further predictions.
+    """
+    ratio = rival.value / winner.value if 0 < winner.value < rival.value else 1.0
+    if ratio == inf or winner.value == 0 < rival.value:
+        return None
+    percent = round(100 * (ratio - 1))
+    excess = f"{percent} % higher" if percent else "about the same"
+    if ratio >= 2:
+        excess = f"{ratio:,.1f} times as high"
+    text = f"for {rival.name}, the {goal.name} is {excess}"
+    if has_order and is_probably_faster(winner.point, rival.point):
+        text += ", so the winner is probably faster"
+    return Finding(kind, text, rows=(winner.position, rival.position), figures={"ratio": ratio})
+
+
+def advise_on_close_rows(rows: Sequence[Row]) -> Finding | None:
+    """Advise to time the winner, which is the first of some close rows, and those that may win."""
+    if len(rows) < 2:
+        return None
+    winner, *rivals = rows
+    close = [rival for rival in rivals if not is_probably_faster(winner.point, rival.point)]
+    if not close:
+        text = f"the winner is probably faster than {rivals[0].name}"
+        return Finding("note", text, is_relevant=False)
+    positions = tuple(row.position for row in (winner, *close))
+    return Finding(
+        "next step", "time them, as they are within the prediction's error", rows=positions
     )
-    if not is_news:
-        return ""
-    view = curves.build_view()
-    best = find_best(view.grid, view.quantity)
-    if best is None:
-        return view.conclude()[0]
-    return answer_question(view.grid, view.quantity, best, view.limits, view.scans)[0]
 
 
-def compare_best_layouts(curves: Curves | None) -> list[str]:
-    """Name the curve that is fastest at every value, if there is one and no limit was set."""
-    if not (curves and (axis := curves.grid.numeric_axis)) or curves.limits:
-        return []
-    quantity = curves.build_view().quantity.for_ranking(curves.grid.points.values())
-    return compare_curves(curves.grid, axis, quantity)
+def list_measurement_steps(points: Sequence[SweepPoint]) -> list[Finding]:
+    """Return what to measure for the first row, and for others that wait for the host.
+
+    A small unknown does not compete with the search's own next steps for the screen.
+    """
+    findings = list_winner_measurements(points)
+    predicted = [*points[:1], *filter(_waits_for_host, points)]
+    rankings = filter(None, map(rank_point, predicted))
+    if any(select_named(ranking, has_next=False) for ranking in rankings):
+        return findings
+    return [replace(finding, is_relevant=False) for finding in findings]
+
+
+def _waits_for_host(point: SweepPoint) -> bool:
+    breakdown = point.measures.breakdown if point.measures else None
+    return bool(breakdown and (breakdown.cpu_optimizer_s or breakdown.host_copies_s))
+
+
+def keep_one_reason(reason: Finding, others: Sequence[Finding]) -> Finding:
+    """Move a reason off the screen if some other findings already have one there."""
+    has_reason = any(each.kind == "reason" and each.is_relevant for each in others)
+    return replace(reason, is_relevant=not has_reason)
+
+
+def build_closest_finding(point: SweepPoint, name: str, limits: Collection[str]) -> Finding:
+    """Give the totals of the layout that misses the limits by the least."""
+    text = f"{name} {describe_run_totals(point, limits)}"
+    return Finding("reason", text, figures=list_figures(point, limits))
+
+
+def advise_on_missed_limits(limits: Collection[str]) -> Finding:
+    """Say what to try if every layout misses the limits."""
+    is_about_time = {*limits}.isdisjoint({"money", "cost_budget", "energy"})
+    other = "more nodes with `--nodes`" if is_about_time else "other hardware with `--over`"
+    return Finding("next step", f"relax `--within`, or search {other}")
+
+
+def build_saver_finding(winner: SweepPoint) -> Finding | None:
+    """Name the settings without which the winner would not fit safely, if there are any."""
+    layout = Layout.from_point(winner)
+    if not layout.savers:
+        return None
+    options = " ".join(f"--keep {shortest_name(key)}" for key, _ in layout.savers)
+    text = f"the winner needs {format_savers(layout)} to fit safely; `{options}` rules that out"
+    return Finding("needs", text, key=layout.savers[0][0])
+
+
+def iter_incomplete_findings(searches: Sequence[SearchData]) -> Iterator[Finding]:
+    """Say why some searches stopped early, if any did, and how to finish them."""
+    if any(search.is_interrupted for search in searches):
+        yield Finding("incomplete", "the search was interrupted")
+        yield Finding("next step", "run the search again to finish it")
+    elif all(search.is_complete for search in searches):
+        return
+    elif searches[0].request.budget:
+        yield Finding("incomplete", "the search ran out of time")
+        yield Finding("next step", "a larger `--budget` may find a better layout")
+    else:
+        yield Finding("incomplete", "the search reached its work limit")
+        yield Finding("next step", "search for ten minutes instead", command="--budget 600")
 
 
 def name_settings(settings: Mapping[str, Any]) -> str:
     """Name swept values in words, such as `32 nodes of B200`."""
     phrases = (([k], name_value(k, value)) for k, value in settings.items() if value is not None)
     return ", ".join(merge_phrases(phrases))
-
-
-def describe_rival(name: str, goal: Goal, lowest: float, value: float) -> str:
-    """Compare another row's `value` of the goal with the winner's, which is `lowest`."""
-    ratio = value / lowest if 0 < lowest < value else 1.0
-    percent = f"{100 * (ratio - 1):.0f}"
-    if ratio == inf or lowest == 0 < value:
-        return ""
-    if ratio >= 2:
-        return f"With {name}, the {goal.name} is {ratio:,.1f} times as high."
-    excess = "about the same" if percent == "0" else f"{percent} % higher"
-    return f"With {name}, the {goal.name} is {excess}."
 
 
 def describe_scope(searches: Sequence[SearchData]) -> str:
@@ -194,50 +241,23 @@ def describe_scope(searches: Sequence[SearchData]) -> str:
     return f"{text}, with {join_names(names, 'and')} kept" if kept else text
 
 
-def describe_savers(winner: SweepPoint) -> str:
-    """Name the settings without which the winner would not fit safely; empty if there are none."""
-    layout = Layout.from_point(winner)
-    if not layout.savers:
-        return ""
-    options = " ".join(f"--keep {shortest_name(key)}" for key, _ in layout.savers)
-    return f"The winner needs {format_savers(layout)} to fit safely; `{options}` rules that out."
-
-
-def describe_incomplete(searches: Sequence[SearchData]) -> str:
-    """Say how to finish searches that stopped early; empty if none did."""
-    if any(search.is_interrupted for search in searches):
-        return "Incomplete search: it was interrupted. Run it again to finish."
-    if all(search.is_complete for search in searches):
-        return ""
-    if searches[0].request.budget:
-        return "Incomplete search: the time ran out. A larger `--budget` may find a better layout."
-    return "Incomplete search: it reached its work limit. `--budget 600` lifts it for ten minutes."
-
-
-def add_order(sentence: str, winner: SweepPoint, rival: SweepPoint) -> str:
-    """Add to the sentence on a rival that the winner is probably faster, if that needs saying."""
-    if sentence and is_probably_faster(winner, rival):
-        return f"{sentence.removesuffix('.')}, so the winner is probably faster."
-    return sentence
-
-
-def describe_close_rows(rows: Mapping[str, SweepPoint], *, states_order: bool) -> str:
-    """Say which labelled rows may beat the first; if none, and it `states_order`, say that."""
-    if len(rows) < 2:
-        return ""
-    (first, winner), *rivals = rows.items()
-    if close := [label for label, rival in rivals if not is_probably_faster(winner, rival)]:
-        labels = join_names([first, *close], "and")
-        return f"Rows {labels} are within the prediction's error: time them."
-    return f"The winner is probably faster than row {rivals[0][0]}." if states_order else ""
-
-
-def list_layout_effects(points: Sequence[SweepPoint]) -> list[Effect]:
+def list_layout_effects(points: Sequence[SweepPoint]) -> list[RowEffect]:
     """Return the effects of the assumptions of some rows, without the keys that were searched."""
     return list_step_effects(points, LAYOUT_KEYS.values())
 
 
-def list_asked_figures(request: SearchRequest) -> list[str]:
-    """Return the figures that a search is about, as `describe_effects` takes them."""
-    figures = map(get_limited_figure, (request.objective, *request.limits))
-    return ["time", "cost"] if "money" in figures else ["time"]
+def renumber_rows(findings: Sequence[Finding], indices: Mapping[int, int]) -> list[Finding]:
+    """Turn the positions in some findings into indices of the result's `rows`, where it has them.
+
+    A table also shows layouts that `rows` lacks, such as those near OOM. Their `where` names them.
+    """
+    return [
+        replace(finding, rows=tuple(indices[row] for row in finding.rows if row in indices))
+        for finding in findings
+    ]
+
+
+def summarize_findings(findings: Sequence[Finding]) -> str:
+    """Return the findings that are on the screen, each as one line with its label."""
+    shown = (finding for finding in findings if finding.is_relevant)
+    return "\n".join(f"{finding.kind}: {describe_finding(finding)}" for finding in shown)

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import Any
 
 from rehearsal.simulator.analyses.scaling.thresholds.record import Threshold, list_thresholds
 from rehearsal.simulator.analyses.search.layout_evaluation import objective_sort_key
 from rehearsal.simulator.analyses.search.search_data import Curves, Obstacle, is_pareto_optimal
 from rehearsal.simulator.analyses.search.search_result import Search
+from rehearsal.simulator.findings import Finding
 from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPoint, get_run
 from rehearsal.simulator.prediction.sweeping.ratio_range import is_too_close
 
@@ -56,7 +57,7 @@ class HardwareSearchData:
     results: tuple[HardwareResult, ...]
     limits: Mapping[str, float]
     shows_energy: bool = False
-    notes: tuple[str, ...] = ()
+    unset_keys: tuple[Finding, ...] = ()
     refined: tuple[HardwareResult, ...] = ()
     curves: Curves | None = None
 
@@ -86,17 +87,6 @@ class HardwareSearchData:
         """The other ranked configurations whose 90 % range relative to the best includes 1."""
         ranked = self.ranked
         return tuple(result for result in ranked[1:] if _are_equal(ranked[0], result))
-
-    @property
-    def best_if_shared(self) -> HardwareResult | None:
-        """The best configuration on a shared fabric, with its prediction there."""
-        on_shared_fabrics = (
-            replace(result, point=result.search.fabric.robust_if_shared)
-            if result.search and result.search.fabric
-            else result
-            for result in self.ranked
-        )
-        return min(on_shared_fabrics, key=cluster_sort_key, default=None)
 
     @property
     def front(self) -> tuple[HardwareResult, ...]:

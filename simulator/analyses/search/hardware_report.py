@@ -1,53 +1,68 @@
-"""The rows and the report of a search over hardware."""
+"""The rows and the answer of a search over hardware."""
 
 from __future__ import annotations
 
-import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from math import inf
 from typing import Any
 
 from rehearsal.parsing.name_matching import join_names
-from rehearsal.simulator.analyses.learn_command import format_step_warning
-from rehearsal.simulator.analyses.limits import is_within_limits, limits_budget
+from rehearsal.simulator.analyses.learn_command import (
+    SCHEME_KEY,
+    list_step_warnings,
+)
+from rehearsal.simulator.analyses.limits import find_closest_run, is_within_limits, limits_budget
 from rehearsal.simulator.analyses.named_variants import expand_variant
-from rehearsal.simulator.analyses.order_confidence import describe_coin_toss, describe_tcp_lead
+from rehearsal.simulator.analyses.order_confidence import (
+    advise_on_coin_toss,
+    warn_of_tcp_lead,
+)
 from rehearsal.simulator.analyses.point_columns import (
     STANDARD_ERROR,
     PointColumn,
-    describe_row_budget,
-    format_run_notes,
+    build_budget_finding,
+    list_run_findings,
     list_setting_columns,
     list_worker_columns,
 )
-from rehearsal.simulator.analyses.point_unknowns import list_ranking_notes
-from rehearsal.simulator.analyses.row_differences import describe_nic_counts
+from rehearsal.simulator.analyses.row_differences import compare_nic_counts
+from rehearsal.simulator.analyses.row_numbers import name_numbered_rows
 from rehearsal.simulator.analyses.scaling.differing_defaults import (
     list_kept_columns,
     list_step_defaults,
 )
-from rehearsal.simulator.analyses.scaling.thresholds.wording import list_threshold_columns
+from rehearsal.simulator.analyses.scaling.thresholds.labels import list_threshold_columns
 from rehearsal.simulator.analyses.search.conclusion import (
-    WRITE_HINT,
-    Goal,
-    add_order,
-    compare_best_layouts,
-    describe_close_rows,
-    describe_incomplete,
-    describe_rival,
-    describe_savers,
+    SAVE_WINNER,
+    Row,
+    advise_on_close_rows,
+    advise_on_missed_limits,
+    build_best_finding,
+    build_closest_finding,
+    build_rival_finding,
+    build_saver_finding,
     describe_scope,
-    describe_thresholds,
-    describe_winner,
+    iter_incomplete_findings,
+    keep_one_reason,
+    list_layout_effects,
+    list_measurement_steps,
+    name_settings,
+    renumber_rows,
+)
+from rehearsal.simulator.analyses.search.curve_findings import (
+    list_curve_findings,
+    list_threshold_findings,
+)
+from rehearsal.simulator.analyses.search.fabric_warning import list_fabric_findings
+from rehearsal.simulator.analyses.search.goals import (
+    GOALS,
+    Goal,
     list_asked_figures,
     list_figure_columns,
-    list_layout_effects,
-    name_settings,
     select_goal,
 )
-from rehearsal.simulator.analyses.search.fabric_report import build_fabric_row, describe_fabric_risk
 from rehearsal.simulator.analyses.search.hardware_data import (
     HardwareResult,
     HardwareSearchData,
@@ -59,32 +74,36 @@ from rehearsal.simulator.analyses.search.layout_columns import (
     build_layout_table,
     list_row_columns,
 )
+from rehearsal.simulator.analyses.search.layout_formatting import name_layout
 from rehearsal.simulator.analyses.search.layout_optimizer import NUM_ALTERNATIVES
-from rehearsal.simulator.analyses.search.parallel_layout import NODES_KEY
+from rehearsal.simulator.analyses.search.obstacle_report import (
+    abbreviate_remedy,
+    advise_on_obstacle,
+    list_remedy_findings,
+)
+from rehearsal.simulator.analyses.search.parallel_layout import NODES_KEY, Layout
 from rehearsal.simulator.analyses.search.restriction_report import (
+    build_option_finding,
     build_restriction_row,
-    describe_gain,
 )
 from rehearsal.simulator.analyses.search.search_data import Curves, get_shown_layout
 from rehearsal.simulator.analyses.search.search_result import Search
-from rehearsal.simulator.analyses.table_assumptions import (
-    Effect,
-    describe_effects,
+from rehearsal.simulator.analyses.search.win_reason import explain_win
+from rehearsal.simulator.analyses.table_assumptions import RowEffect, list_effect_findings
+from rehearsal.simulator.analyses.worker_caveats import (
+    warn_of_imbalance,
+    warn_of_start,
 )
-from rehearsal.simulator.analyses.worker_caveats import describe_imbalance, describe_start
+from rehearsal.simulator.findings import Finding, merge_findings
 from rehearsal.simulator.key_aliases import canonical_key
-from rehearsal.simulator.output.reporting.calibration_notes import list_fit_notes
-from rehearsal.simulator.output.reporting.guess_notes import (
-    describe_guesses,
-    list_guess_notes,
-)
-from rehearsal.simulator.output.reporting.kernel_notes import format_kernel_notes
+from rehearsal.simulator.output.findings.answer import RANGES_INTERRUPTED, Answer
 from rehearsal.simulator.output.reporting.key_words import name_hardware, name_key, name_value
 from rehearsal.simulator.output.reporting.labels import pluralize
+from rehearsal.simulator.output.reporting.shared_findings import list_shared_findings
 from rehearsal.simulator.output.table import Column, Table, all_are, build_row, membership_column
-from rehearsal.simulator.output.table_report import RANGES_INTERRUPTED, TableReport
 from rehearsal.simulator.planning.import_guesses import NICS_KEY
 from rehearsal.simulator.planning.variants import is_size_key
+from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 
 _PRICE_KEY = "run.price"  # if a row ignores it, its cost is not at the user's price
 
@@ -97,11 +116,7 @@ def build_hardware_rows(search: HardwareSearchData) -> list[dict[str, Any]]:
         membership_column("is_on_front", search.front),
         Column("excluded", None, lambda result: result.excluded),
     ]
-    shown = [
-        (result, result.search, point)
-        for result in search.results
-        if result.search and (point := get_shown_layout(result.search))
-    ]
+    shown = _list_data_rows(search)
     layouts = [point for _, _, point in shown]
     defaults = _list_network_defaults(search)
     defaults += list_kept_columns([(get_point(each), each.kept) for each in search.results])
@@ -113,73 +128,44 @@ def build_hardware_rows(search: HardwareSearchData) -> list[dict[str, Any]]:
         | build_row(verdicts, result)
         | build_row(list_row_columns(layout_search, layouts), point)
         | build_row(noise, get_point(result))
-        | build_fabric_row(layout_search.fabric)
         | build_restriction_row(layout_search.restrictions)
         for result, layout_search, point in shown
     ]
 
 
+def _list_data_rows(search: HardwareSearchData) -> list[tuple[HardwareResult, Search, SweepPoint]]:
+    """Return the configurations that `rows` has, each with its search and its layout."""
+    return [
+        (result, result.search, point)
+        for result in search.results
+        if result.search and (point := get_shown_layout(result.search))
+    ]
+
+
 def build_hardware_report(
     search: HardwareSearchData, *, has_energy: bool = False, explain: bool = False
-) -> TableReport:
+) -> Answer:
     """Return the best cluster, and a table of each cluster's layout and totals."""
-    results = list_shown_results(search)
-    goal = _select_goal(search)
     table = _build_table(search, has_energy=has_energy, explain=explain)
-    # The largest gain is a note, and the others are details.
-    gains = _list_gains(search, goal) if goal else []
-    details = [*gains[1:], *table.notes, *_list_details(search)] if explain else []
-    assumed = _describe_assumptions(search, explain=explain)
-    row_notes = [*_describe_failures(results), _describe_nics(results), *gains[:1]]
-    notes = [*filter(None, _list_notes(search, row_notes))]
-    if search.ranked:
-        notes.append(WRITE_HINT)
-    return TableReport(
-        title=format_hardware_title(search),
-        conclusion=[*filter(None, [*_conclude(search, goal), _describe_tcp_lead(search)])],
-        table=table,
-        notes=notes,
-        assumed=assumed,
-        details=details,
-    )
+    found = [*_iter_conclusion(search), *_iter_caveats(search), *_iter_steps(search)]
+    findings = merge_findings(filter(None, found), name_numbered_rows)
+    # The table is in the order of the ranking, and `rows` in that of the request.
+    positions = {id(result): row for row, result in enumerate(list_shown_results(search))}
+    indices = {positions[id(each)]: n for n, (each, *_) in enumerate(_list_data_rows(search))}
+    return Answer(format_hardware_title(search), [table], renumber_rows(findings, indices))
 
 
-def build_bare_hardware_report(search: HardwareSearchData) -> TableReport:
+def build_bare_hardware_report(search: HardwareSearchData) -> Answer:
     """Return the table of a search without anything that needs a further prediction."""
     table = _build_table(search, has_energy=False, explain=False, is_bare=True)
-    return TableReport(
-        title=format_hardware_title(search), conclusion=[RANGES_INTERRUPTED], table=table
-    )
+    return Answer(format_hardware_title(search), [table], [RANGES_INTERRUPTED])
 
 
-def list_hardware_effects(search: HardwareSearchData) -> list[Effect]:
+def list_hardware_effects(search: HardwareSearchData) -> list[RowEffect]:
     """Return the effects of the rows' assumptions, unless the search was interrupted."""
     if search.is_interrupted:
         return []
     return list_layout_effects([*map(get_point, list_shown_results(search))])
-
-
-def _describe_nics(results: Sequence[HardwareResult]) -> str:
-    rows = []
-    for result in results:
-        if result.search:
-            settings = {k: v for k, v in result.settings.items() if not is_size_key(k)}
-            rows.append((name_settings(settings), result.search.request.plan.cluster))
-    return describe_nic_counts(rows)
-
-
-def _describe_assumptions(search: HardwareSearchData, *, explain: bool) -> list[str]:
-    shown = {canonical_key(str(column.key)) for column in _list_network_defaults(search)}
-    effects = [each for each in list_hardware_effects(search) if each.assumption.key not in shown]
-    others = []
-    if counts := sorted({each.kept[NICS_KEY] for each in search.results if each.kept}):
-        nics = name_value(NICS_KEY, counts[0] if len(counts) == 1 else join_names(counts, "or"))
-        others.append(f"At every bandwidth, the rows keep {nics}.")
-    others += list_guess_notes(*(each.request.plan for each in _list_searches(search)))
-    figures = next((list_asked_figures(each.request) for each in _list_searches(search)), [])
-    rows = {id(get_point(each)): row for row, each in enumerate(list_shown_results(search), 1)}
-    notes = describe_effects(effects, figures, lambda p: f"Row {rows[id(p)]}", explain=explain)
-    return [*notes, *others]
 
 
 def _select_goal(search: HardwareSearchData) -> Goal | None:
@@ -212,7 +198,7 @@ def _build_table(
         )
     verdict = partial(Column, None, is_redundant=all_are(""), role="answer", is_text=True)
     figures.append(verdict("excluded", lambda point: _get_status(rows[id(point)])))
-    figures.append(verdict("fits with", lambda point: _abbreviate_remedy(rows[id(point)])))
+    figures.append(verdict("fits with", lambda point: abbreviate_remedy(rows[id(point)].obstacle)))
     return build_layout_table(labels, points, figures, explain=explain)
 
 
@@ -260,48 +246,60 @@ def _get_status(result: HardwareResult) -> str:
     return result.obstacle.cause if result.obstacle else "incomplete"
 
 
-def _abbreviate_remedy(result: HardwareResult) -> str:
-    remedy = result.obstacle.remedy if result.obstacle else ""
-    return re.sub(r'(model|training|parallelism)\.| = true|"', "", remedy)
+def _list_ranked_rows(search: HardwareSearchData) -> list[Row]:
+    return [
+        Row(index, name_numbered_rows([index]), get_point(result), cluster_sort_key(result)[0])
+        for index, result in enumerate(search.ranked)
+    ]
 
 
-def _describe_tcp_lead(search: HardwareSearchData) -> str:
-    return describe_tcp_lead((each.settings, get_point(each)) for each in search.results)
-
-
-def _conclude(search: HardwareSearchData, goal: Goal | None) -> list[str]:
-    found = describe_thresholds(search.curves, has_winner=bool(search.ranked))
+def _iter_conclusion(search: HardwareSearchData) -> Iterator[Finding | None]:
+    """Yield the lines above the table."""
+    goal = _select_goal(search)
+    settings = [result.settings for result in list_shown_results(search)]
+    thresholds = list_threshold_findings(search.curves, settings, has_winner=bool(search.ranked))
+    yield from thresholds
     if not (search.ranked and goal):
-        if any(result.point for result in search.results):
-            return [found or "No row is within the limits."]
-        return ["No row has a layout as it is."]
-    if found and (curves := search.curves):
-        is_corner = len(curves.grid.axes) == 1 and not curves.grid.size_axis
-        is_fewest = goal.name == "GPU count" and all(each.thresholds for each in curves.scans)
-        if is_corner or (is_fewest and search.limits):
-            return [found]  # the winner is an end of the range, or a threshold itself
-    if (
-        goal.superlative == "fastest"
-        and not found
-        and (sentences := compare_best_layouts(search.curves))
-    ):
-        return sentences
-    winner, *others = search.ranked
+        yield from _iter_failure(search, has_verdict=bool(thresholds))
+        return
+    leads = list_curve_findings(search.curves, settings) if goal.is_speed and not thresholds else []
+    yield from leads
+    winner = search.ranked[0]
+    assert winner.search
+    rows = _list_ranked_rows(search)
     name = name_settings({k: v for k, v in winner.settings.items() if _matters(search, k)})
     scope = " within the limits" if search.limits else ""
-    sentence = describe_winner(name, get_point(winner), goal, scope, search.limits)
-    # The best row with another value of a key shows how much that key matters.
-    rivals = [
-        next((other for other in others if other.settings[key] != value), winner)
-        for key, value in winner.settings.items()
+    best = build_best_finding(winner.search, rows[0], name, goal, scope)
+    yield replace(best, is_relevant=not (thresholds and _is_winner_implied(search, goal)))
+
+    index = _find_rival(search)
+    rival = search.ranked[index]
+    is_tie = _is_tie(winner, rival)
+    reason = explain_win(rows[0], None if is_tie else rows[index], goal)
+    yield keep_one_reason(reason, [*thresholds, *leads])
+    if not (is_tie or thresholds or leads or goal is GOALS["devices"]):
+        changes = {k: value for k, value in rival.settings.items() if value != winner.settings[k]}
+        named = rows[index]._replace(name=name_settings(changes) or "the defaults")
+        yield build_rival_finding("runner-up", rows[0], named, goal, has_order=True)
+
+
+def _is_winner_implied(search: HardwareSearchData, goal: Goal) -> bool:
+    """Whether the winner is only an end of the swept range, or a threshold itself."""
+    curves = search.curves
+    assert curves
+    is_corner = len(curves.grid.axes) == 1 and not curves.grid.size_axis
+    is_fewest = goal is GOALS["devices"] and all(each.thresholds for each in curves.scans)
+    return is_corner or (is_fewest and bool(search.limits))
+
+
+def _find_rival(search: HardwareSearchData) -> int:
+    """Return the index of the best row with another value of the key that matters most."""
+    ranked = search.ranked
+    indices = [
+        next((n for n, other in enumerate(ranked) if other.settings[key] != value), 0)
+        for key, value in ranked[0].settings.items()
     ]
-    rival = max(rivals, key=cluster_sort_key)
-    if found or _is_tie(winner, rival) or goal.name == "GPU count":
-        return [found, sentence]
-    changes = {k: value for k, value in rival.settings.items() if value != winner.settings[k]}
-    values = cluster_sort_key(winner)[0], cluster_sort_key(rival)[0]
-    comparison = describe_rival(name_settings(changes) or "the defaults", goal, *values)
-    return [sentence, add_order(comparison, get_point(winner), get_point(rival))]
+    return max(indices)
 
 
 def _matters(search: HardwareSearchData, key: str) -> bool:
@@ -315,99 +313,153 @@ def _is_tie(first: HardwareResult, second: HardwareResult) -> bool:
     return get_point(first).measures == get_point(second).measures
 
 
-def _list_notes(search: HardwareSearchData, row_notes: Sequence[str]) -> list[str]:
+def _iter_failure(search: HardwareSearchData, *, has_verdict: bool) -> Iterator[Finding]:
+    """Yield why no row qualifies, and what to try."""
     results = list_shown_results(search)
+    points = [result.point for result in results if result.point]
+    if points:
+        if not has_verdict:
+            yield Finding("verdict", "no row is within the limits")
+        closest = find_closest_run(points, search.limits) if search.limits else points[0]
+        row = next(n for n, point in enumerate(points) if point is closest)
+        finding = build_closest_finding(closest, f"the closest, row {row + 1},", search.limits)
+        yield replace(finding, rows=(row,))
+        yield advise_on_missed_limits(search.limits)
+        return
+    yield Finding("verdict", "no row has a layout as it is")
+    if causes := dict.fromkeys(map(_get_status, results)):
+        yield Finding("reason", f"the rows are excluded for: {join_names(causes, 'and')}")
+    obstacles = [(row, each.obstacle) for row, each in enumerate(results) if each.obstacle]
+    # The rows with a remedy come first.
+    for row, obstacle in sorted(obstacles, key=lambda pair: pair[1].point is None)[:1]:
+        yield replace(advise_on_obstacle(obstacle), rows=(row,))
+
+
+def _iter_caveats(search: HardwareSearchData) -> Iterator[Finding | None]:
+    """Yield what could make another row the better choice, and what the figures rest on."""
+    results = list_shown_results(search)
+    points = [*map(get_point, results)]
     searches = _list_searches(search)
-    plans = [each.request.plan for each in searches]
-    caveats = [*list_fit_notes(*plans), *format_kernel_notes(*plans)]
-    notes = [*caveats, describe_incomplete(searches)]
-    run_notes = []
+    yield from list_shared_findings(*(each.request.plan for each in searches))
+    yield from iter_incomplete_findings(searches)
+    yield warn_of_tcp_lead((each.settings, get_point(each)) for each in search.results)
+    for row, result in enumerate(results):
+        yield from (replace(each, rows=(row,)) for each in _iter_row_problems(result))
+    yield from _list_options(search)
+    yield from _iter_assumptions(search)
+    if search.ranked:
+        yield from _iter_winner_caveats(search)
     if results and not search.is_interrupted:
-        is_stated = limits_budget(search.limits)
-        run_notes.append(
-            describe_row_budget(get_point(results[0]), "For row 1", is_stated=is_stated)
-        )
-    run_notes += format_run_notes(map(get_point, results))
-    run_notes += [f"Note: {note}." for note in search.notes if _PRICE_KEY in note]
-    run_notes += list_ranking_notes([*map(get_point, results)])
-    if not search.ranked:
-        return [*notes, *row_notes, *run_notes]
-    winner = results[0]
-    plans = [plan for result in search.ranked if (plan := get_point(result).plan)]
-    rows = {f"row {number}": get_point(result) for number, result in enumerate(results, 1)}
-    ranked_rows = dict([*rows.items()][: len(search.ranked)])
-    coin_toss = describe_coin_toss(get_point(winner), ranked_rows)
-    notes.append(describe_savers(get_point(winner)))
-    notes += [describe_imbalance(rows), describe_start(ranked_rows), coin_toss]
-    # A relaxed scheme also wins if its rivals have no layout.
-    is_swept = any("synchronization.scheme" in expand_variant(each.settings) for each in results)
-    if is_swept or any(plan.synchronization != plans[0].synchronization for plan in plans):
-        notes.append(format_step_warning(plans[0]))
-    risk = describe_fabric_risk(searches[0].fabric)
-    other = search.best_if_shared
-    if risk and other and other.settings != winner.settings:
-        name = name_settings(other.settings)
-        risk = f"The winner needs a tuned fabric: on a shared one, {name} is best."
-    is_exact = searches[0].request.objective == "devices"
-    close = [result for result in search.equal if not (is_exact or _is_tie(winner, result))]
-    shown = () if coin_toss else (winner, *close)[:NUM_ALTERNATIVES]
-    labels = {str(results.index(result) + 1): get_point(result) for result in shown}
-    # With one key, the conclusion has the order of the first two rows.
-    order = describe_close_rows(labels, states_order=len(winner.settings) > 1)
-    return [*notes, *row_notes, _describe_kernel_gain(results), risk, order, *run_notes]
+        yield build_budget_finding(points[0], 0, is_stated=limits_budget(search.limits))
+    yield from list_run_findings(points)
+    yield from (replace(each, is_relevant=each.key == _PRICE_KEY) for each in search.unset_keys)
+    count = sum(each.num_priced for each in searches)
+    text = f"the search predicted {pluralize(count, 'layout')}"
+    yield Finding("note", text, figures={"num_priced": count}, is_relevant=False)
 
 
-def _describe_kernel_gain(results: Sequence[HardwareResult]) -> str:
-    """Propose other kernels for the best row that gains from them."""
-    for row, result in enumerate(results, 1):
-        if result.search is None:
-            continue
-        for item in result.search.restrictions:
-            if item.kernels:
-                goal = select_goal(result.search.request)
-                return f"Row {row}: {describe_gain(result.search, item, goal)}."
-    return ""
+def _iter_row_problems(result: HardwareResult) -> Iterator[Finding]:
+    """Say why a row has no layout, and with which change it has one."""
+    if result.error:
+        yield Finding("invalid", result.error)
+    if not (result.search and (obstacle := result.obstacle)):
+        return
+    kind = "memory" if obstacle.is_about_memory else "invalid"
+    yield Finding(kind, obstacle.reason, figures=obstacle.figures)
+    yield from list_remedy_findings(result.search, obstacle)
 
 
-def _list_gains(search: HardwareSearchData, goal: Goal) -> list[str]:
-    """Describe the restrictions that are worth lifting, first those that give the best row."""
-    gains = []
+def _list_options(search: HardwareSearchData) -> list[Finding]:
+    """Return the restrictions that are worth lifting, first those that give the best row."""
+    options = []
     to_beat = cluster_sort_key(search.ranked[0]) if search.ranked else (inf, inf)
-    for row, result in enumerate(list_shown_results(search), 1):
+    for row, result in enumerate(list_shown_results(search)):
         if result.search is None or result.excluded == "no price":
             continue
+        goal = select_goal(result.search.request)
         for item in result.search.restrictions:
-            if item.better and not item.kernels:
-                key = cluster_sort_key(replace(result, point=item.better))
-                wins = key < to_beat and is_within_limits(item.better, search.limits)
-                is_news = wins and (row > 1 or not search.ranked)
-                text = describe_gain(result.search, item, goal)
-                subject = f"Row {row} could win" if is_news else f"Row {row}"
-                gains.append((not wins, key, f"{subject}: {text}."))
-    return [text for *_, text in sorted(gains)]
+            if item.better is None:
+                continue
+            key = cluster_sort_key(replace(result, point=item.better))
+            wins = key < to_beat and is_within_limits(item.better, search.limits)
+            # Other kernels would speed up the other rows too.
+            is_news = wins and not item.kernels and (row > 0 or not search.ranked)
+            finding = build_option_finding(result.search, item, goal, could_win=is_news)
+            assert finding.effect
+            effect = replace(finding.effect, changes_winner=wins)
+            finding = replace(finding, rows=(row,), effect=effect, is_relevant=wins)
+            options.append((key, bool(item.kernels), finding))
+    options.sort(key=lambda option: (not option[2].is_relevant, option[0]))
+    # Other kernels add to the gain of any layout, so the best of each sort is shown.
+    seen = set()
+    findings = []
+    for _, has_kernels, finding in options:
+        findings.append(replace(finding, is_relevant=False) if has_kernels in seen else finding)
+        seen.add(has_kernels)
+    return findings
 
 
-def _describe_failures(results: Sequence[HardwareResult]) -> list[str]:
-    """Say why each row without a layout has none, and with which change it has one."""
-    rows_by_text: dict[str, list[int]] = {}
-    # The table has the remedies, so the rows without one come first.
-    for row, result in sorted(enumerate(results, 1), key=lambda x: bool(_abbreviate_remedy(x[1]))):
-        if obstacle := result.obstacle:
-            text = obstacle.reason
-            if remedy := obstacle.describe_remedy():
-                text += f"; {remedy}"
-            rows_by_text.setdefault(text, []).append(row)
-        elif result.error:
-            rows_by_text.setdefault(result.error, []).append(row)
+def _iter_assumptions(search: HardwareSearchData) -> Iterator[Finding | None]:
+    results = list_shown_results(search)
+    clusters = []
+    for result in results:
+        if result.search:
+            settings = {k: v for k, v in result.settings.items() if not is_size_key(k)}
+            clusters.append((name_settings(settings), result.search.request.plan.cluster))
+    yield compare_nic_counts(clusters)
+    if counts := sorted({each.kept[NICS_KEY] for each in search.results if each.kept}):
+        nics = name_value(NICS_KEY, counts[0] if len(counts) == 1 else join_names(counts, "or"))
+        yield Finding("assumed", f"at every bandwidth, the rows keep {nics}", key=NICS_KEY)
+    shown = {canonical_key(str(column.key)) for column in _list_network_defaults(search)}
+    effects = [each for each in list_hardware_effects(search) if each.assumption.key not in shown]
+    figures = next((list_asked_figures(each.request) for each in _list_searches(search)), [])
+    yield from list_effect_findings(effects, figures, dict(enumerate(map(get_point, results))))
+
+
+def _iter_winner_caveats(search: HardwareSearchData) -> Iterator[Finding | None]:
+    results = list_shown_results(search)
+    winner, *rivals = ranked = _list_ranked_rows(search)
+    yield build_saver_finding(winner.point)
+    yield warn_of_imbalance(dict(enumerate(map(get_point, results))))
+    yield warn_of_start({row.position: row.point for row in ranked})
+    plans = [row.point.plan for row in ranked if row.point.plan]
+    # A relaxed scheme also wins if its rivals have no layout.
+    is_swept = any(SCHEME_KEY in expand_variant(each.settings) for each in results)
+    if is_swept or any(plan.synchronization != plans[0].synchronization for plan in plans):
+        yield from list_step_warnings(plans[0])
+    if (goal := _select_goal(search)) and not search.is_interrupted:
+        yield from list_fabric_findings(winner, goal, rivals, _list_other_layouts(results[0]))
+
+
+def _list_other_layouts(winner: HardwareResult) -> list[Row]:
+    """Return the layouts on the winner's cluster that the table does not show."""
+    assert winner.search
+    layouts = [*map(Layout.from_point, winner.search.ranked)]
     return [
-        f"{'Rows' if rows[1:] else 'Row'} {join_names(rows, 'and')}: {text}."
-        for text, rows in rows_by_text.items()
+        Row(
+            0,
+            name_layout(layout, layouts),
+            point,
+            cluster_sort_key(replace(winner, point=point))[0],
+        )
+        for layout, point in zip(layouts[1:], winner.search.ranked[1:], strict=True)
     ]
 
 
-def _list_details(search: HardwareSearchData) -> list[str]:
-    searches = _list_searches(search)
-    guesses = describe_guesses(*(each.request.plan for each in searches))
-    count = f"Predicted {pluralize(sum(each.num_priced for each in searches), 'layout')}."
-    notes = [note for note in search.notes if _PRICE_KEY not in note]
-    return [count, *(f"Note: {line}." for line in (*notes, *guesses))]
+def _iter_steps(search: HardwareSearchData) -> Iterator[Finding | None]:
+    """Yield what to do with the winner."""
+    if rows := _list_ranked_rows(search):
+        coin_toss = advise_on_coin_toss(0, {row.position: row.point for row in rows})
+        yield coin_toss or advise_on_close_rows(_list_close_rows(search)[:NUM_ALTERNATIVES])
+        yield SAVE_WINNER
+    yield from list_measurement_steps([*map(get_point, list_shown_results(search))])
+
+
+def _list_close_rows(search: HardwareSearchData) -> list[Row]:
+    """Return the winner, and the rows that may beat it unless they predict the very same."""
+    winner = search.ranked[0]
+    if _select_goal(search) is GOALS["devices"]:
+        return []
+    close = {id(winner), *(id(each) for each in search.equal if not _is_tie(winner, each))}
+    pairs = zip(_list_ranked_rows(search), search.ranked, strict=True)
+    return [row for row, result in pairs if id(result) in close]

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 from typing_extensions import override
 
 from rehearsal.simulator.analyses.reported import Reported
+from rehearsal.simulator.analyses.search.conclusion import summarize_findings
 from rehearsal.simulator.analyses.search.hardware_data import HardwareSearchData
 from rehearsal.simulator.analyses.search.hardware_report import (
     build_bare_hardware_report,
@@ -16,7 +17,8 @@ from rehearsal.simulator.analyses.search.hardware_report import (
     build_hardware_rows,
     list_hardware_effects,
 )
-from rehearsal.simulator.output.table_report import TableReport
+from rehearsal.simulator.output.findings.answer import Answer
+from rehearsal.simulator.output.findings.as_text import describe_finding
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.assumptions.record import Assumption
 from rehearsal.simulator.version import SCHEMA_VERSION
@@ -33,7 +35,7 @@ class HardwareSearch(HardwareSearchData, Reported):
         results: one for each configuration, in the requested order.
         limits: those of `within`, in SI base units and dollars; `money` for the cost.
         shows_energy: whether the report has the energy of each run.
-        notes: the plan's keys that some swept values unset, such as the price of another GPU.
+        unset_keys: the plan's keys that some swept values unset, such as the price of another GPU.
         refined: the node counts between the swept ones that just meet the limits. They can win,
             but are not in `rows`.
         curves: with a numeric key, what the plot and the `thresholds` rest on.
@@ -55,8 +57,12 @@ class HardwareSearch(HardwareSearchData, Reported):
     @property
     def answer(self) -> str:
         """The conclusion of the report, and what could change it."""
-        report = build_hardware_report(self)
-        return "\n".join(filter(None, [*report.conclusion, *report.notes, *report.assumed]))
+        return summarize_findings(self.findings)
+
+    @property
+    def notes(self) -> tuple[str, ...]:
+        """The `unset_keys` in words."""
+        return tuple(map(describe_finding, self.unset_keys))
 
     @property
     @override
@@ -71,10 +77,11 @@ class HardwareSearch(HardwareSearchData, Reported):
 
     def text(self, *, energy: bool = False, explain: bool = False) -> str:
         """Return the report of `simulate search` with `--over`; see `Search.text`."""
-        return build_hardware_report(self, has_energy=energy, explain=explain).text()
+        return build_hardware_report(self, has_energy=energy, explain=explain).text(explain=explain)
 
     def to_json(self) -> dict[str, Any]:
         """Return the result as JSON-serializable data, in SI base units."""
+        findings = self.findings
         return {
             "schema_version": SCHEMA_VERSION,
             "is_interrupted": self.is_interrupted,
@@ -88,7 +95,8 @@ class HardwareSearch(HardwareSearchData, Reported):
                 for result in self.results
             ],
             "rows": self.rows,
-            "answer": self.answer,
+            "answer": summarize_findings(findings),
+            "findings": findings.to_json(),
             "thresholds": [threshold.to_json() for threshold in self.thresholds],
             "assumptions": [*map(asdict, self.assumptions)],
         }
@@ -104,9 +112,9 @@ class HardwareSearch(HardwareSearchData, Reported):
         return f"<HardwareSearch: {len(self.results)} clusters>"
 
     @override
-    def _build_report(self) -> TableReport:
+    def _build_report(self) -> Answer:
         return build_hardware_report(self)
 
     @override
-    def _build_bare_report(self) -> TableReport:
+    def _build_bare_report(self) -> Answer:
         return build_bare_hardware_report(self)

@@ -29,6 +29,7 @@ from rehearsal.simulator.analyses.search.search_result import Search
 from rehearsal.simulator.analyses.search.search_series import SearchSeries
 from rehearsal.simulator.analyses.worker_caveats import is_imbalanced
 from rehearsal.simulator.errors import Infeasible, PlanError, PlanIssue
+from rehearsal.simulator.findings import Finding
 from rehearsal.simulator.planning.variants import GPUS_KEY, find_kept_nics, is_group_size_key
 from rehearsal.simulator.prediction.sweeping.point_evaluation import describe_error, has_function
 from rehearsal.simulator.prediction.sweeping.point_ranges import NOISE, complete_ranges, with_ranges
@@ -107,8 +108,11 @@ def search_hardware(
                 break
     if errors and not any(result.search for result in results):
         raise errors[0]  # such as an invalid argument
-    notes = tuple(dropped_option_notes(search_input.plan, all_changes))
-    clusters = HardwareSearch(results=_exclude_imbalanced(results), limits=limits, notes=notes)
+    notes = dropped_option_notes(search_input.plan, all_changes)
+    unset_keys = tuple(Finding("unused", note) for note in notes)
+    clusters = HardwareSearch(
+        results=_exclude_imbalanced(results), limits=limits, unset_keys=unset_keys
+    )
     return cut_short(clusters, is_interrupted=True) if is_stopped else clusters
 
 

@@ -15,6 +15,7 @@ from rehearsal.simulator.analyses.search.parallel_layout import (
     layout_overrides,
     resolve_for_memory,
 )
+from rehearsal.simulator.analyses.search.prune_reasons import OUT_OF_MEMORY
 from rehearsal.simulator.analyses.search.request import SearchRequest
 from rehearsal.simulator.errors import PlanError, RehearsalError
 from rehearsal.simulator.planning.hardware.node_devices import with_equal_nodes
@@ -99,7 +100,7 @@ class LayoutEvaluator:
             return LayoutCheck(f"invalid: {error.faults[0].key}")
         except RehearsalError as error:
             return LayoutCheck(f"cannot run: {' '.join(str(error).split())}")
-        problem = "out of memory" if memory > request.memory_limit else ""
+        problem = OUT_OF_MEMORY if memory > request.memory_limit else ""
         return LayoutCheck(problem, memory, is_safe)
 
     def fit_stages(self, layout: Layout) -> tuple[int, ...] | None:

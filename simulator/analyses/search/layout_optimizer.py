@@ -27,6 +27,7 @@ from rehearsal.simulator.analyses.search.layout_evaluation import (
 )
 from rehearsal.simulator.analyses.search.mixed_estimator import build_estimator
 from rehearsal.simulator.analyses.search.parallel_layout import Layout, first_of_each_family
+from rehearsal.simulator.analyses.search.prune_reasons import CLOSE_TO_OOM, OUT_OF_MEMORY
 from rehearsal.simulator.analyses.search.request import SearchRequest
 from rehearsal.simulator.analyses.search.space import SearchSpace
 from rehearsal.simulator.analyses.search.speed_limits import find_max_step_time
@@ -182,7 +183,7 @@ class LayoutOptimizer:
         num_pending = len(self._pool) + self._candidates.num_pending
         reason = "estimated to be slower" if self._state.is_complete else "not predicted"
         self._state.pruned[reason] += num_pending
-        self._state.pruned["close to OOM"] += len(self._near_oom)
+        self._state.pruned[CLOSE_TO_OOM] += len(self._near_oom)
 
     def find_fastest(self, limit: SearchLimit, on_predict: Callable[[Layout], None]) -> None:
         """Find only the fastest layout; `run` can continue from there."""
@@ -438,7 +439,7 @@ class LayoutOptimizer:
         # Skip the memory check if similar layouts were all underestimated by enough to be OOM.
         min_error = min(memory_ratios) if len(memory_ratios) >= _MIN_MEMORY_SAMPLES else 0.0
         if min_error * pool_entry.estimate.memory > MEMORY_TOLERANCE * self._request.memory_limit:
-            self._state.pruned["out of memory"] += 1
+            self._state.pruned[OUT_OF_MEMORY] += 1
             return None
         check = self._evaluator.check(layout)
         if check.memory < inf:

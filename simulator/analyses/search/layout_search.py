@@ -11,17 +11,14 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
-from itertools import combinations
 from math import inf
 from typing import Any, NamedTuple
 
 from rehearsal.simulator.analyses.limits import (
-    describe_run_totals,
     find_closest_run,
     is_within_limits,
 )
 from rehearsal.simulator.analyses.named_variants import list_point_overrides
-from rehearsal.simulator.analyses.search.fabric_check import check_fabric
 from rehearsal.simulator.analyses.search.layout_evaluation import (
     LayoutEvaluator,
     fits_memory,
@@ -42,7 +39,6 @@ from rehearsal.simulator.analyses.search.layout_optimizer import (
 )
 from rehearsal.simulator.analyses.search.mixed_estimator import build_estimator
 from rehearsal.simulator.analyses.search.parallel_layout import (
-    GENERATOR_KEYS,
     LAYOUT_KEYS,
     NODES_KEY,
     Layout,
@@ -63,91 +59,22 @@ from rehearsal.simulator.analyses.search.search_series import Groundwork, Search
 from rehearsal.simulator.analyses.search.space import SearchSpace
 from rehearsal.simulator.analyses.search.speed_limits import is_too_slow_at_peak
 from rehearsal.simulator.analyses.search.split_search import SplitOptimizer
-from rehearsal.simulator.errors import Infeasible, PlanError
-from rehearsal.simulator.planning.variants import Variant
+from rehearsal.simulator.errors import Infeasible, PlanError, PlanIssue
 from rehearsal.simulator.prediction.memory_savers import KERNEL_KEYS
 from rehearsal.simulator.prediction.simulation_cost import check_search_cost
 from rehearsal.simulator.prediction.sweeping.executor import SweepExecutor
-from rehearsal.simulator.prediction.sweeping.methods import (
-    FastEstimate,
-    PredictionMethod,
-)
 from rehearsal.simulator.prediction.sweeping.point_evaluation import PointEvaluator, PointRequest
 from rehearsal.simulator.prediction.sweeping.point_ranges import DRAWS, with_ranges
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.simulator.process.garbage_collection import gc_disabled
 from rehearsal.simulator.process.progress import Progress, show_elapsed_time
-from rehearsal.units import Count, Ratio, Seconds
+from rehearsal.units import Count, Seconds
 
 _MAX_RANKED_LAYOUTS = 10
 _MAX_RANKED_PER_FAMILY = 2
 _MAX_NEAR_OOM_LAYOUTS = 3
 
 _ROUGH_WORK = MAX_WORK / 50
-
-_DERIVED_FIELDS = frozenset({"data", "shard", "stages"})  # follow from the other settings
-_ENABLING_FIELDS = frozenset({"zero", "micro"})
-_MIN_GAIN_FRACTION: Ratio = 0.25  # of the best layout's gain
-_FIRST_CHANGE_WORK: Count = 8_000  # see `LayoutEvaluator.work_done`
-
-
-def suggest_first_change(
-    request: SearchRequest, user_point: SweepPoint, best: SweepPoint, predictions: PointEvaluator
-) -> SweepPoint | None:
-    """Return the user's plan with the setting of `best` that improves the objective most.
-
-    If no single setting saves a quarter of the step time that `best` saves, each is also paired
-    with the ZeRO stage and with the micro-batch size. Returns None if no change is an improvement.
-    """
-    user_layout = Layout.from_point(user_point)
-    best_layout = Layout.from_point(best)
-    differing_fields = [
-        name
-        for name in LAYOUT_KEYS
-        if name not in _DERIVED_FIELDS and getattr(user_layout, name) != getattr(best_layout, name)
-    ]
-    # The work limit may not reach all changes, and generation is most of an RL step.
-    differing_fields.sort(key=lambda name: LAYOUT_KEYS[name] not in GENERATOR_KEYS)
-    evaluator = LayoutEvaluator(request, predictions)
-
-    def predict(settings: Mapping[str, Any], method: PredictionMethod) -> SweepPoint:
-        point_request = PointRequest(request.plan, settings, settings, method, None)
-        ((_, point),) = predictions.evaluate([point_request])
-        return point
-
-    def is_improvement(point: SweepPoint) -> bool:
-        is_allowed = fits_with_error_margin(point, request) and is_launchable(point, request)
-        return is_allowed and (
-            not fits_with_error_margin(user_point, request)
-            or objective_sort_key(point, request) < objective_sort_key(user_point, request)
-        )
-
-    def iter_improvements(choices: Iterable[tuple[str, ...]]) -> Iterator[SweepPoint]:
-        for names in choices:
-            has_modules = "recompute" in names and best_layout.recompute_modules
-            field_names = (*names, "recompute_modules") if has_modules else names
-            values = {name: getattr(best_layout, name) for name in field_names}
-            work = evaluator.estimate_work(user_layout._replace(**values))
-            if evaluator.work_done + work > _FIRST_CHANGE_WORK:
-                continue
-            variant = Variant({LAYOUT_KEYS[name]: value for name, value in values.items()})
-            point = predict({**request.changes, **variant.overrides(request.plan)}, FastEstimate())
-            if point.measures:
-                evaluator.work_done += work
-            if is_improvement(point):
-                yield point
-
-    improvements = [*iter_improvements((name,) for name in differing_fields)]
-    total_gain = step_time(user_point) - step_time(best)
-    target_time = step_time(user_point) - _MIN_GAIN_FRACTION * total_gain
-    if not any(step_time(point) < target_time for point in improvements):
-        pairs = combinations(differing_fields, 2)
-        improvements += iter_improvements(p for p in pairs if not _ENABLING_FIELDS.isdisjoint(p))
-    point = min(improvements, key=lambda point: objective_sort_key(point, request), default=None)
-    # An estimate ignores contention, so confirm the gain with a full simulation.
-    if point and is_estimate(point):
-        point = predict(point.settings, "event")
-    return point if point and is_improvement(point) else None
 
 
 class Prober(NamedTuple):
@@ -249,35 +176,23 @@ def _run_search(
     except KeyboardInterrupt:
         is_interrupted = True
     num_predicted = len(state.points)
-    rivals = _list_best(request, state)
     # Estimates have chosen what to simulate. They are never shown, even if time has run out.
     state.points = {key: point for key, point in state.points.items() if not is_estimate(point)}
     ranked, near_oom_points, over_limits = _rank_layouts(request, state, user_point)
     state.pruned["over the limits of the run"] += len(over_limits)
     is_complete = state.is_complete and not is_interrupted
-    suggestion = fabric_check = None
     closest = None
     if over_limits and not ranked:
         safe_points = [point for point in over_limits if fits_with_error_margin(point, request)]
         closest = find_closest_run(safe_points or over_limits, request.limits)
     restrictions = list_restrictions(request)
-    checks = not (is_interrupted or request.is_probe)
-    try:
-        if (
-            checks
-            and ranked
-            and user_point.measures
-            and is_complete
-            and time.monotonic() < deadline
-        ):
-            suggestion = suggest_first_change(request, user_point, ranked[0], predictions)
-        if checks and ranked and time.monotonic() < deadline:
-            fabric_check = check_fabric(request, predictions, [ranked[0], *rivals])
-        if checks and (winner := ranked[0] if ranked else closest):
-            checker = RestrictionChecker(request, predictions, state, winner, deadline)
+    winner = ranked[0] if ranked else closest
+    if winner and not (is_interrupted or request.is_probe):
+        checker = RestrictionChecker(request, predictions, state, winner, deadline)
+        try:
             restrictions = checker.check_all(user_point)
-    except KeyboardInterrupt:
-        is_interrupted = True
+        except KeyboardInterrupt:
+            is_interrupted = True
     return Search(
         request=request,
         ranked=tuple(ranked),
@@ -285,19 +200,16 @@ def _run_search(
         own=user_point,
         num_priced=num_predicted,
         left_out=dict(+state.pruned),  # unary plus drops the zero counts
-        first_change=suggestion,
         fastest=_list_fastest(request, state),
         is_interrupted=is_interrupted,
         is_complete=is_complete,
-        nearest=describe_run_totals(closest, request.limits) if closest else "",
         closest=closest,
-        fabric=fabric_check,
         restrictions=restrictions,
     )
 
 
 def _predict_user_layout(
-    request: SearchRequest, layout_error: str, predictions: PointEvaluator
+    request: SearchRequest, layout_error: PlanIssue | None, predictions: PointEvaluator
 ) -> SweepPoint:
     plan = request.plan
     num_devices = plan.cluster.num_devices
@@ -306,7 +218,11 @@ def _predict_user_layout(
             LAYOUT_KEYS["nodes"]: plan.cluster.nodes
         }
         return SweepPoint(
-            settings=settings, devices=num_devices, plan=None, status="invalid", reason=layout_error
+            settings=settings,
+            devices=num_devices,
+            plan=None,
+            status="invalid",
+            issues=(layout_error,),
         )
     prediction_request = PointRequest(plan, get_layout(plan).settings, {}, "event", num_devices)
     ((_, user_point),) = predictions.evaluate([prediction_request])

@@ -1,4 +1,4 @@
-"""What the report of a search on unequal nodes adds: the winner's split, and the fastest type."""
+"""What the answer of a search on unequal nodes adds: the winner's split, and the fastest type."""
 
 from __future__ import annotations
 
@@ -14,54 +14,71 @@ from rehearsal.simulator.analyses.search.layout_formatting import (
     get_layers_per_stage,
 )
 from rehearsal.simulator.analyses.search.parallel_layout import Layout, get_resolved_point_plan
+from rehearsal.simulator.analyses.search.proposed_layouts import measure_effect
 from rehearsal.simulator.analyses.search.search_data import FastestType, SearchData
+from rehearsal.simulator.findings import Finding
 from rehearsal.simulator.output.reporting.key_words import name_gpu_type
+from rehearsal.simulator.output.table import build_row
+from rehearsal.simulator.planning.variants import GROUPS_KEY
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 
 _MAX_LISTED_COUNTS = 8
 
 
-def describe_fastest_type(search: SearchData) -> str:
-    """Compare the winner with the best layout on the fastest GPU type alone; empty without one."""
+def compare_with_fastest_type(search: SearchData) -> Finding | None:
+    """Compare the winner with the best layout on the fastest GPU type alone, if it has one."""
     alone = search.fastest_type
     if alone is None:
-        return ""
+        return None
     gpus = f"{alone.num_gpus:,} {name_gpu_type(alone.device)}"
     point = alone.point
     if point is None:
-        return f"On the {gpus} alone, no layout fits safely."
+        return Finding("scaling", f"on the {gpus} alone, no layout fits safely", key=GROUPS_KEY)
     winner = search.ranked[0]
     assert point.measures and winner.measures  # noqa: PT018 - narrows types
-    figures = f"{STEP_TIME.format_cell(point)} per step"
-    if COST.get(point) is not None:
-        figures += f" and {COST.format_cell(point)} (budget: {COST_BUDGET.format_cell(point)})"
-    sizes = format_parallel_sizes(Layout.from_point(point))
     gain = winner.measures.throughput / point.measures.throughput
+    figures = {"ratio": gain, "step_time_s": point.measures.step_time_s}
+    totals = f"{STEP_TIME.format_cell(point)} per step"
+    if COST.get(point) is not None:
+        totals += f" and {COST.format_cell(point)} (budget: {COST_BUDGET.format_cell(point)})"
+        figures |= build_row([COST, COST_BUDGET], point)
     if gain >= MIN_LEAD:
-        verdict = f"the other GPUs add {100 * (gain - 1):,.0f} % to the throughput"
+        verdict = f"the other GPUs add {100 * (gain - 1):,.0f} % to the throughput of the {gpus}"
     elif gain >= 1:
-        verdict = "the other GPUs hardly help"
+        verdict = f"the other GPUs hardly help the {gpus}"
     else:
-        verdict = "the job is faster without the other GPUs"
-    return f"On the {gpus} alone, the fastest is {sizes}, at {figures}, so {verdict}."
+        verdict = f"the job is faster on the {gpus} alone"
+    sizes = format_parallel_sizes(Layout.from_point(point))
+    return Finding(
+        "scaling",
+        verdict,
+        key=GROUPS_KEY,
+        figures=figures,
+        overrides=alone.overrides,
+        plan=search.request.plan,
+        effect=measure_effect(point, search.own),
+        details=(f"on those alone, the fastest is {sizes}, at {totals}",),
+    )
 
 
-def describe_work_split(winner: SweepPoint) -> str:
+def list_split_findings(winner: SweepPoint) -> list[Finding]:
     """Give the layers and micro-batches of a layout on unequal nodes, where they differ."""
     if not (winner.plan and winner.plan.cluster.has_unequal_nodes):
-        return ""
+        return []
     plan = get_resolved_point_plan(winner)
     layers = [0] * plan.parallelism.pipeline
     stages = zip(get_layers_per_stage(winner) or (), plan.parallelism.placement, strict=True)
     for num_layers, ranks in stages:
         layers[ranks[0]] += num_layers
-    clauses = []
+    findings = []
     if len(set(layers)) > 1:
-        clauses.append(f"its pipeline ranks have {_format_counts(layers)} layers")
+        text = f"the winner's pipeline ranks have {_format_counts(layers)} layers"
+        findings.append(Finding("needs", text, key="parallelism.stages"))
     microbatches = plan.microbatches_per_replica
     if len(set(microbatches)) > 1:
-        clauses.append(f"its replicas run {_format_counts(microbatches)} micro-batches")
-    return f"The winner splits the work unevenly: {', and '.join(clauses)}." if clauses else ""
+        text = f"the winner's replicas run {_format_counts(microbatches)} micro-batches"
+        findings.append(Finding("needs", text, key="batch.balance"))
+    return findings
 
 
 def _format_counts(counts: Sequence[int]) -> str:

@@ -19,11 +19,11 @@ from rehearsal.simulator.analyses.search.saver_search import MIN_SAVER_GAIN
 from rehearsal.simulator.analyses.search.search_data import Obstacle, is_short_of_memory
 from rehearsal.simulator.analyses.search.search_result import Search
 from rehearsal.simulator.errors import RehearsalError
+from rehearsal.simulator.key_aliases import shortest_name
 from rehearsal.simulator.memory.breakdown import LOADING
 from rehearsal.simulator.planning.import_guesses import FAST_ETHERNET, LINK_KEY
 from rehearsal.simulator.planning.libraries.plan_defaults import check_library_support
 from rehearsal.simulator.planning.variants import BATCH_KEY
-from rehearsal.simulator.prediction.assumptions.record import format_settings
 from rehearsal.simulator.prediction.launch_failures import list_kernel_failures
 from rehearsal.simulator.prediction.oom_remedies import (
     Remedy,
@@ -49,8 +49,7 @@ def explain_failure(search: Search, prober: Prober) -> Search:
         obstacles = _list_obstacles(search, prober._replace(options=options))
     except KeyboardInterrupt:
         return replace(search, is_interrupted=True)
-    relaxations = tuple(each.describe_remedy() for each in obstacles if each.point)
-    return replace(search, obstacle=obstacles[0], relaxations=relaxations)
+    return replace(search, obstacles=tuple(obstacles))
 
 
 def _list_obstacles(search: Search, prober: Prober) -> list[Obstacle]:
@@ -87,13 +86,10 @@ def _list_obstacles(search: Search, prober: Prober) -> list[Obstacle]:
         change = {BATCH_KEY: max(round(batch / num_gpus), 1) * num_gpus}
         if (point := _find_fit(prober, change)) or not (results or search.left_out):
             reason = f"{batch:,} samples do not divide among {num_gpus:,} GPUs"
-            obstacle = Obstacle("batch does not divide", reason)
-            first = obstacle._replace(remedy=format_settings(change), point=point)
-    relaxations = [
-        obstacle._replace(remedy=remedy, point=best)
-        for remedy, best in _iter_relaxations(search, prober)
-    ]
-    candidates = (first, *relaxations, last)
+            figures = {"global_batch": batch, "devices": num_gpus}
+            obstacle = Obstacle("batch does not divide", reason, figures)
+            first = obstacle._replace(change=change, point=point)
+    candidates = (first, *_iter_relaxations(obstacle, search, prober), last)
     return [candidate for candidate in candidates if candidate and candidate.point] or [obstacle]
 
 
@@ -105,11 +101,13 @@ def _find_cause(search: Search, results: Sequence[Prediction]) -> Obstacle:
     for result in results:
         if request.library and (issues := check_library_support(result.plan)):
             return Obstacle("library", issues[0].problem)
-        sizes = map(format_memory, (result.memory_peak_bytes, result.memory_device.memory))
+        peak = result.memory_peak_bytes
+        capacity = result.memory_device.memory
         cause = "memory" if is_out_of_memory(result) else "near OOM"
-        if result.memory_when == LOADING:
-            return Obstacle(cause, f"loading takes {' of '.join(sizes)}")
-        return Obstacle(cause, f"the lowest peak is {' of '.join(sizes)}")
+        subject = "loading takes" if result.memory_when == LOADING else "the lowest peak is"
+        reason = f"{subject} {format_memory(peak)} of {format_memory(capacity)}"
+        figures = {"memory_peak_bytes": peak, "memory_capacity_bytes": capacity}
+        return Obstacle(cause, reason, figures)
     if is_short_of_memory(search):
         return Obstacle("memory", "all run out of memory")
     if request.library and find_leanest_layout(replace(request, library=None)):
@@ -124,10 +122,9 @@ def _iter_advice(
     for remedy in (remedy for result in results for remedy in iter_remedies(result)):
         flags = _list_flags(remedy)
         if flags and (point := _find_fit(prober, flags) or _find_fit(prober, flags, margin=0.0)):
-            text = format_settings(flags)
-            if remedy.changes_training:
-                text += " (changes the training)"
-            yield Obstacle(*obstacle[:2], text, point, {} if remedy.changes_training else flags)
+            yield obstacle._replace(
+                point=point, change=flags, keeps_job=not remedy.changes_training
+            )
 
 
 def _find_faster_advice(
@@ -144,7 +141,7 @@ def _find_faster_advice(
             continue
         point = _find_fit(prober, flags)
         if point and step_time(point) < max_time:
-            return Obstacle(*obstacle[:2], format_settings(flags), point, flags)
+            return obstacle._replace(point=point, change=flags, keeps_job=True)
     return None
 
 
@@ -153,26 +150,34 @@ def _list_flags(remedy: Remedy) -> dict[str, Any]:
     return {key: value for key, value in remedy.change.items() if key not in LAYOUT_KEYS.values()}
 
 
-def _iter_relaxations(search: Search, prober: Prober) -> Iterator[tuple[str, SweepPoint | None]]:
+def _iter_relaxations(obstacle: Obstacle, search: Search, prober: Prober) -> Iterator[Obstacle]:
     """Lift each constraint of the request in turn, and then add nodes."""
     request = search.request
     keep = prober.options.keep
+
+    def relax(name: str, option: str, change: Mapping[str, Any], **options: Any) -> Obstacle:
+        point = _find_fit(prober, change, is_rough=True, **options)
+        return obstacle._replace(point=point, change=change, relaxation=name, option=option)
+
     if replace(request, margin=0.0).safe_memory_limit > request.safe_memory_limit:
-        yield "--margin 0", _find_fit(prober, {}, margin=0.0, is_rough=True)
+        yield relax("--margin 0", "--margin 0", {}, margin=0.0)
     if request.library:
-        yield "--any-library", _find_fit(prober, {}, any_library=True, is_rough=True)
+        yield relax("--any-library", "--any-library", {}, any_library=True)
     for key in keep:
-        yield f"any {key}", _find_fit(prober, {}, keep=[*{*keep} - {key}], is_rough=True)
-    has_network = request.plan.cluster.network or request.resolved.built_cluster.device.network
+        yield relax(f"any {shortest_name(key)}", "", {}, keep=[*{*keep} - {key}])
+    cluster = request.plan.cluster
+    if cluster.is_partial_node:
+        whole_node = relax(f"all {cluster.node_size} GPUs of the node", "--nodes 1", {}, nodes=[1])
+        if whole_node.point:
+            yield whole_node
+            return
+    has_network = cluster.network or request.resolved.built_cluster.device.network
     link = {} if has_network else {LINK_KEY: FAST_ETHERNET}
-    if request.plan.cluster.is_partial_node and (
-        point := _find_fit(prober, {}, nodes=[1], is_rough=True)
-    ):
-        yield f"all {request.plan.cluster.node_size} GPUs of the node", point
-        return
     for nodes in (request.nodes[-1] * 2**n for n in range(1, _MAX_NODE_DOUBLINGS + 1)):
-        if point := _find_fit(prober, link, nodes=[nodes], is_rough=True):
-            yield " on ".join([f"{nodes:,} nodes", *link.values()]), point
+        name = " on ".join([f"{nodes:,} nodes", *link.values()])
+        more_nodes = relax(name, f"--nodes {nodes}", link, nodes=[nodes])
+        if more_nodes.point:
+            yield more_nodes
             return
 
 

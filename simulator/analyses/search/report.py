@@ -1,32 +1,43 @@
-"""The report of a layout search."""
+"""The answer of a layout search."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from functools import partial
 
+from rehearsal.parsing.name_matching import join_names
 from rehearsal.simulator.analyses.limits import limits_budget
 from rehearsal.simulator.analyses.point_columns import (
-    describe_row_budget,
-    format_run_notes,
+    build_budget_finding,
+    list_run_findings,
 )
-from rehearsal.simulator.analyses.point_unknowns import list_ranking_notes
 from rehearsal.simulator.analyses.search.conclusion import (
-    WRITE_HINT,
-    add_order,
-    describe_close_rows,
-    describe_incomplete,
-    describe_rival,
-    describe_savers,
+    CLOSE_RATIO,
+    SAVE_WINNER,
+    Row,
+    advise_on_close_rows,
+    advise_on_missed_limits,
+    build_best_finding,
+    build_closest_finding,
+    build_rival_finding,
+    build_saver_finding,
     describe_scope,
-    describe_thresholds,
-    describe_winner,
+    iter_incomplete_findings,
+    keep_one_reason,
+    list_layout_effects,
+    list_measurement_steps,
+    renumber_rows,
+)
+from rehearsal.simulator.analyses.search.curve_findings import (
+    list_threshold_findings,
+)
+from rehearsal.simulator.analyses.search.fabric_warning import list_fabric_findings
+from rehearsal.simulator.analyses.search.goals import (
     list_asked_figures,
     list_figure_columns,
-    list_layout_effects,
     select_goal,
 )
-from rehearsal.simulator.analyses.search.fabric_report import FABRIC_HINT, describe_fabric_risk
 from rehearsal.simulator.analyses.search.layout_columns import SETTING_COLUMNS, build_layout_table
 from rehearsal.simulator.analyses.search.layout_evaluation import (
     fits_with_error_margin,
@@ -36,72 +47,61 @@ from rehearsal.simulator.analyses.search.layout_evaluation import (
 )
 from rehearsal.simulator.analyses.search.layout_formatting import format_gpu_count, name_layout
 from rehearsal.simulator.analyses.search.mixed_report import (
-    describe_fastest_type,
-    describe_work_split,
+    compare_with_fastest_type,
+    list_split_findings,
+)
+from rehearsal.simulator.analyses.search.obstacle_report import (
+    advise_on_obstacle,
+    list_remedy_findings,
 )
 from rehearsal.simulator.analyses.search.parallel_layout import NODES_KEY, Layout
-from rehearsal.simulator.analyses.search.restriction_report import describe_gain
+from rehearsal.simulator.analyses.search.restriction_report import (
+    build_option_finding,
+)
 from rehearsal.simulator.analyses.search.search_data import (
     SearchData,
     get_rank,
     get_shown_layout,
     list_tool_options,
 )
-from rehearsal.simulator.analyses.table_assumptions import (
-    Effect,
-    describe_effects,
+from rehearsal.simulator.analyses.search.win_reason import explain_win
+from rehearsal.simulator.analyses.table_assumptions import RowEffect, list_effect_findings
+from rehearsal.simulator.analyses.worker_caveats import (
+    warn_of_imbalance,
+    warn_of_start,
 )
-from rehearsal.simulator.analyses.worker_caveats import describe_imbalance, describe_start
-from rehearsal.simulator.output.reporting.calibration_notes import list_fit_notes
-from rehearsal.simulator.output.reporting.guess_notes import (
-    describe_guesses,
-    list_guess_notes,
-)
-from rehearsal.simulator.output.reporting.kernel_notes import format_kernel_notes
+from rehearsal.simulator.findings import Finding, merge_findings
+from rehearsal.simulator.output.findings.answer import RANGES_INTERRUPTED, Answer
 from rehearsal.simulator.output.reporting.key_words import name_hardware
 from rehearsal.simulator.output.reporting.labels import RETRY_WARNING, plan_name, pluralize
-from rehearsal.simulator.output.reporting.update_only import list_update_notes
+from rehearsal.simulator.output.reporting.shared_findings import list_shared_findings
 from rehearsal.simulator.output.table import Column, Table
-from rehearsal.simulator.output.table_report import RANGES_INTERRUPTED, TableReport
 from rehearsal.simulator.planning.libraries.memory_options import join_options
 from rehearsal.simulator.planning.libraries.registry import find_backend
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.units import Ratio
 
 _RETRY_SLOWDOWN: Ratio = 2  # of a step near OOM, from allocator retries
-_CLOSE_RATIO: Ratio = 1.1  # within the range of the ratio of any two layouts; see `ratio_range`
 
 
 def build_search_report(
     search: SearchData, *, has_energy: bool = False, explain: bool = False
-) -> TableReport:
+) -> Answer:
     """Return the best layout and a table of its rivals; `explain` adds all rows and columns."""
-    points = list_shown_layouts(search, explain=explain)
     table = _build_table(search, has_energy=has_energy, explain=explain)
-    figures = list_asked_figures(search.request)
-    effects = list_search_effects(search)
-    assumed = describe_effects(effects, figures, lambda _: "The winner", explain=explain)
-    assumed += list_guess_notes(search.request.plan)
-    notes = [*filter(None, _list_notes(search, points))]
-    if search.ranked:
-        notes.append(WRITE_HINT)
-    return TableReport(
-        title=format_title(search),
-        conclusion=[*filter(None, _conclude(search))],
-        table=table,
-        notes=notes,
-        assumed=assumed,
-        details=[*table.notes, *_list_details(search)] if explain else (),
-    )
+    found = filter(None, [*_iter_conclusion(search), *_iter_caveats(search), *_iter_steps(search)])
+    findings = merge_findings(found, partial(_name_rows, search))
+    indices = {row: row for row in range(len(search.points))}
+    return Answer(format_title(search), [table], renumber_rows(findings, indices))
 
 
-def build_bare_search_report(search: SearchData) -> TableReport:
+def build_bare_search_report(search: SearchData) -> Answer:
     """Return the table of a search without anything that needs a further prediction."""
     table = _build_table(search, has_energy=False, explain=False, has_budgets=False)
-    return TableReport(title=format_title(search), conclusion=[RANGES_INTERRUPTED], table=table)
+    return Answer(format_title(search), [table], [RANGES_INTERRUPTED])
 
 
-def list_search_effects(search: SearchData) -> list[Effect]:
+def list_search_effects(search: SearchData) -> list[RowEffect]:
     """Return the effects of the winner's assumptions, unless the search was interrupted."""
     return [] if search.is_interrupted else list_layout_effects(search.ranked[:1])
 
@@ -131,7 +131,7 @@ def format_title(search: SearchData) -> str:
         hardware = name_hardware(plan.cluster, [NODES_KEY])
     # A title is free text, which may name other hardware.
     if plan.title:
-        return f"{plan.title}: {describe_scope([search])},{hardware}".removesuffix(",")
+        return f"{plan.title}: {describe_scope([search])}{',' if hardware else ''}{hardware}"
     return f"{plan_name(plan)}{hardware}: {describe_scope([search])}"
 
 
@@ -177,114 +177,201 @@ def _rate(search: SearchData, point: SweepPoint) -> float:
     return objective_sort_key(point, search.request)[0]
 
 
-def _conclude(search: SearchData) -> list[str]:
+def _name_rows(search: SearchData, rows: Sequence[int]) -> str:
+    """Name rows by their labels, given their indices in `points`."""
+    labels = [label_row(search, search.points[row]) for row in rows]
+    if labels == ["yours"]:
+        return "your layout"
+    return f"{'rows' if labels[1:] else 'row'} {join_names(labels, 'and')}"
+
+
+def _list_ranked_rows(search: SearchData) -> list[Row]:
+    """Return the ranked layouts that the table shows, the best first."""
+    shown = {*map(id, list_shown_layouts(search))}
+    return [
+        Row(index, _name_rows(search, [index]), point, _rate(search, point))
+        for index, point in enumerate(search.ranked)
+        if id(point) in shown
+    ]
+
+
+def _iter_conclusion(search: SearchData) -> Iterator[Finding | None]:
+    """Yield the lines above the table."""
     request = search.request
-    own = _describe_own_layout(search) if _has_own_layout(search) else ""
     if not search.ranked:
-        if search.nearest:
-            return ["No run is within the limits.", f"The closest {search.nearest}."]
-        if not (obstacle := search.obstacle):
-            return ["No layout has been found so far."]
-        verdict = {"memory": "fits", "near OOM": "fits safely"}.get(obstacle.cause, "can run")
-        return [
-            f"No layout {verdict}: {obstacle.reason}.",
-            _to_sentence(obstacle.describe_remedy()),
-        ]
-    best, *others = map(Layout.from_point, list_shown_layouts(search))
-    name = name_layout(best, others)
+        yield from _iter_failure(search)
+        return
+    winner, *rivals = _list_ranked_rows(search)
     goal = select_goal(request, search.ranked)
-    if len(request.nodes) > 1:
-        name += f" on {pluralize(best.nodes, 'node')}"
     scope = " that fits safely" if _is_risk_worthwhile(search) else ""
     if request.limits:
         scope += " within the limits"
-    winner = describe_winner(name, search.ranked[0], goal, scope, request.limits)
-    thresholds = describe_thresholds(search.curves, has_winner=True)
-    sentences = [thresholds, winner] if thresholds else [winner, own]
-    return [*sentences, describe_fastest_type(search)]
+    thresholds = list_threshold_findings(search.curves, has_winner=True)
+    yield from thresholds
+    yield build_best_finding(search, winner, _name_layout(search, winner), goal, scope)
+    yield compare_with_fastest_type(search)
+
+    own = None
+    comparisons = []
+    if _has_own_layout(search):
+        own = next((row for row in rivals if row.point is search.own), None)
+        comparisons.append(_compare_own_layout(search, winner, own))
+    runner_up = next(iter(_list_alternatives(search)[1:] or rivals), None)
+    if runner_up and runner_up != own:
+        named = runner_up._replace(name=_name_layout(search, runner_up))
+        is_close = runner_up.value < CLOSE_RATIO * winner.value
+        comparisons.append(
+            build_rival_finding(
+                "runner-up", winner, named, select_goal(request), has_order=is_close
+            )
+        )
+    # With a threshold, the question is how many nodes, and not which layout.
+    yield from (replace(each, is_relevant=not thresholds) for each in comparisons if each)
+    yield keep_one_reason(explain_win(winner, own or runner_up, goal), thresholds)
 
 
-def _to_sentence(hint: str) -> str:
-    return hint and f"{hint[0].upper()}{hint[1:]}."
+def _name_layout(search: SearchData, row: Row) -> str:
+    layout = Layout.from_point(row.point)
+    peers = [
+        Layout.from_point(each) for each in list_shown_layouts(search) if each is not row.point
+    ]
+    name = name_layout(layout, peers)
+    return f"{name} on {pluralize(layout.nodes, 'node')}" if search.request.nodes[1:] else name
 
 
-def _describe_own_layout(search: SearchData) -> str:
+def _iter_failure(search: SearchData) -> Iterator[Finding]:
+    """Yield why no layout qualifies, and what to try."""
+    limits = search.request.limits
+    if search.closest:
+        yield Finding("verdict", "no run is within the limits")
+        yield build_closest_finding(search.closest, "the closest", limits)
+        yield advise_on_missed_limits(limits)
+    elif obstacle := search.obstacle:
+        verdict = {"memory": "fits", "near OOM": "fits safely"}.get(obstacle.cause, "can run")
+        yield Finding("verdict", f"no layout {verdict}")
+        yield Finding("reason", obstacle.reason, figures=obstacle.figures)
+        for each in search.obstacles:
+            yield from list_remedy_findings(search, each)
+        yield advise_on_obstacle(obstacle)
+    else:
+        yield Finding("verdict", "no layout has been found so far")
+
+
+def _compare_own_layout(search: SearchData, winner: Row, own: Row | None) -> Finding | None:
+    """Say how the user's layout fares; `own` is its row if it is ranked behind the winner."""
+    if own is None:
+        text = _describe_own_standing(search)
+        row = next(index for index, point in enumerate(search.points) if point is search.own)
+        return Finding("yours", text, rows=(row,)) if text else None
+    assert winner.point.measures and own.point.measures  # noqa: PT018 - narrows types
+    factor = winner.point.measures.unexplained_ratio or 1
+    factor /= own.point.measures.unexplained_ratio or 1
+    goal = select_goal(search.request)
+    finding = build_rival_finding("yours", winner, own, goal, has_order=factor <= 1)
+    if finding is None or factor <= 1:
+        return finding
+    caveat = f"but its unexplained factor of {factor:.3g} may recur in the winner"
+    return replace(
+        finding, details=(caveat,), figures={**finding.figures, "unexplained_ratio": factor}
+    )
+
+
+def _describe_own_standing(search: SearchData) -> str:
     own = search.own
     request = search.request
     if get_rank(search, own) == 1:
-        return "That is your layout."
-    if get_rank(search, own):
-        values = _rate(search, search.ranked[0]), _rate(search, own)
-        sentence = describe_rival("your layout", select_goal(request), *values)
-        winner = search.ranked[0]
-        assert winner.measures and own.measures  # noqa: PT018 - narrows types
-        factor = (winner.measures.unexplained_ratio or 1) / (own.measures.unexplained_ratio or 1)
-        if sentence and factor > 1:
-            caveat = f"but its unexplained factor of {factor:.3g} may recur in the winner"
-            return f"{sentence.removesuffix('.')}, {caveat}."
-        return add_order(sentence, winner, own)
+        return "your layout is the winner"
     if own.measures is None or own.status == "cannot_launch":
-        return "Your layout cannot run."
+        return "your layout cannot run"
     if not fits_with_error_margin(own, request):
-        return f"Your layout is {'close to OOM' if own.is_feasible else 'out of memory'}."
+        return f"your layout is {'close to OOM' if own.is_feasible else 'out of memory'}"
     if not is_launchable(own, request):
-        return f"Your layout needs another library than {request.launcher}."
+        return f"your layout needs another library than {request.launcher}"
     is_searched = request.plan.cluster.nodes in request.nodes
-    return "Your layout exceeds the limits." if is_searched else ""
+    return "your layout exceeds the limits" if is_searched else ""
 
 
-def _list_notes(search: SearchData, points: Sequence[SweepPoint]) -> list[str]:
-    training = search.request.plan.training
-    goal = select_goal(search.request)
-    notes = [*list_fit_notes(search.request.plan), describe_incomplete([search])]
-    notes += list_update_notes(search.request.plan)
-    notes += format_kernel_notes(search.request.plan)
-    if search.own.reason and _has_own_layout(search):
-        notes.append(f"Your layout cannot run: {search.own.reason.rstrip('.')}.")
-    for winner in search.ranked[:1]:
-        rows = {"row 1": winner}
-        notes += [describe_work_split(winner), describe_savers(winner)]
-        notes += [describe_imbalance(rows), describe_start(rows)]
+def _iter_caveats(search: SearchData) -> Iterator[Finding | None]:
+    """Yield what could make another layout the better choice, and what the figures rest on."""
+    request = search.request
+    training = request.plan.training
+    yield from list_shared_findings(request.plan)
+    yield from iter_incomplete_findings([search])
+    if reason := search.own.reason:
+        is_own = _has_own_layout(search)
+        row = len(search.points) - 1
+        yield Finding("invalid", reason, rows=(row,), where="your layout", is_relevant=is_own)
     if _is_risk_worthwhile(search):
-        notes.append(f"The layout near OOM is worth a try, but {RETRY_WARNING}.")
-        if options := join_options(*list_tool_options(search, search.risky[0])):
-            notes.append(f"That layout in {training.tool}: {options}")
-    gains = (describe_gain(search, item, goal) for item in search.restrictions if item.better)
-    notes += map(_to_sentence, (*search.relaxations[1:], *gains))
-    notes.append(describe_fabric_risk(search.fabric))
-    if options := join_options(*search.options):
-        notes.append(f"The winner in {training.tool}: {options}")
-    if (backend := find_backend(search.request.library, training.tool)) and backend.alternatives:
+        options = join_options(*list_tool_options(search, search.risky[0]))
+        details = (f"in {training.tool}: {options}",) if options else ()
+        text = f"the layout near OOM is worth a try, but {RETRY_WARNING}"
+        yield Finding("memory", text, details=details)
+    for restriction in search.restrictions:
+        if restriction.better:
+            yield build_option_finding(search, restriction, select_goal(request))
+    if (backend := find_backend(request.library, training.tool)) and backend.alternatives:
         names = " or ".join(backend.alternatives)
-        notes.append(f"For sharded layouts, search with --set training.library={names}.")
-    close = _label_close_rows(search, points)
-    # The conclusion has the order against the user's own layout.
-    notes.append(describe_close_rows(close, states_order="yours" not in [*close][1:]))
+        text = f"for sharded layouts, search with --set training.library={names}"
+        yield Finding("option", text, key="training.library")
+    if search.ranked:
+        yield from _iter_winner_caveats(search)
     if (shown := get_shown_layout(search)) and not search.is_interrupted:
-        lead_in = "For the winner" if search.ranked else "For the closest"
-        is_stated = limits_budget(search.request.limits)
-        notes.append(describe_row_budget(shown, lead_in, is_stated=is_stated))
-    notes += format_run_notes(search.ranked[:1])
-    return [*notes, *list_ranking_notes(points)]
+        budget = build_budget_finding(shown, 0, is_stated=limits_budget(request.limits))
+        if budget and budget.rows and not search.ranked:
+            budget = replace(budget, rows=(), where="the closest")
+        yield budget
+    yield _count_layouts(search)
 
 
-def _label_close_rows(search: SearchData, points: Sequence[SweepPoint]) -> dict[str, SweepPoint]:
-    """Return the rows of `to_try` that are about as good as the winner, by their labels."""
-    rate = step_time if search.request.objective == "devices" else partial(_rate, search)
-    return {
-        label_row(search, point): point
-        for point in search.to_try
-        if point in points and rate(point) < _CLOSE_RATIO * rate(search.ranked[0])
-    }
+def _iter_winner_caveats(search: SearchData) -> Iterator[Finding | None]:
+    winner, *rivals = _list_ranked_rows(search)
+    yield from list_split_findings(winner.point)
+    yield build_saver_finding(winner.point)
+    yield warn_of_imbalance({0: winner.point})
+    yield warn_of_start({0: winner.point})
+    yield from list_run_findings([winner.point])
+    if search.is_interrupted:
+        return
+    yield from list_fabric_findings(winner, select_goal(search.request), rivals)
+    figures = list_asked_figures(search.request)
+    yield from list_effect_findings(list_search_effects(search), figures, {0: winner.point})
 
 
-def _list_details(search: SearchData) -> list[str]:
-    lines = []
-    if search.own.reason and not _has_own_layout(search):  # else a note has it
-        lines.append(f"Your layout cannot run: {search.own.reason}")
-    if search.fabric and search.fabric.needs_tuned_fabric:
-        lines.append(FABRIC_HINT)
+def _count_layouts(search: SearchData) -> Finding:
     reasons = sorted(search.left_out.items(), key=lambda pair: -pair[1])
     pruned = "; ".join(f"{num_pruned:,} {reason}" for reason, num_pruned in reasons)
-    lines.append(f"Predicted {pluralize(search.num_priced, 'layout')}. Pruned: {pruned or 'none'}.")
-    return [*lines, *(f"Note: {line}." for line in describe_guesses(search.request.plan))]
+    return Finding(
+        "note",
+        f"the search predicted {pluralize(search.num_priced, 'layout')}",
+        figures={"num_priced": search.num_priced},
+        details=(f"pruned: {pruned or 'none'}",),
+        is_relevant=False,
+    )
+
+
+def _list_alternatives(search: SearchData) -> list[Row]:
+    """Return the rows of `to_try`, which begin with the winner."""
+    to_try = {*map(id, search.to_try)}
+    return [row for row in _list_ranked_rows(search) if id(row.point) in to_try]
+
+
+def _list_close_rows(search: SearchData) -> list[Row]:
+    """Return the rows of `to_try` that are about as good as the winner."""
+    rows = _list_alternatives(search)
+    if search.request.objective == "devices":  # the time decides among equal counts
+        equals = [row for row in rows if row.value == rows[0].value]
+        rows = [row._replace(value=step_time(row.point)) for row in equals]
+    return [row for row in rows if row.value < CLOSE_RATIO * rows[0].value]
+
+
+def _iter_steps(search: SearchData) -> Iterator[Finding | None]:
+    """Yield what to do with the winner."""
+    if search.ranked:
+        yield advise_on_close_rows(_list_close_rows(search))
+        if options := join_options(*search.options):
+            tool = search.request.plan.training.tool
+            yield Finding("next step", f"launch the winner in {tool}: {options}")
+        yield SAVE_WINNER
+    yield from list_measurement_steps(
+        [search.closest] if search.closest else list_shown_layouts(search)
+    )

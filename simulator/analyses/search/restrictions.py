@@ -32,6 +32,7 @@ from rehearsal.simulator.analyses.search.layout_optimizer import (
     SearchState,
 )
 from rehearsal.simulator.analyses.search.parallel_layout import GENERATOR_KEYS, LAYOUT_KEYS, Layout
+from rehearsal.simulator.analyses.search.prune_reasons import has_memory_pruning
 from rehearsal.simulator.analyses.search.request import DISPATCHER_KEY, SearchRequest
 from rehearsal.simulator.analyses.search.saver_search import SaverSearch, list_savers
 from rehearsal.simulator.analyses.search.search_input import SearchInput
@@ -63,7 +64,7 @@ class Restriction(NamedTuple):
         dispatcher: An MoE dispatcher that the plan does not use. A search only proposes it, since
             the user may have to install it.
         kernels: The keys of kernels that save memory, with which `better` fits. Such a restriction
-            is listed only if it gains over 2 %.
+            is listed only with a `better` layout.
     """
 
     kept: tuple[str, ...]
@@ -107,6 +108,7 @@ class RestrictionChecker:
         self._predictions = predictions
         self._winner = winner
         self._points = state.points
+        self._has_memory_pruning = has_memory_pruning(state.pruned)
         self._estimators = state.estimators
         self._limit = SearchLimit(deadline, _MAX_WORK)
 
@@ -123,16 +125,22 @@ class RestrictionChecker:
     def _check_kernels(self, own: SweepPoint) -> list[Restriction]:
         """Return the best layout that fits only with other kernels, if it beats the winner."""
         request = replace(self._request, is_rough=True)
+        is_safe = all(
+            fits_with_error_margin(each, request) for each in (own, *self._points.values())
+        )
+        if is_safe and not self._has_memory_pruning:  # then memory has ruled out no faster layout
+            return []
         if KERNEL_KEYS.isdisjoint(dict(list_savers(request.plan, request))):
             return []
         state = SearchState(dict(self._points), estimators=self._estimators)
         nodes = Layout.from_point(self._winner).nodes
-        SaverSearch(request, nodes, self._predictions, state).run(own, self._limit, lambda _: None)
+        savers = SaverSearch(request, nodes, self._predictions, state, 1 + MIN_GAIN)
+        savers.run(own, self._limit, lambda _: None)
         for layout, point in sorted(state.points.items(), key=lambda pair: step_time(pair[1])):
             kernels = tuple(key for key, _ in layout.savers if key in KERNEL_KEYS)
             gain = self._measure_gain(self._winner, point)
             is_allowed = fits_with_error_margin(point, request) and not is_estimate(point)
-            if kernels and is_allowed and 0 < gain < inf:
+            if kernels and is_allowed and MIN_GAIN < gain < inf:
                 return [Restriction((), None, True, point, gain, kernels=kernels)]
         return []
 

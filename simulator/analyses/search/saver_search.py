@@ -121,8 +121,14 @@ class SaverSearch:
     """Adds the layouts with savers on one node count to the `state` of a search without them."""
 
     def __init__(
-        self, request: SearchRequest, nodes: int, predictions: PointEvaluator, state: SearchState
+        self,
+        request: SearchRequest,
+        nodes: int,
+        predictions: PointEvaluator,
+        state: SearchState,
+        min_speedup: Ratio = MIN_SAVER_GAIN,
     ) -> None:
+        self._min_speedup = min_speedup
         self._request = request
         self._nodes = nodes
         self._predictions = predictions
@@ -145,7 +151,7 @@ class SaverSearch:
         has_own = own.measures is not None and request.plan.cluster.nodes == self._nodes
         if has_own:
             points.append(own)
-        max_time = self._find_best_time(points) / MIN_SAVER_GAIN
+        max_time = self._find_best_time(points) / self._min_speedup
         try:
             self._make_safe([point for point in points if step_time(point) < max_time])
             if assumed := self._assume_savers():

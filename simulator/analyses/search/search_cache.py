@@ -8,7 +8,6 @@ from __future__ import annotations
 import json
 from typing import Any
 
-from rehearsal.simulator.analyses.search.fabric_check import FabricCheck
 from rehearsal.simulator.analyses.search.request import SearchRequest
 from rehearsal.simulator.analyses.search.restrictions import Restriction
 from rehearsal.simulator.analyses.search.search_result import Search
@@ -18,9 +17,8 @@ from rehearsal.simulator.process.resource_limits import cpu_time_limit, memory_l
 from rehearsal.units import Count
 
 _OWN = "own"  # stands for the user's point, which a `Search` recognizes by identity
-_POINT_FIELDS = ("first_change", "closest")
 _POINT_LIST_FIELDS = ("ranked", "risky", "fastest")
-_PLAIN_FIELDS = ("num_priced", "left_out", "is_complete", "nearest")
+_PLAIN_FIELDS = ("num_priced", "left_out", "is_complete")
 
 
 class SearchCache:
@@ -45,10 +43,9 @@ class SearchCache:
     def save(self, search: Search) -> None:
         """Write the outcome of a search that neither a deadline nor the user has cut short."""
         outcome = {name: getattr(search, name) for name in _PLAIN_FIELDS}
-        outcome |= {name: self._dump_point(getattr(search, name)) for name in _POINT_FIELDS}
+        outcome["closest"] = self._dump_point(search.closest)
         for name in _POINT_LIST_FIELDS:
             outcome[name] = [*map(self._dump_point, getattr(search, name))]
-        outcome["fabric"] = [*map(self._dump_point, search.fabric or ())]
         outcome["restrictions"] = [
             [*item._replace(better=self._dump_point(item.better))] for item in search.restrictions
         ]
@@ -60,10 +57,8 @@ class SearchCache:
         outcome = self._predictions.cache.get(self._key)
         if outcome is None:
             return None
-        values = outcome | {name: self._load_point(outcome[name]) for name in _POINT_FIELDS}
+        values = outcome | {"closest": self._load_point(outcome["closest"])}
         values |= {name: (*map(self._load_point, outcome[name]),) for name in _POINT_LIST_FIELDS}
-        fabric_points = [*map(self._load_point, outcome["fabric"])]
-        values["fabric"] = FabricCheck(*fabric_points) if fabric_points else None
         values["restrictions"] = tuple(map(self._load_restriction, outcome["restrictions"]))
         return Search(request=self._request, own=self._own, **values)
 

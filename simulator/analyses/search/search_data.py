@@ -17,7 +17,6 @@ from rehearsal.simulator.analyses.scaling.thresholds.record import (
     Threshold,
     list_thresholds,
 )
-from rehearsal.simulator.analyses.search.fabric_check import FabricCheck
 from rehearsal.simulator.analyses.search.layout_optimizer import NUM_ALTERNATIVES
 from rehearsal.simulator.analyses.search.parallel_layout import (
     LAYOUT_KEYS,
@@ -27,15 +26,15 @@ from rehearsal.simulator.analyses.search.parallel_layout import (
     get_resolved_point_plan,
     layout_overrides,
 )
+from rehearsal.simulator.analyses.search.prune_reasons import has_memory_pruning
 from rehearsal.simulator.analyses.search.request import SearchRequest
 from rehearsal.simulator.analyses.search.restrictions import Restriction
 from rehearsal.simulator.planning.libraries.plan_defaults import check_library_support
 from rehearsal.simulator.planning.libraries.registry import find_backend
 from rehearsal.simulator.planning.variants import BATCH_KEY
-from rehearsal.simulator.prediction.oom_remedies import MIN_NOTED_SLOWDOWN, OFFLOADING
+from rehearsal.simulator.prediction.assumptions.record import format_settings
 from rehearsal.simulator.prediction.option_changes import list_option_changes
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
-from rehearsal.units import format_memory, format_quantity
 
 
 class Curves(NamedTuple):
@@ -71,28 +70,42 @@ class Obstacle(NamedTuple):
 
     Fields:
         cause: The `reason` in a few words, such as `memory` or `batch does not divide`.
-        remedy, point: The change in words and the best layout with it, if one was found.
-        flags: The change as overrides, if it keeps the training and the cluster.
+        figures: The numbers in `reason`.
+        point: The best layout with the remedy, if one was found.
+        change: The plan keys of the remedy.
+        relaxation: Names a remedy that changes the request, such as `--margin 0` or `4 nodes`.
+        option: What a search needs for the remedy, besides `change`.
+        keeps_job: Whether `change` leaves the training and the cluster as they are.
     """
 
     cause: str
     reason: str
-    remedy: str = ""
+    figures: Mapping[str, float] = {}
     point: SweepPoint | None = None
-    flags: Mapping[str, Any] = {}
+    change: Mapping[str, Any] = {}
+    relaxation: str = ""
+    option: str = ""
+    keeps_job: bool = False
 
-    def describe_remedy(self) -> str:
-        """Give the change and its result; empty if there is none."""
-        if not (metrics := self.point and self.point.measures):
-            return ""
-        step = f"{format_quantity(metrics.step_time_s, 's')} per step"
-        slowdown = metrics.whole_uncertainty.get_range(OFFLOADING).high
-        if slowdown > MIN_NOTED_SLOWDOWN:
-            slow_time = slowdown * metrics.step_time_s
-            step += f", or {format_quantity(slow_time, 's')} on a slow host"
-        peak = metrics.memory_peak_bytes
-        risk = "" if metrics.verdict_if_launched == "yes" else ", OOM risk"
-        return f"with {self.remedy}, a layout fits ({step}, {format_memory(peak)}{risk})"
+    @property
+    def flags(self) -> Mapping[str, Any]:
+        """The remedy as overrides, if it keeps the training and the cluster."""
+        return self.change if self.keeps_job else {}
+
+    @property
+    def remedy(self) -> str:
+        """The remedy in words; empty if there is none."""
+        return self.relaxation or format_settings(self.change)
+
+    @property
+    def is_about_memory(self) -> bool:
+        """Whether a layout would run on a GPU with more memory."""
+        return self.cause in {"memory", "near OOM"}
+
+    @property
+    def changes_training(self) -> bool:
+        """Whether the model learns something else with the remedy."""
+        return bool(self.change) and not (self.keeps_job or self.relaxation)
 
 
 class FastestType(NamedTuple):
@@ -118,20 +131,21 @@ class SearchData:
     own: SweepPoint
     num_priced: int
     left_out: Mapping[str, int]
-    relaxations: tuple[str, ...] = ()
     risky: tuple[SweepPoint, ...] = ()
-    first_change: SweepPoint | None = None
     is_interrupted: bool = False
     is_complete: bool = True
-    nearest: str = ""
     closest: SweepPoint | None = None
-    fabric: FabricCheck | None = None
     restrictions: tuple[Restriction, ...] = ()
     shows_energy: bool = False
-    obstacle: Obstacle | None = None
+    obstacles: tuple[Obstacle, ...] = ()
     fastest: tuple[SweepPoint, ...] = ()
     curves: Curves | None = None
     fastest_type: FastestType | None = None
+
+    @property
+    def obstacle(self) -> Obstacle | None:
+        """If nothing fits, its `cause` and `reason`, and the first `remedy`."""
+        return next(iter(self.obstacles), None)
 
     @property
     def thresholds(self) -> tuple[Threshold, ...]:
@@ -207,8 +221,7 @@ def get_shown_layout(search: SearchData) -> SweepPoint | None:
 
 def is_short_of_memory(search: SearchData) -> bool:
     """Return whether a search ruled out any layout for its memory."""
-    words = ("memory", "OOM", "not fit")
-    return bool(search.risky) or any(word in each for each in search.left_out for word in words)
+    return bool(search.risky) or has_memory_pruning(search.left_out)
 
 
 def is_pareto_optimal(costs: tuple[float, ...], rivals: Iterable[tuple[float, ...]]) -> bool:

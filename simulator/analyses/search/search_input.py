@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -13,7 +14,7 @@ from rehearsal.simulator.analyses.search.parallel_layout import (
     LAYOUT_KEYS,
     TRAINER_KEYS,
 )
-from rehearsal.simulator.errors import PlanError
+from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.key_aliases import resolve_aliases
 from rehearsal.simulator.planning.plan import Plan, build_with_any_batch
 from rehearsal.simulator.planning.plan_file import read_source
@@ -48,12 +49,12 @@ class SearchInput(NamedTuple):
 
     Fields:
         plan: If `layout_error` is set, the plan's layout is only a placeholder.
-        layout_error: Why the user's layout is invalid. Empty if it is valid.
+        layout_error: Why the user's layout is invalid. None if it is valid.
         changes: The overrides that turn the user's plan into `plan`.
     """
 
     plan: Plan
-    layout_error: str = ""
+    layout_error: PlanIssue | None = None
     changes: Mapping[str, Any] = {}
 
     @classmethod
@@ -142,9 +143,9 @@ def _with_placeholder_layout(
     )
     for changes in attempts:
         if plan := build_with_any_batch(content, changes):
-            issue = error.faults[0]
+            issue = replace(error.faults[0], hint="")  # the search is the remedy
             made = {k: v for k, v in changes.items() if v != get_by_dotted_key(content, k)}
-            return SearchInput(plan, f"{issue.shown_key or issue.key}: {issue.problem}", made)
+            return SearchInput(plan, issue, made)
     raise error
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from math import inf
+from textwrap import fill
 
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
@@ -32,7 +33,6 @@ from rehearsal.simulator.output.plot.style import (
     MUTED_COLOUR,
     set_figure_title,
 )
-from rehearsal.simulator.output.reporting.text_layout import wrap_paragraphs
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 
 _LABEL_WIDTH = 44  # characters
@@ -72,7 +72,10 @@ def draw_rows(
     run_limits: Mapping[str, float] | None = None,
 ) -> Figure:
     """Plot step time and memory or, given the limits of a run, its duration and cost."""
-    labels = ["\n".join(wrap_paragraphs([label], _LABEL_WIDTH)) for label in labels]
+    labels = [
+        fill(label, _LABEL_WIDTH, subsequent_indent="  ", break_on_hyphens=False)
+        for label in labels
+    ]
     # All rows are as tall as the longest label needs.
     lines_per_row = 2 + max((label.count("\n") for label in labels), default=0)
     height = 1.8 + _LINE_HEIGHT * lines_per_row * len(points)

@@ -7,13 +7,15 @@ from typing import TYPE_CHECKING, Any
 
 from typing_extensions import override
 
+from rehearsal.simulator.analyses.limits import describe_run_totals
 from rehearsal.simulator.analyses.reported import Reported
-from rehearsal.simulator.analyses.search.fabric_report import build_fabric_json, build_fabric_row
+from rehearsal.simulator.analyses.search.conclusion import summarize_findings
 from rehearsal.simulator.analyses.search.layout_columns import (
     build_json_rows,
     list_row_columns,
 )
 from rehearsal.simulator.analyses.search.mixed_report import build_fastest_type_json
+from rehearsal.simulator.analyses.search.obstacle_report import describe_remedy
 from rehearsal.simulator.analyses.search.parallel_layout import (
     LAYOUT_KEYS,
     get_resolved_point_plan,
@@ -28,9 +30,9 @@ from rehearsal.simulator.analyses.search.restriction_report import (
     build_restriction_row,
 )
 from rehearsal.simulator.analyses.search.search_data import SearchData
+from rehearsal.simulator.output.findings.answer import Answer
 from rehearsal.simulator.output.reporting.labels import plan_name
 from rehearsal.simulator.output.table import build_row
-from rehearsal.simulator.output.table_report import TableReport
 from rehearsal.simulator.planning.model_setup.kernel_packages import list_kernel_packages
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.variants import without_library
@@ -55,21 +57,15 @@ class Search(SearchData, Reported):
         own: the user's original layout; also in `ranked` if it qualifies.
         num_priced: the number of layouts that were predicted.
         left_out: the number of pruned layouts, by reason.
-        relaxations: if nothing fits, changes to the request with which something does.
         risky: layouts that beat the best ranked one, but are close to OOM.
-        first_change: the given plan with the one setting of the best layout that gains
-            most; its `settings` name it. None if no single setting gains.
         is_interrupted: whether the user interrupted the search.
         is_complete: whether the search ran to its end.
-        nearest: if layouts fit but all exceed the limits, the totals of the closest.
-        closest: that layout.
-        fabric: the best layout on a shared fabric, and the one to use there. None if the
-            plan or its profile states its fabric, or if the best layout has one node.
+        closest: if layouts fit but all exceed the limits, the one that comes closest.
         restrictions: what was left out, as `kept` keys, a `library` or an MoE `dispatcher`. If
             lifting one gains over 10 %, it has the `better` layout and its `gain`. A full search
-            may gain more. It also has the `kernels` that save memory, if they gain over 2 %.
+            may gain more. It also has the `kernels` that save memory, if they gain as much.
         shows_energy: whether the report has the energy of each run.
-        obstacle: if nothing fits, its `cause` and `reason`, and the first `remedy`.
+        obstacles: if nothing fits, the `obstacle` with each of its remedies.
         fastest: the fastest layout on each node count: within the limits, if there is one.
         curves: with several node counts, what the plot and the `thresholds` rest on.
         fastest_type: on several GPU types, the fastest `device`, its `num_gpus`, the best `point`
@@ -111,17 +107,24 @@ class Search(SearchData, Reported):
         complete_ranges(self.points)
         columns = list_row_columns(self, self.points)
         return [
-            build_row(columns, point)
-            | build_fabric_row(None if index else self.fabric)
-            | build_restriction_row(() if index else self.restrictions)
+            build_row(columns, point) | build_restriction_row(() if index else self.restrictions)
             for index, point in enumerate(self.points)
         ]
 
     @property
     def answer(self) -> str:
         """The conclusion of the report, and what could change it."""
-        report = build_search_report(self)
-        return "\n".join(filter(None, [*report.conclusion, *report.notes, *report.assumed]))
+        return summarize_findings(self.findings)
+
+    @property
+    def relaxations(self) -> tuple[str, ...]:
+        """If nothing fits, the changes to the request with which something does."""
+        return tuple(describe_remedy(each) for each in self.obstacles if each.point)
+
+    @property
+    def nearest(self) -> str:
+        """The totals of the `closest` layout; empty if there is none."""
+        return describe_run_totals(self.closest, self.request.limits) if self.closest else ""
 
     @property
     def assumptions(self) -> list[Assumption]:
@@ -132,19 +135,16 @@ class Search(SearchData, Reported):
         """Return the report that `simulate search` prints, at most 100 columns wide.
 
         With `[run]`, `energy` adds that column to the table. `explain` adds all settings, the
-        layouts near OOM and what was pruned.
+        layouts near OOM and all findings.
         """
-        return build_search_report(self, has_energy=energy, explain=explain).text()
+        return build_search_report(self, has_energy=energy, explain=explain).text(explain=explain)
 
     def to_json(self) -> dict[str, Any]:
         """Return the result as JSON-serializable data, in SI base units."""
         # The rows include their ranges, which are otherwise predicted only on demand.
         complete_ranges([*self.points, *self.risky])
         request = self.request
-        first_change = None
-        if change := self.first_change:
-            step_time = change.measures.step_time_s if change.measures else None
-            first_change = {"set": dict(change.settings), "step_time_s": step_time}
+        findings = self.findings
         cost_entry = {}
         if (cost := self.cost) and (metrics := self.ranked[0].measures):
             run_range = estimate_run_range(metrics.whole_uncertainty, cost.time_s, cost.money)
@@ -172,14 +172,13 @@ class Search(SearchData, Reported):
             "left_out": [
                 {"reason": reason, "count": count} for reason, count in self.left_out.items()
             ],
-            "first_change": first_change,
-            "shared_fabric": build_fabric_json(self.fabric, self) if self.fabric else None,
             "restrictions": [build_restriction_json(item, self) for item in self.restrictions],
             "relaxations": list(self.relaxations),
             "reason": self.obstacle.reason if self.obstacle else None,
             **cost_entry,
             **mixed_entry,
-            "answer": self.answer,
+            "answer": summarize_findings(findings),
+            "findings": findings.to_json(),
             "thresholds": [threshold.to_json() for threshold in self.thresholds],
             "assumptions": [*map(asdict, self.assumptions)],
         }
@@ -195,9 +194,9 @@ class Search(SearchData, Reported):
         return f"<Search: {plan_name(self.request.plan)}, {len(self.ranked)} plans>"
 
     @override
-    def _build_report(self) -> TableReport:
+    def _build_report(self) -> Answer:
         return build_search_report(self)
 
     @override
-    def _build_bare_report(self) -> TableReport:
+    def _build_bare_report(self) -> Answer:
         return build_bare_search_report(self)

@@ -28,7 +28,7 @@ from rehearsal.simulator.analyses.scaling.sweep_axes import (
 from rehearsal.simulator.analyses.scaling.thresholds.conditions import Limit, measure_slack
 from rehearsal.simulator.analyses.scaling.thresholds.finder import find_thresholds
 from rehearsal.simulator.analyses.scaling.thresholds.record import CurveScan, Threshold
-from rehearsal.simulator.analyses.search.conclusion import select_goal
+from rehearsal.simulator.analyses.search.goals import select_goal
 from rehearsal.simulator.analyses.search.hardware_data import cluster_sort_key
 from rehearsal.simulator.analyses.search.hardware_result import HardwareSearch
 from rehearsal.simulator.analyses.search.hardware_search import build_result, cut_short
@@ -121,7 +121,7 @@ class _Refiner:
         """Find the thresholds, and let the node counts at the limits compete."""
         grid = self._grid
         names = [*self._clusters.limits, request.objective]
-        is_rate = "/s" in select_goal(request, [*grid.points.values()]).unit
+        is_rate = select_goal(request, [*grid.points.values()]).is_rate
         name = next((x for x in names if x in LIMIT_KINDS), "throughput" if is_rate else "step")
         model = request.resolved.built_model
         swept = {*request.changes, *self._axis.keys}
@@ -400,9 +400,8 @@ def _add_search(clusters: HardwareSearch, settings: dict[str, Any], new: Search)
         if (old := row.search) and row.settings.items() <= settings.items() and new.ranked:
             rivals = (*new.ranked[:NUM_ALTERNATIVES], *old.ranked[:NUM_ALTERNATIVES])
             ranked = sorted(rivals, key=lambda p: cluster_sort_key(replace(added, point=p)))
-            merged = replace(old, ranked=(*ranked,), closest=None, nearest="")
+            merged = replace(old, ranked=(*ranked,), closest=None)
             if ranked[0] is new.ranked[0]:  # the checks of a search are about its winner
-                checks = {name: getattr(new, name) for name in ("risky", "fabric", "restrictions")}
-                merged = replace(merged, first_change=None, **checks)
+                merged = replace(merged, risky=new.risky, restrictions=new.restrictions)
             results[index] = replace(build_result(row.settings, merged), kept=row.kept)
     return replace(clusters, results=(*results,))

@@ -29,6 +29,7 @@ from rehearsal.simulator.analyses.search.layout_optimizer import (
     SearchState,
 )
 from rehearsal.simulator.analyses.search.parallel_layout import Layout, first_of_each_family
+from rehearsal.simulator.analyses.search.prune_reasons import GENERATORS_DO_NOT_FIT
 from rehearsal.simulator.analyses.search.request import SearchRequest
 from rehearsal.simulator.analyses.search.trainer_search import TrainerEvaluator, TrainerSpace
 from rehearsal.simulator.engines.rollout_schemes import TrainerTimes
@@ -296,7 +297,7 @@ class SplitOptimizer:
         """Return whether the generators fit at no TP size, and count the split as pruned if so."""
         is_oom = split.find_smallest_generators() is None
         # Adding 0 also creates the entry, which sets its place among the reported reasons.
-        self._state.pruned["splits whose generators do not fit"] += int(is_oom)
+        self._state.pruned[GENERATORS_DO_NOT_FIT] += int(is_oom)
         return is_oom
 
     def _search_trainer(self, split: _Split, search: Callable[[LayoutOptimizer], None]) -> None:

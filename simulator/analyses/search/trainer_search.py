@@ -38,7 +38,7 @@ from rehearsal.simulator.prediction.rollout.micro_batches import get_padding, me
 from rehearsal.simulator.prediction.rollout.rollout_prediction import predict_trainer
 from rehearsal.simulator.prediction.sweeping.methods import extract_metrics
 from rehearsal.simulator.prediction.sweeping.point_evaluation import PointEvaluator
-from rehearsal.simulator.prediction.sweeping.points import SweepPoint
+from rehearsal.simulator.prediction.sweeping.points import SweepPoint, list_issues
 from rehearsal.simulator.prediction.verdict import judge_job, judge_memory
 from rehearsal.units import Count, Ratio
 
@@ -161,7 +161,7 @@ class TrainerEvaluator(LayoutEvaluator):
             resolved = resolve_plan(plan)
             trainer = predict_trainer(resolved, self._sample_lengths, predict, seed=0)
         except RehearsalError as error:
-            return replace(point, reason=" ".join(str(error).split()))
+            return replace(point, issues=list_issues(error))
         self.times[layout] = trainer.times
         time = sum(trainer.times)
         if self._time_ratio is None:

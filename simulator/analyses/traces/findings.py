@@ -12,6 +12,7 @@ from rehearsal.simulator.analyses.traces.device_match import (
 )
 from rehearsal.simulator.analyses.traces.traced_step import TracedStep
 from rehearsal.simulator.errors import PlanIssue
+from rehearsal.simulator.findings import Finding
 from rehearsal.simulator.output.reporting.table_formatting import format_seconds
 from rehearsal.simulator.planning.hardware.node_devices import count_nodes_by_device
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
@@ -47,39 +48,46 @@ def find_plan_contradictions(trace: TracedStep, plan: ResolvedPlan) -> Iterator[
         yield PlanIssue("cluster.device", problem, hint, 1, 1)
 
 
-def iter_trace_notes(trace: TracedStep, plan: ResolvedPlan) -> Iterator[str]:
+def iter_trace_findings(trace: TracedStep, plan: ResolvedPlan) -> Iterator[Finding]:
     """Yield the caveats of a trace, and each cause of idle time with its plan key."""
-    yield from trace.notes
+    yield from (Finding("warning", note) for note in trace.notes)
     planned = plan.built_cluster.device
     difference = describe_other_device(trace.device, planned)
     is_planned = not all(
         describe_other_device(trace.device, d) for d in plan.cluster.list_devices()
     )
     if difference and is_same_product(trace.device, planned) and not is_planned:
-        yield f"the trace ran on {difference}; check cluster.device"
-    yield from _describe_communication(trace, plan)
+        text = f"the trace ran on {difference}; check cluster.device"
+        yield Finding("warning", text, key="cluster.device")
+    yield from _iter_communication_findings(trace, plan)
     if trace.is_profiled and trace.device.is_gpu and trace.idle_s is not None:
-        yield from _describe_idle_time(trace, plan)
+        yield from _iter_idle_findings(trace, plan)
 
 
-def _describe_communication(trace: TracedStep, plan: ResolvedPlan) -> Iterator[str]:
+def _iter_communication_findings(trace: TracedStep, plan: ResolvedPlan) -> Iterator[Finding]:
     if trace.is_profiled and trace.exposed_s is not None and not trace.has_all_ranks:
         if trace.under_way_s:
-            yield "communication includes waiting; a directory with all ranks' traces separates it"
+            text = "communication includes waiting; a directory with all ranks' traces separates it"
+            yield Finding("note", text)
         elif plan.world_size > 1:
-            yield f"the trace has no communication, but the plan has {plan.world_size} GPUs"
+            text = f"the trace has no communication, but the plan has {plan.world_size} GPUs"
+            yield Finding("warning", text)
     late = next((rank for rank in trace.ranks if rank.rank == trace.late_rank), None)
     if late is None:
         return
     text = f"the others wait {format_seconds(late.caused_wait_s)} per step for rank {late.rank}"
     slowdown = late.compute_s / (median(r.compute_s for r in trace.ranks if r is not late) or 1.0)
+    figures = {"caused_wait_s": late.caused_wait_s, "slowdown": slowdown}
+    key = ""
     if plan.parallelism.pipeline > 1:
-        yield f"{text}; its pipeline stage may have more work"
+        text += "; its pipeline stage may have more work"
     elif slowdown > _SLOW_GPU_RATIO:
         node = late.rank // plan.cluster.gpus_per_node
-        yield f"{text}, as with [[cluster.stragglers]] nodes = [{node}], slowdown = {slowdown:.2f}"
+        key = "cluster.stragglers"
+        text += f", as with [[cluster.stragglers]] nodes = [{node}], slowdown = {slowdown:.2f}"
     else:
-        yield f"{text}, whose host is behind: its kernels are no slower"
+        text += ", whose host is behind: its kernels are no slower"
+    yield Finding("warning", text, key=key, figures=figures)
 
 
 def measure_launch_wait(trace: TracedStep, plan: ResolvedPlan) -> Seconds:
@@ -88,18 +96,22 @@ def measure_launch_wait(trace: TracedStep, plan: ResolvedPlan) -> Seconds:
     return max((trace.idle_s or 0.0) - trace.input_wait_s - optimizer_wait, 0.0)
 
 
-def _describe_idle_time(trace: TracedStep, plan: ResolvedPlan) -> Iterator[str]:
+def _iter_idle_findings(trace: TracedStep, plan: ResolvedPlan) -> Iterator[Finding]:
     step_time = trace.step_time_s
     input_wait = trace.input_wait_s
     samples_per_s = plan.batch.global_ / plan.cluster.nodes / step_time
     read_rate = f"cluster.read_rate = {float(f'{samples_per_s:.3g}'):g}"
     if input_wait > _MIN_SHARE * step_time:
-        yield f"the GPU waits {format_seconds(input_wait)} per step for data, as with {read_rate}"
+        text = f"the GPU waits {format_seconds(input_wait)} per step for data, as with {read_rate}"
+        yield Finding(
+            "warning", text, key="cluster.read_rate", figures={"input_wait_s": input_wait}
+        )
     host_time = measure_launch_wait(trace, plan)
     if host_time <= _MIN_SHARE * step_time or plan.parallelism.pipeline > 1:
         return
     free_time = step_time - host_time - (trace.rank_wait_s or 0.0)
-    yield (
+    text = (
         f"the GPU waits {format_seconds(host_time)} per step for the profiled host; with a free"
         f" host, a step takes {format_seconds(free_time)}"
     )
+    yield Finding("warning", text, figures={"host_wait_s": host_time, "step_time_s": free_time})

@@ -3,21 +3,25 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 from typing_extensions import override
 
 from rehearsal.simulator.analyses.reported import Reported
-from rehearsal.simulator.analyses.traces.findings import find_plan_contradictions, iter_trace_notes
+from rehearsal.simulator.analyses.traces.findings import (
+    find_plan_contradictions,
+    iter_trace_findings,
+)
 from rehearsal.simulator.analyses.traces.traced_step import TracedStep
 from rehearsal.simulator.api import Result
-from rehearsal.simulator.output.reporting.calibration_notes import describe_fit_caveats
-from rehearsal.simulator.output.reporting.guess_notes import describe_guesses
+from rehearsal.simulator.findings import Finding
+from rehearsal.simulator.output.findings.answer import Answer
+from rehearsal.simulator.output.findings.as_text import describe_finding
 from rehearsal.simulator.output.reporting.labels import plan_name
+from rehearsal.simulator.output.reporting.shared_findings import list_shared_findings
 from rehearsal.simulator.output.reporting.table_formatting import format_seconds
 from rehearsal.simulator.output.table import Column, Table
-from rehearsal.simulator.output.table_report import TableReport
 from rehearsal.simulator.planning.text.overrides import format_set_options
 from rehearsal.simulator.prediction.results.kernel_classes import DETAILED_CLASSES, SPLIT_CLASSES
 from rehearsal.simulator.prediction.results.phased_step import PHASE_LABELS
@@ -34,7 +38,8 @@ _CLASS_LABELS = {
     "batch_norm": "batch norm",
     "elementwise": "element-wise",
 }
-_LEGEND = "Predictions are means over GPUs. Exposed time is not overlapped with compute."
+_LEGENDS = ("predictions are means over GPUs", "exposed time is not overlapped with compute")
+_TOTAL_SUFFIX = " under way"
 
 
 def _get_error(times: Mapping[str, Any]) -> Ratio | None:
@@ -95,24 +100,14 @@ class TraceComparison(Reported):
     @property
     def notes(self) -> list[str]:
         """Contradictions between trace and plan, caveats, and the causes of idle time."""
-        trace = self.trace
-        plan = get_resolved_plan(self.prediction)
-        notes = [issue.problem for issue in find_plan_contradictions(trace, plan)]
-        notes += [*describe_fit_caveats(plan.source), *describe_guesses(plan.source)]
-        if self._is_of_one_update:
-            notes.append("the trace has no RL phases, so it is compared with one policy update")
-        if not trace.has_step_count:
-            notes.append("nothing delimits the steps, so the trace counts as one; pass --steps")
-        return [*notes, *iter_trace_notes(trace, plan)]
+        return [*map(describe_finding, self._iter_caveats())]
 
     def text(self, *, explain: bool = False) -> str:
         """Return what `simulate compare` prints for a trace.
 
         `explain` adds overlapped communication, all causes that fit, and the most useful next run.
         """
-        text = self._build_report(explain=explain).text()
-        causes = self._diagnosis.text() if explain and self._diagnosis else ""
-        return f"{text}\n\n{causes}" if causes else text
+        return self._build_report(explain=explain).text(explain=explain)
 
     def to_json(self) -> dict[str, Any]:
         """Return the result as JSON-serializable data, in SI base units."""
@@ -122,6 +117,7 @@ class TraceComparison(Reported):
             "parts": self.rows,
             "kernel_classes": self.kernel_classes,
             "notes": self.notes,
+            "findings": self.findings.to_json(),
         }
         if diagnosis := self._diagnosis:
             content |= diagnosis.to_json()
@@ -162,29 +158,72 @@ class TraceComparison(Reported):
         return title
 
     @override
-    def _build_report(self, *, explain: bool = False) -> TableReport:
-        measured = format_seconds(self.rows[0]["trace_s"])
-        predicted = format_seconds(self.rows[0]["predicted_s"])
-        conclusion = [f"A step takes {measured}, against {predicted} predicted."]
-        guesses = describe_guesses(get_resolved_plan(self.prediction).source)
-        notes = [f"{note[0].upper()}{note[1:]}." for note in self.notes if note not in guesses]
-        if self._diagnosis and self._diagnosis.explanations:
-            cause = self._diagnosis.explanations[0]
-            conclusion.append(self._diagnosis.summarize())
-            if cause.plan_changes:
-                notes.append(f"That cause as a plan: {format_set_options(cause.plan_changes)}")
-        return TableReport(
-            title=self._heading,
-            conclusion=conclusion,
-            table=Table.build(_COLUMNS, self._label_rows(explain=explain)),
-            notes=notes,
-            details=[_LEGEND, *(f"Note: {guess}." for guess in guesses)] if explain else (),
-        )
+    def _build_report(self, *, explain: bool = False) -> Answer:
+        step = self.rows[0]
+        times = _pair_times(step["trace_s"], step["predicted_s"])
+        measured, predicted = map(format_seconds, times.values())
+        text = f"a step takes {measured}, against {predicted} predicted"
+        findings = [
+            Finding("verdict", text, rows=(0,), figures=times),
+            *self._iter_causes(),
+            *self._iter_caveats(),
+            *self._iter_next_steps(),
+            *(Finding("legend", legend, is_relevant=False) for legend in _LEGENDS),
+        ]
+        tables = [Table.build(_COLUMNS, self._label_rows(explain=explain))]
+        if explain and self._diagnosis:
+            tables.append(self._diagnosis.build_table())
+        return Answer(self._heading, tables, findings)
+
+    def _iter_causes(self) -> Iterator[Finding]:
+        """Yield the first cause that explains the step, or else its part with the largest error."""
+        if diagnosis := self._diagnosis:
+            yield from _iter_diagnosis_findings(diagnosis)
+            if diagnosis.explanations:
+                return
+        gaps = {
+            index: abs(row["trace_s"] - row["predicted_s"])
+            for index, row in enumerate(self.rows)
+            if row["part"] in self._addends and None not in row.values()
+        }
+        if gaps and gaps[index := max(gaps, key=gaps.__getitem__)]:
+            row = self.rows[index]
+            times = _pair_times(row["trace_s"], row["predicted_s"])
+            measured, predicted = map(format_seconds, times.values())
+            text = f"{row['part']} differs most: {measured}, against {predicted} predicted"
+            yield Finding("reason", text, rows=(index,), figures=times)
+
+    @property
+    def _addends(self) -> set[str]:
+        """The names of the parts that add up to the step."""
+        names = {name for name, *_ in self._iter_components() if not name.endswith(_TOTAL_SUFFIX)}
+        return names - {"step", "step, rescaled"}
+
+    def _iter_caveats(self) -> Iterator[Finding]:
+        trace = self.trace
+        plan = get_resolved_plan(self.prediction)
+        for issue in find_plan_contradictions(trace, plan):
+            yield Finding("warning", issue.problem, key=issue.key)
+        yield from list_shared_findings(plan.source)
+        if self._is_of_one_update:
+            text = "the trace has no RL phases, so it is compared with one policy update"
+            yield Finding("note", text, key="rollout")
+        if not trace.has_step_count:
+            text = "nothing delimits the steps, so the trace counts as one; pass --steps"
+            yield Finding("warning", text)
+        yield from iter_trace_findings(trace, plan)
+
+    def _iter_next_steps(self) -> Iterator[Finding]:
+        issues = [*find_plan_contradictions(self.trace, get_resolved_plan(self.prediction))]
+        yield from (Finding("next step", issue.hint) for issue in issues[:1])
+        if self._diagnosis and not issues:
+            command = "simulate calibrate --from-run PLAN.toml TRACE"
+            yield Finding("next step", "fit a profile to this run", command=command)
 
     def _label_rows(self, *, explain: bool = False) -> list[tuple[str, dict[str, Any]]]:
         """Return the parts and kernel classes as people read them; `rows` keeps its names."""
-        parts = [row for row in self.rows if explain or not row["part"].endswith(" under way")]
-        labelled = [(row["part"].replace(" under way", " total"), row) for row in parts]
+        parts = [row for row in self.rows if explain or not row["part"].endswith(_TOTAL_SUFFIX)]
+        labelled = [(row["part"].replace(_TOTAL_SUFFIX, " total"), row) for row in parts]
         # The kernel classes of an RL job are those of one update, not of its whole step.
         prefix, end = ("one update: ", len(parts)) if self.trace.phases_s else ("compute: ", None)
         classes = []
@@ -225,7 +264,19 @@ class TraceComparison(Reported):
         absent_time = None if trace.exposed_s is None and not totals else 0.0
         for kind in _sort_collective_types(totals, predicted.under_way_s):
             measured = totals.get(kind, absent_time)
-            yield f"{kind} under way", measured, predicted.under_way_s.get(kind, 0.0)
+            yield kind + _TOTAL_SUFFIX, measured, predicted.under_way_s.get(kind, 0.0)
+
+
+def _iter_diagnosis_findings(diagnosis: Any) -> Iterator[Finding]:
+    """Yield the likeliest cause and how to predict with it; the others are for `explain`."""
+    for finding in diagnosis.list_findings():
+        yield replace(finding, rows=(), is_relevant=finding.kind == "reason")  # its rows are runs
+    if diagnosis.explanations and (changes := diagnosis.explanations[0].plan_changes):
+        text = "predict with that cause"
+        command = format_set_options(changes)
+        yield Finding(
+            "next step", text, overrides=changes, command=command, plan=diagnosis.plans[0]
+        )
 
 
 def is_log_path(path: str) -> bool:
