@@ -14,6 +14,7 @@ from rehearsal.calibration.from_training.measured_times import MeasuredTimes
 from rehearsal.calibration.from_training.measurement import TrainingMeasurement, make_measured_plan
 from rehearsal.calibration.from_training.next_run import NextRun, suggest_next_run
 from rehearsal.simulator.findings import Finding
+from rehearsal.simulator.output.findings.as_text import describe_finding
 from rehearsal.simulator.output.reporting.table_formatting import format_seconds
 from rehearsal.simulator.output.table import Column, Table
 from rehearsal.simulator.planning.plan import Plan
@@ -60,7 +61,7 @@ class Diagnosis(NamedTuple):
 
     def summarize(self) -> str:
         """OLD."""
-        return self._build_reason().text
+        return describe_finding(self._build_reason())
 
     def list_findings(self, *, shows_causes: bool = True) -> list[Finding]:
         """Return the likeliest reason, each cause with how to check it, and the run to make next.

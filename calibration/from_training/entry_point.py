@@ -145,7 +145,7 @@ def calibrate(  # noqa: PLR0913 - public API
         _check_peak(plan, measurement, str(source))
         _check_rl_measurement(plan, measurement, str(source))
         # The profiler names its files after the host, which a shared profile must not reveal.
-        is_named = measurement.origin != "given" and not measurement.origin.startswith("trace of")
+        is_named = measurement.origin != "given" and not measurement.is_trace
         name = f"{Path(str(source)).name}: " if is_named else ""
         for each in (measurement, *measurement.companions):
             named = replace(each, origin=name + each.origin)
@@ -419,7 +419,7 @@ def _check_rl_measurement(
     plan: ResolvedPlan, measurement: TrainingMeasurement, source: str
 ) -> None:
     has_details = measurement.used_bytes or measurement.is_profiled or measurement.is_one_rank
-    is_one_update = measurement.origin.startswith("trace of") and not measurement.phases
+    is_one_update = measurement.is_trace and not measurement.phases
     if plan.source.rollout and (has_details or is_one_update):
         problem = "peak memory, traces and one-rank jobs cannot calibrate a plan with [rollout]"
         hint = "give the time of an RL step, such as '95 s', or verl's log"

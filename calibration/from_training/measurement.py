@@ -77,6 +77,7 @@ class TrainingMeasurement:
         phases: Time per step of the phases of an RL step that were measured [s].
         input_wait: Time per step that the GPU is known to wait for the data loader [s].
         rank_wait: Time per step that the GPU is known to wait for a late rank [s].
+        is_trace: Whether it is from a trace, and not from a log or a stated time.
         is_profiled: Whether a profiler ran. It slows the host, so `step_time` and the `host`
             component are only upper bounds.
         is_one_rank: Whether one rank ran alone under a fake process group, so that communication
@@ -99,6 +100,7 @@ class TrainingMeasurement:
     phases: Mapping[RlPhase, Seconds] = field(default_factory=dict)
     input_wait: Seconds = 0.0
     rank_wait: Seconds = 0.0
+    is_trace: bool = False
     is_profiled: bool = False
     is_one_rank: bool = False
     is_backend: bool = False

@@ -43,6 +43,7 @@ def measure_trace(trace: TracedStep, plan: ResolvedPlan, source: str) -> Trainin
         phases=trace.phases_s,
         input_wait=trace.input_wait_s,
         rank_wait=_measure_wait_for_slow_gpu(trace),
+        is_trace=True,
         is_profiled=trace.is_profiled,
         notes=(*iter_trace_notes(trace, plan), *_describe_limits(trace)),
     )

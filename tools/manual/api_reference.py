@@ -19,7 +19,9 @@ from rehearsal.simulator.analyses.scaling import CollectiveScaling, ScalingStudy
 from rehearsal.simulator.analyses.scaling.thresholds.record import Threshold
 from rehearsal.simulator.analyses.search import HardwareSearch
 from rehearsal.simulator.analyses.traces.trace_comparison import TraceComparison
-from rehearsal.simulator.interop.importing.importer import Imported
+from rehearsal.simulator.findings import Effect
+from rehearsal.simulator.interop.importing.imported_plan import Imported
+from rehearsal.simulator.output.findings.collection import Findings
 from rehearsal.simulator.output.reporting.benchmark_prediction import BenchmarkPrediction
 from rehearsal.simulator.output.reporting.catalogue_listing import Catalog
 from rehearsal.simulator.prediction.assumptions.record import Assumption
@@ -44,7 +46,7 @@ by key, or `KEY=VALUE` strings. Quantities are in SI base units (seconds, bytes,
 """
 _RETURN_ONLY_CLASSES = (
     *(BenchmarkPrediction, Catalog, HardwareSearch, Imported, Learning, ScalingStudy),
-    *(Assumption, CollectiveScaling, Threshold, TraceComparison),
+    *(Assumption, CollectiveScaling, Effect, Findings, Threshold, TraceComparison),
 )
 # Members without an underscore that exist for the simulator's own packages.
 _INTERNAL_MEMBERS = {
