@@ -5,7 +5,7 @@ A page's examples run in order in an empty folder, as they do for a user who ins
 * A `toml` or `python` block whose first line is a comment such as `# ring.toml` is saved as that
   file. Every `simulate init` runs too.
 * A `text` block is an excerpt of the output of the `sh` or `python` block before it. An empty one
-  gets the whole output.
+  gets the whole output, and so does every one in the README and the tutorial.
 * A block also runs if it names an SVG file that the page shows. That file is copied to `docs/`.
 * A command must exit with 0, unless it ends in a comment such as `# exit code 3`.
 
@@ -32,6 +32,8 @@ LAUNCH = re.compile(r"^(simulate (run|validate)|torchrun|srun|mpirun) ", re.MULT
 PICTURE = re.compile(r"^!\[.*\]\((?:docs/)?([\w.-]+\.svg)\)$", re.MULTILINE)
 # Their blocks are signatures, usage lines and diagrams.
 PAGES_WITHOUT_EXAMPLES = {"api.md", "commands.md", "architecture.md"}
+# A new user compares these with the screen.
+PAGES_WITH_WHOLE_OUTPUT = {"README.md", "tutorial.md"}
 PAGES = [
     page
     for page in [ROOT / "README.md", *sorted(DOCS.glob("*.md"))]
@@ -108,10 +110,11 @@ def rate_similarity(first, second):
     ).ratio()
 
 
-def run_examples(text, *, run_all=False):
+def run_examples(text, *, run_all=False, is_whole=False):
     """Run a page's examples in the current folder, and return the page with their output.
 
     With `run_all`, the blocks whose output the page does not show run too, except for real runs.
+    With `is_whole`, no output is cut to an excerpt.
     """
     blocks = list(CODE_BLOCK.finditer(text))
     pictures = PICTURE.findall(text)
@@ -124,7 +127,8 @@ def run_examples(text, *, run_all=False):
         language, code = block.groups()
         if language == "text":
             assert output, f"no example before this block prints anything:\n{code}"
-            parts += [text[position : block.start(2)], update_excerpt(code, output)]
+            shown = output if is_whole else update_excerpt(code, output)
+            parts += [text[position : block.start(2)], shown]
             position = block.end(2)
             continue
         output = None
@@ -144,7 +148,7 @@ def update_page(page):
     """Run the examples that a page shows in an empty folder."""
     text = page.read_text("utf-8")
     with TemporaryDirectory() as folder, chdir(folder):
-        updated = run_examples(text)
+        updated = run_examples(text, is_whole=page.name in PAGES_WITH_WHOLE_OUTPUT)
         drawn = [Path(name) for name in PICTURE.findall(text) if Path(name).exists()]
         return UpdatedPage(updated, {path.name: path.read_bytes() for path in drawn})
 
