@@ -1,4 +1,7 @@
-"""Check the conclusions of generated searches and comparisons against their printed tables.
+"""Check the findings of generated searches and comparisons against their rows.
+
+Every screen has an answer, a reason and a next step. A finding's figures are those of the rows that
+it names, and its overrides give the plan whose figures it promises.
 
 Usage: python -m tests.oracles.search_claims FIRST STOP
 """
@@ -7,70 +10,48 @@ Usage: python -m tests.oracles.search_claims FIRST STOP
 
 import re
 import sys
+import traceback
 from collections import ChainMap
 from math import isclose
 
-from rehearsal.simulator.output.reporting.key_words import name_key, name_value
+from rehearsal import simulate
+from rehearsal.simulator.analyses.search import HardwareSearch
+from rehearsal.simulator.output.reporting.labels import COMPONENT_LABELS
 from rehearsal.units import parse_quantity
 from tests.oracles.arguments import parse_seeds
-from tests.oracles.generated_questions import VALUES, generate_comparison, generate_search
+from tests.oracles.generated_questions import generate_comparison, generate_search
 
-ROUNDING = 0.012  # of the ratio of two cells with three digits
-INTERVAL = r" \(likely range: (.+?) to (.+?)\)"
-WINNER = re.compile(
-    r"The (?:(?P<best>[\w -]+?)(?: that fits safely)?(?: within the limits)?"
-    r" is (?P<name>.+)|best rows.*? tie), at (?P<figures>[^;]+)"
-    r"(?:; its budget is (?P<budgets>.+))?\."
-)
-BUDGET = re.compile(r"For (?:the winner|row 1), a budget of (?P<totals>.+?) \((?P<margin>\+\d+)%\)")
-RIVAL = re.compile(
-    r"With (?P<name>.+), the (?P<goal>[\w ]+) is"
-    r" (?:(?P<percent>\d+) % higher|(?P<ratio>[\d.,]+) times as high|about the same)"
-    r"(?:, so the winner is probably faster)?\."
-)
-CURVES = re.compile(r"At every (?P<key>.+?), (?P<name>.+) is (?:faster|fastest)\.")
-LEADS = re.compile(r"Against (?P<name>.+), it is (?:probably faster: )?(?P<leads>.+)\.")
-LEAD = re.compile(r"(?P<ratio>\S+) times(?: as fast)? at (?P<label>\S+)")
-ONE_TYPE = re.compile(
-    r"On the .+ alone, (?:no layout fits safely|the fastest is .+, at (?P<step>.+?) per step.*, so"
-    r" (?:the other GPUs add (?P<gain>[\d,]+) % to the throughput|(?P<verdict>.+)))\."
-)
-STEP_CHANGE = re.compile(
-    rf"The step goes from (.+) to (.+), which gives (\S+) times the samples/s{INTERVAL}"
-    r"(?:, so it is probably (?:faster|slower))?\."
-)
-# The headings by which a row can be the best, in the order of their precedence.
-GOALS = {
-    "fastest": ("tokens/s", "samples/s", "step", "duration"),
-    "cheapest": ("cost",),
-    "smallest": ("GPUs",),
-    "most efficient": ("tokens/s/GPU", "samples/s/GPU"),
-    "most energy-efficient": ("energy",),
+EXACT = 1e-6
+ROUNDING = 0.006  # of a cell with three digits
+ANSWERS = {"verdict", "threshold", "best", "change", "scaling"}
+RANGES = {
+    "step_time_s": ("interval_low_s", "interval_high_s"),
+    "duration_s": ("duration_low_s", "duration_high_s"),
+    "cost_usd": ("cost_low_usd", "cost_high_usd"),
 }
-HEADINGS = {"step time": "step", "GPU count": "GPUs"}
-HEADINGS |= {f"time per {item}": f"{item}s/s" for item in ("token", "sample")}
-HEADINGS |= {f"GPU time per {item}": f"{item}s/s/GPU" for item in ("token", "sample")}
+# What each objective minimizes, given a row.
+OBJECTIVES = {
+    "time": lambda row: 1 / get_throughput(row),
+    "throughput": lambda row: row["devices"] / get_throughput(row),
+    "devices": lambda row: row["devices"],
+    "days": lambda row: row["duration_s"],
+    "money": lambda row: row["cost_usd"],
+    "energy": lambda row: row["energy_j"],
+}
 
 
 class Report:
-    """The title, sentences, rows and notes of a printed report."""
+    """The title and the rows of a printed report."""
 
     def __init__(self, text):
         self.text = text
-        self.title, conclusion, *others = text.split("\n\n")
-        self.sentences = re.split(r"(?<=\.) (?=[A-Z])", " ".join(conclusion.split()))
-        tables = [block for block in others if re.search(r"\S  +\S", block)]
+        self.title, *others = text.split("\n\n")
+        # A label is indented by two spaces. A table's first heading is empty, and so is wider.
+        tables = [block for block in others if not re.match(r"  [a-z-]", block)]
         blocks = [_read_rows(table.splitlines()) for table in tables]
         # A table that is too wide continues in another block, which repeats the rows' numbers.
         self.num_tables = len({tuple(row.get("") for row in block) for block in blocks})
         self.rows = [dict(ChainMap(*parts)) for parts in zip(*blocks, strict=False)]
-        self.notes = "\n".join(block for block in others if block not in tables).splitlines()
-
-    def check_form(self):
-        assert len(self.sentences) <= 2
-        assert self.num_tables <= 1
-        assert max(map(len, self.text.splitlines())) <= 100
-        assert "None" not in self.text
 
 
 def _read_rows(lines):
@@ -90,165 +71,192 @@ def read_number(cell):
     return parse_quantity(text, unit) * (-1 if cell.startswith("-") else 1)
 
 
-def _rate(row, heading):
-    """Return a row's figure, or its inverse if more is better."""
-    return read_number(row[heading]) ** (-1 if "/s" in heading else 1)
+def get_throughput(row):
+    return row.get("tokens_per_s") or row["samples_per_s"]
 
 
-def check_search(text):
-    """Assert that a search's report has the form, and that its table supports its conclusion."""
-    report = Report(text)
-    if one_type := ONE_TYPE.fullmatch(report.sentences[-1]):  # only on mixed GPUs
-        report.sentences.pop()
-        _check_one_type(one_type, report.rows[0])
-    report.check_form()
-    ranked = [
-        row
-        for row in report.rows
-        if (row[""].isdecimal() and not row.get("excluded"))
-        or (row[""] == "yours" and re.search("That is your|With your", " ".join(report.sentences)))
-    ]
-    first, *second = report.sentences
-    if second and WINNER.fullmatch(second[0]):  # after a threshold, which `threshold_laws` checks
-        first, second = second[0], []
-    if first.startswith("No ") or " is missed " in first:
+def select(findings, *kinds):
+    return [finding for finding in findings if finding.kind in kinds]
+
+
+def check_form(result, findings, *, has_reason=True):
+    """Assert that a screen has an answer, its reason and a next step, and fits a terminal."""
+    report = Report(result.text())
+    assert report.num_tables <= 1
+    assert max(map(len, report.text.splitlines())) <= 100
+    assert "None" not in report.text
+    shown = {finding.kind for finding in findings if finding.is_relevant}
+    assert shown & ANSWERS
+    assert "next step" in shown
+    assert "reason" in shown or not has_reason
+    assert all(0 <= row < len(result.rows) for finding in findings for row in finding.rows)
+    return report
+
+
+def check_search(result, findings=None):
+    """Assert that the rows of a search support its findings, or some altered ones."""
+    findings = findings or result.findings
+    report = check_form(result, findings)
+    rows = result.rows
+    search = result
+    ranked = [row for row in rows if row["rank"]]
+    if isinstance(result, HardwareSearch):
+        search = result.ranked[0].search if result.ranked else None
+        ranked = [row for row in ranked if not row["excluded"]]
+    for finding in findings:
+        check_promise(finding)
+    if result.best is None:
         assert not ranked
+        assert not select(findings, "best", "yours")
         return
-    if claim := CURVES.fullmatch(first):
-        _check_curves(claim, LEADS.fullmatch(second[0]), ranked)
-        return
-    claim, best = WINNER.fullmatch(first), ranked[0]
-    _check_figures(claim["figures"], best)
-    _check_budget(claim["budgets"], " ".join(" ".join(report.notes).split()), best)
-    if claim["name"]:
-        _check_name(claim["name"], best)
-        # A search for the shortest run states no step.
-        headings = [h for h in GOALS[claim["best"]] if h != "step" or "per step" in first]
-        heading = next(heading for heading in headings if heading in best)
-        assert _rate(best, heading) == min(_rate(row, heading) for row in ranked)
-    else:
-        assert best["step"] == ranked[1]["step"]
-    if second == ["That is your layout."]:
-        assert best[""] == "yours"
-    elif second and not second[0].startswith("Your layout "):
-        _check_rival(RIVAL.fullmatch(second[0]), best, ranked)
+    rate = OBJECTIVES[search.request.objective]
+    (best,) = select(findings, "best")
+    _check_best(best, rows, report.rows[0])
+    assert all(rate(best.figures) <= rate(row) * (1 + EXACT) for row in ranked)
+    for finding in select(findings, "runner-up", "yours"):
+        _check_rival(finding, best, rows, rate)
+    for finding in select(findings, "reason"):
+        _check_reason(finding, _list_points(result))
+    for finding in select(findings, "budget"):
+        for index in finding.rows:
+            _check_figures(finding.figures, rows[index])
+    for finding in select(findings, "option"):
+        _check_option(finding, search.request.objective)
+    for finding in select(findings, "scaling"):
+        if finding.key == "cluster.groups" and finding.figures:
+            gain = finding.figures["step_time_s"] / best.figures["step_time_s"]
+            assert isclose(finding.figures["ratio"], gain, rel_tol=EXACT)
 
 
-def _check_one_type(claim, best):
-    if not claim["step"]:
-        return
-    gain = read_number(claim["step"]) / read_number(best["step"])
-    if claim["gain"]:
-        assert isclose(gain, 1 + read_number(claim["gain"]) / 100, rel_tol=0.005 + ROUNDING)
-    elif "hardly" in claim["verdict"]:
-        assert 1 - ROUNDING < gain < 1.05 + ROUNDING
-    else:
-        assert gain < 1 + ROUNDING
-
-
-def _check_curves(claim, rival, ranked):
-    """Check that the named curve leads at every value of a key, and by the stated ratios."""
-
-    def read_times(name):
-        rows = [row for row in ranked if _split_phrases(name) <= {*_name_cells(row).values()}]
-        return {row[claim["key"]]: read_number(row["step"]) for row in rows}
-
-    times = read_times(claim["name"])
-    for row in ranked:
-        assert times[row[claim["key"]]] <= read_number(row["step"]) * (1 + ROUNDING)
-    rival_times = read_times(rival["name"])
-    for text in re.sub(INTERVAL, "", rival["leads"]).split(", and "):
-        ratio, label = LEAD.fullmatch(text).groups()
-        assert isclose(read_number(ratio), rival_times[label] / times[label], rel_tol=ROUNDING)
+def _list_points(result):
+    """Return the point of each row."""
+    if isinstance(result, HardwareSearch):
+        return [each.point for each in result.results if each.point]
+    return result.points
 
 
 def _check_figures(figures, row):
-    ((value, low, high),) = re.findall(rf"(?:^|, | and )((?:(?!, | and ).)+?){INTERVAL}", figures)
-    assert read_number(low) <= read_number(value.removesuffix(" per step")) <= read_number(high)
-    for figure in re.split(", | and ", re.sub(INTERVAL, "", figures)):
-        cell, unit = re.fullmatch(r"(.+?)(?: (per step|GPUs|\w+s/s(?:/GPU)?))?", figure).groups()
-        heading = "step" if unit == "per step" else unit
-        assert cell in ([row[heading]] if unit else map(row.get, ("duration", "cost", "energy")))
+    for key, value in figures.items():
+        assert isclose(value, row[key], rel_tol=EXACT), key
 
 
-def _check_budget(limited, notes, row):
-    """Check that the winner of a run has a budget, and that it agrees with its row."""
-    if limited:
-        cells = [row[heading] for heading in ("duration budget", "cost budget") if heading in row]
-        assert cells
-        assert {*cells} <= {*limited.split(" and ")}
-    elif "duration" in row:
-        claim = BUDGET.search(notes)
-        assert row.get("budget") in {None, f"{claim['margin']}%"}
-        factor = 1 + int(claim["margin"]) / 100
-        for total, heading in zip(
-            claim["totals"].split(" and "), ("duration", "cost"), strict=False
-        ):
-            expected = factor * read_number(row[heading])
-            cents = 0.01 * factor if heading == "cost" else 0
-            assert isclose(read_number(total), expected, rel_tol=0.005 + ROUNDING, abs_tol=cents)
+def _check_best(best, rows, printed):
+    figures = best.figures
+    assert best.overrides
+    assert best.effect.step_time_s == figures["step_time_s"]
+    assert isclose(read_number(printed["step"]), figures["step_time_s"], rel_tol=ROUNDING)
+    ((key, (low, high)),) = (item for item in RANGES.items() if item[1][0] in figures)
+    assert figures[low] <= figures[key] <= figures[high]
+    for index in best.rows:  # a node count between the swept ones has no row
+        assert rows[index].get("is_best", rows[index]["rank"] == 1)
+        _check_figures(figures, rows[index])
 
 
-def _check_name(name, row):
-    if not re.match(r"[TPCDE]P \d|one GPU", name):
-        assert _split_phrases(name) <= {*_name_cells(row).values()}
+def _check_rival(finding, best, rows, rate):
+    if finding.kind == "yours":
+        assert rows[finding.rows[-1]]["is_own"]
+    if "ratio" not in finding.figures or len(finding.rows) < 2:
         return
-    sizes = dict(re.findall(r"([TPCDE]P) (\d+)", name.partition(" with ")[0]))
-    assert sizes == {h: cell for h, cell in row.items() if re.fullmatch(".P", h) and cell != "1"}
+    if "ratio_low" in finding.figures:  # between two curves, at one value of their key
+        faster, slower = sorted(rate(rows[index]) for index in finding.rows)
+        assert isclose(finding.figures["ratio"], slower / faster, rel_tol=EXACT)
+        return
+    winner, rival = finding.rows
+    assert (winner,) == best.rows
+    # A search of layouts compares steps, although the batch of another node count may differ.
+    values = [rate(rows[index]) for index in (winner, rival)]
+    if rate is OBJECTIVES["time"] and "is_best" not in rows[winner]:
+        values = [rows[index]["step_time_s"] for index in (winner, rival)]
+    assert isclose(finding.figures["ratio"], values[1] / values[0], rel_tol=EXACT)
 
 
-def _split_phrases(name):
-    return {*re.split(r", |(?<=node) of |(?<=nodes) of ", name)}
+def _check_reason(finding, points):
+    """Check the times of a component, which are per step, per token or in GPU time per token."""
+    figures = finding.figures
+    metrics = [points[index].measures for index in finding.rows]
+    if "rival_gpu_hours" in figures and metrics[1:]:
+        for prefix, each in zip(("", "rival_"), metrics, strict=True):
+            cost = figures[f"{prefix}gpu_hours"] * figures[f"{prefix}price_usd"]
+            assert isclose(cost, each.run.cost_usd, rel_tol=EXACT)
+    for name in COMPONENT_LABELS.keys() & figures.keys():
+        if f"rival_{name}" in figures and metrics[1:]:
+            assert figures[name] < figures[f"rival_{name}"]
+            assert any(
+                isclose(figures[name], own) and isclose(figures[f"rival_{name}"], other)
+                for own, other in zip(*(_list_times(each, name) for each in metrics), strict=True)
+            )
+        elif len(metrics) == len(figures) == 1:
+            assert figures[name] == getattr(metrics[0].breakdown, name)
 
 
-def _name_cells(row):
-    """Return the phrase for each swept value of a row, by its key."""
-    cells = {key: row[name_key(key)] for key in VALUES if name_key(key) in row}
-    return {key: name_value(key, 1 if cell == "1" else cell) for key, cell in cells.items()}
+def _list_times(metrics, component):
+    time = getattr(metrics.breakdown, component)
+    work = metrics.throughput * metrics.step_time_s
+    return time, time / work, metrics.devices * time / work
 
 
-def _check_rival(claim, best, ranked):
-    if claim["name"] == "your layout":
-        rival = next(row for row in ranked if row[""] == "yours")
-    else:  # the best row with the named values
-        named = _split_phrases(claim["name"])
-        rival = next(row for row in ranked if named <= {*_name_cells(row).values()})
-    heading = HEADINGS.get(claim["goal"], claim["goal"])
-    ratio = _rate(rival, heading) / _rate(best, heading)
-    rounding = ROUNDING + (0.01 / _rate(best, heading) if heading == "cost" else 0)  # to cents
-    if claim["ratio"]:
-        assert isclose(ratio, read_number(claim["ratio"]), abs_tol=0.05 + rounding * ratio)
-    else:
-        assert isclose(ratio, 1 + int(claim["percent"] or 0) / 100, rel_tol=0.005 + rounding)
+def _check_option(finding, objective):
+    """Check that an option's saving is that of its effect, where the effect has that figure."""
+    if "saving" not in finding.figures:
+        return
+    assert finding.figures["saving"] > 0.09
+    ratios = {"days": finding.effect.time_ratio, "money": finding.effect.cost_ratio}
+    if ratio := ratios.get(objective):
+        assert isclose(finding.figures["saving"], 1 - ratio, rel_tol=EXACT)
 
 
-def check_comparison(text):
+def check_promise(finding):
+    """Assert that a finding's overrides give the figures and the verdict of its effect."""
+    effect = finding.effect
+    if not (finding.overrides and effect) or effect.is_estimate:
+        return
+    result = simulate(finding.apply())
+    figures = {"step_time_s": result.step_time_s, "memory_peak_bytes": result.memory_peak_bytes}
+    if effect.cost_usd:
+        figures["cost_usd"] = result.cost.money
+    for key, value in figures.items():
+        promised = getattr(effect, key)
+        assert promised is None or isclose(value, promised, rel_tol=EXACT), (finding, key, value)
+    assert effect.status in {None, result.status}, finding
+    assert effect.fits in {None, result.fits}, finding
+
+
+def check_comparison(result, findings=None):
     """Assert the same of a comparison of two plans with equal batch sizes."""
-    report = Report(text)
-    report.check_form()
-    first, *second = report.sentences
-    if not report.rows:
-        assert first.startswith("The plans do not differ")
+    findings = findings or result.findings
+    changes = select(findings, "change")
+    report = check_form(result, findings, has_reason=bool(changes))
+    if not changes:
+        assert not report.rows
         return
-    before, *changes, after = report.rows
-    if claim := STEP_CHANGE.fullmatch(first):
-        assert claim.groups()[:2] == (before["step"], after["step"])
-        speedup, low, high = map(read_number, claim.groups()[2:])
-        assert low <= speedup <= high
-        ratio = read_number(before["step"]) / read_number(after["step"])
-        assert isclose(speedup, ratio, rel_tol=ROUNDING)
+    step, *run = (finding.figures for finding in changes)
+    times = step["before_step_time_s"], step["after_step_time_s"]
+    assert times == (result.before.step_time_s, result.after.step_time_s)
+    assert isclose(times[0] + sum(row["step_time_s"] for row in result.rows), times[1])
+    if "speedup" in step:
+        assert step["speedup_low"] <= step["speedup"] <= step["speedup_high"]
+        assert isclose(step["speedup"], times[0] / times[1], rel_tol=EXACT)
     else:
-        assert first == f"The step stays at {before['step']}."
-        assert before["step"] == after["step"]
-    for sentence in second:
-        if claim := re.fullmatch(r"The change of (.+) has the largest effect\.", sentence):
-            largest = max(changes, key=lambda row: abs(read_number(row["step"] or "0")))
-            assert largest[""].split()[0] == re.split(", | and ", claim[1])[0]
+        assert isclose(*times, rel_tol=2 * ROUNDING)
+    for figures in run:
+        for side, total in zip(("before", "after"), result.to_json()["totals"], strict=True):
+            assert isclose(figures[f"{side}_duration_s"], total["duration_s"])
+            assert isclose(figures.get(f"{side}_cost_usd", 0), total["cost_usd"] or 0)
+    for finding in select(findings, "reason"):
+        _check_comparison_reason(finding, result)
+    for finding in findings:
+        check_promise(finding)
+
+
+def _check_comparison_reason(finding, result):
+    rows = result.rows
+    for name, value in finding.figures.items():
+        if finding.rows:  # the key with the largest effect
+            assert value == rows[finding.rows[0]][name]
+            assert abs(value) == max(abs(row[name]) for row in rows)
         else:
-            runs = re.fullmatch(r"The run goes from (.+) to (.+)\.", sentence).groups()
-            for run, row in zip(runs, (before, after), strict=True):
-                assert run.split(" and ")[0] == row["duration"]
-                assert run.split(" and ")[1:] in ([], [row.get("cost")])
+            side, _, component = name.partition("_")
+            assert value == getattr(getattr(result, side), component)
 
 
 CHECKS = {generate_search: check_search, generate_comparison: check_comparison}
@@ -256,13 +264,15 @@ CHECKS = {generate_search: check_search, generate_comparison: check_comparison}
 if __name__ == "__main__":
     seeds = parse_seeds(__doc__)
     num_failed = 0
+    num_applied = 0
     for generate, check in CHECKS.items():
         for seed in seeds:
-            output = generate(seed).text()
+            answer = generate(seed)
+            num_applied += sum(bool(each.overrides and each.effect) for each in answer.findings)
             try:
-                check(output)
-            except Exception as error:  # noqa: BLE001 - report every seed
+                check(answer)
+            except Exception:  # noqa: BLE001 - report every seed
                 num_failed += 1
-                print(f"seed {seed}: {error!r}\n{output}\n")
-    print(f"{num_failed} of {len(CHECKS) * len(seeds)} conclusions are false")
+                print(f"seed {seed}: {traceback.format_exc()}{answer.text()}\n", flush=True)
+    print(f"{num_failed} of {len(CHECKS) * len(seeds)} answers are false; {num_applied} proposals")
     sys.exit(int(num_failed > 0))

@@ -61,6 +61,9 @@ def iter_checks(runner, path, over):
         yield "kept", _compare_with_kept_search(runner, path, machine, len(over))
         if machine["search"]:
             yield from _iter_proposal_checks(path, machine["set"], machine["search"])
+    for finding in result.get("findings", ()):
+        if finding["kind"] == "best":
+            yield "best", _compare_with_prediction(path, finding["overrides"], finding["effect"])
     for row in result.get("rows", ()):
         if row["is_best"]:
             yield "written", _compare_with_prediction(best_path, {}, row)
@@ -83,11 +86,7 @@ def _compare_with_kept_search(runner, path, machine, num_keys):
 
 def _iter_proposal_checks(path, swept, search):
     proposals = [("row", row) for row in (*search["plans"], *search["risky"])]
-    proposals += [("first change", search["first_change"])]
     proposals += [("lifted restriction", item["better"]) for item in search["restrictions"]]
-    if (fabric := search["shared_fabric"]) and fabric["robust_set"]:
-        robust = {"set": fabric["robust_set"], "step_time_s": fabric["robust_step_time_s"]}
-        proposals += [("robust layout", robust)]
     for law, promise in proposals:
         if promise and promise["step_time_s"]:
             yield law, _compare_with_prediction(path, swept | promise["set"], promise)
@@ -104,7 +103,7 @@ def _compare_with_prediction(path, overrides, promise):
     misses = [
         f"{key} is {value:.6g}, not {promise[key]:.6g}"
         for key, value in figures.items()
-        if not isclose(value, promise.get(key, value), rel_tol=EXACT_TOLERANCE)
+        if not isclose(value, promise.get(key) or value, rel_tol=EXACT_TOLERANCE)
     ]
     if promise.get("fits", result.fits) != result.fits:
         misses.append(f"fits is {result.fits}, not {promise['fits']}")

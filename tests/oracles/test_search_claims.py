@@ -1,7 +1,10 @@
-"""The conclusions of generated searches and comparisons are true of their tables."""
+"""The findings of generated searches and comparisons are true of their rows."""
+
+from dataclasses import replace
 
 import pytest
 
+from rehearsal import Plan, search
 from tests.oracles.generated_questions import generate_comparison, generate_search
 from tests.oracles.search_claims import check_comparison, check_search
 
@@ -14,25 +17,34 @@ from tests.oracles.search_claims import check_comparison, check_search
     ],
 )
 def test_conclusions_follow_from_their_tables(generate, check, first_seed):
-    seeds = range(first_seed, first_seed + 5)
-    texts = [generate(seed).text() for seed in seeds]
-    for text in texts:
-        check(text)
+    for seed in range(first_seed, first_seed + 5):
+        check(generate(seed))
+
+
+@pytest.fixture(scope="module")
+def small_search():
+    plan = Plan(model="gpt2", global_=8, device="h100", gpus_per_node=2, recompute="full")
+    return search(plan, keep=["pipeline", "context"])
 
 
 @pytest.mark.parametrize(
-    ("true", "false"),
-    [("1.20 s", "0.90 s"), ("is TP 2", "is DP 2"), ("at 1.00 s", "at 1.10 s"), ("20 %", "25 %")],
+    ("kind", "field", "changes"),
+    [
+        ("best", "figures", {"step_time_s": 1.0}),
+        ("best", "figures", {"interval_high_s": 0.0}),
+        ("best", "overrides", {"parallelism.recompute": "full"}),
+        ("yours", "figures", {"ratio": 9.0}),
+        ("reason", "figures", {"compute_s": 1e-6}),
+    ],
 )
-def test_a_false_claim_is_found(true, false):
-    text = (
-        "A title\n\nThe fastest is TP 2, at 1.00 s per step (likely range: 700 ms to 1.60 s)."
-        " With your layout,\nthe step time is 20 % higher.\n\n"
-        "       TP  DP    step\n    1   2   1  1.00 s\nyours   1   2  1.20 s"
-    )
-    check_search(text)
+def test_a_false_claim_is_found(small_search, kind, field, changes):
+    check_search(small_search)
+    findings = [
+        replace(each, **{field: getattr(each, field) | changes}) if each.kind == kind else each
+        for each in small_search.findings
+    ]
     with pytest.raises(AssertionError):
-        check_search(text.replace(true, false))
+        check_search(small_search, findings)
 
 
 @pytest.mark.parametrize(
@@ -44,4 +56,4 @@ def test_a_false_claim_is_found(true, false):
     ],
 )
 def test_rarer_conclusions_follow_from_their_tables(seed):
-    check_search(generate_search(seed).text())
+    check_search(generate_search(seed))

@@ -31,7 +31,7 @@ def test_rows_of_a_swept_size_are_those_of_the_kept_size(tmp_path, key, values, 
     checks = [*iter_checks(runner, runner.write("plan.toml", str(plan)), {key: values})]
     assert [text for _, text in checks + runner.failures if text] == []
     assert [law for law, _ in checks].count("kept") == len(values)
-    assert {"row", "written"} <= {law for law, _ in checks}
+    assert {"row", "best", "written"} <= {law for law, _ in checks}
 
 
 @pytest.mark.parametrize("seed", [3, 6, 18, 19])

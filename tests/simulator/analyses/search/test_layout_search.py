@@ -124,14 +124,18 @@ def test_layouts_unlike_any_published_run_are_marked_not_validated():
     assert "validated = False" in unwrap(result.text(explain=True))
 
 
-def test_suggested_first_change_applies_one_setting_of_the_best_layout():
+def test_the_reason_names_what_the_winner_saves_against_the_users_layout():
     user_plan = small_plan(recompute="full")
     result = search(user_plan, keep=layout_keys("micro", "tensor", "pipeline", "zero"))
-    change = result.first_change
-    assert change.settings == {LAYOUT_KEYS["recompute"]: "none"}
-    direct = predict(user_plan.replace(change.settings))
-    assert change.measures.step_time_s == direct.step_time_s
-    assert result.to_json()["first_change"]["set"] == change.settings
+    best, *_, yours, reason = (each for each in result.findings if each.severity == "answer")
+    winner, own = (predict(plan) for plan in (best.apply(), user_plan))
+    assert best.overrides[LAYOUT_KEYS["recompute"]] == "none"
+    assert yours.figures["ratio"] == own.step_time_s / winner.step_time_s
+    assert reason.figures == {
+        "compute_s": winner.breakdown.compute_s,
+        "rival_compute_s": own.breakdown.compute_s,
+    }
+    assert result.to_json()["findings"] == result.findings.to_json()
 
 
 def test_a_plan_without_a_layout_has_no_row_of_its_own():
@@ -221,33 +225,35 @@ def test_search_finds_a_layout_for_a_plan_whose_own_layout_is_invalid(tmp_path):
     result = search(path, keep=layout_keys("recompute", "pipeline"))
     assert (result.best.parallelism.data, result.best.batch.global_) == (1, 1)
     assert result.own.status == "invalid"
-    assert "Your layout cannot run: batch.global" in result.text(explain=True)
+    assert "your layout: batch.global" in result.text(explain=True)
     assert "our layout" not in result.text()  # the plan has none
     written = search(path, keep=layout_keys("recompute", "pipeline"), overrides={"tp": 4})
-    assert "Your layout cannot run" in unwrap(written.text())
+    assert "your layout cannot run" in unwrap(written.text())
     path.write_text(path.read_text().replace("llama3-8b", "llama9"))
     with pytest.raises(PlanError, match="llama9"):
         search(path)
 
 
-def test_the_first_note_says_how_to_finish_when_the_time_budget_runs_out():
+def test_the_first_step_says_how_to_finish_when_the_time_budget_runs_out():
     result = search(small_plan(), budget=1e-6)
     assert result.best
-    assert "the time ran out. A larger `--budget`" in Report(result.text()).notes[0]
+    assert "incomplete: the search ran out of time" in result.answer
+    assert "next step: a larger `--budget`" in result.answer
     assert not result.to_json()["is_complete"]
 
 
-def test_the_first_note_says_how_to_finish_when_the_work_limit_is_reached(monkeypatch):
+def test_the_first_step_says_how_to_finish_when_the_work_limit_is_reached(monkeypatch):
     monkeypatch.setattr(layout_search, "MAX_WORK", layout_optimizer.MAX_WORK / 10_000)
-    assert "work limit. `--budget 600`" in Report(search(small_plan()).text()).notes[0]
+    findings = [each for each in search(small_plan()).findings if each.is_relevant]
+    assert "incomplete" in {each.kind for each in findings}
+    assert next(each.command for each in findings if each.kind == "next step") == "--budget 600"
 
 
-@pytest.mark.parametrize("phase", ["suggest_first_change", "check_fabric"])
-def test_an_interrupt_after_the_ranking_keeps_the_winner(monkeypatch, search_result, phase):
+def test_an_interrupt_after_the_ranking_keeps_the_winner(monkeypatch, search_result):
     def interrupt(*_):
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(layout_search, phase, interrupt)
+    monkeypatch.setattr(layout_search.RestrictionChecker, "check_all", interrupt)
     result = search(search_result.request.plan, fresh=True)
     assert result.is_interrupted
     assert best_time(result) == best_time(search_result)
@@ -284,8 +290,8 @@ def test_search_suggests_which_constraint_to_relax_if_no_layout_fits():
     result = search(large_plan, keep=layout_keys("zero", "tensor", "pipeline"))
     assert result.ranked == ()
     assert result.best is None
-    assert "parallelism.tensor" in " ".join(result.relaxations)
-    assert "No layout fits" in result.text()
+    assert "any tensor" in " ".join(result.relaxations)
+    assert "no layout fits" in result.text()
 
 
 @pytest.mark.parametrize(
@@ -337,7 +343,7 @@ def test_hardware_search_ranks_gpu_types_by_the_step_time_of_their_best_layouts(
     assert "so the winner is probably faster" in text
     assert "bf16" in result.results[2].error
     clear = search(user_plan, over={"cluster.device": ["l4", "h100-sxm5-80gb"]}, keep=pinned)
-    assert "With L4, the step time is " in clear.answer
+    assert "for L4, the step time is " in clear.answer
     assert "probably" not in clear.answer
 
 

@@ -56,7 +56,7 @@ def test_an_interrupt_keeps_the_rows_that_workers_have_finished(monkeypatch):
     monkeypatch.setattr(parallel_curves, "SweepExecutor", Executor)
     result = search(PLAN, **ROWS, **OPTIONS)
     assert [row["cluster.device"] for row in result.rows] == ["a100", "h200"]
-    assert "it was interrupted" in result.text()
+    assert "the search was interrupted" in result.text()
 
 
 @pytest.mark.parametrize("within", [None, {"throughput": "90%"}])
@@ -71,7 +71,7 @@ def test_an_interrupt_keeps_the_node_counts_that_have_met_the_limits(monkeypatch
     whole = search(PLAN, "devices", **CURVES, **OPTIONS)
     interrupt_call(monkeypatch, search_thresholds._Refiner, "_adopt", number=1)
     result = search(PLAN, "devices", **CURVES, **OPTIONS)
-    assert "it was interrupted" in result.text()
+    assert "the search was interrupted" in result.text()
     assert 1 < result.best.cluster.nodes == whole.best.cluster.nodes < 12
 
 

@@ -84,7 +84,7 @@ def test_every_output_shows_the_balanced_batch():
     assert fast > 1.5 * slow
     text = " ".join(result.text().split())
     assert "balanced step" in text
-    assert f"its replicas run {fast}, " in text
+    assert f"the winner's replicas run {fast}, " in text
     assert search(PLAN, keep=[*KEPT, "pipeline"]).to_json()["plans"][0] == winner  # from the cache
 
 
@@ -93,7 +93,7 @@ def test_fastest_type_alone_is_what_its_overrides_give():
     alone = result.to_json()["fastest_type"]
     assert (alone["device"], alone["devices"]) == ("rtx-4090", 2)
     assert alone["step_time_s"] == simulate(PLAN.replace(alone["set"])).step_time_s
-    assert "On the 2 RTX-4090 alone" in result.answer
+    assert " the 2 RTX-4090" in result.answer
 
 
 @pytest.mark.parametrize("overrides", [{}, {"cluster.groups[1].nodes": 2}, {"cluster.nodes": 4}])

@@ -1,10 +1,9 @@
-"""A search says when its winner needs a tuned fabric, and names a layout that does not."""
-
-import json
+"""A search says when its winner needs a tuned fabric, and names a row that does not."""
 
 import pytest
 
 from rehearsal import Plan, search, simulate
+from rehearsal.simulator.planning.sections.short_keys import BUS_BANDWIDTH_KEY
 from rehearsal.simulator.prediction.intervals.shared_fabric import shared_fabric_variant
 from rehearsal.simulator.prediction.resolve import resolve_plan
 
@@ -28,50 +27,45 @@ def result():
     return search(PLAN, keep=KEEP)
 
 
-def test_reported_times_are_those_of_the_named_layouts(result):
-    found = json.loads(json.dumps(result.to_json()))["shared_fabric"]
-    robust = Plan.from_mapping(PLAN).replace(found["robust_set"])
-    plans = [result.best, robust, on_shared_fabric(robust), on_shared_fabric(result.best)]
-    times = [simulate(plan).step_time_s for plan in plans]
-    assert found["needs_tuned_fabric"]
-    assert times == sorted(times)
-    keys = ("robust_step_time_s", "robust_shared_fabric_step_time_s", "shared_fabric_step_time_s")
-    assert [found[key] for key in keys] == pytest.approx(times[1:])
+def find_warning(result):
+    findings = (each for each in result.findings if each.key == BUS_BANDWIDTH_KEY)
+    return next((each for each in findings if each.kind == "assumed"), None)
 
 
-def test_named_layout_is_the_winner_of_a_search_that_states_the_shared_fabric(result):
+def test_reported_times_are_those_on_a_shared_fabric(result):
+    warning = find_warning(result)
     stated = search(on_shared_fabric(Plan.from_mapping(PLAN)), keep=KEEP)
-    best_time = stated.ranked[0].measures.step_time_s
-    assert result.rows[0]["robust_shared_fabric_step_time_s"] == pytest.approx(best_time, rel=0.01)
-    assert stated.fabric is None
-    assert "tuned fabric" not in stated.text()
+    times = [simulate(on_shared_fabric(result.best)).step_time_s, stated.rows[0]["step_time_s"]]
+    assert warning.is_relevant
+    assert [*warning.figures.values()] == pytest.approx(times, rel=0.03)
+    assert find_warning(stated) is None
 
 
-def test_every_format_names_the_layout_also_from_the_cache(result):
+def test_every_format_has_the_warning_also_from_the_cache(result):
     cached = search(PLAN, keep=KEEP)
     assert cached.rows == result.rows
-    winner, second, *_ = cached.rows
-    assert second["robust_layout"] is None
+    assert find_warning(cached) == find_warning(result)
     for text in (cached.answer, " ".join(cached.text().split()), cached._repr_html_()):
-        assert "needs a tuned fabric" in text
-        assert winner["robust_layout"].partition(",")[0] in text
-    assert "cluster.network.bus_bandwidth" in cached.text(explain=True)
+        assert "a tuned fabric; on a shared one" in text
+    assert "set bus_bandwidth and ring_step" in cached.text(explain=True)
 
 
 def test_layout_that_hides_its_traffic_gets_no_warning():
-    hidden = search(PLAN, keep=KEEP, overrides={"nodes": 2})
-    assert hidden.rows[0]["needs_tuned_fabric"] is False
-    assert "tuned fabric" not in hidden.answer
+    assert find_warning(search(PLAN, keep=KEEP, overrides={"nodes": 2})) is None
+
+
+def test_warning_is_off_the_screen_if_no_row_is_better_on_a_shared_fabric():
+    assert not find_warning(search(PLAN, keep=[*KEEP, "zero", "shard"])).is_relevant
 
 
 def test_hardware_search_names_the_cluster_that_wins_on_a_shared_fabric():
     offers = {("nodes", "nics_per_node"): [(32, 8), (64, 4)]}
     clusters = search(PLAN, keep=[*KEEP, "zero", "shard"], over=offers)
     assert clusters.best_settings["cluster.nodes"] == 64
-    assert "on a shared one, 32 nodes, 8 NICs per node is best" in clusters.answer
+    assert "and row 2 is better" in clusters.answer
 
 
-def test_hardware_search_reports_the_fabric_of_each_cluster(result):
+def test_hardware_search_names_another_layout_on_the_winning_cluster(result):
     clusters = search(PLAN, keep=KEEP, over={"nodes": [2, 16]})
-    assert [row["needs_tuned_fabric"] for row in clusters.rows] == [False, True]
-    assert result.rows[0]["robust_layout"].partition(",")[0] in clusters.answer
+    assert find_warning(clusters).figures == find_warning(result).figures
+    assert "and DP 128 with ZeRO-" in clusters.answer

@@ -9,6 +9,7 @@ from rehearsal.simulator.analyses.search import hardware_search
 from rehearsal.simulator.errors import Infeasible, PlanError
 from rehearsal.simulator.prediction.oom_remedies import find_remedies
 from rehearsal.simulator.prediction.predict import predict
+from tests.oracles.search_claims import check_promise
 
 
 def build_plan(model, batch, device, gpus=8, library="hf-fsdp", **model_keys):
@@ -33,7 +34,8 @@ def read(result):
 def test_a_batch_that_does_not_divide_is_not_called_memory():
     result = search(QWEN, over={"nodes": [1, 3]}, keep=SAVERS)
     text, reason = read(result), "64 samples do not divide among 24 GPUs"
-    assert f"Row 2: {reason}; with batch.global = 72, a layout fits" in text
+    assert f"invalid row 2: {reason}" in text
+    assert "remedy row 2: with batch.global = 72 (changes the training), a layout fits" in text
     assert "65.8 GiB" in text
     assert "in memory" not in text
     assert result.to_json()["machines"][1]["reason"] == reason
@@ -56,7 +58,7 @@ def test_an_error_of_one_row_does_not_end_the_search(monkeypatch):
     monkeypatch.setattr(hardware_search, "search_layouts", fail_on_two_nodes)
     result = search(SMALL, over={"nodes": [2, 1]})
     assert result.best.cluster.nodes == 1
-    assert "Row 2: it cannot run." in result.text()
+    assert "row 2: it cannot run" in result.text()
     with pytest.raises(PlanError, match="margin"):
         search(SMALL, over={"nodes": [1, 4]}, margin=2)
 
@@ -74,8 +76,13 @@ def test_longer_contexts_name_the_option_with_which_they_fit():
 def test_a_plan_without_a_network_gets_an_option_and_a_second_node():
     result = search(WORKSTATION, keep=SAVERS)
     assert result.best is None
-    assert 'With model.kernels = "liger", a layout fits (' in read(result)
+    assert 'with model.kernels = "liger", a layout fits (' in read(result)
     assert "32 times" not in read(result)
+    assert "next step search again: --set kernels=liger" in read(result)
+    remedies = [each for each in result.findings if each.overrides]
+    assert [each.key for each in remedies] == ["model.kernels", "cluster.network.link"]
+    for remedy in remedies:
+        check_promise(remedy)
     assert result.relaxations[-1].startswith("with 2 nodes on ethernet-100, a layout fits")
     assert search(WORKSTATION, keep=SAVERS).to_json() == result.to_json()  # from the cache
     assert "need an inter-node network" in search(WORKSTATION, nodes=[2]).obstacle.reason
@@ -84,8 +91,9 @@ def test_a_plan_without_a_network_gets_an_option_and_a_second_node():
 def test_a_layout_that_the_library_cannot_launch_is_not_called_memory():
     for nodes in (1, 2):
         result = search(SMALL.replace(tensor=2), keep=["tensor"], nodes=[nodes])
-        assert result.obstacle[::2] == ("library", "--any-library", {})
-        assert "No layout can run: ddp " in result.text()
+        obstacle = result.obstacle
+        assert (obstacle.cause, obstacle.remedy, obstacle.flags) == ("library", "--any-library", {})
+        assert "no layout can run reason ddp " in read(result)
 
 
 @pytest.mark.parametrize("seed", range(40))

@@ -6,6 +6,7 @@ import re
 import pytest
 
 from rehearsal import Plan, search, simulate
+from rehearsal.simulator.analyses.search import restrictions
 from rehearsal.simulator.analyses.search.restrictions import RestrictionChecker
 
 SMALL = Plan(
@@ -48,8 +49,8 @@ def test_a_cluster_search_says_what_a_kept_pipeline_size_costs_on_ethernet():
     assert (infiniband["is_checked"], infiniband["better"]) == (True, None)
     assert [row["gain_without_keep"] for row in result.rows] == [ethernet["gain"], None]
     # Without the library, the pipeline may also split its backward pass, which saves still more.
-    restrictions = result.to_json()["machines"][0]["search"]["restrictions"]
-    lowest = min(each["better"]["cost_usd"] for each in restrictions if each["better"])
+    lifted = result.to_json()["machines"][0]["search"]["restrictions"]
+    lowest = min(each["better"]["cost_usd"] for each in lifted if each["better"])
     saving = 100 - 100 * lowest / result.rows[0]["cost_usd"]
     assert "with pipeline and context kept" in result.text().splitlines()[0]
     for report in list_reports(result):
@@ -84,7 +85,7 @@ def test_the_gain_is_that_of_a_search_without_the_kept_key(objective):
     (restriction,) = kept.restrictions
     ratio = kept.rows[0]["step_time_s"] / free.rows[0]["step_time_s"]
     assert 1 + restriction.gain == pytest.approx(ratio, rel=0.03)
-    assert "Dropping `--keep recompute` would cut the " in kept.answer
+    assert "dropping `--keep recompute` would cut the " in kept.answer
     assert (free.restrictions, "kept" in free.text()) == ((), False)
 
 
@@ -104,6 +105,11 @@ def test_a_gain_that_needs_both_restrictions_lifted_is_found():
     assert (both.kept, both.library, both.better.plan.parallelism.data) == (kept.kept, "ddp", 1)
 
 
+def test_kernels_are_not_checked_where_memory_ruled_nothing_out(monkeypatch):
+    monkeypatch.setattr(restrictions, "SaverSearch", None)
+    assert search(SMALL.replace(library="hf-fsdp"), fresh=True).best
+
+
 def test_a_harmless_kept_key_is_named_without_a_figure():
     text = search(SMALL, keep=["zero"]).text()
     assert "with zero kept" in text
@@ -118,7 +124,11 @@ def test_a_cluster_that_misses_the_deadline_only_through_a_kept_key_is_named():
     days = 0.95 * search(SMALL, keep=["recompute"]).cost.time_s / 86_400
     result = search(SMALL, over={"gpu": ["h100"]}, keep=["recompute"], within={"days": days})
     assert result.best is None
-    assert "Row 1 could win: dropping `--keep recompute`" in result.answer
+    (option,) = (each for each in result.findings if each.kind == "option")
+    assert (option.key, option.rows, option.is_relevant) == ("parallelism.recompute", (0,), True)
+    assert option.effect.changes_winner
+    assert simulate(option.apply()).cost.time_s < days * 86_400
+    assert "so this row could win" in result.answer
 
 
 def test_a_check_that_was_cut_short_claims_nothing(monkeypatch):

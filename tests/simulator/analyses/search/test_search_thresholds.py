@@ -112,7 +112,7 @@ def test_a_throughput_needs_no_run_and_is_marked_in_the_plot():
     (axes,) = result.plot().axes
     assert axes.get_ylabel() == "tokens/s"
     assert any([*line.get_xdata()] == [10, 10] for line in axes.lines)
-    assert "The closest takes" in search(plan, within={"step": "1 ms"}).answer
+    assert "the closest takes" in search(plan, within={"step": "1 ms"}).answer
     assert "never ends" not in search(plan, within={"step": "1 ms"}).answer
 
 

@@ -177,11 +177,6 @@ def test_an_interrupted_search_simulates_its_best_estimate(monkeypatch):
         assert point.measures.step_time_s == simulate(point.plan).step_time_s
 
 
-def test_first_change_recommended_by_search_is_simulated_instead_of_estimated(search_result):
-    change = search_result.first_change
-    assert change.measures.step_time_s == simulate(change.plan).step_time_s
-
-
 def test_an_estimate_keeps_the_automatic_micro_batch_size():
     plan = leaf_spine_plan(4).replace({"batch.micro": None, "batch.global": 256})
     chosen = resolve_plan(plan).source
