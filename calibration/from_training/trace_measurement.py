@@ -10,11 +10,12 @@ from rehearsal.calibration.from_training.measurement import (
 )
 from rehearsal.simulator.analyses.traces.findings import (
     find_plan_contradictions,
-    iter_trace_notes,
+    iter_trace_findings,
     measure_launch_wait,
 )
 from rehearsal.simulator.analyses.traces.traced_step import TracedStep
 from rehearsal.simulator.errors import PlanError
+from rehearsal.simulator.output.findings.as_text import describe_finding
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.results.kernel_classes import coarsen_classes
 from rehearsal.simulator.profiles.step_components import TimedComponent
@@ -45,7 +46,7 @@ def measure_trace(trace: TracedStep, plan: ResolvedPlan, source: str) -> Trainin
         rank_wait=_measure_wait_for_slow_gpu(trace),
         is_trace=True,
         is_profiled=trace.is_profiled,
-        notes=(*iter_trace_notes(trace, plan), *_describe_limits(trace)),
+        notes=(*map(describe_finding, iter_trace_findings(trace, plan)), *_describe_limits(trace)),
     )
 
 

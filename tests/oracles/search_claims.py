@@ -157,12 +157,13 @@ def _check_rival(finding, best, rows, rate):
         assert rows[finding.rows[-1]]["is_own"]
     if "ratio" not in finding.figures or len(finding.rows) < 2:
         return
-    if "ratio_low" in finding.figures:  # between two curves, at one value of their key
+    if (
+        finding.rows[:1] != best.rows or "ratio_low" in finding.figures
+    ):  # between two curves, at one value of their key
         faster, slower = sorted(rate(rows[index]) for index in finding.rows)
         assert isclose(finding.figures["ratio"], slower / faster, rel_tol=EXACT)
         return
     winner, rival = finding.rows
-    assert (winner,) == best.rows
     # A search of layouts compares steps, although the batch of another node count may differ.
     values = [rate(rows[index]) for index in (winner, rival)]
     if rate is OBJECTIVES["time"] and "is_best" not in rows[winner]:

@@ -15,7 +15,7 @@ from rehearsal.simulator.analyses.limits import (
     list_exceeded_limits,
 )
 from rehearsal.simulator.analyses.named_variants import expand_variant, list_point_overrides
-from rehearsal.simulator.analyses.scaling.sweep import dropped_option_notes
+from rehearsal.simulator.analyses.scaling.sweep import list_dropped_findings
 from rehearsal.simulator.analyses.search.conclusion import name_settings
 from rehearsal.simulator.analyses.search.hardware_data import HardwareResult, cluster_sort_key
 from rehearsal.simulator.analyses.search.hardware_result import HardwareSearch
@@ -29,7 +29,6 @@ from rehearsal.simulator.analyses.search.search_result import Search
 from rehearsal.simulator.analyses.search.search_series import SearchSeries
 from rehearsal.simulator.analyses.worker_caveats import is_imbalanced
 from rehearsal.simulator.errors import Infeasible, PlanError, PlanIssue
-from rehearsal.simulator.findings import Finding
 from rehearsal.simulator.planning.variants import GPUS_KEY, find_kept_nics, is_group_size_key
 from rehearsal.simulator.prediction.sweeping.point_evaluation import describe_error, has_function
 from rehearsal.simulator.prediction.sweeping.point_ranges import NOISE, complete_ranges, with_ranges
@@ -108,8 +107,7 @@ def search_hardware(
                 break
     if errors and not any(result.search for result in results):
         raise errors[0]  # such as an invalid argument
-    notes = dropped_option_notes(search_input.plan, all_changes)
-    unset_keys = tuple(Finding("unused", note) for note in notes)
+    unset_keys = tuple(list_dropped_findings(search_input.plan, all_changes))
     clusters = HardwareSearch(
         results=_exclude_imbalanced(results), limits=limits, unset_keys=unset_keys
     )
