@@ -1,7 +1,8 @@
 """Generate comparisons of two plans, and check what their conclusions rest on.
 
-No range has an impossible end, and no default that moves the first row by a quarter is hidden. The
-bounds come from the drawn change and from `network_bounds.py`, the effects from single predictions.
+No range has an impossible end. A default that moves the first row by a quarter has a column or a
+finding, which is on the screen if the move is beyond that row's range. The bounds come from the
+drawn change and from `network_bounds.py`, the effects from single predictions.
 
 Usage: python -m tests.oracles.conclusion_laws FIRST STOP
 """
@@ -10,12 +11,12 @@ Usage: python -m tests.oracles.conclusion_laws FIRST STOP
 
 import sys
 from collections import Counter
-from math import inf
+from math import inf, isclose
 from random import Random
 
 from rehearsal import Plan, scale, simulate
 from rehearsal.simulator.errors import RehearsalError
-from rehearsal.simulator.key_aliases import shortest_name
+from rehearsal.simulator.key_aliases import canonical_key
 from rehearsal.simulator.prediction.intervals.ratio_bounds import bound_speedup
 from tests.oracles.arguments import parse_seeds
 from tests.oracles.network_bounds import lower_bound_seconds
@@ -24,9 +25,6 @@ from tests.oracles.network_plans import generate_network_plan
 
 SLACK = 1.0501
 BANDWIDTH = "cluster.network.bandwidth"
-# What a sweep may call a key, besides its name.
-OTHER_NAMES = {"bus_bandwidth": "TCP", "algorithm": "send/recv", "zero": "ZeRO"}
-OTHER_NAMES |= {"recompute": "checkpointing", "nics_per_node": "NIC", "fabric": "within a node"}
 
 
 def draw_job(rng):
@@ -120,14 +118,26 @@ def iter_impossible_ends(sweep, highest, least_time):
 
 def iter_hidden_defaults(sweep):
     plan = sweep.points[0].plan.replace()
-    result, text = simulate(plan), " ".join(sweep.text().split())
+    result = simulate(plan)
+    first = sweep.rows[0]
+    columns = {canonical_key(key) for key in first}
     for each in result.assumptions:
-        name = shortest_name(each.key)
-        if each.alternative is None or name in text or OTHER_NAMES.get(name, name) in text:
+        if each.alternative is None or each.key in columns:
             continue
-        ratio = simulate(plan.replace(each.alternative)).step_time_s / result.step_time_s
-        if abs(ratio - 1) >= 0.25:
+        time = simulate(plan.replace(each.alternative)).step_time_s
+        ratio = time / result.step_time_s
+        if abs(ratio - 1) < 0.25:
+            continue
+        findings = [finding for finding in sweep.findings if finding.key == each.key]
+        is_in_range = first["interval_low_s"] <= time <= first["interval_high_s"]
+        if not any(finding.is_relevant or is_in_range for finding in findings):
             yield f"hidden default: {each.alternative} takes {ratio:.2f} times as long"
+        for finding in findings:
+            effect = finding.effect
+            is_of_first = finding.rows == (0,) and finding.overrides == each.alternative
+            is_exact = is_of_first and effect and not effect.is_estimate
+            if is_exact and not isclose(effect.step_time_s or time, time, rel_tol=1e-6):
+                yield f"false effect: {each.alternative} takes {time:.4g} s, not {effect}"
 
 
 def check_seed(seed):

@@ -238,14 +238,14 @@ class ExecutionComparison:
 
     def _iter_time_findings(self) -> Iterator[Finding]:
         step, *parts, _ = self.metrics
-        if step.error is None:
+        if (error := step.error) is None:
             return
-        size = f"{100 * abs(step.error):.1f} % too {'long' if step.error > 0 else 'short'}"
+        size = f"{100 * abs(error):.1f} % too {'long' if error > 0 else 'short'}"
         text = f"the predicted step of {self.name} is {size}"
-        yield Finding("verdict", text, figures={"error": step.error})
+        yield Finding("verdict", text, figures={"error": error})
         gaps = {p.name: p.predicted - p.measured for p in parts if p.measured is not None}
         if gaps:
-            name = max(gaps, key=lambda name: gaps[name] * step.error)
+            name = max(gaps, key=lambda name: gaps[name] * error)
             time = format_quantity(abs(gaps[name]), "s")
             text = f"{_PART_NAMES[name]} accounts for {time} of that"
             yield Finding("reason", text, figures={name: gaps[name]})

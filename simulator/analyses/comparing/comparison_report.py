@@ -309,7 +309,7 @@ def _find_reason(comparison: ComparisonData) -> Finding | None:
     after = comparison.after
     sign = after.step_time_s - before.step_time_s
     labels = COMPONENT_LABELS
-    format_value = format_seconds
+    format_value: Callable[[float], str] = format_seconds
     if format_seconds(before.step_time_s) == format_seconds(after.step_time_s):
         sign = after.memory_peak_bytes - before.memory_peak_bytes
         labels = {k: f"the memory for {v}" for k, v in MEMORY_LABELS.items() if hasattr(before, k)}

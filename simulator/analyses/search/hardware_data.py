@@ -14,6 +14,8 @@ from rehearsal.simulator.findings import Finding
 from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPoint, get_run
 from rehearsal.simulator.prediction.sweeping.ratio_range import is_too_close
 
+NO_PRICE = "no price"
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HardwareResult:

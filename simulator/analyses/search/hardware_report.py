@@ -64,6 +64,7 @@ from rehearsal.simulator.analyses.search.goals import (
     select_goal,
 )
 from rehearsal.simulator.analyses.search.hardware_data import (
+    NO_PRICE,
     HardwareResult,
     HardwareSearchData,
     cluster_sort_key,
@@ -374,7 +375,7 @@ def _list_options(search: HardwareSearchData) -> list[Finding]:
     options = []
     to_beat = cluster_sort_key(search.ranked[0]) if search.ranked else (inf, inf)
     for row, result in enumerate(list_shown_results(search)):
-        if result.search is None or result.excluded == "no price":
+        if result.search is None or result.excluded == NO_PRICE:
             continue
         goal = select_goal(result.search.request)
         for item in result.search.restrictions:

@@ -17,7 +17,11 @@ from rehearsal.simulator.analyses.limits import (
 from rehearsal.simulator.analyses.named_variants import expand_variant, list_point_overrides
 from rehearsal.simulator.analyses.scaling.sweep import list_dropped_findings
 from rehearsal.simulator.analyses.search.conclusion import name_settings
-from rehearsal.simulator.analyses.search.hardware_data import HardwareResult, cluster_sort_key
+from rehearsal.simulator.analyses.search.hardware_data import (
+    NO_PRICE,
+    HardwareResult,
+    cluster_sort_key,
+)
 from rehearsal.simulator.analyses.search.hardware_result import HardwareSearch
 from rehearsal.simulator.analyses.search.layout_search import Prober, search_layouts
 from rehearsal.simulator.analyses.search.obstacles import explain_failure
@@ -191,6 +195,12 @@ def _without_cost(options: SearchOptions) -> SearchOptions:
     return replace(options, objective=objective, within=limits)
 
 
+def _name_excess(exceeded: Sequence[str]) -> str:
+    """Name the limits that a row misses, such as `over days, cost`."""
+    first, *others = exceeded
+    return ", ".join(["too slow" if first == "throughput" else f"over {first}", *others])
+
+
 def build_result(
     settings: Mapping[str, Any], search: Search, *, lacks_price: bool = False
 ) -> HardwareResult:
@@ -203,9 +213,9 @@ def build_result(
     if run and run.duration_s is None:
         excluded = "endless"
     elif lacks_price:
-        excluded = "no price"
+        excluded = NO_PRICE
     elif exceeded := list_exceeded_limits(point, search.request.limits):
-        excluded = f"over {', '.join(exceeded)}".replace("over throughput", "too slow")
+        excluded = _name_excess(exceeded)
     if not search.is_interrupted:
         point = with_ranges(point, [NOISE])
         try:

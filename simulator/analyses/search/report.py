@@ -142,19 +142,24 @@ def list_shown_layouts(search: SearchData, *, explain: bool = False) -> list[Swe
         risky = risky[:1] if _is_risk_worthwhile(search) else ()
     rows: dict[object, SweepPoint] = {}
     for point in filter(None, (*search.points, search.closest, *risky)):
-        if point.measures and (label := label_row(search, point)):
+        if point.measures and label_row(search, point):
             cells = tuple(column.format_cell(point) for column in SETTING_COLUMNS)
-            rows.setdefault(cells if label.isdecimal() and not explain else id(point), point)
+            has_number = get_rank(search, point) and not _is_yours(search, point)
+            rows.setdefault(cells if has_number and not explain else id(point), point)
     return [*rows.values()]
 
 
 def label_row(search: SearchData, point: SweepPoint) -> str:
     """Return a layout's rank or the reason to show it; empty if there is neither."""
-    if point is search.own and _has_own_layout(search):
+    if _is_yours(search, point):
         return "yours"
     if any(point is other for other in search.risky):
         return "near OOM"
     return "closest" if point is search.closest else str(get_rank(search, point) or "")
+
+
+def _is_yours(search: SearchData, point: SweepPoint) -> bool:
+    return point is search.own and _has_own_layout(search)
 
 
 def _has_own_layout(search: SearchData) -> bool:
@@ -179,9 +184,10 @@ def _rate(search: SearchData, point: SweepPoint) -> float:
 
 def _name_rows(search: SearchData, rows: Sequence[int]) -> str:
     """Name rows by their labels, given their indices in `points`."""
-    labels = [label_row(search, search.points[row]) for row in rows]
-    if labels == ["yours"]:
+    points = [search.points[row] for row in rows]
+    if all(_is_yours(search, point) for point in points):
         return "your layout"
+    labels = [label_row(search, point) for point in points]
     return f"{'rows' if labels[1:] else 'row'} {join_names(labels, 'and')}"
 
 
