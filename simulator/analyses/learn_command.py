@@ -41,16 +41,6 @@ class PlanOrigin(NamedTuple):
 UNSAVED = PlanOrigin("PLAN.toml", {})
 
 
-def format_step_warning(plan: Plan) -> str:
-    """Warn that the step time of a relaxed scheme overstates its progress; empty for others."""
-    if not plan.synchronization.spec.has_independent_workers:
-        return ""
-    warning = f"A step of {plan.synchronization.scheme} may teach the model less"
-    if _find_unsupported_setting(plan):
-        return f"{warning} than a synchronous one."
-    return f"{warning}; `simulate learn` compares the time to a loss."
-
-
 def list_step_warnings(plan: Plan, command: str | None = None) -> list[Finding]:
     """Warn that a relaxed scheme's step time overstates its progress, and say how to test that.
 

@@ -1,4 +1,4 @@
-"""Words for how sure the order of two plans is, where the range of their ratio includes 1."""
+"""How sure the order of two plans is, where the range of their ratio includes 1."""
 
 from __future__ import annotations
 
@@ -28,16 +28,6 @@ def is_probably_faster(point: SweepPoint, rival: SweepPoint) -> bool:
     return _has_open_lead(point, rival) and estimate_chance_of_lead(point, rival) >= PROBABLE
 
 
-def describe_coin_toss(point: SweepPoint, rivals: Mapping[str, SweepPoint]) -> str:
-    """Name the first rival, if any, whose other scheme may well be the faster one."""
-    for name, rival in rivals.items():
-        is_open = _has_other_scheme(point, rival) and _has_open_lead(point, rival)
-        if is_open and estimate_chance_of_lead(point, rival) < PROBABLE:
-            advice = "time both on your nodes with `simulate validate`"
-            return f"Against {name}, such a lead is a coin toss: {advice}."
-    return ""
-
-
 def advise_on_coin_toss(winner: int, rows: Mapping[int, SweepPoint]) -> Finding | None:
     """Advise to time the winner and the first rival whose other scheme may well be faster.
 
@@ -55,10 +45,6 @@ def advise_on_coin_toss(winner: int, rows: Mapping[int, SweepPoint]) -> Finding 
 
 def _has_other_scheme(*points: SweepPoint) -> bool:
     return len({point.plan.synchronization.scheme for point in points if point.plan}) > 1
-
-
-def describe_tcp_lead(rows: Iterable[tuple[Mapping[str, Any], Any]]) -> str:
-    return f"{TCP_LEAD}." if warn_of_tcp_lead(rows) else ""
 
 
 def warn_of_tcp_lead(rows: Iterable[tuple[Mapping[str, Any], Any]]) -> Finding | None:

@@ -326,38 +326,10 @@ def list_worker_columns(points: Sequence[SweepPoint]) -> list[PointColumn]:
     return [*_WORKER_COLUMNS] if is_needed else []
 
 
-def list_retry_warnings(points: Iterable[SweepPoint]) -> list[str]:
-    """Return a warning if any of the points may be slower than predicted for lack of memory."""
-    is_at_risk = any(point.measures and point.measures.allocator_retry_risk for point in points)
-    return [f"Not in these times: {RETRY_WARNING}."] if is_at_risk else []
-
-
-def format_run_notes(points: Iterable[SweepPoint]) -> list[str]:
-    """Return one sentence for each reason why a duration or cost is missing."""
-    notes = dict.fromkeys(run.run_note for run in map(get_run, points) if run and run.run_note)
-    return [f"{note[0].upper()}{note[1:]}." for note in notes]
-
-
 def format_budget(point: SweepPoint) -> str:
     """Format the duration and cost to budget with; empty unless the point has a run that ends."""
     duration = DURATION_BUDGET.get(point)
     return format_totals(duration, COST_BUDGET.get(point)) if duration else ""
-
-
-def describe_row_budget(point: SweepPoint, lead_in: str, *, is_stated: bool = False) -> str:
-    """Give a row's budget and its meaning; empty if it has none.
-
-    Args:
-        lead_in: The words that name the row, such as `For row 1`.
-        is_stated: Whether the report already has the figures, so that only the meaning is news.
-    """
-    if not (point.measures and (totals := format_budget(point))):
-        return ""
-    margin = BUDGET_MARGIN.format_cell(point)
-    coverage = describe_coverage(point.measures.whole_uncertainty)
-    if is_stated:
-        return f"A budget {coverage}."
-    return f"{lead_in}, a budget of {totals} ({margin}) {coverage}."
 
 
 def warn_of_retries(rows: Mapping[int, SweepPoint]) -> Finding | None:

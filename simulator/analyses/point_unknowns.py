@@ -1,4 +1,4 @@
-"""The unknowns of a table's rows: their columns, and the note on what to measure."""
+"""The unknowns of a table's rows: their columns, and the findings on what to measure."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ from rehearsal.simulator.output.reporting.narrowing_advice import adapt_to_plan
 from rehearsal.simulator.output.reporting.unknowns import (
     Ranking,
     get_spread,
-    group_by_measurement,
     list_next_step_findings,
     select_named,
 )
@@ -70,49 +69,6 @@ def _get_largest_title(point: SweepPoint) -> str | None:
 UNKNOWN_COLUMNS = declare_data_columns(rank_point)
 ALL_UNKNOWNS = declare_json_column(rank_point)
 LARGEST_UNKNOWN = Column(None, "largest unknown", _get_largest_title, is_text=True)
-
-
-def list_next_step_notes(rankings: Iterable[Ranking | None], *, explain: bool = False) -> list[str]:
-    """Return a line for each measurement of a table's large unknowns, each at its largest.
-
-    Args:
-        explain: Add the next step of every row.
-    """
-    named: list[tuple[UnknownEffect, Seconds]] = []
-    for ranking in filter(None, rankings):
-        effects = select_named(ranking, has_next=explain)
-        named += [(effect, ranking.time) for effect in effects]
-    largest: dict[str, tuple[UnknownEffect, Seconds]] = {}
-    for effect, time in sorted(named, key=lambda pair: -get_spread(pair[0])):
-        largest.setdefault(effect.name, (effect, time))
-    return [
-        f"For {names}, measure {measure}: {command}."
-        for (measure, command), names in group_by_measurement(largest.values()).items()
-    ]
-
-
-def list_measurement_notes(points: Iterable[SweepPoint], *, explain: bool = False) -> list[str]:
-    """Return the note of `list_next_step_notes` for the points of a table.
-
-    A point's uncertainty may cost a prediction. Without `explain`, it is therefore read only for
-    the points that wait longest for each kind of link and for the host.
-    """
-    predicted = [point for point in points if point.plan and point.measures]
-    # The times of jobs that cannot run matter only if there are no others.
-    predicted = [point for point in predicted if point.is_feasible] or predicted
-    rankings = []
-    for point in predicted if explain else _select_waiting_points(predicted):
-        assert point.measures and point.measures.uncertainty  # noqa: PT018 - narrows types
-        rankings.append(_rank(point, point.measures.uncertainty))  # other draws would cost more
-    return list_next_step_notes(rankings, explain=explain)
-
-
-def list_ranking_notes(points: Sequence[SweepPoint]) -> list[str]:
-    """Return that note for ranked points: for the first, and for any that waits for the host."""
-    offloading = [
-        point for point in points[1:] if point.measures and _get_host_share(point.measures)
-    ]
-    return list_measurement_notes([*points[:1], *offloading])
 
 
 def list_ranking_findings(rankings: Iterable[Ranking | None]) -> list[Finding]:

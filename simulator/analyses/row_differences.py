@@ -25,11 +25,6 @@ _REPORT_KEYS = frozenset({*TEXT_KEYS, "expect", "imported"})  # they change no p
 _MODEL_KEYS = frozenset({"model.name", "model.family", "model.file"})
 
 
-def describe_nic_counts(rows: Iterable[tuple[str, ClusterSection]]) -> str:
-    finding = compare_nic_counts(rows)
-    return f"{finding.text}." if finding else ""
-
-
 def compare_nic_counts(rows: Iterable[tuple[str, ClusterSection]]) -> Finding | None:
     """Give the NICs of a node in each named cluster, if their nodes differ in their cables.
 

@@ -1,4 +1,4 @@
-"""The assumptions that decide a sweep or a search, and the notes that describe them.
+"""The assumptions that decide a sweep or a search, and their findings.
 
 Each alternative is predicted on one row. That is the first that fits, except for an assumption
 about links or a scheme that it lacks, and for TCP's limits. Those are tested where they should cost
@@ -13,26 +13,17 @@ from math import log
 from operator import attrgetter
 from typing import Any, NamedTuple
 
-from rehearsal.parsing.name_matching import join_names
 from rehearsal.simulator.analyses.order_confidence import MIN_LEAD, get_time_per_work
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.findings import Finding, changes_decision
-from rehearsal.simulator.key_aliases import shortest_name
 from rehearsal.simulator.memory.oom_risk import PEAK_ERROR
 from rehearsal.simulator.output.reporting.assumptions import (
     build_assumption_finding,
-    format_time_ratio,
     is_decisive,
-    shows_tcp_lead,
 )
-from rehearsal.simulator.output.reporting.labels import format_verdict
 from rehearsal.simulator.planning.sections.short_keys import MULTIPATH_KEY, WINDOW_KEY
-from rehearsal.simulator.planning.text.toml_writer import toml_value
 from rehearsal.simulator.prediction.assumptions.collectives import add_collective_effects
 from rehearsal.simulator.prediction.assumptions.effects import (
-    changes_verdict,
-    find_cost_ratio,
-    is_large_effect,
     rank_assumptions,
 )
 from rehearsal.simulator.prediction.assumptions.listing import (
@@ -54,7 +45,6 @@ from rehearsal.simulator.prediction.assumptions.transport_limits import (
 )
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.predict import predict
-from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.simulator.prediction.results.step_prediction import recall_step
 from rehearsal.simulator.prediction.sweeping.point_ranges import get_range_source
 from rehearsal.simulator.prediction.sweeping.points import (
@@ -64,11 +54,9 @@ from rehearsal.simulator.prediction.sweeping.points import (
 )
 from rehearsal.simulator.prediction.sweeping.ratio_range import error_range
 from rehearsal.topologies import catalogue
-from rehearsal.units import Ratio, format_quantity
+from rehearsal.units import Ratio
 
-_MAX_DESCRIBED = 2
 _WEIGHED_KEYS = frozenset({TCP_WINDOW_KEY, WINDOW_KEY, BUCKET_KEY, MULTIPATH_KEY})
-_FIGURE_NAMES = {"time": "time", "cost": "cost", "peak": "peak memory"}
 
 
 class RowEffect(NamedTuple):
@@ -76,20 +64,14 @@ class RowEffect(NamedTuple):
 
     Fields:
         row: The point on which it was predicted.
-        ratios: The row's `time`, `cost` and `peak` with the alternative ÷ without it, if known.
-        verdict: The memory verdict with the alternative in words; empty if it stays.
+        finding: The assumption with its overrides and their effect, before it is judged.
         separates_links: Whether it is RoCE's load balancing, in a comparison with InfiniBand.
     """
 
     assumption: Assumption
     row: Any
-    ratios: dict[str, Ratio]
-    verdict: str = ""
+    finding: Finding
     separates_links: bool = False
-    finding: Any = None
-
-
-Effect = RowEffect
 
 
 def list_step_effects(
@@ -121,7 +103,7 @@ def list_balance_effects(points: Sequence[SweepPoint]) -> list[RowEffect]:
 
 
 def _select_balance_effect(effects: Sequence[RowEffect]) -> list[RowEffect]:
-    """Return the largest effect of plain ECMP, if there is any, for a note on the links."""
+    """Return the largest effect of plain ECMP, if there is any, for a finding on the links."""
     if not effects:
         return []
     largest = max(effects, key=lambda effect: effect.assumption.time_ratio or 0.0)
@@ -169,15 +151,7 @@ def list_collective_effects(points: Sequence[Any]) -> list[RowEffect]:
 
 def _predict_collective_effects(row: Any, assumptions: Sequence[Assumption]) -> list[RowEffect]:
     predicted = add_collective_effects(row.plan, row.time_s, assumptions)
-    return [
-        RowEffect(
-            each,
-            row,
-            {"time": each.time_ratio or 1.0},
-            finding=build_assumption_finding(each, row.plan),
-        )
-        for each in predicted
-    ]
+    return [RowEffect(each, row, build_assumption_finding(each, row.plan)) for each in predicted]
 
 
 def _choose_rows(
@@ -233,32 +207,15 @@ def _predict_effects(
             return []
         listed = [each for each in assumptions if each.key not in skipped_keys]
         known[keys] = [
-            _to_effect(result, each)._replace(
-                finding=build_assumption_finding(each, result.plan, result)
-            )
+            RowEffect(each, None, build_assumption_finding(each, result.plan, result))
             for each in rank_assumptions(result, listed)
         ]
     # The cache does not hold the row, which would then refer to itself.
     return [effect._replace(row=point) for effect in known[keys]]
 
 
-def _to_effect(result: Prediction, assumption: Assumption) -> RowEffect:
-    ratios = {"time": assumption.time_ratio or 1.0}
-    if cost_ratio := find_cost_ratio(result, assumption):
-        ratios["cost"] = cost_ratio
-    if assumption.memory_peak_bytes:
-        ratios["peak"] = assumption.memory_peak_bytes / result.memory_peak_bytes
-    # The automatic size is chosen to fit, so the memory of a larger one is no news.
-    if (assumption.key, assumption.origin) == ("batch.micro", "automatic"):
-        return RowEffect(assumption, None, {"time": ratios["time"]})
-    if not changes_verdict(result, assumption):
-        return RowEffect(assumption, None, ratios)
-    is_oom = (result.status != "completed") != assumption.reverses_verdict
-    return RowEffect(assumption, None, ratios, format_verdict(assumption.fits, is_oom=is_oom))
-
-
 def _measure(effect: RowEffect) -> float:
-    return abs(log(effect.ratios["time"]))
+    return abs(log(effect.assumption.time_ratio or 1.0))
 
 
 def list_effect_findings(
@@ -296,7 +253,7 @@ def _judge_balance(effect: RowEffect) -> Finding:
 
 
 def _judge(effect: RowEffect, figures: Sequence[str], rows: Mapping[int, Any]) -> Finding:
-    finding: Finding = effect.finding
+    finding = effect.finding
     assumption = effect.assumption
     if (change := finding.effect) is None:
         return replace(finding, is_relevant=is_decisive(assumption, finding, {}))
@@ -366,86 +323,3 @@ def _list_row_assumptions(row: Any) -> list[Assumption]:
     if isinstance(row, SweepPoint) and row.plan:
         assumptions += [a for a in iter_automatic_choices(row.plan) if a.origin == "default"]
     return assumptions
-
-
-def describe_effects(
-    effects: Sequence[RowEffect],
-    figures: Sequence[str],
-    name_row: Callable[[Any], str],
-    *,
-    explain: bool = False,
-) -> list[str]:
-    """Describe the assumptions that decide a table: the two largest in full, and the rest by name.
-
-    Args:
-        figures: Those of `time`, `cost` and `peak` that the table is about.
-        name_row: Returns the subject of a sentence about a row, such as `Row 2`.
-        explain: Describe all of them in full.
-    """
-    notes = [_describe_balance(each, name_row) for each in effects if each.separates_links]
-    effects = [each for each in effects if not each.separates_links]
-    decisive = [(each, change) for each in effects if (change := _describe_change(each, figures))]
-    decisive.sort(key=lambda pair: not _get_verdict(pair[0], figures))  # an OOM comes first
-    num_described = len(decisive) if explain else _MAX_DESCRIBED
-    for effect, change in decisive[:num_described]:
-        assumption = effect.assumption
-        alternative = _name_alternative(assumption)
-        claim = f"{name_row(effect.row)} rests on an assumption: {assumption.description}."
-        notes.append(f"{claim} With {alternative}, {change}.")
-        if shows_tcp_lead(effect.row.plan.cluster, assumption):
-            notes[-1] += " No run has checked that."
-    if names := [shortest_name(effect.assumption.key) for effect, _ in decisive[num_described:]]:
-        verb = "matter" if names[1:] else "matters"
-        notes.append(
-            f"The assumed {join_names(names, 'and')} {verb} too; `--explain` says how much."
-        )
-    return notes
-
-
-def _describe_balance(effect: RowEffect, name_row: Callable[[Any], str]) -> str:
-    """Say that RoCE is taken to balance its load, and what plain ECMP would cost."""
-    claim = "RoCE is assumed to balance its load perfectly, as InfiniBand does."
-    if (time := effect.assumption.step_time_s) is None:
-        return (
-            f"{claim} Where traffic crosses spine switches, plain ECMP can be much slower; to"
-            " predict it, set topology=leaf-spine or rail-optimized, and multipath=hashed."
-        )
-    change = format_time_ratio(effect.ratios["time"])
-    return (
-        f"{claim} {name_row(effect.row)} would take {format_quantity(time, 's')} ({change}) under"
-        " plain ECMP, with multipath=hashed."
-    )
-
-
-def _get_verdict(effect: RowEffect, figures: Sequence[str]) -> str:
-    assumption = effect.assumption
-    is_variant = assumption.key == "cluster.device" and assumption.origin == "hardware"
-    if is_variant and "peak" not in figures:  # few jobs fit on half the memory, which is no news
-        return ""
-    return effect.verdict
-
-
-def _describe_change(effect: RowEffect, figures: Sequence[str]) -> str:
-    """Say what an alternative does to its row; empty if that is too little to matter."""
-    if verdict := _get_verdict(effect, figures):
-        return f'its memory verdict would be "{verdict}"'
-    for name in figures:
-        if is_large_effect(effect.ratios.get(name)):
-            ratio = effect.ratios[name]
-            about = "about " if effect.assumption.is_estimate and name != "peak" else ""
-            if round(ratio, 2) >= 2:
-                change = f"{ratio:.1f} times as high"
-            else:
-                change = f"{abs(ratio - 1):.0%} {'higher' if ratio > 1 else 'lower'}"
-            return f"its {_FIGURE_NAMES[name]} would be {about}{change}"
-    return ""
-
-
-def _name_alternative(assumption: Assumption) -> str:
-    """Give the keys of an alternative, as `--set` takes them."""
-    settings = []
-    for key, value in (assumption.alternative or {}).items():
-        name = shortest_name(key)
-        text = toml_value(value).strip('"') if value is not None else ""
-        settings.append(f"{name}={text}" if text else f"{name} unset")
-    return join_names(settings, "and")

@@ -1,4 +1,4 @@
-"""What a conclusion says about rows whose workers have no barrier."""
+"""What an answer says about rows whose workers have no barrier."""
 
 from __future__ import annotations
 
@@ -13,28 +13,6 @@ def is_imbalanced(point: Any) -> bool:
     """Return whether a few workers take most steps of a row, which then cannot win."""
     metrics = getattr(point, "measures", None)  # a collective has none
     return bool(metrics and metrics.imbalance)
-
-
-def describe_imbalance(points: Mapping[str, Any]) -> str:
-    """Name the fastest of some named rows in which a few workers take most steps, if any."""
-    rows = {name: point.measures for name, point in points.items() if is_imbalanced(point)}
-    if not rows:
-        return ""
-    name = max(rows, key=lambda each: rows[each].throughput)
-    more = f" (and {len(rows) - 1} more)" if len(rows) > 1 else ""
-    return f"With {name or 'this plan'}{more}, {rows[name].imbalance.describe()}, which is no win."
-
-
-def describe_start(points: Mapping[str, Any]) -> str:
-    """Give both times of the first of some named rows whose start decides its time, if any."""
-    for name, point in points.items():
-        metrics = getattr(point, "measures", None)
-        if metrics and metrics.random_start_step_time_s:
-            lockstep = format_seconds(metrics.step_time_s)
-            drifted = format_seconds(metrics.random_start_step_time_s)
-            times = f"{lockstep} in lockstep, but {drifted} from random starts"
-            return f"With {name or 'this plan'}, a step takes {times}."
-    return ""
 
 
 def warn_of_imbalance(rows: Mapping[int, Any]) -> Finding | None:

@@ -2,7 +2,7 @@
 
 * Each point equals the plan with its sizes written out. This module writes them by hand.
 * Of two layouts on the same GPUs, the faster never has the lower efficiency.
-* The conclusion names the fastest kind, and the screen explains every point without a prediction.
+* The answer names the fastest kinds, and the screen explains every point without a prediction.
 
 Usage: python -m tests.oracles.parallelism_laws FIRST STOP
 """
@@ -43,6 +43,7 @@ MIXED_LAYOUTS = {
 }
 LINKS = ["infiniband-ndr", "roce-100", "ethernet-25"]
 ROUNDING = 1e-9
+TIE = 0.99
 
 
 class Question(NamedTuple):
@@ -170,15 +171,36 @@ def iter_reversed_efficiencies(sweep):
 
 
 def iter_false_winners(question, sweep):
-    """Check that the conclusion starts with the fastest kind of its first size above one GPU."""
-    if len(question.over["gpus"]) < 2 or {*question.over} != {"gpus", "parallelism"}:
+    """Check that the `best` findings name the fastest kinds at each size above one GPU."""
+    if len(question.over["gpus"]) < 2 or "parallelism" not in question.over:
         return
-    rows = [row for row in sweep.rows if row["status"] == "completed" and row["devices"] > 1]
-    if rows:
-        best = min(rows, key=lambda row: (row["devices"], row["step_time_s"]))["parallelism"]
-        claim = sweep.answer.partition(" fastest on ")[0].lower()
-        if best not in claim:
-            yield f"false winner: {best} is missing from {claim!r}"
+    named = {index for each in sweep.findings if each.kind == "best" for index in each.rows}
+    rivals = {}
+    for index, row in enumerate(sweep.rows):
+        if row["status"] == "completed" and row["devices"] > 1:
+            place = row["devices"], row.get("cluster.network.link")
+            rivals.setdefault(place, {})[index] = row["step_time_s"]
+    fastest = {
+        index
+        for times in rivals.values()
+        for index, time in times.items()
+        if TIE * time <= min(times.values())
+    }
+    if named != fastest:
+        yield f"false winner: rows {sorted(named)} are named, but {sorted(fastest)} are fastest"
+
+
+def iter_false_figures(sweep):
+    """Check the leads and the efficiencies that the findings give against the rows."""
+    rows = sweep.rows
+    for finding in sweep.findings:
+        figures = finding.figures
+        if "efficiency" in figures and figures["efficiency"] != rows[finding.rows[0]]["efficiency"]:
+            yield f"false efficiency: {finding}"
+        if finding.kind == "runner-up" and "ratio" in figures:
+            best, rival = (rows[index]["samples_per_s"] for index in finding.rows)
+            if not isclose(figures["ratio"], best / rival, rel_tol=1e-6):
+                yield f"false lead: {finding}"
 
 
 def check_seed(seed):
@@ -187,7 +209,7 @@ def check_seed(seed):
     sweep = question.ask()
     check_explanations(sweep)
     violations = [*iter_unequal_points(question, sweep), *iter_reversed_efficiencies(sweep)]
-    return sweep, [*violations, *iter_false_winners(question, sweep)]
+    return sweep, [*violations, *iter_false_winners(question, sweep), *iter_false_figures(sweep)]
 
 
 if __name__ == "__main__":

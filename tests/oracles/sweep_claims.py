@@ -1,23 +1,27 @@
-"""Generate sweeps, and check each claim of their conclusions against the printed table.
+"""Generate sweeps, and check their findings against their rows and against single predictions.
+
+* The `rows` and `figures` of each answer are those of the result's rows, and its text shows them.
+* The screen has the answer, its reason, a next step, and why each row cannot run.
+* The plan that a finding proposes has the effect that the finding promises.
 
 Usage: python -m tests.oracles.sweep_claims FIRST STOP
 """
 
 # ruff: noqa: T201 - a script
 
+import json
 import re
 import sys
-import tomllib
+from collections import Counter
 from html import unescape
-from itertools import pairwise, product
+from itertools import pairwise
 from math import isclose, log, log2
-from pathlib import Path
 from random import Random
 from statistics import fmean
 
-from rehearsal import scale
+from rehearsal import scale, simulate
 from rehearsal.simulator.errors import RehearsalError
-from rehearsal.simulator.output.reporting import key_words
+from rehearsal.simulator.findings import KINDS
 from rehearsal.units import UnitError, parse_quantity
 from tests.oracles.arguments import parse_seeds
 from tests.oracles.generated_questions import VALUES, draw_plan
@@ -35,48 +39,28 @@ SWEPT_VALUES = VALUES | {
     "run.node_mtbf": ["1 d", "100 d"],
     ("cluster.network.link", "nics_per_node"): [("roce-100", 2), ("infiniband-hdr", 1)],
 }
-ROUNDING = 0.015  # of a ratio of two cells with three digits, itself with three digits
-EFFICIENCY_ROUNDING = 0.03  # an efficiency of a few percent has only two digits
-HEADINGS = {"peak memory": "memory", "exposed communication": "comm"}
-PHRASES = dict(tomllib.loads(Path(key_words.__file__).with_suffix(".toml").read_text()).values())
-SEPARATOR = r", (?![^(]*\))| and "
-RANGE = r"(?: \(likely range: (?P<low>.+?) to (?P<high>.+?)\))?"
-BEST = re.compile(
-    r"(?:At (?P<size>.+?), the|Among those that fit, the|The) [\w ]+? is "
-    r"(?:(?P<best>lowest|highest) with (?P<names>.+?): )?"
-    rf"(?P<value>\$?[\d.,]+%?(?: \w+)?(?:/s)?){RANGE}(?P<all>, within 1 % for every setting)?"
-    r"(?:, but scaling stops paying beyond (?P<limit>.+?))?\.(?: |$)"
-)
-RIVAL = re.compile(
-    r"(?:(?:The )?(?P<main>[^:]+) matters? most: )?"
-    r"(?:(?:[Ww]ith|(?P<against>[Aa]gainst)) (?P<name>.+) it is (?P<figures>.+?)"
-    rf"|[Ii]t is (?P<inverse>[\d.,]+ times as high) as with (?P<lower>.+?)){RANGE}"
-    r"(?P<probable>, so .+ is probably faster)?\."
-)
-CURVES = re.compile(
-    r"At every (?P<key>.+?), (?P<name>.+) is (?:faster|fastest|at least as fast as any other)\."
-    r" Against (?P<rival>.+), it is (?:probably faster: )?(?P<leads>.+)\."
-)
-COIN_TOSS = re.compile(r" Against [^.]+, such a lead is a coin toss: .+")
-FIGURE = re.compile(
-    r"(?:(?P<ratio>[\d.,]+) times as high|(?P<value>.+?))(?: (?:at|for) (?P<place>.+))?"
-)
-# `threshold_laws.py` checks these sentences, whose figures are not in the table.
-THRESHOLD = re.compile(
-    r"(?:It fits|It is near or|Doubling|That changes again|That point is uncertain"
-    r"|(?:[^.]|\.\S)* is (?:lower|higher) with )"
-    r".*?\.(?: |$)"
-)
-THRESHOLD_HEADINGS = {"fits", "best", "stops paying"}
-SCALING = re.compile(
-    r"(?:Scaling stops paying beyond (?P<limit>.+?)(?: \(likely [^)]+\))?: with|With|It scales to)"
-    r" (?P<after>.+?)"
-    r"(?: it has|, with) (?P<gain>[\d.,]+) times the throughput(?: of (?P<before>.+?))?"
-    rf"{RANGE}(?:, which is under 1\.5 per doubling)?"
-    r"(?:, although the step from (?P<start>.+?) to (?P<end>.+?) gives only"
-    r" (?P<dip>[\d.]+) times)?\.(?: The low end allows for [^.]+\.)?"
-    r"(?: The largest loss comes from .+\.)?"
-)
+NODES = "cluster.nodes"
+TIE = 0.0101
+EXACT = 1e-9
+ROUNDING = 0.006  # of a figure with three digits
+ESTIMATE_ERROR = 0.1  # of an effect that is said to be estimated
+# The key in the rows of each quantity that a title can name, and whether more of it is better.
+QUANTITIES = {
+    "step time": ("step_time_s", False),
+    "tokens/s": ("tokens_per_s", True),
+    "samples/s": ("samples_per_s", True),
+    "efficiency": ("efficiency", True),
+    "mfu": ("mfu", True),
+    "mean staleness": ("staleness", False),
+    "peak memory": ("memory_peak_bytes", False),
+    "goodput": ("goodput", True),
+    "duration": ("duration_s", False),
+    "cost": ("cost_usd", False),
+    "energy": ("energy_j", False),
+}
+TOTALS = {"cost_usd", "energy_j"}
+NUMBER = re.compile(r"(?<![\w.])\$?(\d[\d,]*(?:\.(\d+))?)(%| [A-Za-z/]+)?")
+COUNTS = {" M": 1e6, " B": 1e9, " T": 1e12, "%": 0.01}
 
 
 def generate_sweep(seed):
@@ -125,232 +109,260 @@ def read_number(text):
     return None
 
 
-def read_label(phrase, key="nodes"):
-    """Return the value in `2 nodes` or `micro-batch 2`, given the key's name in the title."""
-    if phrase == f"no {key}":
-        return "none"
-    pattern = re.escape(PHRASES.get(key, f"{key} {{}}")).replace(r"\{\}", "(.+)")
-    match = re.fullmatch(pattern.replace(r"\(s\)", "s?"), phrase)
-    return {"on": "true", "off": "false"}.get(match[1], match[1]) if match else phrase
+def is_shown(value, text):
+    """Return whether a text has a number that is a value, rounded to its last digit."""
+    for digits, decimals, suffix in NUMBER.findall(text):
+        number = float(digits.replace(",", ""))
+        for unit in (1, COUNTS.get(suffix), suffix and read_number(f"1{suffix}")):
+            rounding = 0.51 * 10 ** -len(decimals)
+            if unit and isclose(value / unit, number, rel_tol=ROUNDING, abs_tol=rounding):
+                return True
+    return False
 
 
-class PrintedSweep:
-    """The cells of a report by their labels, read without the code that wrote it."""
+def flatten(text):
+    return " ".join(text.split())
+
+
+class Claims:
+    """The rows of a sweep, and the checks of what its findings say about them."""
 
     def __init__(self, sweep):
-        title = " ".join(sweep.text().split("\n\n")[0].split())
-        self.is_weak = "(weak scaling" in title
-        self.quantity, keys = re.fullmatch(r"(?:.*: )?(.+?) by (.+?)(?: \(.*\))?", title).groups()
-        self.quantity = self.quantity if self.quantity == "MFU" else self.quantity.lower()
-        self.keys = re.split(", |(?<!link) and | and (?!NICs)", keys)
-        headings, rows = read_table(sweep)
-        num_down = len(self.keys) - 1
-        if num_down:
-            across = [
-                h for h in headings[num_down:] if h not in {"sent/node/step", *THRESHOLD_HEADINGS}
-            ]
-            self.cells = {
-                (*row[:num_down], read_label(heading, self.keys[-1])): read_number(cell)
-                for row in rows
-                for heading, cell in zip(across, row[num_down:], strict=False)
-            }
-        else:
-            self.rows = {row[0]: dict(zip(headings, row, strict=True)) for row in rows}
-            self.rows = {label: row for label, row in self.rows.items() if not row.get("status")}
-            heading = HEADINGS.get(self.quantity, self.quantity)
-            self.cells = {(row[0],): None for row in rows}
-            self.cells |= {(k,): read_number(row[heading]) for k, row in self.rows.items()}
-        self.labels = [[*dict.fromkeys(labels)] for labels in zip(*self.cells, strict=True)]
-
-    def find_named(self, part):
-        """Return the key's index and the labels that a phrase such as `TP 1 or 2` names."""
-        text, _, tail = re.sub(r" or (more|less)(.*)$", r"\2|\1", part).partition("|")
-        phrases = re.split(r", (?![^(]*\))| or ", text)
-        for index, labels in enumerate(self.labels):
-            named = [read_label(phrase, self.keys[index]) for phrase in phrases]
-            if {*named} <= {*labels}:
-                place = labels.index(named[0])
-                return index, {"more": labels[place:], "less": labels[: place + 1]}.get(tail, named)
-        raise AssertionError(f"the table has no row or column for {part!r}")
-
-    def get_line(self, index, position):
-        cells = {
-            k: self.cells[*position[:index], k, *position[index + 1 :]] for k in self.labels[index]
-        }
-        return {label: value for label, value in cells.items() if value is not None}
-
-    def measure_effect(self, index):
-        lines = [[*filter(None, self.get_line(index, each).values())] for each in self.cells]
-        return fmean(log(max(line) / min(line)) if line else 0 for line in lines)
-
-
-def assert_close(claim, figure, tolerance=ROUNDING):
-    assert isclose(claim, figure, rel_tol=tolerance, abs_tol=1e-3 * (figure < 0.1)), (claim, figure)
-
-
-def assert_within_range(match, value):
-    if match["low"]:
-        assert read_number(match["low"]) <= value <= read_number(match["high"])
-
-
-def list_gains_per_doubling(rates):
-    """Return the speedup per doubling after each node count, given the throughputs."""
-    return {a: (rates[b] / rates[a]) ** (1 / log2(int(b) / int(a))) for a, b in pairwise(rates)}
-
-
-def check_limit(rates, limit):
-    gains, values = [*list_gains_per_doubling(rates).values()], [*rates.values()]
-    place = [*rates].index(read_label(limit))
-    for gain, rate in zip(gains[place:], values[place + 1 :], strict=True):
-        assert gain < 1.5 * (1 + ROUNDING) or rate < values[place] * (1 + ROUNDING)
-    assert place == 0 or gains[place - 1] > 1.5 * (1 - ROUNDING)
-
-
-def read_rate(row, nodes):
-    """Return a figure that is proportional to a row's throughput, from its most exact cell."""
-    rate = read_number(row.get("tokens/s") or row.get("samples/s", ""))
-    return rate or read_number(row["efficiency"]) * int(nodes)
-
-
-def check_scaling(table, match):
-    rates = {nodes: read_rate(row, nodes) for nodes, row in table.rows.items()}
-    before, after = (
-        read_label(each) for each in (match["limit"] or match["before"], match["after"])
-    )
-    assert_close(read_number(match["gain"]), rates[after] / rates[before], EFFICIENCY_ROUNDING)
-    assert_within_range(match, read_number(match["gain"]))
-    gains = list_gains_per_doubling(rates)
-    if match["limit"]:
-        check_limit(rates, match["limit"])
-    elif match["dip"]:
-        start, end = read_label(match["start"]), read_label(match["end"])
-        assert_close(float(match["dip"]), rates[end] / rates[start], EFFICIENCY_ROUNDING)
-        assert gains[start] < 1.5 * (1 + ROUNDING)
-    else:
-        assert after == [*rates][-1]
-        assert min(gains.values()) > 1.5 * (1 - ROUNDING)
-
-
-def check_best(table, match, rest):
-    scope, value = [*table.labels], read_number(match["value"])
-    if match["size"]:
-        size, scope[size] = table.find_named(match["size"])
-    cells = [cell for each in product(*scope) if (cell := table.cells[each]) is not None]
-    assert value in cells
-    assert_within_range(match, value)
-    if match["best"]:
-        assert value == {"lowest": min, "highest": max}[match["best"]](cells)
-        names = re.sub(r"(\d nodes?) of ", r"\1 and ", match["names"])
-        for part in re.split(" and " if " or " in names else SEPARATOR, names):
-            index, scope[index] = table.find_named(part)
-    winners = [*product(*scope)]
-    for position in winners:
-        assert_close(value, table.cells[position], 0.01 + ROUNDING)
-    if match["limit"]:
-        exponent = -1 if table.quantity in {"step time", "duration"} else 1
-        grows = table.quantity == "efficiency" or (table.is_weak and table.quantity == "step time")
-        lines = [table.get_line(size, each) for each in winners if table.cells[each] == value]
-        check_limit({k: v**exponent * int(k) ** grows for k, v in lines[0].items()}, match["limit"])
-    if rest:
-        check_rival(table, RIVAL.fullmatch(rest), [w for w in winners if table.cells[w] == value])
-
-
-def check_rival(table, match, winners):
-    name = match["name"] or match["lower"]
-    index, (label,) = table.find_named(name)
-    for text in (match["figures"] or match["inverse"]).split(", and "):
-        figure, positions = FIGURE.fullmatch(text), winners
-        place = re.sub(r"(\d nodes?) of ", r"\1, ", figure["place"] or "")
-        for part in filter(None, re.split(r", (?![^(]*\))", place)):
-            other, (moved,) = table.find_named(part)
-            positions = [(*each[:other], moved, *each[other + 1 :]) for each in positions]
-        value, ratio = table.cells[positions[0]], read_number(figure["ratio"] or "1")
-        claim = value / ratio if match["inverse"] or match["against"] else value * ratio
-        claim = read_number(figure["value"]) if figure["value"] else claim
-        rivals = [table.get_line(index, position).get(label, 0) for position in positions]
-        assert_close(claim, min(rivals, key=lambda rival: abs(rival - claim)))
-    assert_within_range(match, ratio)
-    if match["probable"]:
-        assert read_number(match["low"]) <= 1 < ratio
-    if main := match["main"]:
-        assert main == table.keys[index]
-        others = [
-            i for i, key in enumerate(table.keys) if key != "nodes" or table.quantity == "cost"
+        self.rows = sweep.to_json()["points"]
+        self.points = sweep.points
+        self.groups = [
+            g for g in sweep.key_groups if len({self.label(r, g) for r in self.rows}) > 1
         ]
-        assert table.measure_effect(index) > max(map(table.measure_effect, others)) - ROUNDING
+        label = re.fullmatch(r"(?:.*: )?(.+?) by .+", sweep.title)[1]
+        self.key, self.is_more_better = QUANTITIES[label.lower()]
+        self.running = [row for row in self.rows if self.get(row) is not None]
 
+    @staticmethod
+    def label(row, *groups):
+        return tuple(repr(row["set"][key]) for group in groups for key in group)
 
-def check_curves(table, match):
-    index = table.keys.index(match["key"])
-    exponent = 1 if table.quantity in {"step time", "duration"} else -1
+    def get(self, row):
+        return row[self.key] if row["status"] == "completed" else None
 
-    def read_times(name):
-        position = [labels[0] for labels in table.labels]
-        for part in re.split(r", (?![^(]*\))", re.sub(r"(\d nodes?) of ", r"\1, ", name)):
-            other, (position[other],) = table.find_named(part)
-        return {k: value**exponent for k, value in table.get_line(index, position).items()}
+    def measure_lead(self, row, other):
+        """Return how many times as good a row is as another."""
+        ratio = (self.get(row) + EXACT**2) / (self.get(other) + EXACT**2)
+        return ratio if self.is_more_better else 1 / ratio
 
-    times, rival = read_times(match["name"]), read_times(match["rival"])
-    for position, value in table.cells.items():
-        assert value is None or times[position[index]] <= value**exponent * (1.01 + ROUNDING)
-    for text in match["leads"].split(", and "):
-        lead = re.fullmatch(rf"(?P<ratio>\S+) times(?: as fast)? at (?P<label>.+?){RANGE}", text)
-        assert_close(read_number(lead["ratio"]), rival[lead["label"]] / times[lead["label"]])
-        assert_within_range(lead, read_number(lead["ratio"]))
+    def select_peers(self, row, groups):
+        """Return the rows that can run, and equal a row in some keys."""
+        return [r for r in self.running if self.label(r, *groups) == self.label(row, *groups)]
+
+    def list_differences(self, rows):
+        return [g for g in self.groups if len({self.label(row, g) for row in rows}) > 1]
+
+    def check(self, finding):
+        for name, value in finding.figures.items():
+            assert is_shown(value, finding.text), (name, value, finding.text)
+        rows = [self.rows[index] for index in finding.rows]
+        checks = {
+            "verdict": self.check_verdict,
+            "threshold": self.check_threshold,
+            "best": self.check_best,
+            "runner-up": self.check_rival,
+            "change": self.check_rival,
+            "scaling": self.check_scaling,
+            "reason": self.check_reason,
+        }
+        checks[finding.kind](finding, rows)
+
+    def check_verdict(self, finding, rows):
+        """Check that nothing runs, that curves tie, or that a curve has no threshold."""
+        if self.running and not rows:
+            assert min(map(self.measure_effect, self.groups)) < log(1.05), finding
+
+    def check_threshold(self, finding, rows):
+        """Check the form only, since `threshold_laws.py` predicts the plans around a threshold."""
+        value = finding.figures["value"]
+        assert finding.figures.get("low", value) <= value <= finding.figures.get("high", value)
+        assert (finding.key,) in self.list_differences(rows)
+
+    def check_best(self, finding, rows):
+        if not finding.figures:  # a curve that is the best at each of its values
+            for row in rows:
+                for peer in self.select_peers(row, self.list_differences(rows)):
+                    assert self.measure_lead(row, peer) >= 1 - TIE, (finding, peer)
+            return
+        best, *ties = rows
+        value = finding.figures[self.key]
+        assert value == self.get(best)
+        assert finding.figures.get("low", value) <= value <= finding.figures.get("high", value)
+        peers = self.running
+        if (NODES,) in self.groups and self.groups[1:] and self.key not in TOTALS:
+            assert best["set"][NODES] == max(row["set"][NODES] for row in self.running)
+            peers = self.select_peers(best, [(NODES,)])
+        assert all(self.measure_lead(best, peer) >= 1 for peer in peers), finding
+        assert all(self.measure_lead(tie, best) >= 1 - TIE for tie in ties), finding
+        assert isclose(simulate(finding.apply()).step_time_s, best["step_time_s"], rel_tol=EXACT)
+
+    def check_rival(self, finding, rows):
+        first, rival = rows
+        lead = self.measure_lead(first, rival)
+        assert lead >= 1 - TIE
+        if "ratio" in finding.figures:
+            self.check_ratio(finding, lead)
+            is_open = round(finding.figures.get("ratio_low", 2), 2) <= 1
+            assert is_open == any(word in finding.text for word in (" probably ", " may be "))
+        elif finding.figures:
+            assert finding.figures == {self.key: self.get(rival)}
+        else:  # either will do
+            assert lead <= 1.05
+
+    @staticmethod
+    def check_ratio(finding, expected):
+        ratio = finding.figures["ratio"]
+        assert isclose(ratio, expected, rel_tol=1e-6), (finding, expected)
+        low = finding.figures.get("ratio_low", ratio)
+        high = finding.figures.get("ratio_high", ratio)
+        assert low * (1 - EXACT) <= ratio <= high * (1 + EXACT)
+
+    def check_runner_up(self, best, finding):
+        """Check that no row that differs from the best as the runner-up does lies between them."""
+        first, rival = (self.rows[index] for index in finding.rows)
+        (varied,) = self.list_differences([first, rival])
+        for peer in self.select_peers(first, [group for group in self.groups if group != varied]):
+            is_tie = self.rows.index(peer) in best.rows
+            assert is_tie or self.measure_lead(rival, peer) >= 1, (finding, peer)
+
+    def check_scaling(self, finding, rows):
+        curve = self.select_peers(rows[0], [group for group in self.groups if group != (NODES,)])
+        rates = {row["set"][NODES]: row["samples_per_s"] for row in curve}
+        gains = {a: (rates[b] / rates[a]) ** (1 / log2(b / a)) for a, b in pairwise(rates)}
+        if "ratio" in finding.figures:
+            after, before = rows
+            self.check_ratio(finding, after["samples_per_s"] / before["samples_per_s"])
+            if "it scales to" in finding.text:
+                assert after is curve[-1]
+                assert min(gains.values()) >= 1.5
+            return
+        limit = rows[0]["set"][NODES]
+        for (before, after), gain in zip(pairwise(rates), gains.values(), strict=True):
+            assert before < limit or gain < 1.5 or rates[after] <= rates[limit]
+            assert after != limit or gain >= 1.5
+
+    def check_reason(self, finding, rows):
+        if not rows:  # the key that matters most
+            free = [g for g in self.groups if g != (NODES,) or self.key in TOTALS]
+            (main,) = (group for group in free if group[0] == finding.key)
+            assert self.measure_effect(main) >= max(map(self.measure_effect, free)) - EXACT
+        for name, value in finding.figures.items():
+            index = finding.rows[name.startswith("other_")]
+            expected = self.read_figure(index, name.removeprefix("other_"))
+            assert isclose(value, expected, rel_tol=1e-6, abs_tol=1e-12), (name, value, expected)
+
+    def read_figure(self, index, name):
+        """Return a key of a row, or the time or the share of a component of its step."""
+        row = self.rows[index]
+        metrics = self.points[index].measures
+        if name in row:
+            return row[name]
+        if name == "compute_mfu":
+            return row["mfu"] * row["step_time_s"] / metrics.breakdown.compute_s
+        if name.endswith("_share"):
+            return getattr(metrics.breakdown, name.removesuffix("hare")) / row["step_time_s"]
+        if name.endswith("_per_1000"):
+            work = (row["tokens_per_s"] or row["samples_per_s"]) * row["step_time_s"]
+            return 1000 * getattr(metrics.breakdown, name.removesuffix("_per_1000")) / work
+        return getattr(metrics if name == "memory_capacity_bytes" else metrics.breakdown, name)
+
+    def measure_effect(self, group):
+        """Return the mean spread of the quantity along some keys, over all values of the others."""
+        others = [other for other in self.groups if other != group]
+        spreads = []
+        for row in {self.label(row, *others): row for row in self.rows}.values():
+            values = [*filter(None, map(self.get, self.select_peers(row, others)))]
+            spreads.append(log(max(values) / min(values)) if values else 0)
+        return fmean(spreads)
 
 
 def check_explanations(sweep):
-    """Assert that the screen has each legend, and the reason of each invalid point."""
-    text = " ".join(sweep.text().split())
-    without_numbers = re.sub(r"\d[\d,.]*", "", text)
-    for point in sweep.points:
-        for reason in filter(None, point.reason.split(" | ")):
-            assert re.sub(r"\d[\d,.]*|; .*", "", reason).rstrip(".") in without_numbers, reason
+    """Assert that the screen has the answer, a reason, a next step, and explains its cells."""
+    text = flatten(sweep.text())
+    shown = [finding for finding in sweep.findings if finding.is_relevant]
+    for finding in shown:
+        assert flatten(finding.text) in text, finding
+    kinds = {finding.kind for finding in shown}
     headings, rows = read_table(sweep)
+    assert kinds & {"verdict", "threshold", "best", "scaling"}
+    assert "next step" in kinds
+    if any(point.is_feasible or point.status == "out_of_memory" for point in sweep.points):
+        # Without a duration or a cost, a note says why.
+        assert "reason" in kinds or "limited by" in headings or any(f.key == "run" for f in shown)
+    for index, point in enumerate(sweep.points):
+        explained = {each.key for each in shown if each.kind == "invalid" and index in each.rows}
+        assert explained == {issue.key for issue in point.issues}
+        for issue in point.issues:
+            assert any(issue.problem in each.text for each in sweep.findings), issue
     if any(cell.endswith("*") for row in rows for cell in row):
-        assert "* Close to OOM" in text
+        assert "*: close to OOM" in text
     if "efficiency" in headings and any(point.is_feasible for point in sweep.points):
         assert "is relative to" in text
 
 
+def check_effects(sweep):
+    """Assert that each finding's plan has its promised effect; return how many have one."""
+    promises = [finding for finding in sweep.findings if finding.overrides and finding.effect]
+    for finding in promises:
+        effect = finding.effect
+        result = simulate(finding.apply())
+        tolerance = ESTIMATE_ERROR if effect.is_estimate else 1e-6
+        assert isclose(result.step_time_s, effect.step_time_s, rel_tol=tolerance), finding
+        if effect.memory_peak_bytes:
+            assert isclose(result.memory_peak_bytes, effect.memory_peak_bytes, rel_tol=1e-6), (
+                finding
+            )
+        if effect.fits:
+            assert (result.status, result.fits) == (effect.status, effect.fits), finding
+        for point in (sweep.points[index] for index in finding.rows if not result.plan.run):
+            ratio = result.step_time_s / point.measures.step_time_s
+            assert isclose(ratio, effect.time_ratio, rel_tol=tolerance), finding
+    return len(promises)
+
+
 def check_sweep(sweep):
-    """Assert the form of a sweep's report, and that its table bears out its conclusion."""
-    text, table = sweep.text(), PrintedSweep(sweep)
-    conclusion = " ".join(text.split("\n\n")[1].split())
-    assert conclusion == sweep.answer
+    """Assert a report's form, and that its rows bear out its answer, whose findings it returns."""
+    text = sweep.text()
     assert max(map(len, text.splitlines())) <= 100
     assert "None" not in text
+    json.dumps(sweep.to_json(), allow_nan=False)
     check_explanations(sweep)
-    conclusion, num_coin_tosses = COIN_TOSS.subn("", conclusion)
-    assert not num_coin_tosses or "scheme" in table.keys
-    if conclusion.startswith(tie := "The curves are within 5 % of each other. "):
-        assert min(map(table.measure_effect, range(len(table.keys)))) < 0.05 + ROUNDING
-        conclusion = conclusion.removeprefix(tie)
-    while match := THRESHOLD.match(conclusion):
-        assert sweep.thresholds or "Doubling" in match[0]
-        conclusion = conclusion[match.end() :]
-    if not conclusion:
-        return
-    if conclusion.startswith("No point"):
-        assert {*table.cells.values()} == {None}
-    elif match := CURVES.fullmatch(conclusion):
-        check_curves(table, match)
-    elif match := SCALING.fullmatch(conclusion):
-        check_scaling(table, match)
-    else:
-        match = BEST.match(conclusion)
-        check_best(table, match, conclusion[match.end() :])
+    claims = Claims(sweep)
+    cells = [read_number(cell) for row in read_table(sweep)[1] for cell in row]
+    for row in claims.running:
+        assert any(
+            c is not None and isclose(c, claims.get(row), rel_tol=0.01, abs_tol=0.006)
+            for c in cells
+        )
+    answers = [finding for finding in sweep.findings if KINDS[finding.kind] == "answer"]
+    shown = [finding for finding in answers if finding.is_relevant]
+    assert sweep.answer == "\n".join(f"{finding.kind}: {finding.text}" for finding in shown)
+    for finding in answers:
+        claims.check(finding)
+    by_kind = {finding.kind: finding for finding in shown}
+    if {"best", "runner-up"} <= {*by_kind} and by_kind["best"].figures:
+        claims.check_runner_up(by_kind["best"], by_kind["runner-up"])
+    stated = [each.figures["value"] for each in answers if each.kind == "threshold"]
+    found = {threshold.value for threshold in sweep.thresholds}
+    assert not stated or stated[0] in found
+    return answers
 
 
 if __name__ == "__main__":
     seeds = parse_seeds(__doc__)
+    counts = Counter()
     num_failed = 0
     for seed in seeds:
         result = generate_sweep(seed)
         try:
-            check_sweep(result)
+            counts.update(finding.kind for finding in check_sweep(result))
+            counts["effect"] += check_effects(result)
         except Exception as error:  # noqa: BLE001 - the run goes on
             num_failed += 1
             print(f"seed {seed}: {error!r}\n{result.text()}\n", flush=True)
-    print(f"{num_failed} of {len(seeds)} sweeps have a false claim")
+    print(f"{num_failed} of {len(seeds)} sweeps have a false claim; checked: {dict(counts)}")
     sys.exit(int(num_failed > 0))

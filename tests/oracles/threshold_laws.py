@@ -19,6 +19,7 @@ from typing import NamedTuple
 from rehearsal import Plan, scale, search, simulate
 from rehearsal.simulator.errors import RehearsalError
 from tests.oracles.arguments import parse_seeds
+from tests.oracles.sweep_claims import check_explanations, is_shown
 
 DAY = 24 * 60 * 60
 BANDWIDTH, NODES, LENGTH = "cluster.network.bandwidth", "cluster.nodes", "model.sequence_length"
@@ -248,11 +249,30 @@ def find_false_verdicts(question, result):
     return violations
 
 
+def find_false_statements(question, result):
+    """Return the stated thresholds of a sweep that it has not found, or whose plan fails."""
+    if question.is_search:
+        return []
+    check_explanations(result)
+    violations = []
+    for finding in (each for each in result.findings if each.kind == "threshold"):
+        found = [each for each in result.thresholds if each.value == finding.figures["value"]]
+        if not all(is_shown(value, finding.text) for value in finding.figures.values()):
+            violations.append(f"{finding} does not show its figures")
+        ends = {"low", "high"} & {*finding.figures}
+        if any(finding.figures[end] not in [getattr(each, end) for each in found] for end in ends):
+            violations.append(f"{finding} has another range than its threshold")
+        is_memory = all(each.kind == "memory" for each in found)  # a remedy's end has no record
+        if is_memory and simulate(finding.apply()).fits != "yes":
+            violations.append(f"the plan of {finding} does not fit")
+    return violations
+
+
 def check_seed(seed, layers=None):
     """Return a generated question's result, and the ways in which it breaks the laws."""
     question = generate_question(seed, layers)
     result = question.ask()
-    checks = (find_threshold_violations, find_false_verdicts)
+    checks = (find_threshold_violations, find_false_verdicts, find_false_statements)
     return result, [violation for check in checks for violation in check(question, result)]
 
 

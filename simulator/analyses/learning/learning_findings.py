@@ -88,7 +88,7 @@ def _explain_miss(scope: str, runs: Sequence[Run]) -> Finding:
 def _list_next_steps(runs: Sequence[Run]) -> list[Finding]:
     steps = []
     if capped := [run for run in runs if run.figures["is_largest_rate"]]:
-        text = "the largest learning rate tried was the best; try larger ones with `--rate` or `rates=`"
+        text = "the largest learning rate tried was the best; raise it with `--rate` or `rates=`"
         where = _name_runs(capped) if len(capped) < len(runs) else ""
         steps.append(Finding("next step", text, rows=_list_rows(capped), where=where))
     if all(run.figures["diverged_at_s"] is not None for run in runs):

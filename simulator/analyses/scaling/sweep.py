@@ -21,7 +21,6 @@ from rehearsal.simulator.analyses.scaling.sweep_findings import note_interruptio
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.findings import Finding
 from rehearsal.simulator.key_aliases import WrittenKey
-from rehearsal.simulator.output.findings.as_text import describe_finding
 from rehearsal.simulator.output.reporting.plan_notes import (
     list_default_findings,
 )
@@ -317,13 +316,6 @@ def _list_size_notes(
         text = "rollout.gpus is the same at every point: only the trainer grows"
         notes.append(("rollout.gpus", text))
     return [Finding("note", text, key=key, is_relevant=False) for key, text in notes]
-
-
-def dropped_option_notes(
-    plan: Plan | CollectivePlan, settings: Iterable[Mapping[str, Any]]
-) -> list[str]:
-    """OLD."""
-    return [*map(describe_finding, list_dropped_findings(plan, settings))]
 
 
 def list_dropped_findings(

@@ -14,10 +14,8 @@ from rehearsal.simulator.analyses.scaling.answers.question import (
     answer_question,
     explain_failure,
 )
-from rehearsal.simulator.analyses.scaling.conclusion import conclude
 from rehearsal.simulator.analyses.scaling.curve_limits import list_limit_columns
 from rehearsal.simulator.analyses.scaling.grid_table import build_grid_table, build_label_table
-from rehearsal.simulator.analyses.scaling.layout_curves import compare_layout_curves
 from rehearsal.simulator.analyses.scaling.quantities import SPEEDS, Quantity
 from rehearsal.simulator.analyses.scaling.sweep_axes import Position, SweepAxis, SweepGrid
 from rehearsal.simulator.analyses.scaling.thresholds.conditions import Limit
@@ -60,18 +58,6 @@ class SweepView(NamedTuple):
         start = f"{self.subject}: {label}" if self.subject else label[0].upper() + label[1:]
         return f"{start}{keys} ({remarks})" if remarks else f"{start}{keys}"
 
-    def conclude(self) -> list[str]:
-        """State the thresholds or the best point, or say why there is none."""
-        ranking = self.quantity.for_ranking(self.grid.points.values())
-        if (best := find_best(self.grid, ranking)) is not None:
-            if self.baselines and self.asks_how_layouts_scale():
-                return [compare_layout_curves(self.grid, self.quantity, self.baselines)]
-            return conclude(self.grid, ranking, best, self.limits, self.scans)
-        if any(point.is_feasible for point in self.grid.points.values()):
-            return [f"No point has a known {self.quantity.name}."]
-        is_oom = {point.status for point in self.grid.points.values()} == {"out_of_memory"}
-        return ["No point fits in memory." if is_oom else "No point can run."]
-
     @property
     def ranking(self) -> Quantity:
         """The quantity in which points compete."""
@@ -96,7 +82,7 @@ class SweepView(NamedTuple):
         return answer_question(grid, self.ranking, best, self.limits, self.scans, explain=explain)
 
     def asks_how_layouts_scale(self) -> bool:
-        """Return whether the conclusion compares the curves of several kinds of parallelism."""
+        """Return whether the answer compares the curves of several kinds of parallelism."""
         grid = self.grid
         is_covered = self.quantity.name in {*SPEEDS, "MFU", "peak memory"}
         return bool(grid.layout_axis and grid.size_axis and is_covered and not self.limits)

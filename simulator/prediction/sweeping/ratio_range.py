@@ -25,7 +25,6 @@ from rehearsal.units import Ratio
 RANGE_HEADING = "likely range"
 """It is meant to hold nine ratios in ten, and holds fewer between networks and between kernels."""
 
-NETWORK_COVERAGE_NOTE = "Between networks, likely ranges have held only 75 % of published ratios."
 NETWORK_COVERAGE = Finding(
     "note", "between networks, likely ranges have held only 75 % of published ratios"
 )
@@ -82,11 +81,6 @@ def is_too_close(best: SweepPoint, other: SweepPoint, lowest: float, value: floa
     return value <= lowest * error_range(best, other).high * (1 + _ROUNDING_ERROR)
 
 
-def describe_low_end(baseline: SweepPoint, point: SweepPoint) -> list[str]:
-    finding = explain_low_end(baseline, point)
-    return [f"T{finding.text[1:]}."] if finding else []
-
-
 def explain_low_end(baseline: SweepPoint, point: SweepPoint) -> Finding | None:
     """Name the unknown that makes up at least half of the low end of a speedup's range."""
     shifts = _subtract_points(point, baseline)
@@ -99,10 +93,6 @@ def explain_low_end(baseline: SweepPoint, point: SweepPoint) -> Finding | None:
         return None
     unknown = load_table().unknowns[largest.name].title
     return Finding("note", f"the low end of the range allows for {unknown}", is_relevant=False)
-
-
-def list_coverage_notes(points: Iterable[SweepPoint]) -> list[str]:
-    return [NETWORK_COVERAGE_NOTE] if warn_of_coverage(points) else []
 
 
 def warn_of_coverage(points: Iterable[SweepPoint]) -> Finding | None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from math import isclose
 from typing import Any
 
 from rehearsal.parsing.name_matching import join_names
@@ -11,7 +10,6 @@ from rehearsal.simulator.analyses import point_columns as columns
 from rehearsal.simulator.analyses.scaling.answers.pairs import MAX_TIE
 from rehearsal.simulator.analyses.scaling.quantities import (
     THROUGHPUT,
-    TIE_TOLERANCE,
     Quantity,
     do_equal_work,
 )
@@ -149,10 +147,13 @@ def _compare_times(grid: SweepGrid, pair: Pair) -> Finding:
 
 
 def _compare_shares(grid: SweepGrid, pair: Pair) -> Finding:
-    """Give the share of the step that is compute in two rows, which may be of other models."""
-    shares = [grid.points[each].measures.share(_COMPUTE) for each in pair]
-    if shares[0] < shares[1] or isclose(*shares, rel_tol=TIE_TOLERANCE):
-        return explain_row(grid, THROUGHPUT, pair[0])
+    """Give the factor in which two MFUs differ more: the share of compute, or the MFU within it."""
+    metrics = [grid.points[each].measures for each in pair]
+    shares = [each.share(_COMPUTE) for each in metrics]
+    rates = [each.mfu / share for each, share in zip(metrics, shares, strict=True)]
+    if rates[0] * shares[1] > rates[1] * shares[0]:
+        cells = [*map(format_mfu, rates)]
+        return _build_pair(grid, pair, "while it computes, the MFU is", cells, "compute_mfu", rates)
     cells = [f"{shares[0]:.1%} of the step", f"{shares[1]:.1%}"]
     return _build_pair(grid, pair, "compute is", cells, _name_share(_COMPUTE), shares)
 

@@ -2,5 +2,5 @@
 
 Start with `finder.py`, which chooses one of the `conditions.py` for a sweep. `curve.py` solves for
 the edge of that condition by predicting between the swept values. `record.py` holds the result, and
-`wording.py` states it.
+`labels.py` names it.
 """
