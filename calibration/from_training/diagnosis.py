@@ -14,7 +14,6 @@ from rehearsal.calibration.from_training.measured_times import MeasuredTimes
 from rehearsal.calibration.from_training.measurement import TrainingMeasurement, make_measured_plan
 from rehearsal.calibration.from_training.next_run import NextRun, suggest_next_run
 from rehearsal.simulator.findings import Finding
-from rehearsal.simulator.output.findings.as_text import describe_finding
 from rehearsal.simulator.output.reporting.table_formatting import format_seconds
 from rehearsal.simulator.output.table import Column, Table
 from rehearsal.simulator.planning.plan import Plan
@@ -40,12 +39,6 @@ class Diagnosis(NamedTuple):
     next_run: NextRun | None
     plans: tuple[Plan, ...]
 
-    def text(self) -> str:
-        """OLD."""
-        from rehearsal.simulator.output.findings.answer import Answer  # noqa: PLC0415
-
-        return Answer("", [self.build_table()], self.list_findings()).text(explain=True)
-
     def to_json(self) -> dict[str, Any]:
         """Return the entries that `simulate compare --json` shares with `calibrate --json`."""
         explanations = [
@@ -58,10 +51,6 @@ class Diagnosis(NamedTuple):
             next_run["leading_causes"] = list(self.next_run.leading_causes)
             del next_run["plan"]
         return {"explanations": explanations, "next_run": next_run}
-
-    def summarize(self) -> str:
-        """OLD."""
-        return describe_finding(self._build_reason())
 
     def list_findings(self, *, shows_causes: bool = True) -> list[Finding]:
         """Return the likeliest reason, each cause with how to check it, and the run to make next.

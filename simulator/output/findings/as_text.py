@@ -38,21 +38,22 @@ def format_findings(findings: Iterable[Finding]) -> str:
 
 
 def _list_lines(finding: Finding, label: str) -> list[str]:
-    first, *others = list_statements(finding) or [""]
-    lines = [wrap_line(first, format_label(label))]
-    lines += [wrap_line(statement, _DETAIL_INDENT) for statement in others]
+    statements = list_statements(finding)
+    if not statements:
+        return wrap_command(finding.command, format_label(label))
+    if finding.command:
+        statements[-1] += ":"
+    first, *others = statements
+    lines = wrap_line(first, format_label(label)).splitlines()
+    for statement in others:
+        lines += wrap_line(statement, _DETAIL_INDENT).splitlines()
     if not finding.command:
         return lines
-    if not first:
-        return [format_label(label) + finding.command]
     # A command is not wrapped as words are, so that it can be copied.
-    last_line = lines[-1].rpartition("\n")[2]
-    if len(f"{last_line}: {finding.command}") <= REPORT_WIDTH:
-        lines[-1] += f": {finding.command}"
-    else:
-        lines[-1] += ":"
-        lines += wrap_command(finding.command, _DETAIL_INDENT)
-    return lines
+    joined = f"{lines[-1]} {finding.command}"
+    if len(joined) <= REPORT_WIDTH:
+        return [*lines[:-1], joined]
+    return [*lines, *wrap_command(finding.command, _DETAIL_INDENT)]
 
 
 def describe_finding(finding: Finding) -> str:

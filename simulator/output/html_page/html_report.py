@@ -93,7 +93,6 @@ def _predict_points(
         devices=None,
         plan=plan,
         status=result.status,
-        reason="",
         measures=replace(extract_metrics(result), uncertainty=get_uncertainty(result)),
     )
     pending = list({variant.key: variant for variant in variants if variant.changes}.values())

@@ -69,14 +69,14 @@ def join_side_by_side(left: Sequence[str], right: Sequence[str]) -> str:
     return "\n".join(f"{first:<{REPORT_WIDTH // 2}}{second}".rstrip() for first, second in pairs)
 
 
-def wrap_command(command: str, indent: str) -> list[str]:
-    """Return a shell command as lines, continued with a backslash before an option."""
+def wrap_command(command: str, prefix: str) -> list[str]:
+    """Return a shell command as lines after a prefix, continued with a backslash before an option."""
     first, *options = _OPTION_START.split(command)
-    lines = [indent + first]
+    lines = [prefix + first]
     for option in options:
         if len(f"{lines[-1]} {option} \\") > REPORT_WIDTH:
             lines[-1] += " \\"
-            lines.append(f"{indent}  {option}")
+            lines.append(" " * len(prefix) + f"  {option}")
         else:
             lines[-1] += f" {option}"
     return lines
