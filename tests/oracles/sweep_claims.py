@@ -178,6 +178,8 @@ class Claims:
 
     def check_threshold(self, finding, rows):
         """Check the form only, since `threshold_laws.py` predicts the plans around a threshold."""
+        if not finding.figures:  # another curve has one
+            return
         value = finding.figures["value"]
         assert finding.figures.get("low", value) <= value <= finding.figures.get("high", value)
         assert (finding.key,) in self.list_differences(rows)
@@ -346,7 +348,7 @@ def check_sweep(sweep):
     by_kind = {finding.kind: finding for finding in shown}
     if {"best", "runner-up"} <= {*by_kind} and by_kind["best"].figures:
         claims.check_runner_up(by_kind["best"], by_kind["runner-up"])
-    stated = [each.figures["value"] for each in answers if each.kind == "threshold"]
+    stated = [each.figures["value"] for each in answers if "value" in each.figures]
     found = {threshold.value for threshold in sweep.thresholds}
     assert not stated or stated[0] in found
     return answers

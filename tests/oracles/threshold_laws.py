@@ -255,7 +255,7 @@ def find_false_statements(question, result):
         return []
     check_explanations(result)
     violations = []
-    for finding in (each for each in result.findings if each.kind == "threshold"):
+    for finding in (each for each in result.findings if each.kind == "threshold" and each.figures):
         found = [each for each in result.thresholds if each.value == finding.figures["value"]]
         if not all(is_shown(value, finding.text) for value in finding.figures.values()):
             violations.append(f"{finding} does not show its figures")

@@ -101,5 +101,5 @@ def describe_curve_ends(grid: SweepGrid, size: SweepAxis, curves: SweepAxis) -> 
             label, reason = end
             name = kind if len({*ends.values()}) == 1 else f"{kind} with {panel}"
             verb = f"ends at {size.phrases[label]}" if label else "cannot run"
-            lines.append(f"{name} {verb}: {reason}")
+            lines.append(f"{name[:1].upper()}{name[1:]} {verb}: {reason}.")
     return [*dict.fromkeys(lines)]

@@ -94,6 +94,8 @@ def _add_best(
 def explain_failure(grid: SweepGrid, quantity: Quantity) -> list[Finding]:
     """Say why no point of a sweep is the best."""
     points = grid.points.values()
+    if not points:  # it was interrupted before the first
+        return []
     if any(point.is_feasible for point in points):
         return [Finding("verdict", f"no point has a known {quantity.name}")]
     is_oom = {point.status for point in points} == {"out_of_memory"}

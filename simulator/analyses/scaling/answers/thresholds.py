@@ -1,7 +1,8 @@
 """State where the curves of a sweep meet a limit, stop fitting, cross or stop paying.
 
 The `rows` of such a finding are those of its curve. Its `figures` are the `value` of the
-`Threshold`, and its `low` and `high` as far as they are stated.
+`Threshold`, and its `low` and `high` as far as they are stated. Beside a curve that has a threshold,
+one without any has no figures.
 """
 
 from __future__ import annotations
@@ -107,6 +108,7 @@ def _state_extreme_curves(
     says_same = [[(claim.predicate, claim.ending) for claim in each] for each in claims]
     is_alike = len({bool(scan.thresholds) for scan in ranked}) == 1
     is_alike &= len(named) > 1 and says_same[0] == says_same[-1]
+    kind = "threshold" if any(scan.thresholds for scan in named) else "verdict"
     for scan, own_claims in zip(named[: 1 if is_alike else None], claims, strict=False):
         curve = f" with {grid.describe(scan.position, others)}" if others else ""
         if is_alike:
@@ -115,7 +117,7 @@ def _state_extreme_curves(
             curve += ", of its own best"
         for claim in own_claims:
             yield Finding(
-                "threshold" if claim.figures else "verdict",
+                kind,
                 f"{subjects[scan.kind]} {claim.predicate}{curve}{claim.ending}",
                 key=axis.keys[0],
                 rows=_find_curve_rows(grid, axis, *(ranked if is_alike else [scan])),

@@ -15,7 +15,7 @@ def train(rates):
 
 def test_every_format_says_that_the_largest_rate_won():
     found = train([1e-3, 1e-4])
-    assert "was the best for all-reduce; use `--rate`" in found.text()
+    assert "was the best; raise it with `--rate`" in found.text()
     assert "<code>rates=</code>" in found._repr_html_()
     assert found.to_json()["plans"][0]["is_largest_rate"] is True
     assert "is_largest_rate" in found.to_csv().splitlines()[0].split(",")
@@ -31,7 +31,28 @@ def test_a_single_smaller_or_diverged_rate_gets_no_note(rates):
 def test_many_plans_are_named_briefly():
     found = train([1e-3, 1e-4])
     results = [replace(found.plans[0], settings={"period": period}) for period in range(5)]
-    assert "for all plans;" in replace(found, plans=tuple(results)).text()
+    step = replace(found, plans=tuple(results)).findings[-1]
+    assert (step.rows, step.where) == ((0, 1, 2, 3, 4), "")
     results[0] = replace(results[0], lr=1e-4)
     text = replace(found, plans=tuple(results)).text()
-    assert "for all-reduce at 1, all-reduce at 2 and 2 more;" in text
+    assert "all-reduce at 1, all-reduce at 2 and 2 more: the largest" in text
+
+
+def test_answer_names_the_first_plan_to_reach_the_target():
+    found = learn(
+        PLAN, schemes=["all-reduce", "local-sgd period=2"], problem="quadratic", target=9e9
+    )
+    best, rival, reason, step = found.findings
+    times = [found.rows[row]["time_to_target_s"] for row in rival.rows]
+    assert best.figures == {"time_to_target_s": min(times)}
+    assert rival.figures == {"ratio": max(times) / min(times)}
+    assert reason.figures["updates_per_s"] == found.rows[best.rows[0]]["updates_per_s"]
+    assert step.kind == "next step"
+    assert found.to_json()["findings"] == found.findings.to_json()
+
+
+@pytest.mark.parametrize(("rate", "option"), [(1e-9, "--batches"), (1e7, "--rate")])
+def test_a_missed_target_has_a_reason_and_a_next_step(rate, option):
+    verdict, reason, step = train([rate]).findings
+    assert (verdict.kind, reason.kind) == ("verdict", "reason")
+    assert option in step.text

@@ -4,6 +4,7 @@ import pytest
 
 from rehearsal import Plan, compare, scale, simulate
 from rehearsal.simulator.analyses.exploring.controls import build_controls, read_values
+from tests.simulator.reports import unwrap
 
 KEY = "cluster.groups[1].nodes"
 PLAN = Plan(
@@ -24,9 +25,11 @@ def test_sweep_from_zero_gives_what_each_override_gives():
     for nodes, row in enumerate(result.rows):
         assert row["step_time_s"] == simulate(PLAN.replace({KEY: nodes})).step_time_s
     assert result.rows[0]["step_time_s"] == simulate(PLAN, overrides={KEY: 0}).step_time_s
-    assert result.answer.startswith("It is fastest with 2 nodes in groups[1], at 1.")
+    assert result.answer.startswith("scaling: it is fastest with 2 nodes in groups[1], at 1.")
     assert not result.thresholds  # doubling one group does not double the job
-    assert "`--set batch.balance=time` splits the work by speed" in result.text()
+    (option,) = (each for each in result.findings if each.kind == "option")
+    assert (option.overrides, option.is_relevant) == ({"batch.balance": "time"}, True)
+    assert simulate(option.apply()).step_time_s == pytest.approx(option.effect.step_time_s)
 
 
 def test_efficiency_counts_a_slower_gpu_by_its_speed():
@@ -38,7 +41,7 @@ def test_efficiency_counts_a_slower_gpu_by_its_speed():
     assert row["efficiency"] == pytest.approx(row["samples_per_s"] / (fast + slow), rel=0.01)
     assert row["efficiency"] > 1.2 * row["speedup"] / 2
     assert row["efficiency_high"] <= 1
-    assert "counts each GPU by the" in result.text()
+    assert "counts each GPU by the speed of its type" in unwrap(result.text())
 
 
 def test_gpu_that_replaces_the_groups_keeps_the_price_of_its_group():
@@ -54,7 +57,9 @@ def test_efficiency_at_one_size_is_relative_to_one_node_of_each_type():
 
 def test_conclusion_says_that_slow_nodes_do_not_help():
     slow = PLAN.replace({"groups[0].device": "h100"})
-    assert scale(slow, {KEY: [0, 1]}).answer.startswith("More nodes in groups[1] do not help")
+    assert scale(slow, {KEY: [0, 1]}).answer.startswith(
+        "verdict: more nodes in groups[1] do not help"
+    )
 
 
 def test_weak_scaling_follows_the_nodes_of_a_group():

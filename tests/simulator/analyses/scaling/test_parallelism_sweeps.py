@@ -5,7 +5,7 @@ import pytest
 from rehearsal import Plan, PlanError, compare, load_example, scale, search, simulate
 from rehearsal.simulator.analyses.exploring.figures import _describe_job
 from rehearsal.simulator.cli import main
-from tests.oracles.sweep_claims import check_explanations
+from tests.oracles.sweep_claims import check_explanations, read_table
 from tests.simulator.output.label_overlap import find_overlaps
 from tests.simulator.reports import unwrap
 
@@ -42,15 +42,19 @@ def test_variants_with_all_give_a_curve_for_each_kind():
 
 
 def test_conclusion_names_the_fastest_kinds_and_what_limits_each(kinds):
-    answer = kinds.answer
+    best = [finding for finding in kinds.findings if finding.kind == "best"]
+    headings, rows = read_table(kinds)
 
-    assert answer.startswith("Data parallelism is fastest on 2 to 4 GPUs;")
-    assert "FSDP is fastest on 32 to 64 GPUs." in answer
-    assert "Exposed communication limits tensor parallelism (22% efficiency on 32 GPUs)" in answer
-    assert "Waiting for the slowest stage limits pipeline parallelism (22% efficiency" in answer
-    assert answer in unwrap(kinds.text())
-    assert kinds.to_json()["answer"] == answer
-    assert "The efficiency is relative to 1 GPU" in kinds.text()
+    assert [finding.text for finding in best] == [
+        "data parallelism on 2 to 4 GPUs",
+        "data parallelism and FSDP tie on 8 to 16 GPUs",
+        "FSDP on 32 to 64 GPUs",
+    ]
+    assert simulate(best[-1].apply()).step_time_s == kinds.rows[best[-1].rows[-1]]["step_time_s"]
+    assert headings[-2:] == ["efficiency", "limited by"]
+    assert [row[-2:] for row in rows[2:4]] == [["22%", "TP comm"], ["22%", "slow stage"]]
+    assert kinds.to_json()["answer"] == kinds.answer
+    assert "the efficiency is relative to 1 GPU" in kinds.text()
     check_explanations(kinds)
 
 
@@ -91,24 +95,23 @@ def test_memory_is_one_option_away():
     over = {"gpus": [1, 8, 64], "parallelism": KINDS[:3]}
     sweep = scale(EXAMPLE.replace(micro=1), over, show="memory")
 
-    assert sweep.answer.startswith(
-        "Tensor parallelism needs the least memory on 8 GPUs; FSDP needs"
-    )
+    assert sweep.answer.startswith("best: tensor parallelism on 8 GPUs\nbest: FSDP on 64 GPUs")
+    assert "peak memory by" in sweep.title
 
 
 def test_a_baseline_with_a_bubble_is_not_called_lossless():
     plan = load_example("llama3-8b-8gpu").replace(global_=8, micro=1, link="ethernet-10")
     sweep = scale(plan, {"gpus": [1, 8], "parallelism": ["data", "pipeline"]})
 
-    assert "bubble limits pipeline parallelism (the baseline, on 8 GPUs)" in sweep.answer
-    assert "Memory limits data parallelism, with OOM at every valid size." in sweep.answer
+    assert [row[-2:] for row in read_table(sweep)[1]] == [["-", "memory"], ["100%", "bubble"]]
+    assert "memory limits data parallelism, with OOM at every" in sweep.text(explain=True)
 
 
 def test_screen_names_the_options_that_the_kinds_replace():
     plan = SMALL.replace(pipeline=2, schedule="gpipe", balance="time")
     over = {"parallelism": ["data", "pipeline"]}
 
-    assert "including its schedule. To keep" in unwrap(scale(plan, over).text())
+    assert "including its schedule; to keep" in unwrap(scale(plan, over).text())
     assert "replaces" not in scale(plan, over | {"schedule": ["gpipe"]}).text()
     with pytest.raises(PlanError, match="is also set by the kind pipeline"):
         scale(plan, over | {"pipeline": [2]})
@@ -140,7 +143,7 @@ def test_a_layout_that_starts_late_is_not_compared_with_itself(over):
 
     assert (on_four[1], on_four[4]) == pytest.approx((0.67, 0.03), abs=0.01)
     assert sweep.rows[-1]["efficiency_baseline"] == "nodes = 1, tensor = 1"
-    assert "The efficiency is relative to 1 GPU (21.7 s per step)." in sweep.text()
+    assert "the efficiency is relative to 1 GPU (21.7 s per step)" in sweep.text()
     assert "TP 4 is safe" not in sweep.answer
 
 
@@ -167,7 +170,7 @@ def test_plans_that_are_layouts_of_one_job_share_a_baseline():
 
     assert list_efficiencies(study) == list_efficiencies(one_sweep)
     assert list_efficiencies(study.scalings[1]) == list_efficiencies(study)[2:]
-    assert "The plans differ in TP." in study.text()
+    assert "the plans differ in TP" in study.text()
 
 
 def test_threshold_of_a_late_layout_uses_the_shared_baseline():
@@ -192,11 +195,13 @@ def test_screen_explains_every_invalid_point_and_mark():
 
     check_explanations(sweep)
     assert "not divisible by PP 3 (10.67 layers per stage); try pipeline = 2, or balance =" in text
-    assert "* Close to OOM." in text
-    assert "A step of diloco may teach the model less" in text
-    assert text.count("rests on an assumption") == 2
-    assert "The row with all-reduce, PP 1 rests on an assumption" in text
-    assert unwrap(sweep.text(explain=True)).count("rests on an assumption") > 2
+    assert "cells with *: close to OOM" in text
+    assert "a step of diloco may teach the model less" in text
+    assumed = [each for each in sweep.findings if each.kind == "assumed" and each.effect]
+    assert {each.is_relevant for each in assumed} == {True, False}
+    assert all(each.is_relevant for each in assumed if each.effect.changes_verdict)
+    assert "all-reduce, PP 1" in {each.where for each in assumed}
+    assert all(each.text in unwrap(sweep.text(explain=True)) for each in assumed)
 
 
 def test_a_relaxed_winner_has_its_warning_if_its_rival_cannot_run():
@@ -217,10 +222,13 @@ def test_idle_nics_of_part_of_a_node_are_no_difference():
 
 
 def test_search_gives_the_reason_of_every_invalid_row():
-    text = unwrap(search(SMALL, over={"gpus": [2, 6, 7]}, keep=["pipeline", "tensor"]).text())
+    result = search(SMALL, over={"gpus": [2, 6, 7]}, keep=["pipeline", "tensor"])
+    text = unwrap(result.text(explain=True))
 
-    assert "Row 2: cluster.gpus: 6 GPUs do not fill" in text
-    assert "Row 3: cluster.gpus: 7 GPUs do not fill" in text
+    assert "cluster.gpus: 6 GPUs do not fill" in text
+    assert "cluster.gpus: 7 GPUs do not fill" in text
+    shown = [each for each in result.findings if each.kind == "invalid" and each.is_relevant]
+    assert {row for each in shown for row in each.rows} == {1, 2}
 
 
 def test_topologies_show_their_nics():
@@ -257,7 +265,7 @@ def test_data_keeps_the_titles_that_users_wrote():
     study = scale(plans, {"network.bandwidth": ["25 Gbit/s", "100 Gbit/s"]})
 
     assert [row["plan"] for row in study.rows][::2] == titles
-    assert "GPT-2 over InfiniBand is faster" in unwrap(study.text())
+    assert "GPT-2 over InfiniBand is fastest" in unwrap(study.text())
     assert simulate(plans[0]).text().startswith(titles[0])
 
 

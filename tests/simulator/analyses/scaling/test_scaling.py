@@ -5,6 +5,7 @@ import io
 import json
 import sys
 from dataclasses import astuple
+from html import escape
 
 import pytest
 
@@ -20,6 +21,7 @@ from rehearsal.simulator.analyses.scaling.sweep_axes import build_grid
 from rehearsal.simulator.analyses.scaling.sweep_view import SweepView
 from rehearsal.simulator.cli.sweep_arguments import parse_over_options
 from rehearsal.simulator.errors import MissingOptional, PlanError
+from rehearsal.simulator.output.findings.answer import Answer
 from rehearsal.simulator.prediction.intervals.formula import Shift
 from rehearsal.simulator.prediction.intervals.uncertainty import Uncertainty
 from rehearsal.simulator.prediction.results.step_breakdown import Breakdown
@@ -70,7 +72,8 @@ def make_point(devices, samples_per_s, *, status="completed", **seconds_per_samp
 
 def format_curve_conclusion(points):
     grid = build_grid([(point.settings, point) for point in points], [(NODES_KEY,)], {NODES_KEY})
-    return " ".join(SweepView("", grid, list_quantities([])["step_time"]).conclude())
+    view = SweepView("", grid, list_quantities([])["step_time"])
+    return Answer("", [], view.list_answers()).conclusion
 
 
 def test_sweeping_the_zero_stage_drops_inapplicable_options(gpt):
@@ -231,7 +234,7 @@ def test_oom_point_is_listed_but_is_not_the_speedup_baseline(gpt):
 
 def test_conclusion_says_when_no_point_can_run(gpt):
     scaling = scale(gpt, {NODES_KEY: [1, 3]})
-    assert scaling.answer == "No point can run."
+    assert scaling.answer == "verdict: no point can run"
     assert scaling.reference is None
     assert scaling.to_json()["stops_paying"] is None
 
@@ -283,17 +286,22 @@ def test_scaling_limit_is_the_last_device_count_before_speedup_per_doubling_drop
     assert (limit.before.devices, limit.after.devices) == (16, 32)
     # The last doubling pays again, so the conclusion does not say that scaling stops.
     conclusion = format_curve_conclusion(points)
-    assert conclusion.startswith("With 64 nodes it has 4.80 times the throughput of 8 nodes (")
-    assert "the step from 16 nodes to 32 nodes gives only 1.32 times" in conclusion
+    assert conclusion.startswith(
+        "scaling: with 64 nodes, it has 4.80 times the throughput of 8 nodes ("
+    )
+    assert (
+        "with 32 nodes, it has 1.32 times the throughput of 16 nodes, which is under" in conclusion
+    )
     assert format_curve_conclusion(points[:3]).startswith(
-        "Scaling stops paying beyond 16 nodes: with 32 nodes it has 1.32 times the throughput ("
+        "scaling: scaling stops paying beyond 16 nodes\n"
+        "scaling: with 32 nodes, it has 1.32 times the throughput of 16 nodes ("
     )
 
 
 def test_an_efficient_doubling_that_stays_below_an_earlier_size_does_not_move_the_limit():
     rates = {1: 100.0, 2: 4.0, 4: 8.0, 8: 8.0}
     conclusion = format_curve_conclusion([make_point(*pair) for pair in rates.items()])
-    assert conclusion.startswith("Scaling stops paying beyond 1 node: ")
+    assert conclusion.startswith("scaling: scaling stops paying beyond 1 node\n")
 
 
 def test_keys_swept_together_with_the_node_count_form_one_scaling_curve(resnet):
@@ -342,7 +350,7 @@ def test_bottleneck_is_the_component_whose_cost_per_sample_grew_most():
     assert limit.bottleneck == "schedule_bubble_s"
     assert (limit.cost_before, limit.cost_after) == pytest.approx((0.1, 0.7))
     assert limit.loss_fraction == pytest.approx(0.6)
-    assert format_curve_conclusion(points).endswith("loss comes from the pipeline bubble.")
+    assert "reason: the largest loss is the pipeline bubble" in format_curve_conclusion(points)
 
 
 def test_component_device_seconds_per_sample_sum_to_devices_over_throughput(resnet):
@@ -354,8 +362,8 @@ def test_component_device_seconds_per_sample_sum_to_devices_over_throughput(resn
 
 def test_linear_scaling_reports_no_bottleneck():
     conclusion = format_curve_conclusion([make_point(8, 100.0), make_point(16, 200.0)])
-    assert conclusion.startswith("It scales to 16 nodes, with 2.00 times the throughput")
-    assert "loss" not in conclusion
+    assert conclusion.startswith("scaling: it scales to 16 nodes, with 2.00 times the throughput")
+    assert "reason: little is lost" in conclusion
 
 
 def test_conclusion_at_a_fixed_device_count_names_the_fastest_point(gpt):
@@ -363,7 +371,7 @@ def test_conclusion_at_a_fixed_device_count_names_the_fastest_point(gpt):
     feasible = [point for point in scaling.points if point.is_feasible]
     best = max(feasible, key=lambda point: point.measures.samples_per_s)
     tensor, pipeline = best.settings.values()
-    assert f"lowest with TP {tensor} and PP {pipeline}: " in scaling.answer
+    assert f"best: of those that fit, TP {tensor} and PP {pipeline}: " in scaling.answer
     assert scaling.stop is None
 
 
@@ -402,7 +410,7 @@ def test_html_is_escaped_and_contains_the_conclusion(resnet):
     html = scaling._repr_html_()
     assert "&lt;b&gt;bold" in html
     assert "<b>bold" not in html
-    assert scaling.answer in html
+    assert all(escape(finding.text) in html for finding in scaling.findings[:2])
 
 
 def test_scaling_result_repr_is_under_200_characters(resnet):
@@ -450,13 +458,13 @@ def test_scaling_the_times_of_a_point_scales_its_interval_and_divides_its_rates(
 
 def test_conclusion_compares_links_at_the_largest_size(resnet):
     conclusion = scale(resnet, {"cluster.network.link": LINKS, NODES_KEY: [4, 1, 2]}).answer
-    assert conclusion.startswith("At 4 nodes, the step time is lowest with infiniband-hdr: ")
-    assert "With ethernet-10 it is " in conclusion
+    assert conclusion.startswith("best: at 4 nodes, infiniband-hdr: step time ")
+    assert "runner-up: infiniband-hdr is faster than ethernet-10: " in conclusion
 
 
 def test_keys_without_an_effect_have_no_winner(resnet):
     conclusion = scale(resnet, {"training.loss_copies": [1, 2]}).answer
-    assert conclusion.endswith(", within 1 % for every setting.")
+    assert conclusion.startswith("best: all settings tie within 1 %: ")
 
 
 def test_keys_given_as_a_tuple_are_swept_together(resnet):
@@ -518,7 +526,7 @@ def test_interrupt_keeps_the_finished_points(resnet, monkeypatch):
     scaling = scale(resnet, {NODES_KEY: [1, 2, 4, 8]})
     assert scaling.is_interrupted
     assert [point.settings[NODES_KEY] for point in scaling.points] == [1, 2]
-    assert "The sweep was interrupted" in scaling.text()
+    assert "the sweep was interrupted" in scaling.text()
     assert "interrupted after 2 of 4 points" in scaling.notes
     assert scaling.to_json()["is_interrupted"] is True
 
@@ -531,7 +539,7 @@ def test_sweep_interrupted_before_its_first_point_gives_an_empty_report(resnet, 
     scaling = scale(resnet, {NODES_KEY: [1]})
     assert scaling.points == ()
     assert scaling.to_csv() == ""
-    assert "The sweep was interrupted" in scaling.text()
+    assert "the sweep was interrupted" in scaling.text()
 
 
 def test_sweep_prints_nothing_without_a_terminal(resnet, capsys):
@@ -546,18 +554,18 @@ def test_sweep_gives_no_speedup_between_models_with_different_flops_per_sample(r
     names = ["resnet50", "vgg16"]
     scaling = scale(resnet, {"model.name": names, NODES_KEY: [1, 2]})
     assert [row["speedup"] for row in scaling.rows][::2] == [1.0, 1.0]
-    assert scaling.answer.startswith("At 2 nodes, the efficiency is highest with resnet50")
+    assert scaling.answer.startswith("best: at 2 nodes, resnet50: efficiency ")
     assert scaling.stop is None
     at_one_size = scale(resnet, {"model.name": names})
     assert [row["speedup"] for row in at_one_size.rows] == [None, None]
     best = max(at_one_size.points, key=lambda point: point.measures.mfu)
-    assert f"The MFU is highest with {best.settings['model.name']}" in at_one_size.answer
+    assert f"best: {best.settings['model.name']}: MFU " in at_one_size.answer
 
 
 def test_sweep_gives_a_speedup_between_precisions_of_the_same_model(resnet):
     scaling = scale(resnet, {"training.precision": ["fp16", "fp32"]})
     assert scaling.rows[1]["speedup"] < 1
-    assert scaling.answer.startswith("The step time is lowest with fp16")
+    assert scaling.answer.startswith("best: fp16: step time ")
 
 
 @pytest.mark.parametrize(

@@ -37,9 +37,7 @@ def test_less_work_per_sample_is_a_speedup(key, values):
     assert rows[1]["speedup"] != pytest.approx(1, abs=0.01)
     assert rows[1]["speedup_low"] < rows[1]["speedup"] < rows[1]["speedup_high"]
     fastest = min(rows, key=lambda row: row["step_time_s"])
-    assert (
-        f"lowest with {name_value(result.keys[0], values[rows.index(fastest)])}: " in result.answer
-    )
+    assert f"best: {name_value(result.keys[0], values[rows.index(fastest)])}: " in result.answer
     ratio = max(rows[1]["speedup"], 1 / rows[1]["speedup"])
     assert f"it is {ratio:.2f} times as high" in result.answer
 

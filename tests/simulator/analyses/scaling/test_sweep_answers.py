@@ -1,9 +1,15 @@
 """A sweep answers with a true conclusion, one table of a quantity that varies, and one plot."""
 
+import shlex
+from dataclasses import replace
+
 import pytest
 
 from rehearsal import Plan, PlanError, scale, search, simulate
+from rehearsal.simulator.output.findings.collection import Findings
 from tests.oracles.sweep_claims import (
+    Claims,
+    check_effects,
     check_sweep,
     generate_sweep,
     read_number,
@@ -37,19 +43,83 @@ def test_conclusions_about_tiny_figures_and_grids_with_ranges_are_true(seed):
     check_sweep(generate_sweep(seed))
 
 
+@pytest.mark.parametrize("first_seed", range(0, 12, 3))
+def test_proposed_plans_have_their_promised_effects(first_seed):
+    assert sum(check_effects(generate_sweep(first_seed + offset)) for offset in range(3)) > 0
+
+
+@pytest.fixture(scope="module")
+def links():
+    over = {"link": ["ethernet-1", "ethernet-10", "infiniband-ndr"], "precision": ["bf16", "fp32"]}
+    return scale(SMALL, over)
+
+
 @pytest.mark.parametrize(
-    ("true", "false"),
-    [("with ethernet-1 it", "with ethernet-10 it"), ("infiniband-ndr and", "ethernet-10 and")],
+    ("kind", "falsify"),
+    [
+        ("best", lambda finding: {"rows": (2,)}),
+        ("best", lambda finding: {"text": finding.text.replace(" ms", " s")}),
+        ("best", lambda finding: {"overrides": {"link": "ethernet-1"}}),
+        ("runner-up", lambda finding: {"rows": (finding.rows[0], 0)}),
+        ("reason", lambda finding: {"rows": finding.rows[::-1]}),
+    ],
 )
-def test_the_check_rejects_a_false_conclusion(monkeypatch, true, false):
-    links = ["ethernet-1", "ethernet-10", "infiniband-ndr"]
-    sweep = scale(SMALL, {"link": links, "precision": ["bf16", "fp32"]})
-    check_sweep(sweep)
-    text, answer = (each.replace(true, false) for each in (sweep.text(), sweep.answer))
-    monkeypatch.setattr(type(sweep), "text", lambda _: text)
-    monkeypatch.setattr(type(sweep), "answer", answer)
+def test_the_check_rejects_a_false_finding(links, kind, falsify):
+    finding = next(each for each in links.findings if each.kind == kind)
+    claims = Claims(links)
+    claims.check(finding)
     with pytest.raises(AssertionError):
-        check_sweep(sweep)
+        claims.check(replace(finding, **falsify(finding)))
+
+
+def test_the_check_rejects_a_false_effect(links, monkeypatch):
+    finding = next(each for each in links.findings if each.effect)
+    effect = replace(finding.effect, step_time_s=1.01 * finding.effect.step_time_s)
+    monkeypatch.setattr(type(links), "findings", Findings([replace(finding, effect=effect)]))
+    with pytest.raises(AssertionError):
+        check_effects(links)
+
+
+def test_runner_up_is_the_next_row_and_the_plain_choice_is_a_detail(links):
+    shown, *details = (each for each in links.findings if each.kind == "runner-up")
+    assert [links.rows[row]["cluster.network.link"] for row in shown.rows] == [
+        "infiniband-ndr",
+        "ethernet-10",
+    ]
+    assert {links.rows[each.rows[1]]["cluster.network.link"] for each in details} == {"ethernet-1"}
+    assert all(each.severity == "detail" for each in details)
+
+
+def test_rows_with_one_cause_are_one_line_and_explain_has_each():
+    sweep = scale(SMALL, {"nodes": [3, 4, 5, 7]})
+    shown, *details = (each for each in sweep.findings if each.kind == "invalid")
+    assert (shown.key, shown.rows, shown.is_relevant) == ("batch.global", (0, 2, 3), True)
+    assert [(each.rows, each.is_relevant) for each in details] == [((2,), False), ((3,), False)]
+    assert "likewise 5 and 7 nodes" in sweep.text()
+
+
+def test_assumption_that_could_change_the_winner_is_on_the_screen():
+    sweep = scale(SMALL.replace(gpus_per_node=8, global_=64), {"link": ["ethernet-100", "roce-10"]})
+    for finding in (each for each in sweep.findings if each.effect):
+        assert finding.is_relevant or not finding.effect.changes_winner
+
+
+@pytest.mark.parametrize(
+    ("over", "options", "verb"),
+    [
+        ({"micro": [4096, 8192]}, {"overrides": {"global": 32768}}, "search"),
+        ({"nodes": [1, 2]}, {"within": {"step": "1 ms"}}, "search"),
+        ({"parallelism": ["data", "fsdp"]}, {"show": "memory"}, "plan.toml"),
+    ],
+)
+def test_next_step_is_a_command_that_runs(simulate, tmp_path, monkeypatch, over, options, verb):
+    monkeypatch.chdir(tmp_path)
+    SMALL.replace(nodes=2).save("plan.toml")
+    findings = scale("plan.toml", over, **options).findings
+    (step,) = (each for each in findings if each.kind == "next step" and each.is_relevant)
+    _, *arguments = shlex.split(step.command)
+    assert arguments[0] == verb
+    assert simulate(*arguments)[0] == 0
 
 
 def test_a_grid_over_checkpoint_settings_shows_each_goodput():
@@ -69,7 +139,7 @@ def test_links_of_equal_bandwidth_tie_without_a_claim_that_the_link_has_no_effec
     networks = [("infiniband-ndr", 8), ("infiniband-hdr", 1), ("roce-100", 2)]
     sweep = scale(FSDP, {("link", "nics_per_node"): networks})
     assert [row["tie"] for row in sweep.rows] == ["", *["link+nics_per_node"] * 2]
-    assert f"it is {1 / sweep.rows[1]['speedup']:.2f} times as high" in sweep.answer
+    assert f": {1 / sweep.rows[1]['speedup']:.2f} times" in sweep.answer
     assert "no effect" not in sweep.text(explain=True)
 
 

@@ -56,7 +56,8 @@ def find_row(sweep, **settings):
 
 
 def extract_command(text):
-    return shlex.split(text[text.rindex("\nsimulate learn ") :])[1:]
+    command = text[text.rindex("simulate learn ") :].replace("\\\n", " ")
+    return shlex.split(command.splitlines()[0])[1:]
 
 
 def test_grid_has_a_numeric_key_across_and_each_step_time_in_its_cell(grid):
@@ -145,7 +146,7 @@ def test_grid_shows_refused_points_and_fits_100_columns(plan):
     links = ["ethernet-1", "ethernet-10", "ethernet-25", "infiniband-edr", "infiniband-hdr", "no"]
     text = scale(plan, {"link": links, "precision": ["fp16", "bf16"], "micro": [4]}).text()
     assert max(map(len, text.splitlines())) <= 100
-    assert (text.count("invalid"), text.count("unknown link 'no'")) == (2, 1)
+    assert (text.count("invalid"), text.count("unknown link 'no'")) == (2 + 1, 1)  # and its label
 
 
 def test_grid_marks_points_that_run_out_of_memory(plan):
@@ -161,10 +162,10 @@ def test_keys_that_vary_together_are_one_axis(plan):
 
 
 def test_a_relaxed_scheme_comes_with_the_warning_and_the_command(plan, grid):
-    assert "lowest with local-sgd and period 8: " in grid.answer
+    assert "best: local-sgd and period 8: " in grid.answer
     assert WARNING in grid.text()
     assert grid.to_json()["learn_command"].startswith("simulate learn PLAN.toml --set")
-    assert grid.learn_command in grid.text(explain=True).splitlines()
+    assert extract_command(grid.text()) == shlex.split(grid.learn_command)[1:]
     synchronous = scale(plan, {"scheme": ["all-reduce", "parameter-server"]})
     assert (synchronous.learn_command, WARNING in synchronous.text()) == (None, False)
     relaxed = plan.replace(scheme="local-sgd", period=8)

@@ -11,6 +11,7 @@ from rehearsal.simulator.prediction.sweeping import point_evaluation
 from tests.oracles.sweep_claims import read_table
 from tests.oracles.threshold_laws import check_seed
 from tests.simulator.output.label_overlap import find_overlaps
+from tests.simulator.reports import unwrap
 
 GBIT = 1e9 / 8
 NODE = {"device": "h100", "nodes": 8, "gpus_per_node": 8}
@@ -72,7 +73,11 @@ def test_limit_gives_the_least_bandwidth(bandwidths):
     assert 400 * GBIT < found.value < 450 * GBIT
     assert found.low < found.value
     assert found.high is None
-    assert bandwidths.answer.startswith(f"90 % efficiency needs at least {found.setting} per NIC;")
+    stated = bandwidths.findings[0]
+    assert stated.text.startswith(f"90 % efficiency needs at least {found.setting} per NIC;")
+    assert (stated.kind, stated.key) == ("threshold", found.key)
+    assert (stated.figures["value"], stated.figures["low"]) == (found.value, found.low)
+    assert stated.apply().cluster.network.bandwidth == found.value
     assert "none is safe: even 800 Gbit/s may give" in bandwidths.answer
 
 
@@ -95,13 +100,13 @@ def test_no_threshold_is_an_answer():
     missed = scale(FSDP, RATES, within={"efficiency": 0.99})
     assert missed.thresholds == ()
     best = f"{missed.rows[-1]['efficiency']:.0%}"
-    assert missed.answer.endswith(f"The closest is {best}, with 800 Gbit/s per NIC.")
+    assert f"best: the closest is 800 Gbit/s per NIC: efficiency {best}" in missed.answer
     assert "is met at 25 Gbit/s to 800" in scale(FSDP, RATES, within={"step": "1 min"}).answer
 
 
 def test_span_that_meets_a_limit_has_only_valid_values():
     sweep = scale(SMALL, {"nodes": "2..64"}, within={"step": "1 h"})
-    assert sweep.answer.endswith("is met at 2 to 16 nodes.")
+    assert sweep.findings[0].text.endswith("is met at 2 to 16 nodes")
 
 
 def test_budget_buys_tokens_and_its_range_follows_the_interval(simulate):
@@ -143,7 +148,7 @@ def test_longest_context_says_that_it_needs_checkpointing():
     found = sweep.thresholds[0]
     assert found.changes == {"parallelism.recompute": "full"}
     assert found.high > 1.03 * found.value  # not that of the plan without checkpointing
-    assert "with full activation checkpointing, or" in sweep.answer
+    assert "with full activation checkpointing\n" in sweep.answer
     assert sweep.title.startswith("qwen3-14b on 8 A100: peak memory")
 
 
@@ -152,26 +157,28 @@ def test_a_gap_of_invalid_values_beyond_a_threshold_is_named():
     limit = simulate(plan.replace(nodes=4)).step_time_s * 0.9
     sweep = scale(plan, {"nodes": "2..16"}, within={"step": limit})
     assert sweep.thresholds[0].value == 8
-    assert "Only valid values were tried. With 7 nodes: batch.global" in sweep.text()
+    assert "only valid values were tried, and 7 nodes is not batch.global" in unwrap(sweep.text())
 
 
 def test_sweep_rules_out_a_layout_that_the_library_cannot_launch():
     sweep = scale(SMALL.replace(library="hf-ddp"), {"pipeline": [1, 2]})
-    assert "With PP 2: hf-ddp does not support pipeline parallelism." in sweep.text()
+    assert (
+        "PP 2: parallelism.pipeline: hf-ddp does not support pipeline parallelism" in sweep.text()
+    )
     verdicts = [(row["status"], row["fits"]) for row in sweep.rows]
     assert verdicts == [("completed", "yes"), ("cannot_launch", "no")]
 
 
 def test_sweep_remarks_on_a_layout_that_needs_code_of_the_users_own():
     sweep = scale(SMALL, {"pipeline": [1, 2]})
-    assert "With PP 2: ddp has no option for pipeline parallelism" in sweep.text()
+    assert "PP 2: ddp has no option for pipeline parallelism" in sweep.text()
     assert all(point.is_feasible for point in sweep.points)
 
 
 def test_best_point_is_qualified_if_a_better_one_does_not_fit():
     sweep = scale(FSDP.replace(library=None, micro=1), {"zero": [1, 3]}, show="traffic")
     assert [point.status for point in sweep.points] == ["out_of_memory", "completed"]
-    assert sweep.answer.startswith("Among those that fit")
+    assert sweep.answer.startswith("best: of those that fit")
 
 
 def test_more_bandwidth_stops_paying():
@@ -238,15 +245,14 @@ def test_more_than_two_curves_get_a_column():
     assert headings[-1] == "within the limits"
     assert [row[-1] for row in rows] == [f"from {each.value}" for each in sweep.thresholds]
     details = " ".join(sweep.text(explain=True).split())  # whose rows are points
-    assert f"Within the limits: {rows[0][-1]} with V100; {rows[1][-1]} with A100;" in details
+    assert f"V100: within the limits {rows[0][-1]} A100: within the limits {rows[1][-1]}" in details
 
 
 def test_limits_without_a_numeric_key_name_the_rows():
     sweep = scale(SMALL, {"link": ["ethernet-1", "roce-100"]}, within={"efficiency": "80%"})
-    assert (
-        sweep.answer
-        == "80 % efficiency is met only with roce-100, but within the prediction's error."
-    )
+    verdict, best, *_ = sweep.findings
+    assert verdict.text.endswith("is met only with roce-100, but within the prediction's error")
+    assert verdict.rows == best.rows == (1,)
 
 
 def test_ratio_that_varies_is_given_at_both_ends():
@@ -259,8 +265,10 @@ def test_ratio_that_varies_is_given_at_both_ends():
     over = {"scheme": ["all-reduce", "diloco"], "period": [50], "sites.latency": "0.1 ms,100 ms"}
     sweep = scale(plan, over)
     times = [point.measures.step_time_s for point in sweep.points]
-    assert f"{times[0] / times[2]:#.3g} times as fast at 0.1 ms" in sweep.answer
-    assert f"{times[1] / times[3]:#.3g} times at 100 ms" in sweep.answer
+    leads = {
+        each.rows: each.figures["ratio"] for each in sweep.findings if each.kind == "runner-up"
+    }
+    assert leads == pytest.approx({(2, 0): times[0] / times[2], (3, 1): times[1] / times[3]})
 
 
 @pytest.mark.parametrize(
