@@ -5,7 +5,7 @@ import pytest
 
 from rehearsal import compare, simulate
 from rehearsal.simulator.prediction.intervals.table import load_table
-from rehearsal.simulator.prediction.sweeping.ratio_range import NETWORK_COVERAGE_NOTE
+from rehearsal.simulator.prediction.sweeping.ratio_range import NETWORK_COVERAGE
 from tests.paths import ROOT
 from tools.fitting.unknowns.fit import fit_budget_share, fit_ends
 from tools.fitting.unknowns.observations import Observations, get_table_ends
@@ -82,7 +82,7 @@ def test_table_is_the_fit_and_holds_on_sources_that_are_left_out():
     orders = score_orders(observations, ranges)
     assert orders["clear"] >= 0.9
     assert orders["probable"] >= 0.8 > orders["too close"]
-    assert f"{100 * scores[name_ratios('networks')].inside:.0f} %" in NETWORK_COVERAGE_NOTE
+    assert f"{100 * scores[name_ratios('networks')].inside:.0f} %" in NETWORK_COVERAGE.text
     manual = (ROOT / "docs" / "accuracy.md").read_text("utf-8")
     assert format_scores(scores) in manual, REFIT_HINT
     assert format_orders(orders) in manual, REFIT_HINT

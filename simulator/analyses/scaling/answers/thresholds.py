@@ -1,8 +1,7 @@
 """State where the curves of a sweep meet a limit, stop fitting, cross or stop paying.
 
 The `rows` of such a finding are those of its curve. Its `figures` are the `value` of the
-`Threshold`, and its `low` and `high` as far as they are stated. Beside a curve that has a threshold,
-one without any has no figures.
+`Threshold`, and its `low` and `high` as far as they are stated. A curve without one has none.
 """
 
 from __future__ import annotations
@@ -64,7 +63,9 @@ def state_thresholds(
     if not (axis := grid.numeric_axis) or not scans:
         return _judge_rows(grid, limits) if limits else []
     crossings = [scan for scan in scans if scan.kind == "crossing"]
-    ranked = sorted((s for s in scans if s.kind != "crossing"), key=_measure_room, reverse=True)
+    # A curve that cannot launch has a scan of its memory, but nothing that could be said to fit.
+    stated = (s for s in scans if s.kind != "crossing" and _list_valid(grid, axis, s))
+    ranked = sorted(stated, key=_measure_room, reverse=True)
     findings = []
     if crossings:
         findings += _state_crossing(grid, axis, quantity, crossings[0])
@@ -89,6 +90,11 @@ def _measure_room(scan: CurveScan) -> float:
         return inf if scan.holds else -inf
     first = scan.thresholds[0]
     return -first.value if first.is_minimum else first.value
+
+
+def _list_valid(grid: SweepGrid, axis: SweepAxis, scan: CurveScan) -> list[str]:
+    """Return the labels at which a curve runs or is OOM."""
+    return [k for k, point in grid.get_line(axis, scan.position).items() if not point.issues]
 
 
 def _find_curve_rows(grid: SweepGrid, axis: SweepAxis, *scans: CurveScan) -> tuple[int, ...]:
@@ -135,7 +141,7 @@ def _iter_claims(
     """Yield a claim such as `needs at least 10 nodes; 16 is safe` for each threshold."""
     line = grid.get_line(axis, scan.position)
     words = WORDS[scan.kind]
-    valid = [key for key, point in line.items() if point.status in {"completed", "out_of_memory"}]
+    valid = _list_valid(grid, axis, scan)
     first, last = valid[0], valid[-1]
     if not scan.thresholds:
         names = {"first": axis.phrases[first], "last": axis.phrases[last]}

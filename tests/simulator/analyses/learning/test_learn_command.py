@@ -44,7 +44,8 @@ def test_plans_share_one_table_and_one_plot(run_learn, tmp_path):
     options += ("--rate", "0.5", "--rate", "9")
     code, out, _ = run_learn("all-reduce", "local-sgd", options=options)
     assert code == 0
-    heading, _, _, *rows = out.splitlines()
+    heading, _, table, _ = out.split("\n\n")
+    rows = table.splitlines()[1:]
     assert heading.startswith("quadratic")
     assert [row.split()[1] for row in rows] == ["all-reduce", "local-sgd"]
     assert [row.split()[3] for row in rows] == ["0.5", "0.5"]

@@ -105,17 +105,17 @@ def test_assumption_that_could_change_the_winner_is_on_the_screen():
 
 
 @pytest.mark.parametrize(
-    ("over", "options", "verb"),
+    ("options", "verb"),
     [
-        ({"micro": [4096, 8192]}, {"overrides": {"global": 32768}}, "search"),
-        ({"nodes": [1, 2]}, {"within": {"step": "1 ms"}}, "search"),
-        ({"parallelism": ["data", "fsdp"]}, {"show": "memory"}, "plan.toml"),
+        ({"over": {"micro": [4096, 8192]}, "overrides": {"global": 32768}}, "search"),
+        ({"over": {"nodes": [1, 2]}, "within": {"step": "1 ms"}}, "search"),
+        ({"over": {"parallelism": ["data", "fsdp"]}, "show": "memory"}, "plan.toml"),
     ],
 )
-def test_next_step_is_a_command_that_runs(simulate, tmp_path, monkeypatch, over, options, verb):
+def test_next_step_is_a_command_that_runs(simulate, tmp_path, monkeypatch, options, verb):
     monkeypatch.chdir(tmp_path)
     SMALL.replace(nodes=2).save("plan.toml")
-    findings = scale("plan.toml", over, **options).findings
+    findings = scale("plan.toml", **options).findings
     (step,) = (each for each in findings if each.kind == "next step" and each.is_relevant)
     _, *arguments = shlex.split(step.command)
     assert arguments[0] == verb

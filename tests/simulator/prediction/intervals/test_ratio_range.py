@@ -9,7 +9,7 @@ import pytest
 
 from rehearsal import Plan, compare, scale
 from rehearsal.simulator.prediction.sweeping.ratio_range import (
-    NETWORK_COVERAGE_NOTE,
+    NETWORK_COVERAGE,
     error_range,
     is_too_close,
 )
@@ -128,9 +128,9 @@ def test_compare_reaches_the_shared_fabric_as_scale_does(scaling):
 
 def test_ranges_between_networks_say_what_they_hold(scaling):
     links = sweep(DDP, {"cluster.network.link": ["ethernet-10", "infiniband-ndr"]})
-    assert NETWORK_COVERAGE_NOTE in links.text()
-    assert NETWORK_COVERAGE_NOTE in compare(*(point.plan for point in links.points)).text()
-    assert NETWORK_COVERAGE_NOTE not in scaling.text()
+    assert NETWORK_COVERAGE.text in links.text()
+    assert NETWORK_COVERAGE.text in compare(*(point.plan for point in links.points)).text()
+    assert NETWORK_COVERAGE.text not in scaling.text()
 
 
 def test_every_format_has_the_range(scaling):
