@@ -19,7 +19,7 @@ from rehearsal.simulator.output.table import Column, Table
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.text.overrides import format_set_options
-from rehearsal.simulator.prediction.intervals.table import COMMANDS
+from rehearsal.simulator.prediction.intervals.table import get_command
 from rehearsal.simulator.prediction.simulation_cost import check_simulation_cost
 from rehearsal.simulator.profiles.measured_networks import MeasuredNetwork
 from rehearsal.units import Seconds
@@ -160,10 +160,10 @@ class Diagnosis(NamedTuple):
             return []
         if next_run.is_one_rank:
             text = f"to {next_run.purpose}, run one rank of the target on one GPU"
-            return [Finding("next step", text, command=COMMANDS["one-rank"])]
+            return [Finding("next step", text, command=get_command("one-rank"))]
         text = f"to {next_run.purpose}, time this variant of {next_run.base}, and add it"
         options = format_set_options({**next_run.changes, "cluster.profile": "PROFILE"})
-        command = f"{COMMANDS['run']} {options}"
+        command = f"{get_command('run')} {options}"
         # The plan already has the changes, so applying them again leaves it as it is.
         return [
             Finding(

@@ -10,8 +10,8 @@ from pathlib import Path
 from rehearsal import search, simulate
 from rehearsal.simulator.analyses.search.mixed_estimator import build_estimator
 from rehearsal.simulator.analyses.search.mixed_report import (
-    describe_fastest_type,
-    describe_work_split,
+    compare_with_fastest_type,
+    list_split_findings,
 )
 from rehearsal.simulator.analyses.search.parallel_layout import get_layout
 from rehearsal.simulator.analyses.search.request import SearchRequest
@@ -210,8 +210,8 @@ def report_search(plan):
     return [
         *format_report({"winner": report["plans"][0]["set"], "alone": report["fastest_type"]}),
         *(f"row: {' '.join(line.split())}" for line in table),
-        f"split: {describe_work_split(result.ranked[0]) or '-'}",
-        f"verdict: {describe_fastest_type(result)}",
+        f"split: {'; '.join(describe(list_split_findings(result.ranked[0]))) or '-'}",
+        f"verdict: {describe([compare_with_fastest_type(result)])[0]}",
     ]
 
 

@@ -4,9 +4,9 @@ import shlex
 from typing import NamedTuple
 
 from rehearsal import calibrate, simulate
-from rehearsal.calibration.from_training.diagnosis import Diagnosis
 from rehearsal.simulator.planning.plan_source import to_plan
-from rehearsal.simulator.planning.text.overrides import format_set_options
+from rehearsal.simulator.planning.text.overrides import format_assignments, format_set_options
+from tests.findings import select
 
 
 class Promise(NamedTuple):
@@ -31,14 +31,18 @@ def read_promises(calibration):
     if (next_run := calibration.next_run) is None:
         return
     text = calibration.text(explain=True)
-    lines = [line for line in Diagnosis((), next_run).format_next_run() if "--set" in line]
-    assert "\n".join(lines) in text
-    run_overrides = shlex.split("\n".join(lines).replace("\\\n", ""))[1::2]
+    printed = " ".join(text.replace("\\\n", "").split())
+    commands = [each.command for each in select(calibration, "next step") if each.overrides]
+    assert all(command in printed for command in commands)
+    # The last option names the profile that the run is added to.
+    run_overrides = shlex.split("".join(commands).partition(" TIME ")[2])[1:-2:2]
     for explanation in calibration.explanations:
         if (step_time := next_run.expected_s.get(explanation.cause)) is None:
             continue
         options = format_set_options(explanation.plan_changes)
-        assert options in " ".join(text.replace("\\\n", "").split())
+        assert all(
+            f"--set {word}" in printed for word in format_assignments(explanation.plan_changes)
+        )
         yield Promise(explanation.cause, shlex.split(options)[1::2] + run_overrides, step_time)
 
 

@@ -26,7 +26,7 @@ from rehearsal.simulator.prediction.intervals.measured_links import has_bounded_
 from rehearsal.simulator.prediction.intervals.shared_fabric import count_fitted_nodes
 from rehearsal.simulator.prediction.intervals.shifts import OTHER_PREDICTIONS
 from rehearsal.simulator.prediction.intervals.step_uncertainty import get_uncertainty
-from rehearsal.simulator.prediction.intervals.table import COMMANDS, load_table
+from rehearsal.simulator.prediction.intervals.table import get_command, load_table
 from rehearsal.simulator.prediction.intervals.uncertainty import UnknownEffect
 from rehearsal.simulator.prediction.results.prediction import (
     Prediction,
@@ -92,7 +92,7 @@ def _with_measurement(
     effect: UnknownEffect, measurement: _Measurement, cluster: Cluster
 ) -> UnknownEffect:
     measure, method = measurement
-    command = COMMANDS[method]
+    command = get_command(method)
     if method == "links" and not cluster.device.is_cpu:
         command += " --device cuda"
     if method == "links" and load_table().unknowns[effect.name].nodes:

@@ -70,7 +70,7 @@ def join_side_by_side(left: Sequence[str], right: Sequence[str]) -> str:
 
 
 def wrap_command(command: str, prefix: str) -> list[str]:
-    """Return a shell command as lines after a prefix, continued with a backslash before an option."""
+    """Return a shell command after a prefix, as lines that a backslash continues."""
     first, *options = _OPTION_START.split(command)
     lines = [prefix + first]
     for option in options:

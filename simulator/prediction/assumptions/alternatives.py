@@ -26,7 +26,6 @@ from rehearsal.simulator.planning.libraries.registry import LIBRARIES, USUAL_LIB
 from rehearsal.simulator.planning.model_setup.model_builder import list_attention_calls
 from rehearsal.simulator.planning.model_setup.moe_implementation import list_other_dispatchers
 from rehearsal.simulator.planning.network.auto_algorithm import ALGORITHM_KEY
-from rehearsal.simulator.planning.network.unseen_links import has_long_links
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sections.cluster import ClusterSection
 from rehearsal.simulator.planning.sections.short_keys import (
@@ -44,6 +43,7 @@ from rehearsal.simulator.prediction.assumptions.transport_limits import (
     LARGE_BUCKET,
     TCP_LIMIT_KEY,
     TCP_WINDOW_KEY,
+    iter_bucket_size,
 )
 from rehearsal.simulator.profiles.device_file import load_device
 from rehearsal.simulator.profiles.kernel_rates.attention import attention_kernels
@@ -127,6 +127,8 @@ def iter_alternatives(
     library = LIBRARIES.get(plan.training.library or "")
     if links := [*iter_link_alternatives(plan.cluster, assumption)]:
         yield from links
+    elif key == BUCKET_KEY and assumption in iter_bucket_size(plan.source):
+        yield {key: LARGE_BUCKET}
     elif key == ALGORITHM_KEY:
         yield {key: FASTEST_ALGORITHM}
     elif key == "training.grouped_gemm" and value != "loop" and plan.traits.stacks_experts:
@@ -169,8 +171,6 @@ def iter_link_alternatives(
     elif key in _LINK_CHOICES:
         if key != MULTIPATH_KEY or has_switch_tiers(cluster):
             yield {key: _LINK_CHOICES[key]}
-    elif key == BUCKET_KEY and has_long_links(cluster):
-        yield {key: LARGE_BUCKET}
     elif key == NICS_KEY:
         yield from ({key: count} for count in (1, cluster.gpus_per_node) if count != value)
     elif key == "cluster.fabric":

@@ -12,19 +12,6 @@ from typing import Any, NamedTuple
 from rehearsal.units import Ratio
 
 TABLE_FILE = Path(__file__).with_name("unknowns.toml")
-COMMANDS = {
-    "one-rank": "simulate export PLAN --one-rank",
-    "run": "simulate calibrate --from-run PLAN TIME",
-    "trusted-run": "simulate calibrate --from-run PLAN TIME --trust-runs",
-    "log": "simulate calibrate --from-run PLAN LOG",
-    "machine": "simulate calibrate",
-    "links": "simulate calibrate --links",
-    "nccl-tests": "simulate calibrate --from-nccl-tests LOG",
-    "expert-load": "simulate PLAN --set expert_imbalance=X",
-    "response-length": "simulate PLAN --set rollout.response_length=N",
-    "": "",
-}
-"""The command of each method by which an unknown is measured."""
 
 Conditions = Mapping[str, Any]
 """A value, or a list of allowed values, for each of some facts."""
@@ -41,8 +28,8 @@ class Unknown(NamedTuple):
         varies: What it changes. `shifts.py` lists the choices.
         fast, slow: The ends of its 90 % range, as factors on the time of what it changes.
         source: Where those ends come from.
-        measure, method: What to measure to narrow it, and by which of `COMMANDS`. Empty if no
-            measurement can.
+        measure, method: What to measure to narrow it, and by which of the table's methods. Empty
+            if no measurement can.
         nodes: How many nodes that takes, if it depends on the plan: the `fewest` that the job fits
             on, `two`, or a `quarter` of the plan's.
         when: The unknown applies if all of these facts hold.
@@ -69,10 +56,16 @@ class Unknown(NamedTuple):
 
 
 class Table(NamedTuple):
-    """The unknowns by name, and how far a budget lies towards the slow end of an interval."""
+    """The content of `unknowns.toml`.
+
+    Fields:
+        budget_share: How far a budget lies towards the slow end of an interval.
+        commands: The command of each method of measuring.
+    """
 
     unknowns: Mapping[str, Unknown]
     budget_share: Ratio
+    commands: Mapping[str, str]
 
 
 class Facts(NamedTuple):
@@ -107,7 +100,13 @@ def load_table() -> Table:
     """Load the table of unknowns."""
     content = tomllib.loads(TABLE_FILE.read_text("utf-8"))
     unknowns = {name: Unknown(name, **row) for name, row in content["unknowns"].items()}
-    return Table(unknowns, content["budget"]["share"])
+    commands = {name: method["command"] for name, method in content["methods"].items()}
+    return Table(unknowns, content["budget"]["share"], commands)
+
+
+def get_command(method: str) -> str:
+    """Return the command of a method of measuring; empty for no method."""
+    return load_table().commands[method] if method else ""
 
 
 def select_unknowns(facts: Facts) -> list[Unknown]:

@@ -15,7 +15,7 @@ from rehearsal.simulator.prediction.intervals.formula import (
     combine,
     find_budget,
 )
-from rehearsal.simulator.prediction.intervals.table import COMMANDS, load_table
+from rehearsal.simulator.prediction.intervals.table import get_command, load_table
 from rehearsal.units import Ratio, Seconds
 
 
@@ -85,6 +85,6 @@ class Uncertainty(NamedTuple):
             row = load_table().unknowns[name]
             fast, slow = clip(combine(shifts), lowest=self.lowest).times(time)
             if fast < slow:
-                command = COMMANDS[row.method]
+                command = get_command(row.method)
                 effects.append(UnknownEffect(name, row.title, fast, slow, row.measure, command))
         return sorted(effects, key=lambda effect: effect.fast_s / effect.slow_s)

@@ -85,7 +85,7 @@ def test_a_setting_is_only_a_default_of_its_library(tmp_path):
     plan = with_setting(MOE_PLAN, tmp_path, KEY, "loop")
     result = predict(plan)
     assert result.to_json()["calibrated_settings"] == {KEY: "loop"}
-    assert "carried over" in result.text()
+    assert "which explained the profile's runs" in " ".join(result.text().split())
     assert (result.assumptions[0].key, result.assumptions[0].origin) == (KEY, "calibration")
     assert '"loop"' not in plan.dump() + str(plan)
     for changes in ({KEY: "torch"}, {"training.library": "hf-fsdp"}, {"cluster.profile": None}):

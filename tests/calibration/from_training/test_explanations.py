@@ -184,7 +184,7 @@ def test_the_nearest_causes_are_shown_if_none_gives_all_times():
     calibration = calibrate([(slow, 2 * step_time(slow)), (fast, 0.6 * step_time(fast))])
     assert calibration.explanations
     assert not any(each.fits for each in calibration.explanations)
-    assert "No single cause gives all measured times" in calibration.text()
+    assert "no single cause gives all measured times" in calibration.text()
 
 
 def test_a_cause_is_found_beside_a_site_that_is_a_little_slow():
@@ -305,7 +305,7 @@ def test_a_wait_for_the_loader_that_a_trace_shows_is_certain():
     changes = calibration.explanations[0].plan_changes
     assert step_time(RESNET_PLAN.replace(changes)) == pytest.approx(stalled.step_time, rel=0.01)
     assert calibration.parameters == pytest.approx(calibration.usual, rel=0.01)
-    assert "The trace shows" in calibration.text()
+    assert "the trace shows" in calibration.text()
 
 
 def test_report_json_and_diagnosis_agree_and_their_flags_work(tmp_path, site, capsys):

@@ -39,7 +39,7 @@ PLAN_TEXT = (
 @pytest.fixture(autouse=True)
 def skip_diagnosis(monkeypatch):
     """The diagnosis takes most of a calibration's time, and is tested elsewhere."""
-    monkeypatch.setattr(entry_point, "diagnose_runs", lambda *_: Diagnosis((), None))
+    monkeypatch.setattr(entry_point, "diagnose_runs", lambda *_: Diagnosis((), None, ()))
 
 
 @pytest.fixture

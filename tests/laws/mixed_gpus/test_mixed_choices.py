@@ -3,7 +3,7 @@
 import pytest
 
 from rehearsal import search, simulate
-from rehearsal.simulator.analyses.search.mixed_report import describe_work_split
+from rehearsal.simulator.analyses.search.mixed_report import list_split_findings
 from rehearsal.simulator.output.reporting.mixed_gpus import (
     list_mixed_findings,
     list_type_rows,
@@ -207,7 +207,10 @@ def test_the_json_has_both_choices():
 @pytest.mark.parametrize(
     ("changes", "text"),
     [
-        ({"batch.global": 96, "gpus_per_node": 3}, "its replicas run {} to {} micro-batches."),
+        (
+            {"batch.global": 96, "gpus_per_node": 3},
+            "the winner's replicas run {} to {} micro-batches",
+        ),
         ({"batch.global": 4}, ""),
     ],
     ids=["many replicas", "even"],
@@ -216,10 +219,9 @@ def test_a_search_gives_the_range_of_many_shares(changes, text):
     kept = ["tensor", "context", "micro", "recompute", "schedule", "zero", "pipeline"]
     plan = make_mixed(changes)
     shares = resolve_plan(plan.replace(BATCH_BY_TIME)).microbatches_per_replica
-    description = describe_work_split(search(plan, keep=kept).ranked[0])
+    lines = describe(list_split_findings(search(plan, keep=kept).ranked[0]))
 
-    assert description.rpartition(": ")[2] == text.format(min(shares), max(shares))
-    assert bool(description) == bool(text)
+    assert "".join(lines) == text.format(min(shares), max(shares))
 
 
 def test_the_lines_give_each_type_its_part_of_the_bill():

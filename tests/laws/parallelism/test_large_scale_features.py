@@ -69,7 +69,7 @@ def test_expert_groups_that_span_racks_slow_the_step_and_add_a_note():
     assert predict_step_time(MOE_PLAN, **full_racks) > 1.3 * predict_step_time(
         MOE_PLAN, **full_racks, nvlink_domain=64
     )
-    assert "nvlink_domain = 64 avoids that" in notes_text(MOE_PLAN, **full_racks)
+    assert "with cluster.nvlink_domain = 64" in notes_text(MOE_PLAN, **full_racks)
     assert "straddle" not in notes_text(MOE_PLAN, **full_racks, nvlink_domain=64)
 
 

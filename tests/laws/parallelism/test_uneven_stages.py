@@ -26,7 +26,7 @@ def test_the_report_names_the_uneven_stages_and_proposes_to_balance_them():
     assert (result.step_time_s, balanced.step_time_s) == pytest.approx((5.50, 3.60), rel=0.01)
     text = unwrap(result.text())
     assert "bottleneck compute (61%), then uneven stages (36%)" in text
-    assert "3.60 s (time -35%) with --set parallelism.balance=time" in text
+    assert "with --set parallelism.balance=time: time -35% (3.60 s)" in text
     proposal = result.to_json(assumptions=True)["balanced"]
     assert proposal["step_time_s"] == pytest.approx(balanced.step_time_s)
     assert "--set parallelism.balance=time" not in balanced.text()

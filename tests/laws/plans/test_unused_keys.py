@@ -242,11 +242,14 @@ post_validation = true
 
 
 def printed_notes(path, capsys):
-    with pytest.raises(SystemExit) as end:
-        main([str(path), "--json"])
-    assert not end.value.code
-    out, err = capsys.readouterr()
-    return json.loads(out)["notes"], err
+    """Return the notes of the JSON, and the text report on one line."""
+    outputs = []
+    for options in (["--json"], []):
+        with pytest.raises(SystemExit) as end:
+            main([str(path), *options])
+        assert not end.value.code
+        outputs.append(capsys.readouterr().out)
+    return json.loads(outputs[0])["notes"], " ".join(outputs[1].split())
 
 
 def test_cli_prints_a_no_effect_note_for_each_unused_key(tmp_path, capsys):
@@ -257,10 +260,10 @@ def test_cli_prints_a_no_effect_note_for_each_unused_key(tmp_path, capsys):
         f"{section}.{key}" for section in ("parallelism", "training") for key in sections[section]
     }
 
-    notes, err = printed_notes(path, capsys)
+    notes, report = printed_notes(path, capsys)
 
     assert {note.split()[0] for note in notes if "has no effect" in note} == keys
-    assert all(note in err for note in notes)
+    assert all(note in report for note in notes)
     assert simulate(path).notes == notes
 
 
@@ -279,11 +282,11 @@ def test_benchmark_plans_get_unused_key_notes_too(table, tmp_path, capsys):
     cluster = '[cluster]\ndevice = "a100"\ngpus_per_node = 4\nread_rate = 5.0'
     path.write_text(f"{table}\n{cluster}")
 
-    notes, err = printed_notes(path, capsys)
+    notes, report = printed_notes(path, capsys)
 
     (note,) = notes
     assert note.startswith("cluster.read_rate has no effect")
-    assert note in err
+    assert note in report
 
 
 def test_unused_training_key_is_found_on_a_128_node_ring():

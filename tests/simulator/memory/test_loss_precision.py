@@ -106,7 +106,7 @@ def test_a_job_that_needs_an_assumed_fused_loss_is_close_and_names_the_key():
     data = assumed.to_json()
     assert (data["fits"], data["allocator_retry_risk"]) == ("close", False)
     assert data["memory_interval_bytes"] == stated.to_json()["memory_interval_bytes"]
-    assert "only with a fused loss: set model.fused_loss = true" in unwrap(assumed.text())
+    assert "if the job has one with model.fused_loss = true" in unwrap(assumed.text())
     assert simulate(COMPILED.replace(micro=1)).fits == "yes"
 
 

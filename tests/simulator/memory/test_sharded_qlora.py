@@ -188,7 +188,7 @@ def test_advice_says_how_the_tool_loads_on_the_host(changes, option):
 def test_advice_names_transformers_4_if_no_option_loads_on_the_host(changes):
     result = simulate(LARGE.replace(changes), engine="analytical")
 
-    assert "with transformers 4, which loads on the host" in " ".join(result.text().split())
+    assert "transformers 4 loads the model on the host" in " ".join(result.text().split())
     assert all(remedy.other_library for remedy in find_remedies(result))
 
 

@@ -168,5 +168,5 @@ def test_libraries_of_a_recent_pytorch_get_cudnn_on_hopper(library, written):
     ],
 )
 def test_report_gives_the_effect_of_another_release_of_sdpa(changes, alternative):
-    text = simulate(PADDED.replace(changes), engine="analytical").text()
+    text = simulate(PADDED.replace(changes), engine="analytical").text(explain=True)
     assert f'with {KERNEL} = "{alternative}": time' in text

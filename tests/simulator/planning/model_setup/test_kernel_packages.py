@@ -31,9 +31,9 @@ def flatten(text):
     return " ".join(text.split())
 
 
-def test_report_names_the_packages_right_after_the_verdict():
+def test_report_names_the_packages_on_the_screen():
     result = simulate(PLAN, engine="analytical")
-    assert re.search(f"\n  memory .*\n  {NEEDS.replace(' ', ' +')}; otherwise", result.text())
+    assert re.search(f"\n  {NEEDS.replace(' ', ' +')}; otherwise", result.text())
     assert result.required_packages == PACKAGES
     assert result.to_json()["required_packages"] == list(PACKAGES)
 

@@ -71,8 +71,7 @@ def test_job_without_offloading_has_no_such_unknown():
 
 def test_every_output_of_a_prediction_names_the_assumption():
     result = simulate(OFFLOADED)
-    first_screen = result.text().splitlines()[:20]
-    assert has_warning(*first_screen)
+    assert has_warning(result.text())
     assert has_warning(unescape(result.to_html()))
     assert "measure the job on one full node" in " ".join(result.text().split())
 
@@ -197,7 +196,9 @@ def test_search_that_advises_offloading_gives_the_time_on_a_slow_host():
 def test_oom_advice_gives_the_time_on_a_slow_host(typical_host, tmp_path):
     result = simulate(ONE_GPU)
     remedy = result.to_json()["remedy"]
-    assert f"or x {remedy['slow_host_ratio']:.1f} on a slow host" in " ".join(result.text().split())
+    assert f"time x {remedy['slow_host_ratio']:.1f} on a slow host" in " ".join(
+        result.text().split()
+    )
     assert "on a slow host" not in simulate(ONE_GPU.replace(typical_host)).text()
     slow = '[parameters]\n"site.cpu_optimizer" = 8.0\n"site.host_copy" = 8.0'
     on_slow_host = simulate(ONE_GPU.replace(remedy["change"] | write_profile(tmp_path, slow)))

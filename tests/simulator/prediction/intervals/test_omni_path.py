@@ -4,6 +4,7 @@ import pytest
 
 from rehearsal import Plan, calibrate, compare, scale, search, simulate
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
+from tests.findings import select
 
 CLUSTER = {
     "device": "a100-sxm4-80gb",
@@ -36,8 +37,8 @@ def test_fsdp_waits_for_the_network_and_the_report_asks_for_a_measurement():
     assert result.step_time_s == pytest.approx(9.1, rel=0.05)
     assert result.breakdown.exposed_communication_s > result.breakdown.compute_s
     assert "measure two nodes" in " ".join(result.text().split())
-    assert "WARNING" not in result.text()
-    assert "NCCL's known rate on omni-path-100, 5.06 GB/s per node" in result.text()
+    assert not select(result, "warning")
+    assert "NCCL's known rate on omni-path-100, 5.06 GB/s per node" in result.text(explain=True)
 
 
 @pytest.mark.parametrize(

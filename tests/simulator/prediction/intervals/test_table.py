@@ -7,7 +7,7 @@ import pytest
 from rehearsal import Plan, load_example, scale, simulate
 from rehearsal.simulator.prediction.intervals import table
 from rehearsal.simulator.prediction.intervals.facts import describe_training
-from rehearsal.simulator.prediction.intervals.table import COMMANDS
+from rehearsal.simulator.prediction.intervals.table import get_command
 from rehearsal.simulator.prediction.sweeping import cache
 from tests.paths import ROOT
 
@@ -21,9 +21,12 @@ fast = 1.0
 slow = 20.0
 source = "made up"
 measure = "the switches' counters"
-command = "ethtool -S"
+method = "counters"
 when = { link = "roce-25" }
 unless = { "cluster.network.bus_bandwidth" = true }
+
+[methods.counters]
+command = "ethtool -S"
 """
 
 
@@ -62,7 +65,7 @@ def test_every_row_has_a_source_and_asks_only_for_facts_that_exist():
     for row in table.load_table().unknowns.values():
         assert len(row.source) > 5
         assert row.fast <= row.slow
-        assert bool(row.measure) == bool(COMMANDS[row.method])
+        assert bool(row.measure) == bool(get_command(row.method))
         for name in (*row.when, *row.unless, *row.shared_by):
             owner = facts.plan
             for part in name.split(".") if "." in name else ():

@@ -277,5 +277,5 @@ def test_an_alternative_that_starves_the_generator_says_why_it_is_oom():
         max_response_length=256,
     )
     text = " ".join(simulate(plan).text().split())
-    assert "GiB, OOM because a generator's share of the memory is too small" in text
+    assert "GiB, OOM a generator's share of the memory would be too small" in text
     assert text.count("because a generator's share") == 1
