@@ -11,14 +11,14 @@ from rehearsal.simulator.planning.model_setup.model_customization import runs_tr
 from rehearsal.simulator.planning.plan import Plan
 
 
-def describe_packages(plan: Plan) -> str:
+def _describe_packages(plan: Plan) -> str:
     """Name the optional packages that a prediction assumes; empty if there are none."""
     names = [package.name for package in list_kernel_packages(plan, build_model(plan.model))]
     if not names:
         return ""
-    text = " and ".join(names)
+    text = f"{' and '.join(names)} must be installed"
     if not runs_transformers(plan.model, plan.training):
-        return f"{text}, whose kernels this prediction assumes"
+        return f"{text}; the prediction assumes these kernels"
     return f"{text}; otherwise Transformers runs slower PyTorch code, which may be OOM"
 
 
@@ -26,7 +26,7 @@ def list_package_findings(plans: Iterable[Plan]) -> list[Finding]:
     """Return the packages that some plans need."""
     # These parts of a plan decide, and few tables vary them.
     distinct = {(plan.model, plan.training, plan.cluster.device): plan for plan in plans}
-    packages = filter(None, map(describe_packages, distinct.values()))
+    packages = filter(None, map(_describe_packages, distinct.values()))
     return [Finding("needs", names) for names in dict.fromkeys(packages)]
 
 
@@ -34,7 +34,7 @@ def list_kernel_notes(*plans: Plan) -> list[str]:
     """Return the packages of a table's plans, without duplicates."""
     # These parts of a plan decide, and few tables vary them.
     distinct = {(plan.model, plan.training, plan.cluster.device): plan for plan in plans}
-    packages = filter(None, map(describe_packages, distinct.values()))
+    packages = filter(None, map(_describe_packages, distinct.values()))
     return [f"the job needs {names}" for names in dict.fromkeys(packages)]
 
 

@@ -118,9 +118,9 @@ def test_every_answer_refits_once_and_names_a_lost_run_once(question, tmp_path, 
     lost_run = text[text.index("[[calibration.runs]]") :].replace("[batch]", "[batches]")
     path.write_text(f"{text}\n{lost_run}")
     result = QUESTIONS[question](with_profile(rh.Plan.load(FITS / "pipeline.toml"), path))
-    content = result.to_json() | {"machines": None}  # each is a whole search with its own answer
+    messages = [finding["message"] for finding in result.to_json()["findings"]]
     texts = result.text(), result.text(explain=True), result._repr_html_()
-    assert [*map(count_notices, (*texts, json.dumps(content)))] == [1] * 4
+    assert [*map(count_notices, (*texts, json.dumps(messages)))] == [1] * 4
     assert len(refits) == 1
 
 

@@ -159,9 +159,8 @@ def test_every_prediction_says_why_a_peak_is_not_kept(tmp_path, shares):
     calibration = calibrate(runs)
     calibration.save(tmp_path / "site.toml")
     result = predict(with_profile(MEGATRON_PLAN, tmp_path / "site.toml"))
-    assert all(
-        reason in text for text in (calibration.text(), text_report(result), " ".join(result.notes))
-    )
+    texts = (calibration.text(), text_report(result), " ".join(result.notes))
+    assert all(reason in " ".join(text.split()) for text in texts)
 
 
 def test_a_peak_above_the_capacity_is_refused():

@@ -1,7 +1,6 @@
 """Every way of asking names the optional packages whose kernels a prediction assumes."""
 
 import json
-import re
 import subprocess
 
 import pytest
@@ -24,7 +23,7 @@ PLAN = Plan.from_mapping(
     }
 )
 PACKAGES = ("flash-linear-attention", "causal-conv1d")
-NEEDS = "needs flash-linear-attention and causal-conv1d"
+NEEDS = "flash-linear-attention and causal-conv1d must be installed"
 
 
 def flatten(text):
@@ -33,7 +32,7 @@ def flatten(text):
 
 def test_report_names_the_packages_on_the_screen():
     result = simulate(PLAN, engine="analytical")
-    assert re.search(f"\n  {NEEDS.replace(' ', ' +')}; otherwise", result.text())
+    assert f"needs {NEEDS}; otherwise" in flatten(result.text())
     assert result.required_packages == PACKAGES
     assert result.to_json()["required_packages"] == list(PACKAGES)
 

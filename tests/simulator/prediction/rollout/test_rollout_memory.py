@@ -278,4 +278,4 @@ def test_an_alternative_that_starves_the_generator_says_why_it_is_oom():
     )
     text = " ".join(simulate(plan).text().split())
     assert "GiB, OOM a generator's share of the memory would be too small" in text
-    assert text.count("because a generator's share") == 1
+    assert text.count("a generator's share") == 1
