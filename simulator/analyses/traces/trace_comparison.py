@@ -181,17 +181,21 @@ class TraceComparison(Reported):
             yield from _iter_diagnosis_findings(diagnosis)
             if diagnosis.explanations:
                 return
+        rows = self.rows
+        addends = self._addends
         gaps = {
             index: abs(row["trace_s"] - row["predicted_s"])
-            for index, row in enumerate(self.rows)
-            if row["part"] in self._addends and None not in row.values()
+            for index, row in enumerate(rows)
+            if row["part"] in addends and None not in row.values()
         }
-        if gaps and gaps[index := max(gaps, key=gaps.__getitem__)]:
-            row = self.rows[index]
-            times = _pair_times(row["trace_s"], row["predicted_s"])
+        if any(gaps.values()):
+            index = max(gaps, key=gaps.__getitem__)
+            times = _pair_times(rows[index]["trace_s"], rows[index]["predicted_s"])
             measured, predicted = map(format_seconds, times.values())
-            text = f"{row['part']} differs most: {measured}, against {predicted} predicted"
+            text = f"{rows[index]['part']} differs most: {measured}, against {predicted} predicted"
             yield Finding("reason", text, rows=(index,), figures=times)
+        elif diagnosis:
+            yield Finding("reason", "no cause stands out from the noise of a run")
 
     @property
     def _addends(self) -> set[str]:
@@ -215,10 +219,13 @@ class TraceComparison(Reported):
 
     def _iter_next_steps(self) -> Iterator[Finding]:
         issues = [*find_plan_contradictions(self.trace, get_resolved_plan(self.prediction))]
-        yield from (Finding("next step", issue.hint) for issue in issues[:1])
-        if self._diagnosis and not issues:
+        if issues:
+            yield Finding("next step", issues[0].hint, key=issues[0].key)
+        elif self._diagnosis:
             command = "simulate calibrate --from-run PLAN.toml TRACE"
             yield Finding("next step", "fit a profile to this run", command=command)
+        elif not self.trace.is_profiled:
+            yield Finding("next step", "to find a cause, compare a profiler trace of the job")
 
     def _label_rows(self, *, explain: bool = False) -> list[tuple[str, dict[str, Any]]]:
         """Return the parts and kernel classes as people read them; `rows` keeps its names."""
