@@ -16,6 +16,7 @@ from rehearsal.simulator.analyses.point_unknowns import list_measurement_finding
 from rehearsal.simulator.analyses.row_differences import compare_plans
 from rehearsal.simulator.analyses.scaling.answers.best_row import find_best
 from rehearsal.simulator.analyses.scaling.answers.question import find_nearest_to_fit
+from rehearsal.simulator.analyses.scaling.answers.thresholds import measure_room
 from rehearsal.simulator.analyses.scaling.baseline_names import describe_baselines
 from rehearsal.simulator.analyses.scaling.curve_limits import LIMIT_HEADING
 from rehearsal.simulator.analyses.scaling.grid_table import CLOSE_MARK, is_close_to_oom
@@ -24,6 +25,7 @@ from rehearsal.simulator.analyses.scaling.scaling_data import ScalingData
 from rehearsal.simulator.analyses.scaling.scaling_limit import MIN_SPEEDUP_PER_DOUBLING
 from rehearsal.simulator.analyses.scaling.sweep_axes import Position, SweepGrid
 from rehearsal.simulator.analyses.scaling.sweep_view import SweepView
+from rehearsal.simulator.analyses.scaling.thresholds.conditions import bind_limits, measure_slack
 from rehearsal.simulator.analyses.scaling.thresholds.labels import KNEE_HEADING
 from rehearsal.simulator.analyses.scaling.thresholds.record import MIN_NETWORK_GAIN
 from rehearsal.simulator.errors import RehearsalError
@@ -80,8 +82,26 @@ def iter_legends(
         yield Finding("legend", text)
     totals = (columns.DURATION, columns.COST, *BUDGET_COLUMNS)
     if (has_rows or view.quantity.column in totals) and (best := view.best) is not None:
+        chosen = _find_chosen_row(view) or best
         is_stated = view.quantity.column in BUDGET_COLUMNS
-        yield columns.build_budget_finding(grid.points[best], grid.rows[best], is_stated=is_stated)
+        point = grid.points[chosen]
+        if budget := columns.build_budget_finding(point, grid.rows[chosen], is_stated=is_stated):
+            yield replace(budget, is_relevant=not view.asks_about_memory())
+
+
+def _find_chosen_row(view: SweepView) -> Position | None:
+    """Return the row that just meets the limits on a curve, which is the one a user would take."""
+    axis = view.grid.numeric_axis
+    if not (axis and any(scan.kind == "limit" and scan.thresholds for scan in view.scans)):
+        return None
+    scan = max((each for each in view.scans if each.thresholds), key=measure_room)
+    line = view.grid.get_line(axis, scan.position)
+    limits = bind_limits(view.limits, line.values())
+    slacks = {label: measure_slack(limits, point) for label, point in line.items()}
+    met = [label for label, slack in slacks.items() if slack is not None and slack >= 0]
+    if not met:
+        return None
+    return axis.move(scan.position, met[0] if scan.thresholds[0].is_minimum else met[-1])
 
 
 def iter_memory_findings(grid: SweepGrid, *, has_rows: bool) -> Iterator[Finding]:

@@ -115,10 +115,6 @@ class PointMetrics:
     launch_issues: tuple[PlanIssue, ...] = ()
 
     @property
-    def launch_problem(self) -> str:
-        return " | ".join(issue.problem for issue in self.launch_issues)
-
-    @property
     def whole_uncertainty(self) -> Uncertainty:
         """The uncertainty of the step time, with other draws as far as they were predicted."""
         assert self.uncertainty is not None
@@ -201,15 +197,14 @@ class SweepPoint:
     plan: Plan | None
     status: PointStatus
     issues: tuple[PlanIssue, ...] = ()
-    reason: str = ""
     measures: PointMetrics | None = None
 
-    def __post_init__(self) -> None:
-        """Derive the reason."""
-        if self.issues and self.status == "cannot_launch":
-            object.__setattr__(self, "reason", " | ".join(each.problem for each in self.issues))
-        elif self.issues:
-            object.__setattr__(self, "reason", describe_issues(self.issues))
+    @property
+    def reason(self) -> str:
+        """The `issues` in one line, or empty."""
+        if self.status == "cannot_launch":  # as in a result's `launch_problems`
+            return " | ".join(issue.problem for issue in self.issues)
+        return describe_issues(self.issues)
 
     @property
     def is_feasible(self) -> bool:

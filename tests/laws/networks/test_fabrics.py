@@ -14,6 +14,7 @@ from rehearsal.simulator.planning.network.routed_graph import build_routed_netwo
 from rehearsal.simulator.prediction.any_plan import to_any_plan
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
 from rehearsal.simulator.prediction.resolve import resolve_plan
+from tests.findings import select
 
 MULTIPATH = "cluster.network.multipath"
 SEED = "cluster.network.seed"
@@ -22,7 +23,7 @@ RACKS = {"topology": "leaf-spine", "hosts_per_leaf": 2, "spines": 16}
 ECMP = RACKS | {"multipath": "hashed", "placement": "rank"}
 DEALT = [0, 2, 4, 6, 1, 3, 5, 7]  # consecutive nodes are in different racks
 LINKS = {"link": ["roce-400", "infiniband-ndr"]}
-BALANCE_NOTE = "RoCE is assumed to balance its load perfectly"
+BALANCE_NOTE = "RoCE balances its load perfectly"
 
 # Time ÷ that on an ideal switch in the packet simulator Broadcom/csg-htsim (841d9e7b): NDP with one
 # path per flow at 100 Gbit/s, packets of 9,000 bytes and 4.6 MB per NIC, the mean of 3 to 9 seeds.
@@ -248,7 +249,9 @@ def test_report_and_sweep_give_the_time_under_plain_ecmp():
     assert time == pytest.approx(8.4, rel=0.05)
     assert re.search(rf'"hashed": time \+\d+% \({time:.2f} s\)', unwrap(simulate(plan)))
     sweep = scale(plan, {"link": ["infiniband-ndr", "roce-400"]})
-    assert f"roce-400 would take {time:.2f} s" in unwrap(sweep)
+    (balance,) = select(sweep, key=MULTIPATH)
+    assert (balance.where, balance.is_relevant) == ("roce-400", True)
+    assert balance.effect.step_time_s == time
     effects = {assumption.key: assumption for assumption in sweep.assumptions}
     assert effects[MULTIPATH].step_time_s == time
 
@@ -278,13 +281,13 @@ def test_every_comparison_of_roce_with_infiniband_states_the_assumption(network)
         compare(plan, plan.replace(link="infiniband-ndr")),
     ):
         assert BALANCE_NOTE in unwrap(answer)
-        assert ("under plain ECMP" in unwrap(answer)) == bool(network)
+        assert any(each.effect for each in select(answer, key=MULTIPATH)) == bool(network)
     assert BALANCE_NOTE not in unwrap(scale(plan, {"link": ["roce-200", "roce-400"]}))
 
 
 def test_comparison_over_topologies_names_the_one_on_which_ecmp_costs_most():
     sweep = scale(build_mlp(), LINKS, variants={"switch": {}, "racks": RACKS, "rails": RAILS})
-    assert "The row with racks, roce-400 would take" in unwrap(sweep)
+    assert [each.where for each in select(sweep, key=MULTIPATH)] == ["racks, roce-400"]
 
 
 @pytest.mark.parametrize("factor", [0.01, 0.25, 0.9])

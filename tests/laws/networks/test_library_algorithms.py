@@ -6,6 +6,7 @@ import pytest
 
 from rehearsal import Plan, export_plan, scale, simulate
 from rehearsal.units import format_quantity
+from tests.findings import select
 
 TOPOLOGY = "cluster.network.topology"
 ON_A_RING = Plan.from_mapping(
@@ -89,17 +90,18 @@ def test_report_proposes_custom_algorithms_and_names_the_users_own_sends(library
 def test_sweep_gives_both_times(library):
     plan = ON_A_RING.replace(library=library, nodes=4, global_=8)
     nccl, own = (step_time(plan, algorithm=name) for name in ("library", "fastest"))
-    sentence = (
-        f"NCCL's algorithms take {seconds(nccl)}, and custom ones written with send/recv"
-        f' {seconds(own)} (algorithm = "fastest")'
-    )
     sweep = scale(plan, {TOPOLOGY: ["switch", "ring"]})
-    assert f"With ring, {sentence}." in unwrap(sweep.text())
+    (option,) = select(sweep, "option")
+    assert (option.where, option.is_relevant) == ("ring", True)
+    assert (option.effect.step_time_s, option.effect.time_ratio) == pytest.approx((own, own / nccl))
+    assert f"({seconds(own)})" in unwrap(sweep.text())
     switch, ring = sweep.rows
     assert switch["library_step_time_s"] is switch["fastest_step_time_s"] is None
     assert [ring["library_step_time_s"], ring["fastest_step_time_s"]] == pytest.approx([nccl, own])
     grid = scale(plan, {TOPOLOGY: ["switch", "ring"], "nodes": [2, 4]})
-    assert f"With ring, 4 nodes, {sentence}." in unwrap(grid.text())
+    assert [(each.where, each.effect) for each in select(grid, "option")] == [
+        ("ring, 4 nodes", option.effect)
+    ]
 
 
 def test_close_times_and_named_algorithms_get_no_remark():
@@ -118,7 +120,7 @@ def test_gossip_beats_the_all_reduce_that_a_user_can_launch_on_a_ring():
     all_reduce, gossip = sweep.rows
     times = all_reduce["step_time_s"], gossip["step_time_s"], all_reduce["fastest_step_time_s"]
     assert times == pytest.approx((5.48, 3.58, 3.21), rel=0.01)
-    assert "lowest with gossip" in unwrap(sweep.text())
+    assert select(sweep, "best")[0].rows == (1,)
 
 
 def test_collective_on_three_sparks_takes_nccls_measured_time():
@@ -127,10 +129,10 @@ def test_collective_on_three_sparks_takes_nccls_measured_time():
     result = report.prediction
     assert result.time_s == pytest.approx(0.1239, rel=0.03)
     assert report.to_json()["fastest_time_s"] == pytest.approx(result.time_s / 2, rel=0.02)
-    sentence = f"NCCL's algorithms take {seconds(result.time_s)}, and custom ones"
-    assert sentence in report.text()
     sweep = scale(THREE_SPARKS, {TOPOLOGY: ["switch", "ring"]})
-    assert sentence in unwrap(sweep.text())
+    for answer in (report, sweep):
+        (option,) = select(answer, "option")
+        assert (option.effect.step_time_s, option.is_relevant) == (result.fastest_time_s, True)
     assert [row["fastest_time_s"] for row in sweep.rows] == [None, result.fastest_time_s]
 
 

@@ -161,7 +161,9 @@ def test_the_table_of_networks_drops_the_least_recently_used_entry():
 def test_the_bucket_size_leads_the_assumptions_across_sites():
     line = 'assumed gradient buckets of 26.2 MB on a long link with synchronization.bucket = "1 GB"'
     assert f"{line}: time -81% (1.20 s)" in read(simulate(TWO_SITES))
-    assert "With bucket=1 GB" in read(scale(TWO_SITES, {"sites.latency": ["1 us", "10 ms"]}))
+    assert 'with synchronization.bucket = "1 GB"' in read(
+        scale(TWO_SITES, {"sites.latency": ["1 us", "10 ms"]})
+    )
 
 
 @pytest.mark.parametrize(
@@ -178,8 +180,8 @@ def test_every_conclusion_says_that_a_lead_of_tcp_is_unchecked():
     plan = SHORT.replace(library="fsdp", sockets=16)
     over = {"link": ["roce-100", "ethernet-100"]}
     keep = ["tensor", "pipeline", "context", "zero", "shard"]
-    assert UNCHECKED in scale(plan, over).answer
-    assert UNCHECKED in search(plan, over=over, keep=keep).answer
+    assert UNCHECKED in read(scale(plan, over))
+    assert UNCHECKED in read(search(plan, over=over, keep=keep))
     assert UNCHECKED in read(compare(plan, overrides={"link": "ethernet-100"}))
     assert UNCHECKED in read(simulate(plan.replace(link="ethernet-100")))
 

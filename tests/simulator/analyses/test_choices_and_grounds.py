@@ -9,6 +9,7 @@ from rehearsal import Plan, PlanError, compare, scale, search, simulate
 from rehearsal.simulator.analyses import table_assumptions
 from rehearsal.simulator.prediction.sweeping import point_ranges
 from tests.calibration.from_training.calibration_helpers import exit_code
+from tests.findings import select
 
 GBIT = 1e9 / 8
 FSDP = {"zero": 3, "recompute": "full", "micro": 1, "gpus_per_node": 8}
@@ -46,7 +47,7 @@ def flatten(result):
 def test_share_of_the_best_has_a_safe_end_and_the_same_value_has_none():
     plan = LLAMA.replace(nics_per_node=8)
     sweep = scale(plan, RATES, within={"throughput": "90%"})
-    assert re.search(r"needs at least 84 Gbit/s per NIC; 2\d0 Gbit/s is safe\.$", sweep.answer)
+    assert re.search(r"needs at least 84 Gbit/s per NIC; 2\d0 Gbit/s is safe\n", sweep.answer)
     (share,) = sweep.thresholds
     assert (share.low, share.high) == pytest.approx((47 * GBIT, 250 * GBIT), rel=0.05)
     absolute = scale(plan, RATES, within={"throughput": 0.9 * sweep.rows[-1]["tokens_per_s"]})
@@ -72,18 +73,18 @@ def test_each_curve_has_its_own_best():
 
 def test_share_of_a_curve_that_still_rises_says_so():
     sweep = scale(SMALL, {"network.bandwidth": "1..4 Gbit/s"}, within={"throughput": "90%"})
-    assert sweep.answer.endswith("The throughput still rises at 4 Gbit/s per NIC.")
+    assert "warning the throughput still rises at 4 Gbit/s per NIC" in flatten(sweep)
 
 
 def test_share_selects_among_names():
     sweep = scale(SMALL, {"link": ["roce-10", "roce-400"]}, within={"throughput": "90%"})
-    assert sweep.answer == "90 % of the best throughput is met only with roce-400."
+    assert sweep.findings[0].text == "90 % of the best throughput is met only with roce-400"
 
 
 def test_search_takes_a_share_of_its_fastest_row():
     options = {"over": RATES, "within": {"throughput": "60%"}}
     found = search(SMALL, keep=[*LAYOUT, "micro"], **options)
-    assert found.answer.splitlines()[0] == scale(SMALL, **options).answer
+    assert found.answer.splitlines()[0] == scale(SMALL, **options).answer.splitlines()[0]
     assert pickle.loads(pickle.dumps(found)).answer == found.answer
 
 
@@ -102,7 +103,7 @@ def test_lead_with_equal_gpus_and_scheme_is_probable():
     over = {"recompute": ["full", "none"]}
     sweep = scale(plan, over)
     assert sweep.rows[1]["speedup_low"] < 1 < sweep.rows[1]["speedup"]
-    assert "so no activation checkpointing is probably faster" in sweep.answer
+    assert "runner-up: no activation checkpointing is probably faster" in sweep.answer
     assert "probably slower" in flatten(compare(plan, overrides={"recompute": "full"}))
     assert "the winner is probably faster" in search(plan, over=over).answer
     assert "the winner is probably faster" in search(plan.replace(recompute="full")).answer
@@ -114,7 +115,7 @@ def test_small_lead_between_servers_and_all_reduce_is_a_coin_toss():
     plan = SMALL.replace(global_=8 * SMALL.batch.global_)
     other = plan.replace(scheme="parameter-server")
     for result in scale(plan, over), search(plan, over=over, keep=LAYOUT), compare(plan, other):
-        assert "coin toss: time both on your nodes with `simulate validate`" in flatten(result)
+        assert "coin toss, so time both on your nodes: simulate validate" in flatten(result)
         assert "probably" not in flatten(result)
 
 
@@ -126,23 +127,26 @@ def test_curves_that_do_not_cross_are_compared_at_both_ends():
         cluster={"device": "l40s", "nodes": 16, "network": {"link": "ethernet-100"}},
     )
     sweep = scale(plan, {"compression": "fp16,power-sgd", "network.bandwidth": "1..100 Gbit/s"})
-    assert sweep.answer.startswith("At every bandwidth per NIC, power-sgd compression is faster.")
-    assert "33.3 times as fast at 1 Gbit/s, and 1.95 times at 100 Gbit/s" in sweep.answer
-    assert "Doubling" not in sweep.answer
+    assert sweep.answer.startswith("best: power-sgd compression is fastest at every bandwidth")
+    leads = [each.figures["ratio"] for each in select(sweep, "runner-up")]
+    assert leads == pytest.approx([33.3, 1.95], rel=3e-3)
+    assert not select(sweep, "threshold")
 
 
 def test_curves_that_tie_share_one_knee():
     over = {"network.topology": "switch,star", "network.bandwidth": "25..1600 Gbit/s"}
     answer = scale(SMALL.replace(algorithm="ring"), over).answer
-    assert answer.startswith("The curves are within 5 % of each other. Doubling stops paying")
+    assert answer.startswith(
+        "verdict: the curves are within 5 % of each other\nthreshold: doubling stops"
+    )
 
 
 def test_open_crossing_names_the_leader_at_both_ends():
     plan = LLAMA.replace(model="llama3-8b", sequence_length=4096, micro=2, nics_per_node=1)
     over = {"shard": [8, 64], "network.bandwidth": "25..800 Gbit/s"}
     answer = scale(plan.replace(recompute=None), over).answer
-    assert "uncertain: at 25 Gbit/s, a shard group of 8 is probably faster" in answer
-    assert answer.endswith("at 800 Gbit/s, either will do, within 5 %.")
+    assert "runner-up: at 25 Gbit/s, a shard group of 8 is probably faster" in answer
+    assert "runner-up: at 800 Gbit/s, either will do, within 5 %" in answer
 
 
 def test_sweep_fits_up_to_the_last_length_whose_report_says_fits():
@@ -199,7 +203,7 @@ def test_default_of_a_library_with_a_large_effect_is_on_the_first_screen():
     plan = SMALL.replace(library="ddp", link="roce-10")
     for result in scale(plan, {"nodes": [4, 8]}), search(plan):
         assert 'gradient_precision = "fp32"' in flatten(result)
-        assert "With gradient_precision=bf16, its time would be" in result._repr_html_()
+        assert "with training.gradient_precision = &quot;bf16&quot;: time" in result._repr_html_()
         assert result.to_json()["assumptions"][0]["key"] == "training.gradient_precision"
 
 
@@ -224,7 +228,7 @@ def test_worker_that_takes_most_steps_is_no_win():
     for result in simulate(ONE_SERVER), sweep, found, comparison:
         assert "1 of 8 workers takes 96 % of the steps" in flatten(result)
         assert "no win" in flatten(result)
-    assert "lowest with parameter-server" in sweep.answer
+    assert "best: of those with balanced workers, parameter-server" in sweep.answer
     assert found.best.synchronization.scheme == "parameter-server"
     assert sweep.rows[1]["fast_workers_step_share"] == pytest.approx(0.96, abs=0.01)
     assert "no win" not in simulate(ONE_SERVER.replace(dedicated_servers=True)).text()
@@ -243,7 +247,7 @@ def test_start_that_decides_the_time_gives_both():
     sweep = scale(plan, {"scheme": ["all-reduce", "asynchronous"]})
     time = sweep.rows[1]["random_start_step_time_s"]
     assert time == pytest.approx(1.07, rel=0.07)
-    assert f"790 ms in lockstep, but {time:.2f} s from random starts" in sweep.answer
+    assert f"790 ms in lockstep, but {time:.2f} s from random starts" in flatten(sweep)
     assert f"{time:.2f} s from random starts" in simulate(plan).text()
 
 
@@ -257,8 +261,8 @@ def test_ctrl_c_during_the_ranges_prints_the_table(command, tmp_path, monkeypatc
     SMALL.replace(changes, link="ethernet-100", library="ddp").save(path := tmp_path / "plan.toml")
     monkeypatch.setattr(point_ranges, "_run_task", interrupt)
     assert exit_code([command, str(path), "--over", "nodes=8,16", "--fresh"]) == 130
-    _, conclusion, table = capsys.readouterr().out.split("\n\n")
-    assert "ranges were interrupted" in conclusion
+    _, table, findings, *_ = capsys.readouterr().out.split("\n\n")
+    assert "ranges were interrupted" in findings
     assert len(table.splitlines()) == 3
     assert "…" not in table
 

@@ -97,7 +97,7 @@ def test_sweep_over_failure_rates_is_not_a_tie(simulate, tmp_path):
     code, text, _ = simulate(*arguments, "--csv", str(table))
     assert code == 0
     assert "tied" not in text
-    assert "The goodput is highest with a node MTBF of 264d" in text
+    assert "best         a node MTBF of 264d: goodput" in text
     assert "Wh" in text
     calm, failing = (
         [*map(float, run_columns(row))] for row in csv.DictReader(table.read_text().splitlines())
@@ -112,7 +112,7 @@ def test_sweep_over_failure_rates_is_not_a_tie(simulate, tmp_path):
 def test_sweep_says_why_a_cost_or_duration_is_missing():
     unpriced = scale(small_plan(), {"cluster.gpu": ["h100", "mi350x"], "cluster.nodes": [1, 2]})
     assert [row["cost_usd"] is None for row in unpriced.rows] == [False, False, True, True]
-    assert "No price is known for mi350x" in scale(small_plan(), {"gpu": ["h100", "mi350x"]}).text()
+    assert "no price is known for mi350x" in scale(small_plan(), {"gpu": ["h100", "mi350x"]}).text()
     endless = scale(small_plan({"run.checkpoint_interval": "1 d"}), {"run.node_mtbf": ["1 min"]})
     assert endless.rows[0]["duration_s"] is None
     assert "never ends" in endless.text()

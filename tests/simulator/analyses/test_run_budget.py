@@ -99,7 +99,7 @@ def test_all_reports_have_the_same_budget():
     for text in texts:
         assert format_totals(*get_budgets(result)) in text
         assert "covers about 4 runs in 5; most are slower" in text
-    assert f"a budget of {format_totals(*get_budgets(simulate(found.best)))}" in read(found)
+    assert f"budget row 1: {format_totals(*get_budgets(simulate(found.best)))}" in read(found)
     assert f"cost budget {format_dollars(result.cost_budget_usd)}" in read(result, explain=True)
 
 

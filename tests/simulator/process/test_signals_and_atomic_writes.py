@@ -63,7 +63,7 @@ def test_sigterm_saves_finished_points_and_exits_with_143(tmp_path):
     process.terminate()
     out, err = process.communicate(timeout=TIMEOUT)
     assert process.returncode == 143
-    assert "The sweep was interrupted" in out
+    assert "the sweep was interrupted" in out
     assert err.splitlines()[-1] == "interrupted"
     assert csv_path.read_text() == "old\n"
     assert len((tmp_path / "table.partial.csv").read_text().splitlines()) >= 8

@@ -67,7 +67,10 @@ def judge_best(grid: SweepGrid, quantity: Quantity, best: Position) -> list[Find
     has_range = False
     if axis := _find_widest_axis(grid, quantity, best):
         rival = _find_runner_up(grid, quantity, best, axis)
-        comparison = compare_rows(grid, quantity, (best, rival), [axis])
+        place = _name_place(
+            grid, best, [a for a in _list_free_axes(grid, quantity) if a is not axis]
+        )
+        comparison = compare_rows(grid, quantity, (best, rival), [axis], place=place)
         findings += [comparison, _explain_best(grid, quantity, best, rival)]
         findings += _name_main_axis(grid, quantity, axis)
         has_range = "ratio_low" in comparison.figures
@@ -77,6 +80,12 @@ def judge_best(grid: SweepGrid, quantity: Quantity, best: Position) -> list[Find
     has_interval = not has_range or quantity.name in RUN_QUANTITIES
     findings.append(state_best(grid, quantity, best, has_interval=has_interval))
     return [*findings, *judge_best_curve(grid, quantity, best)]
+
+
+def _name_place(grid: SweepGrid, position: Position, axes: Sequence[SweepAxis]) -> str:
+    """Say what a comparison holds fixed, so that it is not taken for one of all rows."""
+    name = grid.name_on(position, axes)
+    return f"with {name}" if name else ""
 
 
 def _explain_best(grid: SweepGrid, quantity: Quantity, best: Position, rival: Position) -> Finding:
@@ -267,13 +276,13 @@ def compare_with_plain_choice(grid: SweepGrid, quantity: Quantity, best: Positio
     places = [min(leads, key=leads.__getitem__), max(leads, key=leads.__getitem__)]
     if leads[places[1]] - leads[places[0]] <= log(_MIN_NOTABLE_RATIO):
         places = [best]
-    varying = [other for other in grid.axes if len({each[other.index] for each in places}) > 1]
+    others = [other for other in _list_free_axes(grid, quantity) if other is not axis]
     findings = []
     for position in places:
         pair = [position, axis.move(position, plain[axis.index])]
         if leads[position] < 0:
             pair.reverse()
-        place = f"with {grid.describe(position, varying)}" if varying else ""
+        place = _name_place(grid, position, others)
         comparison = compare_rows(grid, quantity, (pair[0], pair[1]), [axis], place=place)
         findings.append(replace(comparison, is_relevant=False))
     return findings

@@ -65,7 +65,7 @@ def state_thresholds(
     crossings = [scan for scan in scans if scan.kind == "crossing"]
     # A curve that cannot launch has a scan of its memory, but nothing that could be said to fit.
     stated = (s for s in scans if s.kind != "crossing" and _list_valid(grid, axis, s))
-    ranked = sorted(stated, key=_measure_room, reverse=True)
+    ranked = sorted(stated, key=measure_room, reverse=True)
     findings = []
     if crossings:
         findings += _state_crossing(grid, axis, quantity, crossings[0])
@@ -84,7 +84,7 @@ def _name_limits(limits: Sequence[Limit]) -> str:
     return " with ".join(limit.phrase for limit in limits)
 
 
-def _measure_room(scan: CurveScan) -> float:
+def measure_room(scan: CurveScan) -> float:
     """Return a sort key that is higher if a condition holds for more values."""
     if not scan.thresholds:
         return inf if scan.holds else -inf

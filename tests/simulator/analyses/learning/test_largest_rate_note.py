@@ -31,7 +31,7 @@ def test_a_single_smaller_or_diverged_rate_gets_no_note(rates):
 def test_many_plans_are_named_briefly():
     found = train([1e-3, 1e-4])
     results = [replace(found.plans[0], settings={"period": period}) for period in range(5)]
-    step = replace(found, plans=tuple(results)).findings[-1]
+    (step,) = (f for f in replace(found, plans=tuple(results)).findings if "largest" in f.text)
     assert (step.rows, step.where) == ((0, 1, 2, 3, 4), "")
     results[0] = replace(results[0], lr=1e-4)
     text = replace(found, plans=tuple(results)).text()
@@ -39,10 +39,8 @@ def test_many_plans_are_named_briefly():
 
 
 def test_answer_names_the_first_plan_to_reach_the_target():
-    found = learn(
-        PLAN, schemes=["all-reduce", "local-sgd period=2"], problem="quadratic", target=9e9
-    )
-    best, rival, reason, step = found.findings
+    found = learn(PLAN, schemes=["all-reduce", "local-sgd period=2"], problem="quadratic")
+    best, rival, reason, step, *_ = found.findings
     times = [found.rows[row]["time_to_target_s"] for row in rival.rows]
     assert best.figures == {"time_to_target_s": min(times)}
     assert rival.figures == {"ratio": max(times) / min(times)}

@@ -79,7 +79,7 @@ def test_sweep_shows_a_nic_count_that_differs_between_rows(tables):
     assert [point[NICS] for point in sweep.to_json()["points"]] == [1, 8]
 
     grid = scale(with_cluster(tables, link="roce-100"), LINKS | {"nodes": [2, 1]})
-    assert "1 NIC per node with ethernet-100; 8 NICs per node with roce-100." in " ".join(
+    assert "1 NIC per node with ethernet-100; 8 NICs per node with roce-100" in " ".join(
         grid.text().split()
     )
 

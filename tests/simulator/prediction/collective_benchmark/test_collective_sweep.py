@@ -49,7 +49,7 @@ def test_each_row_is_the_prediction_of_its_point(path):
 def test_command_prints_the_table_and_writes_csv(path, tmp_path, capsys):
     output = tmp_path / "rows.csv"
     run_scale(path, "--over", "collective.algorithm=ring,tree", "--csv", str(output))
-    assert "The time is lowest with the ring algorithm: " in capsys.readouterr().out
+    assert "best         the ring algorithm: time " in capsys.readouterr().out
     ring, tree = csv.DictReader(output.read_text().splitlines())
     closed_form = 2 * 7 / 8 * 100e6 / 50e9
     assert closed_form < float(ring["collective_time_s"]) < 1.2 * closed_form

@@ -72,16 +72,20 @@ def test_table_of_several_keys_gives_each_efficiency_its_range():
     row = result.rows[-1]
     ends = "…".join(f"{100 * row[end]:.0f}" for end in ENDS[2:])
     assert f"{row['efficiency']:.0%} ({ends})" in result.text()
-    assert "shared fabric" in result.answer
+    assert has_fabric_at_low_end(result)
+
+
+def has_fabric_at_low_end(result):
+    return "low end of the range allows for a shared fabric" in result.text(explain=True)
 
 
 def test_conclusion_names_the_fabric_only_if_it_sets_the_low_end(scaling):
-    assert "shared fabric" in scaling.answer
-    assert "shared fabric" not in sweep(FSDP, {"cluster.nodes": [1, 2]}, weak=True).answer
+    assert has_fabric_at_low_end(scaling)
+    assert not has_fabric_at_low_end(sweep(FSDP, {"cluster.nodes": [1, 2]}, weak=True))
     # Its sentence is about the last doubling, but the table's ranges start at one node.
     short = sweep(FSDP, {"cluster.nodes": [1, 64, 128]}, {"model.sequence_length": 2048}, weak=True)
     assert "stops paying beyond 64 nodes" in short.answer
-    assert "shared fabric" in short.answer
+    assert has_fabric_at_low_end(short)
 
 
 def test_a_curve_of_efficiency_has_a_band_for_its_range():
@@ -114,7 +118,7 @@ def test_range_reaches_a_shared_fabric_unless_the_plan_states_its_own(scaling):
     unknown = scaling.rows[-1]
     shared = predict_efficiency("16 us", {"64": "33 GB/s"}).rows[-1]
     assert unknown["efficiency_low"] <= shared["efficiency"] < 0.5 * unknown["efficiency"]
-    assert "For a shared fabric" in scaling.text()
+    assert "for a shared fabric" in scaling.text()
     tuned = predict_efficiency("5 us", {"64": "350 GB/s"})
     assert tuned.rows[-1]["efficiency_low"] > 0.7 * tuned.rows[-1]["efficiency"]
     assert "shared fabric" not in tuned.text(explain=True)

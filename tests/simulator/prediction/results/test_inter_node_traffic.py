@@ -54,4 +54,4 @@ def test_sweep_shows_hsdp_below_zero_3_and_keeps_the_bytes_per_gpu():
     assert "efficiency_baseline" in hybrid
     assert hybrid["inter_node_bytes_per_step"] < full["inter_node_bytes_per_step"]
     assert full["bytes_per_step"] == pytest.approx(15 / 16 * (GATHERED + GRADIENTS), rel=0.02)
-    assert "lowest with a shard group of 4" in result.answer
+    assert "best: a shard group of 4" in result.answer

@@ -97,7 +97,7 @@ def test_generators_that_do_not_fit_are_out_of_memory():
     assert [point.status for point in points] == ["out_of_memory", "completed"]
     result = search(plan, keep=[*KEEP, "rollout.tensor"])
     assert result.best is None
-    assert "With any rollout.tensor, a layout fits" in result.answer
+    assert "with any rollout.tensor, a layout fits" in result.answer
 
 
 @pytest.mark.parametrize("target", ["megatron", "deepspeed", "torchtitan", "trl"])

@@ -186,4 +186,4 @@ def test_sweep_does_not_vouch_for_an_order_that_jitter_reverses(simulate_scheme)
     assert one_server < 0.95 * many_servers
     assert drifting[0] > 1.05 * drifting[1]
     for result in (sweep, scale(plan.replace(steps=1000), over)):
-        assert " times as high (likely range: 0." in result.answer  # the range reaches below 1
+        assert " times (likely range: 0." in result.answer  # the range reaches below 1
