@@ -252,8 +252,10 @@ def check_comparison(result, findings=None):
 def _check_comparison_reason(finding, result):
     rows = result.rows
     for name, value in finding.figures.items():
-        if finding.rows:  # the key with the largest effect
-            assert value == rows[finding.rows[0]][name]
+        if finding.rows:  # the keys with the largest effect, to within a tenth
+            assert value in {rows[index][name] for index in finding.rows}
+            leading = [n for n, row in enumerate(rows) if 1.1 * abs(row[name]) > abs(value)]
+            assert sorted(finding.rows) == leading
             assert abs(value) == max(abs(row[name]) for row in rows)
         else:
             side, _, component = name.partition("_")

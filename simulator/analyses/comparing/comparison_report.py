@@ -69,6 +69,7 @@ from rehearsal.simulator.prediction.sweeping.ratio_range import (
 from rehearsal.simulator.prediction.training_run.run_cost import RunCost
 from rehearsal.simulator.profiles.step_components import PHASE_PARAMETERS
 from rehearsal.units import (
+    Ratio,
     format_dollars,
     format_duration,
     format_memory,
@@ -77,6 +78,12 @@ from rehearsal.units import (
 
 _format_energy = partial(format_quantity, unit="J")
 _SIDES = ("before", "after")
+_MIN_LEAD: Ratio = 1.1  # of one key's effect over another's
+_EFFECT_FORMATS: dict[str, tuple[Callable[[float], str], str]] = {
+    "cost_usd": (format_dollars, ""),
+    "step_time_s": (format_seconds, " per step"),
+    "duration_s": (format_duration, ""),
+}
 
 
 def _name_largest_component(metrics: StepMetrics) -> str:
@@ -269,7 +276,7 @@ def _iter_conclusion(comparison: ComparisonData, points: Sequence[SweepPoint]) -
     if reason := _find_reason(comparison):
         yield reason
     if differences[1:] or reason is None:
-        yield _name_largest_effect(comparison, differences[0])
+        yield _name_largest_effect(comparison, differences)
     text = f"each effect is a mean over {pluralize(comparison.num_orders, 'order')} of changes"
     yield Finding("legend", text, is_relevant=False)
 
@@ -323,27 +330,31 @@ def _find_reason(comparison: ComparisonData) -> Finding | None:
     return Finding("reason", text, figures=_name_pair(name, *values))
 
 
-def _name_largest_effect(comparison: ComparisonData, difference: Difference) -> Finding:
-    keys = join_names(map(shortest_name, difference.values), "and")
-    run = difference.run
-    if run and run.money and _has_prices(comparison):
-        figures = {"cost_usd": run.money}
-        size = format_signed(run.money, format_dollars)
-    elif time := difference.contribution.step_time_s:
-        figures = {"step_time_s": time}
-        size = f"{format_signed(time, format_seconds)} per step"
-    elif run and run.time_s:
-        figures = {"duration_s": run.time_s}
-        size = format_signed(run.time_s, format_duration)
-    else:
+def _name_largest_effect(comparison: ComparisonData, differences: Sequence[Difference]) -> Finding:
+    """Name the key that changes the cost most, or else the time; or all that about tie for that."""
+    names = ["cost_usd"] if _has_prices(comparison) else []
+    names += ["step_time_s", "duration_s"]
+    rows = [each.contribution.to_json() | build_run_row(comparison, each) for each in differences]
+    name = next((name for name in names if any(row.get(name) for row in rows)), None)
+    if name is None:
         return Finding("reason", "no key changes the time")
-    return Finding(
-        "reason",
-        f"the change of {keys} has the largest effect: {size}",
-        key=next(iter(difference.values)),
-        rows=(comparison.differences.index(difference),),
-        figures=figures,
-    )
+    value = max((row[name] for row in rows), key=abs)
+    leading = [
+        difference
+        for difference, row in zip(differences, rows, strict=True)
+        if _MIN_LEAD * abs(row[name]) > abs(value)
+    ]
+    keys = [key for difference in leading for key in difference.values]
+    subject = join_names(map(shortest_name, keys), "and")
+    format_value, unit = _EFFECT_FORMATS[name]
+    size = format_signed(value, format_value)
+    text = f"the change of {subject} has the largest effect: {size}{unit}"
+    if leading[1:]:
+        text = (
+            f"the changes of {subject} matter about equally: up to {format_value(abs(value))}{unit}"
+        )
+    indices = tuple(map(comparison.differences.index, leading))
+    return Finding("reason", text, key=keys[0], rows=indices, figures={name: value})
 
 
 def _describe_order(before: SweepPoint, after: SweepPoint) -> str:

@@ -258,7 +258,8 @@ def _iter_conclusion(search: HardwareSearchData) -> Iterator[Finding | None]:
     """Yield the lines above the table."""
     goal = _select_goal(search)
     settings = [result.settings for result in list_shown_results(search)]
-    thresholds = list_threshold_findings(search.curves, settings, has_winner=bool(search.ranked))
+    ranked = [(result.settings, get_point(result)) for result in search.ranked]
+    thresholds = list_threshold_findings(search.curves, ranked, settings)
     yield from thresholds
     if not (search.ranked and goal):
         yield from _iter_failure(search, has_verdict=bool(thresholds))

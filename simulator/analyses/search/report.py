@@ -212,7 +212,7 @@ def _iter_conclusion(search: SearchData) -> Iterator[Finding | None]:
     scope = " that fits safely" if _is_risk_worthwhile(search) else ""
     if request.limits:
         scope += " within the limits"
-    thresholds = list_threshold_findings(search.curves, has_winner=True)
+    thresholds = list_threshold_findings(search.curves, [({}, point) for point in search.ranked])
     yield from thresholds
     yield build_best_finding(search, winner, _name_layout(search, winner), goal, scope)
     yield compare_with_fastest_type(search)

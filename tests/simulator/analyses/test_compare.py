@@ -6,9 +6,10 @@ from random import Random
 
 import pytest
 
-from rehearsal import compare
+from rehearsal import Plan, compare
 from rehearsal.simulator.analyses.comparing.shapley import MAX_EXACT_CHANGES, shapley_values
 from rehearsal.simulator.api import simulate as predict
+from tests.findings import select
 from tests.samples.small_plans import make_small_plan
 from tests.simulator.output.label_overlap import find_overlaps
 
@@ -89,7 +90,7 @@ def test_plans_differing_only_in_title_or_explicit_defaults_have_no_differences(
 def test_comparison_reports_out_of_memory():
     first = make_small_plan()
     comparison = compare(first, first.replace({"model.hidden": 32768, "model.layers": 8}))
-    assert "After the change, the job is out of memory" in comparison.text()
+    assert "after the change, the job is out of memory" in comparison.text()
 
 
 def test_compare_command_with_set_option_reports_the_overridden_key(simulate):
@@ -113,3 +114,12 @@ def test_comparison_renders_html_a_dataframe_and_a_plot(tmp_path):
     assert list(comparison.to_pandas()["keys"]) == ["batch.micro"]
     assert find_overlaps(comparison.plot(tmp_path / "moved.svg")) == []
     assert (tmp_path / "moved.svg").stat().st_size > 0
+
+
+def test_keys_that_tie_are_named_together():
+    plan = Plan(model="gpt2", global_=8, device="h100", tokens=1e9, price=2.0)
+    tie = compare(plan, overrides={"price": 4.0, "run.tokens": 2e9})
+    lead = compare(plan, overrides={"price": 8.0, "run.tokens": 2e9})
+    ((both,), (price,)) = (select(result, "reason") for result in (tie, lead))
+    assert sorted(both.rows) == [0, 1]
+    assert [lead.rows[row]["keys"] for row in price.rows] == ["run.price"]

@@ -408,7 +408,7 @@ def test_search_respects_limits_on_run_duration_and_cost():
     assert feasible.to_json()["within"]["money"] == limits["money"]
     infeasible = search(base, keep=keep, within={"money": cost.money / 2})
     assert infeasible.best is None
-    assert f"The closest takes {format_duration(cost.time_s)}" in infeasible.answer
+    assert f"the closest takes {format_duration(cost.time_s)}" in infeasible.answer
 
 
 @pytest.mark.parametrize(

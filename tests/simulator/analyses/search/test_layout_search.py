@@ -85,7 +85,7 @@ def test_best_plan_has_the_same_step_time_after_dump_and_reload(search_result, t
 def test_the_table_fits_a_terminal_and_always_shows_memory_and_schedule(search_result):
     lines = search_result.text().splitlines()
     assert max(map(len, lines)) <= 100
-    assert lines[2].startswith("The fastest is ")
+    assert lines[2].startswith("  best         the fastest is ")
     assert sum("  memory" in line for line in lines) == 1
     assert sum(line.startswith("yours ") for line in lines) == 1
     assert [row["is_own"] for row in search_result.rows].count(True) == 1

@@ -462,7 +462,7 @@ def test_compare_says_when_a_megatron_log_mixes_jobs(tmp_path, simulate):
     log.write_text("".join(line.format(k, time) for time in (100, 200) for k in range(1, 9)))
     code, out, _ = simulate("compare", str(plan_file), str(log))
     assert code == 0
-    assert "The log has 2 runs that may be the plan's" in out
+    assert "the log has 2 runs that may be the plan's" in out
 
 
 def test_compare_checks_the_json_of_a_real_run_against_its_plan(tmp_path, simulate):

@@ -174,7 +174,7 @@ def test_search_on_a_slow_network_offers_hpz_and_no_pipeline(tmp_path):
 
     option = "zero_optimization.zero_hpz_partition_size: 8 (DeepSpeed config)"
     # The second copy of the weights leaves less than a safe margin.
-    assert result.answer.startswith("The fastest that fits safely is")
+    assert result.answer.startswith("best: the fastest that fits safely is")
     assert option in result.answer.partition("That layout in ")[2].splitlines()[0]
     assert result.risky[0].measures.step_time_s == pytest.approx(42.9, rel=0.02)
     assert {point.plan.parallelism.pipeline for point in result.ranked} == {1}
