@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import replace
-from math import log
+from math import isclose, log
 from operator import attrgetter
 from typing import Any, NamedTuple
 
@@ -56,6 +56,7 @@ from rehearsal.simulator.prediction.sweeping.ratio_range import error_range
 from rehearsal.topologies import catalogue
 from rehearsal.units import Ratio
 
+_TIE: Ratio = 0.01
 _WEIGHED_KEYS = frozenset({TCP_WINDOW_KEY, WINDOW_KEY, BUCKET_KEY, MULTIPATH_KEY})
 
 
@@ -233,9 +234,9 @@ def list_effect_findings(
         finding = (
             _judge_balance(effect) if effect.separates_links else _judge(effect, figures, rows)
         )
-        row = indices.get(id(effect.row))
-        has_row = row is not None and finding.effect is not None and len(rows) > 1
-        findings.append(replace(finding, rows=(row,)) if has_row else finding)
+        if finding.effect and len(rows) > 1 and id(effect.row) in indices:
+            finding = replace(finding, rows=(indices[id(effect.row)],))
+        findings.append(finding)
     # An OOM comes first.
     return sorted(findings, key=lambda each: not (each.effect and each.effect.changes_verdict))
 
@@ -282,9 +283,9 @@ def _find_range(point: Any, figure: str) -> tuple[Ratio, Ratio]:
 
 
 def _may_change_winner(effect: RowEffect, points: Sequence[Any]) -> bool:
-    """Return whether an alternative moves its row past the best other, beyond their ratio's range.
+    """Return whether an alternative ends a tie with the best other row, or reverses their order.
 
-    An assumption that the other row shares would move both, and so does not count.
+    A reversal counts only beyond the range of their ratio, which the answer already states.
     """
     row = effect.row
     rivals = [p for p in points if p is not row and p.is_feasible and _do_compete(row, p)]
@@ -293,11 +294,13 @@ def _may_change_winner(effect: RowEffect, points: Sequence[Any]) -> bool:
     rival = min(rivals, key=get_time_per_work)
     before = get_time_per_work(rival) / get_time_per_work(row)
     after = before / (effect.assumption.time_ratio or 1.0)
-    if (before > 1) == (after > 1) or max(after, 1 / after) < MIN_LEAD:
+    is_tie = isclose(before, 1, rel_tol=_TIE)
+    is_reversed = (before > 1) != (after > 1)
+    if not (is_tie or is_reversed) or max(after, 1 / after) < MIN_LEAD:
         return False
     if not _is_own(effect.assumption, row, rival):
         return False
-    if not isinstance(row, SweepPoint):
+    if is_tie or not isinstance(row, SweepPoint):
         return True
     low, high = error_range(rival, row).times(before)
     return not low <= after <= high
@@ -312,7 +315,12 @@ def _do_compete(point: Any, other: Any) -> bool:
 
 
 def _is_own(assumption: Assumption, row: Any, rival: Any) -> bool:
-    """Return whether an assumption is about a row's links or scheme, and a rival lacks it."""
+    """Return whether an assumption is about a row's links or scheme, and a rival's may differ.
+
+    Any other would move both rows alike. A TCP limit binds each line rate differently.
+    """
+    if assumption.key == TCP_LIMIT_KEY and find_tcp_loss(row.plan) != find_tcp_loss(rival.plan):
+        return True
     own, others = ({each.key for each in _list_row_assumptions(p)} for p in (row, rival))
     return assumption.key in own - others
 

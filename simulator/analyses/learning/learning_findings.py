@@ -66,7 +66,7 @@ def _iter_panel(runs: Sequence[Run]) -> Iterator[Finding]:
 def _explain_pace(scope: str, runs: Sequence[Run]) -> Finding:
     """Give the updates that the best run and its rival need, and how fast they make them."""
     clauses = []
-    figures = {}
+    figures: dict[str, float] = {}
     for run, prefix in zip(runs, ("", "other_"), strict=False):
         updates = run.figures["updates_to_target"]
         rate = run.figures["updates_per_s"]

@@ -293,9 +293,8 @@ def _from_cache_entry(request: PointRequest, cache_entry: Mapping[str, Any]) -> 
 
 
 def _load_issues(entries: Iterable[dict[str, Any]]) -> tuple[PlanIssue, ...]:
-    return tuple(
-        PlanIssue(**entry | {"related_keys": tuple(entry["related_keys"])}) for entry in entries
-    )
+    issues = (PlanIssue(**entry) for entry in entries)
+    return tuple(replace(issue, related_keys=tuple(issue.related_keys)) for issue in issues)
 
 
 @gc_disabled()

@@ -247,7 +247,7 @@ def test_report_and_sweep_give_the_time_under_plain_ecmp():
     plan = build_moe(**RACKS)
     time = simulate(plan.replace(multipath="hashed")).step_time_s
     assert time == pytest.approx(8.4, rel=0.05)
-    assert re.search(rf'"hashed": time \+\d+% \({time:.2f} s\)', unwrap(simulate(plan)))
+    assert re.search(rf'"hashed": time \+\d+% \({time:.2f} s\)', simulate(plan).text(explain=True))
     sweep = scale(plan, {"link": ["infiniband-ndr", "roce-400"]})
     (balance,) = select(sweep, key=MULTIPATH)
     assert (balance.where, balance.is_relevant) == ("roce-400", True)

@@ -6,6 +6,7 @@ from rehearsal import Plan, compare, scale, search, simulate
 from rehearsal.simulator.engines.network.network_table import NetworkTable
 from rehearsal.simulator.engines.routing.message_routing import MessageRouter
 from rehearsal.simulator.prediction import background_traffic
+from rehearsal.simulator.prediction.assumptions.transport_limits import TCP_LIMIT_KEY
 from rehearsal.topologies.graphs import host_placement
 from tests.oracles.figure_law import (
     ask_question,
@@ -183,12 +184,14 @@ def test_every_conclusion_says_that_a_lead_of_tcp_is_unchecked():
     assert UNCHECKED in read(scale(plan, over))
     assert UNCHECKED in read(search(plan, over=over, keep=keep))
     assert UNCHECKED in read(compare(plan, overrides={"link": "ethernet-100"}))
-    assert UNCHECKED in read(simulate(plan.replace(link="ethernet-100")))
+    # A single report claims that lead only where it gives the time over RoCE.
+    findings = simulate(plan.replace(link="ethernet-100")).findings
+    assert [each.key for each in findings if UNCHECKED in each.details] == [TCP_LIMIT_KEY]
 
 
 def test_tcp_gets_no_caveat_if_it_loses_or_the_link_is_short():
     plan = SHORT.replace(nics_per_node=1)
-    assert UNCHECKED not in scale(plan, {"link": ["roce-100", "ethernet-100"]}).answer
+    assert UNCHECKED not in read(scale(plan, {"link": ["roce-100", "ethernet-100"]}))
     local = scale(plan.replace({"cluster.sites": None}), {"link": ["roce-10", "ethernet-100"]})
     assert local.rows[1]["speedup"] > 1.1
-    assert UNCHECKED not in local.answer
+    assert UNCHECKED not in read(local)

@@ -1,5 +1,7 @@
 """One sweep shows how each kind of parallelism scales, and its screen explains its table."""
 
+import re
+
 import pytest
 
 from rehearsal import Plan, PlanError, compare, load_example, scale, search, simulate
@@ -144,7 +146,8 @@ def test_a_layout_that_starts_late_is_not_compared_with_itself(over):
     assert (on_four[1], on_four[4]) == pytest.approx((0.67, 0.03), abs=0.01)
     assert sweep.rows[-1]["efficiency_baseline"] == "nodes = 1, tensor = 1"
     assert "the efficiency is relative to 1 GPU (21.7 s per step)" in sweep.text()
-    assert "TP 4 is safe" not in sweep.answer
+    verdicts = (each for each in sweep.findings if each.kind in {"verdict", "threshold"})
+    assert not any(re.search("TP 4(; \\w+)? is safe", each.text) for each in verdicts)
 
 
 def test_single_curves_and_other_networks_keep_their_own_baseline():

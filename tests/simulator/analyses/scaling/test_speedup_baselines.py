@@ -39,7 +39,7 @@ def test_less_work_per_sample_is_a_speedup(key, values):
     fastest = min(rows, key=lambda row: row["step_time_s"])
     assert f"best: {name_value(result.keys[0], values[rows.index(fastest)])}: " in result.answer
     ratio = max(rows[1]["speedup"], 1 / rows[1]["speedup"])
-    assert f"it is {ratio:.2f} times as high" in result.answer
+    assert f": {ratio:.2f} times" in result.answer
 
 
 def test_sequence_lengths_are_compared_per_token():

@@ -98,10 +98,19 @@ def test_rows_with_one_cause_are_one_line_and_explain_has_each():
     assert "likewise 5 and 7 nodes" in sweep.text()
 
 
-def test_assumption_that_could_change_the_winner_is_on_the_screen():
-    sweep = scale(SMALL.replace(gpus_per_node=8, global_=64), {"link": ["ethernet-100", "roce-10"]})
-    for finding in (each for each in sweep.findings if each.effect):
-        assert finding.is_relevant or not finding.effect.changes_winner
+@pytest.mark.parametrize(
+    ("gpus", "links", "is_shown"),
+    [
+        (8, ["ethernet-400", "roce-50"], True),  # RoCE on the faster link would win clearly
+        (1, ["ethernet-400", "roce-50"], False),  # the range of their ratio already allows for it
+        (1, ["ethernet-50", "ethernet-400"], True),  # only the limit makes them tie
+    ],
+)
+def test_assumption_that_could_change_the_winner_is_on_the_screen(gpus, links, is_shown):
+    plan = SMALL.replace(gpus_per_node=gpus, global_=64, nics_per_node=1)
+    findings = scale(plan, {"link": links}).findings
+    (limit,) = (each for each in findings if each.key == "cluster.network.bus_bandwidth")
+    assert limit.effect.changes_winner == limit.is_relevant == is_shown
 
 
 @pytest.mark.parametrize(
