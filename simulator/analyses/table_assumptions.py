@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 from rehearsal.simulator.analyses.order_confidence import MIN_LEAD, get_time_per_work
 from rehearsal.simulator.errors import RehearsalError
-from rehearsal.simulator.findings import Finding, changes_decision
+from rehearsal.simulator.findings import Finding
 from rehearsal.simulator.memory.oom_risk import PEAK_ERROR
 from rehearsal.simulator.output.reporting.assumptions import (
     build_assumption_finding,
@@ -268,7 +268,8 @@ def _judge(effect: RowEffect, figures: Sequence[str], rows: Mapping[int, Any]) -
     is_variant = (assumption.key, assumption.origin) == ("cluster.device", "hardware")
     if is_automatic or (is_variant and "memory" not in figures):
         judged = replace(change, changes_verdict=False, memory_ratio=None)
-    return replace(finding, effect=change, is_relevant=changes_decision(judged, ranges))
+    is_relevant = is_decisive(assumption, replace(finding, effect=judged), ranges)
+    return replace(finding, effect=change, is_relevant=is_relevant)
 
 
 def _find_range(point: Any, figure: str) -> tuple[Ratio, Ratio]:

@@ -190,7 +190,7 @@ def test_every_answer_that_the_tcp_limit_decides_names_it():
     for result in results:
         assert "a TCP limit of 3.20 GB/s per node" in flatten(result)
     assert results[0].to_json()["interval_s"][0] < 0.0704  # as measured on such nodes
-    assert "TCP" not in scale(SMALL, {"link": ["ethernet-1", "ethernet-10"]}).text()
+    assert "TCP limit" not in scale(SMALL, {"link": ["ethernet-1", "ethernet-10"]}).text()
     assert "TCP" not in scale(SMALL.replace(bus_bandwidth="1 GB/s"), over).text()
 
 

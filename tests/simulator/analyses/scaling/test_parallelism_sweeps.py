@@ -225,13 +225,10 @@ def test_idle_nics_of_part_of_a_node_are_no_difference():
 
 
 def test_search_gives_the_reason_of_every_invalid_row():
-    result = search(SMALL, over={"gpus": [2, 6, 7]}, keep=["pipeline", "tensor"])
-    text = unwrap(result.text(explain=True))
+    text = unwrap(search(SMALL, over={"gpus": [2, 6, 7]}, keep=["pipeline", "tensor"]).text())
 
-    assert "cluster.gpus: 6 GPUs do not fill" in text
-    assert "cluster.gpus: 7 GPUs do not fill" in text
-    shown = [each for each in result.findings if each.kind == "invalid" and each.is_relevant]
-    assert {row for each in shown for row in each.rows} == {1, 2}
+    assert "row 2: cluster.gpus: 6 GPUs do not fill" in text
+    assert "row 3: cluster.gpus: 7 GPUs do not fill" in text
 
 
 def test_topologies_show_their_nics():

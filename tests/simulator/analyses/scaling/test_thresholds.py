@@ -245,7 +245,10 @@ def test_more_than_two_curves_get_a_column():
     assert headings[-1] == "within the limits"
     assert [row[-1] for row in rows] == [f"from {each.value}" for each in sweep.thresholds]
     details = " ".join(sweep.text(explain=True).split())  # whose rows are points
-    assert f"V100: within the limits {rows[0][-1]} A100: within the limits {rows[1][-1]}" in details
+    assert (
+        f"V100: within the limits {rows[0][-1]} A100; H100: within the limits {rows[1][-1]}"
+        in details
+    )
 
 
 def test_limits_without_a_numeric_key_name_the_rows():
