@@ -31,7 +31,7 @@ from rehearsal import Plan, search, simulate
 from rehearsal.calibration.score_files.parser import read_score_files
 from rehearsal.calibration.scoring.score import build_row_plan
 from rehearsal.simulator.analyses.search.search_input import SearchInput
-from rehearsal.simulator.errors import RehearsalError
+from rehearsal.simulator.errors import PlanIssue, RehearsalError
 from rehearsal.simulator.memory.oom_risk import fit_verdict
 from rehearsal.simulator.planning.libraries.plan_defaults import check_library_support
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
@@ -320,7 +320,9 @@ def compare_with_published() -> None:
         if published_result.fits != "yes":
             print(f"{label}  skipped: predicted close to OOM or beyond", flush=True)
             continue
-        search_job = SearchInput(plan, "withheld")  # so that it is not a candidate
+        search_job = SearchInput(
+            plan, PlanIssue("parallelism", "withheld")
+        )  # so that it is not a candidate
         search_result = search(
             search_job, any_library=bool(check_library_support(plan)), fresh=True
         )

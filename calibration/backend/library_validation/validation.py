@@ -44,6 +44,7 @@ from rehearsal.simulator.interop.exporting.exporter import build_file
 from rehearsal.simulator.interop.exporting.mock_support import can_check_on_mock, match_script
 from rehearsal.simulator.interop.exporting.one_rank import OneRankJob, build_full_depth_job
 from rehearsal.simulator.output.findings.as_text import describe_finding
+from rehearsal.simulator.output.reporting.text_layout import wrap_line
 from rehearsal.simulator.planning.hardware.node_devices import (
     has_mixed_devices,
     with_uniform_device,
@@ -167,7 +168,8 @@ class LibraryValidation:
             *format_key_changes(self.changes),
         ]
         report = frame_report("\n".join(lines).rstrip(), self.list_findings())
-        return f"{self.name}: rank 0 {place}, in {versions}\n\n{report}"
+        title = wrap_line(f"{self.name}: rank 0 {place}, in {versions}")
+        return f"{title}\n\n{report}"
 
     def __str__(self) -> str:
         """Return the report."""

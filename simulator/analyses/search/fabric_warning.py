@@ -31,7 +31,7 @@ def list_fabric_findings(winner: Row, goal: Goal, *rival_groups: Sequence[Row]) 
     if slowdown < MIN_LEAD:
         return []
     time = slowdown * step_time(winner.point)
-    text = f"a tuned fabric; on a shared one, the winner takes {format_seconds(time)} per step"
+    text = f"a tuned fabric; on a shared one, the winner's step takes about {format_seconds(time)}"
     figures = {"shared_fabric_step_time_s": time}
     finding = Finding("assumed", text, key=BUS_BANDWIDTH_KEY, figures=figures, is_relevant=False)
     command = "simulate calibrate --from-nccl-tests LOG"

@@ -28,8 +28,11 @@ def list_changes(plan: Plan, target: Plan) -> dict[str, Any]:
 
     A searched layout states every key. Those that only repeat a default are left out.
     """
-    target = target.replace()  # without its automatic choices
-    old = _list_values(plan.replace(), is_written=True)
+    # A copy lacks the automatic choices. A placeholder layout has none, and may have no valid copy.
+    target = target.replace()
+    with suppress(PlanError):
+        plan = plan.replace()
+    old = _list_values(plan, is_written=True)
     new = _list_values(target, is_written=True)
     keys = sorted(old | new, key=lambda key: key in LAYOUT_KEYS.values())
     changes = {key: new.get(key) for key in keys if old.get(key) != new.get(key)}

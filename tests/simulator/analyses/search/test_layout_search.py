@@ -12,7 +12,7 @@ from rehearsal.simulator.analyses.search import layout_optimizer, layout_search
 from rehearsal.simulator.analyses.search.parallel_layout import LAYOUT_KEYS, Layout
 from rehearsal.simulator.analyses.search.search_input import SearchInput
 from rehearsal.simulator.api import simulate as predict
-from rehearsal.simulator.errors import PlanError
+from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.libraries.plan_defaults import check_library_support
 from rehearsal.simulator.planning.sections.section_registry import plan_keys
 from tests.oracles.search_claims import Report
@@ -367,7 +367,7 @@ def test_search_finds_a_micro_batch_size_beyond_a_gap_in_valid_sizes():
     plans = (build_row_plan(file, row) for row in file.rows)
     published = max(plans, key=lambda plan: plan.world_size)
     assert published.batch.micro == 39
-    best = search(SearchInput(published, "withheld")).best
+    best = search(SearchInput(published, PlanIssue("parallelism", "withheld"))).best
     assert predict(best).step_time_s <= predict(published).step_time_s
 
 

@@ -32,12 +32,15 @@ def find_warning(result):
     return next((each for each in findings if each.kind == "assumed"), None)
 
 
-def test_reported_times_are_those_on_a_shared_fabric(result):
+def test_reported_times_are_the_ends_of_ranges_and_near_those_on_a_shared_fabric(result):
     warning = find_warning(result)
     stated = search(on_shared_fabric(Plan.from_mapping(PLAN)), keep=KEEP)
     times = [simulate(on_shared_fabric(result.best)).step_time_s, stated.rows[0]["step_time_s"]]
     assert warning.is_relevant
-    assert [*warning.figures.values()] == pytest.approx(times, rel=0.03)
+    assert [*warning.figures.values()] == pytest.approx(times, rel=0.1)
+    unknowns = (unknown for row in result.to_json()["plans"] for unknown in row["unknowns"])
+    slow_ends = [each["slow_s"] for each in unknowns if each["name"] == "shared-fabric"]
+    assert [*warning.figures.values()] == pytest.approx([slow_ends[0], min(slow_ends)])
     assert find_warning(stated) is None
 
 

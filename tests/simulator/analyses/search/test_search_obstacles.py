@@ -9,6 +9,7 @@ from rehearsal.simulator.analyses.search import hardware_search
 from rehearsal.simulator.errors import Infeasible, PlanError
 from rehearsal.simulator.prediction.oom_remedies import find_remedies
 from rehearsal.simulator.prediction.predict import predict
+from tests.findings import select
 from tests.oracles.search_claims import check_promise
 
 
@@ -40,6 +41,8 @@ def test_a_batch_that_does_not_divide_is_not_called_memory():
     assert "in memory" not in text
     assert result.to_json()["machines"][1]["reason"] == reason
     assert len(result.rows) == 1
+    for finding in select(result, "remedy"):
+        check_promise(finding)
 
 
 def test_a_dispatcher_is_checked_although_the_plans_own_layout_is_invalid():
@@ -80,7 +83,8 @@ def test_a_plan_without_a_network_gets_an_option_and_a_second_node():
     assert "32 times" not in read(result)
     assert "next step search again: --set kernels=liger" in read(result)
     remedies = [each for each in result.findings if each.overrides]
-    assert [each.key for each in remedies] == ["model.kernels", "cluster.network.link"]
+    assert len(remedies) == len(result.relaxations)
+    assert (remedies[0].key, remedies[-1].key) == ("model.kernels", "cluster.network.link")
     for remedy in remedies:
         check_promise(remedy)
     assert result.relaxations[-1].startswith("with 2 nodes on ethernet-100, a layout fits")

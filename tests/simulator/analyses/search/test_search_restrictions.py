@@ -30,9 +30,9 @@ MOE = Plan(
 MOE_KEYS = ["ep", "tp", "cp", "pp"]
 
 
-def list_reports(result):
+def list_reports(result, *, explain=False):
     html = re.sub("</?code>", "`", result._repr_html_().replace("<span>$</span>", "$"))
-    return [" ".join(result.text().split()), html, json.dumps(result.to_json())]
+    return [" ".join(result.text(explain=explain).split()), html, json.dumps(result.to_json())]
 
 
 def test_a_cluster_search_says_what_a_kept_pipeline_size_costs_on_ethernet():
@@ -53,8 +53,10 @@ def test_a_cluster_search_says_what_a_kept_pipeline_size_costs_on_ethernet():
     lowest = min(each["better"]["cost_usd"] for each in lifted if each["better"])
     saving = 100 - 100 * lowest / result.rows[0]["cost_usd"]
     assert "with pipeline and context kept" in result.text().splitlines()[0]
-    for report in list_reports(result):
+    # Ethernet would still lose, so that is a detail.
+    for report in list_reports(result, explain=True):
         assert f"would cut the cost by {saving:.0f} %" in report
+    assert lowest > result.rows[1]["cost_usd"]
 
 
 def test_a_search_says_that_a_pipeline_which_the_library_lacks_would_halve_the_cost():

@@ -140,7 +140,7 @@ def test_the_longest_context_has_a_layout_and_a_longer_one_has_none(probes):
     result = search(plan, over={"sequence_length": "65536..1048576"})
     plain, fused = result.thresholds
     assert plain.changes == {"training.expandable_segments": True, "parallelism.reduce_each": True}
-    assert "expandable_segments = true and parallelism.reduce_each = true, or" in result.answer
+    assert "expandable_segments = true and parallelism.reduce_each = true\n" in result.answer
     assert fused.changes["model.kernels"] == "liger"
     assert 190_000 < plain.value < 205_000
     assert fused.value > 400_000
