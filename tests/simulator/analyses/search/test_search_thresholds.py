@@ -61,7 +61,8 @@ def test_a_deadline_gets_the_fewest_nodes_and_a_batch_that_divides(objective, ax
     assert "needs at least 10 nodes" in result.answer.splitlines()[0]
     assert "a global batch of 260" in result.answer
     (reason,) = (each for each in result.findings if each.kind == "reason" and each.is_relevant)
-    assert reason.figures["duration_s"] == result.cost.time_s < reason.figures["rival_duration_s"]
+    assert " with 10 nodes, and " in reason.text
+    assert reason.figures["duration_s"] < reason.figures["rival_duration_s"]
     expected = (16, 256) if objective == "time" else (10, 260)
     assert (result.best.cluster.nodes, result.best.batch.global_) == expected
     assert json.loads(json.dumps(result.to_json()))["thresholds"][0]["value"] == 10

@@ -13,6 +13,7 @@ from rehearsal.simulator.prediction.oom_remedies import find_remedies
 from rehearsal.simulator.prediction.option_changes import list_option_changes
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.resolve import find_utilization, resolve_plan
+from tests.findings import select
 from tests.simulator.interop.importing.edited_jobs import JOBS
 from tests.simulator.interop.importing.helpers import has_warning, import_files, plan_values
 
@@ -175,7 +176,7 @@ def test_search_on_a_slow_network_offers_hpz_and_no_pipeline(tmp_path):
     option = "zero_optimization.zero_hpz_partition_size: 8 (DeepSpeed config)"
     # The second copy of the weights leaves less than a safe margin.
     assert result.answer.startswith("best: the fastest that fits safely is")
-    assert option in result.answer.partition("That layout in ")[2].splitlines()[0]
+    assert option in select(result, "memory")[0].details[0]
     assert result.risky[0].measures.step_time_s == pytest.approx(42.9, rel=0.02)
     assert {point.plan.parallelism.pipeline for point in result.ranked} == {1}
 
