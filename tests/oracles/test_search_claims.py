@@ -50,6 +50,7 @@ def test_a_false_claim_is_found(small_search, kind, field, changes):
 @pytest.mark.parametrize(
     "seed",
     [
+        2011,  # every row is invalid
         129035,  # a table in two blocks of columns
         129052,  # mixed GPUs
         129181,  # curves over a numeric key

@@ -330,11 +330,13 @@ def _iter_failure(search: HardwareSearchData, *, has_verdict: bool) -> Iterator[
         return
     yield Finding("verdict", "no row has a layout as it is")
     if causes := dict.fromkeys(map(_get_status, results)):
-        yield Finding("reason", f"the rows are excluded for: {join_names(causes, 'and')}")
+        yield Finding("reason", f"every row is excluded: {join_names(causes, 'or')}")
     obstacles = [(row, each.obstacle) for row, each in enumerate(results) if each.obstacle]
-    # The rows with a remedy come first.
-    for row, obstacle in sorted(obstacles, key=lambda pair: pair[1].point is None)[:1]:
+    if obstacles:
+        row, obstacle = min(obstacles, key=lambda pair: pair[1].point is None)  # one with a remedy
         yield replace(advise_on_obstacle(obstacle), rows=(row,))
+    elif search.is_complete:
+        yield Finding("next step", "correct the plan or the swept values")
 
 
 def _iter_caveats(search: HardwareSearchData) -> Iterator[Finding | None]:

@@ -1,6 +1,7 @@
 """`calibrate` reads what `validate` wrote, and fits the site without the cost of eager kernels."""
 
 import json
+import re
 import shlex
 from pathlib import Path
 
@@ -156,13 +157,13 @@ def plan_file(monkeypatch):
     return "plan.toml"
 
 
-def test_the_report_ends_with_a_command_that_fits_every_synchronous_point(plan_file, capsys):
+def test_the_next_step_is_a_command_that_fits_every_synchronous_point(plan_file, capsys):
     sweep = ["--over", "gpus=1,2", "--over", "scheme=all-reduce,local-sgd"]
     assert (
         exit_code(["validate", plan_file, "--device", "cuda", "--set", "model.layers=2", *sweep])
         == 0
     )
-    command = shlex.split(capsys.readouterr().out.splitlines()[-1])
+    command = shlex.split(re.search("simulate calibrate .+", capsys.readouterr().out)[0])
     assert command == ["simulate", "calibrate", "--from-run", plan_file, "validation.json"]
     assert exit_code([*command[1:], "--json"]) == 0
     result = json.loads(capsys.readouterr().out)
