@@ -6,7 +6,7 @@ import shlex
 import pytest
 
 from rehearsal import Plan, compare, scale
-from rehearsal.simulator.prediction.sweeping import cache
+from rehearsal.simulator.prediction.sweeping import cache, point_evaluation
 from tests.oracles.sweep_claims import read_number, read_table
 from tests.paths import ROOT
 
@@ -246,3 +246,15 @@ def test_a_graph_inside_the_nodes_adds_no_cables_between_them(plan):
     workers = plan.replace({"cluster.node": node}, scheme="asynchronous", workers=5)
     sweep = scale(workers, {"link": ["ethernet-1", "ethernet-10"]})
     assert [row["cables_per_node"] for row in sweep.rows] == [1, 1]
+
+
+def test_a_cached_point_keeps_its_issues(plan, monkeypatch):
+    monkeypatch.setattr(cache, "_MIN_SWEEP_TIME", -1)
+    monkeypatch.setattr(cache, "code_version", lambda: "test")
+    job = plan.replace(library="hf-ddp", nodes=4, global_=16)
+    first = scale(job, {"pipeline": [2, 3]})
+    monkeypatch.setattr(point_evaluation, "resolve_plan", None)  # nothing is predicted again
+    second = scale(job, {"pipeline": [2, 3]})
+    assert [point.status for point in second.points] == ["cannot_launch", "invalid"]
+    assert all(point.issues for point in first.points)
+    assert [point.issues for point in second.points] == [point.issues for point in first.points]
