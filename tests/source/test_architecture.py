@@ -339,7 +339,7 @@ FREEZE_PLAN_CALLERS = {
     "simulator.prediction.step.unequal_nodes",
     "simulator.prediction.oom_remedies",
     "simulator.prediction.sweeping.point_ranges",
-    "simulator.analyses.scaling.scaling_report",
+    "simulator.analyses.scaling.scaling_findings",
     "simulator.analyses.scaling.differing_defaults",
     "simulator.analyses.scaling.thresholds.sweeps",
     "simulator.analyses.one_node_baseline",

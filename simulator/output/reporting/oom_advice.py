@@ -14,6 +14,7 @@ from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.launch_failures import list_launch_failures
 from rehearsal.simulator.prediction.oom_remedies import MIN_NOTED_SLOWDOWN, Remedy, find_remedies
 from rehearsal.simulator.prediction.predict import predict
+from rehearsal.simulator.prediction.proposals import resolve_proposal
 from rehearsal.simulator.prediction.resolve import fits_in_memory
 from rehearsal.simulator.prediction.results.prediction import (
     Prediction,
@@ -21,7 +22,8 @@ from rehearsal.simulator.prediction.results.prediction import (
     get_peak_verdict,
     get_resolved_plan,
 )
-from rehearsal.units import format_memory
+from rehearsal.simulator.prediction.training_run.run_cost import count_run_steps
+from rehearsal.units import Ratio, format_memory
 
 _FUSED_LOSS_KEY = "model.fused_loss"
 
@@ -71,7 +73,7 @@ def _list_remedies(result: Prediction, limit: int | None = None) -> list[Finding
 def _build_finding(remedy: Remedy, result: Prediction) -> Finding:
     effect = Effect(
         step_time_s=remedy.step_time_ratio * result.step_time_s,
-        time_ratio=remedy.step_time_ratio,
+        time_ratio=remedy.step_time_ratio * _find_steps_ratio(remedy, result),
         memory_peak_bytes=remedy.memory_peak_bytes,
         memory_ratio=remedy.memory_peak_bytes / result.memory_peak_bytes,
         status="completed",
@@ -102,3 +104,10 @@ def _build_finding(remedy: Remedy, result: Prediction) -> Finding:
         details=tuple(details),
         plan=result.plan,
     )
+
+
+def _find_steps_ratio(remedy: Remedy, result: Prediction) -> Ratio:
+    """Return the steps of the run with a remedy ÷ those without it; shorter samples need more."""
+    if not (remedy.changes_training and result.cost):
+        return 1.0
+    return count_run_steps(resolve_proposal(result, remedy.change)) / result.cost.steps

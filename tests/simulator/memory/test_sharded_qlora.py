@@ -223,7 +223,7 @@ def test_sweep_and_comparison_name_the_row():
     sweep = scale(LARGE, over={"cluster.device": ["l40s", "rtx-4090"]})
     comparison = compare(LARGE, LARGE.replace(device="l40s"))
 
-    assert "With RTX-4090: loading the quantized model is OOM" in sweep.text()
+    assert "RTX-4090: loading the quantized model is OOM" in sweep.text()
     assert [(row["status"], row["loading_oom_bytes"]) for row in sweep.rows] == [
         ("completed", None),
         ("out_of_memory", pytest.approx(LOADED_BYTES)),

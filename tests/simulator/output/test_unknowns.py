@@ -213,4 +213,4 @@ def test_one_note_below_a_table_names_each_large_unknown_once():
         assert text.count(f"{get_title('tcp')} (time x") == 1
         assert text.count("measure two nodes") == 1
     assert "largest unknown" in sweep.text(explain=True)
-    assert "measure" not in scale(JOB, {"batch.micro": [1, 2]}).text()
+    assert "(time x" not in scale(JOB, {"batch.micro": [1, 2]}).text()

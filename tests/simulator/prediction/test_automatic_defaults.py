@@ -6,7 +6,7 @@ import pytest
 
 from rehearsal import Plan, scale, simulate
 from rehearsal.simulator.output.reporting.plan_notes import list_default_findings
-from tests.findings import describe
+from tests.findings import describe, select
 
 BASE_PLAN_SECTIONS = {
     "model": {"name": "llama3-8b"},
@@ -158,7 +158,8 @@ def test_scaling_report_lists_the_automatic_defaults():
 def test_scaling_report_suggests_a_fix_if_every_point_is_oom():
     unsharded = make_plan(parallelism={"zero": 0})
 
-    text = scale(unsharded, {"cluster.nodes": [2, 8]}).text()
+    sweep = scale(unsharded, {"cluster.nodes": [2, 8]})
+    (remedy,) = select(sweep, "remedy")
 
-    assert "No point fits in memory." in text
-    assert "With 8 nodes, it would fit with parallelism.zero = " in text
+    assert sweep.answer.startswith("verdict: no point fits in memory")
+    assert (remedy.rows, remedy.key, remedy.severity) == ((1,), "parallelism.zero", "warning")

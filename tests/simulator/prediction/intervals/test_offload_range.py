@@ -189,7 +189,7 @@ def test_search_warns_if_its_layouts_offload():
 
 def test_search_that_advises_offloading_gives_the_time_on_a_slow_host():
     answer = " ".join(search(ONE_GPU).answer.split())
-    assert "With training.offload = true, a layout fits" in answer
+    assert "with training.offload = true, a layout fits" in answer
     assert "on a slow host" in answer
 
 
