@@ -216,7 +216,7 @@ def test_collective_takes_the_median_hash_and_its_interval_covers_the_others():
     result = predict_collective(plan)
     low, high = result.uncertainty.interval.times(result.time_s)
     assert low <= times[0] < result.time_s == times[8] < times[-1] <= high
-    assert "other hashes: 16 random draws take" in simulate(plan).text()
+    assert "other hashes 16 random draws take" in simulate(plan).text()
 
 
 @pytest.mark.parametrize("scheme", ["all-reduce", "local-sgd"])
@@ -313,7 +313,7 @@ def test_report_says_what_switching_off_a_cable_gives_if_routes_cannot_avoid_it(
     slow = [{"link": ["switch 0", "switch 4"], "factor": 0.01}]
     for multipath in ("split", "hashed"):
         plan = build_collective(**RACKS, degraded=slow, multipath=multipath, queue_pairs=8)
-        assert ("switching off the degraded" in simulate(plan).text()) == (multipath == "hashed")
+        assert ("so switch them off" in simulate(plan).text()) == (multipath == "hashed")
 
 
 def test_local_sgd_with_a_node_that_is_cut_off_is_infeasible():

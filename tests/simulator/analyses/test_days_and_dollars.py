@@ -155,7 +155,7 @@ def test_comparison_splits_duration_cost_and_goodput():
     assert len(comparison.plot().axes) == 3
     unpriced = compare(before, small_plan({"cluster.gpu": "mi350x"}))
     assert unpriced.rows[0]["cost_usd"] is None
-    assert "No price is known for mi350x" in unpriced.text()
+    assert "no price is known for mi350x" in unpriced.text()
 
 
 def test_cluster_search_keeps_rows_that_cannot_win():
@@ -170,7 +170,7 @@ def test_cluster_search_keeps_rows_that_cannot_win():
     assert [row["is_on_front"] for row in rows] == [True, True, False, True, False, False]
     assert run_columns(rows[1]) == run_totals(result.best)
     assert "--micro-batch-size 8" in export_plan(result.best, "megatron-lm")
-    assert "No price is known for mi350x" in result.answer
+    assert "no price is known for mi350x" in result.answer
     assert max(map(len, result.text(energy=True).splitlines())) <= 100
     assert json.loads(json.dumps(result.to_json()))["rows"][1]["is_best"]
     figure = result.plot()
@@ -235,12 +235,12 @@ def test_command_writes_the_plot_and_the_winner(simulate, tmp_path):
     options += [f"--keep={key}" for key in KEEP_LAYOUT]
     code, text, _ = simulate("search", str(path), *options, f"--plot={plot}", f"--write={best}")
     assert code == 0
-    assert "The cheapest is B200" in text
+    assert "the cheapest is B200" in text
     assert predict(best).cost.price == 0.1
     assert "B200" in plot.read_text("utf-8")
     code, text, _ = simulate("search", str(path), *options, "--within", "cost=0.01")
     assert code == 3
-    assert "No row is within the limits" in text
+    assert "no row is within the limits" in text
 
 
 def test_search_for_money_prints_the_days_and_dollars_of_each_gpu(simulate, tmp_path):

@@ -142,16 +142,16 @@ def test_limit_on_the_budget_needs_more_nodes_than_one_on_the_prediction():
     assert predicted.best.cluster.nodes == 2 < budgeted.best.cluster.nodes
     assert winner.duration_budget_s <= days * DAY
     assert budgeted.thresholds[0].value == budgeted.best.cluster.nodes
-    assert budgeted.answer.startswith("A duration budget of ")
-    assert f"; its budget is {format_totals(*get_budgets(winner))}." in budgeted.answer
-    check_search(budgeted.text())
+    assert budgeted.answer.startswith("threshold: a duration budget of ")
+    assert f"its budget is {format_totals(*get_budgets(winner))}" in budgeted.answer
+    check_search(budgeted)
 
 
 def test_search_over_its_cost_budget_names_the_closest_budget():
     best = simulate(search(SMALL, keep=KEEP).best)
     found = search(SMALL, keep=KEEP, within={"cost_budget": 1.01 * best.cost_usd})
     assert found.best is None
-    assert f"; its budget is {format_totals(*get_budgets(best))}." in found.answer
+    assert f"its budget is {format_totals(*get_budgets(best))}" in found.answer
 
 
 def test_offer_without_a_price_or_over_the_cost_budget_cannot_win():

@@ -50,7 +50,7 @@ def test_a_constant_column_is_stated_once_unless_it_is_redundant_or_an_answer():
         constant_column("step", role="answer"),
     ]
     table = Table.build(columns, ITEMS).hide_constants()
-    assert (table.grid[0], table.notes) == (("name", "step"), ["In every row: MBS = 1."])
+    assert (table.grid[0], table.constants) == (("name", "step"), {"MBS": "1"})
     assert Table.build(columns, ITEMS[:1]).hide_constants().grid[0] == ("name", "MBS", "step")
 
 
@@ -75,29 +75,32 @@ def test_wrapped_text_repeats_the_labels():
 @pytest.mark.parametrize(
     ("call", "answer"),
     [
-        (partial(rehearsal.scale, JOB, {"link": LINKS, "nodes": [1, 2, 3]}), "lowest with"),
-        (partial(rehearsal.scale, JOB, {"link": LINKS, "gpu": ["a100", "h100"]}), "lowest with"),
+        (partial(rehearsal.scale, JOB, {"link": LINKS, "nodes": [1, 2, 3]}), "infiniband-ndr"),
+        (partial(rehearsal.scale, JOB, {"link": LINKS, "gpu": ["a100", "h100"]}), "infiniband-ndr"),
         (
             partial(rehearsal.scale, [JOB, JOB | {"title": "long " * 30}], {"link": LINKS}),
-            "lowest with",
+            "infiniband-ndr",
         ),
-        (partial(rehearsal.search, JOB, "cost", keep=KEEP), "The cheapest"),
-        (partial(rehearsal.search, JOB, "cost", over={"link": LINKS}, keep=KEEP), "The cheapest"),
+        (partial(rehearsal.search, JOB, "cost", keep=KEEP), "the cheapest"),
+        (partial(rehearsal.search, JOB, "cost", over={"link": LINKS}, keep=KEEP), "the cheapest"),
         (
             partial(rehearsal.compare, JOB, overrides={"link": LINKS[0], "gpu": "a100"}),
-            "The step goes",
+            "the step goes",
         ),
     ],
 )
 def test_every_report_has_its_answer_then_one_narrow_table_then_its_notes(call, answer):
     result = call()
-    text, (above, table, _) = result.text(), re.split("</?table>", result._repr_html_())
+    text = result.text()
+    above, _, rest = result._repr_html_().partition("<table>")
+    table, _, below = rest.partition("</table>")
     assert max(map(len, text.splitlines())) <= 100
     assert answer in above
-    assert "Note:" not in above
+    assert set(re.findall('<tr class="is-([a-z]+)"', above)) == {"answer"}
+    assert "<table>" not in below
     assert " d</td>" in table
     assert not set(table) & set("*?~!")
-    assert text.index(answer) < re.search(r"\S  +\S", text).start()
+    assert answer in " ".join(text.split("\n\n")[1].split())
 
 
 def test_membership_goes_by_identity():

@@ -143,7 +143,7 @@ def test_every_format_has_the_range(scaling):
     assert cell in scaling.text(explain=True)
     ends = re.search(r"\(likely range: (\S+) to (\S+)\)", scaling.answer).groups()
     assert [*map(float, ends)] == pytest.approx([row[end] for end in ENDS[:2]], rel=5e-3)
-    assert scaling.answer in scaling._repr_html_()
+    assert scaling.findings[0].text in scaling._repr_html_()
     point = json.loads(json.dumps(scaling.to_json()))["points"][-1]
     *_, record = csv.DictReader(io.StringIO(scaling.to_csv()))
     for end in ENDS:

@@ -63,7 +63,7 @@ def test_kept_generators_do_not_change_and_their_cost_is_reported():
     kept = result.restrictions[0]
     step_time = simulate(kept.better.plan).step_time_s
     assert result.rows[0]["step_time_s"] / step_time - 1 == pytest.approx(kept.gain)
-    assert "Dropping `--keep rollout.gpus" in result.answer
+    assert "dropping `--keep rollout.gpus" in result.answer
 
 
 def test_every_output_names_the_generators(found):
