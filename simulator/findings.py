@@ -151,11 +151,17 @@ def merge_findings(
 ) -> list[Finding]:
     """Join the findings that differ only in their rows, and sort all by their kind.
 
+    A finding with an effect replaces the same one without it.
+
     Args:
         name_rows: Gives the `where` of a finding below the table that has rows but no `where`.
     """
+    listed = list(findings)
+    weighed = {(each.kind, each.key, each.text) for each in listed if each.effect}
     groups: dict[str, list[Finding]] = {}
-    for finding in findings:
+    for finding in listed:
+        if finding.effect is None and (finding.kind, finding.key, finding.text) in weighed:
+            continue
         content = replace(finding, rows=(), where="", is_relevant=True)
         # Overrides may hold lists and tables, so a finding has no hash.
         groups.setdefault(repr(content), []).append(finding)

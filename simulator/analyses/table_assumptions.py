@@ -20,6 +20,7 @@ from rehearsal.simulator.memory.oom_risk import PEAK_ERROR
 from rehearsal.simulator.output.reporting.assumptions import (
     build_assumption_finding,
     is_decisive,
+    name_minor_guesses,
 )
 from rehearsal.simulator.planning.sections.short_keys import MULTIPATH_KEY, WINDOW_KEY
 from rehearsal.simulator.prediction.assumptions.collectives import add_collective_effects
@@ -237,6 +238,7 @@ def list_effect_findings(
         if finding.effect and len(rows) > 1 and id(effect.row) in indices:
             finding = replace(finding, rows=(indices[id(effect.row)],))
         findings.append(finding)
+    findings += name_minor_guesses(findings)
     # An OOM comes first.
     return sorted(findings, key=lambda each: not (each.effect and each.effect.changes_verdict))
 

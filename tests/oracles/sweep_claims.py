@@ -253,8 +253,8 @@ class Claims:
             (main,) = (group for group in free if group[0] == finding.key)
             assert self.measure_effect(main) >= max(map(self.measure_effect, free)) - EXACT
         for name, value in finding.figures.items():
-            index = finding.rows[name.startswith("other_")]
-            expected = self.read_figure(index, name.removeprefix("other_"))
+            index = finding.rows[name.startswith("rival_")]
+            expected = self.read_figure(index, name.removeprefix("rival_"))
             assert isclose(value, expected, rel_tol=1e-6, abs_tol=1e-12), (name, value, expected)
 
     def read_figure(self, index, name):

@@ -9,7 +9,7 @@ from tests.paths import ROOT
 RENDERERS = ("simulator/output/findings/", "simulator/findings.py")
 WORD_FIELDS = {"text", "where", "details"}
 # What has a field `text` in a module that also handles findings, but is no finding.
-OTHER_OWNERS = {"self", "baseline", "current", "fit", "imported", "peak"}
+OTHER_OWNERS = {"self", "baseline", "current", "file", "fit", "imported", "peak"}
 RENDERING_FUNCTIONS = {"describe_finding", "format_findings", "format_effect", "list_statements"}
 PROSE_NAMES = {
     *("advice", "answer", "caveat", "claim", "conclusion", "description", "hint", "note"),

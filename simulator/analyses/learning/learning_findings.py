@@ -67,7 +67,7 @@ def _explain_pace(scope: str, runs: Sequence[Run]) -> Finding:
     """Give the updates that the best run and its rival need, and how fast they make them."""
     clauses = []
     figures: dict[str, float] = {}
-    for run, prefix in zip(runs, ("", "other_"), strict=False):
+    for run, prefix in zip(runs, ("", "rival_"), strict=False):
         updates = run.figures["updates_to_target"]
         rate = run.figures["updates_per_s"]
         clauses.append(f"{run.name} needs {updates:,} updates at {format_rate(rate)} per second")

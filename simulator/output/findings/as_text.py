@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from dataclasses import replace
 from itertools import groupby
 from math import isclose
 from typing import Any
@@ -38,6 +39,7 @@ def format_findings(findings: Iterable[Finding]) -> str:
 
 
 def _list_lines(finding: Finding, label: str) -> list[str]:
+    finding = _with_options_as_command(finding)
     statements = list_statements(finding)
     if not statements:
         return wrap_command(finding.command, format_label(label))
@@ -54,6 +56,17 @@ def _list_lines(finding: Finding, label: str) -> list[str]:
     if len(joined) <= REPORT_WIDTH:
         return [*lines[:-1], joined]
     return [*lines, *wrap_command(finding.command, _DETAIL_INDENT)]
+
+
+def _with_options_as_command(finding: Finding) -> Finding:
+    """Turn the `--set` options of a finding into its command, if they need several lines."""
+    if finding.kind != "option" or finding.command or not finding.overrides:
+        return finding
+    options = format_set_options(finding.overrides)
+    if len(f"{_DETAIL_INDENT}with {options}:") <= REPORT_WIDTH:
+        return finding
+    lead_in = f"{format_effect(finding.effect)}, with" if finding.effect else "with"
+    return replace(finding, overrides={}, details=(*finding.details, lead_in), command=options)
 
 
 def describe_finding(finding: Finding) -> str:

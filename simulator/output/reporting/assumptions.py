@@ -55,10 +55,10 @@ def list_assumption_findings(result: Prediction, *, is_complete: bool) -> list[F
         finding = build_assumption_finding(assumption, result.plan, result)
         is_relevant = is_decisive(assumption, finding, ranges) and not _is_in_layout(assumption)
         findings.append(replace(finding, is_relevant=is_relevant))
-    return [*findings, *_name_minor_guesses(findings), *list_topology_findings(cluster)]
+    return [*findings, *name_minor_guesses(findings), *list_topology_findings(cluster)]
 
 
-def _name_minor_guesses(findings: Sequence[Finding]) -> list[Finding]:
+def name_minor_guesses(findings: Sequence[Finding]) -> list[Finding]:
     """Name the guesses that are not on the screen, so that none passes for a value of the job."""
     minor = (each for each in findings if each.kind == "guessed" and not each.is_relevant)
     names = ", ".join(shortest_name(each.key) for each in minor)

@@ -43,11 +43,9 @@ def list_findings(result: Prediction, *, is_complete: bool = True) -> list[Findi
     Args:
         is_complete: Also predict the alternatives that are never on the screen.
     """
-    # Among the assumptions, each guess has its effect.
-    caveats = (each for each in list_caveats(result) if each.kind != "guessed")
     return merge_findings(
         [
-            *caveats,
+            *list_caveats(result),
             *_list_slow_cable_findings(result),
             *list_verdict_findings(result),
             *list_mixed_findings(result),

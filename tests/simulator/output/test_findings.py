@@ -6,17 +6,19 @@ from math import inf
 
 import pytest
 
-from rehearsal import Finding, import_plan, load_example, simulate
+from rehearsal import Finding, import_plan, load_example, scale, simulate
 from rehearsal.simulator.findings import KINDS, Effect, changes_decision, merge_findings
 from rehearsal.simulator.output.findings.answer import Answer
 from rehearsal.simulator.output.findings.collection import Findings
 from rehearsal.simulator.output.reporting.text_layout import REPORT_WIDTH
 from rehearsal.simulator.output.table import Column, Table
+from rehearsal.simulator.planning.text.overrides import format_set_options
 from tests.findings import select
 from tests.paths import ROOT
 
 PLAN = load_example("llama3-8b-8gpu").replace({"model.layers": 4})
 TOO_LARGE = {"batch.micro": 8, "model.sequence_length": 131072}
+AXOLOTL_JOB = "base_model: Qwen/Qwen3-8B\nsequence_len: 512\nmicro_batch_size: 1\n"
 NICS = "cluster.network.nics_per_node"
 ASSUMED = Finding(
     "assumed",
@@ -114,6 +116,14 @@ def test_a_long_command_can_be_pasted_into_a_shell():
     assert shlex.split("\n".join(lines).replace("\\\n", "")) == words
 
 
+def test_the_many_options_of_a_change_can_be_pasted_into_a_shell():
+    overrides = {"title": "a " * 30 + "title", "parallelism.stages": [1, 1, 1, 1], NICS: 2}
+    option = Finding("option", "try it", overrides=overrides, effect=ASSUMED.effect, plan=PLAN)
+    options = Findings([option]).text().partition("with:\n")[2]
+
+    assert shlex.split(options.replace("\\\n", "")) == shlex.split(format_set_options(overrides))
+
+
 def test_the_words_of_users_stay_text_in_html():
     words = "<script>`<b>`"
     finding = Finding("note", words, where=words, details=(words,), command=words)
@@ -200,7 +210,7 @@ def test_a_collective_has_findings_that_can_be_applied():
 
 def test_an_import_says_how_far_its_plan_is_the_job(tmp_path):
     path = tmp_path / "job.yml"
-    path.write_text("base_model: Qwen/Qwen3-8B\nsequence_len: 512\nmicro_batch_size: 1\n", "utf-8")
+    path.write_text(AXOLOTL_JOB, "utf-8")
     imported = import_plan(path, ["cluster.device=a100"])
     guessed = {guess.key for guess in imported.plan.imported.guesses}
 
@@ -213,3 +223,15 @@ def test_the_manual_explains_every_kind():
     page = (ROOT / "docs" / "findings.md").read_text("utf-8")
 
     assert [kind for kind in KINDS if f"`{kind}`" not in page] == []
+
+
+def test_a_sweep_names_each_guess_of_an_import_once(tmp_path):
+    path = tmp_path / "job.yml"
+    path.write_text(AXOLOTL_JOB, "utf-8")
+    plan = import_plan(path, ["cluster.nodes=2"]).plan
+    sweep = scale(plan, {"model.layers": [2, 4]})
+    keys = [finding.key for finding in select(sweep, "guessed") if finding.key]
+    guessed = [guess.key for guess in plan.imported.guesses]
+
+    assert sorted(keys) == sorted({*keys, *guessed})
+    assert all(key.rpartition(".")[2] in sweep.text().partition("guessed")[2] for key in guessed)

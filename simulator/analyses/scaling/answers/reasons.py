@@ -96,7 +96,7 @@ def _explain_step(point: Any) -> tuple[str, dict[str, float]]:
 
 def _name_share(component: str) -> str:
     """Return the key of a component's share in rows, such as `schedule_bubble_share`."""
-    return f"{component}hare"
+    return f"{component.removesuffix('_s')}_share"
 
 
 def explain_lead(grid: SweepGrid, quantity: Quantity, winner: Position, rival: Position) -> Finding:
@@ -185,11 +185,11 @@ def _build_pair(  # noqa: PLR0913, PLR0917 - the words and the figures
     key: str,
     values: Sequence[float],
 ) -> Finding:
-    """Return a reason with a figure of two rows; that of the second is named `other_…`."""
+    """Return a reason with a figure of two rows; that of the second is named `rival_…`."""
     axes = [axis for axis in grid.axes if pair[0][axis.index] != pair[1][axis.index]]
     first, second = (grid.name_on(each, axes) for each in pair)
     text = f"{subject} {cells[0]} with {first}, and {cells[1]} with {second}"
     if shared := grid.name_on(pair[0], [axis for axis in grid.axes if axis not in axes]):
         text += f" (at {shared})"
-    figures = {key: values[0], f"other_{key}": values[1]}
+    figures = {key: values[0], f"rival_{key}": values[1]}
     return Finding("reason", text, rows=grid.find_rows(pair), figures=figures)
