@@ -14,7 +14,6 @@ from rehearsal.simulator.output.findings.answer import Answer
 from rehearsal.simulator.output.findings.collection import Findings
 from rehearsal.simulator.output.notebook import notebook_html
 from rehearsal.simulator.output.reporting.dataframes import Tabular
-from rehearsal.simulator.output.table_report import TableReport
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -26,16 +25,14 @@ class Reported(Tabular):
     __slots__ = ()
 
     @abstractmethod
-    def _build_report(self) -> TableReport | Answer: ...
+    def _build_report(self) -> Answer: ...
 
     @property
     def findings(self) -> Findings:
         """Everything that the report says besides its table, with `explain`, as records."""
-        answer = self._build_report()
-        assert isinstance(answer, Answer)
-        return answer.findings
+        return self._build_report().findings
 
-    def _build_bare_report(self) -> TableReport | Answer:
+    def _build_bare_report(self) -> Answer:
         """Return what can be shown after Ctrl-C, without further predictions."""
         raise KeyboardInterrupt
 

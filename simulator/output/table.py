@@ -99,12 +99,6 @@ class Table:
     columns: Sequence[_FormattedColumn]
     constants: Mapping[str, str] = field(default_factory=dict)
 
-    @property
-    def notes(self) -> list[str]:
-        """The constant columns as a sentence, for a `TableReport`."""
-        pairs = ", ".join(f"{name} = {cell}" for name, cell in self.constants.items())
-        return [f"In every row: {pairs}."] if pairs else []
-
     @classmethod
     def build(cls, columns: Iterable[Column[Item]], items: Sequence[Item]) -> Table:
         """Format the columns that have a heading."""

@@ -9,22 +9,7 @@ from rehearsal.simulator.findings import Effect, Finding
 from rehearsal.simulator.planning.network.auto_algorithm import ALGORITHM_KEY
 from rehearsal.simulator.planning.network.unseen_links import is_large_gap
 from rehearsal.simulator.timing.nccl.topology import name_collective_library
-from rehearsal.topologies.hardware import Cluster
-from rehearsal.units import Seconds, format_quantity
-
-
-def describe_algorithm_gap(
-    cluster: Cluster, library_time: Seconds | None, fastest_time: Seconds | None
-) -> str:
-    """Give both times and the setting; empty if a time is unknown or the gain is small."""
-    if not (library_time and fastest_time and is_large_gap(fastest_time / library_time)):
-        return ""
-    library = format_quantity(library_time, "s")
-    fastest = format_quantity(fastest_time, "s")
-    return (
-        f"{name_collective_library(cluster)}'s algorithms take {library}, and custom ones"
-        f' written with send/recv {fastest} (algorithm = "{FASTEST_ALGORITHM}")'
-    )
+from rehearsal.units import Seconds
 
 
 def propose_custom_algorithms(

@@ -10,9 +10,6 @@ from typing import Any
 from rehearsal.simulator.findings import Effect, Finding, changes_decision
 from rehearsal.simulator.key_aliases import shortest_name
 from rehearsal.simulator.memory.oom_risk import peak_interval
-from rehearsal.simulator.output.findings.as_text import (
-    format_time_ratio as format_time_ratio,  # noqa: PLC0414 - OLD
-)
 from rehearsal.simulator.output.reporting.key_words import name_value
 from rehearsal.simulator.output.reporting.network_caveats import MIN_TCP_LEAD, TCP_LEAD
 from rehearsal.simulator.planning.import_guesses import LINK_KEY

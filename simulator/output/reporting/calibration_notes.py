@@ -9,7 +9,6 @@ from math import log
 from typing import NamedTuple
 
 from rehearsal.simulator.findings import Finding, merge_findings
-from rehearsal.simulator.output.findings.as_text import describe_finding
 from rehearsal.simulator.output.reporting.network_caveats import (
     list_network_caveats,
 )
@@ -114,11 +113,6 @@ def list_fit_findings(plans: Sequence[Plan]) -> list[Finding]:
     return merge_findings(findings)
 
 
-def describe_fit_caveats(*plans: Plan | None) -> list[str]:
-    """OLD."""
-    return [*map(describe_finding, list_fit_findings([*filter(None, plans)]))]
-
-
 def _list_doubts(calibration: CalibrationRecord | None) -> list[Finding]:
     """Return a warning on the run that most probably was another job than its plan's."""
     measurements = calibration.runs if calibration else []
@@ -138,12 +132,6 @@ def _list_doubts(calibration: CalibrationRecord | None) -> list[Finding]:
         f" plan's job; {remedy}, and calibrate a new profile"
     )
     return [_warn_about_profile(text)]
-
-
-def list_fit_notes(*plans: Plan | None) -> list[str]:
-    """Return the caveats as one note of a table, which never drops its first note."""
-    warnings = describe_fit_caveats(*plans)
-    return [f"Warning: {'; '.join(warnings)}."] if warnings else []
 
 
 def list_peak_findings(job: ScheduledPlan) -> list[Finding]:

@@ -23,7 +23,7 @@ from rehearsal.simulator.key_aliases import (
 )
 from rehearsal.simulator.output.notebook import notebook_html
 from rehearsal.simulator.output.reporting.dataframes import Tabular
-from rehearsal.simulator.output.reporting.text_layout import REPORT_WIDTH, wrap_paragraphs
+from rehearsal.simulator.output.reporting.text_layout import REPORT_WIDTH, wrap_cell
 from rehearsal.simulator.output.table import Column, Table
 from rehearsal.simulator.planning.examples import find_example_plans, find_notebooks
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES
@@ -105,7 +105,7 @@ class Catalog(Tabular):
         """Return the table that `simulate list` prints."""
         *others, last = self._list_columns()
         room = REPORT_WIDTH - Table.build(others, self._rows).width - len("  ")
-        wrapped = replace(last, format=lambda v: "\n".join(wrap_paragraphs([last.format(v)], room)))
+        wrapped = replace(last, format=lambda value: wrap_cell(last.format(value), room))
         return "\n".join(Table.build([*others, wrapped], self._rows).wrap(REPORT_WIDTH))
 
     def to_json(self) -> dict[str, Any]:

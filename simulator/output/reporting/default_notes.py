@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from rehearsal.simulator.findings import Finding
-from rehearsal.simulator.output.findings.as_text import describe_finding
 from rehearsal.simulator.output.reporting.labels import cluster_noun
 from rehearsal.simulator.planning.hardware.domain_plan import merge_domains
 from rehearsal.simulator.planning.hardware.nvlink_domains import (
@@ -63,11 +62,6 @@ def list_launch_findings(plan: Plan) -> list[Finding]:
     return findings
 
 
-def launch_warnings(plan: Plan) -> list[str]:
-    """OLD."""
-    return [*map(describe_finding, list_launch_findings(plan))]
-
-
 def list_domain_findings(plan: Plan) -> list[Finding]:
     """Warn about NVLink domains that are ignored or that parallel groups straddle."""
     cluster = plan.cluster
@@ -123,8 +117,3 @@ def list_node_size_findings(plan: Plan) -> list[Finding]:
     key = "cluster.gpus_per_node"
     text = f"{key} is not set, so each of the {cluster.nodes:,} nodes has only 1 {noun}"
     return [Finding("warning", text, key=key)]
-
-
-def node_size_warnings(plan: Plan) -> list[str]:
-    """OLD."""
-    return [*map(describe_finding, list_node_size_findings(plan))]

@@ -7,7 +7,6 @@ from typing import Any
 
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.findings import Finding
-from rehearsal.simulator.output.findings.as_text import describe_finding
 from rehearsal.simulator.planning.calibrated_settings import get_calibrated_settings
 from rehearsal.simulator.planning.import_guesses import (
     FAST_ETHERNET,
@@ -36,18 +35,6 @@ def list_import_findings(plan: Plan) -> list[Finding]:
         dropped = (entry for entry in plan.imported.dropped if entry.key not in known_keys)
         findings += map(build_dropped_finding, dropped)
     return findings
-
-
-def describe_guesses(*plans: Plan) -> list[str]:
-    """OLD."""
-    return [*dict.fromkeys(describe_finding(f) for p in plans for f in list_import_findings(p))]
-
-
-def list_guess_notes(*plans: Plan) -> list[str]:
-    """Return a note for below a table, if `describe_guesses` has any details."""
-    if not describe_guesses(*plans):
-        return []
-    return ["Some settings are guessed or not modelled; `--explain` lists them."]
 
 
 def build_guess_finding(guess: Guess) -> Finding:

@@ -28,16 +28,3 @@ def list_package_findings(plans: Iterable[Plan]) -> list[Finding]:
     distinct = {(plan.model, plan.training, plan.cluster.device): plan for plan in plans}
     packages = filter(None, map(_describe_packages, distinct.values()))
     return [Finding("needs", names) for names in dict.fromkeys(packages)]
-
-
-def list_kernel_notes(*plans: Plan) -> list[str]:
-    """Return the packages of a table's plans, without duplicates."""
-    # These parts of a plan decide, and few tables vary them.
-    distinct = {(plan.model, plan.training, plan.cluster.device): plan for plan in plans}
-    packages = filter(None, map(_describe_packages, distinct.values()))
-    return [f"the job needs {names}" for names in dict.fromkeys(packages)]
-
-
-def format_kernel_notes(*plans: Plan) -> list[str]:
-    """Return those notes as sentences for below a table."""
-    return [f"{note[0].upper()}{note[1:]}." for note in list_kernel_notes(*plans)]

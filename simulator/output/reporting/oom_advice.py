@@ -8,12 +8,9 @@ from rehearsal.simulator.memory.quantized_loading import (
     find_loading_oom,
     spell_host_loading,
 )
-from rehearsal.simulator.output.findings.as_text import describe_finding
 from rehearsal.simulator.output.reporting.labels import cluster_noun
-from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.launch_failures import list_launch_failures
 from rehearsal.simulator.prediction.oom_remedies import MIN_NOTED_SLOWDOWN, Remedy, find_remedies
-from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.proposals import resolve_proposal
 from rehearsal.simulator.prediction.resolve import fits_in_memory
 from rehearsal.simulator.prediction.results.prediction import (
@@ -26,11 +23,6 @@ from rehearsal.simulator.prediction.training_run.run_cost import count_run_steps
 from rehearsal.units import Ratio, format_memory
 
 _FUSED_LOSS_KEY = "model.fused_loss"
-
-
-def format_oom_hint(plan: ResolvedPlan) -> str:
-    """OLD."""
-    return next(map(describe_finding, list_oom_findings(predict(plan), limit=1)), "")
 
 
 def list_verdict_findings(result: Prediction) -> list[Finding]:

@@ -13,7 +13,6 @@ from rehearsal.simulator.algorithms.collectives.algorithm_choice import (
 )
 from rehearsal.simulator.findings import Finding
 from rehearsal.simulator.lowering.data_parallel.scheme_selection import select_scheme
-from rehearsal.simulator.output.findings.as_text import describe_finding
 from rehearsal.simulator.output.reporting.default_notes import (
     describe_automatic_defaults,
 )
@@ -59,11 +58,6 @@ def list_plan_findings(plan: ResolvedPlan, engine: str, seed: int = 0) -> list[F
     reasons = find_unused_keys(plan, "analytical" if engine == "analytical" else "event", seed)
     unexplained = {key: reason for key, reason in reasons.items() if key not in explained_keys}
     return findings + list_unused_key_findings(unexplained)
-
-
-def plan_notes(plan: ResolvedPlan, engine: str, seed: int = 0) -> list[str]:
-    """OLD."""
-    return [*map(describe_finding, list_plan_findings(plan, engine, seed))]
 
 
 def list_unused_key_findings(reasons: Mapping[str, str]) -> list[Finding]:
@@ -133,11 +127,6 @@ def list_default_findings(*plans: Plan) -> list[Finding]:
     if not descriptions:
         return []
     return [Finding("assumed", f"defaults used: {'; '.join(descriptions)}", is_relevant=False)]
-
-
-def automatic_default_notes(*plans: Plan) -> list[str]:
-    """OLD."""
-    return [*map(describe_finding, list_default_findings(*plans))]
 
 
 def profile_notes(plan: ResolvedPlan) -> list[Finding]:

@@ -14,7 +14,6 @@ from rehearsal.simulator.lowering.data_parallel.sharding.fsdp_units import (
     count_stored_padding,
     describe_release_padding,
 )
-from rehearsal.simulator.output.findings.as_text import describe_finding
 from rehearsal.simulator.output.reporting.calibration_notes import (
     list_peak_findings,
 )
@@ -178,8 +177,3 @@ def list_collective_findings(result: CollectiveResult) -> list[Finding]:
         text = "`tree` is a plain binomial tree; NCCL's Tree is `double-binary-tree`"
         findings.insert(0, Finding("warning", text, key="collective.algorithm"))
     return findings
-
-
-def collective_warnings(result: CollectiveResult) -> list[str]:
-    """OLD."""
-    return [*map(describe_finding, list_collective_findings(result))]

@@ -26,13 +26,9 @@ def wrap_line(text: str, prefix: str = "") -> str:
     return "\n".join(_wrap(words, REPORT_WIDTH, prefix, len(prefix)))
 
 
-def wrap_paragraphs(paragraphs: Iterable[str], width: int = REPORT_WIDTH) -> list[str]:
-    """Return lines with a hanging indent, which is deeper for the indented items of a list."""
-    return [
-        line
-        for paragraph in paragraphs
-        for line in _wrap(paragraph, width, "", indent=5 if paragraph.startswith("  ") else 2)
-    ]
+def wrap_cell(text: str, width: int) -> str:
+    """Wrap the text of a table's cell, with a hanging indent."""
+    return "\n".join(_wrap(text, width, "", indent=2))
 
 
 def _wrap(text: str, width: int, prefix: str, indent: int) -> list[str]:

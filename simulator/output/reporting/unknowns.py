@@ -79,7 +79,7 @@ def describe_unknown(effect: UnknownEffect, time: Seconds) -> str:
     return effect.title + size
 
 
-def group_by_measurement(
+def _group_by_measurement(
     unknowns: Iterable[tuple[UnknownEffect, Seconds]],
 ) -> dict[tuple[str, str], str]:
     """Return the names of some unknowns of predicted times, by their `measure` and `command`."""
@@ -100,7 +100,7 @@ def list_next_step_findings(unknowns: Iterable[tuple[UnknownEffect, Seconds]]) -
     """Return a next step for each measurement that narrows some unknowns of predicted times."""
     return [
         Finding("next step", f"for {names}, measure {measure}", command=command)
-        for (measure, command), names in group_by_measurement(unknowns).items()
+        for (measure, command), names in _group_by_measurement(unknowns).items()
     ]
 
 

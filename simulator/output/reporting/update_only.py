@@ -16,15 +16,3 @@ UPDATE_ONLY = Finding(
 def name_step(plan: Plan) -> str:
     """Return what a plan's predicted time is the time of."""
     return "update" if plan.is_update_only else "step"
-
-
-def describe_update_only(*plans: Plan) -> list[str]:
-    """Return a line on what the times cover, if any plan is only a policy update."""
-    if not any(plan.is_update_only for plan in plans):
-        return []
-    return [f"one policy update, without generation; {_ROLLOUT_HINT}"]
-
-
-def list_update_notes(*plans: Plan) -> list[str]:
-    """Return that line as a note below a table."""
-    return [f"Each time is that of {line}." for line in describe_update_only(*plans)]

@@ -42,7 +42,6 @@ from rehearsal.simulator.process.garbage_collection import gc_disabled
 from rehearsal.simulator.process.progress import show_elapsed_time
 from rehearsal.units import Ratio
 
-_LARGE_EFFECT: Ratio = 1.25
 _MEMORY_WEIGHT: Ratio = 0.25  # memory matters less than time, as long as the verdict stays
 
 _PREDICTED_BY_RESULT: WeakKeyDictionary[Prediction, dict[str, Assumption]] = WeakKeyDictionary()
@@ -66,11 +65,6 @@ def rank_assumptions(
                 predicted[assumption.key] = _with_effect(result, assumption)
             ranked.append(predicted[assumption.key])
     return sorted(ranked, key=lambda assumption: -_measure_effect(result, assumption))
-
-
-def is_large_effect(ratio: Ratio | None) -> bool:
-    """Return whether the larger of two figures, whose ratio is given, is a quarter larger."""
-    return ratio is not None and max(ratio, 1 / ratio) >= _LARGE_EFFECT
 
 
 def changes_verdict(result: Prediction, assumption: Assumption) -> bool:
