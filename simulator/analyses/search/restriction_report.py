@@ -63,7 +63,7 @@ def build_option_finding(
         text += " or more"
     if could_win:
         text += ", so this row could win"
-    details = []
+    details = ["these options apply to the plan with the best layout, not to yours"]
     issues = _list_launch_issues(restriction)
     if features := dict.fromkeys(issue.feature for issue in issues if issue.feature):
         details.append(f"{search.request.launcher} lacks {join_names(features, 'and')}")
