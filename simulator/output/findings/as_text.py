@@ -142,4 +142,4 @@ def format_time_ratio(ratio: Ratio) -> str:
     >>> format_time_ratio(0.8), format_time_ratio(1.05), format_time_ratio(2.76)
     ('-20%', '+5%', 'x 2.8')
     """
-    return f"{ratio - 1:+.0%}" if ratio < 2 else f"x {ratio:.1f}"
+    return f"{ratio - 1:+.0%}" if round(ratio, 2) < 2 else f"x {ratio:.1f}"
