@@ -124,7 +124,7 @@ class BenchmarkValidation:
     def text(self) -> str:
         """Format one report per plan."""
         reports = "\n\n".join(
-            format_comparison_table(result)
+            f"{name}\n\n{format_comparison_table(result)}"
             if isinstance(result, ExecutionComparison)
             else f"{name}\n\n{result.format_comparison()}"
             for name, result in self.results

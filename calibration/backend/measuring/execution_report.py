@@ -47,12 +47,12 @@ def list_run_findings(measured: ExecutionMeasurement) -> list[Finding]:
     return [*(Finding("warning", warning) for warning in warnings), *gap_findings]
 
 
-def frame_report(body: str, findings: Iterable[Finding]) -> str:
+def frame_report(body: str, findings: Iterable[Finding], title: str = "") -> str:
     """Put the verdicts above the figures of a run, and all other findings below them."""
     merged = merge_findings(findings)
     above = format_findings(select_findings(merged, "answer"))
     below = format_findings(select_findings(merged, "warning", "notice", "detail"))
-    return "\n\n".join(filter(None, [above, body, below]))
+    return "\n\n".join(filter(None, [title, above, body, below]))
 
 
 def format_changes(

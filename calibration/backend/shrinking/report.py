@@ -96,8 +96,7 @@ class ShrunkExecution:
         if shrunk.profile is None:
             lines += _format_without_prediction(result)
         elif isinstance(result, ExecutionComparison):
-            renamed_result = replace(result, name=f"predicted with {shrunk.profile}")
-            lines.append(format_comparison_table(renamed_result))
+            lines += [f"predicted with {shrunk.profile}", "", format_comparison_table(result)]
         else:
             lines += [f"predicted with {shrunk.profile}", "", result.format_comparison()]
         if isinstance(result, ExecutionComparison) and (losses := result.measured.losses):

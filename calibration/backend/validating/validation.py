@@ -420,13 +420,13 @@ class Validation:
 
     def text(self) -> str:
         """Format the comparisons and their findings."""
-        return frame_report(self._format_comparisons(), self.list_findings())
+        if len(self.comparisons) != 1:
+            return frame_report(self._format_summary(), self.list_findings())
+        (comparison,) = self.comparisons
+        table = format_comparison_table(comparison)
+        return frame_report(table, self.list_findings(), title=comparison.name)
 
-    def _format_comparisons(self) -> str:
-        """Format a detailed table for a single plan, or one line per plan."""
-        if len(self.comparisons) == 1:
-            return format_comparison_table(self.comparisons[0])
-
+    def _format_summary(self) -> str:
         # Several plans get one row each, with a column for each kind of memory that any has.
         width = max(len(comparison.name) for comparison in self.comparisons)
         header = f"{'plan':<{width}}  {'predicted':>11}  {'measured':>11}  {'error':>8}"
@@ -488,7 +488,7 @@ def _format_summary_line(
 
 def format_comparison_table(comparison: ExecutionComparison) -> str:
     """Format one plan's predicted and measured times, throughput, memory and communication."""
-    lines = [comparison.name, ""]
+    lines = []
     if rows := [*_format_time_rows(comparison), *_format_memory_rows(comparison)]:
         header = f"{'':<24}{'predicted':>14}{'measured':>14}{'error':>10}"
         lines += [header, *rows, "error = predicted / measured - 1", ""]
