@@ -67,10 +67,8 @@ def judge_best(grid: SweepGrid, quantity: Quantity, best: Position) -> list[Find
     has_range = False
     if axis := _find_widest_axis(grid, quantity, best):
         rival = _find_runner_up(grid, quantity, best, axis)
-        place = _name_place(
-            grid, best, [a for a in _list_free_axes(grid, quantity) if a is not axis]
-        )
-        comparison = compare_rows(grid, quantity, (best, rival), [axis], place=place)
+        comparison = _compare_on_axis(grid, quantity, (best, rival), axis)
+        findings += _compare_with_closer_rival(grid, quantity, best, rival)
         findings += [comparison, _explain_best(grid, quantity, best, rival)]
         findings += _name_main_axis(grid, quantity, axis)
         has_range = "ratio_low" in comparison.figures
@@ -82,10 +80,31 @@ def judge_best(grid: SweepGrid, quantity: Quantity, best: Position) -> list[Find
     return [*findings, *judge_best_curve(grid, quantity, best)]
 
 
-def _name_place(grid: SweepGrid, position: Position, axes: Sequence[SweepAxis]) -> str:
-    """Say what a comparison holds fixed, so that it is not taken for one of all rows."""
-    name = grid.name_on(position, axes)
-    return f"with {name}" if name else ""
+def _compare_on_axis(
+    grid: SweepGrid, quantity: Quantity, pair: tuple[Position, Position], axis: SweepAxis
+) -> Finding:
+    """Compare two points and say what is held fixed, so that no one takes it for all rows."""
+    others = [other for other in _list_free_axes(grid, quantity) if other is not axis]
+    name = grid.name_on(pair[0], others)
+    return compare_rows(grid, quantity, pair, [axis], place=f"with {name}" if name else "")
+
+
+def _compare_with_closer_rival(
+    grid: SweepGrid, quantity: Quantity, best: Position, rival: Position
+) -> list[Finding]:
+    """Compare the best point with its closest rival, if that is on an axis that matters less."""
+    axes = _list_free_axes(grid, quantity)
+    ties = _find_ties(grid, quantity, best, axes)
+    rivals = {
+        position: axis
+        for axis in axes
+        for position in _list_ranked(grid, quantity, best, axis)
+        if position[axis.index] not in ties[axis.index]
+    }
+    closest = min([rival, *rivals], key=lambda each: quantity.rank(grid.points[each]))
+    if closest == rival:
+        return []
+    return [_compare_on_axis(grid, quantity, (best, closest), rivals[closest])]
 
 
 def _explain_best(grid: SweepGrid, quantity: Quantity, best: Position, rival: Position) -> Finding:
@@ -276,13 +295,11 @@ def compare_with_plain_choice(grid: SweepGrid, quantity: Quantity, best: Positio
     places = [min(leads, key=leads.__getitem__), max(leads, key=leads.__getitem__)]
     if leads[places[1]] - leads[places[0]] <= log(_MIN_NOTABLE_RATIO):
         places = [best]
-    others = [other for other in _list_free_axes(grid, quantity) if other is not axis]
     findings = []
     for position in places:
         pair = [position, axis.move(position, plain[axis.index])]
         if leads[position] < 0:
             pair.reverse()
-        place = _name_place(grid, position, others)
-        comparison = compare_rows(grid, quantity, (pair[0], pair[1]), [axis], place=place)
+        comparison = _compare_on_axis(grid, quantity, (pair[0], pair[1]), axis)
         findings.append(replace(comparison, is_relevant=False))
     return findings

@@ -81,7 +81,9 @@ def test_the_check_rejects_a_false_effect(links, monkeypatch):
 
 
 def test_runner_up_is_the_next_row_and_the_plain_choice_is_a_detail(links):
-    shown, *details = (each for each in links.findings if each.kind == "runner-up")
+    closest, shown, *details = (each for each in links.findings if each.kind == "runner-up")
+    by_time = sorted(range(len(links.rows)), key=lambda row: links.rows[row]["step_time_s"])
+    assert closest.rows == (by_time[0], by_time[1])  # although the other key matters more
     assert [links.rows[row]["cluster.network.link"] for row in shown.rows] == [
         "infiniband-ndr",
         "ethernet-10",
