@@ -26,7 +26,7 @@ RANGE_HEADING = "likely range"
 """It is meant to hold nine ratios in ten, and holds fewer between networks and between kernels."""
 
 NETWORK_COVERAGE = Finding(
-    "note", "between networks, likely ranges have held only 75 % of published ratios"
+    "note", "between networks, only 75 % of published ratios were within their likely range"
 )
 
 _NOISE = "noise"

@@ -413,7 +413,7 @@ def explain_skipped(grid: SweepGrid, scans: Sequence[CurveScan]) -> Finding | No
         return None
     value = axis.name_value(point.settings[axis.keys[0]])
     issues = point.issues[:1]  # one is enough to rule it out
-    text = f"only valid values were tried, and {value} is not"
+    text = f"{value} would be invalid, and only valid values were tried"
     details = (describe_issues(issues),) if issues else ()
     is_swept = point.settings in [each.settings for each in grid.points.values()]  # it has a line
     return Finding("note", text, key=axis.keys[0], details=details, is_relevant=not is_swept)

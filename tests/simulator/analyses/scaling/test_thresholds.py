@@ -157,7 +157,8 @@ def test_a_gap_of_invalid_values_beyond_a_threshold_is_named():
     limit = simulate(plan.replace(nodes=4)).step_time_s * 0.9
     sweep = scale(plan, {"nodes": "2..16"}, within={"step": limit})
     assert sweep.thresholds[0].value == 8
-    assert "only valid values were tried, and 7 nodes is not batch.global" in unwrap(sweep.text())
+    assert "7 nodes would be invalid, and only valid values were tried" in sweep.text()
+    assert "were tried batch.global" in unwrap(sweep.text())
 
 
 def test_sweep_rules_out_a_layout_that_the_library_cannot_launch():
