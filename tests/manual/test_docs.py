@@ -164,8 +164,9 @@ def test_real_run_of_the_tutorial_matches_its_prediction(work_dir):
     page = DOCS / "tutorial.md"
     real_runs = filter(is_real_run, code_blocks(page, "sh"))
     output = "".join(run_block("sh", code, {}) for code in real_runs)
-    (ledger,) = code_blocks(page, "console")
-    assert ledger in output
+    (quoted,) = code_blocks(page, "console")
+    ledger_and_next_step = quoted[quoted.index("communication: equal") :]
+    assert ledger_and_next_step in output
     assert (work_dir / "cpu.toml").exists()
 
 

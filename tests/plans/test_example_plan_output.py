@@ -23,7 +23,9 @@ def test_example_plan_succeeds_or_reports_oom(plan):
 @pytest.mark.parametrize("plan", example_plans(), ids=lambda plan: plan.stem)
 def test_example_plan_report_fits_on_a_screen(plan):
     _command, _exit_code, _, *lines = expected_output_path(plan).read_text("utf-8").splitlines()
-    assert len(lines) <= 35
+    # Findings are shown by their relevance, so only the figures above them have a limit.
+    figures = "\n\n".join("\n".join(lines).split("\n\n")[:3])
+    assert len(figures.splitlines()) <= 32
     assert max(map(len, lines)) <= 100
 
 

@@ -240,14 +240,14 @@ class ExecutionComparison:
         step, *parts, _ = self.metrics
         if (error := step.error) is None:
             return
-        size = f"{100 * abs(error):.1f} % too {'long' if error > 0 else 'short'}"
-        text = f"the predicted step of {self.name} is {size}"
+        direction = "long" if error > 0 else "short"
+        text = f"the predicted step of {self.name} is {100 * abs(error):.1f} % too {direction}"
         yield Finding("verdict", text, figures={"error": error})
         gaps = {p.name: p.predicted - p.measured for p in parts if p.measured is not None}
         if gaps:
             name = max(gaps, key=lambda name: gaps[name] * error)
             time = format_quantity(abs(gaps[name]), "s")
-            text = f"{_PART_NAMES[name]} accounts for {time} of that"
+            text = f"its {_PART_NAMES[name]} is {time} too {direction}"
             yield Finding("reason", text, figures={name: gaps[name]})
 
     def format_rollout(self) -> list[str]:

@@ -129,8 +129,8 @@ def iter_caveats(scalings: Sequence[ScalingData], view: SweepView) -> Iterator[F
     grid = view.grid
     feasible = [point for point in grid.points.values() if point.is_feasible]
     for position, point in grid.points.items():
-        for warning in list_launch_findings(point.plan)[:1] if point.measures else ():
-            yield replace(warning, rows=grid.find_rows([position]))
+        if point.measures and (warnings := list_launch_findings(point.plan)):
+            yield replace(warnings[0], rows=grid.find_rows([position]))
     if not scalings[-1].is_interrupted:
         yield _propose_balance(scalings[0].changed_keys, grid)
     yield from _iter_other_differences(scalings, grid)

@@ -173,8 +173,9 @@ def test_the_report_names_the_bottleneck_the_bytes_and_a_cure():
     text = text_report(result)
     assert re.search(r"bottleneck .*largest: DP shard \S+ across\s+sites", text)
     assert "sites        2 x 2 nodes, 1.25 GB/s and 1.00 ms between them" in text
-    assert "set parallelism.shard = 4" in text
-    assert simulate(plan.replace({"parallelism.shard": 4})).step_time_s < result.step_time_s / 2
+    assert "--set parallelism.shard=4" in text
+    (cure,) = (each for each in result.findings if each.overrides == {"parallelism.shard": 4})
+    assert simulate(cure.apply()).step_time_s < result.step_time_s / 2
 
 
 def test_a_sweep_has_the_bytes_between_sites():

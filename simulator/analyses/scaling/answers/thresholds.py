@@ -237,7 +237,8 @@ def _find_ends(axis: SweepAxis, threshold: Threshold) -> tuple[_End | None, _End
             return None
         return _End(axis.label_value(_to_setting(threshold, value)), {name: value})
 
-    low, high = build_end("low"), build_end("high")
+    low = build_end("low")
+    high = build_end("high")
     return (high, low) if threshold.is_minimum else (low, high)
 
 

@@ -41,7 +41,7 @@ def validation():
 def assert_is_not_scored(result):
     verdict = result.findings[0]
     assert (verdict.kind, list(verdict.details)) == ("verdict", DIFFERENCES)
-    assert "times are not compared" in result.text().splitlines()[0]
+    assert "times are not compared" in result.text().split("\n\n")[1]
     assert result.to_json()["findings"][0]["details"] == DIFFERENCES
     assert "error" not in result.text()
     (plan,) = result.to_json()["plans"]
