@@ -9,7 +9,6 @@ from typing import Any, Protocol
 from rehearsal.calibration.backend.collective_benchmark.runner import run_collective
 from rehearsal.calibration.backend.errors import UnrunnableError
 from rehearsal.calibration.backend.execution_options import ExecutionOptions
-from rehearsal.calibration.backend.measuring.execution_report import frame_report
 from rehearsal.calibration.backend.validating.hardware_match import (
     list_hardware_findings,
 )
@@ -22,6 +21,7 @@ from rehearsal.calibration.backend.validating.validation import (
 from rehearsal.calibration.similarity_search.faiss_runner import MeasuredSearch, run_search
 from rehearsal.calibration.similarity_search.report import format_search_report
 from rehearsal.simulator.findings import Finding
+from rehearsal.simulator.output.findings.answer import frame_report
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_file import PlanFile
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan

@@ -27,6 +27,9 @@ from rehearsal.models.captured.unmodelled_kernels import find_unmodelled_kernels
 from rehearsal.models.kernel_work import ShardSpec
 from rehearsal.models.model import Model
 from rehearsal.simulator.errors import MissingOptional
+from rehearsal.simulator.findings import Finding
+from rehearsal.simulator.output.findings.answer import frame_report
+from rehearsal.simulator.output.findings.collection import Findings
 from rehearsal.simulator.planning.text.overwrite_protection import check_output_paths, list_inputs
 from rehearsal.simulator.process.atomic_write import write_text
 from rehearsal.units import format_quantity, parse_quantity
@@ -52,6 +55,11 @@ class Capture:
         """The captured model, in bf16 at the captured sequence length."""
         return load_captured_model(self.text, "the capture", "bf16", None)
 
+    @property
+    def findings(self) -> Findings:
+        """What the capture could not record or price, as records."""
+        return Findings(_iter_findings(self.model))
+
     def save(self, path: str | os.PathLike[str]) -> Path:
         """Write the capture file, and return its path."""
         check_output_paths(self._inputs, path)
@@ -60,8 +68,8 @@ class Capture:
 
     @override
     def __repr__(self) -> str:
-        """Summarize the parameters, FLOP, supported parallelism and notes."""
-        return "\n".join(_iter_summary_lines(self.model))
+        """Summarize the parameters, FLOP, supported parallelism and findings."""
+        return frame_report("\n".join(_iter_summary_lines(self.model)), self.findings)
 
 
 @name_untested_releases("torch", "transformers")
@@ -150,6 +158,11 @@ def _iter_summary_lines(model: Model) -> Iterator[str]:
     for kind in ("tensor", "expert", "context"):
         reason = model.unsupported_parallelism.get(kind)
         yield f"{kind} parallelism: " + (f"no ({reason})" if reason else "yes")
+
+
+def _iter_findings(model: Model) -> Iterator[Finding]:
     if unmodelled := find_unmodelled_kernels(model, ShardSpec(samples=1)):
-        yield f"priced by their bytes, for lack of a cost model: {', '.join(unmodelled)}"
-    yield from (f"note: {note}" for note in model.notes)
+        text = f"priced by their bytes, for lack of a cost model: {', '.join(unmodelled)}"
+        yield Finding("warning", text, key="model")
+    for note in model.notes:
+        yield Finding("note", note, key="model")

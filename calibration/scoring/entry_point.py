@@ -25,7 +25,7 @@ def score(
 ) -> ScoreReport:
     """Compare predictions with measurements, as `simulate score` does.
 
-    The result has `text()`, `markdown()` and `to_json()`.
+    The result has `findings`, `text()`, `markdown()` and `to_json()`.
 
     Args:
         files: score files, folders or glob patterns. Default: all bundled tables, which takes

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from typing import Any
 
 from rehearsal.calibration.score_files.records import (
@@ -31,13 +31,16 @@ from rehearsal.calibration.scoring.markdown_report import format_markdown_report
 from rehearsal.calibration.scoring.memory_accuracy import MemoryScore, score_memory
 from rehearsal.calibration.scoring.predictions import TrainingPrediction
 from rehearsal.calibration.scoring.row_scores import RowScore
-from rehearsal.simulator.output.reporting.labels import pluralize
+from rehearsal.calibration.scoring.score_findings import MAX_LISTED_ROWS, iter_file_findings
+from rehearsal.simulator.findings import Finding, merge_findings
+from rehearsal.simulator.output.findings.answer import frame_report
+from rehearsal.simulator.output.findings.as_text import format_findings
+from rehearsal.simulator.output.findings.collection import Findings
 from rehearsal.simulator.output.reporting.table_formatting import align_columns
 from rehearsal.simulator.prediction.intervals.kinds import IntervalKind
 from rehearsal.simulator.prediction.results.prediction import Engine
 from rehearsal.units import format_memory, format_quantity
 
-_MAX_LISTED_ROWS = 5
 _FILE_HEADER = ("", "rows", "MAPE", "bias", "median", "p90", "worst")
 _ROW_HEADER = ("row", "measured", "predicted", "error")
 
@@ -90,13 +93,28 @@ class ScoreReport:
             header = ("held out", *_FILE_HEADER[1:])
             sections.insert(0, "\n".join(align_columns([header, *summary_rows], num_left=1)))
         sections += filter(None, (self.regimes_text(), self.coverage_text(), self.memory.text()))
-        sections.append(
-            f"Error = predicted / measured - 1 ({self.engine} engine); positive means"
-            " overestimated. MAPE, median and p90 use absolute errors."
-        )
-        if self.is_interrupted:
-            sections.append("Interrupted: the remaining rows were not scored.")
+        sections.append(format_findings(self._list_own_findings()))
         return "\n\n".join(sections)
+
+    @property
+    def findings(self) -> Findings:
+        """The verdict, warnings and notes of each file, whose path is their `where`."""
+        findings = [
+            replace(finding, where=file.file.path)
+            for file in self.files
+            for finding in iter_file_findings(file)
+        ]
+        return Findings(merge_findings([*findings, *self._list_own_findings()]))
+
+    def _list_own_findings(self) -> list[Finding]:
+        legend = Finding(
+            "legend",
+            f"error = predicted / measured - 1 ({self.engine} engine), so positive means"
+            " overestimated; MAPE, median and p90 use absolute errors",
+        )
+        if not self.is_interrupted:
+            return [legend]
+        return [Finding("incomplete", "interrupted: the remaining rows were not scored"), legend]
 
     def markdown(self) -> str:
         """Format the report as a Markdown page."""
@@ -113,6 +131,7 @@ class ScoreReport:
                 for kind, coverage in self.covered.items()
             },
             "memory": asdict(self.memory),
+            "findings": self.findings.to_json(),
         }
         if self.is_interrupted:
             content["interrupted"] = True
@@ -120,12 +139,6 @@ class ScoreReport:
 
 
 def _format_file(file_score: FileScore, *, has_rows: bool) -> str:
-    lines = [file_score.file.title, f"  {file_score.file.path}"]
-    if file_score.file.composed:
-        lines.append(f"  summed from parts, not measured end to end: {file_score.file.composed}")
-    if names := ", ".join(file_score.file.fitted_constants):
-        lines.append(f"  a fit, not a test: no row is held out of {names}, which these runs set")
-
     # The first table has the error statistics, by subset of rows and by baseline.
     table_rows = [_FILE_HEADER, _format_errors("held out", file_score.errors)]
     if file_score.fit_errors:
@@ -139,14 +152,7 @@ def _format_file(file_score: FileScore, *, has_rows: bool) -> str:
         for group, errors in group_errors(file_score).items()
     ]
     table_rows += [_format_baseline_row(baseline) for baseline in file_score.baselines]
-    lines.append(_format_indented_table(table_rows))
-
-    # Then come exceeded bounds, skipped rows and wrong memory verdicts.
-    lines += [f"  above its bound: {text}" for text in exceeded_bounds(file_score)]
-    lines += _format_skip_reasons(file_score.invalid, "with an invalid plan")
-    lines += _format_skip_reasons(file_score.not_compared, "not compared")
-    lines += _format_row_ids(file_score.false_ooms, "predicted to run out of memory")
-    lines += _format_row_ids(file_score.missed_ooms, "out of memory, but called a safe fit")
+    lines = [_format_indented_table(table_rows)]
 
     # The second table has single rows: all of them, or only the worst.
     scored = [row for row in file_score.rows if row.main]
@@ -157,35 +163,15 @@ def _format_file(file_score: FileScore, *, has_rows: bool) -> str:
     if has_rows and scored:
         ids = ", ".join(row.row.id for row in _worst_rows(scored))
         lines.append(f"  worst held-out rows: {ids}")
-    lines += [f"  {name}: {note}" for name, note in file_score.file.notes.items()]
-    return "\n".join(lines)
-
-
-def _format_row_ids(rows: Sequence[RowScore], verdict: str) -> list[str]:
-    """Return a line with the count and first few IDs of `rows`, if there are any."""
-    if not rows:
-        return []
-    names = ", ".join(row.row.id for row in rows[:_MAX_LISTED_ROWS])
-    ellipsis = ", ..." if len(rows) > _MAX_LISTED_ROWS else ""
-    return [f"  {pluralize(len(rows), 'row')} {verdict}: {names}{ellipsis}"]
-
-
-def _format_skip_reasons(rows: Sequence[RowScore], verdict: str) -> list[str]:
-    """Return lines that explain why the first few of `rows` were not scored."""
-    if not rows:
-        return []
-    lines = [f"  {pluralize(len(rows), 'row')} {verdict}:"]
-    lines += [f"    {row.row.id}: {row.reason}" for row in rows[:_MAX_LISTED_ROWS]]
-    if len(rows) > _MAX_LISTED_ROWS:
-        lines.append(f"    and {len(rows) - _MAX_LISTED_ROWS} more (--rows --json)")
-    return lines
+    title = f"{file_score.file.title}\n  {file_score.file.path}"
+    return frame_report("\n".join(lines), iter_file_findings(file_score), title)
 
 
 def _worst_rows(rows: Iterable[RowScore]) -> list[RowScore]:
     """Return the held-out rows with the largest errors."""
     held_out = [row for row in rows if not row.row.is_fit]
     held_out.sort(key=lambda row: -abs(row.main.error if row.main else 0))
-    return held_out[:_MAX_LISTED_ROWS]
+    return held_out[:MAX_LISTED_ROWS]
 
 
 def _format_errors(label: str, errors: ErrorStats | None) -> tuple[str, ...]:

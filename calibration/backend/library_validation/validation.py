@@ -26,7 +26,6 @@ from rehearsal.calibration.backend.library_validation.mock_job import (
     iter_mock_findings,
 )
 from rehearsal.calibration.backend.library_validation.support import find_versions, select_runner
-from rehearsal.calibration.backend.measuring.execution_report import frame_report
 from rehearsal.calibration.backend.plan_support.plan_key_support import (
     KeyChange,
     format_key_changes,
@@ -38,12 +37,14 @@ from rehearsal.calibration.mock_gpu.build import find_missing_prerequisite
 from rehearsal.calibration.one_rank.memory_check import check_memory
 from rehearsal.calibration.one_rank.requirements import check_requirements
 from rehearsal.simulator.errors import PlanError, RehearsalError
-from rehearsal.simulator.findings import Finding
+from rehearsal.simulator.findings import Finding, merge_findings
 from rehearsal.simulator.interop.exporting.export_job import get_plan_value
 from rehearsal.simulator.interop.exporting.exporter import build_file
 from rehearsal.simulator.interop.exporting.mock_support import can_check_on_mock, match_script
 from rehearsal.simulator.interop.exporting.one_rank import OneRankJob, build_full_depth_job
+from rehearsal.simulator.output.findings.answer import frame_report
 from rehearsal.simulator.output.findings.as_text import describe_finding
+from rehearsal.simulator.output.findings.collection import Findings
 from rehearsal.simulator.output.reporting.text_layout import wrap_line
 from rehearsal.simulator.planning.hardware.node_devices import (
     has_mixed_devices,
@@ -128,15 +129,18 @@ class LibraryValidation:
             "changed_keys": [change._asdict() for change in self.changes],
             "notes": [*map(describe_finding, self.caveats)],
             "mock": self.mock and self.mock.to_json(),
+            "findings": self.findings.to_json(),
         }
 
-    def list_findings(self) -> list[Finding]:
-        """Return the verdicts on the memory and the collectives, and the caveats."""
+    @property
+    def findings(self) -> Findings:
+        """The verdicts on the memory and the collectives, and the caveats."""
         tolerance = "in bytes, within 2 %" if self.mock else "in bytes and call counts"
         outcome = "equal to" if self.is_comm_as_predicted else "UNEQUAL to"
         verdicts = [self.mock.format_verdict()] if self.mock else []
         verdicts.append(f"large collectives: {outcome} the prediction {tolerance}")
-        return [*(Finding("verdict", verdict) for verdict in verdicts), *self.caveats]
+        findings = [Finding("verdict", verdict) for verdict in verdicts]
+        return Findings(merge_findings([*findings, *self.caveats]))
 
     def text(self) -> str:
         """Format the report: peak memory, and each collective as predicted and as issued."""
@@ -167,9 +171,8 @@ class LibraryValidation:
             *tensors,
             *format_key_changes(self.changes),
         ]
-        report = frame_report("\n".join(lines).rstrip(), self.list_findings())
         title = wrap_line(f"{self.name}: rank 0 {place}, in {versions}")
-        return f"{title}\n\n{report}"
+        return frame_report("\n".join(lines).rstrip(), self.findings, title)
 
     def __str__(self) -> str:
         """Return the report."""
@@ -205,8 +208,8 @@ def validate_in_library(plan: PlanSource) -> LibraryValidation:
     """Run a plan's exported job in its training library without a GPU, and compare.
 
     This is `simulate validate plan.toml --library`. One rank runs at full size on the mock GPU, or
-    else on fake tensors. Print the result, or read its `is_comm_as_predicted`, `peak_memory`,
-    `mock.oom_step` or `to_json()`.
+    else on fake tensors. Print the result, or read its `findings`, `is_comm_as_predicted`,
+    `peak_memory`, `mock.oom_step` or `to_json()`.
 
     Args:
         plan: as for `simulate`. Its `training.library` selects Transformers with

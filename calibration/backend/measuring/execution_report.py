@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable
 
 from rehearsal.calibration.backend.measuring.measurement import ExecutionMeasurement
 from rehearsal.calibration.backend.plan_support.plan_key_support import format_key_changes
 from rehearsal.calibration.backend.plan_support.uneven_split import format_microbatches
 from rehearsal.calibration.mock_gpu import MOCK_NOTE
-from rehearsal.simulator.findings import Finding, merge_findings
-from rehearsal.simulator.output.findings.answer import select_findings
-from rehearsal.simulator.output.findings.as_text import format_findings
+from rehearsal.simulator.findings import Finding
+from rehearsal.simulator.output.findings.answer import frame_report
 from rehearsal.simulator.planning.work_split import WorkSplit
 from rehearsal.simulator.prediction.results.step_breakdown import CommTableRow
 from rehearsal.units import format_memory, format_quantity
@@ -45,14 +43,6 @@ def list_run_findings(measured: ExecutionMeasurement) -> list[Finding]:
     ]
     gap_findings = measured.gap.list_findings() if measured.gap else []
     return [*(Finding("warning", warning) for warning in warnings), *gap_findings]
-
-
-def frame_report(body: str, findings: Iterable[Finding], title: str = "") -> str:
-    """Put the verdicts above the figures of a run, and all other findings below them."""
-    merged = merge_findings(findings)
-    above = format_findings(select_findings(merged, "answer"))
-    below = format_findings(select_findings(merged, "warning", "notice", "detail"))
-    return "\n\n".join(filter(None, [title, above, body, below]))
 
 
 def format_changes(

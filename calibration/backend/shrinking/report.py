@@ -18,7 +18,6 @@ from rehearsal.calibration.backend.execution_options import ExecutionOptions
 from rehearsal.calibration.backend.measuring.execution_report import (
     format_changes,
     format_environment,
-    frame_report,
     list_run_findings,
 )
 from rehearsal.calibration.backend.plan_support.plan_key_support import KeyChange
@@ -41,6 +40,7 @@ from rehearsal.calibration.backend.validating.validation import (
 )
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.findings import Finding
+from rehearsal.simulator.output.findings.answer import frame_report
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_file import PlanFile
 from rehearsal.simulator.prediction.resolve import resolve_plan

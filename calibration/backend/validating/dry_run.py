@@ -17,7 +17,7 @@ from importlib import import_module
 from typing import Any, Generic, Literal, Protocol, TypeVar
 
 from rehearsal.calibration.backend.errors import require_torch
-from rehearsal.calibration.backend.measuring.execution_report import format_work_split, frame_report
+from rehearsal.calibration.backend.measuring.execution_report import format_work_split
 from rehearsal.calibration.backend.measuring.measurement import work_split_to_json
 from rehearsal.calibration.backend.plan_support.plan_as_run import (
     JobGap,
@@ -48,6 +48,7 @@ from rehearsal.simulator.api import wrap_prediction
 from rehearsal.simulator.errors import PlanError, PlanIssue, TooExpensive
 from rehearsal.simulator.findings import Finding
 from rehearsal.simulator.memory.peak import find_peak
+from rehearsal.simulator.output.findings.answer import frame_report
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.rules.batch_balance import find_microbatch_steps
@@ -104,8 +105,9 @@ class DryRun:
             **work_split_to_json(self.work_split),
         }
 
-    def list_findings(self) -> list[Finding]:
-        """Return a warning if the backend's job is far from the plan."""
+    @property
+    def findings(self) -> Sequence[Finding]:
+        """A warning if the backend's job is far from the plan."""
         return self.gap.list_findings() if self.gap else []
 
     def text(self) -> str:
@@ -126,7 +128,7 @@ class DryRun:
             *(self.gap.format_lines() if self.gap else ()),
             *format_comm_table(self.measured, mismatches),
         ]
-        return frame_report("\n".join(lines), self.list_findings())
+        return frame_report("\n".join(lines), self.findings)
 
 
 class FakeTensorExecution(Protocol):
@@ -139,8 +141,9 @@ class FakeTensorExecution(Protocol):
     def to_json(self) -> dict[str, Any]:
         """Return the comparison as JSON-serializable data."""
 
-    def list_findings(self) -> list[Finding]:
-        """Return what the report says besides its figures."""
+    @property
+    def findings(self) -> Sequence[Finding]:
+        """What the report says besides its figures."""
 
     def text(self) -> str:
         """Format the report."""
@@ -171,7 +174,7 @@ class DryRunValidation(Generic[ExecutionT]):
 
     def list_findings(self) -> list[Finding]:
         """Return the findings of each plan's step."""
-        return [finding for execution in self.runs for finding in execution.list_findings()]
+        return [finding for execution in self.runs for finding in execution.findings]
 
     def text(self) -> str:
         """Format one report per plan."""

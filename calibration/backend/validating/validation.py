@@ -13,7 +13,6 @@ from rehearsal.calibration.backend.measuring.execution_report import (
     format_comm_row,
     format_environment,
     format_rollout,
-    frame_report,
     list_run_findings,
 )
 from rehearsal.calibration.backend.measuring.measurement import ExecutionMeasurement
@@ -40,6 +39,7 @@ from rehearsal.calibration.backend.validating.memory_comparison import (
 from rehearsal.calibration.backend.validating.validation_file import Origin, list_stated_keys
 from rehearsal.simulator.api import Result
 from rehearsal.simulator.findings import Finding
+from rehearsal.simulator.output.findings.answer import frame_report
 from rehearsal.simulator.output.reporting.labels import pluralize
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.intervals.step_uncertainty import get_uncertainty

@@ -9,7 +9,6 @@ from rehearsal.simulator.findings import Finding, merge_findings
 from rehearsal.simulator.output.findings.as_html import render_findings, render_folded
 from rehearsal.simulator.output.findings.as_text import describe_finding, format_findings
 from rehearsal.simulator.output.findings.collection import Findings
-from rehearsal.simulator.output.reporting.labels import pluralize
 from rehearsal.simulator.output.reporting.text_layout import REPORT_WIDTH, wrap_line
 from rehearsal.simulator.output.table import Table
 
@@ -61,7 +60,7 @@ class Answer:
         if explain:
             sections.append(format_details(details))
         elif details:
-            sections.append(f"  --explain adds {pluralize(len(details), 'further finding')}")
+            sections.append("  --explain adds further findings")
         return "\n\n".join(filter(None, sections))
 
     def to_html(self) -> str:
@@ -74,6 +73,14 @@ class Answer:
             render_folded(select_findings(self.findings, "detail")),
         ]
         return "".join(sections)
+
+
+def frame_report(body: str, findings: Iterable[Finding], title: str = "") -> str:
+    """Give the form of an `Answer` to figures that are already text, without any `--explain`."""
+    merged = merge_findings(findings)
+    above = format_findings(select_findings(merged, "answer"))
+    below = format_findings(select_findings(merged, "warning", "notice", "detail"))
+    return "\n\n".join(filter(None, [title, above, body, below]))
 
 
 def select_findings(findings: Iterable[Finding], *severities: str) -> list[Finding]:

@@ -202,6 +202,7 @@ def test_operator_without_a_cost_model_is_reported_with_its_time_fraction(tmp_pa
     build = build_with_function(lambda x: torch.fft.rfft(x.float()).abs())
     captured = capture(build, precisions=["bf16"])
     assert "_fft_r2c" in repr(captured)
+    assert captured.findings[0].kind == "warning"
     notes = simulate(make_capture_plan(captured.save(tmp_path / "fft.json"))).notes
     assert any("_fft_r2c (" in note and "% of the step" in note for note in notes)
     assert any("has no fp32 trace" in note for note in notes)

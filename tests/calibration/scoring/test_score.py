@@ -187,6 +187,9 @@ def test_measurement_with_an_invalid_plan_is_counted_and_listed_in_the_report(
     assert "batch.global=65" in file["invalid"][0]["reason"]
     assert file["rows_detail"][1]["error"] is None
     assert "1 row with an invalid plan" in report.text()
+    verdict, invalid, _legend = report.findings
+    assert verdict.figures["median"] == file["median"]
+    assert (invalid.kind, invalid.where, invalid.figures) == ("invalid", file["file"], {"rows": 1})
 
 
 def test_report_names_a_measured_quantity_that_the_plan_cannot_predict(score_text, prediction):
@@ -298,7 +301,8 @@ def test_interrupted_scoring_reports_the_measurements_scored_so_far(
     assert report.is_interrupted
     assert [row_score.row.id for row_score in report.files[0].rows] == ["a"]
     assert report.to_json()["interrupted"]
-    assert "Interrupted" in report.text()
+    assert "interrupted" in report.text()
+    assert "incomplete" in [finding.kind for finding in report.findings]
 
 
 def test_interrupt_before_any_measurement_is_scored_raises_keyboard_interrupt(
@@ -391,5 +395,6 @@ def test_table_that_set_a_constant_is_called_a_fit(tmp_path, score_text):
     report = score_files([path])
 
     assert "a fit, not a test: no row is held out of site.gh200" in report.text()
+    assert "held-out" not in report.findings[0].text
     assert report.to_json()["files"][0]["fitted_constants"] == ["site.gh200"]
     assert "not a test" not in score_text(rows).text()

@@ -63,7 +63,7 @@ def test_an_answer_has_its_lines_then_its_table_then_its_merged_findings():
         f"                 with {settings}: time x 4.2 (3.00 s)",
         "  next step    measure two nodes: simulate calibrate --links",
         "",
-        "  --explain adds 1 further finding",
+        "  --explain adds further findings",
     ]
     assert answer.text(explain=True).endswith("  note         a detail")
     assert "a detail" in answer.to_html().partition("<details>")[2]
