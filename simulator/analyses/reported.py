@@ -1,7 +1,7 @@
 """The base class of results that have one table report and one plot.
 
-JSON, CSV, DataFrames and `explain` hold every range. These need further predictions, and can take
-several times as long as the plain report.
+JSON, CSV, DataFrames, HTML and `explain` hold every range. These need further predictions, and can
+take several times as long as the plain report.
 """
 
 from __future__ import annotations

@@ -41,7 +41,6 @@ from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.findings import Finding
 from rehearsal.simulator.output.findings.answer import RANGES_INTERRUPTED, Answer
 from rehearsal.simulator.output.findings.as_text import describe_finding
-from rehearsal.simulator.output.findings.collection import Findings
 from rehearsal.simulator.output.reporting.table_formatting import format_seconds
 from rehearsal.simulator.output.reporting.unknowns import Ranking
 from rehearsal.simulator.output.table import Column, build_row
@@ -236,7 +235,7 @@ class CollectiveScaling(Reported):
         )
 
     @override
-    def _build_report(self, *, explain: bool = False, is_complete: bool = False) -> Answer:
+    def _build_report(self, *, explain: bool = False, is_complete: bool = True) -> Answer:
         view = self._build_view()
         defaults = self._list_defaults()
         table = view.build_table([*_COLUMNS, *defaults], (), explain=explain)
@@ -258,12 +257,6 @@ class CollectiveScaling(Reported):
     def assumptions(self) -> list[Assumption]:
         """What the plan leaves unstated, each with its effect on one row; predicted when read."""
         return [effect.assumption for effect in self._list_effects()]
-
-    @property
-    @override
-    def findings(self) -> Findings:
-        """Everything that the report says besides its table, with `explain`, as records."""
-        return self._build_report(is_complete=True).findings
 
     def text(self, *, explain: bool = False) -> str:
         """Return the report that `simulate scale` prints; `explain` gives each point a row."""

@@ -24,7 +24,6 @@ from rehearsal.simulator.analyses.scaling.thresholds.record import (
     list_thresholds,
 )
 from rehearsal.simulator.output.findings.answer import Answer
-from rehearsal.simulator.output.findings.collection import Findings
 from rehearsal.simulator.output.reporting.labels import plan_name
 from rehearsal.simulator.planning.parallelism_kinds import is_layout_key
 from rehearsal.simulator.planning.plan import Plan
@@ -78,12 +77,6 @@ class ScalingStudy(Reported):
         """What the plan leaves unstated, each with its effect on one row; predicted when read."""
         return [effect.assumption for effect in list_sweep_effects(self.scalings)]
 
-    @property
-    @override
-    def findings(self) -> Findings:
-        """Everything that the report says besides its table, with `explain`, as records."""
-        return build_scaling_report(self.scalings, is_complete=True).findings
-
     def text(self, *, energy: bool = False, explain: bool = False) -> str:
         """Return one report of all plans, as `Scaling.text` does for one."""
         return build_scaling_report(self.scalings, has_energy=energy, explain=explain).text(
@@ -111,7 +104,7 @@ class ScalingStudy(Reported):
 
     @override
     def _build_report(self) -> Answer:
-        return build_scaling_report(self.scalings)
+        return build_scaling_report(self.scalings, is_complete=True)
 
     @override
     def _build_bare_report(self) -> Answer:

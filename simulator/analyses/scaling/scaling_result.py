@@ -56,7 +56,6 @@ from rehearsal.simulator.analyses.scaling.thresholds.record import (
     list_thresholds,
 )
 from rehearsal.simulator.output.findings.answer import Answer
-from rehearsal.simulator.output.findings.collection import Findings
 from rehearsal.simulator.output.table import Column, build_row
 from rehearsal.simulator.planning.network.unseen_links import may_gain_from_custom_algorithm
 from rehearsal.simulator.prediction.assumptions.record import Assumption
@@ -204,12 +203,6 @@ class Scaling(ScalingData, Reported):
         """What the plan leaves unstated, each with its effect on one row; predicted when read."""
         return [effect.assumption for effect in list_sweep_effects([self])]
 
-    @property
-    @override
-    def findings(self) -> Findings:
-        """Everything that the report says besides its table, with `explain`, as records."""
-        return build_scaling_report([self], is_complete=True).findings
-
     def text(self, *, energy: bool = False, explain: bool = False) -> str:
         """Return the report that `simulate scale` prints: the answer, a table, and findings.
 
@@ -271,7 +264,7 @@ class Scaling(ScalingData, Reported):
 
     @override
     def _build_report(self) -> Answer:
-        return build_scaling_report([self])
+        return build_scaling_report([self], is_complete=True)
 
     @override
     def _build_bare_report(self) -> Answer:
