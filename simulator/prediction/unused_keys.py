@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from functools import partial
 from typing import Any, Literal, NamedTuple, TypeVar, get_args, get_origin
 
@@ -425,15 +426,14 @@ def _try_removing_keys(
 
     if not keys:
         return {}
-    try:
-        baseline = predict_outcome(plan)
-    except RehearsalError:  # the prediction itself reports it
-        return {}
     reason_by_key: dict[str, str] = {}
-    for key in keys[:_MAX_KEYS_TRIED]:
-        is_in_unused_entry = key.name.rpartition(".")[0] in reason_by_key
-        if not is_in_unused_entry and _is_unused(key, baseline, partial(outcome_with, key)):
-            reason_by_key[key.name] = _NO_EFFECT_REASON
+    # The prediction itself reports an error. A lazy metric, such as the cost, may raise it too.
+    with suppress(RehearsalError):
+        baseline = predict_outcome(plan)
+        for key in keys[:_MAX_KEYS_TRIED]:
+            is_in_unused_entry = key.name.rpartition(".")[0] in reason_by_key
+            if not is_in_unused_entry and _is_unused(key, baseline, partial(outcome_with, key)):
+                reason_by_key[key.name] = _NO_EFFECT_REASON
     return reason_by_key
 
 

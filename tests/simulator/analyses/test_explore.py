@@ -110,7 +110,7 @@ def test_oom_a_missing_price_and_an_endless_run_are_said():
     user.set("micro-batch", 4)
     assert "memory OOM" in user.text
     assert "if it fit" in user.text
-    assert "would fit with batch.micro = 1" in user.text
+    assert "remedy with batch.micro = 1" in user.text
     user.set("GPU", "tpu-v5p")
     assert "cost no price" in user.text
     user.set("node_mtbf", "1 s")
