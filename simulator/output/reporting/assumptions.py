@@ -59,7 +59,7 @@ def name_minor_guesses(findings: Sequence[Finding]) -> list[Finding]:
     """Name the guesses that are not on the screen, so that none passes for a value of the job."""
     minor = (each for each in findings if each.kind == "guessed" and not each.is_relevant)
     names = ", ".join(shortest_name(each.key) for each in minor)
-    return [Finding("guessed", f"with less effect: {names}")] if names else []
+    return [Finding("guessed", f"others, which --explain weighs: {names}")] if names else []
 
 
 def list_topology_findings(*clusters: ClusterSection) -> list[Finding]:

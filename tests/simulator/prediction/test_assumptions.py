@@ -123,11 +123,13 @@ def test_imported_job_gives_its_verdict_first_and_its_guesses_by_effect(tmp_path
     assert text.index("fits:") < text.index("guessed")
     assert len(guesses) == 10
     assert sizes == sorted(sizes, reverse=True)
-    assert "rollout.response_length" in list_shown_assumptions(result)
+    # The interval already allows for this guess, which is the largest unknown.
+    assert re.search(r"others, which --explain weighs: [\w, ]*response_length", text)
+    assert "--set rollout.response_length=N" in text
     (max_sequences,) = select(result, "guessed", "rollout.max_sequences")
     assert (format_effect(max_sequences.effect), max_sequences.severity) == ("no effect", "detail")
     # No alternative can say what another model would change.
-    (unweighed,) = (each for each in select(result, "guessed") if each.effect is None)
+    (unweighed,) = (each for each in select(result, "guessed") if each.key and not each.effect)
     assert (unweighed.key, unweighed.severity) == ("model.name", "warning")
 
 
