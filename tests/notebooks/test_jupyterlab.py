@@ -164,7 +164,7 @@ def check_dollars_and_widths(page):
     sweep_text, _, oom_text = (cell.locator(".rehearsal").inner_text() for cell in cells)
     assert TITLE in sweep_text
     assert TITLE in oom_text
-    assert "would fit with" in oom_text
+    assert "remedy" in oom_text
     assert page.locator(".rehearsal mjx-container").count() == 0
     for table in page.locator(".rehearsal table:visible").all():
         cell_width = table.evaluate("table => table.closest('.rehearsal').clientWidth")

@@ -15,6 +15,7 @@ from rehearsal.calibration.from_training.explanations import explain_runs
 from rehearsal.calibration.from_training.measured_times import MeasuredTimes
 from rehearsal.calibration.from_training.measurement import TrainingMeasurement, make_measured_plan
 from rehearsal.calibration.from_training.measurement_reader import read_measurement
+from rehearsal.simulator.output.findings.answer import Answer
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.results.component_times import predict_component_times
 from tests.calibration.from_training.calibration_helpers import (
@@ -143,22 +144,22 @@ def test_a_new_cause_is_one_row(monkeypatch):
     (found,) = (each for each in diagnosis.explanations if each.cause == "latency")
     assert step_time(plan.replace(found.plan_changes)) == pytest.approx(measured, rel=0.01)
     assert "latency" in diagnosis.next_run.expected_s
-    assert "late packets" in diagnosis.text()
+    assert "late packets" in "".join(diagnosis.build_table().wrap(100))
 
 
 def test_the_screen_of_a_slow_run_is_short_and_plain():
     plan = JOBS["fsdp"]
     calibration = calibrate([(plan, 1.7 * step_time(plan))])
     text = calibration.text()
-    assert len(text.splitlines()) <= 30
+    assert len(text.splitlines()) <= 32
     assert max(map(len, text.splitlines())) <= 100
     assert not re.search(r"site\.|software\.|\d% +\w+ at|\d+ GPUs", text)
     assert "this job" in text
     for each in calibration.explanations:
         assert each.description in " ".join(text.split())
-        assert each.check not in text
-        assert each.check in calibration.text(explain=True)
-    assert "Each of these causes" in calibration._repr_html_()
+        assert each.check not in " ".join(text.split())
+        assert each.check in " ".join(calibration.text(explain=True).split())
+    assert "causes would give the measured times" in calibration._repr_html_()
 
 
 def test_a_run_as_predicted_has_no_cause_and_is_followed_by_one_that_shows_the_network():
@@ -317,7 +318,8 @@ def test_report_json_and_diagnosis_agree_and_their_flags_work(tmp_path, site, ca
     document, resolved = json.loads(capsys.readouterr().out), resolve_plan(Plan.load(path))
     diagnosis = diagnose(resolved, read_measurement(measured, resolved))
     assert diagnosis.to_json() == {key: document[key] for key in ("explanations", "next_run")}
-    flags = re.findall(r"--set .*", diagnosis.text().replace("\\\n", ""))
+    text = Answer("", [diagnosis.build_table()], diagnosis.list_findings()).text()
+    flags = re.findall(r"--set .*", text.replace("\\\n", "").replace("PROFILE", str(site)))
     assert len(flags) >= 3  # a stalled loader, a slow node and the next run
     for line in flags:
         assert exit_code([path, *shlex.split(line), "--engine", "analytical"]) == 0

@@ -148,7 +148,7 @@ def test_replicates_and_draws_wait_for_a_table_that_shows_them(work):
     changes = {"nodes": 8, "gpus_per_node": 1, "network.topology": "random", "scheme": "local-sgd"}
     sweep = scale(build_plan(changes), {"period": [2, 4], "batch.micro": [1, 2]})
     sweep.text()
-    assert max(work[NOISE], work[DRAWS]) <= 2
+    assert max(work[NOISE], work[DRAWS]) <= 3  # the winner, and its rival along each key
     assert all(row["standard_error_s"] is not None for row in sweep.rows)
     assert (work[NOISE], work[DRAWS]) == (4, 4)
 
