@@ -58,6 +58,7 @@ def _list_comparable_lines(cell):
 
 def _list_full_size_rows(html):
     """Return the rows of a run's table, without the columns of its scale model."""
-    rows = [re.findall(r"<t[hd]\b[^>]*>(.*?)</t[hd]>", row) for row in html.split("<tr")[1:]]
+    (table,) = re.findall(r"<thead>.*?</table>", html, re.DOTALL)  # findings have no headings
+    rows = [re.findall(r"<t[hd]\b[^>]*>(.*?)</t[hd]>", row) for row in table.split("<tr")[1:]]
     width = rows[0].index(_LAST_PREDICTED_HEADING) + 1
     return [" | ".join(row[:width]) for row in rows]
