@@ -123,13 +123,17 @@ class BenchmarkValidation:
 
     def text(self) -> str:
         """Format one report per plan."""
-        reports = "\n\n".join(
-            f"{name}\n\n{format_comparison_table(result)}"
-            if isinstance(result, ExecutionComparison)
-            else f"{name}\n\n{result.format_comparison()}"
-            for name, result in self.results
-        )
-        return frame_report(reports, self.list_findings())
+        if len(self.results) == 1:
+            ((name, result),) = self.results
+            return frame_report(_format_comparison(result), self.list_findings(), title=name)
+        reports = (f"{name}\n\n{_format_comparison(result)}" for name, result in self.results)
+        return frame_report("\n\n".join(reports), self.list_findings())
+
+
+def _format_comparison(result: BenchmarkResult | ExecutionComparison) -> str:
+    if isinstance(result, ExecutionComparison):
+        return format_comparison_table(result)
+    return result.format_comparison()
 
 
 def list_result_findings(name: str, result: BenchmarkResult | ExecutionComparison) -> list[Finding]:
