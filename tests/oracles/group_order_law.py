@@ -112,6 +112,8 @@ def describe(produce, plan):
     leaves = {}
     for path, value in flatten(output):
         leaf = name_groups(value) if isinstance(value, str) else value
+        if path.endswith(".message"):  # a finding's whole line lists its overrides in group order
+            leaf = str(sorted(count_words(leaf).items()))
         leaves.setdefault(name_groups(path), []).append(leaf)
     return {path: sorted(values, key=_rank_leaf) for path, values in leaves.items()}
 

@@ -106,7 +106,7 @@ def _list_alone(result: Prediction, balanced: MixedOption | None) -> list[Findin
     if (alone := predict_alone(result, device_name)) is None:
         text = f"the {gpus_text} alone cannot run this layout; search for one that they can"
         return [Finding("option", text, key=GROUPS_KEY, command="simulate search PLAN")]
-    finding = _build_option(result, f"use only the {gpus_text}", alone)
+    finding = replace(_build_option(result, f"use only the {gpus_text}", alone), key=GROUPS_KEY)
     if "no" in {result.fits, alone.outcome.prediction.fits}:
         return [finding]
     alone_time = alone.outcome.step_time_s
