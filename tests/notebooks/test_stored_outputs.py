@@ -19,7 +19,8 @@ def shown(media_type, content):
 
 def run_table(full_size, measured):
     html = (
-        "<table><tr><th>plan</th><th>full size</th><th>measured</th></tr>"
+        f"<table><tr><th>verdict</th><td>the run took {measured}</td></tr></table>"
+        "<table><thead><tr><th>plan</th><th>full size</th><th>measured</th></tr></thead>"
         f"<tr><td>ring</td><td>{full_size}</td><td>{measured}</td></tr></table>"
     )
     return make_cell({"data": {"text/html": html}}, tags=[MEASURED_TAG])
