@@ -62,8 +62,13 @@ def read_validation(folder):
     return json.loads((folder / "validation.json").read_text())
 
 
-def test_one_torchrun_job_validates_sizes_and_schemes_and_calibrates(tmp_path, capsys, monkeypatch):
-    sweep = ["--over", "nodes=1,2,4", "--over", "scheme=all-reduce,parameter-server,local-sgd"]
+@pytest.mark.parametrize(
+    ("scheme", "calibrated_sizes"), [("parameter-server", [1, 1, 2, 2]), ("local-sgd", [1, 2])]
+)
+def test_one_torchrun_job_validates_sizes_and_schemes_and_calibrates(
+    tmp_path, capsys, monkeypatch, scheme, calibrated_sizes
+):
+    sweep = ["--over", "nodes=1,2,4", "--over", f"scheme=all-reduce,{scheme}"]
     outputs = ["--csv", "table.csv", "--plot", "curve.svg", "--steps", "1"]
     with start_job(torchrun_commands(1, *VALIDATE, *sweep, *outputs), tmp_path) as processes:
         (out, err), (other_out, other_err) = (each.communicate(timeout=280) for each in processes)
@@ -73,26 +78,26 @@ def test_one_torchrun_job_validates_sizes_and_schemes_and_calibrates(tmp_path, c
     assert not other_out
 
     log = [line for line in err.splitlines() if line.startswith(("skipping", "expected", "[1"))]
-    assert [line.split()[0] for line in log[:4]] == ["skipping"] * 3 + ["expected"]
+    assert [line.split()[0] for line in log[:3]] == ["skipping"] * 2 + ["expected"]
     assert "it needs 4 nodes of 1 rank, but the job has 2 nodes of 1 rank" in log[0]
     document = read_validation(tmp_path)
-    assert [point["skipped"] for point in document["points"]] == [False] * 6 + [True] * 3
-    assert [run["measured"]["nodes"] for run in document["plans"]] == [1] * 3 + [2] * 3
+    assert [point["skipped"] for point in document["points"]] == [False] * 4 + [True] * 2
+    assert [run["measured"]["nodes"] for run in document["plans"]] == [1, 1, 2, 2]
     assert document["ledger_equal"]
     assert document["losses_equal"]
     assert not document["is_interrupted"]
     rows = list(csv.DictReader((tmp_path / "table.csv").read_text().splitlines()))
-    times = [float(row["measured_s"]) for row in rows[:6]]
+    times = [float(row["measured_s"]) for row in rows[:4]]
     baseline = next(row for row in rows if row["predicted_speedup"] == "1.0")
     speedups = [float(baseline["measured_s"]) / time for time in times]
-    assert [float(row["measured_speedup"]) for row in rows[:6]] == pytest.approx(speedups)
+    assert [float(row["measured_speedup"]) for row in rows[:4]] == pytest.approx(speedups)
     assert "measured" in (tmp_path / "curve.svg").read_text()
 
     monkeypatch.chdir(tmp_path)
     arguments = re.search("simulate (calibrate .+)", out)[1].split()
     code, out, _ = run_cli(capsys, *arguments, "--json")
     assert code == 0
-    assert [run["gpus"] for run in json.loads(out)["runs"]] == [1, 1, 2, 2]
+    assert [run["gpus"] for run in json.loads(out)["runs"]] == calibrated_sizes
 
 
 def test_replayed_kernels_run_on_one_and_on_two_launched_nodes(tmp_path):
