@@ -28,6 +28,7 @@ from rehearsal.simulator.analyses.scaling.sweep_view import SweepView
 from rehearsal.simulator.analyses.scaling.thresholds.conditions import bind_limits, measure_slack
 from rehearsal.simulator.analyses.scaling.thresholds.labels import KNEE_HEADING
 from rehearsal.simulator.analyses.scaling.thresholds.record import MIN_NETWORK_GAIN
+from rehearsal.simulator.analyses.shared_fabric import find_better_on_shared_fabric
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.findings import Effect, Finding
 from rehearsal.simulator.key_aliases import shortest_name
@@ -48,11 +49,9 @@ from rehearsal.simulator.prediction.mixed_options import predict_balanced
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.sweeping.points import with_work_split
 from rehearsal.simulator.prediction.sweeping.ratio_range import RANGE_HEADING, warn_of_coverage
-from rehearsal.units import Ratio
 
 BUDGET_COLUMNS = (columns.DURATION_BUDGET, columns.COST_BUDGET)
 
-_MIN_NOTED_GAIN: Ratio = 1.1
 _SEED_KEY = "cluster.network.seed"
 
 
@@ -273,19 +272,13 @@ def _warn_of_shared_fabric(view: SweepView) -> Finding | None:
         return None
     exponent = 1 if view.quantity.best == "lowest" else -1
     tuned = {
-        position: value**exponent
+        position: (value**exponent, point)
         for position, point in grid.points.items()
         if (value := view.quantity.get(point)) and point.devices == grid.points[best].devices
     }
-
-    def on_shared_fabric(position: Position) -> float:
-        uncertainty = grid.points[position].measures.uncertainty
-        slowdown: float = uncertainty.get_range("shared-fabric").high
-        return tuned[position] * slowdown
-
-    to_beat = on_shared_fabric(best) / _MIN_NOTED_GAIN
-    robust = min((p for p in tuned if tuned[p] < to_beat), key=on_shared_fabric, default=best)
-    if on_shared_fabric(robust) >= to_beat:
+    index = find_better_on_shared_fabric(tuned[best], [*tuned.values()])
+    if index is None:
         return None
+    robust = [*tuned][index]
     text = f"the winner needs a tuned fabric; on a shared one, prefer {grid.describe(robust)}"
     return Finding("warning", text, rows=grid.find_rows([best, robust]), where=grid.describe(best))

@@ -9,10 +9,13 @@ from rehearsal.simulator.analyses.order_confidence import MIN_LEAD
 from rehearsal.simulator.analyses.search.conclusion import Row
 from rehearsal.simulator.analyses.search.goals import GOALS, Goal
 from rehearsal.simulator.analyses.search.layout_evaluation import step_time
+from rehearsal.simulator.analyses.shared_fabric import (
+    find_better_on_shared_fabric,
+    get_shared_fabric_slowdown,
+)
 from rehearsal.simulator.findings import Finding
 from rehearsal.simulator.output.reporting.table_formatting import format_seconds
 from rehearsal.simulator.planning.sections.short_keys import BUS_BANDWIDTH_KEY
-from rehearsal.units import Ratio
 
 _MAX_RIVALS = 4  # the range of each may take a prediction
 _HINT = (
@@ -27,7 +30,7 @@ def list_fabric_findings(winner: Row, goal: Goal, *rival_groups: Sequence[Row]) 
     Args:
         rival_groups: Other rows, the best first. The first group with a better row decides.
     """
-    slowdown = _get_slowdown(winner)
+    slowdown = get_shared_fabric_slowdown(winner.point)
     if slowdown < MIN_LEAD:
         return []
     time = slowdown * step_time(winner.point)
@@ -38,7 +41,7 @@ def list_fabric_findings(winner: Row, goal: Goal, *rival_groups: Sequence[Row]) 
     hint = Finding("next step", _HINT, key=BUS_BANDWIDTH_KEY, command=command, is_relevant=False)
     better = (_find_better_row(winner, rivals, goal) for rivals in rival_groups)
     if rival := next(filter(None, better), None):
-        time = _get_slowdown(rival) * step_time(rival.point)
+        time = get_shared_fabric_slowdown(rival.point) * step_time(rival.point)
         finding = replace(
             finding,
             text=f"{text}, and {rival.name} is better, at {format_seconds(time)}",
@@ -48,22 +51,11 @@ def list_fabric_findings(winner: Row, goal: Goal, *rival_groups: Sequence[Row]) 
     return [finding, hint]
 
 
-def _get_slowdown(row: Row) -> Ratio:
-    metrics = row.point.measures
-    assert metrics and metrics.uncertainty  # noqa: PT018 - narrows types
-    return metrics.uncertainty.get_range("shared-fabric").high
-
-
 def _find_better_row(winner: Row, rivals: Sequence[Row], goal: Goal) -> Row | None:
     """Return the best of the first rivals on a shared fabric, if it clearly beats the winner."""
     if goal is GOALS["devices"]:  # a fabric changes no count, so the time decides among equals
         equals = [row for row in (winner, *rivals) if row.value == winner.value]
         winner, *rivals = (row._replace(value=step_time(row.point)) for row in equals)
-    best = None
-    to_beat = winner.value * _get_slowdown(winner) / MIN_LEAD
-    for rival in rivals[:_MAX_RIVALS]:
-        # No row is faster on a shared fabric, so most are ruled out without their range.
-        if rival.value < to_beat and (value := rival.value * _get_slowdown(rival)) < to_beat:
-            best = rival
-            to_beat = value
-    return best
+    candidates = [(rival.value, rival.point) for rival in rivals[:_MAX_RIVALS]]
+    index = find_better_on_shared_fabric((winner.value, winner.point), candidates)
+    return None if index is None else rivals[index]

@@ -1,8 +1,8 @@
-"""A search says when its winner needs a tuned fabric, and names a row that does not."""
+"""A search or a sweep says when its winner needs a tuned fabric, and names a row that does not."""
 
 import pytest
 
-from rehearsal import Plan, search, simulate
+from rehearsal import Plan, scale, search, simulate
 from rehearsal.simulator.planning.sections.short_keys import BUS_BANDWIDTH_KEY
 from rehearsal.simulator.prediction.intervals.shared_fabric import shared_fabric_variant
 from rehearsal.simulator.prediction.resolve import resolve_plan
@@ -72,3 +72,12 @@ def test_hardware_search_names_another_layout_on_the_winning_cluster(result):
     clusters = search(PLAN, keep=KEEP, over={"nodes": [2, 16]})
     assert find_warning(clusters).figures == find_warning(result).figures
     assert "and DP 128 with ZeRO-" in clusters.answer
+
+
+def test_a_sweep_names_the_row_that_wins_on_a_shared_fabric():
+    over = {"shard": [16, 128]}
+    sweep = scale(PLAN, over)
+    (warning,) = (each for each in sweep.findings if each.kind == "warning")
+    stated = scale(on_shared_fabric(Plan.from_mapping(PLAN)), over)
+    winners = [min((0, 1), key=lambda row: s.rows[row]["step_time_s"]) for s in (sweep, stated)]
+    assert [*warning.rows] == winners == [1, 0]
