@@ -1,0 +1,186 @@
+"""The timeline of many steps: when each worker computes and waits, and every message between them.
+
+A simulation and an execution on the real backend fill the same record, from which the picture of a
+scheme and its trace are drawn.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from dataclasses import dataclass
+from functools import cached_property
+from math import fsum
+from operator import attrgetter
+from typing import Literal, NamedTuple
+
+from rehearsal.simulator.primitives.workload import Pattern
+from rehearsal.units import Bytes, Count, Ratio, Seconds
+
+SERVERS = -1
+"""Stands for the parameter servers in place of a worker. Each push and pull involves all shards."""
+
+SpanKind = Literal["step", "lost step", "waiting", "communication", "update"]
+"""What a worker or the servers do.
+
+step: Local steps, with the collectives within the worker.
+lost step: A step whose gradient is discarded.
+waiting: The worker is blocked until another worker has caught up.
+communication: The rest of a worker's time: it is blocked by its own exchange, or applies it.
+update: The servers apply a push.
+"""
+
+
+class WorkerSpan(NamedTuple):
+    """An interval in which a worker, or `SERVERS`, does one thing.
+
+    Fields:
+        steps: The equally long local steps that it contains, or a part of one.
+    """
+
+    worker: int
+    kind: SpanKind
+    start: Seconds
+    end: Seconds
+    steps: Count = 0
+
+
+class WorkerMessage(NamedTuple):
+    """A `push`, `pull` or `send`, with all its buckets and shards.
+
+    Fields:
+        start, end: When its first byte leaves, and when its last one has arrived.
+        staleness: Of the stalest gradient in a push, in updates. None for a push that is
+            discarded, and for parameters.
+    """
+
+    op: Pattern
+    sender: int
+    receiver: int
+    size: Bytes
+    start: Seconds
+    end: Seconds
+    staleness: int | None = None
+
+
+class WorkerCollective(NamedTuple):
+    """An average among consecutive workers, with all its buckets.
+
+    Fields:
+        size: As NCCL counts it, such as the buffer of one worker for an all-reduce.
+        start: When the last worker has joined.
+    """
+
+    op: Pattern
+    workers: range
+    size: Bytes
+    start: Seconds
+    end: Seconds
+
+
+class WorkerUpdate(NamedTuple):
+    """A worker's gradient or average, which took effect `staleness` updates late."""
+
+    worker: int
+    time: Seconds
+    staleness: int
+
+
+class Interval(NamedTuple):
+    """The time from `start` to `end`."""
+
+    start: Seconds
+    end: Seconds
+
+    def overlap(self, start: Seconds, end: Seconds) -> Seconds:
+        """Return for how long another interval lies within this one."""
+        return max(min(end, self.end) - max(start, self.start), 0.0)
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class WorkerTimeline:
+    """What all workers and servers do, from the start of their first step. Times are in seconds.
+
+    Fields:
+        noun: What a worker is called: `worker`, `thread`, or `node` in a synchronous job.
+        num_servers: The shards that `SERVERS` stands for; 0 without servers.
+        period_steps: A worker's steps after which its exchanges repeat.
+        timed: For each worker, the whole periods after its warm-up, from which figures are taken.
+        spans: All but those of `communication`, which fill the gaps; see `iter_row`.
+        messages: The messages between two workers, or between a worker and the servers.
+        collectives: The averages in which several workers take part.
+        updates: Those in the `timed` periods.
+    """
+
+    noun: str
+    num_servers: int
+    period_steps: int
+    timed: tuple[Interval, ...]
+    spans: tuple[WorkerSpan, ...]
+    messages: tuple[WorkerMessage, ...]
+    collectives: tuple[WorkerCollective, ...]
+    updates: tuple[WorkerUpdate, ...]
+
+    @property
+    def num_workers(self) -> int:
+        """The number of workers."""
+        return len(self.timed)
+
+    @cached_property
+    def rows(self) -> dict[int, list[WorkerSpan]]:
+        """The `spans` of each worker and of `SERVERS`, in order of time."""
+        rows: dict[int, list[WorkerSpan]] = {row: [] for row in range(SERVERS, self.num_workers)}
+        for span in self.spans:
+            rows[span.worker].append(span)
+        for spans in rows.values():
+            spans.sort(key=attrgetter("start"))
+        return rows
+
+    def iter_row(self, worker: int) -> Iterator[WorkerSpan]:
+        """Yield a worker's spans in order, with `communication` between them."""
+        spans = self.rows[worker]
+        previous_end = spans[0].start if spans else 0.0
+        for span in spans:
+            if worker != SERVERS and span.start > previous_end:
+                yield WorkerSpan(worker, "communication", previous_end, span.start)
+            yield span
+            previous_end = span.end
+
+    def count_steps(self, worker: int, kind: SpanKind = "step") -> Count:
+        """Return a worker's useful or lost steps in its `timed` periods."""
+        timed = self.timed[worker]
+        return fsum(
+            span.steps * timed.overlap(span.start, span.end) / (span.end - span.start)
+            for span in self.rows[worker]
+            if span.kind == kind and span.end > span.start
+        )
+
+    def time_fraction(self, worker: int, kind: SpanKind) -> Ratio:
+        """Return the fraction of its `timed` periods that a worker spends on one kind of span."""
+        timed = self.timed[worker]
+        spans = (span for span in self.iter_row(worker) if span.kind == kind)
+        time = fsum(timed.overlap(span.start, span.end) for span in spans)
+        return time / (timed.end - timed.start)
+
+    @property
+    def messages_per_step(self) -> dict[Pattern, Count]:
+        """How many messages and collectives of each kind a worker has for each of its steps."""
+        counts: Counter[Pattern] = Counter()
+        for message in self.messages:
+            worker = message.sender if message.receiver == SERVERS else message.receiver
+            counts[message.op] += self._is_timed(worker, message.end)
+        for collective in self.collectives:
+            workers = collective.workers
+            counts[collective.op] += sum(self._is_timed(each, collective.end) for each in workers)
+        kinds: tuple[SpanKind, ...] = "step", "lost step"
+        workers = range(self.num_workers)
+        num_steps = fsum(self.count_steps(worker, kind) for worker in workers for kind in kinds)
+        return {op: count / num_steps for op, count in sorted(counts.items())}
+
+    def _is_timed(self, worker: int, time: Seconds) -> bool:
+        return self.timed[worker].start < time <= self.timed[worker].end
+
+    @property
+    def staleness(self) -> Counter[int]:
+        """The histogram of the staleness of all workers' `updates`."""
+        return Counter(update.staleness for update in self.updates)
