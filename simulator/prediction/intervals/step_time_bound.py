@@ -214,7 +214,6 @@ def _time_between_workers(result: Prediction) -> Seconds:
             transfer = Transfer(stats.kind.op, layout, size / layout.ranks)
             is_reduced = "in-network" in sync.algorithm
             sent += _count_sent_bytes([transfer], node_size, is_reduced=is_reduced)
-        elif record.pairs:
-            crosses = [a * stride // node_size != b * stride // node_size for a, b in record.pairs]
-            sent += size * sum(crosses) / len(crosses)
+        else:
+            sent += size * record.inter_node_share
     return sent / (num_nodes * node_rate)

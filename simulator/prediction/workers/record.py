@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -88,7 +87,7 @@ class WorkersRecord:
         neighbors: Each worker's gossip receivers. None for other schemes.
         collisions: Weights in a HOGWILD! step that another thread touches concurrently.
         rounds_examined: The rounds of a scheme function on which its time rests.
-        pairs: The sender and receiver of the messages from worker to worker.
+        inter_node_share: The share of the bytes of pushes, pulls and sends that leaves its node.
         link_usage: Traffic on the plan's topology graph. None without one.
         messages: Messages between workers, per global step.
         host_memory: A node's RAM for offloading, with that of the outer step.
@@ -110,7 +109,7 @@ class WorkersRecord:
     neighbors: NeighborLists | None = None
     collisions: Count | None = None
     rounds_examined: int | None = None
-    pairs: Sequence[tuple[int, int]] = ()
+    inter_node_share: Ratio = 0.0
     worker_plans: tuple[ResolvedPlan, ...] = ()
     link_usage: MeanLinkUsage | None = None
     messages: tuple[WorkerMessageStats, ...] = ()

@@ -10,7 +10,7 @@ routes, as one flow at their mean rate.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import cached_property
 
 import numpy as np
@@ -24,7 +24,7 @@ from rehearsal.simulator.engines.routing.typical_ecmp_hash import HostTraffic
 from rehearsal.simulator.prediction.workers.node_links import NodeLinks, NodeMessages, NodePorts
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray, segment_sum
 from rehearsal.topologies.graphs.routed_network import compute_link_loads
-from rehearsal.units import BytesPerSecond, Count, PerSecond, Seconds
+from rehearsal.units import BytesPerSecond, Count, PerSecond, Ratio, Seconds
 
 _RATE_MARGIN = 1 + 1e-9  # without contention, a collective ends within its own time
 
@@ -103,6 +103,18 @@ class SharedLinks:
         rates = [route_rates.get(route, 0) * size for route, size in enumerate(self._unit_bytes)]
         messages = NodeMessages.concatenate(self._batches)
         return self._links.list_host_traffic(messages, np.array(rates))
+
+    def compute_inter_node_share(self, route_rates: Iterable[tuple[int, PerSecond]]) -> Ratio:
+        """Return the share of the bytes on the routes, but not of calls, that leaves its node."""
+        rates = np.zeros(len(self._unit_bytes))
+        for route, rate in route_rates:
+            if self._unit_bytes[route] == 1:
+                rates[route] += rate
+        if not self._batches:
+            return 0.0
+        group, sender, receiver, fraction = NodeMessages.concatenate(self._batches)
+        sent = rates[group] * fraction
+        return float(sent[sender != receiver].sum() / sent.sum()) if sent.any() else 0.0
 
     def compute_link_rates(self, traffic: HostTraffic) -> FloatArray:
         """Return the traffic on every link of a graph [B/s], given that between its hosts."""

@@ -52,6 +52,7 @@ from rehearsal.simulator.prediction.results.step_prediction import predict_step
 from rehearsal.simulator.prediction.verdict import judge_status
 from rehearsal.simulator.prediction.work_balance import balances_stages
 from rehearsal.simulator.prediction.workers.context import SimulationContext, slice_worker_nodes
+from rehearsal.simulator.prediction.workers.inter_node_share import compute_inter_node_share
 from rehearsal.simulator.prediction.workers.node_links import NodeLinks
 from rehearsal.simulator.prediction.workers.outer_step import OuterStep
 from rehearsal.simulator.prediction.workers.record import MeanLinkUsage, WorkersRecord
@@ -376,7 +377,7 @@ def _build_prediction(
         neighbors=scheme.neighbors,
         collisions=scheme.collisions,
         rounds_examined=scheme.rounds_examined,
-        pairs=scheme.list_pairs(),
+        inter_node_share=compute_inter_node_share(simulation),
         worker_plans=tuple(each.job.resolved for each in dict.fromkeys(context.worker_steps)),
         link_usage=link_usage,
         hash_draws=context.hash_draws,

@@ -58,10 +58,6 @@ class SchemeTiming(ABC):
         del worker_rates
         return ()
 
-    def list_pairs(self) -> list[tuple[int, int]]:
-        """Return the sender and the receiver of the messages from worker to worker."""
-        return [(rank, peer) for rank, peers in enumerate(self.neighbors or ()) for peer in peers]
-
     def steps_per_period(self) -> tuple[int, ...]:
         """Return each worker's number of steps until its pattern of exchanges repeats."""
         return (self._context.sync.cycle_steps,) * self._context.num_workers

@@ -77,7 +77,8 @@ class FunctionScheme(SchemeTiming):
         self.rounds_examined = recording.num_examined
         self._messages = [*iter_messages(recording.cycle)]
         graph = recording.program.graph
-        if {*self.list_pairs()} == {(rank, to) for rank, peers in enumerate(graph) for to in peers}:
+        edges = {(rank, peer) for rank, peers in enumerate(graph) for peer in peers}
+        if {*self._list_pairs()} == edges:
             self.neighbors = graph
         self.buffer_bytes = count_buffer_bytes(context, recording.memory_logs)
 
@@ -123,8 +124,7 @@ class FunctionScheme(SchemeTiming):
                 simulation.record_event("mix", worker.index, target=index)
                 worker.record_staleness(0)
 
-    @override
-    def list_pairs(self) -> list[tuple[int, int]]:
+    def _list_pairs(self) -> list[tuple[int, int]]:
         return [(rank, each.peer) for rank, each in self._messages if each.peer is not None]
 
     @override
@@ -137,7 +137,7 @@ class FunctionScheme(SchemeTiming):
         for (name, size, collective), count in self._count_messages().items():
             rate = count * cycles_per_s
             if collective is None:
-                time = mean_pair_time(context, self.list_pairs(), size)
+                time = mean_pair_time(context, self._list_pairs(), size)
                 rate /= context.num_workers
                 transfers.append(WorkerTransfer(name, "send", 2, size, rate, time))
             else:
