@@ -4,6 +4,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import asdict, fields
 from functools import partial
 from os import PathLike, fspath
@@ -57,6 +58,7 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
     from rehearsal.simulator.output.reporting.benchmark_prediction import BenchmarkPrediction
+    from rehearsal.simulator.prediction.workers.worker_timeline import WorkerTimeline
 
 _PREDICTION_FIELDS = tuple(field.name for field in fields(Prediction))
 
@@ -64,7 +66,7 @@ _PREDICTION_FIELDS = tuple(field.name for field in fields(Prediction))
 class Result(LazyFields, Prediction):
     """What `simulate` returns: a `Prediction` with plots, tables and HTML output."""
 
-    __slots__ = ("_getters", "_trials")  # `LazyFields` requires the second
+    __slots__ = ("_getters", "_trials", "_worker_timeline")  # `LazyFields` requires the first
 
     @property
     def findings(self) -> Findings:
@@ -131,6 +133,16 @@ class Result(LazyFields, Prediction):
     def trials(self) -> dict[str, Any] | None:
         """Median, 5th and 95th percentile of each figure over the trials; None without `trials`."""
         return getattr(self, "_trials", None)
+
+    @property
+    def worker_timeline(self) -> WorkerTimeline:
+        """Each worker's steps and waits, and every message; simulated again when first read.
+
+        Raises:
+            PlanError: the plan has `[rollout]`.
+        """
+        timeline: WorkerTimeline = self._worker_timeline
+        return timeline
 
     def text(self, *, explain: bool = False, sources: bool = False) -> str:
         """Return the report that `simulate` prints.
@@ -329,7 +341,10 @@ def wrap_prediction(
         trials = summarize_monte_carlo(prediction, num_trials, seed, options or {})
 
     # Fields are forwarded on first access, because most are computed lazily.
-    getters = {name: partial(_get_field, prediction, name) for name in _PREDICTION_FIELDS}
+    getters: dict[str, Callable[[Result], Any]] = {
+        name: partial(_get_field, prediction, name) for name in _PREDICTION_FIELDS
+    }
+    getters["_worker_timeline"] = _record_workers
     return Result.from_getters({"_trials": trials}, getters)
 
 
@@ -353,6 +368,12 @@ def _format_trials(result: Result) -> str:
     from rehearsal.simulator.prediction.results.trial_statistics import format_trial_summary
 
     return format_trial_summary(result.trials)
+
+
+def _record_workers(result: Result) -> WorkerTimeline:
+    from rehearsal.simulator.prediction.workers.record_workers import record_workers
+
+    return record_workers(result)
 
 
 def _get_field(prediction: Prediction, name: str, _: Result) -> Any:

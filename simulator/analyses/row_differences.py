@@ -7,6 +7,7 @@ from collections.abc import Iterable, Sequence
 from rehearsal.parsing.name_matching import join_names
 from rehearsal.simulator.findings import Finding
 from rehearsal.simulator.output.reporting.key_words import name_key
+from rehearsal.simulator.output.reporting.plan_names import list_differing_keys
 from rehearsal.simulator.planning.import_guesses import NICS_KEY
 from rehearsal.simulator.planning.network.nic_counts import (
     NicCount,
@@ -17,11 +18,8 @@ from rehearsal.simulator.planning.parallelism_kinds import KIND_KEY
 from rehearsal.simulator.planning.plan_file import PlanFile
 from rehearsal.simulator.planning.sections.cluster import ClusterSection
 from rehearsal.simulator.planning.sections.parallelism import SIZE_NAMES
-from rehearsal.simulator.planning.sections.section_registry import TEXT_KEYS
-from rehearsal.simulator.planning.text.dotted_values import iter_dotted_values
 from rehearsal.simulator.planning.variants import COUNT_KEYS
 
-_REPORT_KEYS = frozenset({*TEXT_KEYS, "expect", "imported"})  # they change no prediction
 _MODEL_KEYS = frozenset({"model.name", "model.family", "model.file"})
 
 
@@ -49,22 +47,6 @@ def compare_nic_counts(rows: Iterable[tuple[str, ClusterSection]]) -> Finding | 
     text = f"each cable has its own NICs, so a node has {join_names(phrases, 'and')}"
     remedy = "a switch gets as many if `nics_per_node` says so"
     return Finding("assumed", text, key=NICS_KEY, details=(remedy,))
-
-
-def list_differing_keys(plans: Sequence[PlanFile]) -> list[str]:
-    """Return the dotted keys that some plan writes, and in whose value the plans differ."""
-    written = [
-        dict(iter_dotted_values(p.model_dump(by_alias=True, exclude_unset=True))) for p in plans
-    ]
-    effective = [dict(iter_dotted_values(plan.model_dump(by_alias=True))) for plan in plans]
-    keys = []
-    for key in dict.fromkeys(key for values in written for key in values):
-        values = [
-            own.get(key, other.get(key)) for own, other in zip(written, effective, strict=True)
-        ]
-        if key.partition(".")[0] not in _REPORT_KEYS and values.count(values[0]) < len(values):
-            keys.append(key)
-    return keys
 
 
 def compare_plans(plans: Sequence[PlanFile], swept_keys: Iterable[str]) -> Finding | None:

@@ -141,6 +141,15 @@ def save_result(
             result.plot(file)
 
 
+def save_timeline(result: Any, path: Path | None) -> None:
+    """Write the plot of `--plot-timeline`, if it was asked for."""
+    if path:
+        from rehearsal.simulator.output.plot import plot_timeline
+
+        with output_file(path) as file:
+            plot_timeline(result, file)
+
+
 @contextmanager
 def report_write(path: Path) -> Iterator[None]:
     """Log that `path` was written, or turn an `OSError` into a usage error."""

@@ -17,6 +17,7 @@ from rehearsal.simulator.cli.command_io import (
     load_training_plan,
     print_report,
     save_result,
+    save_timeline,
 )
 from rehearsal.simulator.cli.options import (
     OUTPUT_FILE,
@@ -25,6 +26,7 @@ from rehearsal.simulator.cli.options import (
     engine_option,
     explain_option,
     json_option,
+    plot_timeline_option,
     set_option,
 )
 
@@ -46,6 +48,7 @@ if TYPE_CHECKING:
 )
 @click.option("--csv", type=OUTPUT_FILE, help="Save the table as CSV.")
 @click.option("--plot", type=OUTPUT_FILE, help="Save a plot of the comparison.")
+@plot_timeline_option
 @debug_option
 @json_option
 @explain_option
@@ -57,6 +60,7 @@ def compare(  # noqa: PLR0913, PLR0917 - one parameter per option
     steps: int | None,
     csv: Path | None,
     plot: Path | None,
+    plot_timeline: Path | None,
     as_json: bool,
     explain: bool,
 ) -> None:
@@ -73,9 +77,13 @@ def compare(  # noqa: PLR0913, PLR0917 - one parameter per option
     from rehearsal.simulator.planning.text.overwrite_protection import list_measurement_files
 
     check_plot_path(plot)
-    check_output_paths([first, *(list_measurement_files(second) if second else ())], csv, plot)
+    check_plot_path(plot_timeline)
+    inputs = [first, *(list_measurement_files(second) if second else ())]
+    check_output_paths(inputs, csv, plot, plot_timeline)
     comparison: Comparison | TraceComparison
     if second is not None and is_trace(second):
+        if plot_timeline:
+            raise click.UsageError("--plot-timeline requires two plans; open a trace in Perfetto")
         plan = load_training_plan(first, changes, "compare")
         # Imported by name, because `calibration` is a layer above `simulator`.
         compare_trace = import_module(
@@ -97,6 +105,7 @@ def compare(  # noqa: PLR0913, PLR0917 - one parameter per option
         comparison = with_origins(compare_plans(before, after, engine), first, second, changes)
     print_report(comparison, as_json=as_json, explain=explain)
     save_result(comparison, csv, plot)
+    save_timeline(comparison, plot_timeline)
 
 
 def is_trace(path: str) -> bool:

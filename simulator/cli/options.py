@@ -65,6 +65,11 @@ def check_output_paths(
 debug_option = click.option(
     "--debug", is_flag=True, expose_value=False, help="Print the Python traceback on errors."
 )
+plot_timeline_option = click.option(
+    "--plot-timeline",
+    type=OUTPUT_FILE,
+    help="Save a plot of the workers' steps, waits and messages, with a panel for each plan.",
+)
 _override_option = click.option(
     "--set",
     "changes",

@@ -17,6 +17,7 @@ from rehearsal.simulator.cli.command_io import (
     print_json,
     print_report,
     print_result,
+    save_timeline,
 )
 from rehearsal.simulator.cli.default_command_group import DEFAULT_COMMAND
 from rehearsal.simulator.cli.options import (
@@ -44,6 +45,7 @@ def predict_plan(  # noqa: PLR0913 - one parameter per option
     plot: Path | None,
     html: Path | None,
     plot_network: Path | None,
+    plot_timeline: Path | None,
     explain: bool,
     sources: bool,
     seed: int,
@@ -56,12 +58,14 @@ def predict_plan(  # noqa: PLR0913 - one parameter per option
     from rehearsal.simulator.planning.plan import Plan
 
     if not isinstance(loaded_plan, Plan):
-        if trace or plot or html or sources:
-            problem = "--trace, --plot, --html and --sources require a training plan"
+        if trace or plot or plot_timeline or html or sources:
+            problem = "--trace, --plot, --plot-timeline, --html and --sources"
+            problem += " require a training plan"
             raise click.UsageError(problem)
         _predict_non_training(loaded_plan, plot_network, seed, as_json=as_json, explain=explain)
         return
     _check_plots(loaded_plan, plot, plot_network)
+    check_plot_path(plot_timeline)
     from rehearsal.simulator.prediction.resolve import resolve_plan
     from rehearsal.simulator.prediction.simulation_cost import check_simulation_cost
 
@@ -92,6 +96,7 @@ def predict_plan(  # noqa: PLR0913 - one parameter per option
         if path:
             with output_file(path) as file:
                 write(file)
+    save_timeline(result, plot_timeline)
     # Last, so that an infeasible plan still gets its report and files.
     _check_outcome(loaded_plan, result_json)
 
@@ -182,6 +187,12 @@ def _check_outcome(plan: Plan, result_json: dict[str, Any]) -> None:
     help="Save a plot of the network topology with the load on each link.",
 )
 @click.option(
+    "--plot-timeline",
+    type=OUTPUT_FILE,
+    help="Save a plot of the workers' steps, waits and messages; for a plain all-reduce, of the"
+    " ops of one step.",
+)
+@click.option(
     "--explain",
     is_flag=True,
     help="Also print all assumptions, the collectives, and the critical path with its formulas.",
@@ -213,7 +224,8 @@ def _check_outcome(plan: Plan, result_json: dict[str, Any]) -> None:
 )
 def predict(**options: Any) -> None:
     """Predict one plan and print a report (the default command)."""
-    outputs = (options[name] for name in ("trace", "plot", "html", "plot_network"))
+    names = "trace", "plot", "html", "plot_network", "plot_timeline"
+    outputs = (options[name] for name in names)
     check_output_paths([options["plan"]], *outputs)
     with locate_limit_errors(options["plan"], options["changes"]):
         predict_plan(**options)

@@ -17,6 +17,7 @@ from rehearsal.simulator.cli.command_io import (
     load_training_plan,
     print_table,
     save_result,
+    save_timeline,
 )
 from rehearsal.simulator.cli.options import (
     OUTPUT_FILE,
@@ -27,6 +28,7 @@ from rehearsal.simulator.cli.options import (
     fresh_option,
     json_option,
     on_option,
+    plot_timeline_option,
     set_option,
     within_option,
 )
@@ -70,6 +72,7 @@ if TYPE_CHECKING:
 )
 @click.option("--csv", type=OUTPUT_FILE, help="Save the table as CSV.")
 @click.option("--plot", type=OUTPUT_FILE, help="Save a plot: curves over a numeric key.")
+@plot_timeline_option
 @on_option
 @fresh_option
 def scale(  # noqa: PLR0913, PLR0917 - one parameter per option
@@ -85,6 +88,7 @@ def scale(  # noqa: PLR0913, PLR0917 - one parameter per option
     show: str | None,
     csv: Path | None,
     plot: Path | None,
+    plot_timeline: Path | None,
     on: str | None,
     fresh: bool,
 ) -> None:
@@ -111,7 +115,10 @@ def scale(  # noqa: PLR0913, PLR0917 - one parameter per option
     tables = CollectivePlan.kind.required_tables if is_collective else None
     sweep_values = parse_over_options(over, allow_joined_keys=True, tables=tables)
     check_plot_path(plot)
-    check_output_paths(plans, csv, plot)
+    check_plot_path(plot_timeline)
+    if plot_timeline and is_collective:
+        raise click.UsageError("--plot-timeline requires a training plan")
+    check_output_paths(plans, csv, plot, plot_timeline)
     csv_file = AutosavedFile(csv)
 
     def autosave(partial_result: Tabular) -> None:
@@ -140,5 +147,7 @@ def scale(  # noqa: PLR0913, PLR0917 - one parameter per option
     save_result(scaling, table_file, plot, is_complete=not scaling.is_interrupted)
     if scaling.is_interrupted or not has_ranges:
         raise KeyboardInterrupt
+    if any(point.measures for point in points):
+        save_timeline(scaling, plot_timeline)
     if not any(point.is_feasible for point in points):
         raise Infeasible("no configuration in the sweep can run")

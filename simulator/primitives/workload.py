@@ -55,6 +55,10 @@ Axis = Literal[
 SMALL_MESSAGE_AXES: frozenset[Axis] = frozenset({"model", "stage"})
 LAYER_AXES: tuple[Axis, ...] = ("tensor", "context", "expert", "expert-inside")
 """The groups whose collectives a layer issues between its kernels."""
+DATA_PARALLEL_AXES: frozenset[Axis] = frozenset(
+    {"data", "shard", "replicate", "expert-data", "expert-shard"}
+)
+"""The groups in which replicas exchange gradients and parameters."""
 Stream = Literal[
     "compute",
     "tensor",

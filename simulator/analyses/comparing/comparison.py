@@ -26,8 +26,11 @@ from rehearsal.simulator.analyses.point_unknowns import ALL_UNKNOWNS, UNKNOWN_CO
 from rehearsal.simulator.analyses.reported import Reported
 from rehearsal.simulator.output.findings.answer import Answer
 from rehearsal.simulator.output.findings.as_text import describe_finding
+from rehearsal.simulator.output.reporting.plan_names import name_plans
 from rehearsal.simulator.output.reporting.shared_findings import list_shared_findings
 from rehearsal.simulator.output.table import build_row
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.results.prediction import Engine
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint, get_run
 from rehearsal.simulator.version import SCHEMA_VERSION
 
@@ -76,6 +79,11 @@ class Comparison(ComparisonData, Reported):
         from rehearsal.simulator.analyses.comparing.comparison_plot import draw_comparison  # noqa: PLC0415 - matplotlib is heavy
 
         return draw_comparison(self)
+
+    def _list_named_plans(self) -> tuple[dict[str, Plan], Engine]:
+        """Return what `plot_timeline` draws."""
+        plans = self.first, self.second
+        return dict(zip(name_plans(plans), plans, strict=True)), self.engine
 
     def to_json(self) -> dict[str, Any]:
         """Return the result as JSON-serializable data, in SI base units."""

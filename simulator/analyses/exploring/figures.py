@@ -84,6 +84,7 @@ class Figures(NamedTuple):
     facts: Mapping[str, str]
     breakdown: Mapping[str, Seconds]
     warnings: tuple[Finding, ...]
+    result: Prediction
 
 
 def predict_figures(plan: Plan) -> Figures:
@@ -118,7 +119,7 @@ def predict_figures(plan: Plan) -> Figures:
         if not record.generators.fits:
             findings.append(Finding("memory", format_generator_oom(record)))
     shown = select_findings(merge_findings(findings), "warning")
-    return Figures(plan, headlines, facts, breakdown, tuple(shown))
+    return Figures(plan, headlines, facts, breakdown, tuple(shown), result)
 
 
 def _describe_memory(result: Prediction) -> Headline:

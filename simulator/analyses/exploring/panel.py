@@ -18,6 +18,7 @@ from rehearsal.simulator.analyses.exploring.panel_html import (
     render_comparison,
     render_messages,
     render_style,
+    render_workers,
 )
 from rehearsal.simulator.analyses.exploring.plan_edits import (
     EditedPlan,
@@ -55,6 +56,7 @@ class Panel:
         self._inputs = {control.key: self._build_input(control) for control in self._controls}
         self._messages = ipywidgets.HTML()
         self._figures = ipywidgets.HTML()
+        self._workers = ipywidgets.HTML()
         self._plan_text = ipywidgets.HTML()
         self._progress = ipywidgets.Output()
         self.widget = ipywidgets.VBox(
@@ -62,7 +64,7 @@ class Panel:
                 ipywidgets.HTML(render_style(), layout={"display": "none"}),
                 self._build_form(groups),
                 self._build_buttons(),
-                *(self._progress, self._messages, self._figures, self._plan_text),
+                *(self._progress, self._messages, self._figures, self._workers, self._plan_text),
             ]
         )
         for css_class in ("rehearsal-explorer", *NO_MATH_CLASSES):
@@ -147,6 +149,7 @@ class Panel:
     def _pin_baseline(self) -> None:
         self.baseline = self.current
         self._figures.value = render_comparison(self.current, self.baseline)
+        self._workers.value = render_workers(self.current, self.baseline)
 
     def _restore_baseline(self) -> None:
         self.current = self.baseline
@@ -158,6 +161,7 @@ class Panel:
     def _report_errors(self) -> Iterator[None]:
         """Dim the figures until new ones are shown, and show why if there are none."""
         self._figures.add_class("stale")
+        self._workers.add_class("stale")
         try:
             yield
         except PlanError as error:
@@ -194,6 +198,8 @@ class Panel:
         self._figures.value = render_comparison(self.current, self.baseline)
         self._figures.remove_class("stale")
         self._plan_text.value = render_collapsible("Current plan", str(plan))
+        self._workers.value = render_workers(self.current, self.baseline)  # last, as it is slowest
+        self._workers.remove_class("stale")
 
     def _update_inputs(self, plan: Plan) -> None:
         """Set every control to the value of `plan`, without predicting it again."""

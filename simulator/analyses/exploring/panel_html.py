@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from base64 import b64encode
 from collections.abc import Iterable
 from html import escape
 from importlib.resources import files
@@ -10,6 +11,8 @@ from rehearsal.simulator.analyses.exploring.figures import Figures, Headline
 from rehearsal.simulator.output.findings.as_html import render_findings
 from rehearsal.simulator.output.html_page.html_elements import render_paragraph
 from rehearsal.simulator.output.reporting.labels import MIN_VISIBLE_FRACTION
+from rehearsal.simulator.output.reporting.plan_names import name_scheme
+from rehearsal.simulator.prediction.workers.record_workers import shows_workers
 from rehearsal.units import Seconds, format_quantity
 
 _MIN_SHOWN_CHANGE = 0.005  # smaller ones would round to 0 %
@@ -99,3 +102,22 @@ def _render_table(css_class: str, headings: Iterable[str], rows: Iterable[str]) 
         f'<table class="{css_class}"><thead><tr>{header}</tr></thead>'
         f"<tbody>{''.join(rows)}</tbody></table>"
     )
+
+
+def render_workers(current: Figures, baseline: Figures) -> str:
+    """Render the workers of both plans on one time axis; nothing if they would all be alike."""
+    results = {"current": current.result}
+    if baseline.plan != current.plan:
+        results["baseline"] = baseline.result
+    if not any(map(shows_workers, results.values())):
+        return ""
+    if any(result.rollout for result in results.values()):
+        return ""
+    from rehearsal.simulator.output.plot import plot_timeline  # noqa: PLC0415 - matplotlib is heavy
+    from rehearsal.simulator.output.plot.style import figure_to_svg  # noqa: PLC0415 - matplotlib is heavy
+
+    panels = {f"{name}, {name_scheme(each.plan)}": each for name, each in results.items()}
+    # As an image, the figure's style sheet and ids stay out of the notebook's page.
+    data = b64encode(figure_to_svg(plot_timeline(panels)).encode()).decode()
+    description = "The steps, waits and messages of the workers"
+    return f'<img class="workers" alt="{description}" src="data:image/svg+xml;base64,{data}">'

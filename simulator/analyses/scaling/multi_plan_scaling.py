@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING, Any
 from typing_extensions import override
 
 from rehearsal.simulator.analyses.reported import Reported
-from rehearsal.simulator.analyses.row_differences import list_differing_keys
 from rehearsal.simulator.analyses.scaling.scaling_data import get_scans
 from rehearsal.simulator.analyses.scaling.scaling_report import (
     build_bare_report,
     build_scaling_report,
     draw_scalings,
     list_sweep_effects,
+    name_predicted_plans,
 )
 from rehearsal.simulator.analyses.scaling.scaling_result import Scaling
 from rehearsal.simulator.analyses.scaling.sweep import SweepValues, sweep_plan
@@ -25,6 +25,7 @@ from rehearsal.simulator.analyses.scaling.thresholds.record import (
 )
 from rehearsal.simulator.output.findings.answer import Answer
 from rehearsal.simulator.output.reporting.labels import plan_name
+from rehearsal.simulator.output.reporting.plan_names import list_differing_keys
 from rehearsal.simulator.planning.parallelism_kinds import is_layout_key
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.variants import COUNT_KEYS
@@ -92,6 +93,10 @@ class ScalingStudy(Reported):
             "thresholds": [threshold.to_json() for threshold in self.thresholds],
             "findings": self.findings.to_json(),
         }
+
+    def _list_named_plans(self) -> tuple[dict[str, Plan], Engine]:
+        """Return what `plot_timeline` draws."""
+        return name_predicted_plans(self.scalings), self.scalings[0].engine
 
     @override
     def _draw(self) -> Figure:

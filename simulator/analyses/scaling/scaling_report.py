@@ -114,6 +114,13 @@ def arrange_points(scalings: Sequence[ScalingData]) -> SweepGrid:
     return replace(grid, derive=derive)
 
 
+def name_predicted_plans(scalings: Sequence[ScalingData]) -> dict[str, Plan]:
+    """Return the plan of each point that has a prediction, by the point's name."""
+    grid = arrange_points(scalings)
+    points = grid.points.items()
+    return {grid.describe(at): point.plan for at, point in points if point.plan and point.measures}
+
+
 def build_view(
     scalings: Sequence[ScalingData], *, has_energy: bool = False, baselines: Baselines | None = None
 ) -> SweepView:

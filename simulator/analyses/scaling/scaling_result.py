@@ -50,6 +50,7 @@ from rehearsal.simulator.analyses.scaling.scaling_report import (
     build_view,
     draw_scalings,
     list_sweep_effects,
+    name_predicted_plans,
 )
 from rehearsal.simulator.analyses.scaling.thresholds.record import (
     Threshold,
@@ -58,7 +59,9 @@ from rehearsal.simulator.analyses.scaling.thresholds.record import (
 from rehearsal.simulator.output.findings.answer import Answer
 from rehearsal.simulator.output.table import Column, build_row
 from rehearsal.simulator.planning.network.unseen_links import may_gain_from_custom_algorithm
+from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.assumptions.record import Assumption
+from rehearsal.simulator.prediction.results.prediction import Engine
 from rehearsal.simulator.prediction.sweeping.point_ranges import complete_ranges
 from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPoint, short_names
 from rehearsal.simulator.version import SCHEMA_VERSION
@@ -253,6 +256,10 @@ class Scaling(ScalingData, Reported):
             "device_seconds_per_sample": [limit.cost_before, limit.cost_after],
             "share_of_loss": limit.loss_fraction,
         }
+
+    def _list_named_plans(self) -> tuple[dict[str, Plan], Engine]:
+        """Return what `plot_timeline` draws."""
+        return name_predicted_plans([self]), self.engine
 
     @override
     def _draw(self) -> Figure:

@@ -4,8 +4,8 @@ The page has the summary, the time breakdown, a sensitivity chart, sliders over
 precomputed variants, the timeline, peak memory and provenance. It loads no resources,
 and only the sliders need JavaScript.
 
-Start with `html_report.py`, which assembles the parts from `report_sections.py`.
-`notebook_summary.py` is the form for notebooks.
+Start with `html_report.py`, which assembles the parts from `report_sections.py` and
+`timeline_sections.py`. `notebook_summary.py` is the form for notebooks.
 """
 
 from rehearsal.simulator.output.html_page.html_report import render_page

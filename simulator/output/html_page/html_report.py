@@ -121,6 +121,8 @@ def render_page(result: Prediction) -> str:
 
     This also predicts variants of the plan, with keys changed singly and in combination.
     """
+    from rehearsal.simulator.output.html_page.timeline_sections import render_timelines  # noqa: PLC0415 - matplotlib is heavy
+
     sensitivities, slider_grid, caveat = predict_variants(result)
     title = escape(result.plan.title or result.job.model.name)
     style = (_ASSETS_DIR / "page.css").read_text("utf-8")
@@ -134,7 +136,7 @@ def render_page(result: Prediction) -> str:
         report_sections.render_unknowns(result),
         report_sections.render_sensitivity(sensitivities, caveat),
         _render_what_if(slider_grid),
-        report_sections.render_timeline(result),
+        render_timelines(result),
         report_sections.render_memory(result),
         report_sections.render_further_findings(findings),
         report_sections.render_provenance(result),

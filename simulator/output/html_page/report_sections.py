@@ -61,7 +61,6 @@ from rehearsal.simulator.output.reporting.table_formatting import (
 )
 from rehearsal.simulator.output.reporting.update_only import name_step
 from rehearsal.simulator.output.reporting.vision_notes import describe_vision
-from rehearsal.simulator.planning.hardware.node_devices import has_equal_steps
 from rehearsal.simulator.prediction.intervals.step_uncertainty import get_uncertainty
 from rehearsal.simulator.prediction.results.phased_step import PHASE_LABELS
 from rehearsal.simulator.prediction.results.prediction import (
@@ -223,25 +222,6 @@ def render_breakdown(result: Prediction) -> str:
     if host_bytes := result.host_memory.total:
         caption = f"Offloading takes {format_memory(host_bytes)} of host RAM per node."
     return render_section("Step time breakdown", table_html, render_paragraph(caption))
-
-
-def render_timeline(result: Prediction) -> str:
-    """Render the timeline as a scrollable inline SVG."""
-    from rehearsal.simulator.output.plot import plot_timeline  # noqa: PLC0415 - matplotlib is heavy
-    from rehearsal.simulator.output.plot.style import figure_to_svg  # noqa: PLC0415 - matplotlib is heavy
-
-    figure = plot_timeline(result)
-    figure.suptitle("")  # the page has its own
-    subject = "one step" if has_equal_steps(result.plan) else "one worker's local step"
-    caption = (
-        f"Timeline of {subject}, one row per pipeline stage. Numbers are micro-batches. "
-        "Blocking collectives are drawn as part of their pass."
-    )
-    if result.rollout:
-        caption = "Timeline of the trainer and the generators. Numbers are RL steps."
-    aria_attributes = f'role="group" aria-label="{caption}" tabindex="0"'
-    figure_html = f"<figure {aria_attributes}>{figure_to_svg(figure)}</figure>"
-    return render_section("Timeline", render_paragraph(caption), figure_html)
 
 
 def render_memory(result: Prediction) -> str:

@@ -4,8 +4,9 @@ Every function returns a matplotlib `Figure`. Given a path, it also saves the fi
 SVG with selectable text. The functions use neither pyplot nor global state, and the same result
 always gives the same bytes.
 
-Start with `style.py`, which all plots share. `breakdown.py`, `timeline.py`, `rollout_timeline.py`
-and `network_plot.py` each draw one kind of figure.
+Start with `style.py`, which all plots share. `breakdown.py` and `network_plot.py` each draw one
+kind of figure. `timeline.py` chooses among `step_timeline.py`, `worker_panels.py` and
+`rollout_timeline.py`.
 """
 
 from rehearsal.simulator.output.plot.breakdown import plot_breakdown

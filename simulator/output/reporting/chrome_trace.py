@@ -3,7 +3,8 @@
 Each simulated rank is a process, and each stream is a thread. Layers within a pass are not drawn.
 On a topology graph, a message also records its uncontended time (`alone_us`). A message that takes
 longer shared its links or was issued late. An RL job has a process for its trainer and for each
-simulated generator, with the phases of all simulated steps.
+simulated generator, with the phases of all simulated steps. If `plot_timeline` would show a plan's
+workers, a further process has them and their messages; the ranks are then those of one worker.
 
 Source: Trace Event Format, complete events (`X`), times in microseconds.
 """
@@ -26,6 +27,7 @@ from rehearsal.simulator.output.reporting.trace_slices import (
     build_slice_events,
     metadata_event,
 )
+from rehearsal.simulator.output.reporting.worker_trace import build_worker_events
 from rehearsal.simulator.prediction.results.phased_step import PHASE_LABELS
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.simulator.prediction.results.step_summary import (
@@ -34,6 +36,7 @@ from rehearsal.simulator.prediction.results.step_summary import (
     SUMMARY_KEY,
     summarize_step,
 )
+from rehearsal.simulator.prediction.workers.record_workers import record_workers, shows_workers
 from rehearsal.simulator.primitives.workload import KernelSequence
 from rehearsal.simulator.process.atomic_write import atomic_write
 from rehearsal.simulator.process.resource_limits import SimulationCost, check_limits
@@ -43,7 +46,7 @@ _COST_PER_EVENT = 10e-6, 1.2e3  # minimum CPU time [s] and memory [B]
 
 
 def build_trace_events(result: Prediction) -> list[dict[str, Any]]:
-    """Return a Chrome trace event for each op of the simulated step, plus metadata.
+    """Return a Chrome trace event for each op of the simulated step, and those of its workers.
 
     Raises:
         TooExpensive: the step has too many ops.
@@ -77,7 +80,11 @@ def build_trace_events(result: Prediction) -> list[dict[str, Any]]:
         }
         fields = {"name": span.op.name, "cat": span.op.sequence.phase, "args": args}
         slices.append(Slice(Track(span.rank, 0, span.stream), span.start, span.end, fields))
-    return events + build_slice_events(slices)
+    events += build_slice_events(slices)
+    if shows_workers(result):
+        process = len(result.timeline.sim_ranks)
+        events += build_worker_events(record_workers(result), process, "workers")
+    return events
 
 
 def _build_rollout_events(outcome: SchemeOutcome) -> list[dict[str, Any]]:

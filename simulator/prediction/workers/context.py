@@ -65,6 +65,7 @@ class SimulationContext:
         node_loads: The time that each node needs for a step, apart from communication, relative
             to the busiest node of that step.
         history: Log of parameter reads and updates, or None to keep no log.
+        keeps_log: Whether a simulation logs its spans and messages, for a `WorkerTimeline`.
         random_start: The time per step, with exchanges, if workers start at random phases.
         hash_draws: The seeds among which the ECMP hash was chosen, if the plan left it open.
     """
@@ -76,6 +77,7 @@ class SimulationContext:
     seed: int
     node_loads: tuple[Ratio, ...]
     history: ParameterHistory | None = None
+    keeps_log: bool = False
     random_start: Seconds | None = None
     hash_draws: Draws = NO_DRAWS
 

@@ -18,6 +18,7 @@ from rehearsal.simulator.prediction.workers.schemes.gossip import (
 from rehearsal.simulator.prediction.workers.vector_costs import Collectives, count_send_bytes
 from rehearsal.simulator.prediction.workers.worker import SimulatedWorker
 from rehearsal.simulator.prediction.workers.worker_simulation import SimProcess, WorkerSimulation
+from rehearsal.simulator.prediction.workers.worker_timeline import WorkerMessage
 from rehearsal.simulator.primitives.scheme_functions.matching import Matcher
 from rehearsal.units import Bytes, Seconds
 
@@ -53,7 +54,7 @@ class FunctionMessages:
         self._matcher: Matcher[Message] = Matcher(num_workers)
         self._waiting: dict[int, tuple[int, simpy.Event]] = {}  # with the groups that may remain
         self._num_in_flight = [0] * num_workers
-        self._busy_time = [0.0] * num_workers  # less the start of the current busy span, if any
+        self._idle_since = [0.0] * num_workers  # of a waiting worker without messages in flight
 
     def start(self, worker: SimulatedWorker, groups: Sequence[Sequence[Message]]) -> None:
         """Queue a worker's groups of messages."""
@@ -66,28 +67,17 @@ class FunctionMessages:
         rank = worker.index
         env = self._simulation.env
         if len(self._matcher.groups[rank]) > num_unawaited:
-            idle_start = env.now - self._get_busy_time(rank)
+            self._idle_since[rank] = env.now
             self._waiting[rank] = num_unawaited, (finished := env.event())
             yield finished
-            # It has waited for other workers whenever none of its messages was under way.
-            worker.record_wait(idle_start + self._get_busy_time(rank))
-
-    def _get_busy_time(self, rank: int) -> Seconds:
-        """Return for how long a worker has had a message in flight so far."""
-        if self._num_in_flight[rank] > 0:
-            return self._busy_time[rank] + self._simulation.env.now
-        return self._busy_time[rank]
 
     def _count_in_flight(self, ends: _Ends, change: int) -> None:
-        # A busy interval subtracts its start and adds its end, so an open one needs no other state.
+        """Count a message. A blocked worker waits for others while none of its own is under way."""
         for rank, _ in ends:
-            was_busy = self._num_in_flight[rank] > 0
+            if not self._num_in_flight[rank] and rank in self._waiting:
+                self._simulation.workers[rank].record_wait(self._idle_since[rank])
             self._num_in_flight[rank] += change
-            is_busy = self._num_in_flight[rank] > 0
-            if is_busy and not was_busy:
-                self._busy_time[rank] -= self._simulation.env.now
-            elif was_busy and not is_busy:
-                self._busy_time[rank] += self._simulation.env.now
+            self._idle_since[rank] = self._simulation.env.now
 
     def _start_matched(self) -> None:
         while self._matcher.started:
@@ -106,9 +96,10 @@ class FunctionMessages:
     def _send_next(self, route: int) -> None:
         (_, message), _ = self._unsent[route][0]
         size = self._sizes[message.form]
-        self._simulation.links.send(route, size, partial(self._on_sent, route, size))
+        on_sent = partial(self._on_sent, route, size, self._simulation.env.now)
+        self._simulation.links.send(route, size, on_sent)
 
-    def _on_sent(self, route: int, size: Bytes, _: object) -> None:
+    def _on_sent(self, route: int, size: Bytes, start: Seconds, _: object) -> None:
         simulation = self._simulation
         ends = self._unsent[route].popleft()
         sender, receiver = (rank for rank, _ in ends)
@@ -117,14 +108,23 @@ class FunctionMessages:
         simulation.workers[receiver].bytes_received += size
         latency = simulation.context.crossings * simulation.links.latency(route) + self._latency
         simulation.env.call(latency, self._finish, ends)
+        if simulation.log:
+            end = simulation.env.now + latency
+            simulation.log.messages.append(
+                WorkerMessage("send", sender, receiver, size, start, end)
+            )
         if self._unsent[route]:
             self._send_next(route)
 
     def _all_reduce(self, ends: _Ends) -> SimProcess:
-        for call in self._collectives[ends[0][1].form]:
-            route, time, bytes_sent = self._calls[call]
-            yield self._simulation.env.timeout(time) & self._simulation.links.start(route, 1)
-            for worker in self._simulation.workers:
+        simulation = self._simulation
+        for collective, size in self._collectives[ends[0][1].form]:
+            route, time, bytes_sent = self._calls[collective, size]
+            start = simulation.env.now
+            yield simulation.env.timeout(time) & simulation.links.start(route, 1)
+            if simulation.log:
+                simulation.log.add_collective(collective.pattern, range(len(ends)), size, start)
+            for worker in simulation.workers:
                 worker.record_exchange(bytes_sent)
                 worker.sent_by_route[route] += 1 / len(ends)
         self._finish(ends)

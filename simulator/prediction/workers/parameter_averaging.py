@@ -44,8 +44,9 @@ def averaging_payload_bytes(context: SimulationContext) -> Bytes:
 
 
 class AveragingCost(NamedTuple):
-    """The time and bytes per worker of averaging a chunk, with the outer step's times around it."""
+    """A chunk's size, the time and bytes per worker of its average, and the outer step's times."""
 
+    size: Bytes
     all_reduce_time: Seconds
     bytes_sent: Bytes
     time_before: Seconds
@@ -65,9 +66,9 @@ class ParameterAveraging:
         outer_step = OuterStep(context)
         self.group_size = all_reduce.group_size
         self._all_reduce = all_reduce
-        self._chunk_bytes = [payload_bytes * chunk.fraction for chunk in chunks]
         cost_by_fraction = {
             parameter_fraction: AveragingCost(
+                payload_bytes * parameter_fraction,
                 all_reduce.time(payload_bytes * parameter_fraction),
                 all_reduce.bytes_sent(payload_bytes * parameter_fraction),
                 outer_step.time_before(parameter_fraction),
@@ -77,8 +78,8 @@ class ParameterAveraging:
         }
         self._chunk_costs = [cost_by_fraction[chunk.fraction] for chunk in chunks]
         self._calls = {
-            size: (all_reduce.list_messages(size), cost.all_reduce_time)
-            for size, cost in dict(zip(self._chunk_bytes, self._chunk_costs, strict=True)).items()
+            cost.size: (all_reduce.list_messages(cost.size), cost.all_reduce_time)
+            for cost in dict.fromkeys(self._chunk_costs)
         }
 
     def create_averagers(self, simulation: WorkerSimulation) -> list[list[ChunkAverager]]:
@@ -88,21 +89,23 @@ class ParameterAveraging:
             size: simulation.links.add_collectives(messages, [time] * num_groups)
             for size, (messages, time) in self._calls.items()
         }
-        channels = [simpy.Resource(simulation.env) for _ in range(num_groups)]
-        return [
-            [
-                ChunkAverager(simulation, channel, self.group_size, cost, routes[size][group])
-                for size, cost in zip(self._chunk_bytes, self._chunk_costs, strict=True)
-            ]
-            for group, channel in enumerate(channels)
-        ]
+        averagers = []
+        for group in range(num_groups):
+            channel = simpy.Resource(simulation.env)
+            workers = range(group * self.group_size, (group + 1) * self.group_size)
+            averagers.append(
+                [
+                    ChunkAverager(simulation, channel, workers, cost, routes[cost.size][group])
+                    for cost in self._chunk_costs
+                ]
+            )
+        return averagers
 
     def transfers(self, rate: PerSecond) -> list[WorkerTransfer]:
         """Return the all-reduces by size, if every parameter chunk is averaged `rate` times/s."""
         if self.group_size == 1:
             return []
-        times = (cost.all_reduce_time for cost in self._chunk_costs)
-        chunk_counts = Counter(zip(self._chunk_bytes, times, strict=True))
+        chunk_counts = Counter((cost.size, cost.all_reduce_time) for cost in self._chunk_costs)
         return [
             WorkerTransfer(
                 "parameter",
@@ -124,17 +127,17 @@ class ChunkAverager:
         self,
         simulation: WorkerSimulation,
         channel: simpy.Resource,
-        size: int,
+        workers: range,
         cost: AveragingCost,
         route: int,
     ) -> None:
-        """Prepare the all-reduces of `size` workers, which hold `channel` while they run."""
+        """Prepare the all-reduces of `workers`, which hold `channel` while they run."""
         self.cost = cost
         self._simulation = simulation
         self._channel = channel
-        self._size = size
+        self._workers = workers
         self._route = route
-        self._barrier = Barrier(simulation.env, size)
+        self._barrier = Barrier(simulation.env, len(workers))
         self._done = simulation.env.event()
 
     def join(self) -> tuple[simpy.Event, simpy.Event]:
@@ -150,14 +153,17 @@ class ChunkAverager:
     def record_average(self, worker: SimulatedWorker) -> None:
         """Count a worker's part of the bytes of one average."""
         worker.record_exchange(self.cost.bytes_sent)
-        worker.sent_by_route[self._route] += 1 / self._size
+        worker.sent_by_route[self._route] += 1 / len(self._workers)
 
     def _run_all_reduce(self, done: simpy.Event) -> SimProcess:
+        simulation = self._simulation
         with self._channel.request() as turn:
             yield turn
-            yield self._simulation.env.timeout(
-                self.cost.all_reduce_time
-            ) & self._simulation.links.start(self._route, 1)
+            start = simulation.env.now
+            reduced = simulation.env.timeout(self.cost.all_reduce_time)
+            yield reduced & simulation.links.start(self._route, 1)
+        if simulation.log:
+            simulation.log.add_collective("all-reduce", self._workers, self.cost.size, start)
         done.succeed()
 
 

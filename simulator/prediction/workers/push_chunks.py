@@ -37,6 +37,7 @@ class PushChunk(NamedTuple):
     num_buckets: int = 1
     push_fraction: Ratio = 1.0
     pull_fraction: Ratio = 1.0
+    is_last: bool = True
 
 
 class PushBucket(NamedTuple):
@@ -68,6 +69,7 @@ def list_push_chunks(job: Job) -> tuple[PushChunk, ...]:
             len(group),
             sum(bucket.size for bucket in group) / total_size,
             sum(bucket.size for bucket in (group[-1], *next_group[:-1])) / total_size,
+            not next_group,
         )
         for position, (group, next_group) in enumerate(zip(groups, [*groups[1:], []], strict=True))
     )

@@ -31,11 +31,8 @@ from rehearsal.simulator.prediction.workers.node_messages import server_messages
 from rehearsal.simulator.prediction.workers.push_chunks import PushChunk
 from rehearsal.simulator.prediction.workers.shared_links import SharedLinks
 from rehearsal.simulator.prediction.workers.worker import SimulatedWorker
-from rehearsal.simulator.prediction.workers.worker_simulation import (
-    SerialQueue,
-    SimProcess,
-    WorkerSimulation,
-)
+from rehearsal.simulator.prediction.workers.worker_simulation import SimProcess, WorkerSimulation
+from rehearsal.simulator.prediction.workers.worker_timeline import SERVERS, WorkerMessage
 from rehearsal.units import Bytes, Count, Seconds
 
 _PUSH = 0
@@ -67,7 +64,6 @@ class ServerSimulation:
     Fields:
         version: Number of updates so far.
         update_time: Time of the optimizer step, which the last push of an update pays.
-        queue: The updates and other tasks that wait for the servers.
     """
 
     def __init__(
@@ -93,8 +89,9 @@ class ServerSimulation:
             servers = replace(servers, optimizer_bytes=UpdateRule().bytes_accessed("fp32"))
         self.version = 0
         self.update_time = servers.optimizer_time(context.num_parameters)
-        self.queue = SerialQueue(env)
         self._env = env
+        self._log = simulation.log
+        self._free_at: Seconds = 0.0
         self._servers = servers
         self._relative_times = context.relative_compute_times
         self._pull_bytes = context.parameter_bytes
@@ -122,6 +119,7 @@ class ServerSimulation:
         size = chunk.pull_fraction * self._pull_bytes
         route = self._routes[worker.index]
         pulled = self._env.event()
+        requested = self._env.now
         version = 0
 
         def start(_: Any) -> None:
@@ -135,6 +133,10 @@ class ServerSimulation:
             latency = chunk.num_buckets * self._pull_latency[route.latency]
             copy_time = chunk.pull_fraction * self._pull_copy_time
             self._env.call(copy_time + latency, partial(fire_now, pulled), version)
+            if self._log:
+                end = self._env.now + copy_time + latency
+                message = WorkerMessage("pull", SERVERS, worker.index, size, requested, end)
+                self._log.add_chunk(message, chunk)
 
         call_after(self._last_pull.get(worker.index), start)
         self._last_pull[worker.index] = pulled
@@ -167,10 +169,14 @@ class ServerSimulation:
         def finish(_: Any) -> None:
             worker.sent_by_route[route.push] += size
             worker.bytes_sent += size
+            if self._log:
+                message = WorkerMessage("push", worker.index, SERVERS, size, ready, self._env.now)
+                self._log.add_chunk(message, chunk)
             fire_now(arrived)
 
         lead_time = chunk.lead_time * self._relative_times[worker.index]
-        wait_time = max(step_end - lead_time - self._env.now, 0.0)
+        ready = step_end - lead_time
+        wait_time = max(ready - self._env.now, 0.0)
         latency = chunk.num_buckets * self._push_latency[route.latency]
         self._env.call(
             wait_time + chunk.push_fraction * self._push_copy_time + latency, start, None
@@ -182,7 +188,16 @@ class ServerSimulation:
         self._num_applied[chunk.position] += 1
         ends_update = self._num_applied[chunk.position] % self._pushes_per_update == 0
         time = chunk.push_fraction * (self._sum_time + ends_update * self.update_time)
-        return self._env.timeout(self.queue.enqueue(time))
+        return self.run_task(time)
+
+    def run_task(self, duration: Seconds) -> simpy.Event:
+        """Queue a task behind the servers' other ones, and return the event that it is done."""
+        now = self._env.now
+        start = max(self._free_at, now)
+        self._free_at = start + duration
+        if self._log:
+            self._log.add_server_work(start, self._free_at)
+        return self._env.timeout(self._free_at - now)
 
     def _send_flow(self, flow: int, latency: Seconds, size: Bytes, on_arrival: Callback) -> None:
         """Start a push or pull, which is no faster than its connections to all servers."""

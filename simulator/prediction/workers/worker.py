@@ -107,7 +107,7 @@ class SimulatedWorker:
         self._skipped_steps += skipped
         if self.send_steps is not None:
             self.sent_by_route[self.index] -= max(links.cancel(self.index), skipped)
-        self.record_lost_step()
+        self._lost_steps += 1
 
     @property
     def completed_steps(self) -> int:
@@ -138,6 +138,11 @@ class SimulatedWorker:
         """Count the time since `wait_start` as waiting for other workers."""
         self._wait_time += self._env.now - wait_start
 
+    def record_wait_after_step(self, wait_start: Seconds) -> None:
+        """Count the part of a wait that the worker's current step has not hidden."""
+        if self._busy_until < self._env.now:
+            self.record_wait(max(wait_start, self._busy_until))
+
     @property
     def is_measured(self) -> bool:
         """Whether the worker has completed a cycle of steps and exchanges after its warm-up."""
@@ -163,7 +168,7 @@ class SimulatedWorker:
         self._period_staleness.append(staleness)
 
     def record_lost_step(self) -> None:
-        """Record that the last gradient was discarded."""
+        """Record that the servers discarded the last push."""
         self._lost_steps += 1
 
     def end_period(self) -> None:

@@ -29,6 +29,7 @@ from rehearsal.simulator.prediction.workers.worker import (
     WorkerRates,
     combine_phases,
 )
+from rehearsal.simulator.prediction.workers.worker_log import LoggedWorker, WorkerLog
 from rehearsal.simulator.process.resource_limits import SimulationCost, check_limits, cpu_time_limit
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from rehearsal.units import PerSecond, Ratio, Seconds, format_duration
@@ -58,6 +59,8 @@ class WorkerSimulation:
     """A SimPy simulation of all workers under one synchronization scheme.
 
     Fields:
+        period: Steps after which a worker's actions repeat.
+        log: Their messages, if the context asks for them.
         links: The network that all their messages share.
         cycles: The workers' progress after their warm-up.
         num_periods: Periods measured so far, over all workers.
@@ -82,8 +85,10 @@ class WorkerSimulation:
         self.context = context
         self.env = Clock()
         warmup_steps = _WARMUP_PERIODS * period
+        self.log = WorkerLog(self.env) if context.keeps_log else None
+        create_worker = LoggedWorker if context.keeps_log else SimulatedWorker
         self.workers = [
-            SimulatedWorker(self.env, index, context.iter_step_times(index), warmup_steps)
+            create_worker(self.env, index, context.iter_step_times(index), warmup_steps)
             for index in range(context.num_workers)
         ]
         self.links = SharedLinks(self.env, context.links)
@@ -96,7 +101,7 @@ class WorkerSimulation:
         self.num_periods = 0
         self._num_extensions = 0
         self._is_steady = False
-        self._period = period
+        self.period = period
         self._num_unmeasured = len(self.workers)
 
         # Noise needs a longer run to average out. Without noise, workers in lockstep repeat one
@@ -166,7 +171,7 @@ class WorkerSimulation:
         """
         self._cycle_steps = None if self.context.has_noise else cycle_steps
         # If periods differ in their messages, the traffic settles later than the throughput.
-        if cycle_steps != self._period:
+        if cycle_steps != self.period:
             self._may_stop_early = False
         for worker, delay in zip(self.workers, self._start_delays(stagger=stagger), strict=True):
             self.env.call(delay, self.env.process, worker_loop(worker))
@@ -179,7 +184,7 @@ class WorkerSimulation:
             start_offset = context.step_time / len(self.workers) if stagger else 0.0
             return [worker.index * start_offset for worker in self.workers]
         # Workers that start together wait for each other in the last step of a period.
-        drift = self._period if stagger else max(self._period - 1, _MIN_DRIFT)
+        drift = self.period if stagger else max(self.period - 1, _MIN_DRIFT)
         rng = Random(context.seed)  # noqa: S311 - not cryptographic
         return [rng.uniform(0, drift * context.random_start) for _ in self.workers]
 
@@ -212,7 +217,7 @@ class WorkerSimulation:
         history = self.context.history
         num_workers = len(self.workers)
         steps_done = sum(worker.steps for worker in self.workers)
-        steps_needed = _WARMUP_PERIODS * self._period * num_workers
+        steps_needed = _WARMUP_PERIODS * self.period * num_workers
         if history is not None and not self._cycle_steps:  # else it may be extrapolated
             steps_needed = history.target_steps
         if _MIN_PERIODS_PER_WORKER * num_workers < steps_done < steps_needed:
@@ -274,7 +279,7 @@ class WorkerSimulation:
             if history.is_complete and not self._finished.triggered:
                 self._finished.succeed()
             return
-        if worker.steps % self._period:  # a short simulation would end between two rare messages
+        if worker.steps % self.period:  # a short simulation would end between two rare messages
             self._may_stop_early = False
         ends_cycle = worker.steps % (self._cycle_steps or 1) == 0
         if self._is_steady and not ends_cycle:
@@ -374,20 +379,6 @@ class Barrier:
         return event
 
 
-class SerialQueue:
-    """A resource that runs tasks one after the other, such as a server or a network channel."""
-
-    def __init__(self, env: simpy.Environment) -> None:
-        self.env = env
-        self._free_at: Seconds = 0.0
-
-    def enqueue(self, duration: Seconds) -> Seconds:
-        """Queue a task, and return the time until it is done."""
-        now = self.env.now
-        self._free_at = max(self._free_at, now) + duration
-        return self._free_at - now
-
-
 class ProgressCounter:
     """A growing count, such as of applied pushes, that processes can wait for."""
 
@@ -399,9 +390,9 @@ class ProgressCounter:
     def wait_for(self, value: int, worker: SimulatedWorker) -> SimProcess:
         """Let a worker wait until the count has reached `value`."""
         if value > self.value:
-            wait_start = max(self._env.now, worker.current_compute[0])  # its step may hide the wait
+            wait_start = self._env.now
             yield self._events[value]
-            worker.record_wait(min(wait_start, self._env.now))
+            worker.record_wait_after_step(wait_start)
         elif self._env.peek() == self._env.now:  # the workers that have waited go first
             yield self._env.timeout(0)
 

@@ -7,18 +7,23 @@ scheme and its trace are drawn.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
-from dataclasses import dataclass
+from collections.abc import Container, Iterator
+from dataclasses import dataclass, replace
 from functools import cached_property
-from math import fsum
+from math import fsum, inf
 from operator import attrgetter
-from typing import Literal, NamedTuple
+from typing import Literal, NamedTuple, TypeVar
 
 from rehearsal.simulator.primitives.workload import Pattern
 from rehearsal.units import Bytes, Count, Ratio, Seconds
 
 SERVERS = -1
 """Stands for the parameter servers in place of a worker. Each push and pull involves all shards."""
+
+_MIN_PERIODS_SHOWN = 2
+_MAX_PERIODS_SHOWN = 4
+_STEPS_SHOWN = 8  # of the slowest worker, if those limits allow it
+_MARGIN: Ratio = 1.04  # shows the end of the last exchange
 
 SpanKind = Literal["step", "lost step", "waiting", "communication", "update"]
 """What a worker or the servers do.
@@ -29,6 +34,7 @@ waiting: The worker is blocked until another worker has caught up.
 communication: The rest of a worker's time: it is blocked by its own exchange, or applies it.
 update: The servers apply a push.
 """
+STEP_KINDS: tuple[SpanKind, ...] = "step", "lost step"
 
 
 class WorkerSpan(NamedTuple):
@@ -52,6 +58,7 @@ class WorkerMessage(NamedTuple):
         start, end: When its first byte leaves, and when its last one has arrived.
         staleness: Of the stalest gradient in a push, in updates. None for a push that is
             discarded, and for parameters.
+        last_ready: When its last bucket was ready, if earlier ones were sent ahead of that.
     """
 
     op: Pattern
@@ -61,6 +68,12 @@ class WorkerMessage(NamedTuple):
     start: Seconds
     end: Seconds
     staleness: int | None = None
+    last_ready: Seconds | None = None
+
+    @property
+    def departure(self) -> Seconds:
+        """Where its arrow starts. From its first bucket, a pull would seem to precede its push."""
+        return self.start if self.last_ready is None else self.last_ready
 
 
 class WorkerCollective(NamedTuple):
@@ -95,6 +108,9 @@ class Interval(NamedTuple):
     def overlap(self, start: Seconds, end: Seconds) -> Seconds:
         """Return for how long another interval lies within this one."""
         return max(min(end, self.end) - max(start, self.start), 0.0)
+
+
+_Timed = TypeVar("_Timed", Interval, WorkerSpan, WorkerMessage, WorkerCollective)
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -138,21 +154,25 @@ class WorkerTimeline:
 
     def iter_row(self, worker: int) -> Iterator[WorkerSpan]:
         """Yield a worker's spans in order, with `communication` between them."""
-        spans = self.rows[worker]
-        previous_end = spans[0].start if spans else 0.0
-        for span in spans:
+        previous_end = self._first_pulls.get(worker, inf)  # a worker may start with a pull
+        for span in self.rows[worker]:
             if worker != SERVERS and span.start > previous_end:
                 yield WorkerSpan(worker, "communication", previous_end, span.start)
             yield span
             previous_end = span.end
 
-    def count_steps(self, worker: int, kind: SpanKind = "step") -> Count:
-        """Return a worker's useful or lost steps in its `timed` periods."""
+    @cached_property
+    def _first_pulls(self) -> dict[int, Seconds]:
+        pulls = (message for message in reversed(self.messages) if message.op == "pull")
+        return {pull.receiver: pull.start for pull in pulls}
+
+    def count_steps(self, worker: int, kinds: Container[SpanKind] = STEP_KINDS) -> Count:
+        """Return a worker's steps in its `timed` periods; by default, with the lost ones."""
         timed = self.timed[worker]
         return fsum(
             span.steps * timed.overlap(span.start, span.end) / (span.end - span.start)
             for span in self.rows[worker]
-            if span.kind == kind and span.end > span.start
+            if span.kind in kinds and span.end > span.start
         )
 
     def time_fraction(self, worker: int, kind: SpanKind) -> Ratio:
@@ -172,9 +192,7 @@ class WorkerTimeline:
         for collective in self.collectives:
             workers = collective.workers
             counts[collective.op] += sum(self._is_timed(each, collective.end) for each in workers)
-        kinds: tuple[SpanKind, ...] = "step", "lost step"
-        workers = range(self.num_workers)
-        num_steps = fsum(self.count_steps(worker, kind) for worker in workers for kind in kinds)
+        num_steps = fsum(map(self.count_steps, range(self.num_workers)))
         return {op: count / num_steps for op, count in sorted(counts.items())}
 
     def _is_timed(self, worker: int, time: Seconds) -> bool:
@@ -184,3 +202,36 @@ class WorkerTimeline:
     def staleness(self) -> Counter[int]:
         """The histogram of the staleness of all workers' `updates`."""
         return Counter(update.staleness for update in self.updates)
+
+    @cached_property
+    def few_periods(self) -> Seconds:
+        """The time in which even the slowest worker shows its pattern of exchanges a few times."""
+        num_periods = _STEPS_SHOWN // self.period_steps
+        num_periods = min(max(num_periods, _MIN_PERIODS_SHOWN), _MAX_PERIODS_SHOWN)
+        # A worker of Sandblaster may get no portion at all.
+        step_time = max(
+            (timed.end - timed.start) / max(self.count_steps(worker), 1)
+            for worker, timed in enumerate(self.timed)
+        )
+        return _MARGIN * num_periods * self.period_steps * step_time
+
+    def stretch(self, factor: Ratio) -> WorkerTimeline:
+        """Return the timeline if everything takes `factor` times as long."""
+
+        def stretch_all(items: tuple[_Timed, ...]) -> tuple[_Timed, ...]:
+            return tuple(
+                item._replace(start=factor * item.start, end=factor * item.end) for item in items
+            )
+
+        messages = (
+            message._replace(last_ready=message.last_ready and factor * message.last_ready)
+            for message in stretch_all(self.messages)
+        )
+        return replace(
+            self,
+            timed=stretch_all(self.timed),
+            spans=stretch_all(self.spans),
+            messages=tuple(messages),
+            collectives=stretch_all(self.collectives),
+            updates=tuple(update._replace(time=factor * update.time) for update in self.updates),
+        )

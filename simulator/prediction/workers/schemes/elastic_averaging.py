@@ -155,7 +155,7 @@ class NeighborCentre:
         self._simulation = simulation
         self._context = simulation.context
         self._graph = to_undirected(build_gossip_graph(simulation.context))
-        self._exchanges = NeighborExchanges(simulation, [self._graph])
+        self._exchanges = NeighborExchanges(simulation, [self._graph], "pull")
         self._update_counts = [0] * len(self._graph)
 
     def pull(self, worker: SimulatedWorker) -> Generator[simpy.Event, Any, int]:

@@ -92,7 +92,7 @@ class GossipScheme(SchemeTiming):
                 partial(_ad_psgd_worker_loop, simulation, averager), stagger=True
             )
             return simulation
-        exchanges = NeighborExchanges(simulation, self._rounds)
+        exchanges = NeighborExchanges(simulation, self._rounds, "send")
         worker_loop = partial(self._worker_loop, simulation, exchanges)
         # Simultaneous events are logged in a changing order, so a history does not repeat.
         cycle_steps = None if self._context.history else len(self._rounds)
@@ -144,9 +144,12 @@ class NeighborExchanges:
         rounds: Who sends to each worker. Successive steps cycle through the entries.
     """
 
-    def __init__(self, simulation: WorkerSimulation, rounds: Sequence[NeighborLists]) -> None:
+    def __init__(
+        self, simulation: WorkerSimulation, rounds: Sequence[NeighborLists], op: Pattern
+    ) -> None:
         """Add a route for the messages that each worker receives in each round."""
         self.rounds = rounds
+        self._op = op
         self._simulation = simulation
         self._latency = message_latency(simulation.context)
         senders = [peers for round_senders in rounds for peers in round_senders]
@@ -161,15 +164,19 @@ class NeighborExchanges:
 
     def receive(self, round_index: int, worker: SimulatedWorker) -> SimProcess:
         """Wait until a worker has received its neighbours' parameters in one round."""
-        context = self._simulation.context
-        links = self._simulation.links
+        simulation = self._simulation
+        context = simulation.context
         route = self._routes[round_index * context.num_workers + worker.index]
-        if size := len(self.rounds[round_index][worker.index]) * context.parameter_bytes:
-            yield links.start(route, size)
+        senders = self.rounds[round_index][worker.index]
+        start = simulation.env.now
+        if size := len(senders) * context.parameter_bytes:
+            yield simulation.links.start(route, size)
             worker.sent_by_route[route] += size
-            yield self._simulation.env.timeout(
-                context.crossings * links.latency(route) + self._latency
-            )
+            latency = context.crossings * simulation.links.latency(route) + self._latency
+            yield simulation.env.timeout(latency)
+        if log := simulation.log:
+            for sender in senders:
+                log.add_message(self._op, sender, worker.index, context.parameter_bytes, start)
 
     def exchange(self, round_index: int, worker: SimulatedWorker) -> SimProcess:
         """Wait until a worker has its neighbours' parameters of this step, and they have its."""
@@ -187,8 +194,7 @@ class NeighborExchanges:
     def _wait_for_steps(self, peers: Sequence[int], worker: SimulatedWorker) -> SimProcess:
         wait_start = self._simulation.env.now
         yield from self._posted.wait_for(peers, worker.steps)
-        if not self._simulation.context.sync.prefetch:
-            worker.record_wait(wait_start)
+        worker.record_wait_after_step(wait_start)
 
 
 def neighbor_transfers(
@@ -299,6 +305,7 @@ class BackgroundAverager:
                 env.process(self._exchange_loop(worker_index, peers, rng))
 
     def _exchange_loop(self, worker_index: int, peers: Sequence[int], rng: Random) -> SimProcess:
+        size = self._context.parameter_bytes
         while True:
             peer = rng.choice(peers)
             pair = worker_index, peer
@@ -311,11 +318,15 @@ class BackgroundAverager:
                     for member in pair:
                         self._simulation.record_event("show", member)
                         self._counted_until[member] = self._env.now
-                        self._uncounted_bytes[member] = self._context.parameter_bytes
+                        self._uncounted_bytes[member] = size
                         self._current_routes[member] = route
-                    yield links.start(route, self._context.parameter_bytes)
+                    start = self._env.now
+                    yield links.start(route, size)
                     yield self._env.timeout(links.latency(route) + self._fixed_time)
                     self._simulation.record_event("swap", worker_index, target=peer)
+            if log := self._simulation.log:
+                log.add_message("send", worker_index, peer, size, start)
+                log.add_message("send", peer, worker_index, size, start)
             for member in pair:
                 self.versions[member] += 1
                 self._record_bytes(

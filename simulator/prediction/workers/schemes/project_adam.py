@@ -147,7 +147,7 @@ class ParameterReplicator:
         # Updates that arrive during a replication are sent together in the next.
         while version != self._servers.version:
             version = self._servers.version
-            yield self._env.timeout(self._servers.queue.enqueue(self._memory_time))
+            yield self._servers.run_task(self._memory_time)
             yield self._env.timeout(self._send_time)
         self._is_writing = False
 

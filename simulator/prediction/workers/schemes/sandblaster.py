@@ -48,7 +48,7 @@ class SandblasterScheme(ParameterServerScheme):
         period = self._num_portions // self._context.num_workers
         simulation = WorkerSimulation(self._context, period, is_lockstep=True)
         servers = ServerSimulation(simulation, pushes_per_update=self.pushes_per_update)
-        coordinator = SandblasterCoordinator(simulation.env, self._context)
+        coordinator = SandblasterCoordinator(simulation.env, self._context, servers)
         simulation.run_workers(
             partial(self._worker_loop, simulation, servers, coordinator), stagger=False
         )
@@ -111,9 +111,12 @@ def _push_in_background(
 class SandblasterCoordinator:
     """Assigns portions of a batch to replicas, and runs the optimizer once all are done."""
 
-    def __init__(self, env: simpy.Environment, context: SimulationContext) -> None:
+    def __init__(
+        self, env: simpy.Environment, context: SimulationContext, servers: ServerSimulation
+    ) -> None:
         """Start the first batch. Each portion may run on `backup_portions` extra replicas."""
         self._env = env
+        self._servers = servers
         self._optimizer_time = sharded_optimizer_time(context)
         self._num_portions = self._num_outstanding = context.steps_per_batch
         self._num_backups = context.sync.backup_portions
@@ -124,7 +127,7 @@ class SandblasterCoordinator:
         self._num_outstanding -= num_portions
         if self._num_outstanding:
             return
-        yield self._env.timeout(self._optimizer_time)
+        yield self._servers.run_task(self._optimizer_time)
         done = self.batch.done
         self._num_outstanding = self._num_portions
         self.batch = PortionQueue(self._env, self._num_portions, self._num_backups)

@@ -1,0 +1,36 @@
+"""Render the timelines of the HTML report as scrollable inline SVGs."""
+
+from __future__ import annotations
+
+from matplotlib.figure import Figure
+
+from rehearsal.simulator.output.html_page.html_elements import render_paragraph, render_section
+from rehearsal.simulator.output.plot import plot_timeline
+from rehearsal.simulator.output.plot.style import figure_to_svg
+from rehearsal.simulator.planning.hardware.node_devices import has_equal_steps
+from rehearsal.simulator.prediction.results.prediction import Prediction
+from rehearsal.simulator.prediction.workers.record_workers import shows_workers
+
+
+def render_timelines(result: Prediction) -> str:
+    """Render the workers over a few periods, if they differ, and then the ops of one step."""
+    if result.rollout:
+        caption = "Timeline of the trainer and the generators. Numbers are RL steps."
+        return _render_figure("Timeline", caption, plot_timeline(result))
+    subject = "one step" if has_equal_steps(result.plan) else "one worker's local step"
+    caption = (
+        f"Timeline of {subject}, one row per pipeline stage. Numbers are micro-batches. "
+        "Blocking collectives are drawn as part of their pass."
+    )
+    step = _render_figure("Timeline", caption, plot_timeline(result, worker=0))
+    if not shows_workers(result):
+        return step
+    caption = "The first steps of the workers, with their waits and messages. Numbers are steps."
+    return _render_figure("Workers", caption, plot_timeline(result)) + step
+
+
+def _render_figure(heading: str, caption: str, figure: Figure) -> str:
+    figure.suptitle("")  # the page has its own
+    aria_attributes = f'role="group" aria-label="{caption}" tabindex="0"'
+    figure_html = f"<figure {aria_attributes}>{figure_to_svg(figure)}</figure>"
+    return render_section(heading, render_paragraph(caption), figure_html)
