@@ -31,7 +31,7 @@ from benchmarks.timing import (
 from rehearsal import Plan, explore, scale, simulate
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
-from rehearsal.simulator.prediction.workers import scheme_recording
+from rehearsal.simulator.prediction.workers import scheme_cycle
 
 Runs = dict[str, Callable[[], BenchmarkSample]]
 
@@ -204,7 +204,7 @@ def build_scheme_function(topology: str) -> Runs:
     plan = load_plan("scaling-gpt-1.3b").replace(nodes=1024, global_=8192, topology=topology)
 
     def predict(scheme: Any) -> None:
-        scheme_recording._record.cache_clear()  # noqa: SLF001 - the cache would hide its cost
+        scheme_cycle.record_program.cache_clear()  # the cache would hide its cost
         simulate(plan.replace(scheme=scheme))
 
     return {

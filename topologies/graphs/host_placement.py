@@ -1,7 +1,7 @@
 """Choose the host of each node, so that the nodes' traffic loads the busiest links least.
 
 This is the search behind `placement = "auto"`. The other rules, and the choice among them, are in
-`simulator/planning/network/node_placement.py`.
+`simulator/prediction/placement/node_placement.py`.
 
 This quadratic assignment problem is NP-hard, so a seeded local search solves it within a limit on
 its work. The search first orders the hosts by the graph's structure alone. Its result therefore

@@ -12,12 +12,12 @@ from rehearsal.calibration.backend.emulated_network.namespace_config import MIN_
 from rehearsal.calibration.backend.errors import UnrunnableError
 from rehearsal.calibration.backend.plan_support.plan_key_support import KeyChange
 from rehearsal.simulator.planning.network.link_bandwidths import LinkBandwidths
-from rehearsal.simulator.planning.network.node_placement import place_nodes
 from rehearsal.simulator.planning.network.routed_graph import build_routed_network
 from rehearsal.simulator.planning.network.sites import list_site_clusters, locate_sites, one_site
 from rehearsal.simulator.planning.network.topology_defaults import resolve_topology_parameters
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.prediction.placement.node_placement import place_nodes
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork
 from rehearsal.topologies.graphs.site_network import SiteNetwork
 

@@ -15,8 +15,8 @@ from rehearsal.calibration.backend.errors import UnrunnableError
 from rehearsal.simulator.algorithms.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.algorithms.collectives.options import CollectiveOptions
 from rehearsal.simulator.engines.routing.message_layout import MessageLayout
-from rehearsal.simulator.planning.network.node_placement import place_nodes
 from rehearsal.simulator.planning.network.worker_layout import place_servers
+from rehearsal.simulator.prediction.placement.node_placement import place_nodes
 from rehearsal.simulator.prediction.step.job import Job
 from rehearsal.simulator.primitives.workload import SERVER_PATTERNS, Axis, Op, Pattern, Stream
 from rehearsal.units import Bytes, Seconds

@@ -279,8 +279,8 @@ def _is_ring_uncontended(plan: ResolvedPlan) -> bool:
     import numpy as np
 
     from rehearsal.simulator.planning.network.link_bandwidths import datasheet_bandwidths
-    from rehearsal.simulator.planning.network.node_placement import place_nodes
     from rehearsal.simulator.planning.network.routed_graph import build_routed_network
+    from rehearsal.simulator.prediction.placement.node_placement import place_nodes
     from rehearsal.topologies.graphs.network import PartitionError
 
     cluster = plan.cluster

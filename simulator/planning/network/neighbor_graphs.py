@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from random import Random
 
+from rehearsal.simulator.planning.sections.cluster import ClusterSection
 from rehearsal.simulator.planning.sections.own_graphs import OwnGraph, with_size
 from rehearsal.simulator.planning.sections.synchronization import SynchronizationSection
 from rehearsal.simulator.planning.sections.value_types import NeighborGraph
@@ -43,6 +44,13 @@ def build_neighbor_graph(kind: NeighborGraph, num_workers: int, seed: int = 0) -
         return _random_graph(num_workers, Random(seed))  # noqa: S311 - not cryptographic
     # A ring, which also replaces wheels and random graphs of too few workers.
     return build_ring(range(num_workers))
+
+
+def follows_cables(sync: SynchronizationSection, cluster: ClusterSection, num_workers: int) -> bool:
+    """Return whether the workers' neighbours depend on where their nodes are placed."""
+    # Workers with their own uplinks do not use the cluster's cables.
+    has_cables = cluster.has_graph and cluster.nodes > 1 and sync.bandwidth is None
+    return has_cables and num_workers > 1 and sync.neighbors in {"ring", "topology"}
 
 
 def _list_own_neighbors(own: OwnGraph) -> NeighborLists:

@@ -409,7 +409,7 @@ def list_node_hosts(result: Prediction) -> tuple[int, ...]:
     plan = get_resolved_plan(result)
     if not plan.cluster.has_graph:
         return ()
-    from rehearsal.simulator.planning.network.node_placement import place_nodes  # noqa: PLC0415 - NumPy
+    from rehearsal.simulator.prediction.placement.node_placement import place_nodes  # noqa: PLC0415 - NumPy
 
     return place_nodes(plan, plan.profile).hosts
 

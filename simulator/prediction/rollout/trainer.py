@@ -96,7 +96,7 @@ def _keep_network(plan: ResolvedPlan, num_nodes: int) -> dict[str, Any]:
         changes["synchronization.ring_order"] = [node for node in order if node < num_nodes]
     if cluster.network is None or cluster.network.topology == "switch" or count_sites(cluster) > 1:
         return changes  # each site keeps its whole graph
-    from rehearsal.simulator.planning.network.node_placement import place_nodes  # noqa: PLC0415 - NumPy
+    from rehearsal.simulator.prediction.placement.node_placement import place_nodes  # noqa: PLC0415 - NumPy
 
     hosts = place_nodes(plan, plan.profile).hosts
     return changes | {

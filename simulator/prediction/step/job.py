@@ -236,7 +236,7 @@ def place_on_network(plan: ResolvedPlan, seed: int) -> NetworkPlacement:
     """Build the topology graph of a plan that has one, and place the plan's ranks on it."""
     from rehearsal.simulator.engines.routing.nvlink_domains import with_nvlink_domains  # noqa: PLC0415 - NumPy
     from rehearsal.simulator.engines.routing.workload_routing import build_network_placement  # noqa: PLC0415 - NumPy
-    from rehearsal.simulator.planning.network.node_placement import place_nodes  # noqa: PLC0415 - NumPy
+    from rehearsal.simulator.prediction.placement.node_placement import place_nodes  # noqa: PLC0415 - NumPy
 
     hardware = plan.cluster, plan.built_cluster, plan.profile
     nodes = place_nodes(plan, plan.profile)

@@ -22,8 +22,7 @@ from rehearsal.simulator.planning.network.neighbor_graphs import (
     build_ring,
     start_at_next_worker,
 )
-from rehearsal.simulator.planning.network.node_placement import place_nodes
-from rehearsal.simulator.planning.network.routed_graph import build_routed_network
+from rehearsal.simulator.planning.network.routed_graph import NodePlacement, build_routed_network
 from rehearsal.simulator.planning.network.worker_layout import even_worker_layout
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.workers.gossip_graphs import iter_depth_first, to_undirected
@@ -36,7 +35,7 @@ from rehearsal.topologies.graphs.site_network import SiteNetwork
 _MAX_ROUTED_NODES = 4  # of each worker while ring orders are compared
 
 
-def follow_cables(plan: ResolvedPlan, num_workers: int) -> NeighborLists:
+def follow_cables(plan: ResolvedPlan, num_workers: int, placement: NodePlacement) -> NeighborLists:
     """Return each worker's neighbours for `ring` or `topology`.
 
     Raises:
@@ -45,7 +44,6 @@ def follow_cables(plan: ResolvedPlan, num_workers: int) -> NeighborLists:
     cluster = plan.cluster
     sync = plan.synchronization
     workers = even_worker_layout(cluster, num_workers)
-    placement = place_nodes(plan, plan.profile)
     places = _Places(
         routed_network=build_routed_network(without_hashing(cluster), placement=placement),
         num_endpoints=cluster.nodes // workers.nodes_per_worker,

@@ -15,9 +15,9 @@ from rehearsal.simulator.engines.routing.typical_ecmp_hash import HostTraffic
 from rehearsal.simulator.engines.routing.workload_routing import calibrate_bandwidths
 from rehearsal.simulator.errors import Infeasible
 from rehearsal.simulator.planning.network.inter_node_graph import count_hosts_per_node
-from rehearsal.simulator.planning.network.node_placement import place_nodes
 from rehearsal.simulator.planning.network.routed_graph import build_routed_network
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.prediction.placement.node_placement import place_nodes
 from rehearsal.simulator.profiles.profile import Profile
 from rehearsal.simulator.timing.connection_and_host_limits import span_limit
 from rehearsal.topologies.graphs.network import PartitionError

@@ -110,6 +110,11 @@ class RoundLog:
         """How many vectors all workers have created in a mean round; at least 1."""
         return max(sum(usage.num_created for usage in self._usages) // len(self._rows), 1)
 
+    @property
+    def reads_graph(self) -> bool:
+        """Whether any worker has asked for the neighbours."""
+        return any(batcher.reads_graph for batcher in self._execution.batchers)
+
     def collect_memory_logs(self) -> frozenset[MemoryLog]:
         """Return the distinct memory logs of the workers."""
         return frozenset(map(tuple, self._memory_logs))

@@ -25,9 +25,9 @@ from rehearsal.simulator.engines.routing.workload_routing import (
 )
 from rehearsal.simulator.lowering.message_ops import SentMessage
 from rehearsal.simulator.lowering.stage_lowering import get_rank_stages
-from rehearsal.simulator.planning.network.node_placement import place_nodes
 from rehearsal.simulator.planning.specs.outer_step import HOST_ALL_REDUCE_RATE, get_outer_step_spec
 from rehearsal.simulator.prediction.collective_benchmark.result import bus_factor
+from rehearsal.simulator.prediction.placement.node_placement import place_nodes
 from rehearsal.simulator.prediction.workers.context import SimulationContext
 from rehearsal.simulator.prediction.workers.node_links import NodeMessages
 from rehearsal.simulator.prediction.workers.node_messages import pair_messages

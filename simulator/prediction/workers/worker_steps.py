@@ -23,7 +23,6 @@ from rehearsal.simulator.planning.hardware.node_devices import (
 )
 from rehearsal.simulator.planning.hardware.nvlink_domains import requested_nodes_per_domain
 from rehearsal.simulator.planning.network.auto_algorithm import runs_library
-from rehearsal.simulator.planning.network.node_placement import place_nodes
 from rehearsal.simulator.planning.network.sites import one_site
 from rehearsal.simulator.planning.network.worker_layout import WorkerLayout
 from rehearsal.simulator.planning.plan import Plan
@@ -31,6 +30,7 @@ from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sections.cluster import NIC_KEYS
 from rehearsal.simulator.planning.sections.reference_device import choose_reference_device
 from rehearsal.simulator.planning.variants import list_fixed_sizes
+from rehearsal.simulator.prediction.placement.node_placement import place_nodes
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.results.prediction import Engine, Prediction
 from rehearsal.simulator.prediction.results.step_prediction import predict_step, simulate_job

@@ -67,12 +67,17 @@ class _QueuedBatch(NamedTuple):
 
 
 class Batcher:
-    """The state of one worker between its function and the program that executes it."""
+    """The state of one worker between its function and the program that executes it.
+
+    Fields:
+        reads_graph: Whether the function has asked for any worker's neighbours so far.
+    """
 
     def __init__(self, rank: int, size: int, replica: Replica) -> None:
         self.rank = rank
         self._size = size
         self.replica = replica
+        self.reads_graph = False
         self.usage = VectorUsage()
         if (parameters := replica.read()) is not None:
             self.usage = VectorUsage(len(parameters), name_dtype(parameters.dtype))

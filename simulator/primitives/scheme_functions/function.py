@@ -61,12 +61,6 @@ class SchemeFunction(str):
         return cls(f"{inner.__name__}({arguments})", snapshot, parameters)
 
     @property
-    def calls_send(self) -> bool:
-        """Whether the function or one of its helpers refers to `send`, and so names its peers."""
-        # The snapshot holds each name of the code with its length, after a byte for its type.
-        return marshal.dumps("send", 2)[1:] in self.snapshot
-
-    @property
     def source_file(self) -> str:
         """The file that defines the function; a notebook's cell has a name that is no file."""
         function = self.load()

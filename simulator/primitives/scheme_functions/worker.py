@@ -5,6 +5,7 @@ from __future__ import annotations
 import operator
 import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import cached_property
 from numbers import Real
 from typing import Any
 
@@ -39,9 +40,6 @@ class Worker:
 
     Fields:
         rank, size: Its index, and the number of workers.
-        graph: The `out_neighbors` of every worker, from `synchronization.neighbors`.
-        out_neighbors: The workers to which it sends.
-        in_neighbors: The workers that send to it, with their weights in its average.
     """
 
     def __init__(
@@ -51,9 +49,25 @@ class Worker:
         self._num_draws = 0  # of random-k
         self.rank = batcher.rank
         self.size = len(graph)
-        self.graph = graph
-        self.out_neighbors = list(graph[self.rank])
-        self.in_neighbors = dict(weights)
+        self._graph = graph
+        self._weights = weights
+
+    @cached_property
+    def graph(self) -> Sequence[Sequence[int]]:
+        """The `out_neighbors` of every worker, from `synchronization.neighbors`."""
+        self._batcher.reads_graph = True
+        return self._graph
+
+    @cached_property
+    def out_neighbors(self) -> list[int]:
+        """The workers to which it sends."""
+        return list(self.graph[self.rank])
+
+    @cached_property
+    def in_neighbors(self) -> dict[int, float]:
+        """The workers that send to it, with their weights in its average."""
+        self._batcher.reads_graph = True
+        return dict(self._weights)
 
     @property
     def lr(self) -> float:

@@ -9,10 +9,10 @@ import pytest
 
 from rehearsal import Plan, PlanError, compare, scale, search, simulate
 from rehearsal.simulator.errors import Infeasible
-from rehearsal.simulator.planning.network.node_placement import place_nodes
 from rehearsal.simulator.planning.network.routed_graph import build_routed_network
 from rehearsal.simulator.prediction.any_plan import to_any_plan
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
+from rehearsal.simulator.prediction.placement.node_placement import place_nodes
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from tests.findings import select
 

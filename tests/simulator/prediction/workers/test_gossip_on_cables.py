@@ -154,7 +154,8 @@ def test_each_cable_carries_one_exchange_if_nodes_have_several_workers():
 
 def test_workers_of_several_nodes_are_neighbors_if_a_cable_joins_them():
     plan = make_plan("mesh", neighbors="topology", nodes=16, workers=4)
-    assert nx.is_isomorphic(to_networkx(get_neighbors(plan)), nx.cycle_graph(4))  # a square each
+    squares = plan.replace(placement=[0, 1, 5, 4, 2, 3, 7, 6, 10, 11, 15, 14, 8, 9, 13, 12])
+    assert list_edges(to_networkx(get_neighbors(squares))) == list_edges(nx.cycle_graph(4))
     plan = plan.replace(placement="rank")  # a row each
     assert list_edges(to_networkx(get_neighbors(plan))) == list_edges(nx.path_graph(4))
 

@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 
 from rehearsal import Plan, PlanError, simulate
-from rehearsal.simulator.planning.network.node_placement import place_nodes
 from rehearsal.simulator.planning.network.routed_graph import build_routed_network
+from rehearsal.simulator.prediction.placement.node_placement import place_nodes
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.topologies.graphs import build_topology, host_placement
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork, compute_link_loads

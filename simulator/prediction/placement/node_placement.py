@@ -17,15 +17,16 @@ from rehearsal.simulator.planning.network.flows_and_pxn import (
     without_hashing,
 )
 from rehearsal.simulator.planning.network.inter_node_graph import RAIL_OPTIMIZED
-from rehearsal.simulator.planning.network.node_traffic import SizedPlan, estimate_node_traffic
 from rehearsal.simulator.planning.network.routed_graph import NodePlacement, build_routed_network
 from rehearsal.simulator.planning.network.sites import count_dedicated_servers, locate_sites
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.prediction.placement.node_traffic import estimate_node_traffic
 from rehearsal.simulator.profiles.profile import Profile
 from rehearsal.topologies.graphs.host_placement import MAX_PLACED_HOSTS, find_best_hosts
 from rehearsal.topologies.graphs.site_network import SiteNetwork
 
 
-def place_nodes(plan: SizedPlan, profile: Profile) -> NodePlacement:
+def place_nodes(plan: ResolvedPlan, profile: Profile) -> NodePlacement:
     """Return the placement of a training plan's nodes and servers."""
     num_servers = count_dedicated_servers(plan.synchronization, plan.cluster)
     group_gpus = count_widest_group_gpus(plan.cluster, plan.parallelism.parallel_dims)
@@ -36,7 +37,7 @@ def place_nodes(plan: SizedPlan, profile: Profile) -> NodePlacement:
     return in_rank_order._replace(hosts=hosts)
 
 
-def _choose_hosts(plan: SizedPlan, given: NodePlacement) -> tuple[int, ...]:
+def _choose_hosts(plan: ResolvedPlan, given: NodePlacement) -> tuple[int, ...]:
     """Return the hosts that `cluster.network.placement` asks for; none if no node may move.
 
     Links have their data sheet rates, so that calibration does not move any node.

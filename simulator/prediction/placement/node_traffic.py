@@ -1,7 +1,7 @@
 """Estimate what a job's nodes send to each other in a step, to place them on hosts.
 
-A placement needs to know which nodes communicate, and only roughly how much. The sizes are those
-of a dense transformer, so that a plan need not be lowered.
+A placement needs to know which nodes communicate, and only roughly how much. The sizes within a
+worker are those of a dense transformer, so that a plan need not be lowered.
 """
 
 from __future__ import annotations
@@ -9,21 +9,17 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import pairwise
 from statistics import median
-from typing import Protocol
 
 import numpy as np
 
-from rehearsal.models.model import Model
 from rehearsal.simulator.algorithms.collectives import COLLECTIVE_ALGORITHMS, CollectivePattern
 from rehearsal.simulator.algorithms.collectives.algorithm_choice import FASTEST_ALGORITHM
 from rehearsal.simulator.planning.network.auto_algorithm import resolve_algorithm
-from rehearsal.simulator.planning.network.neighbor_graphs import build_neighbor_graph
-from rehearsal.simulator.planning.network.sites import PlacedPlan
+from rehearsal.simulator.planning.network.neighbor_graphs import follows_cables
 from rehearsal.simulator.planning.network.worker_layout import place_servers
 from rehearsal.simulator.planning.post_training.rollout_layout import trainer_cluster
-from rehearsal.simulator.planning.sections.batch import BatchSection
-from rehearsal.simulator.planning.sections.rollout import RolloutSection
-from rehearsal.simulator.primitives.scheme_functions.function import SchemeFunction
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.prediction.placement.peer_traffic import list_peer_traffic
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray
 from rehearsal.units import Count
 
@@ -37,23 +33,7 @@ _Layout = tuple[float, float]
 _SELF_ORDERED = frozenset({"ring", "bidirectional-ring", "multi-ring", "hierarchical", "torus-2d"})
 
 
-class SizedPlan(PlacedPlan, Protocol):
-    """The parts of a `ResolvedPlan` that decide its traffic; its validation builds graphs."""
-
-    @property
-    def built_model(self) -> Model:
-        """The model, whose layers give the sizes of messages."""
-
-    @property
-    def batch(self) -> BatchSection:
-        """The samples of a step and of a micro-batch."""
-
-    @property
-    def rollout(self) -> RolloutSection | None:
-        """The generation of responses, which may have GPUs of its own."""
-
-
-def estimate_node_traffic(plan: SizedPlan, num_hosts: int, *, has_cycles: bool) -> FloatArray:
+def estimate_node_traffic(plan: ResolvedPlan, num_hosts: int, *, has_cycles: bool) -> FloatArray:
     """Return the elements by phase, sender and receiver, where a phase is one kind of message.
 
     Dedicated servers follow the job's nodes, and the rest of the `num_hosts` are idle. With
@@ -70,7 +50,7 @@ def estimate_node_traffic(plan: SizedPlan, num_hosts: int, *, has_cycles: bool) 
 class _TrafficEstimate:
     """The nodes of a plan's ranks, and what those ranks send."""
 
-    def __init__(self, plan: SizedPlan, num_hosts: int, *, has_cycles: bool) -> None:
+    def __init__(self, plan: ResolvedPlan, num_hosts: int, *, has_cycles: bool) -> None:
         self.plan = plan
         self.num_hosts = num_hosts
         self.has_cycles = has_cycles
@@ -124,39 +104,54 @@ class _TrafficEstimate:
         if plan.rollout and plan.rollout.gpus:  # the broadcast of the weights
             nodes = np.arange(plan.cluster.nodes)
             yield nodes, np.roll(nodes, -1), model.parameters
-        yield from self._iter_worker_phases(shard / sync.period)
+        yield from self._iter_worker_phases(shard)
 
     def _iter_worker_phases(self, size: Count) -> Iterator[_Sends]:
-        """Yield the sends in which workers exchange `size` elements of each model shard."""
+        """Yield the sends in which workers exchange model shards of `size` elements."""
         sync = self.plan.synchronization
         num_nodes = self.plan.cluster.nodes
         stride = len(self.node_of_rank) // self.num_workers
         workers = (self.num_workers, stride)
         rank_size = size / self.dims.replicas
-        calls_send = isinstance(sync.scheme, SchemeFunction) and sync.scheme.calls_send
+        # Groups average in the periods in which not all workers do, and before they use an uplink.
+        global_size = rank_size / (sync.period * sync.global_period)
         if sync.groups:
             groups = self.num_workers // sync.groups, stride
-            yield self._all_reduce(groups, rank_size, sync.algorithm)
+            group_size = rank_size / sync.period - (0 if sync.bandwidth else global_size)
+            yield self._all_reduce(groups, group_size, sync.algorithm)
         if sync.bandwidth is not None:  # workers have uplinks of their own
             return
         if sync.uses_servers:
             count = sync.servers or num_nodes
             servers = place_servers(count, num_nodes, is_dedicated=sync.dedicated_servers)
             pairs = np.reshape(np.meshgrid(np.unique(self.node_of_rank), servers), (2, -1))
-            yield pairs, pairs[::-1], size / count
-        elif "neighbors" not in sync.spec.keys:
-            yield self._all_reduce(workers, rank_size / sync.global_period, sync.algorithm)
-        elif sync.neighbors == "ring" and calls_send:
-            # It may send to the next rank by number, which no ring order brings closer.
-            yield self._collective(workers, rank_size, "all-reduce", "bidirectional-ring")
-        elif sync.neighbors in {"ring", "topology"}:
-            yield self._ring(workers, rank_size, orders_itself=self.has_cycles)
+            yield pairs, pairs[::-1], size / sync.period / count
+        elif "neighbors" in sync.spec.keys:
+            yield from self._iter_peer_phases(workers, rank_size)
         else:
-            # A placement serves all seeds, so it cannot follow a random graph.
-            kind = "ring" if sync.neighbors == "random" else sync.neighbors
-            graph = build_neighbor_graph(kind, self.num_workers)
-            edges = [(worker, peer) for worker, peers in enumerate(graph) for peer in peers]
-            yield self._exchange(workers, edges, rank_size / 2)
+            yield self._all_reduce(workers, global_size, sync.algorithm)
+
+    def _iter_peer_phases(self, workers: _Layout, size: Count) -> Iterator[_Sends]:
+        """Yield the sends from worker to worker, each of whose ranks has `size` elements."""
+        sync = self.plan.synchronization
+        groups = self._list_groups(workers)
+        # A placement serves all seeds, so it cannot follow a random graph.
+        is_random = sync.neighbors == "random"
+        # Neighbours that follow cycles of cables through all hosts are close wherever nodes are.
+        is_free = self.has_cycles and self._spans_all_hosts(groups)
+        is_free &= follows_cables(sync, self.plan.cluster, self.num_workers)
+        has_fixed_graph = not (is_random or is_free)
+        traffic = list_peer_traffic(self.plan, self.num_workers, has_fixed_graph=has_fixed_graph)
+        for phase in traffic.phases:
+            senders, receivers = np.array([*phase]).T
+            yield groups[:, senders], groups[:, receivers], size * np.array([*phase.values()])
+        if traffic.averaged:
+            yield self._all_reduce(workers, size * traffic.averaged, sync.algorithm)
+        if is_random and traffic.to_neighbors:
+            yield self._collective(workers, size * traffic.to_neighbors, "all-to-all", "direct")
+
+    def _spans_all_hosts(self, groups: IntArray) -> bool:
+        return len(set(groups[0])) == self.num_hosts
 
     def _list_groups(self, layout: _Layout) -> IntArray:
         """Return the nodes of all groups with a given size and stride, one group per row."""
@@ -172,12 +167,12 @@ class _TrafficEstimate:
         """Return the sends of an all-reduce."""
         if algorithm not in _SELF_ORDERED and ("all-reduce", algorithm) in COLLECTIVE_ALGORITHMS:
             return self._collective(layout, size, "all-reduce", algorithm)
-        return self._ring(layout, size, orders_itself=self.orders_itself)
+        return self._ring(layout, size)
 
-    def _ring(self, layout: _Layout, size: Count, *, orders_itself: bool) -> _Sends:
+    def _ring(self, layout: _Layout, size: Count) -> _Sends:
         """Return the sends around a ring, or none if it can be ordered over all hosts."""
         groups = self._list_groups(layout)
-        is_free = orders_itself and len(set(groups[0])) == self.num_hosts
+        is_free = self.orders_itself and self._spans_all_hosts(groups)
         num_ranks = groups.shape[1]
         if self.sums_within_nodes and num_ranks > 1:
             # A ring of the nodes carries less than a ring through all their ranks.
