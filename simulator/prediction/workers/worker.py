@@ -194,6 +194,16 @@ class SimulatedWorker:
             self._first_sent = dict(self.sent_by_route)
         self._period_staleness.clear()
 
+    def wait_longer(self, factor: Ratio) -> None:
+        """Stretch the measured periods by `factor`, as if the worker had waited for the rest."""
+        assert self._first_snapshot is not None
+        assert self._last_snapshot is not None
+        last = self._last_snapshot
+        extra_time = (factor - 1) * (last.time - self._first_snapshot.time)
+        self._last_snapshot = last._replace(
+            time=last.time + extra_time, wait_time=last.wait_time + extra_time
+        )
+
     def measure_rates(self) -> WorkerRates:
         """Return the worker's step rate, utilization and traffic since the end of its warm-up."""
         assert self._first_snapshot is not None

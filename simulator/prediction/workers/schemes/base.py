@@ -58,6 +58,10 @@ class SchemeTiming(ABC):
         del worker_rates
         return ()
 
+    def list_coupled_groups(self) -> Sequence[Sequence[int]]:
+        """Return the groups of workers that no barrier aligns, but whose lead is bounded."""
+        return ()
+
     def steps_per_period(self) -> tuple[int, ...]:
         """Return each worker's number of steps until its pattern of exchanges repeats."""
         return (self._context.sync.cycle_steps,) * self._context.num_workers

@@ -16,6 +16,7 @@ from typing import ClassVar, NamedTuple
 from typing_extensions import override
 
 from rehearsal.simulator.prediction.results.step_breakdown import CommTableRow
+from rehearsal.simulator.prediction.workers.common_pace import list_connected_groups
 from rehearsal.simulator.prediction.workers.context import SimulationContext
 from rehearsal.simulator.prediction.workers.function_messages import FunctionMessages
 from rehearsal.simulator.prediction.workers.scheme_recording import record_scheme
@@ -126,6 +127,12 @@ class FunctionScheme(SchemeTiming):
 
     def _list_pairs(self) -> list[tuple[int, int]]:
         return [(rank, each.peer) for rank, each in self._messages if each.peer is not None]
+
+    @override
+    def list_coupled_groups(self) -> Sequence[Sequence[int]]:
+        if not self._recording.is_periodic:  # random peers spread a wait within a few rounds
+            return ()
+        return list_connected_groups(self._context.num_workers, self._list_pairs())
 
     @override
     def transfers(self, worker_rates: Sequence[WorkerRates]) -> Sequence[WorkerTransfer]:

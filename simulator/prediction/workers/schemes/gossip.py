@@ -32,6 +32,7 @@ from typing_extensions import override
 from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.planning.network.neighbor_graphs import NeighborLists
 from rehearsal.simulator.prediction.results.step_breakdown import CommTableRow
+from rehearsal.simulator.prediction.workers.common_pace import list_connected_groups
 from rehearsal.simulator.prediction.workers.context import SimulationContext
 from rehearsal.simulator.prediction.workers.gossip_graphs import (
     gossip_rounds,
@@ -103,6 +104,13 @@ class GossipScheme(SchemeTiming):
     def transfers(self, worker_rates: Sequence[WorkerRates]) -> Sequence[WorkerTransfer]:
         """Return the parameter messages that a worker sends to its neighbours."""
         return neighbor_transfers(self._context, "send", worker_rates)
+
+    @override
+    def list_coupled_groups(self) -> Sequence[Sequence[int]]:
+        if self._algorithm == "ad-psgd":
+            return ()
+        pairs = ((rank, peer) for rank, peers in enumerate(self._graph) for peer in peers)
+        return list_connected_groups(len(self._graph), pairs)
 
     @override
     def _comm_table(self) -> Iterator[CommTableRow]:

@@ -13,7 +13,7 @@ Parameter Server, 2013; Petuum Bosen, `SSPConsistencyController::Get`.
 
 from __future__ import annotations
 
-from collections.abc import Generator
+from collections.abc import Generator, Sequence
 from functools import partial
 from typing import Any, ClassVar
 
@@ -55,6 +55,10 @@ class StaleSynchronousScheme(ParameterServerScheme):
         worker_loop = partial(self._worker_loop, simulation, servers, clocks)
         simulation.run_workers(worker_loop, stagger=False, cycle_steps=self._bound + 1)
         return simulation
+
+    @override
+    def list_coupled_groups(self) -> Sequence[Sequence[int]]:
+        return [range(self._context.num_workers)]
 
     def _worker_loop(
         self,
