@@ -13,7 +13,7 @@ from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.output.plot.rollout_timeline import draw_rollout_timeline
 from rehearsal.simulator.output.plot.step_timeline import draw_step_timeline
 from rehearsal.simulator.output.plot.style import format_plot_title, render_figure
-from rehearsal.simulator.output.plot.worker_panels import Panel, draw_worker_panels
+from rehearsal.simulator.output.plot.worker_panels import draw_worker_panels
 from rehearsal.simulator.output.reporting.plan_names import name_plans, name_scheme
 from rehearsal.simulator.planning.plan_source import PlanSource, to_plan
 from rehearsal.simulator.prediction.predict import predict
@@ -23,6 +23,7 @@ from rehearsal.simulator.prediction.workers.record_workers import (
     record_side_by_side,
     shows_workers,
 )
+from rehearsal.simulator.process.garbage_collection import gc_disabled
 from rehearsal.units import format_quantity
 
 _MAX_PANELS = 16
@@ -108,20 +109,18 @@ def _draw_side_by_side(jobs: Iterable[_Job] | Mapping[str, _Job] | PlanTable) ->
     return _draw_panels(dict(zip(map(str, names), results, strict=True)))
 
 
+@gc_disabled()
 def _draw_panels(results: Mapping[str, Prediction]) -> Figure:
     timelines = record_side_by_side(list(results.values()))
-    panels = [
-        Panel(_describe_panel(name, result), timeline)
-        for (name, result), timeline in zip(results.items(), timelines, strict=True)
-    ]
+    headings = [_describe_panel(name, result) for name, result in results.items()]
     titles = {format_plot_title(result) for result in results.values()}
     title = titles.pop() if len(titles) == 1 else "Workers over time"
-    return draw_worker_panels(panels, title)
+    return draw_worker_panels(dict(zip(headings, timelines, strict=True)), title)
 
 
 def _describe_panel(name: str, result: Prediction) -> str:
     heading = f"{name}: step time {format_quantity(result.step_time_s, 's')}"
-    if result.run and (staleness := result.run.all_staleness.mean):
+    if result.run and _is_relaxed(result) and (staleness := result.run.all_staleness.mean):
         heading += f", mean staleness {staleness:,.1f}"
     if 0 < result.plan.synchronization.synchronous_share < 1:
         heading += "; the phase with local steps"

@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import os
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from itertools import chain
 from textwrap import wrap
 from typing import NamedTuple
 
@@ -28,12 +29,13 @@ from rehearsal.simulator.output.plot.worker_panel import (
     draw_workers,
     list_legend_handles,
 )
-from rehearsal.simulator.output.reporting.worker_rows import choose_rows
+from rehearsal.simulator.output.reporting.worker_rows import WorkerRows, choose_rows
 from rehearsal.simulator.prediction.workers.worker_timeline import Interval, WorkerTimeline
 from rehearsal.units import Seconds, format_quantity
 
 # In inches.
 _WIDTH = 11.0
+_LEFT_MARGIN = 0.25
 _RIGHT_MARGIN = 0.85
 _CHAR_WIDTH = 0.072
 _TITLE_HEIGHT = 0.42
@@ -47,18 +49,22 @@ _LEGEND_HEIGHT = 0.34
 _HISTOGRAM_HEIGHT = 1.1
 
 
-class Panel(NamedTuple):
-    """A timeline under a heading, shown from the time `start` on."""
+class _Panel(NamedTuple):
+    """Some rows of a timeline under a heading, shown from the time `start` on."""
 
     heading: str
     timeline: WorkerTimeline
+    rows: WorkerRows
     start: Seconds = 0.0
 
 
 class _Stack:
     """A figure to which axes are added from the top down."""
 
-    def __init__(self, left_margin: float) -> None:
+    def __init__(self, panels: Sequence[_Panel]) -> None:
+        """Leave room for the names of the rows of `panels`."""
+        longest_name = max(len(name) for panel in panels for name in panel.rows.names.values())
+        left_margin = _LEFT_MARGIN + _CHAR_WIDTH * longest_name
         self.figure = Figure(figsize=(_WIDTH, 1.0))
         self.width = _WIDTH - left_margin - _RIGHT_MARGIN
         self.kinds: set[str] = set()
@@ -78,11 +84,11 @@ class _Stack:
         self._depth += _TICKS_HEIGHT + _AXIS_LABEL_HEIGHT * bool(label)
         return axes
 
-    def add_panels(self, panels: Sequence[Panel], duration: Seconds) -> None:
+    def add_panels(self, panels: Sequence[_Panel], duration: Seconds) -> None:
         """Add timelines that share one time axis."""
         unit = extract_unit(format_quantity(duration, "s"))
         for panel in panels:
-            names, note = choose_rows(panel.timeline)
+            names, note = panel.rows
             label = f"time [{unit}]" if panel is panels[-1] else ""
             height = _ROW_HEIGHT * count_row_heights(names)
             heading = "; ".join(filter(None, [panel.heading, note]))
@@ -110,10 +116,11 @@ class _Stack:
         return figure
 
 
-def draw_worker_panels(panels: Sequence[Panel], title: str) -> Figure:
-    """Draw timelines below each other, for as long as a few periods of any of them take."""
-    stack = _Stack(_find_left_margin([panel.timeline for panel in panels]))
-    stack.add_panels(panels, max(panel.timeline.few_periods for panel in panels))
+def draw_worker_panels(timelines: Mapping[str, WorkerTimeline], title: str) -> Figure:
+    """Draw timelines under their headings, for as long as a few periods of any of them take."""
+    panels = [_Panel(heading, each, choose_rows(each)) for heading, each in timelines.items()]
+    stack = _Stack(panels)
+    stack.add_panels(panels, max(timeline.few_periods for timeline in timelines.values()))
     return stack.finish(title)
 
 
@@ -123,14 +130,15 @@ def plot_measured_workers(
     path: str | os.PathLike[str] | None = None,
 ) -> Figure:
     """Plot named pairs of a predicted and a measured timeline, each after its warm-up."""
+    panel_pairs = [
+        (_build_side(name, "predicted", predicted), _build_side(name, "measured", measured))
+        for name, predicted, measured in pairs
+    ]
 
     def draw() -> Figure:
-        stack = _Stack(_find_left_margin([each for _, *pair in pairs for each in pair]))
-        for name, predicted, measured in pairs:
-            panels = [
-                Panel(_describe_side(name, side, timeline), timeline, _end_of_warmup(timeline))
-                for side, timeline in (("predicted", predicted), ("measured", measured))
-            ]
+        stack = _Stack([*chain(*panel_pairs)])
+        for panels in panel_pairs:
+            predicted, measured = (panel.timeline for panel in panels)
             available = min(_find_end(panel.timeline) - panel.start for panel in panels)
             stack.add_panels(panels, min(predicted.few_periods, available))
             if any(predicted.staleness + measured.staleness):  # any that is not 0
@@ -141,10 +149,11 @@ def plot_measured_workers(
     return render_figure(draw, path)
 
 
-def _describe_side(name: str, side: str, timeline: WorkerTimeline) -> str:
-    counts = [f"{count:.2g} {op}" for op, count in timeline.messages_per_step.items()]
+def _build_side(name: str, side: str, timeline: WorkerTimeline) -> _Panel:
     heading = f"{name}, {side}" if name else side
-    return f"{heading}: {' and '.join(counts)} per step of a {timeline.noun}" if counts else heading
+    if counts := [f"{count:.2g} {op}" for op, count in timeline.messages_per_step.items()]:
+        heading += f": {' and '.join(counts)} per step of a {timeline.noun}"
+    return _Panel(heading, timeline, choose_rows(timeline), _end_of_warmup(timeline))
 
 
 def _end_of_warmup(timeline: WorkerTimeline) -> Seconds:
@@ -163,11 +172,6 @@ def _mark_end(axes: Axes, timeline: WorkerTimeline, axis: TimeAxis) -> None:
     if axis.to_inches(axis.window.end - end) > 1.5:
         middle = sum(axes.get_ylim()) / 2
         axes.text(axis.locate(end), middle, "  and so on", va="center", color=MUTED_COLOUR)
-
-
-def _find_left_margin(timelines: Sequence[WorkerTimeline]) -> float:
-    names = [name for timeline in timelines for name in choose_rows(timeline).names.values()]
-    return 0.25 + _CHAR_WIDTH * max(map(len, names))
 
 
 def _draw_staleness(axes: Axes, predicted: Counter[int], measured: Counter[int]) -> None:

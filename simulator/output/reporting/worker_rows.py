@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from math import fsum
+from math import fsum, inf
 from statistics import median_low
 from typing import NamedTuple
 
@@ -19,6 +19,7 @@ from rehearsal.units import Ratio, Seconds
 _MAX_ROWS = 16
 _NUM_CHOSEN = 7  # of more workers than that
 _MAX_PEERS = 4
+_TIME_DIGITS = 9  # hides the rounding errors of the clock
 _MIN_SLOWDOWN: Ratio = 1.1  # jitter alone moves a mean by less
 
 
@@ -51,7 +52,7 @@ def choose_rows(timeline: WorkerTimeline) -> WorkerRows:
             note += ", which all compute equally fast"
     names = {worker: f"{timeline.noun} {worker}" for worker in workers}
     for worker in workers:
-        if _MIN_SLOWDOWN * typical < step_times[worker] < float("inf"):
+        if _MIN_SLOWDOWN * typical < step_times[worker] < inf:
             names[worker] += f" ({step_times[worker] / typical:.1f}x slower)"
     if timeline.num_servers:
         names[SERVERS] = pluralize(timeline.num_servers, "server")
@@ -62,7 +63,9 @@ def _mean_step_time(timeline: WorkerTimeline, worker: int) -> Seconds:
     """Return how long a worker computes for one step; infinite if it never does."""
     spans = [span for span in timeline.rows[worker] if span.kind in STEP_KINDS]
     num_steps = fsum(span.steps for span in spans)
-    return fsum(span.end - span.start for span in spans) / num_steps if num_steps else float("inf")
+    if not num_steps:
+        return inf
+    return round(fsum(span.end - span.start for span in spans) / num_steps, _TIME_DIGITS)
 
 
 def _choose_workers(timeline: WorkerTimeline, step_times: list[Seconds]) -> dict[int, str]:
@@ -72,10 +75,10 @@ def _choose_workers(timeline: WorkerTimeline, step_times: list[Seconds]) -> dict
     by_speed = sorted(active, key=step_times.__getitem__)
     fastest, slowest = by_speed[0], by_speed[-1]
     roles = {}
-    if step_times[slowest] > (1 + 1e-6) * step_times[fastest]:  # beyond the clock's rounding
+    if step_times[slowest] > step_times[fastest]:
         roles[slowest] = "the slowest"
     else:
-        fastest = slowest = 0
+        slowest = fastest
         roles[slowest] = ""
     for peer in _iter_peers(timeline, slowest):
         roles[peer] = "its peers" if roles[slowest] else ""

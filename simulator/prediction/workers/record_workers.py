@@ -18,7 +18,11 @@ from rehearsal.simulator.prediction.workers.context import SimulationContext
 from rehearsal.simulator.prediction.workers.schemes.scheme_registry import SCHEMES
 from rehearsal.simulator.prediction.workers.synchronous_timeline import split_synchronous_steps
 from rehearsal.simulator.prediction.workers.worker_log import LoggedWorker
-from rehearsal.simulator.prediction.workers.worker_timeline import WorkerMessage, WorkerTimeline
+from rehearsal.simulator.prediction.workers.worker_timeline import (
+    WorkerMessage,
+    WorkerTimeline,
+    time_few_periods,
+)
 from rehearsal.simulator.prediction.workers.workers_prediction import (
     build_simulation_context,
     with_merged_domains,
@@ -27,7 +31,7 @@ from rehearsal.simulator.process.garbage_collection import gc_disabled
 from rehearsal.units import Seconds
 
 _MAX_EXTRA_STEPS = 50_000  # of all workers, to fill the time axis of another plan; a few seconds
-_MARGIN = 1.5  # lets the messages and waits end that are under way at the end of a picture
+_MARGIN = 1.2  # lets the messages and waits end that are under way at the end of a picture
 
 
 def shows_workers(result: Prediction) -> bool:
@@ -61,7 +65,7 @@ def record_side_by_side(results: Sequence[Prediction]) -> list[WorkerTimeline]:
         hint = "plot_timeline draws them for one plan at a time"
         raise PlanError([PlanIssue("rollout", problem, hint)], "the request")
     recorders = [_Recorder(result) for result in results]
-    duration = max(recorder.build_timeline().few_periods for recorder in recorders)
+    duration = max(recorder.few_periods for recorder in recorders)
     for recorder in recorders:
         recorder.run_until(_MARGIN * duration)
     return [recorder.build_timeline() for recorder in recorders]
@@ -92,6 +96,9 @@ class _Recorder:
         # Running on must not change the figures.
         self._timed = tuple(worker.timed for worker in self._workers)
         self._updates = tuple(chain.from_iterable(each.timed_updates for each in self._workers))
+        rates = (worker.measure_rates().steps_per_s for worker in self._workers)
+        step_time = 1 / min(filter(None, rates))
+        self.few_periods = self._job_factor * time_few_periods(self._simulation.period, step_time)
 
     def run_until(self, time: Seconds) -> None:
         """Run on to a time of the timeline, or as far as `_MAX_EXTRA_STEPS` allows."""
@@ -111,7 +118,9 @@ class _Recorder:
             num_servers=len(context.servers.nodes) if context.sync.uses_servers else 0,
             period_steps=self._simulation.period,
             timed=self._timed,
-            spans=tuple(chain(*(worker.spans for worker in self._workers), log.server_spans)),
+            spans=tuple(
+                chain(*(worker.spans for worker in self._workers), log.list_server_spans())
+            ),
             messages=tuple(self._add_staleness(log.messages)),
             collectives=tuple(log.collectives),
             updates=self._updates,

@@ -32,7 +32,7 @@ from rehearsal.simulator.prediction.workers.push_chunks import PushChunk
 from rehearsal.simulator.prediction.workers.shared_links import SharedLinks
 from rehearsal.simulator.prediction.workers.worker import SimulatedWorker
 from rehearsal.simulator.prediction.workers.worker_simulation import SimProcess, WorkerSimulation
-from rehearsal.simulator.prediction.workers.worker_timeline import SERVERS, WorkerMessage
+from rehearsal.simulator.prediction.workers.worker_timeline import SERVERS
 from rehearsal.units import Bytes, Count, Seconds
 
 _PUSH = 0
@@ -135,8 +135,7 @@ class ServerSimulation:
             self._env.call(copy_time + latency, partial(fire_now, pulled), version)
             if self._log:
                 end = self._env.now + copy_time + latency
-                message = WorkerMessage("pull", SERVERS, worker.index, size, requested, end)
-                self._log.add_chunk(message, chunk)
+                self._log.add_chunk(("pull", SERVERS, worker.index), chunk, size, requested, end)
 
         call_after(self._last_pull.get(worker.index), start)
         self._last_pull[worker.index] = pulled
@@ -170,8 +169,8 @@ class ServerSimulation:
             worker.sent_by_route[route.push] += size
             worker.bytes_sent += size
             if self._log:
-                message = WorkerMessage("push", worker.index, SERVERS, size, ready, self._env.now)
-                self._log.add_chunk(message, chunk)
+                end = self._env.now
+                self._log.add_chunk(("push", worker.index, SERVERS), chunk, size, ready, end)
             fire_now(arrived)
 
         lead_time = chunk.lead_time * self._relative_times[worker.index]

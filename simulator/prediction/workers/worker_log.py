@@ -27,6 +27,8 @@ from rehearsal.simulator.prediction.workers.worker_timeline import (
 from rehearsal.simulator.primitives.workload import Pattern
 from rehearsal.units import Bytes, Count, Seconds
 
+_Connection = tuple[Pattern, int, int]  # with the sender and the receiver
+
 
 class WorkerLog:
     """The messages of a simulation so far, and the work of its servers."""
@@ -35,9 +37,9 @@ class WorkerLog:
         self._env = env
         self.messages: list[WorkerMessage] = []
         self.collectives: list[WorkerCollective] = []
-        self.server_spans: list[WorkerSpan] = []
-        self._unfinished: dict[tuple[Pattern, int, int], WorkerMessage] = {}
-        self._last_end: dict[tuple[Pattern, int, int], Seconds] = defaultdict(float)
+        self._server_work: list[list[Seconds]] = []  # the start and end of each busy interval
+        self._unfinished: dict[_Connection, tuple[Seconds, Bytes]] = {}  # start and size so far
+        self._last_end: dict[_Connection, Seconds] = defaultdict(float)
 
     def add_message(
         self, op: Pattern, sender: int, receiver: int, size: Bytes, start: Seconds
@@ -50,28 +52,32 @@ class WorkerLog:
         if len(workers) > 1:
             self.collectives.append(WorkerCollective(op, workers, size, start, self._env.now))
 
-    def add_chunk(self, message: WorkerMessage, chunk: PushChunk) -> None:
-        """Add a part of a push or pull, which was ready at its `start`."""
-        connection = message[:3]
+    def add_chunk(
+        self, connection: _Connection, chunk: PushChunk, size: Bytes, ready: Seconds, end: Seconds
+    ) -> None:
+        """Add a part of a push or pull, given when it was ready and when it arrives."""
         if chunk.position == 0:
-            start = max(message.start, self._last_end[connection])
-            message = message._replace(start=start)
+            start = max(ready, self._last_end[connection])
         else:
-            earlier = self._unfinished.pop(connection)
-            last_ready = max(message.start, earlier.start)
-            size = earlier.size + message.size
-            message = message._replace(start=earlier.start, size=size, last_ready=last_ready)
-        if chunk.is_last:
-            self.messages.append(message)
-            self._last_end[connection] = message.end
-        else:
-            self._unfinished[connection] = message
+            start, earlier_size = self._unfinished.pop(connection)
+            size += earlier_size
+        if not chunk.is_last:
+            self._unfinished[connection] = start, size
+            return
+        last_ready = max(ready, start) if chunk.position else None
+        self.messages.append(WorkerMessage(*connection, size, start, end, None, last_ready))
+        self._last_end[connection] = end
 
     def add_server_work(self, start: Seconds, end: Seconds) -> None:
         """Add a task of the servers, to the span of the last one if they were still busy."""
-        if self.server_spans and self.server_spans[-1].end >= start:
-            start = self.server_spans.pop().start
-        self.server_spans.append(WorkerSpan(SERVERS, "update", start, end))
+        if self._server_work and self._server_work[-1][1] >= start:
+            self._server_work[-1][1] = end
+        else:
+            self._server_work.append([start, end])
+
+    def list_server_spans(self) -> list[WorkerSpan]:
+        """Return when the servers were busy."""
+        return [WorkerSpan(SERVERS, "update", start, end) for start, end in self._server_work]
 
 
 class LoggedWorker(SimulatedWorker):

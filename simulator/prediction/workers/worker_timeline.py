@@ -20,9 +20,9 @@ from rehearsal.units import Bytes, Count, Ratio, Seconds
 SERVERS = -1
 """Stands for the parameter servers in place of a worker. Each push and pull involves all shards."""
 
-_MIN_PERIODS_SHOWN = 2
-_MAX_PERIODS_SHOWN = 4
-_STEPS_SHOWN = 8  # of the slowest worker, if those limits allow it
+_SHORT_PERIOD = 2  # in steps
+_NUM_SHORT_PERIODS = 3
+_NUM_LONG_PERIODS = 2
 _MARGIN: Ratio = 1.04  # shows the end of the last exchange
 
 SpanKind = Literal["step", "lost step", "waiting", "communication", "update"]
@@ -206,14 +206,12 @@ class WorkerTimeline:
     @cached_property
     def few_periods(self) -> Seconds:
         """The time in which even the slowest worker shows its pattern of exchanges a few times."""
-        num_periods = _STEPS_SHOWN // self.period_steps
-        num_periods = min(max(num_periods, _MIN_PERIODS_SHOWN), _MAX_PERIODS_SHOWN)
-        # A worker of Sandblaster may get no portion at all.
-        step_time = max(
-            (timed.end - timed.start) / max(self.count_steps(worker), 1)
+        rates = (
+            self.count_steps(worker) / (timed.end - timed.start)
             for worker, timed in enumerate(self.timed)
         )
-        return _MARGIN * num_periods * self.period_steps * step_time
+        # A worker of Sandblaster may get no portion at all.
+        return time_few_periods(self.period_steps, 1 / min(filter(None, rates)))
 
     def stretch(self, factor: Ratio) -> WorkerTimeline:
         """Return the timeline if everything takes `factor` times as long."""
@@ -235,3 +233,9 @@ class WorkerTimeline:
             collectives=stretch_all(self.collectives),
             updates=tuple(update._replace(time=factor * update.time) for update in self.updates),
         )
+
+
+def time_few_periods(period_steps: int, step_time: Seconds) -> Seconds:
+    """Return how much time a picture shows, given the slowest worker's time from step to step."""
+    num_periods = _NUM_SHORT_PERIODS if period_steps <= _SHORT_PERIOD else _NUM_LONG_PERIODS
+    return _MARGIN * num_periods * period_steps * step_time
