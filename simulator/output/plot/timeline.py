@@ -96,7 +96,7 @@ def _draw_side_by_side(jobs: Iterable[_Job] | Mapping[str, _Job] | PlanTable) ->
         jobs, engine = jobs._list_named_plans()  # noqa: SLF001 - not public API
     if isinstance(jobs, str) or not isinstance(jobs, Iterable):
         hint = "pass a result of simulate, scale or compare, or a list of results or plans"
-        raise _refuse("result", f"cannot plot a {type(jobs).__name__}", hint)
+        raise _refuse("result", f"cannot plot a value of type {type(jobs).__name__}", hint)
     sources = list(jobs.values() if isinstance(jobs, Mapping) else jobs)
     if not 0 < len(sources) <= _MAX_PANELS:
         problem = f"the timeline would have {len(sources):,} panels"

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
 
 from rehearsal.simulator.output.reporting.key_words import name_value
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_file import PlanFile
 from rehearsal.simulator.planning.sections.section_registry import TEXT_KEYS
+from rehearsal.simulator.planning.sections.synchronization_schemes import HARDWARE_KEYS
 from rehearsal.simulator.planning.text.dotted_values import iter_dotted_values
+from rehearsal.simulator.planning.text.short_toml import shorten_value
 
 _REPORT_KEYS = frozenset({*TEXT_KEYS, "expect", "imported"})  # they change no prediction
 _MAX_NAMED_KEYS = 3
@@ -20,7 +21,7 @@ def list_differing_keys(plans: Sequence[PlanFile]) -> list[str]:
     written = [
         dict(iter_dotted_values(p.model_dump(by_alias=True, exclude_unset=True))) for p in plans
     ]
-    effective = [_list_values(plan) for plan in plans]
+    effective = [dict(iter_dotted_values(plan.model_dump(by_alias=True))) for plan in plans]
     keys = []
     for key in dict.fromkeys(key for values in written for key in values):
         values = [
@@ -34,9 +35,9 @@ def list_differing_keys(plans: Sequence[PlanFile]) -> list[str]:
 def name_scheme(plan: Plan) -> str:
     """Return a plan's scheme with the options that it states, such as `local-sgd, period 4`."""
     sync = plan.synchronization
-    stated = [key for key in sync.spec.keys if key in sync.model_fields_set]
-    values = {f"synchronization.{key}": getattr(sync, key) for key in stated}
-    return ", ".join([name_value("synchronization.scheme", sync.scheme), *_name_values(values)])
+    stated = {f"synchronization.{name}" for name in sync.model_fields_set}
+    keys = [key for key in _list_option_keys(plan) if key in stated]
+    return ", ".join([name_value("synchronization.scheme", sync.scheme), *_name_values(plan, keys)])
 
 
 def name_plans(plans: Sequence[Plan]) -> list[str]:
@@ -44,27 +45,23 @@ def name_plans(plans: Sequence[Plan]) -> list[str]:
     titles = [plan.title for plan in plans if plan.title]
     if len(set(titles)) == len(plans) > 1:
         return titles
-    scheme_keys = {f"synchronization.{key}" for p in plans for key in p.synchronization.spec.keys}
-    keys = [
-        key
-        for key in list_differing_keys(plans)
-        if key not in {*scheme_keys, "synchronization.scheme"}
-    ]
-    names = []
-    for plan in plans:
-        values = _list_values(plan)
-        phrases = _name_values({key: values.get(key) for key in keys})
-        names.append(", ".join([name_scheme(plan), *phrases]))
+    named = {"synchronization.scheme"}.union(*map(_list_option_keys, plans))
+    keys = [key for key in list_differing_keys(plans) if key not in named]
+    names = [", ".join([name_scheme(plan), *_name_values(plan, keys)]) for plan in plans]
     if len(set(names)) < len(names):
         return [f"{number}. {name}" for number, name in enumerate(names, 1)]
     return names
 
 
-def _list_values(plan: PlanFile) -> dict[str, Any]:
-    return dict(iter_dotted_values(plan.model_dump(by_alias=True)))
+def _list_option_keys(plan: Plan) -> list[str]:
+    """Return the keys that say what a plan's workers exchange and when, but not over what."""
+    names = (name for name in plan.synchronization.spec.keys if name not in HARDWARE_KEYS)
+    return [f"synchronization.{name}" for name in names]
 
 
-def _name_values(values: dict[str, Any]) -> list[str]:
-    """Name the first few values. Lists and tables would be too long for a heading."""
-    plain = [item for item in values.items() if isinstance(item[1], str | int | float)]
-    return [name_value(key, value) for key, value in plain[:_MAX_NAMED_KEYS]]
+def _name_values(plan: Plan, keys: Sequence[str]) -> list[str]:
+    """Name the first few of those keys that a plan states. Lists would be too long."""
+    tables = plan.model_dump(mode="json", by_alias=True, exclude_unset=True)
+    values = dict(iter_dotted_values(tables))
+    plain = [key for key in keys if isinstance(values.get(key), str | int | float)]
+    return [name_value(key, shorten_value(values[key], key)) for key in plain[:_MAX_NAMED_KEYS]]

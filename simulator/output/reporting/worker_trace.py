@@ -6,7 +6,7 @@ second thread, on which a slice without duration marks each departure and arriva
 
 Limits: the trace ends a few periods after the warm-up.
 
-Source: Trace Event Format, flow events.
+Source: Trace Event Format, flow events; Perfetto, `json_trace_parser.cc` and `flow_tracker.cc`.
 """
 
 from __future__ import annotations
@@ -29,6 +29,7 @@ from rehearsal.simulator.prediction.workers.worker_timeline import (
 from rehearsal.units import convert_to_unit
 
 _COLLECTIVES = SERVERS - 1  # their row, in place of a worker
+_FLOW_IDS_PER_PROCESS = 1 << 32  # Perfetto takes only numbers, unique in the whole trace
 _FLOW_ENDS = {"ph": "s"}, {"ph": "f", "bp": "e"}
 
 
@@ -63,7 +64,8 @@ def build_worker_events(timeline: WorkerTimeline, process: int, name: str) -> li
         if event.get("cat") == "message":
             number, side = divmod(num_ends, 2)
             flow = {key: event[key] for key in ("name", "cat", "pid", "tid", "ts")}
-            events.append(flow | _FLOW_ENDS[side] | {"id": f"{process}.{number}"})
+            flow["id"] = process * _FLOW_IDS_PER_PROCESS + number
+            events.append(flow | _FLOW_ENDS[side])
             num_ends += 1
     return events
 

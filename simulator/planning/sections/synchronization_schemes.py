@@ -147,6 +147,8 @@ class SchemeSpec:
 
 _WORKER_KEYS = ("workers", "bandwidth", "latency")
 _SERVER_KEYS = ("servers", "dedicated_servers", "server_device", "whole_variables")
+HARDWARE_KEYS = frozenset({*_WORKER_KEYS, *_SERVER_KEYS})
+"""The keys that say where workers and servers run, and over which links they communicate."""
 _COMPRESSION_KEYS = ("compression", "compression_rank", "compression_share")
 _GRADIENT_PUSH_KEYS = (*_WORKER_KEYS, *_SERVER_KEYS, *_COMPRESSION_KEYS)
 _AVERAGING_KEYS = (*_WORKER_KEYS, "period", "payload", "by_layer", "outer_step")

@@ -29,7 +29,7 @@ def to_short_toml(tables: Mapping[str, Any]) -> str:
     restart = "20 min"
     tokens = 300e9
     """
-    return to_toml(_shorten(tables, ""))
+    return to_toml(shorten_value(tables, ""))
 
 
 class _RoundNumber(float):
@@ -44,14 +44,15 @@ class _RoundNumber(float):
         return super().__repr__()
 
 
-def _shorten(value: Any, key: str) -> Any:
+def shorten_value(value: Any, key: str) -> Any:
+    """Return the value of a dotted key, with its quantities in the units that a user writes."""
     if key.endswith(".edges"):  # graphs are compared by their text
         return value
     if isinstance(value, Mapping):
         prefix = f"{key}." if key else ""
-        return {name: _shorten(item, prefix + name) for name, item in value.items()}
+        return {name: shorten_value(item, prefix + name) for name, item in value.items()}
     if isinstance(value, list | tuple):
-        return [_shorten(item, key) for item in value]
+        return [shorten_value(item, key) for item in value]
     if isinstance(value, str) and key not in TEXT_KEYS and _EXACT_QUANTITY.fullmatch(value):
         return _shorten_quantity(value)
     return _RoundNumber(value) if isinstance(value, float) else value

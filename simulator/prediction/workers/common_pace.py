@@ -16,7 +16,7 @@ from rehearsal.simulator.prediction.workers.worker import SimulatedWorker
 from rehearsal.simulator.prediction.workers.worker_simulation import WorkerSimulation
 from rehearsal.units import Ratio
 
-_ROUNDING: Ratio = 1 + 1e-9
+_SAMPLING_ERROR: Ratio = 1.01  # of one worker's rate; within it, the mean is the better estimate
 
 
 def list_connected_groups(num_workers: int, pairs: Iterable[tuple[int, int]]) -> list[list[int]]:
@@ -49,7 +49,8 @@ def match_paces(
         for workers in classes.values()
     ]
     slowest = min(periods_per_s)
+    if max(periods_per_s) < _SAMPLING_ERROR * slowest:
+        return
     for workers, rate in zip(classes.values(), periods_per_s, strict=True):
-        if rate > _ROUNDING * slowest:
-            for worker in workers:
-                worker.wait_longer(rate / slowest)
+        for worker in workers:
+            worker.wait_longer(rate / slowest)

@@ -161,7 +161,9 @@ class LoggedWorker(SimulatedWorker):
         span = self.spans[self._last_step]
         end = min(self._env.now, span.end)
         steps = span.steps * (end - span.start) / (span.end - span.start)
-        self.spans[self._last_step] = WorkerSpan(self.index, "lost step", span.start, end, steps)
+        del self.spans[self._last_step]
+        if steps:
+            self.spans.append(WorkerSpan(self.index, "lost step", span.start, end, steps))
 
     @override
     def end_period(self) -> None:

@@ -91,7 +91,15 @@ def test_the_steps_give_the_step_time(result):
     timeline = result.worker_timeline
     steps_per_batch = result.plan.synchronization.portions or timeline.num_workers
     step_time = steps_per_batch / sum(list_step_rates(timeline, ["step"]))
-    assert step_time == pytest.approx(result.step_time_s, rel=1e-4)
+    assert step_time == pytest.approx(result.step_time_s, rel=1e-6)
+
+
+def test_the_timeline_of_post_local_sgd_is_that_of_its_local_phase():
+    plan = make_scheme_plan("local-sgd", slowdown=2.5, synchronous_share=0.25)
+    result = simulate(plan)
+    local_time = 4 / sum(list_step_rates(result.worker_timeline))
+    synchronous_time = simulate(plan.replace(synchronous_share=1)).step_time_s
+    assert 0.25 * synchronous_time + 0.75 * local_time == pytest.approx(result.step_time_s)
 
 
 def test_the_waits_are_the_reported_ones(result):

@@ -3,6 +3,7 @@
 import html
 import re
 import sys
+from base64 import b64decode
 
 import ipywidgets
 import pytest
@@ -360,3 +361,12 @@ def test_a_plans_own_graph_can_be_chosen_again():
     assert user.panel.plan != before
     user.set("topology", "lab")
     assert user.panel.plan == before
+
+
+def test_a_relaxed_scheme_is_drawn_above_its_baseline():
+    user = User(SMALL_PLAN)
+    assert "<img" not in user.html
+    user.set("scheme", "local-sgd")
+    (data,) = re.findall(r'<img class="workers"[^>]* src="[^,]*,([^"]*)"', user.html)
+    headings = re.findall(r">(current|baseline), ([\w-]+)", b64decode(data).decode())
+    assert headings == [("current", "local-sgd"), ("baseline", "all-reduce")]
