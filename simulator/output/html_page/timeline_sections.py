@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 from matplotlib.figure import Figure
 
 from rehearsal.simulator.output.html_page.html_elements import render_paragraph, render_section
@@ -10,6 +12,8 @@ from rehearsal.simulator.output.plot.style import figure_to_svg
 from rehearsal.simulator.planning.hardware.node_devices import has_equal_steps
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.simulator.prediction.workers.record_workers import shows_workers
+
+_ID_STARTS = r' id="|href="#|clip-path="url\(#'
 
 
 def render_timelines(result: Prediction) -> str:
@@ -32,5 +36,7 @@ def render_timelines(result: Prediction) -> str:
 def _render_figure(heading: str, caption: str, figure: Figure) -> str:
     figure.suptitle("")  # the page has its own
     aria_attributes = f'role="group" aria-label="{caption}" tabindex="0"'
-    figure_html = f"<figure {aria_attributes}>{figure_to_svg(figure)}</figure>"
+    # Matplotlib numbers the elements of every figure alike, but ids must be unique in a page.
+    svg = re.sub(_ID_STARTS, rf"\g<0>{heading.lower()}-", figure_to_svg(figure))
+    figure_html = f"<figure {aria_attributes}>{svg}</figure>"
     return render_section(heading, render_paragraph(caption), figure_html)

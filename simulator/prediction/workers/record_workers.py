@@ -31,7 +31,7 @@ from rehearsal.simulator.process.garbage_collection import gc_disabled
 from rehearsal.units import Seconds
 
 _MAX_EXTRA_STEPS = 50_000  # of all workers, to fill the time axis of another plan; a few seconds
-_MARGIN = 1.2  # lets the messages and waits end that are under way at the end of a picture
+_RUN_ON_FRACTION = 0.05  # of a picture's time, between two checks whether it is complete
 
 
 def shows_workers(result: Prediction) -> bool:
@@ -67,7 +67,7 @@ def record_side_by_side(results: Sequence[Prediction]) -> list[WorkerTimeline]:
     recorders = [_Recorder(result) for result in results]
     duration = max(recorder.few_periods for recorder in recorders)
     for recorder in recorders:
-        recorder.run_until(_MARGIN * duration)
+        recorder.run_until(duration)
     return [recorder.build_timeline() for recorder in recorders]
 
 
@@ -101,12 +101,14 @@ class _Recorder:
         self.few_periods = self._job_factor * time_few_periods(self._simulation.period, step_time)
 
     def run_until(self, time: Seconds) -> None:
-        """Run on to a time of the timeline, or as far as `_MAX_EXTRA_STEPS` allows."""
+        """Run on until every worker's spans reach a time, but for at most `_MAX_EXTRA_STEPS`."""
         env = self._simulation.env
+        time /= self._job_factor
         steps_per_s = sum(worker.steps for worker in self._workers) / env.now
-        end = min(time / self._job_factor, env.now + _MAX_EXTRA_STEPS / steps_per_s)
-        if end > env.now:
-            env.run(until=end)
+        limit = env.now + _MAX_EXTRA_STEPS / steps_per_s
+        # A wait is logged when it ends, which can be well after that time.
+        while env.now < limit and any(worker.logged_until < time for worker in self._workers):
+            env.run(until=min(max(env.now, time) + _RUN_ON_FRACTION * time, limit))
 
     def build_timeline(self) -> WorkerTimeline:
         """Return all that has happened so far."""

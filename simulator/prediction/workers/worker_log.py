@@ -107,6 +107,11 @@ class LoggedWorker(SimulatedWorker):
         return Interval(self._first_snapshot.time, self._last_snapshot.time)
 
     @property
+    def logged_until(self) -> Seconds:
+        """The end of the worker's last span."""
+        return self.spans[-1].end if self.spans else 0.0
+
+    @property
     def timed_updates(self) -> list[WorkerUpdate]:
         """The updates in those periods."""
         return self._updates[self._timed_updates]

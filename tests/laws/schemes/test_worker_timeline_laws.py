@@ -141,7 +141,7 @@ def test_a_push_is_as_stale_as_the_other_pushes_since_its_pull():
 def test_nobody_does_two_things_at_once(result):
     timeline = result.worker_timeline
     for row, spans in timeline.rows.items():
-        assert spans or row == SERVERS
+        assert row == SERVERS or spans[-1].end >= timeline.few_periods * (1 - 1e-9)
         assert all(span.start <= span.end for span in spans)
         assert all(first.end <= second.start + 1e-9 for first, second in pairwise(spans))
     assert all(each.start <= each.departure <= each.end for each in timeline.messages)

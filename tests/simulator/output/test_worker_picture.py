@@ -1,6 +1,7 @@
 """The picture and the trace of a scheme's workers, through each interface."""
 
 import json
+import re
 from collections import Counter
 from itertools import pairwise
 
@@ -161,6 +162,9 @@ def test_the_page_has_the_workers_above_the_step_of_one(downpour):
     workers, step = render_timelines(downpour).split("<figure ")[1:]
     assert "worker 7 (3.0x slower)" in workers
     assert "stage 0" in step
+    ids = re.findall(' id="([^"]*)"', workers + step)
+    assert len(ids) == len(set(ids))
+    assert set(re.findall(r'(?:href="|url\()#([\w-]*)', workers + step)) <= set(ids)
 
 
 def test_the_trace_has_the_same_rows_and_a_flow_for_each_message(downpour):
