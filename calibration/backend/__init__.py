@@ -23,9 +23,10 @@ On each rank:
 After a run:
 
 * `measuring/` records the ranks, and combines their reports into one measurement.
-* `validating/` compares that with the prediction, also for each point of a sweep. `shrinking/`
-  first reduces a plan to fit this machine, and `library_validation/` runs an exported job in its
-  own training library.
+* `timelines/` joins their logs into the spans and messages of all workers.
+* `validating/` compares the measurement with the prediction, also for each point of a sweep.
+  `shrinking/` first reduces a plan to fit this machine, and `library_validation/` runs an exported
+  job in its own training library.
 
 `private_api/` holds every use of a private name of torch or transformers.
 """

@@ -15,11 +15,13 @@ from typing import TYPE_CHECKING, Any, cast
 from typing_extensions import override
 
 from rehearsal.calibration.backend import runner
+from rehearsal.calibration.backend.errors import UnrunnableError
 from rehearsal.calibration.backend.execution_options import (
     ComputeMode,
     ExecutionOptions,
     NetworkMode,
 )
+from rehearsal.calibration.backend.measuring.measurement import ExecutionMeasurement
 from rehearsal.calibration.backend.private_api import name_untested_releases
 from rehearsal.calibration.backend.processes.gpus import Backend
 from rehearsal.calibration.backend.processes.launch import is_first_process
@@ -43,6 +45,7 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
     from rehearsal.simulator.analyses.scaling.sweep import SweepValues
+    from rehearsal.simulator.prediction.workers.worker_timeline import WorkerTimeline
 
 _Path = str | os.PathLike[str]
 
@@ -64,6 +67,19 @@ class Execution:
     def findings(self) -> Findings:
         """The verdicts, warnings and next step of the report, as records."""
         return Findings(merge_findings(self._findings))
+
+    @property
+    def worker_timeline(self) -> WorkerTimeline | None:
+        """The measured steps, waits and messages of each worker, if `validate` has kept them.
+
+        With several plans or points, read `measured.worker_timeline` of `details.comparisons`.
+        """
+        # Benchmarks and dry runs have details and comparisons of other kinds.
+        comparisons: Sequence[object] = getattr(self.details, "comparisons", [])
+        if len(comparisons) != 1:
+            return None
+        measured = getattr(comparisons[0], "measured", None)
+        return measured.worker_timeline if isinstance(measured, ExecutionMeasurement) else None
 
     def text(self) -> str:
         """Return the report that the command prints."""
@@ -193,6 +209,8 @@ def validate(  # noqa: PLR0913 - public API
     shrink: bool = False,
     profile: _Path | None = None,
     trace: _Path | None = None,
+    plot_timeline: _Path | None = None,
+    keep_timeline: bool = False,
     over: SweepValues | None = None,
     keep: Callable[[SweepExecution], None] | None = None,
     out: _Path | None = None,
@@ -211,6 +229,9 @@ def validate(  # noqa: PLR0913 - public API
             and time its compute; the result is then like that of `over`.
         profile: with `shrink`, this machine's profile. Default: `machine.toml`.
         trace: save the predicted and measured timelines of one plan as a Chrome trace.
+        plot_timeline: save a plot with each run's predicted workers above the measured ones.
+        keep_timeline: measure the result's `worker_timeline`, as `trace` and `plot_timeline` do.
+            Runs on GPUs and RL runs have none.
         over, keep: as for `scale`. Under a launcher, each point runs on the job's first GPUs. The
             result also has `rows`, `to_csv`, `to_pandas` and `plot`.
         out: a JSON file that gets each run once it is timed, for `calibrate`.
@@ -230,6 +251,7 @@ def validate(  # noqa: PLR0913 - public API
     options = _build_options(
         steps=steps, network=network, compute=compute, device=device or "cpu", backend=backend,
         seed=seed, module=module, data=data, timeout=timeout,
+        keeps_timeline=bool(keep_timeline or trace or plot_timeline),
     )  # fmt: skip
     training_plans = [(name, plan) for name, plan in named_plans if isinstance(plan, Plan)]
     is_training = len(training_plans) == len(named_plans)
@@ -256,6 +278,11 @@ def validate(  # noqa: PLR0913 - public API
         ),
         (trace and (is_fake or len(named_plans) > 1), "trace", "requires a real run of one plan"),
         (
+            plot_timeline and (is_fake or is_scale_model),
+            "plot_timeline",
+            "excludes dry_run, library, and shrink on an emulated network",
+        ),
+        (
             (is_fake or trace or is_scale_model or over is not None or out) and not is_training,
             "plans",
             "must be training plans for this mode",
@@ -263,7 +290,11 @@ def validate(  # noqa: PLR0913 - public API
     ):
         if is_invalid:
             raise PlanError([PlanIssue(name, problem)], "the request")
-    _check_outputs([plan for _, plan in named_plans], options, trace, out, over=over)
+    loaded_plans = [plan for _, plan in named_plans]
+    _check_outputs(loaded_plans, options, trace, plot_timeline, out, over=over)
+    if plot_timeline:
+        check_timeline_plot(loaded_plans, device, Path(plot_timeline))
+        device = "cpu"  # or else `shrink` would take any GPUs
     if is_scale_model:
         return _run_emulated(training_plans, over, options, keep)
     report: Any
@@ -279,6 +310,8 @@ def validate(  # noqa: PLR0913 - public API
         report = validate_benchmarks(named_plans, options)
     if trace:
         save_overlay(report, Path(trace))
+    if plot_timeline:
+        save_timeline_plot(report, Path(plot_timeline))
     return (Execution if over is None else SweepExecution)(
         report, report.text(), report.list_findings()
     )
@@ -341,6 +374,28 @@ def save_overlay(report: Any, path: Path) -> None:
 
     if is_first_process():
         write_overlay(report.comparisons[0], path)
+
+
+def check_timeline_plot(plans: Iterable[PlanFile], device: str | None, path: Path) -> None:
+    """Raise a `RehearsalError` if the runs of some plans would leave nothing to draw."""
+    from rehearsal.simulator.output.plot import check_format
+
+    check_format(path)
+    if not all(isinstance(plan, Plan) and plan.rollout is None for plan in plans):
+        raise UnrunnableError("--plot-timeline applies only to training plans without [rollout]")
+    if device == "cuda":
+        raise UnrunnableError(
+            "--plot-timeline takes its times on the host, which does not wait for a GPU;"
+            " use --device cpu"
+        )
+
+
+def save_timeline_plot(report: Any, path: Path) -> None:
+    """Save the plot of the predicted and measured workers; under a launcher, on rank 0 only."""
+    from rehearsal.calibration.backend.validating.timeline_plot import plot_timelines
+
+    if is_first_process():
+        plot_timelines(report, path)
 
 
 def _build_options(**values: Any) -> ExecutionOptions:

@@ -35,6 +35,7 @@ class ExecutionOptions:
         backend: Defaults to NCCL on GPUs and Gloo on CPUs.
         timeout: How long a rank waits for another [s]. None derives it from the prediction.
         is_profiled: Whether an extra step runs under the profiler.
+        keeps_timeline: Whether the ranks log their activity, for the `worker_timeline` of the run.
         data: File or directory of samples. Defaults to synthetic data.
         checkpoint: File to save checkpoints to; only for schemes with independent workers.
         resume: Checkpoint file to resume from.
@@ -53,6 +54,7 @@ class ExecutionOptions:
     timeout: Seconds | None = None
     seed: int = 0
     is_profiled: bool = True
+    keeps_timeline: bool = False
     data: Path | None = None
     checkpoint: Path | None = None
     resume: Path | None = None

@@ -72,6 +72,9 @@ from rehearsal.calibration.backend.processes.plan_ranks import PlanRanks
 from rehearsal.calibration.backend.processes.rank_loop import RankFn, call_on_rank
 from rehearsal.calibration.backend.rl.runner import aggregate_rollout_reports, build_rollout_task
 from rehearsal.calibration.backend.timed.rank_programs import build_rank_programs
+from rehearsal.calibration.backend.timelines.activity_log import ActivityLog, run_logged, split_logs
+from rehearsal.calibration.backend.timelines.relaxed_timeline import build_relaxed_timeline
+from rehearsal.calibration.backend.timelines.synchronous_timeline import build_synchronous_timeline
 from rehearsal.calibration.backend.training.datasets import load_dataset
 from rehearsal.calibration.backend.training.training_task import (
     DROPOUT,
@@ -389,15 +392,23 @@ def _prepare_training(plan: ResolvedPlan, options: ExecutionOptions) -> _Program
     check_device_support(task, plan, options.backend)
     backend = ranks.select_backend(job)
     train_fn = _select_train_fn(task, plan, options)
+    if options.keeps_timeline and options.device == "cpu":  # the host does not wait for a GPU
+        train_fn = partial(run_logged, train_fn)
 
     def execute(on_progress: OnProgress) -> ExecutionMeasurement:
-        measured = _train(ranks, plan, train_fn, backend, on_progress)
+        measured, logs = _train(ranks, plan, train_fn, backend, on_progress)
+        timeline = None
+        if logs and is_async:
+            timeline = build_relaxed_timeline(plan, logs, period)
+        elif logs:
+            timeline = build_synchronous_timeline(plan, logs, measured.comm_table, is_replay=False)
         return replace(
             measured,
             warm_up=period * warm_up,
             # With servers, the world's backend is not the workers'.
             environment={**measured.environment, "backend": backend},
             failures={"kernels": profile_failure} if profile_failure else measured.failures,
+            worker_timeline=timeline,
             period=period,
             is_periodic=not recording or recording.is_periodic,
         )
@@ -409,8 +420,11 @@ def _prepare_training(plan: ResolvedPlan, options: ExecutionOptions) -> _Program
 
 def _train(
     ranks: PlanRanks, plan: ResolvedPlan, train_fn: RankFn, backend: str, on_progress: OnProgress
-) -> ExecutionMeasurement:
-    """Run the ranks and combine their reports. A failure of the profiled step loses nothing."""
+) -> tuple[ExecutionMeasurement, list[ActivityLog]]:
+    """Run the ranks; return their combined reports, and any logs.
+
+    A failure of the profiled step loses only the logs.
+    """
     published: list[tuple[int, RankReport]] = []
     reports: list[Any] | None
     try:
@@ -424,11 +438,13 @@ def _train(
 
     # Only the process that has the reports keeps the spans, which may be many.
     measured = None
+    logs: list[ActivityLog] = []
     if reports is not None:
+        reports, logs = split_logs(reports)
         measured = _note_python_sends(aggregate_reports(plan, 0, reports), plan, reports)
     shared = ranks.all_gather(measured and replace(measured, spans=()))[0]
     assert shared is not None, "rank 0 has the reports"
-    return measured or shared
+    return measured or shared, logs
 
 
 def _prepare_replay(plan: ResolvedPlan, options: ExecutionOptions) -> _Program:
@@ -449,7 +465,12 @@ def _prepare_replay(plan: ResolvedPlan, options: ExecutionOptions) -> _Program:
             slowdowns=slowdowns,
             timeout=options.choose_timeout(),
             on_progress=on_progress,
+            is_logged=options.keeps_timeline,
         )
+        timeline = None
+        if logs := timed_execution.logs:
+            ledger = timed_execution.comm_table
+            timeline = build_synchronous_timeline(plan, logs, ledger, is_replay=True)
         return ExecutionMeasurement(
             step_times=timed_execution.step_times,
             warm_up=1,
@@ -457,6 +478,7 @@ def _prepare_replay(plan: ResolvedPlan, options: ExecutionOptions) -> _Program:
             samples=plan.batch.global_,
             tokens=num_sequences(plan) * job.model.tokens_per_sample,
             comm_table=timed_execution.comm_table,
+            worker_timeline=timeline,
         )
 
     return _Program(ranks, 1 + options.steps, 0.0, execute)

@@ -139,6 +139,11 @@ def run(plan: str, changes: Sequence[str], as_json: bool, **options: Any) -> Non
     help="Save the predicted and measured timelines as a Chrome trace (opens in Perfetto).",
 )
 @click.option(
+    "--plot-timeline",
+    type=OUTPUT_FILE,
+    help="Save a plot of the predicted workers and their messages above the measured ones.",
+)
+@click.option(
     "--dry-run",
     is_flag=True,
     help="Execute one step at full size on fake tensors, without GPUs, and compare"
@@ -185,6 +190,7 @@ def validate(  # noqa: PLR0913, PLR0917 - one parameter per option
     changes: Sequence[str],
     as_json: bool,
     trace: Path | None,
+    plot_timeline: Path | None,
     dry_run: bool,
     library: bool,
     shrink: bool,
@@ -210,18 +216,19 @@ def validate(  # noqa: PLR0913, PLR0917 - one parameter per option
         raise click.UsageError("--profile requires --shrink; else set cluster.device")
     if over or (shrink and options["network"] == "emulated"):
         options |= _select_sweep_mode(options, out, shrink=shrink)
-        _validate_sweep(plans, changes, over, (csv, plot), options | {"as_json": as_json})
+        outputs = csv, plot, plot_timeline
+        _validate_sweep(plans, changes, over, outputs, options | {"as_json": as_json})
         return
     if csv or plot:
         raise click.UsageError(f"--csv and --plot require --over, or {_EMULATED_FLAGS}")
     is_fake = dry_run or library
     if library:
-        _reject_with("--library", ["dry_run", "trace", "shrink", "out", *options])
+        _reject_with("--library", ["dry_run", "trace", "plot_timeline", "shrink", "out", *options])
     elif dry_run:
-        _reject_with("--dry-run", ["trace", "shrink", "out", *options])
+        _reject_with("--dry-run", ["trace", "plot_timeline", "shrink", "out", *options])
     elif shrink:
         _reject_with("--shrink", ["out"])
-    check_output_paths(plans, trace, out)
+    check_output_paths(plans, trace, plot_timeline, out)
     loaded_plans = [load_plan(path, changes) for path in plans]
     is_training = all(map(_is_training, loaded_plans))
     if not is_training and (is_fake or trace or out):
@@ -229,9 +236,12 @@ def validate(  # noqa: PLR0913, PLR0917 - one parameter per option
         raise click.UsageError(message)
     if is_training and options["device"] == "cuda" and not shrink:
         out = out or Path(_DEFAULT_OUT)
-    if not _is_explicit_option("device"):
-        options["device"] = None
     entry_points = _import_backend("entry_points")
+    if plot_timeline:
+        entry_points.check_timeline_plot(loaded_plans, options["device"], plot_timeline)
+    elif not _is_explicit_option("device"):
+        options["device"] = None  # so that --shrink takes any GPUs
+    options["keep_timeline"] = bool(trace or plot_timeline)
     modes = {"dry_run": dry_run, "library": library, "shrink": shrink, "profile": profile}
     result = entry_points.validate(plans, overrides=changes, out=out, **modes, **options)
     if not _is_first_process():
@@ -241,6 +251,9 @@ def validate(  # noqa: PLR0913, PLR0917 - one parameter per option
     if trace:
         with output_file(trace) as file:
             entry_points.save_overlay(report, file)
+    if plot_timeline:
+        with output_file(plot_timeline) as file:
+            entry_points.save_timeline_plot(report, file)
     _check_report(report, library=library, shrink=shrink, is_fake=is_fake)
 
 
@@ -273,26 +286,30 @@ def _validate_sweep(
     plans: Sequence[str],
     changes: Sequence[str],
     over: Sequence[str],
-    outputs: tuple[Path | None, Path | None],
+    outputs: tuple[Path | None, Path | None, Path | None],
     options: dict[str, Any],
 ) -> None:
     """Run the points, real or reduced; print and save those that finish, even after Ctrl-C."""
     from rehearsal.simulator.planning.text.swept_values import load_swept_plan
     from rehearsal.simulator.process.atomic_write import AutosavedFile
 
-    csv, plot = outputs
+    csv, plot, plot_timeline = outputs
     as_json = options.pop("as_json")
     swept = dict(text.partition("=")[::2] for text in over)
+    loaded_plans = []
     for path in plans:
         load = partial(load_training_plan, path, command="validate --over")
-        load_swept_plan(load, changes, swept)
+        loaded_plans.append(load_swept_plan(load, changes, swept))
     sweep_values = parse_over_options(over, allow_joined_keys=True) or None
     check_plot_path(plot)
-    check_output_paths(plans, csv, plot, options.get("out"))
+    check_output_paths(plans, *outputs, options.get("out"))
+    entry_points = _import_backend("entry_points")
+    if plot_timeline:
+        entry_points.check_timeline_plot(loaded_plans, options["device"], plot_timeline)
     is_first = _is_first_process()
     csv_file = AutosavedFile(csv if is_first else None)
-    result = _import_backend("entry_points").validate(
-        plans, overrides=changes, over=sweep_values,
+    result = entry_points.validate(
+        plans, overrides=changes, over=sweep_values, keep_timeline=bool(plot_timeline),
         keep=lambda finished: csv_file.autosave(finished.to_csv), **options,
     )  # fmt: skip
     if not is_first:
@@ -300,6 +317,9 @@ def _validate_sweep(
     print_report(result, as_json=as_json)
     comparison = result.details
     save_result(result, csv_file if csv else None, plot, is_complete=not comparison.is_interrupted)
+    if plot_timeline and comparison.comparisons:
+        with output_file(plot_timeline, is_complete=not comparison.is_interrupted) as file:
+            entry_points.save_timeline_plot(comparison, file)
     if comparison.lost_rank:
         raise RehearsalError(f"the job has ended early: {comparison.lost_rank}")
     if comparison.is_interrupted:
@@ -332,7 +352,7 @@ def _is_first_process() -> bool:
 
 def _list_unused_in_emulation(compute: str) -> list[str]:
     """Return the options of `validate` that do not apply to a comparison on an emulated network."""
-    unused = ["dry_run", "library", "trace", "profile", "out"]
+    unused = ["dry_run", "library", "trace", "plot_timeline", "profile", "out"]
     unused += ["device", "backend", "module", "data"]
     if compute == "real":
         unused.append("compute")

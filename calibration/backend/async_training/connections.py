@@ -24,6 +24,12 @@ from rehearsal.calibration.backend.communication.plain_messages import recv_valu
 from rehearsal.calibration.backend.communication.process_groups import ProcessGroups
 from rehearsal.calibration.backend.parameter_servers.process_layout import build_process_layout
 from rehearsal.calibration.backend.processes.rank_loop import new_group
+from rehearsal.calibration.backend.timelines.activity_log import (
+    log_done,
+    log_receive,
+    log_send,
+    watch,
+)
 from rehearsal.calibration.backend.training.local_model import TORCH_DTYPES
 from rehearsal.calibration.backend.training.training_task import TrainingTask
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
@@ -38,8 +44,9 @@ from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
     TAKE_WORK_ITEM,
     CLAIM_RESULT,
     GET_OPTIMIZER_STATE,
+    STOP_COUNTING,
     DISCONNECT,
-) = range(9)
+) = range(10)
 
 
 class PeerConnection(NamedTuple):
@@ -58,19 +65,25 @@ class PeerConnection(NamedTuple):
 
     def send(self, values: torch.Tensor) -> None:
         """Send a tensor on the data group."""
+        log_send(self.peer, values.nbytes, self.tag)
         dist.send(values, self.peer, group=self.send_group, tag=self.tag)
 
     def recv(self, buffer: torch.Tensor) -> None:
         """Receive a tensor on the data group."""
+        transfer = log_receive(self.peer, buffer.nbytes, self.tag)
         dist.recv(buffer, self.peer, group=self.recv_group, tag=self.tag)
+        log_done(transfer)
 
     def isend(self, values: torch.Tensor) -> dist.Work:
         """Start sending a tensor on the data group."""
+        log_send(self.peer, values.nbytes, self.tag)
         return cast("dist.Work", dist.isend(values, self.peer, group=self.send_group, tag=self.tag))
 
     def irecv(self, buffer: torch.Tensor) -> dist.Work:
         """Start receiving a tensor on the data group."""
-        return cast("dist.Work", dist.irecv(buffer, self.peer, group=self.recv_group, tag=self.tag))
+        transfer = log_receive(self.peer, buffer.nbytes, self.tag)
+        work = dist.irecv(buffer, self.peer, group=self.recv_group, tag=self.tag)
+        return cast("dist.Work", watch(transfer, work))
 
     def send_control(self, *values: int) -> None:
         """Send integers, such as a request code and its arguments, on the control group."""

@@ -29,9 +29,11 @@ from rehearsal.calibration.backend.measuring.comm_accounting import (
 )
 from rehearsal.calibration.backend.parallelism.p2p_all_reduce import GradientTransport
 from rehearsal.calibration.backend.timed.clock import sleep_until
+from rehearsal.calibration.backend.timelines.activity_log import log_join, watch
 from rehearsal.simulator.primitives.scheme_functions.requests import Group, Request
 from rehearsal.simulator.primitives.scheme_functions.vector import Vector
 from rehearsal.simulator.primitives.workload import Pattern
+from rehearsal.units import Bytes
 
 
 class _StartedGroup(NamedTuple):
@@ -127,21 +129,26 @@ class FunctionWorker(AsyncWorker):
 
     def _start_all_reduce(self, request: Request, transport: GradientTransport) -> _StartedGroup:
         if isinstance(request.value, Vector) and request.value.encoding:
-            mean = start_mean(request.value, transport, self._workers)
-            for pattern, size in mean.sizes.items():
-                self._record(pattern, request, size)
-            return _StartedGroup((request,), mean.future, mean.decode)
-        self._record("all-reduce", request, request.data.nbytes)
-        return _StartedGroup((request,), transport.start_all_reduce(request.data, self._workers))
+            future, sizes, decode = start_mean(request.value, transport, self._workers)
+        else:
+            future = transport.start_all_reduce(request.data, self._workers)
+            sizes = {"all-reduce": request.data.nbytes}
+            decode = None
+        recorded: dict[Pattern, Bytes] = {
+            pattern: self._record(pattern, request, size) for pattern, size in sizes.items()
+        }
+        join = log_join(recorded, dist.get_process_group_ranks(self._workers))
+        return _StartedGroup((request,), watch(join, future), decode)
 
-    def _record(self, pattern: Pattern, request: Request, size: int | Fraction) -> None:
-        """Add a message to the ledger, where it counts once for all devices of a worker."""
+    def _record(self, pattern: Pattern, request: Request, size: int | Fraction) -> Bytes:
+        """Add a message to the ledger, once for all devices of a worker; return its bytes there."""
         num_ranks = self._num_devices
         if pattern != "send":
             num_ranks *= self._workers.size()
         if request.is_vector:
             size *= self._num_devices
         record_message(pattern, "data", num_ranks, size)
+        return float(size)
 
     def _wait_for_groups(self, num_unawaited: int) -> list[_StartedGroup]:
         """Wait for all but the latest groups, and return those that have arrived."""

@@ -17,6 +17,7 @@ from rehearsal.calibration.backend.async_training.flat_parameters import (
     flatten_parameters,
     load_flat_parameters,
 )
+from rehearsal.calibration.backend.communication.p2p_collectives import P2PCommunicator
 from rehearsal.simulator.planning.network.neighbor_graphs import NeighborLists
 from rehearsal.simulator.planning.sections.synchronization import SynchronizationSection
 from rehearsal.simulator.prediction.workers.gossip_graphs import (
@@ -38,7 +39,13 @@ class GossipExchange:
     ) -> None:
         """Compute each round's gossip peers."""
         self._parameters = parameters
-        self._group = group
+        self._peers = P2PCommunicator(
+            group_ranks=range(group.size()),
+            rank=group.rank(),
+            group=group,
+            timeout=None,
+            logged_as="send",
+        )
         self._is_push_sum = sync.exchange == "sgp"
         self._rounds = gossip_rounds(sync.exchange, neighbors)
         self._weights = [1.0] * len(neighbors)  # of all workers, so that none has to be sent
@@ -47,7 +54,7 @@ class GossipExchange:
     def __call__(self, steps: int) -> None:
         """Average the parameters with the neighbours scheduled for step number `steps`."""
         graph = self._rounds[(steps - 1) % len(self._rounds)]
-        rank = self._group.rank()
+        rank = self._peers.rank
         state = flatten_parameters(self._parameters)
         if self._bias is not None:
             state = state.add_(self._bias)
@@ -62,18 +69,12 @@ class GossipExchange:
 
     def _mix(self, state: torch.Tensor, senders: NeighborLists) -> None:
         """Send `state` to this round's receivers, and mix in place with what arrives."""
-        rank = self._group.rank()
-        group = self._group
+        peers = self._peers
+        rank = peers.rank
         received = {peer: torch.empty_like(state) for peer in senders[rank]}
-        transfers = [(dist.irecv, peer, buffer) for peer, buffer in received.items()]
-        transfers += [(dist.isend, peer, state) for peer in reverse_graph(senders)[rank]]
-        p2p_ops = [
-            dist.P2POp(op, data, group=group, group_peer=peer) for op, peer, data in transfers
-        ]
+        sends = [(peer, state) for peer in reverse_graph(senders)[rank]]
         # One batch: under NCCL, ranks that all receive first would wait for each other.
-        if p2p_ops:
-            for work in dist.batch_isend_irecv(p2p_ops):
-                work.wait()
+        peers.wait(peers.batch_isend_irecv(list(received.items()), sends))
         shares = [
             0.5 if self._is_push_sum else metropolis_weight(senders, rank, k) for k in received
         ]

@@ -23,6 +23,7 @@ from torch import nn
 
 from rehearsal.calibration.backend.async_training.flat_parameters import flatten_parameters
 from rehearsal.calibration.backend.communication.plain_messages import all_gather_value
+from rehearsal.calibration.backend.timelines.activity_log import log_blocked, log_hold
 from rehearsal.simulator.planning.sections.value_types import WritePolicy
 
 _SHARED_MEMORY_DIR = Path("/dev/shm")  # noqa: S108 - RAM-backed, where it exists
@@ -70,7 +71,8 @@ class SharedWeights:
         if not self._is_locked:
             yield
             return
-        fcntl.flock(self._lock_file, fcntl.LOCK_EX)
+        with log_hold():
+            fcntl.flock(self._lock_file, fcntl.LOCK_EX)
         try:
             yield
         finally:
@@ -82,8 +84,9 @@ class SharedWeights:
         self._lock_file.close()
 
     def _wait_for_turn(self, *_: Any) -> None:
-        while self._next_writer[0] != self._rank:
-            os.sched_yield()
+        with log_blocked(), log_hold():
+            while self._next_writer[0] != self._rank:
+                os.sched_yield()
 
     def _pass_turn(self, *_: Any) -> None:
         self._next_writer[0] = (self._rank + 1) % self._num_threads

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import product
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 import torch
 import torch.distributed as dist
@@ -35,6 +35,7 @@ from rehearsal.calibration.backend.communication.process_groups import ProcessGr
 from rehearsal.calibration.backend.measuring.comm_accounting import record_message
 from rehearsal.calibration.backend.parameter_servers.process_layout import num_processes
 from rehearsal.calibration.backend.processes.rank_loop import new_group
+from rehearsal.calibration.backend.timelines.activity_log import log_receive, log_send, watch
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.primitives.workload import Pattern
 
@@ -142,11 +143,32 @@ class PartitionLink(NamedTuple):
 
     def isend(self, values: Tensor) -> dist.Work | None:
         """Start sending `values` to the peer; return None if the tensor is empty."""
-        return dist.isend(values, self.peer, self.group) if len(values) else None
+        if not len(values):
+            return None
+        log_send(self.peer, values.nbytes)
+        return dist.isend(values, self.peer, self.group)
 
     def irecv(self, values: Tensor) -> dist.Work | None:
         """Start receiving into `values` from the peer; return None if the tensor is empty."""
-        return dist.irecv(values, self.peer, self.group) if len(values) else None
+        if not len(values):
+            return None
+        transfer = log_receive(self.peer, values.nbytes)
+        return cast("dist.Work", watch(transfer, dist.irecv(values, self.peer, self.group)))
+
+    def send_indices(self, indices: Tensor) -> None:
+        """Tell the server which elements of its shard this device owns."""
+        dist.send(torch.tensor([len(indices)]), self.peer, self.group)
+        if len(indices):
+            dist.send(indices, self.peer, self.group)
+
+    def recv_indices(self) -> Tensor:
+        """Receive what the device passed to `send_indices`."""
+        length = torch.empty(1, dtype=torch.int64)
+        dist.recv(length, self.peer, self.group)
+        indices = torch.empty(int(length), dtype=torch.int64)
+        if len(indices):
+            dist.recv(indices, self.peer, self.group)
+        return indices
 
 
 def connect_partitions(global_plan: ResolvedPlan, groups: ProcessGroups) -> list[PartitionLink]:
@@ -187,7 +209,7 @@ class ModelParallelClient(MultiDeviceClient):
         ):
             local_positions, shard_indices = _select_server_indices(indices, ranges)
             self._indices_by_server.append(local_positions)
-            _wait_all([link.isend(torch.tensor([len(local_positions)])), link.isend(shard_indices)])
+            link.send_indices(shard_indices)
 
     @override
     def push(self, values: Tensor, count: int = 1) -> None:
@@ -236,12 +258,7 @@ class PartitionChannel:
         """Receive the parameter indices that each device owns; pushes will arrive in `dtype`."""
         self._links = links
         self._dtype = dtype
-        self._indices = []
-        for link in links:
-            length = torch.empty(1, dtype=torch.int64)
-            _wait_all([link.irecv(length)])
-            self._indices.append(torch.empty(int(length), dtype=torch.int64))
-            _wait_all([link.irecv(self._indices[-1])])
+        self._indices = [link.recv_indices() for link in links]
 
     def recv(self) -> Tensor:
         """Receive one gradient push from each of the worker's devices, and merge them."""

@@ -27,6 +27,7 @@ from rehearsal.calibration.backend.async_training.connections import (
     PULL,
     PUSH,
     PUSH_AND_PULL,
+    STOP_COUNTING,
     WAIT_FOR_STEP,
     PeerConnection,
     ServerConnections,
@@ -59,6 +60,12 @@ from rehearsal.calibration.backend.async_training.sharded_lbfgs import ShardedLb
 from rehearsal.calibration.backend.compression.codecs import build_gradient_codec
 from rehearsal.calibration.backend.models import build_module
 from rehearsal.calibration.backend.processes.failures import is_peer_disconnect
+from rehearsal.calibration.backend.timelines.activity_log import (
+    AppliedPush,
+    log_hold,
+    log_push,
+    log_update,
+)
 from rehearsal.calibration.backend.training.local_model import TORCH_DTYPES
 from rehearsal.calibration.backend.training.optimizers import (
     get_optimizer_class_and_kwargs,
@@ -239,6 +246,8 @@ class AsyncParameterServer:
         self._pulled_versions = [0] * len(connections.peers)
         self._staleness: Counter[int] = Counter()
         self._num_dropped = 0
+        self._num_accepted = 0
+        self._finished_workers: set[int] = set()  # those whose timed periods are over
 
     def serve(self) -> RankReport:
         """Serve requests until the last worker has finished."""
@@ -254,7 +263,7 @@ class AsyncParameterServer:
             memory_peak=0,
             times=(),
             staleness=self._staleness,
-            num_dropped=self._num_dropped,
+            dropped_fraction=self._num_dropped / max(self._num_dropped + self._num_accepted, 1),
         )
 
     def _serve_worker(self, worker: int, connection: PeerConnection) -> None:
@@ -278,36 +287,54 @@ class AsyncParameterServer:
                 channel.send(self._handle_pull(worker, argument))
             elif request == PUSH_AND_PULL:
                 self._handle_push(worker, channel.recv(), 1)
-                connection.send_control(self._wait_for_step(argument))
+                connection.send_control(self._wait_for_step(worker, argument))
                 channel.send(self._handle_pull(worker, 0))
             elif request == WAIT_FOR_STEP:
-                connection.send_control(self._wait_for_step(argument))
+                connection.send_control(self._wait_for_step(worker, argument))
             elif request == GET_OPTIMIZER_STATE:
                 with self._condition:
                     states = flatten_optimizer_state(self._optimizer_entries)
                 connection.send_value(states)
+            elif request == STOP_COUNTING:
+                self._finished_workers.add(worker)
             elif request == BARRIER:
                 self._barrier(worker)
                 connection.send_control(0)
             else:
                 reply = self._handle_coordinator_request(worker, request, argument, work_item)
                 connection.send_control(reply)
+        self._finished_workers.add(worker)
 
     @torch.no_grad()
     def _handle_push(self, worker: int, values: torch.Tensor, count: int) -> None:
         """Accumulate a worker's pushed gradient or weight change, and update the shard if due."""
         with self._condition:
-            self._condition.wait_for(lambda: self._have_others_pulled(worker))
+            with log_hold(worker):
+                self._condition.wait_for(lambda: self._have_others_pulled(worker))
             self._coordinator.confirm_push(worker)
-            push_version = self._policy.version_at_push(worker)
-            if self._policy.accept_push(worker):
-                if self._num_barriers:  # timing starts at the first barrier
-                    self._staleness[push_version - self._pulled_versions[worker]] += count
-                self._push_sum += values
-                self._num_pushes += count
-                self._maybe_update()
-            elif self._num_barriers:
-                self._num_dropped += count
+            staleness = self._policy.version_at_push(worker) - self._pulled_versions[worker]
+            is_accepted = self._policy.accept_push(worker)
+            self._count_push(worker, staleness if is_accepted else None, count)
+            if is_accepted:
+                with log_update():
+                    self._push_sum += values
+                    self._num_pushes += count
+                    self._maybe_update()
+
+    def _count_push(self, worker: int, staleness: int | None, count: int) -> None:
+        """Add a push to the statistics if it is timed; without a staleness, it was dropped."""
+        num_counted = 0
+        # Timing starts at the first barrier.
+        is_timed = self._num_barriers and worker not in self._finished_workers
+        if is_timed and staleness is None:
+            self._num_dropped += count
+        elif is_timed and staleness is not None:
+            self._num_accepted += count
+            # Once the fast workers have finished, a slow one would no longer seem stale.
+            if not self._finished_workers:
+                self._staleness[staleness] += count
+                num_counted = count
+        log_push(AppliedPush(worker, self._connections.peers[worker].tag, staleness, num_counted))
 
     def _have_others_pulled(self, worker: int) -> bool:
         """Return whether all other workers have pulled the parameters that a push would change.
@@ -348,10 +375,11 @@ class AsyncParameterServer:
     def _handle_pull(self, worker: int, min_updates: int) -> torch.Tensor:
         """Return a copy of the shard, once the policy allows the worker to pull."""
         with self._condition:
-            while not self._policy.allow_pull(worker, min_updates):
-                # No push announces the end of a grace period, so wake up and check.
-                self._condition.wait(self._policy.time_until_update())
-                self._maybe_update()
+            with log_hold(worker):
+                while not self._policy.allow_pull(worker, min_updates):
+                    # No push announces the end of a grace period, so wake up and check.
+                    self._condition.wait(self._policy.time_until_update())
+                    self._maybe_update()
             self._pulled_versions[worker] = self._policy.version_at_pull(worker)
             self._condition.notify_all()
             # Copy under the lock: other threads may update the shard while it is being sent.
@@ -362,7 +390,7 @@ class AsyncParameterServer:
     ) -> int:
         """Answer a request for a batch piece (-1 if none), or a report that one is finished."""
         coordinator = self._coordinator
-        with self._condition:
+        with self._condition, log_hold(worker):
             if request == CLAIM_RESULT:
                 return coordinator.claim_result(batch, argument, worker)
             while (work_item := coordinator.assign_work_item(batch, worker)) is None:
@@ -371,9 +399,9 @@ class AsyncParameterServer:
                 self._condition.wait()
             return work_item
 
-    def _wait_for_step(self, step: int) -> int:
-        """Wait until all workers have pushed `step`; return the slowest one's step."""
-        with self._condition:
+    def _wait_for_step(self, worker: int, step: int) -> int:
+        """Hold a worker until all have pushed `step`; return the slowest one's step."""
+        with self._condition, log_hold(worker):
             self._condition.wait_for(lambda: self._policy.min_worker_step() >= step)
             return self._policy.min_worker_step()
 

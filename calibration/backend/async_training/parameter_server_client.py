@@ -15,6 +15,7 @@ from rehearsal.calibration.backend.async_training.connections import (
     PULL,
     PUSH,
     PUSH_AND_PULL,
+    STOP_COUNTING,
     TAKE_WORK_ITEM,
     WAIT_FOR_STEP,
     ServerConnections,
@@ -24,6 +25,7 @@ from rehearsal.calibration.backend.async_training.optimizer_state import (
     merge_state_shards,
 )
 from rehearsal.calibration.backend.compression.codecs import build_gradient_encoder
+from rehearsal.calibration.backend.timelines.activity_log import log_blocked, log_lost_step
 from rehearsal.simulator.planning.sections.synchronization import SynchronizationSection
 from rehearsal.simulator.primitives.compression.codecs import Codec
 
@@ -149,12 +151,20 @@ class ParameterServerClient:
 
     def claim_result(self, batch: int, work_item: int) -> bool:
         """Report a computed piece of a batch; return whether this worker finished it first."""
-        return bool(self._query_coordinator(CLAIM_RESULT, batch, work_item))
+        is_first = bool(self._query_coordinator(CLAIM_RESULT, batch, work_item))
+        if not is_first:
+            log_lost_step()
+        return is_first
 
     def barrier(self) -> None:
         """Wait until all surviving workers have reached this point."""
         self.wait_pending()
         self._query_all_servers(BARRIER, 0)
+
+    def stop_counting(self) -> None:
+        """Tell the servers that this worker's further pushes are not timed."""
+        for connection in self._connections.peers:
+            self._pending_works.append(connection.isend_control(STOP_COUNTING, 0, 0))
 
     def fetch_optimizer_state(self) -> FlatOptimizerState:
         """Return the servers' optimizer state for the full model."""
@@ -167,8 +177,9 @@ class ParameterServerClient:
 
     def wait_pending(self) -> None:
         """Wait until all transfers have arrived and the servers have applied them."""
-        for work in self._pending_works:
-            work.wait()
+        with log_blocked():
+            for work in self._pending_works:
+                work.wait()
         self._pending_works = []
 
     def close(self) -> None:

@@ -78,6 +78,7 @@ from rehearsal.calibration.backend.training.mixed_precision import (
 from rehearsal.calibration.backend.training.trainer import Trainer
 from rehearsal.calibration.backend.training.training_task import (
     RankReport,
+    StepProfile,
     TrainingTask,
 )
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
@@ -226,6 +227,13 @@ class AsyncWorker(Trainer):
         if not self._has_started and self.task.target_step_times:
             stagger_start(self.global_task, self._worker_index)
         self._has_started = True
+
+    @override
+    def profile_step(self, step_index: int) -> StepProfile:
+        """Profile a period, whose pushes add nothing to the measured staleness."""
+        if self.client is not None:
+            self.client.stop_counting()
+        return super().profile_step(step_index)
 
     @override
     def step(self, inputs: Any, targets: Any) -> None:

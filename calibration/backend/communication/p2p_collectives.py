@@ -34,11 +34,19 @@ from torch import Tensor, distributed
 from torch.distributed import ProcessGroup
 
 from rehearsal.calibration.backend.timed.rank_programs import count_participants
+from rehearsal.calibration.backend.timelines.activity_log import (
+    Transfer,
+    get_log,
+    log_receive,
+    log_send,
+    watch,
+)
 from rehearsal.simulator.algorithms.collectives.algorithm import CollectiveAlgorithm
 from rehearsal.simulator.algorithms.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.algorithms.collectives.options import DEFAULT_OPTIONS, CollectiveOptions
 from rehearsal.simulator.algorithms.collectives.rounds import NO_BLOCK, CollectiveStep
 from rehearsal.simulator.engines.routing.message_layout import MessageLayout
+from rehearsal.simulator.primitives.workload import Pattern
 from rehearsal.units import Bytes, Seconds
 
 _TAGS_PER_CHUNK = 100_000  # more than a step has ops, whose indices are their tags
@@ -127,6 +135,7 @@ class P2PCommunicator:
         tag: Distinguishes these messages from others in the same group.
         timeout: Per message [s]. None uses the group's timeout. Under NCCL, any other value blocks
             the host, and not only the stream.
+        logged_as: What the messages of a batch are in the `ActivityLog`. None omits them.
     """
 
     group_ranks: Sequence[int]
@@ -134,6 +143,7 @@ class P2PCommunicator:
     group: ProcessGroup | None = None
     tag: int = 0
     timeout: Seconds | None = 300.0
+    logged_as: Pattern | None = None
     sent_sizes: list[Bytes] = field(default_factory=list)
 
     @property
@@ -160,7 +170,21 @@ class P2PCommunicator:
             for p2p_fn, pairs in ((distributed.irecv, receives), (distributed.isend, sends))
             for peer, tensor in pairs
         ]
-        return distributed.batch_isend_irecv(p2p_ops) if p2p_ops else []
+        if not p2p_ops:
+            return []
+        if self.logged_as is None or get_log() is None:
+            return list(distributed.batch_isend_irecv(p2p_ops))
+        entries = list(map(self._log, p2p_ops))
+        works = distributed.batch_isend_irecv(p2p_ops)  # Gloo returns one for each op
+        return [watch(entry, work) for entry, work in zip(entries, works, strict=True)]
+
+    def _log(self, p2p_op: Any) -> Transfer | None:
+        """Log a send or a receive; return the entry of a receive."""
+        message = p2p_op.peer, p2p_op.tensor.nbytes, self.tag, self.logged_as
+        if p2p_op.op is distributed.irecv:
+            return log_receive(*message)
+        log_send(*message)
+        return None
 
     def wait(self, works: Sequence[Any]) -> None:
         """Wait for `works`; raise `RuntimeError` if a peer died or timed out."""

@@ -22,6 +22,7 @@ from rehearsal.calibration.backend.compression.reductions import (
 )
 from rehearsal.calibration.backend.measuring.comm_accounting import record_message
 from rehearsal.calibration.backend.parallelism.ddp import ReplicaGroup
+from rehearsal.calibration.backend.timelines.activity_log import log_join, watch
 from rehearsal.simulator.primitives.compression.arrays import cast
 from rehearsal.simulator.primitives.compression.codecs import (
     FLOAT_DTYPES,
@@ -48,10 +49,11 @@ def start_payload_all_reduce(
     bits = INTEGER_BITS.get(payload or "", 8 * values.element_size())
     num_copies = workers.copies.size() if workers.copies else 1
     num_ranks = devices_per_worker * num_copies * workers.group.size()
-    record_message(
-        "all-reduce", "data", num_ranks, devices_per_worker * Fraction(bits * len(values), 8)
-    )
-    return values, PendingReduction(_all_reduce(payload, workers, values), workers.group)
+    size = devices_per_worker * Fraction(bits * len(values), 8)
+    record_message("all-reduce", "data", num_ranks, size)
+    join = log_join({"all-reduce": float(size)}, dist.get_process_group_ranks(workers.group))
+    steps = (watch(join, work) for work in _all_reduce(payload, workers, values))
+    return values, PendingReduction(steps, workers.group)
 
 
 def _all_reduce(payload: str | None, workers: ReplicaGroup, values: Tensor) -> ReductionSteps:

@@ -29,6 +29,7 @@ from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.work_split import WorkSplit
 from rehearsal.simulator.prediction.results.step_breakdown import CommTableRow
 from rehearsal.simulator.prediction.rollout.record import Phases
+from rehearsal.simulator.prediction.workers.worker_timeline import WorkerTimeline
 from rehearsal.simulator.profiles.step_components import KernelClass
 from rehearsal.units import Bytes, Count, Flop, PerSecond, Ratio, Seconds
 
@@ -85,12 +86,15 @@ class ExecutionMeasurement:
         overlapped_fraction: The share of the compute time that communication overlapped there.
         failures: Why an observation is missing, by its name in a one-rank job.
         spans: Compute and communication intervals of one profiled step, by rank.
+        worker_timeline: The spans and messages of the timed steps. None unless they were asked for,
+            and on GPUs, in RL or if a rank has failed. The JSON omits it.
         period: Steps between parameter exchanges.
         is_periodic: Whether all periods have the same messages, unlike with random peers.
         failed_workers: Workers that died while the others continued.
         worker_steps_per_s: Throughput of each worker until the first one finishes.
         staleness: Histogram of how many parameter-server updates happen between a worker's pull and
-            its push; in RL, of the steps between a sample's first token and its update.
+            its push, until the first worker finishes; in RL, of the steps between a sample's first
+            token and its update.
         dropped_fraction: Fraction of steps whose gradients the servers dropped.
         changes: Plan keys that were overridden for this run.
         chosen_keys: The automatic choices with which it ran, such as `batch.micro`.
@@ -119,6 +123,7 @@ class ExecutionMeasurement:
     failures: Mapping[str, str] = field(default_factory=dict)
     losses: tuple[float, ...] = ()
     spans: tuple[ProfiledSpans, ...] = ()
+    worker_timeline: WorkerTimeline | None = None
     period: int = 1
     is_periodic: bool = True
     failed_workers: tuple[WorkerExit, ...] = ()
@@ -238,8 +243,7 @@ def aggregate_reports(
     worker_reports = reports[:num_alive]
     is_async = plan.synchronization.spec.has_independent_workers
     staleness = next((report.staleness for report in reports if report.staleness), {})
-    num_dropped = max(report.num_dropped for report in reports)
-    dropped_fraction = num_dropped / (num_dropped + sum(staleness.values())) if num_dropped else 0.0
+    dropped_fraction = max(report.dropped_fraction for report in reports)
     step_rates: tuple[PerSecond, ...] = ()
     if is_async:
         worker_leader_reports = worker_reports[:: devices_per_worker(plan)]

@@ -82,7 +82,9 @@ class GradientTransport:
         """Start one batch of `(global rank, tensor)` messages. Keep the tensors until it ends."""
         ranks = range(self._group.size())
         _, tensor = (receives or sends)[0]
-        peers = P2PCommunicator(group_ranks=ranks, rank=self._rank, group=self._group, timeout=None)
+        peers = P2PCommunicator(
+            group_ranks=ranks, rank=self._rank, group=self._group, timeout=None, logged_as="send"
+        )
         return self.start(
             "send", lambda: peers.wait(peers.batch_isend_irecv(receives, sends)), tensor
         )

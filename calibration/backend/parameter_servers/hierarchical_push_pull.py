@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator, Sequence
 from dataclasses import replace
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 import torch
 from torch import Tensor
@@ -29,8 +29,9 @@ from rehearsal.calibration.backend.parameter_servers.tensor_slices import (
     total_length,
     write_slices,
 )
+from rehearsal.calibration.backend.timelines.activity_log import log_done, log_join
 from rehearsal.simulator.algorithms.collectives import COLLECTIVE_ALGORITHMS, CollectiveOptions
-from rehearsal.simulator.algorithms.collectives.algorithm import CollectivePattern
+from rehearsal.simulator.primitives.workload import Pattern
 
 
 class ServerGroups(NamedTuple):
@@ -78,7 +79,10 @@ class ReductionLevel(NamedTuple):
         return index if 0 <= index < self.num_servers else None
 
     def start(
-        self, pattern: CollectivePattern, slices_by_server: list[TensorSlices], blocks: list[Tensor]
+        self,
+        pattern: Literal["push", "pull"],
+        slices_by_server: list[TensorSlices],
+        blocks: list[Tensor],
     ) -> PendingRound:
         """Start this process's sends and receives of a push or pull, omitting empty messages."""
         options = CollectiveOptions(num_servers=self.num_servers, is_colocated=self.is_colocated)
@@ -90,7 +94,7 @@ class ReductionLevel(NamedTuple):
         sends, receives = rounds[0] if rounds else P2PRound((), ())
         sends = _drop_empty(sends, slices_by_server)
         receives = _drop_empty(receives, slices_by_server)
-        communicator = self.communicator
+        communicator = replace(self.communicator, logged_as=pattern)
         if pattern == "pull":
             communicator = replace(communicator, group=self.pull_group)
         return start_round(P2PRound(sends, receives), blocks, communicator)
@@ -112,8 +116,9 @@ def sum_on_devices(route: PushRoute, group: ProcessGroup, device: str) -> PushRo
 class PendingTransfer:
     """A gradient push or parameter pull in progress; `finish` runs its remaining levels."""
 
-    def __init__(self, steps: Generator[None, None, Tensor | None]) -> None:
+    def __init__(self, op: Pattern, steps: Generator[None, None, Tensor | None]) -> None:
         self._steps = steps
+        self._join = log_join({op: 0.0})  # a synchronous timeline takes its sizes from the ledger
         # Run to the first `yield`, which posts the messages of the first level.
         next(steps)
 
@@ -123,6 +128,7 @@ class PendingTransfer:
             try:
                 next(self._steps)
             except StopIteration as stop:
+                log_done(self._join)
                 result: Tensor | None = stop.value
                 return result
 

@@ -94,7 +94,7 @@ class HostProcess:
             for endpoint, server in self._endpoints:
                 slices = endpoint.pushes[bucket_index]
                 push_steps = push(endpoint.route, None, slices, self._layout.push_dtype)
-                grad_sum = PendingTransfer(push_steps).finish()
+                grad_sum = PendingTransfer("push", push_steps).finish()
                 if grad_sum is not None:
                     server.update(bucket_index, grad_sum)
                 if not self._layout.segments:
@@ -151,4 +151,4 @@ class HostProcess:
     ) -> PendingTransfer:
         dtype = self._layout.pull_dtype
         values = server.read_slices(get_owned_slices(endpoint.route, slices), dtype)
-        return PendingTransfer(pull(endpoint.route, values, slices, dtype))
+        return PendingTransfer("pull", pull(endpoint.route, values, slices, dtype))

@@ -11,6 +11,7 @@ from rehearsal.calibration.backend.parameter_servers.tensor_slices import (
     TensorSlice,
     TensorSlices,
 )
+from rehearsal.calibration.backend.timelines.activity_log import log_update
 from rehearsal.calibration.backend.training.optimizers import make_optimizer
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.units import Count
@@ -68,7 +69,8 @@ class ParameterServer:
         for tensor_slice, grad in zip(slices, mean_grad.split(lengths), strict=True):
             parameter = self._parameter_by_slice[tensor_slice]
             parameter.grad = grad.to(parameter)
-        optimizer.step()
+        with log_update():
+            optimizer.step()
         optimizer.zero_grad(set_to_none=True)
 
     def read_slices(self, slices: TensorSlices, dtype: torch.dtype) -> Tensor:

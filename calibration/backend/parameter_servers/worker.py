@@ -39,6 +39,7 @@ from rehearsal.calibration.backend.parameter_servers.tensor_slices import (
     pack_slices,
     total_length,
 )
+from rehearsal.calibration.backend.timelines.activity_log import log_blocked
 from rehearsal.calibration.backend.training.training_task import TrainingTask
 
 
@@ -126,7 +127,9 @@ class ParameterServerWorker:
         ]
         values = pack_slices(gradients, slices, self._layout.push_dtype)
         self._record_message("push", values.nbytes)
-        transfer = PendingTransfer(push(self._route, values, slices, self._layout.push_dtype))
+        transfer = PendingTransfer(
+            "push", push(self._route, values, slices, self._layout.push_dtype)
+        )
         self._pending_pushes.append(transfer)
         if not self._pulls and is_send_only(self._route):
             self._start_pull(slices)
@@ -135,7 +138,7 @@ class ParameterServerWorker:
         dtype = self._layout.pull_dtype
         self._record_message("pull", total_length(slices) * dtype.itemsize)
         owned_values = self._server.read_slices(get_owned_slices(self._route, slices), dtype)
-        transfer = PendingTransfer(pull(self._route, owned_values, slices, dtype))
+        transfer = PendingTransfer("pull", pull(self._route, owned_values, slices, dtype))
         self._pending_pulls.append((slices, transfer))
 
     def _finish_pull(self) -> None:
@@ -158,5 +161,5 @@ class ParameterServerWorker:
 def _finish_profiled(pattern: str, transfer: PendingTransfer) -> torch.Tensor | None:
     """Finish a transfer inside a named profiler range, and return its result."""
     # `step_profiler` counts ranges with this prefix as communication.
-    with record_function(f"served:{pattern}"):
+    with record_function(f"served:{pattern}"), log_blocked():
         return transfer.finish()

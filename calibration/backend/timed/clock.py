@@ -16,14 +16,20 @@ def sleep_until(deadline: Seconds) -> None:
 
 
 class CompletionEvent:
-    """The completion of an op, for which other threads can wait."""
+    """The completion of an op, for which other threads can wait.
+
+    Fields:
+        time: When it was set, on the monotonic clock.
+    """
 
     def __init__(self) -> None:
+        self.time: Seconds = 0.0
         self._event = Event()
         self._error: BaseException | None = None
 
     def set(self, error: BaseException | None = None) -> None:
         """Mark the op as finished, or as failed with `error`."""
+        self.time = time.monotonic()
         self._error = error
         self._event.set()
 

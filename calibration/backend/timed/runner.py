@@ -19,13 +19,19 @@ from rehearsal.calibration.backend.emulated_network.traffic_shaping import Traff
 from rehearsal.calibration.backend.errors import ExecutionError
 from rehearsal.calibration.backend.processes.local_world import LocalWorld, WorldTimeouts
 from rehearsal.calibration.backend.processes.plan_ranks import PlanRanks
+from rehearsal.calibration.backend.processes.rank_loop import RankFn
 from rehearsal.calibration.backend.processes.rank_placement import emulated_slots
-from rehearsal.calibration.backend.timed.rank_programs import MessageKind, build_rank_programs
+from rehearsal.calibration.backend.timed.rank_programs import (
+    MessageKind,
+    RankProgram,
+    build_rank_programs,
+)
 from rehearsal.calibration.backend.timed.task import (
     ReplayOptions,
     TimedRankResult,
     run_rank_program,
 )
+from rehearsal.calibration.backend.timelines.activity_log import ActivityLog, run_logged, split_logs
 from rehearsal.calibration.host_resources import count_usable_cores
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.results.step_breakdown import CommTableRow
@@ -47,6 +53,7 @@ class TimedExecution(NamedTuple):
         cpu_share: Fraction of the machine's CPUs that the ranks kept busy.
         load: The load average at the start of the run.
         timeline: The timeline of the median step.
+        logs: What each rank did when; empty unless asked for.
     """
 
     step_times: tuple[Seconds, ...]
@@ -55,6 +62,7 @@ class TimedExecution(NamedTuple):
     cpu_share: Ratio
     load: float
     timeline: Timeline
+    logs: Sequence[ActivityLog] = ()
 
     @property
     def step_time(self) -> Seconds:
@@ -72,6 +80,7 @@ def run_timed(  # noqa: PLR0913 - all but the job are options
     make_context: Callable[[EmulatedNetwork, LocalWorld], AbstractContextManager[object]]
     | None = None,
     on_progress: Callable[[str], None] = lambda _: None,
+    is_logged: bool = False,
 ) -> TimedExecution:
     """Replay a job on an emulated network: send its messages, and sleep for its kernels.
 
@@ -83,6 +92,7 @@ def run_timed(  # noqa: PLR0913 - all but the job are options
         timeout: Per message [s].
         make_context: Builds a context around the execution, for example to inject faults.
         on_progress: Receives the progress messages of rank 0.
+        is_logged: Whether the result has the ranks' `logs`.
 
     Raises:
         UnrunnableError: The job has communication that cannot be executed.
@@ -101,9 +111,9 @@ def run_timed(  # noqa: PLR0913 - all but the job are options
         ) as world:
             context = make_context(network, world) if make_context else nullcontext()
             with context:
-                task = partial(run_rank_program, rank_programs=rank_programs, options=options)
-                results: list[TimedRankResult] = world.run(task, on_progress=on_progress)
-    return _aggregate_results(job, results, load_average)
+                task = _build_task(rank_programs, options, is_logged=is_logged)
+                results, logs = split_logs(world.run(task, on_progress=on_progress))
+    return _aggregate_results(job, results, load_average)._replace(logs=logs)
 
 
 def run_timed_on_ranks(  # noqa: PLR0913 - the options of `run_timed`
@@ -114,10 +124,11 @@ def run_timed_on_ranks(  # noqa: PLR0913 - the options of `run_timed`
     slowdowns: Sequence[Sequence[Ratio]],
     timeout: Seconds,
     on_progress: Callable[[str], None],
+    is_logged: bool = False,
 ) -> TimedExecution:
-    """Replay a job as `run_timed` does, but on the network of a launched job."""
+    """Replay a job as `run_timed` does, but in a launched job, whose rank 0 gets the logs."""
     options = ReplayOptions(repeats, timeout, slowdowns)
-    task = partial(run_rank_program, rank_programs=build_rank_programs(job), options=options)
+    task = _build_task(build_rank_programs(job), options, is_logged=is_logged)
     load_average = os.getloadavg()[0]
 
     def summarize(results: Sequence[TimedRankResult]) -> TimedExecution:
@@ -125,7 +136,16 @@ def run_timed_on_ranks(  # noqa: PLR0913 - the options of `run_timed`
         # The spans are too many to send to every process.
         return timed_execution._replace(timeline=replace(timed_execution.timeline, spans=()))
 
-    return ranks.combine(ranks.run(task, "gloo", on_progress), summarize)
+    outcomes = ranks.run(task, "gloo", on_progress)
+    results, logs = split_logs(outcomes or [])
+    return ranks.combine(results or None, summarize)._replace(logs=logs)
+
+
+def _build_task(
+    programs: Sequence[RankProgram], options: ReplayOptions, *, is_logged: bool
+) -> RankFn:
+    task = partial(run_rank_program, rank_programs=programs, options=options)
+    return partial(run_logged, task) if is_logged else task
 
 
 def create_network(plan: ResolvedPlan, shaping: TrafficShaping | None = None) -> EmulatedNetwork:

@@ -30,6 +30,7 @@ import torch
 from torch import Tensor, distributed
 from torch.distributed import ProcessGroup, Work
 
+from rehearsal.calibration.backend.communication.clock_offset import measure_clock_offset
 from rehearsal.calibration.backend.communication.p2p_collectives import (
     P2PCommunicator,
     run_predicted_collective,
@@ -46,14 +47,20 @@ from rehearsal.calibration.backend.timed.rank_programs import (
     RankOp,
     RankProgram,
 )
-from rehearsal.simulator.primitives.workload import Stream
+from rehearsal.calibration.backend.timelines.activity_log import (
+    MAX_FLAG_BYTES,
+    log_done,
+    log_join,
+    log_kernels,
+    log_period,
+)
+from rehearsal.simulator.primitives.workload import DATA_PARALLEL_AXES, SERVER_PATTERNS, Stream
 from rehearsal.units import Bytes, Count, Ratio, Seconds
 
 _DTYPE_BYTES = 4  # float32
 
 _START_DELAY: Seconds = 0.02  # between agreeing on a start time and that time
 _START_DELAY_PER_RANK: Seconds = 0.005  # extra time for each rank to wake up
-_NUM_CLOCK_PROBES = 8
 
 
 class TimedRankResult(NamedTuple):
@@ -113,7 +120,8 @@ def run_rank_program(
         receives = executor.post_receives()
         start_time = wait_for_start()
         cpu_start = time.process_time()
-        op_times_by_step.append(executor.run_step(receives, start_time))
+        with log_period(start_time):
+            op_times_by_step.append(executor.run_step(receives, start_time))
         cpu_time += time.process_time() - cpu_start
     return TimedRankResult(
         op_times_by_step, executor.wire_bytes, executor.message_sizes, data_errors, cpu_time
@@ -129,28 +137,6 @@ def list_comm_streams(rank_programs: Sequence[RankProgram]) -> tuple[Stream, ...
         if rank_op.call is not None
     }
     return tuple(sorted(streams))
-
-
-def measure_clock_offset(rank_context: RankContext) -> Seconds:
-    """Return how far rank 0's monotonic clock is ahead of this rank's; all ranks call this.
-
-    As in NTP, the shortest of several round trips is taken to be symmetric.
-    """
-    clock = torch.zeros(1, dtype=torch.float64)
-    if rank_context.rank == 0:
-        for peer in range(1, rank_context.world_size):
-            for _ in range(_NUM_CLOCK_PROBES):
-                distributed.recv(clock, peer)
-                distributed.send(clock.fill_(time.monotonic()), peer)
-        return 0.0
-    offset_by_round_trip = {}
-    for _ in range(_NUM_CLOCK_PROBES):
-        sent = time.monotonic()
-        distributed.send(clock, 0)
-        distributed.recv(clock, 0)
-        received = time.monotonic()
-        offset_by_round_trip[received - sent] = float(clock) - (sent + received) / 2
-    return offset_by_round_trip[min(offset_by_round_trip)]
 
 
 def agree_on_start_time(
@@ -373,6 +359,7 @@ class _StepExecution:
 
     def _stream_loop(self, queue: SimpleQueue[tuple[RankOp, Seconds] | None]) -> None:
         """Execute the ops of one stream in order."""
+        free_time = self.start_time
         while (queued_op := queue.get()) is not None:
             rank_op, launch_time = queued_op
             completion = self.completions[rank_op.op_index]
@@ -383,6 +370,11 @@ class _StepExecution:
                 self.errors.append(error)
                 # Complete the op anyway, or the ops that depend on it would wait forever.
                 completion.set(error)
+            if rank_op.call is None:
+                # From when they could start, or this thread's wake-up would look like a pause.
+                ready_times = (self.completions[each].time for each in rank_op.dependencies)
+                log_kernels(max([free_time, *ready_times]), completion.time)
+            free_time = completion.time
 
     def _execute_op(self, rank_op: RankOp, launch_time: Seconds) -> None:
         for dependency in rank_op.dependencies:
@@ -402,12 +394,19 @@ class _StepExecution:
         )
         tensor = executor.tensors[rank_op.op_index]
         message_layout = call.spec
+        pattern, axis = call.kind
+        join = None
+        if axis in DATA_PARALLEL_AXES and message_layout.size > MAX_FLAG_BYTES:
+            join = log_join({pattern: message_layout.size})
+        if pattern in SERVER_PATTERNS:
+            communicator.logged_as = pattern
         if call.is_async_send:
             self.open_sends.append((communicator, communicator.isend(1, tensor)))
         elif message_layout.pattern == "send":
             executor.send(rank_op.op_index, tensor, communicator)
         else:
             run_predicted_collective(message_layout, tensor, communicator)
+        log_done(join)
         self.wire_bytes += communicator.wire_bytes
         if call.group_rank == 0:
             num_bytes = float(tensor.numel() * tensor.element_size())

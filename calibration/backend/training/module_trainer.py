@@ -29,6 +29,11 @@ from rehearsal.calibration.backend.parallelism.gradient_reduction import (
 )
 from rehearsal.calibration.backend.private_api.torch_api import tree_map_only
 from rehearsal.calibration.backend.processes.rank_loop import RankContext, format_root_cause
+from rehearsal.calibration.backend.timelines.activity_log import (
+    log_gradient_sync,
+    log_step,
+    watch_gradients,
+)
 from rehearsal.calibration.backend.training.local_model import TORCH_DTYPES
 from rehearsal.calibration.backend.training.mixed_precision import optimizer_tensors
 from rehearsal.calibration.backend.training.optimizers import make_optimizer
@@ -96,6 +101,7 @@ class ModuleTrainer:
         self._inputs = tree_map_only(torch.Tensor, partial(self._to_device, input_dtype), inputs)
         self._module = self._wrap_module(traced)
         self._trainable_parameters = [*map(module.get_parameter, traced.trainable_names)]
+        watch_gradients(self._trainable_parameters)
         self._optimizer = make_optimizer(plan, self._trainable_parameters)
         self._losses: list[float] = []
         self._grad_norm = 0.0
@@ -149,12 +155,17 @@ class ModuleTrainer:
         dist.barrier()
 
     def _step(self) -> None:
+        with log_step():
+            self._train()
+
+    def _train(self) -> None:
         num_microbatches = self._num_microbatches
         self._optimizer.zero_grad()
         losses = [
             self._forward_backward(is_last=n == num_microbatches - 1)
             for n in range(num_microbatches)
         ]
+        log_gradient_sync()  # DDP and FSDP have reduced the gradients within `backward`
         is_sharded = self._sharding is not None and self._groups.group_size("shard") > 1
         norm_groups = [self._groups.group("shard")] if is_sharded else []
         gradients = [parameter.grad for parameter in self._trainable_parameters]

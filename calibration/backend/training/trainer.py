@@ -42,6 +42,13 @@ from rehearsal.calibration.backend.plan_support.attention_choice import find_att
 from rehearsal.calibration.backend.private_api.torch_api import tree_leaves
 from rehearsal.calibration.backend.processes.rank_environment import describe_environment
 from rehearsal.calibration.backend.processes.rank_loop import RankContext
+from rehearsal.calibration.backend.timelines.activity_log import (
+    log_gradient_sync,
+    log_passes_end,
+    log_period,
+    log_step,
+    watch_gradients,
+)
 from rehearsal.calibration.backend.training.batches import get_local_batch
 from rehearsal.calibration.backend.training.chunked_loss import build_chunked_loss
 from rehearsal.calibration.backend.training.fixed_point import (
@@ -116,7 +123,8 @@ def measure_steps(
             run_step = trainer.prepare_step(step_index)
             device.synchronize()  # the barrier is Gloo's, and does not wait for a GPU
             trainer.barrier()
-            step_times.append(device.measure_time(run_step))
+            with log_period():
+                step_times.append(device.measure_time(run_step))
         observations: dict[str, Any] = {
             "allocated_peak": device.peak_memory(),
             "reserved_peak": device.peak_reserved_memory(),
@@ -206,6 +214,7 @@ class Trainer:
             for name, parameter in self.local_model.parameters().items()
             if parameter.requires_grad
         }
+        watch_gradients(self.parameters.values())
 
         # All ranks must agree on an overflow. If the gradient norm omits the parameters of other
         # ranks, such as their experts, that takes an all-reduce of its own.
@@ -271,6 +280,10 @@ class Trainer:
 
     def step(self, inputs: Any, targets: Any) -> None:
         """Run one training step."""
+        with log_step():
+            self._train_on(inputs, targets)
+
+    def _train_on(self, inputs: Any, targets: Any) -> None:
         is_tensor_parallel = self.plan.parallelism.tensor > 1
         if self.plan.training.set_to_none or self.plan.parallelism.zero or self.server_worker:
             self.optimizer.zero_grad()
@@ -452,11 +465,13 @@ class Trainer:
         """Finish the gradient reductions and the gradient norm; a no-op with parameter servers."""
         if self.server_worker is not None:
             return
+        log_passes_end()
         if self.zero2_optimizer is not None:
             self.zero2_optimizer.finish_reductions()
         plan = self.plan
         parallelism = self.plan.parallelism
         self.gradient_reducer.finish()
+        log_gradient_sync()
         if not plan.training.post_validation:
             is_sharded = has_sharded_gradients(plan) and parallelism.shard > 1
             axes: list[Axis] = ["shard"] if is_sharded else []

@@ -30,13 +30,13 @@ from rehearsal.simulator.prediction.step.job import Job
 from rehearsal.simulator.prediction.step.partitioning import schedule_plan
 from rehearsal.simulator.prediction.step.schedule_choice import choose_schedule
 from rehearsal.simulator.prediction.workers.push_chunks import PushBucket
-from rehearsal.simulator.prediction.workers.scheme_recording import Recording
+from rehearsal.simulator.prediction.workers.scheme_cycle import Recording
 from rehearsal.simulator.primitives.schedules.actions import Schedule
 from rehearsal.simulator.primitives.scheme_functions.usage import Storage
 from rehearsal.simulator.primitives.workload import Axis, Pattern
 from rehearsal.simulator.profiles.step_components import KernelClass
 from rehearsal.simulator.timing.scheduled_plan import ScheduledPlan
-from rehearsal.units import Bytes, Flop, Seconds
+from rehearsal.units import Bytes, Flop, Ratio, Seconds
 
 DeviceName = Literal["cpu", "cuda"]
 
@@ -236,8 +236,8 @@ class RankReport:
             layers split by output feature.
         trained_parameters: Final parameters, by their names in the full model.
         staleness: On a parameter server, a histogram of the number of updates between a worker's
-            pull and its push.
-        num_dropped: Gradients that a server dropped.
+            pull and its push, until the first worker has finished its timed steps.
+        dropped_fraction: The share of the timed gradients that a server dropped.
         python_sends: The algorithms that ran in place of NCCL's all-reduce.
     """
 
@@ -259,7 +259,7 @@ class RankReport:
     gradient_norm: float = 0.0
     trained_parameters: Mapping[str, Any] = field(default_factory=dict)
     staleness: Mapping[int, int] | None = None
-    num_dropped: int = 0
+    dropped_fraction: Ratio = 0.0
     python_sends: Iterable[str] = ()
 
 

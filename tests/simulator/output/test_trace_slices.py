@@ -76,7 +76,7 @@ def test_concurrent_collectives_of_a_run_are_written_and_read_back(tmp_path, oth
     ]
     comparison = SimpleNamespace(
         predicted=simulate(make_small_plan(data=2, pipeline=2)),
-        measured=SimpleNamespace(spans=[spans, spans]),
+        measured=SimpleNamespace(spans=[spans, spans], worker_timeline=None),
         other_hardware=other_hardware,
     )
     path = tmp_path / "both.json"

@@ -55,6 +55,7 @@ from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402
 from rehearsal.simulator.prediction.workers.push_chunks import list_push_buckets  # noqa: E402
 from rehearsal.simulator.prediction.workers.worker_neighbors import find_neighbors  # noqa: E402
 from tests.calibration.backend.small_plans import MLP, make_plan  # noqa: E402
+from tests.calibration.backend.timelines.timeline_law import train_async_with_law  # noqa: E402
 from tests.oracles.reference_training import max_relative_error, params_to_numpy  # noqa: E402
 
 TOLERANCE = 5e-6
@@ -471,9 +472,7 @@ def test_async_scheme_learns_the_reference_weights_and_sends_the_predicted_messa
     assert (len(task.push_buckets) > 1) == ("bucket" in sync_keys)
     averages_on_cables = case.endswith("on cables") and plan.synchronization.all_reduces_parameters
     assert bool(task.all_reduce_specs) == averages_on_cables
-    reports = worlds.run(
-        partial(train_async, task, freeze_plan(plan)), num_processes(freeze_plan(plan))
-    )
+    reports = train_async_with_law(worlds, task, freeze_plan(plan))
     if not is_nondeterministic:
         worker_reports = reports[: plan.world_size]
         for report, expected in zip(worker_reports, train_reference(plan, exchange), strict=True):
@@ -495,9 +494,7 @@ def test_dynamic_steps_give_a_slow_worker_fewer_local_steps_per_period(worlds):
     task = build_task(
         build_job(build_local_plan(freeze_plan(plan))), warm_up=1, steps=1, periods=periods
     )
-    reports = worlds.run(
-        partial(train_async, task, freeze_plan(plan)), num_processes(freeze_plan(plan))
-    )
+    reports = train_async_with_law(worlds, task, freeze_plan(plan))
     assert [len(report.losses) for report in reports[:3]] == [12, 12, 6]
     measured = aggregate_reports(freeze_plan(plan), 1, reports)
     assert not ExecutionComparison("", simulate(plan), measured).comm_mismatches
@@ -615,7 +612,7 @@ def test_hogwild_threads_share_weights_and_send_nothing(worlds):
     task = build_task(
         build_job(build_local_plan(process_plan)), warm_up=1, steps=3, return_parameters=True
     )
-    reports = worlds.run(partial(train_async, task, process_plan), num_processes(process_plan))
+    reports = train_async_with_law(worlds, task, process_plan)
     rank0_parameters, rank1_parameters = (report.trained_parameters for report in reports)
     assert max_relative_error(rank0_parameters, rank1_parameters) == 0
     assert max_relative_error(rank0_parameters, params_to_numpy(build_network(plan))) > TOLERANCE

@@ -3,19 +3,15 @@
 A sharded worker must learn what the same worker learns on one device.
 """
 
-from functools import partial
-
 import pytest
 
 torch = pytest.importorskip("torch")
 
 from rehearsal import simulate  # noqa: E402
-from rehearsal.calibration.backend.async_training.rank_main import train_async  # noqa: E402
 from rehearsal.calibration.backend.async_training.worker_plans import build_local_plan  # noqa: E402
 from rehearsal.calibration.backend.execution_options import ExecutionOptions  # noqa: E402
 from rehearsal.calibration.backend.measuring.measurement import aggregate_reports  # noqa: E402
 from rehearsal.calibration.backend.models import build_module  # noqa: E402
-from rehearsal.calibration.backend.parameter_servers.process_layout import num_processes  # noqa: E402
 from rehearsal.calibration.backend.plan_support.plan_as_run import plan_for_backend  # noqa: E402
 from rehearsal.calibration.backend.plan_support.plan_checks import check_runnable  # noqa: E402
 from rehearsal.calibration.backend.training.training_task import build_task  # noqa: E402
@@ -23,6 +19,7 @@ from rehearsal.calibration.backend.validating.validation import ExecutionCompari
 from rehearsal.simulator.prediction.freeze import freeze_plan  # noqa: E402
 from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402
 from tests.calibration.backend.small_plans import GPT, LLAMA, LOCALLY_CONNECTED, MLP, make_plan  # noqa: E402
+from tests.calibration.backend.timelines.timeline_law import train_async_with_law  # noqa: E402
 from tests.oracles.reference_training import max_relative_error, params_to_numpy  # noqa: E402
 
 TOLERANCE = 2e-5
@@ -56,9 +53,7 @@ def train_and_check_communication(worlds, plan):
     task = build_task(
         build_job(build_local_plan(freeze_plan(plan))), warm_up=2, steps=1, return_parameters=True
     )
-    reports = worlds.run(
-        partial(train_async, task, freeze_plan(plan)), num_processes(freeze_plan(plan))
-    )
+    reports = train_async_with_law(worlds, task, freeze_plan(plan))
     measured = aggregate_reports(freeze_plan(plan), 2, reports)
     assert measured.comm_table
     assert not ExecutionComparison(

@@ -18,6 +18,7 @@ from rehearsal.calibration.backend import runner  # noqa: E402
 from rehearsal.calibration.backend.async_training.checkpoint import load_checkpoint  # noqa: E402
 from rehearsal.calibration.backend.models import build_module, get_loss_function, make_random_batch  # noqa: E402
 from rehearsal.calibration.backend.processes import plan_ranks  # noqa: E402
+from rehearsal.calibration.backend.timelines.activity_log import split_logs  # noqa: E402
 from rehearsal.calibration.backend.validating.validation import Validation, predict_and_run  # noqa: E402
 from rehearsal.simulator.errors import PlanError  # noqa: E402
 from rehearsal.simulator.prediction.resolve import resolve_plan  # noqa: E402
@@ -28,6 +29,7 @@ from tests.calibration.backend.processes.test_launchers import free_port, run_co
 from tests.calibration.backend.small_plans import GPT, MLP, make_plan  # noqa: E402
 from tests.calibration.backend.test_run_and_validate_commands import run_cli  # noqa: E402
 from tests.calibration.backend.timed.timed_plans import make_plan_mapping, needs_emulation  # noqa: E402
+from tests.calibration.backend.timelines.timeline_law import check_relaxed_timeline  # noqa: E402
 from tests.samples import scheme_functions  # noqa: E402
 from tests.samples.scheme_functions import d_psgd, diloco, gradient_tracking, local_sgd, sgp  # noqa: E402
 
@@ -111,13 +113,15 @@ def run_plan(worlds, plan, **options):
     @contextmanager
     def start_world(plan, _):
         def run(task, **_):
-            reports.extend(worlds.run(task, plan.world_size))
-            return reports
+            results = worlds.run(task, plan.world_size)
+            reports.extend(split_logs(results)[0])
+            return results
 
         yield SimpleNamespace(run=run)
 
     execution_options = replace(
-        runner.ExecutionOptions(warm_up=2, steps=2, is_profiled=False), **options
+        runner.ExecutionOptions(warm_up=2, steps=2, is_profiled=False, keeps_timeline=True),
+        **options,
     )
     with (
         mock.patch.object(plan_ranks, "start_world", start_world),
@@ -125,6 +129,8 @@ def run_plan(worlds, plan, **options):
     ):
         comparison = predict_and_run("plan", plan, execution_options)
     assert comparison.comm_mismatches == []
+    measured = comparison.measured
+    check_relaxed_timeline(measured.worker_timeline, resolve_plan(plan), reports, measured)
     return comparison, reports
 
 
@@ -374,6 +380,7 @@ def test_gradients_and_messages_take_their_time_on_an_emulated_network(capsys, t
 
 def test_function_of_a_file_runs_under_torchrun(tmp_path):
     arguments = list_validate_arguments(make_plan(MLP, synchronization__scheme=d_psgd), tmp_path)
+    arguments += ["--plot-timeline", str(plot := tmp_path / "workers.svg")]
     torchrun = [
         "-m",
         "torch.distributed.run",
@@ -385,3 +392,4 @@ def test_function_of_a_file_runs_under_torchrun(tmp_path):
     command = [*torchrun, "--master-port", free_port(), "-m", "rehearsal", *arguments]
     (out,) = run_concurrently([(command, {})])
     assert json.loads(out)["ledger_equal"]
+    assert "measured: 1 send per step" in plot.read_text()

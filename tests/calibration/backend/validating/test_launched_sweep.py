@@ -103,12 +103,14 @@ def test_one_torchrun_job_validates_sizes_and_schemes_and_calibrates(
 def test_replayed_kernels_run_on_one_and_on_two_launched_nodes(tmp_path):
     sweep = ["--over", "nodes=1,2", "--over", "parallelism=data,pipeline", "--compute", "timed"]
     options = ["--steps", "1", "--set", "overlap_sends=false", "--set", "framework=megatron"]
+    options += ["--plot-timeline", "workers.svg"]
     with start_job(srun_commands(*VALIDATE, *sweep, *options), tmp_path) as processes:
         for process in processes:
             process.communicate(timeout=280)
     document = read_validation(tmp_path)
     assert [point["run"] for point in document["points"]] == [0, 0, 1, 2]
     assert [len(run["measured"]["ledger"]) > 0 for run in document["plans"]] == [False, True, True]
+    assert "measured: 1 all-reduce per step" in (tmp_path / "workers.svg").read_text()
     assert document["ledger_equal"]
 
 
