@@ -147,7 +147,6 @@ def scale(  # noqa: PLR0913, PLR0917 - one parameter per option
     save_result(scaling, table_file, plot, is_complete=not scaling.is_interrupted)
     if scaling.is_interrupted or not has_ranges:
         raise KeyboardInterrupt
-    if any(point.measures for point in points):
-        save_timeline(scaling, plot_timeline)
     if not any(point.is_feasible for point in points):
         raise Infeasible("no configuration in the sweep can run")
+    save_timeline(scaling, plot_timeline)

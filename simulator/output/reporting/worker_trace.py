@@ -11,7 +11,7 @@ Source: Trace Event Format, flow events; Perfetto, `json_trace_parser.cc` and `f
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 from rehearsal.simulator.output.reporting.trace_slices import (
@@ -26,7 +26,7 @@ from rehearsal.simulator.prediction.workers.worker_timeline import (
     WorkerMessage,
     WorkerTimeline,
 )
-from rehearsal.units import convert_to_unit
+from rehearsal.units import Seconds, convert_to_unit
 
 _COLLECTIVES = SERVERS - 1  # their row, in place of a worker
 _FLOW_IDS_PER_PROCESS = 1 << 32  # Perfetto takes only numbers, unique in the whole trace
@@ -39,20 +39,8 @@ def build_worker_events(timeline: WorkerTimeline, process: int, name: str) -> li
     end = max(timed.start for timed in timeline.timed) + timeline.few_periods
     rows = names | {_COLLECTIVES: "collectives"}
     tracks = {row: Track(process, index, rows[row]) for index, row in enumerate(rows)}
-    slices = []
-    for row in names:
-        for _, kind, start, finish, steps in timeline.iter_row(row):
-            if start < end:
-                fields = {"name": kind, "cat": kind, "args": {"steps": steps} if steps else {}}
-                slices.append(Slice(tracks[row], start, finish, fields))
-    messages = list(timeline.messages)
-    for op, workers, size, start, finish in timeline.collectives:
-        members = [worker for worker in names if worker in workers]
-        if start < end and members:
-            fields = {"name": op, "cat": "collective", "args": {"bytes": size}}
-            slices.append(Slice(tracks[_COLLECTIVES], start, finish, fields))
-            messages += [WorkerMessage(op, w, _COLLECTIVES, size, start, finish) for w in members]
-    for message in messages:
+    slices = [*_iter_span_slices(timeline, tracks, end)]
+    for message in _iter_messages(timeline, names):
         if message.start < end and message.sender in tracks and message.receiver in tracks:
             slices += _iter_message_ends(message, tracks)
 
@@ -68,6 +56,30 @@ def build_worker_events(timeline: WorkerTimeline, process: int, name: str) -> li
             events.append(flow | _FLOW_ENDS[side])
             num_ends += 1
     return events
+
+
+def _iter_span_slices(
+    timeline: WorkerTimeline, tracks: Mapping[int, Track], end: Seconds
+) -> Iterator[Slice]:
+    """Yield the spans of the shown rows, and the collectives, that start before `end`."""
+    for row in sorted(tracks.keys() - {_COLLECTIVES}):
+        for span in timeline.iter_row(row):
+            if span.start < end:
+                args = {"steps": span.steps} if span.steps else {}
+                fields = {"name": span.kind, "cat": span.kind, "args": args}
+                yield Slice(tracks[row], span.start, span.end, fields)
+    for op, _, size, start, finish in timeline.collectives:
+        if start < end:
+            named = {"name": op, "cat": "collective", "args": {"bytes": size}}
+            yield Slice(tracks[_COLLECTIVES], start, finish, named)
+
+
+def _iter_messages(timeline: WorkerTimeline, rows: Iterable[int]) -> Iterator[WorkerMessage]:
+    """Yield the messages, and one from each shown member of a collective to its row."""
+    yield from timeline.messages
+    for op, workers, size, start, end in timeline.collectives:
+        members = (row for row in rows if row in workers)
+        yield from (WorkerMessage(op, row, _COLLECTIVES, size, start, end) for row in members)
 
 
 def _iter_message_ends(message: WorkerMessage, tracks: Mapping[int, Track]) -> Iterator[Slice]:
