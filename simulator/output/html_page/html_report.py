@@ -17,6 +17,7 @@ from rehearsal.simulator.output.html_page.sensitivity import (
     list_single_changes,
     rank_sensitivities,
 )
+from rehearsal.simulator.output.html_page.timeline_sections import render_timelines
 from rehearsal.simulator.output.html_page.what_if_sliders import (
     SliderGrid,
     build_slider_grid,
@@ -121,8 +122,6 @@ def render_page(result: Prediction) -> str:
 
     This also predicts variants of the plan, with keys changed singly and in combination.
     """
-    from rehearsal.simulator.output.html_page.timeline_sections import render_timelines  # noqa: PLC0415 - matplotlib is heavy
-
     sensitivities, slider_grid, caveat = predict_variants(result)
     title = escape(result.plan.title or result.job.model.name)
     style = (_ASSETS_DIR / "page.css").read_text("utf-8")

@@ -42,8 +42,9 @@ def match_paces(
     # Under noise, the slowest of equal workers was only unlucky, so these are judged together.
     classes: dict[Hashable, list[SimulatedWorker]] = defaultdict(list)
     for index in group:
-        key = context.noiseless_step_time(index) if context.has_noise else index
-        classes[key].append(simulation.workers[index])
+        worker = simulation.workers[index]
+        key = worker if worker.has_equal_steps else context.noiseless_step_time(index)
+        classes[key].append(worker)
     periods_per_s = [
         fmean(each.measure_rates().steps_per_s / steps_per_period[each.index] for each in workers)
         for workers in classes.values()

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator
-from itertools import islice, repeat
+from itertools import islice
 from math import fsum
 
 import simpy
@@ -118,7 +118,7 @@ class LoggedWorker(SimulatedWorker):
 
     @override
     def _draw_duration(self, steps: int) -> Seconds:
-        if isinstance(self._step_times, repeat):
+        if self.has_equal_steps:
             return super()._draw_duration(steps)
         self._drawn_times = list(islice(self._step_times, steps))
         return fsum(self._drawn_times)
