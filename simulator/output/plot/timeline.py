@@ -24,9 +24,10 @@ from rehearsal.simulator.prediction.workers.record_workers import (
     shows_workers,
 )
 from rehearsal.simulator.process.garbage_collection import gc_disabled
-from rehearsal.units import format_quantity
+from rehearsal.units import Ratio, format_quantity
 
 _MAX_PANELS = 16
+_MIN_SHOWN_FRACTION: Ratio = 0.1
 
 _Job = Prediction | PlanSource
 
@@ -122,11 +123,23 @@ def _describe_panel(name: str, result: Prediction) -> str:
     heading = f"{name}: step time {format_quantity(result.step_time_s, 's')}"
     if result.run and _is_relaxed(result) and (staleness := result.run.all_staleness.mean):
         heading += f", mean staleness {staleness:,.1f}"
+    if (
+        _is_relaxed(result)
+        and (fraction := _find_inner_communication(result)) > _MIN_SHOWN_FRACTION
+    ):
+        heading += f"; {fraction:.0%} of a step is communication within its worker"
     if 0 < result.plan.synchronization.synchronous_share < 1:
         heading += "; the phase with local steps"
     if result.status != "completed":
         heading += f" ({result.status.replace('_', ' ')})"
     return heading
+
+
+def _find_inner_communication(result: Prediction) -> Ratio:
+    """Return the fraction of a worker's local step that is exposed communication."""
+    assert result.run is not None
+    own_messages = (row for row in result.messages[0] if row not in result.run.messages)
+    return result.job_factor * sum(row.exposed_s for row in own_messages) / result.run.step_time_s
 
 
 def _refuse(key: str, problem: str, hint: str) -> PlanError:

@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from itertools import chain
+from statistics import fmean
 
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.prediction.results.prediction import Prediction, get_resolved_plan
@@ -28,7 +29,7 @@ from rehearsal.simulator.prediction.workers.workers_prediction import (
     with_merged_domains,
 )
 from rehearsal.simulator.process.garbage_collection import gc_disabled
-from rehearsal.units import Seconds
+from rehearsal.units import Count, Seconds
 
 _MAX_EXTRA_STEPS = 50_000  # of all workers, to fill the time axis of another plan; a few seconds
 _RUN_ON_FRACTION = 0.05  # of a picture's time, between two checks whether it is complete
@@ -96,9 +97,12 @@ class _Recorder:
         # Running on must not change the figures.
         self._timed = tuple(worker.timed for worker in self._workers)
         self._updates = tuple(chain.from_iterable(each.timed_updates for each in self._workers))
-        rates = (worker.measure_rates().steps_per_s for worker in self._workers)
-        step_time = 1 / min(filter(None, rates))
-        self.few_periods = self._job_factor * time_few_periods(self._simulation.period, step_time)
+        rates = [worker.measure_rates().steps_per_s for worker in self._workers]
+        slowest = min(filter(None, rates))
+        self._period_steps: Count = self._simulation.period
+        if self._simulation.is_lockstep:  # a slow worker gets fewer portions of a batch
+            self._period_steps = round(self._period_steps * slowest / fmean(rates), 6)
+        self.few_periods = self._job_factor * time_few_periods(self._period_steps, 1 / slowest)
 
     def run_until(self, time: Seconds) -> None:
         """Run on until every worker's spans reach a time, but for at most `_MAX_EXTRA_STEPS`."""
@@ -118,7 +122,7 @@ class _Recorder:
         timeline = WorkerTimeline(
             noun="thread" if context.sync.spec.shares_memory else "worker",
             num_servers=len(context.servers.nodes) if context.sync.uses_servers else 0,
-            period_steps=self._simulation.period,
+            period_steps=self._period_steps,
             timed=self._timed,
             spans=tuple(
                 chain(*(worker.spans for worker in self._workers), log.list_server_spans())

@@ -4,7 +4,8 @@ The simulation has each node's whole step, and then its wait for the slowest nod
 computes, then waits, and then has the part of the exchange that its backward pass did not hide. The
 exchange keeps the place that it has in the predicted step, counted from the end.
 
-Limits: a node waits once in a step, although FSDP makes it wait in every layer.
+Limits: a node waits once in a step, and has all its exposed communication at the end, although FSDP
+and model parallelism spread both over the layers.
 """
 
 from __future__ import annotations
@@ -61,8 +62,7 @@ def split_synchronous_steps(timeline: WorkerTimeline, context: SimulationContext
         timeline = _copy_to_replicas(timeline, step.plan.parallelism.data)
     timeline = replace(timeline, noun=name_synchronous_rows(context.plan))
     exchanges = dict(_iter_exchanges(step, timeline.num_workers))
-    stats = step.messages[0]
-    exposed_time = sum(row.exposed_s for row in stats if row.kind.axis in DATA_PARALLEL_AXES)
+    exposed_time = sum(row.exposed_s for row in step.messages[0])
     steps_by_worker = [
         [span for span in timeline.rows[worker] if span.kind == "step"]
         for worker in range(timeline.num_workers)

@@ -59,7 +59,7 @@ class WorkerSimulation:
     """A SimPy simulation of all workers under one synchronization scheme.
 
     Fields:
-        period: Steps after which a worker's actions repeat.
+        period, is_lockstep: As given.
         log: Their messages, if the context asks for them.
         links: The network that all their messages share.
         cycles: The workers' progress after their warm-up.
@@ -83,6 +83,7 @@ class WorkerSimulation:
             num_chunks: Separate exchanges per step. The simulation has as many times fewer steps.
         """
         self.context = context
+        self.is_lockstep = is_lockstep
         self.env = Clock()
         warmup_steps = _WARMUP_PERIODS * period
         self.log = WorkerLog(self.env) if context.keeps_log else None

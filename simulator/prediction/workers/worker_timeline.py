@@ -120,7 +120,7 @@ class WorkerTimeline:
     Fields:
         noun: What a worker is called: `worker`, `thread`, or `node` in a synchronous job.
         num_servers: The shards that `SERVERS` stands for; 0 without servers.
-        period_steps: A worker's steps after which its exchanges repeat.
+        period_steps: The slowest worker's steps after which its exchanges repeat.
         timed: For each worker, the whole periods after its warm-up, from which figures are taken.
         spans: All but those of `communication`, which fill the gaps; see `iter_row`.
         messages: The messages between two workers, or between a worker and the servers.
@@ -130,7 +130,7 @@ class WorkerTimeline:
 
     noun: str
     num_servers: int
-    period_steps: int
+    period_steps: Count
     timed: tuple[Interval, ...]
     spans: tuple[WorkerSpan, ...]
     messages: tuple[WorkerMessage, ...]
@@ -235,7 +235,7 @@ class WorkerTimeline:
         )
 
 
-def time_few_periods(period_steps: int, step_time: Seconds) -> Seconds:
+def time_few_periods(period_steps: Count, step_time: Seconds) -> Seconds:
     """Return how much time a picture shows, given the slowest worker's time from step to step."""
     num_periods = _NUM_SHORT_PERIODS if period_steps <= _SHORT_PERIOD else _NUM_LONG_PERIODS
     return _MARGIN * num_periods * period_steps * step_time

@@ -212,3 +212,22 @@ def test_commands_save_the_picture(command, texts, tmp_path):
         main([*command[:1], str(plan), *command[1:], "--plot-timeline", str(picture)])
     assert not exit_info.value.code
     assert all(text in picture.read_text("utf-8") for text in texts)
+
+
+def test_communication_within_a_step_is_not_shown_as_compute():
+    plan = Plan(
+        model="gpt2", global_=8, micro=4, tensor=2, gpu="a100", nodes=4, gpus_per_node=1,
+        link="ethernet-10",
+    )  # fmt: skip
+    result = simulate(plan)
+    exposed_fraction = result.breakdown.exposed_communication_s / result.step_time_s
+    assert exposed_fraction > 0.5
+    drawn_fraction = result.worker_timeline.time_fraction(0, "communication")
+    assert drawn_fraction == pytest.approx(exposed_fraction, abs=0.02)
+    (heading,) = list_headings(plot_timeline([plan.replace(scheme="local-sgd", period=4)]))
+    assert re.search(r"; [5-9]\d% of a step is communication within its worker", heading)
+
+
+def test_sandblaster_shows_a_few_batches_however_slow_a_worker_is():
+    result = simulate(make_scheme_plan("sandblaster", slowdown=10))
+    assert 2 < result.worker_timeline.few_periods / result.step_time_s < 3.5
