@@ -9,7 +9,7 @@ from typing import Any
 
 from rehearsal.simulator.analyses.point_columns import PointColumn, metric_column
 from rehearsal.simulator.output.reporting.table_formatting import format_seconds
-from rehearsal.simulator.output.table import Column, is_constant
+from rehearsal.simulator.output.table import Column, all_are, is_constant
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.units import Seconds, format_quantity
 
@@ -28,6 +28,8 @@ def _exchange_column(key: str, heading: str, format_value: Callable[[Any], str])
 
 _format_bytes = partial(format_quantity, unit="B")
 BYTES_SENT = _exchange_column("inter_node_bytes_per_step", "sent/node/step", _format_bytes)
+BYTES_OF_SCHEMES = replace(BYTES_SENT, role="answer", is_redundant=all_are(_format_bytes(0)))
+"""The same in a comparison of schemes, where it is news that they send equally much."""
 STALENESS = _exchange_column("staleness", "staleness", "{:,.1f}".format)
 EXCHANGE_COLUMNS = (
     _exchange_column("bytes_per_step", "sent/GPU/step", _format_bytes),

@@ -282,7 +282,9 @@ def _list_columns(
         figures.append(replace(columns.MEMORY, role="answer", priority=None))
     figures += [*columns.WAITING_SHARES, columns.RESCALED_STEP, columns.RELATIVE_ERROR]
     if not has_sizes:
-        figures += [exchange_columns.BYTES_SENT, exchange_columns.ALGORITHM]
+        has_schemes = "synchronization.scheme" in keys
+        sent = exchange_columns.BYTES_OF_SCHEMES if has_schemes else exchange_columns.BYTES_SENT
+        figures += [sent, exchange_columns.ALGORITHM]
     return figures
 
 

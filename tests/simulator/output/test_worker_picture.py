@@ -216,8 +216,8 @@ def test_commands_save_the_picture(command, texts, tmp_path):
 
 def test_communication_within_a_step_is_not_shown_as_compute():
     plan = Plan(
-        model="gpt2", global_=8, micro=4, tensor=2, gpu="a100", nodes=4, gpus_per_node=1,
-        link="ethernet-10",
+        model="llama3.2-1b", seq_len=512, global_=8, micro=4, tensor=2, gpu="a100", nodes=4,
+        gpus_per_node=1, link="ethernet-10",
     )  # fmt: skip
     result = simulate(plan)
     exposed_fraction = result.breakdown.exposed_communication_s / result.step_time_s

@@ -118,8 +118,9 @@ def test_jitter_leaves_all_reduce_with_the_bytes_of_downpour():
         cluster={"device": "k40", "nodes": 8, "gpus_per_node": 1, "jitter": 0.05},
         link="infiniband-fdr",
     )
-    rows = scale(plan, {"scheme": ["all-reduce", "downpour"]}).rows
-    sent = [row["inter_node_bytes_per_step"] for row in rows]
+    sweep = scale(plan, {"scheme": ["all-reduce", "downpour"]})
+    assert sweep.text().count(" 428 MB ") == 2
+    sent = [row["inter_node_bytes_per_step"] for row in sweep.rows]
     assert sent == pytest.approx([2 * 7 / 8 * 4 * plan.build_model().parameters] * 2, rel=1e-3)
 
 
