@@ -26,6 +26,12 @@ from rehearsal.simulator.output.reporting.benchmark_prediction import BenchmarkP
 from rehearsal.simulator.output.reporting.catalogue_listing import Catalog
 from rehearsal.simulator.prediction.assumptions.record import Assumption
 from rehearsal.simulator.prediction.results.prediction import Prediction
+from rehearsal.simulator.prediction.workers.worker_timeline import (
+    WorkerCollective,
+    WorkerMessage,
+    WorkerSpan,
+    WorkerTimeline,
+)
 
 _INTRODUCTION = """\
 # Python API reference
@@ -47,12 +53,14 @@ by key, or `KEY=VALUE` strings. Quantities are in SI base units (seconds, bytes,
 _RETURN_ONLY_CLASSES = (
     *(BenchmarkPrediction, Catalog, HardwareSearch, Imported, Learning, ScalingStudy),
     *(Assumption, CollectiveScaling, Effect, Findings, Threshold, TraceComparison),
+    *(WorkerCollective, WorkerMessage, WorkerSpan, WorkerTimeline),
 )
 # Members without an underscore that exist for the simulator's own packages.
 _INTERNAL_MEMBERS = {
     *("from_text", "has_files", "has_grpc", "simulates_workers", "known_from", "from_getters"),
     *("model_post_init", "routed", "with_derived", "with_divided_states"),
     *("with_micro_batches", "with_recomputation", "written"),
+    *("few_periods", "stretch"),
 }
 _LINE_WIDTH = 88
 

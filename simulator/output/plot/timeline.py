@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
 from typing import Protocol, runtime_checkable
 
@@ -14,7 +14,10 @@ from rehearsal.simulator.output.plot.rollout_timeline import draw_rollout_timeli
 from rehearsal.simulator.output.plot.step_timeline import draw_step_timeline
 from rehearsal.simulator.output.plot.style import format_plot_title, render_figure
 from rehearsal.simulator.output.plot.worker_panels import draw_worker_panels
+from rehearsal.simulator.output.reporting.key_words import name_value
+from rehearsal.simulator.output.reporting.labels import cluster_noun
 from rehearsal.simulator.output.reporting.plan_names import name_plans, name_scheme
+from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_source import PlanSource, to_plan
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.results.prediction import Engine, Prediction
@@ -41,7 +44,7 @@ class PlanTable(Protocol):
 
 
 def plot_timeline(
-    result: Prediction | Iterable[_Job] | Mapping[str, _Job] | PlanTable,
+    result: _Job | Iterable[_Job] | Mapping[str, _Job] | PlanTable,
     path: str | os.PathLike[str] | None = None,
     *,
     worker: int | None = None,
@@ -54,14 +57,17 @@ def plot_timeline(
     `[rollout]` shows its generators and its trainer over a few RL steps.
 
     Args:
-        result: a result of `simulate`. A result of `scale` or `compare`, a list of results or
-            plans, or a dict of them by name gives up to 16 panels on a common time axis.
-        worker: show the ops of this worker's step instead, by pipeline stage and stream.
+        result: a plan, or a result of `simulate`. A result of `scale` or `compare`, a list of
+            results or plans, or a dict of them by name gives up to 16 panels on one time axis.
+        worker: show the ops of this worker's step instead, by pipeline stage and stream. All
+            workers of a synchronous job share one step.
 
     Raises:
         UnknownFormat: `path` does not end in `.svg` or `.png`.
         PlanError: there are too many panels, one is an RL job, or there is no such worker.
     """
+    if isinstance(result, Plan | str | os.PathLike):
+        result = predict(to_plan(result))
     if not isinstance(result, Prediction):
         if worker is not None:
             raise _refuse("worker", "requires one result of simulate", "leave it out")
@@ -95,13 +101,13 @@ def _draw_side_by_side(jobs: Iterable[_Job] | Mapping[str, _Job] | PlanTable) ->
     engine: Engine = "event"
     if isinstance(jobs, PlanTable):
         jobs, engine = jobs._list_named_plans()  # noqa: SLF001 - not public API
-    if isinstance(jobs, str) or not isinstance(jobs, Iterable):
+    if not isinstance(jobs, Iterable):
         hint = "pass a result of simulate, scale or compare, or a list of results or plans"
         raise _refuse("result", f"cannot plot a value of type {type(jobs).__name__}", hint)
     sources = list(jobs.values() if isinstance(jobs, Mapping) else jobs)
     if not 0 < len(sources) <= _MAX_PANELS:
         problem = f"the timeline would have {len(sources):,} panels"
-        raise _refuse("result", problem, f"plot 1 to {_MAX_PANELS} plans at a time")
+        raise _refuse("", problem, f"plot 1 to {_MAX_PANELS} plans at a time")
     results = [
         each if isinstance(each, Prediction) else predict(to_plan(each), engine=engine)
         for each in sources
@@ -116,30 +122,35 @@ def _draw_panels(results: Mapping[str, Prediction]) -> Figure:
     headings = [_describe_panel(name, result) for name, result in results.items()]
     titles = {format_plot_title(result) for result in results.values()}
     title = titles.pop() if len(titles) == 1 else "Workers over time"
+    schemes = {result.plan.synchronization.scheme for result in results.values()}
+    if len(results) > len(schemes) == 1:  # the headings of a sweep have only the swept keys
+        title += f": {name_value('synchronization.scheme', schemes.pop())}"
     return draw_worker_panels(dict(zip(headings, timelines, strict=True)), title)
 
 
 def _describe_panel(name: str, result: Prediction) -> str:
-    heading = f"{name}: step time {format_quantity(result.step_time_s, 's')}"
-    if result.run and _is_relaxed(result) and (staleness := result.run.all_staleness.mean):
-        heading += f", mean staleness {staleness:,.1f}"
-    if (
-        _is_relaxed(result)
-        and (fraction := _find_inner_communication(result)) > _MIN_SHOWN_FRACTION
-    ):
-        heading += f"; {fraction:.0%} of a step is communication within its worker"
-    if 0 < result.plan.synchronization.synchronous_share < 1:
-        heading += "; the phase with local steps"
+    facts = [f"step time {format_quantity(result.step_time_s, 's')}"]
     if result.status != "completed":
-        heading += f" ({result.status.replace('_', ' ')})"
-    return heading
+        facts.append(result.status.replace("_", " "))
+    if _is_relaxed(result):
+        facts += _iter_worker_facts(result)
+    return f"{name}: {', '.join(facts)}"
 
 
-def _find_inner_communication(result: Prediction) -> Ratio:
-    """Return the fraction of a worker's local step that is exposed communication."""
-    assert result.run is not None
-    own_messages = (row for row in result.messages[0] if row not in result.run.messages)
-    return result.job_factor * sum(row.exposed_s for row in own_messages) / result.run.step_time_s
+def _iter_worker_facts(result: Prediction) -> Iterator[str]:
+    """Yield what the rows of a relaxed scheme do not show."""
+    record = result.run
+    assert record is not None
+    if staleness := record.all_staleness.mean:
+        yield f"mean staleness {staleness:,.1f}"
+    if (num_devices := record.workers.devices_per_worker) > 1:
+        yield f"{num_devices:,} {cluster_noun(result.plan.cluster)}s per worker"
+    own_messages = (row for row in result.messages[0] if row not in record.messages)
+    exposed_time = result.job_factor * sum(row.exposed_s for row in own_messages)
+    if (fraction := exposed_time / record.step_time_s) > _MIN_SHOWN_FRACTION:
+        yield f"{fraction:.0%} of a step is communication within its worker"
+    if 0 < result.plan.synchronization.synchronous_share < 1:
+        yield "drawn in the phase with local steps"
 
 
 def _refuse(key: str, problem: str, hint: str) -> PlanError:

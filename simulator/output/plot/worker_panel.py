@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
-from math import floor, inf
+from math import ceil, floor, inf
 from typing import NamedTuple
 
 import numpy as np
@@ -52,6 +52,7 @@ _LEGEND = {
     "send": "send",
 }
 _HALF_HEIGHT = 0.25  # of a bar, in rows
+_BARRIER_REACH = 0.45  # beyond the middle of its outer rows
 _SERVER_GAP = 0.35  # in rows; leaves room for arrowheads
 _FONT_SIZE = 7
 # In inches.
@@ -192,7 +193,10 @@ def _iter_collective_boxes(
     for collective in timeline.collectives:
         own = [height for worker, height in heights.items() if worker in collective.workers]
         if own and axis.shows(collective.start, collective.end):
-            yield _Box(collective.start, collective.end, own[0] - 0.45, own[-1] + 0.45)
+            duration = collective.end - collective.start
+            for fractions in collective.busy:
+                start, end = (collective.start + each * duration for each in fractions)
+                yield _Box(start, end, own[0] - _BARRIER_REACH, own[-1] + _BARRIER_REACH)
 
 
 def _draw_boxes(axes: Axes, kind: str, boxes: list[_Box], axis: TimeAxis) -> None:
@@ -246,12 +250,13 @@ def _slant(message: WorkerMessage, axis: TimeAxis) -> Interval:
 
 
 def _label_step(axes: Axes, span: WorkerSpan, number: int, height: float, axis: TimeAxis) -> None:
-    """Write a step's number into its box, if it fits."""
+    """Write a step's number into its box, or those of several, if they fit."""
+    label = f"{number} to {number + ceil(span.steps) - 1}" if span.steps > 1 else f"{number}"
     is_inside = span.start >= axis.window.start and span.end <= axis.window.end
-    is_wide = axis.to_inches(span.end - span.start) > _DIGIT_WIDTH * (len(str(number)) + 0.6)
-    if span.kind == "step" and span.steps <= 1 and is_inside and is_wide:
+    is_wide = axis.to_inches(span.end - span.start) > _DIGIT_WIDTH * (len(label) + 0.6)
+    if span.kind == "step" and is_inside and is_wide:
         axes.text(
-            axis.locate((span.start + span.end) / 2), height, str(number), ha="center",
+            axis.locate((span.start + span.end) / 2), height, label, ha="center",
             va="center_baseline", fontsize=_FONT_SIZE, in_layout=False,
             color=contrasting_text_colour(_BOX_COLOURS["step"]),
         )  # fmt: skip

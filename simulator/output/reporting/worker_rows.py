@@ -81,7 +81,7 @@ def _choose_workers(timeline: WorkerTimeline, step_times: list[Seconds]) -> dict
         slowest = fastest
         roles[slowest] = ""
     for peer in _iter_peers(timeline, slowest):
-        roles[peer] = "its peers" if roles[slowest] else ""
+        roles[peer] = "some of its peers" if roles[slowest] else ""
     roles.setdefault(fastest, "the fastest")
     # The rest are spread evenly, because workers start in order and neighbours are alike.
     num_others = _NUM_CHOSEN - len(roles)

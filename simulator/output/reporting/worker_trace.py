@@ -68,7 +68,7 @@ def _iter_span_slices(
                 args = {"steps": span.steps} if span.steps else {}
                 fields = {"name": span.kind, "cat": span.kind, "args": args}
                 yield Slice(tracks[row], span.start, span.end, fields)
-    for op, _, size, start, finish in timeline.collectives:
+    for op, _, size, start, finish, _ in timeline.collectives:
         if start < end:
             named = {"name": op, "cat": "collective", "args": {"bytes": size}}
             yield Slice(tracks[_COLLECTIVES], start, finish, named)
@@ -77,7 +77,7 @@ def _iter_span_slices(
 def _iter_messages(timeline: WorkerTimeline, rows: Iterable[int]) -> Iterator[WorkerMessage]:
     """Yield the messages, and one from each shown member of a collective to its row."""
     yield from timeline.messages
-    for op, workers, size, start, end in timeline.collectives:
+    for op, workers, size, start, end, _ in timeline.collectives:
         members = (row for row in rows if row in workers)
         yield from (WorkerMessage(op, row, _COLLECTIVES, size, start, end) for row in members)
 

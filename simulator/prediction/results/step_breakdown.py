@@ -129,8 +129,8 @@ def compute_breakdowns(timeline: Timeline, windows: Sequence[TimeWindow]) -> lis
     ):
         ends = (end for _, end in activity.comm_spans)
         comm_intervals = _CommIntervals(
-            _merge_intervals(sorted(activity.comm_spans)),
-            _merge_intervals(sorted(zip(activity.launch_starts, ends, strict=True))),
+            merge_intervals(sorted(activity.comm_spans)),
+            merge_intervals(sorted(zip(activity.launch_starts, ends, strict=True))),
         )
         start = timeline.start_times[rank]
         end = start + timeline.step_time
@@ -231,7 +231,8 @@ def overlap_durations(
     return durations
 
 
-def _merge_intervals(intervals: list[TimeWindow]) -> list[TimeWindow]:
+def merge_intervals(intervals: list[TimeWindow]) -> list[TimeWindow]:
+    """Return the union of sorted intervals."""
     merged: list[TimeWindow] = []
     for start, end in intervals:
         if merged and start <= merged[-1][1]:

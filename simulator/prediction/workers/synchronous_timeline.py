@@ -10,12 +10,14 @@ and model parallelism spread both over the layers.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import replace
 from typing import NamedTuple
 
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.results.prediction import Prediction
+from rehearsal.simulator.prediction.results.step_breakdown import merge_intervals
 from rehearsal.simulator.prediction.results.timeline import transfer_start
 from rehearsal.simulator.prediction.workers.context import SimulationContext
 from rehearsal.simulator.prediction.workers.worker_timeline import (
@@ -32,17 +34,23 @@ from rehearsal.simulator.primitives.workload import (
     Pattern,
     list_sequence_messages,
 )
-from rehearsal.units import Bytes, Seconds
+from rehearsal.units import Bytes, Ratio, Seconds
 
 _MIN_BYTES: Bytes = 64.0  # smaller collectives only carry a norm or a flag
 
 
 class _Exchange(NamedTuple):
-    """The messages of one kind between replicas, and how long before the step's end they run."""
+    """The messages of one kind between replicas.
+
+    Fields:
+        lead, slack: How long before the step's end the first starts and the last ends.
+        busy: See `WorkerCollective`.
+    """
 
     size: Bytes
     lead: Seconds
     slack: Seconds
+    busy: tuple[tuple[Ratio, Ratio], ...]
 
     def place(self, step_start: Seconds, step_end: Seconds) -> Interval:
         """Return when the messages of a step run."""
@@ -91,7 +99,10 @@ def split_synchronous_steps(timeline: WorkerTimeline, context: SimulationContext
                 pull = WorkerMessage(op, SERVERS, 0, exchange.size, *times, last_ready=updated)
                 messages += (pull._replace(receiver=own.worker) for own in steps)
             else:
-                collectives.append(WorkerCollective(op, range(len(steps)), exchange.size, *times))
+                workers = range(len(steps))
+                collectives.append(
+                    WorkerCollective(op, workers, exchange.size, *times, exchange.busy)
+                )
     return replace(
         timeline, spans=tuple(spans), messages=tuple(messages), collectives=tuple(collectives)
     )
@@ -119,20 +130,21 @@ def _iter_exchanges(step: Prediction, num_rows: int) -> Iterator[tuple[Pattern, 
     """Yield each kind of message between replicas, with the bytes of one row of the timeline."""
     sequences = step.job.workload.sequences
     messages = dict(zip(sequences, list_sequence_messages(sequences), strict=True))
-    starts: dict[Pattern, Seconds] = {}
-    ends: dict[Pattern, Seconds] = {}
+    transfers = defaultdict(list)
     for span in step.timeline.spans:
         for message, _ in messages[span.op.sequence]:
             if message.axis in DATA_PARALLEL_AXES and message.num_bytes > _MIN_BYTES:
-                op = message.pattern
-                starts[op] = min(starts.get(op, span.end), transfer_start(span))
-                ends[op] = max(ends.get(op, span.end), span.end)
+                transfers[message.pattern].append((transfer_start(span), span.end))
     step_end = max(span.end for span in step.timeline.spans)
     # A node pushes and pulls only its own part of a replica that spans several nodes.
     row_fraction = min(step.plan.parallelism.data / num_rows, 1.0)
-    for op, start in starts.items():
+    for op, intervals in transfers.items():
         rows = (row for row in step.ledger if row.op == op and row.axis in DATA_PARALLEL_AXES)
         size = sum(row.bytes for row in rows)
         if op in SERVER_PATTERNS:
             size *= row_fraction
-        yield op, _Exchange(size, step_end - start, step_end - ends[op])
+        busy = merge_intervals(sorted(intervals))
+        start, end = busy[0][0], busy[-1][1]
+        duration = (end - start) or 1.0
+        fractions = tuple(((a - start) / duration, (b - start) / duration) for a, b in busy)
+        yield op, _Exchange(size, step_end - start, step_end - end, fractions)

@@ -38,9 +38,12 @@ STEP_KINDS: tuple[SpanKind, ...] = "step", "lost step"
 
 
 class WorkerSpan(NamedTuple):
-    """An interval in which a worker, or `SERVERS`, does one thing.
+    """An interval in which a worker does one thing.
 
     Fields:
+        worker: Its index, or -1 for the servers.
+        kind: `step`, `lost step`, `waiting`, `communication`, or the servers' `update`.
+        start, end: In seconds.
         steps: The equally long local steps that it contains, or a part of one.
     """
 
@@ -55,6 +58,9 @@ class WorkerMessage(NamedTuple):
     """A `push`, `pull` or `send`, with all its buckets and shards.
 
     Fields:
+        op: One of those three.
+        sender, receiver: The index of a worker, or -1 for the servers.
+        size: In bytes.
         start, end: When its first byte leaves, and when its last one has arrived.
         staleness: Of the stalest gradient in a push, in updates. None for a push that is
             discarded, and for parameters.
@@ -80,8 +86,11 @@ class WorkerCollective(NamedTuple):
     """An average among consecutive workers, with all its buckets.
 
     Fields:
+        op: Such as `all-reduce`.
+        workers: Those that take part.
         size: As NCCL counts it, such as the buffer of one worker for an all-reduce.
-        start: When the last worker has joined.
+        start, end: When the last worker has joined it with its first bucket, and when it is done.
+        busy: The intervals in which a bucket is in flight, as fractions of its duration.
     """
 
     op: Pattern
@@ -89,6 +98,7 @@ class WorkerCollective(NamedTuple):
     size: Bytes
     start: Seconds
     end: Seconds
+    busy: tuple[tuple[Ratio, Ratio], ...] = ((0.0, 1.0),)
 
 
 class WorkerUpdate(NamedTuple):
@@ -119,7 +129,7 @@ class WorkerTimeline:
 
     Fields:
         noun: What a worker is called: `worker`, `thread`, or `node` in a synchronous job.
-        num_servers: The shards that `SERVERS` stands for; 0 without servers.
+        num_servers: The parameter servers, which share the index -1.
         period_steps: The slowest worker's steps after which its exchanges repeat.
         timed: For each worker, the whole periods after its warm-up, from which figures are taken.
         spans: All but those of `communication`, which fill the gaps; see `iter_row`.
@@ -144,7 +154,7 @@ class WorkerTimeline:
 
     @cached_property
     def rows(self) -> dict[int, list[WorkerSpan]]:
-        """The `spans` of each worker and of `SERVERS`, in order of time."""
+        """The `spans` of each worker and of the servers, in order of time."""
         rows: dict[int, list[WorkerSpan]] = {row: [] for row in range(SERVERS, self.num_workers)}
         for span in self.spans:
             rows[span.worker].append(span)

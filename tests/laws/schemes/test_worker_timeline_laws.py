@@ -49,7 +49,7 @@ def count_bytes_per_s(timeline):
         (each.op, each.sender if each.receiver == SERVERS else each.receiver, each.size, each.end)
         for each in timeline.messages
     ]
-    for op, workers, size, _, end in timeline.collectives:
+    for op, workers, size, _, end, _ in timeline.collectives:
         parts += [(op, worker, size / len(workers), end) for worker in workers]
     rates = Counter()
     for op, worker, size, end in parts:

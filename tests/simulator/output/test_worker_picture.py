@@ -225,9 +225,25 @@ def test_communication_within_a_step_is_not_shown_as_compute():
     drawn_fraction = result.worker_timeline.time_fraction(0, "communication")
     assert drawn_fraction == pytest.approx(exposed_fraction, abs=0.02)
     (heading,) = list_headings(plot_timeline([plan.replace(scheme="local-sgd", period=4)]))
-    assert re.search(r"; [5-9]\d% of a step is communication within its worker", heading)
+    assert re.search(
+        r", 2 GPUs per worker, [5-9]\d% of a step is communication within its worker", heading
+    )
 
 
 def test_sandblaster_shows_a_few_batches_however_slow_a_worker_is():
     result = simulate(make_scheme_plan("sandblaster", slowdown=10))
     assert 2 < result.worker_timeline.few_periods / result.step_time_s < 3.5
+
+
+def test_an_overlapped_all_reduce_is_drawn_only_while_a_bucket_is_in_flight():
+    result = simulate(make_scheme_plan("all-reduce", slowdown=2, model="resnet50", micro=32))
+    collective = result.worker_timeline.collectives[0]
+    fraction = sum(end - start for start, end in collective.busy)
+    alone_time = sum(row.alone_s for row in result.messages[0])
+    assert fraction < 0.5
+    assert fraction * (collective.end - collective.start) == pytest.approx(alone_time, rel=0.01)
+
+
+def test_a_plan_is_drawn_like_its_result_and_steps_too_narrow_to_divide_are_counted():
+    (axes,) = plot_timeline(make_scheme_plan("local-sgd", period=500)).axes
+    assert {"1 to 500", "501 to 1000"} < {text.get_text() for text in axes.texts}
