@@ -33,8 +33,15 @@ _MEASURED_WORKERS_PID = 4
 def write_overlay(comparison: ExecutionComparison, path: Path) -> None:
     """Write the predicted and measured timelines as one Chrome trace, gzipped for `.gz`."""
     events = _build_worker_events(comparison)
-    if not (events and comparison.predicted.plan.synchronization.spec.has_independent_workers):
-        events += _build_op_events(comparison)
+    has_workers = bool(events)
+    # Even without ops, these names tell `read_own_trace` which processes would have them.
+    measured_name = "; ".join(["measured", *comparison.other_hardware])
+    events.append(metadata_event("process_name", _PREDICTED_PID, 0, "predicted"))
+    events.append(metadata_event("process_name", _MEASURED_PID, 0, measured_name))
+    is_relaxed = comparison.predicted.plan.synchronization.spec.has_independent_workers
+    if not (has_workers and is_relaxed):
+        slices = [*_iter_predicted_slices(comparison), *_iter_measured_slices(comparison)]
+        events += build_slice_events(slices)
     write_trace_json({"traceEvents": events, "displayTimeUnit": "ms"}, path)
 
 
@@ -50,16 +57,6 @@ def _build_worker_events(comparison: ExecutionComparison) -> list[dict[str, Any]
             record_workers(predicted), _PREDICTED_WORKERS_PID, "predicted; workers"
         ),
         *build_worker_events(measured, _MEASURED_WORKERS_PID, measured_name),
-    ]
-
-
-def _build_op_events(comparison: ExecutionComparison) -> list[dict[str, Any]]:
-    measured_name = "; ".join(["measured", *comparison.other_hardware])
-    slices = [*_iter_predicted_slices(comparison), *_iter_measured_slices(comparison)]
-    return [
-        metadata_event("process_name", _PREDICTED_PID, 0, "predicted"),
-        metadata_event("process_name", _MEASURED_PID, 0, measured_name),
-        *build_slice_events(slices),
     ]
 
 

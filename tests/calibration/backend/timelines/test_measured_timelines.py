@@ -145,7 +145,8 @@ def test_plot_and_trace_have_the_same_rows_for_both_sides(capsys, tmp_path, sche
         flows = Counter((event["name"], event["ph"]) for event in events if "id" in event)
         assert flows["push", "s"] == flows["push", "f"] > 0
     if scheme == "downpour":
-        assert not processes
+        with pytest.raises(rh.RehearsalError, match="has no measured step"):
+            read_trace(trace)
     else:  # a synchronous job keeps its ops, which `compare` reads
         assert read_trace(trace).world_size == 2
 

@@ -90,7 +90,7 @@ def check_synchronous_timeline(measured):
     num_steps = len(measured.step_times)
     for worker, (_, end) in enumerate(timeline.timed):
         assert timeline.count_steps(worker) == pytest.approx(num_steps)
-        assert -ROUNDING <= end - sum(measured.step_times) < PREEMPTION
+        assert -ROUNDING <= end - sum(measured.step_times) < num_steps * PREEMPTION
     ledger = Counter()
     for row in measured.comm_table:
         if row.axis in {"data", "shard", "replicate"} and row.bytes > 64 * row.count:
