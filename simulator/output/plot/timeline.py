@@ -32,19 +32,19 @@ from rehearsal.units import Ratio, format_quantity
 _MAX_PANELS = 16
 _MIN_SHOWN_FRACTION: Ratio = 0.1
 
-_Job = Prediction | PlanSource
+PlanOrResult = Prediction | PlanSource
 
 
 @runtime_checkable
 class PlanTable(Protocol):
     """A result that has several plans, such as a sweep."""
 
-    def _list_named_plans(self) -> tuple[Mapping[str, _Job], Engine]:
+    def _list_named_plans(self) -> tuple[Mapping[str, PlanOrResult], Engine]:
         """Return the plans that have a prediction, by name, and the engine that made it."""
 
 
 def plot_timeline(
-    result: _Job | Iterable[_Job] | Mapping[str, _Job] | PlanTable,
+    result: PlanOrResult | Iterable[PlanOrResult] | Mapping[str, PlanOrResult] | PlanTable,
     path: str | os.PathLike[str] | None = None,
     *,
     worker: int | None = None,
@@ -97,7 +97,9 @@ def _is_relaxed(result: Prediction) -> bool:
     return result.plan.synchronization.spec.has_independent_workers
 
 
-def _draw_side_by_side(jobs: Iterable[_Job] | Mapping[str, _Job] | PlanTable) -> Figure:
+def _draw_side_by_side(
+    jobs: Iterable[PlanOrResult] | Mapping[str, PlanOrResult] | PlanTable,
+) -> Figure:
     engine: Engine = "event"
     if isinstance(jobs, PlanTable):
         jobs, engine = jobs._list_named_plans()  # noqa: SLF001 - not public API
