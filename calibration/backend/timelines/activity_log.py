@@ -23,7 +23,7 @@ from rehearsal.units import Bytes, Seconds
 MAX_FLAG_BYTES: Bytes = 64.0
 """A collective up to this size only carries a norm or a flag, and a synchronous job omits it."""
 
-_MAX_WATCHERS = 1024  # threads start on demand, one for each message in flight
+_MAX_WATCHERS = 512  # threads start on demand, one for each message in flight
 
 
 @dataclass(slots=True)

@@ -12,8 +12,8 @@ torch = pytest.importorskip("torch")
 import torch.distributed as dist  # noqa: E402
 
 from rehearsal.calibration.backend import runner  # noqa: E402
-from rehearsal.calibration.backend.async_training import gossip  # noqa: E402
 from rehearsal.calibration.backend.async_training.worker_plans import build_local_plan  # noqa: E402
+from rehearsal.calibration.backend.communication import p2p_collectives  # noqa: E402
 from rehearsal.calibration.backend.errors import RankError, UnrunnableError  # noqa: E402
 from rehearsal.calibration.backend.parallelism import ring_attention  # noqa: E402
 from rehearsal.calibration.backend.processes.rank_message_encoding import decode, encode  # noqa: E402
@@ -91,9 +91,9 @@ def issue_unbatched(p2p_ops):
 
 
 def inject_unbatched_p2p(name):
-    module = {"ring": ring_attention, "gossip": gossip}[name]
+    target = {"ring": (ring_attention, "dist"), "gossip": (p2p_collectives, "distributed")}[name]
     patched_dist = SimpleNamespace(**vars(dist) | {"batch_isend_irecv": issue_unbatched})
-    return mock.patch.object(module, "dist", patched_dist)
+    return mock.patch.object(*target, patched_dist)
 
 
 def inject_host_grad_norm():

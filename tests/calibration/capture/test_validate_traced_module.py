@@ -9,6 +9,7 @@ from rehearsal.calibration.backend.execution_options import ExecutionOptions
 from rehearsal.calibration.backend.runner import run
 from rehearsal.calibration.backend.validating.validation import predict_and_run
 from rehearsal.simulator.cli import main
+from tests.calibration.backend.timelines.timeline_law import check_synchronous_timeline
 from tests.calibration.capture import modules
 from tests.calibration.capture.real_step import make_capture_plan
 
@@ -23,8 +24,12 @@ def validate_module(name, folder, sections, num_microbatches=1):
     plan = make_capture_plan(
         file, micro_batch=3, num_microbatches=num_microbatches, gpus=2, **sections
     )
-    options = ExecutionOptions(steps=1, warm_up=2, is_profiled=False, module=target)
-    return predict_and_run(name, plan, options)
+    options = ExecutionOptions(
+        steps=1, warm_up=2, is_profiled=False, module=target, keeps_timeline=True
+    )
+    comparison = predict_and_run(name, plan, options)
+    check_synchronous_timeline(comparison.measured)
+    return comparison
 
 
 @pytest.mark.parametrize(

@@ -73,7 +73,7 @@ def use_site(monkeypatch, site):
             keys["training.attention_kernel"] = environment["attention"] = "cudnn"
         result = site.run(plan.source.replace(keys))
         times = predict_component_times(result.rounds) if site.has_profiler else {}
-        return ExecutionMeasurement(
+        measured = ExecutionMeasurement(
             step_times=(result.step_time_s,) * 5,
             warm_up=3,
             world_size=plan.world_size,
@@ -84,6 +84,7 @@ def use_site(monkeypatch, site):
             environment=environment,
             kernel_times={name: times[name] for name in get_args(KernelClass) if name in times},
         )
+        return measured, []
 
     for module in (runner, sweep):
         monkeypatch.setattr(module, "require_torch", lambda: None)

@@ -93,7 +93,7 @@ def test_prediction_uses_the_attention_kernel_that_ran():
 
     def predict(kernel):
         ran = replace(measured, environment={"attention": kernel})
-        with mock.patch.object(runner, "_train", return_value=ran):
+        with mock.patch.object(runner, "_train", return_value=(ran, [])):
             return validation.predict_and_run(
                 "", plan, runner.ExecutionOptions()
             ).predicted.step_time_s

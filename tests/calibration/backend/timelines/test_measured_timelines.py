@@ -6,6 +6,7 @@ The launches in `async_training/` hold the timeline of each relaxed scheme to th
 import json
 from collections import Counter
 from contextlib import contextmanager
+from itertools import pairwise
 from types import SimpleNamespace
 from unittest import mock
 
@@ -79,6 +80,19 @@ def test_timeline_is_kept_only_when_asked_for_and_is_never_stored():
     assert set(kept.to_json()["plans"][0]["measured"]) == set(
         plain.to_json()["plans"][0]["measured"]
     )
+
+
+@pytest.mark.usefixtures("shared_ranks")
+def test_threads_that_share_a_lock_never_step_at_once():
+    cpu = {"cluster__device": "xeon-8180", "cluster__gpus_per_node": 1, "cluster__cores": 2}
+    plan = make_plan(MLP, synchronization={"scheme": "hogwild", "writes": "locked"}, **cpu)
+    options = runner.ExecutionOptions(steps=20, is_profiled=False, keeps_timeline=True)
+    timeline = runner.run(plan, options).worker_timeline
+    check_order(timeline)
+    assert (timeline.noun, timeline.num_workers, timeline.messages) == ("thread", 2, ())
+    steps = sorted((span.start, span.end) for span in timeline.spans if span.kind == "step")
+    assert all(end <= start for (_, end), (start, _) in pairwise(steps))
+    assert any(span.kind == "waiting" for span in timeline.spans)
 
 
 @needs_emulation
