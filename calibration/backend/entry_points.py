@@ -231,7 +231,7 @@ def validate(  # noqa: PLR0913 - public API
         trace: save the predicted and measured timelines of one plan as a Chrome trace.
         plot_timeline: save a plot with each run's predicted workers above the measured ones.
         keep_timeline: measure the result's `worker_timeline`, as `trace` and `plot_timeline` do.
-            Runs on GPUs and RL runs have none.
+            RL runs have none.
         over, keep: as for `scale`. Under a launcher, each point runs on the job's first GPUs. The
             result also has `rows`, `to_csv`, `to_pandas` and `plot`.
         out: a JSON file that gets each run once it is timed, for `calibrate`.
@@ -293,8 +293,7 @@ def validate(  # noqa: PLR0913 - public API
     loaded_plans = [plan for _, plan in named_plans]
     _check_outputs(loaded_plans, options, trace, plot_timeline, out, over=over)
     if plot_timeline:
-        check_timeline_plot(loaded_plans, device, Path(plot_timeline))
-        device = "cpu"  # or else `shrink` would take any GPUs
+        check_timeline_plot(loaded_plans, Path(plot_timeline))
     if is_scale_model:
         return _run_emulated(training_plans, over, options, keep)
     report: Any
@@ -376,18 +375,13 @@ def save_overlay(report: Any, path: Path) -> None:
         write_overlay(report.comparisons[0], path)
 
 
-def check_timeline_plot(plans: Iterable[PlanFile], device: str | None, path: Path) -> None:
+def check_timeline_plot(plans: Iterable[PlanFile], path: Path) -> None:
     """Raise a `RehearsalError` if the runs of some plans would leave nothing to draw."""
     from rehearsal.simulator.output.plot import check_format
 
     check_format(path)
     if not all(isinstance(plan, Plan) and plan.rollout is None for plan in plans):
         raise UnrunnableError("--plot-timeline applies only to training plans without [rollout]")
-    if device == "cuda":
-        raise UnrunnableError(
-            "--plot-timeline takes its times on the host, which does not wait for a GPU;"
-            " use --device cpu"
-        )
 
 
 def save_timeline_plot(report: Any, path: Path) -> None:

@@ -392,8 +392,8 @@ def _prepare_training(plan: ResolvedPlan, options: ExecutionOptions) -> _Program
     check_device_support(task, plan, options.backend)
     backend = ranks.select_backend(job)
     train_fn = _select_train_fn(task, plan, options)
-    if options.keeps_timeline and options.device == "cpu":  # the host does not wait for a GPU
-        train_fn = partial(run_logged, train_fn)
+    if options.keeps_timeline:
+        train_fn = partial(run_logged, train_fn, has_gpu=options.device == "cuda")
 
     def execute(on_progress: OnProgress) -> ExecutionMeasurement:
         measured, logs = _train(ranks, plan, train_fn, backend, on_progress)

@@ -238,8 +238,8 @@ def validate(  # noqa: PLR0913, PLR0917 - one parameter per option
         out = out or Path(_DEFAULT_OUT)
     entry_points = _import_backend("entry_points")
     if plot_timeline:
-        entry_points.check_timeline_plot(loaded_plans, options["device"], plot_timeline)
-    elif not _is_explicit_option("device"):
+        entry_points.check_timeline_plot(loaded_plans, plot_timeline)
+    if not _is_explicit_option("device"):
         options["device"] = None  # so that --shrink takes any GPUs
     options["keep_timeline"] = bool(trace or plot_timeline)
     modes = {"dry_run": dry_run, "library": library, "shrink": shrink, "profile": profile}
@@ -305,7 +305,7 @@ def _validate_sweep(
     check_output_paths(plans, *outputs, options.get("out"))
     entry_points = _import_backend("entry_points")
     if plot_timeline:
-        entry_points.check_timeline_plot(loaded_plans, options["device"], plot_timeline)
+        entry_points.check_timeline_plot(loaded_plans, plot_timeline)
     is_first = _is_first_process()
     csv_file = AutosavedFile(csv if is_first else None)
     result = entry_points.validate(

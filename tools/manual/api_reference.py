@@ -60,7 +60,7 @@ _INTERNAL_MEMBERS = {
     *("from_text", "has_files", "has_grpc", "simulates_workers", "known_from", "from_getters"),
     *("model_post_init", "routed", "with_derived", "with_divided_states"),
     *("with_micro_batches", "with_recomputation", "written"),
-    *("few_periods", "stretch"),
+    *("few_periods", "map_times"),
 }
 _LINE_WIDTH = 88
 

@@ -29,7 +29,12 @@ from rehearsal.calibration.backend.measuring.comm_accounting import (
 )
 from rehearsal.calibration.backend.parallelism.p2p_all_reduce import GradientTransport
 from rehearsal.calibration.backend.timed.clock import sleep_until
-from rehearsal.calibration.backend.timelines.activity_log import log_join, watch
+from rehearsal.calibration.backend.timelines.activity_log import (
+    is_on_gpu,
+    log_join,
+    watch,
+    watch_on_gpu,
+)
 from rehearsal.simulator.primitives.scheme_functions.requests import Group, Request
 from rehearsal.simulator.primitives.scheme_functions.vector import Vector
 from rehearsal.simulator.primitives.workload import Pattern
@@ -138,7 +143,8 @@ class FunctionWorker(AsyncWorker):
             pattern: self._record(pattern, request, size) for pattern, size in sizes.items()
         }
         join = log_join(recorded, dist.get_process_group_ranks(self._workers))
-        return _StartedGroup((request,), watch(join, future), decode)
+        watch_work = watch_on_gpu if is_on_gpu(request.data, self._workers) else watch
+        return _StartedGroup((request,), watch_work(join, future), decode)
 
     def _record(self, pattern: Pattern, request: Request, size: int | Fraction) -> Bytes:
         """Add a message to the ledger, once for all devices of a worker; return its bytes there."""

@@ -37,9 +37,11 @@ from rehearsal.calibration.backend.timed.rank_programs import count_participants
 from rehearsal.calibration.backend.timelines.activity_log import (
     Transfer,
     get_log,
+    is_on_gpu,
     log_receive,
     log_send,
     watch,
+    watch_on_gpu,
 )
 from rehearsal.simulator.algorithms.collectives.algorithm import CollectiveAlgorithm
 from rehearsal.simulator.algorithms.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
@@ -175,16 +177,19 @@ class P2PCommunicator:
         if self.logged_as is None or get_log() is None:
             return list(distributed.batch_isend_irecv(p2p_ops))
         entries = list(map(self._log, p2p_ops))
-        works = distributed.batch_isend_irecv(p2p_ops)  # Gloo returns one for each op
-        return [watch(entry, work) for entry, work in zip(entries, works, strict=True)]
+        works = list(distributed.batch_isend_irecv(p2p_ops))
+        if is_on_gpu(p2p_ops[0].tensor, self.group):
+            for entry in entries:
+                watch_on_gpu(entry, works[-1])  # NCCL coalesces the batch into one work
+            return works
+        # Gloo returns a work for each op, and only a receiver knows when a message has arrived.
+        num_receives = len(receives)
+        watched = map(watch, entries[:num_receives], works[:num_receives])
+        return [*watched, *works[num_receives:]]
 
     def _log(self, p2p_op: Any) -> Transfer | None:
-        """Log a send or a receive; return the entry of a receive."""
-        message = p2p_op.peer, p2p_op.tensor.nbytes, self.tag, self.logged_as
-        if p2p_op.op is distributed.irecv:
-            return log_receive(*message)
-        log_send(*message)
-        return None
+        log = log_receive if p2p_op.op is distributed.irecv else log_send
+        return log(p2p_op.peer, p2p_op.tensor.nbytes, self.tag, self.logged_as)
 
     def wait(self, works: Sequence[Any]) -> None:
         """Wait for `works`; raise `RuntimeError` if a peer died or timed out."""

@@ -22,7 +22,12 @@ from rehearsal.calibration.backend.compression.reductions import (
 )
 from rehearsal.calibration.backend.measuring.comm_accounting import record_message
 from rehearsal.calibration.backend.parallelism.ddp import ReplicaGroup
-from rehearsal.calibration.backend.timelines.activity_log import log_join, watch
+from rehearsal.calibration.backend.timelines.activity_log import (
+    is_on_gpu,
+    log_join,
+    watch,
+    watch_on_gpu,
+)
 from rehearsal.simulator.primitives.compression.arrays import cast
 from rehearsal.simulator.primitives.compression.codecs import (
     FLOAT_DTYPES,
@@ -52,7 +57,8 @@ def start_payload_all_reduce(
     size = devices_per_worker * Fraction(bits * len(values), 8)
     record_message("all-reduce", "data", num_ranks, size)
     join = log_join({"all-reduce": float(size)}, dist.get_process_group_ranks(workers.group))
-    steps = (watch(join, work) for work in _all_reduce(payload, workers, values))
+    watch_work = watch_on_gpu if is_on_gpu(values, workers.group) else watch
+    steps = (watch_work(join, work) for work in _all_reduce(payload, workers, values))
     return values, PendingReduction(steps, workers.group)
 
 

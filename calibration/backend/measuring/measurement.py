@@ -87,7 +87,7 @@ class ExecutionMeasurement:
         failures: Why an observation is missing, by its name in a one-rank job.
         spans: Compute and communication intervals of one profiled step, by rank.
         worker_timeline: The spans and messages of the timed steps. None unless they were asked for,
-            and on GPUs, in RL or if a rank has failed. The JSON omits it.
+            and in RL or if a rank has failed. The JSON omits it.
         period: Steps between parameter exchanges.
         is_periodic: Whether all periods have the same messages, unlike with random peers.
         failed_workers: Workers that died while the others continued.

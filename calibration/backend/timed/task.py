@@ -48,12 +48,12 @@ from rehearsal.calibration.backend.timed.rank_programs import (
     RankProgram,
 )
 from rehearsal.calibration.backend.timelines.activity_log import (
-    MAX_FLAG_BYTES,
     log_done,
     log_join,
     log_kernels,
     log_period,
 )
+from rehearsal.simulator.prediction.workers.synchronous_timeline import MAX_FLAG_BYTES
 from rehearsal.simulator.primitives.workload import DATA_PARALLEL_AXES, SERVER_PATTERNS, Stream
 from rehearsal.units import Bytes, Count, Ratio, Seconds
 

@@ -5,4 +5,5 @@ from the logs of all processes, so the timeline is built after the run.
 
 Start with `activity_log.py`. `relaxed_timeline.py` joins the logs of independent workers, and
 `synchronous_timeline.py` those of a synchronous job. Both draw their rows with `row_spans.py`.
+`gpu_clock.py` has the times of a GPU.
 """

@@ -1,27 +1,31 @@
 """Log when one process computes, blocks, sends and receives, on the clock of rank 0.
 
 The functions do nothing outside `run_logged`. Any thread may call them: they only append to lists.
-
-Limits: these are times of the host, which does not wait for a GPU's kernels.
+The host runs ahead of a GPU, so the times of steps and of NCCL's messages are replaced after the
+run by those of CUDA events.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
+from functools import partial
 from importlib import import_module
 from time import monotonic
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from rehearsal.calibration.backend.processes.rank_loop import RankContext, RankFn
 from rehearsal.simulator.analyses.traces.interval_union import Interval
 from rehearsal.simulator.primitives.workload import Pattern
 from rehearsal.units import Bytes, Seconds
 
-MAX_FLAG_BYTES: Bytes = 64.0
-"""A collective up to this size only carries a norm or a flag, and a synchronous job omits it."""
+if TYPE_CHECKING:
+    from torch import Tensor
+    from torch.distributed import ProcessGroup
+
+    from rehearsal.calibration.backend.timelines.gpu_clock import GpuClock, GpuMark
 
 _MAX_WATCHERS = 512  # threads start on demand, one for each message in flight
 
@@ -85,7 +89,6 @@ class ActivityLog:
         holds: When a worker could not go on without another. None stands for this process.
         gradient_syncs: From the last gradient of each step until all are reduced.
         updates: When it applied gradients as a server.
-        last_gradient: When the latest gradient of the current step was ready.
     """
 
     periods: list[Interval] = field(default_factory=list)
@@ -99,7 +102,6 @@ class ActivityLog:
     receives: list[Transfer] = field(default_factory=list)
     joins: list[Join] = field(default_factory=list)
     pushes: list[AppliedPush] = field(default_factory=list)
-    last_gradient: Seconds | None = None
 
 
 class LoggedResult(NamedTuple):
@@ -109,34 +111,58 @@ class LoggedResult(NamedTuple):
     log: ActivityLog
 
 
+class _Mark(NamedTuple):
+    """A point of the program: when the host passed it, and on a GPU the event that follows it."""
+
+    time: Seconds
+    on_gpu: GpuMark | None
+
+
 @dataclass(slots=True)
 class _Logging:
     """This process's log, and the threads that wait for its messages. Threads share it.
 
     Fields:
         clock_offset: How far the monotonic clock of rank 0 is ahead of this process's.
+        last_gradient: When the latest gradient of the current step was ready.
+        corrections: Each puts the time of a CUDA event into the log, once the run has ended.
     """
 
     log: ActivityLog | None = None
     watchers: ThreadPoolExecutor | None = None
     clock_offset: Seconds = 0.0
+    last_gradient: _Mark | None = None
+    gpu_clock: GpuClock | None = None
+    corrections: list[Callable[[], None]] = field(default_factory=list)
 
 
 _ACTIVE = _Logging()
 
 
-def run_logged(rank_fn: RankFn, rank_context: RankContext) -> LoggedResult:
+def run_logged(
+    rank_fn: RankFn, rank_context: RankContext, *, has_gpu: bool = False
+) -> LoggedResult:
     """Run a rank's task with a log; all ranks must call this together."""
     log = ActivityLog()
     if rank_context.local_rank is not None:  # only a launcher puts ranks on several machines
         clock = import_module("rehearsal.calibration.backend.communication.clock_offset")
         _ACTIVE.clock_offset = clock.measure_clock_offset(rank_context)
+    gpu_clock = None
+    if has_gpu:
+        gpu_clock = import_module("rehearsal.calibration.backend.timelines.gpu_clock").GpuClock(
+            _now
+        )
     _ACTIVE.log = log
+    _ACTIVE.gpu_clock = gpu_clock
     _ACTIVE.watchers = ThreadPoolExecutor(_MAX_WATCHERS)
     try:
-        return LoggedResult(rank_fn(rank_context), log)
+        result = rank_fn(rank_context)
+        for correct in _ACTIVE.corrections:
+            correct()
+        return LoggedResult(result, log)
     finally:
-        _ACTIVE.log = None
+        _ACTIVE.log = _ACTIVE.gpu_clock = _ACTIVE.last_gradient = None
+        _ACTIVE.corrections = []
         _ACTIVE.watchers.shutdown(wait=False)
 
 
@@ -156,6 +182,24 @@ def _now() -> Seconds:
     return monotonic() + _ACTIVE.clock_offset
 
 
+def _mark() -> _Mark:
+    clock = _ACTIVE.gpu_clock
+    return _Mark(_now(), clock.mark() if clock else None)
+
+
+def _add_device_interval(intervals: list[Interval], start: _Mark) -> None:
+    """Log the time from a mark until the device has done all that is queued now."""
+    end = _mark()
+    index = len(intervals)
+    intervals.append((start.time, end.time))
+
+    def correct(first: GpuMark, last: GpuMark) -> None:
+        intervals[index] = first.read(), last.read()
+
+    if start.on_gpu and end.on_gpu:
+        _ACTIVE.corrections.append(partial(correct, start.on_gpu, end.on_gpu))
+
+
 @contextmanager
 def _log_interval(intervals: list[Interval], since: Seconds | None = None) -> Iterator[None]:
     start = _now() if since is None else since + _ACTIVE.clock_offset
@@ -165,12 +209,21 @@ def _log_interval(intervals: list[Interval], since: Seconds | None = None) -> It
 
 def log_period(since: Seconds | None = None) -> AbstractContextManager[None]:
     """Log a timed step or period, which starts now or at a time of the monotonic clock."""
+    if _ACTIVE.gpu_clock:
+        _ACTIVE.gpu_clock.start_period()
     return _log_interval(_ACTIVE.log.periods, since) if _ACTIVE.log else nullcontext()
 
 
-def log_step() -> AbstractContextManager[None]:
+@contextmanager
+def log_step() -> Iterator[None]:
     """Log a local step."""
-    return _log_interval(_ACTIVE.log.steps) if _ACTIVE.log else nullcontext()
+    log = _ACTIVE.log
+    if log is None:
+        yield
+        return
+    start = _mark()
+    yield
+    _add_device_interval(log.steps, start)
 
 
 def log_kernels(start: Seconds, end: Seconds) -> None:
@@ -208,12 +261,11 @@ def log_push(push: AppliedPush) -> None:
 
 def watch_gradients(parameters: Iterable[Any]) -> None:
     """Note when the gradients are ready, because DDP waits for their sum within `backward`."""
-    log = _ACTIVE.log
-    if log is None:
+    if _ACTIVE.log is None:
         return
 
     def note_time(_: Any) -> None:
-        log.last_gradient = _now()
+        _ACTIVE.last_gradient = _mark()
 
     for parameter in parameters:
         parameter.register_post_accumulate_grad_hook(note_time)
@@ -221,22 +273,25 @@ def watch_gradients(parameters: Iterable[Any]) -> None:
 
 def log_passes_end() -> None:
     """Note the end of the passes, since torch calls no hooks if it splits the backward pass."""
-    log = _ACTIVE.log
-    if log is not None and log.last_gradient is None:
-        log.last_gradient = _now()
+    if _ACTIVE.log is not None and _ACTIVE.last_gradient is None:
+        _ACTIVE.last_gradient = _mark()
 
 
 def log_gradient_sync() -> None:
     """Log that the gradients have been reduced."""
     if log := _ACTIVE.log:
-        log.gradient_syncs.append((log.last_gradient or _now(), _now()))
-        log.last_gradient = None
+        _add_device_interval(log.gradient_syncs, _ACTIVE.last_gradient or _mark())
+        _ACTIVE.last_gradient = None
 
 
-def log_send(peer: int, size: Bytes, tag: int = 0, op: Pattern | None = None) -> None:
-    """Log that this process posts a send."""
-    if log := _ACTIVE.log:
-        log.sends.append(Transfer(peer, tag, size, op, _now()))
+def log_send(peer: int, size: Bytes, tag: int = 0, op: Pattern | None = None) -> Transfer | None:
+    """Log that this process posts a send; under NCCL, pass the entry to `watch_on_gpu`."""
+    log = _ACTIVE.log
+    if log is None:
+        return None
+    transfer = Transfer(peer, tag, size, op, _now())
+    log.sends.append(transfer)
+    return transfer
 
 
 def log_receive(peer: int, size: Bytes, tag: int = 0, op: Pattern | None = None) -> Transfer | None:
@@ -268,6 +323,30 @@ def log_done(entry: Transfer | Join | None) -> None:
 def watch(entry: Transfer | Join | None, work: Any) -> Any:
     """Return what to wait for in place of a work or a future, so that its end is logged."""
     return work if entry is None else _WatchedWork(entry, work)
+
+
+def is_on_gpu(tensor: Tensor, group: ProcessGroup | None) -> bool:
+    """Return whether a logged message runs on a stream, so that `watch_on_gpu` must time it."""
+    return _ACTIVE.gpu_clock is not None and _ACTIVE.gpu_clock.is_on_stream(tensor, group)
+
+
+def watch_on_gpu(entry: Transfer | Join | None, work: Any) -> Any:
+    """Log when the GPU posts a message and when it ends, and return its work as it is."""
+    clock = _ACTIVE.gpu_clock
+    if entry is None or clock is None:
+        return work
+    posted = clock.mark()
+    done = clock.mark_end(work)
+
+    def correct(first: GpuMark, last: GpuMark) -> None:
+        # Of several collectives that make up an average, the first is posted and the last ends.
+        if entry.done is None:
+            entry.posted = first.read()
+        entry.done = last.read()
+
+    if posted and done:
+        _ACTIVE.corrections.append(partial(correct, posted, done))
+    return work
 
 
 class _WatchedWork:

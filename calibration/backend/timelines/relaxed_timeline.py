@@ -11,11 +11,10 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import replace
+from collections.abc import Iterator, Sequence
 from operator import attrgetter
 from statistics import fmean
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from rehearsal.calibration.backend.async_training.worker_plans import (
     count_workers,
@@ -46,8 +45,6 @@ from rehearsal.simulator.prediction.workers.worker_timeline import (
 )
 from rehearsal.simulator.primitives.workload import Pattern
 from rehearsal.units import Seconds
-
-_Timed = TypeVar("_Timed", Interval, WorkerSpan, WorkerMessage, WorkerCollective)
 
 
 class _Message(NamedTuple):
@@ -108,11 +105,12 @@ def build_relaxed_timeline(
             *(span for worker in workers for span in run.list_spans(worker)),
             *run.iter_updating(),
         ),
-        messages=tuple(run.iter_messages()),
+        messages=tuple(sorted(run.iter_messages(), key=attrgetter("start"))),
         collectives=tuple(run.iter_collectives()),
         updates=tuple(run.iter_updates()),
     )
-    return _start_at_zero(timeline)
+    origin = min(timed.start for timed in timeline.timed)
+    return timeline.map_times(lambda time: time - origin)
 
 
 class _Run:
@@ -302,25 +300,3 @@ class _Run:
 def _find_arrival(message: _Message) -> Seconds:
     """Return when the last byte arrived; never before it left, although clocks may disagree."""
     return max(max(send.posted, receive.done or receive.posted) for send, receive in message.parts)
-
-
-def _start_at_zero(timeline: WorkerTimeline) -> WorkerTimeline:
-    origin = min(timed.start for timed in timeline.timed)
-
-    def shift(items: Iterable[_Timed]) -> tuple[_Timed, ...]:
-        return tuple(
-            item._replace(start=item.start - origin, end=item.end - origin) for item in items
-        )
-
-    messages = (
-        message._replace(last_ready=message.last_ready and message.last_ready - origin)
-        for message in shift(timeline.messages)
-    )
-    return replace(
-        timeline,
-        timed=shift(timeline.timed),
-        spans=shift(timeline.spans),
-        messages=tuple(sorted(messages, key=attrgetter("start"))),
-        collectives=shift(timeline.collectives),
-        updates=tuple(update._replace(time=update.time - origin) for update in timeline.updates),
-    )

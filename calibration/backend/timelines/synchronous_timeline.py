@@ -17,7 +17,7 @@ from rehearsal.calibration.backend.parameter_servers.process_layout import (
     build_process_layout,
     list_process_nodes,
 )
-from rehearsal.calibration.backend.timelines.activity_log import MAX_FLAG_BYTES, ActivityLog
+from rehearsal.calibration.backend.timelines.activity_log import ActivityLog
 from rehearsal.calibration.backend.timelines.row_spans import (
     build_step_spans,
     build_waiting_spans,
@@ -27,7 +27,10 @@ from rehearsal.simulator.analyses.traces.interval_union import Interval, Interva
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.results.step_breakdown import CommTableRow
 from rehearsal.simulator.prediction.workers import worker_timeline
-from rehearsal.simulator.prediction.workers.synchronous_timeline import name_synchronous_rows
+from rehearsal.simulator.prediction.workers.synchronous_timeline import (
+    MAX_FLAG_BYTES,
+    name_synchronous_rows,
+)
 from rehearsal.simulator.prediction.workers.worker_timeline import (
     SERVERS,
     WorkerCollective,

@@ -69,6 +69,7 @@ def plot_timeline(
     if isinstance(result, Plan | str | os.PathLike):
         result = predict(to_plan(result))
     if not isinstance(result, Prediction):
+        _check_type(result)
         if worker is not None:
             raise _refuse("worker", "requires one result of simulate", "leave it out")
         return render_figure(partial(_draw_side_by_side, result), path)
@@ -79,6 +80,12 @@ def plot_timeline(
     if result.rollout:
         return render_figure(partial(draw_rollout_timeline, result), path)
     return render_figure(partial(_draw_worker_step, result, 0), path)
+
+
+def _check_type(jobs: object) -> None:
+    if not isinstance(jobs, Iterable | PlanTable):
+        hint = "pass a result of simulate, scale or compare, or a list of results or plans"
+        raise _refuse("result", f"cannot plot a value of type {type(jobs).__name__}", hint)
 
 
 def _draw_worker_step(result: Prediction, worker: int) -> Figure:
@@ -103,9 +110,6 @@ def _draw_side_by_side(
     engine: Engine = "event"
     if isinstance(jobs, PlanTable):
         jobs, engine = jobs._list_named_plans()  # noqa: SLF001 - not public API
-    if not isinstance(jobs, Iterable):
-        hint = "pass a result of simulate, scale or compare, or a list of results or plans"
-        raise _refuse("result", f"cannot plot a value of type {type(jobs).__name__}", hint)
     sources = list(jobs.values() if isinstance(jobs, Mapping) else jobs)
     if not 0 < len(sources) <= _MAX_PANELS:
         problem = f"the timeline would have {len(sources):,} panels"

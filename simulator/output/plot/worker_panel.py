@@ -66,23 +66,23 @@ _MAX_WIDE_ARROWS = 200
 
 
 class TimeAxis(NamedTuple):
-    """The times that a panel shows, with the unit of its axis and its width in inches."""
+    """The time that a panel shows, with the unit of its axis and its width in inches."""
 
-    window: Interval
+    duration: Seconds
     unit: str
     width: float
 
     def locate(self, time: Seconds) -> float:
         """Return the x coordinate of a time."""
-        return convert_to_unit(time - self.window.start, self.unit)
+        return convert_to_unit(time, self.unit)
 
     def to_inches(self, duration: Seconds) -> float:
         """Return the width of a duration on paper."""
-        return self.width * duration / (self.window.end - self.window.start)
+        return self.width * duration / self.duration
 
-    def shows(self, start: Seconds, end: Seconds) -> bool:
-        """Return whether any part of an interval is shown."""
-        return start < self.window.end and end >= self.window.start
+    def shows(self, time: Seconds) -> bool:
+        """Return whether a time lies within the panel."""
+        return time < self.duration
 
 
 def count_row_heights(names: Mapping[int, str]) -> float:
@@ -95,7 +95,7 @@ def draw_workers(
 ) -> set[str]:
     """Draw the rows that `names` has, and return the kinds of boxes and arrows that were drawn."""
     heights = {row: index + _SERVER_GAP * (row == SERVERS) for index, row in enumerate(names)}
-    axes.set_xlim(0, axis.locate(axis.window.end))
+    axes.set_xlim(0, axis.locate(axis.duration))
     axes.set_ylim(count_row_heights(names) - 0.5, -0.5)  # the first worker on top
     axes.set_yticks(list(heights.values()), list(names.values()))
     axes.tick_params(axis="y", length=0)
@@ -148,13 +148,11 @@ def _iter_numbered_spans(
     """Yield a worker's shown spans with the number of their step, one for each legible step."""
     progress = 0.0
     for span in timeline.iter_row(worker):
-        if span.start >= axis.window.end:
+        if not axis.shows(span.start):
             return
         first = progress
         if span.kind == "step":
             progress = round(progress + span.steps, 6)  # parts of a step add up to a whole one
-        if not axis.shows(span.start, span.end):
-            continue
         step_time = (span.end - span.start) / (span.steps or inf)
         if span.kind != "step" or axis.to_inches(step_time) < _MIN_DIVIDED_STEP:
             yield span, floor(first) + 1
@@ -164,7 +162,7 @@ def _iter_numbered_spans(
             steps = min(floor(done) + 1, progress) - done
             start = span.start + (done - first) * step_time
             part = WorkerSpan(worker, "step", start, start + steps * step_time, steps)
-            if axis.shows(part.start, part.end):
+            if axis.shows(part.start):
                 yield part, floor(done) + 1
             done = round(done + steps, 6)
 
@@ -174,8 +172,8 @@ def _iter_update_boxes(timeline: WorkerTimeline, height: float, axis: TimeAxis) 
     min_time = _MIN_UPDATE_WIDTH / axis.to_inches(1.0)
     box = None
     for span in timeline.rows[SERVERS]:
-        if not axis.shows(span.start, span.end):
-            continue
+        if not axis.shows(span.start):
+            break
         start = span.start
         if box and start <= box.end:
             start = box.start
@@ -192,7 +190,7 @@ def _iter_collective_boxes(
     """Yield a barrier across the shown workers of each collective."""
     for collective in timeline.collectives:
         own = [height for worker, height in heights.items() if worker in collective.workers]
-        if own and axis.shows(collective.start, collective.end):
+        if own and axis.shows(collective.start):
             duration = collective.end - collective.start
             for fractions in collective.busy:
                 start, end = (collective.start + each * duration for each in fractions)
@@ -223,7 +221,7 @@ def _draw_arrows(
     arrows = defaultdict(list)
     for message in timeline.messages:
         is_between_rows = message.sender in heights and message.receiver in heights
-        if is_between_rows and axis.shows(message.departure, message.end):
+        if is_between_rows and axis.shows(message.departure):
             tail, head = heights[message.sender], heights[message.receiver]
             edge = _HALF_HEIGHT if head > tail else -_HALF_HEIGHT
             start, end = _slant(message, axis)
@@ -252,9 +250,8 @@ def _slant(message: WorkerMessage, axis: TimeAxis) -> Interval:
 def _label_step(axes: Axes, span: WorkerSpan, number: int, height: float, axis: TimeAxis) -> None:
     """Write a step's number into its box, or those of several, if they fit."""
     label = f"{number} to {number + ceil(span.steps) - 1}" if span.steps > 1 else f"{number}"
-    is_inside = span.start >= axis.window.start and span.end <= axis.window.end
     is_wide = axis.to_inches(span.end - span.start) > _DIGIT_WIDTH * (len(label) + 0.6)
-    if span.kind == "step" and is_inside and is_wide:
+    if span.kind == "step" and axis.shows(span.end) and is_wide:
         axes.text(
             axis.locate((span.start + span.end) / 2), height, label, ha="center",
             va="center_baseline", fontsize=_FONT_SIZE, in_layout=False,
@@ -278,9 +275,7 @@ def _label_staleness(
     pushes = [
         message
         for message in timeline.messages
-        if message.staleness is not None
-        and message.sender in heights
-        and axis.window.start < message.end < axis.window.end
+        if message.staleness is not None and message.sender in heights and axis.shows(message.end)
     ]
     if not any(push.staleness for push in pushes):
         return

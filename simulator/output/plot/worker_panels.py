@@ -30,7 +30,7 @@ from rehearsal.simulator.output.plot.worker_panel import (
     list_legend_handles,
 )
 from rehearsal.simulator.output.reporting.worker_rows import WorkerRows, choose_rows
-from rehearsal.simulator.prediction.workers.worker_timeline import Interval, WorkerTimeline
+from rehearsal.simulator.prediction.workers.worker_timeline import WorkerTimeline
 from rehearsal.units import Seconds, format_quantity
 
 # In inches.
@@ -50,12 +50,11 @@ _HISTOGRAM_HEIGHT = 1.1
 
 
 class _Panel(NamedTuple):
-    """Some rows of a timeline under a heading, shown from the time `start` on."""
+    """Some rows of a timeline under a heading."""
 
     heading: str
     timeline: WorkerTimeline
     rows: WorkerRows
-    start: Seconds = 0.0
 
 
 class _Stack:
@@ -93,7 +92,7 @@ class _Stack:
             height = _ROW_HEIGHT * count_row_heights(names)
             heading = "; ".join(filter(None, [panel.heading, note]))
             axes = self.add_axes(heading, height, label)
-            axis = TimeAxis(Interval(panel.start, panel.start + duration), unit, self.width)
+            axis = TimeAxis(duration, unit, self.width)
             self.kinds |= draw_workers(axes, panel.timeline, names, axis)
             _mark_end(axes, panel.timeline, axis)
 
@@ -129,7 +128,7 @@ def plot_measured_workers(
     title: str,
     path: str | os.PathLike[str] | None = None,
 ) -> Figure:
-    """Plot named pairs of a predicted and a measured timeline, each after its warm-up."""
+    """Plot named pairs of a predicted and a measured timeline, and their staleness."""
     panel_pairs = [
         (_build_side(name, "predicted", predicted), _build_side(name, "measured", measured))
         for name, predicted, measured in pairs
@@ -139,8 +138,8 @@ def plot_measured_workers(
         stack = _Stack([*chain(*panel_pairs)])
         for panels in panel_pairs:
             predicted, measured = (panel.timeline for panel in panels)
-            available = min(_find_end(panel.timeline) - panel.start for panel in panels)
-            stack.add_panels(panels, min(predicted.few_periods, available))
+            duration = max(predicted.few_periods, measured.few_periods)
+            stack.add_panels(panels, min(duration, _find_end(measured)))
             if any(predicted.staleness + measured.staleness):  # any that is not 0
                 axes = stack.add_axes("", _HISTOGRAM_HEIGHT, "staleness [updates]")
                 _draw_staleness(axes, predicted.staleness, measured.staleness)
@@ -153,13 +152,7 @@ def _build_side(name: str, side: str, timeline: WorkerTimeline) -> _Panel:
     heading = f"{name}, {side}" if name else side
     if counts := [f"{count:.2g} {op}" for op, count in timeline.messages_per_step.items()]:
         heading += f": {' and '.join(counts)} per step of a {timeline.noun}"
-    return _Panel(heading, timeline, choose_rows(timeline), _end_of_warmup(timeline))
-
-
-def _end_of_warmup(timeline: WorkerTimeline) -> Seconds:
-    """Return when the first worker's timed periods begin, or later if slow ones lag far behind."""
-    starts = [timed.start for timed in timeline.timed]
-    return max(min(starts), min(max(starts), _find_end(timeline) - timeline.few_periods))
+    return _Panel(heading, timeline, choose_rows(timeline))
 
 
 def _find_end(timeline: WorkerTimeline) -> Seconds:
@@ -169,7 +162,7 @@ def _find_end(timeline: WorkerTimeline) -> Seconds:
 def _mark_end(axes: Axes, timeline: WorkerTimeline, axis: TimeAxis) -> None:
     """Say where a timeline ends long before its axis, so that its workers do not seem to stop."""
     end = _find_end(timeline)
-    if axis.to_inches(axis.window.end - end) > 1.5:
+    if axis.to_inches(axis.duration - end) > 1.5:
         middle = sum(axes.get_ylim()) / 2
         axes.text(axis.locate(end), middle, "  and so on", va="center", color=MUTED_COLOUR)
 
@@ -186,7 +179,7 @@ def _draw_staleness(axes: Axes, predicted: Counter[int], measured: Counter[int])
             positions = [staleness + offset for staleness in counts]
             fractions = [count / total for count in counts.values()]
             axes.bar(positions, fractions, 0.4, color=colour, label=f"{side}, mean {mean:.1f}")
-    axes.set_xlim(-0.6, 1.25 * max(predicted + measured) + 0.6)  # leaves room for the legend
+    axes.set_xlim(-0.6, 1.35 * (max(predicted + measured) + 1))  # leaves room for the legend
     axes.xaxis.set_major_locator(MaxNLocator(integer=True))
     axes.yaxis.set_major_formatter(PercentFormatter(1, decimals=0))
     axes.set_ylabel("updates")

@@ -133,7 +133,9 @@ class _Recorder:
         )
         if not context.sync.spec.has_independent_workers:
             timeline = split_synchronous_steps(timeline, context)
-        return timeline if self._job_factor == 1 else timeline.stretch(self._job_factor)
+        if self._job_factor == 1:
+            return timeline
+        return timeline.map_times(lambda time: self._job_factor * time)
 
     def _add_staleness(self, messages: Sequence[WorkerMessage]) -> Iterator[WorkerMessage]:
         """Yield the messages, except the last pushes, whose staleness is not yet known."""

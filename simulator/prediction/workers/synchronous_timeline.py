@@ -36,7 +36,8 @@ from rehearsal.simulator.primitives.workload import (
 )
 from rehearsal.units import Bytes, Ratio, Seconds
 
-_MIN_BYTES: Bytes = 64.0  # smaller collectives only carry a norm or a flag
+MAX_FLAG_BYTES: Bytes = 64.0
+"""A collective up to this size only carries a norm or a flag, and a timeline omits it."""
 
 
 class _Exchange(NamedTuple):
@@ -133,7 +134,7 @@ def _iter_exchanges(step: Prediction, num_rows: int) -> Iterator[tuple[Pattern, 
     transfers = defaultdict(list)
     for span in step.timeline.spans:
         for message, _ in messages[span.op.sequence]:
-            if message.axis in DATA_PARALLEL_AXES and message.num_bytes > _MIN_BYTES:
+            if message.axis in DATA_PARALLEL_AXES and message.num_bytes > MAX_FLAG_BYTES:
                 transfers[message.pattern].append((transfer_start(span), span.end))
     step_end = max(span.end for span in step.timeline.spans)
     # A node pushes and pulls only its own part of a replica that spans several nodes.

@@ -7,7 +7,7 @@ scheme and its trace are drawn.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Container, Iterator
+from collections.abc import Callable, Container, Iterator
 from dataclasses import dataclass, replace
 from functools import cached_property
 from math import fsum, inf
@@ -223,25 +223,25 @@ class WorkerTimeline:
         # A worker of Sandblaster may get no portion at all.
         return time_few_periods(self.period_steps, 1 / min(filter(None, rates)))
 
-    def stretch(self, factor: Ratio) -> WorkerTimeline:
-        """Return the timeline if everything takes `factor` times as long."""
+    def map_times(self, move: Callable[[Seconds], Seconds]) -> WorkerTimeline:
+        """Return the timeline with every time moved by an increasing linear function."""
 
-        def stretch_all(items: tuple[_Timed, ...]) -> tuple[_Timed, ...]:
+        def move_all(items: tuple[_Timed, ...]) -> tuple[_Timed, ...]:
             return tuple(
-                item._replace(start=factor * item.start, end=factor * item.end) for item in items
+                item._replace(start=move(item.start), end=move(item.end)) for item in items
             )
 
         messages = (
-            message._replace(last_ready=message.last_ready and factor * message.last_ready)
-            for message in stretch_all(self.messages)
+            each if each.last_ready is None else each._replace(last_ready=move(each.last_ready))
+            for each in move_all(self.messages)
         )
         return replace(
             self,
-            timed=stretch_all(self.timed),
-            spans=stretch_all(self.spans),
+            timed=move_all(self.timed),
+            spans=move_all(self.spans),
             messages=tuple(messages),
-            collectives=stretch_all(self.collectives),
-            updates=tuple(update._replace(time=factor * update.time) for update in self.updates),
+            collectives=move_all(self.collectives),
+            updates=tuple(update._replace(time=move(update.time)) for update in self.updates),
         )
 
 

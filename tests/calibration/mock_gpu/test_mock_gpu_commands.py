@@ -29,6 +29,7 @@ from tests.calibration.backend.processes.test_launchers import (
     torchrun_commands,
 )
 from tests.calibration.backend.small_plans import GPT, make_plan
+from tests.samples import scheme_functions
 
 pytestmark = pytest.mark.mock_gpu
 
@@ -274,3 +275,27 @@ def test_latent_attention_is_predicted_with_the_kernel_that_takes_its_heads(devi
     command = [sys.executable, *MOCK, "--device", device, sys.executable, "-m", "rehearsal"]
     (run,) = json.loads(subprocess.check_output([*command, *options]))["plans"]
     assert run["measured"]["environment"]["attention"] == kernel
+
+
+@pytest.mark.parametrize(
+    ("synchronization", "op"),
+    [
+        ({"scheme": "all-reduce"}, "all-reduce"),
+        ({"scheme": "local-sgd"}, "all-reduce"),
+        ({"scheme": "gossip"}, "send"),
+        ({"scheme": "downpour"}, "push"),
+        ({"scheme": scheme_functions.local_sgd}, "all-reduce"),
+        ({"scheme": scheme_functions.d_psgd}, "send"),
+    ],
+    ids=lambda value: (
+        value if isinstance(value, str) else getattr(value["scheme"], "__name__", value["scheme"])
+    ),
+)
+def test_validate_logs_every_step_and_message_with_cuda_events(synchronization, op):
+    plan = PIPELINE | {"parallelism": {}, "synchronization": synchronization}
+    result = rehearsal.validate(plan, device="cuda", steps=3, plot_timeline="workers.svg")
+
+    timeline = result.worker_timeline
+    exchanges = [each for each in (*timeline.messages, *timeline.collectives) if each.op == op]
+    assert len(exchanges) == (3 if op == "all-reduce" else 2 * 3)
+    assert "measured" in Path("workers.svg").read_text("utf-8")

@@ -150,7 +150,9 @@ def test_a_dense_panel_ends_early_and_says_so(monkeypatch):
 
 def test_a_predicted_and_a_measured_timeline_are_followed_by_their_staleness(downpour):
     timeline = downpour.worker_timeline
-    figure = plot_measured_workers([("", timeline, timeline.stretch(1.1))], "A title")
+    figure = plot_measured_workers(
+        [("", timeline, timeline.map_times(lambda t: 1.1 * t))], "A title"
+    )
     predicted, measured, staleness = figure.axes
     assert predicted.get_position().y0 > measured.get_position().y1
     assert predicted.get_xlim() == pytest.approx(measured.get_xlim())

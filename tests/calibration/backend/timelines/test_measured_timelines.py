@@ -184,7 +184,6 @@ def test_sweep_has_a_pair_of_panels_for_each_point(tmp_path):
         ("workers.png", ["--dry-run"], "--plot-timeline has no effect with --dry-run"),
         ("workers.png", ["--library"], "--plot-timeline has no effect with --library"),
         ("workers.png", ["--shrink", "--network", "emulated"], "--plot-timeline has no effect"),
-        ("workers.png", ["--device", "cuda"], "use --device cpu"),
     ],
 )
 def test_plot_that_cannot_be_drawn_is_refused_before_the_run(
