@@ -28,9 +28,11 @@ from benchmarks.timing import (
     time_baseline,
     time_function,
 )
-from rehearsal import Plan, explore, scale, simulate
+from rehearsal import Plan, explore, plot_timeline, scale, simulate
+from rehearsal.simulator.output.plot.style import figure_to_svg
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
+from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.simulator.prediction.workers import scheme_cycle
 
 Runs = dict[str, Callable[[], BenchmarkSample]]
@@ -61,6 +63,14 @@ EXPLORE_CHANGES = {
     "PP": "1",
     "scheme": "diloco",
     "ZeRO stage": "0",
+}
+PICTURE_SCHEMES: dict[str, dict[str, Any]] = {
+    "all-reduce": {},
+    "parameter-server": {},
+    "downpour": {"n_push": 5, "n_fetch": 5},
+    "stale-synchronous": {"bound": 3},
+    "local-sgd": {"period": 16},
+    "gossip": {},
 }
 PIPELINE = {"model": "llama2-13b", "tensor": 2, "pipeline": 4, "zero": 1, "batch.global": 256}
 LARGE = {"model": "llama3-70b", "tensor": 8, "pipeline": 8, "zero": 1, "batch.global": 1024}
@@ -213,6 +223,18 @@ def build_scheme_function(topology: str) -> Runs:
     }
 
 
+def build_picture(scheme: str) -> Runs:
+    """Draw 1,000 workers, of which one is slow, as an SVG; and predict them."""
+    plan = load_plan("scaling-resnet50").replace(nodes=1000, global_=128_000, scheme=scheme)
+    plan = plan.replace(PICTURE_SCHEMES[scheme], stragglers=[{"nodes": [617], "slowdown": 2}])
+    result = simulate(plan)
+    return {
+        "picture": partial(time_call, lambda: figure_to_svg(plot_timeline(result))),
+        # The nodes of a synchronous job are simulated only when the JSON or a report reads them.
+        "prediction": partial(time_call, lambda: Prediction.to_json(simulate(plan))),
+    }
+
+
 def build_algorithm_selection(size: str) -> Runs:
     """Predict an all-reduce on a random graph of 1,024 hosts, with `auto` and with a ring."""
 
@@ -262,6 +284,8 @@ def list_cases() -> dict[str, Callable[[], Runs]]:
     }
     for topology in ("switch", "ring", "wheel", "random"):
         cases[f"scheme-function/{topology}"] = partial(build_scheme_function, topology)
+    for scheme in PICTURE_SCHEMES:
+        cases[f"picture/{scheme}"] = partial(build_picture, scheme)
     for name in MIXED_JOBS:
         cases[f"mixed-prediction/{name}"] = partial(build_mixed_gpus, name, lambda r: r.fits)
     for name in MIXED_JOBS:

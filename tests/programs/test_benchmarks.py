@@ -26,6 +26,7 @@ SMALL_RUNS = {
         "simgrid.ring_all_reduce --repeats 1 --ranks 16",
         "unequal random of 16",
     ),
+    "picture": ("speed.calls --repeats 1 picture/local-sgd", "÷ prediction"),
     "rl_step": ("speed.calls --repeats 1 rl-steps", "colocated"),
     "scheme_functions": ("speed.calls --repeats 1 scheme-function/switch", "÷ built-in"),
     "variant_estimates": ("shortcuts.variant_estimates --plans 1", "error: median"),

@@ -85,7 +85,7 @@ def split_synchronous_steps(timeline: WorkerTimeline, context: SimulationContext
         end = max(own.end for own in steps)
         for own in steps:
             computed = max(own.end - exposed_time, start)
-            spans.append(own._replace(end=computed))
+            spans.append(WorkerSpan(own.worker, "step", start, computed, 1))
             if own.end < end:
                 spans.append(WorkerSpan(own.worker, "waiting", computed, end - exposed_time))
         for op, exchange in exchanges.items():
@@ -97,8 +97,10 @@ def split_synchronous_steps(timeline: WorkerTimeline, context: SimulationContext
                 spans.append(WorkerSpan(SERVERS, "update", update_start, times.end))
             elif op == "pull":
                 updated = min(max(exchanges["push"].place(start, end).end, times.start), times.end)
-                pull = WorkerMessage(op, SERVERS, 0, exchange.size, *times, last_ready=updated)
-                messages += (pull._replace(receiver=own.worker) for own in steps)
+                messages += (
+                    WorkerMessage(op, SERVERS, own.worker, exchange.size, *times, None, updated)
+                    for own in steps
+                )
             else:
                 workers = range(len(steps))
                 collectives.append(
