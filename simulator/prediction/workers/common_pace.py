@@ -3,6 +3,9 @@
 Under gossip on a ring, the wait for a slow worker spreads by one neighbour in a step. Under a
 staleness bound, fast workers first use up their lead. Either can take longer than a simulation, but
 is a negligible part of a training run.
+
+Limits: on a saturated link, the slowest worker would gain from the others' waiting, so its measured
+pace can be too slow.
 """
 
 from __future__ import annotations

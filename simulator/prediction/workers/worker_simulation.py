@@ -102,6 +102,7 @@ class WorkerSimulation:
         self.num_periods = 0
         self._num_extensions = 0
         self._is_steady = False
+        self._repeats_period = False
         self.period = period
         self._num_unmeasured = len(self.workers)
 
@@ -172,7 +173,8 @@ class WorkerSimulation:
         """
         self._cycle_steps = None if self.context.has_noise else cycle_steps
         # If periods differ in their messages, the traffic settles later than the throughput.
-        if cycle_steps != self.period:
+        self._repeats_period = cycle_steps == self.period
+        if not self._repeats_period:
             self._may_stop_early = False
         for worker, delay in zip(self.workers, self._start_delays(stagger=stagger), strict=True):
             self.env.call(delay, self.env.process, worker_loop(worker))
@@ -282,6 +284,12 @@ class WorkerSimulation:
             return
         if worker.steps % self.period:  # a short simulation would end between two rare messages
             self._may_stop_early = False
+            # This counts towards the length, but a rate over part of a period may miss its wait.
+            if self._repeats_period:
+                if worker.is_warm and not self._is_steady:
+                    self._periods_left -= 1
+                    self.num_periods += 1
+                return
         ends_cycle = worker.steps % (self._cycle_steps or 1) == 0
         if self._is_steady and not ends_cycle:
             return

@@ -33,3 +33,10 @@ def test_a_slow_worker_holds_back_only_those_that_its_messages_reach():
     first, second, third, slow = (rates.steps_per_s for rates in run.worker_rates)
     assert (first, third) == pytest.approx((second, slow))
     assert first > 1.5 * slow
+
+
+def test_no_staleness_bound_lets_a_worker_step_faster_than_it_can_push():
+    plan = make_scheme_plan("stale-synchronous", 32, bound=16, link="ethernet-1")
+    result = simulate(plan)
+    push_bytes = 31 / 32 * 4 * plan.build_model().parameters
+    assert result.step_time_s > push_bytes / result.cluster.network.bandwidth
