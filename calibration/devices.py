@@ -221,6 +221,21 @@ class Cuda(Device):
         # Slurm's --gpus-per-task shows each rank only its own GPU, as number 0.
         torch.cuda.set_device(local_rank % self.device_count())
 
+    @staticmethod
+    def is_initialized() -> bool:
+        """Return whether this process has used a GPU."""
+        return bool(torch.cuda.is_initialized())
+
+    @staticmethod
+    def create_timing_event() -> torch.cuda.Event:
+        """Return an event whose time can be read once it is recorded."""
+        return torch.cuda.Event(enable_timing=True)
+
+    @staticmethod
+    def use_new_stream() -> torch.cuda.StreamContext:
+        """Return a context whose work waits for no other stream."""
+        return torch.cuda.stream(torch.cuda.Stream())
+
     @override
     def synchronize(self) -> None:
         torch.cuda.synchronize()

@@ -8,9 +8,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-import torch
 from torch import Tensor, distributed
 
+from rehearsal.calibration.devices import Cuda
 from rehearsal.units import Seconds, parse_quantity
 
 _MILLISECOND = parse_quantity("1 ms", "s")
@@ -41,7 +41,7 @@ class GpuClock:
 
     def start_period(self) -> None:
         """Relate the two clocks, while the GPU is idle. A server's process may have no GPU."""
-        if torch.cuda.is_initialized():
+        if Cuda.is_initialized():
             self._origin = self._record(None)
 
     def mark(self) -> GpuMark | None:
@@ -50,7 +50,7 @@ class GpuClock:
 
     def mark_end(self, work: Any) -> GpuMark | None:
         """Mark the end of a call of NCCL, for which only a stream of its own waits."""
-        with torch.cuda.stream(torch.cuda.Stream()):
+        with Cuda.use_new_stream():
             work.wait()
             return self.mark()
 
@@ -60,7 +60,7 @@ class GpuClock:
         return tensor.is_cuda and "nccl" in distributed.get_backend(group)
 
     def _record(self, origin: GpuMark | None) -> GpuMark:
-        event = torch.cuda.Event(enable_timing=True)
+        event = Cuda.create_timing_event()
         queued = self._now()
         event.record()
         return GpuMark(event, queued, origin)
