@@ -28,8 +28,8 @@ from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.results.step_breakdown import CommTableRow
 from rehearsal.simulator.prediction.workers import worker_timeline
 from rehearsal.simulator.prediction.workers.synchronous_timeline import (
-    MAX_FLAG_BYTES,
     name_synchronous_rows,
+    sum_exchange_bytes,
 )
 from rehearsal.simulator.prediction.workers.worker_timeline import (
     SERVERS,
@@ -38,7 +38,7 @@ from rehearsal.simulator.prediction.workers.worker_timeline import (
     WorkerSpan,
     WorkerTimeline,
 )
-from rehearsal.simulator.primitives.workload import DATA_PARALLEL_AXES, SERVER_PATTERNS, Pattern
+from rehearsal.simulator.primitives.workload import Pattern
 from rehearsal.units import Bytes, Seconds
 
 
@@ -52,7 +52,7 @@ def build_synchronous_timeline(
     """Return the timeline of a run, given the log of each process, with the servers last."""
     rows = _list_rows(plan, len(logs), is_replay=is_replay)
     workers = range(max(rows) + 1)
-    sizes = _sum_sizes(ledger, min(plan.parallelism.data / len(workers), 1.0))
+    sizes = sum_exchange_bytes(ledger, plan.parallelism.data, len(workers))
     spans: list[WorkerSpan] = []
     messages: list[WorkerMessage] = []
     collectives: list[WorkerCollective] = []
@@ -93,19 +93,6 @@ def _list_rows(plan: ResolvedPlan, num_processes: int, *, is_replay: bool) -> li
     positions = (rank % int(dims.ranks_per_stage) for rank in range(plan.world_size))
     replicas = [dims.simulated_rank(0, position, 1).data for position in positions]
     return replicas + [SERVERS] * (num_processes - plan.world_size)
-
-
-def _sum_sizes(ledger: Sequence[CommTableRow], row_fraction: float) -> dict[Pattern, Bytes]:
-    """Return the bytes of each op between replicas; of a push or pull, those of one row.
-
-    Args:
-        row_fraction: The part of a replica that one row has.
-    """
-    sizes: dict[Pattern, Bytes] = defaultdict(float)
-    for row in ledger:
-        if row.axis in DATA_PARALLEL_AXES and row.bytes > MAX_FLAG_BYTES * row.count:
-            sizes[row.op] += row_fraction * row.bytes if row.op in SERVER_PATTERNS else row.bytes
-    return sizes
 
 
 class _ProcessStep:

@@ -89,9 +89,9 @@ def _check_type(jobs: object) -> None:
 
 
 def _draw_worker_step(result: Prediction, worker: int) -> Figure:
-    num_workers = result.plan.parallelism.data
-    if result.run:
-        num_workers = max(result.run.workers.num_workers, 1 if _is_relaxed(result) else num_workers)
+    num_workers = result.run.workers.num_workers if result.run else 1
+    if not _is_relaxed(result):  # a row is a node or a replica
+        num_workers = max(num_workers, result.plan.parallelism.data)
     if worker not in range(num_workers):
         raise _refuse("worker", f"there is no worker {worker!r}", f"use 0 to {num_workers - 1}")
     step = result.rollout.update if result.rollout else predict_worker_step(result, worker)

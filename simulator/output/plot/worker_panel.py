@@ -87,14 +87,16 @@ class TimeAxis(NamedTuple):
 
 def count_row_heights(names: Mapping[int, str]) -> float:
     """Return the height of a panel, in rows."""
-    return len(names) + 2 * _SERVER_GAP * (SERVERS in names)
+    return len(names) + 2 * _SERVER_GAP if SERVERS in names else len(names)
 
 
 def draw_workers(
     axes: Axes, timeline: WorkerTimeline, names: Mapping[int, str], axis: TimeAxis
 ) -> set[str]:
     """Draw the rows that `names` has, and return the kinds of boxes and arrows that were drawn."""
-    heights = {row: index + _SERVER_GAP * (row == SERVERS) for index, row in enumerate(names)}
+    heights = {row: float(index) for index, row in enumerate(names)}
+    if SERVERS in heights:
+        heights[SERVERS] += _SERVER_GAP
     axes.set_xlim(0, axis.locate(axis.duration))
     axes.set_ylim(count_row_heights(names) - 0.5, -0.5)  # the first worker on top
     axes.set_yticks(list(heights.values()), list(names.values()))

@@ -80,7 +80,9 @@ class _Stack:
         self._places[axes] = self._depth, height
         axes.set_xlabel(label)
         axes.tick_params(axis="x", labelbottom=bool(label))
-        self._depth += _TICKS_HEIGHT + _AXIS_LABEL_HEIGHT * bool(label)
+        self._depth += _TICKS_HEIGHT
+        if label:
+            self._depth += _AXIS_LABEL_HEIGHT
         return axes
 
     def add_panels(self, panels: Sequence[_Panel], duration: Seconds) -> None:

@@ -46,7 +46,7 @@ def match_paces(
     classes: dict[Hashable, list[SimulatedWorker]] = defaultdict(list)
     for index in group:
         worker = simulation.workers[index]
-        key = worker if worker.has_equal_steps else context.noiseless_step_time(index)
+        key = worker if worker.is_noiseless else context.noiseless_step_time(index)
         classes[key].append(worker)
     periods_per_s = [
         fmean(each.measure_rates().steps_per_s / steps_per_period[each.index] for each in workers)

@@ -11,13 +11,13 @@ and model parallelism spread both over the layers.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from typing import NamedTuple
 
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.results.prediction import Prediction
-from rehearsal.simulator.prediction.results.step_breakdown import merge_intervals
+from rehearsal.simulator.prediction.results.step_breakdown import CommTableRow, merge_intervals
 from rehearsal.simulator.prediction.results.timeline import transfer_start
 from rehearsal.simulator.prediction.workers.context import SimulationContext
 from rehearsal.simulator.prediction.workers.worker_timeline import (
@@ -62,6 +62,19 @@ class _Exchange(NamedTuple):
 def name_synchronous_rows(plan: ResolvedPlan) -> str:
     """Return `worker` if each row of a synchronous job is one replica, and otherwise `node`."""
     return "worker" if plan.cluster.nodes in {1, plan.parallelism.data} else "node"
+
+
+def sum_exchange_bytes(
+    ledger: Iterable[CommTableRow], num_replicas: int, num_rows: int
+) -> dict[Pattern, Bytes]:
+    """Return the bytes of each op between replicas; of a push or pull, those of one row."""
+    # A node pushes and pulls only its own part of a replica that spans several nodes.
+    row_fraction = min(num_replicas / num_rows, 1.0)
+    sizes: dict[Pattern, Bytes] = defaultdict(float)
+    for row in ledger:
+        if row.axis in DATA_PARALLEL_AXES and row.bytes > MAX_FLAG_BYTES * row.count:
+            sizes[row.op] += row_fraction * row.bytes if row.op in SERVER_PATTERNS else row.bytes
+    return sizes
 
 
 def split_synchronous_steps(timeline: WorkerTimeline, context: SimulationContext) -> WorkerTimeline:
@@ -139,15 +152,10 @@ def _iter_exchanges(step: Prediction, num_rows: int) -> Iterator[tuple[Pattern, 
             if message.axis in DATA_PARALLEL_AXES and message.num_bytes > MAX_FLAG_BYTES:
                 transfers[message.pattern].append((transfer_start(span), span.end))
     step_end = max(span.end for span in step.timeline.spans)
-    # A node pushes and pulls only its own part of a replica that spans several nodes.
-    row_fraction = min(step.plan.parallelism.data / num_rows, 1.0)
+    sizes = sum_exchange_bytes(step.ledger, step.plan.parallelism.data, num_rows)
     for op, intervals in transfers.items():
-        rows = (row for row in step.ledger if row.op == op and row.axis in DATA_PARALLEL_AXES)
-        size = sum(row.bytes for row in rows)
-        if op in SERVER_PATTERNS:
-            size *= row_fraction
         busy = merge_intervals(sorted(intervals))
         start, end = busy[0][0], busy[-1][1]
         duration = (end - start) or 1.0
         fractions = tuple(((a - start) / duration, (b - start) / duration) for a, b in busy)
-        yield op, _Exchange(size, step_end - start, step_end - end, fractions)
+        yield op, _Exchange(sizes[op], step_end - start, step_end - end, fractions)

@@ -37,7 +37,7 @@ class SimulatedWorker:
 
     Fields:
         steps: Steps started so far.
-        has_equal_steps: Whether its step times are free of noise.
+        is_noiseless: Whether all its steps take the same time.
         staleness: Histogram of the staleness of its gradients, in updates.
         bytes_sent, bytes_received: Totals of its exchanges so far.
         sent_by_route: The amounts that it has put on the routes of `SharedLinks` so far.
@@ -50,7 +50,7 @@ class SimulatedWorker:
         """Create an idle worker whose first `warmup_steps` are not measured."""
         self.index = index
         self.steps = 0
-        self.has_equal_steps = isinstance(step_times, repeat)
+        self.is_noiseless = isinstance(step_times, repeat)
         self.staleness: Counter[int] = Counter()
         self.bytes_sent = self.bytes_received = 0.0
         self.sent_by_route: defaultdict[int, Count] = defaultdict(float)
@@ -90,7 +90,7 @@ class SimulatedWorker:
     def _draw_duration(self, steps: int) -> Seconds:
         """Return the total time of the next `steps` steps."""
         # Without noise all steps are equal, so a long period needs no loop.
-        if self.has_equal_steps:
+        if self.is_noiseless:
             step_time: Seconds = next(self._step_times)
             return steps * step_time
         return fsum(islice(self._step_times, steps))

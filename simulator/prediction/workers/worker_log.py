@@ -118,7 +118,7 @@ class LoggedWorker(SimulatedWorker):
 
     @override
     def _draw_duration(self, steps: int) -> Seconds:
-        if self.has_equal_steps:
+        if self.is_noiseless:
             return super()._draw_duration(steps)
         self._drawn_times = list(islice(self._step_times, steps))
         return fsum(self._drawn_times)

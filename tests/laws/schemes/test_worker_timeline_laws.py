@@ -8,6 +8,7 @@ import pytest
 
 from rehearsal import simulate
 from rehearsal.simulator.planning.sections.synchronization_schemes import SCHEME_SPECS
+from rehearsal.simulator.prediction.results import measured_job
 from rehearsal.simulator.prediction.workers.worker_timeline import SERVERS
 from tests.samples.scheme_plans import SCHEME_SETTINGS, make_scheme_plan
 
@@ -100,6 +101,13 @@ def test_the_timeline_of_post_local_sgd_is_that_of_its_local_phase():
     local_time = 4 / sum(list_step_rates(result.worker_timeline))
     synchronous_time = simulate(plan.replace(synchronous_share=1)).step_time_s
     assert 0.25 * synchronous_time + 0.75 * local_time == pytest.approx(result.step_time_s)
+
+
+def test_the_timeline_has_the_factor_that_a_profile_has_measured_for_its_job(monkeypatch):
+    monkeypatch.setattr(measured_job, "find_job_factor", lambda _: 1.1)
+    result = simulate(make_scheme_plan("downpour", slowdown=2.5))
+    assert result.job_factor == 1.1
+    assert 4 / sum(list_step_rates(result.worker_timeline)) == pytest.approx(result.step_time_s)
 
 
 def test_the_waits_are_the_reported_ones(result):
