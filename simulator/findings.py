@@ -16,10 +16,12 @@ Severity = Literal["answer", "warning", "notice", "detail"]
 
 KINDS: dict[str, Severity] = {
     # The lines above the table.
+    "caution": "answer",  # why the rows cannot be compared as they are
     "verdict": "answer",  # the outcome in a few words, where no row is the answer
     "threshold": "answer",  # the value at which a limit is met, or the winner changes
     "best": "answer",
     "runner-up": "answer",  # the winner's closest or plainest rival, and how sure the order is
+    "break-even": "answer",  # the price up to which an offer is the cheapest
     "yours": "answer",  # the user's own plan against the winner
     "scaling": "answer",  # what more GPUs give
     "change": "answer",  # a figure before and after

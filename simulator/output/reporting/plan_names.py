@@ -53,6 +53,15 @@ def name_plans(plans: Sequence[Plan]) -> list[str]:
     return names
 
 
+def name_by_differences(plans: Sequence[Plan]) -> list[str]:
+    """Return distinct names from the first keys in which plans differ, or else number them."""
+    keys = list_differing_keys(plans)
+    names = [", ".join(_name_values(plan, keys)) for plan in plans]
+    if all(names) and len(set(names)) == len(names):
+        return names
+    return [f"plan {number}" for number in range(1, len(plans) + 1)]
+
+
 def _list_option_keys(plan: Plan) -> list[str]:
     """Return the keys that say what a plan's workers exchange and when, but not over what."""
     names = (name for name in plan.synchronization.spec.keys if name not in HARDWARE_KEYS)
