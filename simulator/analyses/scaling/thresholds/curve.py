@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Mapping
 from itertools import pairwise
-from math import ceil, floor, isfinite
+from math import ceil, floor, isfinite, log
 from typing import Any, NamedTuple
 
 from rehearsal.simulator.analyses.dotted_keys import get_by_dotted_key
@@ -16,12 +16,17 @@ from rehearsal.simulator.planning.import_guesses import get_written_value
 from rehearsal.simulator.planning.plan_file import PlanFile
 from rehearsal.simulator.planning.variants import GPUS_KEY
 from rehearsal.simulator.prediction.memory_savers import SAVER_KEYS
-from rehearsal.simulator.primitives.threshold_solver import MAX_EVALUATIONS, find_threshold
+from rehearsal.simulator.primitives.threshold_solver import (
+    MAX_EVALUATIONS,
+    find_root,
+    find_threshold,
+)
 from rehearsal.simulator.process.progress import Progress
 
 Predict = Callable[[Position, Mapping[str, Any]], Any]
 """Returns the point that differs from the one at a position by some overrides."""
 _MAX_UNNOTED_GAP = 0.05
+_TIE_DIGITS = 4
 
 
 class Condition(NamedTuple):
@@ -115,6 +120,23 @@ class Curve:
         if num_evaluations >= budget:  # a jump in the curve defeats interpolation
             good, _, _ = self._narrow(condition, good, bad, budget)
         return good
+
+    def approach_tie(self, condition: Condition, value: float, max_margin: float) -> float:
+        """Lower a minimum while its margin exceeds a tie, as that of a round value can."""
+        if self.is_count:
+            return value
+        margin = condition.margin(value) or 0.0
+        below = [x for x in self.points if x < value and (condition.margin(x) or 0.0) < 0]
+        if margin <= log(1 + max_margin) or not below:
+            return value
+
+        def shorten(x: float) -> float:
+            return float(f"{x:.{_TIE_DIGITS}g}")
+
+        def measure_margin(x: float) -> float:
+            return condition.margin(shorten(x)) or 0.0
+
+        return shorten(find_root(measure_margin, value, max(below), value * max_margin / 4))
 
     def _find_batch_stride(self, value: float) -> int:
         """Return the step between global batches that allow a value's automatic micro-batch, or 0.

@@ -1,7 +1,8 @@
 """Choose the question that a sweep asks, and find its threshold on each curve.
 
-With limits, the question is where they are met. Otherwise it is where a curve stops fitting in
-memory and where the best curve changes, or else where more of a resource stops paying.
+With limits, the question is where they are met and, among several plans, where the best one
+changes. Otherwise it is where a curve stops fitting in memory and where the best curve changes, or
+else where more of a resource stops paying.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from functools import partial
 from math import log
 from typing import Any
 
+from rehearsal.simulator.analyses.named_variants import PLAN_KEY
 from rehearsal.simulator.analyses.scaling.grid_table import list_rows
 from rehearsal.simulator.analyses.scaling.quantities import SPEEDS, TIE_TOLERANCE, Quantity
 from rehearsal.simulator.analyses.scaling.scaling_limit import (
@@ -62,8 +64,18 @@ def find_thresholds(
                 scans.append(find(curve))
         return [scan for scan in scans if scan]
 
+    def find_crossings() -> list[CurveScan]:
+        scans = []
+        for positions in grid.group(others[:-1]).values():
+            panel = [curve for curve in curves if curve.position in positions]
+            scans += _find_crossing(panel, quantity.for_ranking(grid.points.values()))
+        return scans
+
     if limits:
-        return (*on_each(partial(_find_limits, limits=limits)),)
+        scans = on_each(partial(_find_limits, limits=limits))
+        # A buyer also asks where two offers tie. Their sizes are chosen by the limits instead.
+        has_offers = any(PLAN_KEY in other.keys for other in others[-1:]) and not axis.is_size
+        return (*scans, *(find_crossings() if has_offers else ()))
 
     advise = advise if len(curves) == 1 else None  # a sentence has room for one remedy
     scans = []
@@ -73,9 +85,7 @@ def find_thresholds(
     if not any(scan.thresholds for scan in scans):
         scans = []
     if quantity.name != "peak memory":  # automatic micro-batch sizes make peaks cross by chance
-        for positions in grid.group(others[:-1]).values():
-            panel = [curve for curve in curves if curve.position in positions]
-            scans += _find_crossing(panel, quantity.for_ranking(grid.points.values()))
+        scans += find_crossings()
     is_resource = axis.is_size or axis.keys[0].endswith(_NETWORK_RESOURCES)
     if axis.is_group_size:  # twice the nodes of one group are not twice the job
         is_resource = False
@@ -194,6 +204,7 @@ def _find_crossing(curves: Sequence[Curve], quantity: Quantity) -> list[CurveSca
     condition = conditions.beats(curve, rival, quantity)
     good, bad = max(edge for edge in curve.list_edges(condition) if edge[1] < edge[0] <= x)
     value = curve.solve(condition, good, bad)
+    value = curve.approach_tie(condition, value, TIE_TOLERANCE)
     threshold = curve.build_threshold(condition, value, is_minimum=True, rival=rival)
     has_range = quantity.name in conditions.RANGED_RATIOS
     is_only = len(overtaken) == 1
