@@ -18,6 +18,7 @@ from rehearsal.simulator.prediction.training_run.price_and_power import (
     mean_device_power,
     mean_device_price,
 )
+from rehearsal.simulator.prediction.training_run.run_range import scale_billed_time
 from rehearsal.units import (
     Ratio,
     UnitError,
@@ -125,7 +126,10 @@ def _measure_excess(point: SweepPoint, name: str, limit: float, ceiling: Ratio =
     metrics = with_ranges(point, [DRAWS]).measures
     if metrics is None or metrics.is_estimate:  # a search simulates an estimate before it can win
         return excess
-    return excess * metrics.whole_uncertainty.budget
+    factor = metrics.whole_uncertainty.budget
+    if figure == "money" and (run := get_run(point)) and run.duration_s:
+        factor = scale_billed_time(factor, run.duration_s, run.reservation_s)
+    return excess * factor
 
 
 def list_exceeded_limits(point: SweepPoint, limits: Mapping[str, float]) -> list[str]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import NamedTuple
 
 from rehearsal.simulator.analyses.exploring.controls import find_run_length
@@ -27,7 +27,7 @@ from rehearsal.simulator.output.reporting.rollout import (
     format_micro_batches,
     list_layout_lines,
 )
-from rehearsal.simulator.output.reporting.run_budget import describe_budget
+from rehearsal.simulator.output.reporting.run_budget import describe_budget, get_run_range
 from rehearsal.simulator.output.reporting.summary import (
     format_interval_label,
     format_layout,
@@ -130,21 +130,19 @@ def _describe_memory(result: Prediction) -> Headline:
 
 
 def _describe_estimate(
-    result: Prediction, value: float, format_value: Callable[[float], str]
+    result: Prediction,
+    value: float,
+    format_value: Callable[[float], str],
+    interval: Iterable[float] | None = None,
 ) -> Headline:
-    """Describe a figure that is proportional to the step time, with its interval."""
-    low, high = map(format_value, scale_interval(result, value))
+    """Describe a figure with its interval; by default, one in proportion to the step time's."""
+    low, high = map(format_value, interval or scale_interval(result, value))
     label = format_interval_label(is_measured=get_uncertainty(result).is_measured)
     condition = "" if result.status == "completed" else f"{TIME_CONDITIONS[result.status]}; "
     return Headline(format_value(value), value, f"{condition}{label}: {low} … {high}")
 
 
-def _describe_total(
-    result: Prediction, value: float, format_value: Callable[[float], str]
-) -> Headline:
-    """Describe the duration or the cost of the run, with its interval and its budget."""
-    headline = _describe_estimate(result, value, format_value)
-    budget = format_value(get_uncertainty(result).budget * value)
+def _add_budget(headline: Headline, budget: str) -> Headline:
     return headline._replace(detail=f"{headline.detail}; budget: {budget}")
 
 
@@ -155,15 +153,17 @@ def _describe_run(result: Prediction) -> tuple[dict[str, Headline], str]:
     except Infeasible as error:
         duration = Headline("endless", None, str(error), is_alarming=True)
         return {"duration": duration, "cost": Headline("unknown", None, "")}, "–"
-    if cost is None:
+    if cost is None or (run := get_run_range(result)) is None:
         unknown = Headline("unknown", None, "only one policy update is predicted: add [rollout]")
         return {"duration": unknown, "cost": unknown._replace(detail="")}, "–"
     total = Headline("no price", None, "enter one in USD/GPU-hour")
     price = "–"
     if cost.money is not None:
-        total = _describe_total(result, cost.money, format_dollars)
+        total = _describe_estimate(result, cost.money, format_dollars, run.cost_interval)
+        total = _add_budget(total, format_dollars(run.cost_budget_usd or 0.0))
         price = f"${cost.price:,.2f} per {device_noun(result.cluster.device)}-hour"
-    duration = _describe_total(result, cost.time_s, format_duration)
+    duration = _describe_estimate(result, cost.time_s, format_duration)
+    duration = _add_budget(duration, format_duration(run.duration_budget_s))
     return {"duration": duration, "cost": total}, price
 
 

@@ -105,7 +105,7 @@ class HardwareSearchData:
         )
 
 
-def cluster_sort_key(result: HardwareResult) -> tuple[float, float]:
+def cluster_sort_key(result: HardwareResult) -> tuple[float, ...]:
     """Return the key that ranks configurations by the objective; smaller is better."""
     assert result.search and result.point and result.point.measures  # noqa: PT018 - narrows types
     request = result.search.request

@@ -210,7 +210,7 @@ def is_launchable(point: SweepPoint, request: SearchRequest) -> bool:
     return not (request.library and check_library_support(point.plan))
 
 
-def objective_sort_key(point: SweepPoint, request: SearchRequest) -> tuple[float, float]:
+def objective_sort_key(point: SweepPoint, request: SearchRequest) -> tuple[float, ...]:
     """Return the key that ranks layouts by the search objective; smaller is better."""
     metrics = point.measures
     assert metrics is not None
@@ -224,4 +224,5 @@ def objective_sort_key(point: SweepPoint, request: SearchRequest) -> tuple[float
         case "devices":
             return num_devices, time
         case "days" | "cost" | "money" | "energy" as name:
-            return get_run_total(point, canonical_metric(name)), num_devices
+            # All layouts that end within a reservation cost the same.
+            return get_run_total(point, canonical_metric(name)), num_devices, time

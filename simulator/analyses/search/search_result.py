@@ -147,7 +147,9 @@ class Search(SearchData, Reported):
         findings = self.findings
         cost_entry = {}
         if (cost := self.cost) and (metrics := self.ranked[0].measures):
-            run_range = estimate_run_range(metrics.whole_uncertainty, cost.time_s, cost.money)
+            run_range = estimate_run_range(
+                metrics.whole_uncertainty, cost.time_s, cost.money, cost.reservation_s
+            )
             cost_entry["cost"] = cost.to_json() | run_range._asdict()
         packages = list_kernel_packages(request.plan, request.resolved.built_model)
         alone = self.fastest_type

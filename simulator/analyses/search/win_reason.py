@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from math import isclose
 
-from rehearsal.simulator.analyses.point_columns import COST, DURATION
+from rehearsal.simulator.analyses.point_columns import COST
 from rehearsal.simulator.analyses.search.conclusion import Row
 from rehearsal.simulator.analyses.search.goals import GOALS, Goal
 from rehearsal.simulator.analyses.search.parallel_layout import Layout
@@ -47,10 +47,7 @@ def _name_bottleneck(winner: Row) -> Finding:
 
 def _compare_prices(winner: Row, rival: Row) -> Finding | None:
     """Give the GPU-hours and prices of two runs, if the prices differ."""
-    hours, rival_hours = (
-        convert_to_unit(DURATION.get(row.point) or 0.0, "h") * _get_metrics(row).devices
-        for row in (winner, rival)
-    )
+    hours, rival_hours = map(_count_billed_hours, (winner, rival))
     if not (hours and rival_hours):
         return None
     price = COST.get(winner.point) / hours
@@ -64,6 +61,14 @@ def _compare_prices(winner: Row, rival: Row) -> Finding | None:
     figures = {"gpu_hours": hours, "rival_gpu_hours": rival_hours}
     figures |= {"price_usd": price, "rival_price_usd": rival_price}
     return Finding("reason", text, rows=(winner.position, rival.position), figures=figures)
+
+
+def _count_billed_hours(row: Row) -> float:
+    metrics = _get_metrics(row)
+    if not (metrics.run and metrics.run.duration_s):
+        return 0.0
+    billed_time = max(metrics.run.duration_s, metrics.run.reservation_s)
+    return convert_to_unit(billed_time, "h") * metrics.devices
 
 
 def _format_hours(hours: float) -> str:

@@ -39,7 +39,7 @@ from rehearsal.simulator.output.reporting.rollout import (
     iter_rollout_rows,
     list_phase_memory,
 )
-from rehearsal.simulator.output.reporting.run_budget import describe_budget
+from rehearsal.simulator.output.reporting.run_budget import describe_budget, get_run_range
 from rehearsal.simulator.output.reporting.run_cost_report import format_cost_rows
 from rehearsal.simulator.output.reporting.sites import iter_site_rows
 from rehearsal.simulator.output.reporting.summary import (
@@ -91,8 +91,8 @@ def render_headline(result: Prediction, findings: Sequence[Finding]) -> str:
         if cost.money is not None:
             headline += f" and {_format_rounded_cost(cost.money)}"
         low, high = map(format_duration, scale_interval(result, cost.time_s))
-        if cost.money:
-            lowest, highest = map(_format_rounded_cost, scale_interval(result, cost.money))
+        if cost.money and (run_range := get_run_range(result)):
+            lowest, highest = map(_format_rounded_cost, run_range.cost_interval)
             high += f", and {lowest} to {highest}"
         budget = f"A budget of {describe_budget(result)}."
     if result.status == "out_of_memory":

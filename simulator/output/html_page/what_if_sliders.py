@@ -154,6 +154,8 @@ def _format_variant_metrics(point: SweepPoint, num_metrics: int, remark: str) ->
             return (*metric_texts, "–", "–", "–", str(error))
         money = "unknown" if cost.money is None else about + format_dollars(cost.money)
         metric_texts += [about + format_duration(cost.time_s), money]
-        run = estimate_run_range(metrics.whole_uncertainty, cost.time_s, cost.money)
+        run = estimate_run_range(
+            metrics.whole_uncertainty, cost.time_s, cost.money, cost.reservation_s
+        )
         metric_texts.append(about + format_totals(run.duration_budget_s, run.cost_budget_usd))
     return (*metric_texts, remark)

@@ -23,7 +23,7 @@ def get_run_range(result: Prediction) -> RunRange | None:
     """Return the range and the budget of a prediction's whole run; None without `[run]`."""
     if (cost := result.cost) is None:
         return None
-    return estimate_run_range(get_uncertainty(result), cost.time_s, cost.money)
+    return estimate_run_range(get_uncertainty(result), cost.time_s, cost.money, cost.reservation_s)
 
 
 def format_totals(duration: Seconds, cost: float | None) -> str:

@@ -56,12 +56,13 @@ def format_cost_rows(
 
 
 def _iter_budget_rows(cost: RunCost, uncertainty: Uncertainty) -> Iterator[tuple[str, str, str]]:
-    run_range = estimate_run_range(uncertainty, cost.time_s, cost.money)
+    run_range = estimate_run_range(uncertainty, cost.time_s, cost.money, cost.reservation_s)
     duration = format_duration(run_range.duration_budget_s)
     yield "duration budget", duration, describe_coverage(uncertainty)
     if cost.money and run_range.cost_budget_usd:
-        low, high = map(format_dollars, uncertainty.interval.times(cost.money))
-        detail = f"{uncertainty.budget - 1:.0%} above the cost, whose interval is {low} … {high}"
+        low, high = map(format_dollars, run_range.cost_interval)
+        margin = run_range.cost_budget_usd / cost.money - 1
+        detail = f"{margin:.0%} above the cost, whose interval is {low} … {high}"
         yield "cost budget", format_dollars(run_range.cost_budget_usd), detail
 
 
@@ -75,6 +76,8 @@ def describe_price(
     date = cost.price_source.partition(",")[0]
     hint = "" if is_brief else "; override with run.price"
     text += f" (on demand, {date}{hint})" if date else ""
+    if cost.reservation_s:
+        text += f", reserved for {format_duration(cost.reservation_s)}"
     if cost.server_price is not None:
         servers = pluralize(cost.servers, "server")
         text += f"; {servers} at ${cost.server_price:.2f} per hour"

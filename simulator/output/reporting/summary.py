@@ -27,7 +27,7 @@ from rehearsal.simulator.output.reporting.mixed_gpus import list_split_lines, li
 from rehearsal.simulator.output.reporting.objective_notes import (
     describe_objective,
 )
-from rehearsal.simulator.output.reporting.run_budget import describe_budget
+from rehearsal.simulator.output.reporting.run_budget import describe_budget, get_run_range
 from rehearsal.simulator.output.reporting.run_cost_report import describe_price
 from rehearsal.simulator.output.reporting.sites import iter_site_rows
 from rehearsal.simulator.output.reporting.table_formatting import format_mfu, format_rate
@@ -145,7 +145,8 @@ def _iter_run_rows(result: Prediction) -> Iterator[tuple[str, str]]:
     """Yield the duration, the cost and the budget of the whole run, if the plan has a `[run]`."""
     run_section = result.plan.run
     cost = result.cost
-    if cost is None or run_section is None:
+    run_range = get_run_range(result)
+    if cost is None or run_section is None or run_range is None:
         return
     time, low, high = map(format_duration, (cost.time_s, *scale_interval(result, cost.time_s)))
     steps_text = f"{pluralize(cost.steps, 'step')}, goodput {cost.goodput:.1%}"
@@ -154,7 +155,7 @@ def _iter_run_rows(result: Prediction) -> Iterator[tuple[str, str]]:
     if cost.money is None:
         yield "cost", price
     else:
-        money, low, high = map(format_dollars, (cost.money, *scale_interval(result, cost.money)))
+        money, low, high = map(format_dollars, (cost.money, *run_range.cost_interval))
         yield "cost", f"{money}   ({low} … {high}) at {price}"
     yield "budget", describe_budget(result)
 

@@ -96,6 +96,12 @@ class RunSection(Section):
         description="Price in US dollars per GPU-hour by GPU type, such as `h100 = 2.5` under"
         " `[run.prices]`. It takes precedence over `price`.",
     )
+    reservation: Annotated[float | None, Quantity("s", is_positive=False)] = Field(
+        default=None,
+        description="Time for which the nodes are billed even if the run ends earlier. A longer"
+        " run continues at the same price. Default: none, as on demand.",
+        examples=["30 d"],
+    )
     power: Annotated[float | None, Quantity("W", max_value="1 MW")] = Field(
         default=None,
         description="Mean power draw per GPU over the whole run, for all nodes. Default: the"

@@ -96,6 +96,7 @@ def with_run_figures(metrics: PointMetrics, plan: ResolvedPlan) -> PointMetrics:
         goodput=cost.goodput,
         energy_j=cost.energy_j,
         run_note=note,
+        reservation_s=cost.reservation_s,
     )
     return replace(metrics, run=run)
 

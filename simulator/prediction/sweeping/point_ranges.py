@@ -182,7 +182,9 @@ def _bound_run(metrics: PointMetrics, run: RunFigures | None) -> RunFigures | No
     """Add the duration and cost at the bounds of the step time's interval, and their budgets."""
     if run is None or run.duration_s is None:
         return run
-    run_range = estimate_run_range(metrics.whole_uncertainty, run.duration_s, run.cost_usd)
+    run_range = estimate_run_range(
+        metrics.whole_uncertainty, run.duration_s, run.cost_usd, run.reservation_s
+    )
     return run._replace(**run_range._asdict())
 
 

@@ -37,6 +37,7 @@ class RunFigures(NamedTuple):
         run_note: Why the duration or the cost is missing, or empty.
         duration_low_s, duration_high_s, duration_budget_s, cost_low_usd, cost_high_usd,
             cost_budget_usd, error_direction: As in `RunRange`.
+        reservation_s: As in `RunCost`.
     """
 
     duration_s: Seconds | None = None
@@ -51,6 +52,7 @@ class RunFigures(NamedTuple):
     duration_budget_s: Seconds | None = None
     cost_budget_usd: float | None = None
     error_direction: ErrorDirection | None = None
+    reservation_s: Seconds = 0.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

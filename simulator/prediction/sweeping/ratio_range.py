@@ -19,7 +19,8 @@ from rehearsal.simulator.prediction.intervals.formula import (
 )
 from rehearsal.simulator.prediction.intervals.ratio_bounds import bound_error
 from rehearsal.simulator.prediction.intervals.table import load_table
-from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPoint
+from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPoint, get_run
+from rehearsal.simulator.prediction.training_run.run_range import scale_billed_time
 from rehearsal.units import Ratio
 
 RANGE_HEADING = "likely range"
@@ -58,6 +59,37 @@ def error_range(baseline: SweepPoint, point: SweepPoint) -> Range:
     if not (baseline.plan and point.plan):
         return ends
     return clip(ends, *bound_error(baseline.plan, point.plan, _predict_speedup(baseline, point)))
+
+
+def cost_error_range(baseline: SweepPoint, point: SweepPoint) -> Range:
+    """Return the range of real ÷ predicted for the cost of `baseline` ÷ that of `point`.
+
+    A run that ends within its reservation has a fixed cost, so its error cancels no other.
+    """
+    ends = error_range(baseline, point)
+    if not any(run and run.reservation_s for run in map(get_run, (baseline, point))):
+        return ends
+    low = 1 / _bound_cost_ratio(point, baseline, 1 / ends.low)
+    return Range(low, _bound_cost_ratio(baseline, point, ends.high))
+
+
+def _bound_cost_ratio(point: SweepPoint, other: SweepPoint, max_ratio: Ratio) -> Ratio:
+    """Return the highest factor on the ratio of two costs, given that on the ratio of the times.
+
+    Each cost is flat and then proportional, so the maximum is at an end of the first's interval.
+    """
+    fastest = _get_metrics(other).whole_uncertainty.interval.low
+    return max(
+        _scale_cost(point, factor) / _scale_cost(other, max(fastest, factor / max_ratio))
+        for factor in _get_metrics(point).whole_uncertainty.interval
+    )
+
+
+def _scale_cost(point: SweepPoint, factor: Ratio) -> Ratio:
+    run = get_run(point)
+    if not (run and run.duration_s):
+        return factor
+    return scale_billed_time(factor, run.duration_s, run.reservation_s)
 
 
 def speedup_range(baseline: SweepPoint, point: SweepPoint) -> Range:

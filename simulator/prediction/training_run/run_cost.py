@@ -1,8 +1,8 @@
 """Estimate the duration, cost, energy and carbon of a whole training run.
 
-Devices are billed from the first step to the last, even while they wait for a repair. They draw
-less power whenever they wait. Spare nodes are billed but draw no power. Dedicated parameter servers
-are billed and draw power for as long as the devices.
+Devices are billed from the first step to the last, even while they wait for a repair, and at least
+for their reservation. They draw less power whenever they wait. Spare nodes are billed but draw no
+power. Dedicated parameter servers are billed and draw power for as long as the devices.
 """
 
 from __future__ import annotations
@@ -76,6 +76,7 @@ class RunCost:
         servers: Number of dedicated parameter servers.
         server_price: US dollars per server-hour. None without servers or a price.
         server_power_w: Power per server. None without servers, or if unknown.
+        reservation_s: The least time that is billed; 0 on demand.
     """
 
     steps: int
@@ -100,6 +101,7 @@ class RunCost:
     servers: int = 0
     server_price: float | None = None
     server_power_w: Watts | None = None
+    reservation_s: Seconds = 0.0
 
     def to_json(self) -> dict[str, Any]:
         """Return the fields as a dict, in SI base units except hours and dollars."""
@@ -133,7 +135,8 @@ def estimate_run_cost(
         interval_text = format_duration(interval_steps * step_time + failure_model.checkpoint_pause)
         problem = f"failures occur every {mtbf_text}, but checkpoints are {interval_text} apart"
         raise Infeasible(f"the run never ends: {problem}")
-    hours = convert_to_unit(total_time, "h")
+    reservation = run_section.reservation or 0.0
+    hours = convert_to_unit(max(total_time, reservation), "h")
     num_nodes = plan.cluster.nodes + run_section.spares
     device_hours = hours * num_nodes * plan.cluster.gpus_per_node
     price = mean_device_price(plan)
@@ -181,6 +184,7 @@ def estimate_run_cost(
         servers=num_servers,
         server_price=server_hourly_price,
         server_power_w=power_per_server,
+        reservation_s=reservation,
     )
 
 

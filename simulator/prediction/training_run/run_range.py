@@ -30,18 +30,40 @@ class RunRange(NamedTuple):
     cost_budget_usd: float | None
     error_direction: ErrorDirection
 
+    @property
+    def cost_interval(self) -> tuple[float, float]:
+        """The lowest and the highest cost; 0 without a price."""
+        return self.cost_low_usd or 0.0, self.cost_high_usd or 0.0
 
-def estimate_run_range(uncertainty: Uncertainty, duration: Seconds, cost: float | None) -> RunRange:
+
+def scale_billed_time(factor: Ratio, duration: Seconds, reservation: Seconds) -> Ratio:
+    """Return the factor on the cost of a run whose duration changes by a factor.
+
+    >>> scale_billed_time(1.5, 10.0, 0.0), scale_billed_time(1.5, 10.0, 30.0)
+    (1.5, 1.0)
+    """
+    if not reservation:
+        return factor
+    return max(factor * duration, reservation) / max(duration, reservation)
+
+
+def estimate_run_range(
+    uncertainty: Uncertainty, duration: Seconds, cost: float | None, reservation: Seconds
+) -> RunRange:
     """Scale the predicted duration and cost of a run as its step time may scale."""
     low, high = uncertainty.interval
     budget = uncertainty.budget
+
+    def scale_cost(factor: Ratio) -> float | None:
+        return cost and scale_billed_time(factor, duration, reservation) * cost
+
     return RunRange(
         duration_low_s=low * duration,
         duration_high_s=high * duration,
         duration_budget_s=budget * duration,
-        cost_low_usd=cost and low * cost,
-        cost_high_usd=cost and high * cost,
-        cost_budget_usd=cost and budget * cost,
+        cost_low_usd=scale_cost(low),
+        cost_high_usd=scale_cost(high),
+        cost_budget_usd=scale_cost(budget),
         error_direction=find_error_direction(uncertainty),
     )
 

@@ -36,6 +36,7 @@ def run_length(rng, plan):
         restart=["5 min"],
         repair=["1 d"],
         spares=[1],
+        reservation=["1 h"],
         checkpoint_interval=["1 h"],
         checkpoint_rate=["2 GB/s"],
         checkpoint_pause=["5 s"],

@@ -8,11 +8,14 @@ from math import exp, log
 from rehearsal.simulator.analyses.order_confidence import PROBABLE
 from rehearsal.simulator.analyses.scaling.quantities import AMOUNTS, TIE_TOLERANCE, Quantity
 from rehearsal.simulator.analyses.scaling.sweep_axes import Position, SweepAxis, SweepGrid
-from rehearsal.simulator.analyses.scaling.thresholds.conditions import RANGED_RATIOS, measure_lead
+from rehearsal.simulator.analyses.scaling.thresholds.conditions import (
+    RANGED_RATIOS,
+    estimate_lead_errors,
+    measure_lead,
+)
 from rehearsal.simulator.findings import Finding
 from rehearsal.simulator.prediction.intervals.formula import Range, estimate_chance_above
 from rehearsal.simulator.prediction.sweeping.ratio_range import (
-    error_range,
     format_ratio,
     format_uncertainty,
 )
@@ -58,7 +61,8 @@ def compare_rows(  # noqa: PLR0913 - two of them only adjust the words
         figures = {"ratio": exp(lead)}
     else:
         ratio = exp(lead)
-        errors = error_range(rival, point) if quantity.name in RANGED_RATIOS else None
+        has_errors = quantity.name in RANGED_RATIOS
+        errors = estimate_lead_errors(quantity, point, rival) if has_errors else None
         ends, figures = state_ratio(ratio, errors and errors.times(ratio))
         claim = f"{_choose_verb(ratio, errors)} {_COMPARATIVES.get(quantity.name, 'faster')}"
         text = f"{name} {claim} than {rival_name}: {format_ratio(ratio)} times{ends}"

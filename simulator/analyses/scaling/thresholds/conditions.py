@@ -11,7 +11,8 @@ from rehearsal.simulator.analyses.limits import LIMIT_KINDS, SHARE_OF_BEST
 from rehearsal.simulator.analyses.scaling.quantities import Quantity
 from rehearsal.simulator.analyses.scaling.thresholds.curve import Condition, Curve
 from rehearsal.simulator.memory.oom_risk import PEAK_ERROR
-from rehearsal.simulator.prediction.sweeping.ratio_range import error_range
+from rehearsal.simulator.prediction.intervals.formula import Range
+from rehearsal.simulator.prediction.sweeping.ratio_range import cost_error_range, error_range
 from rehearsal.units import Ratio
 
 RANGED_RATIOS = frozenset({"step time", "throughput", "duration", "cost"})
@@ -72,6 +73,11 @@ def measure_lead(quantity: Quantity, value: float | None, other: float | None) -
     if value is None or other is None:
         return -inf
     return log((other + _TINY**2) / (value + _TINY**2)) * (1 if quantity.best == "lowest" else -1)
+
+
+def estimate_lead_errors(quantity: Quantity, point: Any, rival: Any) -> Range:
+    """Return the range of real ÷ predicted for a point's lead in one of the `RANGED_RATIOS`."""
+    return (cost_error_range if quantity.name == "cost" else error_range)(rival, point)
 
 
 def measure_slack(limits: Sequence[Limit], point: Any) -> float | None:
@@ -145,7 +151,7 @@ def beats(curve: Curve, rival: Curve, quantity: Quantity) -> Condition:
     def bound(x: float) -> tuple[float, float] | None:
         if quantity.name not in RANGED_RATIOS or (lead := margin(x)) is None:
             return None
-        low, high = error_range(rival.get(x), curve.get(x))
+        low, high = estimate_lead_errors(quantity, curve.get(x), rival.get(x))
         return lead + log(low), lead + log(high)
 
     return Condition("crossing", margin, bound, num_predictions=2)
