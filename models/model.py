@@ -196,6 +196,11 @@ class Model:
         )
 
     @property
+    def total_parameters(self) -> int:
+        """Number of trainable and frozen parameters."""
+        return self.parameters + self.frozen_parameters
+
+    @property
     def num_blocks(self) -> int:
         """Number of layers that are distributed over pipeline stages."""
         return self._sum_over_layers(lambda layer: int(layer.role == "block"))

@@ -128,6 +128,7 @@ _OMIT_CENTS_FROM = 100  # dollars
 _KILOGRAMS_BY_UNIT = {"g": "1e-3", "kg": "1", "t": "1e3", "kt": "1e6", "Mt": "1e9"}
 _BITS_PER_BYTE = 8
 _COUNT_SUFFIXES = ((10**12, "T"), (10**9, "B"), (10**6, "M"), (10**3, "K"))
+COUNT_PATTERN = r"^([0-9]{1,15}(?:\.[0-9]+)?) ?([TBMKtbmk])$"
 
 
 def _iter_units() -> Iterator[tuple[str, str, Decimal]]:
@@ -284,6 +285,18 @@ def format_count(count: float) -> str:
     rounded = float(f"{count:.3g}")  # rounding can reach the next suffix
     scale, suffix = next((row for row in _COUNT_SUFFIXES if rounded >= row[0]), _COUNT_SUFFIXES[-1])
     return f"{rounded / scale:,g} {suffix}"
+
+
+def parse_count(text: str) -> float | None:
+    """Return the count that `format_count` writes, or None if the text is no such count.
+
+    >>> parse_count("8.03 B"), parse_count("350m"), parse_count("8 GB")
+    (8030000000.0, 350000000.0, None)
+    """
+    if not (match := re.fullmatch(COUNT_PATTERN, text)):
+        return None
+    scale = next(scale for scale, suffix in _COUNT_SUFFIXES if suffix == match[2].upper())
+    return float(Decimal(match[1]) * scale)
 
 
 def format_memory(value: Bytes, digits: int = 3) -> str:

@@ -15,6 +15,7 @@ from rehearsal.simulator.planning.variants import (
     CLUSTER_SIZE_KEYS,
     Variant,
     list_fixed_sizes,
+    list_scaled_dimensions,
     list_written_defaults,
 )
 from rehearsal.simulator.prediction.freeze import freeze_plan
@@ -179,6 +180,8 @@ def _build_probe(plan: ResolvedPlan, design: ProbeDesign, changes: _Changes) -> 
         changes |= {"cluster.sites": None, "parallelism.site_axis": None}
     changes = {key: value for key, value in changes.items() if _differs(plan, key, value)}
     changes = list_fixed_sizes(plan.source) | changes
+    if "model.layers" in changes:
+        changes = list_scaled_dimensions(plan.source) | changes
     for key in list_written_defaults(plan.source.replace()):  # a stored run states them all
         if key in changes and changes[key] is None:
             del changes[key]

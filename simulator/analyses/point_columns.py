@@ -9,6 +9,7 @@ from operator import attrgetter, itemgetter
 from textwrap import fill
 from typing import Any
 
+from rehearsal.models.size_scaling import measure_model_size
 from rehearsal.simulator.analyses.efficiency_baselines import Baselines
 from rehearsal.simulator.findings import Finding
 from rehearsal.simulator.output.reporting.key_words import label_value, name_key
@@ -31,6 +32,7 @@ from rehearsal.simulator.prediction.sweeping.points import (
 from rehearsal.simulator.prediction.sweeping.ratio_range import RANGE_HEADING
 from rehearsal.units import (
     Ratio,
+    format_count,
     format_dollars,
     format_duration,
     format_memory,
@@ -133,7 +135,16 @@ GLOBAL_BATCH: PointColumn = Column(
     is_redundant=is_constant,
     priority=14,
 )
+PARAMETERS: PointColumn = Column(
+    "parameters",
+    "parameters",
+    lambda point: point.plan and measure_model_size(point.plan.build_model()),
+    format_count,
+    is_redundant=is_constant,
+    priority=14,
+)
 JOB_COLUMNS: tuple[PointColumn, ...] = (
+    PARAMETERS,
     DEVICES,
     DP_SIZE,
     GLOBAL_BATCH,

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple, get_args
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.planning.import_guesses import LINK_KEY, NICS_KEY, get_written_value
 from rehearsal.simulator.planning.libraries.plan_defaults import library_defaults
+from rehearsal.simulator.planning.model_setup.model_builder import find_scaled_dimensions
 from rehearsal.simulator.planning.network.topology_defaults import TOPOLOGY_KEYS
 from rehearsal.simulator.planning.parallelism_kinds import KIND_KEY
 from rehearsal.simulator.planning.plan import Plan
@@ -43,6 +44,7 @@ DP_SIZE_KEY = "parallelism.data"
 _DEVICE_KEY = "cluster.device"
 _PROFILE_KEY = "cluster.profile"
 BATCH_KEY = "batch.global"
+MODEL_SIZE_KEY = "model.parameters"
 _SCHEME_KEY = "synchronization.scheme"
 _BANDWIDTH_KEY = "cluster.network.bandwidth"
 GPUS_KEY = "cluster.gpus"
@@ -74,6 +76,7 @@ _NIC_DECIDING_KEYS = {
 _MEASUREMENTS = ("stage_times", "device_step")
 OBSOLETE_KEYS: Mapping[str, tuple[str, ...]] = {
     "model.name": (*_ARCHITECTURE_KEYS, *_MEASUREMENTS),
+    MODEL_SIZE_KEY: _MEASUREMENTS,
     "model.sequence_length": _MEASUREMENTS,
     "training.precision": _MEASUREMENTS,
     "batch.micro": ("stage_times",),
@@ -242,6 +245,17 @@ def list_fixed_sizes(plan: Plan) -> dict[str, Any]:
         if cluster.topology_file:  # it describes a larger node
             sizes |= {"cluster.topology_file": None, "cluster.fabric": cluster.fabric}
     return sizes
+
+
+def list_scaled_dimensions(plan: Plan) -> dict[str, Any]:
+    """Return the overrides that write out the dimensions which `model.parameters` stands for.
+
+    A smaller copy of the model needs them, or it would be scaled back to its size.
+    """
+    if plan.model.parameters is None:
+        return {}
+    dimensions = find_scaled_dimensions(plan.model)
+    return {MODEL_SIZE_KEY: None} | {f"model.{name}": value for name, value in dimensions.items()}
 
 
 def with_fixed_sizes(plan: Plan) -> Plan:

@@ -300,7 +300,7 @@ KEY_HANDLING: Mapping[str, KeyHandling] = {
     ),
     **_assign_handling(
         "model",
-        """name family file layers hidden heads kv_heads head_dim feed_forward
+        """name family file parameters layers hidden heads kv_heads head_dim feed_forward
         sequence_length vocabulary dropout experts top_k expert_feed_forward
         shared_experts dense_layers q_lora_rank kv_lora_rank qk_nope_head_dim qk_rope_head_dim
         v_head_dim tied_embeddings widths image thinning""",

@@ -50,7 +50,7 @@ from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.rules.batch_balance import (
     find_microbatch_steps,
 )
-from rehearsal.simulator.planning.variants import list_fixed_sizes
+from rehearsal.simulator.planning.variants import list_fixed_sizes, list_scaled_dimensions
 from rehearsal.simulator.planning.work_split import WorkSplit
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.freeze import freeze_plan
@@ -330,7 +330,7 @@ def shrink_plan(
     """
     resolved = resolve_plan(full_plan) if isinstance(full_plan, Plan) else full_plan
     plan = resolved.source if isinstance(resolved, ResolvedPlan) else resolved
-    if isinstance(plan, Plan) and (sizes := list_fixed_sizes(plan)):
+    if isinstance(plan, Plan) and (sizes := list_fixed_sizes(plan) | list_scaled_dimensions(plan)):
         plan = plan.replace(sizes)
     sections = plan.model_dump(by_alias=True, exclude_unset=True, exclude_none=True)
     dropped = _remove_hardware(sections)

@@ -10,6 +10,7 @@ from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.output.reporting.catalogue_listing import NETWORK_KINDS, catalog
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.rules.network import get_family_parameters
+from rehearsal.simulator.planning.rules.validation import RUN_LENGTH_KEYS
 from rehearsal.simulator.planning.sections.network_value_types import Multipath, Topology
 from rehearsal.simulator.planning.sections.short_keys import (
     MULTIPATH_KEY,
@@ -25,7 +26,6 @@ from rehearsal.topologies import catalogue
 
 SCHEME_KEY = "synchronization.scheme"
 TOPOLOGY_KEY = "cluster.network.topology"
-_RUN_LENGTH_NAMES = ("tokens", "samples", "epochs", "steps")
 _ASSUMED_TOKENS = 100e9
 _ASSUMED_SAMPLES = 100e6
 _ASSUMED_RL_STEPS = 1000
@@ -171,7 +171,7 @@ def dump_written_keys(plan: Plan) -> dict[str, Any]:
 
 def find_run_length(plan: Plan) -> tuple[str, float]:
     """Return the key of `[run]` that gives the plan's length, and its value; assumed if unset."""
-    for name in _RUN_LENGTH_NAMES:
+    for name in RUN_LENGTH_KEYS:
         if length := getattr(plan.run, name, None):
             return name, length
     if _has_rollout(plan):

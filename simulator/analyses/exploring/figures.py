@@ -180,7 +180,8 @@ def _describe_job(result: Prediction) -> dict[str, str]:
     recompute = result.job.plan.parallelism.recompute
     checkpointing = f"{'no' if recompute == 'none' else recompute} checkpointing"
     rate, unit = get_throughput(result)
-    length_name, length = find_run_length(plan)
+    length_key, length = find_run_length(plan)
+    length_name = length_key.replace("_", " ")
     return {
         "model": result.job.model.name,
         "cluster": format_devices(cluster),

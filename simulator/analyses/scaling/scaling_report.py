@@ -241,6 +241,7 @@ def _list_columns(
     devices = f"{nouns.pop() if len(nouns) == 1 else 'device'}s"
     # Every row starts with its size, and with the choices that are not already swept keys.
     figures = [
+        columns.PARAMETERS,
         replace(columns.DEVICES, heading=devices, is_redundant=is_constant, priority=None),
         *(_declare_choice(key) for key in _CHOICE_HEADINGS if key not in keys),
     ]

@@ -26,7 +26,7 @@ from rehearsal.units import Seconds
 PlanValues = dict[str, Any]
 """TOML values by dotted key. None stands for a key that must stay unset."""
 
-_MODEL_SOURCES = ("model.name", "model.file", "model.family")
+_MODEL_SOURCES = ("model.name", "model.file", "model.family", "model.parameters")
 _DEFAULT_SOURCES = (*_MODEL_SOURCES, "training.library", "training.tool")
 _HEADLINE_KEYS = ("cluster.device", "cluster.nodes", "cluster.gpus_per_node", "training.library")
 _JOB_TABLES = ("model.", "batch.", "parallelism.", "training.")

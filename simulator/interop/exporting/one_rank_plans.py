@@ -27,7 +27,7 @@ from rehearsal.simulator.planning.model_setup.model_builder import TEXT_ONLY
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sample_lengths import pads_to_longest
-from rehearsal.simulator.planning.variants import list_fixed_sizes
+from rehearsal.simulator.planning.variants import list_fixed_sizes, list_scaled_dimensions
 from rehearsal.simulator.prediction.peak_memory import find_step_peak
 from rehearsal.simulator.prediction.resolve import automatic_values, resolve_plan
 from rehearsal.simulator.prediction.step.partitioning import partition_plan
@@ -234,7 +234,8 @@ def _vary(plan: ResolvedPlan, changes: Mapping[str, Any]) -> ResolvedPlan:
         f"parallelism.{name}": getattr(plan.parallelism, name)
         for name in ("zero", "recompute", "sequence")
     }
-    return resolve_plan(plan.source.replace({**automatic_values(plan), **layout, **changes}))
+    kept = automatic_values(plan) | layout | list_scaled_dimensions(plan.source)
+    return resolve_plan(plan.source.replace({**kept, **changes}))
 
 
 def _iter_depths(plan: ResolvedPlan) -> Iterator[tuple[int, ...]]:

@@ -22,6 +22,7 @@ from rehearsal.simulator.interop.exporting.launch_script import format_option, f
 from rehearsal.simulator.interop.exporting.objective import objective_arguments
 from rehearsal.simulator.interop.exporting.transformers_config import get_class_suffix
 from rehearsal.simulator.planning.libraries.computed_defaults import SDPA_KERNELS
+from rehearsal.simulator.planning.model_setup.model_builder import find_checkpoint
 from rehearsal.simulator.planning.model_setup.model_customization import stacks_experts
 from rehearsal.simulator.planning.model_setup.moe_implementation import has_experts
 
@@ -146,10 +147,7 @@ def model_arguments(job: ExportJob) -> Iterator[str]:
     model = job.plan.model
     if job.model.shape is None:
         return
-    yield format_trainer_option(
-        "model.name",
-        (model.file or "").removesuffix("/config.json") or model.name or "MODEL",
-    )
+    yield format_trainer_option("model.name", find_checkpoint(model) or "MODEL")
     yield format_option("dtype", weight_dtype(job))
     yield format_trainer_option("model.sequence_length", job.model.shape.sequence_length)
     yield from objective_arguments(job)

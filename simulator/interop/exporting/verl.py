@@ -37,6 +37,7 @@ from rehearsal.simulator.planning.libraries.tools.verl import (
     VERL,
     VERL_OPTIONS,
 )
+from rehearsal.simulator.planning.model_setup.model_builder import find_checkpoint
 from rehearsal.simulator.planning.model_setup.model_source import resolve_model_source
 from rehearsal.simulator.planning.post_training.objectives import (
     has_reference,
@@ -178,8 +179,7 @@ def _describe_job(job: ExportJob) -> None:
 
 
 def _format_model_path(job: ExportJob) -> list[str]:
-    model = job.plan.model
-    name = (model.file or "").removesuffix("/config.json") or model.name
+    name = find_checkpoint(job.plan.model)
     if name is None:
         return [': "${MODEL_PATH:?set it to a checkpoint of this architecture}"']
     return [f"PLAN_MODEL={shlex.quote(name)}", 'MODEL_PATH="${MODEL_PATH:-$PLAN_MODEL}"']

@@ -12,6 +12,7 @@ from rehearsal.simulator.interop.conventions import (
 )
 from rehearsal.simulator.interop.importing.job_files import InputFile, JobFiles
 from rehearsal.simulator.interop.importing.plan_builder import GROUPS_KEY, PlanBuilder
+from rehearsal.simulator.planning.rules.validation import RUN_LENGTH_KEYS
 from rehearsal.simulator.planning.text.overrides import to_overrides
 from rehearsal.simulator.planning.text.size_overrides import count_nodes
 
@@ -33,7 +34,7 @@ def read_exported_keys(files: JobFiles, builder: PlanBuilder) -> None:
             elif not _is_replaced(change.key, builder):
                 builder.set(change.key, change.value, "from the exported file's comments")
     builder.user_keys = frozenset(builder.values) | unset_keys
-    if builder.user_keys & {"run.tokens", "run.samples", "run.epochs"} and is_exported:
+    if builder.user_keys & {f"run.{name}" for name in RUN_LENGTH_KEYS} and is_exported:
         builder.user_keys |= {"run.steps"}  # the file's steps were derived from that length
     _follow_groups(builder)
 

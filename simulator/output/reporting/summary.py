@@ -263,8 +263,7 @@ def _format_sharding(parallelism: ParallelismSection, num_replicas: int) -> str:
 
 def format_parameter_count(model: Model) -> str:
     """Format the parameter count, with trainable or active ones if those are fewer."""
-    total_params = model.parameters + model.frozen_parameters
-    text = f"{total_params:,} parameters"
+    text = f"{model.total_parameters:,} parameters"
     is_frozen_in_part = any(
         layer.frozen_operators for layer in model.layer_counts if layer.has_forward
     )

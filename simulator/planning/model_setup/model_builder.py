@@ -24,6 +24,7 @@ from rehearsal.models.huggingface.config import ConfigError, HfConfig
 from rehearsal.models.huggingface.vision_configs import VISION_MODEL_TYPES
 from rehearsal.models.model import Layer, Model, ModelPart
 from rehearsal.models.operators import BatchedMatmul, Embedding, Linear, Operator, Split
+from rehearsal.models.size_scaling import Dimensions, scale_dimensions
 from rehearsal.models.transformer_layers.multi_token_prediction import add_mtp_layers
 from rehearsal.models.transformer_layers.vision_encoder import (
     add_idle_encoders,
@@ -31,10 +32,12 @@ from rehearsal.models.transformer_layers.vision_encoder import (
     skip_frozen_backward,
 )
 from rehearsal.models.transformer_layers.vision_shape import VisionInput
+from rehearsal.parsing.toml_section import format_value
 from rehearsal.simulator.planning.model_setup.captured_models import build_captured_model
 from rehearsal.simulator.planning.model_setup.model_source import ModelSource, resolve_model_source
 from rehearsal.simulator.planning.sections.model import ModelSection
 from rehearsal.simulator.profiles.attention_kernel_limits import AttentionCall
+from rehearsal.units import format_count
 
 _ADAPTER_KEYS = {
     "adapter_precision": "LoRA adapters",
@@ -61,11 +64,11 @@ FREEZE_KEYS: dict[ModelPart, str] = {
 VISION_KEYS = ("images_per_sample", "image_pixels", "image_tiles", *FREEZE_KEYS.values())
 TEXT_ONLY = {"model.load_encoders": False, "model.images_per_sample": None}
 """The overrides that leave only the language model of a multimodal checkpoint."""
+_SOURCE_KEYS = ("name", "family", "file", "parameters")
 _DIMENSION_KEYS = tuple(
     name
     for name in ModelSection.model_fields
-    if name
-    not in {"name", "family", "file", "mtp_layers", "load_encoders", *FINETUNING_KEYS, *VISION_KEYS}
+    if name not in {*_SOURCE_KEYS, "mtp_layers", "load_encoders", *FINETUNING_KEYS, *VISION_KEYS}
 )
 
 
@@ -111,10 +114,48 @@ def _build_model_cached(
         raise ValueError(f"{plan_key}: {source.name}: {error}") from None
 
 
+def find_scaled_dimensions(section: ModelSection) -> Dimensions:
+    """Return the dimensions that `parameters` stands for; none if it leaves the model as it is."""
+    if section.parameters is None:
+        return {}
+    return _scale(section, _build_with_overrides(section, resolve_model_source(section), {}))
+
+
+def find_checkpoint(section: ModelSection) -> str | None:
+    """Return the folder or the name of a model's weights; a custom or scaled model has none."""
+    if find_scaled_dimensions(section):
+        return None
+    return (section.file or "").removesuffix("/config.json") or section.name
+
+
+def name_unscaled_model(section: ModelSection) -> str:
+    """Return the name of a section's model without its size, for a title that covers several."""
+    return build_model(section.with_derived(parameters=None)).name
+
+
+def _scale(section: ModelSection, unscaled: Model) -> Dimensions:
+    if section.parameters is None:
+        return {}
+    keeps_tying = section.tied_embeddings is not None
+    return scale_dimensions(unscaled, section.parameters, keeps_tying=keeps_tying)
+
+
 def _build_base_model(section: ModelSection, source: ModelSource) -> Model:
-    """Build the base model with the section's dimension overrides."""
+    """Build the base model with the section's dimension overrides, and scale it to its size."""
+    unscaled = _build_with_overrides(section, source, {})
+    dimensions = _scale(section, unscaled)
+    if not (section.parameters and dimensions):
+        return unscaled
+    model = _build_with_overrides(section, source, dimensions)
+    listed = ", ".join(f"{key} = {format_value(value)}" for key, value in dimensions.items())
+    name = f"{model.name} scaled to {format_count(section.parameters)}"
+    return replace(model, name=name, notes=(*model.notes, listed))
+
+
+def _build_with_overrides(section: ModelSection, source: ModelSource, scaled: Dimensions) -> Model:
+    """Build the base model with the section's dimension overrides, and then with `scaled`."""
     dimensions = {name: getattr(section, name) for name in _DIMENSION_KEYS}
-    overrides = {name: value for name, value in dimensions.items() if value is not None}
+    overrides = {name: value for name, value in dimensions.items() if value is not None} | scaled
     if source.config is None:
         return model_catalogue.create_model(source.name, overrides)
     try:

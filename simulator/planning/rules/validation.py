@@ -97,7 +97,7 @@ from rehearsal.simulator.planning.sections.training import TrainingSection
 from rehearsal.simulator.planning.sections.value_types import MAX_DEVICES
 from rehearsal.topologies.price_and_carbon import region_names
 
-RUN_LENGTH_KEYS = ("tokens", "samples", "epochs", "steps")
+RUN_LENGTH_KEYS = ("tokens", "samples", "epochs", "steps", "tokens_per_parameter")
 """The keys that set the length of a run. Exactly one is required."""
 
 

@@ -21,8 +21,11 @@ from rehearsal.models.transformer_layers.transformer_shape import AttentionKind,
 from rehearsal.parsing.toml_section import FieldCodec, InvalidValueError, Section, format_value
 from rehearsal.simulator.planning.sections.section import Dimension, DimensionOrZero
 from rehearsal.simulator.planning.sections.value_types import MAX_CAPACITY_FACTOR, MAX_LAYERS
+from rehearsal.units import COUNT_PATTERN, format_count, parse_count
 
 _MAX_LORA_TARGETS = 100
+_MIN_PARAMETERS = 1e6
+_MAX_PARAMETERS = 1e14
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,6 +54,30 @@ class _LoraTargetsParser(FieldCodec):
         limits = {"minItems": 1, "maxItems": _MAX_LORA_TARGETS}
         group_schema = {"type": "string", "enum": list(get_args(LoraTargetGroup))}
         return {"anyOf": [group_schema, {**list_schema, **limits}]}
+
+
+@dataclass(frozen=True, slots=True)
+class _ParameterCountParser(FieldCodec):
+    """Parses a model's size: a number, or one with a suffix as on a model card."""
+
+    @override
+    def parse(self, value: object) -> float:
+        """Return the number of parameters."""
+        count = parse_count(value) if isinstance(value, str) else value
+        is_number = isinstance(count, int | float) and not isinstance(count, bool)
+        if is_number and _MIN_PARAMETERS <= cast("float", count) <= _MAX_PARAMETERS:
+            return float(cast("float", count))
+        sizes = f"from {format_count(_MIN_PARAMETERS)} to {format_count(_MAX_PARAMETERS)}"
+        raise InvalidValueError(
+            f"expected a number of parameters {sizes}, got {format_value(value)}",
+            'write 30e9 or "30B" for 30 billion',
+        )
+
+    @override
+    def schema(self) -> dict[str, Any]:
+        """Return the JSON Schema of a number or a text."""
+        number = {"type": "number", "minimum": _MIN_PARAMETERS, "maximum": _MAX_PARAMETERS}
+        return {"anyOf": [number, {"type": "string", "pattern": COUNT_PATTERN}]}
 
 
 class ModelSection(Section):
@@ -82,6 +109,15 @@ class ModelSection(Section):
         " shared KV latent. `muse_glimmer` and `muse_spark` have gated attention with sliding"
         " windows, and Spark also has gated residuals and a latent MoE. `hy_v4` and `hy_v4_vl`"
         " have sparse MLA with gates and sinks, and hyper-connections.",
+    )
+    parameters: Annotated[float | None, _ParameterCountParser()] = Field(
+        default=None,
+        description="Number of parameters to which the model is [scaled](models.md#model-size),"
+        ' such as `30e9` or `"30B"`. It counts embeddings and all experts, but no encoders, MTP'
+        " layers or adapters. Depth and width become those of published models of that size."
+        " Any dimension set below describes the model before it is scaled. Default: the model's"
+        " own size.",
+        examples=[30e9],
     )
     layers: Annotated[int, Field(ge=1, le=MAX_LAYERS)] | None = Field(
         default=None, description="Number of transformer layers."

@@ -19,6 +19,8 @@ from rehearsal.simulator.profiles.device_file import load_device
 from rehearsal.topologies.catalogue import UnknownHardwareError
 from rehearsal.units import parse_quantity
 
+_MAX_TOKENS_PER_PARAMETER = 1e6
+
 _Amount = Annotated[float, Field(gt=0, le=MAX_AMOUNT)]
 _Fraction = Annotated[float, Field(ge=0, le=10)]
 _Price = Annotated[float, Field(ge=0, le=MAX_AMOUNT)]
@@ -70,8 +72,17 @@ class RunSection(Section):
 
     tokens: _Amount | None = Field(
         default=None,
-        description="Run length in tokens. Set exactly one of tokens, samples, epochs and steps.",
+        description="Run length in tokens. Set exactly one of tokens, tokens_per_parameter,"
+        " samples, epochs and steps.",
         examples=[300e9],
+    )
+    tokens_per_parameter: Annotated[float, Field(gt=0, le=_MAX_TOKENS_PER_PARAMETER)] | None = (
+        Field(
+            default=None,
+            description="Run length in tokens per parameter, so that it grows with the model. The"
+            " parameters are counted as for `model.parameters`, with all experts of an MoE model.",
+            examples=[20],
+        )
     )
     samples: _Amount | None = Field(
         default=None, description="Run length in samples, counted before packing."

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple, get_args
 
 from typing_extensions import override
 
+from rehearsal.models.size_scaling import measure_model_size
 from rehearsal.simulator.memory.breakdown import MemoryBreakdown
 from rehearsal.simulator.memory.host_memory import HostMemory, estimate_host_memory
 from rehearsal.simulator.memory.oom_risk import (
@@ -241,6 +242,11 @@ class Prediction:
         message_stats, slowdown_time = self.known_from.memoize(extrapolate_message_stats)
         return [*message_stats, *(self.run.messages if self.run else ())], slowdown_time
 
+    @property
+    def parameters(self) -> int:
+        """The size of the model, without its encoders, MTP layers and LoRA adapters."""
+        return measure_model_size(self.plan.build_model())
+
     def to_json(self) -> dict[str, Any]:
         """Return the JSON keys that need no further prediction, in SI base units."""
         messages, slowdown_time = self.messages
@@ -262,6 +268,7 @@ class Prediction:
             "tokens_per_s": self.tokens_per_s,
             "mfu": self.mfu,
             "hfu": self.hfu,
+            "parameters": self.parameters,
             "world_size": self.world_size,
             "layers_per_stage": self.job.layers_per_stage,
             "memory_peak_bytes": self.memory_peak_bytes,

@@ -23,7 +23,7 @@ from rehearsal.simulator.prediction.training_run.run_range import ErrorDirection
 from rehearsal.simulator.prediction.verdict import Status, name_status
 from rehearsal.units import Bytes, Flop, FlopPerSecond, Joules, PerSecond, Ratio, Seconds
 
-_get_model = attrgetter("model.name", "model.family", "model.file")
+_get_model = attrgetter("model.name", "model.family", "model.file", "model.parameters")
 
 PointStatus = Status | Literal["invalid", "infeasible"]
 

@@ -11,6 +11,7 @@ from dataclasses import asdict, dataclass
 from math import ceil, inf
 from typing import Any
 
+from rehearsal.models.size_scaling import measure_model_size
 from rehearsal.simulator.errors import Infeasible
 from rehearsal.simulator.planning.post_training.objectives import sequences_per_sample
 from rehearsal.simulator.planning.precision.dtype_sizes import get_dtype_bytes
@@ -211,6 +212,8 @@ def count_run_steps(plan: ResolvedPlan) -> int:
     run_section = _run_section(plan)
     if run_section.steps is not None:
         return ceil(run_section.steps)
+    if ratio := run_section.tokens_per_parameter:
+        run_section = run_section.with_derived(tokens=ratio * measure_model_size(plan.built_model))
     if plan.source.rollout:
         return count_rl_steps(plan.source.rollout, run_section)
     if run_section.tokens is not None:
