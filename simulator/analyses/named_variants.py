@@ -87,4 +87,6 @@ def expand_variant(settings: Mapping[str, Any]) -> dict[str, Any]:
 
 def list_point_overrides(plan: PlanFile, settings: Mapping[str, Any]) -> dict[str, Any]:
     """Return all overrides of a point, with paths that hold in any folder."""
-    return resolve_override_paths(Variant(expand_variant(settings)).overrides(plan), Path())
+    changes = expand_variant(settings)
+    changes.pop(PLAN_KEY, None)
+    return resolve_override_paths(Variant(changes).overrides(plan), Path())

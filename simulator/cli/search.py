@@ -4,9 +4,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 
@@ -35,10 +35,11 @@ from rehearsal.simulator.primitives.value_ranges import RANGE_HELP
 if TYPE_CHECKING:
     from rehearsal.simulator.analyses.search import HardwareSearch, Search
     from rehearsal.simulator.analyses.search.request import Objective
+    from rehearsal.simulator.analyses.search.search_input import SearchInput
 
 
 @click.command()
-@click.argument("plan", metavar="PLAN.toml")
+@click.argument("plans", metavar="PLAN.toml...", nargs=-1, required=True)
 @set_option
 @debug_option
 @json_option
@@ -91,7 +92,7 @@ if TYPE_CHECKING:
 @on_option
 @fresh_option
 def search(  # noqa: PLR0913, PLR0917 - one parameter per option
-    plan: str,
+    plans: Sequence[str],
     changes: Sequence[str],
     as_json: bool,
     explain: bool,
@@ -110,7 +111,7 @@ def search(  # noqa: PLR0913, PLR0917 - one parameter per option
     on: str | None,
     fresh: bool,
 ) -> None:
-    """Find the best parallel layout for a plan.
+    """Find the best parallel layout for a plan, or the best of several offers.
 
     Searches the parallelism degrees, pipeline schedule, layers per stage, micro-batch
     size, activation checkpointing and ZeRO sharding. The model and hardware stay the same,
@@ -120,59 +121,94 @@ def search(  # noqa: PLR0913, PLR0917 - one parameter per option
     as reduce_each, in order to fit. On unequal nodes, it also splits the layers and the
     batch by speed.
 
-    To choose a cluster, sweep its keys with --over: each GPU type, node count and
-    network gets its best layout, and the table compares their duration and cost.
+    To choose a cluster, give one plan for each offer, or sweep one plan's keys with --over.
+    Each gets its best layout, and the table compares their duration and cost.
     """
     check_plot_path(plot)
-    check_output_paths([plan], csv, plot)
-    check_output_paths([plan], csv, plot, write, updated=[plan])
+    check_output_paths(plans, csv, plot)
+    # Of several plans, none may be replaced, since the winner may be another.
+    check_output_paths(plans, csv, plot, write, updated=() if plans[1:] else plans)
     sweep_values = parse_over_options(over, allow_joined_keys=True)
     from rehearsal.simulator.analyses.search import search as run_search
-    from rehearsal.simulator.analyses.search.search_input import SearchInput
-    from rehearsal.simulator.planning.plan import Plan
-    from rehearsal.simulator.planning.text.bare_key_names import resolve_overrides
-    from rehearsal.simulator.planning.text.overrides import parse_override, to_overrides
-    from rehearsal.simulator.planning.text.parser import load_toml
-    from rehearsal.simulator.planning.text.swept_values import load_swept_plan
     from rehearsal.simulator.prediction.sweeping.point_ranges import reading_at_once
 
-    overrides = [parse_override(change) for change in changes]
-    text, content = load_toml(plan)
-    if content.keys() & set(Plan.kind.forbidden_tables):
-        load_training_plan(plan, changes, "search")  # refuses other kinds of plan
-    search_input = load_swept_plan(
-        lambda each: SearchInput.from_text(text, content, plan, to_overrides(each), keep),
-        changes,
-        sweep_values,
-    )
+    files = [_load_file(path, changes, sweep_values, keep) for path in plans]
+    inputs = [file.search_input for file in files]
     options: dict[str, Any] = {"nodes": nodes, "keep": keep, "margin": margin}
     options |= {"on": on, "fresh": fresh, "within": within}
     options |= {"budget": budget, "any_library": any_library}
-    settings = {override.key: override.value for override in resolve_overrides(overrides, content)}
+    source = inputs if inputs[1:] else inputs[0]
     result: Search | HardwareSearch
     with reading_at_once():
-        if sweep_values:
-            result = clusters = run_search(search_input, objective, over=sweep_values, **options)
-            winner = clusters.ranked[0].search if clusters.ranked else None
-        else:
-            result = winner = run_search(search_input, objective, **options)
+        result = run_search(source, objective, over=sweep_values or None, **options)
     has_ranges = print_table(result, as_json=as_json, energy=energy, explain=explain)
-    is_complete = not result.is_interrupted
     if has_ranges:
-        save_result(result, csv, plot, is_complete=is_complete)
-    if write and winner and result.best:
-        from rehearsal.simulator.analyses.search.parallel_layout import LAYOUT_KEYS
-        from rehearsal.simulator.analyses.search.plan_editing import apply_layout_to_text
-
-        needed = winner.list_overrides(winner.ranked[0])
-        settings |= {key: value for key, value in needed.items() if key not in LAYOUT_KEYS.values()}
-        if result.best.cluster.gpus is None:  # a count of nodes has replaced it, if it was set
-            settings["cluster.gpus"] = None
-        new_text = apply_layout_to_text(text, result.best, settings, Path(plan), write)
-        with output_file(write, is_complete=is_complete) as file:
-            file.write_text(new_text, encoding="utf-8", newline="")
+        save_result(result, csv, plot, is_complete=not result.is_interrupted)
+    if write:
+        _write_best(result, files, changes, write)
     if result.is_interrupted or not has_ranges:
         raise KeyboardInterrupt
     if not result.best:
         scope = " within the limits" if within else ""
         raise Infeasible(f"the search found no layout{scope}")
+
+
+class _PlanFile(NamedTuple):
+    """A plan file, which is read only once since it may be a pipe."""
+
+    text: str
+    content: Mapping[str, Any]
+    search_input: SearchInput
+
+
+def _load_file(
+    path: str, changes: Sequence[str], sweep_values: Mapping[Any, Any], keep: Sequence[str]
+) -> _PlanFile:
+    from rehearsal.simulator.analyses.search.search_input import SearchInput
+    from rehearsal.simulator.planning.plan import Plan
+    from rehearsal.simulator.planning.text.overrides import to_overrides
+    from rehearsal.simulator.planning.text.parser import load_toml
+    from rehearsal.simulator.planning.text.swept_values import load_swept_plan
+
+    text, content = load_toml(path)
+    if content.keys() & set(Plan.kind.forbidden_tables):
+        load_training_plan(path, changes, "search")  # refuses other kinds of plan
+    search_input = load_swept_plan(
+        lambda each: SearchInput.from_text(text, content, path, to_overrides(each), keep),
+        changes,
+        sweep_values,
+    )
+    return _PlanFile(text, content, search_input)
+
+
+def _write_best(
+    result: Search | HardwareSearch,
+    files: Sequence[_PlanFile],
+    changes: Sequence[str],
+    target: Path,
+) -> None:
+    """Save the winner's file with its best layout, and keep the file's comments."""
+    from rehearsal.simulator.analyses.named_variants import PLAN_KEY
+    from rehearsal.simulator.analyses.search import Search
+    from rehearsal.simulator.analyses.search.parallel_layout import LAYOUT_KEYS
+    from rehearsal.simulator.analyses.search.plan_editing import apply_layout_to_text
+    from rehearsal.simulator.planning.text.bare_key_names import resolve_overrides
+    from rehearsal.simulator.planning.text.overrides import parse_override
+
+    if (best := result.best) is None:
+        return
+    file = files[0]
+    winner = result if isinstance(result, Search) else result.ranked[0].search
+    assert winner
+    if not isinstance(result, Search) and result.offers:
+        file = files[[*result.offers].index(result.best_settings[PLAN_KEY])]
+    overrides = resolve_overrides([*map(parse_override, changes)], file.content)
+    settings = {override.key: override.value for override in overrides}
+    needed = winner.list_overrides(winner.ranked[0])
+    settings |= {key: value for key, value in needed.items() if key not in LAYOUT_KEYS.values()}
+    if best.cluster.gpus is None:  # a count of nodes has replaced it, if it was set
+        settings["cluster.gpus"] = None
+    source = Path(file.search_input.origin.path)
+    new_text = apply_layout_to_text(file.text, best, settings, source, target)
+    with output_file(target, is_complete=not result.is_interrupted) as path:
+        path.write_text(new_text, encoding="utf-8", newline="")

@@ -6,10 +6,17 @@ import time
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import TypedDict, Unpack, overload
+from typing import Any, TypedDict, Unpack, overload
 
+from rehearsal.simulator.analyses.learn_command import UNSAVED
 from rehearsal.simulator.analyses.limits import SHARE_OF_BEST, parse_limits
-from rehearsal.simulator.analyses.named_variants import Variants, add_variants, expand_variant
+from rehearsal.simulator.analyses.named_variants import (
+    PLAN_KEY,
+    Variants,
+    add_variants,
+    expand_variant,
+)
+from rehearsal.simulator.analyses.plan_lists import name_listed_plans
 from rehearsal.simulator.analyses.scaling.sweep import (
     MIN_ANALYSIS_TIME,
     SweepValues,
@@ -32,7 +39,7 @@ from rehearsal.simulator.analyses.search.search_series import SearchSeries
 from rehearsal.simulator.analyses.search.search_thresholds import add_thresholds
 from rehearsal.simulator.planning.hardware.node_devices import has_equal_steps
 from rehearsal.simulator.planning.plan_file import with_absolute_paths
-from rehearsal.simulator.planning.plan_source import PlanSource
+from rehearsal.simulator.planning.plan_source import PlanSource, list_sources
 from rehearsal.simulator.planning.text.builtin_types import to_builtin_types
 from rehearsal.simulator.planning.text.overrides import Overrides
 from rehearsal.simulator.planning.text.swept_values import load_swept_plan, parse_swept_values
@@ -72,6 +79,17 @@ def search(
 
 @overload
 def search(
+    plan: list[Any] | tuple[PlanSource, ...],
+    objective: Objective = "time",
+    *,
+    over: SweepValues | None = None,
+    variants: Variants | None = None,
+    **options: Unpack[_Options],
+) -> HardwareSearch: ...
+
+
+@overload
+def search(
     plan: PlanSource | SearchInput,
     objective: Objective = "time",
     *,
@@ -82,7 +100,7 @@ def search(
 
 
 def search(  # noqa: PLR0913 - public API
-    plan: PlanSource | SearchInput,
+    plan: PlanSource | SearchInput | list[Any] | tuple[PlanSource, ...],
     objective: Objective = "time",
     *,
     over: SweepValues | None = None,
@@ -106,7 +124,8 @@ def search(  # noqa: PLR0913 - public API
     it also splits the layers and the batch by speed, as far as the library can launch that.
 
     Args:
-        plan: as for `simulate`. A file or dict needs no valid layout.
+        plan: as for `simulate`. A file or dict needs no valid layout. A list of plans, such as one
+            for each offer, gives a `HardwareSearch` that ranks their best layouts by name.
         objective: `time` (fastest step), `throughput` (most samples per second per GPU), `devices`
             (fewest GPUs), or the run with the least `days`, `cost` (or `money`) or
             `energy`.
@@ -135,9 +154,9 @@ def search(  # noqa: PLR0913 - public API
     nodes, keep, margin, within, budget = to_builtin_types((nodes, keep, margin, within, budget))
     if isinstance(keep, str):
         keep = [keep]
-    search_input = load_swept_plan(
-        partial(SearchInput.from_source, plan, keep=keep), overrides, over
-    )
+    is_list = isinstance(plan, list | tuple) and not isinstance(plan, SearchInput)
+    sources: list[Any] = list_sources(plan) if is_list else [plan]  # type: ignore[arg-type]
+    inputs = [_load_input(source, overrides, over, keep) for source in sources]
     keep = expand_kept_keys(keep)
     counts = parse_swept_values({"nodes": nodes})["nodes"]
     if isinstance(counts, Sequence):
@@ -154,23 +173,24 @@ def search(  # noqa: PLR0913 - public API
         fresh=fresh,
     )
     deadline = time.monotonic() + (budget or 0)
-    over = add_variants(over, variants, plans=[search_input.plan])
+    over = add_variants(over, variants, plans=[each.plan for each in inputs])
     if over is not None:
         options = replace(options, swept=_list_swept_savers(over))
-    search_input = search_input._replace(plan=with_absolute_paths(search_input.plan))
+    offers = _name_offers(inputs) if is_list else {}
+    search_input = inputs[0]
     fastest = None
     if _limits_share_of_best(options):
         # That takes a first search for speed, whose predictions the second one finds in the cache.
         options = replace(options, budget=options.budget and options.budget / 2)
-        first = _search_for_speed(Prober(search_input, options, deadline), over)
+        first = _search_for_speed(Prober(search_input, options, deadline, None, offers), over)
         if first.is_interrupted:
             return first
         options, fastest = _resolve_throughput_limit(options, first)
-    series = SearchSeries() if _asks_for_node_count(search_input, over, options) else None
-    prober = Prober(search_input, options, deadline, series)
-    if over is not None:
+    series = SearchSeries() if _asks_for_node_count(inputs, over, options) else None
+    prober = Prober(search_input, options, deadline, series, offers)
+    if over is not None or offers:
         clusters = replace(_search_rows(prober, over), shows_energy=energy)
-        return add_thresholds(clusters, list_key_groups(over), prober, fastest)
+        return add_thresholds(clusters, _list_row_keys(prober, over), prober, fastest)
     result = search_layouts(search_input, options, series)
     result = explain_failure(result, prober._replace(series=None))
     row = HardwareResult(settings={}, search=result)
@@ -192,16 +212,41 @@ def search(  # noqa: PLR0913 - public API
     return replace(result, ranked=tuple(points[: len(result.ranked)]), own=own)
 
 
-def _search_rows(prober: Prober, over: SweepValues) -> HardwareSearch:
-    """Search for every combination of the values in `over`."""
-    options = prober.options
-    rows = expand_sweep(over, point_time=MIN_ANALYSIS_TIME)
-    if options.nodes:  # a search may skip most node counts, so they count as cheap points
-        check_sweep_size({**over, "nodes": options.nodes})
-    scheduler = CurveScheduler(prober, rows, list_key_groups(over))
-    return search_hardware(
-        prober.search_input, rows, options, prober.series, scheduler.search_ahead
-    )
+def _load_input(
+    source: PlanSource | SearchInput,
+    overrides: Overrides | None,
+    over: SweepValues | None,
+    keep: Sequence[str],
+) -> SearchInput:
+    load = partial(SearchInput.from_source, source, keep=keep)
+    search_input = load_swept_plan(load, overrides, over)
+    return search_input._replace(plan=with_absolute_paths(search_input.plan))
+
+
+def _name_offers(inputs: Sequence[SearchInput]) -> dict[str, SearchInput]:
+    paths = [None if each.origin is UNSAVED else each.origin.path for each in inputs]
+    names = name_listed_plans([each.plan for each in inputs], paths)
+    return dict(zip(names, inputs, strict=True))
+
+
+def _list_row_keys(prober: Prober, over: SweepValues | None) -> list[tuple[str, ...]]:
+    """Return what tells the rows apart, with keys that vary together in one tuple."""
+    swept = [] if over is None else list_key_groups(over)
+    return [(PLAN_KEY,), *swept] if prober.offers else [*swept]
+
+
+def _search_rows(prober: Prober, over: SweepValues | None) -> HardwareSearch:
+    """Search each plan with every combination of the values in `over`."""
+    num_plans = len(prober.offers) or 1
+    rows: list[dict[str, Any]] = [{}]
+    if over is not None:
+        rows = expand_sweep(over, num_plans=num_plans, point_time=MIN_ANALYSIS_TIME)
+    if nodes := prober.options.nodes:  # a search may skip most of them, so they count as cheap
+        check_sweep_size({**(over or {}), "nodes": nodes}, num_plans)
+    if prober.offers:
+        rows = [{PLAN_KEY: name, **row} for name in prober.offers for row in rows]
+    scheduler = CurveScheduler(prober, rows, _list_row_keys(prober, over))
+    return search_hardware(prober, rows, scheduler.search_ahead)
 
 
 def _list_swept_savers(over: SweepValues) -> list[str]:
@@ -211,11 +256,11 @@ def _list_swept_savers(over: SweepValues) -> list[str]:
 
 
 def _asks_for_node_count(
-    search_input: SearchInput, over: SweepValues | None, options: SearchOptions
+    inputs: Sequence[SearchInput], over: SweepValues | None, options: SearchOptions
 ) -> bool:
     """Return whether limits apply to several node counts, which can share their groundwork."""
     # The best split between an RL job's trainer and generators changes with every count.
-    if not options.within or search_input.plan.rollout:
+    if not options.within or any(each.plan.rollout for each in inputs):
         return False
     if over is not None and (NODES_KEY,) in list_key_groups(over):
         return True
@@ -229,7 +274,7 @@ def _limits_share_of_best(options: SearchOptions) -> bool:
 
 def _search_for_speed(prober: Prober, over: SweepValues | None) -> Search | HardwareSearch:
     options = replace(prober.options, objective="time", within={})
-    if over is None:
+    if over is None and not prober.offers:
         return search_layouts(prober.search_input, options)
     return _search_rows(prober._replace(options=options), over)
 

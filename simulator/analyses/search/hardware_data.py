@@ -9,10 +9,16 @@ from typing import Any
 from rehearsal.simulator.analyses.scaling.thresholds.record import Threshold, list_thresholds
 from rehearsal.simulator.analyses.search.layout_evaluation import objective_sort_key
 from rehearsal.simulator.analyses.search.search_data import Curves, Obstacle, is_pareto_optimal
+from rehearsal.simulator.analyses.search.search_input import SearchInput
 from rehearsal.simulator.analyses.search.search_result import Search
 from rehearsal.simulator.findings import Finding
+from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPoint, get_run
-from rehearsal.simulator.prediction.sweeping.ratio_range import is_too_close
+from rehearsal.simulator.prediction.sweeping.ratio_range import (
+    cost_error_range,
+    error_range,
+    is_too_close,
+)
 
 NO_PRICE = "no price"
 
@@ -22,7 +28,7 @@ class HardwareResult:
     """The layout search result for one hardware configuration.
 
     Fields:
-        settings: The swept values, by dotted plan key.
+        settings: The swept values, by dotted plan key; of several plans, also the name as `plan`.
         search: None if `settings` make the plan invalid; `error` says why.
         point: The best layout or, if all exceed the limits, the closest. None if none fits.
         excluded: Why `point` cannot win, such as `over days` or `no price`. Empty if it can.
@@ -62,6 +68,12 @@ class HardwareSearchData:
     unset_keys: tuple[Finding, ...] = ()
     refined: tuple[HardwareResult, ...] = ()
     curves: Curves | None = None
+    offers: Mapping[str, SearchInput] = field(default_factory=dict)
+
+    @property
+    def plans(self) -> dict[str, Plan]:
+        """If several plans were searched, each by its name, without the layout that was found."""
+        return {name: offer.plan for name, offer in self.offers.items()}
 
     @property
     def thresholds(self) -> tuple[Threshold, ...]:
@@ -140,4 +152,6 @@ def _are_equal(best: HardwareResult, other: HardwareResult) -> bool:
     value = cluster_sort_key(other)[0]
     if best.search.request.objective == "devices":
         return lowest == value
-    return is_too_close(best.point, other.point, lowest, value)
+    is_cost = best.search.request.objective == "money"
+    errors = (cost_error_range if is_cost else error_range)(best.point, other.point)
+    return is_too_close(errors, lowest, value)

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from typing_extensions import override
 
+from rehearsal.simulator.analyses.named_variants import PLAN_KEY
 from rehearsal.simulator.analyses.reported import Reported
 from rehearsal.simulator.analyses.search.conclusion import summarize_findings
 from rehearsal.simulator.analyses.search.hardware_data import HardwareSearchData
@@ -29,7 +30,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
 class HardwareSearch(HardwareSearchData, Reported):
-    """Result of `search` with `over`: the best layout on each hardware configuration.
+    """Result of `search` with several plans or `over`: the best layout on each cluster.
 
     Fields:
         results: one for each configuration, in the requested order.
@@ -39,6 +40,7 @@ class HardwareSearch(HardwareSearchData, Reported):
         refined: the node counts between the swept ones that just meet the limits. They can win,
             but are not in `rows`.
         curves: with a numeric key, what the plot and the `thresholds` rest on.
+        offers: with several plans, the input of each search by its name.
     """
 
     @property
@@ -48,9 +50,11 @@ class HardwareSearch(HardwareSearchData, Reported):
 
     @property
     def best(self) -> Plan | None:
-        """The best plan overall, without its title; None if none qualifies."""
+        """The best plan overall, or None. It loses its title if swept values have changed it."""
         for result in self.ranked:
             if result.search and (best_plan := result.search.best):
+                if result.settings.keys() == {PLAN_KEY}:
+                    return best_plan
                 return best_plan.replace({"title": None, "description": None})
         return None
 
@@ -76,7 +80,7 @@ class HardwareSearch(HardwareSearchData, Reported):
         return [effect.assumption for effect in list_hardware_effects(self)]
 
     def text(self, *, energy: bool = False, explain: bool = False) -> str:
-        """Return the report of `simulate search` with `--over`; see `Search.text`."""
+        """Return the report of `simulate search`; see `Search.text`."""
         return build_hardware_report(self, has_energy=energy, explain=explain).text(explain=explain)
 
     def to_json(self) -> dict[str, Any]:

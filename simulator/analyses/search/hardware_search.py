@@ -30,9 +30,9 @@ from rehearsal.simulator.analyses.search.request import SearchOptions
 from rehearsal.simulator.analyses.search.search_data import get_shown_layout
 from rehearsal.simulator.analyses.search.search_input import SearchInput
 from rehearsal.simulator.analyses.search.search_result import Search
-from rehearsal.simulator.analyses.search.search_series import SearchSeries
 from rehearsal.simulator.analyses.worker_caveats import is_imbalanced
 from rehearsal.simulator.errors import Infeasible, PlanError, PlanIssue
+from rehearsal.simulator.findings import Finding, merge_findings
 from rehearsal.simulator.planning.variants import GPUS_KEY, find_kept_nics, is_group_size_key
 from rehearsal.simulator.prediction.sweeping.point_evaluation import describe_error, has_function
 from rehearsal.simulator.prediction.sweeping.point_ranges import NOISE, complete_ranges, with_ranges
@@ -45,13 +45,11 @@ _MIN_BUDGET: Seconds = 1e-3  # for a search that starts after the deadline
 
 
 def search_hardware(
-    search_input: SearchInput,
+    question: Prober,
     all_settings: Sequence[Mapping[str, Any]],
-    options: SearchOptions,
-    series: SearchSeries | None = None,
     search_ahead: Callable[[int], None] | None = None,
 ) -> HardwareSearch:
-    """Search the layouts of a plan with the swept values of each row.
+    """Search the layouts of each row's plan with its swept values.
 
     The time budget covers all searches together. After Ctrl-C, the result has the finished rows.
 
@@ -62,11 +60,13 @@ def search_hardware(
         PlanError: an invalid argument or plan.
     """
     start_time = time.monotonic()
+    options = question.options
+    bases = [*map(question.select, all_settings)]
     all_changes = [*map(expand_variant, all_settings)]
     if options.nodes is not None:
         _refuse_swept_sizes(all_changes)
     all_options = [*map(options.with_swept, all_changes)]
-    variants = [*map(partial(_apply_settings, search_input), all_changes, all_options)]
+    variants = [*map(_apply_settings, bases, all_changes, all_options)]
     plans = [variant.plan for variant in variants if isinstance(variant, SearchInput)]
     # If no plan has a price, the layout search raises the error that asks for one.
     needs_price = "money" in map(get_limited_figure, (options.objective, *options.within))
@@ -92,8 +92,9 @@ def search_hardware(
             own_options = replace(all_options[num_done], budget=budget, is_stopped=is_stopped)
             own_options = _without_cost(own_options) if lacks_price else own_options
             prober = Prober(variant, own_options, time.monotonic() + (budget or 0))
+            base = bases[num_done]
             try:
-                search = explain_failure(search_layouts(variant, own_options, series), prober)
+                search = explain_failure(search_layouts(variant, own_options, base.series), prober)
             except KeyboardInterrupt:
                 is_stopped = True  # a worker may still have finished a later row
                 continue
@@ -105,17 +106,27 @@ def search_hardware(
                 continue
             limits |= search.request.limits
             result = build_result(settings, search, lacks_price=lacks_price)
-            kept = find_kept_nics(search_input.plan, all_changes[num_done])
+            kept = find_kept_nics(base.search_input.plan, all_changes[num_done])
             results.append(replace(result, kept=kept))
             if results[-1].search and results[-1].search.is_interrupted:
                 break
     if errors and not any(result.search for result in results):
         raise errors[0]  # such as an invalid argument
-    unset_keys = tuple(list_dropped_findings(search_input.plan, all_changes))
     clusters = HardwareSearch(
-        results=_exclude_imbalanced(results), limits=limits, unset_keys=unset_keys
+        results=_exclude_imbalanced(results),
+        limits=limits,
+        unset_keys=_list_unset_keys(question, all_changes),
+        offers=question.offers,
     )
     return cut_short(clusters, is_interrupted=True) if is_stopped else clusters
+
+
+def _list_unset_keys(
+    question: Prober, all_changes: Sequence[Mapping[str, Any]]
+) -> tuple[Finding, ...]:
+    inputs = question.offers.values() or [question.search_input]
+    findings = chain(*(list_dropped_findings(each.plan, all_changes) for each in inputs))
+    return tuple(merge_findings(findings))
 
 
 def _refuse_swept_sizes(all_changes: Sequence[Mapping[str, Any]]) -> None:
@@ -177,9 +188,10 @@ def _exclude_imbalanced(results: list[HardwareResult]) -> tuple[HardwareResult, 
 
 
 def _apply_settings(
-    search_input: SearchInput, settings: Mapping[str, Any], options: SearchOptions
+    base: Prober, settings: Mapping[str, Any], options: SearchOptions
 ) -> SearchInput | str:
     """Return the input with the swept values, or why they make it invalid."""
+    search_input = base.search_input
     try:
         return search_input.replace(list_point_overrides(search_input.plan, settings), options.keep)
     except PlanError as error:

@@ -18,7 +18,7 @@ from rehearsal.simulator.analyses.limits import (
     find_closest_run,
     is_within_limits,
 )
-from rehearsal.simulator.analyses.named_variants import list_point_overrides
+from rehearsal.simulator.analyses.named_variants import PLAN_KEY, list_point_overrides
 from rehearsal.simulator.analyses.search.layout_evaluation import (
     LayoutEvaluator,
     fits_memory,
@@ -60,6 +60,7 @@ from rehearsal.simulator.analyses.search.space import SearchSpace
 from rehearsal.simulator.analyses.search.speed_limits import is_too_slow_at_peak
 from rehearsal.simulator.analyses.search.split_search import SplitOptimizer
 from rehearsal.simulator.errors import Infeasible, PlanError, PlanIssue
+from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.memory_savers import KERNEL_KEYS
 from rehearsal.simulator.prediction.simulation_cost import check_search_cost
 from rehearsal.simulator.prediction.sweeping.executor import SweepExecutor
@@ -78,22 +79,39 @@ _ROUGH_WORK = MAX_WORK / 50
 
 
 class Prober(NamedTuple):
-    """Repeats a search with changes, until a `time.monotonic` deadline."""
+    """Repeats a search with changes, until a `time.monotonic` deadline.
+
+    Fields:
+        offers: If the question has several plans, each by its name; `search_input` is the first.
+    """
 
     search_input: SearchInput
     options: SearchOptions
     deadline: Seconds
     series: SearchSeries | None = None
+    offers: Mapping[str, SearchInput] = {}
+
+    def select(self, settings: Mapping[str, Any]) -> Prober:
+        """Return the prober of the plan that some swept values name, if they name one."""
+        if (name := settings.get(PLAN_KEY)) is None:
+            return self
+        series = self.series and self.series.get_branch(name)
+        return self._replace(search_input=self.offers[name], series=series)
+
+    def list_plans(self, rows: Iterable[Mapping[str, Any]]) -> list[Plan]:
+        """Return the plan to which the swept values of each row apply."""
+        return [self.select(settings).search_input.plan for settings in rows]
 
     def search(self, changes: Mapping[str, Any], **options: Any) -> Search | None:
         """Search with plan overrides and other options; None if they are invalid or time is up."""
         budget = self.options.budget and self.deadline - time.monotonic()
         options = {"budget": budget, "is_probe": True, **options}
         changed = replace(self.options, **options).with_swept(changes)
+        selected = self.select(changes)
         try:
-            overrides = list_point_overrides(self.search_input.plan, changes)
-            search_input = self.search_input.replace(overrides, changed.keep)
-            result = search_layouts(search_input, changed, self.series)
+            overrides = list_point_overrides(selected.search_input.plan, changes)
+            search_input = selected.search_input.replace(overrides, changed.keep)
+            result = search_layouts(search_input, changed, selected.series)
         except (PlanError, Infeasible):  # a budget that has run out is also an error
             return None
         if result.is_interrupted:

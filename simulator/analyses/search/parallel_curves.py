@@ -86,7 +86,7 @@ class CurveScheduler:
         options = self._prober.options
         if not options.within:
             return [[row] for row in self._rows[num_done:]]
-        plans = [self._prober.search_input.plan] * len(self._rows)
+        plans = self._prober.list_plans(self._rows)
         entries = [(row, None) for row in self._rows]
         axis = build_grid(entries, self._key_groups, CLUSTER_SIZE_KEYS, plans).numeric_axis
         curve_keys = axis.keys if axis and not options.nodes else ()
@@ -100,6 +100,6 @@ class CurveScheduler:
 def _search_curve(curve: _Curve) -> SharedResults:
     prober = curve.prober
     with suppress(RehearsalError):  # the main process meets the same error, and reports it
-        clusters = search_hardware(prober.search_input, curve.rows, prober.options, prober.series)
+        clusters = search_hardware(prober, curve.rows)
         add_thresholds(clusters, curve.key_groups, prober)
     return prober.options.results

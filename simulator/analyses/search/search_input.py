@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from rehearsal.simulator.analyses.dotted_keys import get_by_dotted_key
+from rehearsal.simulator.analyses.learn_command import UNSAVED, PlanOrigin
 from rehearsal.simulator.analyses.search.parallel_layout import (
     EXPERT_PARALLEL_OPTIONS,
     LAYOUT_KEYS,
@@ -51,11 +52,13 @@ class SearchInput(NamedTuple):
         plan: If `layout_error` is set, the plan's layout is only a placeholder.
         layout_error: Why the user's layout is invalid. None if it is valid.
         changes: The overrides that turn the user's plan into `plan`.
+        origin: How a command loads the user's plan.
     """
 
     plan: Plan
     layout_error: PlanIssue | None = None
     changes: Mapping[str, Any] = {}
+    origin: PlanOrigin = UNSAVED
 
     @classmethod
     def from_source(
@@ -91,12 +94,14 @@ class SearchInput(NamedTuple):
         Raises:
             PlanError: the plan has an error that no other layout fixes.
         """
+        origin = PlanOrigin(os.fspath(path), {each.key: each.value for each in overrides})
         try:
-            return cls(Plan.from_text(text, content, path, overrides))
+            return cls(Plan.from_text(text, content, path, overrides), origin=origin)
         except PlanError as error:
             plan_sections = resolve_paths(resolve_aliases(content), Path(path).parent)
             overrides = resolve_overrides(overrides, plan_sections)
-            return _with_placeholder_layout(plan_sections, overrides, keep, error)
+            search_input = _with_placeholder_layout(plan_sections, overrides, keep, error)
+            return search_input._replace(origin=origin)
 
     def replace(self, changes: Mapping[str, Any], keep: Sequence[str]) -> SearchInput:
         """Return a copy with `changes` applied; see `Plan.replace`."""
@@ -106,7 +111,8 @@ class SearchInput(NamedTuple):
             changed = _with_placeholder_layout(*read_source(self.plan, changes), keep, error)
         requests = resolve_overrides(overrides_from_mapping(changes), vars(self.plan))
         applied = {request.key: request.value for request in requests}
-        return changed._replace(changes={**self.changes, **applied, **changed.changes})
+        all_changes = {**self.changes, **applied, **changed.changes}
+        return changed._replace(changes=all_changes, origin=self.origin)
 
     def resolve(self) -> ResolvedPlan:
         """Resolve the plan. A placeholder layout is never predicted, so it needs no choices."""

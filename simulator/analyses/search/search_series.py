@@ -34,6 +34,11 @@ class SearchSeries:
     def __init__(self, seeds: Sequence[Layout] = ()) -> None:
         self._seeds = seeds
         self._jobs: dict[str, Groundwork] = {}
+        self._branches: dict[str, SearchSeries] = {}
+
+    def get_branch(self, name: str) -> SearchSeries:
+        """Return the series of one of several plans, which share nothing."""
+        return self._branches.setdefault(name, SearchSeries(self._seeds))
 
     def get_groundwork(self, request: SearchRequest) -> Groundwork:
         """Return what all requests share that differ only in nodes, batch size or searched keys."""

@@ -82,7 +82,8 @@ def add_thresholds(
         rows = [({**settings, NODES_KEY: n}, each) for settings, each in rows for n in counts]
         key_groups = [*key_groups, (NODES_KEY,)]
         prober = prober._replace(options=replace(prober.options, nodes=None))
-    grid = build_grid(rows, key_groups, CLUSTER_SIZE_KEYS, [prober.search_input.plan] * len(rows))
+    plans = prober.list_plans(settings for settings, _ in rows)
+    grid = build_grid(rows, key_groups, CLUSTER_SIZE_KEYS, plans)
     first = next((each.search for each in clusters.results if each.search), None)
     if clusters.is_interrupted or not (grid.numeric_axis and first):
         return clusters
@@ -120,7 +121,9 @@ class _Refiner:
     def refine(self, request: SearchRequest, fastest: SweepPoint | None) -> HardwareSearch:
         """Find the thresholds, and let the node counts at the limits compete."""
         grid = self._grid
-        names = [*self._clusters.limits, request.objective]
+        # Offers compete in the objective, and tie in it.
+        has_rivals = bool(self._prober.offers) and not self._axis.is_size
+        names = [*([] if has_rivals else self._clusters.limits), request.objective]
         is_rate = select_goal(request, [*grid.points.values()]).is_rate
         name = next((x for x in names if x in LIMIT_KINDS), "throughput" if is_rate else "step")
         model = request.resolved.built_model
@@ -128,8 +131,9 @@ class _Refiner:
         hardware = name_hardware(
             request.plan.cluster, swept | {k for a in grid.axes for k in a.keys}
         )
+        has_one_subject = not self._prober.offers and "model.name" not in request.changes
         curves = Curves(
-            subject="" if "model.name" in request.changes else model.name + hardware,
+            subject=model.name + hardware if has_one_subject else "",
             grid=grid,
             show=LIMIT_KINDS[name].quantity,
             has_tokens=bool(model.shape),
@@ -257,7 +261,7 @@ class _Refiner:
         if not (search and search.ranked):
             return None
         winner = search.ranked[0]
-        if series := self._prober.series:
+        if series := self._prober.select(settings).series:
             series.get_groundwork(search.request).winners.append(Layout.from_point(winner))
         self._batches.pop((*settings.values(),), None)
         return winner

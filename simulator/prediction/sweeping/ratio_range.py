@@ -103,14 +103,14 @@ def estimate_chance_of_lead(point: SweepPoint, rival: SweepPoint) -> Ratio:
     return estimate_chance_above(error_range(rival, point), 1 / lead)
 
 
-def is_too_close(best: SweepPoint, other: SweepPoint, lowest: float, value: float) -> bool:
-    """Return whether `other` may equal or beat `best`, within the range of their ratio.
+def is_too_close(errors: Range, lowest: float, value: float) -> bool:
+    """Return whether a rival may equal or beat the best, within the range of their ratio.
 
     Args:
-        lowest, value: An amount of `best` and of `other` that is proportional to its step time,
-            such as the cost of the run.
+        errors: The `error_range` or the `cost_error_range` of the best and the rival.
+        lowest, value: The time or the cost of the best and of the rival.
     """
-    return value <= lowest * error_range(best, other).high * (1 + _ROUNDING_ERROR)
+    return value <= lowest * errors.high * (1 + _ROUNDING_ERROR)
 
 
 def explain_low_end(baseline: SweepPoint, point: SweepPoint) -> Finding | None:

@@ -193,8 +193,8 @@ def test_a_faster_link_is_never_slower_within_its_range():
     scaling = sweep(DDP, over, {"cluster.network.link": "ethernet-100"})
     assert [row["speedup_low"] >= 1 - 1e-12 for row in scaling.rows] == [True] * 3
     slow, similar, fast = scaling.points
-    assert is_too_close(similar, slow, 1, scaling.rows[1]["speedup"])
-    assert not is_too_close(fast, slow, 1, scaling.rows[2]["speedup"])
+    assert is_too_close(error_range(similar, slow), 1, scaling.rows[1]["speedup"])
+    assert not is_too_close(error_range(fast, slow), 1, scaling.rows[2]["speedup"])
 
 
 @pytest.mark.parametrize(
