@@ -17,6 +17,7 @@ from rehearsal.calibration.from_training.measurement_reader import (
     parse_measurement,
 )
 from rehearsal.calibration.from_training.trace_measurement import measure_trace
+from rehearsal.simulator.analyses.reproducing.question import records_question
 from rehearsal.simulator.analyses.traces.loader import read_trace
 from rehearsal.simulator.analyses.traces.trace_comparison import (
     TraceComparison,
@@ -37,6 +38,7 @@ from rehearsal.simulator.prediction.results.prediction import Engine
 _ONE_RANK_NOTE = "one rank ran alone, but the prediction includes communication and bubbles"
 
 
+@records_question()
 def compare_trace(
     plan: PlanSource,
     trace: str | os.PathLike[str],

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import pairwise
+from textwrap import fill
 from typing import Any
 
 from matplotlib.axes import Axes
@@ -18,6 +19,8 @@ from rehearsal.simulator.output.plot.style import (
     MUTED_COLOUR,
     TEXT_COLOUR,
     extract_unit,
+    fit_width,
+    is_for_phone,
     set_figure_title,
 )
 from rehearsal.simulator.output.reporting.labels import MIN_VISIBLE_FRACTION
@@ -34,6 +37,22 @@ REFERENCE_LINE_STYLE: dict[str, Any] = {
 _MIN_NAMED_SHARE: Ratio = 0.003  # of a bar; about a pixel
 _OUTLIER_RATIO: Ratio = 3  # to the next smaller value
 _CUT_BAR_RATIO: Ratio = 1.3  # of the length of a cut bar to that of the longest whole one
+_MAX_PHONE_LABEL_LENGTH = 19  # characters in a line
+_LINE_HEIGHT = 0.16  # inches
+
+
+def wrap_bar_label(label: str, width: int, indent: str = "") -> str:
+    """Wrap each line of the label beside a bar at `width` characters, or at fewer for a phone."""
+    width = _MAX_PHONE_LABEL_LENGTH if is_for_phone() else width
+    lines = label.splitlines()
+    return "\n".join(
+        fill(x, width, subsequent_indent=indent, break_on_hyphens=False) for x in lines
+    )
+
+
+def measure_label_height(label: str) -> float:
+    """Return the inches that a label's lines need."""
+    return _LINE_HEIGHT * (1 + label.count("\n"))
 
 
 def draw_grid(axes: Axes) -> None:
@@ -61,7 +80,8 @@ def draw_time_groups(
     title: str, labels: Sequence[str], series: Mapping[str, Sequence[Seconds | None]]
 ) -> Figure:
     """Plot a group of bars for each label, with one bar for each named series of times."""
-    figure = Figure(figsize=(9.0, 1.4 + 0.24 * len(series) * len(labels)), layout="constrained")
+    size = fit_width(9.0), 1.4 + 0.24 * len(series) * len(labels)
+    figure = Figure(figsize=size, layout="constrained")
     axes = figure.subplots()
     height = 0.8 / len(series)
     for index, (name, times) in enumerate(series.items()):
@@ -69,8 +89,8 @@ def draw_time_groups(
         texts = ("" if time is None else format_seconds(time) for time in times)
         style = {"height": height, "color": LINE_COLOURS[index], "label": name}
         draw_labelled_bars(axes, positions, times, texts, **style)
-    axes.set_yticks(range(len(labels)), labels)
-    axes.set(xmargin=0.12, ylim=(len(labels) - 0.4, -0.6))
+    axes.set_yticks(range(len(labels)), [wrap_bar_label(label, len(label)) for label in labels])
+    axes.set(xmargin=0.35 if is_for_phone() else 0.12, ylim=(len(labels) - 0.4, -0.6))
     figure.legend(loc="outside lower center", ncols=len(series))
     set_figure_title(figure, title)
     return figure
@@ -134,22 +154,22 @@ def draw_step_bars(axes: Axes, points: Sequence[SweepPoint], labels: Sequence[st
     axes.spines["left"].set_visible(False)
     # The x axis leaves room for the text after the longest bar.
     has_long_text = any(map(get_run, points)) or not all(row.fits for row in rows)
-    axes.set_xlim(0, (1.55 if has_long_text else 1.15) * max_end)
+    axes.set_xlim(0, (1.55 if has_long_text or is_for_phone() else 1.15) * max_end)
     x_label = f"step time [{unit}]"
     if any(metrics.step_time_s > limit for metrics in rows):
-        x_label += "; bars with a break are cut off"
+        separator = ";\n" if is_for_phone() else "; "
+        x_label += f"{separator}bars with a break are cut off"
     axes.set_xlabel(x_label)
 
 
 def _describe_bar(point: SweepPoint, metrics: PointMetrics) -> str:
     time = format_seconds(metrics.step_time_s)
     if not point.is_feasible:
-        return f"{time}  {point.status.replace('_', ' ')}"
-    return (
-        f"{time}; {DURATION.format_cell(point)}, {COST.format_cell(point)}"
-        if get_run(point)
-        else time
-    )
+        separator = "\n  " if is_for_phone() else "  "
+        return f"{time}{separator}{point.status.replace('_', ' ')}"
+    if is_for_phone() or not get_run(point):
+        return time
+    return f"{time}; {DURATION.format_cell(point)}, {COST.format_cell(point)}"
 
 
 def add_step_legend(figure: Figure, rows: Sequence[PointMetrics], num_columns: int) -> None:
@@ -159,4 +179,6 @@ def add_step_legend(figure: Figure, rows: Sequence[PointMetrics], num_columns: i
         for component, (name, colour) in COMPONENT_STYLES.items()
         if any(metrics.share(component) >= _MIN_NAMED_SHARE for metrics in rows)
     ]
+    if is_for_phone():
+        num_columns = 2
     figure.legend(handles=handles, loc="outside lower left", ncols=num_columns, handlelength=0.9)

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from rehearsal.parsing.printable_text import replace_unprintable
+from rehearsal.simulator.cli.options import get_scheme_file
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.version import SCHEMA_VERSION
 
@@ -139,6 +140,20 @@ def save_result(
     if plot:
         with output_file(plot, is_complete=is_complete) as file:
             result.plot(file)
+
+
+def save_page(result: Any, path: Path | None, plans: Sequence[str]) -> None:
+    """Write the page of `--html`, if it was asked for, with the plan files that were typed."""
+    if not path:
+        return
+    from rehearsal.simulator.analyses.reproducing.question import restate_question
+
+    options = click.get_current_context().params
+    over = dict(text.partition("=")[::2] for text in options.get("over", ()))
+    typed = {"overrides": options["changes"], "over": over, "scheme_file": get_scheme_file()}
+    restate_question(result, plans, **typed)
+    with output_file(path, is_complete=not getattr(result, "is_interrupted", False)) as file:
+        result.to_html(file)
 
 
 def save_timeline(result: Any, path: Path | None) -> None:

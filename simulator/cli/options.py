@@ -49,9 +49,8 @@ def check_output_paths(
         return
     from rehearsal.simulator.planning.text import overwrite_protection  # noqa: PLC0415 - keeps start-up fast
 
-    context = click.get_current_context()
-    options = context.params
-    names = [*inputs, context.meta.get(_SCHEME_FILE), options.get("data")]
+    options = click.get_current_context().params
+    names = [*inputs, get_scheme_file(), options.get("data")]
     names.append((options.get("module") or "").rpartition(":")[0])
     for assignment in (*options.get("changes", ()), *options.get("over", ())):
         value = assignment.partition("=")[2]
@@ -69,6 +68,11 @@ plot_timeline_option = click.option(
     "--plot-timeline",
     type=OUTPUT_FILE,
     help="Save a plot of the workers' steps, waits and messages, with a panel for each plan.",
+)
+html_option = click.option(
+    "--html",
+    type=OUTPUT_FILE,
+    help="Save a self-contained HTML page with the decision, the plot, the table and the plans.",
 )
 _override_option = click.option(
     "--set",
@@ -95,6 +99,11 @@ def _supply_schemes(context: click.Context, _option: click.Parameter, path: str 
     except Exception as error:
         raise click.UsageError(f"{path}: {type(error).__name__}: {error}") from error
     context.call_on_close(lambda: supplied_names.reset(token))
+
+
+def get_scheme_file() -> str | None:
+    """Return the value of the current command's `--scheme-file`."""
+    return click.get_current_context().meta.get(_SCHEME_FILE)
 
 
 def set_option(function: _Function) -> _Function:

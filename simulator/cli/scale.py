@@ -16,6 +16,7 @@ from rehearsal.simulator.cli.command_io import (
     load_plan,
     load_training_plan,
     print_table,
+    save_page,
     save_result,
     save_timeline,
 )
@@ -26,6 +27,7 @@ from rehearsal.simulator.cli.options import (
     engine_option,
     explain_option,
     fresh_option,
+    html_option,
     json_option,
     on_option,
     plot_timeline_option,
@@ -53,7 +55,6 @@ if TYPE_CHECKING:
     "--over",
     metavar="KEY=V1,V2,...",
     multiple=True,
-    required=True,
     help=f"Values to sweep for a plan key; {RANGE_HELP}. Repeat --over to sweep all"
     " combinations. Join keys with + to vary them together: A+B=1+2,3+4. The key"
     " `parallelism` takes kinds, which replace the plan's layout: data, fsdp, tensor, pipeline,"
@@ -72,6 +73,7 @@ if TYPE_CHECKING:
 )
 @click.option("--csv", type=OUTPUT_FILE, help="Save the table as CSV.")
 @click.option("--plot", type=OUTPUT_FILE, help="Save a plot: curves over a numeric key.")
+@html_option
 @plot_timeline_option
 @on_option
 @fresh_option
@@ -88,6 +90,7 @@ def scale(  # noqa: PLR0913, PLR0917 - one parameter per option
     show: str | None,
     csv: Path | None,
     plot: Path | None,
+    html: Path | None,
     plot_timeline: Path | None,
     on: str | None,
     fresh: bool,
@@ -95,9 +98,12 @@ def scale(  # noqa: PLR0913, PLR0917 - one parameter per option
     """Sweep plan keys, such as the number of GPUs, and report scaling efficiency.
 
     Several keys give a table of one quantity, with a numeric key across its columns.
-    Several plans count as a further key.
+    Several plans count as a further key. They need no --over: the best is then the cheapest
+    plan that meets the limits, or the fastest if they cost the same per hour or have no price.
     Plans with [collective] give the time and bandwidth of each point.
     """
+    if not over and len(plans) == 1:
+        raise click.UsageError("nothing to sweep: pass --over KEY=V1,V2,..., or several plans")
     from rehearsal.simulator.analyses.scaling import CollectiveScaling, ScalingStudy
     from rehearsal.simulator.analyses.scaling import scale as run_sweep
     from rehearsal.simulator.analyses.scaling.entry_point import set_origins
@@ -118,14 +124,14 @@ def scale(  # noqa: PLR0913, PLR0917 - one parameter per option
     check_plot_path(plot_timeline)
     if plot_timeline and is_collective:
         raise click.UsageError("--plot-timeline requires a training plan")
-    check_output_paths(plans, csv, plot, plot_timeline)
+    check_output_paths(plans, csv, plot, html, plot_timeline)
     csv_file = AutosavedFile(csv)
 
     def autosave(partial_result: Tabular) -> None:
         csv_file.autosave(partial_result.to_csv)
 
     source: Any = loaded_plans if len(loaded_plans) > 1 else loaded_plans[0]
-    with reading_at_once(all_ranges=bool(as_json or explain or csv)):
+    with reading_at_once(all_ranges=bool(as_json or explain or csv or html)):
         scaling: Scaling | ScalingStudy | CollectiveScaling = run_sweep(
             source,
             sweep_values,
@@ -145,6 +151,7 @@ def scale(  # noqa: PLR0913, PLR0917 - one parameter per option
     table_file = csv_file if csv and points else None
     plot = plot if has_ranges else None  # its bands need them; a CSV's came with the points
     save_result(scaling, table_file, plot, is_complete=not scaling.is_interrupted)
+    save_page(scaling, html if has_ranges and points else None, plans)
     if scaling.is_interrupted or not has_ranges:
         raise KeyboardInterrupt
     if not any(point.is_feasible for point in points):

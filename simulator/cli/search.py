@@ -15,6 +15,7 @@ from rehearsal.simulator.cli.command_io import (
     load_training_plan,
     output_file,
     print_table,
+    save_page,
     save_result,
 )
 from rehearsal.simulator.cli.options import (
@@ -23,6 +24,7 @@ from rehearsal.simulator.cli.options import (
     debug_option,
     explain_option,
     fresh_option,
+    html_option,
     json_option,
     on_option,
     set_option,
@@ -88,6 +90,7 @@ if TYPE_CHECKING:
 @click.option("--write", type=OUTPUT_FILE, help="Write the plan with the best layout.")
 @click.option("--csv", type=OUTPUT_FILE, help="Write the table as CSV.")
 @click.option("--plot", type=OUTPUT_FILE, help="Save a plot of the table.")
+@html_option
 @click.option("--energy", is_flag=True, help="Also show the energy of each whole run.")
 @on_option
 @fresh_option
@@ -107,6 +110,7 @@ def search(  # noqa: PLR0913, PLR0917 - one parameter per option
     write: Path | None,
     csv: Path | None,
     plot: Path | None,
+    html: Path | None,
     energy: bool,
     on: str | None,
     fresh: bool,
@@ -125,9 +129,9 @@ def search(  # noqa: PLR0913, PLR0917 - one parameter per option
     Each gets its best layout, and the table compares their duration and cost.
     """
     check_plot_path(plot)
-    check_output_paths(plans, csv, plot)
+    check_output_paths(plans, csv, plot, html)
     # Of several plans, none may be replaced, since the winner may be another.
-    check_output_paths(plans, csv, plot, write, updated=() if plans[1:] else plans)
+    check_output_paths(plans, csv, plot, html, write, updated=() if plans[1:] else plans)
     sweep_values = parse_over_options(over, allow_joined_keys=True)
     from rehearsal.simulator.analyses.search import search as run_search
     from rehearsal.simulator.prediction.sweeping.point_ranges import reading_at_once
@@ -136,14 +140,15 @@ def search(  # noqa: PLR0913, PLR0917 - one parameter per option
     inputs = [file.search_input for file in files]
     options: dict[str, Any] = {"nodes": nodes, "keep": keep, "margin": margin}
     options |= {"on": on, "fresh": fresh, "within": within}
-    options |= {"budget": budget, "any_library": any_library}
+    options |= {"budget": budget, "any_library": any_library, "energy": energy}
     source = inputs if inputs[1:] else inputs[0]
     result: Search | HardwareSearch
     with reading_at_once():
         result = run_search(source, objective, over=sweep_values or None, **options)
-    has_ranges = print_table(result, as_json=as_json, energy=energy, explain=explain)
+    has_ranges = print_table(result, as_json=as_json, explain=explain)
     if has_ranges:
         save_result(result, csv, plot, is_complete=not result.is_interrupted)
+        save_page(result, html, plans)
     if write:
         _write_best(result, files, changes, write)
     if result.is_interrupted or not has_ranges:

@@ -184,20 +184,46 @@ class Table:
         """Return the blocks of `split` as lines of text."""
         return [line for block in self.split(width) for line in ("", *_align(block))][1:]
 
-    def to_html(self) -> str:
-        """Return the columns as an HTML table."""
-        classes = [' class="text"' if column.declaration.is_text else "" for column in self.columns]
+    def to_html(self, *, has_roles: bool = False) -> str:
+        """Return the columns as an HTML table.
 
-        def render_row(row: Sequence[str], tag: str) -> str:
-            texts = (escape(cell.strip()).replace("\n", "<br>") for cell in row)
-            cells = (
-                f"<{tag}{css}>{text}</{tag}>" for css, text in zip(classes, texts, strict=True)
-            )
-            return f"<tr>{''.join(cells)}</tr>"
+        Args:
+            has_roles: Give each cell its heading and mark the labels, for a layout without columns.
+        """
+        headings = "".join(_render_cell("th", column, column.heading) for column in self.columns)
+        rows = []
+        for row in range(self.num_rows):
+            if has_roles:
+                cells = self._render_with_roles(row)
+            else:
+                cells = [_render_cell("td", column, column.cells[row]) for column in self.columns]
+            rows.append(f"<tr>{''.join(cells)}</tr>")
+        return f"<table><thead><tr>{headings}</tr></thead><tbody>{''.join(rows)}</tbody></table>"
 
-        headings, *rows = self.grid
-        body = "".join(render_row(row, "td") for row in rows)
-        return f"<table><thead>{render_row(headings, 'th')}</thead><tbody>{body}</tbody></table>"
+    def _render_with_roles(self, row: int) -> list[str]:
+        cells = []
+        is_blank_so_far = True
+        for column in self.columns:
+            text = column.cells[row]
+            classes = ["label"] if column.declaration.role == "label" else []
+            is_blank_so_far &= bool(classes) and not text
+            if is_blank_so_far:  # the first labels are left out if the row above has the same
+                text = next(filter(None, column.cells[row::-1]), "")
+                classes.append("repeated")
+            heading = f' data-heading="{escape(column.heading)}"'
+            cells.append(_render_cell("td", column, text, classes, heading))
+        return cells
+
+
+def _render_cell(
+    tag: str, column: _FormattedColumn, text: str, classes: Sequence[str] = (), attributes: str = ""
+) -> str:
+    if column.declaration.is_text:
+        classes = ["text", *classes]
+    if classes:
+        attributes += f' class="{" ".join(classes)}"'
+    content = escape(text.strip()).replace("\n", "<br>")
+    return f"<{tag}{attributes}>{content}</{tag}>"
 
 
 def _align(table: Table) -> list[str]:

@@ -14,6 +14,7 @@ from typing import Any
 import click
 
 import rehearsal
+from rehearsal.simulator.analyses.comparing.comparison_study import ComparisonStudy
 from rehearsal.simulator.analyses.learning import Learning
 from rehearsal.simulator.analyses.scaling import CollectiveScaling, ScalingStudy
 from rehearsal.simulator.analyses.scaling.thresholds.record import Threshold
@@ -53,7 +54,7 @@ by key, or `KEY=VALUE` strings. Quantities are in SI base units (seconds, bytes,
 _RETURN_ONLY_CLASSES = (
     *(BenchmarkPrediction, Catalog, HardwareSearch, Imported, Learning, ScalingStudy),
     *(Assumption, CollectiveScaling, Effect, Findings, Threshold, TraceComparison),
-    *(WorkerCollective, WorkerMessage, WorkerSpan, WorkerTimeline),
+    *(WorkerCollective, WorkerMessage, WorkerSpan, WorkerTimeline, ComparisonStudy),
 )
 # Members without an underscore that exist for the simulator's own packages.
 _INTERNAL_MEMBERS = {

@@ -1,9 +1,9 @@
-"""`compare`: split the time and memory change between two plans among their differing keys."""
+"""Split the time and memory change between two plans among their differing keys."""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from dataclasses import astuple, fields, replace
+from dataclasses import astuple, fields
 from typing import Any, NamedTuple
 
 from rehearsal.simulator.analyses.comparing.comparison import Comparison
@@ -18,13 +18,9 @@ from rehearsal.simulator.analyses.comparing.shapley import (
     shapley_values,
 )
 from rehearsal.simulator.analyses.dotted_keys import get_by_dotted_key
-from rehearsal.simulator.analyses.learn_command import PlanOrigin
-from rehearsal.simulator.errors import PlanError, PlanIssue, RehearsalError
+from rehearsal.simulator.errors import PlanError, RehearsalError
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.plan_file import with_absolute_paths
-from rehearsal.simulator.planning.plan_source import PlanSource, to_plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.text.overrides import Overrides
 from rehearsal.simulator.planning.variants import COUNT_KEYS, DP_SIZE_KEY, GROUPS_KEY
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.resolve import automatic_values, resolve_plan
@@ -40,7 +36,6 @@ from rehearsal.simulator.prediction.sweeping.point_ranges import (
 )
 from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPoint
 from rehearsal.simulator.prediction.training_run.run_cost import estimate_run_cost
-from rehearsal.simulator.process.progress import show_elapsed_time
 
 _KeyGroup = tuple[str, ...]
 _NUM_STEP_METRICS = len(fields(StepMetrics))
@@ -153,51 +148,8 @@ def _iter_unequal_values(
             yield key, second_value
 
 
-def compare(
-    first: PlanSource,
-    second: PlanSource | None = None,
-    engine: Engine = "event",
-    *,
-    overrides: Overrides | None = None,
-) -> Comparison:
-    """Attribute the change in step time, memory and cost to the keys that differ.
-
-    Keys that only form a valid plan when changed together count as one difference. The
-    contributions sum to the total change.
-
-    Args:
-        first: the baseline plan.
-        second: the changed plan. Default: `first` with `overrides`.
-        engine: `event` or `analytical`, as in `simulate`.
-        overrides: values by key. With two plans, they apply to both.
-
-    Raises:
-        Infeasible: one of the plans cannot run.
-
-    >>> compare(plan, overrides={"device": "h200", "precision": "fp8"})  # doctest: +SKIP
-    """
-    if second is None and not overrides:
-        issue = PlanIssue("second", "nothing to compare", "pass a second plan, or overrides={...}")
-        raise PlanError([issue], "the request")
-    before = to_plan(first, None if second is None else overrides)
-    after = to_plan(first if second is None else second, overrides)
-    before, after = with_absolute_paths(before), with_absolute_paths(after)
-    with show_elapsed_time("comparing"):
-        return with_origins(_compare_plans(before, after, engine), first, second, overrides)
-
-
-def with_origins(
-    comparison: Comparison,
-    first: PlanSource,
-    second: PlanSource | None,
-    overrides: Overrides | None,
-) -> Comparison:
-    """Return a comparison that knows the arguments of `compare`, for `learn_command`."""
-    before = PlanOrigin.of(first, None if second is None else overrides)
-    return replace(comparison, _origins=(before, PlanOrigin.of(second or first, overrides)))
-
-
-def _compare_plans(first: Plan, second: Plan, engine: Engine) -> Comparison:
+def compare_pair(first: Plan, second: Plan, engine: Engine) -> Comparison:
+    """Predict two plans and the subsets of their changes; see `compare`."""
     pinned_plans = pin_automatic_defaults(first, second)
     changes = diff_plans(*pinned_plans)
     has_runs = first.has_run_budget and second.has_run_budget

@@ -23,9 +23,11 @@ from rehearsal.simulator.analyses.point_columns import (
     metric_column,
 )
 from rehearsal.simulator.analyses.point_unknowns import ALL_UNKNOWNS, UNKNOWN_COLUMNS
-from rehearsal.simulator.analyses.reported import Reported
+from rehearsal.simulator.analyses.reported import Publishable
+from rehearsal.simulator.analyses.reproducing.question import Question
 from rehearsal.simulator.output.findings.answer import Answer
 from rehearsal.simulator.output.findings.as_text import describe_finding
+from rehearsal.simulator.output.reporting.labels import plan_name
 from rehearsal.simulator.output.reporting.plan_names import name_plans
 from rehearsal.simulator.output.reporting.shared_findings import list_shared_findings
 from rehearsal.simulator.output.table import build_row
@@ -39,7 +41,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, kw_only=True, eq=False, repr=False)
-class Comparison(ComparisonData, Reported):
+class Comparison(ComparisonData, Publishable):
     """Result of `compare`: how each differing key changes step time and memory.
 
     Fields:
@@ -52,6 +54,7 @@ class Comparison(ComparisonData, Reported):
     """
 
     _points: tuple[SweepPoint, ...] = ()  # the complete predictions of both plans
+    _question: Question | None = None
 
     def text(self, *, explain: bool = False) -> str:
         """Return what `simulate compare` prints; `explain` adds all columns and findings."""
@@ -73,6 +76,12 @@ class Comparison(ComparisonData, Reported):
                 row |= difference.phases._asdict()
             rows.append(row | unknowns)
         return rows
+
+    @override
+    def _name_base_plans(self) -> dict[str, Plan]:
+        """Return one plan if overrides made the second."""
+        names = self._names or [plan_name(self.first)]
+        return dict(zip(names, (self.first, self.second), strict=False))
 
     @override
     def _draw(self) -> Figure:

@@ -113,6 +113,7 @@ class ComparisonData:
     differences: tuple[Difference, ...]
     num_orders: int
     _origins: tuple[PlanOrigin, PlanOrigin] = (UNSAVED, UNSAVED)
+    _names: tuple[str, ...] = ()  # empty if overrides made the second plan
     phases: tuple[Phases, Phases] | None = None
 
     @property

@@ -14,17 +14,21 @@ from rehearsal.simulator.analyses.comparing.comparison_report import (
     label_difference,
     rank_differences,
 )
-from rehearsal.simulator.analyses.plot_elements import draw_labelled_bars
+from rehearsal.simulator.analyses.plot_elements import draw_labelled_bars, wrap_bar_label
 from rehearsal.simulator.output.plot.style import (
     ALERT_COLOUR,
     LINE_COLOURS,
     MUTED_COLOUR,
+    fit_width,
+    is_for_phone,
     set_figure_title,
 )
 from rehearsal.simulator.output.reporting.table_formatting import format_seconds
 from rehearsal.units import format_dollars, format_duration
 
+_LABEL_WIDTH = 60  # characters
 _BAR_HEIGHT = 0.4  # inches
+_MARGIN = 0.8  # inches of height that stacked panels need only once
 _LABEL_LINE_HEIGHT = 0.18  # inches
 
 
@@ -32,7 +36,7 @@ def draw_comparison(comparison: ComparisonData) -> Figure:
     """Plot each key's change in step time and, with `[run]`, in the run; the largest on top."""
     costs = comparison.costs
     differences = rank_differences(comparison)[::-1]  # `barh` draws the last bar on top
-    names = [*map(label_difference, differences)]
+    names = [wrap_bar_label(label_difference(each), _LABEL_WIDTH) for each in differences]
     steps = [diff.contribution.step_time_s for diff in differences]
     panels: list[tuple[str, float, list[float], Callable[[float], str]]] = [
         ("step time", comparison.before.step_time_s, steps, format_seconds)
@@ -44,8 +48,10 @@ def draw_comparison(comparison: ComparisonData) -> Figure:
             panels.append(("cost", costs[0].money, [run.money for run in runs], format_dollars))
     max_label_lines = max((name.count("\n") + 1 for name in names), default=1)
     height = 1.4 + max(_BAR_HEIGHT, _LABEL_LINE_HEIGHT * max_label_lines) * len(names)
-    figure = Figure(figsize=(4.5 + 2.6 * len(panels), height), layout="constrained")
-    all_axes = figure.subplots(1, len(panels), sharey=True, squeeze=False).flat
+    num_rows, num_columns = (len(panels), 1) if is_for_phone() else (1, len(panels))
+    size = fit_width(4.5 + 2.6 * num_columns), height + (num_rows - 1) * (height - _MARGIN)
+    figure = Figure(figsize=size, layout="constrained")
+    all_axes = figure.subplots(num_rows, num_columns, sharey=True, squeeze=False).flat
     for axes, (label, start, changes, format_value) in zip(all_axes, panels, strict=True):
         _draw_changes(axes, names, changes, format_value)
         end = start + sum(changes)
@@ -64,5 +70,5 @@ def _draw_changes(
     axes.spines["left"].set_visible(False)
     # Otherwise the margins stop at zero and cut off the labels of short bars.
     axes.use_sticky_edges = False
-    axes.margins(x=0.6)
+    axes.margins(x=0.8 if is_for_phone() else 0.6)
     axes.axvline(0, color=MUTED_COLOUR, linewidth=1)

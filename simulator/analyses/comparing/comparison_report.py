@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from operator import attrgetter
-from typing import Any
+from typing import Any, NamedTuple
 
 from rehearsal.parsing.name_matching import join_names
 from rehearsal.simulator.analyses.comparing.comparison_data import (
@@ -23,6 +23,7 @@ from rehearsal.simulator.analyses.order_confidence import (
     is_probably_faster,
     warn_of_tcp_lead,
 )
+from rehearsal.simulator.analyses.plan_lists import warn_of_other_jobs
 from rehearsal.simulator.analyses.point_columns import (
     RESCALED_STEP,
     build_budget_finding,
@@ -133,10 +134,11 @@ def build_comparison_report(
     comparison: ComparisonData, points: Sequence[SweepPoint], *, explain: bool = False
 ) -> Answer:
     """Return the change and each key's effect; `points` are the two plans' predictions."""
-    table = _build_table(comparison, explain=explain)
+    table = build_change_table(comparison, _SIDES, explain=explain)
     # These findings concern the two plans, whereas the result's rows are the keys.
     of_plans = merge_findings(filter(None, _iter_plan_findings(comparison, points)), _name_sides)
     findings = [
+        *_warn_of_jobs(comparison),
         *_iter_conclusion(comparison, points),
         *(replace(finding, rows=()) for finding in of_plans),
     ]
@@ -144,6 +146,13 @@ def build_comparison_report(
         findings.append(Finding("next step", "time both plans", command="simulate validate"))
     tables = [table if explain else table.fit(REPORT_WIDTH)]
     return Answer(format_comparison_title(comparison), tables, findings)
+
+
+def _warn_of_jobs(comparison: ComparisonData) -> list[Finding]:
+    """Say if two plans train different jobs, unless overrides made one from the other."""
+    plans = dict(zip(comparison._names, (comparison.first, comparison.second), strict=False))  # noqa: SLF001 - hidden from users
+    warning = warn_of_other_jobs(plans) if plans else None
+    return [warning] if warning else []
 
 
 def _name_sides(sides: Sequence[int]) -> str:
@@ -186,12 +195,12 @@ def _list_changes(key: str, before: Any, after: Any) -> list[str]:
     ]
 
 
-def _build_table(comparison: ComparisonData, *, explain: bool) -> Table:
-    """Return the first plan's totals, a row per changed key, and the second plan's totals."""
+def build_change_table(comparison: ComparisonData, names: Sequence[str], *, explain: bool) -> Table:
+    """Return the totals of two named plans, with a row per changed key between them."""
     differences = rank_differences(comparison)
     if not differences:
         return Table([])
-    labels = ["before", *map(label_difference, differences), "after"]
+    labels = [names[0], *map(label_difference, differences), names[1]]
     table = Table.build([Column(None, "", str, role="label", is_text=True)], labels)
     if any(difference.affects_step for difference in differences):
         steps = [difference.contribution for difference in differences]
@@ -276,7 +285,7 @@ def _iter_conclusion(comparison: ComparisonData, points: Sequence[SweepPoint]) -
     if reason := _find_reason(comparison):
         yield reason
     if differences[1:] or reason is None:
-        yield _name_largest_effect(comparison, differences)
+        yield _name_largest_effect(comparison)
     text = f"each effect is a mean over {pluralize(comparison.num_orders, 'order')} of changes"
     yield Finding("legend", text, is_relevant=False)
 
@@ -287,14 +296,18 @@ def _build_step_finding(comparison: ComparisonData, points: Sequence[SweepPoint]
     before, after = map(format_seconds, times)
     if before == after and comparison.first.batch.global_ == comparison.second.batch.global_:
         return Finding("change", f"the step stays at {before}", figures=figures)
-    ratios = build_ratio_row(points)
-    speedups = {name: ratios[name] for name in ("speedup", "speedup_low", "speedup_high")}
-    speedup, low, high = map(format_ratio, speedups.values())
-    text = (
-        f"the step goes from {before} to {after}, which gives {speedup} times the samples/s"
-        f"{format_uncertainty(low, high)}{_describe_order(*points)}"
-    )
+    words, speedups = describe_speedup(points)
+    text = f"the step goes from {before} to {after}, which gives {words}"
     return Finding("change", text, figures=figures | speedups)
+
+
+def describe_speedup(points: Sequence[SweepPoint]) -> tuple[str, dict[str, float]]:
+    """Return the second plan's speed relative to the first in words, and the stated figures."""
+    ratios = build_ratio_row(points)
+    figures = {name: ratios[name] for name in ("speedup", "speedup_low", "speedup_high")}
+    speedup, low, high = map(format_ratio, figures.values())
+    ends = format_uncertainty(low, high)
+    return f"{speedup} times the samples/s{ends}{_describe_order(*points)}", figures
 
 
 def _name_pair(name: str, before: float, after: float) -> dict[str, float]:
@@ -330,31 +343,53 @@ def _find_reason(comparison: ComparisonData) -> Finding | None:
     return Finding("reason", text, figures=_name_pair(name, *values))
 
 
-def _name_largest_effect(comparison: ComparisonData, differences: Sequence[Difference]) -> Finding:
-    """Name the key that changes the cost most, or else the time; or all that about tie for that."""
+class LargestEffect(NamedTuple):
+    """The difference that changes a figure most.
+
+    Fields:
+        figure: Its name in a result's rows.
+        leading: The differences that about tie for that, with the `largest`.
+    """
+
+    figure: str
+    value: float
+    largest: Difference
+    leading: Sequence[Difference]
+
+    def format(self) -> str:
+        """Format the change, such as `+1.20 s per step`."""
+        format_value, unit = _EFFECT_FORMATS[self.figure]
+        return format_signed(self.value, format_value) + unit
+
+
+def find_largest_effect(comparison: ComparisonData) -> LargestEffect | None:
+    """Return what changes the cost most, or else the time; None if nothing changes either."""
+    differences = rank_differences(comparison)
     names = ["cost_usd"] if _has_prices(comparison) else []
     names += ["step_time_s", "duration_s"]
     rows = [each.contribution.to_json() | build_run_row(comparison, each) for each in differences]
     name = next((name for name in names if any(row.get(name) for row in rows)), None)
     if name is None:
+        return None
+    effects = [(row[name], each) for row, each in zip(rows, differences, strict=True)]
+    value, largest = max(effects, key=lambda effect: abs(effect[0]))
+    leading = [each for size, each in effects if _MIN_LEAD * abs(size) > abs(value)]
+    return LargestEffect(name, value, largest, leading)
+
+
+def _name_largest_effect(comparison: ComparisonData) -> Finding:
+    """Name the key with the largest effect, or all that about tie for that."""
+    if (effect := find_largest_effect(comparison)) is None:
         return Finding("reason", "no key changes the time")
-    value = max((row[name] for row in rows), key=abs)
-    leading = [
-        difference
-        for difference, row in zip(differences, rows, strict=True)
-        if _MIN_LEAD * abs(row[name]) > abs(value)
-    ]
-    keys = [key for difference in leading for key in difference.values]
+    keys = [key for difference in effect.leading for key in difference.values]
     subject = join_names(map(shortest_name, keys), "and")
-    format_value, unit = _EFFECT_FORMATS[name]
-    size = format_signed(value, format_value)
-    text = f"the change of {subject} has the largest effect: {size}{unit}"
-    if leading[1:]:
-        text = (
-            f"the changes of {subject} matter about equally: up to {format_value(abs(value))}{unit}"
-        )
-    indices = tuple(map(comparison.differences.index, leading))
-    return Finding("reason", text, key=keys[0], rows=indices, figures={name: value})
+    text = f"the change of {subject} has the largest effect: {effect.format()}"
+    if effect.leading[1:]:
+        format_value, unit = _EFFECT_FORMATS[effect.figure]
+        size = format_value(abs(effect.value))
+        text = f"the changes of {subject} matter about equally: up to {size}{unit}"
+    indices = tuple(map(comparison.differences.index, effect.leading))
+    return Finding("reason", text, key=keys[0], rows=indices, figures={effect.figure: effect.value})
 
 
 def _describe_order(before: SweepPoint, after: SweepPoint) -> str:

@@ -17,7 +17,8 @@ from rehearsal.simulator.analyses.point_unknowns import (
     declare_json_column,
     list_ranking_findings,
 )
-from rehearsal.simulator.analyses.reported import Reported
+from rehearsal.simulator.analyses.reported import Publishable
+from rehearsal.simulator.analyses.reproducing.question import Question
 from rehearsal.simulator.analyses.scaling.differing_defaults import (
     list_collective_defaults,
     list_kept_columns,
@@ -137,7 +138,7 @@ _COLUMNS: tuple[Column[CollectivePoint], ...] = (
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
-class CollectiveScaling(Reported):
+class CollectiveScaling(Publishable):
     """Result of `scale` for plans with `[collective]`: one prediction per combination of values.
 
     Rows have the swept values, `algorithm_run`, `collective_time_s`, `algbw_bytes_per_s` and
@@ -161,6 +162,7 @@ class CollectiveScaling(Reported):
     _scans: tuple[CurveScan, ...] = ()
     _notes: tuple[Finding, ...] = ()
     _origins: tuple[PlanOrigin, ...] = ()
+    _question: Question | None = None
 
     @property
     def notes(self) -> tuple[str, ...]:
@@ -277,6 +279,10 @@ class CollectiveScaling(Reported):
             "findings": self.findings.to_json(),
             "assumptions": [*map(asdict, self.assumptions)],
         }
+
+    @override
+    def _name_base_plans(self) -> dict[str, CollectivePlan]:
+        return dict(zip(self._names, self.plans, strict=True))
 
     @override
     def _draw(self) -> Figure:

@@ -14,6 +14,7 @@ from rehearsal.simulator.analyses.named_variants import (
     add_variants,
     expand_variant,
 )
+from rehearsal.simulator.analyses.reproducing.question import records_question
 from rehearsal.simulator.analyses.scaling.collective_result import (
     COLLECTIVE_QUANTITIES,
     CollectiveScaling,
@@ -75,6 +76,7 @@ def scale(
 ) -> ScalingStudy: ...
 
 
+@records_question(ignored=["keep"])
 def scale(  # noqa: PLR0913 - public API
     plan: PlanSource | CollectivePlan | list[Any] | tuple[PlanSource, ...],
     over: SweepValues | None = None,
@@ -99,7 +101,8 @@ def scale(  # noqa: PLR0913 - public API
     `is_interrupted`.
 
     Args:
-        plan: the base plan. A list of plans gives a `ScalingStudy`. One or several plans with
+        plan: the base plan. A list of plans gives a `ScalingStudy`; several plans need no `over`,
+            and the best is then one that meets the limits. One or several plans with
             `[collective]` give a `CollectiveScaling`.
         over: maps keys to the values to sweep; the last key varies fastest. A tuple of
             keys varies together and takes tuples of values. A text is read as by `--over`, so
@@ -131,6 +134,8 @@ def scale(  # noqa: PLR0913 - public API
     >>> scale(plan, {"gpus": "1..64", "parallelism": ["data", "tensor"]})  # doctest: +SKIP
     """
     sources: list[Any] = [plan] if isinstance(plan, PlanFile) else list_sources(plan)
+    if over is None and len(sources) > 1:
+        over = {}
     loaded = [load_swept_plan(partial(to_any_plan, source), overrides, over) for source in sources]
     loaded = [*map(with_absolute_paths, loaded)]
     if collectives := [each for each in loaded if isinstance(each, CollectivePlan)]:

@@ -4,15 +4,21 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from typing_extensions import override
 
-from rehearsal.simulator.analyses.reported import Reported
+from rehearsal.simulator.analyses.named_variants import PLAN_KEY
+from rehearsal.simulator.analyses.plan_lists import name_listed_plans
+from rehearsal.simulator.analyses.reported import Publishable
+from rehearsal.simulator.analyses.reproducing.question import Question
+from rehearsal.simulator.analyses.scaling.answers.plans import list_missed_limits
 from rehearsal.simulator.analyses.scaling.scaling_data import get_scans
 from rehearsal.simulator.analyses.scaling.scaling_report import (
     build_bare_report,
     build_scaling_report,
+    build_view,
     draw_scalings,
     list_sweep_effects,
     name_predicted_plans,
@@ -24,7 +30,6 @@ from rehearsal.simulator.analyses.scaling.thresholds.record import (
     list_thresholds,
 )
 from rehearsal.simulator.output.findings.answer import Answer
-from rehearsal.simulator.output.reporting.labels import plan_name
 from rehearsal.simulator.output.reporting.plan_names import list_differing_keys
 from rehearsal.simulator.planning.parallelism_kinds import is_layout_key
 from rehearsal.simulator.planning.plan import Plan
@@ -39,7 +44,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
-class ScalingStudy(Reported):
+class ScalingStudy(Publishable):
     """Result of `scale` for a list of plans: their scaling curves.
 
     Each plan has its own baseline, but plans that differ only in their layout share one.
@@ -49,6 +54,7 @@ class ScalingStudy(Reported):
     """
 
     scalings: tuple[Scaling, ...]
+    _question: Question | None = None
 
     @property
     def thresholds(self) -> tuple[Threshold, ...]:
@@ -63,12 +69,16 @@ class ScalingStudy(Reported):
     @property
     @override
     def rows(self) -> list[dict[str, Any]]:
-        """One dictionary per sweep point of every plan, with the plan's name first."""
-        rows = [
-            {"plan": plan_name(scaling.plan), **row}
-            for scaling in self.scalings
-            for row in scaling.rows
-        ]
+        """One dictionary per sweep point of every plan, with the plan's name first.
+
+        With limits and no swept key, `meets_limits` says whether a plan meets them all.
+        """
+        rows = [{PLAN_KEY: each.name, **row} for each in self.scalings for row in each.rows]
+        if self.scalings[0].limits and not self.scalings[0].keys:
+            view = build_view(self.scalings)
+            missed = list_missed_limits(view.grid, view.limits)
+            for row, point in zip(rows, view.grid.points.values(), strict=True):
+                row["meets_limits"] = not missed[id(point)]
         # Only plans with `[run]` have its columns.
         empty_row = dict.fromkeys(_merge_column_names(rows))
         return [empty_row | row for row in rows]
@@ -89,6 +99,7 @@ class ScalingStudy(Reported):
         return {
             "schema_version": SCHEMA_VERSION,
             "is_interrupted": self.is_interrupted,
+            "rows": self.rows,
             "scalings": [scaling.to_json() for scaling in self.scalings],
             "thresholds": [threshold.to_json() for threshold in self.thresholds],
             "findings": self.findings.to_json(),
@@ -99,12 +110,16 @@ class ScalingStudy(Reported):
         return name_predicted_plans(self.scalings), self.scalings[0].engine
 
     @override
+    def _name_base_plans(self) -> dict[str, Plan]:
+        return {scaling.name: scaling.plan for scaling in self.scalings}
+
+    @override
     def _draw(self) -> Figure:
         return draw_scalings(self.scalings)
 
     @override
     def __repr__(self) -> str:
-        names = ", ".join(plan_name(scaling.plan) for scaling in self.scalings)
+        names = ", ".join(scaling.name for scaling in self.scalings)
         return f"<ScalingStudy: {names}, {sum(len(s.points) for s in self.scalings)} points>"
 
     @override
@@ -129,7 +144,7 @@ def _merge_column_names(rows: Iterable[dict[str, Any]]) -> list[str]:
 
 
 def run_study(
-    plans: Iterable[Plan],
+    plans: Sequence[Plan],
     over: SweepValues,
     engine: Engine = "event",
     *,
@@ -146,13 +161,25 @@ def run_study(
         if on_progress:
             on_progress(ScalingStudy(scalings=(*scalings, current)))
 
-    for plan in plans:
+    for name, plan in zip(_name_plans(plans), plans, strict=True):
         keep = report_progress if on_progress else None
-        scalings.append(sweep_plan(plan, over, engine, keep=keep, **options))
+        scalings.append(sweep_plan(plan, over, engine, name=name, keep=keep, **options))
         if scalings[-1].is_interrupted:
             break
     _join_layouts(scalings)
     return ScalingStudy(scalings=tuple(scalings))
+
+
+def _name_plans(plans: Sequence[Plan]) -> list[str]:
+    """Name several plans, which know the files that they came from."""
+    if len(plans) == 1:
+        return [""]
+    paths = [getattr(plan, "read_path", None) for plan in plans]
+    return name_listed_plans(plans, [path and _shorten_path(path) for path in paths])
+
+
+def _shorten_path(path: Path) -> Path:
+    return path.relative_to(Path.cwd()) if path.is_relative_to(Path.cwd()) else path
 
 
 def _join_layouts(scalings: Sequence[Scaling]) -> None:

@@ -13,6 +13,7 @@ from rehearsal.simulator.analyses.one_node_baseline import predict_on_one_node
 from rehearsal.simulator.analyses.scaling.thresholds.record import CurveScan
 from rehearsal.simulator.findings import Finding
 from rehearsal.simulator.output.findings.as_text import describe_finding
+from rehearsal.simulator.output.reporting.labels import plan_name
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.results.prediction import Engine
 from rehearsal.simulator.prediction.sweeping.methods import PredictionMethod
@@ -35,11 +36,17 @@ class ScalingData:
     limits: Mapping[str, float] = field(default_factory=dict)
     _notes: tuple[Finding, ...] = ()
     _origin: PlanOrigin = UNSAVED
+    _name: str = ""  # distinct among the plans of a study
     _method: PredictionMethod = "event"
     # In a study, the points of all plans that are layouts of this job, if there are others.
     _peers: tuple[SweepPoint, ...] = ()
     # By the number of plans in the table, since the first plan of a study also holds the study's.
     _scans: dict[int, tuple[CurveScan, ...]] = field(default_factory=dict)
+
+    @property
+    def name(self) -> str:
+        """What a table of several plans calls this one."""
+        return self._name or plan_name(self.plan)
 
     @property
     def notes(self) -> tuple[str, ...]:

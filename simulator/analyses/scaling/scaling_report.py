@@ -11,8 +11,10 @@ from rehearsal.simulator.analyses import point_columns as columns
 from rehearsal.simulator.analyses.efficiency_baselines import Baselines
 from rehearsal.simulator.analyses.limits import LIMIT_KINDS
 from rehearsal.simulator.analyses.named_variants import PLAN_KEY
+from rehearsal.simulator.analyses.plan_lists import warn_of_other_jobs
 from rehearsal.simulator.analyses.point_unknowns import LARGEST_UNKNOWN
 from rehearsal.simulator.analyses.scaling import exchange_columns
+from rehearsal.simulator.analyses.scaling.answers.plans import differ_in_hourly_cost
 from rehearsal.simulator.analyses.scaling.differing_defaults import list_sweep_defaults
 from rehearsal.simulator.analyses.scaling.point_requests import list_overrides
 from rehearsal.simulator.analyses.scaling.quantities import (
@@ -40,15 +42,12 @@ from rehearsal.simulator.analyses.scaling.sweep_axes import (
     build_grid,
 )
 from rehearsal.simulator.analyses.scaling.sweep_findings import iter_assumed, iter_grid_findings
-from rehearsal.simulator.analyses.scaling.sweep_view import (
-    SweepView,
-    number_duplicates,
-)
+from rehearsal.simulator.analyses.scaling.sweep_view import SweepView
 from rehearsal.simulator.analyses.scaling.thresholds.conditions import list_limits
 from rehearsal.simulator.analyses.table_assumptions import RowEffect, list_step_effects
 from rehearsal.simulator.output.findings.answer import RANGES_INTERRUPTED, Answer
 from rehearsal.simulator.output.reporting.key_words import name_hardware
-from rehearsal.simulator.output.reporting.labels import cluster_noun, plan_name
+from rehearsal.simulator.output.reporting.labels import cluster_noun
 from rehearsal.simulator.output.reporting.table_formatting import format_seconds
 from rehearsal.simulator.output.table import Column, is_constant
 from rehearsal.simulator.planning.network.unseen_links import is_large_gap
@@ -95,7 +94,7 @@ _STEP_INTERVAL = columns.metric_column(
 def arrange_points(scalings: Sequence[ScalingData]) -> SweepGrid:
     """Return the grid of one sweep, or of the same sweep of several plans."""
     first = scalings[0]
-    names = number_duplicates([plan_name(each.plan) for each in scalings])
+    names = [each.name for each in scalings]
     entries = [
         ({PLAN_KEY: name, **point.settings} if names[1:] else point.settings, point)
         for name, scaling in zip(names, scalings, strict=True)
@@ -129,7 +128,10 @@ def build_view(
     grid = arrange_points(scalings)
     baselines = baselines or build_baselines(scalings)
     quantities = list_quantities(scalings, baselines)
-    asked = first.quantity or next((LIMIT_KINDS[name].quantity for name in first.limits), None)
+    asked = first.quantity
+    if not (asked or first.keys) and differ_in_hourly_cost(grid):
+        asked = "cost"
+    asked = asked or next((LIMIT_KINDS[name].quantity for name in first.limits), None)
     name = asked or choose_quantity(scalings, grid, quantities)
     # A table of several keys has no room for a further column.
     if (has_energy or first.shows_energy) and len(grid.axes) > 1 and not asked:
@@ -143,9 +145,7 @@ def build_view(
         remarks.append("relative to one node")
     # A swept model replaces the one after which an untitled plan is named.
     names = dict.fromkeys(
-        plan_name(each.plan)
-        for each in scalings
-        if each.plan.title or "model.name" not in each.keys
+        each.name for each in scalings if each.plan.title or "model.name" not in each.keys
     )
     limits = list_limits(first.limits, quantities)
     scans = get_scans(scalings)
@@ -191,6 +191,7 @@ def build_scaling_report(
         each for each in list_sweep_effects(scalings) if each.assumption.key not in shown_keys
     ]
     findings = [
+        warn_of_other_jobs({each.name: each.plan for each in scalings}) if scalings[1:] else None,
         *view.list_answers(explain=is_complete),
         *iter_grid_findings(view, headings),
         *iter_memory_findings(view.grid, has_rows=has_rows),
@@ -318,7 +319,12 @@ def _declare_choice(key: str) -> columns.PointColumn:
 def draw_scalings(scalings: Sequence[ScalingData]) -> Figure:
     """Plot what the report shows, and the cost beside a duration that the user did not ask for."""
     view = build_view(scalings)
-    cost = list_quantities(scalings)["cost"]
+    quantities = list_quantities(scalings)
+    cost = quantities["cost"]
+    if view.grid.compares_plans:
+        has_run = any(map(get_run, view.grid.points.values()))
+        names = ("duration", "cost") if has_run else ("step_time", "memory")
+        return view.draw_ranges([quantities[name] for name in names])
     is_duration = view.quantity.name == "duration" and not (scalings[0].quantity or view.limits)
     shows_cost = is_duration and any(map(cost.get, view.grid.points.values()))
     return view.draw([cost] if shows_cost else [])

@@ -23,7 +23,8 @@ from rehearsal.simulator.analyses.point_columns import (
     list_worker_columns,
 )
 from rehearsal.simulator.analyses.point_unknowns import ALL_UNKNOWNS, UNKNOWN_COLUMNS
-from rehearsal.simulator.analyses.reported import Reported
+from rehearsal.simulator.analyses.reported import Publishable
+from rehearsal.simulator.analyses.reproducing.question import Question
 from rehearsal.simulator.analyses.scaling.baseline_names import name_baseline
 from rehearsal.simulator.analyses.scaling.differing_defaults import (
     list_kept_columns,
@@ -72,7 +73,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
-class Scaling(ScalingData, Reported):
+class Scaling(ScalingData, Publishable):
     """Result of `scale`: one prediction per combination of the swept values.
 
     Speedup is tokens/s, or else samples/s, relative to a baseline point, and efficiency is
@@ -107,6 +108,8 @@ class Scaling(ScalingData, Reported):
         quantity: what the table and the plot show. None if the sweep chooses.
         limits: those of `within`, in SI base units; `throughput_share` for a share of the best.
     """
+
+    _question: Question | None = None
 
     @property
     def title(self) -> str:
@@ -260,6 +263,10 @@ class Scaling(ScalingData, Reported):
     def _list_named_plans(self) -> tuple[dict[str, Plan], Engine]:
         """Return what `plot_timeline` draws."""
         return name_predicted_plans([self]), self.engine
+
+    @override
+    def _name_base_plans(self) -> dict[str, Plan]:
+        return {self.name: self.plan}
 
     @override
     def _draw(self) -> Figure:

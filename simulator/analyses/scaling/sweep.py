@@ -80,6 +80,7 @@ def sweep_plan(  # noqa: PLR0913 - the arguments of `scale`
     over: SweepValues,
     engine: Engine = "event",
     *,
+    name: str = "",
     weak: bool = False,
     energy: bool = False,
     limits: Mapping[str, float] | None = None,
@@ -88,14 +89,19 @@ def sweep_plan(  # noqa: PLR0913 - the arguments of `scale`
     fresh: bool = False,
     keep: Callable[[Scaling], None] | None = None,
 ) -> Scaling:
-    """Predict one plan for every combination of the values in `over`; see `scale`."""
-    settings = expand_sweep(over, weak=weak)
+    """Predict one plan for every combination of the values in `over`; see `scale`.
+
+    Args:
+        name: That of the plan among several, which need no swept key.
+    """
+    settings = [{}] if name and not over else expand_sweep(over, weak=weak)
     swept_keys = tuple(settings[0])
     changes = [*map(expand_variant, settings)]
     changed_keys = tuple(dict.fromkeys(chain(*changes)))
     notes = _list_size_notes(plan, changes, weak=weak) + list_dropped_findings(plan, changes)
     compares_exchanges = (
         plan.simulates_workers
+        or not swept_keys
         or show in {"traffic", "staleness"}
         or any(key.startswith("synchronization.") for key in changed_keys)
         or any(_has_names({each[key] for each in settings}) for key in swept_keys)
@@ -129,6 +135,7 @@ def sweep_plan(  # noqa: PLR0913 - the arguments of `scale`
             shows_energy=energy,
             quantity=show,
             limits=limits or {},
+            _name=name,
             _method=method,
             _notes=tuple(notes),
             points=tuple(points[index] for index in sorted(points)),
@@ -185,6 +192,8 @@ def expand_sweep(
         PlanError: a key is unknown or has no values, or the points exceed the CPU time limit.
     """
     over = to_builtin_types(over)
+    if num_plans > 1 and over == {}:  # the plans are the rows
+        return [{}]
     if issues := list(_iter_sweep_issues(over, tables, weak=weak)):
         raise PlanError(issues, "the request")
     check_sweep_size(over, num_plans, point_time)

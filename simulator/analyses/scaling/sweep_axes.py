@@ -118,6 +118,11 @@ class SweepGrid:
         return None
 
     @property
+    def compares_plans(self) -> bool:
+        """Whether the rows are several plans, and no swept key varies."""
+        return [[*axis.keys] for axis in self.axes] == [[PLAN_KEY]]
+
+    @property
     def numeric_axis(self) -> SweepAxis | None:
         """The numeric axis with the most values; of equals, the size or else the last."""
         axes = (axis for axis in self.axes[::-1] if axis.numbers)

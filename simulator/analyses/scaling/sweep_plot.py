@@ -23,6 +23,8 @@ from rehearsal.simulator.analyses.plot_elements import (
     draw_grid,
     draw_labelled_bars,
     draw_step_bars,
+    measure_label_height,
+    wrap_bar_label,
 )
 from rehearsal.simulator.analyses.point_columns import INTERVAL_HEADING
 from rehearsal.simulator.analyses.scaling.grid_table import build_grid_table, format_cell, list_rows
@@ -47,6 +49,8 @@ from rehearsal.simulator.output.plot.style import (
     MUTED_COLOUR,
     TEXT_COLOUR,
     contrasting_text_colour,
+    fit_width,
+    is_for_phone,
     set_figure_title,
 )
 from rehearsal.simulator.output.table import DASH
@@ -59,12 +63,14 @@ _PANEL_WIDTH = 2.7
 _PANEL_HEIGHT = 2.4
 _KINDS_PANEL_HEIGHT = 3.2
 _SIDE_LEGEND_WIDTH = 1.6
+_LEGEND_MARK_WIDTH = 0.65
 _MIN_WIDTH = 7.0
 _ROW_HEIGHT = 0.34
 _CHAR_WIDTH = 0.075
 
 _MAX_PANEL_COLUMNS = 5
 _MAX_BANDS = 2
+_MAX_BAR_LABEL_LENGTH = 40  # characters in a line
 _MAX_LEGEND_LENGTH = 24  # characters in a line of a legend beside the panels
 _MAX_LINEAR_RATIO = 5  # of the values that a linear axis still shows well
 _MIN_COLOUR_RATIO = 3  # of the ends of the colour scale, so that near ties look alike
@@ -82,7 +88,7 @@ def draw_sweep(
 
     Further quantities get curves beside it, if no key needs the panels.
     """
-    figure = Figure(figsize=(_MIN_WIDTH, 1.0), layout="constrained")
+    figure = Figure(figsize=(fit_width(_MIN_WIDTH), 1.0), layout="constrained")
     axis = grid.numeric_axis
     quantity = quantities[0]
     if all(quantity.column.get(point) is None for point in grid.points.values()):
@@ -134,8 +140,10 @@ def _draw_curves(
     num_columns = len(panel_axes[-1].phrases) if panel_axes else len(panels)
     if num_columns > _MAX_PANEL_COLUMNS:
         num_columns = _MAX_PANEL_COLUMNS - 1
+    if is_for_phone():
+        num_columns = 1
     num_rows = ceil(len(panels) / num_columns)
-    width = max(_MIN_WIDTH, 0.9 + _PANEL_WIDTH * num_columns)
+    width = fit_width(max(_MIN_WIDTH, 0.9 + _PANEL_WIDTH * num_columns))
     figure.set_size_inches(
         width, 0.8 + (_KINDS_PANEL_HEIGHT if kinds else _PANEL_HEIGHT) * num_rows
     )
@@ -173,7 +181,7 @@ def _draw_curves(
         axes.remove()
     # The legend lists the curves first, and then the marks.
     handles = {name: legend[name] for name in (*labels, *legend) if name and name in legend}
-    if kinds:
+    if kinds and not is_for_phone():
         _add_side_legend(figure, handles, describe_curve_ends(grid, x_axis, kinds))
     else:
         _add_legend(figure, handles)
@@ -219,11 +227,13 @@ def _add_legend(figure: Figure, handles: dict[str, Any]) -> None:
     """Put the legend below the panels, in as few rows as fit, and make the figure taller."""
     if not handles:
         return
-    widths = [0.65 + _CHAR_WIDTH * len(name) for name in handles]
     room = figure.get_figwidth()
+    names = [fill(name, int((room - _LEGEND_MARK_WIDTH) / _CHAR_WIDTH)) for name in handles]
+    widths = [_LEGEND_MARK_WIDTH + _CHAR_WIDTH * len(name) for name in names]
     per_row = len(widths) if sum(widths) < room else max(1, int(room / max(widths)))
-    figure.set_figheight(figure.get_figheight() + 0.2 * ceil(len(widths) / per_row))
-    figure.legend(handles.values(), handles, loc="outside lower center", ncols=per_row)
+    num_lines = ceil(len(widths) / per_row) + sum(name.count("\n") for name in names)
+    figure.set_figheight(figure.get_figheight() + 0.2 * num_lines)
+    figure.legend(handles.values(), names, loc="outside lower center", ncols=per_row)
 
 
 def _add_side_legend(figure: Figure, handles: dict[str, Any], notes: Sequence[str]) -> None:
@@ -364,10 +374,10 @@ def _draw_bars(figure: Figure, grid: SweepGrid, quantity: Quantity) -> None:
     known = {k: p for k, p in grid.points.items() if quantity.column.get(p) is not None}
     order = sorted(known, key=lambda k: (not known[k].is_feasible, quantity.rank(known[k])))
     points = [known[each] for each in order]
-    labels = [fill(grid.describe(k), 40) for k in order]
-    figure.set_size_inches(
-        _MIN_WIDTH + _CHAR_WIDTH * min(40, max(map(len, labels))), 1.4 + _ROW_HEIGHT * len(points)
-    )
+    labels = [wrap_bar_label(grid.describe(k), _MAX_BAR_LABEL_LENGTH) for k in order]
+    width = _MIN_WIDTH + _CHAR_WIDTH * min(_MAX_BAR_LABEL_LENGTH, max(map(len, labels)))
+    row_height = max(_ROW_HEIGHT, *map(measure_label_height, labels))
+    figure.set_size_inches(fit_width(width), 1.4 + row_height * len(points))
     axes = figure.subplots()
     if isinstance(points[0], SweepPoint) and quantity.name in {"step time", "duration"}:
         steps = [point.measures.step_time_s for point in points if point.is_feasible]
@@ -380,7 +390,7 @@ def _draw_bars(figure: Figure, grid: SweepGrid, quantity: Quantity) -> None:
     texts = (quantity.column.format_cell(p) + ("" if p.is_feasible else " (OOM)") for p in points)
     draw_labelled_bars(axes, range(len(points)), values, texts, height=0.7, color=colours)
     axes.set_yticks(range(len(labels)), labels)
-    axes.set(xmargin=0.2, ylim=(len(labels) - 0.5, -0.5))
+    axes.set(xmargin=0.5 if is_for_phone() else 0.2, ylim=(len(labels) - 0.5, -0.5))
 
 
 def _draw_heatmap(figure: Figure, grid: SweepGrid, quantity: Quantity) -> None:
@@ -412,10 +422,19 @@ def _draw_heatmap(figure: Figure, grid: SweepGrid, quantity: Quantity) -> None:
         for labels in rows
     ]
     headings = [fill(phrase, 20) for phrase in across.phrases.values()]
+    if is_for_phone():
+        names = [wrap_bar_label(name, len(name)) for name in names]
+        headings = [fill(phrase, 10) for phrase in across.phrases.values()]
     axes.set_yticks(range(len(names)), names)
     axes.set_xticks(range(len(headings)), headings)
     axes.set(xlim=(-0.5, len(headings) - 0.5), ylim=(len(names) - 0.5, -0.5), frame_on=False)
     axes.tick_params(length=0, labeltop=True, labelbottom=False)
-    cell_width = _CHAR_WIDTH * (4 + max(10, *(len(x) for h in headings for x in h.splitlines())))
-    width = 0.4 + _CHAR_WIDTH * max(map(len, names)) + cell_width * len(headings)
-    figure.set_size_inches(max(_MIN_WIDTH, width), 1.0 + _ROW_HEIGHT * len(names))
+    padding = 1 if is_for_phone() else 4  # characters
+    cell_width = _CHAR_WIDTH * (padding + max(10, _measure_longest_line(headings)))
+    width = 0.4 + _CHAR_WIDTH * _measure_longest_line(names) + cell_width * len(headings)
+    row_height = max(_ROW_HEIGHT, *map(measure_label_height, names))
+    figure.set_size_inches(max(fit_width(_MIN_WIDTH), width), 1.0 + row_height * len(names))
+
+
+def _measure_longest_line(texts: Iterable[str]) -> int:
+    return max((len(line) for text in texts for line in text.splitlines()), default=0)

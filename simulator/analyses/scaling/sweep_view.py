@@ -10,6 +10,12 @@ from rehearsal.parsing.name_matching import join_names
 from rehearsal.simulator.analyses.efficiency_baselines import Baselines
 from rehearsal.simulator.analyses.scaling.answers.best_row import find_best
 from rehearsal.simulator.analyses.scaling.answers.layouts import compare_layouts
+from rehearsal.simulator.analyses.scaling.answers.plans import (
+    choose_plan,
+    list_missed_limits,
+    name_missed_limits,
+    select_within_limits,
+)
 from rehearsal.simulator.analyses.scaling.answers.question import (
     answer_question,
     explain_failure,
@@ -18,7 +24,7 @@ from rehearsal.simulator.analyses.scaling.curve_limits import list_limit_columns
 from rehearsal.simulator.analyses.scaling.grid_table import build_grid_table, build_label_table
 from rehearsal.simulator.analyses.scaling.quantities import SPEEDS, Quantity
 from rehearsal.simulator.analyses.scaling.sweep_axes import Position, SweepAxis, SweepGrid
-from rehearsal.simulator.analyses.scaling.thresholds.conditions import Limit
+from rehearsal.simulator.analyses.scaling.thresholds.conditions import Limit, bind_limits
 from rehearsal.simulator.analyses.scaling.thresholds.record import CurveScan
 from rehearsal.simulator.findings import Finding
 from rehearsal.simulator.key_aliases import shortest_name
@@ -27,6 +33,14 @@ from rehearsal.simulator.output.table import Column, Table, all_are
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
+
+
+def _get_status(point: Any) -> str:
+    status = str(point.status)
+    return {"completed": "", "out_of_memory": "OOM"}.get(status, status.replace("_", " "))
+
+
+STATUS = Column(None, "status", _get_status, is_redundant=all_are(""), is_text=True)
 
 
 class SweepView(NamedTuple):
@@ -66,7 +80,10 @@ class SweepView(NamedTuple):
     @property
     def best(self) -> Position | None:
         """The best point; if the size is swept too, at the largest size that can run."""
-        return find_best(self.grid, self.ranking)
+        best = find_best(self.grid, self.ranking)
+        if self.grid.compares_plans:
+            return find_best(select_within_limits(self.grid, self.limits), self.ranking) or best
+        return best
 
     def list_answers(self, *, explain: bool = False) -> list[Finding]:
         """State the thresholds or the best point with a reason, or say why there is none.
@@ -79,6 +96,8 @@ class SweepView(NamedTuple):
             return explain_failure(grid, self.quantity)
         if self.baselines and self.asks_how_layouts_scale():
             return compare_layouts(grid, self.quantity, self.baselines)
+        if self.grid.compares_plans and self.limits:
+            return choose_plan(grid, self.ranking, self.limits)
         return answer_question(grid, self.ranking, best, self.limits, self.scans, explain=explain)
 
     def asks_how_layouts_scale(self) -> bool:
@@ -116,11 +135,13 @@ class SweepView(NamedTuple):
 
         positions = [*grid.group(grid.axes)]
         points = [grid.points[position] for position in positions]
-        status = Column(None, "status", _get_status, is_redundant=all_are(""), is_text=True)
         # The quantity and the status are the answer, so they stay even if the table is too wide.
         shown = self.quantity.column
-        columns = {column.heading: column for column in (*figures, shown, status)}
-        for column in (shown, status):
+        answers = [shown, STATUS]
+        if self.grid.compares_plans and self.limits:
+            answers += [*(limit.quantity.column for limit in self.limits), self._declare_limits()]
+        columns = {column.heading: column for column in (*figures, *answers)}
+        for column in answers:
             columns[column.heading] = replace(column, role="answer", priority=None)
         # The swept keys label the rows, so a figure of the same name would repeat them.
         swept = {name for axis in grid.axes for name in (axis.name, *map(shortest_name, axis.keys))}
@@ -129,10 +150,38 @@ class SweepView(NamedTuple):
         table = build_label_table(grid.axes, positions) | table.hide_constants(failed)
         return table if explain else table.fit(REPORT_WIDTH)
 
+    def _declare_limits(self) -> Column[Any]:
+        missed = list_missed_limits(self.grid, self.limits)
+
+        def judge(point: Any) -> str | None:
+            if not point.is_feasible:
+                return None
+            return name_missed_limits(point, missed[id(point)]).replace(", ", ",\n") or "met"
+
+        return Column(None, "limits", judge, is_text=True)
+
+    def draw_ranges(self, quantities: Sequence[Quantity]) -> Figure:
+        """Plot some quantities of each row and the shown one, against the limits."""
+        from rehearsal.simulator.analyses.scaling import range_plot  # noqa: PLC0415 - matplotlib is heavy
+
+        grid = self.grid
+        missed = list_missed_limits(grid, self.limits)
+        # Only among plans is the best row chosen from those that meet the limits.
+        best = self.best if self.grid.compares_plans else None
+        rows = []
+        for position, point in grid.points.items():
+            flaw = _get_status(point) or name_missed_limits(point, missed[id(point)])
+            is_best = position == best and not flaw
+            rows.append(range_plot.RangeRow(grid.describe(position), point, flaw, is_best))
+        limits = bind_limits(self.limits, grid.points.values())
+        return range_plot.draw_ranges(self.title, rows, [*quantities, self.quantity], limits)
+
     def draw(self, beside: Sequence[Quantity] = ()) -> Figure:
-        """Plot the quantity, with further ones beside its curves."""
+        """Plot the quantity, with further ones and those that have a limit beside its curves."""
         from rehearsal.simulator.analyses.scaling.sweep_plot import draw_sweep  # noqa: PLC0415 - matplotlib is heavy
 
+        if self.limits and len(self.grid.axes) == 1 and not self.grid.numeric_axis:
+            return self.draw_ranges(beside)
         limits = [*self.limits]
         if self.quantity.name == "peak memory":
             sizes = {
@@ -142,12 +191,11 @@ class SweepView(NamedTuple):
         scans = self.scans
         if self.asks_how_layouts_scale():  # a line at each curve's knee would hide the curves
             scans = ()
-        return draw_sweep(self.title, self.grid, [self.quantity, *beside], limits, scans)
-
-
-def _get_status(point: Any) -> str:
-    status = str(point.status)
-    return {"completed": "", "out_of_memory": "OOM"}.get(status, status.replace("_", " "))
+        limited = (limit.quantity for limit in self.limits)
+        panels: dict[str, Quantity] = {}
+        for quantity in (self.quantity, *beside, *limited):
+            panels.setdefault(quantity.name, quantity)
+        return draw_sweep(self.title, self.grid, [*panels.values()], limits, scans)
 
 
 def number_duplicates(names: Sequence[str]) -> list[str]:

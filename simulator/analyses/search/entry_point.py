@@ -17,6 +17,7 @@ from rehearsal.simulator.analyses.named_variants import (
     expand_variant,
 )
 from rehearsal.simulator.analyses.plan_lists import name_listed_plans
+from rehearsal.simulator.analyses.reproducing.question import records_question
 from rehearsal.simulator.analyses.scaling.sweep import (
     MIN_ANALYSIS_TIME,
     SweepValues,
@@ -99,6 +100,7 @@ def search(
 ) -> HardwareSearch: ...
 
 
+@records_question()
 def search(  # noqa: PLR0913 - public API
     plan: PlanSource | SearchInput | list[Any] | tuple[PlanSource, ...],
     objective: Objective = "time",

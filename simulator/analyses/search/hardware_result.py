@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING, Any
 from typing_extensions import override
 
 from rehearsal.simulator.analyses.named_variants import PLAN_KEY
-from rehearsal.simulator.analyses.reported import Reported
+from rehearsal.simulator.analyses.reported import Publishable
+from rehearsal.simulator.analyses.reproducing.question import Question
 from rehearsal.simulator.analyses.search.conclusion import summarize_findings
 from rehearsal.simulator.analyses.search.hardware_data import HardwareSearchData
 from rehearsal.simulator.analyses.search.hardware_report import (
@@ -29,7 +30,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
-class HardwareSearch(HardwareSearchData, Reported):
+class HardwareSearch(HardwareSearchData, Publishable):
     """Result of `search` with several plans or `over`: the best layout on each cluster.
 
     Fields:
@@ -42,6 +43,8 @@ class HardwareSearch(HardwareSearchData, Reported):
         curves: with a numeric key, what the plot and the `thresholds` rest on.
         offers: with several plans, the input of each search by its name.
     """
+
+    _question: Question | None = None
 
     @property
     def best_settings(self) -> Mapping[str, Any]:
@@ -104,6 +107,12 @@ class HardwareSearch(HardwareSearchData, Reported):
             "thresholds": [threshold.to_json() for threshold in self.thresholds],
             "assumptions": [*map(asdict, self.assumptions)],
         }
+
+    @override
+    def _name_base_plans(self) -> dict[str, Plan]:
+        """Return the offers; for a single plan, its first valid variant stands in."""
+        variants = [result.search.request.plan for result in self.results if result.search]
+        return self.plans or {plan.title: plan for plan in variants[:1]}
 
     @override
     def _draw(self) -> Figure:

@@ -1,10 +1,8 @@
-"""Plot the rows of a search as bars: step time and memory, or duration and cost."""
+"""Plot the layouts of a search as bars of their step time and memory, or as curves."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from math import inf
-from textwrap import fill
+from collections.abc import Sequence
 
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
@@ -13,13 +11,7 @@ from rehearsal.simulator.analyses.plot_elements import (
     add_step_legend,
     draw_labelled_bars,
     draw_step_bars,
-)
-from rehearsal.simulator.analyses.point_columns import (
-    COST,
-    COST_BUDGET,
-    DURATION,
-    DURATION_BUDGET,
-    PointColumn,
+    wrap_bar_label,
 )
 from rehearsal.simulator.analyses.scaling.quantities import list_quantities
 from rehearsal.simulator.analyses.search.layout_columns import PEAK_MEMORY
@@ -29,16 +21,15 @@ from rehearsal.simulator.analyses.search.report import format_title, label_row, 
 from rehearsal.simulator.analyses.search.search_data import Curves, SearchData
 from rehearsal.simulator.output.plot.style import (
     ALERT_COLOUR,
-    LINE_COLOURS,
     MUTED_COLOUR,
+    fit_width,
+    is_for_phone,
     set_figure_title,
 )
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 
 _LABEL_WIDTH = 44  # characters
 _LINE_HEIGHT = 0.17  # inches
-_BUDGET_ALPHA = 0.3
-_MAX_LIMIT_RATIO = 3  # to the longest bar; a more distant limit would squeeze the bars
 
 
 def draw_search(search: SearchData) -> Figure:
@@ -52,7 +43,7 @@ def draw_search(search: SearchData) -> Figure:
     title = format_title(search)
     if not search.is_complete:
         title += " (incomplete search)"
-    return draw_curves(search.curves) or draw_rows(title, points, labels)
+    return draw_curves(search.curves) or _draw_layouts(title, points, labels)
 
 
 def draw_curves(curves: Curves | None) -> Figure | None:
@@ -65,69 +56,30 @@ def draw_curves(curves: Curves | None) -> Figure | None:
     return curves.build_view().draw([cost] if shows_cost else [])
 
 
-def draw_rows(
-    title: str,
-    points: Sequence[SweepPoint],
-    labels: Sequence[str],
-    run_limits: Mapping[str, float] | None = None,
-) -> Figure:
-    """Plot step time and memory or, given the limits of a run, its duration and cost."""
-    labels = [
-        fill(label, _LABEL_WIDTH, subsequent_indent="  ", break_on_hyphens=False)
-        for label in labels
-    ]
+def _draw_layouts(title: str, points: Sequence[SweepPoint], labels: Sequence[str]) -> Figure:
+    labels = [wrap_bar_label(label, _LABEL_WIDTH, indent="  ") for label in labels]
     # All rows are as tall as the longest label needs.
     lines_per_row = 2 + max((label.count("\n") for label in labels), default=0)
     height = 1.8 + _LINE_HEIGHT * lines_per_row * len(points)
-    figure = Figure(figsize=(11.0, height), layout="constrained")
+    figure = Figure(figsize=(fit_width(11.0), height), layout="constrained")
     set_figure_title(figure, title)
-
-    # The two panels share their rows, which are labelled on the left.
     rows = [point.measures for point in points if point.measures]
     if not rows:
         figure.text(0.012, 0.4, "No layout fits.", color=ALERT_COLOUR)
-    elif run_limits is None:
+        return figure
+    if is_for_phone():
+        left = figure.subplots()
+    else:  # the two panels share their rows, which are labelled on the left
         left, right = figure.subplots(1, 2, sharey=True, width_ratios=(3, 1))
-        _draw_bars(right, PEAK_MEMORY, points, MUTED_COLOUR)
-        draw_step_bars(left, points, labels)
-        add_step_legend(figure, rows, num_columns=4)
-    else:
-        left, right = figure.subplots(1, 2, sharey=True)
-        panels = (
-            (left, DURATION, DURATION_BUDGET, ("days", "days_budget")),
-            (right, COST, COST_BUDGET, ("money", "cost_budget")),
-        )
-        for axes, column, budget, names in panels:
-            limit = min(run_limits.get(name, inf) for name in names)
-            _draw_totals(axes, column, budget, points, limit)
-        left.set_yticks(range(len(labels)), labels)
-        left.invert_yaxis()
+        _draw_memory(right, points)
+    draw_step_bars(left, points, labels)
+    add_step_legend(figure, rows, num_columns=4)
     return figure
 
 
-def _draw_bars(axes: Axes, column: PointColumn, points: Sequence[SweepPoint], colour: str) -> None:
-    values = [column.get(point) for point in points]
-    texts = map(column.format_cell, points)
-    draw_labelled_bars(axes, range(len(points)), values, texts, height=0.7, color=colour)
+def _draw_memory(axes: Axes, points: Sequence[SweepPoint]) -> None:
+    values = [*map(PEAK_MEMORY.get, points)]
+    texts = map(PEAK_MEMORY.format_cell, points)
+    draw_labelled_bars(axes, range(len(points)), values, texts, height=0.7, color=MUTED_COLOUR)
     axes.margins(x=0.4)
-    axes.set_title(str(column.heading))
-
-
-def _draw_totals(
-    axes: Axes, column: PointColumn, budget: PointColumn, points: Sequence[SweepPoint], limit: float
-) -> None:
-    """Draw a bar for each run's duration or cost, which a pale part extends to its budget."""
-    rows = range(len(points))
-    colour = LINE_COLOURS[0]
-    axes.barh(rows, [column.get(point) or 0.0 for point in points], height=0.7, color=colour)
-    budgets = [budget.get(point) or 0.0 for point in points]
-    texts = [
-        column.format_cell(point) + (f"\nbudget: {budget.format(value)}" if value else "")
-        for point, value in zip(points, budgets, strict=True)
-    ]
-    draw_labelled_bars(axes, rows, budgets, texts, height=0.7, color=colour, alpha=_BUDGET_ALPHA)
-    if limit < _MAX_LIMIT_RATIO * max(budgets):
-        axes.axvline(limit, color=ALERT_COLOUR, linestyle="--", linewidth=1)
-        axes.set_xticks([limit], [f"limit: {column.format(limit)}"], color=ALERT_COLOUR)
-    axes.margins(x=0.4)
-    axes.set_title(str(column.heading))
+    axes.set_title(str(PEAK_MEMORY.heading))

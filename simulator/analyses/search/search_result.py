@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING, Any
 from typing_extensions import override
 
 from rehearsal.simulator.analyses.limits import describe_run_totals
-from rehearsal.simulator.analyses.reported import Reported
+from rehearsal.simulator.analyses.reported import Publishable
+from rehearsal.simulator.analyses.reproducing.question import Question
 from rehearsal.simulator.analyses.search.conclusion import summarize_findings
 from rehearsal.simulator.analyses.search.layout_columns import (
     build_json_rows,
@@ -48,7 +49,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
-class Search(SearchData, Reported):
+class Search(SearchData, Publishable):
     """Result of `search`: the best parallel layouts, ranked, and what was pruned.
 
     Fields:
@@ -71,6 +72,8 @@ class Search(SearchData, Reported):
         fastest_type: on several GPU types, the fastest `device`, its `num_gpus`, the best `point`
             on these alone, and the `overrides` that give it.
     """
+
+    _question: Question | None = None
 
     @property
     def best(self) -> Plan | None:
@@ -184,6 +187,10 @@ class Search(SearchData, Reported):
             "thresholds": [threshold.to_json() for threshold in self.thresholds],
             "assumptions": [*map(asdict, self.assumptions)],
         }
+
+    @override
+    def _name_base_plans(self) -> dict[str, Plan]:
+        return {plan_name(self.request.plan): self.request.plan}
 
     @override
     def _draw(self) -> Figure:

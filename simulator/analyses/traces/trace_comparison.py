@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING, Any
 
 from typing_extensions import override
 
-from rehearsal.simulator.analyses.reported import Reported
+from rehearsal.simulator.analyses.reported import Publishable
+from rehearsal.simulator.analyses.reproducing.question import Question
 from rehearsal.simulator.analyses.traces.findings import (
     find_plan_contradictions,
     iter_trace_findings,
@@ -22,6 +23,7 @@ from rehearsal.simulator.output.reporting.labels import plan_name
 from rehearsal.simulator.output.reporting.shared_findings import list_shared_findings
 from rehearsal.simulator.output.reporting.table_formatting import format_seconds
 from rehearsal.simulator.output.table import Column, Table
+from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.text.overrides import format_set_options
 from rehearsal.simulator.prediction.results.kernel_classes import DETAILED_CLASSES, SPLIT_CLASSES
 from rehearsal.simulator.prediction.results.phased_step import PHASE_LABELS
@@ -57,7 +59,7 @@ _COLUMNS: list[Column[tuple[str, Mapping[str, Any]]]] = [
 
 
 @dataclass(frozen=True, slots=True, eq=False, repr=False)
-class TraceComparison(Reported):
+class TraceComparison(Publishable):
     """Result of `compare_trace`: measured and predicted times of one step.
 
     Fields:
@@ -69,6 +71,7 @@ class TraceComparison(Reported):
     trace: TracedStep
     prediction: Result
     _diagnose: Callable[[], Any] | None = None  # returns a `Diagnosis`, or None
+    _question: Question | None = None
 
     @property
     @override
@@ -122,6 +125,10 @@ class TraceComparison(Reported):
         if diagnosis := self._diagnosis:
             content |= diagnosis.to_json()
         return content
+
+    @override
+    def _name_base_plans(self) -> dict[str, Plan]:
+        return {plan_name(self.prediction.plan): self.prediction.plan}
 
     @override
     def _draw(self) -> Figure:

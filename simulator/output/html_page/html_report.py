@@ -6,10 +6,10 @@ import json
 from collections.abc import Container
 from dataclasses import replace
 from html import escape
-from pathlib import Path
 from typing import NamedTuple
 
 from rehearsal.simulator.output.html_page import report_sections
+from rehearsal.simulator.output.html_page.document import render_document
 from rehearsal.simulator.output.html_page.html_elements import render_section
 from rehearsal.simulator.output.html_page.sensitivity import (
     Sensitivity,
@@ -35,12 +35,6 @@ from rehearsal.simulator.prediction.sweeping.point_evaluation import PointEvalua
 from rehearsal.simulator.prediction.sweeping.point_ranges import UNCERTAINTY, reading_at_once
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.simulator.process.progress import Progress
-
-_ASSETS_DIR = Path(__file__).parent
-# The page loads no external resource, whatever text a plan contains.
-_CONTENT_SECURITY_POLICY = (
-    "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'"
-)
 
 _MAX_SENSITIVITY_KEYS = 8
 _MAX_GRID_CELLS = 64
@@ -123,9 +117,6 @@ def render_page(result: Prediction) -> str:
     This also predicts variants of the plan, with keys changed singly and in combination.
     """
     sensitivities, slider_grid, caveat = predict_variants(result)
-    title = escape(result.plan.title or result.job.model.name)
-    style = (_ASSETS_DIR / "page.css").read_text("utf-8")
-    script = (_ASSETS_DIR / "page.js").read_text("utf-8")
     findings = list_findings(result)
     body = (
         report_sections.render_headline(result, findings),
@@ -140,15 +131,8 @@ def render_page(result: Prediction) -> str:
         report_sections.render_further_findings(findings),
         report_sections.render_provenance(result),
     )
-    return (
-        '<!doctype html>\n<html lang="en">\n<meta charset="utf-8">\n'
-        f'<meta http-equiv="Content-Security-Policy" content="{_CONTENT_SECURITY_POLICY}">\n'
-        '<meta name="viewport" content="width=device-width, initial-scale=1">\n'
-        '<meta name="color-scheme" content="light dark">\n'
-        f"<title>{title}</title>\n<style>\n{style}</style>\n"
-        f"<main>\n{chr(10).join(filter(None, body))}\n</main>\n"
-        f"<script>\n{script}</script>\n</html>\n"
-    )
+    title = result.plan.title or result.job.model.name
+    return render_document(title, body, scripts=["page.js"])
 
 
 def _render_what_if(slider_grid: SliderGrid) -> str:

@@ -4,13 +4,10 @@
 
 from __future__ import annotations
 
-import re
-
+from rehearsal.simulator.output.html_page.document import prefix_ids
 from rehearsal.simulator.output.html_page.html_elements import render_paragraph, render_section
 from rehearsal.simulator.planning.hardware.node_devices import has_equal_steps
 from rehearsal.simulator.prediction.results.prediction import Prediction
-
-_ID_STARTS = r' id="|href="#|clip-path="url\(#'
 
 
 def render_timelines(result: Prediction) -> str:
@@ -41,7 +38,6 @@ def _render_figure(
     figure = plot_timeline(result, worker=worker)
     figure.suptitle("")  # the page has its own
     aria_attributes = f'role="group" aria-label="{caption}" tabindex="0"'
-    # Matplotlib numbers the elements of every figure alike, but ids must be unique in a page.
-    svg = re.sub(_ID_STARTS, rf"\g<0>{heading.lower()}-", figure_to_svg(figure))
+    svg = prefix_ids(figure_to_svg(figure), heading.lower())
     figure_html = f"<figure {aria_attributes}>{svg}</figure>"
     return render_section(heading, render_paragraph(caption), figure_html)

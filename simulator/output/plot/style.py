@@ -5,6 +5,8 @@ from __future__ import annotations
 import io
 import os
 from collections.abc import Callable
+from contextvars import ContextVar
+from enum import Enum, auto
 from functools import partial
 from pathlib import Path
 from textwrap import fill
@@ -66,6 +68,18 @@ _NOTEBOOK_DPI = 100
 _TITLE_CHAR_WIDTH = 0.105  # inches
 # Without the date, the same figure gives the same bytes.
 _METADATA_BY_SUFFIX: dict[str, dict[str, Any]] = {".svg": {"Date": None}, ".png": {}}
+_PHONE_WIDTH = 3.9  # inches, which a screen of 375 pixels shows at about their size
+
+
+class Medium(Enum):
+    """Where a figure is shown. A page has its own title, and on a phone it has little width."""
+
+    FILE = auto()
+    PAGE = auto()
+    PHONE = auto()
+
+
+_medium = ContextVar("medium", default=Medium.FILE)
 
 
 class UnknownFormat(RehearsalError):  # noqa: N818 - public name
@@ -100,6 +114,26 @@ def render_figure(draw: Callable[[], Figure], path: str | os.PathLike[str] | Non
     return figure
 
 
+def draw_for(medium: Medium, draw: Callable[[], Figure]) -> Figure:
+    """Call `draw` with the shared style, for a figure that is part of a page."""
+    token = _medium.set(medium)
+    try:
+        with mpl.rc_context(STYLE):
+            return draw()
+    finally:
+        _medium.reset(token)
+
+
+def is_for_phone() -> bool:
+    """Return whether the figure that is being drawn must stack its panels, and wrap its labels."""
+    return _medium.get() is Medium.PHONE
+
+
+def fit_width(width: float) -> float:
+    """Return the width of a figure that would like to have `width` inches."""
+    return _PHONE_WIDTH if is_for_phone() else width
+
+
 def _render_png(figure: Figure) -> bytes:
     buffer = io.BytesIO()
     with mpl.rc_context(STYLE):
@@ -109,6 +143,8 @@ def _render_png(figure: Figure) -> bytes:
 
 def set_figure_title(figure: Figure, title: str, x: float = 0.012) -> None:
     """Set a bold title that starts at the fraction `x` of the figure's width."""
+    if _medium.get() is not Medium.FILE:
+        return
     width = int(figure.get_figwidth() / _TITLE_CHAR_WIDTH)
     title = "\n".join(fill(line, width) for line in title.splitlines())
     figure.set_figheight(figure.get_figheight() + 0.2 * title.count("\n"))

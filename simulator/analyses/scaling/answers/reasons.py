@@ -22,8 +22,15 @@ from rehearsal.simulator.analyses.scaling.scaling_limit import (
 from rehearsal.simulator.analyses.scaling.sweep_axes import Position, SweepGrid
 from rehearsal.simulator.findings import Finding
 from rehearsal.simulator.output.reporting.labels import COMPONENT_LABELS, cluster_noun, pluralize
-from rehearsal.simulator.output.reporting.table_formatting import format_mfu, format_seconds
+from rehearsal.simulator.output.reporting.table_formatting import (
+    format_mfu,
+    format_rate,
+    format_seconds,
+)
+from rehearsal.simulator.planning.hardware.node_devices import count_nodes_by_device
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
+from rehearsal.simulator.prediction.training_run.price_and_power import mean_device_price
 from rehearsal.units import Ratio, format_duration, format_memory, format_quantity
 
 Pair = tuple[Position, Position]
@@ -108,6 +115,8 @@ def explain_lead(grid: SweepGrid, quantity: Quantity, winner: Position, rival: P
     speed_spread = THROUGHPUT.measure_spread(points)
     if quantity.name in _RUN_TOTALS and _GOODPUT.measure_spread(points) > speed_spread + MAX_TIE:
         return compare_figures(grid, _GOODPUT, pair)
+    if grid.compares_plans and _differ_in_gpus(points):
+        return _compare_offers(grid, quantity, pair)
     if points[0].devices != points[1].devices:
         fewer, more = sorted(pair, key=lambda each: grid.points[each].devices)
         return explain_loss(grid, fewer, more)
@@ -116,6 +125,39 @@ def explain_lead(grid: SweepGrid, quantity: Quantity, winner: Position, rival: P
     if THROUGHPUT.rank(points[0]) > THROUGHPUT.rank(points[1]) or speed_spread <= MAX_TIE:
         return explain_row(grid, quantity, winner)
     return _compare_times(grid, pair)
+
+
+def _differ_in_gpus(points: Sequence[Any]) -> bool:
+    """Return whether two plans have other GPUs or prices, so that no loss explains their order."""
+    first, second = (
+        (count_nodes_by_device(point.plan.cluster), point.devices, _get_price(point))
+        for point in points
+    )
+    return first != second
+
+
+def _compare_offers(grid: SweepGrid, quantity: Quantity, pair: Pair) -> Finding:
+    """Give what each of two plans gets from a GPU and, if the cost decides, pays for it."""
+    phrases = []
+    figures = {}
+    for side, position in zip(("best", "rival"), pair, strict=True):
+        point = grid.points[position]
+        noun = cluster_noun(point.plan.cluster)
+        rate = point.measures.throughput / point.devices
+        unit = "tokens/s" if point.measures.tokens_per_s else "samples/s"
+        phrase = f"{grid.describe(position)} has {pluralize(point.devices, noun)}"
+        phrase += f" with {format_rate(rate)} {unit} each"
+        figures[f"{side}_throughput_per_gpu"] = rate
+        if quantity.column in {columns.COST, columns.COST_BUDGET} and (price := _get_price(point)):
+            phrase += f", at ${price:,.2f} per {noun}-hour"
+            figures[f"{side}_price_usd"] = price
+        phrases.append(phrase)
+    return Finding("reason", "; ".join(phrases), rows=grid.find_rows(pair), figures=figures)
+
+
+def _get_price(point: Any) -> float | None:
+    price = mean_device_price(freeze_plan(point.plan)) if point.plan.run else None
+    return price.value if price else None
 
 
 def compare_figures(grid: SweepGrid, quantity: Quantity, pair: Pair) -> Finding:
