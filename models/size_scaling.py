@@ -102,6 +102,16 @@ def _round_heads(heads: float) -> int:
     return _round_to(heads, min(_floor_to_power_of_two(heads / 2.5), _MAX_TP_SIZE))
 
 
+def _has_free_heads(shape: TransformerShape) -> bool:
+    """Return whether the head size is independent of the width. For Llama, libraries derive it."""
+    return bool(shape.stated_head_dim) and shape.traits.label != "llama"
+
+
+def _round_free_heads(heads: float) -> int:
+    """Round to a power of two, as most dense models with free heads do; above 64, more finely."""
+    return _round_to(heads, 32) if heads > 64 else 1 << max(round(log2(heads)), 0)
+
+
 def _round_layers(layers: float) -> int:
     """Round to a multiple of 4 from 20 layers, of 8 from 40, and so on."""
     return _round_to(layers, _floor_to_power_of_two(layers / 5))
@@ -184,11 +194,12 @@ class _Scaler:
         hidden = _round_to(ideal_hidden, _floor_to_power_of_two(ideal_hidden / 6))
         if shape.latent:  # its head sizes do not follow from the hidden size
             heads = _round_heads(shape.heads * hidden / shape.hidden)
-        elif attention_ratio == 1:  # many libraries take no other head size
+        elif attention_ratio == 1 and not _has_free_heads(shape):
             heads = _round_heads(ideal_hidden / shape.head_dim)
             hidden = heads * shape.head_dim
         else:  # in the trend, the heads together are as wide as the hidden state
-            heads = _round_heads(attention_ratio**self._own_weight * hidden / shape.head_dim)
+            ideal_heads = attention_ratio**self._own_weight * ideal_hidden / shape.head_dim
+            heads = _round_heads(ideal_heads) if shape.experts else _round_free_heads(ideal_heads)
         return {"hidden": hidden, "heads": heads, "kv_heads": self._choose_kv_heads(heads)}
 
     def _choose_kv_heads(self, heads: int) -> int:

@@ -29,8 +29,9 @@ def list_schema_keys():
     # Generated plans are files, and no file holds the function that takes these arguments.
     # Laws change their `cluster.nodes`, so `test_parallelism_laws.py` restates them with `gpus`.
     # For the same reason, `mixed_laws.py` restates them with groups.
+    # Bounds need a model's dimensions, so `test_model_size_law.py` restates scaled models.
     keys = {key for key in map(canonical_key, walk(schema)) if not key.startswith("cluster.groups")}
-    return keys - {"synchronization.arguments", "cluster.gpus"}
+    return keys - {"synchronization.arguments", "cluster.gpus", "model.parameters"}
 
 
 def list_plan_keys(plan):

@@ -158,4 +158,5 @@ FEATURES = [
     Feature(model.frozen_precision, 0.15),
     Feature(model.language_model_alone, 0.5),
     Feature(hardware.slow_components, 0.04),
+    Feature(run.tokens_per_parameter, 0.25),
 ]

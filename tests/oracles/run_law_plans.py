@@ -89,6 +89,7 @@ for prefix, plans in NARROW_PLANS.items():
 
 FURTHER_VALUES = {
     "batch.global": [32],
+    "model.parameters": [1e6],
     "model.hidden": [64],
     "model.widths": [[16, 8, 10]],
     "model.feed_forward": [64],

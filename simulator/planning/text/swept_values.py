@@ -4,16 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
-from re import match, split
+from re import match, split, sub
 from typing import Any, TypeVar
 
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.sections.short_keys import expand_value_key
 from rehearsal.simulator.planning.text.overrides import Overrides, parse_value, to_overrides
 from rehearsal.simulator.primitives.value_ranges import RANGE_HELP, expand_range
+from rehearsal.units import parse_count
 
 LABEL_KEYS = frozenset({"cluster.network.seed", "parallelism.zero", "training.fraction"})
 """The numbers of these keys are labels: their ranges count by one, and they have no curves."""
+
+_MODEL_SIZE_NAMES = ("model.parameters", "parameters")
 
 T = TypeVar("T")
 
@@ -26,12 +29,23 @@ def parse_swept_values(over: Any, tables: Collection[str] | None = None) -> Any:
     """
     if not isinstance(over, Mapping):
         return over  # `expand_sweep` has the message
-    return {
-        group: [*_iter_values([group] if isinstance(group, str) else group, values, tables)]
-        if isinstance(values, str)
-        else values
-        for group, values in over.items()
-    }
+    return {group: _list_values(group, values, tables) for group, values in over.items()}
+
+
+def _list_values(group: Any, values: Any, tables: Collection[str] | None) -> Any:
+    # On a curve, the B of `8B` would read as bytes.
+    if group in _MODEL_SIZE_NAMES and isinstance(values, str):
+        values = sub(r"\d+(\.\d+)? ?[A-Za-z]\b", lambda size: str(_parse_size(size[0])), values)
+    elif group in _MODEL_SIZE_NAMES and isinstance(values, list | tuple):
+        values = [*map(_parse_size, values)]
+    if not isinstance(values, str):
+        return values
+    return [*_iter_values([group] if isinstance(group, str) else group, values, tables)]
+
+
+def _parse_size(value: Any) -> Any:
+    """Return a size such as `8B` as a number, and any other value as it is."""
+    return (isinstance(value, str) and parse_count(value)) or value
 
 
 def load_swept_plan(load: Callable[[Any], T], overrides: Overrides | None, over: Any) -> T:

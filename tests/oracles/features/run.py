@@ -43,6 +43,14 @@ def run_length(rng, plan):
     )
 
 
+def tokens_per_parameter(rng, plan):
+    """Let the length of a language model's run follow from its size."""
+    if "model.sequence_length" not in plan or not any(key.startswith("run.") for key in plan):
+        return {}
+    others = dict.fromkeys(("run.tokens", "run.samples", "run.epochs", "run.dataset", "run.steps"))
+    return others | {"run.tokens_per_parameter": rng.choice([0.5, 20])}
+
+
 def server_costs(_rng, plan):
     if not plan.get("synchronization.dedicated_servers"):
         return {}

@@ -34,6 +34,7 @@ from rehearsal.simulator.analyses.scaling.thresholds.record import (
 )
 from rehearsal.simulator.findings import Finding
 from rehearsal.simulator.output.reporting.key_words import name_value
+from rehearsal.simulator.planning.variants import MODEL_SIZE_KEY
 from rehearsal.simulator.prediction.assumptions.record import format_settings
 from rehearsal.simulator.prediction.memory_savers import SAVER_KEYS
 from rehearsal.simulator.prediction.sweeping.points import describe_issues
@@ -318,7 +319,8 @@ def _explain_scan(
         return [explain_row(grid, quantity, positions[0])]
     inside, outside = positions
     # On equally many GPUs, a component of the step says more than the limited figure itself.
-    is_same_job = points[0].devices == points[1].devices and not axis.keys[0].startswith("run.")
+    changes_work = axis.keys[0].startswith(("run.", MODEL_SIZE_KEY))
+    is_same_job = points[0].devices == points[1].devices and not changes_work
     if is_same_job or quantity.name == "efficiency" or not all(map(quantity.get, points)):
         return [explain_lead(grid, quantity, inside, outside)]
     return [compare_figures(grid, quantity, (inside, outside))]

@@ -24,6 +24,7 @@ from rehearsal.simulator.analyses.scaling.thresholds import conditions
 from rehearsal.simulator.analyses.scaling.thresholds.conditions import Limit
 from rehearsal.simulator.analyses.scaling.thresholds.curve import Condition, Curve, Predict
 from rehearsal.simulator.analyses.scaling.thresholds.record import MIN_NETWORK_GAIN, CurveScan
+from rehearsal.simulator.planning.variants import MODEL_SIZE_KEY
 from rehearsal.simulator.prediction.sweeping.points import are_comparable
 from rehearsal.simulator.process.progress import Progress
 
@@ -74,7 +75,8 @@ def find_thresholds(
     if limits:
         scans = on_each(partial(_find_limits, limits=limits))
         # A buyer also asks where two offers tie. Their sizes are chosen by the limits instead.
-        has_offers = any(PLAN_KEY in other.keys for other in others[-1:]) and not axis.is_size
+        is_size = axis.is_size or MODEL_SIZE_KEY in axis.keys
+        has_offers = any(PLAN_KEY in other.keys for other in others[-1:]) and not is_size
         return (*scans, *(find_crossings() if has_offers else ()))
 
     advise = advise if len(curves) == 1 else None  # a sentence has room for one remedy
