@@ -6,6 +6,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from rehearsal.simulator.analyses.named_variants import PLAN_KEY
+from rehearsal.simulator.analyses.offers.break_even import list_break_evens
+from rehearsal.simulator.analyses.offers.offer import Offer
 from rehearsal.simulator.analyses.scaling.thresholds.record import Threshold, list_thresholds
 from rehearsal.simulator.analyses.search.layout_evaluation import objective_sort_key
 from rehearsal.simulator.analyses.search.search_data import Curves, Obstacle, is_pareto_optimal
@@ -13,6 +16,7 @@ from rehearsal.simulator.analyses.search.search_input import SearchInput
 from rehearsal.simulator.analyses.search.search_result import Search
 from rehearsal.simulator.findings import Finding
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.variants import is_size_key
 from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPoint, get_run
 from rehearsal.simulator.prediction.sweeping.ratio_range import (
     cost_error_range,
@@ -77,8 +81,12 @@ class HardwareSearchData:
 
     @property
     def thresholds(self) -> tuple[Threshold, ...]:
-        """Where each curve meets the limits, stops fitting, becomes the best or stops paying."""
-        return list_thresholds(self.curves.scans if self.curves else ())
+        """Where each curve meets the limits, stops fitting, becomes the best or stops paying.
+
+        With several plans, they also have each one's break-even `run.price`.
+        """
+        prices = (each.threshold for each in list_break_evens(list_offers(self), self.limits))
+        return (*list_thresholds(self.curves.scans if self.curves else ()), *prices)
 
     @property
     def is_interrupted(self) -> bool:
@@ -139,6 +147,26 @@ def list_shown_results(search: HardwareSearchData) -> list[HardwareResult]:
     """Return the configurations in the order of the table: ranked, excluded, without a layout."""
     unranked = (result for result in search.results if not result.best)
     return [*search.ranked, *sorted(unranked, key=lambda result: result.point is None)]
+
+
+def list_offers(search: HardwareSearchData) -> list[Offer]:
+    """Return the best row of each of several plans, in the order of the table.
+
+    There are none if a swept key other than the size makes the rows differ from the plans.
+    """
+    keys = {key for result in search.results for key in result.settings} - {PLAN_KEY}
+    if not search.offers or search.is_interrupted or not all(map(is_size_key, keys)):
+        return []
+    offers: dict[str, Offer] = {}
+    for position, result in enumerate(list_shown_results(search)):
+        if not (result.search and result.point):
+            continue
+        name = result.settings[PLAN_KEY]
+        offer = offers.get(name) or Offer(name, position, result.point, search.offers[name].origin)
+        if result.search.request.objective == "money" or result.excluded == NO_PRICE:
+            offer = offer._replace(others=(*offer.others, *result.search.fastest))
+        offers[name] = offer
+    return [*offers.values()]
 
 
 def get_point(result: HardwareResult) -> SweepPoint:

@@ -14,11 +14,12 @@ from rehearsal.simulator.analyses.learn_command import (
     list_step_warnings,
 )
 from rehearsal.simulator.analyses.limits import find_closest_run, is_within_limits, limits_budget
-from rehearsal.simulator.analyses.named_variants import expand_variant
+from rehearsal.simulator.analyses.named_variants import PLAN_KEY, expand_variant
 from rehearsal.simulator.analyses.order_confidence import (
     advise_on_coin_toss,
     warn_of_tcp_lead,
 )
+from rehearsal.simulator.analyses.plan_lists import warn_of_other_jobs
 from rehearsal.simulator.analyses.point_columns import (
     STANDARD_ERROR,
     PointColumn,
@@ -34,6 +35,7 @@ from rehearsal.simulator.analyses.scaling.differing_defaults import (
     list_step_defaults,
 )
 from rehearsal.simulator.analyses.scaling.thresholds.labels import list_threshold_columns
+from rehearsal.simulator.analyses.search.cluster_order import compare_with_runner_up
 from rehearsal.simulator.analyses.search.conclusion import (
     SAVE_WINNER,
     Row,
@@ -41,7 +43,6 @@ from rehearsal.simulator.analyses.search.conclusion import (
     advise_on_missed_limits,
     build_best_finding,
     build_closest_finding,
-    build_rival_finding,
     build_saver_finding,
     describe_scope,
     iter_incomplete_findings,
@@ -69,6 +70,7 @@ from rehearsal.simulator.analyses.search.hardware_data import (
     HardwareSearchData,
     cluster_sort_key,
     get_point,
+    list_offers,
     list_shown_results,
 )
 from rehearsal.simulator.analyses.search.layout_columns import (
@@ -81,6 +83,15 @@ from rehearsal.simulator.analyses.search.obstacle_report import (
     abbreviate_remedy,
     advise_on_obstacle,
     list_remedy_findings,
+)
+from rehearsal.simulator.analyses.search.offer_answer import (
+    declare_limits_column,
+    iter_offer_findings,
+    list_cluster_columns,
+    list_offer_columns,
+    list_offer_data_columns,
+    name_excluded_runner_up,
+    settle_close_call,
 )
 from rehearsal.simulator.analyses.search.parallel_layout import NODES_KEY, Layout
 from rehearsal.simulator.analyses.search.restriction_report import (
@@ -117,18 +128,21 @@ def build_hardware_rows(search: HardwareSearchData) -> list[dict[str, Any]]:
         membership_column("is_on_front", search.front),
         Column("excluded", None, lambda result: result.excluded),
     ]
+    if search.limits:
+        verdicts.append(Column("meets_limits", None, lambda result: not result.excluded))
     shown = _list_data_rows(search)
     layouts = [point for _, _, point in shown]
     defaults = _list_network_defaults(search)
     defaults += list_kept_columns([(get_point(each), each.kept) for each in search.results])
     # A search's own points lack the error, which is estimated only for the one shown.
     noise = [STANDARD_ERROR, *list_worker_columns([*map(get_point, search.results)])]
+    prices = list_offer_data_columns(search)
     return [
         dict(result.settings)
         | build_row(defaults, get_point(result))
         | build_row(verdicts, result)
         | build_row(list_row_columns(layout_search, layouts), point)
-        | build_row(noise, get_point(result))
+        | build_row([*noise, *prices], get_point(result))
         | build_restriction_row(layout_search.restrictions)
         for result, layout_search, point in shown
     ]
@@ -149,7 +163,7 @@ def build_hardware_report(
     """Return the best cluster, and a table of each cluster's layout and totals."""
     table = _build_table(search, has_energy=has_energy, explain=explain)
     found = [*_iter_conclusion(search), *_iter_caveats(search), *_iter_steps(search)]
-    findings = merge_findings(filter(None, found), name_numbered_rows)
+    findings = merge_findings(filter(None, found), partial(_name_rows, search))
     # The table is in the order of the ranking, and `rows` in that of the request.
     positions = {id(result): row for row, result in enumerate(list_shown_results(search))}
     indices = {positions[id(each)]: n for n, (each, *_) in enumerate(_list_data_rows(search))}
@@ -167,6 +181,14 @@ def list_hardware_effects(search: HardwareSearchData) -> list[RowEffect]:
     if search.is_interrupted:
         return []
     return list_layout_effects([*map(get_point, list_shown_results(search))])
+
+
+def _name_rows(search: HardwareSearchData, rows: Sequence[int]) -> str:
+    """Name rows by their plans if each plan has one row, and else by their numbers."""
+    results = list_shown_results(search)
+    if not (search.offers and all(len(result.settings) == 1 for result in results)):
+        return name_numbered_rows(rows)
+    return join_names([results[row].settings[PLAN_KEY] for row in sorted(rows)], "and")
 
 
 def _select_goal(search: HardwareSearchData) -> Goal | None:
@@ -190,6 +212,8 @@ def _build_table(
     labels |= _build_threshold_table(search.curves, settings)
     # A row that only needs an option shows its layout with that option.
     points = [result.remedied or point for result, point in zip(results, points, strict=True)]
+    if search.offers:
+        labels |= Table.build(list_cluster_columns(results[0].settings), points)
     rows = dict(zip(map(id, points), results, strict=True))
     figures = []
     if goal:
@@ -197,15 +221,20 @@ def _build_table(
         figures = list_figure_columns(
             goal, points, search.limits, has_energy=has_energy, has_budgets=has_budgets
         )
+        if has_budgets:
+            figures = list_offer_columns(search, figures, goal)
     verdict = partial(Column, None, is_redundant=all_are(""), role="answer", is_text=True)
-    figures.append(verdict("excluded", lambda point: _get_status(rows[id(point)])))
+    status = verdict("excluded", lambda point: _get_status(rows[id(point)]))
+    if search.offers and search.limits and not (is_bare or search.is_interrupted):
+        status = declare_limits_column(search, status.get)
+    figures.append(status)
     figures.append(verdict("fits with", lambda point: abbreviate_remedy(rows[id(point)].obstacle)))
     return build_layout_table(labels, points, figures, explain=explain)
 
 
 def format_hardware_title(search: HardwareSearchData) -> str:
     """Name the model, the swept keys and the layouts that were searched."""
-    keys = join_names([*map(name_key, search.results[0].settings)], "and")
+    names = [name_key(key) for key in search.results[0].settings if key != PLAN_KEY]
     searches = _list_searches(search)
     # The plan's title may name one of the clusters.
     models = dict.fromkeys(each.request.resolved.built_model.name for each in searches)
@@ -213,13 +242,21 @@ def format_hardware_title(search: HardwareSearchData) -> str:
     swept |= {
         NODES_KEY for each in searches if each.request.nodes != (each.request.plan.cluster.nodes,)
     }
-    hardware = name_hardware(searches[0].request.plan.cluster, swept) if searches else ""
-    return f"{', '.join(models) or 'Search'}{hardware} by {keys}: {describe_scope(searches)}"
+    subject = ", ".join(models) or "Search"
+    if search.offers:
+        subject += f" on {pluralize(len(search.offers), 'offer')}"
+    elif searches:
+        subject += name_hardware(searches[0].request.plan.cluster, swept)
+    if names:
+        subject += f" by {join_names(names, 'and')}"
+    return f"{subject}: {describe_scope(searches)}"
 
 
 def _list_network_defaults(search: HardwareSearchData) -> list[PointColumn]:
     """Return a column for each default of the network that differs between the clusters."""
-    points = [] if search.is_interrupted else [*map(get_point, search.results + search.refined)]
+    if search.is_interrupted or search.offers:  # the findings have the defaults of each offer
+        return []
+    points = [*map(get_point, search.results + search.refined)]
     columns = list_step_defaults(points, lambda key: key.startswith("cluster.network."))
     return [replace(column, priority=None) for column in columns]
 
@@ -249,7 +286,7 @@ def _get_status(result: HardwareResult) -> str:
 
 def _list_ranked_rows(search: HardwareSearchData) -> list[Row]:
     return [
-        Row(index, name_numbered_rows([index]), get_point(result), cluster_sort_key(result)[0])
+        Row(index, _name_rows(search, [index]), get_point(result), cluster_sort_key(result)[0])
         for index, result in enumerate(search.ranked)
     ]
 
@@ -261,6 +298,9 @@ def _iter_conclusion(search: HardwareSearchData) -> Iterator[Finding | None]:
     ranked = [(result.settings, get_point(result)) for result in search.ranked]
     thresholds = list_threshold_findings(search.curves, ranked, settings)
     yield from thresholds
+    if search.offers:
+        yield warn_of_other_jobs(search.plans)
+        yield from iter_offer_findings(search)
     if not (search.ranked and goal):
         yield from _iter_failure(search, has_verdict=bool(thresholds))
         return
@@ -272,6 +312,9 @@ def _iter_conclusion(search: HardwareSearchData) -> Iterator[Finding | None]:
     name = name_settings({k: v for k, v in winner.settings.items() if _matters(search, k)})
     scope = " within the limits" if search.limits else ""
     best = build_best_finding(winner.search, rows[0], name, goal, scope)
+    if search.offers:  # the table may have room only for the parallel sizes
+        layout = f"its layout is {name_layout(Layout.from_point(rows[0].point))}"
+        best = replace(best, details=(layout, *best.details))
     yield replace(best, is_relevant=not (thresholds and _is_winner_implied(search, goal)))
 
     index = _find_rival(search)
@@ -279,10 +322,21 @@ def _iter_conclusion(search: HardwareSearchData) -> Iterator[Finding | None]:
     is_tie = _is_tie(winner, rival)
     reason = explain_win(rows[0], None if is_tie else rows[index], goal)
     yield keep_one_reason(reason, [*thresholds, *leads])
-    if not (is_tie or thresholds or leads or goal is GOALS["devices"]):
-        changes = {k: value for k, value in rival.settings.items() if value != winner.settings[k]}
-        named = rows[index]._replace(name=name_settings(changes) or "the defaults")
-        yield build_rival_finding("runner-up", rows[0], named, goal, has_order=True)
+    has_offers = bool(list_offers(search))
+    if has_offers and rival is winner:
+        yield name_excluded_runner_up(search)
+    elif has_offers or not (is_tie or thresholds or leads or goal is GOALS["devices"]):
+        yield compare_with_runner_up(*_name_by_differences(search, rows[0], rows[index]), goal)
+
+
+def _name_by_differences(search: HardwareSearchData, *rows: Row) -> list[Row]:
+    """Name two ranked rows by the swept values in which they differ."""
+    first, second = (search.ranked[row.position].settings for row in rows)
+    keys = [key for key in first if first[key] != second[key]]
+    names = (name_settings({key: each[key] for key in keys}) for each in (first, second))
+    return [
+        row._replace(name=name or "the defaults") for row, name in zip(rows, names, strict=True)
+    ]
 
 
 def _is_winner_implied(search: HardwareSearchData, goal: Goal) -> bool:
@@ -291,21 +345,27 @@ def _is_winner_implied(search: HardwareSearchData, goal: Goal) -> bool:
     assert curves
     is_corner = len(curves.grid.axes) == 1 and not curves.grid.size_axis
     is_fewest = goal is GOALS["devices"] and all(each.thresholds for each in curves.scans)
-    return is_corner or (is_fewest and bool(search.limits))
+    return not search.offers and (is_corner or (is_fewest and bool(search.limits)))
 
 
 def _find_rival(search: HardwareSearchData) -> int:
-    """Return the index of the best row with another value of the key that matters most."""
+    """Return the index of the best row with another value of the key that matters most.
+
+    Among several plans, that is the plan.
+    """
     ranked = search.ranked
     indices = [
         next((n for n, other in enumerate(ranked) if other.settings[key] != value), 0)
         for key, value in ranked[0].settings.items()
+        if key == PLAN_KEY or not search.offers
     ]
     return max(indices)
 
 
 def _matters(search: HardwareSearchData, key: str) -> bool:
     """Whether the winner needs its value of a key; it does not if all others tie with it."""
+    if key == PLAN_KEY:
+        return True
     winner = search.ranked[0]
     line = [r for r in search.results if {**r.settings, key: 0} == {**winner.settings, key: 0}]
     return len(line) <= 1 or not all(result.best and _is_tie(winner, result) for result in line)
@@ -324,7 +384,8 @@ def _iter_failure(search: HardwareSearchData, *, has_verdict: bool) -> Iterator[
             yield Finding("verdict", "no row is within the limits")
         closest = find_closest_run(points, search.limits) if search.limits else points[0]
         row = next(n for n, point in enumerate(points) if point is closest)
-        finding = build_closest_finding(closest, f"the closest, row {row + 1},", search.limits)
+        name = f"the closest, {_name_rows(search, [row])},"
+        finding = build_closest_finding(closest, name, search.limits)
         yield replace(finding, rows=(row,))
         yield advise_on_missed_limits(search.limits)
         return
@@ -452,11 +513,15 @@ def _list_other_layouts(winner: HardwareResult) -> list[Row]:
 
 def _iter_steps(search: HardwareSearchData) -> Iterator[Finding | None]:
     """Yield what to do with the winner."""
+    goal = _select_goal(search)
+    close_call = goal and settle_close_call(search, goal)
     if rows := _list_ranked_rows(search):
         coin_toss = advise_on_coin_toss(0, {row.position: row.point for row in rows})
-        yield coin_toss or advise_on_close_rows(_list_close_rows(search)[:NUM_ALTERNATIVES])
+        close_rows = _list_close_rows(search)[:NUM_ALTERNATIVES]
+        yield close_call or coin_toss or advise_on_close_rows(close_rows)
         yield SAVE_WINNER
-    yield from list_measurement_steps([*map(get_point, list_shown_results(search))])
+    for step in list_measurement_steps([*map(get_point, list_shown_results(search))]):
+        yield replace(step, is_relevant=False) if close_call else step
 
 
 def _list_close_rows(search: HardwareSearchData) -> list[Row]:
