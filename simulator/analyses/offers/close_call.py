@@ -18,6 +18,7 @@ from rehearsal.simulator.analyses.point_columns import get_cost_interval
 from rehearsal.simulator.analyses.point_unknowns import rank_point
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.findings import Finding
+from rehearsal.simulator.planning.libraries.registry import LIBRARIES
 from rehearsal.simulator.planning.text.overrides import format_set_options
 from rehearsal.simulator.prediction.intervals.formula import Shift, subtract
 from rehearsal.simulator.prediction.intervals.table import get_command
@@ -126,10 +127,10 @@ def _write_command(offer: Offer, measurement: _Measurement) -> tuple[str, str]:
 def _iter_targets(offer: Offer, export: Callable[..., str]) -> Iterator[str]:
     """Yield the options that select a library for which an export succeeds."""
     assert offer.point.plan
-    libraries = (None,) if offer.point.plan.training.library else _GENERIC_LIBRARIES
-    for library in libraries:
+    library = LIBRARIES.get(offer.point.plan.training.library or "")
+    for target in (None, *library.export_formats[1:]) if library else _GENERIC_LIBRARIES:
         try:
-            export(offer.point.plan, library)
+            export(offer.point.plan, target)
         except PlanError:
             continue
-        yield f" --to {library}" if library else ""
+        yield f" --to {target}" if target else ""

@@ -9,6 +9,7 @@ from rehearsal.simulator.analyses.learn_command import PlanOrigin
 from rehearsal.simulator.analyses.limits import (
     BUDGET_TOTALS,
     get_limited_figure,
+    is_within_limits,
     list_exceeded_limits,
 )
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
@@ -41,3 +42,8 @@ def list_limits_at_risk(point: SweepPoint, limits: Mapping[str, float]) -> dict[
     """Return the limits on a run's duration and cost that its budget misses, as limits on that."""
     budgets = {name: limits[total] for name, total in BUDGET_TOTALS.items() if total in limits}
     return {name: budgets[name] for name in list_exceeded_limits(point, budgets)}
+
+
+def is_at_risk(point: SweepPoint, limits: Mapping[str, float]) -> bool:
+    """Return whether a run meets the limits as predicted, but not with its budget."""
+    return is_within_limits(point, limits) and bool(list_limits_at_risk(point, limits))

@@ -10,6 +10,7 @@ from rehearsal.simulator.analyses.limits import LIMIT_KINDS, is_within_limits
 from rehearsal.simulator.analyses.offers.break_even import PRICE_KEY, BreakEven
 from rehearsal.simulator.analyses.offers.offer import (
     Offer,
+    is_at_risk,
     list_limits_at_risk,
     list_missed_at_any_price,
 )
@@ -141,14 +142,18 @@ def _list_figures(threshold: Threshold) -> dict[str, float]:
 def iter_offer_caveats(offers: Sequence[Offer], limits: Mapping[str, float]) -> Iterator[Finding]:
     """Warn of a winner that meets the limits only as predicted, and of prices not quoted."""
     winner = offers[0]
-    risks = list_limits_at_risk(winner.point, limits)
-    if risks and is_within_limits(winner.point, limits):
+    if is_at_risk(winner.point, limits):
+        risks = list_limits_at_risk(winner.point, limits)
         text = (
             f"{winner.name} meets the limits as predicted, but its budget does not, and most runs"
             " are slower than predicted; to choose by the budget, add"
         )
         options = (f"--within {_format_limit(name, value)}" for name, value in risks.items())
         yield Finding("warning", text, command=" ".join(options))
+    elif any(is_at_risk(offer.point, limits) for offer in offers):
+        yield Finding(
+            "legend", "a row is `at risk` if it meets the limits, but its budget does not"
+        )
     for offer in offers:
         if offer.point.plan and COST.get(offer.point) and mean_list_price(offer.point.plan):
             text = "a list price from the catalogue, since the plan has no `run.price`"

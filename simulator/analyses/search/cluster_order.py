@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from math import floor
+
 from rehearsal.simulator.analyses.order_confidence import PROBABLE
 from rehearsal.simulator.analyses.search.conclusion import Row, build_rival_finding
 from rehearsal.simulator.analyses.search.goals import GOALS, Goal
@@ -53,7 +55,7 @@ def _judge_order(name: str, goal: Goal, ends: Range, chance: Ratio) -> str:
         return f"{name} is {comparative}"
     if round(ends.high, 2) == round(ends.low, 2):
         return "they tie"
-    percent = min(_CHANCE_STEP * round(100 * chance / _CHANCE_STEP), _MAX_CHANCE)
+    percent = min(_CHANCE_STEP * floor(100 * chance / _CHANCE_STEP), _MAX_CHANCE)
     if chance >= PROBABLE:
         return f"{name} is probably {comparative}, with a chance of about {percent} %"
     return f"the order is open: {name} is {comparative} with a chance of about {percent} %"

@@ -145,7 +145,11 @@ def cluster_sort_key(result: HardwareResult) -> tuple[float, ...]:
 
 def list_shown_results(search: HardwareSearchData) -> list[HardwareResult]:
     """Return the configurations in the order of the table: ranked, excluded, without a layout."""
-    unranked = (result for result in search.results if not result.best)
+    unranked = [result for result in search.results if not result.best]
+    if search.offers:  # unlike swept values, they have no order of their own
+        priced = [result for result in unranked if result.point and result.excluded != NO_PRICE]
+        others = [result for result in unranked if not any(result is each for each in priced)]
+        unranked = [*sorted(priced, key=cluster_sort_key), *others]
     return [*search.ranked, *sorted(unranked, key=lambda result: result.point is None)]
 
 

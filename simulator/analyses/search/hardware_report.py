@@ -343,9 +343,10 @@ def _is_winner_implied(search: HardwareSearchData, goal: Goal) -> bool:
     """Whether the winner is only an end of the swept range, or a threshold itself."""
     curves = search.curves
     assert curves
-    is_corner = len(curves.grid.axes) == 1 and not curves.grid.size_axis
+    axes = [axis for axis in curves.grid.axes if PLAN_KEY not in axis.keys]
+    is_corner = len(axes) == 1 and not curves.grid.size_axis
     is_fewest = goal is GOALS["devices"] and all(each.thresholds for each in curves.scans)
-    return not search.offers and (is_corner or (is_fewest and bool(search.limits)))
+    return is_corner or (is_fewest and bool(search.limits) and not search.offers)
 
 
 def _find_rival(search: HardwareSearchData) -> int:
@@ -415,7 +416,8 @@ def _iter_caveats(search: HardwareSearchData) -> Iterator[Finding | None]:
     if search.ranked:
         yield from _iter_winner_caveats(search)
     if results and not search.is_interrupted:
-        yield build_budget_finding(points[0], 0, is_stated=limits_budget(search.limits))
+        is_stated = limits_budget(search.limits) or bool(list_offers(search))
+        yield build_budget_finding(points[0], 0, is_stated=is_stated)
     yield from list_run_findings(points)
     yield from (replace(each, is_relevant=each.key == _PRICE_KEY) for each in search.unset_keys)
     count = sum(each.num_priced for each in searches)

@@ -8,7 +8,7 @@ from dataclasses import replace
 from rehearsal.simulator.analyses.limits import describe_run_totals, find_closest_run
 from rehearsal.simulator.analyses.offers.break_even import list_break_evens
 from rehearsal.simulator.analyses.offers.close_call import advise_on_close_call
-from rehearsal.simulator.analyses.offers.offer import Offer, list_limits_at_risk
+from rehearsal.simulator.analyses.offers.offer import Offer, is_at_risk
 from rehearsal.simulator.analyses.offers.offer_report import (
     BUDGET,
     GPUS,
@@ -78,7 +78,7 @@ def declare_limits_column(
     def judge(point: SweepPoint) -> str:
         if status := get_status(point):
             return status.replace(", ", ",\n")
-        return "at risk" if list_limits_at_risk(point, search.limits) else "met"
+        return "at risk" if is_at_risk(point, search.limits) else "met"
 
     return Column(None, "limits", judge, role="answer", is_text=True)
 
