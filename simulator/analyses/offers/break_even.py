@@ -130,7 +130,10 @@ def _list_ceilings(
 def _unset_other_prices(plan: Plan) -> dict[str, Any]:
     """Return the overrides with which `run.price` applies to every node."""
     groups = enumerate(plan.cluster.groups or ())
-    return {f"cluster.groups[{n}].price": None for n, group in groups if group.price is not None}
+    keys = [f"cluster.groups[{index}].price" for index, group in groups if group.price is not None]
+    if plan.run and plan.run.prices:
+        keys.append("run.prices")
+    return dict.fromkeys(keys)
 
 
 def _price_run(point: SweepPoint, changes: Mapping[str, Any]) -> Callable[[float], RunCost]:
@@ -142,7 +145,7 @@ def _price_run(point: SweepPoint, changes: Mapping[str, Any]) -> Callable[[float
 
     def estimate_cost(price: float) -> RunCost:
         assert plan.run
-        run = plan.run.model_copy(update={"price": price, "prices": None})
+        run = plan.run.model_copy(update={"price": price})
         source = plan.model_copy(update={"run": run})
         return estimate_run_cost(replace(resolved, source=source), step_time)
 

@@ -24,6 +24,7 @@ from rehearsal.simulator.analyses.scaling.thresholds.record import Threshold
 from rehearsal.simulator.findings import Finding
 from rehearsal.simulator.output.reporting.key_words import name_gpu_type
 from rehearsal.simulator.output.table import Column
+from rehearsal.simulator.planning.text.overrides import format_set_options
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.simulator.prediction.sweeping.ratio_range import format_uncertainty
@@ -124,13 +125,17 @@ def _state_break_even(break_even: BreakEven, limits: Mapping[str, float]) -> Fin
         text += f" on {point.devices:,} GPUs"
     figures = _list_figures(threshold)
     text += format_uncertainty(*(_format_price(figures[end]) for end in ("low", "high")))
+    overrides = {**threshold.changes, PRICE_KEY: threshold.setting}
+    # Its other prices would take precedence over `run.price` alone.
+    details = (f"with `{format_set_options(overrides)}`",) if threshold.changes else ()
     return Finding(
         "break-even",
         text,
         key=PRICE_KEY,
         rows=(offer.position,),
         figures=figures,
-        overrides={**threshold.changes, PRICE_KEY: threshold.setting},
+        overrides=overrides,
+        details=details,
         plan=point.plan,
     )
 
