@@ -155,6 +155,8 @@ def draw_step_bars(axes: Axes, points: Sequence[SweepPoint], labels: Sequence[st
     # The x axis leaves room for the text after the longest bar.
     has_long_text = any(map(get_run, points)) or not all(row.fits for row in rows)
     axes.set_xlim(0, (1.55 if has_long_text or is_for_phone() else 1.15) * max_end)
+    if is_for_phone():  # otherwise ticks that depend on the layout may get no room in it
+        axes.locator_params(axis="x", nbins=4)
     x_label = f"step time [{unit}]"
     if any(metrics.step_time_s > limit for metrics in rows):
         separator = ";\n" if is_for_phone() else "; "

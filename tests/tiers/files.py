@@ -46,6 +46,7 @@ EXTRAS_FILES = REAL_RUN_FILES + find_files(
     "models/huggingface/test_newest_model_types.py",
     "notebooks/test_conclusions.py",
     "notebooks/test_fresh_kernel.py",
+    "simulator/output/test_pages_in_browser.py",
     "oracles/test_pipeline_law.py",
     "programs/test_*.py",
     "source/test_doctests.py",

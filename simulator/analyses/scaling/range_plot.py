@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from math import ceil, isfinite
 from textwrap import fill
 from typing import Any, NamedTuple
@@ -49,6 +49,7 @@ _BAR_HEIGHT = 0.2  # inches
 # These are relative to the end of the longest bar or interval.
 _MAX_NEAR_LIMIT: Ratio = 1.6  # a more distant limit would squeeze the bars
 _FAR_LIMIT_GAP: Ratio = 0.3
+_RIGHT_MARGIN: Ratio = 1.06
 
 _BUDGETS = {DURATION.key: DURATION_BUDGET, COST.key: COST_BUDGET}
 _BEST_STYLE: dict[str, Any] = {"facecolor": "#5b93cf"}
@@ -162,11 +163,13 @@ def _draw_panel(
         for row in rows
     )
     end = find_bar_limit(extents) or max((limit.value for limit in limits), default=1.0)
+    scale = _Scale(end, _place_limits(limits, end), bar)
     for index, row in enumerate(rows):
-        _draw_row(axes, index, row, quantity, _Scale(end, bar))
+        _draw_row(axes, index, row, quantity, scale)
+    _draw_limits(axes, limits, quantity, scale)
     axes.set_xticks([])
     axes.set_yticks([])
-    axes.set_xlim(0, 1.04 * _draw_limits(axes, limits, quantity, end))
+    axes.set_xlim(0, _RIGHT_MARGIN * scale.right)
     axes.set_ylim(len(rows) - 1 + 0.8 * bar, 0.55 * bar - 1)
     axes.tick_params(length=0)
     axes.spines["bottom"].set_visible(bool(limits))
@@ -174,32 +177,62 @@ def _draw_panel(
 
 
 class _Scale(NamedTuple):
-    """The value at which a panel cuts its bars, and a bar's share of the height of its row."""
+    """Where a panel draws values.
+
+    Fields:
+        end: The value up to which it is linear, and at which it cuts longer bars.
+        limits: The position of each limit, by its value, in ascending order.
+        bar: A bar's share of the height of its row.
+    """
 
     end: float
+    limits: Mapping[float, float]
     bar: float
+
+    @property
+    def right(self) -> float:
+        """The position of the last bar's end or limit."""
+        return max([self.end, *self.limits.values()])
+
+    def place(self, value: float) -> float:
+        """Return the position of a value. A cut bar still crosses the limits that it exceeds."""
+        if value <= self.end:
+            return value
+        crossed = (_RIGHT_MARGIN * x for limit, x in self.limits.items() if value > limit)
+        return max([self.end, *crossed])
+
+
+def _place_limits(limits: Sequence[Limit], end: float) -> dict[float, float]:
+    """Return the position of each limit by its value. A distant one is drawn closer."""
+    positions: dict[float, float] = {}
+    for value in sorted({limit.value for limit in limits}):
+        is_near = value <= _MAX_NEAR_LIMIT * end
+        positions[value] = (
+            value if is_near else max([end, *positions.values()]) + _FAR_LIMIT_GAP * end
+        )
+    return positions
 
 
 def _draw_row(axes: Axes, index: int, row: RangeRow, quantity: Quantity, scale: _Scale) -> None:
     """Draw a row's bar, interval and budget, as far as the scale reaches."""
-    end, bar = scale
+    end, _, bar = scale
     value = _get_value(quantity, row)
     if value is None:
         has_figures = row.point and row.point.measures
         text = quantity.column.format_cell(row.point) if has_figures else "no prediction"
         _write_above(axes, text, index - bar / 2).set_color(MUTED_COLOUR)
         return
-    axes.barh(index, min(value, end), bar, **_choose_style(row))
+    axes.barh(index, scale.place(value), bar, **_choose_style(row))
     text = quantity.column.format(value)
     if ends := _get_interval(quantity, row):
         text += f"  ({format_interval(ends, quantity.column.format)})"
         if ends[0] < end:
-            axes.plot([ends[0], min(ends[1], end)], [index, index], **_INTERVAL_STYLE)
+            axes.plot([ends[0], scale.place(ends[1])], [index, index], **_INTERVAL_STYLE)
     budget_column = _BUDGETS.get(quantity.column.key)
     if budget_column and (budget := budget_column.get(row.point)) and budget <= end:
         axes.plot(budget, index, **_BUDGET_STYLE)
-    if max([value, *ends]) > end:
-        axes.plot(end, index, marker=">", color=TEXT_COLOUR, clip_on=False)
+    if (highest := max([value, *ends])) > end:
+        axes.plot(scale.place(highest), index, marker=">", color=TEXT_COLOUR, clip_on=False)
     _write_above(axes, text, index - bar / 2).set_fontsize(8.5)
 
 
@@ -209,18 +242,15 @@ def _choose_style(row: RangeRow) -> dict[str, Any]:
     return _BEST_STYLE if row.is_best else _OTHER_STYLE
 
 
-def _draw_limits(axes: Axes, limits: Sequence[Limit], quantity: Quantity, end: float) -> float:
-    """Draw a line for each limit, a distant one behind a break in the axis; return its end."""
-    right = end
+def _draw_limits(axes: Axes, limits: Sequence[Limit], quantity: Quantity, scale: _Scale) -> None:
+    """Draw a line for each limit, a distant one behind a break in the axis."""
     for line, limit in enumerate(sorted(limits, key=lambda each: each.value)):
         name = "limit" if limit.quantity.name == quantity.name else "budget limit"
         label = f"{name}: {quantity.column.format(limit.value)}"
-        position = limit.value
-        if position > _MAX_NEAR_LIMIT * end:
-            position = right + _FAR_LIMIT_GAP * end
+        position = scale.limits[limit.value]
+        if position != limit.value:
             label += " (not to scale)"
-            _mark_break(axes, (right + position) / 2)
-        right = max(right, position)
+            _mark_break(axes, position - _FAR_LIMIT_GAP * scale.end / 2)
         axes.axvline(position, **_LIMIT_STYLE)
         axes.annotate(
             label,
@@ -228,11 +258,10 @@ def _draw_limits(axes: Axes, limits: Sequence[Limit], quantity: Quantity, end: f
             xycoords=axes.get_xaxis_transform(),
             xytext=(0, -6 - 11 * line),
             textcoords="offset points",
-            ha="right" if position > right / 2 else "left",
+            ha="right" if position > scale.right / 2 else "left",
             va="top",
             color=ALERT_COLOUR,
         )
-    return right
 
 
 def _mark_break(axes: Axes, position: float) -> None:

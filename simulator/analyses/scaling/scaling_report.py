@@ -75,6 +75,7 @@ _CHOICE_HEADINGS = {
     "parallelism.zero": "ZeRO",
     "parallelism.recompute": "recompute",
 }
+_MAX_SUBJECT_LENGTH = 60  # characters
 _RUN_COLUMNS = [
     columns.DURATION,
     columns.DURATION_INTERVAL,
@@ -150,6 +151,8 @@ def build_view(
     limits = list_limits(first.limits, quantities)
     scans = get_scans(scalings)
     subject = ", ".join(names)
+    if not first.keys and len(subject) > _MAX_SUBJECT_LENGTH:  # the rows have the names
+        subject = f"{len(names)} plans"
     if subject and not (first.plan.title or scalings[1:]):
         subject += name_hardware(first.plan.cluster, first.changed_keys)
     view = SweepView(subject, grid, quantities[name], remarks, limits, scans, baselines)

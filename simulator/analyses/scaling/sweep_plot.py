@@ -140,8 +140,8 @@ def _draw_curves(
     num_columns = len(panel_axes[-1].phrases) if panel_axes else len(panels)
     if num_columns > _MAX_PANEL_COLUMNS:
         num_columns = _MAX_PANEL_COLUMNS - 1
-    if is_for_phone():
-        num_columns = 1
+    while num_columns > 1 and not _has_room(num_columns):
+        num_columns = ceil(num_columns / 2)
     num_rows = ceil(len(panels) / num_columns)
     width = fit_width(max(_MIN_WIDTH, 0.9 + _PANEL_WIDTH * num_columns))
     figure.set_size_inches(
@@ -185,6 +185,11 @@ def _draw_curves(
         _add_side_legend(figure, handles, describe_curve_ends(grid, x_axis, kinds))
     else:
         _add_legend(figure, handles)
+
+
+def _has_room(num_columns: int) -> bool:
+    width = 0.9 + _PANEL_WIDTH * num_columns
+    return fit_width(width) == width
 
 
 def _draw_references(

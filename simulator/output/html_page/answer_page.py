@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 _MAX_PHONE_TABLE_WIDTH = 46  # characters
+_MAX_WRAPPED_COLUMNS = 4  # so few fit on a phone once their labels wrap
 _DECISIVE_KINDS = frozenset({"verdict", "threshold", "best"})
 _CODE = re.compile(r"(?<=<code>)[^<]+")
 _HYPHENATED_WORD = re.compile(r"\S*-\S*")
@@ -96,7 +97,8 @@ def _render_figures(draw: Callable[[], Figure], description: str) -> str:
 
 def _render_table(table: Table) -> str:
     """Render a table. On a phone, each row of a wide one becomes a card."""
-    layout = " cards" if table.width > _MAX_PHONE_TABLE_WIDTH else ""
+    is_wide = table.width > _MAX_PHONE_TABLE_WIDTH and len(table.columns) > _MAX_WRAPPED_COLUMNS
+    layout = " cards" if is_wide else ""
     return f'<div class="results{layout}" tabindex="0">{table.to_html(has_roles=True)}</div>'
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 _CONTENT_SECURITY_POLICY = (
     "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'"
 )
-_ID_STARTS = r' id="|href="#|clip-path="url\(#'
+_ID_STARTS = r' id="|href="#|url\(#'
 _TAG = re.compile(r"<[^>]+>")
 
 

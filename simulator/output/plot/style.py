@@ -68,7 +68,6 @@ _NOTEBOOK_DPI = 100
 _TITLE_CHAR_WIDTH = 0.105  # inches
 # Without the date, the same figure gives the same bytes.
 _METADATA_BY_SUFFIX: dict[str, dict[str, Any]] = {".svg": {"Date": None}, ".png": {}}
-_PHONE_WIDTH = 3.9  # inches, which a screen of 375 pixels shows at about their size
 
 
 class Medium(Enum):
@@ -80,6 +79,8 @@ class Medium(Enum):
 
 
 _medium = ContextVar("medium", default=Medium.FILE)
+# In inches. A printed page and a screen of 375 pixels show these widths with legible text.
+_MAX_WIDTHS = {Medium.PAGE: 9.1, Medium.PHONE: 3.9}
 
 
 class UnknownFormat(RehearsalError):  # noqa: N818 - public name
@@ -131,7 +132,7 @@ def is_for_phone() -> bool:
 
 def fit_width(width: float) -> float:
     """Return the width of a figure that would like to have `width` inches."""
-    return _PHONE_WIDTH if is_for_phone() else width
+    return min(width, _MAX_WIDTHS.get(_medium.get(), width))
 
 
 def _render_png(figure: Figure) -> bytes:
