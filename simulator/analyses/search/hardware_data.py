@@ -11,6 +11,7 @@ from rehearsal.simulator.analyses.offers.break_even import list_break_evens
 from rehearsal.simulator.analyses.offers.offer import Offer
 from rehearsal.simulator.analyses.scaling.thresholds.record import Threshold, list_thresholds
 from rehearsal.simulator.analyses.search.layout_evaluation import objective_sort_key
+from rehearsal.simulator.analyses.search.model_sizes import get_model_size
 from rehearsal.simulator.analyses.search.search_data import Curves, Obstacle, is_pareto_optimal
 from rehearsal.simulator.analyses.search.search_input import SearchInput
 from rehearsal.simulator.analyses.search.search_result import Search
@@ -33,7 +34,8 @@ class HardwareResult:
 
     Fields:
         settings: The swept values, by dotted plan key; of several plans, also the name as `plan`.
-        search: None if `settings` make the plan invalid; `error` says why.
+        search: None if `settings` make the plan invalid, and `error` says why; or if the row is
+            `excluded` as `too large`, because a much smaller model already fails.
         point: The best layout or, if all exceed the limits, the closest. None if none fits.
         excluded: Why `point` cannot win, such as `over days` or `no price`. Empty if it can.
         kept: The overrides that keep a default from jumping along the swept values.
@@ -100,9 +102,9 @@ class HardwareSearchData:
 
     @property
     def ranked(self) -> tuple[HardwareResult, ...]:
-        """The configurations within the limits, the best first."""
+        """The configurations within the limits, the best first; of several models, the largest."""
         allowed = (result for result in (*self.results, *self.refined) if result.best)
-        return tuple(sorted(allowed, key=cluster_sort_key))
+        return tuple(sorted(allowed, key=rank_result))
 
     @property
     def equal(self) -> tuple[HardwareResult, ...]:
@@ -123,6 +125,11 @@ class HardwareSearchData:
             for costs, result in sorted(totals, key=lambda pair: pair[0])
             if is_pareto_optimal(costs, (other for other, _ in totals))
         )
+
+
+def rank_result(result: HardwareResult) -> tuple[float, ...]:
+    """Return the key that puts the largest swept model first, and then ranks by the objective."""
+    return -get_model_size(result.settings), *cluster_sort_key(result)
 
 
 def cluster_sort_key(result: HardwareResult) -> tuple[float, ...]:
@@ -180,6 +187,8 @@ def get_point(result: HardwareResult) -> SweepPoint:
 
 def _are_equal(best: HardwareResult, other: HardwareResult) -> bool:
     assert best.search and best.point and other.point  # noqa: PT018 - narrows types
+    if get_model_size(best.settings) != get_model_size(other.settings):
+        return False
     lowest = cluster_sort_key(best)[0]
     value = cluster_sort_key(other)[0]
     if best.search.request.objective == "devices":

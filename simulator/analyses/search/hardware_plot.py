@@ -39,6 +39,6 @@ def draw_hardware_search(search: HardwareSearchData) -> Figure:
 
 
 def _name_flaw(result: HardwareResult) -> str:
-    if result.point:
+    if result.point or result.excluded:
         return result.excluded
     return "no layout" if result.search else "invalid"

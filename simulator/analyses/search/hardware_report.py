@@ -72,13 +72,16 @@ from rehearsal.simulator.analyses.search.hardware_data import (
     get_point,
     list_offers,
     list_shown_results,
+    rank_result,
 )
+from rehearsal.simulator.analyses.search.largest_model import state_largest_model
 from rehearsal.simulator.analyses.search.layout_columns import (
     build_layout_table,
     list_row_columns,
 )
 from rehearsal.simulator.analyses.search.layout_formatting import name_layout
 from rehearsal.simulator.analyses.search.layout_optimizer import NUM_ALTERNATIVES
+from rehearsal.simulator.analyses.search.model_sizes import get_model_size, sweeps_model_size
 from rehearsal.simulator.analyses.search.obstacle_report import (
     abbreviate_remedy,
     advise_on_obstacle,
@@ -114,6 +117,7 @@ from rehearsal.simulator.output.reporting.labels import pluralize
 from rehearsal.simulator.output.reporting.shared_findings import list_shared_findings
 from rehearsal.simulator.output.table import Column, Table, all_are, build_row, membership_column
 from rehearsal.simulator.planning.import_guesses import NICS_KEY
+from rehearsal.simulator.planning.model_setup.model_builder import name_unscaled_model
 from rehearsal.simulator.planning.variants import is_size_key
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 
@@ -238,6 +242,8 @@ def format_hardware_title(search: HardwareSearchData) -> str:
     searches = _list_searches(search)
     # The plan's title may name one of the clusters.
     models = dict.fromkeys(each.request.resolved.built_model.name for each in searches)
+    if sweeps_model_size(result.settings for result in search.results):
+        models = dict.fromkeys(name_unscaled_model(each.request.plan.model) for each in searches)
     swept = {key for result in search.results for key in expand_variant(result.settings)}
     swept |= {
         NODES_KEY for each in searches if each.request.nodes != (each.request.plan.cluster.nodes,)
@@ -280,14 +286,16 @@ def _list_searches(search: HardwareSearchData) -> list[Search]:
 
 def _get_status(result: HardwareResult) -> str:
     if result.point or not result.search:
-        return result.excluded if result.search else "invalid"
+        return result.excluded if result.search else result.excluded or "invalid"
     return result.obstacle.cause if result.obstacle else "incomplete"
 
 
 def _list_ranked_rows(search: HardwareSearchData) -> list[Row]:
+    """Return the winner and its rivals. A smaller model is faster, but no rival."""
     return [
         Row(index, _name_rows(search, [index]), get_point(result), cluster_sort_key(result)[0])
         for index, result in enumerate(search.ranked)
+        if get_model_size(result.settings) == get_model_size(search.ranked[0].settings)
     ]
 
 
@@ -309,6 +317,9 @@ def _iter_conclusion(search: HardwareSearchData) -> Iterator[Finding | None]:
     winner = search.ranked[0]
     assert winner.search
     rows = _list_ranked_rows(search)
+    if sweeps_model_size(settings):
+        yield state_largest_model(winner, rows[0], goal)
+        return
     name = name_settings({k: v for k, v in winner.settings.items() if _matters(search, k)})
     scope = " within the limits" if search.limits else ""
     best = build_best_finding(winner.search, rows[0], name, goal, scope)
@@ -439,7 +450,7 @@ def _iter_row_problems(result: HardwareResult) -> Iterator[Finding]:
 def _list_options(search: HardwareSearchData) -> list[Finding]:
     """Return the restrictions that are worth lifting, first those that give the best row."""
     options = []
-    to_beat = cluster_sort_key(search.ranked[0]) if search.ranked else (inf, inf)
+    to_beat = rank_result(search.ranked[0]) if search.ranked else (inf, inf)
     for row, result in enumerate(list_shown_results(search)):
         if result.search is None or result.excluded == NO_PRICE:
             continue
@@ -447,7 +458,7 @@ def _list_options(search: HardwareSearchData) -> list[Finding]:
         for item in result.search.restrictions:
             if item.better is None:
                 continue
-            key = cluster_sort_key(replace(result, point=item.better))
+            key = rank_result(replace(result, point=item.better))
             wins = key < to_beat and is_within_limits(item.better, search.limits)
             # Other kernels would speed up the other rows too.
             is_news = wins and not item.kernels and (row > 0 or not search.ranked)
@@ -532,5 +543,4 @@ def _list_close_rows(search: HardwareSearchData) -> list[Row]:
     if _select_goal(search) is GOALS["devices"]:
         return []
     close = {id(winner), *(id(each) for each in search.equal if not _is_tie(winner, each))}
-    pairs = zip(_list_ranked_rows(search), search.ranked, strict=True)
-    return [row for row, result in pairs if id(result) in close]
+    return [row for row in _list_ranked_rows(search) if id(search.ranked[row.position]) in close]

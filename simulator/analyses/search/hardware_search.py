@@ -20,10 +20,11 @@ from rehearsal.simulator.analyses.search.conclusion import name_settings
 from rehearsal.simulator.analyses.search.hardware_data import (
     NO_PRICE,
     HardwareResult,
-    cluster_sort_key,
+    rank_result,
 )
 from rehearsal.simulator.analyses.search.hardware_result import HardwareSearch
 from rehearsal.simulator.analyses.search.layout_search import Prober, search_layouts
+from rehearsal.simulator.analyses.search.model_sizes import TOO_LARGE, is_too_large
 from rehearsal.simulator.analyses.search.obstacles import explain_failure
 from rehearsal.simulator.analyses.search.parallel_layout import NODES_KEY
 from rehearsal.simulator.analyses.search.request import SearchOptions
@@ -33,6 +34,7 @@ from rehearsal.simulator.analyses.search.search_result import Search
 from rehearsal.simulator.analyses.worker_caveats import is_imbalanced
 from rehearsal.simulator.errors import Infeasible, PlanError, PlanIssue
 from rehearsal.simulator.findings import Finding, merge_findings
+from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.variants import GPUS_KEY, find_kept_nics, is_group_size_key
 from rehearsal.simulator.prediction.sweeping.point_evaluation import describe_error, has_function
 from rehearsal.simulator.prediction.sweeping.point_ranges import NOISE, complete_ranges, with_ranges
@@ -68,22 +70,20 @@ def search_hardware(
     all_options = [*map(options.with_swept, all_changes)]
     variants = [*map(_apply_settings, bases, all_changes, all_options)]
     plans = [variant.plan for variant in variants if isinstance(variant, SearchInput)]
-    # If no plan has a price, the layout search raises the error that asks for one.
-    needs_price = "money" in map(get_limited_figure, (options.objective, *options.within))
-    tolerates_no_price = needs_price and any(
-        plan.run and not list_unpriced_devices(plan) for plan in plans
-    )
+    tolerates_no_price = _tolerates_no_price(options, plans)
     if any(map(has_function, plans)):  # their searches are not cached
         search_ahead = None
     is_stopped = False
     results: list[HardwareResult] = []
-    limits: dict[str, float] = {}
     errors: list[Exception] = []
     with Progress("searching clusters", len(variants)) as progress:
         for num_done, (settings, variant) in enumerate(zip(all_settings, variants, strict=True)):
             progress.update(num_done, _describe_progress(results, settings))
             if isinstance(variant, str):
                 results.append(HardwareResult(settings=settings, search=None, error=variant))
+                continue
+            if options.within and is_too_large(settings, _list_failed(results)):
+                results.append(HardwareResult(settings=settings, search=None, excluded=TOO_LARGE))
                 continue
             if search_ahead and not is_stopped:
                 is_stopped = _is_interrupted(partial(search_ahead, num_done))
@@ -104,7 +104,6 @@ def search_hardware(
                     HardwareResult(settings=settings, search=None, error=describe_error(error))
                 )
                 continue
-            limits |= search.request.limits
             result = build_result(settings, search, lacks_price=lacks_price)
             kept = find_kept_nics(base.search_input.plan, all_changes[num_done])
             results.append(replace(result, kept=kept))
@@ -114,7 +113,7 @@ def search_hardware(
         raise errors[0]  # such as an invalid argument
     clusters = HardwareSearch(
         results=_exclude_imbalanced(results),
-        limits=limits,
+        limits={k: v for r in results if r.search for k, v in r.search.request.limits.items()},
         unset_keys=_list_unset_keys(question, all_changes),
         offers=question.offers,
     )
@@ -127,6 +126,23 @@ def _list_unset_keys(
     inputs = question.offers.values() or [question.search_input]
     findings = chain(*(list_dropped_findings(each.plan, all_changes) for each in inputs))
     return tuple(merge_findings(findings))
+
+
+def _tolerates_no_price(options: SearchOptions, plans: Sequence[Plan]) -> bool:
+    """Return whether a cost is asked for, and some plan has a price; else a search asks for one."""
+    needs_price = "money" in map(get_limited_figure, (options.objective, *options.within))
+    return needs_price and any(plan.run and not list_unpriced_devices(plan) for plan in plans)
+
+
+def _list_failed(results: Sequence[HardwareResult]) -> list[Mapping[str, Any]]:
+    """Return the swept values of the rows that miss the limits or do not fit in memory."""
+
+    def has_failed(result: HardwareResult) -> bool:
+        if result.search and result.search.closest:
+            return True
+        return bool(result.obstacle and result.obstacle.is_about_memory)
+
+    return [result.settings for result in results if has_failed(result)]
 
 
 def _refuse_swept_sizes(all_changes: Sequence[Mapping[str, Any]]) -> None:
@@ -171,7 +187,7 @@ def _share_budget(budget: Seconds | None, start_time: Seconds, num_left: int) ->
 
 def _describe_progress(results: list[HardwareResult], settings: Mapping[str, Any]) -> str:
     """Name the best finished row, and the one that is being searched."""
-    best = min((each for each in results if each.best), key=cluster_sort_key, default=None)
+    best = min((each for each in results if each.best), key=rank_result, default=None)
     if best is None:
         return format_settings(settings)
     return f"best so far {name_settings(best.settings)}; now {format_settings(settings)}"

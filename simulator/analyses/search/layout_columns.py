@@ -15,6 +15,7 @@ from rehearsal.simulator.analyses.point_columns import (
     GOODPUT,
     JOB_COLUMNS,
     MEMORY,
+    PARAMETERS,
     RELATIVE_ERROR,
     RUN_COLUMNS,
     UTILIZATION_COLUMNS,
@@ -56,7 +57,7 @@ from rehearsal.simulator.output.table import (
 )
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.rules.batch_balance import BATCH_BALANCE_KEY
-from rehearsal.simulator.planning.variants import BATCH_KEY
+from rehearsal.simulator.planning.variants import BATCH_KEY, MODEL_SIZE_KEY
 from rehearsal.simulator.prediction.assumptions.record import format_settings
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.units import format_memory, format_quantity
@@ -196,6 +197,8 @@ def build_layout_table(
     """Put the settings that vary and the figures of layouts next to the labels of their rows."""
     swept_keys = {column.declaration.key for column in labels.columns}
     settings = [column for column in SETTING_COLUMNS if column.key not in swept_keys]
+    if MODEL_SIZE_KEY not in swept_keys:
+        settings.insert(0, PARAMETERS)
     settings = _favour_telling_columns(settings, points)
     columns = [*settings, *figures]
     if explain:

@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 from rehearsal.simulator.analyses.scaling.sweep_axes import build_grid
 from rehearsal.simulator.analyses.search.hardware_search import search_hardware
 from rehearsal.simulator.analyses.search.layout_search import Prober
+from rehearsal.simulator.analyses.search.model_sizes import sweeps_model_size
 from rehearsal.simulator.analyses.search.search_series import SearchSeries
 from rehearsal.simulator.analyses.search.search_thresholds import add_thresholds
 from rehearsal.simulator.errors import RehearsalError
@@ -89,7 +90,8 @@ class CurveScheduler:
         plans = self._prober.list_plans(self._rows)
         entries = [(row, None) for row in self._rows]
         axis = build_grid(entries, self._key_groups, CLUSTER_SIZE_KEYS, plans).numeric_axis
-        curve_keys = axis.keys if axis and not options.nodes else ()
+        counts_nodes = options.nodes and not sweeps_model_size(self._rows)
+        curve_keys = axis.keys if axis and not counts_nodes else ()
         curves: dict[str, list[Mapping[str, Any]]] = {}
         for row in self._rows:
             others = [item for item in row.items() if item[0] not in curve_keys]

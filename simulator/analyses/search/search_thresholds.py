@@ -34,6 +34,7 @@ from rehearsal.simulator.analyses.search.hardware_result import HardwareSearch
 from rehearsal.simulator.analyses.search.hardware_search import build_result, cut_short
 from rehearsal.simulator.analyses.search.layout_optimizer import NUM_ALTERNATIVES
 from rehearsal.simulator.analyses.search.layout_search import Prober
+from rehearsal.simulator.analyses.search.model_sizes import sweeps_model_size
 from rehearsal.simulator.analyses.search.parallel_layout import NODES_KEY, Layout
 from rehearsal.simulator.analyses.search.request import SearchRequest, Wanted
 from rehearsal.simulator.analyses.search.search_data import (
@@ -46,7 +47,8 @@ from rehearsal.simulator.analyses.search.space import divisors
 from rehearsal.simulator.analyses.search.speed_limits import is_too_slow_at_peak
 from rehearsal.simulator.output.reporting.key_words import name_hardware
 from rehearsal.simulator.output.reporting.labels import pluralize
-from rehearsal.simulator.planning.variants import BATCH_KEY, CLUSTER_SIZE_KEYS
+from rehearsal.simulator.planning.model_setup.model_builder import name_unscaled_model
+from rehearsal.simulator.planning.variants import BATCH_KEY, CLUSTER_SIZE_KEYS, MODEL_SIZE_KEY
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.simulator.primitives.threshold_solver import MAX_EVALUATIONS
 from rehearsal.simulator.process.progress import Progress
@@ -67,13 +69,15 @@ def add_thresholds(
     prober: Prober,
     fastest: SweepPoint | None = None,
 ) -> HardwareSearch:
-    """Return a search with its curves, and with the node counts that just meet its limits.
+    """Return a search with its curves, and with the nodes or models that just meet its limits.
 
     Args:
         fastest: As for `Curves`.
     """
     rows = [(each.settings, each) for each in clusters.results]
-    if len(counts := sorted({*(prober.options.nodes or ())})) > 1:
+    counts = sorted({*(prober.options.nodes or ())})
+    # The largest model may use any of the node counts, so they form no curve of their own.
+    if len(counts) > 1 and not sweeps_model_size(settings for settings, _ in rows):
         winners = [each.search and each.search.best for each in clusters.results]
         if prober.options.objective == "devices" and all(winners):  # it skipped the larger counts
             # One more count takes the curve to the slow end of the threshold's range.
@@ -107,6 +111,7 @@ class _Refiner:
         self._axis = axis
         self._prober = prober
         self._counts_nodes = [*axis.keys] == [NODES_KEY]
+        self._sizes_model = [*axis.keys] == [MODEL_SIZE_KEY]
         self._batches: dict[tuple[object, ...], dict[str, int]] = {}  # by the swept values
         self._num_searches: dict[object, float] = defaultdict(float)  # by curve and swept pair
         self._probed: dict[Position, tuple[dict[str, Any], Search]] = {}  # within the limits
@@ -119,21 +124,24 @@ class _Refiner:
         self._grid = replace(rows, points={each: points[each] for each in rows.points})
 
     def refine(self, request: SearchRequest, fastest: SweepPoint | None) -> HardwareSearch:
-        """Find the thresholds, and let the node counts at the limits compete."""
+        """Find the thresholds, and let the node counts or models at the limits compete."""
         grid = self._grid
         # Offers compete in the objective, and tie in it.
-        has_rivals = bool(self._prober.offers) and not self._axis.is_size
+        has_rivals = bool(self._prober.offers) and not (self._axis.is_size or self._sizes_model)
         names = [*([] if has_rivals else self._clusters.limits), request.objective]
         is_rate = select_goal(request, [*grid.points.values()]).is_rate
         name = next((x for x in names if x in LIMIT_KINDS), "throughput" if is_rate else "step")
         model = request.resolved.built_model
         swept = {*request.changes, *self._axis.keys}
+        if len(request.nodes) > 1:
+            swept.add(NODES_KEY)
         hardware = name_hardware(
             request.plan.cluster, swept | {k for a in grid.axes for k in a.keys}
         )
+        model_name = name_unscaled_model(request.plan.model) if self._sizes_model else model.name
         has_one_subject = not self._prober.offers and "model.name" not in request.changes
         curves = Curves(
-            subject=model.name + hardware if has_one_subject else "",
+            subject=model_name + hardware if has_one_subject else "",
             grid=grid,
             show=LIMIT_KINDS[name].quantity,
             has_tokens=bool(model.shape),
@@ -154,6 +162,9 @@ class _Refiner:
                     progress.update(num_done, " to ".join(counts))
                     adopted.append(self._adopt(scan))
             scans = tuple(adopted)
+        if self._sizes_model:
+            for scan in scans:
+                self._add_largest_model(scan)
         # As in the table, a row that only needs an option has the figures with that option.
         remedied = {
             k: replace(r.remedied, status="out_of_memory")
@@ -164,7 +175,7 @@ class _Refiner:
         return replace(self._clusters, curves=curves._replace(grid=grid, scans=scans))
 
     def add_probed(self) -> HardwareSearch:
-        """Return the search with each unfinished curve's latest node count within the limits."""
+        """Return the search with each unfinished curve's latest value within the limits."""
         clusters = self._clusters
         for settings, search in self._probed.values():
             clusters = _add_search(clusters, settings, replace(search, is_complete=False))
@@ -198,7 +209,7 @@ class _Refiner:
         point = row.point
         nodes = settings.get(NODES_KEY, 0)
         is_oom = row.obstacle and row.obstacle.cause in {"memory", "near OOM"}
-        if len(search.request.nodes) > 1:
+        if len(search.request.nodes) > 1 and nodes:
             point = next((p for p in search.fastest if p.settings[NODES_KEY] == nodes), None)
             if not point:
                 return self._search_swept(settings, position)
@@ -238,7 +249,10 @@ class _Refiner:
         """
         settings = {**self._grid.settings[position], **changes}
         if not self._counts_nodes:
-            return self._to_point(self._run(settings, position), position)
+            search = self._run(settings, position)
+            if self._sizes_model and search and search.ranked and len(changes) == 1:
+                self._probed[position] = settings, search
+            return self._to_point(search, position)
         nodes = settings[NODES_KEY]
         span = position, sum(n < nodes for n in self._axis.numbers.values())
         line = self._grid.get_line(self._axis, position)
@@ -353,6 +367,16 @@ class _Refiner:
         self._probed.pop(scan.position, None)
         return scan._replace(thresholds=(*thresholds.values(),))
 
+    def _add_largest_model(self, scan: CurveScan) -> None:
+        """Search in full at the size up to which a curve meets the limits or fits, as a new row."""
+        largest = next((each for each in scan.thresholds if not each.is_minimum), None)
+        is_new = largest and largest.value not in self._axis.numbers.values()
+        if largest and is_new and scan.kind in {"limit", "memory"}:
+            settings = {**self._grid.settings[scan.position], MODEL_SIZE_KEY: largest.value}
+            if search := self._run(settings, None, is_probe=False):
+                self._clusters = _add_search(self._clusters, settings, search)
+        self._probed.pop(scan.position, None)
+
     def _lower_threshold(self, threshold: Threshold, settings: Mapping[str, Any]) -> Threshold:
         """Lower the fewest nodes while the other batch size that they need meets the limits."""
         nodes = threshold.setting
@@ -394,10 +418,10 @@ def _should_meet(limits: Sequence[Limit], nodes: int, swept: Mapping[float, Swee
 
 
 def _add_search(clusters: HardwareSearch, settings: dict[str, Any], new: Search) -> HardwareSearch:
-    """Add the search on a further node count as a row, or to the row that tried several counts."""
+    """Add the search at a further value as a row, or to the row that tried several node counts."""
     results = [*clusters.results]
     added = build_result(settings, new)
-    if NODES_KEY in results[0].settings:
+    if settings.keys() <= results[0].settings.keys():
         others = (each for each in clusters.refined if each.settings != settings)
         return replace(clusters, refined=(*others, added))
     for index, row in enumerate(results):
