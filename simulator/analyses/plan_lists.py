@@ -9,6 +9,7 @@ from pathlib import Path
 
 from rehearsal.parsing.name_matching import join_names
 from rehearsal.simulator.findings import Finding
+from rehearsal.simulator.output.reporting.labels import plan_name
 from rehearsal.simulator.output.reporting.plan_names import name_by_differences
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.freeze import freeze_plan
@@ -29,7 +30,7 @@ def name_listed_plans(plans: Sequence[Plan], sources: Sequence[object] = ()) -> 
     stems = [Path(path).stem for path in paths] if len(paths) == len(plans) else []
     stem_by_index = dict(enumerate(stems))
     titles = [plan.title or stem_by_index.get(index, "") for index, plan in enumerate(plans)]
-    for names in (titles, stems, paths):
+    for names in (titles, stems, paths, [*map(plan_name, plans)]):
         if all(names) and len({*names}) == len(plans):
             return names
     return name_by_differences(plans)

@@ -70,7 +70,7 @@ def compare(
 
     >>> compare(plan, overrides={"device": "h200", "precision": "fp8"})  # doctest: +SKIP
     """
-    if not isinstance(engine, str) or engine.endswith(".toml"):
+    if _is_plan(engine):
         raise _refuse("engine", "must be event or analytical, and not a plan", _LIST_HINT)
     if isinstance(first, list | tuple):
         if second is not None:
@@ -101,6 +101,10 @@ def _compare_with_first(
         comparisons=dict(zip(names[1:], comparisons, strict=True)),
     )
     return with_study_origins(study, sources, overrides)
+
+
+def _is_plan(engine: object) -> bool:
+    return not isinstance(engine, str) or engine.endswith(".toml")
 
 
 def _load(source: PlanSource, overrides: Overrides | None) -> Plan:

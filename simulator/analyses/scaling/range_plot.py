@@ -141,7 +141,11 @@ def _write_names(axes: Axes, rows: Sequence[RangeRow], names: Sequence[str], bar
 
 def _write_above(axes: Axes, text: str, top: float, offset: float = 2.5) -> Any:
     """Write a text `offset` points above the start of a bar."""
-    position = {"xytext": (3, offset), "textcoords": "offset points", "va": "bottom"}
+    position: dict[str, Any] = {
+        "xytext": (3, offset),
+        "textcoords": "offset points",
+        "va": "bottom",
+    }
     return axes.annotate(text, (0, top), bbox=_TEXT_BOX, in_layout=False, **position)
 
 
@@ -229,7 +233,8 @@ def _draw_row(axes: Axes, index: int, row: RangeRow, quantity: Quantity, scale: 
         if ends[0] < end:
             axes.plot([ends[0], scale.place(ends[1])], [index, index], **_INTERVAL_STYLE)
     budget_column = _BUDGETS.get(quantity.column.key)
-    if budget_column and (budget := budget_column.get(row.point)) and budget <= end:
+    budget = budget_column.get(row.point) if budget_column and row.point else None
+    if budget and budget <= end:
         axes.plot(budget, index, **_BUDGET_STYLE)
     if (highest := max([value, *ends])) > end:
         axes.plot(scale.place(highest), index, marker=">", color=TEXT_COLOUR, clip_on=False)

@@ -196,7 +196,9 @@ def test_a_hostile_title_stays_text(simulate):
     description = shlex.quote(f"description={HOSTILE_TITLE}; touch made")
     page = Page(write_page(simulate, f"scale a.toml b.toml --set {description} --csv out.csv"))
     assert "script" not in page.tags
-    assert HOSTILE_TITLE in page.texts["h1"][0]
+    titled = Page(rh.compare("a.toml", overrides={"nodes": 2}).to_html())
+    assert HOSTILE_TITLE in titled.texts["h1"][0]
+    assert "script" not in titled.tags
     assert {"=1+1", "$x$"} <= set(" ".join(page.texts["text"]).split())
     assert tomllib.loads(page.plans["a.toml"])["title"] == HOSTILE_TITLE
     rows = csv.DictReader(io.StringIO(Path("out.csv").read_text("utf-8")))
