@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 from rehearsal.simulator.analyses.search.conclusion import Row, build_best_finding, name_settings
 from rehearsal.simulator.analyses.search.goals import Goal
 from rehearsal.simulator.analyses.search.hardware_data import HardwareResult
-from rehearsal.simulator.analyses.search.layout_formatting import format_parallel_sizes, name_layout
+from rehearsal.simulator.analyses.search.layout_formatting import name_layout
 from rehearsal.simulator.analyses.search.parallel_layout import Layout
 from rehearsal.simulator.findings import Finding
 from rehearsal.simulator.output.reporting.labels import pluralize
@@ -18,10 +16,9 @@ def state_largest_model(winner: HardwareResult, row: Row, goal: Goal) -> Finding
     assert winner.search
     request = winner.search.request
     layout = Layout.from_point(row.point)
-    name = format_parallel_sizes(layout)
+    name = name_layout(layout)
     if len(request.nodes) > 1:
-        name += f" on {pluralize(layout.nodes, 'node')}"
+        name += f", on {pluralize(layout.nodes, 'node')}"
     name += f" ({name_settings(winner.settings)})"
     scope = f" layout of the largest model {'within the limits' if request.limits else 'that fits'}"
-    best = build_best_finding(winner.search, row, name, goal, scope)
-    return replace(best, details=(f"in full: {name_layout(layout)}", *best.details))
+    return build_best_finding(winner.search, row, name, goal, scope)

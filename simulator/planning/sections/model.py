@@ -24,7 +24,7 @@ from rehearsal.simulator.planning.sections.value_types import MAX_CAPACITY_FACTO
 from rehearsal.units import COUNT_PATTERN, format_count, parse_count
 
 _MAX_LORA_TARGETS = 100
-_MIN_PARAMETERS = 1e6
+_MIN_PARAMETERS = 1e5
 _MAX_PARAMETERS = 1e14
 
 

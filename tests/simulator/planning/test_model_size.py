@@ -64,7 +64,7 @@ def test_written_dimensions_give_the_same_prediction():
         ('name = "resnet50"\nparameters = 1e9', "resnet50 is not a transformer"),
         ('name = "qwen3.5-9b"\nparameters = 2e6', "cannot be scaled to 2 M"),
         ('name = "llama3-8b"\nparameters = "8 GB"', 'write 30e9 or "30B"'),
-        ('name = "llama3-8b"\nparameters = 30', "from 1 M to 100 T"),
+        ('name = "llama3-8b"\nparameters = 30', "from 100 K to 100 T"),
     ],
 )
 def test_a_size_that_cannot_be_had_is_one_error_at_its_line(tmp_path, model, problem):

@@ -10,6 +10,7 @@ from rehearsal.calibration.backend.shrinking import local_hardware
 from rehearsal.calibration.backend.shrinking.local_hardware import Hardware
 from rehearsal.calibration.backend.shrinking.shrink_plan import shrink_plan
 from rehearsal.simulator.cli.command_io import load_plan
+from rehearsal.simulator.planning.variants import list_scaled_dimensions
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from tests.paths import ROOT
 
@@ -193,3 +194,11 @@ def test_shrinking_lists_the_hardware_that_it_drops():
     changes = {change.key: str(change) for change in shrink_plan(plan, TWO_CPU_CORES).changes}
     assert "a100" in changes["cluster.groups"]
     assert {"cluster.stragglers", "cluster.jitter", "cluster.network", "device_step"} <= {*changes}
+
+
+def test_a_scaled_model_shrinks_as_its_written_dimensions_do():
+    plan = Plan(model="llama3-8b", parameters=30e9, global_=8, device="h100", gpus_per_node=2)
+    written = plan.replace(list_scaled_dimensions(plan))
+    small, expected = (shrink_plan(each, TWO_CPU_CORES).plan for each in (plan, written))
+    assert small.build_model().shape == expected.build_model().shape
+    assert small.build_model().parameters < 1e9
