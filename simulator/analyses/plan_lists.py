@@ -65,7 +65,7 @@ def _describe_job(plan: Plan) -> dict[str, tuple[object, str]]:
     """Return what decides the result of a plan's training, each as a value and in words."""
     resolved = freeze_plan(plan)
     model = resolved.built_model
-    size = model.parameters + model.frozen_parameters
+    size = model.total_parameters
     batch = plan.batch.global_
     length = model.tokens_per_sample
     job: dict[str, tuple[object, str]] = {

@@ -30,8 +30,8 @@ from rehearsal.simulator.prediction.sweeping.points import (
     get_run,
 )
 from rehearsal.simulator.prediction.sweeping.ratio_range import RANGE_HEADING
+from rehearsal.simulator.prediction.training_run.run_range import scale_billed_time
 from rehearsal.units import (
-    Ratio,
     format_count,
     format_dollars,
     format_duration,
@@ -85,10 +85,14 @@ def _run_bound_column(key: str, heading: str | None = None, **options: Any) -> P
     )
 
 
-def _get_budget_margin(point: SweepPoint) -> Ratio | None:
-    if point.measures is None or DURATION.get(point) is None:
+def _format_budget_margin(point: SweepPoint) -> str | None:
+    """Format what a budget adds to the duration and, if a reservation absorbs some, to the cost."""
+    run = get_run(point)
+    if not (point.measures and run and run.duration_s is not None):
         return None
-    return point.measures.whole_uncertainty.budget - 1
+    factor = point.measures.whole_uncertainty.budget
+    factors = factor, scale_billed_time(factor, run.duration_s, run.reservation_s)
+    return ", ".join(dict.fromkeys(f"{each - 1:+.0%}" for each in factors))
 
 
 def format_interval(bounds: Iterable[float], format_bound: Callable[[float], str]) -> str:
@@ -220,8 +224,7 @@ COST_BUDGET = _run_bound_column(
 BUDGET_MARGIN: PointColumn = Column(
     None,
     "budget",
-    _get_budget_margin,
-    "{:+.0%}".format,
+    _format_budget_margin,
     is_optional=True,
     role="answer",
     priority=12,

@@ -18,7 +18,7 @@ from rehearsal.simulator.analyses.point_columns import get_cost_interval
 from rehearsal.simulator.analyses.point_unknowns import rank_point
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.findings import Finding
-from rehearsal.simulator.planning.libraries.registry import LIBRARIES
+from rehearsal.simulator.planning.libraries.registry import LIBRARIES, USUAL_LIBRARIES
 from rehearsal.simulator.planning.text.overrides import format_set_options
 from rehearsal.simulator.prediction.intervals.formula import Shift, subtract
 from rehearsal.simulator.prediction.intervals.table import get_command
@@ -27,7 +27,6 @@ from rehearsal.simulator.prediction.intervals.uncertainty import UnknownEffect
 _EXPORTS = "rehearsal.simulator.interop.exporting"  # a higher layer, so it is loaded by name
 _WHOLE_JOB_METHODS = ("run", "trusted-run", "log")
 _HARDWARE_METHODS = ("links", "machine")
-_GENERIC_LIBRARIES = ("megatron-lm", "transformers")  # for a plan that names none
 
 
 class _Measurement(NamedTuple):
@@ -127,8 +126,10 @@ def _write_command(offer: Offer, measurement: _Measurement) -> tuple[str, str]:
 def _iter_targets(offer: Offer, export: Callable[..., str]) -> Iterator[str]:
     """Yield the options that select a library for which an export succeeds."""
     assert offer.point.plan
-    library = LIBRARIES.get(offer.point.plan.training.library or "")
-    for target in (None, *library.export_formats[1:]) if library else _GENERIC_LIBRARIES:
+    own = offer.point.plan.training.library
+    libraries = [own] if own else USUAL_LIBRARIES
+    formats = [name for library in libraries for name in LIBRARIES[library].export_formats]
+    for target in [None, *formats] if own else formats:
         try:
             export(offer.point.plan, target)
         except PlanError:

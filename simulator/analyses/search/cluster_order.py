@@ -5,7 +5,12 @@ from __future__ import annotations
 from math import floor
 
 from rehearsal.simulator.analyses.order_confidence import PROBABLE
-from rehearsal.simulator.analyses.search.conclusion import Row, build_rival_finding
+from rehearsal.simulator.analyses.search.conclusion import (
+    Row,
+    build_rival_finding,
+    format_excess,
+    measure_excess,
+)
 from rehearsal.simulator.analyses.search.goals import GOALS, Goal
 from rehearsal.simulator.findings import Finding
 from rehearsal.simulator.prediction.intervals.formula import Range, estimate_chance_above
@@ -23,30 +28,18 @@ _MAX_CHANCE = 95  # percent; the ends of the ranges rest on few runs
 
 def compare_with_runner_up(winner: Row, rival: Row, goal: Goal) -> Finding | None:
     """Give the runner-up's excess with its likely range, in which shared errors cancel."""
-    finding = build_rival_finding("runner-up", winner, rival, goal, has_order=False)
-    if finding is None or goal is GOALS["devices"]:  # a count of GPUs is exact
-        return finding
-    ratio = finding.figures["ratio"]
+    ratio = measure_excess(winner, rival)
+    if ratio is None or goal is GOALS["devices"]:  # a count of GPUs is exact
+        return build_rival_finding("runner-up", winner, rival, goal, has_order=False)
     estimate_errors = cost_error_range if goal is GOALS["money"] else error_range
     errors = estimate_errors(rival.point, winner.point)
     ends = errors.times(ratio)
     chance = estimate_chance_above(errors, 1 / ratio)
-    text = finding.text + format_uncertainty(*map(_format_excess, ends))
+    text = f"for {rival.name}, the {goal.name} is {format_excess(ratio)}"
+    text += format_uncertainty(*map(format_excess, ends))
     text += f", so {_judge_order(winner.name, goal, ends, chance)}"
     figures = {"ratio": ratio, "ratio_low": ends.low, "ratio_high": ends.high, "chance": chance}
-    return Finding("runner-up", text, rows=finding.rows, figures=figures)
-
-
-def _format_excess(ratio: Ratio) -> str:
-    """Format a ratio as a change.
-
-    >>> _format_excess(0.7), _format_excess(1.05), _format_excess(2.5)
-    ('30 % lower', '5 % higher', '2.5 times as high')
-    """
-    if ratio >= 2:
-        return f"{ratio:,.1f} times as high"
-    percent = round(100 * (ratio - 1))
-    return f"{abs(percent)} % {'lower' if percent < 0 else 'higher'}"
+    return Finding("runner-up", text, rows=(winner.position, rival.position), figures=figures)
 
 
 def _judge_order(name: str, goal: Goal, ends: Range, chance: Ratio) -> str:

@@ -24,7 +24,7 @@ from rehearsal.simulator.analyses.point_unknowns import list_winner_measurements
 from rehearsal.simulator.analyses.scaling.sweep_axes import merge_phrases
 from rehearsal.simulator.analyses.search.goals import GOALS, Goal
 from rehearsal.simulator.analyses.search.layout_evaluation import step_time
-from rehearsal.simulator.analyses.search.layout_formatting import format_savers
+from rehearsal.simulator.analyses.search.layout_formatting import format_savers, name_layout
 from rehearsal.simulator.analyses.search.parallel_layout import LAYOUT_KEYS, Layout
 from rehearsal.simulator.analyses.search.proposed_layouts import list_changes, measure_effect
 from rehearsal.simulator.analyses.search.search_data import SearchData
@@ -65,15 +65,25 @@ class Row(NamedTuple):
     value: float
 
 
+def name_winner(name: str, goal: Goal, scope: str) -> str:
+    """Begin the sentence on the best row.
+
+    Args:
+        name: Empty if several rows tie.
+        scope: What qualifies the claim, such as ` within the limits`.
+    """
+    return f"the {goal.superlative}{scope} is {name}" if name else f"the best rows{scope} tie"
+
+
 def build_best_finding(
-    search: SearchData, winner: Row, name: str, goal: Goal, scope: str
+    search: SearchData, winner: Row, subject: str, goal: Goal, *, has_layout: bool = False
 ) -> Finding:
     """Give the figures of the best row, one of them with its interval, and its overrides.
 
     Args:
         search: The search that found it.
-        name: Empty if several rows tie.
-        scope: What qualifies the claim, such as ` within the limits`.
+        subject: The words before the figures.
+        has_layout: Whether a further line names the whole layout.
     """
     point = winner.point
     assert point.plan
@@ -85,13 +95,15 @@ def build_best_finding(
         if figure.column.get(point) is not None:
             phrase = figure.column.format_cell(point) + figure.unit
             phrases.append(phrase + interval if figure is uncertain else phrase)
-    subject = f"the {goal.superlative}{scope} is {name}" if name else f"the best rows{scope} tie"
     limits = search.request.limits
     overrides = search.list_overrides(point)
     effect = measure_effect(point, search.own)
     if point.status == "cannot_launch":  # it won under `any_library`
         overrides |= list_changes(point.plan, without_library(point.plan))
         effect = replace(effect, status="completed", fits="yes", changes_verdict=False)
+    details = [f"its layout is {name_layout(Layout.from_point(point))}"] if has_layout else []
+    if limits_budget(limits):
+        details.append(f"its budget is {format_budget(point)}")
     return Finding(
         "best",
         f"{subject}, at {join_names(phrases, 'and')}",
@@ -100,7 +112,7 @@ def build_best_finding(
         overrides=overrides,
         plan=search.request.plan,
         effect=effect,
-        details=(f"its budget is {format_budget(point)}",) if limits_budget(limits) else (),
+        details=tuple(details),
     )
 
 
@@ -135,17 +147,32 @@ def build_rival_finding(
     Args:
         has_order: Whether to say how sure their order is, which may take further predictions.
     """
-    ratio = rival.value / winner.value if 0 < winner.value < rival.value else 1.0
-    if ratio == inf or winner.value == 0 < rival.value:
+    if (ratio := measure_excess(winner, rival)) is None:
         return None
-    percent = round(100 * (ratio - 1))
-    excess = f"{percent} % higher" if percent else "about the same"
-    if ratio >= 2:
-        excess = f"{ratio:,.1f} times as high"
-    text = f"for {rival.name}, the {goal.name} is {excess}"
+    text = f"for {rival.name}, the {goal.name} is {format_excess(ratio)}"
     if has_order and is_probably_faster(winner.point, rival.point):
         text += ", so the winner is probably faster"
     return Finding(kind, text, rows=(winner.position, rival.position), figures={"ratio": ratio})
+
+
+def measure_excess(winner: Row, rival: Row) -> Ratio | None:
+    """Return a rival's value of the goal ÷ the winner's, but at least 1; None if it is infinite."""
+    ratio = rival.value / winner.value if 0 < winner.value < rival.value else 1.0
+    return None if ratio == inf or winner.value == 0 < rival.value else ratio
+
+
+def format_excess(ratio: Ratio) -> str:
+    """Format a ratio as a change.
+
+    >>> format_excess(0.7), format_excess(1.0), format_excess(2.5)
+    ('30 % lower', 'about the same', '2.5 times as high')
+    """
+    if ratio >= 2:
+        return f"{ratio:,.1f} times as high"
+    percent = round(100 * (ratio - 1))
+    if not percent:
+        return "about the same"
+    return f"{abs(percent)} % {'lower' if percent < 0 else 'higher'}"
 
 
 def advise_on_close_rows(rows: Sequence[Row]) -> Finding | None:

@@ -50,6 +50,7 @@ from rehearsal.simulator.analyses.search.conclusion import (
     list_layout_effects,
     list_measurement_steps,
     name_settings,
+    name_winner,
     renumber_rows,
 )
 from rehearsal.simulator.analyses.search.curve_findings import (
@@ -74,7 +75,7 @@ from rehearsal.simulator.analyses.search.hardware_data import (
     list_shown_results,
     rank_result,
 )
-from rehearsal.simulator.analyses.search.largest_model import state_largest_model
+from rehearsal.simulator.analyses.search.largest_model import name_next_largest, state_largest_model
 from rehearsal.simulator.analyses.search.layout_columns import (
     build_layout_table,
     list_row_columns,
@@ -228,7 +229,7 @@ def _build_table(
         if has_budgets:
             figures = list_offer_columns(search, figures, goal)
     verdict = partial(Column, None, is_redundant=all_are(""), role="answer", is_text=True)
-    status = verdict("excluded", lambda point: _get_status(rows[id(point)]))
+    status: PointColumn = verdict("excluded", lambda point: _get_status(rows[id(point)]))
     if search.offers and search.limits and not (is_bare or search.is_interrupted):
         status = declare_limits_column(search, status.get)
     figures.append(status)
@@ -319,13 +320,12 @@ def _iter_conclusion(search: HardwareSearchData) -> Iterator[Finding | None]:
     rows = _list_ranked_rows(search)
     if sweeps_model_size(settings):
         yield state_largest_model(winner, rows[0], goal)
+        yield name_next_largest(search.ranked)
         return
     name = name_settings({k: v for k, v in winner.settings.items() if _matters(search, k)})
-    scope = " within the limits" if search.limits else ""
-    best = build_best_finding(winner.search, rows[0], name, goal, scope)
-    if search.offers:  # the table may have room only for the parallel sizes
-        layout = f"its layout is {name_layout(Layout.from_point(rows[0].point))}"
-        best = replace(best, details=(layout, *best.details))
+    subject = name_winner(name, goal, " within the limits" if search.limits else "")
+    # A table of offers may have room only for their parallel sizes.
+    best = build_best_finding(winner.search, rows[0], subject, goal, has_layout=bool(search.offers))
     yield replace(best, is_relevant=not (thresholds and _is_winner_implied(search, goal)))
 
     index = _find_rival(search)
@@ -337,7 +337,8 @@ def _iter_conclusion(search: HardwareSearchData) -> Iterator[Finding | None]:
     if has_offers and rival is winner:
         yield name_excluded_runner_up(search)
     elif has_offers or not (is_tie or thresholds or leads or goal is GOALS["devices"]):
-        yield compare_with_runner_up(*_name_by_differences(search, rows[0], rows[index]), goal)
+        first, second = _name_by_differences(search, rows[0], rows[index])
+        yield compare_with_runner_up(first, second, goal)
 
 
 def _name_by_differences(search: HardwareSearchData, *rows: Row) -> list[Row]:

@@ -27,6 +27,7 @@ from rehearsal.simulator.analyses.search.conclusion import (
     keep_one_reason,
     list_layout_effects,
     list_measurement_steps,
+    name_winner,
     renumber_rows,
 )
 from rehearsal.simulator.analyses.search.curve_findings import (
@@ -214,7 +215,8 @@ def _iter_conclusion(search: SearchData) -> Iterator[Finding | None]:
         scope += " within the limits"
     thresholds = list_threshold_findings(search.curves, [({}, point) for point in search.ranked])
     yield from thresholds
-    yield build_best_finding(search, winner, _name_layout(search, winner), goal, scope)
+    subject = name_winner(_name_layout(search, winner), goal, scope)
+    yield build_best_finding(search, winner, subject, goal)
     yield compare_with_fastest_type(search)
 
     own = None
