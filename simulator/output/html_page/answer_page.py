@@ -5,7 +5,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from html import escape
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -18,7 +18,7 @@ from rehearsal.simulator.output.html_page.html_elements import render_paragraph,
 from rehearsal.simulator.output.table import Table
 
 if TYPE_CHECKING:
-    from matplotlib.figure import Figure
+    from rehearsal.simulator.output.plot.style import Draw
 
 _MAX_PHONE_TABLE_WIDTH = 46  # characters
 _MAX_WRAPPED_COLUMNS = 4  # so few fit on a phone once their labels wrap
@@ -42,7 +42,7 @@ class Recipe(NamedTuple):
     other_files: Sequence[str]
 
 
-def render_answer_page(answer: Answer, draw: Callable[[], Figure], recipe: Recipe | None) -> str:
+def render_answer_page(answer: Answer, draw: Draw, recipe: Recipe | None) -> str:
     """Render an answer as a self-contained page, with the figure that `draw` returns."""
     findings = answer.findings
     body = [
@@ -79,7 +79,7 @@ def _render_decision(findings: Sequence[Finding]) -> str:
     return f'<section class="decision"><div class="lead">{lead}</div>{support}</section>'
 
 
-def _render_figures(draw: Callable[[], Figure], description: str) -> str:
+def _render_figures(draw: Draw, description: str) -> str:
     """Render the figure twice, since text that is scaled down to a phone cannot be read."""
     from rehearsal.simulator.output.plot.style import Medium, draw_for, figure_to_svg
 

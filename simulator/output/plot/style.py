@@ -20,6 +20,8 @@ from rehearsal.simulator.output.reporting.labels import COMPONENT_LABELS, format
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.simulator.process.atomic_write import atomic_write
 
+Draw = Callable[[], Figure]
+
 # Colour-blind readers can tell these apart.
 _COMPONENT_COLOURS = {
     "compute_s": "#3b6ea5",
@@ -98,7 +100,7 @@ class UnknownFormat(RehearsalError):  # noqa: N818 - public name
         )
 
 
-def render_figure(draw: Callable[[], Figure], path: str | os.PathLike[str] | None) -> Figure:
+def render_figure(draw: Draw, path: str | os.PathLike[str] | None) -> Figure:
     """Call `draw` with the shared style, and save the figure to `path` if given."""
     if path is not None:
         check_format(path)
@@ -115,7 +117,7 @@ def render_figure(draw: Callable[[], Figure], path: str | os.PathLike[str] | Non
     return figure
 
 
-def draw_for(medium: Medium, draw: Callable[[], Figure]) -> Figure:
+def draw_for(medium: Medium, draw: Draw) -> Figure:
     """Call `draw` with the shared style, for a figure that is part of a page."""
     token = _medium.set(medium)
     try:

@@ -157,3 +157,11 @@ def test_a_cut_bar_still_crosses_the_limit_that_it_exceeds():
     _, cost = rh.scale(offers, within={"cost": 20000}).plot().axes
     *allowed, excluded = (bar.get_width() for bar in cost.patches)
     assert max(allowed) < find_limit_line(cost) < excluded < 20000
+
+
+def test_the_reason_gives_the_speed_and_the_price_of_a_gpu():
+    study = rh.scale(list_offers())
+    (reason,) = (finding for finding in study.findings if finding.kind == "reason")
+    assert (reason.figures["best_price_usd"], reason.figures["rival_price_usd"]) == (0.5, 2)
+    rate = study.rows[0]["tokens_per_s"] / study.rows[0]["devices"]
+    assert reason.figures["best_throughput_per_gpu"] == pytest.approx(rate)

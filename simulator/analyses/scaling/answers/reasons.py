@@ -28,10 +28,8 @@ from rehearsal.simulator.output.reporting.table_formatting import (
     format_seconds,
 )
 from rehearsal.simulator.planning.hardware.node_devices import count_nodes_by_device
-from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
-from rehearsal.simulator.prediction.training_run.price_and_power import mean_device_price
-from rehearsal.units import Ratio, format_duration, format_memory, format_quantity
+from rehearsal.units import Ratio, convert_to_unit, format_duration, format_memory, format_quantity
 
 Pair = tuple[Position, Position]
 
@@ -149,15 +147,18 @@ def _compare_offers(grid: SweepGrid, quantity: Quantity, pair: Pair) -> Finding:
         phrase += f" with {format_rate(rate)} {unit} each"
         figures[f"{side}_throughput_per_gpu"] = rate
         if quantity.column in {columns.COST, columns.COST_BUDGET} and (price := _get_price(point)):
-            phrase += f", at ${price:,.2f} per {noun}-hour"
+            phrase += f", at ${price:,.2f} per {noun}-hour used"
             figures[f"{side}_price_usd"] = price
         phrases.append(phrase)
     return Finding("reason", "; ".join(phrases), rows=grid.find_rows(pair), figures=figures)
 
 
 def _get_price(point: Any) -> float | None:
-    price = mean_device_price(freeze_plan(point.plan)) if point.plan.run else None
-    return price.value if price else None
+    """Return the dollars per GPU-hour of a run, to the cent; a longer reservation raises them."""
+    cost, duration = columns.COST.get(point), columns.DURATION.get(point)
+    if not (cost and duration):
+        return None
+    return round(float(cost / (point.devices * convert_to_unit(duration, "h"))), 2)
 
 
 def compare_figures(grid: SweepGrid, quantity: Quantity, pair: Pair) -> Finding:
