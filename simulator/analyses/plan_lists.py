@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Mapping, Sequence
 from math import isclose
 from pathlib import Path
 
 from rehearsal.parsing.name_matching import join_names
+from rehearsal.simulator.analyses.learn_command import UNSAVED
 from rehearsal.simulator.findings import Finding
 from rehearsal.simulator.output.reporting.labels import plan_name
 from rehearsal.simulator.output.reporting.plan_names import name_by_differences
@@ -17,11 +19,13 @@ from rehearsal.simulator.prediction.training_run.run_cost import count_run_steps
 from rehearsal.units import Ratio
 
 _MAX_SIZE_GAP: Ratio = 0.01  # padding of the vocabulary, or a last step that is not full
+_UNSAFE_IN_FILE_NAME = re.compile(r"[^\w ,.+()-]+")
+_MAX_STEM_LENGTH = 60
 _TRAINING_KEYS = ("objective", "precision", "optimizer")
 
 
 def name_listed_plans(plans: Sequence[Plan], sources: Sequence[object] = ()) -> list[str]:
-    """Return distinct names: the titles, or else the files' names, or else how the plans differ.
+    """Return distinct names: the titles or models, else the files, else how the plans differ.
 
     Args:
         sources: What each plan was loaded from. Only paths give a name.
@@ -30,10 +34,19 @@ def name_listed_plans(plans: Sequence[Plan], sources: Sequence[object] = ()) -> 
     stems = [Path(path).stem for path in paths] if len(paths) == len(plans) else []
     stem_by_index = dict(enumerate(stems))
     titles = [plan.title or stem_by_index.get(index, "") for index, plan in enumerate(plans)]
-    for names in (titles, stems, paths, [*map(plan_name, plans)]):
+    own_names = [*map(plan_name, plans)]
+    # Beside a title, the model that all offers share would be a poor name.
+    is_mixed = len({bool(plan.title) for plan in plans}) > 1
+    for names in ([] if is_mixed else own_names, titles, stems, paths, own_names):
         if all(names) and len({*names}) == len(plans):
             return names
     return name_by_differences(plans)
+
+
+def name_plan_file(name: str) -> str:
+    """Return a file's name for a plan without one. Loaded from it, the plan keeps a plain name."""
+    stem = _UNSAFE_IN_FILE_NAME.sub("-", name)[:_MAX_STEM_LENGTH].strip(" .-")
+    return f"{stem}.toml" if stem else UNSAVED.path
 
 
 def warn_of_other_jobs(plans: Mapping[str, Plan]) -> Finding | None:

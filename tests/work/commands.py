@@ -42,7 +42,7 @@ _README_PREDICTION = re.compile(
     r"^(simulate (?:scale |search )?)(\S+\.toml(?! --set profile)[^#\n]*?) *(?:#.*)?$", re.MULTILINE
 )
 README_COMMANDS = [
-    f"{verb}plans/{arguments}"
+    verb + re.sub(r"\S+\.toml", r"plans/\g<0>", arguments)
     for verb, arguments in _README_PREDICTION.findall((ROOT / "README.md").read_text("utf-8"))
 ]
 COMMANDS = (

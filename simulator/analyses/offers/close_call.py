@@ -13,7 +13,9 @@ from functools import partial
 from importlib import import_module
 from typing import NamedTuple
 
+from rehearsal.simulator.analyses.learn_command import UNSAVED
 from rehearsal.simulator.analyses.offers.offer import Offer
+from rehearsal.simulator.analyses.plan_lists import name_plan_file
 from rehearsal.simulator.analyses.point_columns import get_cost_interval
 from rehearsal.simulator.analyses.point_unknowns import rank_point
 from rehearsal.simulator.errors import PlanError
@@ -110,7 +112,9 @@ def _write_command(offer: Offer, measurement: _Measurement) -> tuple[str, str]:
     """Return what to measure and how; on Rehearsal's own backend if no export succeeds."""
     if measurement.command:
         return measurement.measure, measurement.command
-    words = [shlex.quote(offer.origin.path), format_set_options(offer.origin.overrides)]
+    # A page lists a plan without a file under this name.
+    path = name_plan_file(offer.name) if offer.origin.path == UNSAVED.path else offer.origin.path
+    words = [shlex.quote(path), format_set_options(offer.origin.overrides)]
     job = " ".join(filter(None, words))
     if measurement.measure == _ONE_RANK:
         export = import_module(f"{_EXPORTS}.one_rank").export_one_rank

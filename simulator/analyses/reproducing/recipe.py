@@ -8,6 +8,7 @@ from itertools import zip_longest
 from pathlib import Path
 
 from rehearsal.simulator.analyses.learn_command import UNSAVED
+from rehearsal.simulator.analyses.plan_lists import name_plan_file
 from rehearsal.simulator.analyses.reproducing.invocation import (
     format_call,
     format_command,
@@ -25,8 +26,6 @@ from rehearsal.simulator.planning.text.overwrite_protection import (
 from rehearsal.simulator.planning.text.toml_writer import to_toml
 from rehearsal.simulator.primitives.scheme_functions.function import SchemeFunction
 
-_UNSAFE_IN_FILE_NAME = re.compile(r"[^\w ,.+()-]+")
-_MAX_STEM_LENGTH = 60
 _VALUE_SEPARATORS = re.compile(r"[,+=]")
 
 
@@ -68,7 +67,7 @@ def build_recipe(
         if isinstance(source, PlanText):
             file = folders.hide(source.path)
         else:
-            file = _name_file(name) if question.sources[1:] else UNSAVED.path
+            file = name_plan_file(name) if question.sources[1:] else UNSAVED.path
         text = _format_plan(source, plan)
         while texts.setdefault(file, text) != text:
             file = f"{len(files) + 1}/{file}"
@@ -83,12 +82,6 @@ def build_recipe(
         plans=texts,
         other_files=[*map(folders.hide, _list_other_files(question, [*plans.values()]))],
     )
-
-
-def _name_file(plan_name: str) -> str:
-    """Return a file's name for a plan without one. Loaded from it, the plan keeps a plain name."""
-    stem = _UNSAFE_IN_FILE_NAME.sub("-", plan_name)[:_MAX_STEM_LENGTH].strip(" .-")
-    return f"{stem}.toml" if stem else UNSAVED.path
 
 
 def _format_plan(source: object, loaded: PlanFile | None) -> str:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 from typing_extensions import override
 
 from rehearsal.simulator.analyses.named_variants import PLAN_KEY
+from rehearsal.simulator.analyses.offers.offer_report import list_break_even_columns
 from rehearsal.simulator.analyses.plan_lists import name_listed_plans
 from rehearsal.simulator.analyses.reported import Publishable
 from rehearsal.simulator.analyses.reproducing.question import Question
@@ -25,12 +26,14 @@ from rehearsal.simulator.analyses.scaling.scaling_report import (
 )
 from rehearsal.simulator.analyses.scaling.scaling_result import Scaling
 from rehearsal.simulator.analyses.scaling.sweep import SweepValues, sweep_plan
+from rehearsal.simulator.analyses.scaling.sweep_offers import list_sweep_break_evens
 from rehearsal.simulator.analyses.scaling.thresholds.record import (
     Threshold,
     list_thresholds,
 )
 from rehearsal.simulator.output.findings.answer import Answer
 from rehearsal.simulator.output.reporting.plan_names import list_differing_keys
+from rehearsal.simulator.output.table import build_row
 from rehearsal.simulator.planning.parallelism_kinds import is_layout_key
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.variants import COUNT_KEYS
@@ -58,8 +61,9 @@ class ScalingStudy(Publishable):
 
     @property
     def thresholds(self) -> tuple[Threshold, ...]:
-        """As for `Scaling`; `at` also names the `plan`."""
-        return list_thresholds(get_scans(self.scalings))
+        """As for `Scaling`; `at` also names the `plan`. Offers have their break-even prices."""
+        prices = (each.threshold for each in list_sweep_break_evens(self.scalings))
+        return (*list_thresholds(get_scans(self.scalings)), *prices)
 
     @property
     def is_interrupted(self) -> bool:
@@ -79,6 +83,10 @@ class ScalingStudy(Publishable):
             missed = list_missed_limits(view.grid, view.limits)
             for row, point in zip(rows, view.grid.points.values(), strict=True):
                 row["meets_limits"] = not missed[id(point)]
+        if break_evens := list_sweep_break_evens(self.scalings):
+            columns = list_break_even_columns(break_evens)
+            for row, scaling in zip(rows, self.scalings, strict=True):
+                row.update(build_row(columns, scaling.points[0]))
         # Only plans with `[run]` have its columns.
         empty_row = dict.fromkeys(_merge_column_names(rows))
         return [empty_row | row for row in rows]

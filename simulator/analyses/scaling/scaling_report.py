@@ -11,6 +11,7 @@ from rehearsal.simulator.analyses import point_columns as columns
 from rehearsal.simulator.analyses.efficiency_baselines import Baselines
 from rehearsal.simulator.analyses.limits import LIMIT_KINDS
 from rehearsal.simulator.analyses.named_variants import PLAN_KEY
+from rehearsal.simulator.analyses.offers.offer_report import list_break_even_columns
 from rehearsal.simulator.analyses.plan_lists import warn_of_other_jobs
 from rehearsal.simulator.analyses.point_unknowns import LARGEST_UNKNOWN
 from rehearsal.simulator.analyses.scaling import exchange_columns
@@ -42,6 +43,11 @@ from rehearsal.simulator.analyses.scaling.sweep_axes import (
     build_grid,
 )
 from rehearsal.simulator.analyses.scaling.sweep_findings import iter_assumed, iter_grid_findings
+from rehearsal.simulator.analyses.scaling.sweep_offers import (
+    list_price_findings,
+    list_sweep_break_evens,
+    settle_cheapest_plans,
+)
 from rehearsal.simulator.analyses.scaling.sweep_view import SweepView
 from rehearsal.simulator.analyses.scaling.thresholds.conditions import list_limits
 from rehearsal.simulator.analyses.table_assumptions import RowEffect, list_step_effects
@@ -130,7 +136,7 @@ def build_view(
     baselines = baselines or build_baselines(scalings)
     quantities = list_quantities(scalings, baselines)
     asked = first.quantity
-    if not (asked or first.keys) and differ_in_hourly_cost(grid):
+    if not (asked or first.keys) and differ_in_hourly_cost(grid.points.values()):
         asked = "cost"
     asked = asked or next((LIMIT_KINDS[name].quantity for name in first.limits), None)
     name = asked or choose_quantity(scalings, grid, quantities)
@@ -184,7 +190,7 @@ def build_scaling_report(
     figures = _list_columns(scalings, view, has_energy=has_energy, explain=explain)
     has_rows = explain or len(view.grid.axes) < 2
     defaults = list_sweep_defaults(scalings, _CHOICE_HEADINGS if has_rows else ())
-    figures += defaults
+    figures += [*defaults, *list_break_even_columns(list_sweep_break_evens(scalings))]
     if has_rows:
         figures += _list_algorithm_columns(view)
     table = view.build_table(figures, [exchange_columns.BYTES_SENT], explain=explain)
@@ -193,6 +199,9 @@ def build_scaling_report(
     effects = [
         each for each in list_sweep_effects(scalings) if each.assumption.key not in shown_keys
     ]
+    steps = list_scaling_steps(scalings, view, is_complete=is_complete)
+    if view.quantity.name == "cost" and (close_call := settle_cheapest_plans(scalings)):
+        steps = [close_call, *(replace(step, is_relevant=False) for step in steps)]
     findings = [
         warn_of_other_jobs({each.name: each.plan for each in scalings}) if scalings[1:] else None,
         *view.list_answers(explain=is_complete),
@@ -202,7 +211,8 @@ def build_scaling_report(
         *iter_caveats(scalings, view),
         *(note for each in scalings for note in each._notes),  # noqa: SLF001 - hidden from users
         *iter_legends(view, headings, has_rows=has_rows),
-        *list_scaling_steps(scalings, view, is_complete=is_complete),
+        *list_price_findings(scalings),
+        *steps,
     ]
     return Answer(view.title, [table], findings, partial(name_rows, view.grid))
 

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from rehearsal.parsing.name_matching import join_names
 from rehearsal.simulator.analyses.efficiency_baselines import Baselines
+from rehearsal.simulator.analyses.point_columns import BUDGET_MARGIN, COST, DURATION
 from rehearsal.simulator.analyses.scaling.answers.best_row import find_best
 from rehearsal.simulator.analyses.scaling.answers.layouts import compare_layouts
 from rehearsal.simulator.analyses.scaling.answers.plans import (
@@ -41,6 +42,7 @@ def _get_status(point: Any) -> str:
 
 
 STATUS = Column(None, "status", _get_status, is_redundant=all_are(""), is_text=True)
+_RUN_HEADINGS = {column.heading for column in (DURATION, COST, BUDGET_MARGIN)}
 
 
 class SweepView(NamedTuple):
@@ -138,6 +140,8 @@ class SweepView(NamedTuple):
         # The quantity and the status are the answer, so they stay even if the table is too wide.
         shown = self.quantity.column
         answers = [shown, STATUS]
+        if self.grid.compares_plans:
+            answers += [column for column in figures if column.heading in _RUN_HEADINGS]
         if self.grid.compares_plans and self.limits:
             answers += [*(limit.quantity.column for limit in self.limits), self._declare_limits()]
         columns = {column.heading: column for column in (*figures, *answers)}

@@ -8,7 +8,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, TypedDict, Unpack, overload
 
-from rehearsal.simulator.analyses.learn_command import UNSAVED
+from rehearsal.simulator.analyses.learn_command import UNSAVED, PlanOrigin
 from rehearsal.simulator.analyses.limits import SHARE_OF_BEST, parse_limits
 from rehearsal.simulator.analyses.named_variants import (
     PLAN_KEY,
@@ -39,6 +39,7 @@ from rehearsal.simulator.analyses.search.search_result import Search
 from rehearsal.simulator.analyses.search.search_series import SearchSeries
 from rehearsal.simulator.analyses.search.search_thresholds import add_thresholds
 from rehearsal.simulator.planning.hardware.node_devices import has_equal_steps
+from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_file import with_absolute_paths
 from rehearsal.simulator.planning.plan_source import PlanSource, list_sources
 from rehearsal.simulator.planning.text.builtin_types import to_builtin_types
@@ -222,11 +223,13 @@ def _load_input(
 ) -> SearchInput:
     load = partial(SearchInput.from_source, source, keep=keep)
     search_input = load_swept_plan(load, overrides, over)
+    if isinstance(source, Plan | Mapping):
+        search_input = search_input._replace(origin=PlanOrigin.of(source, overrides))
     return search_input._replace(plan=with_absolute_paths(search_input.plan))
 
 
 def _name_offers(inputs: Sequence[SearchInput]) -> dict[str, SearchInput]:
-    paths = [None if each.origin is UNSAVED else each.origin.path for each in inputs]
+    paths = [each.origin.path for each in inputs if each.origin.path != UNSAVED.path]
     names = name_listed_plans([each.plan for each in inputs], paths)
     return dict(zip(names, inputs, strict=True))
 

@@ -251,6 +251,9 @@ def format_hardware_title(search: HardwareSearchData) -> str:
     }
     subject = ", ".join(models) or "Search"
     if search.offers:
+        lengths = {each.request.plan.run and each.request.plan.run.tokens for each in searches}
+        if len(lengths) == 1 and (tokens := lengths.pop()):
+            subject += f" for {name_value('run.tokens', tokens)}"
         subject += f" on {pluralize(len(search.offers), 'offer')}"
     elif searches:
         subject += name_hardware(searches[0].request.plan.cluster, swept)

@@ -42,6 +42,7 @@ from rehearsal.simulator.findings import Finding
 from rehearsal.simulator.output.table import Column
 from rehearsal.simulator.planning.sections.parallelism import SIZE_NAMES
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
+from rehearsal.simulator.prediction.sweeping.ratio_range import warn_of_coverage
 
 _STEP_PRIORITY = 5  # below every setting of a layout
 _BUDGET_HEADINGS = {column.heading for column in (BUDGET_MARGIN, DURATION_BUDGET, COST_BUDGET)}
@@ -98,6 +99,8 @@ def iter_offer_findings(search: HardwareSearchData) -> Iterator[Finding]:
     limits = search.limits
     yield from iter_break_even_findings(offers, list_break_evens(offers, limits), limits)
     yield from iter_offer_caveats(offers, limits)
+    if coverage := warn_of_coverage(offer.point for offer in offers[:2]):
+        yield coverage
 
 
 def name_excluded_runner_up(search: HardwareSearchData) -> Finding | None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from math import isclose
 from typing import Any
@@ -20,9 +20,9 @@ from rehearsal.simulator.analyses.scaling.thresholds.conditions import (
 from rehearsal.simulator.findings import Finding
 
 
-def differ_in_hourly_cost(grid: SweepGrid) -> bool:
+def differ_in_hourly_cost(points: Iterable[Any]) -> bool:
     """Return whether all rows that run have a cost, and the fastest need not be the cheapest."""
-    totals = [(COST.get(p), DURATION.get(p)) for p in grid.points.values() if p.is_feasible]
+    totals = [(COST.get(p), DURATION.get(p)) for p in points if p.is_feasible]
     if not (totals and all(cost and duration for cost, duration in totals)):
         return False
     rates = [cost / duration for cost, duration in totals]

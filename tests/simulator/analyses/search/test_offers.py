@@ -307,3 +307,17 @@ def test_close_call_between_networks_asks_for_the_slow_one():
     (step,) = (each for each in result.findings if "share_of_variance" in each.figures)
     assert "have the vendor of South measure two nodes" in step.text
     assert step.command == "simulate calibrate --links --device cuda"
+
+
+def test_plans_with_fixed_layouts_have_break_even_prices_too():
+    plans = [plan.replace(zero=3) for plan in (OLD, NORTH, SOUTH)]
+
+    study = scale(plans, within={"days": 9})
+
+    rows = get_rows(study)
+    assert rows["South"]["break_even_price_usd"] is None  # it misses the deadline
+    for finding, rival in zip(find(study, "break-even"), ("Old", "North"), strict=False):
+        assert predict(finding.apply()).cost_usd == pytest.approx(rows[rival]["cost_usd"], rel=TIE)
+    assert {each.at["plan"] for each in study.thresholds} == {"North", "Old"}
+    assert "to settle North against Old, have the vendor of" in unwrap(study.text())
+    assert not find(scale([plans[1], NORTH.replace(title="DDP", zero=0)]), "break-even")
