@@ -62,7 +62,7 @@ def _get_price(point: SweepPoint) -> float | None:
 
 GPUS: PointColumn = Column(None, "GPUs", _name_gpus, role="answer", is_text=True)
 PRICE: PointColumn = Column(
-    "price_usd", "price", _get_price, _format_price, is_optional=True, role="answer", priority=31
+    "price_usd", "price", _get_price, _format_price, is_optional=True, role="answer"
 )
 BUDGET: PointColumn = Column(
     None,

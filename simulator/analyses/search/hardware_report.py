@@ -95,7 +95,9 @@ from rehearsal.simulator.analyses.search.offer_answer import (
     list_offer_columns,
     list_offer_data_columns,
     name_excluded_runner_up,
+    name_limits,
     settle_close_call,
+    with_narrow_cells,
 )
 from rehearsal.simulator.analyses.search.parallel_layout import NODES_KEY, Layout
 from rehearsal.simulator.analyses.search.restriction_report import (
@@ -116,6 +118,7 @@ from rehearsal.simulator.output.findings.answer import RANGES_INTERRUPTED, Answe
 from rehearsal.simulator.output.reporting.key_words import name_hardware, name_key, name_value
 from rehearsal.simulator.output.reporting.labels import pluralize
 from rehearsal.simulator.output.reporting.shared_findings import list_shared_findings
+from rehearsal.simulator.output.reporting.text_layout import REPORT_WIDTH
 from rehearsal.simulator.output.table import Column, Table, all_are, build_row, membership_column
 from rehearsal.simulator.planning.import_guesses import NICS_KEY
 from rehearsal.simulator.planning.model_setup.model_builder import name_unscaled_model
@@ -234,7 +237,10 @@ def _build_table(
         status = declare_limits_column(search, status.get)
     figures.append(status)
     figures.append(verdict("fits with", lambda point: abbreviate_remedy(rows[id(point)].obstacle)))
-    return build_layout_table(labels, points, figures, explain=explain)
+    table = build_layout_table(labels, points, figures, explain=explain)
+    if search.offers and table.width > REPORT_WIDTH and not explain:
+        return build_layout_table(labels, points, with_narrow_cells(figures), explain=False)
+    return table
 
 
 def format_hardware_title(search: HardwareSearchData) -> str:
@@ -326,7 +332,7 @@ def _iter_conclusion(search: HardwareSearchData) -> Iterator[Finding | None]:
         yield name_next_largest(search.ranked)
         return
     name = name_settings({k: v for k, v in winner.settings.items() if _matters(search, k)})
-    subject = name_winner(name, goal, " within the limits" if search.limits else "")
+    subject = name_winner(name, goal, f" within {name_limits(search)}" if search.limits else "")
     # A table of offers may have room only for their parallel sizes.
     best = build_best_finding(winner.search, rows[0], subject, goal, has_layout=bool(search.offers))
     yield replace(best, is_relevant=not (thresholds and _is_winner_implied(search, goal)))

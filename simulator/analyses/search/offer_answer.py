@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import replace
+from textwrap import fill
 
+from rehearsal.parsing.name_matching import join_names
 from rehearsal.simulator.analyses.limits import describe_run_totals, find_closest_run
 from rehearsal.simulator.analyses.offers.break_even import list_break_evens
 from rehearsal.simulator.analyses.offers.close_call import advise_on_close_call
@@ -24,6 +26,8 @@ from rehearsal.simulator.analyses.point_columns import (
     DURATION_BUDGET,
     PointColumn,
 )
+from rehearsal.simulator.analyses.scaling.quantities import list_quantities
+from rehearsal.simulator.analyses.scaling.thresholds.conditions import list_limits
 from rehearsal.simulator.analyses.search.conclusion import list_figures
 from rehearsal.simulator.analyses.search.goals import GOALS, Goal
 from rehearsal.simulator.analyses.search.hardware_data import (
@@ -44,6 +48,8 @@ from rehearsal.simulator.planning.sections.parallelism import SIZE_NAMES
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.simulator.prediction.sweeping.ratio_range import warn_of_coverage
 
+_LIMITS_HEADING = "limits"
+_NARROW_WIDTH = 10  # characters
 _STEP_PRIORITY = 5  # below every setting of a layout
 _BUDGET_HEADINGS = {column.heading for column in (BUDGET_MARGIN, DURATION_BUDGET, COST_BUDGET)}
 
@@ -78,10 +84,28 @@ def declare_limits_column(
 
     def judge(point: SweepPoint) -> str:
         if status := get_status(point):
-            return status.replace(", ", ",\n")
+            return status
         return "at risk" if is_at_risk(point, search.limits) else "met"
 
-    return Column(None, "limits", judge, role="answer", is_text=True)
+    return Column(None, _LIMITS_HEADING, judge, role="answer", is_text=True)
+
+
+def with_narrow_cells(figures: Sequence[PointColumn]) -> list[PointColumn]:
+    """Break the cells of the budget and the limits into lines, so that no column has to go."""
+
+    def wrap(cell: str) -> str:
+        return fill(cell, _NARROW_WIDTH, break_long_words=False)
+
+    headings = {BUDGET.heading, _LIMITS_HEADING}
+    return [replace(each, format=wrap) if each.heading in headings else each for each in figures]
+
+
+def name_limits(search: HardwareSearchData) -> str:
+    """Spell out the limits on offers, since their page goes to people who did not set them."""
+    if not search.offers:
+        return "the limits"
+    limits = list_limits(search.limits, list_quantities([]))
+    return join_names([limit.phrase for limit in limits], "and")
 
 
 def list_offer_data_columns(search: HardwareSearchData) -> list[PointColumn]:

@@ -20,10 +20,10 @@ _MIN_SECOND_SHARE: Ratio = 0.05  # of the step
 
 def explain_win(winner: Row, rival: Row | None, goal: Goal) -> Finding:
     """Name what the winner saves most against a rival or, without a clear lead, what limits it."""
+    if rival and goal.column is COST and (finding := _compare_prices(winner, rival)):
+        return finding
     if rival is None or goal is GOALS["devices"] or rival.value < _MIN_LEAD * winner.value:
         return _name_bottleneck(winner)
-    if goal.column is COST and (finding := _compare_prices(winner, rival)):
-        return finding
     return _compare_components(winner, rival, goal) or _name_bottleneck(winner)
 
 

@@ -26,7 +26,7 @@ from rehearsal.simulator.process.progress import Progress
 Predict = Callable[[Position, Mapping[str, Any]], Any]
 """Returns the point that differs from the one at a position by some overrides."""
 _MAX_UNNOTED_GAP = 0.05
-_TIE_DIGITS = 4
+_TIE_DIGITS = 3  # such values are at most 1 % apart
 
 
 class Condition(NamedTuple):
