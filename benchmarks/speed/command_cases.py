@@ -168,6 +168,34 @@ SEARCHES = {
     },
 }
 
+OFFER_QUESTION = "--for cost --within days=21"
+LARGEST_MODEL_QUESTION = "--set run.tokens_per_parameter=20 --within cost=300000 --within days=30"
+
+
+def build_offers(*options: str) -> Case:
+    """Return a search of the three example offers. Its reference searches each in turn."""
+    paths = [f"plans/offer-{name}.toml" for name in "abc"]
+    question = " ".join([OFFER_QUESTION, *options])
+    searches = [build_command(f"search {path} {question}").arguments for path in paths]
+    calls = [f"subprocess.run([sys.executable, *{arguments!r}])" for arguments in searches]
+    program = "\n".join(["import subprocess, sys", *calls])
+    together = build_command(f"search {' '.join(paths)} {question}")
+    return together._replace(reference=Case(["-c", program]))
+
+
+def build_largest_model(path: str, sizes: str, threshold: str) -> Case:
+    """Return the search for the largest model. Its reference searches one size near the answer."""
+    search = f"search {path} {LARGEST_MODEL_QUESTION}"
+    one_size = build_command(f"{search} --set parameters={threshold}")
+    return build_command(f"{search} --over parameters={sizes}")._replace(reference=one_size)
+
+
+OFFERS = {
+    "three-offers": build_offers(),
+    "three-offers-in-megatron": build_offers("--set library=megatron-lm"),
+    "largest-model": build_largest_model(LLAMA_8B, "4B..128B", "30B"),
+}
+
 GRAPH_PLANS = {
     "32-random-nodes": build_gpt2_plan(32).replace(topology="random"),
     "320-random-nodes": build_gpt2_plan(320).replace(topology="random"),
@@ -237,6 +265,7 @@ GROUPS = {
     "everyday": EVERYDAY,
     "sweeps": SWEEPS,
     "searches": SEARCHES,
+    "offers": OFFERS,
     "graphs": {name: build_report(plan) for name, plan in GRAPH_PLANS.items()},
     "ecmp": {name: build_ecmp_report(plan) for name, plan in ECMP_PLANS.items()},
     "mixed": MIXED_SEARCHES,

@@ -6,8 +6,8 @@ Each run is a new process on one core, with an empty cache of predictions. The b
 `python -c "import numpy, simpy"`, runs again and again on the same core, because the speed of a
 shared machine changes even within one run.
 
-A case of `ecmp` or `mixed` also has a reference: the same question with an even split over the
-paths, or on one GPU type. Without a name, it runs the group `everyday`.
+A case of `ecmp`, `mixed` or `offers` also has a reference: the same question with an even split
+over the paths, on one GPU type, or as plain searches. Without a name, it runs the group `everyday`.
 """
 
 from __future__ import annotations

@@ -59,7 +59,8 @@ class CurveScheduler:
             return
         curves = self._list_curves(num_done)
         num_left = len(self._rows) - num_done
-        if options.within:
+        has_thresholds = len(curves) < len(self._rows) or len(options.nodes or ()) > 1
+        if options.within and has_thresholds:
             num_left += _SEARCHES_PER_THRESHOLD * len(curves)
         cpu_time = time.process_time() - self._start_time
         if len(curves) < 2 or not (options.on or needs_workers(cpu_time, num_done, num_left)):

@@ -105,7 +105,7 @@ def test_lead_with_equal_gpus_and_scheme_is_probable():
     assert sweep.rows[1]["speedup_low"] < 1 < sweep.rows[1]["speedup"]
     assert "runner-up: no activation checkpointing is probably faster" in sweep.answer
     assert "probably slower" in flatten(compare(plan, overrides={"recompute": "full"}))
-    assert "the winner is probably faster" in search(plan, over=over).answer
+    assert "no activation checkpointing is probably faster" in search(plan, over=over).answer
     assert "the winner is probably faster" in search(plan.replace(recompute="full")).answer
     assert "probably" not in scale(plan, {"micro": [16, 32]}).answer  # a lead of under 5 %
 

@@ -340,7 +340,7 @@ def test_hardware_search_ranks_gpu_types_by_the_step_time_of_their_best_layouts(
     assert result.results[0].best == search(user_plan, keep=pinned).ranked[0].measures
     text = " ".join(result.text().split())
     # So small a model gains less from the H100 than predictions for two architectures may err.
-    assert "so the winner is probably faster" in text
+    assert "so H100-SXM5-80GB is probably faster" in text
     assert "bf16" in result.results[2].error
     clear = search(user_plan, over={"cluster.device": ["l4", "h100-sxm5-80gb"]}, keep=pinned)
     assert "for L4, the step time is " in clear.answer
