@@ -245,7 +245,7 @@ class Prediction:
     @property
     def parameters(self) -> int:
         """The size of the model, without its encoders, MTP layers and LoRA adapters."""
-        return measure_model_size(self.plan.build_model())
+        return measure_model_size(get_resolved_plan(self).built_model)
 
     def to_json(self) -> dict[str, Any]:
         """Return the JSON keys that need no further prediction, in SI base units."""
