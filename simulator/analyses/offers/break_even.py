@@ -95,16 +95,15 @@ def _find_break_even(
 
 
 def _select_cheapest_layout(offer: Offer, limits: Mapping[str, float]) -> SweepPoint | None:
-    """Return the layout with the fewest billed GPU-hours that a price can bring within limits."""
+    """Return the cheapest of the layouts that a price can bring within the limits."""
     points = (point for point in (offer.point, *offer.others) if DURATION.get(point))
     possible = (point for point in points if not list_missed_at_any_price(point, limits))
-    return min(possible, key=_count_billed_time, default=None)
+    return min(possible, key=_measure_cost, default=None)
 
 
-def _count_billed_time(point: SweepPoint) -> float:
-    run = get_run(point)
-    assert run and run.duration_s and point.devices  # noqa: PT018 - narrows types
-    return max(run.duration_s, run.reservation_s) * point.devices
+def _measure_cost(point: SweepPoint) -> float:
+    """Return a run's cost or, if it has none, its billed GPU-hours, which rank layouts alike."""
+    return COST.get(point) or _price_run(point, {})(0.0).device_hours
 
 
 def _list_ceilings(

@@ -29,7 +29,8 @@ _MAX_CHANCE = 95  # percent; the ends of the ranges rest on few runs
 def compare_with_runner_up(winner: Row, rival: Row, goal: Goal) -> Finding | None:
     """Give the runner-up's excess with its likely range, in which shared errors cancel."""
     ratio = measure_excess(winner, rival)
-    if ratio is None or goal is GOALS["devices"]:  # a count of GPUs is exact
+    # A count of GPUs is exact, and so is a cost of nothing.
+    if ratio is None or goal is GOALS["devices"] or not winner.value:
         return build_rival_finding("runner-up", winner, rival, goal, has_order=False)
     estimate_errors = cost_error_range if goal is GOALS["money"] else error_range
     errors = estimate_errors(rival.point, winner.point)

@@ -66,6 +66,8 @@ def list_offer_columns(
 ) -> list[PointColumn]:
     """Give the figures of a table a buyer's order: the run's totals and prices before its step."""
     offers = list_offers(search)
+    if search.offers:  # their labels have the GPUs
+        figures = [column for column in figures if column.heading != GPUS.heading]
     if not any(DURATION.get(offer.point) for offer in offers):
         return [*figures]
     details = {STEP_TIME.heading, PEAK_MEMORY.heading} - {goal.column.heading}

@@ -123,6 +123,20 @@ def test_break_even_price_gives_a_tie_and_just_wins(seed):
         assert rows[name]["break_even_price_usd"] == threshold.value
 
 
+def test_break_even_price_is_that_of_the_node_count_that_is_billed_least():
+    with_spare = NORTH.replace(title="Spare", spares=1)  # it doubles the bill of a single node
+    options = {"nodes": "1..4", "within": {"days": 9}}
+
+    result = search([with_spare, OLD], "cost", **options)
+
+    rows = get_rows(result)
+    at_price = search(
+        with_spare.replace(price=rows["Spare"]["break_even_price_usd"]), "cost", **options
+    )
+    assert at_price.best.cluster.nodes == 4
+    assert at_price.cost.money == pytest.approx(rows["Old"]["cost_usd"], rel=TIE)
+
+
 @pytest.mark.parametrize("limit", ["cost", "cost_budget"])
 def test_cost_limit_caps_the_break_even_price(limit):
     result = search([NORTH, SOUTH], "cost", within={limit: 3000})
