@@ -354,7 +354,6 @@ FREEZE_PLAN_CALLERS = {
     "simulator.prediction.assumptions.transport_limits",
     "simulator.analyses.point_unknowns",
     "simulator.analyses.offers.break_even",
-    "simulator.analyses.offers.offer_report",
     "simulator.analyses.plan_lists",  # no automatic choice changes the model or the run's length
     "simulator.analyses.search.layout_evaluation",  # no automatic choice changes the kernel
     "calibration.from_training.probe_plans",

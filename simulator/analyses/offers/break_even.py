@@ -103,7 +103,9 @@ def _select_cheapest_layout(offer: Offer, limits: Mapping[str, float]) -> SweepP
 
 def _measure_cost(point: SweepPoint) -> float:
     """Return a run's cost or, if it has none, its billed GPU-hours, which rank layouts alike."""
-    return COST.get(point) or _price_run(point, {})(0.0).device_hours
+    run = get_run(point)
+    assert run
+    return run.cost_usd or run.device_hours
 
 
 def _list_ceilings(

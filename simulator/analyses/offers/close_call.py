@@ -133,7 +133,8 @@ def _iter_targets(offer: Offer, export: Callable[..., str]) -> Iterator[str]:
     own = offer.point.plan.training.library
     libraries = [own] if own else USUAL_LIBRARIES
     formats = [name for library in libraries for name in LIBRARIES[library].export_formats]
-    for target in [None, *formats] if own else formats:
+    targets = [None, *formats] if own else [*formats]
+    for target in targets:
         try:
             export(offer.point.plan, target)
         except PlanError:

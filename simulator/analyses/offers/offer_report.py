@@ -25,11 +25,9 @@ from rehearsal.simulator.findings import Finding
 from rehearsal.simulator.output.reporting.key_words import name_gpu_type
 from rehearsal.simulator.output.table import Column
 from rehearsal.simulator.planning.text.overrides import format_set_options
-from rehearsal.simulator.prediction.freeze import freeze_plan
-from rehearsal.simulator.prediction.sweeping.points import SweepPoint
+from rehearsal.simulator.prediction.sweeping.points import SweepPoint, get_run
 from rehearsal.simulator.prediction.sweeping.ratio_range import format_uncertainty
 from rehearsal.simulator.prediction.training_run.price_and_power import (
-    mean_device_price,
     mean_list_price,
 )
 from rehearsal.units import convert_to_unit, format_dollars
@@ -56,8 +54,8 @@ def _name_gpus(point: SweepPoint) -> str | None:
 
 
 def _get_price(point: SweepPoint) -> float | None:
-    price = mean_device_price(freeze_plan(point.plan)) if point.plan and point.plan.run else None
-    return price.value if price else None
+    run = get_run(point)
+    return run.price if run else None
 
 
 GPUS: PointColumn = Column(None, "GPUs", _name_gpus, role="answer", is_text=True)

@@ -203,7 +203,7 @@ def build_scaling_report(
     if view.quantity.name == "cost" and (close_call := settle_cheapest_plans(scalings)):
         steps = [close_call, *(replace(step, is_relevant=False) for step in steps)]
     findings = [
-        warn_of_other_jobs({each.name: each.plan for each in scalings}) if scalings[1:] else None,
+        warn_of_other_jobs(_list_swept_plans(scalings)) if scalings[1:] else None,
         *view.list_answers(explain=is_complete),
         *iter_grid_findings(view, headings),
         *iter_memory_findings(view.grid, has_rows=has_rows),
@@ -215,6 +215,12 @@ def build_scaling_report(
         *steps,
     ]
     return Answer(view.title, [table], findings, partial(name_rows, view.grid))
+
+
+def _list_swept_plans(scalings: Sequence[ScalingData]) -> dict[str, Plan]:
+    """Return each plan with the first swept values, which may remove what sets their jobs apart."""
+    plans = {each.name: plan for each in scalings if each.points and (plan := each.points[0].plan)}
+    return plans if len(plans) == len(scalings) else {each.name: each.plan for each in scalings}
 
 
 def _shows_all_ranges(view: SweepView) -> bool:

@@ -94,6 +94,7 @@ from rehearsal.simulator.analyses.search.offer_answer import (
     list_cluster_columns,
     list_offer_columns,
     list_offer_data_columns,
+    list_searched_plans,
     name_excluded_runner_up,
     name_limits,
     settle_close_call,
@@ -317,7 +318,7 @@ def _iter_conclusion(search: HardwareSearchData) -> Iterator[Finding | None]:
     thresholds = list_threshold_findings(search.curves, ranked, settings)
     yield from thresholds
     if search.offers:
-        yield warn_of_other_jobs(search.plans)
+        yield warn_of_other_jobs(list_searched_plans(search))
         yield from iter_offer_findings(search)
     if not (search.ranked and goal):
         yield from _iter_failure(search, has_verdict=bool(thresholds))

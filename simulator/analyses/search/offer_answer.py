@@ -8,6 +8,7 @@ from textwrap import fill
 
 from rehearsal.parsing.name_matching import join_names
 from rehearsal.simulator.analyses.limits import describe_run_totals, find_closest_run
+from rehearsal.simulator.analyses.named_variants import PLAN_KEY
 from rehearsal.simulator.analyses.offers.break_even import list_break_evens
 from rehearsal.simulator.analyses.offers.close_call import advise_on_close_call
 from rehearsal.simulator.analyses.offers.offer import Offer, is_at_risk
@@ -44,6 +45,7 @@ from rehearsal.simulator.analyses.search.parallel_layout import LAYOUT_KEYS, NOD
 from rehearsal.simulator.analyses.search.proposed_layouts import list_changes
 from rehearsal.simulator.findings import Finding
 from rehearsal.simulator.output.table import Column
+from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.sections.parallelism import SIZE_NAMES
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.simulator.prediction.sweeping.ratio_range import warn_of_coverage
@@ -52,6 +54,17 @@ _LIMITS_HEADING = "limits"
 _NARROW_WIDTH = 10  # characters
 _STEP_PRIORITY = 5  # below every setting of a layout
 _BUDGET_HEADINGS = {column.heading for column in (BUDGET_MARGIN, DURATION_BUDGET, COST_BUDGET)}
+
+
+def list_searched_plans(search: HardwareSearchData) -> dict[str, Plan]:
+    """Return each plan with the first swept values, which may remove what sets their jobs apart."""
+    plans = {}
+    for name in search.offers:
+        row = next((each for each in search.results if each.settings[PLAN_KEY] == name), None)
+        if not (row and row.search):
+            return search.plans
+        plans[name] = row.search.request.plan
+    return plans
 
 
 def list_cluster_columns(swept_keys: Collection[str]) -> list[PointColumn]:

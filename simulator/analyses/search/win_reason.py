@@ -11,8 +11,8 @@ from rehearsal.simulator.analyses.search.parallel_layout import Layout
 from rehearsal.simulator.findings import Finding
 from rehearsal.simulator.output.reporting.labels import COMPONENT_LABELS, list_components
 from rehearsal.simulator.output.reporting.table_formatting import format_seconds
-from rehearsal.simulator.prediction.sweeping.points import PointMetrics
-from rehearsal.units import Ratio, Seconds, convert_to_unit, format_dollars
+from rehearsal.simulator.prediction.sweeping.points import PointMetrics, get_run
+from rehearsal.units import Ratio, Seconds, format_dollars
 
 _MIN_LEAD: Ratio = 1.02  # a smaller one has no single cause
 _MIN_SECOND_SHARE: Ratio = 0.05  # of the step
@@ -47,11 +47,12 @@ def _name_bottleneck(winner: Row) -> Finding:
 
 def _compare_prices(winner: Row, rival: Row) -> Finding | None:
     """Give the GPU-hours and prices of two runs, if the prices differ."""
-    hours, rival_hours = map(_count_billed_hours, (winner, rival))
-    if not (hours and rival_hours):
+    run = get_run(winner.point)
+    rival_run = get_run(rival.point)
+    if not (run and rival_run) or run.price is None or rival_run.price is None:
         return None
-    price = COST.get(winner.point) / hours
-    rival_price = COST.get(rival.point) / rival_hours
+    hours, price = run.device_hours, run.price
+    rival_hours, rival_price = rival_run.device_hours, rival_run.price
     if isclose(price, rival_price, rel_tol=_MIN_LEAD - 1):
         return None
     text = (
@@ -61,14 +62,6 @@ def _compare_prices(winner: Row, rival: Row) -> Finding | None:
     figures = {"gpu_hours": hours, "rival_gpu_hours": rival_hours}
     figures |= {"price_usd": price, "rival_price_usd": rival_price}
     return Finding("reason", text, rows=(winner.position, rival.position), figures=figures)
-
-
-def _count_billed_hours(row: Row) -> float:
-    metrics = _get_metrics(row)
-    if not (metrics.run and metrics.run.duration_s):
-        return 0.0
-    billed_time = max(metrics.run.duration_s, metrics.run.reservation_s)
-    return convert_to_unit(billed_time, "h") * metrics.devices
 
 
 def _format_hours(hours: float) -> str:

@@ -97,6 +97,8 @@ def with_run_figures(metrics: PointMetrics, plan: ResolvedPlan) -> PointMetrics:
         energy_j=cost.energy_j,
         run_note=note,
         reservation_s=cost.reservation_s,
+        device_hours=cost.device_hours,
+        price=cost.price,
     )
     return replace(metrics, run=run)
 

@@ -37,7 +37,7 @@ class RunFigures(NamedTuple):
         run_note: Why the duration or the cost is missing, or empty.
         duration_low_s, duration_high_s, duration_budget_s, cost_low_usd, cost_high_usd,
             cost_budget_usd, error_direction: As in `RunRange`.
-        reservation_s: As in `RunCost`.
+        reservation_s, device_hours, price: As in `RunCost`.
     """
 
     duration_s: Seconds | None = None
@@ -53,6 +53,8 @@ class RunFigures(NamedTuple):
     cost_budget_usd: float | None = None
     error_direction: ErrorDirection | None = None
     reservation_s: Seconds = 0.0
+    device_hours: float = 0.0
+    price: float | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

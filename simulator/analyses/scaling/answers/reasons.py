@@ -128,7 +128,7 @@ def explain_lead(grid: SweepGrid, quantity: Quantity, winner: Position, rival: P
 def _differ_in_gpus(points: Sequence[Any]) -> bool:
     """Return whether two plans have other GPUs or prices, so that no loss explains their order."""
     first, second = (
-        (count_nodes_by_device(point.plan.cluster), point.devices, _get_price(point))
+        (count_nodes_by_device(point.plan.cluster), point.devices, _measure_used_hour_cost(point))
         for point in points
     )
     return first != second
@@ -146,15 +146,17 @@ def _compare_offers(grid: SweepGrid, quantity: Quantity, pair: Pair) -> Finding:
         phrase = f"{grid.describe(position)} has {pluralize(point.devices, noun)}"
         phrase += f" with {format_rate(rate)} {unit} each"
         figures[f"{side}_throughput_per_gpu"] = rate
-        if quantity.column in {columns.COST, columns.COST_BUDGET} and (price := _get_price(point)):
+        if quantity.column in {columns.COST, columns.COST_BUDGET} and (
+            price := _measure_used_hour_cost(point)
+        ):
             phrase += f", at ${price:,.2f} per {noun}-hour used"
             figures[f"{side}_price_usd"] = price
         phrases.append(phrase)
     return Finding("reason", "; ".join(phrases), rows=grid.find_rows(pair), figures=figures)
 
 
-def _get_price(point: Any) -> float | None:
-    """Return the dollars per GPU-hour of a run, to the cent; a longer reservation raises them."""
+def _measure_used_hour_cost(point: Any) -> float | None:
+    """Return the dollars per GPU-hour that trains, which spares and a reservation raise."""
     cost, duration = columns.COST.get(point), columns.DURATION.get(point)
     if not (cost and duration):
         return None

@@ -271,6 +271,23 @@ def test_other_jobs_are_named_first():
     assert not find(search([NORTH, SOUTH.replace(library="ddp", zero=0)]), "caution")
 
 
+@pytest.mark.parametrize("ask", [search, scale])
+def test_a_swept_key_makes_the_jobs_the_same(ask):
+    plans = [NORTH, OLD.replace(tokens=1e11)]
+
+    assert not find(ask(plans, over={"run.tokens": [1e10]}), "caution")
+    assert find(ask(plans, over={"run.price": [2.0]}), "caution")
+
+
+def test_reason_has_the_quoted_price_and_counts_spare_nodes():
+    result = search([NORTH.replace(spares=1, price=1.0), OLD], "cost")
+
+    (reason,) = find(result, "reason")
+    days = get_rows(result)["North"]["duration_s"] / DAY
+    assert reason.figures["price_usd"] == 1.0
+    assert reason.figures["gpu_hours"] == pytest.approx(3 * 8 * 24 * days)
+
+
 def test_plans_without_titles_are_named_by_their_files_or_their_differences(tmp_path):
     plans = [NORTH.replace(title=None), OLD.replace(title=None, link="infiniband-ndr")]
     paths = [tmp_path / "one.toml", tmp_path / "two.toml"]
