@@ -16,6 +16,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from statistics import median
 
+from matplotlib import get_cachedir
+
 from benchmarks import ROOT
 
 BASELINE = "import numpy, simpy"
@@ -52,11 +54,14 @@ def time_function(function: Callable[[], float]) -> BenchmarkSample:
     return BenchmarkSample(cpu, wall, work_count)
 
 
-def time_process(command: Sequence[str], *, environment: Mapping[str, str]) -> BenchmarkSample:
+def time_process(
+    command: Sequence[str], *, environment: Mapping[str, str], folder: Path | None = None
+) -> BenchmarkSample:
     """Time a child process, and show its messages only if it fails."""
     launcher = [sys.executable, "-S", "-P", "-c", _LAUNCHER, *command]
+    variables = {**os.environ, **environment}
     completed = subprocess.run(
-        launcher, env={**os.environ, **environment}, capture_output=True, text=True, check=False
+        launcher, cwd=folder, env=variables, capture_output=True, text=True, check=False
     )
     if completed.returncode:
         sys.stderr.write(completed.stderr)
@@ -74,6 +79,16 @@ def checkout_environment(root: Path) -> dict[str, str]:
     if not (loader_dir / "rehearsal").is_dir():
         raise SystemExit(f"{root} is not a checkout of Rehearsal")
     return {"PYTHONPATH": f"{loader_dir}{os.pathsep}{ROOT}", "PYTHONDONTWRITEBYTECODE": ""}
+
+
+def question_environment(root: Path, cache_dir: str) -> dict[str, str]:
+    """Return the environment in which a checkout answers in one process, with its own cache."""
+    return checkout_environment(root) | {
+        "XDG_CACHE_HOME": cache_dir,
+        "MPLCONFIGDIR": get_cachedir(),  # else each run would list all fonts again
+        "LOKY_MAX_CPU_COUNT": "1",  # the CPU time of workers would go uncounted
+        "OMP_NUM_THREADS": "1",
+    }
 
 
 def time_baseline() -> BenchmarkSample:

@@ -249,6 +249,18 @@ MIXED_SEARCHES = {
     ),
 }
 
+TORUS_ACROSS_SITES = Plan(
+    model={"name": "llama3-8b", "sequence_length": 4096},
+    batch={"global": 288, "micro": 1},
+    parallelism={"zero": 3},
+    cluster={
+        "device": "h100",
+        "nodes": 72,
+        "gpus_per_node": 2,
+        "network": {"topology": "torus"},
+        "sites": {"count": 3, "bandwidth": "400 Gbit/s", "latency": "5 ms"},
+    },
+)
 OTHERS = {
     "report-gpt-3": build_command("plans/gpt-175b-512gpu.toml"),
     "stale-synchronous": build_report(
@@ -257,6 +269,7 @@ OTHERS = {
         )
     ),
     "html-on-a-graph": build_command(f"{LLAMA_405B} --html page.html"),
+    "html-on-a-torus": build_command(f"{PLAN_FILE} --html page.html", TORUS_ACROSS_SITES),
     "learn": build_command("learn plans/downpour-distbelief-1000machines.toml"),
     "score": build_command("score published"),
 }

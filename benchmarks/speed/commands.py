@@ -23,14 +23,12 @@ from subprocess import CalledProcessError
 from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
-from matplotlib import get_cachedir
-
 from benchmarks import ROOT, build_parser
 from benchmarks.speed.command_cases import EVERYDAY, GROUPS, PLAN_FILE, Case
 from benchmarks.timing import (
-    checkout_environment,
     format_median_range,
     format_ratio,
+    question_environment,
     time_baseline,
     time_process,
 )
@@ -56,12 +54,7 @@ def time_case(case: Case, checkout: Path) -> Run:
     command = [sys.executable, "-P", *case.arguments]
     baseline_times: list[float] = []
     with TemporaryDirectory() as cache_dir, ThreadPoolExecutor(1) as pool:
-        environment = checkout_environment(checkout) | {
-            "XDG_CACHE_HOME": cache_dir,
-            "MPLCONFIGDIR": get_cachedir(),  # else each run would list all fonts again
-            "LOKY_MAX_CPU_COUNT": "1",  # the CPU time of workers would go uncounted
-            "OMP_NUM_THREADS": "1",
-        }
+        environment = question_environment(checkout, cache_dir)
         if case.is_repeated:
             time_process(command, environment=environment)
         future = pool.submit(time_process, command, environment=environment)

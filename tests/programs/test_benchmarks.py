@@ -15,6 +15,8 @@ SMALL_RUNS = {
     "mixed_predictions": ("speed.calls --repeats 1 mixed-report/fsdp", "÷ uniform"),
     "mixed_search": ("speed.commands --repeats 1 mixed-4", "÷ reference"),
     "first_answers": ("speed.commands --repeats 1 report --against .", "÷ other checkout"),
+    "drawn_questions": ("speed.questions 3 --against .", "the other answers 1 of those"),
+    "growth": ("speed.growth report --axis micro-batches", "micro-batches  report"),
     "same_answers": ("changes.same_answers record 1 2 --checkout .", "sweep_workers"),
     "max_min_fairness": (
         "speed.max_min_fairness --repeats 1 --flows 50 --ports 4",
