@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterable
 from dataclasses import dataclass, field
-from functools import lru_cache
 from typing import NamedTuple
+from weakref import WeakValueDictionary
 
+from rehearsal.simulator.lowering.op_runs import OpRun, PlacedRun, RunOp, build_run
 from rehearsal.simulator.lowering.pass_dependencies import ComputeOnlyPasses, OpIndices, OpTableRow
 from rehearsal.simulator.primitives.workload import (
     KernelSequence,
@@ -18,7 +19,7 @@ from rehearsal.simulator.primitives.workload import (
     Workload,
 )
 
-_MAX_CACHED_OPS = 20_000  # a larger op table is not cached
+_MAX_SHARED_ENTRIES = 50_000  # more would take too much memory as a key
 
 
 class PendingOp(NamedTuple):
@@ -43,6 +44,11 @@ class _ComputeOnlyEntry(NamedTuple):
     sequence_indices: tuple[int, ...]
 
 
+_Entry = _OpEntry | _ComputeOnlyEntry | PlacedRun
+# Steps that differ only in their kernels share a table, for as long as a workload has it.
+_op_tables: WeakValueDictionary[tuple[_Entry, ...], OpTable] = WeakValueDictionary()
+
+
 @dataclass(slots=True)
 class OpEmitter:
     """Collects ops in program order and builds each keyed kernel sequence once.
@@ -55,10 +61,10 @@ class OpEmitter:
     pending_ops: dict[Hashable, PendingOp] = field(default_factory=dict)
     sequences: dict[Hashable, KernelSequence] = field(default_factory=dict)
     cross_stage_keys: list[Hashable] = field(default_factory=list)
-    _entries: list[_OpEntry | _ComputeOnlyEntry] = field(default_factory=list)
+    _entries: list[_Entry] = field(default_factory=list)
     _sequence_indices: dict[KernelSequence, int] = field(default_factory=dict)
     _items: dict[Hashable, tuple[SequenceItem, ...]] = field(default_factory=dict)
-    _num_compute_only: int = 0
+    _runs: dict[Hashable, OpRun] = field(default_factory=dict)
 
     def emit(self, key: Hashable, op: PendingOp) -> None:
         """Append an op. Other ops can depend on it through `key`."""
@@ -71,12 +77,21 @@ class OpEmitter:
         self, passes: ComputeOnlyPasses, sequences: Iterable[KernelSequence]
     ) -> None:
         """Append passes that only compute and send, given their distinct kernel sequences."""
-        index_by_sequence = self._sequence_indices
-        indices = [
-            index_by_sequence.setdefault(sequence, len(index_by_sequence)) for sequence in sequences
-        ]
-        self._entries.append(_ComputeOnlyEntry(passes, tuple(indices)))
-        self._num_compute_only += passes.stop - passes.start
+        indices = tuple(map(self._get_sequence_index, sequences))
+        self._entries.append(_ComputeOnlyEntry(passes, indices))
+
+    def emit_run(self, placed: PlacedRun) -> None:
+        """Append a run from `get_or_build_run`."""
+        self._entries.append(placed)
+
+    def get_or_build_run(self, key: Hashable, list_ops: Callable[[], Iterable[RunOp]]) -> OpRun:
+        """Return the run cached under `key`, calling `list_ops` on a miss."""
+        if key not in self._runs:
+            self._runs[key] = build_run(list_ops(), self._get_sequence_index)
+        return self._runs[key]
+
+    def _get_sequence_index(self, sequence: KernelSequence) -> int:
+        return self._sequence_indices.setdefault(sequence, len(self._sequence_indices))
 
     def get_sequence(
         self, key: Hashable, name: str, phase: Phase, *items: SequenceItem
@@ -102,21 +117,25 @@ class OpEmitter:
 
     def resolve(self, sim_ranks: tuple[SimulatedRank, ...]) -> Workload:
         """Build the workload, replacing each dependency key with an op index."""
-        # A compute-only pass expands to at most two ops: itself and its send.
-        is_too_large = len(self.pending_ops) + 2 * self._num_compute_only > _MAX_CACHED_OPS
-        build_table = _build_op_table.__wrapped__ if is_too_large else _build_op_table
-        op_table = build_table(tuple(self._entries))
+        entries = tuple(self._entries)
+        if len(entries) > _MAX_SHARED_ENTRIES:
+            op_table = _build_op_table(entries)
+        elif (shared_table := _op_tables.get(entries)) is not None:
+            op_table = shared_table
+        else:
+            op_table = _op_tables[entries] = _build_op_table(entries)
         return Workload.from_op_table(sim_ranks, op_table, tuple(self._sequence_indices))
 
 
-@lru_cache(maxsize=32)
-def _build_op_table(entries: tuple[_OpEntry | _ComputeOnlyEntry, ...]) -> OpTable:
+def _build_op_table(entries: tuple[_Entry, ...]) -> OpTable:
     # Number all ops first: an op can depend on one that a later rank emits.
     op_indices = OpIndices()
     num_ops = 0
     for entry in entries:
         if isinstance(entry, _ComputeOnlyEntry):
             num_ops = entry.passes.assign_indices(op_indices, num_ops)
+        elif isinstance(entry, PlacedRun):
+            num_ops = entry.assign_indices(op_indices, num_ops)
         else:
             op_indices[entry[0]] = num_ops
             num_ops += 1
@@ -125,6 +144,8 @@ def _build_op_table(entries: tuple[_OpEntry | _ComputeOnlyEntry, ...]) -> OpTabl
     for entry in entries:
         if isinstance(entry, _ComputeOnlyEntry):
             entry.passes.append_to(ops, entry.sequence_indices, op_indices)
+        elif isinstance(entry, PlacedRun):
+            entry.append_to(ops, op_indices)
         else:
             _, name, ranks, stream, sequence_index, deps, host_waits = entry
             dep_indices = tuple(map(get_index, deps))

@@ -29,16 +29,18 @@ docs/features/megatron_moe/megatron-moe-fb-overlap.md.
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterable, Iterator
+from collections.abc import Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from itertools import groupby
+from functools import partial
+from itertools import groupby, islice, zip_longest
 from operator import itemgetter
 from typing import NamedTuple
 
 from rehearsal.models.records import record
 from rehearsal.simulator.lowering.layers.fp8_amax_reduction import build_amax_all_reduces
 from rehearsal.simulator.lowering.layers.layer_passes import OperatorBackward
-from rehearsal.simulator.lowering.op_emitter import OpEmitter, PendingOp
+from rehearsal.simulator.lowering.op_emitter import OpEmitter
+from rehearsal.simulator.lowering.op_runs import PlacedRun, RunOp, RunPass
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.primitives.schedules.actions import Action
@@ -186,45 +188,53 @@ def emit_overlapped_pair(
 
     With `host_waits`, the host launches neither pass until both are ready.
     """
-    pair = [backward, forward] if len(backward.chunks) > 1 else [forward, backward]
+    pair = (backward, forward) if len(backward.chunks) > 1 else (forward, backward)
+    deps = [overlapped.deps for overlapped in pair]
     if host_waits:
-        first, second = pair
-        pair[0] = first._replace(deps=(*first.deps, *second.deps))
-    for chunk_index in range(max(len(overlapped.chunks) for overlapped in pair)):
-        for overlapped in pair:
-            if chunk_index < len(overlapped.chunks):
-                is_first = chunk_index == 0 and overlapped is pair[0]
-                _emit_chunk(
-                    emitter, rank, overlapped, chunk_index, host_waits=host_waits and is_first
-                )
-            if chunk_index == len(overlapped.chunks) - 1:
-                yield overlapped.action
+        deps[0] += deps[1]
+    # The caller sends the output of the pass that finishes first, so the ops form two runs.
+    earlier = 0 if len(pair[0].chunks) <= len(pair[1].chunks) else 1
+    later = 1 - earlier
+    num_early_turns = 2 * len(pair[earlier].chunks) - later
+    names = [str(overlapped.action) for overlapped in pair]
+    keys: list[Hashable] = [overlapped.action for overlapped in pair]
+    keys[later] = ("unfinished", pair[later].action)
+    stages = forward.action.stage, backward.action.stage
+
+    def emit_turns(start: int, stop: int | None) -> None:
+        list_ops = partial(_iter_turn_ops, emitter, pair, start, stop)
+        run = emitter.get_or_build_run((stages, start), list_ops)
+        passes = tuple(map(RunPass, names, deps, keys))
+        emitter.emit_run(PlacedRun(run, rank, passes, host_waits and not start))
+
+    emit_turns(0, num_early_turns)
+    yield pair[earlier].action
+    if num_early_turns > later:  # the other pass has had a turn
+        deps[later] = (keys[later],)
+    keys[later] = pair[later].action
+    emit_turns(num_early_turns, None)
+    yield pair[later].action
 
 
-def _emit_chunk(
-    emitter: OpEmitter, rank: int, overlapped: OverlappedPass, chunk_index: int, *, host_waits: bool
-) -> None:
-    """Emit the ops of one chunk of a pass; the last chunk takes the pass's dependency key."""
-    action = overlapped.action
-    chunk = overlapped.chunks[chunk_index]
-    ranks = (rank,)
-    is_last = chunk_index == len(overlapped.chunks) - 1
-    key: Hashable = action if is_last else (action, chunk_index)
-    deps = overlapped.deps if chunk_index == 0 else (("chunk messages", action, chunk_index - 1),)
-    sequence = _get_kernel_sequence(emitter, chunk.kernels, overlapped.phase)
-    name = str(action)
-    emitter.emit(key, PendingOp(name, ranks, "compute", sequence, deps, host_waits))
-    if chunk.messages:
-        message_name = chunk.messages[0].name
-        sequence_key = ("messages", *chunk.messages)
-        sequence = emitter.get_sequence(sequence_key, message_name, "message", *chunk.messages)
-        message_op = PendingOp(f"{message_name} of {action}", ranks, "exchange", sequence, (key,))
-        emitter.emit(("chunk messages", action, chunk_index), message_op)
-    if chunk.overlapped_kernels:
-        sequence = _get_kernel_sequence(emitter, chunk.overlapped_kernels, overlapped.phase)
-        emitter.emit(
-            ("overlapped", action, chunk_index), PendingOp(name, ranks, "compute", sequence)
-        )
+def _iter_turn_ops(
+    emitter: OpEmitter, pair: Sequence[OverlappedPass], start: int, stop: int | None
+) -> Iterator[RunOp]:
+    """Yield the ops of some turns. In each, one pass runs its next chunk."""
+    chunk_pairs = zip_longest(*(overlapped.chunks for overlapped in pair))
+    turns = (
+        (owner, chunk) for chunks in chunk_pairs for owner, chunk in enumerate(chunks) if chunk
+    )
+    for owner, chunk in islice(turns, start, stop):
+        phase = pair[owner].phase
+        yield RunOp(owner, "", "compute", _get_kernel_sequence(emitter, chunk.kernels, phase))
+        if chunk.messages:
+            name = chunk.messages[0].name
+            sequence_key = ("messages", *chunk.messages)
+            sequence = emitter.get_sequence(sequence_key, name, "message", *chunk.messages)
+            yield RunOp(owner, f"{name} of ", "exchange", sequence)
+        if chunk.overlapped_kernels:
+            sequence = _get_kernel_sequence(emitter, chunk.overlapped_kernels, phase)
+            yield RunOp(owner, "", "compute", sequence, is_chained=False)
 
 
 def _get_kernel_sequence(

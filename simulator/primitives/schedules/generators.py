@@ -138,19 +138,19 @@ class _RankScheduleBuilder:
         next_microbatch[chunk] += 1
         self.actions.append(action)
         if kind == "I":
-            self.pending_wgrads.append(action._replace(kind="W"))
+            self.pending_wgrads.append(Action(action.stage, "W", action.microbatch))
 
     def repeat(self, count: int, passes: str) -> None:
         """Append `passes` `count` times.
 
         In `F0 I1 W`, digits are chunks, and W is the oldest queued weight-gradient pass.
         """
-        for _ in range(count):
-            for word in passes.split():
-                if word == "W":
-                    self.actions.append(self.pending_wgrads.pop(0))
-                else:
-                    self.add(int(word[1]), PASS_KINDS[word[0]])
+        words = [(PASS_KINDS[word[0]], int(word[1:] or 0)) for word in passes.split()]
+        for kind, chunk in words * count:
+            if kind == "W":
+                self.actions.append(self.pending_wgrads.pop(0))
+            else:
+                self.add(chunk, kind)
 
     def finish(self) -> RankSchedule:
         """Return the rank's schedule, with the remaining weight-gradient passes at its end."""

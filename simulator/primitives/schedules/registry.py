@@ -138,6 +138,11 @@ def _bidirectional_placement(pp_size: int, _: int) -> StagePlacement:
     return tuple(tuple(sorted({rank, pp_size - 1 - rank})) for rank in range(pp_size))
 
 
+def _dualpipe_v_pattern(pp_size: int) -> SteadyStatePattern:
+    # The last rank of a deep pipeline finds its pace only after about half as many micro-batches.
+    return SteadyStatePattern(1, 2 * pp_size + max(_WGRAD_LAG, pp_size // 2 - 1))
+
+
 def _for_each_rank(
     build_rank_schedule: Callable[[int, ScheduleConfig], RankSchedule],
 ) -> Callable[[ScheduleConfig], Schedule]:
@@ -259,6 +264,6 @@ SCHEDULES: dict[str, ScheduleSpec] = {
         num_chunks=2,
         find_pairs=dualpipe_v_pairs,
         overlaps_by_default=True,
-        steady_state=lambda pp_size: SteadyStatePattern(1, 2 * pp_size + _WGRAD_LAG),
+        steady_state=_dualpipe_v_pattern,
     ),
 }
