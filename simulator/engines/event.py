@@ -43,7 +43,7 @@ def run_event_loop(graph: OpGraph) -> OpTimes:
     simulation = StepSimulation(Clock(), graph, {})
     simulation.start()
     simulation.clock.run_all()
-    return simulation.to_times()
+    return simulation.finish()
 
 
 def has_overlap(
@@ -103,6 +103,7 @@ class StepSimulation:
     """
 
     __slots__ = (
+        "arrivals",
         "blocks_host",
         "clock",
         "device_time",
@@ -146,6 +147,7 @@ class StepSimulation:
         self.end_if_idle = graph.end_if_idle
         self.successors = graph.successors
         self.blocks_host = graph.blocks_host
+        self.arrivals = graph.arrivals
         self.num_pending = graph.count_dependencies()
         now = clock.now
         self.ready = [now] * len(graph.device_time)
@@ -167,9 +169,12 @@ class StepSimulation:
         for rank in range(len(self.graph.ops_by_rank)):
             self.launch_ops(rank)
 
-    def to_times(self) -> OpTimes:
-        """Return the ready, launch and end times of all ops, as recorded so far."""
+    def finish(self) -> OpTimes:
+        """Return the ready, launch and end times of all ops. The simulation cannot go on."""
         tracker = self.overlap_tracker
+        # These refer back to the simulation. Its lists would outlive it, until the garbage
+        # collector runs again at the end of a search.
+        del self.end_op, self.overlap_tracker
         return OpTimes(
             self.ready,
             self.end,
@@ -187,10 +192,13 @@ class StepSimulation:
         rank_ops = graph.ops_by_rank[rank]
         position = self.program_counter[rank]
         free_time = self.host_free[rank]
-        while position < len(rank_ops):
+        blocks_host = self.blocks_host
+        host_time = graph.host_time
+        num_ops = len(rank_ops)
+        while position < num_ops:
             op_index = rank_ops[position]
             num_pending[op_index] -= 1
-            if graph.blocks_host[op_index]:
+            if blocks_host[op_index]:
                 self.program_counter[rank] = position
                 self.host_free[rank] = free_time
                 if num_pending[op_index] == 0:
@@ -198,7 +206,7 @@ class StepSimulation:
                 return
             if free_time > host_start[op_index]:  # noqa: PLR1730 - faster than max
                 host_start[op_index] = free_time
-            free_time += graph.host_time[op_index]
+            free_time += host_time[op_index]
             position += 1
             if num_pending[op_index] == 0:
                 self.start_op(op_index)
@@ -211,22 +219,24 @@ class StepSimulation:
         launch_time = (
             self.launch_blocking_op(op_index) if blocks_host else self.host_start[op_index]
         )
-        end_time = self.ready[op_index] + self.device_time[op_index]
+        ready_time = self.ready[op_index]
+        device_time = self.device_time[op_index]
+        end_time = ready_time + device_time
         launch_bound_end = launch_time + self.end_if_idle[op_index]
         if launch_bound_end > end_time:  # noqa: PLR1730 - faster than max
             end_time = launch_bound_end
         overlap_tracker = self.overlap_tracker
-        if self.send_fns and op_index in self.send_fns:
+        if op_index in self.send_fns:
             self.clock.call_at(end_time, self.send, op_index)
         elif overlap_tracker is None:
             self.clock.call_at(end_time, self.end_op, op_index)
         elif overlap_tracker.compute_fraction[op_index]:
-            start_time = max(self.ready[op_index], launch_time)
+            start_time = launch_time if launch_time > ready_time else ready_time  # noqa: FURB136
             overlap_tracker.start_compute(op_index, start_time, end_time)
-        elif self.device_time[op_index]:
+        elif device_time:
             self.clock.call_at(end_time, overlap_tracker.end_message, op_index)
             # A message is in flight for the last `device_time` seconds of its op.
-            start_time = end_time - self.device_time[op_index]
+            start_time = end_time - device_time
             if start_time > self.clock.now:
                 self.clock.call_at(start_time, overlap_tracker.start_message, op_index)
             else:
@@ -282,8 +292,8 @@ class StepSimulation:
         num_pending = self.num_pending
         ready = self.ready
         now = self.end[op_index] = self.clock.now
-        if op_index in self.graph.arrivals:
-            for receiver, flight_time in self.graph.arrivals[op_index]:
+        if op_index in self.arrivals:
+            for receiver, flight_time in self.arrivals[op_index]:
                 num_pending[receiver] += 1
                 self.clock.call_at(now + flight_time, self.receive, receiver)
         for successor in self.successors[op_index]:

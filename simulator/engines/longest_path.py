@@ -70,6 +70,7 @@ def _times_without_overlap(graph: OpGraph) -> OpTimes:
     successors = graph.successors
     ranks = graph.ranks
     blocks_host = graph.blocks_host
+    arrivals = graph.arrivals
     num_ops = len(device_time)
     ready = [0.0] * num_ops
     end = [-1.0] * num_ops
@@ -92,8 +93,8 @@ def _times_without_overlap(graph: OpGraph) -> OpTimes:
         if launch_bound_end > end_time:  # noqa: PLR1730 - faster than max
             end_time = launch_bound_end
         end[op_index] = end_time
-        if op_index in graph.arrivals:
-            for receiver, flight_time in graph.arrivals[op_index]:
+        if op_index in arrivals:
+            for receiver, flight_time in arrivals[op_index]:
                 ready[receiver] = max(ready[receiver], end_time + flight_time)
         for successor in successors[op_index]:
             if end_time > ready[successor]:  # noqa: PLR1730 - faster than max

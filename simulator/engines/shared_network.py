@@ -95,7 +95,7 @@ def simulate_on_shared_network(
         clock.run(until=shared_simulation.done)
     else:
         clock.run_all()
-    return simulation.to_times()
+    return simulation.finish()
 
 
 def _find_binding_links(

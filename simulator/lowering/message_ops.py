@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from itertools import accumulate, groupby
+from itertools import accumulate, chain, groupby, pairwise, repeat
 from operator import itemgetter
 from typing import NamedTuple
 from weakref import WeakKeyDictionary
@@ -21,7 +21,7 @@ from rehearsal.simulator.primitives.workload import (
     Axis,
     KernelSequence,
     Message,
-    Op,
+    OpTable,
     OverlappedMessage,
     Phase,
     Repeat,
@@ -114,46 +114,109 @@ def split_message_ops(
     return cache[options]
 
 
-def _split_workload(workload: Workload, splitter: _MessageSplitter) -> SplitWorkload:
-    steps_by_sequence = {
-        sequence: splitter.split(sequence) for sequence in {op.sequence for op in workload.ops}
+class _SplitOp(NamedTuple):
+    """The ops that replace one op, in columns.
+
+    Fields:
+        later_deps: For each op after the first concurrent ones, the offsets of the first and the
+            last op that it waits for. At most two run together: a message and its kernels.
+        final_offsets: The offsets of the last concurrent ops.
+    """
+
+    streams: list[Stream]
+    sequence_indices: list[int]
+    num_first: int
+    later_deps: list[tuple[int, int]]
+    final_offsets: range
+
+
+def _arrange_parts(
+    steps: list[_ConcurrentParts], stream: Stream, index_by_sequence: dict[KernelSequence, int]
+) -> _SplitOp:
+    """Return the ops of consecutive steps, each of which waits for all parts of the one before."""
+    parts = [part for step in steps for part in step]
+    offsets = [range(*span) for span in pairwise(accumulate(map(len, steps), initial=0))]
+    return _SplitOp(
+        streams=[part.stream or stream for part in parts],
+        sequence_indices=[
+            index_by_sequence.setdefault(part.sequence, len(index_by_sequence)) for part in parts
+        ],
+        num_first=len(steps[0]),
+        later_deps=[
+            (earlier[0], earlier[-1]) for earlier, later in pairwise(offsets) for _ in later
+        ],
+        final_offsets=offsets[-1],
+    )
+
+
+def _split_ops(workload: Workload, splitter: _MessageSplitter) -> Workload:
+    """Return the workload in which each op is replaced by its parts."""
+    table = workload.op_table
+    kinds = list(zip(table.sequence_indices, table.ranks, table.streams, strict=True))
+    steps_by_index = list(map(splitter.split, workload.sequences))
+    placed_steps = {
+        (index, ranks): splitter.bind_to_ranks(
+            workload.sequences[index], steps_by_index[index], ranks
+        )
+        for index, ranks in table.ops_by_call
     }
-    num_parts = [sum(map(len, steps_by_sequence[op.sequence])) for op in workload.ops]
-    end_indices = list(accumulate(num_parts))
+    index_by_sequence: dict[KernelSequence, int] = {}
+    split_by_kind = {
+        (index, ranks, stream): _arrange_parts(
+            placed_steps[index, ranks], stream, index_by_sequence
+        )
+        for index, ranks, stream in dict.fromkeys(kinds)
+    }
+    splits = [split_by_kind[kind] for kind in kinds]
+    sizes = [len(split.streams) for split in splits]
+    first_indices = list(accumulate(sizes, initial=0))
     final_parts = [
-        tuple(range(end - len(steps_by_sequence[op.sequence][-1]), end))
-        for op, end in zip(workload.ops, end_indices, strict=True)
+        tuple(map(first_index.__add__, split.final_offsets))
+        for split, first_index in zip(splits, first_indices, strict=False)
     ]
-    ops: list[Op] = []
-    placed_steps: dict[tuple[KernelSequence, tuple[int, ...]], list[_ConcurrentParts]] = {}
+    dependencies: list[tuple[int, ...]] = []
+    blocks_host: list[bool] = []
     # A part that moves to another stream must keep the original op's stream order.
     stream_tails: dict[tuple[int, Stream], tuple[int, ...]] = {}
-    for op, final_indices in zip(workload.ops, final_parts, strict=True):
-        deps = tuple(index for dep in op.dependencies for index in final_parts[dep])
-        for rank in op.ranks:
-            stream_tail = stream_tails.get((rank, op.stream), ())
-            if len(stream_tail) > 1 or len(steps_by_sequence[op.sequence][0]) > 1:
+    for op_index, split in enumerate(splits):
+        deps: tuple[int, ...] = ()
+        for dependency in table.dependencies[op_index]:
+            deps += final_parts[dependency]
+        stream = table.streams[op_index]
+        for rank in table.ranks[op_index]:
+            stream_tail = stream_tails.get((rank, stream), ())
+            if len(stream_tail) > 1 or split.num_first > 1:
                 deps += tuple(index for index in stream_tail if index not in deps)
-            stream_tails[rank, op.stream] = final_indices
-        host_waits = op.blocks_host
-        sequence_and_ranks = (op.sequence, op.ranks)
-        if sequence_and_ranks not in placed_steps:
-            steps = steps_by_sequence[op.sequence]
-            placed_steps[sequence_and_ranks] = splitter.bind_to_ranks(op.sequence, steps, op.ranks)
-        for concurrent_parts in placed_steps[sequence_and_ranks]:
-            first_index = len(ops)
-            for sequence, stream in concurrent_parts:
-                ops.append(Op(op.name, op.ranks, stream or op.stream, sequence, deps, host_waits))
-            # Each step waits for all concurrent parts of the previous one.
-            deps = tuple(range(first_index, len(ops)))
-            host_waits = False
+            stream_tails[rank, stream] = final_parts[op_index]
+        dependencies += [deps] * split.num_first
+        blocks_host += [table.blocks_host[op_index]] * split.num_first
+        if split.later_deps:
+            first = first_indices[op_index]
+            dependencies += [
+                (first + one,) if one == other else (first + one, first + other)
+                for one, other in split.later_deps
+            ]
+            blocks_host += [False] * len(split.later_deps)
+    split_table = OpTable(
+        labels=tuple(chain.from_iterable(map(repeat, table.names, sizes))),
+        ranks=tuple(chain.from_iterable(map(repeat, table.ranks, sizes))),
+        streams=tuple(chain.from_iterable(split.streams for split in splits)),
+        sequence_indices=tuple(chain.from_iterable(split.sequence_indices for split in splits)),
+        dependencies=dependencies,
+        blocks_host=blocks_host,
+    )
+    return Workload.from_op_table(workload.sim_ranks, split_table, tuple(index_by_sequence))
+
+
+def _split_workload(workload: Workload, splitter: _MessageSplitter) -> SplitWorkload:
+    split_workload = _split_ops(workload, splitter)
     messages = {}
     for sequence, ranks in splitter.ranks_by_sequence.items():
         ((message, _, num_calls),) = iter_leaf_items(sequence.items, sequence.phase)
         assert isinstance(message, Message)
         sim_ranks = tuple(workload.sim_ranks[rank] for rank in ranks)
         messages[sequence] = SentMessage(message, sim_ranks, int(num_calls))
-    return SplitWorkload(Workload(workload.sim_ranks, tuple(ops)), messages, splitter.merged)
+    return SplitWorkload(split_workload, messages, splitter.merged)
 
 
 @dataclass(slots=True)

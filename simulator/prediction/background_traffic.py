@@ -79,7 +79,7 @@ def simulate_contended(
         duration = max(compute_longest_path(replace(graph, overlap=None)).end)
         check_limits(_cross_traffic_costs(background, duration, routed.builder))
     if is_expanded:
-        check_limits([_expansion_cost(job, routed)])
+        check_limits([_expansion_cost(routed)])
         traffic_by_op = {
             index: _ExpandedTraffic(traffic) for index, traffic in tenant.traffic_by_op.items()
         }
@@ -98,7 +98,10 @@ def _can_run_as_flows(job: Job, routed: RoutedWorkload) -> bool:
     cluster = job.plan.cluster
     if cluster.background or cluster.shared_cores:
         return False
-    queues = {(op.ranks, op.stream) for op in job.workload.ops if op.sequence in routed.traffic}
+    table = job.workload.op_table
+    sequences = job.workload.sequences
+    kinds = set(zip(table.sequence_indices, table.ranks, table.streams, strict=True))
+    queues = {(ranks, stream) for i, ranks, stream in kinds if sequences[i] in routed.traffic}
     return len(queues) == 1 or share_links_evenly(set(routed.traffic.values()))
 
 
@@ -133,10 +136,10 @@ def simulate_collective_series(
     return _simulate_with_background(tenant, background, builder).end
 
 
-def _expansion_cost(job: Job, routed_workload: RoutedWorkload) -> SimulationCost:
+def _expansion_cost(routed_workload: RoutedWorkload) -> SimulationCost:
     """Return a lower bound on the simulator's CPU time if every message is simulated."""
-    op_traffic = (routed_workload.traffic.get(op.sequence) for op in job.workload.ops)
-    num_messages = sum(traffic.rounds.num_messages for traffic in op_traffic if traffic is not None)
+    calls = routed_workload.count_calls().items()
+    num_messages = sum(count * traffic.rounds.num_messages for traffic, count in calls)
     cause = f"each of {num_messages:,} messages would be simulated separately"
     return SimulationCost(
         num_messages * _CPU_TIME_PER_MESSAGE, "--expand", cause, "expand a smaller job"
@@ -209,8 +212,9 @@ def _build_tenant(job: Job, routed_workload: RoutedWorkload, op_graph: OpGraph) 
         is_scalar = routed_workload.messages[sequence].message.num_bytes <= MAX_SCALAR_BYTES
         if is_scalar and not op_traffic.cpu_cost.is_nonzero:
             traffic[sequence] = op_traffic.as_one_flow
-    ops = enumerate(job.workload.ops)
-    traffic_by_op = {index: traffic[op.sequence] for index, op in ops if op.sequence in traffic}
+    by_sequence = [traffic.get(sequence) for sequence in job.workload.sequences]
+    by_op = enumerate(map(by_sequence.__getitem__, job.workload.op_table.sequence_indices))
+    traffic_by_op = {index: op_traffic for index, op_traffic in by_op if op_traffic is not None}
     return NetworkTenant(op_graph, traffic_by_op, is_exact=is_exact)
 
 

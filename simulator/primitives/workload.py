@@ -9,7 +9,7 @@ Two implicit orders also apply on every rank: the ops of one stream run in the o
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
@@ -266,9 +266,12 @@ class OpTable:
         return names
 
     @cached_property
-    def call_counts(self) -> Counter[tuple[int, tuple[int, ...]]]:
-        """Number of ops for each pair of a kernel sequence's index and the ranks that run it."""
-        return Counter(zip(self.sequence_indices, self.ranks, strict=True))
+    def ops_by_call(self) -> dict[tuple[int, tuple[int, ...]], list[int]]:
+        """The ops of each pair of a kernel sequence's index and the ranks that run it."""
+        ops = defaultdict(list)
+        for op_index, call in enumerate(zip(self.sequence_indices, self.ranks, strict=True)):
+            ops[call].append(op_index)
+        return dict(ops)
 
 
 class Workload:
@@ -318,10 +321,15 @@ class Workload:
         sequence_indices = tuple(map(index_by_sequence.__getitem__, sequences))
         return OpTable(names, ranks, streams, sequence_indices, dependencies, blocks_host)
 
+    def count_ops(self) -> dict[KernelSequence, int]:
+        """Return the number of ops that run each kernel sequence."""
+        counts = Counter(self.op_table.sequence_indices)
+        return {self.sequences[index]: count for index, count in counts.items()}
+
     def iter_calls(self) -> Iterator[tuple[KernelSequence, tuple[int, ...], int]]:
         """Yield each kernel sequence, the ranks that run it, and the number of ops."""
-        for (sequence_index, ranks), count in self.op_table.call_counts.items():
-            yield self.sequences[sequence_index], ranks, count
+        for (sequence_index, ranks), ops in self.op_table.ops_by_call.items():
+            yield self.sequences[sequence_index], ranks, len(ops)
 
 
 def flatten_items(

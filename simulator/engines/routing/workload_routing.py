@@ -80,7 +80,7 @@ def has_too_many_collectives(
     """
     num_simulated, num_total = microbatches
     num_calls = 0.0
-    for sequence, num_ops in _ops_per_sequence(workload).items():
+    for sequence, num_ops in workload.count_ops().items():
         # Ops beyond a multiple of the micro-batch count run once per step.
         per_microbatch, per_step = divmod(num_ops, num_simulated)
         for item, _, count in iter_leaf_items(sequence.items, sequence.phase):
@@ -122,7 +122,7 @@ def _count_events(
     """Count the network events, messages and collective phases, of the full training step."""
     num_simulated, num_total = microbatches
     num_events = 0
-    for sequence, num_calls in _ops_per_sequence(workload).items():
+    for sequence, num_calls in workload.count_ops().items():
         if sequence not in traffic:
             continue
         call_traffic = traffic[sequence]
@@ -140,11 +140,6 @@ def _relative_event_cost(traffic: Traffic) -> int:
     """Return the cost of an event, which grows with the messages whose rates it solves again."""
     num_concurrent = traffic.rounds.num_distinct_messages // len(traffic.rounds)
     return 1 if traffic.is_sequential() else 1 + num_concurrent // _MESSAGES_PER_EVENT
-
-
-def _ops_per_sequence(workload: Workload) -> dict[KernelSequence, int]:
-    counts = Counter(workload.op_table.sequence_indices)
-    return {workload.sequences[sequence_index]: count for sequence_index, count in counts.items()}
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -166,6 +161,14 @@ class RoutedWorkload:
     merged_passes: Sequence[MergedSequence] = ()
     hash_draws: Draws = NO_DRAWS
 
+    def count_calls(self) -> Counter[Traffic]:
+        """Return how many ops send each traffic."""
+        calls: Counter[Traffic] = Counter()
+        for sequence, num_ops in self.workload.count_ops().items():
+            if sequence in self.traffic:
+                calls[self.traffic[sequence]] += num_ops
+        return calls
+
     def busiest_link_time(self, sequences: Sequence[KernelSequence]) -> Seconds:
         """Return the time that the messages of concurrent sequences need on their busiest link."""
         calls = [(self.traffic[sequence], 1) for sequence in sequences if sequence in self.traffic]
@@ -176,7 +179,7 @@ def rank_step_hashes(routed: RoutedWorkload, microbatches: tuple[int, int]) -> D
     """Rank the ECMP hashes for a step's messages. For `microbatches`, see `coarsen_traffic`."""
     num_simulated, num_total = microbatches
     calls_by_axis: dict[Axis, Counter[Traffic]] = defaultdict(Counter)
-    for sequence, num_ops in _ops_per_sequence(routed.workload).items():
+    for sequence, num_ops in routed.workload.count_ops().items():
         if sequence in routed.traffic:
             message, _, calls_per_op = routed.messages[sequence]
             per_microbatch, per_step = divmod(num_ops, num_simulated)

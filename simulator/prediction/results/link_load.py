@@ -7,7 +7,7 @@ Limits: byte counts exclude background traffic.
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
+from collections import defaultdict
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -104,8 +104,7 @@ def compute_link_bytes(step: StepExtrapolation) -> FloatArray:
 def _sum_link_bytes(job: Job, _: Timeline) -> dict[str, FloatArray]:
     """Return a job's bytes per link, in the one-key dict that `extrapolate_totals` needs."""
     routed = get_routed_workload(job)
-    traffic = routed.traffic
-    calls = Counter(traffic[op.sequence] for op in job.workload.ops if op.sequence in traffic)
+    calls = routed.count_calls()
     if not calls:
         return {"": np.zeros(len(routed.builder.router.bandwidth))}
     return {"": total_link_bytes(list(calls.items()))}

@@ -21,10 +21,10 @@ from math import inf, prod
 from rehearsal.simulator.algorithms.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.algorithms.collectives.options import DEFAULT_OPTIONS
 from rehearsal.simulator.engines.op_graph import OpGraph, OpTimes
+from rehearsal.simulator.engines.port_sharing import PortLoads
 from rehearsal.simulator.engines.shared_ports import (
-    PortLoads,
     SharedPortSimulation,
-    measure_overload,
+    iter_overloads,
 )
 from rehearsal.simulator.prediction.step.job import Job
 from rehearsal.simulator.primitives.mesh import ParallelDims
@@ -67,7 +67,7 @@ def share_nics(job: Job, graph: OpGraph, times: OpTimes) -> OpTimes:
     if bound_overload(job, graph, times) <= max_overload:
         return times
     loads = _find_port_loads(job)
-    if measure_overload(graph, times, loads) <= max_overload:
+    if all(overload <= max_overload for overload in iter_overloads(graph, times, loads)):
         return times
     sequences = job.workload.sequences
     indices = job.workload.op_table.sequence_indices
@@ -85,7 +85,7 @@ def share_nics(job: Job, graph: OpGraph, times: OpTimes) -> OpTimes:
         op_index: job.timings[sequences[indices[op_index]]].comm_time + delay
         for op_index, delay in simulation.delays.items()
     }
-    return replace(simulation.to_times(), network_time=network_time)
+    return replace(simulation.finish(), network_time=network_time)
 
 
 def _is_one_collective(sequence: KernelSequence) -> bool:
@@ -105,18 +105,19 @@ def bound_overload(job: Job, graph: OpGraph, times: OpTimes) -> Seconds:
     dims = job.cost_model.dims
     if dims.pipeline > 1 and dims.stage_stride % job.cluster.gpus_per_node:
         return inf  # stages share a node's ports
-    table = job.workload.op_table
-    ports_by_call = dict(_iter_stage_ports(job))
+    ops_by_call = job.workload.op_table.ops_by_call
     spans_by_port: dict[_Port, list[tuple[Seconds, Seconds]]] = defaultdict(list)
-    calls = zip(table.sequence_indices, table.ranks, strict=True)
-    for call, end, duration in zip(calls, times.end, graph.device_time, strict=True):
-        for port in ports_by_call[call]:
-            spans_by_port[port].append((end - duration, end))
+    for call, ports in _iter_stage_ports(job):
+        ops = ops_by_call[call]
+        duration = graph.device_time[ops[0]]
+        spans = [(end - duration, end) for end in map(times.end.__getitem__, ops)]
+        for port in ports:
+            spans_by_port[port] += spans
     return max(map(_sum_overlaps, spans_by_port.values()), default=0.0)
 
 
 def _iter_stage_ports(job: Job) -> Iterator[tuple[_Call, set[_Port]]]:
-    """Yield each kind of op with the ports that it may use, as if each stage were one node."""
+    """Yield each kind of op that may use ports, with those, as if each stage were one node."""
     workload = job.workload
     dims = job.cost_model.dims
     local_axes = {
@@ -125,7 +126,7 @@ def _iter_stage_ports(job: Job) -> Iterator[tuple[_Call, set[_Port]]]:
         if job.cluster.gpus_per_node % prod(dims.device_layout(axis)) == 0
     }
     messages = list_sequence_messages(workload.sequences)
-    for index, ranks in workload.op_table.call_counts:
+    for index, ranks in workload.op_table.ops_by_call:
         ports: set[_Port] = set()
         for message, _ in messages[index]:
             if message.axis in local_axes:
@@ -137,7 +138,8 @@ def _iter_stage_ports(job: Job) -> Iterator[tuple[_Call, set[_Port]]]:
             for rank in ranks:
                 stage = workload.sim_ranks[rank].pipeline
                 ports |= {(stage, "out"), (stage, "in")}
-        yield (index, ranks), ports
+        if ports:
+            yield (index, ranks), ports
 
 
 def _sum_overlaps(spans: list[tuple[Seconds, Seconds]]) -> Seconds:
@@ -172,22 +174,22 @@ def _host_time(job: Job) -> Seconds:
     from rehearsal.simulator.engines.network.traffic import busiest_host_time  # noqa: PLC0415 - NumPy
 
     assert job.routed is not None
-    sequences = job.workload.sequences
-    traffic = job.routed.traffic
-    counts = Counter(job.workload.op_table.sequence_indices).items()
-    calls = [(traffic[sequences[i]], count) for i, count in counts if sequences[i] in traffic]
+    calls = list(job.routed.count_calls().items())
     return busiest_host_time(calls) if calls else 0.0
 
 
 def _find_port_loads(job: Job) -> PortLoads:
     """Return the fraction of each node's NIC bandwidth that each op needs while it runs."""
-    table = job.workload.op_table
-    loads_by_call = dict[_Call, dict[Hashable, Ratio]]()
+    ops_by_call = job.workload.op_table.ops_by_call
+    loads_by_op: dict[int, dict[Hashable, Ratio]] = {}
+    numbers: dict[_Port, int] = {}  # which are faster to look up than pairs
     for call, port_times in _iter_port_times(job):
         time = job.timings[job.workload.sequences[call[0]]].device_time
-        loads_by_call[call] = {port: port_time / time for port, port_time in port_times.items()}
-    calls = enumerate(zip(table.sequence_indices, table.ranks, strict=True))
-    return {op_index: loads_by_call[call] for op_index, call in calls if call in loads_by_call}
+        loads: dict[Hashable, Ratio] = {
+            numbers.setdefault(port, len(numbers)): used / time for port, used in port_times.items()
+        }
+        loads_by_op |= dict.fromkeys(ops_by_call[call], loads)
+    return loads_by_op
 
 
 def count_busiest_port_bytes(job: Job) -> Bytes:
@@ -195,7 +197,7 @@ def count_busiest_port_bytes(job: Job) -> Bytes:
     totals: dict[_Port, Seconds] = defaultdict(float)
     for call, port_times in _iter_port_times(job):
         for port, time in port_times.items():
-            totals[port] += job.workload.op_table.call_counts[call] * time
+            totals[port] += len(job.workload.op_table.ops_by_call[call]) * time
     return max(totals.values(), default=0.0) * _port_bandwidth(job)
 
 
@@ -227,7 +229,7 @@ def _iter_port_bytes(job: Job) -> Iterator[tuple[_Call, dict[_Port, Bytes]]]:
     dims = job.cost_model.dims
     gpus_per_node = job.cluster.gpus_per_node
     max_ranks = _count_distinct_ranks(dims, gpus_per_node)
-    for index, ranks in job.workload.op_table.call_counts:
+    for index, ranks in job.workload.op_table.ops_by_call:
         port_bytes: dict[_Port, Bytes] = defaultdict(float)
         sizes = _iter_sizes(job.cost_model, job.workload.sequences[index])
         sim_ranks = map(job.workload.sim_ranks.__getitem__, ranks)

@@ -71,5 +71,4 @@ def _list_placed_messages(job: Job) -> NodeMessages:
 
 
 def _count_calls(job: Job) -> Counter[Traffic]:
-    traffic = job.routed.traffic if job.routed else {}
-    return Counter(traffic[op.sequence] for op in job.workload.ops if op.sequence in traffic)
+    return job.routed.count_calls() if job.routed else Counter()
