@@ -23,10 +23,11 @@ from rehearsal.simulator.primitives.schedules.actions import Schedule
 from rehearsal.simulator.primitives.workload import Workload
 from rehearsal.simulator.process.resource_limits import SimulationCost, check_limits
 
+MAX_CACHED_OPS = 250_000
+"""Of all cached workloads, if there are more than the minimum; enough for most searches."""
 _MAX_CACHED_PASSES = 20_000  # a longer step is not cached
 _MIN_WORKLOADS = 16
 _MAX_WORKLOADS = 256
-_MAX_CACHED_OPS = 50_000  # of all workloads, if there are more than the minimum
 # Lower bounds on the simulator's own CPU time [s] and memory [B].
 _COST_PER_PASS = 4e-6, 500.0
 _COST_PER_PIPELINED_PASS = 10e-6, 1.1e3
@@ -134,7 +135,7 @@ def _evict_workloads() -> None:
         if workload.op_table not in tables:
             tables.add(workload.op_table)
             num_ops += len(workload.op_table.ranks)
-        if age >= _MAX_WORKLOADS or (age >= _MIN_WORKLOADS and num_ops > _MAX_CACHED_OPS):
+        if age >= _MAX_WORKLOADS or (age >= _MIN_WORKLOADS and num_ops > MAX_CACHED_OPS):
             _workloads.pop(key, None)
 
 

@@ -364,10 +364,8 @@ class Plan(PlanFile):
 
     @property
     def has_files(self) -> bool:
-        """Whether the plan may depend on external files, which can change."""
-        cluster = self.cluster
-        has_arrays = bool(cluster.groups or cluster.stragglers or cluster.background)
-        return has_arrays or has_files(vars(self))
+        """Whether the plan depends on external files, which can change."""
+        return has_files(vars(self))
 
     def _tables_without_derived_values(self) -> dict[str, Any]:
         """Return the plan's sections as dicts, with defaults but without derived values."""

@@ -23,7 +23,6 @@ from rehearsal.simulator.prediction.results.data_loading import data_loader_wait
 from rehearsal.simulator.prediction.results.prediction import Prediction, get_resolved_plan
 from rehearsal.simulator.prediction.step.job import Job
 from rehearsal.simulator.prediction.step.op_timings import estimate_timings, share_server_links
-from rehearsal.simulator.prediction.step.simulated_step import MAX_CACHED_OPS
 from rehearsal.simulator.prediction.step.step_time import step_time
 from rehearsal.simulator.primitives.workload import KernelSequence, Workload
 from rehearsal.simulator.timing.cache import IdentityKey
@@ -33,6 +32,7 @@ from rehearsal.simulator.timing.effective_link_rates import nic_bandwidth
 from rehearsal.simulator.timing.op_timing import OpTiming
 from rehearsal.units import BytesPerSecond, Ratio, Seconds
 
+_MAX_CACHED_OPS = 5000  # of one job
 _MIN_EXTRAPOLATED_CHANGE: Ratio = 0.005  # a smaller one of the short step stands for the long one
 
 
@@ -184,7 +184,7 @@ def _find_path(job: Job, variation: Variation | None) -> _Path:
     key = _JobKey(job.workload, IdentityKey(job.cost_model), job)
     # The cache would keep a topology graph or a huge workload alive.
     is_cached = (
-        not (job.routed or job.cost_models) and len(job.workload.op_table.ranks) <= MAX_CACHED_OPS
+        not (job.routed or job.cost_models) and len(job.workload.op_table.ranks) <= _MAX_CACHED_OPS
     )
     return (_time_path if is_cached else _time_path.__wrapped__)(key, variation)
 

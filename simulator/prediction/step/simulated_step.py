@@ -1,30 +1,35 @@
 """Run the ops of a job on an engine.
 
-Recent small steps are cached, because plans that differ only in their global batch size, or in
-keys such as a price, are extrapolated from the same short step.
+Recent steps are cached, because plans that differ only in their global batch size, or in keys such
+as a price, are extrapolated from the same short step. A search also comes back to its best layouts,
+for their ranges.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from functools import lru_cache
+from functools import partial
 from typing import NamedTuple
 
 from rehearsal.simulator.engines.event import simulate_events
 from rehearsal.simulator.engines.longest_path import compute_longest_path
 from rehearsal.simulator.engines.op_dependencies import get_workload_order
 from rehearsal.simulator.engines.op_graph import OpGraph, OpTimes, raise_deadlock
+from rehearsal.simulator.lowering.cache import MAX_CACHED_OPS
 from rehearsal.simulator.prediction.step.job import Job, build_job_graph
 from rehearsal.simulator.prediction.step.nic_contention import share_nics
 from rehearsal.simulator.prediction.step.step_time import step_time
 from rehearsal.simulator.primitives.workload import KernelSequence, Workload
+from rehearsal.simulator.process.bounded_cache import BoundedCache
 from rehearsal.simulator.timing.cost_model import CostModel
 from rehearsal.simulator.timing.node_costs import CostModels
 from rehearsal.simulator.timing.op_timing import OpTiming
-from rehearsal.units import Count, Seconds
+from rehearsal.units import Bytes, Count, Seconds
 
-MAX_CACHED_OPS = 5000
+_BYTES_PER_OP: Bytes = 600  # with its workload, which an entry keeps alive
+_MIN_OPS_PER_ENTRY = 4000  # steps of one workload have one hash, so there must not be many
+_STEPS = BoundedCache(max_bytes=_BYTES_PER_OP * MAX_CACHED_OPS)
 
 
 class SimulatedStep(NamedTuple):
@@ -62,9 +67,11 @@ def run_ops(job: Job, engine: Callable[[OpGraph], OpTimes] = compute_longest_pat
     key = _GraphKey(job.workload, job.timings, job.cost_model, job.cost_models, cores, job)
     if engine is compute_longest_path and not cores and _needs_event_loop(job):
         engine = simulate_events  # the same loop, so both engines find one cache entry
-    # The cache would keep a topology graph or a huge workload alive.
-    is_large = job.routed is not None or len(job.workload.op_table.ranks) > MAX_CACHED_OPS
-    graph, times = (_run_graph.__wrapped__ if is_large else _run_graph)(key, engine)
+    run = partial(_run_graph, key, engine)
+    num_ops = max(len(job.workload.op_table.ranks), _MIN_OPS_PER_ENTRY)
+    if job.routed is not None or num_ops > MAX_CACHED_OPS / 2:
+        return SimulatedStep(job, *run())  # the cache would keep a graph or a huge workload alive
+    graph, times = _STEPS.look_up((key, engine), run, lambda _: _BYTES_PER_OP * num_ops)
     return SimulatedStep(job, graph, times)
 
 
@@ -76,7 +83,6 @@ def _needs_event_loop(job: Job) -> bool:
     return job.profile.overlap_slowdown > 0 and not is_serialized
 
 
-@lru_cache(maxsize=32)
 def _run_graph(key: _GraphKey, engine: Callable[[OpGraph], OpTimes]) -> tuple[OpGraph, OpTimes]:
     graph = build_job_graph(key.job)
     times = engine(graph)

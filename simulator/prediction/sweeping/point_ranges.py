@@ -76,7 +76,7 @@ def reading_at_once(*, all_ranges: bool = False) -> Iterator[None]:
 
 
 def _add_uncertainty(plan: ResolvedPlan, metrics: PointMetrics, engine: Engine) -> PointMetrics:
-    result = Baseline(engine).predict(plan).prediction
+    result = predict(plan, engine=engine)  # as before, so that its steps may still be cached
     return replace(metrics, uncertainty=find_uncertainty(result))
 
 

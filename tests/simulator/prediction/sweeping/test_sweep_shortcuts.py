@@ -67,7 +67,7 @@ def test_ranges_of_a_sweep_lower_nothing_again(monkeypatch):
 
 
 def test_only_a_few_large_workloads_stay_cached(monkeypatch):
-    monkeypatch.setattr(cache, "_MAX_CACHED_OPS", 1)
+    monkeypatch.setattr(cache, "MAX_CACHED_OPS", 1)
     scale(SMALL, {"sequence_length": range(33, 673, 32)}, fresh=True)
     assert len(cache._workloads) == cache._MIN_WORKLOADS
 
