@@ -28,12 +28,12 @@ _TRUSTED_OWNERS = frozenset(
     }
 )
 _OWNER_BY_LEGACY_ID = {
-    r"bert-(base|large)-[\w-]+": "google-bert",
-    r"distil(bert-base-[\w-]+|gpt2|roberta-base)": "distilbert",
-    r"(xlm-)?roberta-(base|large)(-mnli)?": "FacebookAI",
-    r"t5-(small|base|large|3b|11b)": "google-t5",
-    r"albert-(base|x{0,2}large)-v[12]": "albert",
-    r"camembert-base": "almanach",
+    re.compile(r"bert-(base|large)-[\w-]+"): "google-bert",
+    re.compile(r"distil(bert-base-[\w-]+|gpt2|roberta-base)"): "distilbert",
+    re.compile(r"(xlm-)?roberta-(base|large)(-mnli)?"): "FacebookAI",
+    re.compile(r"t5-(small|base|large|3b|11b)"): "google-t5",
+    re.compile(r"albert-(base|x{0,2}large)-v[12]"): "albert",
+    re.compile(r"camembert-base"): "almanach",
 }
 """The repositories that had no owner until 2024. The Hub still redirects their old ids."""
 _FINE_TUNE_SUFFIXES = re.compile(
@@ -130,9 +130,7 @@ def add_legacy_owner(name: str) -> str:
     >>> add_legacy_owner("t5-small"), add_legacy_owner("llama3-8b")
     ('google-t5/t5-small', 'llama3-8b')
     """
-    owners = (
-        owner for pattern, owner in _OWNER_BY_LEGACY_ID.items() if re.fullmatch(pattern, name)
-    )
+    owners = [owner for pattern, owner in _OWNER_BY_LEGACY_ID.items() if pattern.fullmatch(name)]
     return "/".join([*owners, name])
 
 

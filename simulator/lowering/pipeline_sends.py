@@ -12,9 +12,11 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from rehearsal.simulator.lowering.stage_partition import PipelineStage
+from rehearsal.simulator.planning.libraries.traits import Traits
 from rehearsal.simulator.planning.post_training.objectives import runs_reference_in_step
 from rehearsal.simulator.planning.post_training.role_plans import derive_role_plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.sections.parallelism import ParallelismSection
 from rehearsal.simulator.primitives.schedules.actions import Action
 from rehearsal.simulator.primitives.workload import Message, Stream
 from rehearsal.units import Bytes
@@ -62,15 +64,14 @@ def boundary_activation_bytes(plan: ResolvedPlan, stage: PipelineStage) -> Bytes
     """Return the activation bytes that a TP rank sends to the next stage."""
     num_elements = stage.layers[-1].output_elements * plan.timing_shard_spec.samples
     activation_bytes = plan.dtype_bytes * num_elements
-    if sends_activation_shards(plan):
+    if sends_activation_shards(plan.parallelism, plan.traits):
         return activation_bytes / plan.parallelism.tensor
     return activation_bytes
 
 
-def sends_activation_shards(plan: ResolvedPlan) -> bool:
+def sends_activation_shards(parallelism: ParallelismSection, traits: Traits) -> bool:
     """Return whether each TP rank sends only its shard to the next stage."""
-    parallelism = plan.parallelism
     is_scattered = parallelism.scatter_sends
     if is_scattered is None:
-        is_scattered = plan.traits.scatters_sends
+        is_scattered = traits.scatters_sends
     return is_scattered or parallelism.sequence

@@ -14,13 +14,14 @@ Source: Megatron-LM @d98e8a64, `core/fp8_utils.py`, `post_all_gather_processing`
 from __future__ import annotations
 
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.specs.shard_spec import build_quantization_spec
 from rehearsal.simulator.planning.specs.sharding import quantized_param_fraction, stores_fp8_params
 from rehearsal.units import Bytes
 
 
 def quantized_copy_bytes(plan: ResolvedPlan) -> Bytes:
     """Return what the block-scaled copies add per model parameter [B]."""
-    quantization = plan.shard_spec.quantization
+    quantization = build_quantization_spec(plan.source)
     if quantization is None or not quantization.is_cached:
         return 0.0
     replaced_bytes = plan.dtype_bytes if stores_fp8_params(plan.source) else 0

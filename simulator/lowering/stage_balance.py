@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import lru_cache
 from itertools import accumulate, pairwise
 from math import inf
 from typing import NamedTuple
@@ -24,6 +25,7 @@ class StageCost(NamedTuple):
     max_blocks: int
 
 
+@lru_cache(maxsize=1024)  # the layouts of a search share a few sets of relative times
 def balance_stages(
     block_times: tuple[Seconds, ...],
     num_stages: int,
@@ -66,13 +68,15 @@ def split_blocks(stages: Sequence[StageCost]) -> tuple[int, ...]:
     num_blocks = len(stages[0].prefix_times) - 1
     bottlenecks = [[0.0, *[inf] * num_blocks]]
     fewest = most = 0  # of the blocks that the earlier stages can hold
+    num_reserved = sum(stage.min_blocks for stage in stages)  # for the later stages
     for prefix_time, extra_time, min_blocks, max_blocks in stages:
         if max_blocks < min_blocks:
             return ()
         bottleneck = bottlenecks[-1]
         next_bottleneck = [inf] * (num_blocks + 1)
+        num_reserved -= min_blocks
         i = fewest
-        for j in range(fewest + min_blocks, min(most + max_blocks, num_blocks) + 1):
+        for j in range(fewest + min_blocks, min(most + max_blocks, num_blocks - num_reserved) + 1):
             i = max(i, j - max_blocks)
             last = min(j - min_blocks, most)
             # The first term rises with i and the second falls, so the best split is where they

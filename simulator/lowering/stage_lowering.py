@@ -330,7 +330,7 @@ def _build_receive_items(plan: ResolvedPlan) -> tuple[SequenceItem, ...]:
     all-gather.
     """
     needs_gather = plan.parallelism.tensor > 1 and not plan.parallelism.sequence
-    if not needs_gather or not sends_activation_shards(plan):
+    if not needs_gather or not sends_activation_shards(plan.parallelism, plan.traits):
         return ()
     if plan.built_model.smallest_spatial_output is not None:
         return ()

@@ -202,6 +202,17 @@ def estimate_layer_memory(  # noqa: PLR0913 - independent settings of a layer
         saved_bytes += ulysses_saved
     if layer.measurements:
         return _captured_layer_memory(layer, shard, saved_bytes)
+    if layer.is_block and recompute != "none":  # the gradients are the same in all modes
+        plain = estimate_layer_memory(
+            layer,
+            shard,
+            recompute="none",
+            loss_copies=loss_copies,
+            cp_method=cp_method,
+            shards_saved_input=shards_saved_input,
+            loss=loss,
+        )
+        return plain._replace(saved=saved_bytes, recomputed=max(plain.saved - saved_bytes, 0.0))
     activation_grads = weight_grad = backward_peak = 0.0
     for operator, operator_shard in iter_operator_shards(layer, shard):
         transient_bytes = activation_grad_bytes(operator, operator_shard, cp_method)

@@ -80,7 +80,7 @@ def find_peak(
 ) -> PeakMemory:
     """Return the peak GPU memory of a plan under its pipeline schedule.
 
-    The search covers the pipeline `ranks`, by default all of them. It ends at the first rank that
+    The search covers the pipeline `ranks`, by default all of them. It ends once a rank
     needs more than `limit` bytes. The result is cached across networks.
     """
     profile = job.cost_model.profile
@@ -149,13 +149,15 @@ class _PeakKey:
 def _cached_peak(key: _PeakKey, ranks: tuple[int, ...] | None) -> PeakMemory:
     # Footprints depend on neither the schedule nor the limit, so all of those share an entry.
     tracker, resident, candidate_ranks = _build_footprints(replace(key, schedule=(), limit=inf))
+    first, *others = ranks or candidate_ranks
     peaks = []
-    for rank in ranks or candidate_ranks:
+    # If any rank is over the limit, one at an end of the pipeline usually is.
+    for rank in (first, *reversed(others)):
         peak = _find_rank_peak(key.job, rank, tracker, resident[rank])
         peaks.append(_scale_transients(peak, *key.constants[:2]))
         if peaks[-1].breakdown.total > key.limit:
             break
-    return max(peaks, key=lambda peak: peak.breakdown.total)
+    return max(peaks, key=lambda peak: (peak.breakdown.total, -peak.rank))
 
 
 @lru_cache(maxsize=64)

@@ -620,8 +620,6 @@ class CostModel:
     def _build_group(
         self, axis: Axis, pair: tuple[int, int], pattern: Pattern, senders: range | None
     ) -> CommGroup:
-        if pattern == "all-to-all":
-            return build_all_to_all_group(axis, self.dims, self.cluster, self.profile)
         placement = compute_placement(axis, self.dims, self.cluster.gpus_per_node, pair, senders)
         if (group := self._group_cache.get(placement)) is None:
             group = build_comm_group(placement, self.cluster, self.profile)
@@ -629,6 +627,8 @@ class CostModel:
             if placement.axis in SMALL_MESSAGE_AXES and not self._has_selection_model:
                 group = replace(group, protocol_params=())
             self._group_cache[placement] = group
+        if pattern == "all-to-all":
+            return build_all_to_all_group(group, axis, self.dims, self.cluster, self.profile)
         return group
 
 

@@ -544,9 +544,9 @@ def _max_inter_node_flows(
 
 
 def build_all_to_all_group(
-    axis: Axis, dims: ParallelDims, cluster: Cluster, profile: Profile
+    ring_group: CommGroup, axis: Axis, dims: ParallelDims, cluster: Cluster, profile: Profile
 ) -> CommGroup:
-    """Build the worst-placed group of an axis while all groups run an all-to-all.
+    """Adapt the worst-placed group of an axis to all groups running an all-to-all.
 
     1 / bandwidth = max(1 / fabric rate, inter-node fraction / NIC rate)
 
@@ -557,7 +557,6 @@ def build_all_to_all_group(
     Limits: each block is a separate message, with one protocol. Intra-node and inter-node sends
     overlap.
     """
-    ring_group = build_axis_group(axis, dims, cluster, profile)
     group_layout = dims.device_layout(axis)
     gpus_per_node = cluster.gpus_per_node
     group_size = group_layout.ranks

@@ -184,9 +184,9 @@ class NodeCosts:
         # Ops of one sequence on the same kinds of node share a timing, wherever their ranks are.
         kinds_by_ranks = {
             ranks: self._find_op_kinds([workload.sim_ranks[rank] for rank in ranks])
-            for ranks in {ranks for _, ranks in table.call_counts}
+            for ranks in {ranks for _, ranks in table.ops_by_call}
         }
-        for index, ranks in table.call_counts:
+        for index, ranks in table.ops_by_call:
             sequence = workload.sequences[index]
             kinds, with_peers = kinds_by_ranks[ranks]
             if with_peers != kinds and self._waits_for_peers(sequence):

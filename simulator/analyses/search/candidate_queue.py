@@ -9,7 +9,7 @@ starting layouts on to the neighbours of every layout that is nearly as fast as 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from heapq import heappop, heappush
@@ -21,12 +21,15 @@ from typing import Any
 from rehearsal.simulator.analyses.search.layout_estimator import LayoutEstimate, LayoutEstimator
 from rehearsal.simulator.analyses.search.mixed_estimator import build_estimator
 from rehearsal.simulator.analyses.search.parallel_layout import Layout
+from rehearsal.simulator.analyses.search.pipeline_estimate import PipelineEstimate
 from rehearsal.simulator.analyses.search.prune_reasons import OUT_OF_MEMORY
 from rehearsal.simulator.analyses.search.request import SearchRequest
 from rehearsal.simulator.analyses.search.space import LayerLayout, SearchSpace
+from rehearsal.simulator.prediction.results.lazy_fields import compute_once
 from rehearsal.units import Bytes, Ratio, Seconds
 
 Candidate = tuple[Layout, LayoutEstimate]
+_Push = Callable[[Seconds, Callable[[Layout], None], Layout], None]
 
 MEMORY_TOLERANCE: Ratio = 1.03
 """Factor by which a memory estimate may be too high."""
@@ -122,41 +125,24 @@ class CandidateQueue:
                     if self._space.supports(variant, ("schedule",)):
                         time = min(time, self.estimator.bound_time(variant))
             excess = self.estimator.bound_activations(layout) / self._memory_limit
-            action = partial(self._queue_sharded, time)
             if excess > 1:  # it can only lead to its neighbours; see `_queue_oom_neighbours`
-                self._push(time * excess**2, action, layout)
+                self._push(time * excess**2, self._queue_schedules, layout)
             else:
-                self._push_early(time, action, layout)
+                self._push_early(time, self._queue_schedules, layout)
 
-    def _queue_sharded(self, bound: Seconds, layout: Layout) -> None:
-        """Queue a layout if it may fit, adding the least time of data parallelism to `bound`."""
+    def _queue_schedules(self, layout: Layout) -> None:
+        """Queue a layout with each schedule that may fit, by a lower bound on its passes' time."""
         estimator = self.estimator
-        ideal_pipeline = self.estimator.estimate_ideal_pipeline(layout)
-        shardings = [
-            layout._replace(zero=zero, shard=shard) for zero, shard in self._space.shardings(layout)
-        ]
-        memories = [estimator.peak_memory(sharded, ideal_pipeline) for sharded in shardings]
-        min_memory = min(memories, default=inf)
+        ideal_pipeline = estimator.estimate_ideal_pipeline(layout)
+        leanest = self._measure_leanest(layout, ideal_pipeline)
+        min_memory = min(leanest.values(), default=inf)
         if min_memory > self._memory_limit:
-            self._pruned[OUT_OF_MEMORY] += len(shardings)
+            self._pruned[OUT_OF_MEMORY] += len(self._space.shardings(layout))
             self._queue_oom_neighbours(ideal_pipeline.time, min_memory, layout)
             return
-        interleaved = self._space.with_max_interleaving(layout)
-        overhead = -ideal_pipeline.time + min(
-            estimator.step_time(variant, ideal_pipeline)
-            for sharded, memory in zip(shardings, memories, strict=True)
-            if memory <= self._memory_limit
-            for variant in {sharded, interleaved._replace(zero=sharded.zero, shard=sharded.shard)}
-        )
         (rank,) = ideal_pipeline.ranks
         activation_bytes = rank.activation_bytes * rank.capacity_ratio
         activation_budget = self._memory_limit - min_memory + activation_bytes
-        action = partial(self._queue_schedules, overhead, activation_budget)
-        self._push_early(bound + overhead, action, layout)
-
-    def _queue_schedules(self, overhead: Seconds, activation_budget: Bytes, layout: Layout) -> None:
-        """Queue a layout with each pipeline schedule, keyed by a lower bound on its step time."""
-        estimator = self.estimator
         fitting_variants = [
             variant
             for variant in self._space.schedules(layout)
@@ -169,10 +155,53 @@ class CandidateQueue:
             if variant.schedule in _STANDARD_SCHEDULES and variant.chunks <= 4
         ]
         early_variants = standard_variants[-1:] or fitting_variants[:1]
+        # Timing the collectives costs most, and the passes alone rule out most layouts.
+        get_overhead = compute_once(partial(self._bound_overhead, layout, ideal_pipeline, leanest))
         for variant in fitting_variants:
             push = self._push_early if variant in early_variants else self._push
-            bound = estimator.bound_time(variant, has_sends=True) + overhead
-            push(bound, self._queue_complete_layouts, variant)
+            bound = estimator.bound_time(variant, has_sends=True)
+            push(bound, partial(self._queue_with_overhead, push, bound, get_overhead), variant)
+
+    def _queue_with_overhead(
+        self, push: _Push, bound: Seconds, get_overhead: Callable[[], Seconds], layout: Layout
+    ) -> None:
+        push(bound + get_overhead(), self._queue_complete_layouts, layout)
+
+    def _bound_overhead(
+        self, layout: Layout, ideal_pipeline: PipelineEstimate, leanest: Mapping[Layout, Bytes]
+    ) -> Seconds:
+        """Return the least time that data parallelism adds to the passes of a layout that fits."""
+        interleaved = self._space.with_max_interleaving(layout)
+        variants = [sharded for sharded, _ in self._list_fitting(layout, ideal_pipeline, leanest)]
+        if interleaved != layout:
+            variants += [
+                interleaved._replace(zero=each.zero, shard=each.shard) for each in variants
+            ]
+        time = min(self.estimator.step_time(variant, ideal_pipeline) for variant in variants)
+        return time - ideal_pipeline.time
+
+    def _measure_leanest(self, layout: Layout, pipeline: PipelineEstimate) -> dict[Layout, Bytes]:
+        """Return the peak memory of each ZeRO stage with its largest shard group."""
+        largest_groups: dict[int, int | None] = {}
+        for zero, shard in self._space.shardings(layout):
+            if zero not in largest_groups or (shard or 0) > (largest_groups[zero] or 0):
+                largest_groups[zero] = shard
+        leanest = (layout._replace(zero=zero, shard=size) for zero, size in largest_groups.items())
+        return {sharded: self.estimator.peak_memory(sharded, pipeline) for sharded in leanest}
+
+    def _list_fitting(
+        self, layout: Layout, pipeline: PipelineEstimate, leanest: Mapping[Layout, Bytes]
+    ) -> list[tuple[Layout, Bytes]]:
+        """Return a layout with each sharding that fits, and its peak, given `_measure_leanest`."""
+        stages = {each.zero for each, memory in leanest.items() if memory <= self._memory_limit}
+        fitting = []
+        for zero, shard in self._space.shardings(layout):
+            if zero in stages:
+                sharded = layout._replace(zero=zero, shard=shard)
+                memory = leanest.get(sharded) or self.estimator.peak_memory(sharded, pipeline)
+                if memory <= self._memory_limit:
+                    fitting.append((sharded, memory))
+        return fitting
 
     def _queue_complete_layouts(self, layout: Layout) -> None:
         """Queue a layout with each split of layers into stages and each ZeRO sharding option."""
@@ -202,21 +231,17 @@ class CandidateQueue:
     def _queue_shardings(self, layout: Layout) -> None:
         if (pipeline := self.estimator.estimate_layout_pipeline(layout)) is None:
             return
-        min_memory = inf
-        for zero, shard in self._space.shardings(layout):
-            sharded = layout._replace(zero=zero, shard=shard)
-            memory = self.estimator.peak_memory(sharded, pipeline)
-            min_memory = min(min_memory, memory)
-            if memory > self._memory_limit:
-                self._pruned[OUT_OF_MEMORY] += 1
-                continue
+        leanest = self._measure_leanest(layout, pipeline)
+        fitting = self._list_fitting(layout, pipeline, leanest)
+        self._pruned[OUT_OF_MEMORY] += len(self._space.shardings(layout)) - len(fitting)
+        for sharded, memory in fitting:
             time = self.estimator.step_time(sharded, pipeline)
             self._push(time, None, (sharded, LayoutEstimate(time, memory, pipeline.time)))
             self._queue_neighbours(time, layout)
-            # A layout fits, so raise the cap, unless the search was stopped (0).
+        if fitting:  # raise the cap, unless the search was stopped (0)
             self._max_visited = self._max_visited and self._max_layer_layouts
-        if min_memory > self._memory_limit:
-            self._queue_oom_neighbours(pipeline.time, min_memory, layout)
+        else:
+            self._queue_oom_neighbours(pipeline.time, min(leanest.values(), default=inf), layout)
 
     def stage_variants(self, layout: Layout) -> list[Layout]:
         """Return `layout` with each allowed split of transformer blocks into pipeline stages."""

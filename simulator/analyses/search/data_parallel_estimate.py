@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable
 from functools import cached_property
+from operator import attrgetter
 
 from rehearsal.simulator.analyses.search.layer_costs import CostColumn, LayerCosts
 from rehearsal.simulator.analyses.search.parallel_layout import Layout
@@ -32,7 +33,7 @@ from rehearsal.simulator.planning.precision.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.primitives.workload import Axis, Message, Pattern, Repeat
 from rehearsal.simulator.timing.cost_model import CostModel
-from rehearsal.units import Bytes, Count, Seconds
+from rehearsal.units import Bytes, Count, Ratio, Seconds
 
 
 def _compute_state_bytes_per_param(plan: ResolvedPlan) -> tuple[Bytes, Bytes]:
@@ -74,6 +75,7 @@ class ShardingEstimate:
         )
         self._state_bytes_per_param = _compute_state_bytes_per_param(plan)
         self._update_bytes_per_param = plan.optimizer.temp_bytes
+        self._frozen_copies = self._count_frozen_copies()
 
         # The estimate treats all blocks as equal to their mean, and all ranks likewise.
         block_costs = costs.prefix_sums[costs.block_end] - costs.prefix_sums[costs.block_start]
@@ -94,15 +96,22 @@ class ShardingEstimate:
             min(bucket_params, stage_params) if plan.synchronization.overlap else stage_params
         )
         frozen_block_bytes = float(block_costs[CostColumn.FROZEN_BYTES]) / max(costs.num_blocks, 1)
-        self._gathered_block_bytes = self._dtype_bytes * self._params_per_block + frozen_block_bytes
+        block_bytes = self._dtype_bytes * self._params_per_block + frozen_block_bytes
+        parallelism = plan.parallelism
+        # At its peak, ZeRO-3 holds the current block and the prefetched one, or else all of them.
+        self._prefetched_bytes = self._gathered_bytes_per_param = 0.0
         if self._zero_stage == 3:
-            self._params_per_collective = self._gathered_block_bytes / self._dtype_bytes
+            self._params_per_collective = block_bytes / self._dtype_bytes
+            if parallelism.reshard or parallelism.pipeline == 1:
+                self._prefetched_bytes = 2 * block_bytes
+            else:
+                self._gathered_bytes_per_param = self._dtype_bytes
+        self._reduces_each = parallelism.reduce_each
+        if self._reduces_each is None:
+            self._reduces_each = parallelism.pipeline == 1
 
     def _reduces_every_microbatch(self, num_microbatches: Count) -> bool:
-        is_requested = self._plan.parallelism.reduce_each
-        if is_requested is None:
-            is_requested = self._plan.parallelism.pipeline == 1
-        return self._zero_stage > 1 and (is_requested or num_microbatches == 1)
+        return self._zero_stage > 1 and (self._reduces_each or num_microbatches == 1)
 
     def _num_updated_params(self, rank: RankMemory) -> Count:
         num_dense_params = rank.num_parameters - rank.num_expert_parameters
@@ -111,36 +120,26 @@ class ShardingEstimate:
             + rank.num_expert_parameters / self._shard_sizes[1]
         )
 
-    def _frozen_bytes(self, rank: RankMemory) -> Bytes:
-        """Return the size of one GPU's shard of a rank's frozen weights [B]."""
-        if self._plan.training.offload_parameters:
-            return 0.0
+    def _count_frozen_copies(self) -> tuple[Ratio, Ratio]:
+        """Return what one GPU stores per byte of a rank's frozen dense and expert weights."""
+        plan = self._plan
+        if plan.training.offload_parameters:
+            return 0.0, 0.0
+        copies = self._sharding.weight_copies if self._sharding else 1
+        is_quantized = plan.model.quantization not in {None, "none"}
+        # With bitsandbytes this is a lower bound: the few unquantized weights are larger.
+        if not (is_quantized or (plan.has_upcast_frozen_weights and plan.uses_bitsandbytes)):
+            copies *= plan.frozen_dtype_bytes / plan.dtype_bytes
         dense_shards, expert_shards = self._shard_sizes if self._zero_stage == 3 else (1, 1)
-        dense_bytes = rank.frozen_bytes - rank.frozen_expert_bytes
-        shard_bytes = dense_bytes / dense_shards + rank.frozen_expert_bytes / expert_shards
-        shard_bytes *= self._sharding.weight_copies if self._sharding else 1
-        if self._plan.model.quantization not in {None, "none"}:
-            return shard_bytes
-        if self._plan.has_upcast_frozen_weights and self._plan.uses_bitsandbytes:
-            return shard_bytes  # a lower bound: the few unquantized weights are larger
-        return shard_bytes * self._plan.frozen_dtype_bytes / self._plan.dtype_bytes
+        return copies / dense_shards, copies / expert_shards
 
-    def _gathered_bytes(self, rank: RankMemory) -> Bytes:
-        """Return the size of the parameters that ZeRO-3 holds unsharded at the peak [B]."""
-        if self._zero_stage != 3:
-            return 0.0
-        parallelism = self._plan.parallelism
-        if parallelism.reshard or parallelism.pipeline == 1:
-            return 2 * self._gathered_block_bytes  # the current block and the prefetched one
-        return self._dtype_bytes * rank.num_parameters
-
-    def peak_tensor_bytes(self, layout: Layout, pipeline: PipelineEstimate) -> Bytes:
-        """Return the peak size of all tensors on the GPU that needs most memory [B]."""
+    def peak_memory(self, layout: Layout, pipeline: PipelineEstimate) -> Bytes:
+        """Return the peak of the GPU that needs most, with allocator and context overhead [B]."""
         num_microbatches = pipeline.num_microbatches
         unsharded_grad_bytes = 0.0
         if self._zero_stage > 1 and not self._reduces_every_microbatch(num_microbatches):
             # Unsharded gradients accumulate until the last micro-batch.
-            num_chunks = layout.num_stages // layout.pipeline
+            num_chunks = layout.stages_per_rank
             has_many_microbatches = (
                 layout.pipeline == 1 or num_microbatches > min(num_chunks, 2) * layout.pipeline
             )
@@ -151,19 +150,35 @@ class ShardingEstimate:
         elif not self._zero_stage and num_microbatches == layout.pipeline == 1:
             # Gradients that are freed between steps are absent at the activation peak.
             unsharded_grad_bytes = -self._grad_dtype_bytes if frees_gradients(self._plan) else 0.0
-        scale = self._plan.profile.transient_scale
-        return max(
-            self._state_bytes_per_param[0] * (rank.num_parameters - rank.num_expert_parameters)
-            + self._state_bytes_per_param[1] * rank.num_expert_parameters
-            + self._frozen_bytes(rank)
-            + rank.scale_bytes
-            + max(
-                scale * (rank.activation_bytes + self._gathered_bytes(rank))
-                + unsharded_grad_bytes * rank.num_parameters,
-                scale * self._update_bytes_per_param * self._num_updated_params(rank),
+        profile = self._plan.profile
+        scale = profile.transient_scale
+        dense_state_bytes, expert_state_bytes = self._state_bytes_per_param
+        dense_copies, expert_copies = self._frozen_copies
+        tensor_bytes = 0.0
+        for rank in pipeline.ranks:
+            (
+                activation_bytes,
+                num_params,
+                num_experts,
+                frozen_bytes,
+                frozen_expert_bytes,
+                scale_bytes,
+                _,
+            ) = rank
+            resident_bytes = (
+                dense_state_bytes * (num_params - num_experts)
+                + expert_state_bytes * num_experts
+                + dense_copies * (frozen_bytes - frozen_expert_bytes)
+                + expert_copies * frozen_expert_bytes
+                + scale_bytes
             )
-            for rank in pipeline.ranks
-        )
+            gathered_bytes = self._prefetched_bytes + self._gathered_bytes_per_param * num_params
+            pass_bytes = (
+                scale * (activation_bytes + gathered_bytes) + unsharded_grad_bytes * num_params
+            )
+            update_bytes = scale * self._update_bytes_per_param * self._num_updated_params(rank)
+            tensor_bytes = max(tensor_bytes, resident_bytes + max(pass_bytes, update_bytes))
+        return (1 + profile.allocator_share) * tensor_bytes + profile.device_overhead
 
     def hook_time(self, layout: Layout) -> Seconds:
         """Return the host time of FSDP's or ZeRO-3's hooks in all layers, per micro-batch [s]."""
@@ -188,14 +203,14 @@ class ShardingEstimate:
         """Return the step time, including data parallelism and the optimizer [s]."""
         parallelism = self._plan.parallelism
         num_microbatches = pipeline.num_microbatches
-        largest_rank = max(pipeline.ranks, key=lambda rank: rank.num_parameters)
+        largest_rank = max(pipeline.ranks, key=attrgetter("num_parameters"))
         reduce_rate, hsdp_rate, gather_rate = self._collective_times_for_rank(largest_rank)
         time = pipeline.time + self._update_time_per_param * self._num_updated_params(largest_rank)
         if self._zero_stage > 1:  # passes with collectives between their layers do not pair
             time += pipeline.hidden_time
         forward = pipeline.forward_time
         backward = pipeline.backward_time
-        num_chunks = layout.num_stages // layout.pipeline
+        num_chunks = layout.stages_per_rank
         overlaps = self._plan.synchronization.overlap
         num_params = largest_rank.num_parameters
         num_slots = num_microbatches + (layout.pipeline - 1) / num_chunks  # includes the bubble
@@ -261,7 +276,7 @@ class ShardingEstimate:
         Every rank prefetches its first buckets when the step starts. Its other buckets wait for
         the micro-batch to arrive, so their delays add up along the pipeline.
         """
-        num_chunks = layout.num_stages // layout.pipeline
+        num_chunks = layout.stages_per_rank
         *_, rate = self._collective_times_for_rank(self._mean_rank)
         chunk_params = self._mean_rank.num_parameters / num_chunks
         num_early_buckets = self._plan.parallelism.prefetch + 1

@@ -14,7 +14,7 @@ from dataclasses import replace
 from functools import lru_cache, partial
 from itertools import pairwise
 from math import ceil
-from operator import add
+from operator import add, attrgetter
 from typing import NamedTuple
 
 from rehearsal.simulator.analyses.search.data_parallel_estimate import ShardingEstimate
@@ -33,7 +33,7 @@ from rehearsal.simulator.analyses.search.pipeline_estimate import (
     bound_pipeline_time,
     estimate_pipeline,
 )
-from rehearsal.simulator.analyses.search.space import LayerLayout, SearchSpace
+from rehearsal.simulator.analyses.search.space import SearchSpace, get_layer_fields
 from rehearsal.simulator.analyses.search.stage_partitions import (
     StageSizes,
     get_blocks_per_stage,
@@ -56,6 +56,8 @@ from rehearsal.simulator.timing.cost_model import CostModel
 from rehearsal.units import Bytes, Ratio, Seconds
 
 _ACTIVATION_LOWER_BOUND: Ratio = 0.7  # relative to the activations with equal stages
+# These fields decide which GPUs form each process group.
+_get_mesh_fields = attrgetter(*Layout._fields[:6], "expert_tensor", "order", "shard", "site_axis")
 
 
 class LayoutEstimate(NamedTuple):
@@ -77,12 +79,11 @@ class LayoutEstimator:
         self.space = space
         self._cost_models: dict[tuple[object, ...], CostModel] = {}
         self._mesh_cost_models: dict[tuple[object, ...], CostModel] = {}
-        self._send_cost_models: dict[tuple[object, ...], CostModel] = {}
         self._layer_costs: dict[tuple[object, ...], LayerCosts] = {}
         self._shardings: dict[tuple[object, ...], ShardingEstimate] = {}
         self._cost_row_cache: CostRowCache = {}
         self._straggler_factors: dict[int, Ratio] = {}
-        self._sends_shards: dict[int, bool] = {}
+        self._software: dict[int, _Software] = {}
         self._send_times: dict[tuple[object, ...], _SendTimes] = {}
         if similar:
             self._layer_costs = similar._layer_costs  # noqa: SLF001 - same class
@@ -97,16 +98,17 @@ class LayoutEstimator:
 
     def get_layer_costs(self, layout: Layout) -> LayerCosts:
         """Return the time and memory of each model layer under the parallel layout."""
-        cache_key = (LayerLayout.from_layout(layout), layout.pipeline > 1)
-        if cache_key not in self._layer_costs:
-            self._layer_costs[cache_key] = self._compute_layer_costs(layout)
-        return self._layer_costs[cache_key]
+        cache_key = (get_layer_fields(layout), layout.pipeline > 1)
+        costs = self._layer_costs.get(cache_key)
+        if costs is None:
+            costs = self._layer_costs[cache_key] = self._compute_layer_costs(layout)
+        return costs
 
     def _compute_layer_costs(self, layout: Layout) -> LayerCosts:
         # Some libraries use other kernels in a pipeline; the others share the costs.
         canonical_layout = to_layer_timing_layout(layout)
         template_plan = self.space.get_template(canonical_layout)
-        cache_key = (LayerLayout.from_layout(layout), _calibration_profile_key(template_plan))
+        cache_key = (get_layer_fields(layout), _calibration_profile_key(template_plan))
         if cache_key not in self._layer_costs:
             plan = self._freeze_layout(canonical_layout)
             self._layer_costs[cache_key] = compute_layer_costs(
@@ -136,7 +138,7 @@ class LayoutEstimator:
         """
         layer_costs = self.get_layer_costs(layout)
         boundary_bytes = layer_costs.min_boundary_bytes if has_sends else 0.0
-        conditions = self._build_conditions(layout, self._get_send_bytes(layout, boundary_bytes))
+        conditions = self._build_conditions(layout, boundary_bytes)
         return bound_pipeline_time(layout, *self._get_ideal_costs(layout, layer_costs), conditions)
 
     def bound_activations(self, layout: Layout) -> Bytes:
@@ -179,12 +181,11 @@ class LayoutEstimator:
         blocks_per_stage = self._get_blocks_per_stage(layout, layer_costs)
         if blocks_per_stage is None:
             return None
-        send_bytes = self._get_send_bytes(layout, layer_costs.mean_boundary_bytes(blocks_per_stage))
-        conditions = self._build_conditions(layout, send_bytes)
+        boundary_bytes = layer_costs.mean_boundary_bytes(blocks_per_stage)
+        conditions = self._build_conditions(layout, boundary_bytes)
         estimate = self._estimate_stages(layout, layer_costs, blocks_per_stage, conditions)
-        if not (
-            site_time := conditions.num_microbatches * self._site_link_time(layout, send_bytes)
-        ):
+        site_time = conditions.num_microbatches * self._site_link_time(layout, boundary_bytes)
+        if not site_time:
             return estimate
         combine = add if conditions.has_blocking_sends else max
         return estimate._replace(time=combine(estimate.time, site_time))
@@ -194,18 +195,25 @@ class LayoutEstimator:
     ) -> PipelineEstimate:
         return estimate_pipeline(layout, costs, costs.stage_costs(sizes), conditions)
 
-    def _get_send_bytes(self, layout: Layout, boundary_bytes: Bytes) -> Bytes:
-        """Return the part of the activations between two stages that one GPU sends [B]."""
-        if layout.pipeline == 1 or not boundary_bytes:
-            return 0
+    def _get_software(self, layout: Layout) -> _Software:
+        template = self.space.get_template(layout)
         # The space keeps its templates alive, so their IDs are stable.
-        template_id = id(self.space.get_template(layout))
-        if template_id not in self._sends_shards:
-            self._sends_shards[template_id] = sends_activation_shards(self._freeze_layout(layout))
-        return round(boundary_bytes / (layout.tensor if self._sends_shards[template_id] else 1))
+        software = self._software.get(id(template))
+        if software is None:
+            slowdown = self._get_cost_model(template).profile.overlap_slowdown
+            software = self._software[id(template)] = _Software(
+                lost_share=slowdown / (1 + slowdown),
+                overlaps_sends=template.parallelism.overlaps_sends,
+                overlaps_passes=template.parallelism.overlaps_passes,
+                sends_shards=sends_activation_shards(
+                    template.parallelism, template.training.traits
+                ),
+            )
+        return software
 
-    def _build_conditions(self, layout: Layout, send_bytes: Bytes) -> PipelineConditions:
-        template_plan = self.space.get_template(layout)
+    def _build_conditions(self, layout: Layout, boundary_bytes: Bytes) -> PipelineConditions:
+        """Return the conditions of a pipeline with activations of this size between its stages."""
+        software = self._get_software(layout)
         num_microbatches = self.space.count_timed_microbatches(layout)
         num_passes = ceil(num_microbatches)
         if num_passes not in self._straggler_factors:
@@ -213,52 +221,39 @@ class LayoutEstimator:
             self._straggler_factors[num_passes] = plan_straggler_factor(
                 plan, self._get_cost_model(plan.source).profile, num_passes
             )
-        parallelism = template_plan.parallelism
-        slowdown = self._get_cost_model(template_plan).profile.overlap_slowdown
         send_time = flight_time = nic_time = 0.0
-        if send_bytes:
-            send_time, flight_time, port_time = self._time_send(layout, send_bytes)
-            nic_time = self._count_node_sends(layout) * port_time
+        if boundary_bytes and layout.pipeline > 1:
+            send_bytes = software.count_send_bytes(layout, boundary_bytes)
+            send_time, flight_time, port_time, num_nodes = self._time_send(layout, send_bytes)
+            if self.space.is_behind_switches:  # else the two directions may take different cables
+                num_chunks = layout.stages_per_rank
+                sends = _count_sends(layout.schedule, layout.pipeline, num_chunks, num_nodes)
+                nic_time = sends.per_part * port_time
         return PipelineConditions(
             num_microbatches,
             self._straggler_factors[num_passes],
             send_time,
             nic_time,
-            slowdown / (1 + slowdown),
-            not parallelism.overlaps_sends,
-            parallelism.overlaps_passes,
-            flight_time if parallelism.overlaps_sends else 0.0,
+            software.lost_share,
+            not software.overlaps_sends,
+            software.overlaps_passes,
+            flight_time if software.overlaps_sends else 0.0,
         )
 
-    def _count_node_sends(self, layout: Layout) -> float:
-        """Return how many of one micro-batch's transfers share the busiest node's NICs."""
-        if not self.space.is_behind_switches:  # the two directions may take different cables
-            return 0.0
-        cost_model = self._get_send_cost_model(layout)
-        cluster = cost_model.cluster
-        dims = cost_model.dims
-        gpus_per_stage = min(dims.stage_stride, cluster.gpus_per_node)
-        num_nodes = ceil(dims.stage_stride * layout.pipeline / cluster.gpus_per_node)
-        sends = _count_sends(layout.schedule, layout.pipeline, layout.stages_per_rank, num_nodes)
-        return sends.per_part * gpus_per_stage
-
-    def _site_link_time(self, layout: Layout, num_bytes: Bytes) -> Seconds:
+    def _site_link_time(self, layout: Layout, boundary_bytes: Bytes) -> Seconds:
         """Return the time of one micro-batch's sends from one site to the next [s]."""
         sites = self._get_mesh_cost_model(layout).sites if layout.site_axis == "pipeline" else None
         if sites is None:
             return 0.0
         num_chunks = layout.stages_per_rank
         sends = _count_sends(layout.schedule, layout.pipeline, num_chunks, sites.num_sites)
-        stage_bytes = num_bytes * self.space.num_gpus / layout.pipeline
+        send_bytes = self._get_software(layout).count_send_bytes(layout, boundary_bytes)
+        stage_bytes = send_bytes * self.space.num_gpus / layout.pipeline
         return sends.per_link * (sites.latency + stage_bytes / sites.bandwidth)
 
     def peak_memory(self, layout: Layout, pipeline: PipelineEstimate) -> Bytes:
         """Return peak memory per GPU, with allocator and context overhead [B]."""
-        calibration_profile = self._get_cost_model(self.space.get_template(layout)).profile
-        tensor_bytes = self._get_sharding_estimate(layout).peak_tensor_bytes(layout, pipeline)
-        return (
-            1 + calibration_profile.allocator_share
-        ) * tensor_bytes + calibration_profile.device_overhead
+        return self._get_sharding_estimate(layout).peak_memory(layout, pipeline)
 
     def step_time(self, layout: Layout, pipeline: PipelineEstimate) -> Seconds:
         """Return a layout's estimated step time, with data parallelism and the optimizer [s]."""
@@ -271,49 +266,35 @@ class LayoutEstimator:
         return max(time, pipeline.num_microbatches * host_time / layout.pipeline)
 
     def _time_send(self, layout: Layout, num_bytes: Bytes) -> _SendTimes:
-        """Return the mean times of a send to the nearest and the farthest stage."""
+        """Return the mean times of a send to the nearest and the farthest stage at one site."""
         cache_key = (layout[:5], layout.order, layout.site_axis, num_bytes)
         if cache_key not in self._send_times:
-            cost_model = self._get_send_cost_model(layout)
-            sends = [
-                Message("send", "send", "pipeline", num_bytes, (0, rank))
-                for rank in (1, layout.pipeline - 1)
-            ]
-            time = float(sum(map(cost_model.message_time, sends))) / 2
-            flight_time = sum(map(cost_model.flight_time, sends)) / 2
-            bandwidth = node_bandwidth(cost_model.cluster, cost_model.profile, num_nodes=2)
-            port_time = float(num_bytes / bandwidth)
-            self._send_times[cache_key] = _SendTimes(time, min(flight_time, time), port_time)
-        return self._send_times[cache_key]
-
-    def _get_send_cost_model(self, layout: Layout) -> CostModel:
-        """Return the cost model of the sends between stages at one site."""
-        cache_key = (layout[:5], layout.order, layout.site_axis)
-        if cache_key not in self._send_cost_models:
             dense_layout = layout._replace(expert=1, expert_tensor=None, zero=0, shard=None)
             cost_model = self._get_mesh_cost_model(dense_layout)
             if cost_model.sites:  # few sends cross them; see `_site_link_time`
                 cost_model = replace(cost_model, sites=None)
-            self._send_cost_models[cache_key] = cost_model
-        return self._send_cost_models[cache_key]
+            self._send_times[cache_key] = _time_sends(cost_model, num_bytes)
+        return self._send_times[cache_key]
 
     def _get_sharding_estimate(self, layout: Layout) -> ShardingEstimate:
-        cache_key = (*_mesh_key(layout), layout.zero)
-        if cache_key not in self._shardings:
+        cache_key = (_get_mesh_fields(layout), layout.zero)
+        estimate = self._shardings.get(cache_key)
+        if estimate is None:
             plan = self.space.build_unvalidated_plan(layout)
-            # Building a model and a profile for each mesh would take longer than its estimate.
-            profile = self._get_cost_model(plan).profile
-            self._shardings[cache_key] = ShardingEstimate(
-                freeze_plan(plan, profile, model=self.space.model),
+            # Freezing the plan of each mesh would take longer than its estimate.
+            cost_model = self._get_cost_model(plan)
+            estimate = self._shardings[cache_key] = ShardingEstimate(
+                ResolvedPlan(plan, self.space.model, cost_model.cluster, cost_model.profile),
                 self.get_layer_costs(layout),
-                partial(self._get_mesh_cost_model, layout),
+                partial(self._get_mesh_cost_model, layout, plan),
             )
-        return self._shardings[cache_key]
+        return estimate
 
-    def _get_mesh_cost_model(self, layout: Layout) -> CostModel:
-        cache_key = _mesh_key(layout)
+    def _get_mesh_cost_model(self, layout: Layout, plan: Plan | None = None) -> CostModel:
+        """Return the cost model of a layout's mesh; `plan` is the layout's, if it is at hand."""
+        cache_key = _get_mesh_fields(layout)
         if cache_key not in self._mesh_cost_models:
-            plan = self.space.build_unvalidated_plan(layout)
+            plan = plan or self.space.build_unvalidated_plan(layout)
             dims = plan.parallelism.parallel_dims
             cost_model = self._get_cost_model(plan)
             sites = locate_sites(plan, cost_model.profile)
@@ -353,12 +334,50 @@ def to_layer_timing_layout(layout: Layout) -> Layout:
     )
 
 
+class _Software(NamedTuple):
+    """What a layout's library and profile imply for its pipeline.
+
+    Fields:
+        lost_share: As `PipelineConditions.overlap_slowdown`.
+        sends_shards: Whether each TP rank sends only its shard to the next stage.
+    """
+
+    lost_share: Ratio
+    overlaps_sends: bool
+    overlaps_passes: bool
+    sends_shards: bool
+
+    def count_send_bytes(self, layout: Layout, boundary_bytes: Bytes) -> Bytes:
+        """Return the part of the activations between two stages that one GPU sends."""
+        return round(boundary_bytes / (layout.tensor if self.sends_shards else 1))
+
+
 class _SendTimes(NamedTuple):
-    """A send's whole time, the part in flight, and the time for which it fills a node's NICs."""
+    """The times of a send between two stages.
+
+    Fields:
+        flight: The part of `total` in which it has left.
+        port: For how long the sends of a node's GPUs in one stage fill its NICs.
+        num_nodes: The nodes that the pipeline spans.
+    """
 
     total: Seconds
     flight: Seconds
     port: Seconds
+    num_nodes: int
+
+
+def _time_sends(cost_model: CostModel, num_bytes: Bytes) -> _SendTimes:
+    dims = cost_model.dims
+    pp_size = int(dims.pipeline)
+    sends = [Message("send", "send", "pipeline", num_bytes, (0, rank)) for rank in (1, pp_size - 1)]
+    time = float(sum(map(cost_model.message_time, sends))) / 2
+    flight_time = sum(map(cost_model.flight_time, sends)) / 2
+    gpus_per_node = cost_model.cluster.gpus_per_node
+    bandwidth = node_bandwidth(cost_model.cluster, cost_model.profile, num_nodes=2)
+    port_time = min(dims.stage_stride, gpus_per_node) * float(num_bytes / bandwidth)
+    num_nodes = ceil(dims.stage_stride * pp_size / gpus_per_node)
+    return _SendTimes(time, min(flight_time, time), port_time, num_nodes)
 
 
 class _SendCounts(NamedTuple):
@@ -386,8 +405,3 @@ def _calibration_profile_key(plan: Plan) -> tuple[object, ...]:
     """Return the plan settings that vary in a search and change the calibration profile."""
     has_hooks = plan.training.traits.has_zero_3_hooks and plan.parallelism.zero == 3
     return plan.model.kernels, plan.moe_dispatcher, has_hooks
-
-
-def _mesh_key(layout: Layout) -> tuple[object, ...]:
-    """Return the fields that decide which GPUs form each process group."""
-    return layout[:6], layout.expert_tensor, layout.order, layout.shard, layout.site_axis

@@ -19,6 +19,7 @@ import numpy as np
 
 from rehearsal.simulator.analyses.search.layer_costs import CostColumn, CostTable, LayerCosts
 from rehearsal.simulator.analyses.search.parallel_layout import Layout
+from rehearsal.simulator.formulas.scalar_or_array import maximum, minimum
 from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
 from rehearsal.units import Bytes, Count, Ratio, Seconds
 
@@ -215,7 +216,7 @@ def _hidden_time(
     if not conditions.has_paired_passes:
         return 0.0
     paired_fraction = max(1 - pp_size / conditions.num_microbatches, 0.0)
-    hideable_time = np.minimum(compute_time, pass_time - compute_time)
+    hideable_time = minimum(compute_time, pass_time - compute_time)
     return paired_fraction * _PAIRED_OVERLAP_FRACTION * hideable_time
 
 
@@ -225,9 +226,9 @@ def _exposed_time(
     """Return how long the ranks after a rank wait for it, at the start and end of a step [s]."""
     match layout.schedule:
         case "zb-h1" | "zb-auto":
-            return np.maximum(pass_time - 2 * wgrad_time, forward) + send_time
+            return maximum(pass_time - 2 * wgrad_time, forward) + send_time
         case "zb-h2":
-            return np.maximum(pass_time - 3 * wgrad_time, forward) + send_time
+            return maximum(pass_time - 3 * wgrad_time, forward) + send_time
         case "zb-v" | "dualpipe-v":
             return forward / 2 + send_time
         case "dualpipe":

@@ -127,10 +127,14 @@ class LayerLayout(NamedTuple):
     @classmethod
     def from_layout(cls, layout: Layout) -> LayerLayout:
         """Extract the layer-level fields of a layout."""
-        return cls._make(_LAYER_FIELDS(layout))
+        return cls._make(get_layer_fields(layout))
 
 
-_LAYER_FIELDS = attrgetter(*LayerLayout._fields)
+get_layer_fields = attrgetter(*LayerLayout._fields)
+"""Returns a plain tuple that equals a layout's `LayerLayout`, and is faster to create."""
+_TEMPLATE_FIELDS = attrgetter(
+    "sequence", "zero", "schedule", "context_method", "overlap_passes", "recompute_modules"
+)
 _PIPELINE_FIELDS = attrgetter("pipeline", "order", "site_axis", "batch_balance")
 
 
@@ -793,12 +797,12 @@ class SearchSpace:
         """Return a cached plan with the library defaults that apply to a layout."""
         # The key must hold every setting that a library's defaults can depend on.
         cache_key = (
-            *(layout.tensor > 1, layout.pipeline > 1, layout.expert > 1, layout.context > 1),
-            *(layout.sequence, layout.zero, layout.schedule),
-            *(layout.recompute == "full", layout.recompute == "selective"),
-            *(layout.context_method, layout.overlap_passes, layout.recompute_modules),
+            (layout.tensor > 1, layout.pipeline > 1, layout.expert > 1, layout.context > 1),
+            (layout.recompute == "full", layout.recompute == "selective"),
+            _TEMPLATE_FIELDS(layout),
         )
-        if cache_key not in self._templates:
+        template = self._templates.get(cache_key)
+        if template is None:
             plan = self._request.plan
             overrides = {
                 name: value
@@ -814,8 +818,8 @@ class SearchSpace:
             sections["training"] = resolve_gradient_precision(
                 sections["training"], batch, parallelism
             )
-            self._templates[cache_key] = plan.model_copy(update=sections)
-        return self._templates[cache_key]
+            template = self._templates[cache_key] = plan.model_copy(update=sections)
+        return template
 
 
 def _has_valid_nodes(cluster: ClusterSection) -> bool:

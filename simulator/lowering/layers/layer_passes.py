@@ -5,7 +5,7 @@ Sibling modules supply the collectives of tensor, expert, context and spatial pa
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache
 from itertools import chain
@@ -88,6 +88,7 @@ class LayerPasses:
         backward_input: The same without the weight gradients (I).
         backward_weight: The weight gradients (W), which need no communication of their own.
         operator_backwards: The full backward pass, grouped by operator.
+        operator_forwards: Each operator's part of the forward pass.
     """
 
     forward: tuple[SequenceItem, ...]
@@ -95,6 +96,7 @@ class LayerPasses:
     backward_input: tuple[SequenceItem, ...]
     backward_weight: tuple[SequenceItem, ...]
     operator_backwards: tuple[OperatorBackward, ...]
+    operator_forwards: tuple[Sequence[SequenceItem], ...] = ()
 
     def items(self, kind: PassKind) -> tuple[SequenceItem, ...]:
         """Return the kernels and messages of one kind of pass."""
@@ -122,6 +124,23 @@ def build_layer_passes(
 def _cached_layer_passes(
     layer: Layer, shard: ShardSpec, recompute: Recompute, options: PassOptions, _: str
 ) -> LayerPasses:
+    if recompute == "none":
+        return _build_plain_passes(layer, shard, options)
+    # All modes share the kernels of the plain passes, which are then timed only once.
+    plain = build_layer_passes(layer, shard, "none", options)
+    if not (layer.is_block and layer.has_backward) or find_tiled_logits(layer):
+        return plain
+    items = _build_recompute(layer, shard, recompute, plain, options)
+    return replace(
+        plain,
+        backward=(*items, *plain.backward),
+        backward_input=(*items, *plain.backward_input),
+        operator_backwards=((items, ()), *plain.operator_backwards[1:]),
+    )
+
+
+def _build_plain_passes(layer: Layer, shard: ShardSpec, options: PassOptions) -> LayerPasses:
+    """Build the passes of a layer that recomputes nothing but tiled logits."""
     operators = tuple(iter_operator_shards(layer, shard))
     if options.gathers_logits:  # every TP rank computes the whole loss
         unsharded = replace(shard, tp_size=1, sp_size=1)
@@ -137,14 +156,8 @@ def _cached_layer_passes(
     forward = (*input_gather, *chain.from_iterable(forward_by_operator))
     if not layer.has_backward:
         return LayerPasses(forward if layer.has_forward else (), (), (), (), ())
-    recomputed_forward = forward
-    if recompute == "full" and options.early_stop:
-        num_recomputed = len(operators_until_early_stop(layer.operators))
-        recomputed_forward = (
-            *input_gather,
-            *chain.from_iterable(forward_by_operator[:num_recomputed]),
-        )
-    recompute_items = _build_recompute(layer, shard, recompute, recomputed_forward, options)
+    logits = find_tiled_logits(layer)
+    recompute_items: tuple[SequenceItem, ...] = logits.forward(shard) if logits else ()
     backward: list[SequenceItem] = [*recompute_items]
     backward_input: list[SequenceItem] = [*recompute_items]
     backward_weight: list[SequenceItem] = []
@@ -170,6 +183,7 @@ def _cached_layer_passes(
         (*backward_input, *input_grad_scatter),
         tuple(backward_weight),
         (*operator_backwards, (input_grad_scatter, ())),
+        tuple(forward_by_operator),
     )
 
 
@@ -177,15 +191,18 @@ def _build_recompute(
     layer: Layer,
     shard: ShardSpec,
     recompute: Recompute,
-    recomputed_forward: tuple[SequenceItem, ...],
+    plain: LayerPasses,
     options: PassOptions,
 ) -> tuple[SequenceItem, ...]:
-    """Build the recomputation that precedes a layer's backward pass."""
-    if logits := find_tiled_logits(layer):
-        return logits.forward(shard)
-    if not layer.is_block or recompute == "none":
-        return ()
+    """Build the recomputation that precedes a block's backward pass."""
     if recompute == "full":
+        recomputed_forward = plain.forward
+        if options.early_stop:
+            num_recomputed = len(operators_until_early_stop(layer.operators))
+            recomputed_forward = (
+                *cp_input_collective("all-gather", layer, shard),
+                *chain.from_iterable(plain.operator_forwards[:num_recomputed]),
+            )
         if options.gathers_saved_input and shard.tp_size > 1:
             input_gather = activation_all_gather(block_input_bytes(layer, shard))
             recomputed_forward = (input_gather, *recomputed_forward)

@@ -26,14 +26,14 @@ def build_shard_spec(plan: Plan, model: Model) -> ShardSpec:
         grad_dtype_bytes=get_dtype_bytes(plan.training.gradient_precision),
         cp_size=dims.context,
         fuse_grad_accumulation=plan.training.fused_accumulation,
-        quantization=_build_quantization_spec(plan),
+        quantization=build_quantization_spec(plan),
         experts=build_expert_shard_spec(plan, model),
         graphed_modules=plan.training.cuda_graph_modules or (),
         saves_gathered_input=parallelism.sequence and has_dtensors,
     )
 
 
-def _build_quantization_spec(plan: Plan) -> QuantizationSpec | None:
+def build_quantization_spec(plan: Plan) -> QuantizationSpec | None:
     """Describe how weight GEMMs are quantized, or return None if they are not."""
     quant_format = LOW_PRECISION_FORMATS.get(plan.training.precision)
     if quant_format is None:

@@ -11,7 +11,7 @@ from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.simulator.primitives.mesh import list_groups
 from rehearsal.simulator.primitives.workload import Message
 from rehearsal.simulator.profiles.profile_file import load_profile
-from rehearsal.simulator.timing.group_placement import build_all_to_all_group
+from rehearsal.simulator.timing.group_placement import build_all_to_all_group, build_axis_group
 from tests.samples.cp_ep_plans import MOE_KEYS, make_cp_ep_plan
 
 
@@ -62,7 +62,8 @@ def test_all_to_all_time_is_latency_plus_the_time_of_its_busiest_link(
         intra_node_sends * block_bytes / fabric_bandwidth,
         inter_node_sends * block_bytes / min(num_nics * nic_bandwidth, cluster.network.slot_rate),
     )
-    comm_group = build_all_to_all_group("expert", dims, cluster, profile)
+    ring_group = build_axis_group("expert", dims, cluster, profile)
+    comm_group = build_all_to_all_group(ring_group, "expert", dims, cluster, profile)
     assert comm_group.bandwidth == pytest.approx((ep - 1) * block_bytes / bottleneck_time)
     message = Message("rows", "all-to-all", "expert", size)
     assert cost_model.message_time(message) == pytest.approx(
