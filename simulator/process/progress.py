@@ -1,6 +1,6 @@
 """Progress bars, drawn by tqdm.
 
-A bar appears only on a terminal or in a notebook, and only after two seconds. It is cleared at the
+A bar appears only on a terminal or in a notebook, and only after a second. It is cleared at the
 end, so logs, pipes and quick commands never see it, and do not import tqdm. Every command runs
 under a `Heartbeat`. Work with a known number of steps shows a `Progress` instead.
 
@@ -23,9 +23,9 @@ from typing import Any, Self, TextIO, cast
 
 from rehearsal.units import Seconds
 
-_INITIAL_DELAY: Seconds = 2.0  # faster work shows no bar
+_INITIAL_DELAY: Seconds = 1.0  # faster work shows no bar
 _REFRESH_INTERVAL: Seconds = 0.1
-_HEARTBEAT_INTERVAL: Seconds = 0.5
+_TICK_INTERVAL: Seconds = 0.25
 _NOTEBOOK_WIDTH = 110  # characters
 _COUNT_FORMAT = "{l_bar}{bar:10}| {n_fmt}/{total_fmt} [{elapsed}<{remaining}{postfix}]"
 _ELAPSED_FORMAT = "{desc} [{elapsed}{postfix}]"
@@ -78,13 +78,16 @@ class Progress:
                 progress.update(num_done, str(point))
 
     Inside another `Progress`, it draws no bar of its own but adds its count to the outer one.
+
+    Fields:
+        is_shown: Whether anybody sees it, so that its details are worth working out.
     """
 
     def __init__(self, label: str, total: int) -> None:
         self._label = label
         self._total = total
         self._stream = sys.stderr
-        self._is_shown = self._stream.isatty() or _is_notebook_stream(self._stream)
+        self.is_shown = self._stream.isatty() or _is_notebook_stream(self._stream)
         self._start_time = monotonic()
         self._bar: Any = None
         self._outer: Progress | None = None
@@ -93,6 +96,7 @@ class Progress:
     def __enter__(self) -> Self:
         """Start timing the work, for the progress rate."""
         self._outer = _open_progress.get()
+        self.is_shown = self._outer.is_shown if self._outer else self.is_shown
         _open_progress.set(self)
         self._start_time = monotonic()
         return self
@@ -121,14 +125,36 @@ class Progress:
             count = f"{self._label}: {num_done} of {self._total}" if self._total > 1 else ""
             self._outer._draw(": ".join(filter(None, (count, detail))))  # noqa: SLF001 - its own class
             return
-        if self._bar is None:
-            elapsed = monotonic() - self._start_time
-            if not self._is_shown or elapsed < _INITIAL_DELAY:
-                return
-            self._bar = _open_bar(self._label, self._total, self._stream, elapsed)
-        self._bar.initial = num_cached
-        self._bar.set_postfix_str(detail, refresh=False)
-        self._bar.update(num_done - self._bar.n)
+        with _LOCK:
+            if self._bar is None:
+                elapsed = monotonic() - self._start_time
+                if not self.is_shown or elapsed < _INITIAL_DELAY:
+                    return
+                self._bar = _open_bar(self._label, self._total, self._stream, elapsed)
+            self._bar.initial = num_cached
+            self._bar.set_postfix_str(detail, refresh=False)
+            self._bar.update(num_done - self._bar.n)
+
+    @contextmanager
+    def ticking(self) -> Iterator[None]:
+        """Redraw the bar from a thread, for work that can go long without an update."""
+        if not self.is_shown:
+            yield
+            return
+        stop_event = threading.Event()
+
+        def redraw_until_stopped() -> None:
+            while not stop_event.wait(_TICK_INTERVAL):
+                with suppress(OSError):  # the terminal may have been closed
+                    self._draw()
+
+        thread = threading.Thread(target=redraw_until_stopped, daemon=True)
+        thread.start()
+        try:
+            yield
+        finally:
+            stop_event.set()
+            thread.join()
 
 
 @contextmanager
@@ -140,20 +166,8 @@ def show_elapsed_time(label: str) -> Iterator[None]:
     if not _is_notebook_stream(sys.stderr) or _open_progress.get():
         yield
         return
-    stop_event = threading.Event()
-    with Progress(label, 0) as progress:
-
-        def redraw_until_stopped() -> None:
-            while not stop_event.wait(_HEARTBEAT_INTERVAL):
-                progress.update(0)
-
-        thread = threading.Thread(target=redraw_until_stopped, daemon=True)
-        thread.start()
-        try:
-            yield
-        finally:
-            stop_event.set()
-            thread.join()
+    with Progress(label, 0) as progress, progress.ticking():
+        yield
 
 
 class Heartbeat:
@@ -211,7 +225,7 @@ class Heartbeat:
             with _LOCK, suppress(OSError):  # the terminal may have been closed
                 if self._is_at_line_start:
                     self._draw(monotonic() - start_time)
-            timeout = _HEARTBEAT_INTERVAL
+            timeout = _TICK_INTERVAL
 
     def _draw(self, elapsed: Seconds) -> None:
         if self._bar is None:

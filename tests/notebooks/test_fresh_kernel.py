@@ -100,6 +100,7 @@ def test_first_cells_give_readable_results(outputs):
     assert "did you mean cluster.nodes?" in message
     bars = "".join(output.text for output in outputs["progress"])
     assert re.search(r"searching clusters: +50%\|.*\| 1/2 .*gpu = h200", bars)
+    assert re.search(r"gpu = h100; best so far [^;]+ per step", bars)
 
 
 @pytest.mark.parametrize("left_out", [(), ("clusters", "networks")], ids=["all", "quick"])

@@ -23,10 +23,11 @@ from rehearsal.simulator.analyses.search.hardware_data import (
     rank_result,
 )
 from rehearsal.simulator.analyses.search.hardware_result import HardwareSearch
+from rehearsal.simulator.analyses.search.layout_formatting import format_parallel_sizes
 from rehearsal.simulator.analyses.search.layout_search import Prober, search_layouts
 from rehearsal.simulator.analyses.search.model_sizes import TOO_LARGE, is_too_large
 from rehearsal.simulator.analyses.search.obstacles import explain_failure
-from rehearsal.simulator.analyses.search.parallel_layout import NODES_KEY
+from rehearsal.simulator.analyses.search.parallel_layout import NODES_KEY, Layout
 from rehearsal.simulator.analyses.search.request import SearchOptions
 from rehearsal.simulator.analyses.search.search_data import get_shown_layout
 from rehearsal.simulator.analyses.search.search_input import SearchInput
@@ -190,7 +191,9 @@ def _describe_progress(results: list[HardwareResult], settings: Mapping[str, Any
     best = min((each for each in results if each.best), key=rank_result, default=None)
     if best is None:
         return format_settings(settings)
-    return f"best so far {name_settings(best.settings)}; now {format_settings(settings)}"
+    assert best.point
+    sizes = format_parallel_sizes(Layout.from_point(best.point))
+    return f"best so far {name_settings(best.settings)}, {sizes}; now {format_settings(settings)}"
 
 
 def _exclude_imbalanced(results: list[HardwareResult]) -> tuple[HardwareResult, ...]:

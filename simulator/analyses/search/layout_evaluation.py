@@ -56,6 +56,7 @@ class LayoutEvaluator:
 
     Args:
         changes: Further overrides of the plan, for predictions only.
+        known: Layouts that need no further prediction.
 
     Fields:
         work_done: Simulated passes of a micro-batch through a stage so far. Unlike CPU time, this
@@ -67,10 +68,12 @@ class LayoutEvaluator:
         request: SearchRequest,
         predictions: PointEvaluator,
         changes: Mapping[str, Any] | None = None,
+        known: Mapping[Layout, SweepPoint] | None = None,
     ) -> None:
         self._request = request
         self._predictions = predictions
         self._changes = changes or {}
+        self._known = known or {}
         self._num_blocks = request.resolved.built_model.num_blocks
         self._min_work = _MIN_ROLLOUT_WORK if request.plan.rollout else MIN_PREDICTION_WORK
         # The fastest type alone gets the same limits as the cluster that it is compared with.
@@ -124,6 +127,8 @@ class LayoutEvaluator:
                 this function rules it out.
         """
         self.work_done += self.estimate_work(layout)
+        if layout in self._known:
+            return self._known[layout]
         if may_win and self._request.plan.cluster.has_graph:
             point = self._run_prediction(layout, FastEstimate())
             if not (is_estimate(point) and may_win(point)):

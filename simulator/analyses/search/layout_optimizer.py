@@ -103,12 +103,14 @@ class SearchState:
         pruned: The number of other layouts, by reason.
         is_complete: False if any search stopped at its `SearchLimit`.
         estimators: The first estimator for each number of training GPUs per node.
+        known: Predictions from before the search, such as that of the plan's own layout.
     """
 
     points: dict[Layout, SweepPoint] = field(default_factory=dict)
     pruned: Counter[str] = field(default_factory=Counter)
     is_complete: bool = True
     estimators: dict[int, LayoutEstimator] = field(default_factory=dict)
+    known: dict[Layout, SweepPoint] = field(default_factory=dict)
 
     def build_estimator(self, space: SearchSpace, gpus_per_node: int) -> LayoutEstimator:
         """Return an estimator that shares the layer costs of earlier ones."""

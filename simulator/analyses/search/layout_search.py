@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from math import inf
 from typing import Any, NamedTuple
 
@@ -27,9 +28,6 @@ from rehearsal.simulator.analyses.search.layout_evaluation import (
     is_launchable,
     objective_sort_key,
     step_time,
-)
-from rehearsal.simulator.analyses.search.layout_formatting import (
-    format_parallel_sizes,
 )
 from rehearsal.simulator.analyses.search.layout_optimizer import (
     MAX_WORK,
@@ -54,8 +52,9 @@ from rehearsal.simulator.analyses.search.restrictions import RestrictionChecker,
 from rehearsal.simulator.analyses.search.saver_search import SaverSearch
 from rehearsal.simulator.analyses.search.search_cache import SearchCache
 from rehearsal.simulator.analyses.search.search_input import SearchInput
+from rehearsal.simulator.analyses.search.search_progress import SearchProgress, show_search_progress
 from rehearsal.simulator.analyses.search.search_result import Search
-from rehearsal.simulator.analyses.search.search_series import Groundwork, SearchSeries
+from rehearsal.simulator.analyses.search.search_series import SearchSeries
 from rehearsal.simulator.analyses.search.space import SearchSpace
 from rehearsal.simulator.analyses.search.speed_limits import is_too_slow_at_peak
 from rehearsal.simulator.analyses.search.split_search import SplitOptimizer
@@ -68,7 +67,6 @@ from rehearsal.simulator.prediction.sweeping.point_evaluation import PointEvalua
 from rehearsal.simulator.prediction.sweeping.point_ranges import DRAWS, with_ranges
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.simulator.process.garbage_collection import gc_disabled
-from rehearsal.simulator.process.progress import Progress, show_elapsed_time
 from rehearsal.units import Count, Seconds
 
 _MAX_RANKED_LAYOUTS = 10
@@ -136,7 +134,7 @@ def search_layouts(
     groundwork = series.get_groundwork(request) if series else None
     if groundwork:
         request = replace(request, seeds=tuple(groundwork.winners))
-    with SweepExecutor(options.on) as executor:
+    with show_search_progress(request) as progress, SweepExecutor(options.on) as executor:
         predictions = PointEvaluator(
             request.plan, executor, is_fresh=options.fresh, shared=options.results
         )
@@ -148,7 +146,8 @@ def search_layouts(
         if result is None and options.is_stopped:
             raise KeyboardInterrupt
         if result is None:
-            result = _run_search(request, user_point, predictions, deadline, groundwork)
+            state = SearchState(estimators=groundwork.estimators if groundwork else {})
+            result = _SearchRun(request, predictions, state, user_point, deadline, progress).run()
             # Without a budget, the limits on work stop a search at the same place every time.
             has_ended = result.is_complete and time.monotonic() < deadline
             if not result.is_interrupted and (has_ended or not request.budget):
@@ -172,58 +171,131 @@ def _get_max_work(request: SearchRequest) -> Count:
     return inf if request.budget else MAX_WORK
 
 
-def _run_search(
-    request: SearchRequest,
-    user_point: SweepPoint,
-    predictions: PointEvaluator,
-    deadline: Seconds,
-    groundwork: Groundwork | None,
-) -> Search:
-    state = SearchState(estimators=groundwork.estimators if groundwork else {})
-    is_interrupted = True
-    with suppress(KeyboardInterrupt):
-        _search_node_counts(request, predictions, state, user_point, deadline)
-        is_interrupted = False
-    if user_point.measures and request.plan.cluster.nodes in request.nodes:
-        layout = Layout.from_point(user_point)
-        state.points.pop(layout, None)
-        state.points = {layout: user_point, **state.points}  # first, so that it wins ties
-    rows_deadline = -inf if is_interrupted else deadline
-    try:
-        _simulate_shown(request, predictions, state, user_point, rows_deadline)
-    except KeyboardInterrupt:
+class _SearchRun(NamedTuple):
+    """A search that is not in the cache. It ends by a `time.monotonic` deadline."""
+
+    request: SearchRequest
+    predictions: PointEvaluator
+    state: SearchState
+    user_point: SweepPoint
+    deadline: Seconds
+    progress: SearchProgress
+
+    def run(self) -> Search:
+        """Search, simulate the layouts to show, and check what the restrictions cost."""
+        request, predictions, state, user_point, deadline, progress = self
+        if user_point.measures and request.plan.cluster.nodes in request.nodes:
+            state.known[Layout.from_point(user_point)] = user_point
+        progress.show(state)
         is_interrupted = True
-    num_predicted = len(state.points)
-    # Estimates have chosen what to simulate. They are never shown, even if time has run out.
-    state.points = {key: point for key, point in state.points.items() if not is_estimate(point)}
-    ranked, near_oom_points, over_limits = _rank_layouts(request, state, user_point)
-    state.pruned["over the limits of the run"] += len(over_limits)
-    is_complete = state.is_complete and not is_interrupted
-    closest = None
-    if over_limits and not ranked:
-        safe_points = [point for point in over_limits if fits_with_error_margin(point, request)]
-        closest = find_closest_run(safe_points or over_limits, request.limits)
-    restrictions = list_restrictions(request)
-    winner = ranked[0] if ranked else closest
-    if winner and not (is_interrupted or request.is_probe):
-        checker = RestrictionChecker(request, predictions, state, winner, deadline)
+        with suppress(KeyboardInterrupt):
+            self._search_node_counts()
+            is_interrupted = False
+        found = {key: point for key, point in state.points.items() if key not in state.known}
+        state.points = state.known | found  # the plan's own layout is first, so that it wins ties
         try:
-            restrictions = checker.check_all(user_point)
+            self._simulate_shown(-inf if is_interrupted else deadline)
         except KeyboardInterrupt:
             is_interrupted = True
-    return Search(
-        request=request,
-        ranked=tuple(ranked),
-        risky=tuple(near_oom_points),
-        own=user_point,
-        num_priced=num_predicted,
-        left_out=dict(+state.pruned),  # unary plus drops the zero counts
-        fastest=_list_fastest(request, state),
-        is_interrupted=is_interrupted,
-        is_complete=is_complete,
-        closest=closest,
-        restrictions=restrictions,
-    )
+        progress.show(state)
+        num_predicted = len(state.points)
+        # Estimates have chosen what to simulate. They are never shown, even if time has run out.
+        state.points = {key: point for key, point in state.points.items() if not is_estimate(point)}
+        ranked, near_oom_points, over_limits = _rank_layouts(request, state, user_point)
+        state.pruned["over the limits of the run"] += len(over_limits)
+        is_complete = state.is_complete and not is_interrupted
+        closest = None
+        if over_limits and not ranked:
+            safe_points = [point for point in over_limits if fits_with_error_margin(point, request)]
+            closest = find_closest_run(safe_points or over_limits, request.limits)
+        restrictions = list_restrictions(request)
+        winner = ranked[0] if ranked else closest
+        if winner and not (is_interrupted or request.is_probe):
+            checker = RestrictionChecker(request, predictions, state, winner, deadline)
+            try:
+                restrictions = checker.check_all(user_point)
+            except KeyboardInterrupt:
+                is_interrupted = True
+        return Search(
+            request=request,
+            ranked=tuple(ranked),
+            risky=tuple(near_oom_points),
+            own=user_point,
+            num_priced=num_predicted,
+            left_out=dict(+state.pruned),  # unary plus drops the zero counts
+            fastest=_list_fastest(request, state),
+            is_interrupted=is_interrupted,
+            is_complete=is_complete,
+            closest=closest,
+            restrictions=restrictions,
+        )
+
+    def _search_node_counts(self) -> None:
+        """Search each node count in turn, splitting the remaining time evenly."""
+        request, predictions, state, user_point, deadline, progress = self
+        report_progress = partial(progress.show, state)
+        for num_done, num_nodes in enumerate(request.nodes):
+            progress.num_done = num_done
+            now = time.monotonic()
+            num_remaining = len(request.nodes) - num_done
+            allowed_points = _allowed_points(request, state.points.values())
+            # Node counts are sorted, so the first one that works has the fewest GPUs.
+            if allowed_points and request.objective == "devices":
+                state.pruned["node counts larger than needed"] += num_remaining
+                return
+            if allowed_points and now > deadline:
+                state.pruned["node counts not searched"] += num_remaining
+                state.is_complete = False
+                return
+            # The largest count is always searched, to show how close a layout comes.
+            if num_remaining > 1 and is_too_slow_at_peak(request, num_nodes):
+                state.pruned["node counts too slow even at peak FLOP/s"] += 1
+                continue
+            limit = SearchLimit(now + (deadline - now) / num_remaining, _get_max_work(request))
+            with gc_disabled():
+                for assumed in _iter_offload_assumptions(request, limit.deadline):
+                    optimizer = self._build_optimizer(request, num_nodes, assumed)
+                    optimizer.run(limit, report_progress)
+                same_kernels = replace(request, kept_savers=request.kept_savers | KERNEL_KEYS)
+                savers = SaverSearch(same_kernels, num_nodes, predictions, state)
+                savers.run(user_point, limit, report_progress)
+            if request.limits and not request.plan.rollout:
+                winners = map(Layout.from_point, _list_fastest(request, state))
+                request = replace(request, seeds=tuple(winners))
+
+    def _build_optimizer(
+        self, request: SearchRequest, nodes: int, assumed: SearchRequest
+    ) -> LayoutOptimizer | SplitOptimizer:
+        """Return the optimizer for one node count, whose estimates are those of `assumed`."""
+        predictions = self.predictions
+        state = self.state
+        if request.plan.rollout:
+            return SplitOptimizer(request, nodes, predictions, state)
+        evaluator = LayoutEvaluator(request, predictions, known=state.known)
+        space = SearchSpace(assumed, nodes)
+        if assumed is request and not space.has_valid_nodes:
+            state.pruned["node counts that contradict the groups or stragglers"] += 1
+        if assumed is request:
+            estimator = state.build_estimator(space, request.plan.cluster.gpus_per_node)
+        else:  # its layers have other costs
+            estimator = build_estimator(space)
+        return LayoutOptimizer(assumed, estimator, evaluator, state)
+
+    def _simulate_shown(self, deadline: Seconds) -> None:
+        """Simulate the layouts that a report would show; after the deadline, only the fastest."""
+        request, predictions, state, user_point, _, progress = self
+        evaluator = LayoutEvaluator(request, predictions)
+        while any(map(is_estimate, state.points.values())):
+            ranked, near_oom_points, _ = _rank_layouts(request, state, user_point)
+            shown = [*ranked[:1], *_list_fastest(request, state)] or near_oom_points[:1]
+            if not request.is_probe and time.monotonic() < deadline:
+                shown += [*ranked, *near_oom_points]
+            point = next(filter(is_estimate, shown), None)
+            if point is None:
+                return
+            layout = Layout.from_point(point)
+            progress.show(state, layout)
+            state.record(layout, evaluator.predict(layout))
 
 
 def _predict_user_layout(
@@ -250,71 +322,6 @@ def _predict_user_layout(
     return user_point
 
 
-def _search_node_counts(
-    request: SearchRequest,
-    predictions: PointEvaluator,
-    state: SearchState,
-    user_point: SweepPoint,
-    deadline: Seconds,
-) -> None:
-    """Search each node count in turn, splitting the remaining time evenly."""
-    with Progress("searching, node counts", len(request.nodes)) as progress:
-        for num_done, num_nodes in enumerate(request.nodes):
-
-            def report_progress(layout: Layout, num_done: int = num_done) -> None:
-                predicted = f"{len(state.points)} layouts predicted"
-                progress.update(num_done, f"{predicted}, now {format_parallel_sizes(layout)}")
-
-            now = time.monotonic()
-            num_remaining = len(request.nodes) - num_done
-            allowed_points = _allowed_points(request, state.points.values())
-            # Node counts are sorted, so the first one that works has the fewest GPUs.
-            if allowed_points and request.objective == "devices":
-                state.pruned["node counts larger than needed"] += num_remaining
-                return
-            if allowed_points and now > deadline:
-                state.pruned["node counts not searched"] += num_remaining
-                state.is_complete = False
-                return
-            # The largest count is always searched, to show how close a layout comes.
-            if num_remaining > 1 and is_too_slow_at_peak(request, num_nodes):
-                state.pruned["node counts too slow even at peak FLOP/s"] += 1
-                continue
-            limit = SearchLimit(now + (deadline - now) / num_remaining, _get_max_work(request))
-            with gc_disabled():
-                for assumed in _iter_offload_assumptions(request, limit.deadline):
-                    optimizer = _build_optimizer(request, num_nodes, predictions, state, assumed)
-                    optimizer.run(limit, report_progress)
-                same_kernels = replace(request, kept_savers=request.kept_savers | KERNEL_KEYS)
-                savers = SaverSearch(same_kernels, num_nodes, predictions, state)
-                savers.run(user_point, limit, report_progress)
-            if request.limits and not request.plan.rollout:
-                winners = map(Layout.from_point, _list_fastest(request, state))
-                request = replace(request, seeds=tuple(winners))
-
-
-def _build_optimizer(
-    request: SearchRequest,
-    nodes: int,
-    predictions: PointEvaluator,
-    state: SearchState,
-    assumed: SearchRequest | None = None,
-) -> LayoutOptimizer | SplitOptimizer:
-    """Return the optimizer for one node count; its estimates are those of `assumed`, if given."""
-    if request.plan.rollout:
-        return SplitOptimizer(request, nodes, predictions, state)
-    evaluator = LayoutEvaluator(request, predictions)
-    assumed = assumed or request
-    space = SearchSpace(assumed, nodes)
-    if assumed is request and not space.has_valid_nodes:
-        state.pruned["node counts that contradict the groups or stragglers"] += 1
-    if assumed is request:
-        estimator = state.build_estimator(space, request.plan.cluster.gpus_per_node)
-    else:  # its layers have other costs
-        estimator = build_estimator(space)
-    return LayoutOptimizer(assumed, estimator, evaluator, state)
-
-
 def _iter_offload_assumptions(request: SearchRequest, deadline: Seconds) -> Iterator[SearchRequest]:
     """Yield the request, then one with activation offloading if the plan may turn it on.
 
@@ -327,28 +334,6 @@ def _iter_offload_assumptions(request: SearchRequest, deadline: Seconds) -> Iter
         training = plan.training.model_copy(update={"offload_activations": True})
         source = plan.model_copy(update={"training": training})
         yield replace(request, resolved=replace(request.resolved, source=source))
-
-
-def _simulate_shown(
-    request: SearchRequest,
-    predictions: PointEvaluator,
-    state: SearchState,
-    user_point: SweepPoint,
-    deadline: Seconds,
-) -> None:
-    """Simulate the layouts that a report would show; after the deadline, only the fastest."""
-    evaluator = LayoutEvaluator(request, predictions)
-    with show_elapsed_time("simulating the best layouts"):
-        while any(map(is_estimate, state.points.values())):
-            ranked, near_oom_points, _ = _rank_layouts(request, state, user_point)
-            shown = [*ranked[:1], *_list_fastest(request, state)] or near_oom_points[:1]
-            if not request.is_probe and time.monotonic() < deadline:
-                shown += [*ranked, *near_oom_points]
-            point = next(filter(is_estimate, shown), None)
-            if point is None:
-                return
-            layout = Layout.from_point(point)
-            state.record(layout, evaluator.predict(layout))
 
 
 def _list_best(request: SearchRequest, state: SearchState) -> list[SweepPoint]:

@@ -49,9 +49,9 @@ def screen():
     return FakeTerminal()
 
 
-def test_progress_line_is_hidden_for_the_first_two_seconds(clock, screen):
+def test_progress_line_is_hidden_for_the_first_second(clock, screen):
     with redirect_stderr(screen), Progress("scaling", 10) as progress:
-        clock.now += 1.9
+        clock.now += 0.9
         progress.update(5)
     assert screen.getvalue() == ""
 
@@ -124,7 +124,7 @@ def test_progress_line_is_truncated_to_the_terminal_width(clock, screen, monkeyp
 @pytest.fixture
 def short_delays(monkeypatch):
     monkeypatch.setattr("rehearsal.simulator.process.progress._INITIAL_DELAY", 0.001)
-    monkeypatch.setattr("rehearsal.simulator.process.progress._HEARTBEAT_INTERVAL", 0.001)
+    monkeypatch.setattr("rehearsal.simulator.process.progress._TICK_INTERVAL", 0.001)
     monkeypatch.setattr("rehearsal.simulator.process.progress._REFRESH_INTERVAL", 0)
 
 

@@ -36,7 +36,7 @@ def test_workers_search_all_but_the_first_row_with_the_same_result(monkeypatch, 
     serial = search(PLAN, **question, **OPTIONS)
     assert len(serial.thresholds) == (2 if question is CURVES else 0)
     monkeypatch.setattr(parallel_curves, "needs_workers", lambda *_: True)
-    own_searches = interrupt_call(monkeypatch, layout_search, "_run_search", number=None)
+    own_searches = interrupt_call(monkeypatch, layout_search._SearchRun, "run", number=None)
     assert search(PLAN, **question, **OPTIONS).to_json() == serial.to_json()
     assert len(own_searches) == 1
 

@@ -17,7 +17,7 @@ def forbid_searching(monkeypatch):
     def fail(*_):
         raise AssertionError("searched again")
 
-    monkeypatch.setattr(layout_search, "_run_search", fail)
+    monkeypatch.setattr(layout_search._SearchRun, "run", fail)
 
 
 @pytest.mark.parametrize(
@@ -60,7 +60,7 @@ def test_a_search_that_was_cut_short_is_not_cached(monkeypatch):
 
     assert not search(PLAN, budget=1e-6).is_complete
     with monkeypatch.context() as patch:
-        patch.setattr(layout_search, "_simulate_shown", interrupt)
+        patch.setattr(layout_search._SearchRun, "_simulate_shown", interrupt)
         assert search(PLAN).is_interrupted
     forbid_searching(monkeypatch)
     for budget in (None, 60):

@@ -2,6 +2,7 @@
 
 import json
 import pickle
+import re
 from contextlib import redirect_stderr
 
 import pytest
@@ -185,13 +186,13 @@ def test_counts_that_fail_at_peak_are_searched_only_to_bound_the_threshold(
     counts, skipped, monkeypatch
 ):
     days = 1.01 * get_days(10, 260)
-    searched, build = set(), layout_search._build_optimizer
+    searched, build = set(), layout_search._SearchRun._build_optimizer
 
-    def record(request, nodes, *args):
+    def record(run, request, nodes, *args):
         searched.add(nodes)
-        return build(request, nodes, *args)
+        return build(run, request, nodes, *args)
 
-    monkeypatch.setattr(layout_search, "_build_optimizer", record)
+    monkeypatch.setattr(layout_search._SearchRun, "_build_optimizer", record)
     result = search(PLAN, "devices", nodes=counts, within={"days": days}, fresh=True)
     assert {*counts} - searched == skipped
     assert "needs at least 10 nodes" in result.answer
@@ -232,7 +233,7 @@ def test_a_count_is_probed_with_its_own_batch_first_and_from_earlier_winners(pro
 def test_a_repeated_question_runs_no_search(monkeypatch):
     options = {"nodes": [8, 16], "within": {"days": 1.01 * get_days(10, 260)}}
     first = search(PLAN, "devices", **options)
-    monkeypatch.delattr(layout_search, "_run_search")
+    monkeypatch.delattr(layout_search._SearchRun, "run")
     assert search(PLAN, "devices", **options).text() == first.text()
 
 
@@ -243,7 +244,7 @@ def test_the_progress_line_has_the_best_answer_so_far(monkeypatch):
     monkeypatch.setenv("COLUMNS", "120")
     with redirect_stderr(FakeTerminal()) as screen:
         search(PLAN, "devices", over={"nodes": [8, 16, 32]}, within=within)
-    assert "best so far 16 nodes; now" in screen.getvalue()
+    assert re.search(r"best so far 16 nodes, [^;]*DP \d+; now", screen.getvalue())
     assert "nodes so far 10, trying 9" in screen.getvalue()
     assert not screen.line
 
