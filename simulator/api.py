@@ -221,7 +221,8 @@ class Result(LazyFields, Prediction):
     def to_html(self, path: str | PathLike[str] | None = None) -> str:
         """Return a self-contained HTML report, and save it to `path` if given.
 
-        The sensitivity chart and the sliders simulate up to 100 variants of the plan.
+        The sensitivity chart and the sliders simulate up to 100 variants of the plan. A plan that
+        is slow to simulate gets fewer sliders, and the page names the missing ones.
         """
         from rehearsal.simulator.output.html_page import render_page
 

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from rehearsal.simulator.output.html_page import report_sections
 from rehearsal.simulator.output.html_page.document import render_document
-from rehearsal.simulator.output.html_page.html_elements import render_section
+from rehearsal.simulator.output.html_page.html_elements import render_paragraph, render_section
 from rehearsal.simulator.output.html_page.sensitivity import (
     Sensitivity,
     key_label,
@@ -39,10 +39,18 @@ from rehearsal.simulator.process.progress import Progress
 _MAX_SENSITIVITY_KEYS = 8
 _MAX_GRID_CELLS = 64
 _MIN_GRID_CELLS = 8
+_TWO_SLIDERS = 16  # cells, which routes and workers never take away
 _MAX_TOTAL_SPANS = 250_000  # timeline spans of all predictions of a grid
+# These take about as long to simulate as so many spans.
+_SPANS_PER_ROUTED_NODE = 100
+_SPANS_PER_WORKER_PERIOD = 6
 _ESTIMATE_CAVEAT = (
     'Times with "about" are estimates, which time each collective alone on the network. For the'
     " unchanged plan, that estimate agrees with the simulation."
+)
+_LEFT_OUT_NOTE = (
+    "These sliders are left out, because the plan is too slow to simulate for every combination:"
+    " {}. To try a value, use --set, or rehearsal.explore in a notebook."
 )
 
 
@@ -57,9 +65,11 @@ class PlanVariants(NamedTuple):
 def predict_variants(result: Prediction) -> PlanVariants:
     """Predict the plan with settings changed singly and in combination, for the HTML report."""
     plan = get_resolved_plan(result)
-    num_spans = max(len(result.timeline.spans), 1)
-    max_variants = min(max(_MAX_TOTAL_SPANS // num_spans, _MIN_GRID_CELLS), _MAX_GRID_CELLS)
-    sliders = choose_sliders(plan, max_variants)
+    max_variants, max_cells = _count_affordable(result)
+    sliders = choose_sliders(plan, max_cells)
+    kept_keys = {slider.key for slider in sliders}
+    all_keys = (slider.key for slider in choose_sliders(plan, _MAX_GRID_CELLS))
+    left_out = tuple(key for key in all_keys if key not in kept_keys)
     single_changes = list_single_changes(plan, max_variants)
     cells = list_slider_variants(plan, sliders)
     budgeted = {variant.key for variant in cells} if plan.has_run_budget else set()
@@ -69,9 +79,22 @@ def predict_variants(result: Prediction) -> PlanVariants:
         rank_sensitivities(
             result, zip(single_changes, points, strict=False), _MAX_SENSITIVITY_KEYS
         ),
-        build_slider_grid(plan, sliders, points[len(single_changes) :]),
+        build_slider_grid(plan, sliders, points[len(single_changes) :], left_out),
         _ESTIMATE_CAVEAT if has_estimates else "",
     )
+
+
+def _count_affordable(result: Prediction) -> tuple[int, int]:
+    """Return how many single changes, and how many combinations of sliders, a page predicts."""
+    num_spans = max(len(result.timeline.spans), 1)
+    max_variants = min(max(_MAX_TOTAL_SPANS // num_spans, _MIN_GRID_CELLS), _MAX_GRID_CELLS)
+    cost = num_spans
+    cluster = result.plan.cluster
+    if cluster.has_graph:
+        cost += _SPANS_PER_ROUTED_NODE * cluster.nodes
+    if result.run:
+        cost += _SPANS_PER_WORKER_PERIOD * result.run.num_periods
+    return max_variants, min(max_variants, max(_MAX_TOTAL_SPANS // cost, _TWO_SLIDERS))
 
 
 def _predict_points(
@@ -157,6 +180,7 @@ def _render_what_if(slider_grid: SliderGrid) -> str:
     }
     # Escape `<` so that the JSON cannot close its `<script>` element.
     grid_json = json.dumps(grid_data, ensure_ascii=False).replace("<", "\\u003c")
+    left_out = ", ".join(map(key_label, slider_grid.left_out))
     return render_section(
         "What if",
         "<noscript><p>The sliders need JavaScript.</p></noscript>",
@@ -164,5 +188,6 @@ def _render_what_if(slider_grid: SliderGrid) -> str:
         '<th scope="col">plan</th><th scope="col">with changes</th></tr></thead>'
         f'<tbody>{rows_html}</tbody></table><p role="status"></p>'
         '<button type="reset">Reset</button></form>',
+        render_paragraph(left_out and _LEFT_OUT_NOTE.format(left_out)),
         f'<script type="application/json" id="grid">{grid_json}</script>',
     )

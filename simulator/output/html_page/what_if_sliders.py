@@ -50,12 +50,14 @@ class SliderGrid:
     Fields:
         initial_positions: Index of the plan's own value in each slider.
         cells: Per combination, one text per metric, then a remark with the verdict and overrides.
+        left_out: The keys that would have a slider if the plan were faster to simulate.
     """
 
     sliders: tuple[Slider, ...]
     initial_positions: tuple[int, ...]
     metric_names: tuple[str, ...]
     cells: tuple[tuple[str, ...], ...]
+    left_out: tuple[str, ...]
 
 
 def choose_sliders(plan: ResolvedPlan, max_combinations: int) -> tuple[Slider, ...]:
@@ -101,7 +103,10 @@ def list_slider_variants(plan: ResolvedPlan, sliders: Sequence[Slider]) -> list[
 
 
 def build_slider_grid(
-    plan: ResolvedPlan, sliders: tuple[Slider, ...], points: Sequence[SweepPoint]
+    plan: ResolvedPlan,
+    sliders: tuple[Slider, ...],
+    points: Sequence[SweepPoint],
+    left_out: tuple[str, ...],
 ) -> SliderGrid:
     """Build the `SliderGrid` from the predictions for `list_slider_variants`, in order."""
     metric_names = ["step time", "throughput", f"peak memory per {cluster_noun(plan.cluster)}"]
@@ -117,6 +122,7 @@ def build_slider_grid(
             _format_variant_metrics(point, len(metric_names), _format_remarks(plan, sliders, point))
             for point in points
         ),
+        left_out=left_out,
     )
 
 

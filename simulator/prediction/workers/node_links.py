@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from hashlib import blake2b
 from typing import NamedTuple
 
 import numpy as np
@@ -81,6 +82,9 @@ class NodeLinks:
     routed_network: RoutedNetwork
     rails: int
     router: Router
+    _routes: dict[tuple[bytes, int], tuple[Flows, list[Seconds]]] = field(
+        default_factory=dict, init=False, repr=False
+    )
 
     @classmethod
     def from_plan(
@@ -138,6 +142,16 @@ class NodeLinks:
         Raises:
             Infeasible: Failed links separate a sender from its receiver.
         """
+        # A prediction times pushes and pulls on idle links too, each in a simulation of its own.
+        digest = blake2b()
+        for column in messages:
+            digest.update(np.ascontiguousarray(column).data)
+        key = digest.digest(), num_groups
+        if key not in self._routes:
+            self._routes[key] = self._route(messages, num_groups)
+        return self._routes[key]
+
+    def _route(self, messages: NodeMessages, num_groups: int) -> tuple[Flows, list[Seconds]]:
         num_links = len(self.bandwidth)
         batch_ids = [np.zeros(0, np.int64)]
         batch_fractions = [np.zeros(0)]

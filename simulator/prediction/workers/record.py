@@ -92,6 +92,7 @@ class WorkersRecord:
         messages: Messages between workers, per global step.
         host_memory: A node's RAM for offloading, with that of the outer step.
         hash_draws: The seeds among which the ECMP hash of independent workers was chosen.
+        num_periods: The periods that were simulated after the warm-up, over all workers.
     """
 
     resolved: ResolvedPlan
@@ -115,6 +116,7 @@ class WorkersRecord:
     messages: tuple[WorkerMessageStats, ...] = ()
     host_memory: HostMemory | None = None
     hash_draws: Draws = NO_DRAWS
+    num_periods: int = 0
 
     @property
     def plan(self) -> Plan:

@@ -132,6 +132,7 @@ def _add_workers_record(step: Prediction, seed: int) -> Prediction:
         "link_usage": None,
         "messages": (),
         "host_memory": None,
+        "num_periods": 0,
     }
     getters = forward_fields(WorkersRecord, lambda: simulate().run)
     getters["memory_device"] = lambda _: step.memory_device
@@ -386,6 +387,7 @@ def _build_prediction(
         worker_plans=tuple(each.job.resolved for each in dict.fromkeys(context.worker_steps)),
         link_usage=link_usage,
         hash_draws=context.hash_draws,
+        num_periods=simulation.num_periods,
     )
     useful_steps_per_s = (1 - record.lost_fraction) * steps_per_s
     step_time = context.steps_per_batch / useful_steps_per_s

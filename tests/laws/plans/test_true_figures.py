@@ -3,10 +3,10 @@
 import pytest
 
 from rehearsal import Plan, compare, scale, search, simulate
-from rehearsal.simulator.engines.network.network_table import NetworkTable
 from rehearsal.simulator.engines.routing.message_routing import MessageRouter
 from rehearsal.simulator.prediction import background_traffic
 from rehearsal.simulator.prediction.assumptions.transport_limits import TCP_LIMIT_KEY
+from rehearsal.simulator.process.bounded_cache import BoundedCache
 from rehearsal.topologies.graphs import host_placement
 from tests.oracles.figure_law import (
     ask_question,
@@ -152,7 +152,7 @@ def test_a_prediction_does_not_depend_on_earlier_ones_on_the_same_graph(change):
 
 def test_the_table_of_networks_drops_the_least_recently_used_entry():
     computed = []
-    table = NetworkTable(max_bytes=2.5e6)
+    table = BoundedCache(max_bytes=2.5e6)
     look_up = table.keep(lambda _: 1e6)(computed.append)
     for name in "abacab":
         look_up(name)
