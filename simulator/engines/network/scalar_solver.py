@@ -491,7 +491,7 @@ def update_affected_rates(
 
 
 def _redistribute(
-    flows_by_link: FlowsByLink, bandwidth: Sequence[BytesPerSecond], flows: Iterable[Flow]
+    flows_by_link: FlowsByLink, bandwidth: Sequence[BytesPerSecond], flows: Collection[Flow]
 ) -> Collection[int]:
     """Divide the spare bandwidth among `flows`; return the links that they share."""
     shared_links: dict[int, None] = {}
@@ -501,7 +501,7 @@ def _redistribute(
         for link in flow.route.links:
             if len(flows_by_link[link]) > 1:
                 shared_links[link] = None
-    _progressive_fill(flows_by_link, bandwidth, shared_links)
+    _progressive_fill(flows_by_link, bandwidth, shared_links, len(flows))
     # Flows that no shared link limits run at their own maximum.
     for flow in flows:
         if flow.new_rate < 0.0:
@@ -510,9 +510,12 @@ def _redistribute(
 
 
 def _progressive_fill(
-    flows_by_link: FlowsByLink, bandwidth: Sequence[BytesPerSecond], shared_links: Iterable[int]
+    flows_by_link: FlowsByLink,
+    bandwidth: Sequence[BytesPerSecond],
+    shared_links: Iterable[int],
+    num_rising: int,
 ) -> None:
-    """Raise flow rates together until links saturate, giving max-min fair rates.
+    """Raise the rates of `num_rising` flows together until links saturate, for max-min fair rates.
 
     A flow that reaches its maximum rate first leaves the rest to the others. Links are kept in a
     heap by `_saturation_level`, and stale entries are recomputed.
@@ -522,15 +525,21 @@ def _progressive_fill(
     ]
     heapq.heapify(levels)
     num_settled = 0
-    while levels:
+    while levels and num_settled < num_rising:
         # Settling flows can only raise other links' levels. A stale level is thus a lower bound,
         # and is recomputed only when it reaches the top of the heap.
         level, settled_when_computed, link = levels[0]
         link_flows = flows_by_link[link]
         if settled_when_computed < num_settled:
+            lower_bound = level
             level = _saturation_level(link_flows, bandwidth[link])
-            heapq.heapreplace(levels, (level, num_settled, link))
-            continue
+            if level == _INFINITY:
+                heapq.heappop(levels)
+                continue
+            # Symmetric links tie. In the heap, each would wait for all others to be recomputed.
+            if level > lower_bound * (1.0 + _RATE_TOLERANCE):
+                heapq.heapreplace(levels, (level, num_settled, link))
+                continue
 
         # A negative rate marks a flow that is not yet settled.
         rising_flows = [flow for flow in link_flows if flow.new_rate < 0.0]
@@ -556,7 +565,7 @@ def _saturation_level(
             demand += flow.weight * fraction
         else:
             bandwidth -= flow.new_rate * fraction
-    return max(bandwidth, 0.0) / demand if demand else float("inf")
+    return max(bandwidth, 0.0) / demand if demand else _INFINITY
 
 
 def _is_fair(link: int, link_flows: Mapping[Flow, Ratio], bandwidth: BytesPerSecond) -> bool:
