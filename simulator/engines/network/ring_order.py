@@ -52,6 +52,9 @@ _NUM_TWO_WAY_STARTS = 16  # one start was not enough on meshes with an odd numbe
 _COST_DIGITS = 9  # smaller differences come from summation order
 _MAX_BATCH_ELEMENTS = 1 << 22  # orders × links at once, to bound memory
 
+Rings = tuple[tuple[int, ...], ...]
+"""Rings of equal length that send at the same time, each as its hosts in order."""
+
 
 class RingCosts(NamedTuple):
     """The time per byte of each ring order: on its busiest link, and summed over links."""
@@ -241,15 +244,48 @@ def _two_opt_moves(order: IntArray) -> IntArray:
 class RingOrder:
     """An order of hosts around a ring; the last sends to the first.
 
+    Its loads are routed when they are read, because only a report shows them.
+
     Fields:
-        load: Time of the busiest link per byte that each host sends [s/B].
-        initial_load: The same for the order that was passed in [s/B].
+        initial_rings: The order that was passed in, and those of any rings that run beside it.
+        rings: The same rings in their new orders.
     """
 
     hosts: tuple[int, ...]
-    load: float
-    initial_load: float
     is_optimal: bool
+    router: Router
+    initial_rings: Rings
+    rings: Rings
+
+    @classmethod
+    def of_one_ring(
+        cls,
+        router: Router,
+        initial: Sequence[int],
+        hosts: Sequence[int],
+        *,
+        is_optimal: bool = False,
+    ) -> RingOrder:
+        """Return the new order `hosts` of a ring that runs alone."""
+        ring = tuple(hosts)
+        initial_rings = (tuple(initial),)
+        return cls(
+            hosts=ring,
+            is_optimal=is_optimal,
+            router=router,
+            initial_rings=initial_rings,
+            rings=(ring,),
+        )
+
+    @property
+    def load(self) -> float:
+        """The time of the busiest link per byte that each host sends [s/B]."""
+        return _bottleneck_load(self.router, self.rings)
+
+    @property
+    def initial_load(self) -> float:
+        """The `load` of the order that was passed in [s/B]."""
+        return _bottleneck_load(self.router, self.initial_rings)
 
 
 def ring_load(router: Router, hosts: Sequence[int]) -> float:
@@ -259,7 +295,7 @@ def ring_load(router: Router, hosts: Sequence[int]) -> float:
 
     Assumes: every host sends the same amount at the same time.
     """
-    return _bottleneck_loads(router, np.array(hosts, np.int64)[None])[0]
+    return _bottleneck_load(router, (tuple(hosts),))
 
 
 def best_ring_order(router: Router, hosts: Sequence[int]) -> RingOrder:
@@ -342,13 +378,8 @@ def _cached_best_order(router: Router, hosts: tuple[int, ...]) -> RingOrder:
             order = _run_search(RingSearch(router, hosts), tuple(map(tuple, orders.tolist())))
         else:
             order = orders[_order_costs(router, ring[orders]).argmin() if len(orders) > 1 else 0]
-    load, initial_load = _bottleneck_loads(router, np.stack([ring[order], ring]))
-    return RingOrder(
-        hosts=tuple(ring[order].tolist()),
-        load=load,
-        initial_load=initial_load,
-        is_optimal=len(ring) <= MAX_EXHAUSTIVE_HOSTS,
-    )
+    is_optimal = len(ring) <= MAX_EXHAUSTIVE_HOSTS
+    return RingOrder.of_one_ring(router, hosts, ring[order].tolist(), is_optimal=is_optimal)
 
 
 def _order_nodes_on_rails(router: RelayRouter, ring: IntArray) -> IntArray:
@@ -359,7 +390,7 @@ def _order_nodes_on_rails(router: RelayRouter, ring: IntArray) -> IntArray:
     return np.argsort([position[host] for host in on_rail], kind="stable")
 
 
-def common_ring_order(router: Router, rings: tuple[tuple[int, ...], ...]) -> list[RingOrder]:
+def common_ring_order(router: Router, rings: Rings) -> list[RingOrder]:
     """Order many rings of one shape with a search for only the first.
 
     All rings take the first's permutation unless their initial order is better. Loads are those of
@@ -369,18 +400,16 @@ def common_ring_order(router: Router, rings: tuple[tuple[int, ...], ...]) -> lis
     index_by_host = {host: index for index, host in enumerate(rings[0])}
     best_hosts = _cached_best_order(router, rings[0]).hosts
     reordered = initial_orders[:, [index_by_host[host] for host in best_hosts]]
-    # The axes of `orders` are the candidate, the ring and the position in the ring.
-    if np.array_equal(reordered, initial_orders):
-        orders = initial_orders[None]
-    else:
+    best_rings = rings
+    if best_hosts != rings[0]:
+        # The axes of `orders` are the candidate, the ring and the position in the ring.
         orders = np.stack([initial_orders, reordered])
-    costs = _order_costs(router, orders)
-    best_index = costs.argmin()
-    load = _round_load(costs.busiest[best_index])
-    initial_load = _round_load(costs.busiest[0])
+        best_rings = tuple(map(tuple, orders[_order_costs(router, orders).argmin()].tolist()))
     return [
-        RingOrder(hosts=tuple(hosts), load=load, initial_load=initial_load, is_optimal=False)
-        for hosts in orders[best_index].tolist()
+        RingOrder(
+            hosts=hosts, is_optimal=False, router=router, initial_rings=rings, rings=best_rings
+        )
+        for hosts in best_rings
     ]
 
 
@@ -417,8 +446,9 @@ def _run_search(
     return search.two_opt(np.concatenate([np.array(initial_orders), search.greedy_orders()]))
 
 
-def _bottleneck_loads(router: Router, orders: IntArray) -> list[float]:
-    return [_round_load(load) for load in _order_costs(router, orders).busiest]
+def _bottleneck_load(router: Router, rings: Rings) -> float:
+    (load,) = _order_costs(router, np.array([rings], np.int64)).busiest
+    return _round_load(load)
 
 
 def _round_load(load: float) -> float:

@@ -20,7 +20,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from rehearsal.simulator.engines.network import RingOrder, Router, best_ring_order, ring_load
+from rehearsal.simulator.engines.network import RingOrder, Router, best_ring_order
 from rehearsal.simulator.engines.network.disjoint_cycles import find_cable_cycles
 from rehearsal.simulator.engines.network.rail_relays import RelayRouter
 from rehearsal.simulator.engines.network.ring_order import best_two_way_order, common_ring_order
@@ -193,19 +193,14 @@ class RingPlanner:
 
     def _find_order(self, group: DeviceGroup) -> RingOrder:
         if isinstance(self.node_order, str):
-            return self._visit_nodes_once(best_ring_order(self._search_router, group))
+            return self._visit_nodes_once(group, best_ring_order(self._search_router, group))
         gpus_per_node = self._gpus_per_node
         first_node = self.first_device // gpus_per_node
         position_by_node = {first_node + node: index for index, node in enumerate(self.node_order)}
         devices = sorted(group, key=lambda device: position_by_node[device // gpus_per_node])
-        return RingOrder(
-            hosts=tuple(devices),
-            load=ring_load(self._search_router, devices),
-            initial_load=ring_load(self._search_router, group),
-            is_optimal=False,
-        )
+        return RingOrder.of_one_ring(self._search_router, group, devices)
 
-    def _visit_nodes_once(self, order: RingOrder) -> RingOrder:
+    def _visit_nodes_once(self, group: DeviceGroup, order: RingOrder) -> RingOrder:
         """Return a ring in which each node's devices are adjacent, as in NCCL's.
 
         Where NICs are as fast as PCIe, the link loads alone may favour extra hops over the network.
@@ -216,12 +211,13 @@ class RingPlanner:
         elif sum(map(ne, nodes, [*nodes[1:], nodes[0]])) <= len(set(nodes)):
             return order
         hosts = sorted(order.hosts, key=lambda host: nodes.index(host // self._gpus_per_node))
-        load = ring_load(self._search_router, hosts)
-        return replace(order, hosts=tuple(hosts), load=load, is_optimal=False)
+        return RingOrder.of_one_ring(order.router, group, hosts)
 
     def _slows_every_step(self, ring: DeviceGroup) -> bool:
         """Return whether the longest hop paces a ring, and is longer than in rank order."""
-        if not (self.has_ring_slots and get_whole_network(self.router).network.latency.any()):
+        if not self.has_ring_slots or list(ring) == sorted(ring):
+            return False
+        if not get_whole_network(self.router).network.latency.any():
             return False
         searched, by_rank = (
             self.router.routes(np.c_[order, np.roll(order, -1)], bundled=True).latency.max()
