@@ -14,7 +14,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, fields, replace
 from functools import partial
-from math import log2
+from itertools import chain
+from math import ceil, log2
 from statistics import median
 from typing import ClassVar
 
@@ -48,12 +49,14 @@ class _MessageSampler:
     """Finds uncontended message times on a topology, relative to a non-blocking network.
 
     Fields:
+        has_one_send: Whether the send between the first two stages stands for all.
         has_long_links: Whether routes add a latency, with which a slowdown depends on the size.
     """
 
     builders: Sequence[TrafficBuilder]
     switch_cost_model: CostModel
-    routed_stages: range
+    routed_stages: tuple[int, ...]
+    has_one_send: bool
     has_long_links: bool
 
     def find_slowdown(self, message: Message) -> Ratio:
@@ -76,7 +79,7 @@ class _MessageSampler:
     def _choose_sample(self, message: Message) -> Message:
         """Return the message that stands for all like this one, in any plan."""
         sample = replace(message, name="", senders=None)
-        if message.axis == "pipeline" and self.routed_stages.step > 1:
+        if message.axis == "pipeline" and self.has_one_send:
             sample = replace(sample, pair=(0, 1))
         if self.has_long_links or message.sends:
             return sample
@@ -152,17 +155,29 @@ def build_sampled_cost_model(
     `placements` differ in their ECMP hash, and each message takes its median time on them.
     """
     network = plan.cluster.network
-    pp = plan.parallelism.pipeline
     assert network is not None, "the plan has a graph between its nodes"
-    num_routed_stages = max(_MAX_ROUTED_DEVICES * pp // plan.world_size, 1)
-    # Sites, bad cables and a stated placement can affect any stage.
-    is_irregular = (
-        cost_model.sites or network.names_cables or not isinstance(network.placement, str)
-    )
-    stages = range(0, pp, 1 if is_irregular else -(-pp // num_routed_stages))
     builders = [make_traffic_builder(plan, cost_model, placement) for placement in placements]
+    # Bad cables and a stated placement can affect any stage.
+    is_irregular = network.names_cables or not isinstance(network.placement, str)
+    pp = plan.parallelism.pipeline
+    stages = tuple(range(pp)) if is_irregular else _sample_stages(builders[0])
+    has_one_send = len(stages) < pp and not cost_model.sites
     field_names = [model_field.name for model_field in fields(cost_model) if model_field.init]
     init_kwargs = {name: getattr(cost_model, name) for name in field_names}
     has_long_links = sum_link_latencies(builders[0].router) > 0
-    sampler = _MessageSampler(builders, cost_model, stages, has_long_links)
+    sampler = _MessageSampler(builders, cost_model, stages, has_one_send, has_long_links)
     return _SampledCostModel(**init_kwargs, sampler=sampler)
+
+
+def _sample_stages(builder: TrafficBuilder) -> tuple[int, ...]:
+    """Return a few evenly spaced stages from each set of stages that are at the same sites."""
+    mesh = builder.mesh
+    device_sites = builder.layouts.message_router.device_sites
+    ranks = range(int(mesh.dims.ranks_per_stage))
+    stages_by_sites: dict[tuple[int, ...], list[int]] = {}
+    for stage in range(int(mesh.dims.pipeline)):
+        sites = device_sites and tuple(device_sites[mesh.device(stage, rank)] for rank in ranks)
+        stages_by_sites.setdefault(sites, []).append(stage)
+    num_routed = max(_MAX_ROUTED_DEVICES // len(ranks), 1)
+    samples = (stages[:: ceil(len(stages) / num_routed)] for stages in stages_by_sites.values())
+    return tuple(chain(*samples))
