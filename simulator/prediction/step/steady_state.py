@@ -110,7 +110,7 @@ def find_steady_state(
         return None  # each class of replicas has its own period
     earlier = None
     earlier_extra_rounds = 0
-    for shorter_plan, short_plan, extra_rounds in iter_short_steps(scheduled_plan):
+    for shorter_plan, short_plan, extra_rounds in iter_short_steps(scheduled_plan, for_times=True):
         short_step = run_job(lower_and_time(short_plan, seed=seed))
         period = _find_period(short_step, shorter_plan)
         if period is None and earlier is not None:
@@ -126,12 +126,13 @@ def find_steady_state(
 
 
 def iter_short_steps(
-    scheduled_plan: ScheduledPlan,
+    scheduled_plan: ScheduledPlan, *, for_times: bool = False
 ) -> Iterator[tuple[ScheduledPlan, ScheduledPlan, int]]:
     """Yield shortened versions of a step, with increasingly many micro-batches.
 
     In each `(shorter, short, extra_rounds)`, `short` has one round of micro-batches more than
-    `shorter`, and `extra_rounds` fewer than the plan.
+    `shorter`, and `extra_rounds` fewer than the plan. With `for_times`, steps are left out in which
+    the order of the passes repeats, but seldom their times.
     """
     plan = scheduled_plan.resolved
     parallelism = scheduled_plan.resolved.parallelism
@@ -141,6 +142,7 @@ def iter_short_steps(
         parallelism.pipeline,
         plan.num_microbatches,
         is_routed=scheduled_plan.needs_routes,
+        for_times=for_times,
     ):
         shorter, short = (
             scheduled_plan.with_schedule(
@@ -151,14 +153,20 @@ def iter_short_steps(
         yield shorter, short, plan.num_microbatches // round_size - num_rounds - 1
 
 
-def _iter_round_counts(
-    cluster: ClusterSection, schedule: str, pp_size: int, num_microbatches: int, *, is_routed: bool
+def _iter_round_counts(  # noqa: PLR0913 - a step and two options
+    cluster: ClusterSection,
+    schedule: str,
+    pp_size: int,
+    num_microbatches: int,
+    *,
+    is_routed: bool,
+    for_times: bool = False,
 ) -> Iterator[tuple[int, int]]:
     """Yield `(rounds, micro-batches per round)` for increasingly long steps to simulate."""
     get_round_shape = SCHEDULES[schedule].steady_state
     if get_round_shape is None or cluster.background or cluster.shared_cores:
         return
-    round_size, num_in_flight = get_round_shape(pp_size)
+    round_size, num_in_flight, num_settling = get_round_shape(pp_size)
     max_fraction = _MAX_SIMULATED_FRACTION_ROUTED if is_routed else _MAX_SIMULATED_FRACTION
     max_rounds = max_fraction * (num_microbatches // round_size)
     settling_rounds, min_retry_rounds = (
@@ -166,6 +174,10 @@ def _iter_round_counts(
     )
     if not is_routed:  # shared links take longer to settle
         settling_rounds = _SETTLING_MICROBATCHES[0] // round_size
+    if for_times:
+        settling_rounds = max(settling_rounds, ceil(num_settling / round_size))
+    if for_times and is_routed:  # a queue on a link delays each micro-batch in flight
+        min_retry_rounds = max(min_retry_rounds, ceil(num_in_flight / round_size))
     while (num_rounds := ceil(num_in_flight / round_size) + settling_rounds) + 1 < max_rounds:
         yield num_rounds, round_size
         settling_rounds = max(4 * settling_rounds, min_retry_rounds)

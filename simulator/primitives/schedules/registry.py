@@ -60,10 +60,12 @@ class SteadyStatePattern(NamedTuple):
     Fields:
         period: Micro-batches after which a rank's passes repeat.
         max_in_flight: Largest distance in micro-batches between dependent passes.
+        settling: Further micro-batches after which the times of the passes usually repeat too.
     """
 
     period: int
     max_in_flight: int
+    settling: int = 0
 
 
 StagePlacement = tuple[tuple[int, ...], ...]
@@ -141,6 +143,11 @@ def _bidirectional_placement(pp_size: int, _: int) -> StagePlacement:
 def _dualpipe_v_pattern(pp_size: int) -> SteadyStatePattern:
     # The last rank of a deep pipeline finds its pace only after about half as many micro-batches.
     return SteadyStatePattern(1, 2 * pp_size + max(_WGRAD_LAG, pp_size // 2 - 1))
+
+
+def _zb_v_pattern(pp_size: int) -> SteadyStatePattern:
+    # Each rank can run ahead by its deferred W passes, and unequal stages use that slack up slowly.
+    return SteadyStatePattern(1, 2 * pp_size + _WGRAD_LAG, settling=36)
 
 
 def _for_each_rank(
@@ -243,7 +250,7 @@ SCHEDULES: dict[str, ScheduleSpec] = {
         validate=_validate_min_microbatches,
         placement=_v_placement,
         num_chunks=2,
-        steady_state=lambda pp_size: SteadyStatePattern(1, 2 * pp_size + _WGRAD_LAG),
+        steady_state=_zb_v_pattern,
     ),
     "dualpipe": ScheduleSpec(
         build=_for_each_rank(

@@ -54,7 +54,7 @@ def _random_plan_sections(rng):
     tensor = rng.choice([1, 1, 2])
     schedule = rng.choice(PERIODIC_SCHEDULES) if pipeline > 1 else "1f1b"
     chunks = SCHEDULES[schedule].num_chunks or 2
-    round_size, _ = SCHEDULES[schedule].steady_state(pipeline)
+    round_size = SCHEDULES[schedule].steady_state(pipeline).period
     sections = small_plan_sections(
         tensor=tensor,
         pipeline=pipeline,

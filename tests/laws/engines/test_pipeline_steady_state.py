@@ -34,7 +34,7 @@ def random_many_microbatch_plans(draw):
         ]
     schedule_name = draw(st.sampled_from(schedule_names))
     chunks = SCHEDULES[schedule_name].num_chunks or draw(st.integers(2, 3))
-    round_size, _ = SCHEDULES[schedule_name].steady_state(pipeline)
+    round_size = SCHEDULES[schedule_name].steady_state(pipeline).period
     num_microbatches = round_size * draw(
         st.integers(30, 60) if round_size < 3 else st.integers(10, 20)
     )
@@ -73,7 +73,7 @@ def test_extrapolated_breakdown_and_memory_equal_the_full_simulation(case):
 
 @pytest.mark.parametrize("name", PERIODIC_SCHEDULES)
 def test_number_of_simulated_passes_is_independent_of_the_microbatch_count(name, monkeypatch):
-    round_size, _ = SCHEDULES[name].steady_state(4)
+    round_size = SCHEDULES[name].steady_state(4).period
     options = {"layers": 8} | ({"chunks": 2} if name == "interleaved" else {})
     pass_counts = []
 
@@ -155,7 +155,7 @@ def test_interleaved_step_of_six_rounds_is_extrapolated_exactly_from_three():
 )
 def test_extrapolation_is_exact_with_shared_links(schedule, rounds, multipath):
     options = {"layers": 8, "chunks": 2} if schedule == "interleaved" else {"layers": 4}
-    round_size, _ = SCHEDULES[schedule].steady_state(4)
+    round_size = SCHEDULES[schedule].steady_state(4).period
     long_plan = make_small_plan(
         pipeline=4, data=4, schedule=schedule, microbatches=round_size * rounds, **options
     )
