@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
+from functools import partial
 from hashlib import blake2b
 from typing import NamedTuple
 
@@ -11,6 +12,7 @@ import numpy as np
 
 from rehearsal.simulator.engines.network import Router
 from rehearsal.simulator.engines.network.fair_rates import Flows
+from rehearsal.simulator.engines.network.network_table import NETWORK_TABLE
 from rehearsal.simulator.engines.routing.node_bandwidth import compute_host_limits
 from rehearsal.simulator.engines.routing.typical_ecmp_hash import HostTraffic
 from rehearsal.simulator.engines.routing.workload_routing import calibrate_bandwidths
@@ -82,9 +84,6 @@ class NodeLinks:
     routed_network: RoutedNetwork
     rails: int
     router: Router
-    _routes: dict[tuple[bytes, int], tuple[Flows, list[Seconds]]] = field(
-        default_factory=dict, init=False, repr=False
-    )
 
     @classmethod
     def from_plan(
@@ -142,14 +141,12 @@ class NodeLinks:
         Raises:
             Infeasible: Failed links separate a sender from its receiver.
         """
-        # A prediction times pushes and pulls on idle links too, each in a simulation of its own.
         digest = blake2b()
         for column in messages:
             digest.update(np.ascontiguousarray(column).data)
-        key = digest.digest(), num_groups
-        if key not in self._routes:
-            self._routes[key] = self._route(messages, num_groups)
-        return self._routes[key]
+        key = self.router, self.rails, digest.digest(), num_groups
+        route = partial(self._route, messages, num_groups)
+        return NETWORK_TABLE.look_up(key, route, lambda routes: 2 * routes[0].link.nbytes)
 
     def _route(self, messages: NodeMessages, num_groups: int) -> tuple[Flows, list[Seconds]]:
         num_links = len(self.bandwidth)
