@@ -39,10 +39,10 @@ from rehearsal.simulator.prediction.results.prediction import (
 )
 from rehearsal.simulator.prediction.results.worker_balance import may_depend_on_start
 from rehearsal.simulator.prediction.simulation_cost import check_simulation_cost
+from rehearsal.simulator.prediction.step.sampled_step import MAX_GPUS_ALWAYS_ROUTED
 from rehearsal.simulator.process.progress import show_elapsed_time
 from rehearsal.units import Ratio, Seconds
 
-_MAX_GPUS_ALWAYS_SIMULATED = 128
 _MAX_MISMATCH: Ratio = 0.02
 _MAX_OVERLAP: Ratio = 0.05  # of a step; it bounds the delay that an estimate leaves out
 
@@ -97,7 +97,7 @@ def get_baseline(result: Prediction) -> Baseline:
 def _build_baseline(result: Prediction) -> Baseline:
     plan = get_resolved_plan(result)
     baseline = Baseline(result.engine, int(result.provenance["seed"]))
-    if not plan.cluster.has_graph or plan.world_size <= _MAX_GPUS_ALWAYS_SIMULATED:
+    if not plan.cluster.has_graph or plan.world_size <= MAX_GPUS_ALWAYS_ROUTED:
         return baseline
     hash_seed = baseline.seed
     if has_open_hash(plan.cluster) and not hash_seed:

@@ -4,6 +4,8 @@
 types runs at the pace of the slowest. `batch.balance = "time"` then equalizes the time of the
 replicas. Both go by the time of the passes. More layers also mean more gradients to reduce, so the
 result is simulated, and the even split stays if it is faster.
+
+Limits: on a large topology graph of equal nodes, the splits are compared by sampled routes.
 """
 
 from __future__ import annotations

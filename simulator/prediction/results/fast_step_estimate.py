@@ -9,10 +9,7 @@ what to simulate. Whether it may be shown is decided in `prediction/proposals.py
 from __future__ import annotations
 
 from collections import Counter
-from dataclasses import replace
 
-from rehearsal.simulator.planning.network.typical_random_graph import has_open_hash
-from rehearsal.simulator.planning.post_training.objectives import is_reinforcement_learning
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.results.measured_job import with_job_factor
 from rehearsal.simulator.prediction.results.prediction import Prediction
@@ -20,14 +17,14 @@ from rehearsal.simulator.prediction.results.step_breakdown import overlap_durati
 from rehearsal.simulator.prediction.results.step_prediction import build_prediction
 from rehearsal.simulator.prediction.results.timed_step import time_step
 from rehearsal.simulator.prediction.simulation_cost import check_simulation_cost
-from rehearsal.simulator.prediction.step.job import Job, place_on_network
-from rehearsal.simulator.prediction.step.partitioning import partition_plan
+from rehearsal.simulator.prediction.step.job import Job
+from rehearsal.simulator.prediction.step.sampled_step import (
+    can_sample_messages,
+    partition_with_sampled_messages,
+)
 from rehearsal.simulator.primitives.workload import LAYER_AXES, list_sequence_messages
 from rehearsal.simulator.process.garbage_collection import gc_disabled
 from rehearsal.units import Ratio, Seconds
-
-_NUM_SAMPLED_HASHES = 3
-_MAX_GPUS_FOR_TYPICAL_HASH = 2048  # the hashes of larger jobs differ less
 
 
 @gc_disabled()
@@ -45,31 +42,11 @@ def estimate_step(plan: ResolvedPlan, seed: int | None = None) -> Prediction | N
 
 
 def _estimate(plan: ResolvedPlan, seed: int | None) -> Prediction | None:
-    if not _has_only_collectives(plan):
+    if not can_sample_messages(plan):
         return None
-    from rehearsal.simulator.engines.routing.sampled_cost_model import build_sampled_cost_model
-
     check_simulation_cost(plan.source)
-    partitioned = partition_plan(plan)
-    seeds = [seed or 0]
-    is_open = seed is None and has_open_hash(plan.cluster)
-    if is_open and plan.world_size <= _MAX_GPUS_FOR_TYPICAL_HASH:
-        seeds = list(range(_NUM_SAMPLED_HASHES))
-    placements = [place_on_network(plan, each) for each in seeds]
-    cost_model = build_sampled_cost_model(plan, partitioned.cost_model, placements)
-    timed_step = time_step(replace(partitioned, cost_model=cost_model))
+    timed_step = time_step(partition_with_sampled_messages(plan, seed))
     return build_prediction(timed_step, "analytical", seed=0)
-
-
-def _has_only_collectives(plan: ResolvedPlan) -> bool:
-    """Return whether a plan's inter-node topology carries no traffic but its collectives."""
-    cluster = plan.cluster
-    return (
-        cluster.has_graph
-        and not (cluster.node or cluster.background or cluster.shared_cores)
-        and not (plan.simulates_workers or is_reinforcement_learning(plan.training))
-        and plan.synchronization.scheme == "all-reduce"
-    )
 
 
 def measure_message_overlap(estimate: Prediction) -> Ratio:

@@ -19,6 +19,11 @@ from rehearsal.simulator.prediction.results.timeline import Timeline, build_time
 from rehearsal.simulator.prediction.step.job import Job, lower_and_time
 from rehearsal.simulator.prediction.step.nic_contention import nic_wait_time
 from rehearsal.simulator.prediction.step.partitioning import add_schedule, partition_plan
+from rehearsal.simulator.prediction.step.sampled_step import (
+    MAX_GPUS_ALWAYS_ROUTED,
+    can_sample_messages,
+    partition_with_sampled_messages,
+)
 from rehearsal.simulator.prediction.step.simulated_step import SimulatedStep, run_ops
 from rehearsal.simulator.prediction.step.steady_state import find_steady_state
 from rehearsal.simulator.prediction.step.unequal_nodes import (
@@ -84,7 +89,13 @@ def time_step(
 
 @lru_cache(maxsize=4)
 def time_balanced_step(plan: ResolvedPlan) -> TimedStep:
-    """Return the analytical `time_step` of a plan, once for its balancing and its prediction."""
+    """Return the analytical `time_step` of a plan, once for its balancing and its prediction.
+
+    A large graph of equal nodes is only sampled. Its prediction routes the chosen split alone.
+    """
+    is_large = plan.world_size > MAX_GPUS_ALWAYS_ROUTED
+    if is_large and can_sample_messages(plan) and not plan.cluster.has_unequal_nodes:
+        return time_step(partition_with_sampled_messages(plan, seed=0))
     return time_step(partition_plan(plan))
 
 
