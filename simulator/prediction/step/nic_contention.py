@@ -12,7 +12,7 @@ Limits: the switch ignores a delay of less than `MAX_IGNORED_DELAY` of the step.
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Hashable, Iterator
+from collections.abc import Hashable, Iterator, Sequence
 from dataclasses import replace
 from functools import lru_cache
 from itertools import product
@@ -35,9 +35,7 @@ from rehearsal.simulator.primitives.workload import (
     Axis,
     KernelSequence,
     Message,
-    OverlappedMessage,
     Pattern,
-    iter_leaf_items,
     list_sequence_messages,
 )
 from rehearsal.simulator.timing.collective_estimates import nic_bound_time
@@ -54,6 +52,7 @@ _MAX_NODES_PER_STAGE = 4  # enough, because the placement of groups repeats
 _ALL_RANKS_SEND = frozenset({"sharded-servers", "halving-doubling", "recursive-doubling"})
 
 _MessageKind = tuple[Pattern, Axis, tuple[int, int]]
+_Sizes = dict[_MessageKind, Bytes]
 _Call = tuple[int, tuple[int, ...]]  # the index of a kernel sequence, and the ranks that run it
 _Port = tuple[int, str]  # a node, and "in" or "out"
 
@@ -66,12 +65,13 @@ def share_nics(job: Job, graph: OpGraph, times: OpTimes) -> OpTimes:
     max_overload = MAX_IGNORED_DELAY * max(times.end) / job.cost_model.dims.pipeline
     if bound_overload(job, graph, times) <= max_overload:
         return times
-    loads = _find_port_loads(job)
+    sizes = _list_sizes(job)
+    loads = _find_port_loads(job, sizes)
     if all(overload <= max_overload for overload in iter_overloads(graph, times, loads)):
         return times
     sequences = job.workload.sequences
     indices = job.workload.op_table.sequence_indices
-    connections = [_count_connections(job.cost_model, sequence) for sequence in sequences]
+    connections = [_count_connections(job.cost_model, own_sizes) for own_sizes in sizes]
     weights = [connections[index] for index in indices]
     is_collective = list(map(_is_one_collective, sequences))
     for op_index, op_loads in loads.items():
@@ -178,12 +178,12 @@ def _host_time(job: Job) -> Seconds:
     return busiest_host_time(calls) if calls else 0.0
 
 
-def _find_port_loads(job: Job) -> PortLoads:
+def _find_port_loads(job: Job, sizes: Sequence[_Sizes]) -> PortLoads:
     """Return the fraction of each node's NIC bandwidth that each op needs while it runs."""
     ops_by_call = job.workload.op_table.ops_by_call
     loads_by_op: dict[int, dict[Hashable, Ratio]] = {}
     numbers: dict[_Port, int] = {}  # which are faster to look up than pairs
-    for call, port_times in _iter_port_times(job):
+    for call, port_times in _iter_port_times(job, sizes):
         time = job.timings[job.workload.sequences[call[0]]].device_time
         loads: dict[Hashable, Ratio] = {
             numbers.setdefault(port, len(numbers)): used / time for port, used in port_times.items()
@@ -195,7 +195,7 @@ def _find_port_loads(job: Job) -> PortLoads:
 def count_busiest_port_bytes(job: Job) -> Bytes:
     """Return the most bytes that any node sends or receives in a step on the switch."""
     totals: dict[_Port, Seconds] = defaultdict(float)
-    for call, port_times in _iter_port_times(job):
+    for call, port_times in _iter_port_times(job, _list_sizes(job)):
         for port, time in port_times.items():
             totals[port] += len(job.workload.op_table.ops_by_call[call]) * time
     return max(totals.values(), default=0.0) * _port_bandwidth(job)
@@ -206,10 +206,12 @@ def _port_bandwidth(job: Job) -> BytesPerSecond:
     return node_bandwidth(job.cluster, job.profile, 2, one_process=one_process)
 
 
-def _iter_port_times(job: Job) -> Iterator[tuple[_Call, dict[_Port, Seconds]]]:
+def _iter_port_times(
+    job: Job, sizes: Sequence[_Sizes]
+) -> Iterator[tuple[_Call, dict[_Port, Seconds]]]:
     """Yield each kind of op that sends between nodes, with the time that it needs each port."""
     workload = job.workload
-    bytes_by_call = dict(_iter_port_bytes(job))
+    bytes_by_call = dict(_iter_port_bytes(job, sizes))
     stage_bytes: dict[tuple[int, int], Counter[_Port]] = defaultdict(Counter)
     for (index, ranks), port_bytes in bytes_by_call.items():
         stage_bytes[index, workload.sim_ranks[ranks[0]].pipeline].update(port_bytes)
@@ -224,16 +226,17 @@ def _iter_port_times(job: Job) -> Iterator[tuple[_Call, dict[_Port, Seconds]]]:
             yield (index, ranks), {port: time * part / size for port, part in port_bytes.items()}
 
 
-def _iter_port_bytes(job: Job) -> Iterator[tuple[_Call, dict[_Port, Bytes]]]:
+def _iter_port_bytes(
+    job: Job, sizes: Sequence[_Sizes]
+) -> Iterator[tuple[_Call, dict[_Port, Bytes]]]:
     """Yield each kind of op that sends between nodes, with its bytes at each port."""
     dims = job.cost_model.dims
     gpus_per_node = job.cluster.gpus_per_node
     max_ranks = _count_distinct_ranks(dims, gpus_per_node)
     for index, ranks in job.workload.op_table.ops_by_call:
         port_bytes: dict[_Port, Bytes] = defaultdict(float)
-        sizes = _iter_sizes(job.cost_model, job.workload.sequences[index])
         sim_ranks = map(job.workload.sim_ranks.__getitem__, ranks)
-        for (kind, size), rank in product(sizes, sim_ranks):
+        for (kind, size), rank in product(sizes[index].items(), sim_ranks):
             first = dims.index_in_stage(rank)
             indices = range(first, first + min(rank.multiplicity, max_ranks))
             for port, share in _sum_port_shares(dims, gpus_per_node, kind, rank.pipeline, indices):
@@ -242,21 +245,27 @@ def _iter_port_bytes(job: Job) -> Iterator[tuple[_Call, dict[_Port, Bytes]]]:
             yield (index, ranks), port_bytes
 
 
-def _iter_sizes(
-    cost_model: CostModel, sequence: KernelSequence
-) -> Iterator[tuple[_MessageKind, Bytes]]:
-    """Yield the kind of each message whose time follows from its size, and its total bytes."""
-    for item, _, count in iter_leaf_items(sequence.items, sequence.phase):
-        message = item.message if isinstance(item, OverlappedMessage) else item
-        if isinstance(message, Message) and message.time is None and not message.sends:
-            size = count * message.num_bytes * _relative_to_ring(cost_model, message)
-            yield (message.pattern, message.axis, message.pair), size
+def _list_sizes(job: Job) -> list[_Sizes]:
+    """Return the bytes of each kernel sequence's messages whose time follows from their size."""
+    all_sizes = []
+    ring_ratios: dict[tuple[_MessageKind, Bytes], Ratio] = {}  # the stages repeat their messages
+    for messages in list_sequence_messages(job.workload.sequences):
+        sizes: _Sizes = defaultdict(float)
+        for message, count in messages:
+            if message.time is not None or message.sends:
+                continue
+            kind = message.pattern, message.axis, message.pair
+            if (key := (kind, message.num_bytes)) not in ring_ratios:
+                ring_ratios[key] = _relative_to_ring(job.cost_model, message)
+            sizes[kind] += count * message.num_bytes * ring_ratios[key]
+        all_sizes.append(sizes)
+    return all_sizes
 
 
-def _count_connections(cost_model: CostModel, sequence: KernelSequence) -> Count:
+def _count_connections(cost_model: CostModel, sizes: _Sizes) -> Count:
     """Return a rank's connections to other nodes, as a harmonic mean over a sequence's bytes."""
     total_bytes = bytes_per_connection = 0.0
-    for (pattern, axis, pair), size in _iter_sizes(cost_model, sequence):
+    for (pattern, axis, pair), size in sizes.items():
         if pattern in SERVER_PATTERNS:
             continue
         group = cost_model.comm_group(Message("", pattern, axis, size, pair))

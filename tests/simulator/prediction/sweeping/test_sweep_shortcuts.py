@@ -32,7 +32,7 @@ def test_bound_on_the_overload_of_nics_is_at_least_the_overload(result):
     job, _ = result.known_from.longer
     graph = build_job_graph(job)
     times = simulate_events(graph)
-    loads = nic_contention._find_port_loads(job)
+    loads = nic_contention._find_port_loads(job, nic_contention._list_sizes(job))
     overload = max(nic_contention.iter_overloads(graph, times, loads), default=0.0)
     assert nic_contention.bound_overload(job, graph, times) >= overload - 1e-9
 
