@@ -11,6 +11,7 @@ from typing import Any
 
 from rehearsal.simulator.analyses.point_columns import (
     BREAKDOWN,
+    BUDGET_MARGIN,
     CROSS_SITE_BYTES,
     GOODPUT,
     JOB_COLUMNS,
@@ -202,11 +203,22 @@ def build_layout_table(
     settings = _favour_telling_columns(settings, points)
     columns = [*settings, *figures]
     if explain:
-        columns += _DETAIL_COLUMNS
+        return _join_columns(labels, points, [*columns, *_DETAIL_COLUMNS])
+    # The budget of each row may take a prediction, so first see whether a blank one has room.
+    blank = replace(BUDGET_MARGIN, get=lambda _: "")
+    drafts = [blank if column.get is BUDGET_MARGIN.get else column for column in columns]
+    table = _join_columns(labels, points, drafts).fit(REPORT_WIDTH)
+    if any(column.declaration is blank for column in table.columns):
+        return _join_columns(labels, points, columns).fit(REPORT_WIDTH)
+    return table
+
+
+def _join_columns(
+    labels: Table, points: Sequence[SweepPoint], columns: Sequence[PointColumn]
+) -> Table:
     table = labels | Table.build(columns, points)
     failed_rows = [row for row, point in enumerate(points) if point.measures is None]
-    table = table.hide_constants(failed_rows)
-    return table if explain else table.fit(REPORT_WIDTH)
+    return table.hide_constants(failed_rows)
 
 
 def _favour_telling_columns(
