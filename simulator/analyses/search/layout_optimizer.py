@@ -58,6 +58,7 @@ _MAX_PREDICTION_WORK: Count = 60_000  # applies only without a time budget
 _WORK_PER_SECOND = 10_000  # roughly
 _LONG_IMPROVEMENT_RATIO: Ratio = 0.99  # a long prediction must promise a larger gain
 _LONG_PREDICTION_WORK: Count = 40_000
+_QUICK_PREDICTION_WORK: Count = 10_000
 _LONG_PREDICTION_PENALTY: Ratio = 0.02  # quick predictions go first and may prune long ones
 _MAX_ALTERNATIVE_SLOWDOWN: Ratio = 1.5  # relative to the best step time
 # Of the step time that the limits allow. Single changes can take a layout this slow below them.
@@ -388,6 +389,8 @@ class LayoutOptimizer:
         previous_best_time = self._best_time
         while self._best_time == previous_best_time and not self._must_stop():
             max_work = self._neighbour_budget / 2
+            if self._is_hopeless:  # a change seldom helps then, so only quick ones are tried
+                max_work = min(max_work, _QUICK_PREDICTION_WORK)
             neighbour_entries = [
                 pool_entry
                 for pool_entry in self._pool
@@ -550,7 +553,7 @@ class LayoutOptimizer:
                 return
             if (
                 self._corrected_time(pool_entry) < _IMPROVEMENT_RATIO**2 * self._best_time
-                and pool_entry.work < _LONG_PREDICTION_WORK / 4
+                and pool_entry.work < _QUICK_PREDICTION_WORK
             ):
                 self._near_oom.remove(pool_entry)
                 if self._predict(pool_entry, allows_near_oom=True):
@@ -559,8 +562,7 @@ class LayoutOptimizer:
 
 def _is_alternative(known_families: set[tuple[int, ...]], pool_entry: _PendingCandidate) -> bool:
     return (
-        pool_entry.work < _LONG_PREDICTION_WORK / 4
-        and pool_entry.layout.family not in known_families
+        pool_entry.work < _QUICK_PREDICTION_WORK and pool_entry.layout.family not in known_families
     )
 
 
