@@ -38,7 +38,9 @@ if TYPE_CHECKING:
     from rehearsal.simulator.interop.exporting import export_plan
     from rehearsal.simulator.interop.exporting.one_rank import export_one_rank
     from rehearsal.simulator.interop.importing.importer import import_plan
-    from rehearsal.simulator.output.plot import plot_breakdown, plot_timeline, plot_topologies
+    from rehearsal.simulator.output.plot.breakdown import plot_breakdown
+    from rehearsal.simulator.output.plot.network_plot import plot_topologies
+    from rehearsal.simulator.output.plot.timeline import plot_timeline
     from rehearsal.simulator.output.reporting.catalogue_listing import catalog
     from rehearsal.simulator.planning.plan import Plan
     from rehearsal.simulator.prediction.any_plan import load_example
@@ -68,9 +70,9 @@ else:
         "import_plan": "rehearsal.simulator.interop.importing.importer",
         "learn": "rehearsal.simulator.analyses.learning",
         "load_example": "rehearsal.simulator.prediction.any_plan",
-        "plot_breakdown": "rehearsal.simulator.output.plot",
-        "plot_timeline": "rehearsal.simulator.output.plot",
-        "plot_topologies": "rehearsal.simulator.output.plot",
+        "plot_breakdown": "rehearsal.simulator.output.plot.breakdown",
+        "plot_timeline": "rehearsal.simulator.output.plot.timeline",
+        "plot_topologies": "rehearsal.simulator.output.plot.network_plot",
         "run": "rehearsal.calibration.backend.entry_points",
         "scale": "rehearsal.simulator.analyses.scaling",
         "score": "rehearsal.calibration.scoring.entry_point",

@@ -190,7 +190,7 @@ class Result(LazyFields, Prediction):
         Raises:
             UnknownFormat: `path` does not end in `.svg` or `.png`.
         """
-        from rehearsal.simulator.output.plot import plot_breakdown
+        from rehearsal.simulator.output.plot.breakdown import plot_breakdown
 
         return plot_breakdown(self, path)
 
@@ -200,7 +200,7 @@ class Result(LazyFields, Prediction):
         Raises:
             NoNetwork: the plan has no topology graph.
         """
-        from rehearsal.simulator.output.plot import plot_network
+        from rehearsal.simulator.output.plot.network_plot import plot_network
 
         link_utilization = (
             get_link_load(self).utilization(self.step_time_s) if self.routed else None

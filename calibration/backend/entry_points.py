@@ -377,7 +377,7 @@ def save_overlay(report: Any, path: Path) -> None:
 
 def check_timeline_plot(plans: Iterable[PlanFile], path: Path) -> None:
     """Raise a `RehearsalError` if the runs of some plans would leave nothing to draw."""
-    from rehearsal.simulator.output.plot import check_format
+    from rehearsal.simulator.output.plot.style import check_format
 
     check_format(path)
     if not all(isinstance(plan, Plan) and plan.rollout is None for plan in plans):

@@ -106,7 +106,7 @@ def print_result(text: str) -> None:
 def check_plot_path(path: Path | None) -> None:
     """Reject an unsupported image format before any work starts."""
     if path:
-        from rehearsal.simulator.output.plot import check_format
+        from rehearsal.simulator.output.plot.style import check_format
 
         check_format(path)
 
@@ -159,7 +159,7 @@ def save_page(result: Any, path: Path | None, plans: Sequence[str]) -> None:
 def save_timeline(result: Any, path: Path | None) -> None:
     """Write the plot of `--plot-timeline`, if it was asked for."""
     if path:
-        from rehearsal.simulator.output.plot import plot_timeline
+        from rehearsal.simulator.output.plot.timeline import plot_timeline
 
         with output_file(path) as file:
             plot_timeline(result, file)

@@ -153,7 +153,7 @@ def _check_plots(plan: Plan | CollectivePlan, plot: Path | None, network: Path |
     check_plot_path(plot)
     check_plot_path(network)
     if network:
-        from rehearsal.simulator.output.plot import check_network
+        from rehearsal.simulator.output.plot.network_plot import check_network
 
         check_network(plan)
 

@@ -12,7 +12,9 @@ from matplotlib.image import imread, imsave
 
 import rehearsal
 from rehearsal import Plan, Result
-from rehearsal.simulator.output.plot import plot_breakdown, plot_network, plot_timeline
+from rehearsal.simulator.output.plot.breakdown import plot_breakdown
+from rehearsal.simulator.output.plot.network_plot import plot_network
+from rehearsal.simulator.output.plot.timeline import plot_timeline
 from rehearsal.simulator.prediction.results.prediction import get_link_load
 
 ROOT = Path(__file__).parents[2]

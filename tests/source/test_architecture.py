@@ -237,9 +237,6 @@ def test_matplotlib_is_imported_lazily():
     plotting_modules = {
         name for name, modules in imports_by_module.items() if "matplotlib" in modules
     }
-    plotting_modules.add(
-        "simulator.output.plot"
-    )  # importing any of its modules imports the package
     for name in set(imports_by_module) - plotting_modules:
         assert not imports_by_module[name] & plotting_modules, (
             f"{name} loads {imports_by_module[name] & plotting_modules}"

@@ -113,8 +113,8 @@ def render_workers(current: Figures, baseline: Figures) -> str:
         return ""
     if any(result.rollout for result in results.values()):
         return ""
-    from rehearsal.simulator.output.plot import plot_timeline  # noqa: PLC0415 - matplotlib is heavy
     from rehearsal.simulator.output.plot.style import figure_to_svg  # noqa: PLC0415 - matplotlib is heavy
+    from rehearsal.simulator.output.plot.timeline import plot_timeline  # noqa: PLC0415 - matplotlib is heavy
 
     panels = {f"{name}, {name_scheme(each.plan)}": each for name, each in results.items()}
     # As an image, the figure's style sheet and ids stay out of the notebook's page.

@@ -19,7 +19,6 @@ from rehearsal.simulator.analyses.scaling.collective_result import (
     COLLECTIVE_QUANTITIES,
     CollectiveScaling,
 )
-from rehearsal.simulator.analyses.scaling.collective_sweep import sweep_collectives
 from rehearsal.simulator.analyses.scaling.multi_plan_scaling import ScalingStudy, run_study
 from rehearsal.simulator.analyses.scaling.quantities import check_quantity, list_quantities
 from rehearsal.simulator.analyses.scaling.scaling_report import list_sweep_effects
@@ -139,6 +138,8 @@ def scale(  # noqa: PLR0913 - public API
     loaded = [load_swept_plan(partial(to_any_plan, source), overrides, over) for source in sources]
     loaded = [*map(with_absolute_paths, loaded)]
     if collectives := [each for each in loaded if isinstance(each, CollectivePlan)]:
+        from rehearsal.simulator.analyses.scaling.collective_sweep import sweep_collectives  # noqa: PLC0415 - it loads all routing
+
         _check_collective_request(
             len(loaded) - len(collectives), weak=weak, energy=energy, within=bool(within)
         )

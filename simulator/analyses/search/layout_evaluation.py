@@ -31,7 +31,6 @@ from rehearsal.simulator.prediction.sweeping.methods import FastEstimate, Predic
 from rehearsal.simulator.prediction.sweeping.point_evaluation import PointEvaluator, PointRequest
 from rehearsal.simulator.prediction.sweeping.point_ranges import UNCERTAINTY
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
-from rehearsal.simulator.prediction.workers.worker_steps import build_worker_plan
 from rehearsal.units import Bytes, Count, Seconds
 
 MIN_PREDICTION_WORK: Count = 200
@@ -171,6 +170,8 @@ def _single_worker_plan(plan: Plan) -> Plan:
     sync_config = plan.synchronization
     if not sync_config.spec.has_independent_workers or sync_config.has_threads:
         return plan
+    from rehearsal.simulator.prediction.workers.worker_steps import build_worker_plan  # noqa: PLC0415 - it loads all routing
+
     worker_layout = even_worker_layout(plan.cluster, sync_config.workers or plan.parallelism.data)
     # Schemes differ in where the optimizer is; the prediction decides.
     return build_worker_plan(with_equal_nodes(plan), worker_layout, has_optimizer=False)

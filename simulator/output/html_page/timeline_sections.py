@@ -32,8 +32,8 @@ def render_timelines(result: Prediction) -> str:
 def _render_figure(
     heading: str, caption: str, result: Prediction, worker: int | None = None
 ) -> str:
-    from rehearsal.simulator.output.plot import plot_timeline
     from rehearsal.simulator.output.plot.style import figure_to_svg
+    from rehearsal.simulator.output.plot.timeline import plot_timeline
 
     figure = plot_timeline(result, worker=worker)
     figure.suptitle("")  # the page has its own

@@ -98,7 +98,7 @@ class BenchmarkPrediction:
         Raises:
             NoNetwork: the plan has no topology graph.
         """
-        from rehearsal.simulator.output.plot import NoNetwork, plot_network
+        from rehearsal.simulator.output.plot.network_plot import NoNetwork, plot_network
 
         if not isinstance(self.plan, CollectivePlan):
             raise NoNetwork("a similarity search has no network to plot")

@@ -4,7 +4,9 @@ import pytest
 from matplotlib.figure import Figure
 
 from rehearsal import Plan, compare_trace, learn, simulate
-from rehearsal.simulator.output.plot import plot_breakdown, plot_network, plot_timeline
+from rehearsal.simulator.output.plot.breakdown import plot_breakdown
+from rehearsal.simulator.output.plot.network_plot import plot_network
+from rehearsal.simulator.output.plot.timeline import plot_timeline
 from tests.simulator.output.label_overlap import EDGE, find_overlaps
 
 LONG_TITLE = "A title that names the model, the cluster, the library and the date, " * 2

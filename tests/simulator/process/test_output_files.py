@@ -9,7 +9,7 @@ import pytest
 
 from rehearsal import Plan, PlanError, calibrate, calibrate_links
 from rehearsal import simulate as predicted
-from rehearsal.simulator.output.plot import plot_breakdown
+from rehearsal.simulator.output.plot.breakdown import plot_breakdown
 from rehearsal.simulator.output.plot.style import UnknownFormat
 from rehearsal.simulator.output.reporting.chrome_trace import write_trace
 from rehearsal.simulator.process.atomic_write import AutosavedFile

@@ -6,8 +6,13 @@ import numpy as np
 import pytest
 
 from rehearsal.simulator.api import simulate
-from rehearsal.simulator.output.plot import NoNetwork, plot_network, plot_topologies
-from rehearsal.simulator.output.plot.network_plot import draw_network, node_positions
+from rehearsal.simulator.output.plot.network_plot import (
+    NoNetwork,
+    draw_network,
+    node_positions,
+    plot_network,
+    plot_topologies,
+)
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.results.prediction import get_link_load
 from rehearsal.topologies.graphs import build_topology, compute_routes

@@ -11,7 +11,7 @@ from rehearsal.simulator.algorithms.collectives.algorithm_registry import COLLEC
 from rehearsal.simulator.cli import main
 from rehearsal.simulator.engines.network import traffic
 from rehearsal.simulator.errors import Infeasible, PlanError
-from rehearsal.simulator.output.plot import plot_network
+from rehearsal.simulator.output.plot.network_plot import plot_network
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
 from tests.conftest import disable_nccl_model

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from rehearsal import Plan, PlanError, compare, scale, search, simulate
-from rehearsal.simulator.output.plot import plot_timeline
+from rehearsal.simulator.output.plot.timeline import plot_timeline
 from rehearsal.simulator.output.reporting.chrome_trace import write_trace
 from rehearsal.simulator.output.reporting.report import text_report
 from rehearsal.simulator.prediction.rollout import generators
