@@ -243,9 +243,9 @@ class Claims:
                 assert min(gains.values()) >= 1.5
             return
         limit = rows[0]["set"][NODES]
-        for (before, after), gain in zip(pairwise(rates), gains.values(), strict=True):
-            assert before < limit or gain < 1.5 or rates[after] <= rates[limit]
-            assert after != limit or gain >= 1.5
+        # Each doubling must give 1.5 times the throughput, so the limit has the best such score.
+        scores = {nodes: rate / 1.5 ** log2(nodes) for nodes, rate in rates.items()}
+        assert limit == max(scores, key=scores.get) != max(rates), (finding, scores)
 
     def check_reason(self, finding, rows):
         if not rows:  # the key that matters most

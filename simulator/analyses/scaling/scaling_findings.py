@@ -77,8 +77,8 @@ def iter_legends(
     if KNEE_HEADING in headings:
         is_size = grid.size_axis is grid.numeric_axis
         gain = MIN_SPEEDUP_PER_DOUBLING if is_size else MIN_NETWORK_GAIN
-        text = f"a curve {KNEE_HEADING} where doubling gives under {gain} times the throughput"
-        yield Finding("legend", text)
+        meaning = f"further doublings average under {gain} times the throughput"
+        yield Finding("legend", f"a curve {KNEE_HEADING} where {meaning}")
     totals = (columns.DURATION, columns.COST, *BUDGET_COLUMNS)
     if (has_rows or view.quantity.column in totals) and (best := view.best) is not None:
         chosen = _find_chosen_row(view) or best

@@ -1,13 +1,13 @@
 """Find the scaling limit of a curve and the bottleneck that causes it.
 
-Feasible points are sorted by device count, keeping the fastest point of each size. For adjacent
+Feasible points are sorted by device count, keeping the fastest point of each size. For two
 sizes N_a < N_b with throughputs R_a and R_b, the speedup per doubling is
 
     g = (R_b / R_a) ^ (log 2 / log (N_b / N_a))
 
 Linear scaling gives 2 and no gain gives 1, whatever the ratio of the sizes; g - 1 is the marginal
-efficiency. The scaling limit is the last point before the first g < 1.5. Beyond it, added devices
-are less than 50 % efficient.
+efficiency. The scaling limit is the first point from which every larger size has g < 1.5. Beyond
+it, added devices are less than 50 % efficient. A dip that a larger size makes up for is no limit.
 
 If the points differ in their GPU types, N counts each GPU by the speed of its type.
 
@@ -24,7 +24,6 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, fields
 from itertools import pairwise
 from math import log, log2
-from operator import attrgetter
 
 from rehearsal.simulator.analyses.one_node_baseline import compare_capacity, has_other_gpu_mix
 from rehearsal.simulator.output.reporting.labels import COMPONENT_LABELS
@@ -45,7 +44,6 @@ LOSS_NAMES = COMPONENT_LABELS | {
     "other_s": "other overhead",
 }
 """How a sentence names each bottleneck."""
-_get_throughput = attrgetter("measures.throughput")
 TIME_COMPONENTS = tuple(field.name for field in fields(Breakdown))
 
 
@@ -115,25 +113,18 @@ def size_increases(points: Iterable[SweepPoint]) -> list[SizeIncrease]:
 
 
 def find_scaling_limit(points: Sequence[SweepPoint]) -> SizeIncrease | None:
-    """Return the first increase in device count with under 1.5x speedup per doubling.
+    """Return the increase from the first size beyond which none gives 1.5x per doubling.
 
-    None if there is no such increase, or if the points have different models.
+    None if there is no such size, or if the points have different models.
     """
     if not are_comparable(points):
         return None
-    increases = size_increases(points)
-    return next((increase for increase in increases if not increase.is_efficient), None)
-
-
-def find_final_limit(points: Sequence[SweepPoint]) -> SizeIncrease | None:
-    """Return the first inefficient increase in size, unless an efficient one later surpasses it."""
-    limit = None
-    for increase in size_increases(points):
-        if not increase.is_efficient:
-            limit = limit or increase
-        elif limit and _get_throughput(increase.after) > _get_throughput(limit.before):
-            limit = None
-    return limit
+    curve = fastest_per_size(points)
+    for index, before in enumerate(curve[:-1]):
+        larger = curve[index + 1 :]
+        if not any(compare_device_counts(before, after).is_efficient for after in larger):
+            return compare_device_counts(before, larger[0])
+    return None
 
 
 def find_bottleneck(before: PointMetrics, after: PointMetrics) -> str:

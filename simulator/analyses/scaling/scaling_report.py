@@ -50,6 +50,7 @@ from rehearsal.simulator.analyses.scaling.sweep_offers import (
 )
 from rehearsal.simulator.analyses.scaling.sweep_view import SweepView
 from rehearsal.simulator.analyses.scaling.thresholds.conditions import list_limits
+from rehearsal.simulator.analyses.scaling.throughput_falls import list_fall_findings
 from rehearsal.simulator.analyses.table_assumptions import RowEffect, list_step_effects
 from rehearsal.simulator.output.findings.answer import RANGES_INTERRUPTED, Answer
 from rehearsal.simulator.output.reporting.key_words import name_hardware
@@ -206,6 +207,7 @@ def build_scaling_report(
         warn_of_other_jobs(_list_swept_plans(scalings)) if scalings[1:] else None,
         *view.list_answers(explain=is_complete),
         *iter_grid_findings(view, headings),
+        *list_fall_findings(view, headings),
         *iter_memory_findings(view.grid, has_rows=has_rows),
         *iter_assumed(view, effects, defaults, headings, exchange_columns.get_algorithm_times),
         *iter_caveats(scalings, view),

@@ -134,7 +134,7 @@ class Scaling(ScalingData, Publishable):
 
     @property
     def stop(self) -> SizeIncrease | None:
-        """The first increase in GPU count with less than 1.5x speedup per doubling, or None."""
+        """The increase in GPU count from which none gives a 1.5x speedup per doubling, or None."""
         return find_scaling_limit(self.points)
 
     @property

@@ -24,7 +24,7 @@ from rehearsal.simulator.analyses.scaling.quantities import (
     TIE_TOLERANCE,
     Quantity,
 )
-from rehearsal.simulator.analyses.scaling.scaling_limit import fastest_per_size, find_final_limit
+from rehearsal.simulator.analyses.scaling.scaling_limit import fastest_per_size, find_scaling_limit
 from rehearsal.simulator.analyses.scaling.sweep_axes import (
     Position,
     SweepAxis,
@@ -166,7 +166,7 @@ def judge_best_curve(grid: SweepGrid, quantity: Quantity, best: Position) -> lis
     findings = []
     if quantity.name in {"speedup", "efficiency"}:
         findings.append(explain_low_end(fastest_per_size(line)[0][0], grid.points[best]))
-    if limit := find_final_limit(line):
+    if limit := find_scaling_limit(line):
         findings.append(state_scaling_limit(grid, limit))
     return [*filter(None, findings)]
 

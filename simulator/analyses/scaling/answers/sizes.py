@@ -15,7 +15,7 @@ from rehearsal.simulator.analyses.scaling.scaling_limit import (
     SizeIncrease,
     compare_device_counts,
     fastest_per_size,
-    find_final_limit,
+    find_scaling_limit,
     size_increases,
 )
 from rehearsal.simulator.analyses.scaling.sweep_axes import SweepAxis, SweepGrid
@@ -35,7 +35,7 @@ def judge_scaling(grid: SweepGrid, scans: Sequence[CurveScan]) -> list[Finding]:
         return []
     if size.is_group_size:
         return _judge_added_nodes(grid, size)
-    limit = find_final_limit(points)
+    limit = find_scaling_limit(points)
     shown = limit or compare_device_counts(curve[0], curve[-1])
     dips = [step for step in size_increases(points) if not step.is_efficient]
     if limit:

@@ -17,7 +17,7 @@ from rehearsal.simulator.analyses.scaling.grid_table import list_rows
 from rehearsal.simulator.analyses.scaling.quantities import SPEEDS, TIE_TOLERANCE, Quantity
 from rehearsal.simulator.analyses.scaling.scaling_limit import (
     MIN_SPEEDUP_PER_DOUBLING,
-    find_final_limit,
+    find_scaling_limit,
 )
 from rehearsal.simulator.analyses.scaling.sweep_axes import SweepGrid
 from rehearsal.simulator.analyses.scaling.thresholds import conditions
@@ -233,7 +233,7 @@ def _find_knee(curve: Curve, *, is_size: bool) -> CurveScan | None:
     paying = max((x for x, margin in margins.items() if margin < 0), default=0)
     value = next((x for x in margins if x > paying), None)
     if is_size:
-        limit = find_final_limit(points)
+        limit = find_scaling_limit(points)
         value = next((x for x in margins if limit and curve.get(x) is limit.before), None)
     if value is None or not (curve.is_count or paying):
         return CurveScan("knee", curve.position, holds=value is not None)

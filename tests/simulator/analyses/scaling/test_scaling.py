@@ -282,9 +282,10 @@ def test_scaling_limit_is_the_last_device_count_before_speedup_per_doubling_drop
         make_point(32, 250.0),
         make_point(64, 480.0),
     ]
-    limit = find_scaling_limit(points)
+    limit = find_scaling_limit(points[:3])
     assert (limit.before.devices, limit.after.devices) == (16, 32)
-    # The last doubling pays again, so the conclusion does not say that scaling stops.
+    # The last doubling makes up for the one before it, so scaling does not stop.
+    assert find_scaling_limit(points) is None
     conclusion = format_curve_conclusion(points)
     assert conclusion.startswith(
         "scaling: with 64 nodes, it has 4.80 times the throughput of 8 nodes ("
@@ -302,6 +303,40 @@ def test_an_efficient_doubling_that_stays_below_an_earlier_size_does_not_move_th
     rates = {1: 100.0, 2: 4.0, 4: 8.0, 8: 8.0}
     conclusion = format_curve_conclusion([make_point(*pair) for pair in rates.items()])
     assert conclusion.startswith("scaling: scaling stops paying beyond 1 node\n")
+
+
+def test_a_tenfold_fall_is_the_limit_although_later_doublings_are_perfect():
+    points = [make_point(1, 100.0), *(make_point(2**n, 5.0 * 2**n) for n in range(1, 7))]
+    assert points[-1].measures.samples_per_s > 100
+    assert find_scaling_limit(points).before.devices == 1
+    assert format_curve_conclusion(points).startswith("scaling: scaling stops paying beyond 1 node")
+
+
+SLOW_FSDP = {"model": "llama3.2-1b", "global_": 8, "micro": 1, "zero": 3, "device": "h100"}
+
+
+def test_the_table_marks_a_curve_that_falls_on_leaving_its_node():
+    plan = Plan(**SLOW_FSDP, nodes=1, gpus_per_node=8, nics_per_node=1)
+    over = {"link": "ethernet-25,ethernet-100,infiniband-ndr", "nodes": "1..64"}
+    sweep = scale(plan, over, weak=True)
+    rates = [row["samples_per_s"] for row in sweep.rows]
+    assert rates[1] < rates[0] / 2
+    assert rates[6] > rates[0]
+    row = next(line for line in sweep.text().splitlines() if line.startswith("ethernet-25"))
+    assert row.endswith("at 1")
+    # InfiniBand makes up for its own fall, so no cell marks that one.
+    (note,) = (line for line in sweep.text().splitlines() if "the throughput falls" in line)
+    assert "infiniband-ndr: " in note
+
+
+def test_a_fall_is_a_note_where_no_column_marks_it():
+    plan = Plan(**SLOW_FSDP, nodes=1, gpus_per_node=8, nics_per_node=1)
+    sweep = scale(plan, {"link": "ethernet-25,infiniband-ndr", "nodes": "1,2"}, weak=True)
+    (note,) = (each for each in sweep.findings if each.key == NODES_KEY and each.kind == "note")
+    rates = [row["samples_per_s"] for row in sweep.rows]
+    assert note.figures["ratio"] == pytest.approx(rates[0] / rates[1])
+    assert note.rows[0] == 1
+    assert "ethernet-25: the throughput falls by a factor of" in sweep.text()
 
 
 def test_keys_swept_together_with_the_node_count_form_one_scaling_curve(resnet):
