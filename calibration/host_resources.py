@@ -1,7 +1,7 @@
 """Read the cores and memory of this machine, on Linux and on systems without `/proc`.
 
-Limits: without `/proc`, all RAM counts as free, and a busy machine gets no warning. That case was
-tested only on Linux with its own interfaces hidden.
+Limits: without `/proc`, all RAM counts as free. That case was tested only on Linux with its own
+interfaces hidden.
 """
 
 from __future__ import annotations

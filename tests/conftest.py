@@ -9,6 +9,7 @@ from importlib.util import find_spec
 import pytest
 from hypothesis import settings
 
+from rehearsal.calibration.backend.processes import cpu_load
 from rehearsal.simulator.timing.nccl import topology
 from tests.tiers.assignment import INSTALL_TIME_BY_RELEASES, Tiers
 from tests.tiers.costs import load_costs
@@ -89,6 +90,14 @@ def _one_torch_thread(request):
 def _isolated_cache_dir(tmp_path_factory):
     """Give the session its own on-disk sweep cache."""
     os.environ["XDG_CACHE_HOME"] = str(tmp_path_factory.mktemp("cache"))
+
+
+@pytest.fixture(autouse=True, scope="session")
+def _unknown_cpu_load(tmp_path_factory):
+    """Hide the load, since other tests run beside every real run. `test_cpu_load.py` shows it."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(cpu_load, "_PROC", tmp_path_factory.mktemp("proc"))
+        yield
 
 
 def clear_caches():

@@ -50,7 +50,10 @@ def validate(network: EmulatedNetwork, folder: Path, out: str, options: Sequence
     command = ["-m", "rehearsal", "validate", "plan.toml", "--compute", "timed", "--out", out]
     for agent in start_torchrun(network, [*command, *options], cwd=folder):
         agent.wait()  # without a profile, a reversed pair may give an exit code
-    return float(json.loads((folder / out).read_text("utf-8"))["median_error"])
+    error = json.loads((folder / out).read_text("utf-8"))["median_error"]
+    if error is None:
+        raise SystemExit("no run got its CPU cores; repeat this on an idle machine")
+    return float(error)
 
 
 def main() -> None:

@@ -6,7 +6,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass, fields
 from typing import Any, Protocol
 
-from rehearsal.calibration.backend.collective_benchmark.runner import run_collective
+from rehearsal.calibration.backend.collective_benchmark.runner import (
+    MeasuredCollective,
+    run_collective,
+)
 from rehearsal.calibration.backend.errors import UnrunnableError
 from rehearsal.calibration.backend.execution_options import ExecutionOptions
 from rehearsal.calibration.backend.validating.hardware_match import (
@@ -140,7 +143,10 @@ def list_result_findings(name: str, result: BenchmarkResult | ExecutionCompariso
     """Return the findings of a run of any kind of plan."""
     if isinstance(result, ExecutionComparison):
         return result.list_findings()
-    return list_hardware_findings(name, result.other_hardware)
+    findings = list_hardware_findings(name, result.other_hardware)
+    if isinstance(result, MeasuredCollective) and result.error is not None and result.cores:
+        findings += result.cores.list_findings()
+    return findings
 
 
 def validate_plan(

@@ -177,13 +177,12 @@ def run(  # noqa: PLR0913 - public API
     if isinstance(loaded_plan, Plan):
         from rehearsal.calibration.backend.measuring.execution_report import (
             format_execution_report,
-            list_run_findings,
+            list_execution_findings,
         )
 
         measurement = runner.run(loaded_plan, options)
-        return Execution(
-            measurement, format_execution_report(measurement), list_run_findings(measurement)
-        )
+        findings = list_execution_findings(measurement)
+        return Execution(measurement, format_execution_report(measurement), findings)
     from rehearsal.calibration.backend.benchmarks import list_result_findings, run_benchmark
 
     benchmark = run_benchmark(loaded_plan, options)
@@ -443,8 +442,5 @@ def _run_shrunk(
 ) -> Any:
     from rehearsal.calibration.backend.shrinking.report import validate_shrunk
 
-    def warn(text: str) -> None:
-        sys.stderr.write(f"warning: {text}\n")
-
     path = None if profile is None else Path(profile)
-    return validate_shrunk(named_plans, options, device=device, profile=path, warn=warn)
+    return validate_shrunk(named_plans, options, device=device, profile=path)

@@ -66,6 +66,7 @@ from rehearsal.calibration.backend.plan_support.plan_checks import (
 )
 from rehearsal.calibration.backend.plan_support.plan_key_support import KeyChange, can_push_buckets
 from rehearsal.calibration.backend.plan_support.uneven_split import with_split_of
+from rehearsal.calibration.backend.processes.cpu_load import CoreWatch
 from rehearsal.calibration.backend.processes.gpus import Backend
 from rehearsal.calibration.backend.processes.launch import detect_launch
 from rehearsal.calibration.backend.processes.plan_ranks import PlanRanks
@@ -158,8 +159,14 @@ class PreparedExecution:
 
     def execute(self, progress: ProgressLog | None = None) -> ExecutionMeasurement:
         """Start the ranks, and return their measurements."""
-        measured = self._program.execute(progress or ProgressLog(self.options.log))
+        progress = progress or ProgressLog(self.options.log)
         ranks = self._program.ranks
+        watch = CoreWatch()
+        measured = self._program.execute(progress)
+        if ranks is None:  # replayed kernels
+            cores = watch.finish(demand=0)
+        else:
+            cores = watch.finish(ranks.count_demanded_cores(), ranks.all_gather)
         changes = list_backend_changes(self.written, self.options)
         changes += list_split_changes(self.written, self.plan)
         measured = replace(
@@ -169,7 +176,10 @@ class PreparedExecution:
             work_split=find_executed_split(self.plan),
             has_replayed_kernels=self.options.compute == "timed",
             num_nodes=ranks.num_nodes if ranks else None,
+            cores=cores,
         )
+        if cores and cores.is_busy and not measured.is_mock:
+            progress.write(cores.describe())  # now, so that a long sweep can be stopped
         return replace(measured, losses=()) if measured.is_mock else measured
 
     def predict_as_run(self, measured: ExecutionMeasurement) -> Result | None:

@@ -12,6 +12,7 @@ from rehearsal.calibration.backend.plan_support.plan_as_run import (
     compare_jobs,
     replays_messages,
 )
+from rehearsal.calibration.backend.processes.cpu_load import CoreSupply
 from rehearsal.calibration.backend.validating.hardware_match import compare_hardware
 from rehearsal.calibration.from_training.measurement import (
     TrainingMeasurement,
@@ -63,6 +64,8 @@ def measure_execution(
     devices = "" if is_timed else execution.get("rank_devices") or environment.get("device", "")
     if differences := compare_hardware(plan, devices, execution.get("nodes")):
         notes.append(f"its time is not that of the plan's hardware: it {'; it '.join(differences)}")
+    if execution.get("cores") and (cores := CoreSupply(**execution["cores"])).is_short:
+        notes.append(f"its time is too long, as {cores.describe()}")
 
     changed_keys = {change["key"]: change["used"] for change in execution.get("changed_keys", ())}
     as_run = None

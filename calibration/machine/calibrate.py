@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from rehearsal.calibration.backend.errors import ExecutionError, UnrunnableError
-from rehearsal.calibration.backend.processes.cpu_load import check_cpu_load
+from rehearsal.calibration.backend.processes.cpu_load import sample_supply
 from rehearsal.calibration.backend.processes.launch import detect_launch
 from rehearsal.calibration.devices import get_device
 from rehearsal.calibration.environment import describe_environment, reduce_timing_noise
@@ -245,15 +245,17 @@ class _MachineCalibration:
         has_two_ranks = bool(self._link_sections) and not detect_launch()
         if device == "cpu" and not (has_two_ranks and "fp32" in dtypes):
             return
-        if warning := check_cpu_load():  # unlike kernels, these need the wall clock
-            self._log(f"warning: {warning}, so host times are not measured")
+        num_ranks = 2 if has_two_ranks else 1
+        cores = sample_supply(num_ranks)
+        if cores and cores.is_busy:  # unlike kernels, these need the wall clock
+            self._log(f"warning: host times are not measured, as {cores.describe()}")
             return
         try:
             constants = measure_overheads(
                 lambda trial_constants: self._format_profile(overheads=trial_constants),
                 device,
                 "fp32" if device == "cpu" else dtypes[0],
-                2 if has_two_ranks else 1,
+                num_ranks,
                 self._core_speed,
             )
         except RehearsalError as error:  # the kernels and links are still worth writing

@@ -157,6 +157,9 @@ def validate_plan(
         result["is_loss_of_single_process"] = comparison.losses.is_equal
     if is_shared or profile is None or not comparison.are_times_compared:
         return ValidationOutcome(result)
+    if comparison.core_shortage:
+        log_to_stderr(f"{name} is not scored, as {comparison.core_shortage.describe()}")
+        return ValidationOutcome(result)
 
     # The time is comparable, so the plan also becomes a row of the score file.
     result["predicted"] = format_quantity(step_comparison.predicted, "s", _REPORT_DIGITS)

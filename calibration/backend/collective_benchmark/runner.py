@@ -29,6 +29,7 @@ from rehearsal.calibration.backend.plan_support.plan_key_support import (
     KeyChange,
     iter_nccl_removals,
 )
+from rehearsal.calibration.backend.processes.cpu_load import CoreSupply, CoreWatch
 from rehearsal.calibration.backend.processes.gpus import (
     assign_gpus,
     ranks_per_gpu,
@@ -130,12 +131,14 @@ class MeasuredCollective:
         predicted: Prediction for the size that ran, which is rounded to whole elements per rank.
         environment: Device name, backend and library versions.
         num_nodes: The nodes that ran it. None if this machine stood in for the plan's nodes.
+        cores: The CPU cores of the machine that was worst off. None if no system reported them.
     """
 
     predicted: CollectiveResult
     operations: tuple[MeasuredOperation, ...]
     environment: Mapping[str, str]
     num_nodes: int | None = None
+    cores: CoreSupply | None = None
 
     @property
     def other_hardware(self) -> list[str]:
@@ -185,6 +188,7 @@ class MeasuredCollective:
             "busbw_bytes_per_s": algbw * busbw_factor,
             "parts": [asdict(operation) for operation in self.operations],
             "environment": dict(self.environment),
+            "cores": self.cores and self.cores._asdict(),
             "is_mock": self.is_mock,
             "ledger_equal": self.is_comm_as_predicted,
             "predicted": self.predicted.to_json(),
@@ -296,10 +300,13 @@ def run_collective(
     work_time = (options.warm_up + options.steps) * predicted.time_s
     duration = estimate_duration(work_time, options.device)
     options.log(f"expected duration: {format_duration(duration)}")
+    watch = CoreWatch()
     reports, num_nodes = _run_on_ranks(task, num_ranks, options, _build_variables(plan, options))
+    world = join_launched_job()
+    cores = watch.finish(1, world.all_gather) if world else watch.finish(num_ranks)
     timings_by_operation = zip(*(report.operations for report in reports), strict=True)
     measured = tuple(map(MeasuredOperation.from_ranks, task.operations, timings_by_operation))
-    return MeasuredCollective(predicted, measured, reports[0].environment, num_nodes)
+    return MeasuredCollective(predicted, measured, reports[0].environment, num_nodes, cores)
 
 
 def _iter_changes(plan: CollectivePlan, options: ExecutionOptions) -> Iterator[KeyChange]:

@@ -45,6 +45,16 @@ def list_run_findings(measured: ExecutionMeasurement) -> list[Finding]:
     return [*(Finding("warning", warning) for warning in warnings), *gap_findings]
 
 
+def list_shortage_findings(measured: ExecutionMeasurement) -> list[Finding]:
+    """Return the findings of a run that did not get its CPU cores."""
+    return measured.core_shortage.list_findings() if measured.core_shortage else []
+
+
+def list_execution_findings(measured: ExecutionMeasurement) -> list[Finding]:
+    """Return the findings of `simulate run`."""
+    return [*list_run_findings(measured), *list_shortage_findings(measured)]
+
+
 def format_changes(
     measured: ExecutionMeasurement, scope: str = "both the run and the prediction"
 ) -> list[str]:
@@ -125,4 +135,4 @@ def format_execution_report(measured: ExecutionMeasurement) -> str:
     interval = f"{period} steps" if period > 1 else "step"
     lines.append(f"communication per {interval}")
     lines += map(format_comm_row, measured.comm_table)
-    return frame_report("\n".join(lines), list_run_findings(measured))
+    return frame_report("\n".join(lines), list_execution_findings(measured))

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 from rehearsal.calibration.backend.async_training.worker_plans import devices_per_worker
 from rehearsal.calibration.backend.plan_support.plan_as_run import JobGap
 from rehearsal.calibration.backend.plan_support.plan_key_support import KeyChange
+from rehearsal.calibration.backend.processes.cpu_load import CoreSupply
 from rehearsal.calibration.backend.processes.failures import WorkerExit
 from rehearsal.calibration.backend.training.training_task import (
     ProfiledSpan,
@@ -102,6 +103,7 @@ class ExecutionMeasurement:
         gap: The predictions of the plan as written and as run, if any key was overridden.
         num_nodes: The nodes that ran it. None if this machine stood in for the plan's nodes.
         has_replayed_kernels: Whether ranks waited for the predicted time of their kernels.
+        cores: The CPU cores of the machine that was worst off. None if no system reported them.
     """
 
     step_times: tuple[Seconds, ...]
@@ -137,11 +139,17 @@ class ExecutionMeasurement:
     rollout: RolloutMeasurement | None = None
     num_nodes: int | None = None
     has_replayed_kernels: bool = False
+    cores: CoreSupply | None = None
 
     @property
     def is_mock(self) -> bool:
         """Whether the run was on the mock GPU, so that its times mean nothing."""
         return is_mock_device(self.environment.get("device", ""))
+
+    @property
+    def core_shortage(self) -> CoreSupply | None:
+        """The `cores`, if they were too few for the times to test a prediction."""
+        return self.cores if self.cores and self.cores.is_short and not self.is_mock else None
 
     @property
     def step_time_s(self) -> Seconds:
@@ -178,6 +186,7 @@ class ExecutionMeasurement:
             "world_size": self.world_size,
             "nodes": self.num_nodes,
             "compute": "timed" if self.has_replayed_kernels else "real",
+            "cores": self.cores and self.cores._asdict(),
             "memory_peak_bytes": self.memory_peak_bytes,
             "memory_allocated_bytes": self.memory_allocated_bytes,
             "memory_reserved_bytes": self.memory_reserved_bytes,

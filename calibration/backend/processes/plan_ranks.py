@@ -52,6 +52,7 @@ from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.output.reporting.labels import pluralize
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.step.job import Job
+from rehearsal.units import Count
 
 _Value = TypeVar("_Value")
 _MAX_RANKS_PER_CORE = 8  # each holds torch and its part of the model
@@ -126,6 +127,16 @@ class PlanRanks:
             if process.node in ranks_by_node
         ]
         return min(budgets, key=lambda budget: budget.free_bytes / budget.num_ranks)
+
+    def count_demanded_cores(self) -> Count:
+        """Return the CPU cores on which the ranks of this process compute, or launch kernels."""
+        if self._options.compute == "timed":
+            return 0
+        owners = self._rank_order[: num_device_ranks(self._plan)]
+        world = self.launched_world
+        num_own = owners.count(world.launch.rank) if world else len(owners)
+        num_cores = min(len(owners), self._plan.cluster.shared_cores or len(owners))
+        return num_own * num_cores / len(owners)
 
     def check_cores(self) -> str:
         """Return a warning if launched GPU ranks have too few CPU cores; else an empty string."""

@@ -7,7 +7,6 @@ fit. A ratio that the scale models have only through those fits counts as not ch
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from math import sqrt
@@ -19,7 +18,6 @@ from rehearsal.calibration.backend.emulated_network.capabilities import require_
 from rehearsal.calibration.backend.errors import require_torch
 from rehearsal.calibration.backend.execution_options import ExecutionOptions
 from rehearsal.calibration.backend.plan_support.plan_as_run import plan_for_backend
-from rehearsal.calibration.backend.processes.cpu_load import check_cpu_load
 from rehearsal.calibration.backend.shrinking.emulated_plan import (
     TIMED_EXECUTION,
     Factors,
@@ -81,14 +79,14 @@ def compare_emulated(
     require_torch()
     require_support("fair")
     result = reduce_comparison(plans, over)
-    if warning := check_cpu_load():
-        sys.stderr.write(f"warning: {warning}, so measured times will be too long\n")
     points = list(result.points)
     try:
         with Progress("running", len(points)) as progress:
             for index, point in enumerate(result.points):
                 progress.update(index, format_settings(point.settings))
                 points[index] = _run_point(point, options)
+                if shortage := points[index].core_shortage:
+                    options.log(f"point {index + 1}: {shortage.describe()}")
                 if keep:
                     keep(replace(result, points=tuple(points), is_interrupted=True))
     except KeyboardInterrupt:
@@ -289,5 +287,8 @@ def _run_point(point: EmulatedPoint, options: ExecutionOptions) -> EmulatedPoint
     elif plan.cluster.jitter or plan.cluster.pauses:
         step_time = fmean(measured.step_times)
     return replace(
-        point, measured_s=step_time / point.stretch, is_ledger_equal=comparison.is_comm_as_predicted
+        point,
+        measured_s=step_time / point.stretch,
+        is_ledger_equal=comparison.is_comm_as_predicted,
+        core_shortage=measured.core_shortage,
     )

@@ -15,6 +15,7 @@ from typing_extensions import override
 from rehearsal.calibration.backend.plan_support.plan_as_run import plan_for_backend
 from rehearsal.calibration.backend.plan_support.plan_key_support import KeyChange
 from rehearsal.calibration.backend.plan_support.uneven_split import describe_batch_change
+from rehearsal.calibration.backend.processes.cpu_load import CoreSupply
 from rehearsal.calibration.backend.shrinking.emulated_plan import TIMED_EXECUTION, Factors
 from rehearsal.calibration.backend.validating.ratio_verdicts import (
     DECISIVE_RATIO,
@@ -65,6 +66,7 @@ class EmulatedPoint:
         predicted_s, measured_s: The step time of `reduced`, divided by `stretch`.
         unfitted_s: `predicted_s` before the factors on transfers and latency were fitted.
         stretch: How many times slower than the common factor `reduced` runs.
+        core_shortage: The machine's CPU cores, if they were too few for the run.
         reason: Why the point could not be reduced or run, or empty.
     """
 
@@ -80,6 +82,7 @@ class EmulatedPoint:
     reason: str = ""
     factors: Factors = Factors(1.0)  # noqa: RUF009 - a tuple
     unfitted_s: Seconds | None = None
+    core_shortage: CoreSupply | None = None
 
     @property
     def error(self) -> Ratio | None:
@@ -174,6 +177,7 @@ _COLUMNS: list[Column[EmulatedPoint]] = [
         "error", "error", attrgetter("error"), lambda error: f"{100 * error:+.1f} %", role="answer"
     ),
     Column("ledger_equal", None, attrgetter("is_ledger_equal")),
+    Column("got_cores", None, lambda point: not point.core_shortage if point.measured_s else None),
     Column("hosts", "hosts", lambda point: point.reduced and point.reduced.cluster.nodes),
     Column("stretch", "stretch", attrgetter("stretch")),
     Column("reason", None, attrgetter("reason")),
@@ -213,6 +217,10 @@ class EmulatedComparison(RatioVerdicts):
             PointTimes(point.full_size_s, point.predicted_s, point.measured_s)
             for point in self.points
         ]
+
+    @override
+    def _list_core_shortages(self) -> list[CoreSupply | None]:
+        return [point.core_shortage for point in self.points]
 
     @cached_property
     def _keys(self) -> list[tuple[dict[str, Any], list[str]]]:

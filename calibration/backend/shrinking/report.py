@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -21,7 +21,6 @@ from rehearsal.calibration.backend.measuring.execution_report import (
     list_run_findings,
 )
 from rehearsal.calibration.backend.plan_support.plan_key_support import KeyChange
-from rehearsal.calibration.backend.processes.cpu_load import check_cpu_load
 from rehearsal.calibration.backend.processes.launch import detect_launch
 from rehearsal.calibration.backend.shrinking.local_hardware import (
     DEFAULT_PROFILE,
@@ -158,7 +157,6 @@ def validate_shrunk(
     *,
     device: DeviceName | None = None,
     profile: Path | None = None,
-    warn: Callable[[str], None] = lambda _: None,
 ) -> ShrunkValidation:
     """Scale each plan down to fit this machine, then simulate and execute it.
 
@@ -166,7 +164,6 @@ def validate_shrunk(
         device: Replaces `options.device`. Defaults to GPUs if there is one per rank, and otherwise
             to CPUs.
         profile: Calibration file. Defaults to `machine.toml` or the plan's `cluster.device`.
-        warn: Called if the machine is busy.
 
     Raises:
         UnrunnableError: A launcher is active, or the profile is of another machine.
@@ -186,8 +183,6 @@ def validate_shrunk(
     shrunk_plans = [
         (name, _shrink_to_first_fit(name, plan, hardware_options, profile)) for name, plan in plans
     ]
-    if warning := check_cpu_load():
-        warn(f"{warning}, so measured times will be too long")
     executions = []
     for name, shrunk in shrunk_plans:
         execution_options = replace(options, device=shrunk.hardware.device, is_shrunk=True)

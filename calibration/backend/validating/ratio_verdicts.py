@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from functools import cached_property
 from itertools import combinations, permutations
 from math import nan
-from operator import truediv
+from operator import attrgetter, truediv
 from statistics import median
 from typing import Any, ClassVar, Literal, NamedTuple
 
+from rehearsal.calibration.backend.processes.cpu_load import NO_CORES, CoreSupply
 from rehearsal.simulator.findings import KINDS, Finding
 from rehearsal.simulator.output.findings.as_text import describe_finding
 from rehearsal.units import Ratio, Seconds
@@ -81,31 +83,37 @@ class RatioVerdicts(ABC):
     def _explain_unchecked(self, pair: Pair) -> str:
         """Return why a pair's runs say nothing about its expected ratio; empty if they do."""
 
+    @abstractmethod
+    def _list_core_shortages(self) -> list[CoreSupply | None]:
+        """Return for every point the CPU cores of its run, if they were too few."""
+
     @property
     def median_error(self) -> Ratio | None:
-        """The median absolute error of the finished points."""
-        errors = [
-            abs(times.predicted / times.measured - 1)
-            for times in self._list_times()
-            if times.predicted and times.measured
-        ]
-        return median(errors) if errors else None
+        """The median absolute error of the finished points that got their CPU cores."""
+        return median(self._errors) if self._errors else None
 
     @property
     def reversed_pairs(self) -> list[Pair]:
         """The pairs that were predicted at least 20 % apart, and ran in the other order."""
-        ratios = self._ratios.items()
+        ratios = (item for item in self._ratios.items() if not self._lacked_cores(item[0]))
         return [pair for pair, r in ratios if r.predicted >= DECISIVE_RATIO and r.measured < 1]
 
     @property
     def unchecked_pairs(self) -> dict[Pair, str]:
         """The pairs whose runs say nothing about their expected ratio, and why."""
-        return {pair: why for pair in self._pairs if (why := self._explain_unchecked(pair))}
+        reasons = {}
+        for pair in self._pairs:
+            if reason := self._explain_unchecked(pair):
+                reasons[pair] = reason
+            elif self._lacked_cores(pair):
+                reasons[pair] = NO_CORES
+        return reasons
 
     @property
     def contradicted_pairs(self) -> list[Pair]:
         """The other pairs, if their measured ratio is over 20 % from the predicted one."""
-        checked = (pair for pair in self._pairs if not self._explain_unchecked(pair))
+        unchecked = self.unchecked_pairs
+        checked = (pair for pair in self._pairs if pair not in unchecked)
         return [pair for pair in checked if are_apart(*self._ratios[pair][1:])]
 
     @property
@@ -114,6 +122,21 @@ class RatioVerdicts(ABC):
         if self.contradicted_pairs:
             return "contradicted"
         return "not checked" if self.unchecked_pairs or not self._pairs else "confirmed"
+
+    @cached_property
+    def _shortages(self) -> dict[int, CoreSupply]:
+        return {index: each for index, each in enumerate(self._list_core_shortages()) if each}
+
+    def _lacked_cores(self, pair: Pair) -> bool:
+        return any(index in self._shortages for index in pair)
+
+    @cached_property
+    def _errors(self) -> list[Ratio]:
+        return [
+            abs(times.predicted / times.measured - 1)
+            for index, times in enumerate(self._list_times())
+            if times.predicted and times.measured and index not in self._shortages
+        ]
 
     @cached_property
     def _ratios(self) -> dict[Pair, PairRatios]:
@@ -187,11 +210,20 @@ class RatioVerdicts(ABC):
             text = f"interrupted after {self._count_finished()} of {len(times)} points"
             yield Finding("incomplete", text)
         if (error := self.median_error) is not None:
-            num_done = sum(point.measured is not None for point in times)
+            num_done = len(self._errors)
             subject = f"median error of {num_done} runs" if num_done > 1 else "error of the run"
             ledgers = "; ledgers equal" if self.is_comm_as_predicted else ""
             text = f"{subject}: {100 * error:.1f} %{ledgers}"
             yield Finding("verdict", text, figures={"median_error": error})
+        yield from self._iter_shortage_findings()
+
+    def _iter_shortage_findings(self) -> Iterator[Finding]:
+        """Yield the findings of the worst shortage of each cause, for all rows that had one."""
+        for is_busy in (True, False):
+            supplies = {n: each for n, each in self._shortages.items() if each.is_busy == is_busy}
+            if supplies:
+                worst = min(supplies.values(), key=attrgetter("share"))
+                yield from (replace(each, rows=tuple(supplies)) for each in worst.list_findings())
 
     def _count_finished(self) -> int:
         return sum(point.measured is not None for point in self._list_times())

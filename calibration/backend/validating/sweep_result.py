@@ -16,6 +16,7 @@ from rehearsal.calibration.backend.measuring.execution_report import (
     list_run_findings,
 )
 from rehearsal.calibration.backend.plan_support.plan_as_run import JobGap
+from rehearsal.calibration.backend.processes.cpu_load import CoreSupply
 from rehearsal.calibration.backend.validating.hardware_match import find_described_difference
 from rehearsal.calibration.backend.validating.ratio_verdicts import (
     NOT_RUN,
@@ -159,6 +160,7 @@ _DATA_COLUMNS: list[Column[ValidatedPoint]] = [
     Column("measured_reserved_bytes", None, _get_measured_peak),
     Column("ledger_equal", None, _get_execution_value(attrgetter("is_comm_as_predicted"))),
     Column("losses_equal", None, _get_execution_value(attrgetter("losses.is_equal"))),
+    Column("got_cores", None, _get_execution_value(lambda run: not run.measured.core_shortage)),
     Column("skipped", None, attrgetter("is_skipped")),
     Column("reason", None, attrgetter("reason")),
 ]
@@ -240,6 +242,11 @@ class SweepValidation(RatioVerdicts):
             )
             for point in self.points
         ]
+
+    @override
+    def _list_core_shortages(self) -> list[CoreSupply | None]:
+        get_shortage = _get_execution_value(attrgetter("core_shortage"))
+        return [get_shortage(point) for point in self.points]
 
     @override
     def _explain_unchecked(self, pair: Pair) -> str:

@@ -16,6 +16,7 @@ from rehearsal.calibration.backend.measuring.execution_report import (
     list_run_findings,
 )
 from rehearsal.calibration.backend.measuring.measurement import ExecutionMeasurement
+from rehearsal.calibration.backend.processes.cpu_load import NO_CORES, CoreSupply
 from rehearsal.calibration.backend.rl.task import iter_predicted_rows
 from rehearsal.calibration.backend.runner import (
     PreparedExecution,
@@ -124,8 +125,15 @@ class ExecutionComparison:
         return not (self.measured.is_mock or self.other_hardware)
 
     @property
+    def core_shortage(self) -> CoreSupply | None:
+        """The run's CPU cores, if only their shortage keeps its times from testing anything."""
+        return self.measured.core_shortage if self.are_times_compared else None
+
+    @property
     def can_calibrate(self) -> bool:
         """Whether the run shows the plan's hardware, and is of a kind that calibration reads."""
+        if self.core_shortage:
+            return False
         is_real = self.are_times_compared and self.measured.num_nodes is not None
         return is_real and not get_resolved_plan(self.predicted).simulates_workers
 
@@ -232,23 +240,28 @@ class ExecutionComparison:
         """Return the verdict on the step time with its reason, and the warnings of the run."""
         return [
             *list_hardware_findings(self.name, self.other_hardware),
-            *self._iter_time_findings(),
+            *self.list_time_findings(),
             *list_run_findings(self.measured),
         ]
 
-    def _iter_time_findings(self) -> Iterator[Finding]:
+    def list_time_findings(self) -> list[Finding]:
+        """Return the verdict on the step time with its reason; nothing if it is not compared."""
         step, *parts, _ = self.metrics
         if (error := step.error) is None:
-            return
+            return []
+        if self.core_shortage:
+            verdict = Finding("verdict", f"the step time of {self.name} was not checked")
+            return [verdict, Finding("reason", NO_CORES), *self.core_shortage.list_findings()]
         direction = "long" if error > 0 else "short"
         text = f"the predicted step of {self.name} is {100 * abs(error):.1f} % too {direction}"
-        yield Finding("verdict", text, figures={"error": error})
+        findings = [Finding("verdict", text, figures={"error": error})]
         gaps = {p.name: p.predicted - p.measured for p in parts if p.measured is not None}
         if gaps:
             name = max(gaps, key=lambda name: gaps[name] * error)
             time = format_quantity(abs(gaps[name]), "s")
             text = f"its {_PART_NAMES[name]} is {time} too {direction}"
-            yield Finding("reason", text, figures={name: gaps[name]})
+            findings.append(Finding("reason", text, figures={name: gaps[name]}))
+        return findings
 
     def format_rollout(self) -> list[str]:
         """Format an RL run's phases and staleness, with the predicted mean; else nothing."""
@@ -384,6 +397,8 @@ def list_findings_of_runs(comparisons: Sequence[ExecutionComparison]) -> list[Fi
     findings = []
     for each in comparisons:
         findings += list_hardware_findings(each.name, each.other_hardware)
+        if each.core_shortage:
+            findings += each.list_time_findings()
         findings += [replace(found, where=each.name) for found in list_run_findings(each.measured)]
     return findings
 

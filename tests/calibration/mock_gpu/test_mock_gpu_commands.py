@@ -169,7 +169,6 @@ def test_nccl_needs_a_gpu_per_rank_and_gloo_runs_all_but_sends():
 def test_calibration_runs_every_benchmark_and_stores_none(monkeypatch, short_benchmarks):
     models = (*TOY_GRID.models, (lstm_config(1, 16, 4, 20), (2,)))
     monkeypatch.setitem(GRIDS, "quick-gpu", TOY_GRID._replace(models=models))
-    monkeypatch.setattr(machine_calibration, "check_cpu_load", str)  # other tests run beside it
     lines = []
 
     machine_calibration.calibrate(

@@ -17,6 +17,7 @@ from rehearsal.calibration.backend.errors import ExecutionError
 from rehearsal.calibration.backend.plan_support.plan_as_run import plan_for_backend
 from rehearsal.calibration.backend.plan_support.plan_checks import check_runnable
 from rehearsal.calibration.backend.plan_support.uneven_split import find_uneven_split
+from rehearsal.calibration.backend.processes.cpu_load import CoreSupply
 from rehearsal.calibration.backend.shrinking import emulated_comparison
 from rehearsal.calibration.backend.shrinking.emulated_comparison import reduce_comparison
 from rehearsal.calibration.backend.shrinking.emulated_plan import TIMED_EXECUTION, PlanReducer
@@ -367,20 +368,22 @@ def plan_file(tmp_path):
 def substitute(monkeypatch):
     """Return a function that sets the outcome of each run: its step time, or an exception."""
 
-    def set_outcomes(*outcomes, is_ledger_equal=True):
+    def set_outcomes(*outcomes, is_ledger_equal=True, shortages=()):
         remaining = iter(outcomes)
+        remaining_shortages = iter(shortages)
 
         def predict_and_run(*_):
             if isinstance(outcome := next(remaining), BaseException):
                 raise outcome
-            measured = SimpleNamespace(step_time_s=outcome)
+            measured = SimpleNamespace(
+                step_time_s=outcome, core_shortage=next(remaining_shortages, None)
+            )
             return SimpleNamespace(measured=measured, is_comm_as_predicted=is_ledger_equal)
 
         monkeypatch.setattr(emulated_comparison, "predict_and_run", predict_and_run)
 
     monkeypatch.setattr(emulated_comparison, "_MAX_STRETCHED_SHARE", 0.0)  # keeps the outcomes
     monkeypatch.setattr(emulated_comparison, "require_torch", lambda: None)
-    monkeypatch.setattr(emulated_comparison, "check_cpu_load", str)
     return set_outcomes
 
 
@@ -404,6 +407,16 @@ def test_exit_code_and_finished_points(capsys, plan_file, substitute, outcomes, 
     assert document["reversed_pairs"] == ([[1, 0]] if code == 4 else [])
     rows = csv.DictReader(table.read_text("utf-8").splitlines())
     assert [float(row["measured_s"]) for row in rows if row["measured_s"]] == times
+
+
+def test_a_reversed_pair_on_a_busy_machine_is_not_checked(capsys, plan_file, substitute):
+    substitute(1.15, 1.2, 1.1, shortages=[None, CoreSupply(needed=1.5, usable=2, load=1.2)])
+    assert run_validate([plan_file, *FLAGS, *SWEEP, "--json"]) == 0
+    document = json.loads(capsys.readouterr().out)
+    assert [point["got_cores"] for point in document["points"]] == [True, False, True]
+    assert sorted(map(sorted, document["unchecked_pairs"])) == [[0, 1], [1, 2]]
+    (warning,) = (each for each in document["findings"] if "busy" in each["text"])
+    assert (warning["rows"], warning["figures"]["load"]) == ([1], 1.2)
 
 
 def test_unequal_ledger_exits_with_code_4(capsys, plan_file, substitute):

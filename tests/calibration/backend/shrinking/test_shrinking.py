@@ -5,7 +5,6 @@ import pytest
 from rehearsal import Plan, PlanError, simulate
 from rehearsal.calibration.backend.plan_support.plan_key_support import apply_backend_overrides
 from rehearsal.calibration.backend.plan_support.uneven_split import find_uneven_split
-from rehearsal.calibration.backend.processes import cpu_load
 from rehearsal.calibration.backend.shrinking import local_hardware
 from rehearsal.calibration.backend.shrinking.local_hardware import Hardware
 from rehearsal.calibration.backend.shrinking.shrink_plan import shrink_plan
@@ -136,12 +135,6 @@ def test_the_profile_of_another_machine_is_not_used(tmp_path):
         == local_profile
     )
     assert local_hardware.find_local_profile([local_profile], "cuda") is None
-
-
-@pytest.mark.parametrize(("idle", "is_busy"), [(48, False), (20, True)])
-def test_busy_warning_is_given_only_when_cpu_load_is_high(monkeypatch, idle, is_busy):
-    monkeypatch.setattr(cpu_load, "_ticks", iter([(0, 0), (idle, 50)]).__next__)
-    assert ("60 %" in cpu_load.check_cpu_load()) == is_busy
 
 
 def make_mixed_plan(**keys):

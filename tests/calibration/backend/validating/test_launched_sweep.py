@@ -3,7 +3,6 @@
 import csv
 import json
 import os
-import re
 import signal
 import subprocess
 import sys
@@ -83,6 +82,7 @@ def test_one_torchrun_job_validates_sizes_and_schemes_and_calibrates(
     document = read_validation(tmp_path)
     assert [point["skipped"] for point in document["points"]] == [False] * 4 + [True] * 2
     assert [run["measured"]["nodes"] for run in document["plans"]] == [1, 1, 2, 2]
+    assert [run["measured"]["cores"]["needed"] for run in document["plans"]] == [1, 1, 2, 2]
     assert document["ledger_equal"]
     assert document["losses_equal"]
     assert not document["is_interrupted"]
@@ -94,8 +94,10 @@ def test_one_torchrun_job_validates_sizes_and_schemes_and_calibrates(
     assert "measured" in (tmp_path / "curve.svg").read_text()
 
     monkeypatch.chdir(tmp_path)
-    arguments = re.search("simulate (calibrate .+)", out)[1].split()
-    code, out, _ = run_cli(capsys, *arguments, "--json")
+    command = "calibrate --from-run plan.toml validation.json"
+    if all(point["got_cores"] for point in document["points"][:4]):  # other tests run beside it
+        assert f"simulate {command}" in out
+    code, out, _ = run_cli(capsys, *command.split(), "--json")
     assert code == 0
     assert [run["gpus"] for run in json.loads(out)["runs"]] == calibrated_sizes
 
