@@ -1,5 +1,8 @@
 """The fit of the unknowns can be repeated, uses the product's formula, and holds when left out."""
 
+from itertools import combinations
+from statistics import median
+
 import numpy as np
 import pytest
 
@@ -13,6 +16,7 @@ from tools.fitting.unknowns.pairs import find_pairs
 from tools.fitting.unknowns.runs import TABLES_DIR, list_tables, predict_tables
 from tools.fitting.unknowns.scores import (
     BUDGET,
+    apply_table,
     format_orders,
     format_scores,
     leave_out_sources,
@@ -55,6 +59,20 @@ def test_one_published_miss_over_nodes_is_allowed_but_not_two():
     is_outside = (observations.errors < low) | (observations.errors > high)
     assert (observations.groups == "numbers of nodes").sum() == 3
     assert is_outside.sum() <= 1
+
+
+def test_errors_are_those_of_the_published_times():
+    """The job of 175B is in weak scaling, so a guess without a model has equal step times."""
+    step_times = [6.7236, 5.4529, 7.5163]
+    runs = predict_tables([TABLES_DIR / "juwels-175b.toml"])[:3]
+    observations = Observations(runs)
+    scores = score_ranges(observations, apply_table(observations, get_table_ends(), 0.5))
+    predicted = [run.plan.batch.global_ / run.samples_per_s for run in runs]
+    errors = [abs(own / time - 1) for own, time in zip(predicted, step_times, strict=True)]
+    assert scores["step times"].error == pytest.approx(median(errors))
+    naive_errors = [abs(first / second - 1) for first, second in combinations(step_times, 2)]
+    ratios = scores[name_ratios("numbers of nodes")]
+    assert ratios.naive_error == pytest.approx(median(naive_errors))
 
 
 @pytest.mark.timeout(1800)

@@ -44,6 +44,7 @@ class Observations:
         groups: `TIMES`, or the kind of a pair.
         errors: The log of measured ÷ predicted time or ratio of times.
         speedups: The predicted speedup of a pair; 1 for a time.
+        size_ratios: The GPUs of a pair's second run ÷ those of its first; 1 for a time.
     """
 
     def __init__(self, runs: Sequence[Run]) -> None:
@@ -59,6 +60,7 @@ class Observations:
         self.errors = np.array([run.error for run in self.runs])
         self.errors -= [run.error if run else 0.0 for run in baselines]
         self.speedups = np.array([1.0] * len(runs) + [pair.speedup for pair in pairs])
+        self.size_ratios = np.array([1.0] * len(runs) + [pair.size_ratio for pair in pairs])
         limits = [clip(Range(0.0, inf), lowest=run.lowest) for run in runs]
         limits += map(_limit_pair, pairs)
         with np.errstate(divide="ignore"):

@@ -47,6 +47,11 @@ class Pair(NamedTuple):
         """The predicted throughput of the second run ÷ that of the first."""
         return self.second.samples_per_s / self.first.samples_per_s
 
+    @property
+    def size_ratio(self) -> float:
+        """The GPUs of the second run ÷ those of the first."""
+        return self.second.plan.cluster.num_devices / self.first.plan.cluster.num_devices
+
 
 def find_pairs(runs: Sequence[Run]) -> Iterator[Pair]:
     """Yield the pairs of all kinds among the runs of one table."""

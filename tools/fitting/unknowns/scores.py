@@ -1,4 +1,4 @@
-"""Count the published times and ratios inside their ranges, with each table counted once."""
+"""Score published times and ratios, and their ranges, with each table counted once."""
 
 from __future__ import annotations
 
@@ -37,14 +37,20 @@ class Ranges(NamedTuple):
 
 
 class Score(NamedTuple):
-    """The share of some observations inside their ranges, and the median of high ÷ low end.
+    """How far off some observations are, and how their ranges hold.
 
-    For the budget, these are the share under it, and its median over the predicted time.
+    Fields:
+        inside, width: The share inside their ranges, and the median of high ÷ low end. For the
+            budget, the share under it, and its median over the predicted time.
+        error: The median size of the error.
+        naive_error: For ratios, the same if the throughput per GPU is assumed not to change.
     """
 
     num_tables: int
     inside: Ratio
     width: Ratio
+    error: Ratio | None = None
+    naive_error: Ratio | None = None
 
 
 def apply_table(observations: Observations, ends: Ends, budget_share: Ratio) -> Ranges:
@@ -73,11 +79,19 @@ def score_ranges(observations: Observations, ranges: Ranges) -> dict[str, Score]
     """Return the score of each group of observations that has any, and of the budget."""
     errors = observations.errors
     is_inside = (ranges.low <= errors) & (errors <= ranges.high)
-    scores = {
-        name: _score(observations.weigh_tables(is_member), is_inside, ranges.high - ranges.low)
-        for name, is_member in _iter_groups(observations)
-        if is_member.any()
-    }
+    sizes = np.abs(np.exp(-errors) - 1)
+    measured_speedups = observations.speedups * np.exp(-errors)
+    naive_sizes = np.abs(measured_speedups / observations.size_ratios - 1)
+    scores = {}
+    for name, is_member in _iter_groups(observations):
+        if not is_member.any():
+            continue
+        weights = observations.weigh_tables(is_member)
+        is_ratio = TIMES not in observations.groups[is_member]
+        scores[name] = _score(weights, is_inside, ranges.high - ranges.low)._replace(
+            error=find_quantile(sizes, weights, 0.5),
+            naive_error=find_quantile(naive_sizes, weights, 0.5) if is_ratio else None,
+        )
     weights = observations.weigh_tables(observations.groups == TIMES)
     return scores | {BUDGET: _score(weights, errors <= ranges.budget, ranges.budget)}
 
@@ -131,8 +145,14 @@ def format_orders(shares: Mapping[str, Ratio]) -> str:
 
 def format_scores(scores: Mapping[str, Score]) -> str:
     """Format scores as the Markdown table of `docs/accuracy.md`."""
-    lines = ["| | tables | inside | median high ÷ low |", "| --- | --- | --- | --- |"]
-    for name, (num_tables, inside, width) in scores.items():
+    lines = [
+        "| | tables | median error | inside the range | median high ÷ low |",
+        "| --- | --- | --- | --- | --- |",
+    ]
+    for name, (num_tables, inside, width, error, naive_error) in scores.items():
+        errors = "–" if error is None else f"{100 * error:.0f} %"
+        if naive_error is not None:
+            errors += f" ({100 * naive_error:.0f} %)"
         size = f"{width:.2f} times the prediction" if name == BUDGET else f"{width:.2f}"
-        lines.append(f"| {name} | {num_tables} | {100 * inside:.0f} % | {size} |")
+        lines.append(f"| {name} | {num_tables} | {errors} | {100 * inside:.0f} % | {size} |")
     return "\n".join(lines)
