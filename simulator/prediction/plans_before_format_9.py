@@ -8,6 +8,7 @@ counts as stated. The user may have meant either otherwise, so the run keeps bot
 
 from __future__ import annotations
 
+import re
 import tomllib
 from collections.abc import Collection, Iterator
 from functools import cache
@@ -53,7 +54,7 @@ def _without_defaults(measurement: StoredMeasurement, release: str) -> StoredMea
         keys = set(addition["keys"])
         if not _has_any(addition["names"], names):
             continue
-        if (release or _infer_release(values)) < addition["release"]:
+        if _parse_release(release or _infer_release(values)) < _parse_release(addition["release"]):
             continue
         # A refit kept all of these keys in an older run, and gave the profile its own release.
         if not keys <= values.keys():
@@ -76,6 +77,15 @@ def _load_earlier_defaults() -> dict[str, Any]:
 
 def _has_any(listed: Collection[str], names: Collection[object]) -> bool:
     return any(name in listed for name in names)
+
+
+def _parse_release(release: str) -> list[int]:
+    """Return the numbers by which releases are ordered.
+
+    >>> _parse_release("0.10.0+1f2e") > _parse_release("0.8")
+    True
+    """
+    return [int(number) for number in re.findall(r"\d+", release.partition("+")[0])]
 
 
 def _infer_release(values: PlanValues) -> str:

@@ -37,7 +37,7 @@ def test_help_shows_the_plan_file_usage_and_the_subcommands(simulate):
 
 
 def test_version_option_prints_the_package_version(simulate):
-    assert simulate("--version") == (0, "simulate 0.9.0\n", "")
+    assert simulate("--version") == (0, "simulate 0.10.0\n", "")
 
 
 @pytest.mark.parametrize(
@@ -257,7 +257,7 @@ def test_internal_error_message_includes_the_command_and_version(simulate, monke
 
     monkeypatch.setattr(Plan, "from_text", fail)
     _, _, err = simulate(GPT, "--seed", "3")
-    assert f"simulate {GPT} --seed 3 (0.9.0)" in err
+    assert f"simulate {GPT} --seed 3 (0.10.0)" in err
 
 
 def test_closed_stdout_pipe_exits_with_code_0_and_no_error_message():
