@@ -49,6 +49,7 @@ from rehearsal.simulator.planning.specs.sharding import (
 from rehearsal.simulator.planning.work_split import WorkSplit
 from rehearsal.simulator.profiles.profile import Profile
 from rehearsal.topologies.hardware import Cluster
+from rehearsal.units import Bytes
 
 
 @dataclass(frozen=True, eq=False, repr=False)
@@ -66,6 +67,8 @@ class ResolvedPlan:
         explicit_profile: The profile that the caller passed in place of the plan's own. It also
             applies to plans derived from this one, such as a worker's.
         work_split: The shares of unequal GPUs, if the plan balances them by time.
+        scheme_bytes: In the plan of one worker, what its relaxed scheme also holds on each GPU.
+            That is no part of the worker's step, but the choice of defaults leaves room for it.
         num_microbatches: The most that any DP replica runs.
     """
 
@@ -75,6 +78,7 @@ class ResolvedPlan:
     profile: Profile
     explicit_profile: Profile | None = None
     work_split: WorkSplit | None = None
+    scheme_bytes: Bytes = 0.0
 
     # Fields rather than properties, because lowering reads them in its inner loops.
     model: ModelSection = field(init=False)

@@ -315,7 +315,12 @@ class _RemedySearch:
             capacity = job.cluster.device.memory
             if min_required_bytes(job, ranks) > capacity:
                 return inf
-            highest = max(highest, find_step_peak(job, capacity, ranks).breakdown.total / capacity)
+            peak = find_step_peak(job, capacity, ranks).breakdown
+            # A relaxed scheme's buffers are copies of a GPU's own weights.
+            scheme_bytes = self._resolved.scheme_bytes
+            if scheme_bytes:
+                scheme_bytes *= peak.weights / self._result.memory.weights
+            highest = max(highest, (peak.total + scheme_bytes) / capacity)
         is_risky = highest < _SAFE_UTILIZATION and needs_fused_loss(frozen)
         return _SAFE_UTILIZATION if is_risky else highest
 

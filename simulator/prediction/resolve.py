@@ -48,7 +48,11 @@ from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sample_lengths import pads_to_longest
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.measured_peak import has_measured_fit
-from rehearsal.simulator.prediction.peak_memory import find_step_peak, find_worst_device
+from rehearsal.simulator.prediction.peak_memory import (
+    find_device_peaks,
+    find_step_peak,
+    find_worst_device,
+)
 from rehearsal.simulator.prediction.step.partitioning import partition_plan
 from rehearsal.simulator.prediction.variant_ranking import VariantRanking
 from rehearsal.simulator.prediction.work_balance import (
@@ -57,7 +61,7 @@ from rehearsal.simulator.prediction.work_balance import (
     needs_work_split,
 )
 from rehearsal.simulator.profiles.profile import Profile
-from rehearsal.units import Ratio, parse_quantity
+from rehearsal.units import Bytes, Ratio, parse_quantity
 
 if TYPE_CHECKING:
     from rehearsal.simulator.prediction.rollout.memory import RolloutMemory
@@ -70,21 +74,28 @@ AUTOMATIC_KEYS = ("batch.micro", *(f"parallelism.{name}" for name in _CHOSEN_NAM
 """The keys that `automatic_values` may return."""
 
 
-def resolve_plan(plan: Plan | ResolvedPlan, profile: Profile | None = None) -> ResolvedPlan:
+def resolve_plan(
+    plan: Plan | ResolvedPlan, profile: Profile | None = None, *, scheme_bytes: Bytes = 0.0
+) -> ResolvedPlan:
     """Choose a plan's automatic defaults; build its model, cluster and calibration profile.
 
     `profile` replaces the plan's own. The defaults are still chosen under the plan's own profile,
-    so that comparing two profiles compares one job.
+    so that comparing two profiles compares one job. `scheme_bytes` is as in `ResolvedPlan`.
     """
     if isinstance(plan, ResolvedPlan):
         resolved = plan
     elif "micro" in plan.batch.model_fields_set:
-        resolved = _offload_if_needed(_recompute_if_needed(freeze_plan(plan)))
+        resolved = _offload_if_needed(_recompute_if_needed(_freeze(plan, scheme_bytes)))
     else:
         # `replace` drops what an earlier call has chosen.
-        resolved = _offload_if_needed(_find_fastest(freeze_plan(plan.replace())))
+        resolved = _offload_if_needed(_find_fastest(_freeze(plan.replace(), scheme_bytes)))
     resolved = _with_work_split(resolved)
     return resolved.with_profile(profile) if profile else resolved
+
+
+def _freeze(plan: Plan, scheme_bytes: Bytes) -> ResolvedPlan:
+    frozen = freeze_plan(plan)
+    return replace(frozen, scheme_bytes=scheme_bytes) if scheme_bytes else frozen
 
 
 def _with_work_split(plan: ResolvedPlan) -> ResolvedPlan:
@@ -279,7 +290,8 @@ def _is_certain_oom(plan: ResolvedPlan) -> bool:
         memory = find_rl_memory(plan)
         return fit_verdict(memory.trainer_peak.breakdown, memory.capacity) == "no"
     peak, device = find_worst_device(balance_work(plan))
-    return fit_verdict(peak.breakdown, device.memory) == "no"
+    memory = replace(peak.breakdown, buffers=peak.breakdown.buffers + plan.scheme_bytes)
+    return fit_verdict(memory, device.memory) == "no"
 
 
 def needs_fused_loss(plan: ResolvedPlan) -> bool:
@@ -335,7 +347,8 @@ def find_utilization(plan: ResolvedPlan) -> Ratio:
     """Return the used fraction of the fullest GPU's memory; above 1, it is only a lower bound."""
     if plan.source.rollout:
         return find_rl_memory(plan).utilization
-    return find_worst_device(balance_work(plan), stops_at_oom=True).utilization
+    peaks = find_device_peaks(balance_work(plan), stops_at_oom=True).values()
+    return max(peak.utilization + plan.scheme_bytes / peak.device.memory for peak in peaks)
 
 
 def fits_in_memory(plan: ResolvedPlan) -> bool:

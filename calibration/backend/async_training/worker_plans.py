@@ -32,7 +32,11 @@ def build_local_plan(global_plan: ResolvedPlan) -> ResolvedPlan:
 
     Its `auto` values are resolved for that worker alone, as in the prediction.
     """
-    return resolve_plan(_derive_local_plan(global_plan.source))
+    scheme_bytes = 0.0
+    if global_plan.source.automatic_keys and not global_plan.synchronization.has_threads:
+        context = build_simulation_context(global_plan, engine="event", seed=0)
+        scheme_bytes = context.median_step.job.resolved.scheme_bytes
+    return resolve_plan(_derive_local_plan(global_plan.source), scheme_bytes=scheme_bytes)
 
 
 def list_worker_plans(global_plan: ResolvedPlan) -> list[ResolvedPlan]:

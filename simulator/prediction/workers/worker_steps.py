@@ -37,6 +37,7 @@ from rehearsal.simulator.prediction.results.step_prediction import predict_step,
 from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.simulator.profiles.profile import Profile
 from rehearsal.topologies import catalogue
+from rehearsal.units import Bytes
 
 _INTRA_WORKER_SYNC_KEYS = {"algorithm", "overlap", "bucket"}
 
@@ -45,7 +46,8 @@ class WorkerStepPredictor(NamedTuple):
     """Predicts a worker's local step with a fixed engine, seed and calibration profile.
 
     `predict_steps` handles a worker that is itself a group of Hogwild threads. `hash_seed` seeds
-    ECMP for workers that are placed on the whole job's network.
+    ECMP for workers that are placed on the whole job's network. `scheme_bytes` is as in
+    `ResolvedPlan`.
     """
 
     engine: Engine
@@ -53,11 +55,12 @@ class WorkerStepPredictor(NamedTuple):
     profile: Profile | None
     predict_steps: Callable[..., Prediction]
     hash_seed: int
+    scheme_bytes: Bytes = 0.0
 
     def __call__(self, placed_plan: PlacedWorkerPlan) -> Prediction:
         """Predict a worker's step."""
-        engine, seed, profile, predict_steps, _ = self
-        plan = resolve_plan(placed_plan.plan, profile)
+        engine, seed, profile, predict_steps, _, scheme_bytes = self
+        plan = resolve_plan(placed_plan.plan, profile, scheme_bytes=scheme_bytes)
         if placed_plan.placement is None:
             predict = predict_step
             if plan.synchronization.spec.has_independent_workers:

@@ -11,6 +11,7 @@ from rehearsal.simulator.engines.routing.typical_ecmp_hash import rank_hashes
 from rehearsal.simulator.errors import Infeasible, PlanError
 from rehearsal.simulator.memory.host_memory import HostMemory, estimate_server_bytes
 from rehearsal.simulator.memory.nccl_buffers import estimate_buffer_growth
+from rehearsal.simulator.memory.oom_risk import fit_verdict
 from rehearsal.simulator.planning.hardware.cluster_builder import build_cluster, with_one_device
 from rehearsal.simulator.planning.hardware.domain_plan import merge_domains
 from rehearsal.simulator.planning.hardware.node_devices import (
@@ -221,6 +222,28 @@ def _build_common_context(plan: ResolvedPlan, step: Prediction, seed: int) -> Si
 def _build_context(
     plan: ResolvedPlan, engine: Engine, seed: int, hash_draws: Draws
 ) -> SimulationContext:
+    """Return a context whose workers' automatic settings leave room for their scheme's buffers.
+
+    Those buffers follow from a worker's plan, so a worker that they put at risk chooses again.
+    """
+    context = _build_context_beside(plan, engine, seed, hash_draws, scheme_bytes=0.0)
+    if not (context.sync.spec.has_independent_workers and plan.source.automatic_keys):
+        return context
+    scheme_bytes = _count_scheme_bytes(context, SCHEMES[context.sync.implementation](context))
+    fullest = _find_fullest_step(context)
+    memory = replace(fullest.memory, buffers=fullest.memory.buffers + scheme_bytes)
+    if not scheme_bytes or fit_verdict(memory, fullest.memory_device.memory) == "yes":
+        return context
+    return _build_context_beside(plan, engine, seed, hash_draws, scheme_bytes)
+
+
+def _count_scheme_bytes(context: SimulationContext, scheme: SchemeTiming) -> Bytes:
+    return scheme.buffer_bytes + context.error_feedback_bytes
+
+
+def _build_context_beside(
+    plan: ResolvedPlan, engine: Engine, seed: int, hash_draws: Draws, scheme_bytes: Bytes
+) -> SimulationContext:
     sync = plan.synchronization
     profile = plan.explicit_profile
     if not sync.spec.has_independent_workers:
@@ -233,12 +256,13 @@ def _build_context(
         workers = thread_worker_layout(cluster)
         profile = _per_core_profile(plan.profile, cluster.device)
     predict = WorkerStepPredictor(
-        engine, seed, profile, simulate_workers, seed or hash_draws.typical
+        engine, seed, profile, simulate_workers, seed or hash_draws.typical, scheme_bytes
     )
     has_optimizer = SCHEMES[sync.implementation].has_optimizer
     placed = build_placed_worker_plan(plan, workers, predict, has_optimizer=has_optimizer)
     if has_mixed_devices(plan.cluster):  # every worker needs the memory settings of the smallest
-        mixed = resolve_plan(with_smallest_devices(placed.plan, plan.cluster), profile).source
+        smallest = with_smallest_devices(placed.plan, plan.cluster)
+        mixed = resolve_plan(smallest, profile, scheme_bytes=scheme_bytes).source
         placed = placed._replace(plan=with_uniform_device(placed.plan, mixed.cluster.device, mixed))
     context = SimulationContext(
         plan=plan,
@@ -363,6 +387,10 @@ def _build_prediction(
     fullest = _find_fullest_step(context)
     memory = fullest.memory
     device = fullest.memory_device if has_mixed_devices(plan.cluster) else context.cluster.device
+    scheme_bytes = _count_scheme_bytes(context, scheme)
+    memory_plan = fullest.job.resolved
+    if scheme_bytes != memory_plan.scheme_bytes:  # remedies must leave room for them
+        memory_plan = replace(memory_plan, scheme_bytes=scheme_bytes)
     link_usage = None
     # A synchronous all-reduce is part of the step, so only independent workers add traffic.
     if context.node_links is not None and context.sync.spec.has_independent_workers:
@@ -371,7 +399,7 @@ def _build_prediction(
         resolved=plan,
         cluster=context.cluster,
         workers=context.workers,
-        resolved_memory_plan=fullest.job.resolved,
+        resolved_memory_plan=memory_plan,
         memory_device=device,
         step_time_s=step.step_time_s,
         worker_rates=worker_rates,
@@ -417,8 +445,7 @@ def _build_prediction(
     )
     relative_speed = step.step_time_s / step_time
     work_per_worker = context.steps_per_batch / context.num_workers * context.sync.support
-    extra_buffer_bytes = scheme.buffer_bytes + context.error_feedback_bytes
-    memory = replace(memory, buffers=memory.buffers + extra_buffer_bytes)
+    memory = replace(memory, buffers=memory.buffers + scheme_bytes)
     # A worker's own plan lacks the long links between workers.
     nccl_bytes = estimate_buffer_growth(plan) - estimate_buffer_growth(step.job.resolved)
     memory = replace(memory, overhead=memory.overhead + max(nccl_bytes, 0.0))
