@@ -16,7 +16,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import groupby
+from itertools import groupby, pairwise
 from typing import Any, NamedTuple
 
 from rehearsal.models.captured.recorded_calls import COPY_OPS, RecordedCall
@@ -54,7 +54,7 @@ class KernelFuser:
         records = [dict(record) for record in layer["operators"]]
         groups = [list(group) for _, group in groupby(records, self._is_boundary)]
         recomputed = SymbolicSize()
-        for group, following in zip(groups, [*groups[1:], []], strict=True):
+        for group, following in pairwise([*groups, []]):
             if not self._is_boundary(group[0]):
                 recomputed += self._recompute_intermediates(group, following[:1])
         for _, group_records in groupby(records, lambda record: "as" in record):

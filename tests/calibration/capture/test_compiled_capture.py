@@ -5,7 +5,7 @@ import pytest
 torch = pytest.importorskip("torch")
 pytest.importorskip("transformers")
 
-from rehearsal import capture  # noqa: E402
+from rehearsal import Plan, capture, simulate  # noqa: E402
 from rehearsal.models.captured.loader import load_captured_model  # noqa: E402
 from rehearsal.models.kernel_work import ShardSpec  # noqa: E402
 from tests.calibration.capture.modules import llama  # noqa: E402
@@ -33,3 +33,15 @@ def test_saved_activations_match_those_of_torch_compile():
     operators = (operator for layer in model.layers for operator in layer.operators)
     predicted = sum(operator.saved_bytes(ShardSpec(samples=8)) for operator in operators)
     assert predicted == pytest.approx(measured, rel=0.05)
+
+
+def build_encoder(batch_size, sequence_length=16):
+    layer = torch.nn.TransformerEncoderLayer(32, 4, 64, batch_first=True)
+    inputs = torch.randn(batch_size, sequence_length, 32)
+    return torch.nn.TransformerEncoder(layer, 3, enable_nested_tensor=False), (inputs,)
+
+
+def test_a_model_with_nothing_before_its_blocks_can_be_compiled(tmp_path):
+    capture(build_encoder, precisions=["bf16"]).save(tmp_path / "encoder.json")
+    plan = Plan(model={"file": str(tmp_path / "encoder.json")}, global_=64, device="h100")
+    assert simulate(plan.replace(kernels="compiled")).step_time_s < simulate(plan).step_time_s
