@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from numbers import Integral, Real
 from pathlib import Path
-from typing import Literal
+from typing import Literal, get_args
 
 from rehearsal.calibration.backend.processes.gpus import Backend
 from rehearsal.calibration.backend.training.training_task import DeviceName
+from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.units import Seconds
 
 NetworkMode = Literal["host", "emulated"]
@@ -62,6 +64,26 @@ class ExecutionOptions:
     is_shrunk: bool = False
     is_swept: bool = False
     log: Callable[[str], None] = _discard
+
+    def __post_init__(self) -> None:
+        """Refuse in Python what the command line refuses."""
+        choices_by_name = {
+            "network": get_args(NetworkMode),
+            "compute": get_args(ComputeMode),
+            "device": get_args(DeviceName),
+            "backend": get_args(Backend),
+        }
+        issues = []
+        for name, choices in choices_by_name.items():
+            value = getattr(self, name)
+            if value not in choices and (name, value) != ("backend", None):
+                issues.append(PlanIssue(name, f"is {value!r}", f"allowed: {', '.join(choices)}"))
+        if not (isinstance(self.steps, Integral) and self.steps >= 1):
+            issues.append(PlanIssue("steps", f"is {self.steps!r}", "allowed: an integer from 1"))
+        if self.timeout is not None and not (isinstance(self.timeout, Real) and self.timeout > 0):
+            issues.append(PlanIssue("timeout", f"is {self.timeout!r}", "allowed: seconds above 0"))
+        if issues:
+            raise PlanError(issues, "the request")
 
     def choose_timeout(self, longest_wait: Seconds = 0.0) -> Seconds:
         """Return the given timeout, or else one that allows for a predicted wait."""

@@ -39,7 +39,8 @@ def expand_range(text: str, *, counts: bool = False) -> list[Any]:
         steps.append(1)
     limit = first + steps[0] * _MAX_LENGTH if steps else (first or 1) * _MAX_RATIO
     if not first <= last < limit:
-        raise ValueError(f"'{text}' is an empty or too long range")
+        allowed = f"it must ascend through at most {_MAX_LENGTH:,} values"
+        raise ValueError(f"'{text}' is an empty or too long range; {allowed}")
 
     if steps:
         values = [_round(first + n * steps[0]) for n in range(1 + int((last - first) / steps[0]))]
