@@ -23,9 +23,9 @@ class BatchSection(Section):
     micro: Dimension = Field(
         default=DERIVED,
         description="Micro-batch size: samples per forward pass on each data-parallel rank."
-        " Default: the fastest size that fits in memory, without a risk of OOM if possible. It"
-        " must leave at least four micro-batches per pipeline rank. If the largest size that meets"
-        " these conditions needs less than 16 GiB and adds no padding, that size is used.",
+        " Default: the fastest size that fits in memory, without a risk of OOM if possible. In a"
+        " pipeline, it leaves at least four micro-batches per rank, or else it is 1. If the largest"
+        " such size needs less than 16 GiB and adds no padding, that size is used.",
         examples=[2],
         json_schema_extra=remove_schema_default,
     )
