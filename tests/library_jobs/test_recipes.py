@@ -1,7 +1,7 @@
 """Public QLoRA recipes agree with the mock GPU. `measure_job` gave each result.
 
 The plans are model-written from the sources that they name. Their misses have since corrected the
-model, so these bounds guard against regressions; `docs/accuracy.md` has the first scores.
+model, so these bounds are a fit, and guard against regressions.
 """
 
 import json

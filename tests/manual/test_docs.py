@@ -108,7 +108,7 @@ def test_documented_commands_parse_and_their_files_exist(page, monkeypatch):
     for line in documented_commands(page):
         argv = shlex.split(line.partition(">")[0], comments=True)[1:]
         files = [arg for arg in argv if re.match(f"({FOLDERS})/", arg)]
-        assert [name for name in files if not Path(name).exists()] == [], line
+        assert [name for name in files if not any(ROOT.glob(name))] == [], line
         command = cli.commands.get(argv[0], cli.commands["predict"])
         arguments = argv[argv[0] in cli.commands :]
         if arguments and "--help" not in arguments:  # else the text only names the command
@@ -182,7 +182,7 @@ def test_custom_device_example_in_the_docs_can_be_simulated(tmp_path):
 def read_table(text: str, first_heading: str) -> dict[str, list[str]]:
     """Return the rows of the table with this first heading, by their first cell."""
     (table,) = (part for part in text.split("\n\n") if part.startswith(f"| {first_heading} |"))
-    rows = (line[2:-2].split(" | ") for line in table.splitlines()[2:])
+    rows = ([cell.strip() for cell in line.split("|")[1:-1]] for line in table.splitlines()[2:])
     return {label: cells for label, *cells in rows}
 
 
@@ -191,16 +191,18 @@ def percent(share: float) -> str:
 
 
 def test_accuracy_page_quotes_the_blind_tests_as_reports_do():
-    page = read_page("accuracy.md")
-    step_errors = read_table(page, "quantity")["step time"]
-    for cell, test in zip(step_errors, BLIND_TESTS, strict=True):
-        assert cell.startswith(percent(test.step_error))
+    rows = read_table(read_page("accuracy.md"), "quantity")
+    for index, test in enumerate(BLIND_TESTS):
+        assert rows["version scored"][index] == test.version
+        assert rows["size"][index] == f"{test.num_runs} runs in {test.num_tables} tables"
+        assert rows["step time"][index].startswith(percent(test.step_error))
+        assert rows["runs that were slower than predicted"][index] == percent(test.slower_share)
 
 
-def test_accuracy_page_describes_the_samples_that_reports_quote():
-    page = read_page("accuracy.md")
-    for test in BLIND_TESTS:
-        assert f"version {test.version} on {test.num_runs} runs in {test.num_tables} tables" in page
+@pytest.mark.parametrize("page", [ROOT / "README.md", *GUIDES], ids=lambda page: page.stem)
+def test_no_guide_speaks_of_an_earlier_version(page):
+    earlier = r"(?i)\b(?:version|release|Rehearsal|profiles of|since|before) 0\.\d\b(?!\.\d| [%s])"
+    assert re.findall(earlier, page.read_text("utf-8")) == []
 
 
 def format_span(cells: list[str]) -> str:
@@ -214,13 +216,17 @@ def format_span(cells: list[str]) -> str:
 def test_readme_quotes_the_figures_of_the_accuracy_page():
     readme = (ROOT / "README.md").read_text("utf-8")
     page = read_page("accuracy.md")
-    spans = {name: format_span(cells) for name, cells in read_table(page, "quantity").items()}
-    poor_scaling = spans.pop("the same, where it changed by over 20 %")
-    assert [error for error, _ in read_table(readme, "question").values()] == [*spans.values()]
+    rows = read_table(page, "quantity")
+    names = ["step time", "peak memory", "throughput per GPU at another number of nodes"]
+    names += [f"effect of another {kind}" for kind in ("network", "layout", "scheme")]
+    spans = [format_span(rows[name]) for name in names]
+    assert [error for error, _ in read_table(readme, "question").values()] == spans
+    poor_scaling = format_span(rows["the same, where it changed by over 20 %"])
     assert f"Where scaling is poor, the error is {poor_scaling}" in readme
     assert f"{sum(test.num_runs for test in BLIND_TESTS)} published runs" in readme
-    errors = read_table(page, "prediction")
-    assert f"from {errors['uncalibrated'][0]} to {errors['calibrated'][0]}" in readme
+    for index in (-2, -1):
+        before, after = (rows[f"their larger runs, {x}calibrated"][index] for x in ("un", ""))
+        assert f"from {before} to {after}" in readme
 
 
 def test_report_page_states_the_usual_interval_of_a_peak():

@@ -1,7 +1,7 @@
 """The quickstart notebook, results with dollars and `explore`, in JupyterLab in headless Chromium.
 
 `make browser` installs the browser. With `REHEARSAL_SCREENSHOTS=FOLDER`, the test saves
-pictures there; `explore.png` is the one in the README.
+pictures there; `explore.png` is the one in the manual.
 """
 
 import json

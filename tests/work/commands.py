@@ -17,6 +17,7 @@ _GPT, _MLP = "simulate scale tests/work/small-gpt.toml", "simulate scale tests/w
 _GRAPHS = "--over network.topology=switch,random"
 _WORKERS = f"{_GPT} --over network.topology=switch,ring --set nodes=4"
 _EXPANDED = "simulate tests/work/small-gpt.toml --expand --set network.topology=random"
+_THRESHOLD = '--over "network.bandwidth=25..800 Gbit/s" --within throughput=90%'
 _SETTINGS_BY_SCHEME = {
     "all-reduce": f"{_GPT} {_GRAPHS}",
     "parameter-server": f"{_GPT} {_GRAPHS}",
@@ -39,7 +40,7 @@ SWEEP_BY_SCHEME = {
 }
 # These predict an example, which a user first writes with `simulate init`.
 _README_PREDICTION = re.compile(
-    r"^(simulate (?:scale |search )?)(\S+\.toml(?! --set profile)[^#\n]*?) *(?:#.*)?$", re.MULTILINE
+    r"^(simulate (?:scale |search )?)(\S+\.toml[^#\n]*?) *(?:#.*)?$", re.MULTILINE
 )
 README_COMMANDS = [
     verb + re.sub(r"\S+\.toml", r"plans/\g<0>", arguments)
@@ -47,6 +48,9 @@ README_COMMANDS = [
 ]
 COMMANDS = (
     *README_COMMANDS,
+    "simulate search plans/llama3-70b-64gpu.toml",
+    "simulate scale plans/llama3-70b-64gpu.toml --over nodes=8..64",
+    f"simulate scale plans/llama3-8b-128gpu-fsdp.toml {_THRESHOLD} --plot threshold.svg",
     "simulate tests/work/stale-workers.toml",
     *SWEEP_BY_SCHEME.values(),
     f"{_GPT} --over period=4,8 --set scheme=elastic-averaging --json",  # has standard errors
