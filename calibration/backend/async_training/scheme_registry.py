@@ -48,6 +48,9 @@ from rehearsal.simulator.prediction.workers.worker_neighbors import find_neighbo
 
 _Parameters = Sequence[nn.Parameter]
 _PeerExchangeFactory = Callable[[ResolvedPlan, _Parameters, ProcessGroups, int], ParameterExchange]
+_AveragerFactory = Callable[
+    [SynchronizationSection, _Parameters, ProcessGroups, ReplicaGroup], ParameterExchange
+]
 
 
 class ServerScheme(NamedTuple):
@@ -101,6 +104,10 @@ def _build_averager(
     return PeriodicAverager(sync, parameters, group)
 
 
+AVERAGING_SCHEMES: Mapping[Scheme, _AveragerFactory] = {
+    "local-sgd": _build_averager,
+    "diloco": _build_averager,
+}
 PEER_SCHEMES: Mapping[Scheme, _PeerExchangeFactory] = {
     "elastic-averaging": _build_elastic_averaging,
     "gossip": _build_gossip,
@@ -136,5 +143,5 @@ def build_peer_exchange(  # noqa: PLR0913 - one argument per kind of connection
         has_replicas = not isinstance(parameters, OwnedParameters)
         replicas = worker_groups.intra_worker if worker_groups and has_replicas else None
         workers = ReplicaGroup(group or groups.group("data"), transport, replicas)
-        return _build_averager(sync, parameters, groups, workers)
+        return AVERAGING_SCHEMES[sync.scheme](sync, parameters, groups, workers)
     return PEER_SCHEMES[sync.scheme](plan, parameters, groups, seed)

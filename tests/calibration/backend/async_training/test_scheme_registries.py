@@ -10,6 +10,7 @@ pytest.importorskip("torch.distributed")
 
 from rehearsal import simulate
 from rehearsal.calibration.backend.async_training.scheme_registry import (
+    AVERAGING_SCHEMES,
     PEER_SCHEMES,
     SERVER_SCHEMES,
 )
@@ -35,7 +36,7 @@ def test_timing_convergence_and_torch_registries_list_the_same_synchronization_s
     assert set(SCHEMES) == set(ALGORITHMS) == {*SCHEME_SPECS, "function"}
     async_schemes = {name for name, spec in SCHEME_SPECS.items() if spec.has_independent_workers}
     assert set(SERVER_SCHEMES) == {name for name in async_schemes if SCHEME_SPECS[name].has_servers}
-    assert set(SERVER_SCHEMES) | set(PEER_SCHEMES) | {"local-sgd", "diloco"} == async_schemes
+    assert {*SERVER_SCHEMES, *PEER_SCHEMES, *AVERAGING_SCHEMES} == async_schemes
 
 
 def test_only_five_synchronization_keys_are_not_specific_to_a_scheme():
