@@ -397,7 +397,9 @@ def _build_options(**values: Any) -> ExecutionOptions:
             values[name] = Path(values[name])
     if is_first_process():
         values["log"] = _log_to_stderr
-    return ExecutionOptions(**values)
+    options = ExecutionOptions(**values)
+    options.check()
+    return options
 
 
 def _log_to_stderr(line: str) -> None:

@@ -65,8 +65,8 @@ class ExecutionOptions:
     is_swept: bool = False
     log: Callable[[str], None] = _discard
 
-    def __post_init__(self) -> None:
-        """Refuse in Python what the command line refuses."""
+    def check(self) -> None:
+        """Raise `PlanError` for a user's values that the command line would refuse."""
         choices_by_name = {
             "network": get_args(NetworkMode),
             "compute": get_args(ComputeMode),

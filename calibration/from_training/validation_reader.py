@@ -100,7 +100,8 @@ def read_validated_plans(
             entries_by_name.setdefault(entry.plan, []).append(entry)
     if not entries_by_name:
         problem = "has only runs of asynchronous or heterogeneous workers"
-        raise PlanError([PlanIssue("measurement", problem, "validate a synchronous plan")], path)
+        hint = "pass the JSON of `simulate run` for such a plan"
+        raise PlanError([PlanIssue("measurement", problem, hint)], path)
     base = plan.replace(document.overrides) if document.overrides else plan
     if overrides:
         base = base.replace(overrides)
