@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import shlex
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from importlib import import_module
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from rehearsal.simulator.analyses.learn_command import UNSAVED
 from rehearsal.simulator.analyses.offers.offer import Offer
@@ -21,6 +21,7 @@ from rehearsal.simulator.analyses.point_unknowns import rank_point
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.findings import Finding
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES, USUAL_LIBRARIES
+from rehearsal.simulator.planning.sections.short_keys import expand_key
 from rehearsal.simulator.planning.text.overrides import format_set_options
 from rehearsal.simulator.prediction.intervals.formula import Shift, subtract
 from rehearsal.simulator.prediction.intervals.table import get_command
@@ -41,6 +42,7 @@ class _Measurement(NamedTuple):
 
 _ONE_RANK = "one rank of the job on one GPU"
 _WHOLE_JOB = "a few steps of the job on all its nodes"
+_NUM_STEPS = 30  # three lines of a log that has one for every ten steps
 
 
 def advise_on_close_call(winner: Offer, rival: Offer, *, is_about_cost: bool) -> Finding | None:
@@ -123,8 +125,18 @@ def _write_command(offer: Offer, measurement: _Measurement) -> tuple[str, str]:
             return _ONE_RANK, f"simulate export {job}{target} {script}"
     export = partial(import_module(_EXPORTS).export_plan, slurm=True)
     for target in _iter_targets(offer, export):
-        return _WHOLE_JOB, f"simulate export {job}{target} --slurm | sbatch"
+        short_job = f"{shlex.quote(path)} {format_set_options(_shorten(offer.origin.overrides))}"
+        measure = f"{_WHOLE_JOB}; the script's header says what to set before `sbatch`"
+        return measure, f"simulate export {short_job}{target} --slurm > short-job.sh"
     return f"{_WHOLE_JOB}, under torchrun or srun", f"simulate run {job} --device cuda"
+
+
+def _shorten(overrides: Mapping[str, Any]) -> dict[str, Any]:
+    """Return overrides with a few steps in place of the plan's run, which an export launches."""
+    kept = {
+        key: value for key, value in overrides.items() if not expand_key(key).startswith("run.")
+    }
+    return kept | {"run": None, "run.steps": _NUM_STEPS}
 
 
 def _iter_targets(offer: Offer, export: Callable[..., str]) -> Iterator[str]:

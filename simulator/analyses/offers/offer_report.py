@@ -33,7 +33,11 @@ from rehearsal.simulator.prediction.training_run.price_and_power import (
 from rehearsal.units import convert_to_unit, format_dollars
 
 _MAX_NAMED_OFFERS = 3  # the table has the prices of all
-_MISSES = {"days": "the deadline", "days_budget": "the deadline", "energy": "the energy limit"}
+_MISSES = {
+    "days": "the deadline",
+    "days_budget": "the deadline with its budget",
+    "energy": "the energy limit",
+}
 
 
 def _format_price(price: float) -> str:

@@ -237,9 +237,9 @@ def _build_table(
     if search.offers and search.limits and not (is_bare or search.is_interrupted):
         status = declare_limits_column(search, status.get)
     figures.append(status)
-    figures.append(verdict("fits with", lambda point: abbreviate_remedy(rows[id(point)].obstacle)))
-    table = build_layout_table(labels, points, figures, explain=explain)
-    if search.offers and table.width > REPORT_WIDTH and not explain:
+    remedy = verdict("fits with", lambda point: abbreviate_remedy(rows[id(point)].obstacle))
+    table = build_layout_table(labels, points, [*figures, remedy], explain=explain)
+    if search.offers and table.width > REPORT_WIDTH and not explain:  # a finding has the remedy
         return build_layout_table(labels, points, with_narrow_cells(figures), explain=False)
     return table
 
@@ -432,7 +432,7 @@ def _iter_caveats(search: HardwareSearchData) -> Iterator[Finding | None]:
     yield from iter_incomplete_findings(searches)
     yield warn_of_tcp_lead((each.settings, get_point(each)) for each in search.results)
     for row, result in enumerate(results):
-        yield from (replace(each, rows=(row,)) for each in _iter_row_problems(result))
+        yield from (replace(each, rows=(row,)) for each in _iter_row_problems(result, search))
     yield from _list_options(search)
     yield from _iter_assumptions(search)
     if search.ranked:
@@ -447,7 +447,7 @@ def _iter_caveats(search: HardwareSearchData) -> Iterator[Finding | None]:
     yield Finding("note", text, figures={"num_priced": count}, is_relevant=False)
 
 
-def _iter_row_problems(result: HardwareResult) -> Iterator[Finding]:
+def _iter_row_problems(result: HardwareResult, search: HardwareSearchData) -> Iterator[Finding]:
     """Say why a row has no layout, and with which change it has one."""
     if result.error:
         yield Finding("invalid", result.error)
@@ -455,7 +455,17 @@ def _iter_row_problems(result: HardwareResult) -> Iterator[Finding]:
         return
     kind = "memory" if obstacle.is_about_memory else "invalid"
     yield Finding(kind, obstacle.reason, figures=obstacle.figures)
-    yield from list_remedy_findings(result.search, obstacle)
+    yield from list_remedy_findings(result.search, obstacle, could_win=_could_win(result, search))
+
+
+def _could_win(result: HardwareResult, search: HardwareSearchData) -> bool:
+    """Return whether a row without a layout would beat the winner with its remedy."""
+    point = result.remedied
+    if not (point and search.ranked and is_within_limits(point, search.limits)):
+        return False
+    key = rank_result(replace(result, point=point))
+    has_figure = key[1] > 0  # a cost without a price is 0
+    return has_figure and key < rank_result(search.ranked[0])
 
 
 def _list_options(search: HardwareSearchData) -> list[Finding]:

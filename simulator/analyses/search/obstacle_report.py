@@ -25,16 +25,22 @@ def describe_remedy(obstacle: Obstacle) -> str:
     return f"with {obstacle.remedy}{caveat}, a layout fits ({step}, {peak}{risk})"
 
 
-def list_remedy_findings(search: SearchData, obstacle: Obstacle) -> list[Finding]:
+def list_remedy_findings(
+    search: SearchData, obstacle: Obstacle, *, could_win: bool = False
+) -> list[Finding]:
     """Return an obstacle's remedy, if it has one, and the same with all keys of its layout.
 
     Those keys are too many for the screen, and the next search chooses them again.
+
+    Args:
+        could_win: Whether to say that this layout beats the winners of all other searches.
     """
     if not (obstacle.point and (metrics := obstacle.point.measures)):
         return []
     figures = {"step_time_s": metrics.step_time_s, "memory_peak_bytes": metrics.memory_peak_bytes}
     key = next(iter(obstacle.change), "")
-    remedy = Finding("remedy", describe_remedy(obstacle), key=key, figures=figures)
+    outlook = ", so this row could win" if could_win else ""
+    remedy = Finding("remedy", describe_remedy(obstacle) + outlook, key=key, figures=figures)
     text = f"the layout that fits with {obstacle.remedy}"
     layout = Finding("remedy", text, key=key, figures=figures, is_relevant=False)
     effect = measure_effect(obstacle.point)

@@ -23,6 +23,7 @@ from rehearsal.simulator.key_aliases import shortest_name
 from rehearsal.simulator.memory.breakdown import LOADING
 from rehearsal.simulator.planning.import_guesses import FAST_ETHERNET, LINK_KEY
 from rehearsal.simulator.planning.libraries.plan_defaults import check_library_support
+from rehearsal.simulator.planning.libraries.registry import LIBRARIES
 from rehearsal.simulator.planning.variants import BATCH_KEY
 from rehearsal.simulator.prediction.launch_failures import list_kernel_failures
 from rehearsal.simulator.prediction.oom_remedies import (
@@ -37,6 +38,8 @@ from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.units import format_memory
 
 _MAX_NODE_DOUBLINGS = 5
+_ANY_LIBRARY = "--any-library"
+_BATCH_CAUSE = "batch does not divide"
 
 
 def explain_failure(search: Search, prober: Prober) -> Search:
@@ -87,10 +90,31 @@ def _list_obstacles(search: Search, prober: Prober) -> list[Obstacle]:
         if (point := _find_fit(prober, change)) or not (results or search.left_out):
             reason = f"{batch:,} samples do not divide among {num_gpus:,} GPUs"
             figures = {"global_batch": batch, "devices": num_gpus}
-            obstacle = Obstacle("batch does not divide", reason, figures)
+            obstacle = Obstacle(_BATCH_CAUSE, reason, figures)
             first = obstacle._replace(change=change, point=point)
     candidates = (first, *_iter_relaxations(obstacle, search, prober), last)
-    return [candidate for candidate in candidates if candidate and candidate.point] or [obstacle]
+    remedies = [candidate for candidate in candidates if candidate and candidate.point]
+    return _blame_library(remedies, search, prober) or [obstacle]
+
+
+def _blame_library(remedies: list[Obstacle], search: Search, prober: Prober) -> list[Obstacle]:
+    """If only the library rules out a layout, say what it lacks, and try its later release."""
+    unrestricted = next((each for each in remedies if each.option == _ANY_LIBRARY), None)
+    if not (unrestricted and unrestricted.point and unrestricted.point.plan):
+        return remedies
+    issues = check_library_support(unrestricted.point.plan)
+    if not (issues and search.request.library):
+        return remedies
+    if unrestricted.cause == _BATCH_CAUSE:
+        problems = "; ".join(dict.fromkeys(issue.problem for issue in issues))
+        reason = f"{unrestricted.reason} in any layout that the library can launch: {problems}"
+        remedies = [each._replace(cause="library", reason=reason) for each in remedies]
+    successor = LIBRARIES[search.request.library].successor
+    change = {"training.library": successor.name} if successor else {}
+    if remedies[0].flags or not (change and (point := _find_fit(prober, change))):
+        return remedies
+    cause, reason, figures, *_ = remedies[0]
+    return [Obstacle(cause, reason, figures, point, change, keeps_job=True), *remedies]
 
 
 def _find_cause(search: Search, results: Sequence[Prediction]) -> Obstacle:
@@ -162,7 +186,7 @@ def _iter_relaxations(obstacle: Obstacle, search: Search, prober: Prober) -> Ite
     if replace(request, margin=0.0).safe_memory_limit > request.safe_memory_limit:
         yield relax("--margin 0", "--margin 0", {}, margin=0.0)
     if request.library:
-        yield relax("--any-library", "--any-library", {}, any_library=True)
+        yield relax(_ANY_LIBRARY, _ANY_LIBRARY, {}, any_library=True)
     for key in keep:
         yield relax(f"any {shortest_name(key)}", "", {}, keep=[*{*keep} - {key}])
     cluster = request.plan.cluster

@@ -72,6 +72,8 @@ def _describe_calibrated_interval(result: Prediction) -> str:
         return "calibrated on this job, but its unexplained time widens the interval"
     text = "calibrated on this job, so the interval is narrow near the measured runs"
     num_measured = count_fitted_nodes(plan.built_cluster, plan.profile)
+    if num_measured < 2 <= plan.cluster.nodes:
+        return f"{text}; here it is wide, because no run has measured this network"
     is_far = num_measured < MIN_MEASURED_SHARE * plan.cluster.nodes
     if is_far and plan.cluster.nodes > 1 and not plan.cluster.has_graph:
         text += (

@@ -41,7 +41,8 @@ class Library:
         sharded_recipe: The library that adds the distributed optimizer, which large runs use.
         has_tuning_flags: Whether large runs commonly add Megatron-LM's flags for a fused loss and
             the interleaved schedule.
-        successor: The library that an import selects instead if the job runs a later release.
+        successor: The library that an import selects instead if the job runs a later release. A
+            search proposes it if this one can launch no layout.
     """
 
     name: str

@@ -60,6 +60,8 @@ def use_site(monkeypatch, site):
 
     def find_ranks(plan, _options):
         return SimpleNamespace(
+            count_demanded_cores=lambda: 1,
+            all_gather=lambda own: [own],
             num_nodes=plan.cluster.nodes,
             device_names="",
             select_backend=lambda _: "nccl",

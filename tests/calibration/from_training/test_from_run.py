@@ -86,7 +86,7 @@ def test_single_node_run_leaves_the_network_uncalibrated(site_profile: Path) -> 
         assert unknowns >= {"network", "shared-fabric", "nodes"}
     assert interval_width(with_profile(large_plan, site_profile)) > 2.5
     accuracy = simulate(with_profile(large_plan, site_profile)).to_json()["accuracy"]
-    assert "cannot show congestion in the switches" in accuracy
+    assert "no run has measured this network" in accuracy
     # With a stated fabric, the run leaves the interval no wider than it was.
     fabric = {"ring_step": "6 us", "bus_bandwidth.32": "360 GB/s"}
     stated = large_plan.replace({f"cluster.network.{key}": x for key, x in fabric.items()})

@@ -36,7 +36,7 @@ from rehearsal.simulator.planning.libraries.pytorch_pipeline_limits import (
     COMPILED_SPLIT_BACKWARD,
     TORCH_LIMITS,
 )
-from rehearsal.simulator.planning.libraries.record import Library
+from rehearsal.simulator.planning.libraries.record import Library, Successor
 from rehearsal.simulator.planning.libraries.traits import Traits
 from rehearsal.simulator.planning.model_setup.model_builder import build_model
 
@@ -417,6 +417,7 @@ _VERSION_0_2 = Library(
     option_names=(TORCHTITAN_OPTIONS,),
     memory_options=_MEMORY_OPTIONS_0_2,
     export_formats=("torchtitan",),
+    successor=Successor("torchtitan-0.4", "torchtitan", since=(0, 4)),
 )
 LIBRARIES = (
     _VERSION_0_2,

@@ -149,7 +149,7 @@ def test_two_points_and_no_process_survive_a_kill_in_the_third(tmp_path, victim)
     finished = [point["run"] is not None for point in read_validation(tmp_path)["points"]]
     assert finished == [True, True, False, victim == "rank"]
     assert processes[0].returncode != 0
-    assert "simulate calibrate --from-run" in out
+    assert "predicted and measured step time" in out
     if victim == "rank":
         assert "rank 1 (node 1): was killed by SIGKILL" in " ".join(out.split())
     elif victim == "launched process":

@@ -10,6 +10,9 @@ import pytest
 
 from rehearsal import Plan, scale, search
 from rehearsal import simulate as predict
+from rehearsal.simulator.analyses.learn_command import PlanOrigin
+from rehearsal.simulator.analyses.offers import close_call
+from rehearsal.simulator.analyses.offers.offer import Offer
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.prediction.sweeping.ratio_range import cost_error_range, error_range
 from tests.simulator.reports import unwrap
@@ -328,6 +331,22 @@ def test_command_line_ranks_files_and_writes_the_winners(simulate, tmp_path, mon
     measured = json.loads(simulate(*export[2:-1], "--json")[1])
     row = north if export[2] == "north.toml" else old
     assert measured["step_time_s"] == pytest.approx(row["step_time_s"])
+
+
+def test_the_job_that_settles_a_close_call_has_a_few_steps_and_is_not_submitted(
+    simulate, tmp_path, monkeypatch
+):
+    monkeypatch.chdir(tmp_path)
+    plan = NORTH.replace(library="torchtitan", micro=2)
+    plan.save("north.toml")
+    (point,) = scale(plan, {"nodes": [2]}).points
+    offer = Offer("North", 0, point, PlanOrigin("north.toml", {"tokens": 1e12}))
+    _, command = close_call._write_command(offer, close_call._Measurement(0, close_call._WHOLE_JOB))
+    export, _, target = command.partition(" > ")
+    assert target == "short-job.sh"
+    code, script, _ = simulate(*shlex.split(export)[1:])
+    assert code == 0
+    assert "--training.steps 30\n" in script
 
 
 def test_close_call_between_networks_asks_for_the_slow_one():

@@ -117,3 +117,18 @@ def test_a_search_knows_that_a_job_fits_if_a_report_advises_a_plan_that_does(see
     assert is_known or not (is_advised or report.status == "completed")
     if result.obstacle and result.obstacle.point:
         assert simulate(result.obstacle.point.plan).fits != "no"
+
+
+def test_a_batch_that_divides_only_with_a_feature_that_the_library_lacks_blames_the_library():
+    plan = build_plan("qwen3-8b", 16, "h200", gpus=3, library="torchtitan", sequence_length=1024)
+    plan = plan.replace(tokens=1e9, price=1.0, title="Three")
+    rival = plan.replace(gpus_per_node=2, price=9.0, title="Two")
+    result = search([rival, plan], "cost")
+    (invalid,) = select(result, "invalid")
+    assert "does not support pipeline parallelism" in invalid.text
+    remedy, layout = select(result, "remedy")
+    assert remedy.text.endswith("so this row could win")
+    assert layout.overrides["training.library"] == "torchtitan-0.4"
+    assert simulate(layout.apply()).cost_usd < simulate(result.best).cost_usd
+    dearer = search([rival, plan.replace(price=90.0)], "cost")
+    assert "could win" not in read(dearer)
