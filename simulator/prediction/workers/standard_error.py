@@ -83,7 +83,7 @@ def run_replicates(plan: ResolvedPlan, step_time: Seconds, engine: Engine = "eve
 
 def _simulate(context: SimulationContext) -> tuple[WorkerSimulation, Seconds]:
     """Simulate the workers, and return the simulation with its step time."""
-    simulation = SCHEMES[context.sync.implementation](context).simulate()
+    simulation = SCHEMES[context.sync.implementation](context).simulate_long_run()
     useful_rate = sum(
         rates.steps_per_s - rates.lost_steps_per_s for rates in simulation.worker_rates
     )

@@ -52,7 +52,6 @@ from rehearsal.simulator.prediction.results.step_breakdown import Breakdown
 from rehearsal.simulator.prediction.results.step_prediction import predict_step
 from rehearsal.simulator.prediction.verdict import judge_status
 from rehearsal.simulator.prediction.work_balance import balances_stages
-from rehearsal.simulator.prediction.workers.common_pace import match_paces
 from rehearsal.simulator.prediction.workers.context import SimulationContext, slice_worker_nodes
 from rehearsal.simulator.prediction.workers.inter_node_share import compute_inter_node_share
 from rehearsal.simulator.prediction.workers.node_links import NodeLinks
@@ -107,11 +106,7 @@ def with_merged_domains(plan: ResolvedPlan) -> ResolvedPlan:
 
 def _simulate_context(context: SimulationContext, stated: ResolvedPlan | None = None) -> Prediction:
     scheme = SCHEMES[context.sync.implementation](context)
-    simulation = scheme.simulate()
-    steps_per_period = scheme.steps_per_period()
-    for group in scheme.list_coupled_groups():
-        match_paces(simulation, group, steps_per_period)
-    return _build_prediction(context, scheme, simulation, stated or context.plan)
+    return _build_prediction(context, scheme, scheme.simulate_long_run(), stated or context.plan)
 
 
 class _LazyRecord(LazyFields, WorkersRecord):

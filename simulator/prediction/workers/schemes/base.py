@@ -12,6 +12,7 @@ from rehearsal.simulator.lowering.data_parallel.gradient_compression import comp
 from rehearsal.simulator.planning.network.neighbor_graphs import NeighborLists
 from rehearsal.simulator.planning.network.worker_layout import is_model_parallel
 from rehearsal.simulator.prediction.results.step_breakdown import CommTableRow
+from rehearsal.simulator.prediction.workers.common_pace import match_paces
 from rehearsal.simulator.prediction.workers.context import SimulationContext
 from rehearsal.simulator.prediction.workers.push_chunks import list_push_buckets
 from rehearsal.simulator.prediction.workers.server_simulation import PushPayload, ServerSimulation
@@ -52,6 +53,14 @@ class SchemeTiming(ABC):
     @abstractmethod
     def simulate(self) -> WorkerSimulation:
         """Run the workers until the throughput of each is measured."""
+
+    def simulate_long_run(self) -> WorkerSimulation:
+        """Simulate the workers, and give those whose lead is bounded the pace of the slowest."""
+        simulation = self.simulate()
+        steps_per_period = self.steps_per_period()
+        for group in self.list_coupled_groups():
+            match_paces(simulation, group, steps_per_period)
+        return simulation
 
     def transfers(self, worker_rates: Sequence[WorkerRates]) -> Sequence[WorkerTransfer]:
         """Return the messages that workers exchange between local steps, and their frequencies."""

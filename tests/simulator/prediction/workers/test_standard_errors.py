@@ -8,7 +8,7 @@ from statistics import fmean, stdev
 
 import pytest
 
-from rehearsal import scale, simulate
+from rehearsal import Plan, scale, simulate
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.workers.cycle_log import CycleLog
 from rehearsal.simulator.prediction.workers.standard_error import run_replicates
@@ -187,3 +187,19 @@ def test_sweep_does_not_vouch_for_an_order_that_jitter_reverses(simulate_scheme)
     assert drifting[0] > 1.05 * drifting[1]
     for result in (sweep, scale(plan.replace(steps=1000), over)):
         assert " times (likely range: 0." in result.answer  # the range reaches below 1
+
+
+@pytest.mark.parametrize("bound", [4, 8])
+def test_replicates_of_a_staleness_bound_have_the_pace_of_the_straggler(bound):
+    plan = Plan(
+        model="resnet50",
+        batch={"global": 384, "micro": 64},
+        synchronization={"scheme": "stale-synchronous", "bound": bound},
+        cluster={"device": "v100", "nodes": 6, "gpus_per_node": 1},
+    )
+    plan = plan.replace(link="ethernet-10", stragglers=[{"nodes": [5], "slowdown": 1.5}])
+    plan = plan.replace(precision="fp32")
+    step_time = simulate(plan).step_time_s
+    replicates = run_replicates(freeze_plan(plan), step_time)
+    assert replicates.random_start_step_time_s is None
+    assert replicates.standard_error_s < 0.02 * step_time
