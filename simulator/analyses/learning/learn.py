@@ -51,8 +51,11 @@ from rehearsal.simulator.prediction.workers.workers_prediction import (
 from rehearsal.simulator.primitives.scheme_functions.function import SchemeFunction
 
 _LR_MULTIPLIERS = (1.0, 0.3, 0.1, 0.03)  # applied to the problem's default rate
+_FURTHER_MULTIPLIERS = (3.0, 10.0, 30.0)  # tried in turn while the largest rate is the best
 MAX_GRADIENTS = 1_048_576  # per run; takes a few minutes
 _DEFAULT_HYPERPARAMETERS = Hyperparameters()
+
+_Trials = tuple[tuple[float, LossCurve], ...]
 
 
 def learn(  # noqa: PLR0913 - public API
@@ -86,8 +89,8 @@ def learn(  # noqa: PLR0913 - public API
         problem: `digits`, `quadratic`, `logistic`, `completion` or a custom `Problem`
             (see `calibration.backend.models.problem`).
         target: target loss. Default: the problem's target.
-        rates: learning rates to try; each plan is reported at its best one. Default: a
-            range around the problem's default.
+        rates: learning rates to try; each plan is reported at its best one. Default: the
+            problem's rate and three smaller ones, and up to three larger ones while those help.
         by_staleness: divide the learning rate by each gradient's staleness.
         outer_momentum: momentum of DiLoCo's outer optimizer.
         others: further hyperparameters of the schemes.
@@ -127,16 +130,17 @@ def learn(  # noqa: PLR0913 - public API
         plan = plan.replace(_without_rival_arguments(plan, changes, all_schemes))
         # Timing does not depend on the learning rate, so one recording serves all rates.
         context = record_history(plan, batches, seed)
-        assert context.history is not None
         batch_size = batch or min(plan.batch.global_, problem_instance.samples)
         sampler = BatchSampler(problem_instance.samples, batch_size, context.steps_per_batch, seed)
-        tasks = [
-            TrainingTask(context, problem_instance, sampler, lr, others) for lr in learning_rates
-        ]
-        variants = [(ALGORITHMS[context.sync.implementation](task), task) for task in tasks]
-        curves = replay_variants(context.history, variants, target_loss)
-        trials = tuple(zip(learning_rates, curves, strict=True))
-        lr, curve = min(trials, key=lambda trial: _curve_sort_key(trial[1], target_loss))
+        task = TrainingTask(context, problem_instance, sampler, learning_rates[0], others)
+        trials = _try_rates(task, learning_rates, target_loss)
+        for multiplier in () if rates else _FURTHER_MULTIPLIERS:
+            # A scheme whose best rate lies beyond those tried would be ranked too low.
+            if not _is_largest_best(trials, target_loss):
+                break
+            larger = _try_rates(task, [problem_instance.rate * multiplier], target_loss)
+            trials = (*larger, *trials)
+        lr, curve = _select_best(trials, target_loss)
         neighbors = SCHEMES[context.sync.implementation](context).neighbors
         return TrainingResult(
             plan=plan,
@@ -150,6 +154,24 @@ def learn(  # noqa: PLR0913 - public API
 
     results = tuple(train(plan, changes) for changes in settings for plan in loaded_plans)
     return Learning(problem=problem_instance.name, target=target_loss, plans=results)
+
+
+def _try_rates(task: TrainingTask, rates: Sequence[float], target: float) -> _Trials:
+    """Train a task at each of some learning rates."""
+    context = task.context
+    assert context.history is not None
+    tasks = [replace(task, lr=lr) for lr in rates]
+    variants = [(ALGORITHMS[context.sync.implementation](each), each) for each in tasks]
+    return tuple(zip(rates, replay_variants(context.history, variants, target), strict=True))
+
+
+def _select_best(trials: _Trials, target: float) -> tuple[float, LossCurve]:
+    return min(trials, key=lambda trial: _curve_sort_key(trial[1], target))
+
+
+def _is_largest_best(trials: _Trials, target: float) -> bool:
+    lr, curve = _select_best(trials, target)
+    return curve.diverged_at is None and lr == max(rate for rate, _ in trials)
 
 
 def _without_rival_arguments(

@@ -54,3 +54,10 @@ def test_a_missed_target_has_a_reason_and_a_next_step(rate, option):
     verdict, reason, step = train([rate]).findings
     assert (verdict.kind, reason.kind) == ("verdict", "reason")
     assert option in step.text
+
+
+def test_default_rates_go_on_until_a_larger_one_is_worse():
+    (result,) = learn(PLAN.replace(global_=384, optimizer="momentum"), batches=40).plans
+    rates = [rate for rate, _ in result.lr_trials]
+    assert rates == sorted(rates, reverse=True)
+    assert rates[0] > result.lr > rates[-4]

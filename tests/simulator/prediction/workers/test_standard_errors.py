@@ -194,11 +194,16 @@ def test_replicates_of_a_staleness_bound_have_the_pace_of_the_straggler(bound):
     plan = Plan(
         model="resnet50",
         batch={"global": 384, "micro": 64},
+        training={"precision": "fp32"},
         synchronization={"scheme": "stale-synchronous", "bound": bound},
-        cluster={"device": "v100", "nodes": 6, "gpus_per_node": 1},
+        cluster={
+            "device": "v100",
+            "nodes": 6,
+            "gpus_per_node": 1,
+            "network": {"link": "ethernet-10"},
+        },
     )
-    plan = plan.replace(link="ethernet-10", stragglers=[{"nodes": [5], "slowdown": 1.5}])
-    plan = plan.replace(precision="fp32")
+    plan = plan.replace(stragglers=[{"nodes": [5], "slowdown": 1.5}])
     step_time = simulate(plan).step_time_s
     replicates = run_replicates(freeze_plan(plan), step_time)
     assert replicates.random_start_step_time_s is None
