@@ -233,7 +233,8 @@ def validate(  # noqa: PLR0913 - public API
             RL runs have none.
         over, keep: as for `scale`. Under a launcher, each point runs on the job's first GPUs. The
             result also has `rows`, `to_csv`, `to_pandas` and `plot`.
-        out: a JSON file that gets each run once it is timed, for `calibrate`.
+        out: a JSON file that gets each run once it is timed, for `calibrate`. It excludes
+            `shrink`, `dry_run` and `library`, whose runs cannot calibrate.
 
     Raises:
         RehearsalError: a plan cannot run on this machine.

@@ -176,7 +176,8 @@ def run(plan: str, changes: Sequence[str], as_json: bool, **options: Any) -> Non
     "--out",
     type=OUTPUT_FILE,
     show_default=f"{_DEFAULT_OUT} with --over or --device cuda",
-    help="Save each run as JSON once it is timed, for `calibrate --from-run`.",
+    help="Save each run as JSON once it is timed, for `calibrate --from-run`. Runs with --shrink,"
+    " --dry-run or --library cannot calibrate, and have no such file.",
 )
 @click.option(
     "--profile",
