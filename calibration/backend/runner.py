@@ -257,7 +257,7 @@ def prepare_execution(
             predicted = predict_for_backend(plan, options)
     if predicted is not None:
         # A rank may wait for a whole period of a slower one.
-        period_time = count_period_steps(resolved, options.seed) * predicted.step_time_s
+        period_time = count_period_steps(resolved, options.seed) * _find_slowest_step(predicted)
         options = replace(options, timeout=options.choose_timeout(period_time))
     try:
         program = _prepare_program(resolved, options)
@@ -269,6 +269,14 @@ def prepare_execution(
         reason = "Real runs use PyTorch's eager kernels and their own sharding"
         raise Infeasible(f"{error}\n{reason}: {gap.describe()}.") from None
     return PreparedExecution(plan, resolved, options, predicted, program)
+
+
+def _find_slowest_step(predicted: Result) -> Seconds:
+    """Return the step time of the slowest worker, which a slow link puts far above the mean."""
+    is_async = get_resolved_plan(predicted).synchronization.spec.has_independent_workers
+    rates = predicted.run.worker_rates if is_async and predicted.run else ()
+    step_times = [1 / each.steps_per_s for each in rates if each.steps_per_s]
+    return max([predicted.step_time_s, *step_times])
 
 
 def _check_plan(plan: ResolvedPlan, options: ExecutionOptions) -> None:

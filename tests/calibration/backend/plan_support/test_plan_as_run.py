@@ -104,6 +104,18 @@ def test_a_long_period_gets_its_duration_and_timeout_and_no_profile(capsys):
     assert capsys.readouterr().err.startswith("expected duration: ")
 
 
+def test_the_timeout_allows_for_a_worker_behind_a_slow_link():
+    keys = {"model.family": "mlp", "model.widths": [400] * 4, "precision": "fp32"}
+    keys |= {"batch.global": 4, "batch.micro": 1, "scheme": "asynchronous", "servers": 1}
+    keys |= {"device": "xeon-8480", "nodes": 4, "network.link": "ethernet-100"}
+    keys |= {"sites.count": 2, "sites.latency": "1 ms", "sites.bandwidth": "100 kB/s"}
+    prepared = runner.prepare_execution(Plan.from_mapping({}, keys), ExecutionOptions())
+    # A remote worker's gradient must cross the link between the sites in each of its steps.
+    transfer_time = 3 * 400 * 400 * 4 / 100e3
+    assert prepared.predicted.step_time_s < transfer_time / 2
+    assert prepared.options.timeout > 10 * transfer_time
+
+
 @pytest.mark.usefixtures("_made_up_ranks")
 def test_top_k_is_refused_beyond_its_indices():
     plan = load_example("llama3-8b-8gpu").replace(
