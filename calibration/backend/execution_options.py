@@ -78,10 +78,13 @@ class ExecutionOptions:
             value = getattr(self, name)
             if value not in choices and (name, value) != ("backend", None):
                 issues.append(PlanIssue(name, f"is {value!r}", f"allowed: {', '.join(choices)}"))
-        if not (isinstance(self.steps, Integral) and self.steps >= 1):
-            issues.append(PlanIssue("steps", f"is {self.steps!r}", "allowed: an integer from 1"))
-        if self.timeout is not None and not (isinstance(self.timeout, Real) and self.timeout > 0):
-            issues.append(PlanIssue("timeout", f"is {self.timeout!r}", "allowed: seconds above 0"))
+        # A caller's values need not have the annotated types.
+        steps: object = self.steps
+        timeout: object = self.timeout
+        if not (isinstance(steps, Integral) and int(steps) >= 1):
+            issues.append(PlanIssue("steps", f"is {steps!r}", "allowed: an integer from 1"))
+        if timeout is not None and not (isinstance(timeout, Real) and float(timeout) > 0):
+            issues.append(PlanIssue("timeout", f"is {timeout!r}", "allowed: seconds above 0"))
         if issues:
             raise PlanError(issues, "the request")
 

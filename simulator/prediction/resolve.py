@@ -290,8 +290,8 @@ def _is_certain_oom(plan: ResolvedPlan) -> bool:
         memory = find_rl_memory(plan)
         return fit_verdict(memory.trainer_peak.breakdown, memory.capacity) == "no"
     peak, device = find_worst_device(balance_work(plan))
-    memory = replace(peak.breakdown, buffers=peak.breakdown.buffers + plan.scheme_bytes)
-    return fit_verdict(memory, device.memory) == "no"
+    with_scheme = replace(peak.breakdown, buffers=peak.breakdown.buffers + plan.scheme_bytes)
+    return fit_verdict(with_scheme, device.memory) == "no"
 
 
 def needs_fused_loss(plan: ResolvedPlan) -> bool:

@@ -237,7 +237,9 @@ def _build_table(
     if search.offers and search.limits and not (is_bare or search.is_interrupted):
         status = declare_limits_column(search, status.get)
     figures.append(status)
-    remedy = verdict("fits with", lambda point: abbreviate_remedy(rows[id(point)].obstacle))
+    remedy: PointColumn = verdict(
+        "fits with", lambda point: abbreviate_remedy(rows[id(point)].obstacle)
+    )
     table = build_layout_table(labels, points, [*figures, remedy], explain=explain)
     if search.offers and table.width > REPORT_WIDTH and not explain:  # a finding has the remedy
         return build_layout_table(labels, points, with_narrow_cells(figures), explain=False)
