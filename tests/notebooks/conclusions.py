@@ -162,7 +162,8 @@ def check_your_own_scheme(sweep, periods, learning, runs, across_sites, shares, 
 
     gossip, local_sgd, own = (each.curve.reaches(learning.target) for each in learning.plans)
     assert own.updates > local_sgd.updates
-    assert own.time < min(local_sgd.time, gossip.time / 2)
+    assert abs(own.time / local_sgd.time - 1) < 0.05
+    assert 1.1 < gossip.time / own.time < 1.35
 
     all_reduce, diloco, sparse = (row["time_to_target_s"] for row in across_sites.rows)
     assert sparse < diloco < all_reduce

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from rehearsal.parsing.name_matching import join_names
+from rehearsal.simulator.analyses.scaling.quantities import TIE_TOLERANCE
 from rehearsal.simulator.findings import Finding
 from rehearsal.simulator.output.reporting.table_formatting import format_rate, format_seconds
 from rehearsal.simulator.prediction.sweeping.ratio_range import format_ratio
@@ -58,7 +59,8 @@ def _iter_panel(runs: Sequence[Run]) -> Iterator[Finding]:
     if reached[1:] and time:
         rival = reached[1]
         ratio = rival.figures[_TIME] / time
-        text = f"{scope}{rival.name} takes {format_ratio(ratio)} times as long"
+        factor = "about" if ratio < 1 + TIE_TOLERANCE else f"{format_ratio(ratio)} times"
+        text = f"{scope}{rival.name} takes {factor} as long"
         yield Finding("runner-up", text, rows=(best.row, rival.row), figures={"ratio": ratio})
     yield _explain_pace(scope, reached[:2])
 

@@ -109,6 +109,7 @@ def test_the_timeout_allows_for_a_worker_behind_a_slow_link():
     keys |= {"batch.global": 4, "batch.micro": 1, "scheme": "asynchronous", "servers": 1}
     keys |= {"device": "xeon-8480", "nodes": 4, "network.link": "ethernet-100"}
     keys |= {"sites.count": 2, "sites.latency": "1 ms", "sites.bandwidth": "100 kB/s"}
+    keys["device_step.time"] = "2 s"
     prepared = runner.prepare_execution(Plan.from_mapping({}, keys), ExecutionOptions())
     # A remote worker's gradient must cross the link between the sites in each of its steps.
     transfer_time = 3 * 400 * 400 * 4 / 100e3

@@ -61,3 +61,9 @@ def test_default_rates_go_on_until_a_larger_one_is_worse():
     rates = [rate for rate, _ in result.lr_trials]
     assert rates == sorted(rates, reverse=True)
     assert rates[0] > result.lr > rates[-4]
+
+
+def test_a_tie_is_called_one():
+    plans = [PLAN.replace(title=title) for title in ("first", "second")]
+    found = learn(plans, problem="quadratic", batches=200)
+    assert "second takes about as long" in found.text()
