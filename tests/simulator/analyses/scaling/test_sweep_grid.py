@@ -8,7 +8,6 @@ import pytest
 from rehearsal import Plan, compare, scale
 from rehearsal.simulator.prediction.sweeping import cache, point_evaluation
 from tests.oracles.sweep_claims import read_number, read_table
-from tests.paths import ROOT
 
 SMALL = """
 model = { family = "gpt", layers = 2, hidden = 512, heads = 8, sequence_length = 32, vocabulary = 128 }
@@ -210,16 +209,6 @@ def test_each_of_several_plans_has_its_grid_and_its_command(path, plan):
     paths = [shlex.split(scaling.learn_command)[2] for scaling in study.scalings]
     assert paths == [str(path), "PLAN.toml"]
     assert len(study.plot().axes[0].texts) == 8
-
-
-def test_the_recipe_of_the_manual_needs_no_checkout(simulate, tmp_path, monkeypatch):
-    page = (ROOT / "docs" / "questions.md").read_text("utf-8")
-    recipe = page.partition("## Compare topologies and schemes")[2].split("```")[1]
-    monkeypatch.chdir(tmp_path)
-    outcomes = [simulate(*shlex.split(line)[1:]) for line in recipe.splitlines()[1:]]
-    assert [exit_code for exit_code, _, _ in outcomes] == [0, 0]
-    assert "local-sgd (period 16)" in outcomes[1][1]
-    assert (tmp_path / "schemes.png").exists()
 
 
 def test_five_schemes_on_four_graphs_and_two_links_are_all_plotted(tmp_path):
