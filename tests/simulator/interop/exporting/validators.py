@@ -140,11 +140,14 @@ def _check_torch_schedule(name, plan):
     schedule_class, layout = schedules.get_schedule_class(name), plan.parallelism
     sizes = {"num_stages": layout.num_stages, "group_size": layout.pipeline, "group_rank": 0}
     indices = range(0, layout.num_stages, layout.pipeline)
+    num_microbatches = plan.num_microbatches
     if layout.schedule.endswith("-v"):
         indices = (0, layout.num_stages - 1)
+        # These require only a minimum, and PyTorch takes many minutes to order thousands.
+        num_microbatches = min(num_microbatches, 4 * layout.num_stages)
     stages = [MagicMock(stage_index=index, submod=None, **sizes) for index in indices]
     is_single = issubclass(schedule_class, schedules.PipelineScheduleSingle)
-    schedule_class(stages[0] if is_single else stages, plan.num_microbatches)
+    schedule_class(stages[0] if is_single else stages, num_microbatches)
 
 
 def check_torchtitan(plan, script, folder):
