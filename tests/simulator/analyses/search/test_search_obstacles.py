@@ -39,7 +39,8 @@ def test_a_batch_that_does_not_divide_is_not_called_memory():
     assert "remedy row 2: with batch.global = 72 (changes the training), a layout fits" in text
     assert "65.8 GiB" in text
     assert "in memory" not in text
-    assert result.to_json()["machines"][1]["reason"] == reason
+    cause = f"{reason} in any layout that the library can launch: hf-fsdp does not support pipeline"
+    assert result.to_json()["machines"][1]["reason"].startswith(cause)
     assert len(result.rows) == 1
     for finding in select(result, "remedy"):
         check_promise(finding)
