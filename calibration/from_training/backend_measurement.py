@@ -65,7 +65,7 @@ def measure_execution(
     if differences := compare_hardware(plan, devices, execution.get("nodes")):
         notes.append(f"its time is not that of the plan's hardware: it {'; it '.join(differences)}")
     if execution.get("cores") and (cores := CoreSupply(**execution["cores"])).is_short:
-        notes.append(f"its time is too long, as {cores.describe()}")
+        notes.append(f"its time may be too long, as {cores.describe()}")
 
     changed_keys = {change["key"]: change["used"] for change in execution.get("changed_keys", ())}
     as_run = None
