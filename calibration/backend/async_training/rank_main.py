@@ -79,8 +79,7 @@ def build_worker_or_server(
     if is_model_parallel or sync.is_function or averages_shards:
         worker_groups = _create_worker_groups(global_plan, groups)
 
-    # Only Sandblaster divides a batch into portions.
-    built_in_class = SandblasterReplica if "portions" in sync.spec.keys else AsyncWorker
+    built_in_class = SandblasterReplica if sync.spec.shares_batch else AsyncWorker
     worker_class: Callable[..., AsyncWorker] = FunctionWorker if task.recording else built_in_class
     build_worker = partial(
         worker_class, progress=rank_context.report_progress, worker_groups=worker_groups

@@ -7,7 +7,7 @@ from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
-from itertools import accumulate
+from itertools import accumulate, pairwise
 from statistics import fmean, harmonic_mean, median
 from typing import Any, NamedTuple
 
@@ -69,7 +69,8 @@ class ExecutionMeasurement:
 
     Fields:
         step_times: Duration of each timed step on the slowest rank. With independent workers, one
-            value per `period` steps: the time in which they together complete one step per worker.
+            value per `period` steps: the time in which they together complete one step per worker,
+            or the batch that they share.
         warm_up: Number of untimed steps at the start.
         samples, tokens: Size of the global batch.
         comm_table: Communication of `period` steps.
@@ -257,6 +258,9 @@ def aggregate_reports(
     if is_async:
         worker_leader_reports = worker_reports[:: devices_per_worker(plan)]
         step_rates = _worker_step_rates([report.times for report in worker_leader_reports])
+    if plan.synchronization.spec.shares_batch:
+        step_times = _shared_batch_times([report.times for report in worker_reports])
+    elif is_async:
         times_by_step = zip(*(report.times for report in worker_reports), strict=True)
         useful_fraction = (1 - dropped_fraction) * num_alive / plan.world_size
         # Independent workers add their rates, hence the harmonic mean.
@@ -324,6 +328,20 @@ def _list_rank_devices(results: Sequence[RankReport | WorkerExit]) -> tuple[str,
         for result in results
     )
     return names if len(set(names) - {""}) > 1 else ()
+
+
+def _shared_batch_times(times: Sequence[Sequence[Seconds]]) -> tuple[Seconds, ...]:
+    """Return the duration of each batch that workers share.
+
+    A batch has ended when the first worker has its result, since the next does not wait for the
+    others. A worker on a slow link may fall ever further behind.
+
+    Args:
+        times: Each worker's consecutive batch times. All workers start together.
+    """
+    ends_by_worker = [accumulate(worker_times, initial=0.0) for worker_times in times]
+    ends = map(min, zip(*ends_by_worker, strict=True))
+    return tuple(end - start for start, end in pairwise(ends))
 
 
 def _worker_step_rates(times: Sequence[Sequence[Seconds]]) -> tuple[PerSecond, ...]:

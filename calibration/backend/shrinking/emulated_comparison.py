@@ -280,7 +280,7 @@ def _run_point(point: EmulatedPoint, options: ExecutionOptions) -> EmulatedPoint
         return replace(point, reason=describe_error(error))
     measured = comparison.measured
     step_time = measured.step_time_s
-    if sync.spec.has_independent_workers and not sync.portions:
+    if sync.spec.has_independent_workers and not sync.spec.shares_batch:
         # Only while all workers run do they compete for links as in a long job.
         useful_rate = sum(measured.worker_steps_per_s) * (1 - measured.dropped_fraction)
         step_time = len(measured.worker_steps_per_s) / useful_rate

@@ -196,7 +196,8 @@ class PlanReducer:
         """The factor on periods, and so on the bytes of each exchange."""
         sync = self.plan.synchronization
         periods = [getattr(sync, name) for name in _PERIOD_KEYS if name in sync.spec.keys] or [1]
-        is_kept = sync.portions or sync.is_function  # a function may also send within its period
+        # A function may also send within its period.
+        is_kept = sync.spec.shares_batch or sync.is_function
         return 1.0 if is_kept else min(max(_MAX_PERIOD / max(periods), 1 / min(periods)), 1.0)
 
     @property
@@ -474,7 +475,8 @@ class PlanReducer:
             is_costly = self._is_transformer or self._layout.get("zero", 0) > 1
             return min(count, _MAX_MICROBATCHES if is_costly else _MAX_PIPELINE_MICROBATCHES)
         if num_stages == 1:
-            sends_each = self._layout.get("zero", 0) > 1 or self.plan.synchronization.portions
+            shares_batch = self.plan.synchronization.spec.shares_batch
+            sends_each = self._layout.get("zero", 0) > 1 or shares_batch
             return min(count, 1 if sends_each or self._has_large_groups else _MAX_MICROBATCHES)
         if self._is_transformer:  # whose many small collectives would keep the CPUs busy
             return 2 * num_stages
@@ -504,7 +506,7 @@ class PlanReducer:
         """The traffic per node at which servers that apply every push are saturated."""
         sync = self.plan.synchronization
         context = self._context
-        if not self._pushes_gradients or sync.backups or sync.portions:
+        if not self._pushes_gradients or sync.backups or sync.spec.shares_batch:
             return inf
         update_time = context.servers.optimizer_time(context.num_parameters)
         size = context.push_bytes + context.parameter_bytes

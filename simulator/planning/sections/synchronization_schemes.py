@@ -135,6 +135,11 @@ class SchemeSpec:
         return "servers" in self.keys
 
     @property
+    def shares_batch(self) -> bool:
+        """Whether workers take portions of one common batch as they become free."""
+        return "portions" in self.keys
+
+    @property
     def reduces_in_step(self) -> bool:
         """Whether all replicas all-reduce their gradients within each step."""
         return not self.has_independent_workers and not self.has_servers

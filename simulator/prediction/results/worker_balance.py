@@ -35,7 +35,7 @@ class Imbalance(NamedTuple):
 def find_imbalance(result: Prediction) -> Imbalance | None:
     """Return the workers that are much faster than the median one, if they take most steps."""
     # Sandblaster hands out the portions of one batch, so it does not matter who computes them.
-    if result.run is None or "portions" in result.plan.synchronization.spec.keys:
+    if result.run is None or result.plan.synchronization.spec.shares_batch:
         return None
     if not result.plan.synchronization.spec.has_independent_workers:
         return None

@@ -409,6 +409,14 @@ def test_exit_code_and_finished_points(capsys, plan_file, substitute, outcomes, 
     assert [float(row["measured_s"]) for row in rows if row["measured_s"]] == times
 
 
+@pytest.mark.parametrize("keys", [{}, {"portions": 2}])
+def test_sandblaster_is_timed_by_its_batches_and_not_by_its_workers(plan_file, substitute, keys):
+    substitute(2.0)  # a run without the rates of its workers
+    plan = Plan.load(plan_file).replace({"scheme": "sandblaster", **keys})
+    (row,) = rehearsal.validate(plan, shrink=True, network="emulated").details.rows
+    assert row["measured_s"] == 2.0
+
+
 def test_a_reversed_pair_on_a_busy_machine_is_not_checked(capsys, plan_file, substitute):
     substitute(1.15, 1.2, 1.1, shortages=[None, CoreSupply(needed=1.5, usable=2, load=1.2)])
     assert run_validate([plan_file, *FLAGS, *SWEEP, "--json"]) == 0
