@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from pathlib import Path
 
 from rehearsal.simulator.output.reporting.key_words import name_value
 from rehearsal.simulator.planning.plan import Plan
@@ -73,4 +74,11 @@ def _name_values(plan: Plan, keys: Sequence[str]) -> list[str]:
     tables = plan.model_dump(mode="json", by_alias=True, exclude_unset=True)
     values = dict(iter_dotted_values(tables))
     plain = [key for key in keys if isinstance(values.get(key), str | int | float)]
-    return [name_value(key, shorten_value(values[key], key)) for key in plain[:_MAX_NAMED_KEYS]]
+    return [_name_setting(key, values[key]) for key in plain[:_MAX_NAMED_KEYS]]
+
+
+def _name_setting(key: str, value: object) -> str:
+    """Name a key's value. A file loses its folder, since pages show such names to other people."""
+    if isinstance(value, str) and Path(value).is_absolute():
+        value = Path(value).name
+    return name_value(key, shorten_value(value, key))

@@ -180,6 +180,8 @@ def test_a_page_has_no_folder_of_the_machine(simulate, reproduce, folder, tmp_pa
     for html in pages:
         assert "It also reads config.json," in html
         assert tmp_path.name not in html
+    # A plan without a file gets one that is named after its model's file.
+    assert "file config.json.toml" in Page(pages[0]).plans
     assert reproduce(pages[1], [folder / "config.json"]) == pages[1]
 
 
