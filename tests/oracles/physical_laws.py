@@ -259,8 +259,12 @@ def max_convoy_time(bunched, spread):
     if not run:
         return 0.0
     if run["utilization"] >= 0.8:
-        rows = (row for row in bunched.json["messages"] if row["op"] in {"push", "pull"})
-        return sum(max(row["exposed_s"] - row["alone_s"], 0.0) for row in rows)
+        rows = [row for row in bunched.json["messages"] if row["op"] in {"push", "pull"}]
+        queueing_time = sum(max(row["exposed_s"] - row["alone_s"], 0.0) for row in rows)
+        # Where compute hides a part of the transfers, that difference misses their queueing.
+        if any(is_below(row["exposed_s"], row["alone_s"]) for row in rows):
+            return max(CONVOY_RTOL * bunched.time, queueing_time)
+        return queueing_time
     # In a convoy, a transfer also waits for those of the other workers.
     times = {row["op"]: max(row["alone_s"], row["exposed_s"]) for row in bunched.json["messages"]}
     if "push" not in times:
