@@ -109,10 +109,12 @@ def mutate_plan(plan, path, rng):
 def test_repeatedly_modified_plan_predicts_the_same_as_one_freshly_loaded(base):
     """Neither caches nor state that `replace` carries over affect the result."""
     options = {**BASE_PLANS[base], "per_node": 2}
-    rng, plan = Random(f"{base} edits"), Plan.from_mapping(small_plan_sections(**options))
+    rng = Random(f"{base} edits")
     paths = [path for path in schemas_by_key() if path[0] in SECTIONS and 0 not in path]
     warm_results = {}
-    for _ in range(100):
+    for edit in range(100):
+        if edit % 25 == 0:  # an edit such as a slow data loader hides all later ones
+            plan = Plan.from_mapping(small_plan_sections(**options))
         plan = mutate_plan(plan, rng.choice(paths), rng)
         # The latency still matters after an edit that adds so many NICs that the rate does not.
         number = rng.randint(1, 50)
