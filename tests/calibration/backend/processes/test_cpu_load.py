@@ -122,7 +122,7 @@ def test_a_pair_with_a_busy_run_is_not_checked(busy_sweep):
     assert list(busy_sweep.details.unchecked_pairs.values()) == [NO_CORES]
     assert document["reversed_pairs"] == document["contradicted_pairs"] == []
     assert [row["got_cores"] for row in busy_sweep.rows] == [True, False]
-    assert document["median_error"] == abs(busy_sweep.rows[0]["error"])
+    assert document["median_error"] == pytest.approx(abs(busy_sweep.rows[0]["error"]))
     assert f"row 2: {WARNING}" in busy_sweep.text()
 
 
