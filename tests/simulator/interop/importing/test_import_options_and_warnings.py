@@ -5,7 +5,7 @@ import json
 import pytest
 from click.testing import CliRunner
 
-from rehearsal import Plan, PlanError
+from rehearsal import Plan
 from rehearsal.simulator.cli.commands import cli
 from tests.simulator.interop.importing.helpers import (
     GPT_ARGS,
@@ -196,15 +196,17 @@ def test_fully_specified_megatron_script_imports_without_warnings(tmp_path):
         ("a.yaml", "model_name_or_path: /scratch/ours\nbf16: true\n"),
     ],
 )
-def test_import_of_unknown_architecture_fails_unless_model_name_is_set(tmp_path, name, text):
+def test_import_of_unknown_architecture_fails_unless_model_name_is_set(
+    simulate, tmp_path, name, text
+):
     (tmp_path / name).write_text(text)
     command = ["import", str(tmp_path / name)]
-    without_model = CliRunner().invoke(cli, command)
-    assert isinstance(without_model.exception, PlanError) or without_model.exit_code == 2
-    with_model = CliRunner().invoke(cli, [*command, "--set", "model.name=qwen3-0.6b"])
-    assert with_model.exit_code == 0
-    assert 'name = "qwen3-0.6b"' in with_model.stdout
-    assert "cluster.device = " in with_model.stderr.partition("guessed")[2]
+    code, _, _ = simulate(*command)
+    assert code == 2
+    code, stdout, stderr = simulate(*command, "--set", "model.name=qwen3-0.6b")
+    assert code == 0
+    assert 'name = "qwen3-0.6b"' in stdout
+    assert "cluster.device = " in stderr.partition("guessed")[2]
 
 
 def test_megatron_log_arguments_import_as_the_expected_plan_values(tmp_path):
