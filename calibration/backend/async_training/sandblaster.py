@@ -36,6 +36,19 @@ class SandblasterReplica(AsyncWorker):
     """
 
     @override
+    def barrier(self) -> None:
+        """Start the first timed batch after a pull, as every later one starts.
+
+        Otherwise even a replica that is always too late for a portion would get one, and the batch
+        would wait for its push.
+        """
+        is_first = not self._has_started
+        super().barrier()
+        if is_first:
+            assert self.client is not None, "replicas have servers"
+            self.client.pull(flatten_parameters(self.exchanged_parameters))
+
+    @override
     def prepare_step(self, step_index: int) -> Callable[[], None]:
         """Save a checkpoint if it is this replica's turn, and load the next batch."""
         self.maybe_save_checkpoint(step_index)

@@ -96,6 +96,18 @@ def test_threads_that_share_a_lock_never_step_at_once():
 
 
 @needs_emulation
+def test_replica_that_is_too_late_for_every_batch_has_no_portion_in_the_first():
+    sync = {"scheme": "sandblaster", "servers": 1}
+    plan = rh.Plan(make_plan_mapping("star", 2, synchronization=sync))
+    # The remote replica's pull takes far longer than a whole batch on the server's node.
+    slow_link = {"model.widths": [256, 256], "cluster.network.bandwidth": "1 Mbit/s"}
+    plan = plan.replace({"device_step.time": "20 ms", **slow_link})
+    result = rh.validate(plan, network="emulated", compute="timed", steps=1, keep_timeline=True)
+    portions = [result.worker_timeline.count_steps(worker, {"step"}) for worker in range(2)]
+    assert portions == pytest.approx([2, 0])
+
+
+@needs_emulation
 @pytest.mark.parametrize("scheme", SLOW_WORKER_CASES)
 def test_workers_wait_for_a_slow_one_as_predicted(scheme):
     sync = {"scheme": scheme, **SLOW_WORKER_CASES[scheme]}

@@ -50,7 +50,7 @@ def check_relaxed_timeline(timeline, plan, reports, measured):
         # Between periods, a worker loads its batches, which is not timed.
         untimed = num_periods * PREEMPTION
         assert -ROUNDING <= end - start - report.period * sum(report.times) < untimed
-        if measured.is_periodic and "portions" not in sync.spec.keys:
+        if measured.is_periodic and not sync.spec.shares_batch:
             assert timeline.count_steps(worker) == pytest.approx(num_periods * report.period)
     if sync.portions:
         useful = sum(timeline.count_steps(row, {"step"}) for row in range(timeline.num_workers))
