@@ -22,7 +22,6 @@ from typing import Any
 
 import click
 
-from rehearsal.calibration.backend.errors import UnrunnableError
 from rehearsal.calibration.backend.private_api import describe_untested
 from rehearsal.calibration.backend.processes.launch import detect_launch
 from rehearsal.calibration.backend.training.training_task import DeviceName
@@ -33,13 +32,14 @@ from rehearsal.calibration.machine.benchmark_grids import GRIDS
 from rehearsal.calibration.machine.calibrate import calibrate
 from rehearsal.calibration.machine.copy_benchmarks import benchmark_copies, benchmark_fp8_gemms
 from rehearsal.calibration.machine.kernel_sweep import log_to_stderr
-from rehearsal.calibration.machine.plan_validation import built_in_plans, shares_gpus, validate_plan
+from rehearsal.calibration.machine.plan_validation import built_in_plans, validate_plan
 from rehearsal.calibration.machine.step_comparison import (
     iter_step_comparisons,
     summarize_comparisons,
 )
 from rehearsal.calibration.machine.validation_models import STUDIES
 from rehearsal.calibration.mock_gpu import MOCK_NOTE
+from rehearsal.simulator.errors import Infeasible
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.text.toml_writer import to_toml
 from rehearsal.simulator.process.atomic_write import back_up, write_text
@@ -84,17 +84,18 @@ class _GpuSuite:
             self.results["took"] = f"{time.monotonic() - self._start_time:.0f} s"
             write_text(self._folder / RESULTS_FILE, to_toml(self.results))
 
-    def validate(self, name: str, plan: Plan) -> None:
+    def validate(self, name: str, plan: Plan, *, is_built_in: bool) -> None:
         """Run one plan for real and save its measurements and its prediction error."""
         get_device(self._device).empty_cache()  # its ranks need this GPU's memory
         profile_path = self._folder / PROFILE_FILE
         existing_profile = profile_path if profile_path.exists() else None
         try:
             result, score = validate_plan(name, plan, self._device, existing_profile)
-        except UnrunnableError as error:
-            if not shares_gpus(plan, self._device):
+        except Infeasible as error:
+            # The ranks of a built-in plan may not fit if they share a GPU.
+            if not is_built_in:
                 raise
-            self.results["skipped"].append(f"{name}: too few GPUs: {error}")
+            self.results["skipped"].append(f"{name}: too little memory: {error}")
             return
         self.results.setdefault("splits", []).append(result)
         if not result["is_ledger_predicted"] or not result["is_loss_finite"]:
@@ -149,7 +150,7 @@ def run_suite(
     # The user's plans always run; the built-in ones only while the budget lasts.
     for name, plan in plans or default_plans:
         if plans or time.monotonic() < deadline:
-            suite.run_task(name, partial(suite.validate, name, plan))
+            suite.run_task(name, partial(suite.validate, name, plan, is_built_in=not plans))
         else:
             results["skipped"].append(f"{name}: skipped, time budget used up")
 

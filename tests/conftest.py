@@ -70,6 +70,13 @@ def pytest_collection_modifyitems(config, items):
 def pytest_runtest_setup(item):
     if item.get_closest_marker("mock_gpu") and "REHEARSAL_MOCK_NAME" not in os.environ:
         pytest.skip("needs the mock GPU and a CUDA build of torch: make test-cuda")
+    if item.get_closest_marker("gpu") and not _has_real_gpu():
+        pytest.skip("needs an NVIDIA GPU: make test-gpu")
+
+
+def _has_real_gpu():
+    is_mock = "REHEARSAL_MOCK_NAME" in os.environ
+    return not is_mock and pytest.importorskip("torch").cuda.is_available()
 
 
 @pytest.fixture(autouse=True)

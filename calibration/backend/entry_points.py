@@ -220,7 +220,7 @@ def validate(  # noqa: PLR0913 - public API
 
     Args:
         plans: one plan or several.
-        device: default: `cpu`; with `shrink`, GPUs if there is one per rank.
+        device: default: `cpu`; with `shrink`, any GPU. Ranks share GPUs if they outnumber them.
         dry_run: execute one step at full size on fake tensors, and compare collectives and
             memory instead of times.
         library: like `dry_run`, but run the exported job in the plan's own library.

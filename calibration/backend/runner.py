@@ -152,7 +152,9 @@ class PreparedExecution:
         if ranks is None or self.options.is_shrunk:
             return
         devices = "" if self.options.compute == "timed" else ranks.device_names
-        for difference in compare_hardware(self.plan, devices, ranks.num_nodes):
+        for difference in compare_hardware(
+            self.plan, devices, ranks.num_nodes, ranks.ranks_per_gpu
+        ):
             yield f"warning: this job runs on {difference.removeprefix('ran on ')}"
         if warning := ranks.check_cores():
             yield f"warning: {warning}"
@@ -176,9 +178,10 @@ class PreparedExecution:
             work_split=find_executed_split(self.plan),
             has_replayed_kernels=self.options.compute == "timed",
             num_nodes=ranks.num_nodes if ranks else None,
+            ranks_per_gpu=ranks.ranks_per_gpu if ranks else 1,
             cores=cores,
         )
-        if cores and cores.is_busy and not measured.is_mock:
+        if cores and cores.is_busy and measured.has_real_times:
             progress.write(cores.describe())  # now, so that a long sweep can be stopped
         return replace(measured, losses=()) if measured.is_mock else measured
 
@@ -517,8 +520,8 @@ def check_device_support(
         )
     if backend == "gloo" and (p2p_feature := find_p2p_feature(task, global_plan)):
         raise UnrunnableError(
-            f"Gloo cannot send or receive GPU tensors, which {p2p_feature} does; use NCCL"
-            " with one GPU per rank, or --device cpu"
+            f"Gloo cannot send or receive GPU tensors, which {p2p_feature} does; remove"
+            " --backend, or use --device cpu"
         )
 
 

@@ -44,13 +44,18 @@ def measure_execution(
         label: Tells the run from others in its file.
 
     Raises:
-        UnusableMeasurementError: It is a prediction, from the mock GPU, or of another kind of job.
+        UnusableMeasurementError: It is a prediction, has no real times, or is of another job.
     """
     check_finite(execution, _NUMBER_KEYS)
     if execution.get("engine") != "torch":
         raise UnusableMeasurementError("is a prediction", "pass the JSON of `simulate run`")
     environment = execution.get("environment", {})
     reject_mock_device(environment.get("device", ""))
+    if execution.get("ranks_per_gpu", 1) > 1:
+        raise UnusableMeasurementError(
+            "is of ranks that shared a GPU, whose times mean nothing",
+            "run the plan with one GPU per rank, or measure `simulate export PLAN --one-rank`",
+        )
     if ("phases" in execution) != bool(plan.source.rollout):
         problem = "is a run of RL" if "phases" in execution else "is no run of RL"
         raise UnusableMeasurementError(f"{problem}, unlike the plan", "pass the plan of that run")

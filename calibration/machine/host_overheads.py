@@ -26,7 +26,7 @@ import torch
 import torch.distributed as dist
 
 from rehearsal.calibration.backend.plan_support.plan_key_support import apply_backend_overrides
-from rehearsal.calibration.backend.processes.gpus import assign_gpus, select_gpu_backend
+from rehearsal.calibration.backend.processes.gpus import NCCL_BACKEND
 from rehearsal.calibration.backend.processes.local_world import LocalWorld
 from rehearsal.calibration.backend.processes.rank_loop import RankContext
 from rehearsal.calibration.backend.processes.rank_placement import local_slots
@@ -129,7 +129,7 @@ def measure_overheads(
             times = [measure_step(plan, device).wall_time for plan in plans]
             return fit_host_times(times, {}, format_profile, probes)
         is_cpu = device == "cpu"
-        backend = "gloo" if is_cpu else select_gpu_backend(assign_gpus(range(2), None))
+        backend = "gloo" if is_cpu else NCCL_BACKEND
         large = resolve_plan(build_probe_plan(path, {"batch.global": 12, "batch.micro": 12}))
         with LocalWorld(local_slots(2)) as world:
             contention = world.run(partial(_measure_contention, large))[0] if is_cpu else {}

@@ -19,7 +19,7 @@ import torch
 import torch.distributed as dist
 
 from rehearsal.calibration.backend.errors import ExecutionError, UnrunnableError
-from rehearsal.calibration.backend.processes.gpus import assign_gpus, select_gpu_backend
+from rehearsal.calibration.backend.processes.gpus import NCCL_BACKEND, assign_gpus, require_own_gpus
 from rehearsal.calibration.backend.processes.local_world import LocalWorld, WorldTimeouts
 from rehearsal.calibration.backend.processes.rank_loop import RankContext, new_group
 from rehearsal.calibration.backend.processes.rank_placement import local_slots
@@ -159,7 +159,10 @@ def benchmark_links(
     ranks = groups[-1].ranks
     collector = _ProgressCollector(log)
     try:
-        backend = "gloo" if device == "cpu" else select_gpu_backend(assign_gpus(ranks, world))
+        backend = "gloo"
+        if device != "cpu":
+            require_own_gpus(assign_gpus(ranks, world))
+            backend = NCCL_BACKEND
         if world is not None:
             overheads = world.run(task, backend, timeout=TIMEOUT, on_publish=collector.add)
         else:

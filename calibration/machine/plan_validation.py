@@ -1,8 +1,8 @@
 """Run plans on this machine and compare measured with predicted step times.
 
 The built-in plans cover every kind of parallelism on a small model. If a plan has more ranks than
-there are GPUs, the ranks share GPUs and use Gloo. That still checks training and communication
-volume, but the time is not scored.
+there are GPUs, the ranks share GPUs. That still checks training and communication volume, but the
+time is not scored.
 """
 
 from __future__ import annotations
@@ -117,11 +117,6 @@ def _count_ranks(plan: Plan) -> int:
     return plan.world_size + ((plan.rollout.gpus or 0) if plan.rollout else 0)
 
 
-def shares_gpus(plan: Plan, device: str) -> bool:
-    """Return whether a plan has more ranks than this machine has GPUs."""
-    return device != "cpu" and _count_ranks(plan) > get_device(device).device_count()
-
-
 def validate_plan(
     name: str, plan: Plan, device: DeviceName, profile: Path | None
 ) -> ValidationOutcome:
@@ -134,11 +129,7 @@ def validate_plan(
     if profile is not None:
         cluster = {"device": str(profile.absolute()), "gpus_per_node": num_ranks}
         plan = Plan.from_mapping(_get_plan_sections(plan) | {"cluster": cluster})
-    # NCCL cannot run several ranks on one GPU.
-    is_shared = shares_gpus(plan, device)
-    options = ExecutionOptions(
-        device=device, backend="gloo" if is_shared else None, log=log_to_stderr
-    )
+    options = ExecutionOptions(device=device, log=log_to_stderr)
     comparison = validate_training(name, plan, options)
     measured = comparison.measured
     step_comparison = comparison.metrics[0]
@@ -147,7 +138,7 @@ def validate_plan(
         "split": name,
         "ranks": num_ranks,
         "backend": measured.environment["backend"],
-        **({} if measured.is_mock else {"step": step_time}),
+        **({"step": step_time} if measured.has_real_times else {}),
         "bytes": sum(row.bytes for row in measured.comm_table),
         "is_ledger_predicted": comparison.is_comm_as_predicted,
         "is_loss_finite": all(map(math.isfinite, measured.losses)),
@@ -155,7 +146,7 @@ def validate_plan(
     }
     if comparison.losses.is_equal is not None:
         result["is_loss_of_single_process"] = comparison.losses.is_equal
-    if is_shared or profile is None or not comparison.are_times_compared:
+    if profile is None or not comparison.are_times_compared:
         return ValidationOutcome(result)
     if comparison.core_shortage:
         log_to_stderr(f"{name} is not scored, as {comparison.core_shortage.describe()}")

@@ -70,7 +70,7 @@ def _add_execution_options(function: _Function) -> _Function:
             "--backend",
             type=click.Choice(["nccl", "gloo"]),
             show_default="nccl with --device cuda, else gloo",
-            help="torch.distributed backend. With gloo, ranks can share a GPU.",
+            help="torch.distributed backend.",
         ),
         click.option(
             "--device",
@@ -160,7 +160,7 @@ def run(plan: str, changes: Sequence[str], as_json: bool, **options: Any) -> Non
     "--shrink",
     is_flag=True,
     help="First reduce each plan to this machine, keeping each kind of parallelism and"
-    " the scheme. Runs on GPUs if there is one per rank, unless --device is given. With"
+    " the scheme. Runs on any GPU that it finds, unless --device is given. With"
     " --network emulated, keeps the network and the ratio of communication to compute instead.",
 )
 @click.option(

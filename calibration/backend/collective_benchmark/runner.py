@@ -31,6 +31,8 @@ from rehearsal.calibration.backend.plan_support.plan_key_support import (
 )
 from rehearsal.calibration.backend.processes.cpu_load import CoreSupply, CoreWatch
 from rehearsal.calibration.backend.processes.gpus import (
+    SHARING_NOTE,
+    GpuInfo,
     assign_gpus,
     ranks_per_gpu,
     select_gpu_backend,
@@ -38,9 +40,17 @@ from rehearsal.calibration.backend.processes.gpus import (
 from rehearsal.calibration.backend.processes.local_world import LocalWorld, WorldTimeouts
 from rehearsal.calibration.backend.processes.plan_ranks import check_process_count
 from rehearsal.calibration.backend.processes.rank_loop import call_on_rank
-from rehearsal.calibration.backend.processes.rank_placement import local_slots
+from rehearsal.calibration.backend.processes.rank_placement import (
+    add_variables,
+    build_host_variables,
+    local_slots,
+)
 from rehearsal.calibration.backend.processes.torchrun import LaunchedWorld, join_launched_job
-from rehearsal.calibration.backend.validating.hardware_match import compare_device, compare_nodes
+from rehearsal.calibration.backend.validating.hardware_match import (
+    compare_device,
+    compare_nodes,
+    compare_sharing,
+)
 from rehearsal.calibration.host_resources import free_memory
 from rehearsal.calibration.mock_gpu import MOCK_NOTE, is_mock_device
 from rehearsal.simulator.algorithms.collectives.algorithm import CollectivePattern
@@ -132,6 +142,7 @@ class MeasuredCollective:
         environment: Device name, backend and library versions.
         num_nodes: The nodes that ran it. None if this machine stood in for the plan's nodes.
         cores: The CPU cores of the machine that was worst off. None if no system reported them.
+        ranks_per_gpu: The most ranks that took turns on one GPU. Above 1, times mean nothing.
     """
 
     predicted: CollectiveResult
@@ -139,6 +150,7 @@ class MeasuredCollective:
     environment: Mapping[str, str]
     num_nodes: int | None = None
     cores: CoreSupply | None = None
+    ranks_per_gpu: int = 1
 
     @property
     def other_hardware(self) -> list[str]:
@@ -146,7 +158,8 @@ class MeasuredCollective:
         plan = self.predicted.plan
         device = compare_device(self.environment.get("device", ""), plan.build_cluster().device)
         num_planned = ceil(plan.num_ranks / plan.cluster.gpus_per_node)
-        return device + compare_nodes(self.num_nodes, num_planned)
+        nodes = compare_nodes(self.num_nodes, num_planned)
+        return device + nodes + compare_sharing(self.ranks_per_gpu)
 
     @property
     def error(self) -> Ratio | None:
@@ -203,6 +216,8 @@ class MeasuredCollective:
         lines = [f"# nRanks {self.predicted.plan.num_ranks}, {environment}"]
         if self.is_mock:  # without rows, nothing can be calibrated on it
             return f"{lines[0]}\n# {MOCK_NOTE}"
+        if self.ranks_per_gpu > 1:
+            return f"{lines[0]}\n# {SHARING_NOTE}"
         for operation in self.operations:
             test_name = operation.pattern.replace("all-to-all", "alltoall").replace("-", "_")
             algorithm = operation.algorithm or "chosen by the backend"
@@ -301,12 +316,21 @@ def run_collective(
     duration = estimate_duration(work_time, options.device)
     options.log(f"expected duration: {format_duration(duration)}")
     watch = CoreWatch()
-    reports, num_nodes = _run_on_ranks(task, num_ranks, options, _build_variables(plan, options))
-    world = join_launched_job()
+    world = _join_ranks(num_ranks)
+    gpus = assign_gpus(range(num_ranks), world) if options.device == "cuda" else []
+    reports = _run_on_ranks(task, num_ranks, gpus, options, _build_variables(plan, options))
+    num_nodes = len(set(world.nodes)) if world else 1
     cores = watch.finish(1, world.all_gather) if world else watch.finish(num_ranks)
     timings_by_operation = zip(*(report.operations for report in reports), strict=True)
     measured = tuple(map(MeasuredOperation.from_ranks, task.operations, timings_by_operation))
-    return MeasuredCollective(predicted, measured, reports[0].environment, num_nodes, cores)
+    return MeasuredCollective(
+        predicted,
+        measured,
+        reports[0].environment,
+        None if options.is_shrunk else num_nodes,
+        cores,
+        ranks_per_gpu(gpus),
+    )
 
 
 def _iter_changes(plan: CollectivePlan, options: ExecutionOptions) -> Iterator[KeyChange]:
@@ -369,40 +393,56 @@ def _plan_issues(plan: CollectivePlan, task: CollectiveTask) -> Iterator[PlanIss
             yield PlanIssue("collective.algorithm", problem, "remove it, and set NCCL_ALGO")
 
 
+def _join_ranks(num_ranks: int) -> LaunchedWorld | None:
+    """Return the launched job, if any, and check that the benchmark can have its ranks."""
+    world = join_launched_job()
+    if world is None:
+        check_process_count(num_ranks)
+    elif (num_launched := len(world.nodes)) != num_ranks:
+        raise UnrunnableError(f"the plan needs {num_ranks} ranks; {num_launched} were started")
+    return world
+
+
 def _run_on_ranks(
-    task: CollectiveTask, num_ranks: int, options: ExecutionOptions, variables: Mapping[str, str]
-) -> tuple[list[CollectiveRankReport], int | None]:
-    """Run the benchmark, and return all ranks' reports and the node count to every process."""
+    task: CollectiveTask,
+    num_ranks: int,
+    gpus: Sequence[GpuInfo],
+    options: ExecutionOptions,
+    variables: Mapping[str, str],
+) -> list[CollectiveRankReport]:
+    """Run the benchmark, and return all ranks' reports to every process."""
     launched_world = join_launched_job()
     timeout = options.choose_timeout()
     rank_fn = partial(call_on_rank, "collective_benchmark.rank", "benchmark_rank", task)
+    backend = _select_backend(task, num_ranks, gpus, options, launched_world)
+    shares_gpus = ranks_per_gpu(gpus) > 1
     if launched_world is None:
-        check_process_count(num_ranks)
-        backend = _select_backend(task, num_ranks, options, None)
-        timeouts = WorldTimeouts.from_collective(timeout)
-        slots = tuple(slot._replace(environment=variables) for slot in local_slots(num_ranks))
-        with LocalWorld(slots, timeouts=timeouts) as world:
-            return world.run(rank_fn, backend=backend), None if options.is_shrunk else 1
-    if (num_launched := len(launched_world.nodes)) != num_ranks:
-        raise UnrunnableError(f"the plan needs {num_ranks} ranks; {num_launched} were started")
-    backend = _select_backend(task, num_ranks, options, launched_world)
+        nccl_hosts = range(num_ranks) if shares_gpus else ()
+        slots = add_variables(local_slots(num_ranks), variables, nccl_hosts)
+        with LocalWorld(slots, timeouts=WorldTimeouts.from_collective(timeout)) as world:
+            return world.run(rank_fn, backend=backend)
+    if shares_gpus:
+        variables = {**variables, **build_host_variables(launched_world.launch.rank)}
     reports = launched_world.run(rank_fn, backend, timeout=timeout, environment=variables)
-    return launched_world.all_gather(reports)[0] or [], len(set(launched_world.nodes))
+    return launched_world.all_gather(reports)[0] or []
 
 
 def _select_backend(
-    task: CollectiveTask, num_ranks: int, options: ExecutionOptions, world: LaunchedWorld | None
+    task: CollectiveTask,
+    num_ranks: int,
+    gpus: Sequence[GpuInfo],
+    options: ExecutionOptions,
+    world: LaunchedWorld | None,
 ) -> str:
     """Select NCCL or Gloo, and check that it can run the benchmark and the buffers fit."""
     if options.device == "cuda":
-        gpus = assign_gpus(range(num_ranks), world)
-        backend = select_gpu_backend(gpus, options.backend)
+        backend = select_gpu_backend(options.backend)
         free_bytes = min(gpu.free_bytes for gpu in gpus)
         ranks_per_device = ranks_per_gpu(gpus)
         if options.backend == "gloo" and any(operation.algorithm for operation in task.operations):
             raise UnrunnableError(
                 "Gloo cannot send or receive GPU tensors, which the plan's algorithm"
-                " does; use NCCL with one GPU per rank, or --device cpu"
+                " does; remove --backend, or use --device cpu"
             )
     elif options.backend == "nccl":
         raise UnrunnableError("--backend nccl requires --device cuda")

@@ -7,6 +7,7 @@ from collections import Counter
 from rehearsal.calibration.backend.measuring.measurement import ExecutionMeasurement
 from rehearsal.calibration.backend.plan_support.plan_key_support import format_key_changes
 from rehearsal.calibration.backend.plan_support.uneven_split import format_microbatches
+from rehearsal.calibration.backend.processes.gpus import SHARING_NOTE
 from rehearsal.calibration.mock_gpu import MOCK_NOTE
 from rehearsal.simulator.findings import Finding
 from rehearsal.simulator.output.findings.answer import frame_report
@@ -52,7 +53,8 @@ def list_shortage_findings(measured: ExecutionMeasurement) -> list[Finding]:
 
 def list_execution_findings(measured: ExecutionMeasurement) -> list[Finding]:
     """Return the findings of `simulate run`."""
-    return [*list_run_findings(measured), *list_shortage_findings(measured)]
+    sharing = [Finding("warning", SHARING_NOTE)] if measured.ranks_per_gpu > 1 else []
+    return [*sharing, *list_run_findings(measured), *list_shortage_findings(measured)]
 
 
 def format_changes(
@@ -85,10 +87,11 @@ def format_rollout(
     staleness = f"mean {measured.mean_staleness:.2f} steps, at most {max(measured.staleness)}"
     if predicted_staleness is not None:
         staleness += f" (predicted mean: {predicted_staleness:.2f})"
+    times = [f"  {n:<22}{format_quantity(t, 's')}" for n, t in zip(names, phases, strict=True)]
     gap = "" if logprob_gap is None else f"; log-probabilities within {logprob_gap:.1e}"
     return [
         f"{'measured RL step':<24}{scheme}",
-        *(f"  {n:<22}{format_quantity(time, 's')}" for n, time in zip(names, phases, strict=True)),
+        *(times if measured.has_real_times else ()),
         f"  {'staleness':<22}{staleness}",
         f"  {'generators':<22}hold the trainer's weights{gap}",
     ]
@@ -110,14 +113,13 @@ def format_execution_report(measured: ExecutionMeasurement) -> str:
         f"{'step time':<24}{step_time}  ({min_step_time} … {max_step_time}, {steps_note})",
         f"{'samples/s':<24}{measured.samples_per_s:.4g}",
     ]
-    # The mock GPU's kernels do nothing, so its times mean nothing.
-    lines = [] if measured.is_mock else time_lines
+    lines = time_lines if measured.has_real_times else []
     lines += [
         f"{'ranks':<24}{measured.world_size}",
         *format_environment(measured),
         *format_rollout(measured),
     ]
-    if measured.breakdown:
+    if measured.breakdown and measured.has_real_times:
         for name, value in measured.breakdown._asdict().items():
             activity_name = name.removesuffix("_s").replace("_", " ")
             lines.append(f"  {activity_name:<22}{format_quantity(value, 's')}")

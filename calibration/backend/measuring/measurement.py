@@ -103,6 +103,7 @@ class ExecutionMeasurement:
         work_split: The shares of its stages and replicas, where they were unequal.
         gap: The predictions of the plan as written and as run, if any key was overridden.
         num_nodes: The nodes that ran it. None if this machine stood in for the plan's nodes.
+        ranks_per_gpu: The most ranks that took turns on one GPU. Above 1, times mean nothing.
         has_replayed_kernels: Whether ranks waited for the predicted time of their kernels.
         cores: The CPU cores of the machine that was worst off. None if no system reported them.
     """
@@ -139,6 +140,7 @@ class ExecutionMeasurement:
     gap: JobGap | None = None
     rollout: RolloutMeasurement | None = None
     num_nodes: int | None = None
+    ranks_per_gpu: int = 1
     has_replayed_kernels: bool = False
     cores: CoreSupply | None = None
 
@@ -148,9 +150,14 @@ class ExecutionMeasurement:
         return is_mock_device(self.environment.get("device", ""))
 
     @property
+    def has_real_times(self) -> bool:
+        """Whether each rank had a real device to itself, without which its times mean nothing."""
+        return not self.is_mock and self.ranks_per_gpu == 1
+
+    @property
     def core_shortage(self) -> CoreSupply | None:
         """The `cores`, if they were too few for the times to test a prediction."""
-        return self.cores if self.cores and self.cores.is_short and not self.is_mock else None
+        return self.cores if self.cores and self.cores.is_short and self.has_real_times else None
 
     @property
     def step_time_s(self) -> Seconds:
@@ -204,6 +211,8 @@ class ExecutionMeasurement:
         }
         if self.rank_devices:
             document["rank_devices"] = list(self.rank_devices)
+        if self.ranks_per_gpu > 1:
+            document["ranks_per_gpu"] = self.ranks_per_gpu
         document |= work_split_to_json(self.work_split)
         if self.kernel_times:
             document["kernel_times_s"] = dict(self.kernel_times)

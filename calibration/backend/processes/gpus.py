@@ -1,6 +1,7 @@
 """Assign GPUs to ranks, and select the torch.distributed backend.
 
-Gloo is used for GPU tensors only on request, because its times say nothing about NCCL's.
+If ranks outnumber GPUs, they share them and take turns. Their traffic and losses are then real, but
+their times mean nothing. Gloo is used for GPU tensors only on request.
 """
 
 from __future__ import annotations
@@ -25,6 +26,8 @@ Backend = Literal["nccl", "gloo"]
 
 NCCL_BACKEND = "cuda:nccl,cpu:gloo"
 """NCCL for GPU tensors. Barriers, results and parameter servers use host tensors."""
+
+SHARING_NOTE = "ranks took turns on a shared GPU, so their times mean nothing"
 
 _DEVICES_MODULE = "rehearsal.calibration.devices"
 
@@ -74,25 +77,22 @@ def gather_gpus(world: LaunchedWorld) -> list[GpuInfo | str]:
 
 def ranks_per_gpu(gpus: Sequence[GpuInfo]) -> int:
     """Return the largest number of workers that share a GPU."""
-    return max(Counter(gpu.uuid for gpu in gpus).values())
+    return max(Counter(gpu.uuid for gpu in gpus).values(), default=1)
 
 
-def select_gpu_backend(gpus: Sequence[GpuInfo], requested: Backend | None = None) -> str:
-    """Select the backend for workers on these GPUs.
+def select_gpu_backend(requested: Backend | None) -> str:
+    """Return the backend for workers on GPUs."""
+    return "gloo" if requested == "gloo" else NCCL_BACKEND
 
-    Raises:
-        UnrunnableError: Workers share a GPU, and Gloo was not requested.
-    """
-    if requested == "gloo":
-        return "gloo"
+
+def require_own_gpus(gpus: Sequence[GpuInfo]) -> None:
+    """Raise `UnrunnableError` if ranks share a GPU, where only their times are of use."""
     if ranks_per_gpu(gpus) > 1:
         num_gpus = len({gpu.uuid for gpu in gpus})
         raise UnrunnableError(
-            f"NCCL needs one GPU per rank, but {len(gpus)} ranks would share {num_gpus};"
-            " use fewer ranks, launch on more nodes with torchrun or srun, or add"
-            " --backend gloo to share GPUs (its times say nothing about NCCL)"
+            f"timing needs one GPU per rank, but {len(gpus)} ranks would share {num_gpus};"
+            " use fewer ranks, or launch on more nodes with torchrun or srun"
         )
-    return NCCL_BACKEND
 
 
 def local_gpus() -> list[GpuInfo]:

@@ -31,6 +31,7 @@ from rehearsal.calibration.backend.plan_support.plan_as_run import build_rank_va
 from rehearsal.calibration.backend.processes.gpus import (
     assign_gpus,
     ranks_per_gpu,
+    require_own_gpus,
     select_gpu_backend,
 )
 from rehearsal.calibration.backend.processes.launch import order_launcher_ranks
@@ -42,6 +43,8 @@ from rehearsal.calibration.backend.processes.memory_check import (
 )
 from rehearsal.calibration.backend.processes.rank_loop import RankFn, run_with_servers
 from rehearsal.calibration.backend.processes.rank_placement import (
+    add_variables,
+    build_host_variables,
     emulated_slots,
     host_slots,
     local_slots,
@@ -66,6 +69,7 @@ class PlanRanks:
     Fields:
         launched_world: The launched job, if any.
         device_names: The device of each worker rank, once `select_backend` has found them.
+        ranks_per_gpu: The most workers that share a GPU, likewise.
     """
 
     def __init__(
@@ -82,6 +86,7 @@ class PlanRanks:
         self._plan = plan
         self._options = options
         self.device_names = [name_cpu_thread()] * num_device_ranks(plan)
+        self.ranks_per_gpu = 1
         self.launched_world = world = join_launched_job()
         if world is None:
             _check_local_capacity(plan, options)
@@ -107,11 +112,14 @@ class PlanRanks:
             return "gloo"
         gpus = assign_gpus(self._rank_order[: num_device_ranks(self._plan)], self.launched_world)
         self.device_names = [gpu.name for gpu in gpus]
-        backend = select_gpu_backend(gpus, self._options.backend)
+        self.ranks_per_gpu = ranks_per_gpu(gpus)
+        if self._options.is_swept:  # a sweep compares the times of its points
+            require_own_gpus(gpus)
+        backend = select_gpu_backend(self._options.backend)
         if self._plan.cluster.has_unequal_nodes:
             check_unequal_gpus_fit(list_worker_plans(self._plan), gpus)
             return backend
-        budget = MemoryBudget(min(gpu.free_bytes for gpu in gpus), ranks_per_gpu(gpus))
+        budget = MemoryBudget(min(gpu.free_bytes for gpu in gpus), self.ranks_per_gpu)
         check_ranks_fit(job, "cuda", budget)
         return backend
 
@@ -167,17 +175,21 @@ class PlanRanks:
         if len(self._rank_order) > num_device_ranks(plan):
             rank_fn = partial(run_with_servers, plan.world_size, backend, rank_fn)
             backend = "gloo"
+        shares_gpus = self.ranks_per_gpu > 1
         if self.launched_world is not None:
+            variables = build_rank_variables(plan, options)
+            if shares_gpus:
+                variables |= build_host_variables(self.launched_world.launch.rank)
             return self.launched_world.run(
                 rank_fn,
                 backend,
                 self._rank_order,
                 timeout=options.choose_timeout(),
-                environment=build_rank_variables(plan, options),
+                environment=variables,
                 on_publish=on_publish,
                 on_progress=on_progress,
             )
-        with start_world(plan, options) as world:
+        with start_world(plan, options, shares_gpus=shares_gpus) as world:
             return world.run(
                 rank_fn,
                 backend=backend,
@@ -350,14 +362,17 @@ def _check_local_capacity(plan: ResolvedPlan, options: ExecutionOptions) -> None
 
 
 @contextmanager
-def start_world(plan: ResolvedPlan, options: ExecutionOptions) -> Iterator[LocalWorld]:
+def start_world(
+    plan: ResolvedPlan, options: ExecutionOptions, *, shares_gpus: bool = False
+) -> Iterator[LocalWorld]:
     """Start a plan's ranks, on this machine or in the hosts of an emulated network."""
     timeouts = WorldTimeouts.from_collective(options.choose_timeout())
+    variables = build_rank_variables(plan, options)
+    nccl_hosts: Sequence[int] = range(num_processes(plan)) if shares_gpus else ()
     if options.network == "host":
         host_label = "server on" if plan.synchronization.has_central_servers else "host of"
-        variables = build_rank_variables(plan, options)
         rank_slots = (
-            *(slot._replace(environment=variables) for slot in local_slots(num_device_ranks(plan))),
+            *add_variables(local_slots(num_device_ranks(plan)), variables, nccl_hosts),
             *host_slots(build_process_layout(plan).num_hosts, host_label),
         )
         resume_hint = partial(_resume_hint, options.checkpoint, plan)
@@ -366,7 +381,10 @@ def start_world(plan: ResolvedPlan, options: ExecutionOptions) -> Iterator[Local
         return
     timed_runner = import_module("rehearsal.calibration.backend.timed.runner")
     with timed_runner.create_network(plan) as network:
-        slots = emulated_slots(network, list_process_nodes(plan))
+        nodes = list_process_nodes(plan)
+        slots = emulated_slots(network, nodes)
+        if options.device == "cuda":  # or NCCL would bypass the emulated links
+            slots = add_variables(slots, variables, nccl_hosts or nodes)
         with LocalWorld(
             slots, timeouts=timeouts, failure_hint=network.describe_down_links
         ) as world:

@@ -42,6 +42,31 @@ class RankSlot(NamedTuple):
         return {**_COMMON_ENV, **interface_variables, **self.environment}
 
 
+def build_host_variables(host: int) -> dict[str, str]:
+    """Return the variables with which NCCL takes a rank for one of this host, in a network.
+
+    NCCL refuses two ranks on one GPU only if their hosts are equal too (`hostHash` in its
+    `src/init.cc`). It joins different hosts through sockets, and never through NVLink or shared
+    memory.
+    """
+    return {"NCCL_HOSTID": f"rehearsal-{host}", "NCCL_NET": "Socket"}
+
+
+def add_variables(
+    slots: Sequence[RankSlot], variables: Mapping[str, str], nccl_hosts: Sequence[int] = ()
+) -> tuple[RankSlot, ...]:
+    """Give each slot the variables, and its entry of `nccl_hosts` as its host if there are any."""
+    return tuple(
+        slot._replace(
+            environment={
+                **variables,
+                **(build_host_variables(nccl_hosts[rank]) if nccl_hosts else {}),
+            }
+        )
+        for rank, slot in enumerate(slots)
+    )
+
+
 def local_slots(world_size: int) -> tuple[RankSlot, ...]:
     """Return a `RankSlot` on localhost for each of `world_size` ranks."""
     return (RankSlot(),) * world_size

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import tomllib
 from collections.abc import Iterable
 from importlib import import_module
@@ -13,9 +14,11 @@ from rehearsal.calibration.backend.processes.gpus import local_gpus
 from rehearsal.calibration.backend.training.training_task import DeviceName
 from rehearsal.calibration.host_resources import count_usable_cores
 from rehearsal.parsing.text_files import decode_text
-from rehearsal.units import Bytes
+from rehearsal.units import Bytes, parse_quantity
 
 DEFAULT_PROFILE = Path("machine.toml")  # where `simulate calibrate` writes
+_CONTEXT_BYTES = parse_quantity("1.5 GiB", "B")  # a rank's CUDA context and NCCL buffers
+_MIN_TENSOR_BYTES = parse_quantity("0.5 GiB", "B")
 
 
 class Hardware(NamedTuple):
@@ -29,6 +32,18 @@ class Hardware(NamedTuple):
     device: DeviceName
     num_units: int
     free_bytes: Bytes = 0.0
+
+    def count_tensor_bytes(self, num_ranks: int) -> Bytes:
+        """Return the memory that each of these ranks has for tensors on its GPU."""
+        return max(self._count_spare_bytes(num_ranks), _MIN_TENSOR_BYTES)
+
+    def has_room_for(self, num_ranks: int) -> bool:
+        """Return whether these ranks fit, each with its CUDA context and a small model."""
+        return self.device == "cpu" or self._count_spare_bytes(num_ranks) >= _MIN_TENSOR_BYTES
+
+    def _count_spare_bytes(self, num_ranks: int) -> Bytes:
+        ranks_per_gpu = math.ceil(num_ranks / self.num_units)
+        return self.free_bytes / ranks_per_gpu - _CONTEXT_BYTES
 
     def __str__(self) -> str:
         """Describe the hardware, such as `2 CPU cores`."""

@@ -31,6 +31,10 @@ from rehearsal.calibration.backend.shrinking.local_hardware import (
 )
 from rehearsal.calibration.backend.shrinking.shrink_plan import ShrunkPlan, shrink_plan
 from rehearsal.calibration.backend.training.training_task import DeviceName
+from rehearsal.calibration.backend.validating.hardware_match import (
+    compare_sharing,
+    list_hardware_findings,
+)
 from rehearsal.calibration.backend.validating.validation import (
     ExecutionComparison,
     combine_loss_verdicts,
@@ -82,6 +86,9 @@ class ShrunkExecution:
             return list_result_findings(self.name, result)
         findings = _list_calibration_findings(self.shrunk)
         if isinstance(result, ExecutionComparison):
+            # No profile would make the times of a shared GPU comparable.
+            sharing = compare_sharing(result.measured.ranks_per_gpu)
+            findings = list_hardware_findings(self.name, sharing) or findings
             findings += list_run_findings(result.measured)
         return findings
 
@@ -161,8 +168,8 @@ def validate_shrunk(
     """Scale each plan down to fit this machine, then simulate and execute it.
 
     Args:
-        device: Replaces `options.device`. Defaults to GPUs if there is one per rank, and otherwise
-            to CPUs.
+        device: Replaces `options.device`. Defaults to GPUs if their memory holds all ranks, and
+            otherwise to CPUs.
         profile: Calibration file. Defaults to `machine.toml` or the plan's `cluster.device`.
 
     Raises:
@@ -195,7 +202,7 @@ def validate_shrunk(
 def _shrink_to_first_fit(
     name: str, plan: PlanFile, hardware_options: Sequence[Hardware], profile: Path | None
 ) -> ShrunkPlan:
-    """Scale a plan down for the first hardware with a device per rank, or else for the last."""
+    """Scale a plan down for the first hardware with room for its ranks, or else for the last."""
     cluster = plan.cluster  # type: ignore[attr-defined]
     profile_paths = [profile] if profile else [DEFAULT_PROFILE, Path(cluster.device)]
     if isinstance(plan, SimilaritySearchPlan):  # calibration does not time Faiss
@@ -209,7 +216,7 @@ def _shrink_to_first_fit(
             raise PlanError(error.faults, name) from None
         small_plan: Any = shrunk.plan
         has_threads = isinstance(small_plan, Plan) and small_plan.synchronization.has_threads
-        if not has_threads and small_plan.cluster.num_devices <= hardware.num_units:
+        if not has_threads and hardware.has_room_for(small_plan.cluster.num_devices):
             break
     local_profile = find_local_profile(profile_paths, hardware.device)
     if local_profile is None:
@@ -236,7 +243,7 @@ def _format_without_prediction(result: ExecutionComparison | BenchmarkResult) ->
     measured = result.measured
     step_time = f"{'measured step time':<24}{format_quantity(measured.step_time_s, 's')}"
     return [
-        *(() if measured.is_mock else (step_time,)),
+        *((step_time,) if measured.has_real_times else ()),
         *format_environment(measured),
         *result.format_rollout(),
         *format_changes(measured),

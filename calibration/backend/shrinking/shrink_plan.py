@@ -614,7 +614,8 @@ def _relative_cost(plan: Plan, hardware: Hardware) -> float:
         flop *= 2
     num_units = min(hardware.num_units, plan.world_size)
     if hardware.device == "cuda":
-        relative_size = model.parameters * _BYTES_PER_PARAMETER / hardware.free_bytes
+        free_bytes = hardware.count_tensor_bytes(plan.cluster.num_devices)
+        relative_size = model.parameters * _BYTES_PER_PARAMETER / free_bytes
     else:
         flop *= _CPU_SLOWDOWN.get(plan.training.precision, 1)
         relative_size = (

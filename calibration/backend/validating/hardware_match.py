@@ -51,8 +51,16 @@ def compare_nodes(num_nodes: int | None, num_planned: int) -> list[str]:
     return [f"ran on {pluralize(num_nodes, 'node')}, but the plan has {num_planned}"]
 
 
+def compare_sharing(ranks_per_gpu: int) -> list[str]:
+    """Return how a run differs from any plan if its ranks took turns on a GPU."""
+    return [f"ran on shared GPUs, with {ranks_per_gpu} ranks on one"] if ranks_per_gpu > 1 else []
+
+
 def compare_hardware(
-    plan: ResolvedPlan, device_names: str | Sequence[str], num_nodes: int | None
+    plan: ResolvedPlan,
+    device_names: str | Sequence[str],
+    num_nodes: int | None,
+    ranks_per_gpu: int = 1,
 ) -> list[str]:
     """Return how the devices and the nodes of a training run differ from the plan's.
 
@@ -69,7 +77,7 @@ def compare_hardware(
     num_planned = plan.source.cluster.nodes
     if plan.synchronization.dedicated_servers:
         num_planned += build_process_layout(plan).num_servers
-    return differences + compare_nodes(num_nodes, num_planned)
+    return differences + compare_nodes(num_nodes, num_planned) + compare_sharing(ranks_per_gpu)
 
 
 def find_described_difference(plans: Sequence[Plan], *, is_timed: bool) -> str | None:

@@ -86,7 +86,7 @@ class ValidatedPoint:
     @property
     def measured_s(self) -> Seconds | None:
         """The measured step time; None on the mock GPU."""
-        if self.comparison is None or self.comparison.measured.is_mock:
+        if self.comparison is None or not self.comparison.measured.has_real_times:
             return None
         return self.comparison.measured.step_time_s
 

@@ -117,7 +117,8 @@ class ExecutionComparison:
         devices = measured.rank_devices or measured.environment.get("device", "")
         if measured.has_replayed_kernels:
             devices = ""
-        return compare_hardware(get_resolved_plan(self.predicted), devices, measured.num_nodes)
+        plan = get_resolved_plan(self.predicted)
+        return compare_hardware(plan, devices, measured.num_nodes, measured.ranks_per_gpu)
 
     @property
     def are_times_compared(self) -> bool:
@@ -541,7 +542,7 @@ def _format_intervals(comparison: ExecutionComparison) -> Iterator[str]:
         interval = " … ".join(format_quantity(end, "s") for end in ends)
         kind = "90 % interval" if uncertainty.is_measured else "assumed"
         yield f"predicted interval      {interval} ({kind})"
-    if not measured.is_mock:
+    if measured.has_real_times:
         interval = " … ".join(format_quantity(end, "s") for end in measured.interval_s)
         num_steps = len(measured.step_times) * measured.period
         yield f"measured interval       {interval} ({pluralize(num_steps, 'step')})"

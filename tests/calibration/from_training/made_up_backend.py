@@ -66,6 +66,7 @@ def use_site(monkeypatch, site):
             device_names="",
             select_backend=lambda _: "nccl",
             check_cores=str,
+            ranks_per_gpu=1,
         )
 
     def train(_ranks, plan, *_):

@@ -17,6 +17,7 @@ from click.testing import CliRunner  # noqa: E402
 from rehearsal import simulate  # noqa: E402
 from rehearsal.calibration import gpu_suite  # noqa: E402
 from rehearsal.calibration.backend.errors import ExecutionError, UnrunnableError  # noqa: E402
+from rehearsal.calibration.backend.processes import gpus  # noqa: E402
 from rehearsal.calibration.devices import Device  # noqa: E402
 from rehearsal.calibration.machine import link_benchmark, plan_validation, timer  # noqa: E402
 from rehearsal.calibration.machine.benchmark_grids import GRIDS  # noqa: E402
@@ -45,7 +46,6 @@ from rehearsal.simulator.timing.kernel_interpolation import interpolate_kernel_t
 
 TIME_BUDGET = 3000.0  # seconds; the suite takes 30 on an idle machine
 pytestmark = pytest.mark.timeout(TIME_BUDGET)
-needs_gpu = pytest.mark.skipif(not torch.cuda.is_available(), reason="torch sees no NVIDIA GPU")
 FAST_CLOCK = BenchmarkTimer(repetitions=3, time_limit=0.001)
 GPT = {
     "family": "gpt",
@@ -132,16 +132,18 @@ def test_gpu_suite_runs_and_scores_its_rl_plans(suite, name):
     assert Plan.from_mapping(score["set"], {"cluster.device": "h100"}).world_size == plan.world_size
 
 
-def test_gpu_suite_skips_a_pipeline_plan_if_there_is_only_one_gpu(tmp_path, monkeypatch):
+def test_gpu_suite_skips_its_own_plans_whose_ranks_do_not_fit_on_one_gpu(tmp_path, monkeypatch):
+    monkeypatch.setattr(gpus, "local_gpus", lambda: [gpus.GpuInfo("GPU-0", 1e9)])
     for module in (gpu_suite, plan_validation):
         monkeypatch.setattr(module, "get_device", lambda _: Device())
     for name in ("calibrate", "benchmark_copies", "benchmark_fp8_gemms", "iter_step_comparisons"):
         monkeypatch.setattr(gpu_suite, name, lambda *_, **__: [])
     monkeypatch.setattr(gpu_suite, "describe_environment", lambda _: {})
     plan = dict(built_in_plans("cuda", is_toy=False))["pipeline"]
-    results = gpu_suite.run_suite(tmp_path, "cuda", "gpu", TIME_BUDGET, [("pipeline", plan)])
+    monkeypatch.setattr(gpu_suite, "built_in_plans", lambda *_, **__: [("pipeline", plan)])
+    results = gpu_suite.run_suite(tmp_path, "cuda", "gpu", TIME_BUDGET)
     assert results["failed"] == []
-    assert "too few GPUs: Gloo cannot send" in results["skipped"][0]
+    assert "pipeline: too little memory: 2 ranks" in results["skipped"][0]
 
 
 def exit_abruptly(*_, **__):
@@ -307,7 +309,6 @@ def test_calibration_does_not_benchmark_the_models_used_to_validate_it():
 
 
 @pytest.mark.gpu
-@needs_gpu
 def test_gpu_suite_times_eager_and_cuda_graph_steps(tmp_path):
     results = gpu_suite.run_suite(tmp_path, "cuda", "toy", 120.0)
     assert {"eager", "graph"} <= {row["mode"] for row in results["steps"]}

@@ -154,10 +154,10 @@ def test_torchrun_runs_workers_on_gpus_and_their_servers_on_cpus():
     assert (plan["ledger_equal"], plan["measured"]["is_mock"]) == (True, True)
 
 
-def test_nccl_needs_a_gpu_per_rank_and_gloo_runs_all_but_sends():
+def test_ranks_that_outnumber_the_gpus_share_them_and_gloo_runs_all_but_sends():
     changes = {"parallelism.pipeline": 1, "batch.global": 18, "cluster.gpus_per_node": 9}
-    with pytest.raises(UnrunnableError, match="9 ranks would share 8"):
-        rehearsal.run(PIPELINE, overrides=changes, device="cuda")
+    shared = rehearsal.run(PIPELINE, overrides=changes, device="cuda", steps=1)
+    assert shared.to_json()["ranks_per_gpu"] == 2
     with pytest.raises(UnrunnableError, match="Gloo cannot send"):
         rehearsal.run(PIPELINE, device="cuda", backend="gloo")
     result = rehearsal.validate(

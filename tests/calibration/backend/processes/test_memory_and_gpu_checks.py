@@ -15,6 +15,7 @@ from rehearsal.calibration.backend.processes import (  # noqa: E402
     plan_ranks,
 )
 from rehearsal.calibration.backend.processes.local_world import get_fork_client  # noqa: E402
+from rehearsal.calibration.backend.processes.rank_placement import LOOPBACK_INTERFACE  # noqa: E402
 from rehearsal.simulator.errors import Infeasible  # noqa: E402
 from rehearsal.simulator.memory.peak import peak_breakdown_and_rank  # noqa: E402
 from rehearsal.simulator.planning.plan import Plan  # noqa: E402
@@ -96,10 +97,35 @@ def test_gloo_is_used_on_gpus_only_on_request(monkeypatch):
     plan = make_plan(MLP)
     assert selected_backend(monkeypatch, (1e12, 1e12), plan) == "cuda:nccl,cpu:gloo"
     assert selected_backend(monkeypatch, (1e12,), plan, backend="gloo") == "gloo"
-    with pytest.raises(UnrunnableError, match=r"2 ranks would share 1.*--backend gloo"):
-        selected_backend(monkeypatch, (1e12,), plan)
+    assert selected_backend(monkeypatch, (1e12,), plan) == "cuda:nccl,cpu:gloo"
     with pytest.raises(Infeasible, match=r"a rank needs .*iB, but a GPU has 977 KiB free"):
         selected_backend(monkeypatch, (1e12, 1e6), plan)
+
+
+def test_point_of_a_sweep_does_not_share_a_gpu(monkeypatch):
+    with pytest.raises(UnrunnableError, match="2 ranks would share 1"):
+        selected_backend(monkeypatch, (1e12,), make_plan(MLP), is_swept=True)
+
+
+@pytest.mark.parametrize(("num_gpus", "num_hosts"), [(1, 4), (3, 4), (4, 0)])
+def test_nccl_takes_ranks_for_separate_hosts_only_if_they_share_gpus(
+    monkeypatch, num_gpus, num_hosts
+):
+    """Otherwise it would send through sockets in place of NVLink."""
+    worlds = []
+    create_world = plan_ranks.LocalWorld.__init__
+
+    def record_world(world, *args, **kwargs):
+        worlds.append(world)
+        create_world(world, *args, **kwargs)
+
+    monkeypatch.setattr(plan_ranks.LocalWorld, "__init__", record_world)
+
+    selected_backend(monkeypatch, (1e12,) * num_gpus, make_plan(MLP, cluster__gpus_per_node=4))
+
+    environments = [slot.build_environment() for slot in worlds[-1].slots]
+    assert len({each["NCCL_HOSTID"] for each in environments if "NCCL_HOSTID" in each}) == num_hosts
+    assert {each["NCCL_SOCKET_IFNAME"] for each in environments} == {LOOPBACK_INTERFACE}
 
 
 def test_small_gpu_needs_memory_only_for_its_own_stage(monkeypatch):
@@ -164,7 +190,7 @@ def test_rank_under_a_launcher_queries_only_its_own_gpu(monkeypatch):
     )
     world = mock.Mock(local_rank=5)
     world.all_gather = lambda own: [gpus.GpuInfo("GPU-a", 1e9), "torch finds no GPU", own]
-    assert gpus.select_gpu_backend(gpus.assign_gpus([0, 2], world)) == gpus.NCCL_BACKEND
+    assert gpus.ranks_per_gpu(gpus.assign_gpus([0, 2], world)) == 1
     with pytest.raises(UnrunnableError, match="rank 1: torch finds no GPU"):
         gpus.assign_gpus([0, 1], world)
     assert [query.args for query in queries] == [(5,)]
