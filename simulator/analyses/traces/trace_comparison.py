@@ -13,6 +13,7 @@ from rehearsal.simulator.analyses.reproducing.question import Question
 from rehearsal.simulator.analyses.traces.findings import (
     find_plan_contradictions,
     iter_trace_findings,
+    measure_launch_wait,
 )
 from rehearsal.simulator.analyses.traces.traced_step import TracedStep
 from rehearsal.simulator.api import Result
@@ -41,6 +42,7 @@ _CLASS_LABELS = {
     "elementwise": "element-wise",
 }
 _LEGENDS = ("predictions are means over GPUs", "exposed time is not overlapped with compute")
+_LARGE_ERROR: Ratio = 0.1  # of the measured step
 _TOTAL_SUFFIX = " under way"
 
 
@@ -185,9 +187,14 @@ class TraceComparison(Publishable):
     def _iter_causes(self) -> Iterator[Finding]:
         """Yield the first cause that explains the step, or else its part with the largest error."""
         if diagnosis := self._diagnosis:
-            yield from _iter_diagnosis_findings(diagnosis)
-            if diagnosis.explanations:
-                return
+            findings = _iter_diagnosis_findings(diagnosis)
+            is_observed = any(cause.is_observed for cause in diagnosis.explanations)
+            if diagnosis.explanations and self._mostly_waits_for_host and not is_observed:
+                yield from (replace(finding, is_relevant=False) for finding in findings)
+            else:
+                yield from findings
+                if diagnosis.explanations:
+                    return
         rows = self.rows
         addends = self._addends
         gaps = {
@@ -203,6 +210,20 @@ class TraceComparison(Publishable):
             yield Finding("reason", text, rows=(index,), figures=times)
         elif diagnosis:
             yield Finding("reason", "no cause stands out from the noise of a run")
+
+    @property
+    def _mostly_waits_for_host(self) -> bool:
+        """Whether the GPU's wait for a profiled host is most of a large error of the step.
+
+        A profiler slows the host, so no cause is sized to that wait, and none can explain it.
+        """
+        rows = {row["part"]: row for row in self.rows}
+        if "idle" not in rows or rows["idle"]["predicted_s"] is None:
+            return False
+        launch_wait = measure_launch_wait(self.trace, get_resolved_plan(self.prediction))
+        extra_wait: Seconds = launch_wait - rows["idle"]["predicted_s"]
+        error: Seconds = rows["step"]["trace_s"] - rows["step"]["predicted_s"]
+        return error > _LARGE_ERROR * self.trace.step_time_s and extra_wait > error / 2
 
     @property
     def _addends(self) -> set[str]:
