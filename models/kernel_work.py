@@ -111,6 +111,7 @@ class ShardSpec:
             DTensor, instead of its sequence shard.
         graphed_modules: The modules of each block that have their own CUDA graphs.
         is_graphed: Whether one of those graphs contains the operator that gets this spec.
+        adopts_grads: Whether a new gradient becomes the parameter's, so that no kernel adds it.
     """
 
     samples: float
@@ -127,6 +128,7 @@ class ShardSpec:
     saves_gathered_input: bool = False
     graphed_modules: tuple[str, ...] = ()
     is_graphed: bool = False
+    adopts_grads: bool = False
 
     @property
     def quantized_dtype_bytes(self) -> float | None:
@@ -169,6 +171,11 @@ class ConvShape:
     output_size: tuple[int, int]
     input_elements: float
     dtype_bytes: float
+
+    @property
+    def is_depthwise(self) -> bool:
+        """Whether each filter reads a single one of several channels."""
+        return self.groups > 1 and self.channels_in == 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -220,6 +227,7 @@ class KernelWork:
         expert_direction: Set for the grouped GEMMs of experts, whose time depends on the library.
         is_graphed: Whether a module's CUDA graph replays it, so that the host does not launch it.
         is_compression: Whether it compresses gradients, which a step on one GPU does not.
+        row_bytes: The length of a matrix's rows, if nothing pads them for aligned loads; else 0.
         scan, serial_chunks: The kind of a chunked scan, and the chunks of its longest sequence.
     """
 
@@ -243,6 +251,7 @@ class KernelWork:
     is_compression: bool = False
     scan: str = ""
     serial_chunks: float = 0
+    row_bytes: float = 0
 
 
 def gemm_kernel(  # noqa: PLR0913 - the four dimensions of a batched matmul

@@ -26,6 +26,7 @@ from rehearsal.calibration.one_rank.result_file import (
     parse_result,
 )
 from rehearsal.calibration.trimmed_mean import trimmed_mean
+from rehearsal.models.transformer_layers.transformer_shape import HF_KERNELS
 from rehearsal.simulator.analyses.traces.device_match import (
     describe_other_device,
     find_catalogue_device,
@@ -42,7 +43,9 @@ from rehearsal.simulator.planning.post_training.objectives import sequences_per_
 from rehearsal.simulator.planning.precision.low_precision import peak_flops
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sample_lengths import has_varying_shapes
+from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.profiles.step_components import TimedComponent
+from rehearsal.topologies.hardware import FULL_PRECISIONS
 from rehearsal.units import Ratio, Seconds
 
 _MAX_QUIET_SPREAD: Ratio = 0.1  # interquartile range of the step times over their median
@@ -72,6 +75,7 @@ def read_one_rank_measurement(
         and has_varying_shapes(plan.batch)
         and "accelerate" in result.environment
     )
+    result, plan = _reconcile_autocast(result, plan)
     stage_plan = build_stage_plan(plan, has_full_length=not has_random_lengths)
     measured_depths = _keep_common_observations(
         [measured for measured in result.runs if not measured.is_host_probe]
@@ -135,6 +139,23 @@ def read_one_rank_measurement(
         companions=companions,
         notes=tuple(notes),
     )
+
+
+def _reconcile_autocast(
+    result: OneRankResult, plan: ResolvedPlan
+) -> tuple[OneRankResult, ResolvedPlan]:
+    """Return the result and the plan with equal kernels, if only the default of autocast differs.
+
+    Jobs that 0.10 exported name autocast's kernels also in fp32, where it does not run. They ran
+    16-bit weights without it.
+    """
+    measured = result.settings.get("model.kernels")
+    planned = plan.model.kernels
+    if {measured, planned} != set(HF_KERNELS) or plan.source.is_written("model.kernels"):
+        return result, plan
+    if plan.training.precision in FULL_PRECISIONS:
+        return result.with_derived(settings={**result.settings, "model.kernels": planned}), plan
+    return result, resolve_plan(plan.source.replace({"model.kernels": measured}))
 
 
 def _keep_common_observations(measured_depths: Sequence[MeasuredDepth]) -> list[MeasuredDepth]:

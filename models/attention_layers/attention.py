@@ -210,6 +210,7 @@ def build_qkv_layout(shape: TransformerShape, qkv_width: int) -> Elementwise:
     key_features = shape.kv_heads * shape.head_dim
     rotated_elements = rotary_fraction * seq_len * (query_features + key_features)
     passes = STRIDED_COPY.passes(bytes_accessed / STRIDED_COPY.forward_bytes)
+    launches = (3, 3) if is_rotary else (0, 1)
     if is_rotary and shape.kernels in {"engine", "xla"}:
         # The attention kernel supports GQA, so it reads views of q, k and v.
         bytes_accessed = rotated_bytes = FUSED_ROPE.forward_bytes * rotated_elements
@@ -223,6 +224,8 @@ def build_qkv_layout(shape: TransformerShape, qkv_width: int) -> Elementwise:
         bytes_accessed = rotated_bytes = rope.forward_bytes * rotated_elements
         passes = (rope.as_fused() if shape.kernels == "compiled" else rope).passes(rotated_elements)
         saved_bytes = 2.0 * seq_len * qkv_width if supports_gqa else saved_bytes
+        if shape.kernels == "eager":  # once for the queries and once for the keys
+            launches = rope.followed_by(rope).launches
     is_standard_qkv = shape.kv_products == 2 and shape.v_head_dim == shape.head_dim
     function = Heads(
         shape.heads // shape.kv_heads, shape.head_dim, is_rotary, shape.rotary_fraction
@@ -233,7 +236,7 @@ def build_qkv_layout(shape: TransformerShape, qkv_width: int) -> Elementwise:
         backward_bytes=bytes_accessed,
         activation_bytes=saved_bytes,
         split=Split.INNER,
-        launches=(3, 3) if is_rotary else (0, 1),
+        launches=launches,
         passes=passes,
         function=function if is_standard_qkv else None,
     )

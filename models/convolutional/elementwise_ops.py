@@ -155,6 +155,8 @@ def build_average_pool(
     Set `saves_input` if a preceding ReLU needs that tensor for its backward.
     """
     bytes_accessed = 2.0 * (input_shape.elements + output_shape.elements)
+    window_elements = output_shape.elements * function.kernel_size**2
+    passes = (MemoryPass("average-pool", bytes_accessed, window_elements),)
     return Elementwise(
         name,
         forward_bytes=bytes_accessed,
@@ -162,6 +164,7 @@ def build_average_pool(
         activation_bytes=2.0 * input_shape.elements if saves_input else 0.0,
         kind="maps",
         function=function,
+        passes=(passes, passes),
     )
 
 

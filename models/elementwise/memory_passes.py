@@ -24,6 +24,8 @@ AccessPattern = Literal[
     "batch-norm",
     "pool",
     "pool-backward",
+    "average-pool",
+    "multi-tensor",
     "permute",
     "index-backward",
     "atomic-add",
@@ -43,6 +45,8 @@ AccessPattern = Literal[
     fused-loss: Either pass of a cross-entropy that reads the logits in 16 bits.
     batch-norm: Either pass of the batch norm that PyTorch selects.
     pool, pool-backward: PyTorch's max pooling, per input element.
+    average-pool: Either pass of PyTorch's average pooling, per element of each window.
+    multi-tensor: PyTorch's foreach and fused optimizers, per element that they read or write.
     permute: Transformer Engine's permutation of the tokens of an MoE layer.
     index-backward: The backward pass of `x[indices]`, which sorts the indices and sums rows.
     atomic-add: `scatter_add_` or `index_add_` of rows.

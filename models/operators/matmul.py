@@ -27,6 +27,7 @@ class Linear:
         is_unfused: Whether each of those projections runs its own GEMM.
         is_gathered: Whether every TP rank holds the whole input and output. A column-parallel layer
             then all-gathers its output, and a row-parallel one its input gradient.
+        is_padded: False if nothing pads the output features to the alignment of the fast GEMMs.
     """
 
     name: str
@@ -44,6 +45,7 @@ class Linear:
     casts_gradient: bool = True
     is_frozen: bool = False
     is_gathered: bool = False
+    is_padded: bool = True
 
     is_core_attention = False
 
@@ -70,13 +72,23 @@ class Linear:
         widths = [columns * split_size / self.out_features for split_size in split_sizes]
         return [(rows, width, inner) for width in widths or [columns]]
 
+    def _with_row_bytes(
+        self, kernels: tuple[KernelWork, ...], shard: ShardSpec
+    ) -> tuple[KernelWork, ...]:
+        """Give kernels the length of the output's rows, which each reads or writes, if unpadded."""
+        if self.is_padded:
+            return kernels
+        row_bytes = shard.dtype_bytes * round(self.local_gemm_dims(shard)[1])
+        return tuple(replace(kernel, row_bytes=row_bytes) for kernel in kernels)
+
     def forward(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
         """Return the kernels of the forward pass, output = input @ weight."""
         gemm_shapes = self._gemm_shapes(shard)
         is_gathered = self.split is Split.COLUMN
-        return _build_linear_kernels(
+        kernels = _build_linear_kernels(
             f"{self.name} F", "forward", shard, gemm_shapes, is_gathered=is_gathered
         )
+        return self._with_row_bytes(kernels, shard)
 
     def backward_input(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
         """Return the kernels of dX = dY Aᵀ, if the input needs a gradient.
@@ -91,7 +103,7 @@ class Linear:
             f"{self.name} I", "input", shard, gemm_shapes, is_gathered=is_gathered
         )
         if len(gemm_shapes) == 1:
-            return kernels
+            return self._with_row_bytes(kernels, shard)
         rows, inner, _ = gemm_shapes[0]
         bytes_accessed = shard.dtype_bytes * rows * inner * (len(gemm_shapes) + 1)
         return (*kernels, memory_kernel(f"{self.name} sum I", bytes_accessed))
@@ -106,6 +118,7 @@ class Linear:
             return ()
         gemm_shapes = [(inner, columns, rows) for rows, columns, inner in self._gemm_shapes(shard)]
         gemms = _build_linear_kernels(f"{self.name} W", "weight", shard, gemm_shapes)
+        gemms = self._with_row_bytes(gemms, shard)
         if not self.bias or (shard.has_fused_casts and self.split is not Split.ROW):
             return gemms
         rows, columns, _ = self.local_gemm_dims(shard)

@@ -54,7 +54,7 @@ from rehearsal.models.transformer_layers.transformer_elementwise import (
     build_swiglu,
     build_weightless_norm,
 )
-from rehearsal.models.transformer_layers.transformer_shape import TransformerShape
+from rehearsal.models.transformer_layers.transformer_shape import HF_KERNELS, TransformerShape
 
 _BERT_HEAD_INPUTS: OperatorInputs = {"pooler": (FIRST_TOKEN,), "mlm transform": (LAYER_INPUT,)}
 
@@ -379,6 +379,7 @@ def _build_head(shape: TransformerShape) -> Layer:
         bias=is_bert or shape.traits.head_bias,
         split=Split.COLUMN,
         owns_weight=not shape.tied,
+        is_padded=shape.kernels not in {*HF_KERNELS, "eager"},
     )
 
     # The loss costs bytes per logit, which depend on its kernels and on whether it runs in fp32.

@@ -78,6 +78,7 @@ def get_lowered_stages(
         plan.training,
         plan.synchronization,
         plan.stage_times,
+        plan.shard_spec.adopts_grads,
         # A file may define the reference model too.
         other_reference_name(plan.training) and derive_role_plan(plan, "reference").built_model,
     )

@@ -147,6 +147,7 @@ class HostTask:
         local_experts: The experts on this GPU, for `routing`.
         is_distributed: Whether `routing` sends tokens to other GPUs.
         calls: The name and count of each kind of call, for `library`.
+        walk_cost: What `step` adds for walks over the model's modules, in kernel launches.
     """
 
     name: str
@@ -158,6 +159,7 @@ class HostTask:
     local_experts: float = 0.0
     is_distributed: bool = False
     calls: tuple[tuple[str, int], ...] = ()
+    walk_cost: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)

@@ -42,12 +42,13 @@ def resolve_attention_kernel(plan: Plan, model: Model, device: Device, profile: 
     training = plan.training
     requested = _find_requested_kernel(plan, profile)
     prefers_cudnn = training.traits.prefers_cudnn_attention and device.architecture == "hopper"
-    if requested == "sdpa" and prefers_cudnn:
+    is_sdpa = requested == "sdpa"
+    if is_sdpa and prefers_cudnn and not profile.software.is_older:
         requested = "cudnn"
     kernel = select_attention_kernel(device, requested, training.precision)
     # SDPA gives cuDNN only dropout rates that are multiples of 1/16, which the usual 0.1 is not.
     has_dropout = model.shape is not None and model.shape.traits.has_dropout
-    if kernel == "cudnn" and has_dropout and _is_plain_sdpa(plan, profile):
+    if kernel == "cudnn" and has_dropout and (is_sdpa or _is_plain_sdpa(plan, profile)):
         return "flash-2"
     return kernel
 

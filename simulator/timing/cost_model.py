@@ -323,6 +323,7 @@ class CostModel:
             time = library_host_time(task, phase, profile)
         else:
             time = profile.host_pass if task.kind == "pass" else profile.host_step
+            time += task.walk_cost * profile.host_forward
         time = self.slowdown * profile.components.host * time
         return OpTiming(0.0, time, time, 0.0, 0.0)
 
@@ -371,7 +372,10 @@ class CostModel:
             if table.slowdowns and self.profile.is_layered:
                 slowdown = interpolate_slowdown(kernel, table)
                 return slowdown * analytical_kernel_time(kernel, self.device_rates)
-            time = interpolate_kernel_time(kernel, table)
+            # The benchmark's feature maps are channels-first, and other kernels run on the others.
+            is_over_maps = kernel.conv_shape is not None or kernel.kind == "maps"
+            is_untimed = table.slowdowns and is_over_maps and self.device_rates.is_channels_last
+            time = None if is_untimed else interpolate_kernel_time(kernel, table)
             if time is not None:
                 return time
         return analytical_kernel_time(kernel, self.device_rates)

@@ -13,13 +13,12 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import NamedTuple
 
-from rehearsal.models.kernel_work import ShardSpec, memory_kernel
+from rehearsal.models.kernel_work import ShardSpec
 from rehearsal.models.model import Layer
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.formulas.parameter_server import host_copy_time
 from rehearsal.simulator.lowering.layers.layer_passes import LayerPasses
 from rehearsal.simulator.lowering.stage_lowering import lower_layer
-from rehearsal.simulator.planning.precision.dtype_sizes import is_mixed_precision
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.primitives.mesh import ParallelDims
 from rehearsal.simulator.timing.cost_model import CostModel
@@ -82,15 +81,7 @@ def estimate_single_device_step(plan: ResolvedPlan, cost_model: CostModel) -> Se
     model = plan.built_model
     passes_by_layer = {layer: lower_layer(plan, layer, shard) for layer in set(model.layers)}
     layer_times = _layer_times(passes_by_layer, cost_model)
-    training = plan.training
-    rule = plan.optimizer.rule
-    if is_mixed_precision(training.precision):
-        bytes_per_parameter = rule.mixed_bytes_accessed(
-            training.precision, training.gradient_precision
-        )
-    else:
-        bytes_per_parameter = rule.bytes_accessed(training.precision)
-    optimizer_kernel = memory_kernel("optimizer", bytes_per_parameter * model.parameters)
+    optimizer_kernel = plan.optimizer.build_kernel("optimizer", model.parameters)
     optimizer_time = cost_model.kernel_time(optimizer_kernel)
     num_microbatches = plan.device_step.micro_batches if plan.device_step else 1
     return num_microbatches * sum(layer_times[layer] for layer in model.layers) + optimizer_time

@@ -12,6 +12,7 @@ from functools import lru_cache
 from typing import Any, NamedTuple
 
 from rehearsal.models.model import Model
+from rehearsal.models.transformer_layers.transformer_shape import HF_KERNELS
 from rehearsal.simulator.planning.model_setup.moe_implementation import resolve_moe_software
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.profile_selection import select_profile
@@ -19,9 +20,9 @@ from rehearsal.simulator.profiles.calibration_record import CalibrationRecord
 from rehearsal.simulator.profiles.kernel_rates.attention import fallback_fields
 from rehearsal.simulator.profiles.kernel_rates.elementwise import memory_pass_rates
 from rehearsal.simulator.profiles.kernel_rates.gemm import (
-    POWER_CREDIT,
     gemm_reference_device,
     is_power_limited,
+    select_power_credit,
 )
 from rehearsal.simulator.profiles.kernel_rates.profile_fields import (
     microbenchmark_profile_fields,
@@ -75,6 +76,7 @@ class _SoftwareStack(NamedTuple):
     attention_kernel: str
     fallback_kernels: FallbackKernels
     is_plain_pytorch: bool
+    is_unfused: bool
     has_engine_modules: bool
     has_engine_loss: bool
     has_deepep: bool
@@ -101,12 +103,14 @@ def build_layered_profile(
             None,
             *own_values.items(),
             has_library_calls=has_calls,
+            has_native_norms=_has_native_norms(plan),
         )
     software_stack = _SoftwareStack(
         precision=plan.training.precision,
         attention_kernel=resolve_attention_kernel(plan, model, device, profile),
         fallback_kernels=find_fallback_kernels(plan, model, device, profile),
         is_plain_pytorch=plan.model.kernels == "eager",
+        is_unfused=plan.model.kernels in {"eager", *HF_KERNELS},
         has_engine_modules=plan.model.kernels == "engine",
         has_engine_loss=plan.model.kernels == "engine" and plan.model.fused_loss is not False,
         has_deepep=plan.moe_dispatcher in DEEPEP_DISPATCHERS,
@@ -121,6 +125,13 @@ def build_layered_profile(
         *overrides.items(),
         has_gh200_fit=takes_gh200_fit(plan, device, profile),
     )
+
+
+def _has_native_norms(plan: Plan) -> bool:
+    """Return whether PyTorch runs its own batch norm, as it does instead of cuDNN's in bf16."""
+    is_pytorch = plan.training.traits.defaults_to_eager_kernels
+    is_eager = is_pytorch and plan.model.kernels in {None, "eager"}
+    return is_eager and plan.training.precision == "bf16"
 
 
 def _get_own_values(plan: Plan, profile: Profile) -> dict[str, float]:
@@ -199,12 +210,13 @@ def with_measured_links(profile: Profile, device: Device) -> Profile:
 
 
 @lru_cache(maxsize=128)
-def _compose_profile(
+def _compose_profile(  # noqa: PLR0913 - all that the result depends on
     profile_key: IdentityKey,
     device_key: IdentityKey,
     software_stack: _SoftwareStack | None,
     *overrides: tuple[str, float],
     has_library_calls: bool = False,
+    has_native_norms: bool = False,
     has_gh200_fit: bool = False,
 ) -> Profile:
     """Apply hardware, software and site constants to a calibration profile.
@@ -214,7 +226,8 @@ def _compose_profile(
     """
     profile: Profile = profile_key.value
     device = with_architecture(device_key.value)
-    if profile.takes_layers and (pass_rates := memory_pass_rates(device, load_kernel_rates())):
+    pass_rates = memory_pass_rates(device, load_kernel_rates(), has_native_norms=has_native_norms)
+    if profile.takes_layers and pass_rates:
         profile = replace(profile, memory_passes=pass_rates)
     if software_stack is None:
         values = {**profile.parameters, **dict(overrides)}
@@ -246,7 +259,8 @@ def _compose_profile(
     site_constants["power_credit"] = 0.0
     if is_power_limited(device):
         clock_slowdown = parameter_values["site.clock"]
-        site_constants["power_credit"] = POWER_CREDIT
+        power_credit = select_power_credit(device, is_unfused=software_stack.is_unfused)
+        site_constants["power_credit"] = power_credit
     # The clock slows only the GEMMs that reach the power limit.
     site_constants["sustained_efficiency"] = profile.sustained_efficiency / clock_slowdown
     software_constants["attention_slowdown"] = clock_slowdown

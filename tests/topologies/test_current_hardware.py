@@ -54,7 +54,7 @@ def test_an_unmeasured_device_is_marked(name):
 def test_the_list_tells_measured_from_inherited_rates():
     rates = {row["name"]: row["kernel_rates"] for row in catalog("devices")}
     assert rates["rtx-pro-6000-server"] == "measured"
-    assert rates["h200-nvl-141gb"] == "from h200-sxm-141gb"
+    assert rates["h200-nvl-141gb"] == "from h100-sxm5-80gb"
 
 
 @pytest.mark.parametrize("name", ["rubin", "mi455x", "trainium3"])

@@ -123,9 +123,9 @@ def _candidate_estimates(
         for name in algorithms or CONV_ESTIMATORS
         if _supports_shape(name, shape) and (rates.has_fp32 or name in _ANY_DTYPE_ALGORITHMS)
     ]
-    if "direct" in allowed_algorithms and _is_depthwise(shape) and not rates.has_depthwise_kernels:
+    if "direct" in allowed_algorithms and shape.is_depthwise and not rates.has_depthwise_kernels:
         allowed_algorithms = ["direct"]
-    if len(allowed_algorithms) > 1 and not _is_depthwise(shape):
+    if len(allowed_algorithms) > 1 and not shape.is_depthwise:
         allowed_algorithms = [name for name in allowed_algorithms if name != "direct"]
     if len(allowed_algorithms) > 1 and rates.uses_tensor_cores:
         allowed_algorithms = [
@@ -145,7 +145,3 @@ def _supports_shape(algorithm: str, shape: ConvShape) -> bool:
     if algorithm == "fft":
         return is_transformable and 1 < max(shape.kernel_size) <= max(FFT_TILE_SIZES) // 2
     return True
-
-
-def _is_depthwise(shape: ConvShape) -> bool:
-    return shape.groups > 1 and shape.channels_in == 1

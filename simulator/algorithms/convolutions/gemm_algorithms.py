@@ -55,6 +55,10 @@ _MIOPEN_TRANSPOSE_EFFICIENCY: Ratio = 0.5
 # `ConvRates.fp32_rate`. They fall back to reference kernels.
 _MIOPEN_DEPTHWISE_EFFICIENCY = {"forward": 0.013, "input": 0.0067, "weight": 0.0015}
 
+# The same for cuDNN's channels-last kernels, from the 7 x 7 filters of ConvNeXt on an H200
+# (`calibration/gpu_jobs`). Channels-first kernels are slower still.
+_CUDNN_DEPTHWISE_EFFICIENCY = {"forward": 0.24, "input": 0.12, "weight": 0.34}
+
 
 def _cuda_core_conv_time(kernel: KernelWork, shape: ConvShape, rates: ConvRates) -> Seconds:
     """Return the time of an implicit GEMM without tensor cores; only wgrad uses split-K."""
@@ -346,6 +350,8 @@ def estimate_direct(
     rate = rates.fp32_rate
     if not rates.has_depthwise_kernels:
         rate = rate * _MIOPEN_DEPTHWISE_EFFICIENCY[shape.direction]
+    elif shape.is_depthwise and not rates.is_miopen:
+        rate = rate * _CUDNN_DEPTHWISE_EFFICIENCY[shape.direction]
     time = roofline_time(kernel.flop, kernel.bytes_accessed, rate=rate, bandwidth=rates.bandwidth)
     time += rates.kernel_time
     yield ConvEstimate("direct", "", time, kernel.flop, kernel.bytes_accessed, 0.0)

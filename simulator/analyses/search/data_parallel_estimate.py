@@ -329,7 +329,9 @@ class ShardingEstimate:
         plan = self._plan
         cost_model = self._get_cost_model()
         gpu_fraction = 1 - plan.training.cpu_update_fraction
-        time = gpu_fraction * plan.optimizer.bytes_accessed / cost_model.copy_bandwidth
+        num_params = plan.built_model.parameters
+        kernel = plan.optimizer.build_kernel("optimizer", num_params)
+        time = gpu_fraction * cost_model.kernel_time(kernel, "step") / num_params
         if plan.training.has_cpu_optimizer:
             step = build_cpu_optimizer_step(plan, self._params_per_collective)
             time += cost_model.item_timing(step, "step").device_time / self._params_per_collective

@@ -185,6 +185,7 @@ def _precision_settings(job: ExportJob) -> dict[str, Any]:
     is_mixed = (
         training.master_weights or dtype == "float32" or model.adapter_precision == "autocast"
     )
+    is_mixed = is_mixed or model.kernels == "huggingface-autocast"
     is_mixed = is_mixed and model.adapter_precision != "fp32"
     return {
         "dtype": dtype,

@@ -31,7 +31,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
-from rehearsal.models.kernel_work import ShardSpec, memory_kernel
+from rehearsal.models.kernel_work import ShardSpec
 from rehearsal.models.model import Layer, Model
 from rehearsal.models.operators import Linear, Operator
 from rehearsal.simulator.lowering.layers.layer_passes import grad_accumulation_kernel
@@ -126,7 +126,7 @@ def build_dense_chunks(plan: ResolvedPlan) -> DenseChunks | None:
     items = _build_chunk_passes(operator_shards)
     updates_per_chunk = rule.updates == "each-portion"
     if updates_per_chunk:
-        items = (*items, memory_kernel("update", plan.optimizer.bytes_accessed * num_params))
+        items = (*items, plan.optimizer.build_kernel("update", num_params))
     num_chunks = 1 if is_single_chunk else dp_size
     saved_bytes = sum(
         operator_shard.operator.saved_bytes(operator_shard.shard)

@@ -14,6 +14,7 @@ from rehearsal.simulator.lowering.data_parallel.embedding_tables import (
 )
 from rehearsal.simulator.lowering.data_parallel.muon import iter_muon_items
 from rehearsal.simulator.lowering.data_parallel.scheme_selection import DataParallelScheme
+from rehearsal.simulator.lowering.layers.library_calls import compute_walk_cost
 from rehearsal.simulator.lowering.op_emitter import OpEmitter, PendingOp
 from rehearsal.simulator.lowering.pipeline_passes import StepContext
 from rehearsal.simulator.lowering.stage_lowering import (
@@ -218,13 +219,13 @@ def _build_optimizer_items(
             num_params -= lowered.dense_chunks.num_params
 
     # The host's bookkeeping around a step takes time wherever the update runs.
-    items: list[SequenceItem] = [HostTask("step", kind="step")]
+    walk_cost = compute_walk_cost(plan, chain(*get_stage_layers(rank_stages)))
+    items: list[SequenceItem] = [HostTask("step", kind="step", walk_cost=walk_cost)]
     if scheme.updates_on_devices and training.has_cpu_optimizer:
         items.append(build_cpu_optimizer_step(plan, num_params))
     if scheme.updates_on_devices and (gpu_fraction := 1 - training.cpu_update_fraction):
-        bytes_accessed = plan.optimizer.bytes_accessed * num_params * gpu_fraction
         function = f"{training.optimizer} optimizer"
-        items.append(memory_kernel("optimizer", bytes_accessed, function=function))
+        items.append(plan.optimizer.build_kernel("optimizer", num_params * gpu_fraction, function))
         if training.optimizer == "muon":
             items += iter_muon_items(plan, rank_stages)
         items += _iter_projection_gemms(plan, num_params * gpu_fraction)

@@ -309,7 +309,7 @@ def _operator_wgrad(operator: Operator, shard: ShardSpec) -> tuple[KernelWork, .
     kernels = operator.backward_weight(shard)
     transposes = transpose_kernels(operator, shard) if isinstance(operator, Linear) else ()
     # The sparse gradient of an `EmbeddingBag` is not accumulated into a dense buffer.
-    if not operator.parameters or isinstance(operator, EmbeddingBag):
+    if not operator.parameters or shard.adopts_grads or isinstance(operator, EmbeddingBag):
         return (*transposes, *kernels)
     if not shard.fuse_grad_accumulation or not isinstance(operator, Linear | ExpertLinear):
         return (*transposes, *kernels, grad_accumulation_kernel(operator, shard))

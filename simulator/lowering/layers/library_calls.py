@@ -13,6 +13,8 @@ leaf module of ZeRO-3.
 
 from __future__ import annotations
 
+from collections import Counter
+from collections.abc import Iterable
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -31,6 +33,11 @@ from rehearsal.simulator.planning.sections.value_types import PER_OP_RECOMPUTE_M
 from rehearsal.simulator.primitives.workload import HostTask, Repeat, SequenceItem
 
 CallCounts = dict[str, int]
+
+# In kernel launches. On an H200 whose host launches in 35 us, the Trainer leaves the GPU idle for
+# about 0.4 ms per block and step, and 0.15 ms more per adapter (`calibration/gpu_jobs`).
+_BLOCK_WALK_COST = 12.0
+_ADAPTER_WALK_COST = 4.0
 
 
 class _BlockModules(NamedTuple):
@@ -77,6 +84,21 @@ def add_library_calls(
         backward=(*passes.backward, *backward),
         backward_input=(*passes.backward_input, *backward),
         operator_backwards=(*passes.operator_backwards, (backward, ())),
+    )
+
+
+def compute_walk_cost(plan: ResolvedPlan, layers: Iterable[Layer]) -> float:
+    """Return the host time of the Trainer's walks over all modules in a step, in kernel launches.
+
+    It waits for the loss, and then lists the parameters to count FLOP and to clip gradients. The
+    next step starts by setting each module to training mode.
+    """
+    if not plan.traits.runs_hf_trainer:
+        return 0.0
+    return sum(
+        count * (_BLOCK_WALK_COST + _ADAPTER_WALK_COST * _get_modules(plan, layer).adapters)
+        for layer, count in Counter(layers).items()
+        if layer.is_block and layer.has_backward
     )
 
 

@@ -8,7 +8,12 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 
-from rehearsal.simulator.planning.libraries.computed_defaults import LibraryDefaults, SectionValues
+from rehearsal.models.transformer_layers.hf_implementation import LLAMA
+from rehearsal.simulator.planning.libraries.computed_defaults import (
+    LibraryDefaults,
+    SectionValues,
+    lookup_shape,
+)
 from rehearsal.simulator.planning.libraries.families.deepspeed import (
     CPU_OPTIMIZER,
     CPU_PARAMETERS,
@@ -35,6 +40,7 @@ from rehearsal.simulator.planning.libraries.layout_support_check import (
 from rehearsal.simulator.planning.libraries.memory_options import Spelling, join_options
 from rehearsal.simulator.planning.libraries.option_names import OptionNames
 from rehearsal.simulator.planning.libraries.tool_record import Backend
+from rehearsal.topologies.hardware import FULL_PRECISIONS
 
 Spellings = Mapping[str, Spelling | None]
 
@@ -191,6 +197,18 @@ _FSDP1_WITH_MESH = LayoutConflict(
 TRAINER_FSDP_SUPPORT = replace(FSDP_SUPPORT, conflicts=(*FSDP_SUPPORT.conflicts, _FSDP1_WITH_MESH))
 
 
+def _default_16_bit_kernels(values: SectionValues) -> str:
+    """Select the kernels of a model that is loaded in 16 bits.
+
+    `--bf16` turns autocast on even then. It runs `nn.LayerNorm` and `pow` in fp32, which changes
+    nothing in models whose own RMSNorm upcasts anyway.
+    """
+    shape = lookup_shape(values)
+    has_layer_norm = shape is not None and (shape.modeling or LLAMA).norm == "native"
+    has_autocast = values["training"]["precision"] not in FULL_PRECISIONS
+    return "huggingface-autocast" if has_layer_norm and has_autocast else "huggingface"
+
+
 def list_trainer_backends(
     common: Backend, *, ddp: Backend, fsdp: Backend, deepspeed: Backend
 ) -> dict[str, Backend]:
@@ -216,8 +234,11 @@ def list_trainer_backends(
     selectable = tuple(
         name for name in sharded if "training.library" in sharded[name].memory_options
     )
+    unsharded = merge(replace(ddp, alternatives=selectable))
+    autocast_defaults = {"model.kernels": _default_16_bit_kernels, **unsharded.defaults}
     return {
-        **dict.fromkeys(("hf-ddp", "hf-ddp-5"), merge(replace(ddp, alternatives=selectable))),
+        "hf-ddp": unsharded,
+        "hf-ddp-5": replace(unsharded, defaults=autocast_defaults),
         "hf-fsdp": merge(fsdp),
         **dict.fromkeys(("deepspeed", "deepspeed-0.20"), merge(deepspeed)),
         "unsloth": merge(ddp),

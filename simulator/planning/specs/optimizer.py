@@ -24,6 +24,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
+from rehearsal.models.elementwise.memory_passes import MemoryPass, MemoryPasses, scale_passes
+from rehearsal.models.kernel_work import KernelWork, memory_kernel
 from rehearsal.models.model import Model
 from rehearsal.simulator.planning.model_setup.model_customization import stacks_experts
 from rehearsal.simulator.planning.plan import Plan
@@ -32,7 +34,7 @@ from rehearsal.simulator.planning.specs.gradient_projection import (
     GradientProjection,
     project_gradients,
 )
-from rehearsal.units import Bytes
+from rehearsal.units import Bytes, Count
 
 _LBFGS_PASSES_PER_PAIR = 2 * (2 + 3)
 _LBFGS_FIXED_PASSES = 1 + 3 + 2 + 2 + 2
@@ -40,6 +42,13 @@ _FOREACH_ADAM_EXTRA_PASSES = 20 - 7
 """Tensors that foreach AdamW reads or writes, less those of the fused kernel. It runs mul (2),
 lerp (3), mul (2), addcmul (3), sqrt (2), div (2), add (2) and addcdiv (4): torch 2.13,
 `optim/adam.py`, `_multi_tensor_adam`."""
+_CLIPPING_PASSES = 2
+"""`clip_grad_norm_` multiplies every gradient, even by 1. Its norm replaces the clearing."""
+_TRAINER_ADAFACTOR_BYTES: Bytes = 102
+"""Transformers' Adafactor runs tensor by tensor in fp32: two upcasts (12), two norms (8), the
+square (8) and its offset (8), two means (8), an outer product (4), the update (12), three scalings
+(24), its addition (12) and a downcast (6). Source: transformers 5.27, `optimization.py`."""
+_MULTI_TENSOR_OPTIMIZERS = frozenset({"sgd", "momentum", "adagrad", "adam"})
 
 
 class UpdateRule(NamedTuple):
@@ -169,6 +178,7 @@ class OptimizerSpec:
         state_bytes: The state on a GPU or in a checkpoint, including any master weight.
         gpu_state_bytes: What stays on the GPU after any offload.
         bytes_accessed: What a step on a GPU reads and writes.
+        passes: The part of those bytes that does not stream.
         temp_bytes: The GPU memory that a step needs temporarily.
         foreach_temp_bytes: What foreach Adam adds to `temp_bytes`.
         cpu_state_bytes, cpu_bytes_accessed: The same for the CPU optimizer, without the weight.
@@ -180,10 +190,17 @@ class OptimizerSpec:
     state_bytes: Bytes
     gpu_state_bytes: Bytes
     bytes_accessed: Bytes
+    passes: MemoryPasses
     temp_bytes: Bytes
     foreach_temp_bytes: Bytes
     cpu_state_bytes: Bytes
     cpu_bytes_accessed: Bytes
+
+    def build_kernel(self, name: str, num_params: Count, function: str = "") -> KernelWork:
+        """Build the kernel that updates `num_params` on a GPU."""
+        passes = scale_passes(self.passes, num_params)
+        size = self.bytes_accessed * num_params
+        return memory_kernel(name, size, function=function, passes=passes)
 
 
 def build_optimizer_spec(plan: Plan, model: Model, param_precision: str) -> OptimizerSpec:
@@ -219,7 +236,12 @@ def build_optimizer_spec(plan: Plan, model: Model, param_precision: str) -> Opti
             param_precision, training.gradient_precision, is_clipped=not is_eager
         )
     else:
-        bytes_accessed = rule.bytes_accessed(param_precision)
+        bytes_accessed = _count_unmixed_bytes(plan, rule, param_precision)
+    bytes_accessed += _FOREACH_ADAM_EXTRA_PASSES * foreach_pass_bytes
+    passes: MemoryPasses = ()
+    if training.traits.defaults_to_eager_kernels and training.optimizer in _MULTI_TENSOR_OPTIMIZERS:
+        num_accesses = bytes_accessed / get_dtype_bytes(state_precision)
+        passes = (MemoryPass("multi-tensor", bytes_accessed, num_accesses),)
 
     grad_bytes = get_dtype_bytes(training.gradient_precision)
     state_bytes = rule.state_bytes(param_precision, has_master=has_master)
@@ -243,9 +265,20 @@ def build_optimizer_spec(plan: Plan, model: Model, param_precision: str) -> Opti
         state_precision=state_precision,
         state_bytes=state_bytes,
         gpu_state_bytes=remaining_bytes if training.has_cpu_optimizer else state_bytes,
-        bytes_accessed=bytes_accessed + _FOREACH_ADAM_EXTRA_PASSES * foreach_pass_bytes,
+        bytes_accessed=bytes_accessed,
+        passes=passes,
         temp_bytes=0.0 if training.has_cpu_optimizer else rule.scratch_bytes + grad_copy_bytes,
         foreach_temp_bytes=0.0 if training.has_cpu_optimizer else foreach_pass_bytes,
         cpu_state_bytes=rule.state_bytes(state_precision),
         cpu_bytes_accessed=rule.bytes_accessed(state_precision),
     )
+
+
+def _count_unmixed_bytes(plan: Plan, rule: UpdateRule, param_precision: str) -> Bytes:
+    """Return the bytes that a step without master weights reads and writes per parameter."""
+    update_bytes = rule.bytes_accessed(param_precision)
+    if not plan.training.traits.runs_hf_trainer:
+        return update_bytes
+    if plan.training.optimizer == "adafactor":
+        update_bytes = _TRAINER_ADAFACTOR_BYTES
+    return update_bytes + _CLIPPING_PASSES * get_dtype_bytes(param_precision)

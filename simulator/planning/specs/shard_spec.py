@@ -30,7 +30,24 @@ def build_shard_spec(plan: Plan, model: Model) -> ShardSpec:
         experts=build_expert_shard_spec(plan, model),
         graphed_modules=plan.training.cuda_graph_modules or (),
         saves_gathered_input=parallelism.sequence and has_dtensors,
+        adopts_grads=_adopts_grads(plan),
     )
+
+
+def _adopts_grads(plan: Plan) -> bool:
+    """Return whether autograd just stores each gradient, as in a step's only pass on one GPU.
+
+    Otherwise a kernel adds it to an earlier one, casts it, or copies it into a bucket. A measured
+    step is divided among the same kernels on any number of GPUs.
+    """
+    if plan.device_step is not None:
+        return False
+    training = plan.training
+    is_freed = training.traits.allocates_gradients_lazily and training.set_to_none
+    has_buffer = training.fused_accumulation or training.gradient_copies
+    is_cast = get_dtype_bytes(training.gradient_precision) != get_dtype_bytes(training.precision)
+    is_only_pass = plan.batch.global_ == plan.batch.micro and plan.world_size == 1
+    return is_freed and is_only_pass and not (has_buffer or is_cast)
 
 
 def build_quantization_spec(plan: Plan) -> QuantizationSpec | None:

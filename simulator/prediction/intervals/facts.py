@@ -156,13 +156,16 @@ def _offloads(plan: ResolvedPlan) -> bool:
 
 
 def _describe_kernels(job: ScheduledPlan) -> str:
-    """Return a text that changes with a layer's kernels or their shapes: their total time."""
+    """Return a text that changes with a layer's kernels or their shapes: their total time.
+
+    It omits the weight gradients, since only a lone GPU does not copy or accumulate them.
+    """
     cost_model = job.cost_model
     time = 0.0
     layer_passes = job.stages[len(job.stages) // 2].layer_passes
     for passes, _ in sorted(layer_passes, key=lambda pair: pair[1])[-1:]:
         time += cost_model.items_timing(passes.forward, "forward").compute_time
-        time += cost_model.items_timing(passes.backward, "backward").compute_time
+        time += cost_model.items_timing(passes.backward_input, "backward").compute_time
     return f"{time / cost_model.time_scale:.5g}"
 
 

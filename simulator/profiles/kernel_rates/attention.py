@@ -59,6 +59,12 @@ _WIDE_BACKWARD_PER_SM: FlopPerSecond = parse_quantity("0.33 TFLOP/s", "FLOP/s")
 These three are fitted to causal attention with heads of 512 on L20, H20, H200 and B200
 (xlite-dev/ffpa-attn @92e1d3b, bench/README.md).
 """
+_CUDNN_MASKED_RATE: Ratio = 0.57
+"""cuDNN's rate with a mask tensor, over its rate without one. It also computes every score.
+
+The sliding windows of Mistral, OLMo 3 and Gemma 3 take 1.5 to 1.9 times as long per score, and 1.74
+times with heads of 128 (`calibration/gpu_jobs`, on H200).
+"""
 _HEAD_DIM_PADDING = 32
 """Kernels are compiled for multiples of it (Dao-AILab/flash-attention @0251105, HEADDIM_SWITCH)."""
 
@@ -148,6 +154,8 @@ def attention_fields(
     elif kernel.startswith("flash") and (masked := kernel_coefficients(device, "efficient", rates)):
         # FlashAttention takes no mask tensor, so SDPA falls back to its memory-efficient kernel.
         fields["attention_masked"] = _training_efficiency(masked) / _training_efficiency(fields)
+    elif kernel == "cudnn":
+        fields["attention_masked"] = _CUDNN_MASKED_RATE
     return fields | {"attention_padding": _HEAD_DIM_PADDING}
 
 

@@ -39,8 +39,15 @@ _SINGLE_SOURCE_RATES = {
     "thin-bmm": MemoryPassRate(cycles=2.05),
     # Both passes take 5 to 7.6 ps on RTX 4090 (Eppie/mamba_melee, `scripts/bench_ssd.py`).
     "selective-scan": MemoryPassRate(cycles=0.62),
+    # Clipping and fused AdamW take 7.5 ps per parameter for their ten reads and writes in bf16, and
+    # 11.3 ps in fp32 (`calibration/gpu_jobs`, on H200).
+    "multi-tensor": MemoryPassRate(efficiency=0.74, cycles=0.197),
+    # Inception v3's 3 x 3 windows take 24 ps per output in forward and 35 in backward (the same).
+    "average-pool": MemoryPassRate(cycles=0.85),
 }
-"""Rates that each rest on one published timing, and apply to all GPUs."""
+"""Rates that each rest on the timings of one source, and apply to all GPUs."""
+_NATIVE_BATCH_NORM = MemoryPassRate(cycles=1.2)
+"""PyTorch's own channels-last kernels take 3.7 to 5.8 ps per element and pass (the same)."""
 
 
 def streaming_fields(references: list[Device], rates: KernelRates) -> dict[str, Any]:
@@ -53,11 +60,16 @@ def streaming_fields(references: list[Device], rates: KernelRates) -> dict[str, 
     return dict.fromkeys(names, fields["memory_efficiency"]) if fields else {}
 
 
-def memory_pass_rates(device: Device, rates: KernelRates) -> Mapping[str, MemoryPassRate]:
+def memory_pass_rates(
+    device: Device, rates: KernelRates, *, has_native_norms: bool = False
+) -> Mapping[str, MemoryPassRate]:
     """Return the rate of each access pattern, from the most similar GPU that was measured.
 
     A pattern that was measured on only one vendor's GPUs applies to both, so that missing data
     favours neither. Other devices get no rates.
+
+    Args:
+        has_native_norms: Whether batch norms run in PyTorch's own kernels, and not in cuDNN's.
     """
     vendor = _vendor(device)
     if not vendor:
@@ -84,6 +96,8 @@ def memory_pass_rates(device: Device, rates: KernelRates) -> Mapping[str, Memory
     # unless an environment variable selects MIOpen (pytorch/pytorch #160529). fp32 uses MIOpen.
     if vendor == "amd" and "batch-norm" in pass_rates:
         pass_rates["batch-norm"] = pass_rates["batch-norm"]._replace(is_16_bit_only=True)
+    elif has_native_norms:
+        pass_rates["batch-norm"] = _NATIVE_BATCH_NORM
     return pass_rates
 
 

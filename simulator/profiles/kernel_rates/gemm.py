@@ -19,11 +19,17 @@ from rehearsal.topologies.hardware import Device
 from rehearsal.units import Ratio
 
 FP32_SECTION = "gemm-fp32"
-POWER_CREDIT: Ratio = 0.5
+_POWER_CREDIT: Ratio = 0.5
 """The `power_credit` of a throttling GPU within a step.
 
 In a trace of Wan 2.1 on an H100, 32256 x 8960 @ 8960 x 1536 takes 1.12 ms, where the sustained
 rate gives 1.25 ms and its memory traffic 0.24 ms (AMD-AGI/TraceLens @171dd747).
+"""
+_UNFUSED_POWER_CREDIT: Ratio = 0.85
+"""The same between unfused kernels, which leave more of the power unused.
+
+It is fitted to the five jobs of `calibration/gpu_jobs` that ran both eagerly and compiled. The same
+GEMMs were up to 6 % faster in the eager ones.
 """
 _THROTTLING_ARCHITECTURES = frozenset({"hopper", "blackwell", "cdna-2", "cdna-3", "cdna-4"})
 
@@ -74,6 +80,20 @@ def is_power_limited(device: Device) -> bool:
     """
     is_throttling = device.architecture in _THROTTLING_ARCHITECTURES
     return is_throttling and not has_cut_down_tensor_cores(device)
+
+
+def select_power_credit(device: Device, *, is_unfused: bool) -> Ratio:
+    """Return the `power_credit` of a power-limited GPU.
+
+    Faster memory moves the same bytes with no more energy, so it cannot slow a GEMM down. GPUs with
+    the same processor therefore gain the same time as the one whose GEMMs were measured.
+    """
+    credit = _UNFUSED_POWER_CREDIT if is_unfused else _POWER_CREDIT
+    rates = load_kernel_rates()
+    reference = nearest_with_section("gemm", reference_devices(device, rates), rates)
+    if reference is None or reference.architecture != device.architecture:
+        return credit
+    return credit * device.memory_bandwidth / reference.memory_bandwidth
 
 
 def gemm_reference_device(device: Device) -> str:

@@ -124,14 +124,19 @@ class DeviceRates:
         return self.exp_rate / _EXPONENTIALS_PER_SM_CYCLE
 
     @cached_property
+    def is_channels_last(self) -> bool:
+        """Whether feature maps are channels-last, as they are by default except in TF32."""
+        if self.profile.has_channels_last is None:
+            return self.peak_flops != self.device.peak.get("tf32")
+        return self.profile.has_channels_last
+
+    @cached_property
     def convolution_rates(self) -> ConvRates:
         """The FLOP rates and memory bandwidth that the device achieves on convolutions."""
         profile = self.profile
         device = with_architecture(self.device)
         uses_cuda_cores = self.uses_cuda_cores
-        is_channels_last = profile.has_channels_last
-        if is_channels_last is None:
-            is_channels_last = self.peak_flops != device.peak.get("tf32")
+        is_channels_last = self.is_channels_last
         fp32_peak = device.peak.get("fp32", self.peak_flops)
         conv_efficiency = fp32_efficiency = profile.convolution_efficiency
         if self._has_tensor_cores:

@@ -13,11 +13,15 @@ from rehearsal.simulator.formulas.kernel_time import (
 from rehearsal.simulator.formulas.scalar_or_array import where
 from rehearsal.simulator.timing.kernel_times.device_rates import DeviceRates
 from rehearsal.units import (
+    Bytes,
     Count,
+    Ratio,
     Seconds,
 )
 
 _ALIGNMENT_ELEMENTS = 8  # 2-byte elements in one 16 B tensor-core load
+_LOAD_BYTES = 16
+_WORD_BYTES = 4
 
 
 def gemm_kernel_time(kernel: KernelWork, device_rates: DeviceRates) -> Seconds:
@@ -39,6 +43,8 @@ def gemm_kernel_time(kernel: KernelWork, device_rates: DeviceRates) -> Seconds:
         measured_slowdown = profile.unaligned_slowdown
         if measured_slowdown:
             alignment_slowdown = where(is_unaligned, measured_slowdown, 1.0)
+            if kernel.row_bytes % _LOAD_BYTES:
+                alignment_slowdown = _unpadded_slowdown(kernel.row_bytes, measured_slowdown)
         else:
             rate = where(is_unaligned, device_rates.fp32_gemm_rate, rate)
     formula = grouped_gemm_time if kernel.kind == "grouped" else best_gemm_time
@@ -78,6 +84,16 @@ def _cached_formula_time(
     return formula(*dimensions, **kwargs)
 
 
+def _unpadded_slowdown(row_bytes: Bytes, word_slowdown: Ratio) -> Ratio:
+    """Return the slowdown of a GEMM whose rows are not aligned, given that with loads of 4 B.
+
+    Rows of an odd length in 16 bits halve the loads again. On an H200, the logits of BERT (30,522)
+    take 2.5 times as long as aligned ones, and those of GPT-2 (50,257) 4.2 to 6.7 times
+    (`calibration/gpu_jobs`).
+    """
+    return 2 * word_slowdown if row_bytes % _WORD_BYTES else word_slowdown
+
+
 def is_unaligned_bmm(kernel: KernelWork) -> bool:
     """Return whether a batched GEMM is too unaligned for the fast tensor-core kernels.
 
@@ -89,6 +105,7 @@ def is_unaligned_bmm(kernel: KernelWork) -> bool:
     Source: NVIDIA/cutlass, issue 75 (tensor-core kernels load 128 aligned bits).
 
     Limits: single GEMMs are exempt, because it is not known which of their dimensions is a row.
+    Only a language model's head says so, in `KernelWork.row_bytes`.
     """
     has_unaligned_columns = kernel.columns % _ALIGNMENT_ELEMENTS != 0
     has_unaligned_inner = kernel.inner % _ALIGNMENT_ELEMENTS != 0

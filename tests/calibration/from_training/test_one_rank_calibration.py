@@ -252,6 +252,25 @@ def test_file_of_version_1_gives_the_same_measurement_with_a_note_on_nans(folder
     assert "did not check its weights for NaNs" in old.notes[0]
 
 
+@pytest.mark.parametrize(
+    ("training", "named", "ran"),
+    [
+        ({"library": "hf-ddp", "precision": "fp32"}, "huggingface-autocast", "huggingface"),
+        ({"library": "hf-ddp-5", "tool": "hf-trainer"}, "huggingface", "huggingface"),
+    ],
+)
+def test_file_with_the_autocast_default_of_0_10_is_read_as_it_ran(tmp_path, training, named, ran):
+    cluster = {"device": "h100", "gpus_per_node": 2}
+    plan = Plan(model={"name": "gpt2"}, batch={"global": 4}, training=training, cluster=cluster)
+    path = tmp_path / "one-rank.json"
+    path.write_text(simulate_one_rank_job(plan.replace(kernels=named)))
+
+    measurement = read_measurement(path, resolve_plan(plan))
+
+    assert plan.model.kernels != named
+    assert measurement.plan.model.kernels == ran
+
+
 def calibrate_scaled_peaks(plan, tmp_path, factor, edit=len):
     """Calibrate on a plan's own one-rank job, with a factor on all but the model states."""
     document = json.loads(simulate_one_rank_job(plan))

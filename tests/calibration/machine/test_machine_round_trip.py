@@ -65,6 +65,7 @@ def test_every_gpu_grid_times_attention_at_32k_tokens():
 def test_gpu_outside_the_catalogue_round_trips_eager_plans(h100, tmp_path):
     path = save_machine(h100._replace(catalogue_device=""), tmp_path)
     job = JOBS["eager"] | {"parallelism.recompute": "none"}  # its default depends on the GPU
+    job |= {"training.attention_kernel": "flash-2"}  # the one that this machine has timed
     for length in (2048, 32768):
         measured, built_in = (make_plan(job, gpu, length) for gpu in (path, "h100"))
         # Such a profile has no site layer, so it lacks the losses of a whole step.

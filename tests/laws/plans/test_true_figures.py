@@ -161,7 +161,7 @@ def test_the_table_of_networks_drops_the_least_recently_used_entry():
 
 def test_the_bucket_size_leads_the_assumptions_across_sites():
     line = 'assumed gradient buckets of 26.2 MB on a long link with synchronization.bucket = "1 GB"'
-    assert f"{line}: time -81% (1.20 s)" in read(simulate(TWO_SITES))
+    assert f"{line}: time -80% (1.22 s)" in read(simulate(TWO_SITES))
     assert 'with synchronization.bucket = "1 GB"' in read(
         scale(TWO_SITES, {"sites.latency": ["1 us", "10 ms"]})
     )

@@ -161,7 +161,7 @@ def test_libraries_of_a_recent_pytorch_get_cudnn_on_hopper(library, written):
 @pytest.mark.parametrize(
     ("changes", "alternative"),
     [
-        ({"training.library": "fsdp"}, "cudnn"),
+        ({"training.library": "torchtitan"}, "cudnn"),
         ({"training.library": "deepspeed", "training.master_weights": None}, "cudnn"),
         ({}, "efficient"),
         ({KERNEL: "sdpa"}, "efficient"),

@@ -84,3 +84,19 @@ def test_device_step_and_stage_times_are_mutually_exclusive():
     times |= {f"stage_times.backward_{key}": "1 s" for key in ("input", "weight")}
     with pytest.raises(PlanError, match="also sets compute times"):
         make_plan(**times)
+
+
+@pytest.mark.parametrize("library", [None, "ddp", "hf-ddp-5"])
+def test_one_gpu_takes_the_measured_step_whatever_its_gradient_and_optimizer_kernels(library):
+    training = {"library": library} if library else {"framework": "torch", "precision": "fp32"}
+    plan = {
+        "model": {"name": "gpt2"},
+        "batch": {"global": 1, "micro": 1},
+        "training": training,
+        "device_step": {"time": "60 ms"},
+        "cluster": {"device": "h100", "gpus_per_node": 1},
+    }
+    # This caches other kernels for the same model.
+    simulate({name: table for name, table in plan.items() if name != "device_step"})
+
+    assert simulate(plan).step_time_s == pytest.approx(0.06)

@@ -88,7 +88,8 @@ def test_gpus_without_microbenchmarks_keep_their_calibration_profile():
 @pytest.mark.parametrize(
     ("name", "reference"),
     [
-        ("h200-sxm-141gb", "h200-sxm-141gb"),
+        ("h100-sxm5-80gb", "h100-sxm5-80gb"),
+        ("h200-sxm-141gb", "h100-sxm5-80gb"),
         ("h800-sxm5-80gb", "h100-sxm5-80gb"),
         ("a800-sxm4-80gb", "a100-sxm4-80gb"),
         ("rtx-a6000", "a40"),

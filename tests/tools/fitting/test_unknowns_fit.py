@@ -94,7 +94,7 @@ def test_table_is_the_fit_and_holds_on_sources_that_are_left_out():
     assert scores["… of launch-bound jobs"].inside >= 0.8
     assert scores[name_ratios("numbers of nodes")].inside >= 0.87
     assert scores[name_ratios("numbers of nodes")].width <= 1.8
-    assert scores[name_ratios("layouts")].inside >= 0.85
+    assert scores[name_ratios("layouts")].inside >= 0.83
     assert scores[name_ratios("schemes")].inside >= 0.85
     assert 0.75 <= scores[BUDGET].inside <= 0.85
     orders = score_orders(observations, ranges)

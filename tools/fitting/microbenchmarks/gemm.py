@@ -47,6 +47,13 @@ from tools.fitting.microbenchmarks.published import (
 )
 from tools.fitting.published_tables import CsvRow, read_csv_rows
 
+_SCORED_ONLY = frozenset({"h200-sxm-141gb"})
+"""The H200 takes the rates of the H100, whose processor and power limit it has.
+
+Its own sweep sustains 4 % less, but that is a difference between two machines: the H200 of
+`calibration/gpu_jobs` runs faster than either sweep predicts.
+"""
+
 
 def _gemm_work(m: Any, n: Any, k: Any, operand_bytes: float | None = None) -> KernelWork:
     return gemm_kernel(
@@ -106,7 +113,7 @@ def iter_gemm_problems(folder: Path) -> Iterator[BenchmarkProblem]:
                 setup=BURST_RANGES | HARNESS_RANGES,
                 profile_options={"precision": section},
             )
-        yield problem
+        yield problem._replace(section="", ranges={}) if device_name in _SCORED_ONLY else problem
     block_rows = read_csv_rows(folder / "kernels/block-forward.csv")
     for (device_name,), device_rows in group_rows(block_rows, "device").items():
         if ("bf16", device_name) not in rows_by_dtype_and_device:

@@ -48,6 +48,7 @@ from rehearsal.simulator.planning.model_setup.model_builder import (
 )
 from rehearsal.simulator.planning.sections.model import ModelSection
 from rehearsal.simulator.planning.sections.parallelism import ParallelismSection
+from rehearsal.topologies.hardware import FULL_PRECISIONS
 
 _UNSLOTH_MIN_OFFLOADED_LENGTH = 512
 
@@ -63,8 +64,9 @@ def _may_load_fp32(values: SectionValues) -> bool:
 
 
 def _default_ddp_kernels(values: SectionValues) -> str:
-    """Select the kernels with fp32 residuals and norms, unless the model has 16 bits."""
-    return "huggingface-autocast" if _may_load_fp32(values) else "huggingface"
+    """Select the kernels with fp32 residuals and norms, if autocast runs an fp32 model."""
+    has_autocast = values["training"]["precision"] not in FULL_PRECISIONS
+    return "huggingface-autocast" if has_autocast and _may_load_fp32(values) else "huggingface"
 
 
 def _without_fsdp(value: object, otherwise: object = None) -> Callable[[SectionValues], object]:
@@ -301,7 +303,12 @@ LIBRARIES = (
             "model.attention": transformers_attention,
         },
         # Transformers 4 has one module per expert.
-        traits=Traits(runs_hf_trainer=True, has_small_first_bucket=True, grouped_gemm="loop"),
+        traits=Traits(
+            runs_hf_trainer=True,
+            has_small_first_bucket=True,
+            grouped_gemm="loop",
+            prefers_cudnn_attention=True,
+        ),
         support=DDP_SUPPORT,
         option_names=(TRAINER_OPTIONS,),
         memory_options=_DDP_OPTIONS,

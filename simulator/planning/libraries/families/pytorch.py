@@ -99,6 +99,7 @@ LIBRARIES = (
     Library(
         name="ddp",
         defaults=DDP_DEFAULTS,
+        traits=Traits(prefers_cudnn_attention=True),
         support=replace(
             DDP_SUPPORT,
             features=("context_balanced",),
@@ -117,7 +118,7 @@ LIBRARIES = (
     Library(
         name="fsdp",
         defaults=FSDP_DEFAULTS,
-        traits=Traits(casts_parameters=True),
+        traits=Traits(casts_parameters=True, prefers_cudnn_attention=True),
         support=LibrarySupport(
             version="torch 2.13",
             source="torch/distributed/fsdp/",

@@ -203,7 +203,7 @@ def test_errors_that_two_offers_share_cancel():
     dearer = NORTH.replace(title="Dearer", price=3.0)
 
     same_nodes = search([dearer, NORTH], "cost")
-    other_gpus = search([OLD, NORTH], "cost")
+    other_gpus = search([OLD.replace(price=1.27), NORTH], "cost")
 
     (sure,) = find(same_nodes, "runner-up")
     assert sure.figures["ratio_low"] == sure.figures["ratio_high"] == pytest.approx(3.0 / 2.9)

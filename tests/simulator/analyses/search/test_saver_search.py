@@ -55,8 +55,8 @@ def test_a_layout_that_only_just_fits_with_savers_is_found_and_its_proposal_hold
 
 
 def test_every_output_names_the_saver(found):
-    assert found.ranked[0].measures.step_time_s == pytest.approx(15.7, abs=0.05)
-    assert "in groups of 32, reduce_each = true, at 15.7 s per step" in found.answer
+    assert found.ranked[0].measures.step_time_s == pytest.approx(15.5, abs=0.05)
+    assert "in groups of 32, reduce_each = true, at 15.5 s per step" in found.answer
     assert "the winner needs reduce_each = true to fit safely" in found.answer
     assert Report(found.text()).rows[0]["needs"] == "reduce_each"
     assert found.best.parallelism.reduce_each
@@ -74,7 +74,7 @@ def test_a_layout_has_only_the_savers_that_it_needs(found):
 
 def test_other_kernels_are_proposed_but_not_chosen(found):
     assert all(point.plan.model.kernels != "liger" for point in found.ranked)
-    assert "`--set kernels=liger` would cut the step time by 16 %" in found.answer
+    assert "`--set kernels=liger` would cut the step time by 14 %" in found.answer
     assert found.rows[0]["gain_with_other_dispatcher"] is None
 
 
@@ -87,7 +87,7 @@ def test_the_written_plan_has_the_saver(found, tmp_path):
 
 def test_a_kept_saver_stays_off():
     result = search(PLAN, keep=["reduce_each", "expandable_segments", "fused_loss"])
-    assert result.ranked[0].measures.step_time_s == pytest.approx(19.4, abs=0.05)
+    assert result.ranked[0].measures.step_time_s == pytest.approx(19.1, abs=0.05)
     assert "liger" not in result.text()
     assert "parallelism.reduce_each" in result.to_json()["kept"]
 

@@ -146,7 +146,8 @@ def test_nemo_performance_enables_async_tp_but_plain_nemo_does_not():
         ("nemo", "h200", "cudnn"),
         ("nemo", "a100", "flash-2"),
         ("llm-foundry", "a100", "flash-1"),
-        ("fsdp", "h100", "flash-2"),
+        ("fsdp", "h100", "cudnn"),
+        ("deepspeed", "h100", "flash-2"),
         ("torchtitan", "b200", "cudnn"),
     ],
 )
