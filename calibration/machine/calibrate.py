@@ -35,12 +35,16 @@ from rehearsal.calibration.machine.link_fitting import (
     device_links,
 )
 from rehearsal.calibration.machine.profile_writer import MachineMeasurements, format_machine_profile
+from rehearsal.calibration.machine.sustained_clock import measure_clock_slowdown
 from rehearsal.calibration.machine.timer import BenchmarkTimer
 from rehearsal.calibration.mock_gpu import MOCK_NOTE, is_mock_device
 from rehearsal.calibration.nccl_tests.cluster_inference import match_catalogue_device
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.process.atomic_write import AutosavedFile, back_up
 from rehearsal.simulator.process.child_process import block_termination_signals, run_as_child
+from rehearsal.simulator.profiles.device_file import load_device
+from rehearsal.simulator.profiles.kernel_rates.gemm import is_power_limited
+from rehearsal.topologies.hardware import FULL_PRECISIONS
 from rehearsal.units import Count, Ratio, Seconds, parse_quantity
 
 _KERNEL_SWEEP_TIMEOUT = parse_quantity("1 d", "s")  # other ranks wait this long for rank 0
@@ -199,9 +203,11 @@ class _MachineCalibration:
                     sweep.run(GRIDS[grid])
             if self._nonempty_sweeps():
                 self._complete_device()
-            has_time_left = time.monotonic() < deadline
-            if has_time_left and num_processes == 1 and grid != "toy":
+            # On a GPU, the probes take seconds, and matter more than the last kernels.
+            has_time = device != "cpu" or time.monotonic() < deadline
+            if has_time and self._nonempty_sweeps() and num_processes == 1 and grid != "toy":
                 self._measure_overheads()
+                self._measure_clock()
         except BaseException:  # Ctrl-C or OOM: keep the measured kernels
             if self._nonempty_sweeps():
                 partial_path = self._partial_file.destination(is_complete=False)
@@ -263,6 +269,17 @@ class _MachineCalibration:
             return
         self._machine = self._machine._replace(overhead_constants=constants)
         self._log(f"host times and contention: {len(constants)} constants")
+
+    def _measure_clock(self) -> None:
+        """Measure the clock within a step, if the GPU has one that its power limit lowers."""
+        name = self._machine.catalogue_device
+        dtypes = [dtype for dtype in self._nonempty_sweeps() if dtype not in FULL_PRECISIONS]
+        if not (name and dtypes and is_power_limited(load_device(name))):
+            return
+        get_device(self._machine.device).empty_cache()
+        slowdown = measure_clock_slowdown(self._format_profile(), self._machine.device, dtypes[0])
+        self._machine = self._machine._replace(clock_slowdown=slowdown)
+        self._log(f"kernels at the power limit: site.clock = {slowdown:.2f}")
 
     def _nonempty_sweeps(self) -> dict[str, KernelSweep]:
         return {name: sweep for name, sweep in self._sweeps.items() if sweep.measurements}

@@ -42,6 +42,7 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.step.job import build_job
+from rehearsal.topologies.hardware import FULL_PRECISIONS
 from rehearsal.units import Ratio, Seconds, parse_quantity
 
 ProfileConstants = Mapping[str, float]  # by name, in SI units
@@ -90,7 +91,8 @@ def build_probe_plan(profile: Path, overrides: Mapping[str, Any]) -> Plan:
     plan_sections = {
         "model": _PROBE_MODEL,
         "batch": {"global": 3, "micro": 3},
-        "training": {"precision": "fp32", "optimizer": "momentum"},
+        # Master weights would add two casts per tensor, whose launches are not predicted.
+        "training": {"precision": "fp32", "optimizer": "momentum", "master_weights": False},
         "cluster": {"device": str(profile)},
     }
     return apply_backend_overrides(Plan.from_mapping(plan_sections, overrides))
@@ -116,17 +118,16 @@ def measure_overheads(
         RankError: A rank failed.
     """
     runnable_probes = PROBES if num_ranks > 1 else PROBES[:1]
-    probes = [
-        probe._replace(overrides={**probe.overrides, "training.precision": dtype_name})
-        for probe in runnable_probes
-    ]
+    grad_dtype = "fp32" if dtype_name in FULL_PRECISIONS else dtype_name
+    dtypes = {"training.precision": dtype_name, "training.gradient_precision": grad_dtype}
+    probes = [probe._replace(overrides={**probe.overrides, **dtypes}) for probe in runnable_probes]
     with TemporaryDirectory(prefix="rehearsal-") as folder:
         path = Path(folder, "machine.toml")
         # The probe plans use this machine's profile, still without the constants to fit.
         path.write_text(format_profile({}), encoding="utf-8")
         plans = [resolve_plan(build_probe_plan(path, probe.overrides)) for probe in probes]
         if num_ranks == 1:
-            times = [measure_step(plan, device).wall_time for plan in plans]
+            times = [measure_step(plan, device, num_steps=_NUM_ROUNDS).wall_time for plan in plans]
             return fit_host_times(times, {}, format_profile, probes)
         is_cpu = device == "cpu"
         backend = "gloo" if is_cpu else NCCL_BACKEND

@@ -64,8 +64,7 @@ def iter_optimizer_calls(model: Model, dtype_name: str, device: str) -> Iterator
         parameter.grad = torch.full_like(parameter, 1e-3)
     for name in OPTIMIZERS:
         plan = build_benchmark_plan(dtype_name, {"training.optimizer": name})
-        bytes_accessed = num_params * plan.optimizer.bytes_accessed
-        kernel = memory_kernel("optimizer", bytes_accessed, function=f"{name} optimizer")
+        kernel = plan.optimizer.build_kernel("optimizer", num_params, f"{name} optimizer")
         yield OperatorCall((kernel,), build_update_fn(plan, parameters, device), is_backward=False)
 
 
@@ -104,6 +103,8 @@ class KernelSweep:
     def run(self, grid: BenchmarkGrid) -> None:
         """Benchmark every GEMM, attention, convolution and model of a grid."""
         self.time_copy()  # now, because it may not fit after an OOM
+        # cuBLAS warns if it is the first to need a CUDA context in autograd's thread.
+        torch.ones(1, device=self.timer.device, requires_grad=True).exp().backward()
         with get_device(self.timer.device).tf32(enabled=self.dtype_name == "tf32"):
             # GEMMs first: their times are subtracted from operators that run several kernels.
             self._benchmark_operators("products", self._iter_gemm_replays(grid))

@@ -45,6 +45,7 @@ class MachineMeasurements(NamedTuple):
         memory_overhead: Device memory held by the context and libraries [B].
         overhead_constants: Host times and contention, if measured.
         catalogue_device: The GPU's name in the catalogue; empty if it has none.
+        clock_slowdown: Such a GPU's `site.clock`, if measured.
     """
 
     name: str
@@ -60,6 +61,7 @@ class MachineMeasurements(NamedTuple):
     overhead_constants: Mapping[str, float] | None = None
     catalogue_device: str = ""
     networks: Sequence[Mapping[str, Any]] = ()
+    clock_slowdown: Ratio | None = None
 
 
 def format_machine_profile(machine: MachineMeasurements) -> str:
@@ -103,6 +105,8 @@ def _describe_catalogue_device(machine: MachineMeasurements) -> dict[str, Any]:
         launch_time = constants.pop("host_forward") + constants.pop("host_backward")
         factor = max(launch_time / (base.host_forward + base.host_backward), _MIN_LAUNCH_FACTOR)
         parameters["software.host_launch"] = _round(factor)
+    if machine.clock_slowdown:
+        parameters["site.clock"] = _round(machine.clock_slowdown)
     return {
         "base": device.profile,
         "layers": True,

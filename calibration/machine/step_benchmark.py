@@ -14,6 +14,8 @@ from torch import nn
 
 from rehearsal.calibration.backend.models import build_module, get_loss_function, make_random_batch
 from rehearsal.calibration.backend.parallelism.gradient_reduction import sum_squares
+from rehearsal.calibration.backend.plan_support.attention_choice import find_attention_kernel
+from rehearsal.calibration.backend.plan_support.plan_key_support import apply_backend_overrides
 from rehearsal.calibration.backend.training.batches import as_tuple, cast_inputs
 from rehearsal.calibration.backend.training.local_model import TORCH_DTYPES
 from rehearsal.calibration.backend.training.mixed_precision import LossScaler
@@ -21,7 +23,9 @@ from rehearsal.calibration.backend.training.optimizers import make_optimizer
 from rehearsal.calibration.backend.training.training_task import DROPOUT
 from rehearsal.calibration.devices import get_device
 from rehearsal.calibration.machine.timer import relative_spread
+from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.units import Bytes, Ratio, Seconds
 
 ExecutionMode = Literal["eager", "compiled", "graph"]
@@ -44,6 +48,14 @@ class StepMeasurement(NamedTuple):
     spread: Ratio
     peak_memory: Bytes
     peak_reserved_memory: Bytes | None = None
+
+
+def resolve_as_run(plan: Plan, device: str) -> ResolvedPlan:
+    """Resolve a single-device plan with the software that its steps run on this machine."""
+    plan = apply_backend_overrides(plan)
+    if kernel := find_attention_kernel(resolve_plan(plan), device):
+        plan = plan.replace({"training.attention_kernel": kernel})
+    return resolve_plan(plan)
 
 
 def build_update_fn(

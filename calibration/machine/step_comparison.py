@@ -12,7 +12,6 @@ from typing import Any
 
 import torch
 
-from rehearsal.calibration.backend.plan_support.plan_key_support import apply_backend_overrides
 from rehearsal.calibration.backend.validating.memory_comparison import (
     MemoryComparison,
     compare_allocator_peaks,
@@ -22,11 +21,10 @@ from rehearsal.calibration.machine.single_device_plans import (
     build_single_device_plan,
     format_model_name,
 )
-from rehearsal.calibration.machine.step_benchmark import ExecutionMode, measure_step
+from rehearsal.calibration.machine.step_benchmark import ExecutionMode, measure_step, resolve_as_run
 from rehearsal.calibration.machine.validation_models import STUDIES
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.predict import predict
-from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.profiles.profile import Profile
 from rehearsal.units import Seconds, format_quantity
 
@@ -71,11 +69,10 @@ def iter_step_comparisons(
                 skipped.append(f"{case_label}: skipped, time budget used up")
                 continue
             dtypes = {"precision": precision, "gradient_precision": precision}
-            plan = apply_backend_overrides(
-                build_single_device_plan(model, batch_size, profile, **dtypes)
-            )
+            written = build_single_device_plan(model, batch_size, profile, **dtypes)
+            plan = resolve_as_run(written, device)
             try:
-                yield _compare_step(resolve_plan(plan), format_model_name(model), device, mode)
+                yield _compare_step(plan, format_model_name(model), device, mode)
             except (RuntimeError, torch.OutOfMemoryError) as error:
                 reason = str(error).partition("\n")[0]
                 skipped.append(f"{case_label}: {reason}")

@@ -28,7 +28,9 @@ BenchmarkFn = Callable[[], object]
 _TimeOnce = Callable[[BenchmarkFn, list[object]], tuple[Seconds, Seconds]]
 _MAX_QUEUED_CALLS = 50  # the driver queues about a thousand launches
 _TARGET_BATCH_TIME: Seconds = 5e-3  # for back-to-back calls
-_MAX_LAUNCH_TIME: Seconds = 200e-6  # per call; the GPU sleeps until all are queued
+_FLUSH_LAUNCH_TIME: Seconds = 50e-6
+_LAUNCH_MARGIN: Ratio = 2.0  # the sleep of the GPU over the expected time of the launches
+_MAX_ATTEMPTS = 3  # a call that waits for the GPU is never queued in time
 _MIN_TIME: Seconds = 1e-8  # for a call that launches no kernel
 _MIN_REPETITIONS = 3
 _SPEED_SAMPLE_INTERVAL: Seconds = 20e-3
@@ -140,16 +142,35 @@ def _clock_overhead() -> Seconds:
 
 def _time_on_gpu(device: str, fn: BenchmarkFn, _: list[object]) -> tuple[Seconds, Seconds]:
     """Return a call's GPU time with a cold L2 cache, and its launch time."""
-    single_call_time = _time_queued_calls(device, fn, 1)[0]
+    single_call_time, host_time = _time_calls(device, fn, 1, 0.0)
     num_calls = min(_MAX_QUEUED_CALLS, max(1, round(_TARGET_BATCH_TIME / single_call_time)))
-    time_with_flush, host_time = _time_queued_calls(device, fn, num_calls)
+    time_with_flush, host_time = _time_queued_calls(device, fn, num_calls, host_time)
     # `list` serves as a no-op.
-    flush_time = _time_queued_calls(device, list, num_calls)[0]
+    flush_time = _time_queued_calls(device, list, num_calls, 0.0)[0]
     return max(time_with_flush - flush_time, _MIN_TIME), host_time
 
 
-def _time_queued_calls(device: str, fn: BenchmarkFn, num_calls: int) -> tuple[Seconds, Seconds]:
-    """Return the device and host time per call, with all calls queued in advance."""
+def _time_queued_calls(
+    device: str, fn: BenchmarkFn, num_calls: int, host_time: Seconds
+) -> tuple[Seconds, Seconds]:
+    """Return the device and host time per call, with all calls queued in advance.
+
+    If the GPU woke before the last launch, it may have waited for the host, so the calls are timed
+    again behind a longer sleep. A backward call can take half a millisecond to launch.
+    """
+    device_time = 0.0
+    for _ in range(_MAX_ATTEMPTS):
+        allowed_time = _LAUNCH_MARGIN * host_time + _FLUSH_LAUNCH_TIME
+        device_time, host_time = _time_calls(device, fn, num_calls, allowed_time * num_calls)
+        if host_time + _FLUSH_LAUNCH_TIME / _LAUNCH_MARGIN <= allowed_time:
+            break
+    return device_time, host_time
+
+
+def _time_calls(
+    device: str, fn: BenchmarkFn, num_calls: int, delay: Seconds
+) -> tuple[Seconds, Seconds]:
+    """Return the elapsed time and the host time per call, behind a sleep of the GPU."""
     host_times: list[Seconds] = []
     flush_cache = _cache_flush_buffer(device).zero_
 
@@ -160,7 +181,7 @@ def _time_queued_calls(device: str, fn: BenchmarkFn, num_calls: int) -> tuple[Se
             fn()
             host_times.append(time.perf_counter() - start)
 
-    elapsed = get_device(device).measure_time(launch, delay=_MAX_LAUNCH_TIME * num_calls)
+    elapsed = get_device(device).measure_time(launch, delay=delay)
     return elapsed / num_calls, statistics.fmean(host_times)
 
 

@@ -28,18 +28,28 @@ QkvTensors = tuple[Tensor, Tensor, Tensor]
 """Queries, keys and values, each of shape (batch, heads, tokens, head_dim)."""
 
 
-def apply_rope(heads: Tensor, positions: Tensor, fraction: float = 1.0) -> Tensor:
-    """Apply RoPE to a fraction of each head; the shape is (batch, tokens, heads, head_dim)."""
-    half = round(fraction * (heads.shape[-1] // 2))
-    exponents = torch.arange(half, device=heads.device, dtype=torch.float32) / half
-    angles = positions.float()[:, None] * ROTARY_BASE**-exponents
-    cosine = angles.cos()[:, None, :].to(heads.dtype)
-    sine = angles.sin()[:, None, :].to(heads.dtype)
-    first_half, second_half = heads[..., :half], heads[..., half : 2 * half]
-    parts = [first_half * cosine - second_half * sine, second_half * cosine + first_half * sine]
-    if 2 * half < heads.shape[-1]:
-        parts.append(heads[..., 2 * half :])
-    return torch.cat(parts, dim=-1)
+class Rope:
+    """Rotates the first `width` features of heads of the shape (batch, tokens, heads, head_dim).
+
+    Queries and keys share the angles, and each takes three kernels per pass, as predicted.
+    """
+
+    def __init__(self, positions: Tensor, width: int, dtype: torch.dtype) -> None:
+        half = width // 2
+        exponents = torch.arange(half, device=positions.device, dtype=torch.float32) / half
+        frequencies = ROTARY_BASE**-exponents
+        # The sine is odd, so negative angles give the first half its sign.
+        angles = positions[:, None, None] * torch.cat((-frequencies, frequencies))
+        self._cosine = angles.cos().to(dtype)
+        self._sine = angles.sin().to(dtype)
+
+    def rotate(self, heads: Tensor) -> Tensor:
+        """Return the heads with each feature of the first half paired with one of the second."""
+        width = self._cosine.shape[-1]
+        if width < heads.shape[-1]:
+            rotated, kept = heads.split([width, heads.shape[-1] - width], dim=-1)
+            return torch.cat((self.rotate(rotated), kept), dim=-1)
+        return torch.addcmul(heads * self._cosine, heads.roll(width // 2, -1), self._sine)
 
 
 class QkvLayout(nn.Module):
@@ -56,13 +66,14 @@ class QkvLayout(nn.Module):
         function = self.function
         heads_per_group = function.heads_per_group
         groups = torch.unflatten(qkv, -1, (-1, heads_per_group + 2, function.head_dim))
-        queries = groups[..., :heads_per_group, :].flatten(2, 3)
-        keys = groups[..., heads_per_group, :]
-        values = groups[..., heads_per_group + 1, :]
+        # The backward pass of a split is one kernel, and that of three slices eight.
+        parts = groups.split([heads_per_group, 1, 1], dim=-2)
+        queries, keys, values = (part.flatten(2, 3) for part in parts)
         if function.is_rotary:
-            position_ids = get_position_ids(qkv, self.positions)
-            queries = apply_rope(queries, position_ids, function.rotary_fraction)
-            keys = apply_rope(keys, position_ids, function.rotary_fraction)
+            width = 2 * round(function.rotary_fraction * (function.head_dim // 2))
+            rope = Rope(get_position_ids(qkv, self.positions), width, qkv.dtype)
+            queries = rope.rotate(queries)
+            keys = rope.rotate(keys)
         if heads_per_group > 1:
             keys = keys.repeat_interleave(heads_per_group, dim=2)
             values = values.repeat_interleave(heads_per_group, dim=2)
@@ -83,12 +94,12 @@ class MlaLayout(nn.Module):
         nope_dim = self.function.qk_nope_head_dim
         rope_dim = self.function.qk_rope_head_dim
         v_dim = self.function.v_head_dim
-        position_ids = get_position_ids(queries, self.positions)
+        rope = Rope(get_position_ids(queries, self.positions), rope_dim, queries.dtype)
         query_heads = torch.unflatten(queries, -1, (-1, nope_dim + rope_dim))
         kv_heads = torch.unflatten(keys_values, -1, (-1, nope_dim + v_dim))
-        shared_rope_key = apply_rope(down_projection[..., None, -rope_dim:], position_ids)
+        shared_rope_key = rope.rotate(down_projection[..., None, -rope_dim:])
         shared_rope_key = shared_rope_key.expand(-1, -1, query_heads.shape[2], -1)
-        rope_queries = apply_rope(query_heads[..., nope_dim:], position_ids)
+        rope_queries = rope.rotate(query_heads[..., nope_dim:])
         q = torch.cat((query_heads[..., :nope_dim], rope_queries), dim=-1)
         k = torch.cat((kv_heads[..., :nope_dim], shared_rope_key), dim=-1)
         v = kv_heads[..., nope_dim:]

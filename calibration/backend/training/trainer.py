@@ -150,7 +150,7 @@ def measure_steps(
 
 def _describe_environment(trainer: object, task: TrainingTask, device: Device) -> dict[str, str]:
     environment = describe_environment(device)
-    if isinstance(trainer, Trainer) and (kernel := find_attention_kernel(task)):
+    if isinstance(trainer, Trainer) and (kernel := find_attention_kernel(task.plan, task.device)):
         environment["attention"] = kernel
     return environment
 

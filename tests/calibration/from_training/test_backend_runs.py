@@ -202,6 +202,16 @@ def test_another_job_is_refused_but_the_cluster_may_be_described_later(plan_file
     assert 'device = "h200' in calibration.profile
 
 
+def test_run_of_ranks_that_shared_a_gpu_is_refused(plan_file):
+    validate(plan_file, device="cuda", out="validation.json")
+    path = Path("validation.json")
+    path.write_text(
+        path.read_text("utf-8").replace('"losses": [', '"ranks_per_gpu": 2, "losses": [')
+    )
+    with pytest.raises(PlanError, match="ranks that shared a GPU"):
+        calibrate([(plan_file, path)])
+
+
 def test_validation_of_version_1_is_read_with_its_old_key_names(plan_file):
     Plan.load(plan_file).replace(lora_rank=4).save(plan_file)
     validate(plan_file, device="cuda", out="validation.json")

@@ -111,7 +111,7 @@ def run_plan(worlds, plan, **options):
     reports, build_task = [], partial(runner.build_task, return_parameters=True)
 
     @contextmanager
-    def start_world(plan, _):
+    def start_world(plan, _, **_sharing):
         def run(task, **_):
             results = worlds.run(task, plan.world_size)
             reports.extend(split_logs(results)[0])

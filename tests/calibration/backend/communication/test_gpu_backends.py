@@ -79,9 +79,12 @@ def test_gpus_behind_switches_send_only_what_nccl_lacks_from_python(worlds, sche
 
 def test_ranks_report_the_attention_kernel_only_if_torch_selects_a_named_one():
     llama, mlp = (build_task(build_job(freeze_plan(make_plan(plan)))) for plan in (LLAMA, MLP))
-    assert find_attention_kernel(llama) == ""
+    assert find_attention_kernel(llama.plan, "cpu") == ""
     with mock.patch.object(Device, "attention_kernel", return_value="cudnn"):
-        assert (find_attention_kernel(llama), find_attention_kernel(mlp)) == ("cudnn", "")
+        assert (
+            find_attention_kernel(llama.plan, "cpu"),
+            find_attention_kernel(mlp.plan, "cpu"),
+        ) == ("cudnn", "")
 
 
 def test_prediction_uses_the_attention_kernel_that_ran():

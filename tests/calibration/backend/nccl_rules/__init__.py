@@ -52,11 +52,11 @@ def check_nccl_rules(plan, *, worlds=None, inject_bug=ExitStack, backend="nccl",
             return [result[0] for result in results]
 
     @contextmanager
-    def start_observed_world(plan, options):
+    def start_observed_world(plan, options, **sharing):
         if worlds is not None:
             yield ObservedWorld(partial(worlds.run, world_size=num_processes(plan)))
             return
-        with original_start_world(plan, options) as world:
+        with original_start_world(plan, options, **sharing) as world:
             yield ObservedWorld(world.run)
 
     # DDP rebuilds its buckets in the second step.

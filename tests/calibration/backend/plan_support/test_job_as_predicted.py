@@ -111,10 +111,11 @@ def test_what_a_run_cannot_do_is_listed_and_not_predicted(keys, options, key, us
 
 @pytest.mark.parametrize("device", ["cuda", "cpu"])
 def test_a_collective_benchmark_gets_nccls_settings_or_is_predicted_without(monkeypatch, device):
-    def take_variables(_task, _num_ranks, _options, variables):
+    def take_variables(_task, _num_ranks, _gpus, _options, variables):
         raise InterruptedError(variables)
 
     monkeypatch.setattr(benchmark_runner, "require_torch", lambda: None)
+    monkeypatch.setattr(benchmark_runner, "assign_gpus", lambda *_: [])
     monkeypatch.setattr(benchmark_runner, "_run_on_ranks", take_variables)
     cluster = NODE | {"p2p": False, "backend": "open-mpi"}
     plan = CollectivePlan.from_mapping(

@@ -51,7 +51,7 @@ def shared_ranks(worlds):
     """Make runs use the module's ranks."""
 
     @contextmanager
-    def start_world(plan, _):
+    def start_world(plan, _, **_sharing):
         yield SimpleNamespace(run=lambda task, **_: worlds.run(task, num_processes(plan)))
 
     with mock.patch.object(plan_ranks, "start_world", start_world):

@@ -49,7 +49,7 @@ def use_ranks(worlds, monkeypatch):
 
     def use(inject_bug=ExitStack):
         @contextmanager
-        def start_world(plan, _):
+        def start_world(plan, _, **_sharing):
             size = num_processes(plan)
             yield SimpleNamespace(
                 run=lambda task, **_: worlds.run(partial(run_with_bug, task, inject_bug), size)
