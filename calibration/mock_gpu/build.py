@@ -26,6 +26,7 @@ _FALLBACK_ROOT = Path("/tmp")  # noqa: S108 - the owner of our folder in it is c
 _SOURCE_FOLDER = Path(__file__).parent
 _TORCH_LIBRARIES = ("c10_cuda", "torch_cpu", "torch_cuda", "torch_python")
 _INCLUDE_FOLDERS = ("cu13", "cudnn", "nccl")  # in NVIDIA's wheels
+_HEADER_PACKAGES = "nvidia-cuda-crt nvidia-cuda-cccl"
 _REPLACED_FUNCTION = re.compile(r"\bU ((?:__cuda|cuda|cublas|cudnn|nccl|cupti)\w+)")
 _WORKS_WITHOUT_GPU = re.compile(
     r"(cudnn|cublasLt|nccl)Get(Version|CudartVersion|Property|ErrorString|LastError)$"
@@ -88,14 +89,17 @@ def _locate_packages() -> Path:
 def find_missing_prerequisite() -> str | None:
     """Return what the mock needs and how to install it, or None if it can be built."""
     if not has_torch():
-        return "torch and NVIDIA's headers on Linux: pip install torch nvidia-cuda-crt"
+        return f"torch and NVIDIA's headers on Linux: pip install torch {_HEADER_PACKAGES}"
     headers = _locate_packages() / "nvidia" / "cu13" / "include"
     for is_present, problem in (
         (
             (headers / "cuda_runtime_api.h").exists(),
-            "torch for CUDA 13 on Linux: pip install --force-reinstall torch nvidia-cuda-crt",
+            f"torch for CUDA 13 on Linux: pip install --force-reinstall torch {_HEADER_PACKAGES}",
         ),
-        ((headers / "crt").is_dir(), "NVIDIA's headers: pip install nvidia-cuda-crt"),
+        (
+            (headers / "crt").is_dir() and (headers / "nv").is_dir(),
+            f"NVIDIA's headers: pip install {_HEADER_PACKAGES}",
+        ),
         (shutil.which("cc") and shutil.which("nm"), "cc and nm: install gcc and binutils"),
     ):
         if not is_present:
