@@ -37,13 +37,13 @@ unexport PYTHONDONTWRITEBYTECODE
 # Exported launch scripts read this variable too, and must run in the virtual environment.
 unexport PYTHON
 # The workers already use all cores, and idle BLAS threads spin.
-test gate check test-pinned test-cuda test-oldest costs regenerate: export OMP_NUM_THREADS := 1
+test gate check test-pinned test-cuda test-gpu test-oldest costs regenerate: export OMP_NUM_THREADS := 1
 STARTUP_PATH := $(CURDIR)/tests/startup$(if $(PYTHONPATH),:$(PYTHONPATH))
 test-shard test-cuda costs: export PYTHONPATH := $(STARTUP_PATH)
 
 .DELETE_ON_ERROR:
 .PHONY: demo test gate lint check test-shard test-pinned test-cuda test-oldest test-all test-export
-.PHONY: costs regenerate notebooks browser
+.PHONY: costs regenerate notebooks browser test-gpu
 
 demo: $(LIGHT_STAMP)
 	$(BIN)/simulate plans/llama3-70b-64gpu.toml
@@ -87,6 +87,16 @@ test-cuda: $(VENV)/newest.stamp
 	$(NEWEST_PYTEST) -m 'not mock_gpu' $(TIER) $(PYTEST_ARGS) || status=1; \
 	$(VENV)/newest/bin/python -m rehearsal.calibration.mock_gpu \
 	  $(NEWEST_PYTEST) -m mock_gpu $(TIER) $(PYTEST_ARGS) || status=1; \
+	exit $$status
+
+# On a real GPU. The tests that compare times run alone. Each layout starts up to eight processes,
+# so the number of layouts at once follows the cores.
+GPU_WORKERS ?= $(shell echo $$(( ($$(getconf _NPROCESSORS_ONLN) + 1) / 2 )))
+test-gpu: $(VENV)/dev.stamp
+	@$(BIN)/python -c 'import sys, torch; sys.exit(not torch.cuda.is_available() and "torch finds no GPU")'
+	status=0; \
+	$(BIN)/pytest tests/gpu --ignore tests/gpu/test_gpu_layouts.py $(PYTEST_ARGS) || status=1; \
+	$(BIN)/pytest -n $(GPU_WORKERS) tests/gpu/test_gpu_layouts.py $(PYTEST_ARGS) || status=1; \
 	exit $$status
 
 # The oldest Python and release of each dependency that pyproject.toml allows. These call deprecated

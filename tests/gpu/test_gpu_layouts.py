@@ -4,6 +4,8 @@ Ranks share the GPUs if they outnumber them, so one GPU runs every case with the
 cannot show times, or a fault of NCCL's transports for NVLink and InfiniBand.
 """
 
+import math
+
 import pytest
 
 pytest.importorskip("torch")
@@ -49,12 +51,11 @@ BUSY_LAYOUTS = [
 def check_on_gpu(name, plan):
     comparison = validate_training(name, plan, OPTIONS)
 
-    print(comparison.losses.to_json())  # noqa: T201 - pytest shows it after a failure
     assert "nccl" in comparison.measured.environment["backend"]
     assert comparison.comm_mismatches == []
     is_exact = not find_inexact_feature(freeze_plan(plan))
-    assert comparison.losses.is_equal is (True if is_exact else None)
-    assert all(loss == loss for loss in comparison.measured.losses)  # noqa: PLR0124
+    assert comparison.losses.is_equal is (True if is_exact else None), comparison.losses.to_json()
+    assert not any(map(math.isnan, comparison.measured.losses))
     assert comparison.measured.failures == {}
 
 

@@ -34,5 +34,4 @@ def test_all_reduce_of_nccl_takes_the_predicted_time(topology):
     run = rehearsal.run(PLAN, overrides=overrides, device="cuda", network="emulated", steps=3)
 
     predicted = rehearsal.simulate(PLAN, overrides=overrides).step_time_s
-    print(predicted, run.details.step_times, run.details.changes)  # noqa: T201
     assert predicted == pytest.approx(run.details.step_time_s, rel=0.15)

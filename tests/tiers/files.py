@@ -30,6 +30,7 @@ REAL_RUN_FILES = (
     *find_files(
         "calibration/machine/test_*.py",
         "calibration/one_rank/test_*.py",
+        "gpu/test_*.py",
         "tools/test_*.py",
         "tools/studies/test_*.py",
         "simulator/memory/against_torch/test_*.py",
