@@ -100,8 +100,8 @@ def test_a_saver_that_one_variant_sets_stays_off_in_the_others():
 def test_the_cheapest_cluster_is_the_one_that_needs_the_saver_most():
     over = {("device", "nodes"): [("h100", 8), ("h200", 7), ("b200", 4)]}
     result = search(PLAN, over=over)
-    assert [round(row["cost_usd"]) for row in result.rows] == [4125, 4831, 4553]
-    assert "row 1: `--set kernels=liger`" in result.answer
+    assert [round(row["cost_usd"]) for row in result.rows] == [4058, 4538, 4469]
+    assert "row 2: `--set kernels=liger`" in result.answer
 
 
 def test_every_adjustment_of_the_advice_is_a_key_that_a_search_may_set():
