@@ -143,6 +143,7 @@ class Model:
             `context` parallelism does not apply.
         vision: The images of a sample, if the layers include a vision encoder.
         dequantized_from: The checkpoint's weight format, if the layers omit it by default.
+        is_channels_last: The layout of a captured model's convolutions; None if it is unknown.
     """
 
     name: str
@@ -156,6 +157,7 @@ class Model:
     unsupported_parallelism: Mapping[str, str] = field(default_factory=dict)
     vision: VisionInput | None = None
     dequantized_from: str = ""
+    is_channels_last: bool | None = None
     layer_counts: Counter[Layer] = field(init=False, repr=False)
 
     def __post_init__(self) -> None:

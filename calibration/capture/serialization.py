@@ -6,6 +6,7 @@ import json
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
 from itertools import groupby
+from math import prod
 from typing import Any
 
 import torch
@@ -101,7 +102,12 @@ class TraceSerializer:
             entry = distinct_layers.setdefault(json.dumps(record), (len(distinct_layers), record))
             order.append(entry[0])
         layers = [record for _, record in distinct_layers.values()]
-        return {"order": order, "refusals": self._unsupported_parallelism(), "layers": layers}
+        return {
+            "order": order,
+            "refusals": self._unsupported_parallelism(),
+            "is_channels_last": _is_channels_last(self._trace),
+            "layers": layers,
+        }
 
     def _unsupported_parallelism(self) -> dict[str, str]:
         """Return why each kind of parallelism does not apply, by plan key."""
@@ -400,6 +406,16 @@ def _deduplicate(json_records: Iterable[Json]) -> list[Json]:
             )
         distinct.append(json_record)
     return distinct
+
+
+def _is_channels_last(trace: ModuleTrace) -> bool | None:
+    """Return whether most convolutions write channels-last outputs; None if there are none."""
+    outputs = [call.outputs[0] for call in trace.calls if call.op == "convolution"]
+    # A single channel or pixel is in both layouts at once.
+    feature_maps = [x for x in outputs if min(x.shape[1], prod(x.shape[2:])) > 1]
+    if not feature_maps:
+        return None
+    return 2 * sum(x.stride[1] == 1 for x in feature_maps) > len(feature_maps)
 
 
 def _has_strided_operands(call: TracedCall) -> bool:

@@ -32,6 +32,7 @@ from rehearsal.calibration.backend.private_api.torch_api import (
 from rehearsal.calibration.capture.errors import CaptureError, DataDependentError
 
 aten = torch.ops.aten
+_CHANNELS_LAST_BY_DIM = {4: torch.channels_last, 5: torch.channels_last_3d}
 _MAX_FLOAT_ELEMENTS = 2**16
 _MAX_INT_ELEMENTS = 2**24
 """Elements of the largest tensors whose values are computed."""
@@ -79,10 +80,19 @@ class _TensorLayout(NamedTuple):
 
 
 def to_shape_only(tensor: torch.Tensor, dtype: Any = None) -> ShapeOnly:
-    """Return a contiguous tensor of the same shape, without data."""
+    """Return a dense tensor of the same shape and memory format, without data."""
+    memory_format = _select_memory_format(tensor)
     with DisableTorchDispatch():
-        meta_tensor = torch.empty(tensor.shape, device="meta")
+        meta_tensor = torch.empty(tensor.shape, device="meta", memory_format=memory_format)
     return _TensorLayout(meta_tensor.shape, meta_tensor.stride(), dtype or tensor.dtype).empty()
+
+
+def _select_memory_format(*tensors: torch.Tensor) -> torch.memory_format:
+    """Return channels-last if any of the tensors is, as cuDNN does for a convolution's output."""
+    for tensor in tensors:
+        if tensor.dim() in _CHANNELS_LAST_BY_DIM and tensor.stride(1) == 1 < tensor.stride(-1):
+            return _CHANNELS_LAST_BY_DIM[tensor.dim()]
+    return torch.contiguous_format
 
 
 def iter_tensors(values: Any) -> Iterator[torch.Tensor]:
@@ -262,7 +272,10 @@ def _run_meta_kernel(op: Any, args: Any, kwargs: dict[str, Any], inputs: list[to
     if op is GROUPED_MM_OP:
         offsets = args[2] if len(args) > 2 else kwargs.get("offs")
         return to_layouts(_grouped_mm_meta(args[0], args[1], offsets))
-    return to_layouts(op(*args, **kwargs))
+    result = op(*args, **kwargs)
+    if op is aten.convolution.default:  # its meta kernel does not know the device
+        result = result.contiguous(memory_format=_select_memory_format(*args[:2]))
+    return to_layouts(result)
 
 
 def _grouped_mm_meta(left: Any, right: Any, offsets: Any) -> torch.Tensor:

@@ -4,6 +4,8 @@ For each precision, `layers` lists the distinct layers and `order` their sequenc
 `parameters`, and its `operators` with their `forward` and `backward` calls and `saved` tensors. A
 call's optional `tag` is `pointwise`, `strided` or `reduction`. A size is a number or a polynomial:
 `{"b*s/tp": 4096}` is 4096 x micro-batch size x sequence length / TP size.
+
+Version 2 adds `is_channels_last` to each precision. Without it, the plan's default layout applies.
 """
 
 from __future__ import annotations
@@ -17,7 +19,7 @@ from rehearsal.parsing.integer_parsing import explain_json_error
 from rehearsal.parsing.printable_text import replace_unprintable
 
 CAPTURE_FORMAT_NAME = "rehearsal-capture"
-VERSION = 1
+VERSION = 2
 MAX_FILE_SIZE = "32 MB"
 MAX_LAYERS = 10_000
 MAX_STEPS = 100_000
@@ -48,9 +50,9 @@ def parse_capture(text: str) -> dict[str, Any]:
         reason = explain_json_error(error, text)
         raise ValueError(f"is not valid JSON ({reason}); capture it again") from None
     version = content.get("version") if isinstance(content, dict) else None
-    if version != VERSION:
+    if version not in range(1, VERSION + 1):
         raise ValueError(
-            f"has format version {str(version)[:20]}, but this release reads version"
+            f"has format version {str(version)[:20]}, but this release reads versions 1 to"
             f" {VERSION}; upgrade Rehearsal, or capture the model again"
         )
     if not isinstance(content.get("precisions"), dict) or not content["precisions"]:

@@ -130,6 +130,7 @@ def _build_model(
         "captured",
         tuple(notes),
         unsupported_parallelism={str(key): str(text) for key, text in trace["refusals"].items()},
+        is_channels_last=trace.get("is_channels_last"),
     )
 
 
@@ -291,6 +292,7 @@ class _LayerReader:
                     owns_weight=bool(shapes) or not record["weight_gradient"],
                     split_sizes=split_sizes if len(split_sizes) > 1 else (),
                     is_unfused=True,
+                    is_padded=False,
                     **common_kwargs,
                 )
             ]
@@ -332,6 +334,7 @@ class _LayerReader:
                     bytes_accessed=traffic.bytes_accessed + bytes_accessed,
                     launches=traffic.launches + call.count,
                     elements=traffic.elements + elements.sharded(by_tensor=is_sharded),
+                    serial_elements=traffic.serial_elements + call.serial_elements,
                 )
         return (*calls, *traffic_by_kind.values())
 

@@ -32,7 +32,7 @@ class MemoryTraffic(NamedTuple):
     Fields:
         unmodelled_op: PyTorch's name of the operator, if it has no cost model.
         pattern: The kernels' access pattern, or None if they stream.
-        elements: Counted only with a pattern.
+        elements, serial_elements: Counted only with a pattern.
     """
 
     bytes_accessed: SymbolicSize
@@ -41,6 +41,7 @@ class MemoryTraffic(NamedTuple):
     unmodelled_op: str = ""
     pattern: AccessPattern | None = None
     elements: SymbolicSize = SymbolicSize()
+    serial_elements: SymbolicSize = SymbolicSize()
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -66,11 +67,8 @@ class CapturedCalls:
                 kernels += call.compute_kernels(name, shard, num_shards(self.split, shard))
                 continue
             num_bytes = call.bytes_accessed.evaluate(shard)
-            passes = (
-                (MemoryPass(call.pattern, num_bytes, call.elements.evaluate(shard)),)
-                if call.pattern
-                else ()
-            )
+            counts = (size.evaluate(shard) for size in (call.elements, call.serial_elements))
+            passes = (MemoryPass(call.pattern, num_bytes, *counts),) if call.pattern else ()
             kernels.append(
                 memory_kernel(
                     f"{self.name} {pass_letter}",

@@ -21,7 +21,7 @@ from rehearsal.models.attention_layers.context_parallel import ScoreBlock
 from rehearsal.models.attention_layers.flash_attention import FlashAttention
 from rehearsal.models.captured.file_format import MAX_STEPS
 from rehearsal.models.captured.symbolic_size import ONE, SymbolicSize, size_product
-from rehearsal.models.elementwise.memory_passes import AccessPattern
+from rehearsal.models.elementwise.memory_passes import AccessPattern, MemoryPass
 from rehearsal.models.kernel_work import (
     ConvShape,
     Direction,
@@ -49,11 +49,14 @@ _PATTERN_BY_OPS: tuple[tuple[re.Pattern[str], AccessPattern], ...] = (
     (re.compile(r".*batch_norm.*"), "batch-norm"),
     (re.compile(r"max_pool.*backward"), "pool-backward"),
     (re.compile(r"max_pool.*"), "pool"),
-    (re.compile(r".*(layer|rms|group)_norm_backward"), "norm-backward"),
-    (re.compile(r"native_(layer|group)_norm"), "layer-norm"),
+    (re.compile(r"native_group_norm.*"), "group-norm"),
+    (re.compile(r".*(layer|rms)_norm_backward"), "norm-backward"),
+    (re.compile(r"native_layer_norm"), "layer-norm"),
     (re.compile(r".*rms_norm|mean|amax|amin|var.*|linalg_vector_norm"), "reduction"),
     (re.compile(r"cat|stack|(slice|select)_backward|roll|(native_)?dropout"), "strided"),
 )
+_ONE_SAMPLE = ShardSpec(samples=1)
+_LAYER_NORM_BLOCK = 512  # elements of one load by the block that PyTorch gives to each row
 _SOFTMAX_OPS = re.compile(r"_(safe_|log_)?softmax")
 _STREAMING_OPS = re.compile(
     r".*(_norm|softmax|pool|upsample|embedding|dropout|_loss|entropy|_pad|index|scatter"
@@ -131,7 +134,7 @@ class RecordedCall:
             if ops.fullmatch(self.op):
                 return pattern
         if _SOFTMAX_OPS.fullmatch(self.op):
-            row_length = size_product(self.inputs[0].shape[-1:]).evaluate(ShardSpec(samples=1))
+            row_length = size_product(self.inputs[0].shape[-1:]).evaluate(_ONE_SAMPLE)
             return "softmax" if scores_kernel_kind(round(row_length)) == "scores" else None
         if self.tag == "reduction":  # most sums are bias gradients, over columns, which stream
             return None if self.op == "sum" else "reduction"
@@ -157,7 +160,27 @@ class RecordedCall:
     def elements(self) -> SymbolicSize:
         """Elements of the full-sized operand, summed over the call's repetitions."""
         is_output = self.pattern in {"strided", "pool-backward"}
-        return size_product((self.outputs if is_output else self.inputs)[0].shape) * self.count
+        shape = (self.outputs if is_output else self.inputs)[0].shape
+        if self.pattern == "layer-norm":  # a shorter row leaves threads idle
+            row_length = size_product(self.inputs[-1].shape) if len(self.inputs) > 1 else shape[-1]
+            padding = max(_LAYER_NORM_BLOCK / row_length.evaluate(_ONE_SAMPLE), 1.0)
+            return size_product(shape) * self.count * padding
+        return size_product(shape) * self.count
+
+    @property
+    def serial_elements(self) -> SymbolicSize:
+        """What one thread block reads of a batch or group norm, summed over the repetitions."""
+        if self.pattern not in {"batch-norm", "group-norm"}:
+            return SymbolicSize()
+        samples, channels, *image = self.inputs[0].shape
+        pixels = size_product(image) * self.count
+        is_backward = self.op.endswith("backward")
+        if self.pattern == "batch-norm":  # in backward, that block also writes the gradient
+            return pixels * samples * (2 if is_backward else 1)
+        if is_backward:  # a block for each channel of each sample
+            return pixels
+        num_groups = self.outputs[1].shape[1].evaluate(_ONE_SAMPLE)  # the shape of the means
+        return pixels * channels * (1 / num_groups)
 
     @property
     def bytes_accessed(self) -> SymbolicSize:
@@ -178,8 +201,8 @@ class RecordedCall:
             read_bytes += [*read_bytes, written_bytes]
         elif self.op == "_log_softmax" and self.pattern == "softmax":
             read_bytes *= 3  # for the maximum, the sum and the result
-        elif self.pattern == "batch-norm":  # once for the statistics and once for the result
-            read_bytes *= 2
+        elif self.pattern in {"batch-norm", "group-norm"}:
+            read_bytes *= 2  # once for the statistics and once for the result
         elif self.pattern == "norm-backward":  # again for the weight gradient
             read_bytes += read_bytes[:2]
         elif self.op in {"copy_", "nll_loss_backward"}:
@@ -191,7 +214,7 @@ class RecordedCall:
     ) -> tuple[KernelWork, ...]:
         """Return one GPU's kernels for a recorded GEMM, convolution, attention or RNN call."""
         shapes = [[_evaluate_dim(dim, shard) for dim in operand.shape] for operand in self.inputs]
-        num_repeats = self.count.evaluate(ShardSpec(samples=1))
+        num_repeats = self.count.evaluate(_ONE_SAMPLE)
         # A loop with a fixed trip count runs small kernels in sequence, not one large kernel.
         if self.count.is_constant and 1 < num_repeats <= MAX_STEPS and num_repeats.is_integer():
             kernels = replace(self, count=ONE).compute_kernels(name, shard, num_shards)
@@ -276,7 +299,7 @@ class RecordedCall:
             input_elements=prod(input_shape[1:]),
             dtype_bytes=shard.dtype_bytes,
         )
-        return tuple(
+        kernels = tuple(
             KernelWork(
                 f"{name} {direction}",
                 "matrix",
@@ -289,6 +312,18 @@ class RecordedCall:
             )
             for direction in directions
         )
+        has_bias = len(shapes) > 2 if output_mask is None else output_mask[2]
+        if not has_bias:
+            return kernels
+
+        # PyTorch adds the bias, and sums its gradient, in a kernel of its own.
+        biased_shape = input_shape if self.options.get("transposed") else output_shape
+        num_outputs = samples * prod(biased_shape[1:])
+        output_bytes = shard.dtype_bytes * num_outputs
+        if output_mask is not None:
+            return (*kernels, memory_kernel(f"{name} bias", output_bytes))
+        addition = MemoryPass("strided", 2 * output_bytes, num_outputs)
+        return (*kernels, memory_kernel(f"{name} bias", 2 * output_bytes, passes=(addition,)))
 
     def _rnn_kernels(
         self, name: str, shard: ShardSpec, shapes: list[list[float]]

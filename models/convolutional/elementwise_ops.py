@@ -86,6 +86,7 @@ def build_batch_norm(name: str, feature_map: FeatureMapShape) -> Elementwise:
     input. Backward reads the input and gradient twice and writes once.
     """
     elements = feature_map.elements
+    pixels = elements / feature_map.channels
     return Elementwise(
         name,
         forward_bytes=6.0 * elements,
@@ -95,8 +96,8 @@ def build_batch_norm(name: str, feature_map: FeatureMapShape) -> Elementwise:
         kind="maps",
         function=Normalisation("batch", feature_map.channels),
         passes=(
-            (MemoryPass("batch-norm", 6.0 * elements, elements),),
-            (MemoryPass("batch-norm", 10.0 * elements, elements),),
+            (MemoryPass("batch-norm", 6.0 * elements, elements, pixels),),
+            (MemoryPass("batch-norm", 10.0 * elements, elements, 2 * pixels),),
         ),
     )
 

@@ -22,6 +22,7 @@ AccessPattern = Literal[
     "softmax",
     "fused-loss",
     "batch-norm",
+    "group-norm",
     "pool",
     "pool-backward",
     "average-pool",
@@ -44,6 +45,7 @@ AccessPattern = Literal[
     softmax: A softmax over rows too long for one warp.
     fused-loss: Either pass of a cross-entropy that reads the logits in 16 bits.
     batch-norm: Either pass of the batch norm that PyTorch selects.
+    group-norm: Either pass of PyTorch's group norm.
     pool, pool-backward: PyTorch's max pooling, per input element.
     average-pool: Either pass of PyTorch's average pooling, per element of each window.
     multi-tensor: PyTorch's foreach and fused optimizers, per element that they read or write.
@@ -56,11 +58,17 @@ AccessPattern = Literal[
 
 
 class MemoryPass(NamedTuple):
-    """One kernel's pass over `elements`, and the bytes that it reads and writes."""
+    """One kernel's pass over `elements`, and the bytes that it reads and writes.
+
+    Fields:
+        serial_elements: What one thread block reads, if each reduces a whole channel or group of
+            channels-first feature maps. With few channels, most SMs are idle meanwhile.
+    """
 
     pattern: AccessPattern
     bytes_accessed: float
     elements: float = 1.0
+    serial_elements: float = 0.0
 
 
 MemoryPasses = tuple[MemoryPass, ...]
@@ -74,6 +82,6 @@ def build_passes(pattern: AccessPattern, *bytes_per_element: float) -> MemoryPas
 def scale_passes(passes: MemoryPasses, count: float, dtype_scale: float = 1.0) -> MemoryPasses:
     """Return the passes over `count` times as many elements, each `dtype_scale` times as wide."""
     return tuple(
-        MemoryPass(pattern, num_bytes * count * dtype_scale, elements * count)
-        for pattern, num_bytes, elements in passes
+        MemoryPass(pattern, num_bytes * count * dtype_scale, elements * count, serial * count)
+        for pattern, num_bytes, elements, serial in passes
     )

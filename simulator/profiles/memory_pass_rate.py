@@ -14,8 +14,10 @@ class MemoryPassRate(NamedTuple):
         efficiency: Fraction of the memory bandwidth that it can reach.
         cycles: Clock cycles of one SM per element. This limit does not rise with the bandwidth.
         is_16_bit_only: Whether a faster kernel runs in fp32.
+        serial_cycles: Further clock cycles for each of a pass's `serial_elements`.
     """
 
     efficiency: Ratio = 1.0
     cycles: Count = 0.0
     is_16_bit_only: bool = False
+    serial_cycles: Count = 0.0

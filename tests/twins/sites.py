@@ -119,7 +119,8 @@ class Site:
 
     def _slow_down_pass(self, rate):
         slowdown = self.slowdown
-        return rate._replace(efficiency=rate.efficiency / slowdown, cycles=rate.cycles * slowdown)
+        cycles = {name: getattr(rate, name) * slowdown for name in ("cycles", "serial_cycles")}
+        return rate._replace(efficiency=rate.efficiency / slowdown, **cycles)
 
     def _slow_down_link(self, link):
         return replace(link, bandwidth=link.bandwidth / self.slowdown)

@@ -56,8 +56,11 @@ _MIOPEN_TRANSPOSE_EFFICIENCY: Ratio = 0.5
 _MIOPEN_DEPTHWISE_EFFICIENCY = {"forward": 0.013, "input": 0.0067, "weight": 0.0015}
 
 # The same for cuDNN's channels-last kernels, from the 7 x 7 filters of ConvNeXt on an H200
-# (`calibration/gpu_jobs`). Channels-first kernels are slower still.
+# (`calibration/gpu_jobs`).
 _CUDNN_DEPTHWISE_EFFICIENCY = {"forward": 0.24, "input": 0.12, "weight": 0.34}
+
+# The same for PyTorch's own channels-first kernels, from the 3 x 3 filters of MobileNet v2 there.
+_NATIVE_DEPTHWISE_EFFICIENCY = {"forward": 0.037, "input": 0.019, "weight": 0.02}
 
 
 def _cuda_core_conv_time(kernel: KernelWork, shape: ConvShape, rates: ConvRates) -> Seconds:
@@ -348,8 +351,12 @@ def estimate_direct(
 ) -> Iterator[ConvEstimate]:
     """Yield the estimate for a direct convolution, which sums over the filter taps."""
     rate = rates.fp32_rate
-    if not rates.has_depthwise_kernels:
+    if rates.is_miopen and not rates.has_depthwise_kernels:
         rate = rate * _MIOPEN_DEPTHWISE_EFFICIENCY[shape.direction]
+    elif shape.is_depthwise and not rates.has_depthwise_kernels:
+        rate = rate * _NATIVE_DEPTHWISE_EFFICIENCY[shape.direction]
+        if shape.direction == "input":  # each input's thread tries all taps, whatever the stride
+            rate = rate / shape.stride**2
     elif shape.is_depthwise and not rates.is_miopen:
         rate = rate * _CUDNN_DEPTHWISE_EFFICIENCY[shape.direction]
     time = roofline_time(kernel.flop, kernel.bytes_accessed, rate=rate, bandwidth=rates.bandwidth)

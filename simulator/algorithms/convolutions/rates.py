@@ -53,7 +53,7 @@ class ConvRates(NamedTuple):
         tiles_per_sm: Tiles that an SM computes at once: two on a P100 in fp16.
         has_few_channel_kernels: Whether tensor cores also handle inputs like RGB images.
         is_miopen: Whether the library is AMD's MIOpen rather than cuDNN.
-        has_depthwise_kernels: False for MIOpen on channels-first feature maps.
+        has_depthwise_kernels: False on channels-first feature maps, which get reference kernels.
     """
 
     num_sms: Count

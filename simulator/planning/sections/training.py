@@ -301,8 +301,9 @@ class TrainingSection(Section):
     channels_last: bool | None = Field(
         default=None,
         description="Whether activations use the channels-last (NHWC) layout. If false, each Tensor"
-        " Core convolution pays for layout conversions. Default: true except in tf32. PyTorch uses"
-        " this layout only on request, and did not before 2020.",
+        " Core convolution pays for layout conversions. Default: as a captured module has them, and"
+        " otherwise true except in tf32. PyTorch uses this layout only on request, and did not"
+        " before 2020.",
         examples=[False],
     )
     precision_aware_optimizer: bool = Field(

@@ -35,10 +35,13 @@ def build_cost_model(plan: ResolvedPlan) -> CostModel:
     elif plan.training.launch_blocking:
         profile = with_blocking_launch(profile)
     is_eager = plan.model.kernels in {None, "eager"}
+    is_channels_last = plan.training.channels_last
+    if is_channels_last is None:
+        is_channels_last = plan.built_model.is_channels_last
     profile = override_profile(
         profile,
         convolutions=conv_algorithms,
-        has_channels_last=plan.training.channels_last,
+        has_channels_last=is_channels_last,
         has_image_kernels=plan.model.kernels != "compiled",
         maps_host=profile.maps_host if is_eager else 1.0,
         sustained_efficiency=_sustained_efficiency(plan, profile),

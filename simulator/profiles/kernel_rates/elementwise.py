@@ -26,6 +26,11 @@ STREAMING_SECTION = "elementwise"
 PATTERN_PREFIX = "elementwise-"
 _OLDER_NVIDIA_ARCHS = frozenset({"volta", "turing"})
 """PyTorch runs the same kernels on these, although their GEMMs were not measured."""
+_BLOCK_CYCLES = 1.6
+"""A block of 512 threads that reduces a channel waits for each load, and takes 0.8 ns per element.
+
+Source: batch and group norms with 16 to 256 blocks on H200 (`calibration/gpu_jobs`).
+"""
 _SINGLE_SOURCE_RATES = {
     # B200 (MooreThreads/SimuMax @4dcaae5, `permute_fwd`).
     "permute": MemoryPassRate(efficiency=0.5),
@@ -44,9 +49,11 @@ _SINGLE_SOURCE_RATES = {
     "multi-tensor": MemoryPassRate(efficiency=0.74, cycles=0.197),
     # Inception v3's 3 x 3 windows take 24 ps per output in forward and 35 in backward (the same).
     "average-pool": MemoryPassRate(cycles=0.85),
+    # Apart from their reductions, the passes of a 3-D U-Net take 3 and 5 ps per element (the same).
+    "group-norm": MemoryPassRate(cycles=1.0, serial_cycles=_BLOCK_CYCLES),
 }
 """Rates that each rest on the timings of one source, and apply to all GPUs."""
-_NATIVE_BATCH_NORM = MemoryPassRate(cycles=1.2)
+_NATIVE_BATCH_NORM = MemoryPassRate(cycles=1.2, serial_cycles=_BLOCK_CYCLES)
 """PyTorch's own channels-last kernels take 3.7 to 5.8 ps per element and pass (the same)."""
 
 

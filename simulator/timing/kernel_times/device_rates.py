@@ -163,5 +163,5 @@ class DeviceRates:
             has_few_channel_kernels=uses_cuda_cores or has_image_kernels or is_miopen,
             is_volta_or_turing=not uses_cuda_cores and is_first_generation,
             is_miopen=is_miopen,
-            has_depthwise_kernels=is_channels_last or not is_miopen,
+            has_depthwise_kernels=is_channels_last,
         )

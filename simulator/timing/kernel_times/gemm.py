@@ -105,7 +105,7 @@ def is_unaligned_bmm(kernel: KernelWork) -> bool:
     Source: NVIDIA/cutlass, issue 75 (tensor-core kernels load 128 aligned bits).
 
     Limits: single GEMMs are exempt, because it is not known which of their dimensions is a row.
-    Only a language model's head says so, in `KernelWork.row_bytes`.
+    Only a language model's head and captured layers say so, in `KernelWork.row_bytes`.
     """
     has_unaligned_columns = kernel.columns % _ALIGNMENT_ELEMENTS != 0
     has_unaligned_inner = kernel.inner % _ALIGNMENT_ELEMENTS != 0

@@ -45,6 +45,7 @@ def _excess_time(
     """Return how much longer a pass takes than streaming its bytes.
 
     T = max(bytes / (efficiency · bandwidth), elements · cycles / (SMs · clock))
+        + serial elements · serial cycles / clock
     """
     device = device_rates.device
     rate = device_rates.profile.memory_passes.get(memory_pass.pattern)
@@ -54,4 +55,9 @@ def _excess_time(
         memory_time(memory_pass.bytes_accessed, rate.efficiency * device.memory_bandwidth),
         memory_pass.elements * rate.cycles / device_rates.sm_cycle_rate,
     )
+    # Channels-last batch norms divide each channel among many blocks. A group norm has no such
+    # kernel, and converts its input.
+    if memory_pass.pattern == "group-norm" or not device_rates.is_channels_last:
+        clock_rate = device_rates.sm_cycle_rate / device_rates.num_sms
+        time = time + memory_pass.serial_elements * rate.serial_cycles / clock_rate
     return maximum(time - memory_time(memory_pass.bytes_accessed, streaming_bandwidth), 0.0)

@@ -254,7 +254,7 @@ def test_invalid_build_function_raises_capture_error(build, message):
 @pytest.mark.parametrize(
     ("corrupt", "message"),
     [
-        (lambda content: content.update(version=2), "format version 2, but this release reads"),
+        (lambda content: content.update(version=3), "format version 3, but this release reads"),
         (lambda content: content.pop("precisions"), r"is damaged \(precisions holds no trace\)"),
         (lambda content: content["precisions"]["bf16"].update(order=[0] * 20_000), "damaged"),
         (

@@ -24,7 +24,7 @@ MEDIAN_LIMITS = {
     "compiled": 0.1,
     "near-oom": 0.04,
     "cnn": 0.13,
-    "captured": 0.15,
+    "captured": 0.08,
 }
 
 
@@ -66,6 +66,8 @@ def test_step_times_and_peaks_are_within_their_limits(score):
         ("bert-base-64x512-amp-fp16", "gemm", ("::mm", "addmm"), 0.1),
         ("resnext50-32x4d-256-bf16-nhwc", "batch_norm", ("batch_norm",), 0.15),
         ("inception-v3-no-aux-128-bf16-nhwc", "pooling", ("pool",), 0.2),
+        ("mobilenet-v2-256-bf16", "convolution", ("conv",), 0.1),  # depthwise, channels-first
+        ("whisper-small-32-bf16", "gemm", ("::mm", "addmm"), 0.1),  # captured, an odd vocabulary
     ],
 )
 def test_class_of_kernels_takes_its_measured_time(
@@ -87,6 +89,13 @@ def test_compiling_changes_the_gemms_as_measured(results, name):
         return kernel_class_times(simulate(build_plan(JOBS[job_id])).job)["gemm"] / measured
 
     assert compare_gemms(f"{name}-compiled") / compare_gemms(name) == pytest.approx(1, abs=0.02)
+
+
+@pytest.mark.parametrize("name", ["mobilenet-v2-256-bf16", "unet-3d-2-bf16"])
+def test_norms_over_few_channels_or_groups_leave_most_sms_idle(results, name):
+    step_time = simulate(build_plan(JOBS[name])).step_time_s
+
+    assert step_time == pytest.approx(results[name]["step_time_s"], rel=0.1)
 
 
 @pytest.mark.parametrize("name", ["phi2-4x2048", "gpt2-8x1024-amp-fp32"])
