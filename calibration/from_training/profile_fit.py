@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from itertools import count
-from math import isclose
+from math import inf, isclose
 from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
@@ -33,10 +33,12 @@ from rehearsal.calibration.from_training.profile_writer import (
 )
 from rehearsal.calibration.from_training.run_settings import merge_settings, predict_setting_effects
 from rehearsal.calibration.from_training.site_fit import SiteFit, SiteProblem
+from rehearsal.calibration.from_training.stored_causes import list_stored_causes
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.hardware.node_devices import has_mixed_devices
 from rehearsal.simulator.planning.import_guesses import LINK_KEY
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.prediction.job_factors import WAITS, find_link_rate
 from rehearsal.simulator.prediction.job_identity import job_settings
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.stored_measurements import (
@@ -203,7 +205,8 @@ def _fit(drafts: _Drafts) -> ProfileFit:
         timed = _with_factor(marked, fitted, drafts.records)
         records.append(with_other_readings(timed, fitted.plan))
     drafts.records = records
-    calibration = drafts.build_record(site)
+    causes = list_stored_causes(before, after, site.slowdowns)
+    calibration = drafts.build_record(site).with_derived(causes=causes)
     text = format_calibrated_profile(drafts.plan, calibration, memory.constants)
     return ProfileFit(text, calibration, site, memory, before, after, drafts.records)
 
@@ -277,7 +280,14 @@ def _with_factor(
         target = median(each.step_time_s for each in list_repeats(record, records))
         if not isclose(target, time, rel_tol=_SAME_TIME):
             factor = _round(target / time)
-    return record.model_copy(update={"factor": factor, "fitted_time_s": _round(factor * time)})
+    fields: dict[str, Any] = {"factor": factor, "fitted_time_s": _round(factor * time)}
+    if factor != 1:
+        plan = run.plan
+        breakdown = run.prediction.breakdown
+        rate = find_link_rate(plan, plan.built_cluster, plan.profile)
+        fields["lacks"] = [part for part in WAITS if not getattr(breakdown, part)]
+        fields["link_rate"] = _round(rate) if plan.world_size > 1 and rate < inf else None
+    return record.model_copy(update=fields)
 
 
 def list_repeats(
@@ -297,6 +307,8 @@ def _without_fit(record: StoredMeasurement) -> StoredMeasurement:
     network = record.network and without_rate(record.network)
     fields: dict[str, Any] = {
         "factor": 1.0,
+        "lacks": [],
+        "link_rate": None,
         "fitted_time_s": None,
         "other_readings": [],
         "network": network,

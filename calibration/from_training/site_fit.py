@@ -6,6 +6,9 @@ the others are nearly as predicted, as with a network on the wrong interface or 
 loader. The fit solves each such *hypothesis*, and averages them by how well they explain the runs.
 Unlike the best of them, that mean moves smoothly from "noise" to "a slow network". The offsets are
 not stored: they keep the components from learning what only one job has shown.
+
+If the step times of one job are all that is known, the components take what a usual site may have,
+and the offset only the rest. A slower run therefore never gives a faster site.
 """
 
 from __future__ import annotations
@@ -56,6 +59,8 @@ _MIN_WEIGHT = 0.01
 _MIN_LOCAL_SHARE = 0.05
 _JOB_DEVIATION = 0.07
 _RUN_DEVIATION = 0.02  # beside the noise, since each run gets other nodes
+_MAX_USUAL_ERROR = log(1.25)  # most sites are within it
+_MAX_ERROR_WITHOUT_LINKS = log(1.5)  # beyond it, the network is the commonest cause
 _FREE_DEVIATION = 30.0
 _MAX_OFFSET = 30.0  # beyond any mistake in a unit, which the components would otherwise take
 _MAX_WIDTH = 1.0
@@ -151,6 +156,9 @@ class SiteProblem:
             share = _HEALTHY_SHARE if is_open_link else 1.0
             deviations.append((share * component.fast, share * component.slow))
             bounds.append(component.bounds)
+        self._reaches_far = reaches_far
+        has_one_job = len(_group_jobs(runs)) == 1 and not any(run.record.is_trusted for run in runs)
+        self._is_one_job = has_one_job and bool(self._is_step.all())
         columns = []
         owners = np.array([index for index, run in enumerate(runs) for _ in run.names])
         local_shares = self._find_local_shares()
@@ -189,8 +197,10 @@ class SiteProblem:
         hypotheses = self._list_hypotheses()
         weights = _weigh(hypotheses)
         likely = weights > _MIN_WEIGHT
-        refined = [self._refine(each) for each in compress(hypotheses, likely)]
+        refined = [self._refine(self._limit_site(each)) for each in compress(hypotheses, likely)]
         values = np.average(refined, axis=0, weights=weights[likely])
+        if not self._reaches_far:
+            values = self._share_with_network(values)
 
         # What is far off is uncertain by as much, so a job with a large offset shows little.
         components = self._curves.components
@@ -224,6 +234,38 @@ class SiteProblem:
             centers = weights @ np.array([each.far_values for each in hypotheses])
             prior = prior._replace(centers=centers)
         return hypotheses
+
+    def _limit_site(self, hypothesis: _Hypothesis) -> _Hypothesis:
+        """Give a lone job's offset what all its runs have beyond a usual site, and no more."""
+        job = len(self._curves.components)
+        is_far = hypothesis.far_values != 0
+        if not self._is_one_job or is_far[:job].any():
+            return hypothesis
+        # The error nearest to 0, or 0 if some runs are too slow and others too fast.
+        common = np.clip(0.0, self._errors.min(), self._errors.max())
+        centers = self._prior.centers.copy()
+        centers[job] = common - np.clip(common, -_MAX_USUAL_ERROR, _MAX_USUAL_ERROR)
+        is_far[job] = False
+        fast = np.where(is_far, _FREE_DEVIATION, self._prior.fast)
+        slow = np.where(is_far, _FREE_DEVIATION, self._prior.slow)
+        prior = _Prior(centers, fast, slow)
+        return _Hypothesis(prior, self._solve(prior, self._errors))
+
+    def _share_with_network(self, values: FloatArray) -> FloatArray:
+        """Slow the network of a lone run as much as that run is beyond any healthy site.
+
+        A network that the run hides would need far more to explain it. That would ruin the jobs
+        which wait for it, should the cause be another.
+        """
+        components = self._curves.components
+        is_network = [component.name in (*NETWORKS, "wan") for component in components]
+        excess = np.median(self._errors) - _MAX_ERROR_WITHOUT_LINKS
+        if excess <= 0 or not any(is_network):
+            return values
+        count = len(components)
+        changes = (values[:count] + excess * np.array(is_network)).clip(*self._bounds[:, :count])
+        gain = self._curves.simulate(changes) - self._curves.simulate(values[:count])
+        return np.r_[changes, values[count] - gain.mean(), values[count + 1 :]]
 
     def _refine(self, hypothesis: _Hypothesis) -> FloatArray:
         """Return a hypothesis's values, corrected for the error of the curves."""
@@ -290,13 +332,18 @@ class SiteProblem:
         return list(slopes[self._is_step].tolist())
 
 
-def _iter_offsets(runs: Sequence[MeasuredTimes]) -> Iterator[tuple[list[int], float, _Tail]]:
-    """Yield the runs of each offset, its deviation and its tail. A trusted run has none."""
+def _group_jobs(runs: Sequence[MeasuredTimes]) -> list[list[int]]:
+    """Return the indices of each job's runs, without the trusted ones."""
     jobs: dict[object, list[int]] = {}
     for index, run in enumerate(runs):
         if not run.record.is_trusted:
             jobs.setdefault(describe_job(run.record.sizes, run.record.settings), []).append(index)
-    for indices in jobs.values():
+    return list(jobs.values())
+
+
+def _iter_offsets(runs: Sequence[MeasuredTimes]) -> Iterator[tuple[list[int], float, _Tail]]:
+    """Yield the runs of each offset, its deviation and its tail. A trusted run has none."""
+    for indices in _group_jobs(runs):
         yield indices, _JOB_DEVIATION, _JOB_TAIL
         if indices[1:]:
             yield from (([index], _RUN_DEVIATION, _RUN_TAIL) for index in indices)

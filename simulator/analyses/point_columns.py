@@ -185,13 +185,6 @@ HAS_MEASURED_RATES = metric_column("has_measured_rates")
 RELATIVE_ERROR = metric_column(
     None, "std. error", _get_relative_error, format=_format_percent, is_optional=True, priority=16
 )
-RESCALED_STEP = metric_column(
-    "rescaled_step_time_s",
-    "rescaled step",
-    format=format_seconds,
-    is_optional=True,
-    role="answer",
-)
 _WORKER_COLUMNS = (
     metric_column(
         "fast_workers_step_share", get=lambda row: row.imbalance and row.imbalance.step_share
@@ -290,7 +283,6 @@ def list_speed_columns(
     has_one_size = len({point.devices for point in points} - {None}) == 1
     return [
         STEP_TIME,
-        RESCALED_STEP,
         STANDARD_ERROR,
         RELATIVE_ERROR,
         metric_column("interval_low_s", get=lambda metrics: metrics.interval_s[0]),

@@ -1,19 +1,26 @@
-"""Find the factor that only the job of a calibration run gets.
+"""Carry what a profile's parameters leave of its runs over to a plan.
 
-A fit changes the site's parameters only as far as the runs show them. What remains of a run, such
-as a stalled data loader, recurs in its own job.
+That rest has a cause, even if the runs cannot tell which. The cause stays when the layout or the
+size changes, fades as the model and the software become others, and goes away with the part that
+it may slow.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from math import exp, log, log2
-from statistics import fmean
-from typing import Any
+from dataclasses import asdict, replace
+from math import hypot, inf, log, prod
+from typing import NamedTuple
 
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.variants import COUNT_KEYS
-from rehearsal.simulator.prediction.job_identity import SCALES, is_job_of, job_sizes
+from rehearsal.simulator.prediction.job_identity import (
+    SCALES,
+    job_settings,
+    job_sizes,
+    list_differences,
+)
+from rehearsal.simulator.prediction.results.step_breakdown import Breakdown
 from rehearsal.simulator.prediction.stored_plans import (
     JobValues,
     describe_measured_plan,
@@ -21,16 +28,46 @@ from rehearsal.simulator.prediction.stored_plans import (
     select_reading,
 )
 from rehearsal.simulator.profiles.calibration_record import StoredMeasurement
-from rehearsal.units import Ratio
+from rehearsal.simulator.profiles.profile import Profile
+from rehearsal.simulator.timing.connection_and_host_limits import node_bandwidth
+from rehearsal.simulator.timing.effective_link_rates import nic_bandwidth
+from rehearsal.topologies.hardware import Cluster
+from rehearsal.units import BytesPerSecond, Ratio
 
 LARGE_FACTOR: Ratio = 1.15
 """A larger factor has a cause of its own, and is not just noise and the model's error."""
 
+WAITS = ("exposed_communication_s", "cpu_optimizer_s", "host_copies_s", "data_loading_s")
+"""The parts of a `Breakdown` that a run may lack, and then says nothing about."""
+
 _SCALE_KEYS = frozenset({*COUNT_KEYS, "batch.global", "parallelism.data"})
+_OTHER_JOB_WEIGHT = 4.0  # a doubling of the model or the layout, in doublings of the scale
+# A search changes the layout, so it must not be able to leave a measurement behind.
+_WORKLOAD_SIZES = ("parameters", "sequence_length")
+_LAYOUT_SETTINGS = ("zero", "recompute")
+_HALF_DISTANCE = 3.0  # in doublings; chosen with `benchmarks.public_jobs.two_runs --one-run`
 
 
-def weigh_own_runs(plan: ResolvedPlan) -> list[tuple[StoredMeasurement, float]]:
-    """Return the runs of a plan's job that time its whole step, the nearest first, with weights.
+class WeightedRun(NamedTuple):
+    """A run of a profile, and how much of its factor a plan gets.
+
+    Fields:
+        weight: Its share among the profile's runs.
+        similarity: From 1 for the same model and software, to 0 for wholly different ones.
+    """
+
+    run: StoredMeasurement
+    weight: Ratio
+    similarity: Ratio
+
+
+def is_large_factor(factor: Ratio) -> bool:
+    """Return whether a factor on a step time is so far from 1 that reports must state it."""
+    return abs(log(factor)) > log(LARGE_FACTOR)
+
+
+def weigh_runs(plan: ResolvedPlan) -> list[WeightedRun]:
+    """Return the runs whose factors apply to a plan, the nearest first.
 
     A run of this very plan has all the weight. A size beyond those of the runs counts as the
     nearest of them, since what is left of the largest run mostly recurs on more nodes.
@@ -38,46 +75,94 @@ def weigh_own_runs(plan: ResolvedPlan) -> list[tuple[StoredMeasurement, float]]:
     calibration = plan.profile.calibration
     if calibration is None:
         return []
+    sizes = job_sizes(plan)
+    settings = job_settings(plan)
     runs = calibration.rl_runs if plan.source.rollout else calibration.runs
     runs = [select_reading(plan.source, run) for run in runs if not run.skip_reason]
-    runs = [run for run in runs if run.is_whole_step and is_job_of(plan, run)]
-    if len(runs) < 2:
-        return [(run, 1.0) for run in runs]
-    values = describe_plan(plan.source)
-    counts = [len(_list_other_keys(values, describe_measured_plan(run))) for run in runs]
-    sizes = _clip_to_runs(job_sizes(plan), runs)
-    squares = []
-    for run, count in zip(runs, counts, strict=True):
-        doublings = (log2(size / run.sizes[name]) for name, size in sizes.items())
-        squares.append(sum(each**2 for each in doublings) + count - min(counts))
-    if min(squares) == 0:
-        return [(run, 1.0) for run, square in zip(runs, squares, strict=True) if square == 0]
-    weighted = [(run, 1 / square) for run, square in zip(runs, squares, strict=True)]
-    return sorted(weighted, key=lambda pair: -pair[1])
+    runs = [run for run in runs if run.is_whole_step and _shares_devices(settings, run)]
+    if plan.cluster.nodes == 1:  # a slow network or one slow node is the commonest cause
+        runs = [run for run in runs if run.network is None]
+    squares = _find_squared_distances(plan, runs) if runs[1:] else [0.0] * len(runs)
+    weights = [float(square == 0) if 0 in squares else 1 / square for square in squares]
+    weighted = [
+        WeightedRun(run, weight / sum(weights), _find_similarity(sizes, settings, run))
+        for run, weight in zip(runs, weights, strict=True)
+        if weight
+    ]
+    return sorted(weighted, key=lambda each: -each.weight)
 
 
-def find_job_factor(plan: ResolvedPlan) -> Ratio:
-    """Return the measured ÷ fitted step time of a plan's job; 1 if no run has measured it."""
-    weighted = weigh_own_runs(plan)
-    if not weighted:
+def apply_factors(
+    breakdown: Breakdown, plan: ResolvedPlan, runs: Sequence[WeightedRun]
+) -> Breakdown:
+    """Return the parts of a plan's step with the factors of some runs."""
+    times = asdict(breakdown)
+    factors = {part: prod(_find_part_factor(part, plan, run) for run in runs) for part in times}
+    stretched = Breakdown(**{part: factors[part] * time for part, time in times.items()})
+    if not breakdown.data_loading_s:
+        return stretched
+    # The loader sets the pace, so it hides what the other parts gain or lose.
+    busy_time = stretched.total - stretched.data_loading_s
+    loading_time = factors["data_loading_s"] * breakdown.total
+    return replace(stretched, data_loading_s=max(loading_time - busy_time, 0.0))
+
+
+def find_link_rate(plan: ResolvedPlan, cluster: Cluster, profile: Profile) -> BytesPerSecond:
+    """Return the rate of the slowest kind of link between a plan's GPUs, on some hardware."""
+    sites = plan.cluster.sites
+    long_rate = plan.synchronization.bandwidth or (sites.bandwidth if sites else inf)
+    if cluster.num_nodes == 1:
+        return min(nic_bandwidth(cluster.fabric, profile), long_rate) or inf
+    return min(node_bandwidth(cluster, profile), long_rate)
+
+
+def _find_part_factor(part: str, plan: ResolvedPlan, weighted: WeightedRun) -> Ratio:
+    run = weighted.run
+    share = 0.0 if part in run.lacks else 1.0
+    if part == "exposed_communication_s":
+        share *= _find_link_share(plan, run)
+    factor = 1 + share * (run.factor**weighted.similarity - 1)
+    return float(factor**weighted.weight)
+
+
+def _find_link_share(plan: ResolvedPlan, run: StoredMeasurement) -> Ratio:
+    """Return the share of a plan's communication time that it would also have on a run's links."""
+    if plan.cluster.nodes > 1 and run.network is None:
+        return 0.0
+    if run.link_rate is None:
         return 1.0
-    logs = [log(run.factor) for run, _ in weighted]
-    return exp(fmean(logs, [weight for _, weight in weighted]))
+    return min(find_link_rate(plan, plan.built_cluster, plan.profile) / run.link_rate, 1.0)
 
 
-def list_measured_hardware(plan: ResolvedPlan) -> dict[str, Any]:
-    """Return the overrides that give a measured job the `[cluster]` of its nearest run.
+def _shares_devices(settings: Mapping[str, str], run: StoredMeasurement) -> bool:
+    own = settings["devices"]
+    return not set(own.split()).isdisjoint(run.settings.get("devices", own).split())
 
-    Its size stays.
-    """
-    run, _ = weigh_own_runs(plan)[0]
-    own = describe_plan(plan.source)
-    measured = describe_measured_plan(run)
-    return {
-        key: measured.stated.get(key)
-        for key in _list_other_keys(own, measured)
-        if key.startswith("cluster.")
-    }
+
+def _find_similarity(
+    sizes: Mapping[str, float], settings: Mapping[str, str], run: StoredMeasurement
+) -> Ratio:
+    workload = {name: sizes[name] for name in _WORKLOAD_SIZES}
+    software = {name: value for name, value in settings.items() if name not in _LAYOUT_SETTINGS}
+    distance = sum(list_differences(workload, software, run))
+    return 1 / (1 + (distance / _HALF_DISTANCE) ** 2)
+
+
+def _find_squared_distances(plan: ResolvedPlan, runs: Sequence[StoredMeasurement]) -> list[float]:
+    sizes = job_sizes(plan)
+    settings = job_settings(plan)
+    scales = _clip_to_runs(sizes, runs)
+    others = {name: size for name, size in sizes.items() if name not in SCALES}
+    values = describe_plan(plan.source)
+    job_squares = []
+    for run in runs:
+        square = (_OTHER_JOB_WEIGHT * hypot(*list_differences(others, settings, run))) ** 2
+        job_squares.append(square + _count_other_keys(values, describe_measured_plan(run)))
+    # What the plan has that no run has brings it no nearer to any of them.
+    return [
+        square - min(job_squares) + hypot(*list_differences(scales, {}, run)) ** 2
+        for run, square in zip(runs, job_squares, strict=True)
+    ]
 
 
 def _clip_to_runs(
@@ -90,7 +175,7 @@ def _clip_to_runs(
     return clipped
 
 
-def _list_other_keys(first: JobValues, second: JobValues) -> list[str]:
-    """Return the keys that either plan states, and in which they differ apart from their size."""
+def _count_other_keys(first: JobValues, second: JobValues) -> int:
+    """Count the keys that either plan states, and in which they differ apart from their size."""
     keys = {*first.stated, *second.stated} - _SCALE_KEYS
-    return sorted(key for key in keys if first.used.get(key) != second.used.get(key))
+    return sum(first.used.get(key) != second.used.get(key) for key in keys)

@@ -1,4 +1,4 @@
-"""Recognize the job of a calibration run.
+"""Describe a job, and how it differs from that of a calibration run.
 
 A *job* is a workload with its layout and scheme, on any number of GPUs, with any batch and any
 links.
@@ -7,6 +7,7 @@ links.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from math import log2
 
 from rehearsal.simulator.planning.hardware.node_devices import count_nodes_by_device
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
@@ -15,6 +16,7 @@ from rehearsal.simulator.profiles.calibration_record import StoredMeasurement
 SCALES = ("gpus", "micro_batch", "micro_batches", "responses", "generator_gpus", "response_length")
 """The sizes in which the runs of one job may differ."""
 
+_SETTING_DISTANCE = 2.0  # doublings that one differing setting counts as
 _CHOSEN_KEYS = {"zero": "parallelism.zero", "recompute": "parallelism.recompute"}
 """The settings that a plan may leave to be chosen, so that they can change with its size."""
 
@@ -57,6 +59,15 @@ def job_settings(plan: ResolvedPlan) -> dict[str, str]:
         "devices": " ".join(devices),
     }
     return {name: str(value) for name, value in settings.items()}
+
+
+def list_differences(
+    sizes: Mapping[str, float], settings: Mapping[str, str], run: StoredMeasurement
+) -> list[float]:
+    """Return how far each of some sizes and settings is from a run's, in doublings of a size."""
+    doublings = [abs(log2(size / run.sizes.get(name, size))) for name, size in sizes.items()]
+    changed = [name for name, value in settings.items() if value != run.settings.get(name, value)]
+    return doublings + [_SETTING_DISTANCE] * len(changed)
 
 
 def describe_job(

@@ -57,7 +57,9 @@ class StoredMeasurement(Section):
             far from its prediction.
         unfitted_time_s: The step time that was predicted before the fit, if it is so far off that
             the run may not be the plan's job.
-        factor: What the fitted parameters leave of the step time. It applies to this job alone.
+        factor: What the fitted parameters leave of the step time. Similar jobs get it too.
+        lacks: The waits that its step does not have, and that therefore do not get the factor.
+        link_rate: The fitted rate of its slowest kind of link [B/s].
         fitted_time_s, fitted_bytes: What the profile predicts for the step time and the peak.
         skip_reason: Why the run cannot be predicted, so that it is kept but not fitted.
         sizes, settings: Job properties used to measure similarity to other jobs.
@@ -85,6 +87,8 @@ class StoredMeasurement(Section):
     doubtful_keys: list[_PlanKey] = Field(default_factory=list)
     unfitted_time_s: _Positive | None = None
     factor: _Positive = 1.0
+    lacks: list[str] = Field(default_factory=list)
+    link_rate: _Positive | None = None
     fitted_time_s: _Positive | None = None
     fitted_bytes: _Positive | None = None
     skip_reason: str = ""
@@ -112,6 +116,21 @@ class CalibratedSetting(Section):
     value: SettingValue
 
 
+class StoredCause(Section):
+    """A cause that could give all measured times in place of the fit.
+
+    Fields:
+        factors: The factor on the time of each parameter, relative to its fitted value.
+        read_rate: The samples per second that a node loads, if the cause is the data loader.
+    """
+
+    name: str
+    factors: Annotated[dict[str, _Positive], AfterValidator(_select_known_parameters)] = Field(
+        default_factory=dict
+    )
+    read_rate: _Positive | None = None
+
+
 class CalibrationRecord(Section):
     """The user's runs, and the fit that is derived from them.
 
@@ -122,6 +141,7 @@ class CalibrationRecord(Section):
         parameters: The fitted values in SI units, by parameter name.
         spreads: The standard deviation of each after the fit, over that before it.
         settings: The settings that explained the runs.
+        causes: What could explain runs that are far from their predictions.
         rl_runs: The runs with a `[rollout]`.
         files: The model, device and topology files of the runs, compressed, by name.
     """
@@ -134,6 +154,7 @@ class CalibrationRecord(Section):
     settings: Annotated[list[CalibratedSetting], Field(max_length=_MAX_SETTINGS)] = Field(
         default_factory=list
     )
+    causes: list[StoredCause] = Field(default_factory=list)
     runs: list[StoredMeasurement] = Field(default_factory=list)
     rl_runs: list[StoredMeasurement] = Field(default_factory=list)
     files: dict[str, str] = Field(default_factory=dict)

@@ -30,7 +30,7 @@ from rehearsal.simulator.profiles.slowdowns import AttentionKernel, slowdown_par
 from rehearsal.topologies.bus_bandwidths import BusBandwidths, BusBandwidthsParser
 from rehearsal.topologies.device_schema import DeviceTable
 
-PROFILE_FORMAT_VERSION = 10
+PROFILE_FORMAT_VERSION = 11
 """The version that is written. `older_formats.py` converts the others."""
 
 

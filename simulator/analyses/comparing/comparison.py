@@ -16,7 +16,6 @@ from rehearsal.simulator.analyses.comparing.comparison_report import (
 from rehearsal.simulator.analyses.point_columns import (
     CROSS_SITE_BYTES,
     HAS_MEASURED_RATES,
-    RESCALED_STEP,
     RUN_COLUMNS,
     STANDARD_ERROR,
     list_fit_columns,
@@ -130,7 +129,6 @@ class Comparison(ComparisonData, Publishable):
 
     def _build_total_row(self, point: SweepPoint) -> dict[str, Any]:
         columns = [
-            RESCALED_STEP,
             STANDARD_ERROR,
             metric_column("interval_s", get=lambda metrics: list(metrics.interval_s)),
             HAS_MEASURED_RATES,

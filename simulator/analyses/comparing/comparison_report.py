@@ -25,7 +25,6 @@ from rehearsal.simulator.analyses.order_confidence import (
 )
 from rehearsal.simulator.analyses.plan_lists import warn_of_other_jobs
 from rehearsal.simulator.analyses.point_columns import (
-    RESCALED_STEP,
     build_budget_finding,
     list_run_findings,
     warn_of_retries,
@@ -406,9 +405,6 @@ def _iter_plan_findings(
     yield from list_shared_findings(comparison.first, comparison.second)
     for side, point in sides.items():
         yield _judge_plan(side, point)
-        if time := RESCALED_STEP.get(point):
-            text = f"a step takes {RESCALED_STEP.format_cell(point)} if the measured miss recurs"
-            yield Finding("warning", text, rows=(side,), figures={"rescaled_step_time_s": time})
         yield advise_on_coin_toss(side, sides)
     if not points[1].is_feasible:
         origin = comparison._origins[1]  # noqa: SLF001 - hidden from users

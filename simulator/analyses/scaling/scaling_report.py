@@ -303,7 +303,7 @@ def _list_columns(
     if any(point.status == "out_of_memory" for point in points):
         # The peak explains an OOM row, so this column stays even if the table is too wide.
         figures.append(replace(columns.MEMORY, role="answer", priority=None))
-    figures += [*columns.WAITING_SHARES, columns.RESCALED_STEP, columns.RELATIVE_ERROR]
+    figures += [*columns.WAITING_SHARES, columns.RELATIVE_ERROR]
     if not has_sizes:
         has_schemes = "synchronization.scheme" in keys
         sent = exchange_columns.BYTES_OF_SCHEMES if has_schemes else exchange_columns.BYTES_SENT

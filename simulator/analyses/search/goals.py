@@ -17,7 +17,6 @@ from rehearsal.simulator.analyses.point_columns import (
     DURATION,
     DURATION_BUDGET,
     ENERGY,
-    RESCALED_STEP,
     SAMPLES_PER_S,
     TOKENS_PER_S,
     PointColumn,
@@ -90,7 +89,7 @@ def list_figure_columns(
             totals.append(ENERGY)
     if "throughput" in limits:
         totals.append(TOKENS_PER_S if any(map(TOKENS_PER_S.get, points)) else SAMPLES_PER_S)
-    columns = dict.fromkeys([STEP_TIME, RESCALED_STEP, PEAK_MEMORY, *totals, goal.column])
+    columns = dict.fromkeys([STEP_TIME, PEAK_MEMORY, *totals, goal.column])
     # The memory is the last column to go if long labels would otherwise split the table. The
     # margin may go early, since a note has the winner's.
     priorities = {PEAK_MEMORY: _MEMORY_PRIORITY, BUDGET_MARGIN: BUDGET_MARGIN.priority}

@@ -271,17 +271,7 @@ def _compare_own_layout(search: SearchData, winner: Row, own: Row | None) -> Fin
         text = _describe_own_standing(search)
         row = next(index for index, point in enumerate(search.points) if point is search.own)
         return Finding("yours", text, rows=(row,)) if text else None
-    assert winner.point.measures and own.point.measures  # noqa: PT018 - narrows types
-    factor = winner.point.measures.unexplained_ratio or 1
-    factor /= own.point.measures.unexplained_ratio or 1
-    goal = select_goal(search.request)
-    finding = build_rival_finding("yours", winner, own, goal, has_order=factor <= 1)
-    if finding is None or factor <= 1:
-        return finding
-    caveat = f"but its unexplained factor of {factor:.3g} may recur in the winner"
-    return replace(
-        finding, details=(caveat,), figures={**finding.figures, "unexplained_ratio": factor}
-    )
+    return build_rival_finding("yours", winner, own, select_goal(search.request), has_order=True)
 
 
 def _describe_own_standing(search: SearchData) -> str:

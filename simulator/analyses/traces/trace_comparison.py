@@ -229,7 +229,7 @@ class TraceComparison(Publishable):
     def _addends(self) -> set[str]:
         """The names of the parts that add up to the step."""
         names = {name for name, *_ in self._iter_components() if not name.endswith(_TOTAL_SUFFIX)}
-        return names - {"step", "step, rescaled"}
+        return names - {"step"}
 
     def _iter_caveats(self) -> Iterator[Finding]:
         trace = self.trace
@@ -274,8 +274,6 @@ class TraceComparison(Publishable):
         trace = self.trace
         prediction = self._update if self._is_of_one_update else self.prediction
         yield "step", trace.step_time_s, prediction.step_time_s
-        if rescaled_time := prediction.rescaled_step_time_s:
-            yield "step, rescaled", trace.step_time_s, rescaled_time
         timers = prediction.rollout.step.timers if prediction.rollout else {}
         for phase, time in trace.phases_s.items():
             yield PHASE_LABELS[phase], time, timers.get(phase)

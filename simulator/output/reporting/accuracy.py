@@ -18,8 +18,8 @@ from rehearsal.simulator.prediction.intervals.shared_fabric import (
     count_fitted_nodes,
 )
 from rehearsal.simulator.prediction.intervals.step_uncertainty import get_uncertainty
+from rehearsal.simulator.prediction.job_factors import is_large_factor
 from rehearsal.simulator.prediction.results.prediction import Prediction, get_resolved_plan
-from rehearsal.simulator.prediction.results.rescaling import is_large_factor
 
 
 def format_accuracy(result: Prediction, *, has_direction: bool = True) -> str:

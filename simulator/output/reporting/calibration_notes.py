@@ -20,9 +20,8 @@ from rehearsal.simulator.prediction.intervals.calibration_narrowing import (
     find_deviation,
     get_calibration_record,
 )
-from rehearsal.simulator.prediction.job_factors import weigh_own_runs
+from rehearsal.simulator.prediction.job_factors import is_large_factor, weigh_runs
 from rehearsal.simulator.prediction.results.prediction import Prediction, get_resolved_plan
-from rehearsal.simulator.prediction.results.rescaling import is_large_factor
 from rehearsal.simulator.profiles.calibration_record import CalibrationRecord, StoredMeasurement
 from rehearsal.simulator.timing.scheduled_plan import ScheduledPlan
 from rehearsal.units import Ratio, format_memory, format_quantity
@@ -64,24 +63,21 @@ def iter_calibration_rows(result: Prediction) -> Iterator[tuple[str, str]]:
     """Yield labelled lines on what the profile's runs leave unexplained."""
     if is_large_factor(result.job_factor):
         yield "unexplained", _describe_job_factor(result.job_factor)
-    if time := result.rescaled_step_time_s:
-        miss = f"a measured run's unexplained factor of {time / result.step_time_s:.3g}"
-        yield "rescaled", f"{format_quantity(time, 's')} per step, if {miss} recurs"
 
 
 def _describe_job_factor(factor: Ratio) -> str:
     if factor > 1:
         share = 1 - 1 / factor
-        return f"{share:.0%} of the measured step has no known cause; only this job gets it"
-    return f"this job was measured {1 - factor:.0%} shorter than the fit gives, for no known cause"
+        return f"{share:.0%} of this step is time that measured runs took for no known cause"
+    return f"this step is {1 - factor:.0%} shorter, as measured runs were for no known cause"
 
 
 def list_disagreement_findings(result: Prediction) -> list[Finding]:
     """Say that the profile has the middle of this job's runs, if it cannot return each of them."""
     times = [
         run.step_time_s
-        for run, _ in weigh_own_runs(get_resolved_plan(result))
-        if abs(find_deviation(run) - 1) > _TOLERANCE
+        for run, _, similarity in weigh_runs(get_resolved_plan(result))
+        if similarity == 1 and abs(find_deviation(run) - 1) > _TOLERANCE
     ]
     if not times:
         return []

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import lru_cache
-from math import exp, log, log1p, log2, sqrt
+from math import exp, log, log1p, log2, prod, sqrt
 
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
@@ -17,26 +17,22 @@ from rehearsal.simulator.prediction.intervals.calibration_narrowing import (
     job_distance,
     list_measurements,
 )
-from rehearsal.simulator.prediction.intervals.formula import Shift, combine, subtract
+from rehearsal.simulator.prediction.intervals.cause_shifts import find_cause_shifts
+from rehearsal.simulator.prediction.intervals.formula import UNEXPLAINED, Shift, combine, subtract
 from rehearsal.simulator.prediction.intervals.measured_unknowns import can_show
 from rehearsal.simulator.prediction.intervals.shifts import find_step_shifts, shift_to_extremes
 from rehearsal.simulator.prediction.intervals.table import Facts, load_table
-from rehearsal.simulator.prediction.job_factors import (
-    find_job_factor,
-    list_measured_hardware,
-    weigh_own_runs,
-)
-from rehearsal.simulator.prediction.job_identity import is_job_of
+from rehearsal.simulator.prediction.job_factors import weigh_runs
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.results.prediction import Prediction, get_resolved_plan
-from rehearsal.simulator.prediction.results.rescaling import list_nearest_runs
 from rehearsal.simulator.prediction.stored_measurements import load_stored_measurements
 from rehearsal.simulator.profiles.calibration_record import StoredMeasurement
 from rehearsal.simulator.timing.cache import IdentityKey
 from rehearsal.units import Ratio
 
 _SIZE_FACT = "cluster.num_devices"
+_MIN_NEAR_WEIGHT: Ratio = 0.1  # of that of the nearest run
 _CORRELATION_LENGTH = 16.0
 """The distance between two jobs, in doublings of a size, at which they share 1/e of an error."""
 
@@ -48,28 +44,29 @@ def apply_measurements(shifts: tuple[Shift, ...], result: Prediction) -> tuple[S
     if measurement is None:
         has_stated_range = plan.profile.error and not plan.source.rollout
         return _scale_to_stated_range(shifts, plan) if has_stated_range else shifts
-    ratios = (factor / result.job_factor for factor in _list_possible_factors(result))
-    unexplained = shift_to_extremes("unexplained time", Facts(plan.source, {}), ratios)
-    return _subtract_run(shifts, plan, measurement) + unexplained
+    run_shifts = _find_run_shifts(plan, measurement)
+    run_causes = [shift for shift in run_shifts if shift.name == UNEXPLAINED]
+    run_unknowns = [shift for shift in run_shifts if shift.name != UNEXPLAINED]
+    # Each cause gives the run's time, but for noise and for the error of timing its ops again.
+    causes = subtract(find_cause_shifts(result), run_causes if measurement.is_whole_step else ())
+    ratios = _list_possible_ratios(plan)
+    others = shift_to_extremes("unexplained time", Facts(plan.source, {}), ratios)
+    return _subtract_run(shifts, plan, measurement, run_unknowns) + causes + others
 
 
-def _list_possible_factors(result: Prediction) -> list[Ratio]:
-    """Return the factors that a step may take beyond what the profile's parameters give."""
-    plan = get_resolved_plan(result)
-    own_runs = [run for run, _ in weigh_own_runs(plan)]
-    if not own_runs:
-        return [run.factor * find_deviation(run) for run in list_nearest_runs(plan)]
-    factors = [run.factor * find_deviation(run) for run in own_runs]
-    nearest = own_runs[0]
-    # The cause is open, so it may weigh more or less at another size.
+def _list_possible_ratios(plan: ResolvedPlan) -> list[Ratio]:
+    """Return the factors that a step may have, relative to the one that it is predicted with."""
+    weighted = weigh_runs(plan)
+    if not weighted:
+        return []
+    given = prod(run.factor ** (weight * similarity) for run, weight, similarity in weighted)
+    nearest, max_weight, _ = weighted[0]
+    near_runs = [run for run, weight, _ in weighted if weight >= _MIN_NEAR_WEIGHT * max_weight]
+    factors = [run.factor * find_deviation(run) for run in near_runs]
+    # The cause is open, so it may weigh more or less in another job.
     drift = _find_drift(job_distance(plan, nearest))
-    factors += [nearest.factor ** (1 - drift), nearest.factor ** (1 + drift)]
-    # It may also be a link or a node that this plan does without.
-    is_smaller = plan.world_size < min(run.sizes["gpus"] for run in own_runs)
-    is_covered = result.job_factor < find_job_factor(plan)  # by a change to slower hardware
-    if is_smaller or (list_measured_hardware(plan) and not is_covered):
-        factors.append(1.0)
-    return factors
+    factors += [given ** (1 - drift), given ** (1 + drift)]
+    return [factor / given for factor in factors]
 
 
 def _find_drift(distance: float) -> Ratio:
@@ -80,17 +77,16 @@ def _find_drift(distance: float) -> Ratio:
 def find_nearest_measurement(plan: ResolvedPlan) -> StoredMeasurement | None:
     """Return the run of a plan's profile that says most about the plan, if there is any."""
 
-    def distance(measurement: StoredMeasurement) -> tuple[bool, bool, float, bool]:
+    def distance(measurement: StoredMeasurement) -> tuple[bool, float, bool]:
         return (
-            not is_job_of(plan, measurement),
             not measurement.is_whole_step,
             job_distance(plan, measurement),
             _has_other_nics(plan, measurement),
         )
 
     measurements = list_measurements(plan)
-    if measurements and (own_runs := weigh_own_runs(plan)):
-        return own_runs[0][0]
+    if measurements and (weighted := weigh_runs(plan)):
+        return weighted[0].run
     return min(measurements, key=distance, default=None)
 
 
@@ -115,11 +111,13 @@ def _scale_to_stated_range(shifts: Sequence[Shift], plan: ResolvedPlan) -> tuple
 
 
 def _subtract_run(
-    shifts: Sequence[Shift], plan: ResolvedPlan, measurement: StoredMeasurement
+    shifts: Sequence[Shift],
+    plan: ResolvedPlan,
+    measurement: StoredMeasurement,
+    run: Sequence[Shift],
 ) -> tuple[Shift, ...]:
     """Return the shifts of a plan's ratio to a run, as far as that run tells anything about it."""
     unknowns = load_table().unknowns
-    run = _find_run_shifts(plan, measurement)
     weight = _limit_weight(shifts, run)
     weight *= exp(-job_distance(plan, measurement) / _CORRELATION_LENGTH)
     # An unknown with a value for each size drifts from the run's.
@@ -176,7 +174,8 @@ def _predict_run_shifts(
     try:
         for loaded in load_stored_measurements(stored, overrides).plans:
             plan = resolve_plan(loaded.plan.source, explicit_profile.value)
-            return find_step_shifts(predict(plan, engine="analytical"))
+            result = predict(plan, engine="analytical")
+            return find_step_shifts(result) + find_cause_shifts(result)
     except RehearsalError:  # the report names a stored plan that is no longer valid
         pass
     return ()

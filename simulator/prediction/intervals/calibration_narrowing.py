@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from math import log2
-
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.job_identity import (
     describe_job,
     is_job_of,
     job_settings,
     job_sizes,
+    list_differences,
 )
 from rehearsal.simulator.profiles.calibration_record import CalibrationRecord, StoredMeasurement
 from rehearsal.simulator.profiles.profile import Profile
@@ -19,7 +18,7 @@ from rehearsal.units import Ratio
 MIN_MEASURED_SHARE: Ratio = 0.25
 """The share of a plan's nodes that a measurement must span to show their fabric."""
 
-_SETTING_DISTANCE = 2.0  # doublings that one differing setting counts as
+_ONE_RANK_DISTANCE = 2.0  # assumed, for the communication that such a run lacks
 
 
 def get_calibration_record(profile: Profile, device: Device) -> CalibrationRecord | None:
@@ -58,13 +57,7 @@ def is_run_of(plan: ResolvedPlan, measurement: StoredMeasurement) -> bool:
 
 def job_distance(plan: ResolvedPlan, measurement: StoredMeasurement) -> float:
     """Return how much a job differs from a calibration run, in doublings of a job size."""
-    sizes = job_sizes(plan).items()
-    settings = job_settings(plan).items()
-    doublings = sum(abs(log2(size / measurement.sizes.get(name, size))) for name, size in sizes)
-    num_different_settings = sum(
-        value != measurement.settings.get(name, value) for name, value in settings
-    )
-    # A one-rank run has no communication. That is assumed to count as one differing setting.
+    distance = sum(list_differences(job_sizes(plan), job_settings(plan), measurement))
     if measurement.is_one_rank and plan.world_size > 1:
-        num_different_settings += 1
-    return doublings + _SETTING_DISTANCE * num_different_settings
+        return distance + _ONE_RANK_DISTANCE
+    return distance

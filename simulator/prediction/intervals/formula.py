@@ -3,8 +3,8 @@
 The interval of a time combines the shifts of its plan. The range of a ratio combines the
 differences between the shifts of two plans, so that what they share cancels.
 
-Only the time that a measured run leaves unexplained is added in full. Its size is known, and if it
-recurs, all other unknowns still apply.
+Only the causes of a measured run's time are added in full. One of them is true, so the two extreme
+ones count, and all other unknowns still apply.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ SLACK: Ratio = 1.05
 """The factor by which a run may beat a physical bound, since that rests on nominal rates."""
 
 UNEXPLAINED = "unexplained"
-"""The name of the unknown that is added in full."""
+"""The name of the unknown that is added in full. Its instances exclude each other."""
 
 _TAIL: Ratio = 0.05  # the share of runs beyond each end of a range
 
@@ -76,8 +76,8 @@ def combine(shifts: Iterable[Shift]) -> Range:
     offsets: list[tuple[float, float]] = []
     for shift in shifts:
         (offsets if shift.name == UNEXPLAINED else ends).append(shift.ends)
-    down = hypot(*(low for low, _ in ends)) - sum(low for low, _ in offsets)
-    up = hypot(*(high for _, high in ends)) + sum(high for _, high in offsets)
+    down = hypot(*(low for low, _ in ends)) - min((low for low, _ in offsets), default=0.0)
+    up = hypot(*(high for _, high in ends)) + max((high for _, high in offsets), default=0.0)
     return Range(exp(-down), exp(up))
 
 

@@ -12,13 +12,13 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from itertools import compress
-from math import inf
 from typing import NamedTuple
 
 from rehearsal.simulator.engines.longest_path import compute_longest_path
 from rehearsal.simulator.engines.op_dependencies import get_workload_order
 from rehearsal.simulator.engines.op_graph import build_op_graph
-from rehearsal.simulator.prediction.intervals.variations import Hardware, Variation
+from rehearsal.simulator.prediction.intervals.variations import Hardware, HardwareChange
+from rehearsal.simulator.prediction.job_factors import find_link_rate
 from rehearsal.simulator.prediction.results.data_loading import data_loader_wait
 from rehearsal.simulator.prediction.results.prediction import Prediction, get_resolved_plan
 from rehearsal.simulator.prediction.step.job import Job
@@ -26,11 +26,9 @@ from rehearsal.simulator.prediction.step.op_timings import estimate_timings, sha
 from rehearsal.simulator.prediction.step.step_time import step_time
 from rehearsal.simulator.primitives.workload import KernelSequence, Workload
 from rehearsal.simulator.timing.cache import IdentityKey
-from rehearsal.simulator.timing.connection_and_host_limits import node_bandwidth
 from rehearsal.simulator.timing.cost_model import CostModel
-from rehearsal.simulator.timing.effective_link_rates import nic_bandwidth
 from rehearsal.simulator.timing.op_timing import OpTiming
-from rehearsal.units import BytesPerSecond, Ratio, Seconds
+from rehearsal.units import Ratio, Seconds
 
 _MAX_CACHED_OPS = 5000  # of one job
 _MIN_EXTRAPOLATED_CHANGE: Ratio = 0.005  # a smaller one of the short step stands for the long one
@@ -58,9 +56,9 @@ class Retimer:
         self._step = result.known_from
         self._plan = get_resolved_plan(result)
         self._hardware = Hardware(self._plan.built_cluster, self._plan.profile)
-        self._paths: dict[tuple[int, Variation | None], _Path] = {}
+        self._paths: dict[tuple[int, HardwareChange | None], _Path] = {}
 
-    def compare(self, variation: Variation) -> Ratio:
+    def compare(self, variation: HardwareChange) -> Ratio:
         """Return the step time under a variation ÷ the predicted one."""
         result = self._result
         if variation.apply(self._hardware) == self._hardware:
@@ -71,11 +69,14 @@ class Retimer:
             return self._compare_workers(variation)
         if self._plan.cluster.read_rate is None:
             return self._compare_ops(variation)
-        busy_time = (result.step_time_s - result.breakdown.data_loading_s) / result.job_factor
-        time = self._compare_ops(variation) * busy_time
-        return result.job_factor * (time + data_loader_wait(self._plan, time)) / result.step_time_s
+        busy_time = result.step_time_s - result.breakdown.data_loading_s
+        # A calibrated step has its own pace of loading, and may even beat the stated one.
+        loading_time = result.step_time_s
+        if not result.breakdown.data_loading_s:
+            loading_time = min(data_loader_wait(self._plan, 0.0), loading_time)
+        return max(self._compare_ops(variation) * busy_time, loading_time) / result.step_time_s
 
-    def _compare_ops(self, variation: Variation) -> Ratio:
+    def _compare_ops(self, variation: HardwareChange) -> Ratio:
         """Return that ratio for the synchronous step, which may be one worker's or one update."""
         longer_job = self._step.longer[0]
         if longer_job.resolved.world_size == 1 and not variation.changes_kernels:
@@ -92,13 +93,13 @@ class Retimer:
         path = path.extrapolate(self._find_path(shorter_job, variation), num_rounds)
         return _compare_paths(base, path, slowdown)
 
-    def _find_path(self, job: Job, variation: Variation | None) -> _Path:
+    def _find_path(self, job: Job, variation: HardwareChange | None) -> _Path:
         key = (id(job), variation)
         if key not in self._paths:
             self._paths[key] = _find_path(job, variation)
         return self._paths[key]
 
-    def _compare_workers(self, variation: Variation) -> Ratio:
+    def _compare_workers(self, variation: HardwareChange) -> Ratio:
         result = self._result
         record = result.run
         assert record is not None
@@ -115,7 +116,7 @@ class Retimer:
         busy_share = sum(stats.alone_s for stats in record.messages) / result.step_time_s
         return max(ratio, min(busy_share, 1.0) * slowdown) if slowdown > 1 else ratio
 
-    def _compare_rl_step(self, variation: Variation) -> Ratio:
+    def _compare_rl_step(self, variation: HardwareChange) -> Ratio:
         record = self._result.rollout
         assert record is not None
         step = record.step
@@ -142,23 +143,16 @@ class Retimer:
         }
         return step.scale(factors).step_time / step.step_time
 
-    def _compare_hosts(self, variation: Variation) -> tuple[Ratio, Ratio]:
+    def _compare_hosts(self, variation: HardwareChange) -> tuple[Ratio, Ratio]:
         """Return the factors on the times of the CPU optimizer and of copies to the host."""
         old = self._hardware.profile.components
         new = variation.apply(self._hardware).profile.components
         return new.cpu_optimizer / old.cpu_optimizer, new.host_copy / old.host_copy
 
-    def _compare_links(self, variation: Variation) -> Ratio:
+    def _compare_links(self, variation: HardwareChange) -> Ratio:
         """Return the factor on the time per byte between any two GPUs of the job."""
-        return self._find_rate(self._hardware) / self._find_rate(variation.apply(self._hardware))
-
-    def _find_rate(self, hardware: Hardware) -> BytesPerSecond:
-        cluster, profile = hardware
-        sites = self._plan.cluster.sites
-        long_rate = self._plan.synchronization.bandwidth or (sites.bandwidth if sites else inf)
-        if cluster.num_nodes == 1:
-            return min(nic_bandwidth(cluster.fabric, profile), long_rate) or inf
-        return min(node_bandwidth(cluster, profile), long_rate)
+        rate = find_link_rate(self._plan, *self._hardware)
+        return rate / find_link_rate(self._plan, *variation.apply(self._hardware))
 
 
 def _compare_paths(base: _Path, path: _Path, overlap_slowdown: Ratio) -> Ratio:
@@ -180,7 +174,7 @@ class _JobKey:
     job: Job = field(compare=False)
 
 
-def _find_path(job: Job, variation: Variation | None) -> _Path:
+def _find_path(job: Job, variation: HardwareChange | None) -> _Path:
     key = _JobKey(job.workload, IdentityKey(job.cost_model), job)
     # The cache would keep a topology graph or a huge workload alive.
     is_cached = (
@@ -190,7 +184,7 @@ def _find_path(job: Job, variation: Variation | None) -> _Path:
 
 
 @lru_cache(maxsize=128)  # plans that differ only in their global batch have the same short steps
-def _time_path(key: _JobKey, variation: Variation | None) -> _Path:
+def _time_path(key: _JobKey, variation: HardwareChange | None) -> _Path:
     job = key.job
     graph = build_op_graph(job.workload, _retime(job, variation) if variation else job.timings)
     is_message = get_workload_order(job.workload).is_message
@@ -198,7 +192,7 @@ def _time_path(key: _JobKey, variation: Variation | None) -> _Path:
     return _Path(step_time(job, compute_longest_path(graph)), message_time)
 
 
-def _retime(job: Job, variation: Variation) -> dict[KernelSequence, OpTiming]:
+def _retime(job: Job, variation: HardwareChange) -> dict[KernelSequence, OpTiming]:
     """Return a job's timings under a variation."""
     if not (job.routed or job.cost_models):
         varied = _vary_cost_model(job.cost_model, variation)
@@ -220,7 +214,7 @@ def _retime(job: Job, variation: Variation) -> dict[KernelSequence, OpTiming]:
     return timings
 
 
-def _vary_cost_model(model: CostModel, variation: Variation) -> CostModel:
+def _vary_cost_model(model: CostModel, variation: HardwareChange) -> CostModel:
     cluster, profile = variation.apply(Hardware(model.cluster, model.profile))
     if not variation.changes_links:
         return model.with_kernels(profile)

@@ -8,7 +8,6 @@ from typing import NamedTuple
 
 from rehearsal.simulator.prediction.intervals.formula import (
     SLACK,
-    UNEXPLAINED,
     Range,
     Shift,
     clip,
@@ -56,9 +55,7 @@ class Uncertainty(NamedTuple):
     @property
     def budget(self) -> Ratio:
         """The factor on the predicted time that about four runs in five stay under."""
-        usual = find_budget(self.interval, load_table().budget_share)
-        # What made a measured run slow may well recur.
-        return max(usual, self.get_range(UNEXPLAINED).high)
+        return find_budget(self.interval, load_table().budget_share)
 
     @property
     def is_measured(self) -> bool:

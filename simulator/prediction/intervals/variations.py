@@ -51,6 +51,32 @@ class Variation(NamedTuple):
         return hardware
 
 
+class Slowdowns(NamedTuple):
+    """A factor on the time of each of some parameters, such as `site.compute`."""
+
+    factors: tuple[tuple[str, Ratio], ...]
+
+    @property
+    def changes_links(self) -> bool:
+        """Whether it changes the times of messages on their links."""
+        return any(name in _LINK_TARGETS for name, _ in self.factors)
+
+    @property
+    def changes_kernels(self) -> bool:
+        """Whether it changes anything else."""
+        return any(name not in _LINK_TARGETS for name, _ in self.factors)
+
+    def apply(self, hardware: Hardware) -> Hardware:
+        """Return the changed hardware."""
+        cluster, profile = hardware
+        for name, factor in self.factors:
+            profile = _scale_parameter(name, factor, profile)
+        return Hardware(cluster, profile)
+
+
+HardwareChange = Variation | Slowdowns
+
+
 def build_variation(unknown: Unknown, end: float, plan: ResolvedPlan | None = None) -> Variation:
     """Return the change that an unknown makes at one end; a collective has no `plan`."""
     if plan is not None and "router" in unknown.varies:

@@ -7,7 +7,7 @@ steady-state step time.
 from __future__ import annotations
 
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.units import Seconds
+from rehearsal.units import PerSecond, Seconds
 
 
 def data_loader_wait(plan: ResolvedPlan, step_time: Seconds) -> Seconds:
@@ -19,7 +19,12 @@ def data_loader_wait(plan: ResolvedPlan, step_time: Seconds) -> Seconds:
     rate = plan.cluster.read_rate
     if rate is None:
         return 0.0
+    return max(time_loading(plan, rate) - step_time, 0.0)
+
+
+def time_loading(plan: ResolvedPlan, rate: PerSecond) -> Seconds:
+    """Return the time in which nodes that each read `rate` samples per second load a batch [s]."""
     num_samples = plan.batch.global_
     if plan.batch.balance == "time":  # the nodes with the largest share decide
         num_samples = plan.num_microbatches * plan.batch.micro * plan.parallelism.data
-    return max(num_samples / (plan.cluster.nodes * rate) - step_time, 0.0)
+    return num_samples / (plan.cluster.nodes * rate)

@@ -1,20 +1,11 @@
-"""Give a predicted step the factor that a profile's runs have measured for its job."""
+"""Give a predicted step the factors that a profile's parameters leave of its runs."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import suppress
-from dataclasses import astuple, replace
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from rehearsal.simulator.errors import RehearsalError
-from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.prediction.job_factors import (
-    LARGE_FACTOR,
-    find_job_factor,
-    list_measured_hardware,
-)
-from rehearsal.simulator.prediction.resolve import resolve_plan
+from rehearsal.simulator.prediction.job_factors import apply_factors, weigh_runs
 from rehearsal.simulator.prediction.results.lazy_fields import forward_fields
 from rehearsal.simulator.prediction.results.prediction import (
     LazyPrediction,
@@ -30,33 +21,19 @@ if TYPE_CHECKING:
     from rehearsal.simulator.prediction.workers.record import WorkersRecord
 
 
-def with_job_factor(
-    result: Prediction, predict: Callable[[ResolvedPlan], Prediction | None]
-) -> Prediction:
-    """Return a prediction with its job's factor.
-
-    The cause of a very slow run may be the very link, straggler or data loader that a what-if makes
-    slower. Such a change therefore adds only the time that the factor does not already cover.
-
-    Args:
-        predict: Predicts another plan in the same way as `result`, without a factor.
-    """
+def with_job_factor(result: Prediction) -> Prediction:
+    """Return a prediction with the factors of its profile's runs."""
     plan = get_resolved_plan(result)
-    factor = find_job_factor(plan)
-    if factor > LARGE_FACTOR and (hardware := list_measured_hardware(plan)):
-        with suppress(RehearsalError):  # such as a graph that has too few hosts for this size
-            as_measured = predict(
-                resolve_plan(plan.source.replace(hardware), plan.explicit_profile)
-            )
-            if as_measured and as_measured.step_time_s < result.step_time_s:
-                factor = max(factor * as_measured.step_time_s / result.step_time_s, 1.0)
-    return result if factor == 1 else _stretch(result, factor)
+    runs = [each for each in weigh_runs(plan) if each.run.factor != 1]
+    return _stretch(result, apply_factors(result.breakdown, plan, runs)) if runs else result
 
 
-def _stretch(result: Prediction, factor: Ratio) -> Prediction:
-    """Return a prediction whose step and all its parts take `factor` times as long."""
+def _stretch(result: Prediction, breakdown: Breakdown) -> Prediction:
+    """Return a prediction whose step has these parts."""
+    factor = breakdown.total / result.breakdown.total
     known = {
         "job_factor": factor,
+        "breakdown": breakdown,
         "step_time_s": factor * result.step_time_s,
         "samples_per_s": result.samples_per_s / factor,
         "tokens_per_s": result.tokens_per_s / factor,
@@ -66,7 +43,6 @@ def _stretch(result: Prediction, factor: Ratio) -> Prediction:
     getters = forward_fields(Prediction, lambda: result) | {
         "mfu": lambda _: result.mfu / factor,
         "hfu": lambda _: result.hfu / factor,
-        "breakdown": lambda _: Breakdown(*(factor * time for time in astuple(result.breakdown))),
         "gpu_types": lambda _: tuple(
             gpus._replace(idle_s=factor * gpus.idle_s) for gpus in result.gpu_types
         ),

@@ -34,7 +34,6 @@ from rehearsal.simulator.prediction.results.message_stats import (
     MessageStats,
     extrapolate_message_stats,
 )
-from rehearsal.simulator.prediction.results.rescaling import find_unexplained_ratio
 from rehearsal.simulator.prediction.results.site_traffic import (
     SiteTraffic,
     measure_site_traffic,
@@ -110,8 +109,9 @@ class Prediction:
             `memory` the fullest phase.
         gpu_types: for each GPU type of a mixed cluster, its `name`, `nodes`, `gpus`,
             `memory_peak_bytes` and `idle_s` per step; empty for a uniform cluster.
-        job_factor: the factor that a profile's runs have measured for this job alone. The step
-            time, the breakdown and the phases include it, but `job` and `timeline` do not.
+        job_factor: the factor on the step that a profile's runs have measured beyond its
+            parameters. The step time, the breakdown and the phases include it, but `job` and
+            `timeline` do not.
     """
 
     status: Status
@@ -178,12 +178,6 @@ class Prediction:
         """The optional kernel packages without which the time and memory do not hold."""
         packages = list_kernel_packages(self.plan, get_resolved_plan(self).built_model)
         return tuple(package.name for package in packages)
-
-    @property
-    def rescaled_step_time_s(self) -> Seconds | None:
-        """The step time if a calibration run's large, unexplained miss recurs, or None [s]."""
-        ratio = find_unexplained_ratio(get_resolved_plan(self))
-        return ratio and ratio * self.step_time_s
 
     @property
     def host_memory(self) -> HostMemory:
@@ -263,7 +257,6 @@ class Prediction:
             "engine": self.engine,
             "step_time_s": self.step_time_s,
             "job_factor": self.job_factor,
-            "rescaled_step_time_s": self.rescaled_step_time_s,
             "samples_per_s": self.samples_per_s,
             "tokens_per_s": self.tokens_per_s,
             "mfu": self.mfu,

@@ -26,7 +26,6 @@ from rehearsal.simulator.prediction.results.prediction import (
     get_resolved_plan,
     list_worker_choices,
 )
-from rehearsal.simulator.prediction.results.rescaling import find_unexplained_ratio
 from rehearsal.simulator.prediction.results.worker_balance import find_imbalance
 from rehearsal.simulator.prediction.sweeping.exchange_measurement import measure_exchange
 from rehearsal.simulator.prediction.sweeping.points import PointMetrics, RunFigures
@@ -111,7 +110,6 @@ def extract_metrics(result: Prediction) -> PointMetrics:
         devices=result.world_size,
         step_time_s=result.step_time_s,
         imbalance=find_imbalance(result),
-        unexplained_ratio=find_unexplained_ratio(plan),
         samples_per_s=result.samples_per_s,
         tokens_per_s=result.tokens_per_s if has_tokens else None,
         sample_flop=result.rollout.sample_flop

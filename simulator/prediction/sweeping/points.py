@@ -75,7 +75,6 @@ class PointMetrics:
         exchange: Traffic, period, workers and cables. None unless the sweep compares them.
         run: None if the plan has no `[run]`.
         cross_site_bytes: Bytes per step between sites. None if the step time is an estimate.
-        unexplained_ratio: The rescaled step time ÷ this one, after a calibration run's large miss.
         draw_ratios: The step times on the extreme draws of a graph or an ECMP hash ÷ this one.
         algorithm_ratio: The step time with `algorithm = "fastest"` ÷ this one.
             None unless it can differ and was estimated.
@@ -105,7 +104,6 @@ class PointMetrics:
     exchange: Exchange | None = None
     run: RunFigures | None = None
     cross_site_bytes: Bytes | None = 0.0
-    unexplained_ratio: Ratio | None = None
     draw_ratios: tuple[Ratio, ...] = ()
     algorithm_ratio: Ratio | None = None
     uncertainty: Uncertainty | None = None
@@ -128,11 +126,6 @@ class PointMetrics:
     def interval_s(self) -> Range:
         """The 90 % prediction interval of the step time."""
         return self.whole_uncertainty.interval.times(self.step_time_s)
-
-    @property
-    def rescaled_step_time_s(self) -> Seconds | None:
-        """The step time if a calibration run's large, unexplained miss recurs, or None."""
-        return self.unexplained_ratio and self.unexplained_ratio * self.step_time_s
 
     @property
     def fits(self) -> bool:
