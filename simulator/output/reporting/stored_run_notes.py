@@ -1,4 +1,4 @@
-"""Warnings on the runs that a profile keeps, but cannot predict or cannot tell from another job."""
+"""Warnings on what a profile holds but cannot use: runs, and edits of its fitted values."""
 
 from __future__ import annotations
 
@@ -6,8 +6,9 @@ from collections.abc import Iterator, Sequence
 from math import isclose
 from pathlib import Path
 
-from rehearsal.parsing.toml_files import is_toml_path
+from rehearsal.parsing.toml_files import is_toml_path, parse_toml_cached
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.text.toml_writer import to_toml
 from rehearsal.simulator.prediction.outdated_fit import refit_if_outdated
 from rehearsal.simulator.prediction.stored_plans import (
     describe_plan,
@@ -17,6 +18,8 @@ from rehearsal.simulator.prediction.stored_plans import (
 )
 from rehearsal.simulator.profiles.calibration_record import StoredMeasurement
 from rehearsal.simulator.profiles.device_file import load_device
+from rehearsal.simulator.profiles.older_formats import upgrade_profile
+from rehearsal.simulator.profiles.profile_digest import compute_digest, read_profile_text
 from rehearsal.simulator.profiles.profile_file import load_profile
 from rehearsal.units import Ratio, format_quantity
 
@@ -35,6 +38,8 @@ def iter_stored_run_warnings(plans: Sequence[Plan]) -> Iterator[str]:
         if refit.problem:
             yield f"the runs of {name} cannot be predicted, but are kept: {refit.problem}"
             continue
+        if lost_edits := describe_lost_edits(path):
+            yield lost_edits
         current = (refit.profile and refit.profile.calibration) or stored
         runs = [*current.runs, *current.rl_runs]
         if skipped := [run for run in runs if run.skip_reason]:
@@ -42,6 +47,37 @@ def iter_stored_run_warnings(plans: Sequence[Plan]) -> Iterator[str]:
         own_plans = [plan for plan, each in zip(plans, names, strict=True) if each == path]
         for run in runs:
             yield from _describe_open_keys(run, own_plans, name)
+
+
+def describe_lost_edits(path: str) -> str:
+    """Say that a new fit replaces a profile's fitted values, if the user may have edited any."""
+    if not is_toml_path(path):
+        return ""
+    text = read_profile_text(path)
+    tables = parse_toml_cached(text)
+    if "calibration" not in tables:
+        return describe_lost_edits(tables.get("base", ""))
+    name = Path(path).name
+    digest = tables["calibration"].get("digest")
+    if digest is None:
+        # Such a file cannot show whether it was edited.
+        stated = upgrade_profile(tables).get("parameters", {})
+        if all(stated.get(key) == value for key, value in tables.get("parameters", {}).items()):
+            return ""
+        return (
+            f"{name} has an earlier format, so a new fit replaces the fitted values in its"
+            " [parameters], even if you edited them; state your own there after `calibrate` has"
+            " rewritten the file"
+        )
+    if digest in {"", compute_digest(text)}:
+        return ""
+    without_stated = {key: value for key, value in tables.items() if key != "parameters"}
+    if digest == compute_digest(to_toml(without_stated)):
+        return ""
+    return (
+        f"{name} has changed since its fit, so a new fit replaces the fitted values in its"
+        " [calibration], even if you edited them; state your own in [parameters]"
+    )
 
 
 def _describe_skipped(runs: Sequence[StoredMeasurement], name: str) -> str:
