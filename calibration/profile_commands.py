@@ -7,16 +7,19 @@ from __future__ import annotations
 import math
 import os
 from collections.abc import Sequence
+from contextlib import nullcontext
 from importlib.util import find_spec
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any
 
 from rehearsal.calibration.backend.private_api import name_untested_releases
+from rehearsal.calibration.profile_destination import LINKS_FILE, ProfileDestination, claim_name
 from rehearsal.parsing.text_files import decode_text
+from rehearsal.parsing.toml_files import is_toml_path
 from rehearsal.simulator.errors import MissingOptional, PlanError, PlanIssue
 from rehearsal.simulator.planning.text.overrides import Overrides, to_assignments, to_overrides
 from rehearsal.simulator.planning.text.overwrite_protection import check_output_paths, list_inputs
-from rehearsal.simulator.process.atomic_write import back_up
 from rehearsal.units import Seconds
 
 if TYPE_CHECKING:
@@ -43,7 +46,8 @@ def calibrate_machine(  # noqa: PLR0913 - public API
 
     Args:
         out: the profile to write. Default: `machine.toml`, for `cluster.device`; with `links`,
-            `links.toml`, for `cluster.profile`.
+            `links.toml`, for `cluster.profile`. If that file exists, the profile gets a new name,
+            unless it repeats the benchmarks of this machine.
         overrides: the links of this cluster, such as `{"link": "infiniband-hdr"}`.
         device: `cpu` for one CPU thread, or `cuda` for a GPU and NCCL between all GPUs.
         formats: data types to benchmark, in order. Default: fp32 on a CPU, else all.
@@ -63,14 +67,19 @@ def calibrate_machine(  # noqa: PLR0913 - public API
         raise PlanError([PlanIssue("budget", "must be at least 0 seconds")], "the request")
     if find_spec("torch") is None:
         raise MissingOptional("torch", "pip install torch")
+    from rehearsal.calibration.backend.processes.launch import is_first_process
     from rehearsal.calibration.machine.calibrate import calibrate
     from rehearsal.calibration.machine.link_calibration import calibrate_only_links
 
     changes = to_assignments(overrides)
-    path = Path(out or ("links.toml" if links else "machine.toml"))
+    path = Path(out) if out else None
     _check_output(path, (), changes)
     if links:
-        calibrate_only_links(path, device=device, budget=budget, is_quick=quick, changes=changes)
+        needs_name = path is None and is_first_process()  # the others write nothing
+        with claim_name(LINKS_FILE) if needs_name else nullcontext(path or LINKS_FILE) as path:
+            calibrate_only_links(
+                path, device=device, budget=budget, is_quick=quick, changes=changes
+            )
         return path
     quick_grid = "quick" if device == "cpu" else "quick-gpu"
     return calibrate(
@@ -86,7 +95,7 @@ def calibrate_machine(  # noqa: PLR0913 - public API
 
 def calibrate_links(
     logs: str | os.PathLike[str] | Sequence[str | os.PathLike[str]],
-    out: str | os.PathLike[str] = "links.toml",
+    out: str | os.PathLike[str] | None = None,
     *,
     overrides: Overrides | None = None,
 ) -> Calibration | None:
@@ -97,7 +106,8 @@ def calibrate_links(
 
     Args:
         logs: one log or several.
-        out: the profile to write; use it as `cluster.profile`.
+        out: the profile to write; use it as `cluster.profile`. Default: the file that
+            `cluster.profile` names, or else `links.toml`, or a new name if that exists.
         overrides: the links of the cluster that produced the logs.
 
     Raises:
@@ -106,28 +116,34 @@ def calibrate_links(
     if isinstance(logs, str | os.PathLike):
         logs = [logs]
     paths = [Path(log) for log in logs]
-    changes = to_assignments(overrides)
-    _check_output(Path(out), paths, changes)
-    base_profile = Path(str(_read_values(changes).get("cluster.profile")))
-    if base_profile.is_file() and _RUNS_HEADER in decode_text(base_profile.read_bytes(), "replace"):
+    _, calibration = save_links(paths, Path(out) if out else None, to_assignments(overrides))
+    return calibration
+
+
+def save_links(
+    logs: Sequence[Path], out: Path | None, changes: Sequence[str]
+) -> tuple[Path, Calibration | None]:
+    """Do the work of `calibrate_links`, and also return the profile's path."""
+    _check_output(out, logs, changes)
+    extended = Path(str(_read_values(changes).get("cluster.profile")))
+    if extended.is_file() and _RUNS_HEADER in decode_text(extended.read_bytes(), "replace"):
         from rehearsal.calibration.from_training.entry_point import refit_with_links
 
-        calibration = refit_with_links(base_profile, paths, changes)
-        save_with_backup(calibration, Path(out))
-        return calibration
+        calibration = refit_with_links(extended, logs, changes)
+        return calibration.save(out), calibration
+    from rehearsal.calibration.from_training.profile_writer import merge_links
     from rehearsal.calibration.nccl_tests import links
 
-    links.fit_log(paths, Path(out), changes)
-    return None
+    destination = ProfileDestination(LINKS_FILE, str(extended), label=logs[0].stem)
+    with TemporaryDirectory() as folder:
+        fitted = Path(folder, LINKS_FILE)
+        links.fit_log(logs, fitted, changes)
+        is_extension = is_toml_path(extended.name)
+        text = merge_links(extended, fitted) if is_extension else fitted.read_text("utf-8")
+    return destination.save(text, out), None
 
 
-def save_with_backup(calibration: Calibration, out: Path) -> None:
-    """Save a calibration, and keep the file that it replaces."""
-    back_up(out)
-    calibration.save(out)
-
-
-def _check_output(out: Path, logs: Sequence[Path], changes: Sequence[str]) -> None:
+def _check_output(out: Path | None, logs: Sequence[Path], changes: Sequence[str]) -> None:
     """Refuse to replace a log or a file of the overrides, except the profile that is extended."""
     values = _read_values(changes)
     names = [value for value in values.values() if isinstance(value, str)]

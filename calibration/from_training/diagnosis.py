@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 from textwrap import fill
 from typing import Any, NamedTuple
 
@@ -13,6 +14,7 @@ from rehearsal.calibration.from_training.explanations import Explanation, explai
 from rehearsal.calibration.from_training.measured_times import MeasuredTimes
 from rehearsal.calibration.from_training.measurement import TrainingMeasurement, make_measured_plan
 from rehearsal.calibration.from_training.next_run import NextRun, suggest_next_run
+from rehearsal.calibration.profile_destination import shorten_path
 from rehearsal.simulator.findings import Finding
 from rehearsal.simulator.output.reporting.table_formatting import format_seconds
 from rehearsal.simulator.output.table import Column, Table
@@ -52,18 +54,19 @@ class Diagnosis(NamedTuple):
             del next_run["plan"]
         return {"explanations": explanations, "next_run": next_run}
 
-    def list_findings(self, *, shows_causes: bool = True) -> list[Finding]:
+    def list_findings(self, *, shows_causes: bool = True, profile: str = "") -> list[Finding]:
         """Return the likeliest reason, each cause with how to check it, and the run to make next.
 
         Args:
             shows_causes: Whether the runs are so far off that their causes belong on the screen.
+            profile: The file to which the next run is added. Default: the plan's own, if any.
         """
         findings = []
         if self.explanations:
             findings += [self._build_reason(), *self._list_legends(), *self._list_causes()]
         if not shows_causes:
             findings = [replace(finding, is_relevant=False) for finding in findings]
-        return [*findings, *self._list_next_runs()]
+        return [*findings, *self._list_next_runs(profile)]
 
     def build_table(self) -> Table:
         """Return a row per cause, with its times and the plan keys that express it."""
@@ -154,7 +157,7 @@ class Diagnosis(NamedTuple):
                 findings.append(Finding("next step", text, is_relevant=is_few and each.fits))
         return findings
 
-    def _list_next_runs(self) -> list[Finding]:
+    def _list_next_runs(self, profile: str) -> list[Finding]:
         next_run = self.next_run
         if next_run is None:
             return []
@@ -162,8 +165,10 @@ class Diagnosis(NamedTuple):
             text = f"to {next_run.purpose}, run one rank of the target on one GPU"
             return [Finding("next step", text, command=get_command("one-rank"))]
         text = f"to {next_run.purpose}, time this variant of {next_run.base}, and add it"
-        options = format_set_options({**next_run.changes, "cluster.profile": "PROFILE"})
-        command = f"{get_command('run')} {options}"
+        changes = dict(next_run.changes)
+        if name := profile or next_run.plan.cluster.profile:
+            changes["cluster.profile"] = str(shorten_path(Path(name)))
+        command = f"{get_command('run')} {format_set_options(changes)}"
         # The plan already has the changes, so applying them again leaves it as it is.
         return [
             Finding(

@@ -42,12 +42,14 @@ from rehearsal.calibration.from_training.validation_reader import (
 )
 from rehearsal.calibration.nccl_tests import links
 from rehearsal.calibration.network_record import ask_for_network
+from rehearsal.calibration.profile_destination import LINKS_FILE, ProfileDestination
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.findings import Finding, merge_findings
 from rehearsal.simulator.output.findings.as_text import describe_finding
 from rehearsal.simulator.output.reporting.calibration_notes import describe_peak
 from rehearsal.simulator.output.reporting.guess_notes import list_import_findings
 from rehearsal.simulator.output.reporting.labels import pluralize
+from rehearsal.simulator.output.reporting.stored_run_notes import describe_lost_edits
 from rehearsal.simulator.planning.hardware.node_devices import (
     count_nodes_by_device,
     has_mixed_devices,
@@ -127,13 +129,16 @@ def calibrate(  # noqa: PLR0913 - public API
         if any([runs, overrides, target, trust_runs, num_steps]):
             raise PlanError([PlanIssue("refit", "takes no runs or other options")], _ERROR_SOURCE)
         with show_elapsed_time("calibrating"):
-            return replace(_refit(Path(refit)), _inputs=tuple(list_inputs([refit], [refit])))
+            return _refit(Path(refit))
     measured = [(to_plan(plan, overrides), source) for plan, source in runs]
     target_plan = None if target is None else to_plan(target)
     inputs = _list_inputs(measured, target_plan)
     plans_and_sources, skipped = _expand_measurements(measured, overrides)
     resolved_target = None if target_plan is None else check_and_resolve(target_plan)
     _check_plans([plan for plan, _ in plans_and_sources], resolved_target)
+    first_plan = find_base_plan([plan for plan, _ in plans_and_sources])
+    label = _name_plan(measured[0][0])
+    destination = ProfileDestination(extended=first_plan.cluster.profile, label=label)
     new_plans = []
     notes = []
     mock_peaks = []
@@ -154,15 +159,16 @@ def calibrate(  # noqa: PLR0913 - public API
         if measurement.is_one_rank:
             resolved_target = resolved_target or plan
     if not new_plans:
-        return replace(calibrate_memory(mock_peaks), _inputs=inputs)
-    first_plan = find_base_plan([plan for plan, _ in plans_and_sources])
+        return replace(calibrate_memory(mock_peaks), _inputs=inputs, _destination=destination)
     profile_name = get_profile_name(first_plan)
     earlier = load_profile(profile_name).calibration
     devices = {device.name for device, _ in count_nodes_by_device(first_plan.cluster)}
-    stored = load_stored_measurements(
-        earlier if earlier and earlier.device in devices else None,
-        {"cluster.profile": profile_name},
-    )
+    if earlier and earlier.device not in devices:
+        # The new profile lacks the runs on that other device, so it must not take their file.
+        earlier = None
+        inputs = (*inputs, Path(profile_name).absolute())
+        destination = ProfileDestination(label=label)
+    stored = load_stored_measurements(earlier, {"cluster.profile": profile_name})
     replaced = [old for each in new_plans for old in find_replaced_measurements(each, stored.plans)]
     retained_plans = [each for each in stored.plans if each not in replaced]
     plans_and_notes = [(each, tuple[str, ...]()) for each in retained_plans]
@@ -173,9 +179,17 @@ def calibrate(  # noqa: PLR0913 - public API
     guesses = [each for plan, _ in plans_and_sources for each in list_import_findings(plan.source)]
     with show_elapsed_time("calibrating"):
         calibration = _fit_measurements(
-            all_plans, resolved_target, [*numbered_notes, *skipped, *guesses]
+            all_plans,
+            resolved_target,
+            [*numbered_notes, *skipped, *guesses, *_list_lost_edits(profile_name)],
         )
-    return replace(calibration, _inputs=inputs)
+    return replace(calibration, _inputs=inputs, _destination=destination)
+
+
+def _name_plan(plan: Plan) -> str:
+    """Return the stem of a plan's file; empty if it has none."""
+    path: Path | None = getattr(plan, "read_path", None)
+    return path.stem if path else ""
 
 
 def _list_inputs(
@@ -218,18 +232,29 @@ def refit_with_links(profile: Path, logs: Sequence[Path], changes: Sequence[str]
     Without the refit, a slow network would count twice: in the new link constants and in the
     parameters fitted earlier.
     """
+    destination = ProfileDestination(LINKS_FILE, str(profile))
     with TemporaryDirectory() as folder:
         links_path = Path(folder, "links.toml")
         merged_path = Path(folder, "merged.toml")
         links.fit_log(logs, links_path, changes)
         merged_path.write_text(merge_links(profile, links_path), encoding="utf-8")
-        return _fit_measurements(load_measurements(merged_path), None, [])
+        notes = _list_lost_edits(str(profile))
+        calibration = _fit_measurements(load_measurements(merged_path), None, notes)
+    return replace(calibration, _destination=destination)
 
 
 def _refit(profile: Path) -> Calibration:
+    destination = ProfileDestination(extended=str(profile))
     loaded = load_measurements(profile)
     notes = _number_notes([_describe_changed_defaults(measured) for measured in loaded.plans])
-    return _fit_measurements(loaded, None, notes)
+    calibration = _fit_measurements(loaded, None, [*notes, *_list_lost_edits(str(profile))])
+    inputs = tuple(list_inputs([profile], [profile]))
+    return replace(calibration, _inputs=inputs, _destination=destination)
+
+
+def _list_lost_edits(profile: str) -> list[Finding]:
+    text = describe_lost_edits(profile)
+    return [Finding("warning", text, key="cluster.profile")] if text else []
 
 
 def _describe_changed_defaults(measured: MeasuredPlan) -> list[str]:

@@ -15,6 +15,7 @@ from rehearsal.calibration.from_training.causes import MAX_PLAUSIBLE_RATIO, desc
 from rehearsal.calibration.from_training.diagnosis import Diagnosis
 from rehearsal.calibration.from_training.explanations import Explanation, is_far_off
 from rehearsal.calibration.from_training.next_run import NextRun
+from rehearsal.calibration.profile_destination import ProfileDestination
 from rehearsal.simulator.findings import Finding, merge_findings
 from rehearsal.simulator.output.findings.answer import Answer
 from rehearsal.simulator.output.findings.as_text import describe_finding
@@ -23,10 +24,10 @@ from rehearsal.simulator.output.notebook import notebook_html
 from rehearsal.simulator.output.reporting.labels import pluralize
 from rehearsal.simulator.output.table import Column, Table
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.text.overrides import format_set_options
 from rehearsal.simulator.planning.text.overwrite_protection import check_output_paths
 from rehearsal.simulator.prediction.assumptions.record import format_settings
 from rehearsal.simulator.prediction.results.phased_step import PHASE_LABELS
-from rehearsal.simulator.process.atomic_write import write_text
 from rehearsal.simulator.profiles.calibration_record import CalibratedSetting
 from rehearsal.simulator.profiles.slowdowns import ParameterValues, slowdown_parameters
 from rehearsal.units import Ratio, Seconds, format_quantity
@@ -37,9 +38,6 @@ _MIN_LISTED_CHANGE: Ratio = 0.005
 _MIN_SHOWN_CHANGE: Ratio = 0.02
 _TIME_HEADINGS = ("measured", "predicted", "calibrated")
 _TEXT_HEADINGS = frozenset({"run", "source", "component", "parameter"})
-_USE_PROFILE = Finding(
-    "next step", "predict with the profile", command="simulate PLAN --set cluster.profile=PROFILE"
-)
 _COMPONENT_LABELS = {
     "gemm": "GEMM",
     "elementwise": "element-wise",
@@ -135,11 +133,22 @@ class Calibration:
     _caveats: tuple[Finding, ...] = field(default=(), repr=False)
     _plans: tuple[Plan, ...] = field(default=(), compare=False, repr=False)
     _inputs: tuple[Path, ...] = field(default=(), compare=False, repr=False)
+    _destination: ProfileDestination = field(
+        default_factory=ProfileDestination, compare=False, repr=False
+    )
 
-    def save(self, path: str | os.PathLike[str]) -> None:
-        """Write the profile. Set `cluster.profile` to the file to use it."""
+    def save(self, path: str | os.PathLike[str] | None = None) -> Path:
+        """Write the profile, and return its path. Set `cluster.profile` to the file to use it.
+
+        Args:
+            path: a file of that name is backed up first. Default: the profile that the plans name,
+                or else `site.toml`, or a new name if that exists.
+
+        Raises:
+            PlanError: the file is an input, or is the plans' profile and has changed since the fit.
+        """
         check_output_paths(self._inputs, path)
-        write_text(Path(path), self.profile)
+        return self._destination.save(self.profile, None if path is None else Path(path))
 
     @property
     def findings(self) -> Findings:
@@ -189,6 +198,8 @@ class Calibration:
 
     def _build_answer(self, *, explain: bool) -> Answer:
         diagnosis = self._diagnosis
+        profile = str(self._destination.path)
+        use_profile = f"simulate PLAN {format_set_options({'cluster.profile': profile})}"
         tables = [self._build_run_table()]
         if explain:
             tables += [self._build_component_table(), self._build_parameter_table()]
@@ -197,11 +208,11 @@ class Calibration:
         findings = [
             *self._list_verdicts(),
             *self._iter_changes(),
-            *diagnosis.list_findings(shows_causes=self._is_far_off),
+            *diagnosis.list_findings(shows_causes=self._is_far_off, profile=profile),
             *self._list_doubts(),
             *self._caveats,
             *map(_build_unknown_finding, self.unknown),
-            _USE_PROFILE,
+            Finding("next step", "predict with the profile", command=use_profile),
         ]
         title = f"Calibration on {pluralize(len(self.runs), 'run')}" if self.runs else "Calibration"
         return Answer(title, tables, findings, name_runs)

@@ -10,8 +10,10 @@ from __future__ import annotations
 import math
 import multiprocessing
 import time
+import tomllib
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from multiprocessing.synchronize import Semaphore
 from pathlib import Path
 from typing import Any
@@ -39,8 +41,9 @@ from rehearsal.calibration.machine.sustained_clock import measure_clock_slowdown
 from rehearsal.calibration.machine.timer import BenchmarkTimer
 from rehearsal.calibration.mock_gpu import MOCK_NOTE, is_mock_device
 from rehearsal.calibration.nccl_tests.cluster_inference import match_catalogue_device
+from rehearsal.calibration.profile_destination import LINKS_FILE, MACHINE_FILE, claim_name
 from rehearsal.simulator.errors import RehearsalError
-from rehearsal.simulator.process.atomic_write import AutosavedFile, back_up
+from rehearsal.simulator.process.atomic_write import AutosavedFile, back_up, lock_file, write_text
 from rehearsal.simulator.process.child_process import block_termination_signals, run_as_child
 from rehearsal.simulator.profiles.device_file import load_device
 from rehearsal.simulator.profiles.kernel_rates.gemm import is_power_limited
@@ -51,11 +54,11 @@ _KERNEL_SWEEP_TIMEOUT = parse_quantity("1 d", "s")  # other ranks wait this long
 
 _STARTUP_TIMEOUT: Seconds = 60.0  # for importing torch
 _LINK_BUDGET_SHARE: Ratio = 0.5  # at most
-_LINKS_FILE = "links.toml"
+_HARDWARE_KEYS = ("processor", "cores", "gpu")  # of a profile's `conditions`
 
 
 def calibrate(  # noqa: PLR0913 - one per command-line option
-    out: Path,
+    out: Path | None,
     *,
     device: str = "cpu",
     formats: tuple[str, ...] = (),
@@ -73,10 +76,11 @@ def calibrate(  # noqa: PLR0913 - one per command-line option
     the process is killed. Under torchrun or srun, all ranks benchmark the links, and only rank 0
     benchmarks kernels and writes.
 
-    Return `out`, or the `links.toml` next to it if there are links but no kernels.
+    Return the profile's path, or the `links.toml` next to it if there are links but no kernels.
 
     Args:
-        out: The profile path. An existing file is first copied to `NAME.1.bak`.
+        out: The profile path. An existing file is first copied to `NAME.1.bak`. Default:
+            `machine.toml`, or a new name if that has measurements which these do not repeat.
         device: `cpu` or `cuda`.
         formats: Dtypes in order of priority. Defaults to all that the device supports.
         grid: Problem sizes, a key of `GRIDS`. Defaults to the device's grid.
@@ -110,10 +114,11 @@ def calibrate(  # noqa: PLR0913 - one per command-line option
         )
     elif with_links:
         log("links: not measured, as there is one rank; use more GPUs or torchrun")
+    path = out or MACHINE_FILE
     failure = links.results.failure
     if isinstance(failure, KeyboardInterrupt):
         if links.sections:
-            links.write(out.with_name(_LINKS_FILE), is_complete=False)
+            links.write(path.with_name(LINKS_FILE.name), is_complete=False)
         raise failure
     if failure:
         log(f"links: the benchmark failed: {failure}")
@@ -124,14 +129,14 @@ def calibrate(  # noqa: PLR0913 - one per command-line option
         dtypes = formats or get_device(device).supported_dtypes()
         deadline = time.monotonic() + budget
         grid_name = grid or ("cpu" if device == "cpu" else "gpu")
-        out = _MachineCalibration(machine, links, out, log).run(
+        path = _MachineCalibration(machine, links, out, log).run(
             dtypes, grid_name, deadline, processes
         )
     _wait_for_rank_zero(links)
     if failure and links.is_rank_zero:
         content = "incomplete links" if links.sections else "kernels but no links"
-        raise ExecutionError(f"{out} has {content}: {failure}")
-    return out
+        raise ExecutionError(f"{path} has {content}: {failure}")
+    return path
 
 
 def _wait_for_rank_zero(links: LinkCalibration) -> None:
@@ -171,16 +176,30 @@ def _format_device_summary(machine: MachineMeasurements) -> str:
     return "device: not in the catalogue, so its profile has no FP8 and no software layer"
 
 
+def _is_superseded(path: Path, text: str) -> bool:
+    """Whether a new profile measures all that a file has, on the same hardware."""
+    new = tomllib.loads(text)
+    try:
+        old = tomllib.loads(path.read_text(encoding="utf-8"))
+        is_same = all(old["conditions"].get(k) == new["conditions"].get(k) for k in _HARDWARE_KEYS)
+        has_all_kernels = old["kernels"].keys() <= new["kernels"].keys()
+    except (OSError, ValueError, KeyError, AttributeError):  # it is no profile of a machine
+        return False
+    # Equal nodes may belong to another cluster, whose network and runs are its own.
+    return is_same and has_all_kernels and old.keys().isdisjoint({"networks", "calibration"})
+
+
 class _MachineCalibration:
     """A calibration in progress, whose partial profile is saved as it grows."""
 
     def __init__(
-        self, machine: MachineMeasurements, links: LinkCalibration, out: Path, log: LogFn
+        self, machine: MachineMeasurements, links: LinkCalibration, out: Path | None, log: LogFn
     ) -> None:
         self._machine = machine
         self._out = out
+        self._links_path = (out or MACHINE_FILE).with_name(LINKS_FILE.name)
         self._log = log
-        self._partial_file = AutosavedFile(out)
+        self._partial_file = AutosavedFile(out or MACHINE_FILE)
         self._sweeps: dict[str, KernelSweep] = {}
         self._links = links
         self._link_sections = links.sections
@@ -214,25 +233,36 @@ class _MachineCalibration:
                 self._partial_file.finish(self._format_file(), is_complete=False)
                 self._log(f"interrupted; completed measurements were written to {partial_path}")
             elif self._links.sections:
-                self._links.write(self._out.with_name(_LINKS_FILE), is_complete=False)
+                self._links.write(self._links_path, is_complete=False)
             raise
         if not self._nonempty_sweeps():
             return self._write_only_links()
         all_sweeps_complete = all(sweep.is_complete for sweep in self._sweeps.values())
         text = self._format_file(is_complete=all_sweeps_complete and self._machine.is_complete)
-        back_up(self._out, self._log)
-        self._partial_file.finish(text, is_complete=True)
+        path = self._write(text)
         if is_mock_device(self._machine.name):
-            self._log(f"{MOCK_NOTE}; {self._out} holds no measurement")
-        return self._out
+            self._log(f"{MOCK_NOTE}; {path} holds no measurement")
+        return path
+
+    def _write(self, text: str) -> Path:
+        with ExitStack() as stack:
+            if path := self._out:
+                stack.enter_context(lock_file(path))
+            else:
+                may_replace = partial(_is_superseded, text=text)
+                path = stack.enter_context(claim_name(MACHINE_FILE, "", may_replace, self._log))
+            back_up(path, self._log)
+            write_text(path, text)
+        self._partial_file.remove_partial()
+        return path
 
     def _write_only_links(self) -> Path:
         """Write the links to their own file, since a profile without kernels is no device."""
         if not self._links.sections:
             raise UnrunnableError("no benchmark fit in the budget; raise --budget")
-        path = self._out.with_name(_LINKS_FILE)
-        self._log(f"no kernel fit in the budget; use {path} as cluster.profile")
-        self._links.write(path, is_complete=self._machine.is_complete)
+        with claim_name(self._links_path, log=self._log) as path:
+            self._log(f"no kernel fit in the budget; use {path} as cluster.profile")
+            self._links.write(path, is_complete=self._machine.is_complete)
         return path
 
     def _complete_device(self) -> None:

@@ -48,7 +48,7 @@ from rehearsal.simulator.planning.hardware.shm_transport import HOST_MEMORY_LINK
 from rehearsal.simulator.planning.text.file_reader import file_error, read_text
 from rehearsal.simulator.planning.text.toml_writer import to_toml
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
-from rehearsal.simulator.process.atomic_write import back_up, write_text
+from rehearsal.simulator.process.atomic_write import write_text
 from rehearsal.simulator.profiles.profile import LinkFit, Profile, split_fit_name
 from rehearsal.simulator.profiles.profile_file import load_profile, parse_profile
 from rehearsal.simulator.profiles.profile_schema import (
@@ -98,7 +98,6 @@ def fit_log(
             f"median error on held-out message sizes: {np.median(errors):.1%} with this fit, "
             f"{np.median(baseline_errors):.1%} with the device's built-in profile"
         )
-    back_up(out)
     write_text(out, format_link_profile(sections, "--from-nccl-tests"))
 
 

@@ -4,7 +4,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from importlib import import_module
 from pathlib import Path
 from typing import Any
@@ -16,7 +17,6 @@ from rehearsal.simulator.cli.command_io import (
     print_report,
     print_result,
     print_stderr,
-    report_write,
 )
 from rehearsal.simulator.cli.options import (
     OUTPUT_FILE,
@@ -96,8 +96,9 @@ from rehearsal.simulator.cli.options import (
 @click.option(
     "--out",
     type=OUTPUT_FILE,
-    show_default="machine.toml; site.toml with --from-run; links.toml with --links or"
-    " --from-nccl-tests; PROFILE with --refit",
+    show_default="the profile that is extended or refitted; else machine.toml, site.toml with"
+    " --from-run, or links.toml with --links or --from-nccl-tests; a new name if that file has"
+    " other measurements",
     help="Output file. Use a machine profile in a plan as cluster.device, and the"
     " others as cluster.profile.",
 )
@@ -176,7 +177,6 @@ def calibrate(  # noqa: PLR0913, PLR0917 - one parameter per option
         from rehearsal.simulator.planning.text.overwrite_protection import list_measurement_files
         from rehearsal.simulator.process.progress import Heartbeat
 
-        out = out or refit or Path("site.toml")
         measured_runs = [
             (load_training_plan(plan, changes, "calibrate"), measurement)
             for plan, measurement in runs
@@ -197,19 +197,28 @@ def calibrate(  # noqa: PLR0913, PLR0917 - one parameter per option
                 num_steps=steps,
                 refit=refit,
             )
+        # The report's commands name the file, so it is written first.
+        with _report_write_error(out):
+            path = calibration.save(out)
         print_report(calibration, as_json=as_json, explain=explain)
-        with report_write(out):
-            commands.save_with_backup(calibration, out)
     elif logs:
-        out = out or Path("links.toml")
-        with report_write(out):
-            if calibration := commands.calibrate_links(logs, out, overrides=changes):
-                print_result(calibration.text())
+        with _report_write_error(out):
+            path, calibration = commands.save_links(logs, out, changes)
+        if calibration:
+            print_result(calibration.text())
     else:
-        try:
+        with _report_write_error(out):
             path = commands.calibrate_machine(out, overrides=changes, **options)
-        except OSError as error:
-            reason = error.strerror or error
-            raise click.UsageError(f"cannot write {out or 'the profile'}: {reason}") from error
-        if import_module("rehearsal.calibration.backend.processes.launch").is_first_process():
-            print_stderr(f"wrote {path}")
+        if not import_module("rehearsal.calibration.backend.processes.launch").is_first_process():
+            return
+    print_stderr(f"wrote {path}")
+
+
+@contextmanager
+def _report_write_error(out: Path | None) -> Iterator[None]:
+    """Turn an `OSError` into a usage error."""
+    try:
+        yield
+    except OSError as error:
+        reason = error.strerror or error
+        raise click.UsageError(f"cannot write {out or 'the profile'}: {reason}") from error

@@ -1,4 +1,4 @@
-"""Atomic file writes, backups and autosave of partial results."""
+"""Atomic file writes, locks, backups and autosave of partial results."""
 
 from __future__ import annotations
 
@@ -20,6 +20,12 @@ _FILE_DESCRIPTOR_PATH = re.compile(r"/dev/(?:(stdin|stdout|stderr)|fd/(\d+))")
 _STANDARD_DESCRIPTORS = {"stdin": 0, "stdout": 1, "stderr": 2}
 _MIN_SAVE_INTERVAL: Seconds = 0.5
 _SAVE_INTERVAL_FACTOR = 20  # the interval between saves, in units of the last save's duration
+_LOCK_TIMEOUT: Seconds = 10.0
+_LOCK_POLL_INTERVAL: Seconds = 0.05
+
+
+class FileLockedError(OSError):
+    """Raised when another writer keeps the lock of a file."""
 
 
 @contextmanager
@@ -61,6 +67,34 @@ def write_text(path: str | os.PathLike[str], text: str) -> None:
     """Write UTF-8 text to a file atomically."""
     with atomic_write(Path(path)) as file:
         file.write_text(text, encoding="utf-8")
+
+
+@contextmanager
+def lock_file(path: Path, timeout: Seconds = _LOCK_TIMEOUT) -> Iterator[None]:
+    """Keep other users of this lock from `path`. A file that is written in place has no lock.
+
+    Raises:
+        FileLockedError: another writer still has the lock after `timeout`.
+        OSError: the lock cannot be created.
+    """
+    resolved_path = Path(os.path.realpath(path))
+    if _needs_in_place_write(path, resolved_path):
+        yield
+        return
+    # The file systems of clusters often lack `flock`, or apply it to one node only.
+    lock_path = resolved_path.with_name(f".{resolved_path.name}.lock")
+    deadline = time.monotonic() + timeout
+    while True:
+        with suppress(FileExistsError):
+            lock_path.touch(exist_ok=False)
+            break
+        if time.monotonic() >= deadline:
+            raise FileLockedError(f"another command is writing it (if none is, delete {lock_path})")
+        time.sleep(_LOCK_POLL_INTERVAL)
+    try:
+        yield
+    finally:
+        lock_path.unlink(missing_ok=True)
 
 
 def log_to_stderr(line: str) -> None:

@@ -319,7 +319,7 @@ def test_report_json_and_diagnosis_agree_and_their_flags_work(tmp_path, site, ca
     diagnosis = diagnose(resolved, read_measurement(measured, resolved))
     assert diagnosis.to_json() == {key: document[key] for key in ("explanations", "next_run")}
     text = Answer("", [diagnosis.build_table()], diagnosis.list_findings()).text()
-    flags = re.findall(r"--set .*", text.replace("\\\n", "").replace("PROFILE", str(site)))
+    flags = re.findall(r"--set .*", text.replace("\\\n", ""))
     assert len(flags) >= 3  # a stalled loader, a slow node and the next run
     for line in flags:
         assert exit_code([path, *shlex.split(line), "--engine", "analytical"]) == 0

@@ -287,3 +287,27 @@ def test_the_command_refits_in_place_and_keeps_the_rest(tmp_path, capsys):
 def test_a_refit_of_something_else_is_refused(capsys, arguments, message):
     assert exit_code(["calibrate", "--refit", *arguments.split()]) == 2
     assert message in capsys.readouterr().err
+
+
+def count_edit_warnings(answer):
+    return " ".join(answer.text().split()).count("even if you edited them")
+
+
+@pytest.mark.parametrize("release", ["this", "an earlier one"])
+def test_an_edit_of_a_fitted_value_is_not_replaced_in_silence(release, request):
+    if release == "this":
+        path, _ = request.getfixturevalue("current")
+        plan = with_profile(ONE_NODE_PLAN, path)
+    else:
+        plan, path, _ = request.getfixturevalue("cables")
+    edit(path, r'"site.compute" = 1\..*', '"site.compute" = 3.0')
+    calibration = rh.calibrate(refit=path)
+    assert [*map(count_edit_warnings, (rh.simulate(plan), calibration))] == [1, 1]
+    calibration.save()
+    assert not count_edit_warnings(rh.simulate(plan))
+
+
+def test_a_stated_value_is_no_edit_of_the_fit(current):
+    path, _ = current
+    path.write_text(path.read_text() + '[parameters]\n"site.gemm" = 1.3\n')
+    assert not count_edit_warnings(rh.simulate(with_profile(ONE_NODE_PLAN, path)))

@@ -16,6 +16,7 @@ from rehearsal.calibration.backend.errors import ExecutionError
 from rehearsal.calibration.backend.processes.rank_loop import RankContext
 from rehearsal.calibration.backend.timed.runner import create_network
 from rehearsal.calibration.machine import link_benchmark, link_calibration
+from rehearsal.calibration.machine.calibrate import calibrate
 from rehearsal.calibration.machine.link_benchmark import (
     CPU_MESSAGE_SIZES,
     GPU_MESSAGE_SIZES,
@@ -194,3 +195,29 @@ def test_contradictory_request_is_refused_before_any_benchmark(capsys, arguments
     code, _, log = run_cli(capsys, "calibrate", "--links", *arguments.split())
     assert code == 2
     assert message in log
+
+
+@pytest.mark.parametrize("options", ["--links", "--budget 0 --quick"])
+def test_the_links_of_another_cluster_are_kept(capsys, slow_cable, options):
+    Path("links.toml").write_text("old")
+    code, _, log = run_cli(capsys, "calibrate", *options.split())
+    assert (code, Path("links.toml").read_text()) == (0, "old")
+    assert log.endswith("wrote links-2.toml\n")
+    assert read("links-2.toml")["networks"]
+
+
+def test_a_machine_replaces_only_its_own_benchmarks():
+    def measure():
+        return calibrate(None, grid="toy", with_links=False, log=str).name
+
+    assert [measure(), measure()] == ["machine.toml"] * 2
+    own = Path("machine.toml").read_text()
+    others = (
+        own.replace('processor = "', 'processor = "another '),
+        own.replace("[kernels.fp32", "[kernels.bf16"),
+        f'{own}\n[[networks]]\nlink = "ethernet-10"\n',
+    )
+    for other in others:
+        Path("machine.toml").write_text(other)
+        assert measure() == "machine-2.toml"
+        assert Path("machine.toml").read_text() == other

@@ -163,9 +163,9 @@ def test_python_refuses_the_file_of_a_scheme_function(inputs):
 @pytest.mark.parametrize(
     ("command", "name"),
     [
-        ("calibrate --from-run plan.toml 1ms", "site.toml"),
+        ("calibrate --from-run plan.toml 1ms --out site.toml", "site.toml"),
         ("calibrate --from-run plan.toml 1ms --set profile=site.toml", "site.toml"),
-        ("calibrate --from-nccl-tests nccl.log", "links.toml"),
+        ("calibrate --from-nccl-tests nccl.log --out links.toml", "links.toml"),
     ],
 )
 def test_calibrate_keeps_every_file_that_it_replaces(inputs, simulate, command, name):
@@ -178,10 +178,10 @@ def test_calibrate_keeps_every_file_that_it_replaces(inputs, simulate, command, 
     assert (inputs / f"{name}.2.bak").read_text() == PROFILE.format("generic")
 
 
-def test_calibrate_refuses_to_replace_a_plan_that_has_the_name_of_its_output(workdir, simulate):
+def test_calibrate_keeps_a_plan_that_has_the_name_of_its_output(workdir, simulate):
     (workdir / "site.toml").write_text(PLAN)
     code, _, _ = simulate("calibrate", "--from-run", "site.toml", "1 ms")
-    assert (code, (workdir / "site.toml").read_text()) == (2, PLAN)
+    assert (code, (workdir / "site.toml").read_text()) == (0, PLAN)
 
 
 @pytest.mark.parametrize("saves", [0, 2])
