@@ -11,6 +11,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from importlib import import_module
+from pathlib import Path
 from typing import Any, NamedTuple
 
 from rehearsal.simulator.analyses.learn_command import UNSAVED
@@ -112,10 +113,12 @@ def _select_measurement(side: int, effect: UnknownEffect) -> _Measurement | None
 
 def _write_command(offer: Offer, measurement: _Measurement) -> tuple[str, str]:
     """Return what to measure and how; on Rehearsal's own backend if no export succeeds."""
-    if measurement.command:
-        return measurement.measure, measurement.command
     # A page lists a plan without a file under this name.
     path = name_plan_file(offer.name) if offer.origin.path == UNSAVED.path else offer.origin.path
+    if measurement.command:
+        # The files that vendors send back end up in one folder.
+        out = shlex.quote(f"measured-{Path(path).stem}.toml")
+        return measurement.measure, f"{measurement.command} --out {out}"
     words = [shlex.quote(path), format_set_options(offer.origin.overrides)]
     job = " ".join(filter(None, words))
     if measurement.measure == _ONE_RANK:

@@ -356,7 +356,7 @@ def test_close_call_between_networks_asks_for_the_slow_one():
 
     (step,) = (each for each in result.findings if "share_of_variance" in each.figures)
     assert "have the vendor of South measure two nodes" in step.text
-    assert step.command == "simulate calibrate --links --device cuda"
+    assert step.command == "simulate calibrate --links --device cuda --out measured-South.toml"
 
 
 def test_plans_with_fixed_layouts_have_break_even_prices_too():
