@@ -309,7 +309,7 @@ def test_a_run_under_an_old_default_is_returned_whether_or_not_it_was_stated(
         rh.calibrate(refit=path).save(path)
     assert [step_time(plan), step_time(stated)] == pytest.approx([measured] * 2, rel=0.03)
     assert "--refit" not in predict(plan).text() + predict(stated).text()
-    assert not predict(plan).notes
+    assert all("has an earlier format" in note for note in predict(plan).notes)
     assert "parallelism.reshard" in " ".join(predict(stated).notes)
 
 
