@@ -30,6 +30,7 @@ from rehearsal.simulator.output.reporting.narrowing_advice import can_measure_on
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.intervals.measured_links import has_unmeasured_network
+from rehearsal.simulator.prediction.launch_failures import list_launch_failures
 from rehearsal.simulator.profiles.measured_networks import MeasuredNetwork
 from rehearsal.units import Ratio, Seconds
 
@@ -183,6 +184,8 @@ def suggest_next_run(
     # By GPU time, so that an earlier suggestion is not mistaken for the user's job.
     job = max(far_off or ordinary, key=lambda run: run.plan.world_size * run.record.step_time_s)
     job_name = f"run {runs.index(job) + 1}"
+    if target and _find_launch_problems(target) - _find_launch_problems(job.plan):
+        target = None  # its variants would have them too, and no run shows that they can launch
     base, base_name = (target, "the target") if target else (job.plan, job_name)
     is_network_blamed = [each.cause.name for each in solutions] == [NETWORK]
     is_network_open = all(each.is_lower_bound for each in networks) and not is_network_blamed
@@ -204,6 +207,10 @@ def suggest_next_run(
 
     # The causes of a small miss are not on the screen, and not worth a run.
     return (separate() or measure()) if far_off else measure()
+
+
+def _find_launch_problems(plan: ResolvedPlan) -> set[str]:
+    return {issue.problem for issue in list_launch_failures(plan)}
 
 
 def _find_separating_probe(

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.memory.oom_risk import fit_verdict
+from rehearsal.simulator.planning.libraries.plan_defaults import check_library_support
 from rehearsal.simulator.planning.network.sites import count_sites
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.variants import (
@@ -19,6 +20,7 @@ from rehearsal.simulator.planning.variants import (
     list_written_defaults,
 )
 from rehearsal.simulator.prediction.freeze import freeze_plan
+from rehearsal.simulator.prediction.launch_failures import list_kernel_failures
 from rehearsal.simulator.prediction.peak_memory import find_step_peak
 from rehearsal.simulator.prediction.resolve import automatic_values, resolve_plan
 from rehearsal.simulator.prediction.step.partitioning import partition_plan
@@ -202,11 +204,20 @@ def _build_probe(plan: ResolvedPlan, design: ProbeDesign, changes: _Changes) -> 
         changes["batch.global"] = batch * num_microbatches
         changes = Variant(changes).overrides(plan.source)
         changed_plan = resolve_plan(plan.source.replace(changes))  # as the user's command will
+        if _find_unsupported(changed_plan) - _find_unsupported(plan):
+            return None
         job = partition_plan(changed_plan)
     except RehearsalError:
         return None
     fits = fit_verdict(find_step_peak(job).breakdown, job.cluster.device.memory) != "no"
     return Probe(design, changes, changed_plan) if fits else None
+
+
+def _find_unsupported(plan: ResolvedPlan) -> set[str]:
+    """Return what a plan's software lacks. A job that ran with one of these has its own code."""
+    # Stricter than the verdict, which allows what the user could add to the library.
+    issues = [*check_library_support(plan.source), *list_kernel_failures(plan)]
+    return {issue.problem for issue in issues}
 
 
 def _get_written_choices(plan: ResolvedPlan) -> _Changes:

@@ -22,6 +22,26 @@ MEGATRON_PLAN = Plan.from_mapping(
         "cluster": {"device": "h100", "gpus_per_node": 8},
     }
 )
+# A user of LLaMA-Factory reported this job. Its steps took 90 s, and 4 s on one node.
+LORA_PLAN = Plan.from_mapping(
+    {
+        "model": {
+            "name": "llama3-8b",
+            "sequence_length": 1024,
+            "lora_rank": 8,
+            "lora_targets": "all",
+        },
+        "batch": {"global": 32, "micro": 1},
+        "parallelism": {"zero": 3, "recompute": "full"},
+        "training": {"precision": "bf16", "library": "deepspeed", "tool": "llama-factory"},
+        "cluster": {
+            "device": "a800",
+            "nodes": 2,
+            "gpus_per_node": 8,
+            "network": {"link": "ethernet-10", "nics_per_node": 1},
+        },
+    }
+)
 
 
 def plan_on_nodes(num_nodes, samples_per_gpu=1):
