@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from math import exp, inf, sqrt
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
-from rehearsal.calibration.from_training.causes import Cause, SizedCause, select_changes
+from rehearsal.calibration.from_training.causes import (
+    Cause,
+    SizedCause,
+    find_contradicted,
+    select_changes,
+)
 from rehearsal.calibration.from_training.measured_times import NOISE, MeasuredTimes
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
@@ -87,6 +92,7 @@ class Solution(NamedTuple):
         size_error: The standard deviation of the log size.
         times: The quantities of each run with the cause.
         fits: Whether they are the measured ones within noise, at a size that is not absurd.
+        contradicts: The values that the plans state, and that cannot be true with it, by key.
         site_error: The small difference of the whole site beside which it was solved, if any.
     """
 
@@ -97,6 +103,7 @@ class Solution(NamedTuple):
     misfit: float
     times: Sequence[FloatArray]
     fits: bool
+    contradicts: Mapping[str, Any]
     site_error: SizedCause | None = None
 
     def at_size(self, deviations: float = 0.0) -> SizedCause:
@@ -198,7 +205,17 @@ def solve_cause(
     is_absurd = sum(misses) > _MAX_MISFIT_AT_LIMIT and np.isclose(size, cause.sizes).any()
     fits = not is_absurd and is_within_noise(float(misfit), evidence)
     size_error = _estimate_size_error(response, size, evidence) if fits else 0.0
-    return Solution(cause, reference, size, size_error, float(misfit), times, fits)
+    changes = cause.at_size(reference, size).changes
+    contradicts: dict[str, Any] = {}
+    for (run, _), row in zip(evidence, times, strict=True):
+        if is_changed(run, row):
+            contradicts |= find_contradicted(select_changes(cause, changes, run.plan), run)
+    return Solution(cause, reference, size, size_error, float(misfit), times, fits, contradicts)
+
+
+def is_changed(run: MeasuredTimes, times: FloatArray) -> bool:
+    """Return whether a run's quantities with a cause differ from its predicted ones."""
+    return not np.allclose(times, run.predict(), rtol=0.01)
 
 
 def _refine_size(response: _Response) -> Ratio:

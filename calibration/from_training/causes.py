@@ -20,6 +20,7 @@ from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sections.short_keys import BUS_BANDWIDTH_KEY
 from rehearsal.simulator.planning.variants import Variant
 from rehearsal.simulator.prediction.assumptions.candidates import Candidate, iter_candidates
+from rehearsal.simulator.prediction.stored_plans import describe_measured_plan
 from rehearsal.simulator.timing.connection_and_host_limits import node_bandwidth
 from rehearsal.units import Ratio, format_quantity, parse_quantity
 
@@ -41,6 +42,8 @@ _NO_NVLINK = Candidate(
     "no_nvlink", "mistake", Variant({"cluster.fabric": "pcie-4-x16"}, "PCIe instead of NVLink")
 )
 _SETTING_CHECKS = {"no_nvlink": "check NCCL_P2P_DISABLE and nvidia-smi topo -m"}
+# A cause adds to what a plan states in these keys.
+_CUMULATIVE_KEY_PREFIXES = ("cluster.slowdowns.", "cluster.stragglers")
 # A setting has no size, but no site is exact, and the cost of a slow path is known only roughly.
 _SITE_ERROR: Ratio = 0.02  # in log time
 _EFFECT_ERROR: Ratio = 0.2  # of the setting's log slowdown
@@ -327,6 +330,24 @@ def select_changes(cause: Cause, changes: Mapping[str, Any], plan: ResolvedPlan)
     return {key: value for key, value in changes.items() if key not in stated}
 
 
+def find_contradicted(changes: Mapping[str, Any], run: MeasuredTimes) -> dict[str, Any]:
+    """Return the values that a run's plan states, and that cannot be true with some changes."""
+    replaced = {k: v for k, v in changes.items() if not k.startswith(_CUMULATIVE_KEY_PREFIXES)}
+    if changes.get("model.attention") == "materialized":
+        replaced["training.attention_kernel"] = None  # all of its values are fused kernels
+    # From the record, because the plan of a fit also has its automatic choices written out.
+    stated = describe_measured_plan(run.record).stated
+    return {
+        key: stated[key]
+        for key, value in replaced.items()
+        if stated.get(key, value) != value and not _is_guessed(run.plan, key)
+    }
+
+
 def _is_stated(plan: ResolvedPlan, key: str) -> bool:
+    return plan.source.is_written(key) and not _is_guessed(plan, key)
+
+
+def _is_guessed(plan: ResolvedPlan, key: str) -> bool:
     guesses = plan.source.imported.guesses if plan.source.imported else ()
-    return plan.source.is_written(key) and all(guess.key != key for guess in guesses)
+    return any(guess.key == key for guess in guesses)

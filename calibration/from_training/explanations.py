@@ -14,6 +14,7 @@ import numpy as np
 from rehearsal.calibration.from_training.cause_sizes import (
     Evidence,
     Solution,
+    is_changed,
     is_within_noise,
     solve_cause,
     weigh_run,
@@ -65,7 +66,9 @@ class Explanation(NamedTuple):
         is_observed: Whether a trace shows it directly. It then adds to the other causes.
         check: How to confirm it, or to rule it out.
         beside: In words, the small difference of the whole site that `plan_changes` include,
-            if no cause fits alone.
+            if no cause that agrees with the plans fits alone.
+        contradicts: The values that the plans state, and that cannot be true with it, by dotted
+            key. Such a cause comes after all others.
     """
 
     cause: str
@@ -77,6 +80,7 @@ class Explanation(NamedTuple):
     is_observed: bool = False
     check: str = ""
     beside: str = ""
+    contradicts: Mapping[str, Any] = {}
 
 
 def is_far_off(measured: Seconds, predicted: Seconds) -> bool:
@@ -106,9 +110,20 @@ def _solve_causes(evidence: Sequence[Evidence]) -> list[Solution]:
     if not is_step_off and is_within_noise(misfit, evidence):
         return []
     ranked = _solve_each_cause(evidence)
-    fitting = [each for each in ranked if each.fits] or _solve_beside_site_error(evidence)
+    fitting = [each for each in ranked if each.fits]
+    if all(each.contradicts for each in fitting):  # an inexact site is commoner than a wrong plan
+        names = {each.cause.name for each in fitting}
+        fitting += [x for x in _solve_beside_site_error(evidence) if x.cause.name not in names]
+    if fitting:
+        return sorted(fitting, key=lambda each: bool(each.contradicts))
+    # A cause that contradicts a plan must not take the place of one that does not.
+    agreeing = _select_nearest([each for each in ranked if not each.contradicts])
+    return agreeing + [each for each in _select_nearest(ranked) if each.contradicts]
+
+
+def _select_nearest(ranked: Sequence[Solution]) -> list[Solution]:
     nearest = ranked[:_NUM_NEAREST]
-    return fitting or [each for each in nearest if each.misfit <= _NEAR_MISFIT * ranked[0].misfit]
+    return [each for each in nearest if each.misfit <= _NEAR_MISFIT * ranked[0].misfit]
 
 
 def _solve_beside_site_error(evidence: Sequence[Evidence]) -> list[Solution]:
@@ -154,10 +169,13 @@ def _rank(solution: Solution) -> tuple[bool, float, bool, bool]:
 
 def _explain(solution: Solution, runs: Sequence[MeasuredTimes]) -> Explanation:
     description, changes = solution.at_size()
+    if solution.contradicts:
+        names = " and ".join(key.rpartition(".")[2] for key in solution.contradicts)
+        description += f" (contradicts the plan's {names})"
     numbers = [
         number
         for number, (run, times) in enumerate(zip(runs, solution.times, strict=True), start=1)
-        if not np.allclose(times, run.predict(), rtol=0.01)
+        if is_changed(run, times)
     ]
     return Explanation(
         cause=solution.cause.name,
@@ -168,6 +186,7 @@ def _explain(solution: Solution, runs: Sequence[MeasuredTimes]) -> Explanation:
         fits=solution.fits,
         check=solution.cause.check,
         beside=solution.site_error.description if solution.site_error else "",
+        contradicts=solution.contradicts,
     )
 
 

@@ -107,14 +107,15 @@ def test_the_printed_rate_reproduces_the_run_on_other_clusters(cluster, truth):
     plan = plan_on_nodes(4).replace(cluster)
     measured = step_time(plan.replace(truth))
     calibration = calibrate([(plan, measured)])
-    first = calibration.explanations[0]
-    assert first.cause == "network"
-    assert step_time(plan.replace(first.plan_changes)) == pytest.approx(measured, rel=0.02)
+    network = calibration.explanations[-1 if RATE_KEY in cluster else 0]
+    assert network.cause == "network"
+    assert (RATE_KEY in network.contradicts) == (RATE_KEY in cluster)
+    assert step_time(plan.replace(network.plan_changes)) == pytest.approx(measured, rel=0.02)
     promise = next(read_promises(calibration), None)
     if promise:
         assert predict_as_printed(plan, promise) == pytest.approx(promise.step_time_s)
     else:  # no other cause is left to strike out
-        assert calibration.explanations == (first,)
+        assert calibration.explanations == (network,)
 
 
 def test_no_rate_is_named_if_every_node_is_a_site():
