@@ -21,6 +21,7 @@ from rehearsal.calibration.from_training.measurement import (
     reject_mock_device,
 )
 from rehearsal.simulator.api import simulate
+from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.interop.logs.step_records import LoggedSetting
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.resolve import resolve_plan
@@ -69,7 +70,8 @@ def measure_execution(
     devices = "" if is_timed else execution.get("rank_devices") or environment.get("device", "")
     if differences := compare_hardware(plan, devices, execution.get("nodes")):
         notes.append(f"its time is not that of the plan's hardware: it {'; it '.join(differences)}")
-    if execution.get("cores") and (cores := CoreSupply(**execution["cores"])).is_short:
+    defect = find_core_defect(execution)
+    if not defect and (cores := _read_core_shortage(execution)):
         notes.append(f"its time may be too long, as {cores.describe()}")
 
     changed_keys = {change["key"]: change["used"] for change in execution.get("changed_keys", ())}
@@ -97,6 +99,7 @@ def measure_execution(
         is_backend=not differences,
         plan=as_run,
         notes=tuple(notes),
+        defect=defect,
         settings={
             "cluster": LoggedSetting(execution["world_size"]),
             "batch.global": LoggedSetting(round(execution["samples_per_s"] * step_time)),
@@ -105,6 +108,24 @@ def measure_execution(
     return (
         _with_phases(measurement, execution["phases"], plan) if plan.source.rollout else measurement
     )
+
+
+def find_core_defect(execution: Mapping[str, Any]) -> PlanIssue | None:
+    """Return why a run that lacked its CPU cores cannot be fitted; None for any other run."""
+    cores = _read_core_shortage(execution)
+    # A result from before `got_cores` could be fitted when it was stored, and so it still can.
+    if cores is None or "got_cores" not in execution:
+        return None
+    problem = f"has a step time that may be too long, as {cores.describe()}"
+    hint = "run it again on an idle machine with a core for each rank"
+    return PlanIssue("measurement", problem, hint)
+
+
+def _read_core_shortage(execution: Mapping[str, Any]) -> CoreSupply | None:
+    if not execution.get("cores"):
+        return None
+    cores = CoreSupply(**execution["cores"])
+    return cores if cores.is_short else None
 
 
 def _describe_job(plan: ResolvedPlan, as_run: ResolvedPlan) -> Iterator[str]:

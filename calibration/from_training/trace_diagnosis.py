@@ -101,8 +101,10 @@ def _compare_log(plan: Plan, path: str, engine: Engine, trace_error: PlanError) 
             raise
         raise trace_error from None
     issues = find_issues(log, resolved)
-    if issues and not log.num_megatron_steps:  # for a Megatron-LM log, they are only notes
-        raise PlanError(issues, path)
+    # A time that cannot be fitted can still be shown. For a Megatron-LM log, all are only notes.
+    errors = find_issues(replace(log, defect=None), resolved)
+    if errors and not log.num_megatron_steps:
+        raise PlanError(errors, path)
     executed_plan = log.plan.source if log.plan and not log.is_one_rank else plan
     diagnosis = None if issues else compute_once(partial(diagnose, resolved, log))
     return TraceComparison(_to_step(log, issues), simulate(executed_plan, engine=engine), diagnosis)

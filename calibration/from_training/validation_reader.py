@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import os
 import zlib
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Any, NamedTuple
@@ -14,10 +14,16 @@ from pydantic import Field, field_validator
 from typing_extensions import override
 
 from rehearsal.calibration.backend.validating.validation_file import list_stated_keys
+from rehearsal.calibration.from_training.backend_measurement import find_core_defect
+from rehearsal.calibration.from_training.measurement import (
+    UnusableMeasurementError,
+    reporting_malformed_entries,
+)
 from rehearsal.parsing.text_files import decode_text
 from rehearsal.parsing.toml_section import Section, format_value
 from rehearsal.parsing.validation_errors import InvalidKeysError, validate_section
 from rehearsal.simulator.errors import PlanError, PlanIssue
+from rehearsal.simulator.findings import Finding
 from rehearsal.simulator.key_aliases import canonical_key
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.text.overrides import Overrides
@@ -73,7 +79,7 @@ class ValidatedPlan:
 
 
 class ValidatedPlans(NamedTuple):
-    """The runs of one plan that can be fitted, and the number of relaxed or uneven ones."""
+    """The synchronous runs of one plan on equal nodes, and the number of relaxed or uneven ones."""
 
     plans: list[ValidatedPlan]
     num_ignored: int
@@ -119,6 +125,40 @@ def read_validated_plans(
     closest = min(matches, key=lambda pairs: sum(num_changed for _, num_changed in pairs))
     num_ignored = sum(not entry.has_common_step for entry in document.plans)
     return ValidatedPlans([entry for entry, _ in closest], num_ignored)
+
+
+def drop_runs_without_cores(
+    runs: Sequence[ValidatedPlan],
+) -> tuple[list[ValidatedPlan], list[Finding]]:
+    """Return the runs of a validation that got their CPU cores, and a warning on each other one.
+
+    Raises:
+        PlanError: No run is left.
+    """
+    kept = []
+    defects = []
+    warnings = []
+    for run in runs:
+        defect = _find_defect(run)
+        if defect is None:
+            kept.append(run)
+            continue
+        defects.append(defect)
+        name = f"the run with {run.label}" if run.label else "a run"
+        text = f"{run.path}: {name} is not fitted. It {defect.problem}; {defect.hint}"
+        warnings.append(Finding("warning", text))
+    if not kept:
+        problem = f"has no run that got its CPU cores. The first {defects[0].problem}"
+        raise PlanError([PlanIssue("measurement", problem, defects[0].hint)], runs[0].path)
+    return kept, warnings
+
+
+def _find_defect(run: ValidatedPlan) -> PlanIssue | None:
+    try:
+        with reporting_malformed_entries():
+            return find_core_defect(run.document)
+    except UnusableMeasurementError as error:
+        raise PlanError([PlanIssue("measurement", *error.args)], run.path) from None
 
 
 def _read_document(path: str) -> _Document | None:
