@@ -38,6 +38,7 @@ from rehearsal.calibration.from_training.result import (
 from rehearsal.calibration.from_training.site_fit import SiteFit
 from rehearsal.calibration.from_training.validation_reader import (
     ValidatedPlan,
+    drop_runs_without_cores,
     read_validated_plans,
 )
 from rehearsal.calibration.nccl_tests import links
@@ -215,10 +216,9 @@ def _expand_measurements(
         if validated is None:
             expanded.append((check_and_resolve(plan), source))
             continue
-        expanded += [
-            (check_and_resolve(validated_plan.plan), validated_plan)
-            for validated_plan in validated.plans
-        ]
+        runs, warnings = drop_runs_without_cores(validated.plans)
+        expanded += [(check_and_resolve(run.plan), run) for run in runs]
+        notes += warnings
         if validated.num_ignored:
             count = pluralize(validated.num_ignored, "run")
             text = f"{source}: ignored {count} without a common step time of all workers"

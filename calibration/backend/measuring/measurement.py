@@ -195,6 +195,7 @@ class ExecutionMeasurement:
             "nodes": self.num_nodes,
             "compute": "timed" if self.has_replayed_kernels else "real",
             "cores": self.cores and self.cores._asdict(),
+            "got_cores": self.core_shortage is None,
             "memory_peak_bytes": self.memory_peak_bytes,
             "memory_allocated_bytes": self.memory_allocated_bytes,
             "memory_reserved_bytes": self.memory_reserved_bytes,

@@ -5,12 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from rehearsal import Plan, PlanError, calibrate, compare_trace, load_example, validate
+from rehearsal import PlanError, calibrate, compare_trace, load_example, validate
 from rehearsal.calibration.backend.processes.cpu_load import CoreSupply, CoreWatch
-from rehearsal.calibration.from_training.validation_reader import (
-    drop_runs_without_cores,
-    read_validated_plans,
-)
 from tests.calibration.from_training.calibration_helpers import exit_code
 from tests.calibration.from_training.made_up_backend import Site, use_site
 
@@ -32,9 +28,6 @@ def validate_with(tmp_path, monkeypatch):
         over = {"gpus": [2, 1]} if supplies[1:] else None
         validate("plan.toml", device="cuda", over=over, out="validation.json")
         document = json.loads(Path("validation.json").read_text())
-        for entry, supply in zip(document["plans"], supplies, strict=True):
-            entry["measured"]["got_cores"] = not supply.is_short
-        Path("validation.json").write_text(json.dumps(document))
         run = document["plans"][0]["measured"]
         Path("run.json").write_text(json.dumps(run))
         return run
@@ -57,9 +50,9 @@ def test_runs_that_all_lacked_cores_get_one_error(validate_with, capsys, file, s
 
 def test_the_other_points_of_a_validation_are_fitted(validate_with):
     validate_with(BUSY, IDLE)
-    validated = read_validated_plans("validation.json", Plan.load("plan.toml"))
-    kept, (warning,) = drop_runs_without_cores(validated.plans)
-    assert [run.label for run in kept] == ["gpus = 1"]
+    calibration = calibrate([("plan.toml", "validation.json")])
+    assert [run.gpus for run in calibration.runs] == [1]
+    (warning,) = (each for each in calibration.findings if each.kind == "warning")
     assert "gpus = 2 is not fitted" in warning.text
     assert BUSY.describe() in warning.text
 

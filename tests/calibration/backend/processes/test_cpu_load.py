@@ -15,7 +15,7 @@ from rehearsal.calibration.backend.processes import cpu_load
 from rehearsal.calibration.backend.processes.cpu_load import NO_CORES, CoreSupply, CoreWatch
 from rehearsal.calibration.backend.processes.plan_ranks import PlanRanks
 from rehearsal.calibration.backend.validating.validation import Validation
-from rehearsal.calibration.from_training.measurement_reader import read_measurement
+from rehearsal.calibration.from_training.measurement_reader import parse_measurement
 from rehearsal.calibration.host_resources import count_usable_cores
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from tests.calibration.backend.small_plans import MLP, make_plan
@@ -141,12 +141,12 @@ def test_a_run_on_other_hardware_does_not_also_lack_cores(busy_sweep):
     assert WARNING not in Validation([elsewhere]).text()
 
 
-def test_calibration_is_told_of_the_load(busy_sweep, tmp_path):
+def test_calibration_refuses_a_busy_run(busy_sweep, tmp_path):
     for comparison, is_busy in zip(busy_sweep.details.comparisons, (False, True), strict=True):
         path = tmp_path / "run.json"
         path.write_text(json.dumps(comparison.measured.to_json()))
-        notes = read_measurement(path, resolve_plan(comparison.written)).notes
-        assert (WARNING in " ".join(notes)) == is_busy
+        defect = parse_measurement(path, resolve_plan(comparison.written)).defect
+        assert (defect is not None) == is_busy
 
 
 def test_run_and_a_collective_warn_of_the_load():

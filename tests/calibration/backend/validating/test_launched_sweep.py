@@ -97,6 +97,9 @@ def test_one_torchrun_job_validates_sizes_and_schemes_and_calibrates(
     command = "calibrate --from-run plan.toml validation.json"
     if all(point["got_cores"] for point in document["points"][:4]):  # other tests run beside it
         assert f"simulate {command}" in out
+    for run in document["plans"]:
+        run["measured"]["cores"] = None  # or calibration would leave out the busy ones
+    (tmp_path / "validation.json").write_text(json.dumps(document))
     code, out, _ = run_cli(capsys, *command.split(), "--json")
     assert code == 0
     assert [run["gpus"] for run in json.loads(out)["runs"]] == calibrated_sizes
