@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from itertools import count
-from math import inf, isclose
+from math import isclose
 from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
@@ -38,7 +38,7 @@ from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.hardware.node_devices import has_mixed_devices
 from rehearsal.simulator.planning.import_guesses import LINK_KEY
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.prediction.job_factors import WAITS, find_link_rate
+from rehearsal.simulator.prediction.job_factors import WAITS
 from rehearsal.simulator.prediction.job_identity import job_settings
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.stored_measurements import (
@@ -282,11 +282,10 @@ def _with_factor(
             factor = _round(target / time)
     fields: dict[str, Any] = {"factor": factor, "fitted_time_s": _round(factor * time)}
     if factor != 1:
-        plan = run.plan
         breakdown = run.prediction.breakdown
-        rate = find_link_rate(plan, plan.built_cluster, plan.profile)
-        fields["lacks"] = [part for part in WAITS if not getattr(breakdown, part)]
-        fields["link_rate"] = _round(rate) if plan.world_size > 1 and rate < inf else None
+        fields["waits"] = {
+            part: _round(getattr(breakdown, part) / breakdown.total) for part in WAITS
+        }
     return record.model_copy(update=fields)
 
 
@@ -307,8 +306,7 @@ def _without_fit(record: StoredMeasurement) -> StoredMeasurement:
     network = record.network and without_rate(record.network)
     fields: dict[str, Any] = {
         "factor": 1.0,
-        "lacks": [],
-        "link_rate": None,
+        "waits": {},
         "fitted_time_s": None,
         "other_readings": [],
         "network": network,

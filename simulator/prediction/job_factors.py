@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, replace
-from math import hypot, inf, log, prod
+from math import hypot, log, prod
 from typing import NamedTuple
 
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
@@ -28,24 +28,23 @@ from rehearsal.simulator.prediction.stored_plans import (
     select_reading,
 )
 from rehearsal.simulator.profiles.calibration_record import StoredMeasurement
-from rehearsal.simulator.profiles.profile import Profile
-from rehearsal.simulator.timing.connection_and_host_limits import node_bandwidth
-from rehearsal.simulator.timing.effective_link_rates import nic_bandwidth
-from rehearsal.topologies.hardware import Cluster
-from rehearsal.units import BytesPerSecond, Ratio
+from rehearsal.units import Ratio
 
 LARGE_FACTOR: Ratio = 1.15
 """A larger factor has a cause of its own, and is not just noise and the model's error."""
 
 WAITS = ("exposed_communication_s", "cpu_optimizer_s", "host_copies_s", "data_loading_s")
-"""The parts of a `Breakdown` that a run may lack, and then says nothing about."""
+"""The parts of a `Breakdown` that get a factor only as far as its run had them."""
 
 _SCALE_KEYS = frozenset({*COUNT_KEYS, "batch.global", "parallelism.data"})
 _OTHER_JOB_WEIGHT = 4.0  # a doubling of the model or the layout, in doublings of the scale
 # A search changes the layout, so it must not be able to leave a measurement behind.
 _WORKLOAD_SIZES = ("parameters", "sequence_length")
 _LAYOUT_SETTINGS = ("zero", "recompute")
-_HALF_DISTANCE = 3.0  # in doublings; chosen with `benchmarks.public_jobs.two_runs --one-run`
+# In doublings. Published tables favour a short distance (`benchmarks.public_jobs.two_runs
+# --one-run`), but a cause must still reach a job with twice the layers or tokens.
+_HALF_DISTANCE = 2.0
+_FADE_EXPONENT = 4
 
 
 class WeightedRun(NamedTuple):
@@ -97,7 +96,10 @@ def apply_factors(
 ) -> Breakdown:
     """Return the parts of a plan's step with the factors of some runs."""
     times = asdict(breakdown)
-    factors = {part: prod(_find_part_factor(part, plan, run) for run in runs) for part in times}
+    factors = {
+        part: prod(_find_part_factor(part, time / breakdown.total, plan, run) for run in runs)
+        for part, time in times.items()
+    }
     stretched = Breakdown(**{part: factors[part] * time for part, time in times.items()})
     if not breakdown.data_loading_s:
         return stretched
@@ -107,31 +109,20 @@ def apply_factors(
     return replace(stretched, data_loading_s=max(loading_time - busy_time, 0.0))
 
 
-def find_link_rate(plan: ResolvedPlan, cluster: Cluster, profile: Profile) -> BytesPerSecond:
-    """Return the rate of the slowest kind of link between a plan's GPUs, on some hardware."""
-    sites = plan.cluster.sites
-    long_rate = plan.synchronization.bandwidth or (sites.bandwidth if sites else inf)
-    if cluster.num_nodes == 1:
-        return min(nic_bandwidth(cluster.fabric, profile), long_rate) or inf
-    return min(node_bandwidth(cluster, profile), long_rate)
-
-
-def _find_part_factor(part: str, plan: ResolvedPlan, weighted: WeightedRun) -> Ratio:
+def _find_part_factor(
+    part: str, fraction: Ratio, plan: ResolvedPlan, weighted: WeightedRun
+) -> Ratio:
+    """Return one run's factor on a part that takes `fraction` of a plan's step."""
     run = weighted.run
-    share = 0.0 if part in run.lacks else 1.0
-    if part == "exposed_communication_s":
-        share *= _find_link_share(plan, run)
+    run_fraction = run.waits.get(part, 1.0)
+    if part == "exposed_communication_s" and plan.cluster.nodes > 1 and run.network is None:
+        share = 0.0
+    elif part == "data_loading_s":  # its factor is on the loader's pace, and not on the wait
+        share = float(run_fraction > 0)
+    else:  # the run says nothing about the time that a plan waits beyond its own
+        share = run_fraction / fraction if fraction > run_fraction else 1.0
     factor = 1 + share * (run.factor**weighted.similarity - 1)
     return float(factor**weighted.weight)
-
-
-def _find_link_share(plan: ResolvedPlan, run: StoredMeasurement) -> Ratio:
-    """Return the share of a plan's communication time that it would also have on a run's links."""
-    if plan.cluster.nodes > 1 and run.network is None:
-        return 0.0
-    if run.link_rate is None:
-        return 1.0
-    return min(find_link_rate(plan, plan.built_cluster, plan.profile) / run.link_rate, 1.0)
 
 
 def _shares_devices(settings: Mapping[str, str], run: StoredMeasurement) -> bool:
@@ -145,7 +136,7 @@ def _find_similarity(
     workload = {name: sizes[name] for name in _WORKLOAD_SIZES}
     software = {name: value for name, value in settings.items() if name not in _LAYOUT_SETTINGS}
     distance = sum(list_differences(workload, software, run))
-    return 1 / (1 + (distance / _HALF_DISTANCE) ** 2)
+    return 1 / (1 + (distance / _HALF_DISTANCE) ** _FADE_EXPONENT)
 
 
 def _find_squared_distances(plan: ResolvedPlan, runs: Sequence[StoredMeasurement]) -> list[float]:

@@ -58,8 +58,7 @@ class StoredMeasurement(Section):
         unfitted_time_s: The step time that was predicted before the fit, if it is so far off that
             the run may not be the plan's job.
         factor: What the fitted parameters leave of the step time. Similar jobs get it too.
-        lacks: The waits that its step does not have, and that therefore do not get the factor.
-        link_rate: The fitted rate of its slowest kind of link [B/s].
+        waits: The fraction of its fitted step that it waits for links, offloading and data.
         fitted_time_s, fitted_bytes: What the profile predicts for the step time and the peak.
         skip_reason: Why the run cannot be predicted, so that it is kept but not fitted.
         sizes, settings: Job properties used to measure similarity to other jobs.
@@ -87,8 +86,7 @@ class StoredMeasurement(Section):
     doubtful_keys: list[_PlanKey] = Field(default_factory=list)
     unfitted_time_s: _Positive | None = None
     factor: _Positive = 1.0
-    lacks: list[str] = Field(default_factory=list)
-    link_rate: _Positive | None = None
+    waits: dict[str, Annotated[float, Field(ge=0, le=1)]] = Field(default_factory=dict)
     fitted_time_s: _Positive | None = None
     fitted_bytes: _Positive | None = None
     skip_reason: str = ""

@@ -12,13 +12,13 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from itertools import compress
+from math import inf
 from typing import NamedTuple
 
 from rehearsal.simulator.engines.longest_path import compute_longest_path
 from rehearsal.simulator.engines.op_dependencies import get_workload_order
 from rehearsal.simulator.engines.op_graph import build_op_graph
 from rehearsal.simulator.prediction.intervals.variations import Hardware, HardwareChange
-from rehearsal.simulator.prediction.job_factors import find_link_rate
 from rehearsal.simulator.prediction.results.data_loading import data_loader_wait
 from rehearsal.simulator.prediction.results.prediction import Prediction, get_resolved_plan
 from rehearsal.simulator.prediction.step.job import Job
@@ -26,9 +26,11 @@ from rehearsal.simulator.prediction.step.op_timings import estimate_timings, sha
 from rehearsal.simulator.prediction.step.step_time import step_time
 from rehearsal.simulator.primitives.workload import KernelSequence, Workload
 from rehearsal.simulator.timing.cache import IdentityKey
+from rehearsal.simulator.timing.connection_and_host_limits import node_bandwidth
 from rehearsal.simulator.timing.cost_model import CostModel
+from rehearsal.simulator.timing.effective_link_rates import nic_bandwidth
 from rehearsal.simulator.timing.op_timing import OpTiming
-from rehearsal.units import Ratio, Seconds
+from rehearsal.units import BytesPerSecond, Ratio, Seconds
 
 _MAX_CACHED_OPS = 5000  # of one job
 _MIN_EXTRAPOLATED_CHANGE: Ratio = 0.005  # a smaller one of the short step stands for the long one
@@ -151,8 +153,15 @@ class Retimer:
 
     def _compare_links(self, variation: HardwareChange) -> Ratio:
         """Return the factor on the time per byte between any two GPUs of the job."""
-        rate = find_link_rate(self._plan, *self._hardware)
-        return rate / find_link_rate(self._plan, *variation.apply(self._hardware))
+        return self._find_rate(self._hardware) / self._find_rate(variation.apply(self._hardware))
+
+    def _find_rate(self, hardware: Hardware) -> BytesPerSecond:
+        cluster, profile = hardware
+        sites = self._plan.cluster.sites
+        long_rate = self._plan.synchronization.bandwidth or (sites.bandwidth if sites else inf)
+        if cluster.num_nodes == 1:
+            return min(nic_bandwidth(cluster.fabric, profile), long_rate) or inf
+        return min(node_bandwidth(cluster, profile), long_rate)
 
 
 def _compare_paths(base: _Path, path: _Path, overlap_slowdown: Ratio) -> Ratio:
